@@ -41,8 +41,6 @@ from .._warn import warn
 _WAIT_SECONDS_MIN = 0.1
 _PAUSE_SECONDS_MAX = 60.0
 
-_HEARING_SECONDS = 1.0  # What the daemon has to say is for people, who need not hear it in the very step.
-
 # An update whose weight is a whole number below this counts as so many steps. More could lead beyond 2^64 steps in all.
 _STEPS_MAX = 2.0**40
 
@@ -99,8 +97,6 @@ class Pushed:
     """Whether the user knows that the average cannot be updated at present."""
     _pause_until = 0.0
     _vain_waits = 0
-    _next_hearing = 0.0
-    """When a training next asks whether the daemon has something to say."""
 
     _device_buffer: int | str = "auto"
     _device: DevicePusher | None = None
@@ -290,9 +286,7 @@ class Pushed:
         began = time.monotonic()
         try:
             self._trainer.fence()
-            if self._warned or self._metadata_unsent or began >= self._next_hearing:
-                self._next_hearing = began + _HEARING_SECONDS
-                self._in_health()
+            self._in_health()
         except ChangedError as error:
             self._copy_at_once(error)
         except Exception as error:  # noqa: BLE001  # training goes on

@@ -299,7 +299,7 @@ def test_emactl_page_opens_the_page_for_the_daemon_s_user_alone(home: dict[str, 
 @pytest.mark.long
 def test_where_tmp_is_read_only_the_daemon_s_sockets_lie_elsewhere(home: dict[str, str], emactl: Path) -> None:
     def run(*command: str | Path, **more: str) -> subprocess.CompletedProcess[str]:
-        read_only = ("unshare", "--mount", "sh", "-c", 'mount -t tmpfs -o ro none /tmp && exec "$@"', "sh")
+        read_only = ("unshare", "--mount", "sh", "-c", 'mount --bind -o ro /tmp /tmp && exec "$@"', "sh")
         return subprocess.run([*read_only, *command], env=home | more, capture_output=True, text=True, check=False)
 
     if run("true").returncode:

@@ -13,6 +13,12 @@
 
 enum { SUM_DIGITS = 8 };
 
+/*
+ * The nodes of a larger model push this tensor beside their parts, with other values at each step. A training that begins does not know
+ * its step, so the tensor counts as if it held zeros.
+ */
+static const char STEPS[] = "emad.steps";
+
 const char *seen_result_name(enum seen_result result)
 {
 	static const char *const names[] = {
@@ -54,14 +60,31 @@ static void note(struct seen_record *record, uint64_t entry)
 	atomic_store_explicit(&record->count, count + 1, memory_order_relaxed);
 }
 
+/* What the tensor STEPS adds to the sum of a stage; 0 if the rank pushes none. */
+static uint64_t steps_sum(const struct manifest *pieces, const uint8_t *stage)
+{
+	const int64_t tensor = manifest_find(pieces, STEPS);
+
+	for (uint32_t i = 0; tensor >= 0 && i < pieces->piece_count; i++)
+		if (pieces->pieces[i].tensor == tensor)
+			return weights_sum_piece(pieces, i, stage + pieces->pieces[i].stage_offset);
+	return 0;
+}
+
 void seen_take(struct model *model, uint64_t step)
 {
-	uint64_t sum = 0;
+	uint64_t sum = 0, steps = 0;
 
 	if (!model->segments.seen)
 		return;
-	for (uint32_t r = 0; r < model->world; r++)
+	for (uint32_t r = 0; r < model->world; r++) {
 		sum += weights_sum(model->ranks[r].stages.pieces, model->update.apply.stages[r]);
+		steps += steps_sum(model->ranks[r].stages.pieces, model->update.apply.stages[r]);
+	}
+	/* Earlier libraries ask for the weights together with their step. */
+	if (steps != 0)
+		note(model->segments.seen, entry_of(step, sum));
+	sum -= steps;
 	/* The first snapshot is noted when the average begins. Where an earlier emad began it, that snapshot stays unknown. */
 	if (!model->update.apply.shadow)
 		atomic_store_explicit(&model->segments.seen->first, entry_of(step, sum), memory_order_relaxed);
@@ -72,12 +95,12 @@ void seen_pass(struct model *model, uint32_t rank, uint64_t step, uint32_t stage
 {
 	const struct stages *stages = &model->ranks[rank].stages;
 	const uint64_t stride = layout_page_round(stages->pieces->stage_bytes);
+	const uint8_t *values = stages->memory.base + LAYOUT_PAGE_BYTES + stage * stride;
 	uint64_t sum = 0;
 
 	if (!model->segments.seen)
 		return;
-	trainer_pass(&model->ranks[rank].trainer, step,
-	             weights_sum(stages->pieces, stages->memory.base + LAYOUT_PAGE_BYTES + stage * stride));
+	trainer_pass(&model->ranks[rank].trainer, step, weights_sum(stages->pieces, values) - steps_sum(stages->pieces, values));
 	for (uint32_t r = 0; r < model->world; r++) {
 		const struct passed *passed = &model->ranks[r].trainer.passed;
 
@@ -88,11 +111,10 @@ void seen_pass(struct model *model, uint32_t rank, uint64_t step, uint32_t stage
 	note(model->segments.seen, entry_of(step, sum));
 }
 
-enum seen_result seen_find(const struct model *model, uint64_t sum, uint64_t *ret_step)
+enum seen_result seen_find(const struct seen_record *record, uint64_t step, uint64_t sum, uint64_t *ret_step)
 {
-	const struct seen_record *record = model->segments.seen;
 	const uint64_t count = record ? atomic_load_explicit(&record->count, memory_order_relaxed) : 0;
-	const uint64_t wanted = entry_of(0, sum), step = model->facts.step;
+	const uint64_t wanted = entry_of(0, sum);
 
 	if (count == 0)
 		return SEEN_NOTHING;

@@ -41,8 +41,11 @@ void seen_take(struct model *model, uint64_t step);
  */
 void seen_pass(struct model *model, uint32_t rank, uint64_t step, uint32_t stage);
 
-/* What weights with such a sum are to the average. *ret_step: the step of that snapshot; of several equal ones the newest. */
-enum seen_result seen_find(const struct model *model, uint64_t sum, uint64_t *ret_step);
+/*
+ * What weights with such a sum are to an average, which is at `step`. *ret_step: the step of that snapshot; of several equal ones the
+ * newest.
+ */
+enum seen_result seen_find(const struct seen_record *record, uint64_t step, uint64_t sum, uint64_t *ret_step);
 
 /* Copies what another record knows; each may be NULL. */
 void seen_inherit(struct seen_record *record, const struct seen_record *other);

@@ -50,7 +50,7 @@ int recognize_handle(struct call *call)
 		sum += other->weights;
 	}
 	if (!mine->is_answered) {
-		result = seen_find(model, sum, &step);
+		result = seen_find(model->segments.seen, model->facts.step, sum, &step);
 		for (uint32_t r = 0; r < model->world; r++)
 			trainer_recognize(&model->ranks[r].trainer, result, step);
 		service_mark_changed(call->service, model);

@@ -163,7 +163,7 @@ enum reply_field {
 	X(PROFILE_SET, profile_set) X(PROFILE_REMOVE, profile_remove) X(CHECKPOINT, checkpoint) X(HISTORY, history) \
 	X(ROLLBACK, rollback) X(CHECKPOINT_KEEP, checkpoint_keep) X(CLAIM, claim) X(CHUNK, chunk) X(LEASE, lease) \
 	X(FETCH, fetch) X(RELEASE, release) X(ENGINE, engine) X(VOTERS, voters) X(VERDICT, verdict) X(VOTE, vote) \
-	X(RECOGNIZE, recognize) X(SCORE, score) X(NAME_ASK, name_ask)
+	X(RECOGNIZE, recognize) X(SCORE, score) X(NAME_ASK, name_ask) X(RECOGNIZE_ASIDE, recognize_aside)
 enum operation {
 #define X(operation, name) OP_##operation,
 	OPERATIONS(X)

@@ -266,6 +266,15 @@ const struct message_operation message_operations[OPERATION_COUNT] = {
 		.optional = HAS(agent) | HAS(client),
 		.text = "tell a rank's trainer, with the answer to its next push, that another training waits for the name",
 	},
+	[OP_RECOGNIZE_ASIDE] = {
+		.name = "recognize_aside",
+		.access = ACCESS_PUSH,
+		.whose = WHOSE_REGISTRATION,
+		.required = HAS(model) | HAS(rank) | HAS(epoch),
+		.optional = HAS(timeout_ms) | HAS(agent) | HAS(client),
+		.waits_for = WAITS_FOR_CHANGE,
+		.text = "whether the average that was set aside has taken the weights of the last `recognize`",
+	},
 };
 
 #undef HAS

@@ -66,21 +66,23 @@ static enum emad_recognized result_of(struct text text)
 	return EMAD_RECOGNIZED_NOTHING;
 }
 
+/* data: NULL to ask about the average that was set aside. */
 static int recognize(struct emad_trainer *trainer, const void *const *data, int timeout_ms,
                      struct emad_recognition *ret_recognition, struct reason *reason)
 {
 	const int64_t until_ms = wait_deadline(client_timeout(trainer->client, timeout_ms));
 	struct request request;
 	struct client_answer answer;
-	uint64_t sum;
+	uint64_t sum = 0;
 	int code = trainer_ready(trainer, until_ms, reason);
 
-	if (code == 0)
+	if (code == 0 && data)
 		code = sum_make(&trainer->registration, data, &sum);
 	if (code)
 		return code;
-	request = registration_request(&trainer->registration, OP_RECOGNIZE);
-	request_set(&request, weights, sum);
+	request = registration_request(&trainer->registration, data ? OP_RECOGNIZE : OP_RECOGNIZE_ASIDE);
+	if (data)
+		request_set(&request, weights, sum);
 	request_set(&request, timeout_ms, (uint64_t)wait_left_ms(until_ms));
 	code = claim_ask(&trainer->registration, &request, until_ms + WAIT_MARGIN_MS, &answer, reason);
 	/* A daemon of an earlier release does not know this request. */
@@ -107,5 +109,17 @@ int emad_recognize(struct emad_trainer *trainer, const void *const *data, int ti
 		code = reason_set(&reason, STATUS_EARGUMENT, "%s is NULL", data ? "ret_recognition" : "data");
 	if (code == 0)
 		code = recognize(trainer, data, timeout_ms, ret_recognition, &reason);
+	return error_report(code, &reason);
+}
+
+int emad_recognize_aside(struct emad_trainer *trainer, int timeout_ms, struct emad_recognition *ret_recognition)
+{
+	struct reason reason = {.text = ""};
+	int code = trainer_check(trainer, &reason);
+
+	if (code == 0 && !ret_recognition)
+		code = reason_set(&reason, STATUS_EARGUMENT, "ret_recognition is NULL");
+	if (code == 0)
+		code = recognize(trainer, NULL, timeout_ms, ret_recognition, &reason);
 	return error_report(code, &reason);
 }

@@ -14,6 +14,7 @@
 #include "daemon/core/average/apply.h"
 #include "daemon/core/common/event.h"
 #include "daemon/core/disk/listing.h"
+#include "daemon/core/model/seen.h"
 #include "daemon/core/peer.h"
 #include "proto/generation.h"
 #include "proto/limits.h"
@@ -72,6 +73,7 @@ enum file_work {
 	FILE_LOOK,       /* whether a generation is there, and has all its files (ended.h) */
 	FILE_STOCK,      /* what there is of all models (stock.h) */
 	FILE_RETURN,     /* exchange a model's generations with those that were set aside last (disk_query.h) */
+	FILE_RECOGNIZE,  /* whether the average that was set aside last has taken certain weights (disk_query.h) */
 };
 
 /* One file that the core wants written or read. */
@@ -108,6 +110,9 @@ struct file_item {
  * FILE_RETURN brings the average's scored versions back, too, and says which generation is then the newest in place.
  * STATUS_ENOVERSION: nothing was set aside.
  *
+ * FILE_RECOGNIZE looks into the manifest of the average that FILE_RETURN would bring back, once the order's average has a checkpoint.
+ * `generation` is then its newest one, and `step` that of the snapshot with these weights.
+ *
  * FILE_DISCARD leaves what somebody has marked. Its items name the profiles whose archived averages go as well. With `all`,
  * what was set aside of the model goes, too, and whatever is left is set aside, so that the name is free.
  *
@@ -132,7 +137,9 @@ struct file_order {
 	uint64_t keep_count; /* FILE_CHECKPOINT: how many of the newest generations stay */
 	uint64_t keep_steps; /* the first generation at or after each multiple of so many steps stays too; 0: none */
 	bool marks;          /* FILE_MARK: true sets the mark, false takes it away */
-	uint64_t ask;        /* FILE_LIST, FILE_MARK: number of the request that waits for the order */
+	uint64_t weights;    /* FILE_RECOGNIZE: their sum */
+	enum seen_result recognized; /* FILE_RECOGNIZE: result */
+	uint64_t ask;        /* number of the request that waits for the order; 0: none does */
 	struct listing *listing; /* owned; FILE_LIST: result */
 	struct listed_directory *directories; /* owned; FILE_STOCK: result */
 	size_t directory_count;

@@ -140,6 +140,7 @@ void service_file_written(struct service *service, const struct instant *now, st
 	case FILE_LIST:
 	case FILE_LOOK:
 	case FILE_MARK:
+	case FILE_RECOGNIZE:
 	case FILE_RETURN:
 	case FILE_STOCK:
 		stray_file_written(service, now, order);

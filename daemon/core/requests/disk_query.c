@@ -237,6 +237,44 @@ bool disk_query_removes(struct call *call, int *ret_result)
 
 /* ---- what was set aside ------------------------------------------------------------------------------------------ */
 
+static int recognition_ask(struct call *call, struct model *model)
+{
+	struct file_order *order = calloc(1, sizeof *order);
+
+	if (!order)
+		return -ENOMEM;
+	order->work = FILE_RECOGNIZE;
+	order->average_id = model->facts.average_id;
+	for (uint32_t r = 0; r < model->world; r++)
+		order->weights += model->ranks[r].trainer.recognition.weights;
+	return ask(call, model, model->name, order);
+}
+
+int recognize_aside_handle(struct call *call)
+{
+	const struct file_order *order = has_asked(call) ? answer_find(call) : NULL;
+	struct reply reply = { 0 };
+	struct model *model;
+	uint32_t rank;
+	int code = call_held_rank(call, &model, &rank);
+
+	if (code)
+		return code;
+	if (!has_asked(call) && checkpoint_possible(call->service) && model->ranks[rank].trainer.recognition.is_answered)
+		return recognition_ask(call, model);
+	if (has_asked(call) && !order) {
+		call->waits = model;
+		return CALL_WAIT;
+	}
+	if (order && order->status)
+		return disk_failed(call, order);
+	reply_set(&reply, recognized, text_of(seen_result_name(order ? order->recognized : SEEN_NOTHING)));
+	reply_set(&reply, step, order ? order->step : 0);
+	reply_set(&reply, last_step, order ? order->generation.step : 0);
+	call_reply(call, &reply, NULL);
+	return 0;
+}
+
 /* Checks that the peer may give up both averages: they are its own, or nobody's. */
 static int return_check(struct call *call, const char *name, const struct listed_directory *aside)
 {

@@ -131,7 +131,7 @@ static int profiles_fit(const struct model *model, const struct wish *wish, stru
 	if (!code || (wish->profile_count == model->geometry->profile_count &&
 	              profiles_treat_alike(wish->profiles, model->geometry->profiles, wish->profile_count, model->manifest)))
 		return 0;
-	return reason_set(reason, code, "%.400s; resume=adapt takes yours over from the current average", difference.text);
+	return reason_set(reason, code, "%.400s; resume=adapt takes yours over from the current average, resume=never starts anew", difference.text);
 }
 
 /* Refuses tensors whose names differ from the average's by a prefix alone: the average would be replaced by raw weights. */

@@ -118,6 +118,7 @@ static bool is_awaited(const struct file_order *order)
 	case FILE_LOOK:
 	case FILE_STOCK:
 	case FILE_RETURN:
+	case FILE_RECOGNIZE:
 		break;
 	}
 	return true;
@@ -151,6 +152,7 @@ void files_order_do(const struct files_place *place, struct file_order *order)
 		[FILE_LOOK] = files_look,
 		[FILE_STOCK] = files_stock,
 		[FILE_RETURN] = files_model_return,
+		[FILE_RECOGNIZE] = files_aside_recognize,
 	};
 
 	order->reason.text[0] = '\0';

@@ -16,6 +16,7 @@
 #include "daemon/io/disk/files_archive.h"
 #include "daemon/io/disk/files_generation.h"
 #include "daemon/io/disk/files_read.h"
+#include "daemon/io/disk/files_return.h"
 #include "daemon/io/disk/files_write.h"
 
 static const char MANIFEST_NEW[] = ".manifest.json.tmp";
@@ -101,13 +102,14 @@ static struct asides asides_remove(const struct files_place *place, int all, con
 }
 
 /*
- * Sets aside a directory of generations, which are of another average, or of a removed model. If nobody gave the model a name, only
- * marked generations stay. Else this directory stays, and what was set aside under the name before goes.
+ * Sets aside a directory of generations, which are of another average, or of a removed model. If nobody gave the model a name, or if
+ * the average has had no update and would displace one, only marked generations stay. Else this directory stays, and what was set aside
+ * under the name before goes.
  */
 static int model_aside(const struct files_place *place, int all, const char *name, struct file_order *order)
 {
 	char aside[FILES_ASIDE_NAME_BYTES];
-	bool is_gone = order->unnamed && model_remove(place, all, name);
+	bool is_gone = (order->unnamed || files_gives_way(place, all, name)) && model_remove(place, all, name);
 
 	snprintf(aside, sizeof aside, "%.*s%%%%old-%" PRIu64, GENERATION_DIRECTORY_BYTES - 1, order->directory,
 	         order->wall_us / 1000000);

@@ -17,6 +17,35 @@
 
 /* ---- one directory ----------------------------------------------------------------------------------------------- */
 
+/* The newest generation in a directory that can be read; NULL: there is none. To be freed by generation_free. */
+static struct generation *newest_read(const struct files_place *place, int all, const char *directory)
+{
+	struct generation *generation = malloc(sizeof *generation);
+	struct files_names names = { NULL, 0, 0 };
+	bool is_read = false;
+	struct reason ignored;
+	int model;
+
+	if (generation && files_directory_open_in(place, all, directory, false, &model, &ignored) == 0) {
+		(void)files_names_list(place, model, &files_generations, false, &names, &ignored);
+		for (size_t i = names.count; i-- > 0 && !is_read;)
+			is_read = files_generation_read(place, model, &names.items[i], generation);
+		place->calls->close(model);
+	}
+	free(names.items);
+	if (is_read)
+		return generation;
+	free(generation);
+	return NULL;
+}
+
+static void generation_free(struct generation *generation)
+{
+	if (generation)
+		generation_finish(generation);
+	free(generation);
+}
+
 /* What was set aside last of a model. */
 struct latest {
 	const char *model;
@@ -52,6 +81,16 @@ static struct latest latest_find(const struct files_place *place, int all, const
 	return latest;
 }
 
+bool files_gives_way(const struct files_place *place, int all, const char *directory)
+{
+	struct generation *average = newest_read(place, all, directory);
+	const bool gives_way = average && average->step == 0 && average->seen && average->seen->count == 1 &&
+	                       latest_find(place, all, average->model).bytes > 0;
+
+	generation_free(average);
+	return gives_way;
+}
+
 /* Puts a directory that was set aside in a model's place, and sets aside the one that is there. */
 static int exchange(const struct files_place *place, int all, const char *latest, const char *directory, uint64_t wall_us,
                     struct reason *reason)
@@ -73,35 +112,6 @@ static int exchange(const struct files_place *place, int all, const char *latest
 }
 
 /* ---- scored versions --------------------------------------------------------------------------------------------- */
-
-/* The newest generation in a directory that can be read; NULL: there is none. To be freed by generation_free. */
-static struct generation *newest_read(const struct files_place *place, int all, const char *directory)
-{
-	struct generation *generation = malloc(sizeof *generation);
-	struct files_names names = { NULL, 0, 0 };
-	bool is_read = false;
-	struct reason ignored;
-	int model;
-
-	if (generation && files_directory_open_in(place, all, directory, false, &model, &ignored) == 0) {
-		(void)files_names_list(place, model, &files_generations, false, &names, &ignored);
-		for (size_t i = names.count; i-- > 0 && !is_read;)
-			is_read = files_generation_read(place, model, &names.items[i], generation);
-		place->calls->close(model);
-	}
-	free(names.items);
-	if (is_read)
-		return generation;
-	free(generation);
-	return NULL;
-}
-
-static void generation_free(struct generation *generation)
-{
-	if (generation)
-		generation_finish(generation);
-	free(generation);
-}
 
 struct versions_look {
 	const struct files_place *place;
@@ -159,6 +169,36 @@ bool files_versions_return(const struct files_place *place, int all, const char 
 }
 
 /* ---- the average ------------------------------------------------------------------------------------------------- */
+
+/* An average that has given way stays in its place until the one that follows it has a checkpoint. */
+static struct generation *former_read(const struct files_place *place, int all, const struct file_order *order)
+{
+	struct generation *average = newest_read(place, all, order->directory);
+	char model[MODEL_NAME_BYTES_MAX + 1];
+
+	if (average && average->facts.average_id != order->average_id && !files_gives_way(place, all, order->directory))
+		return average;
+	generation_free(average);
+	return generation_directory_parse(order->directory, model) ? newest_read(place, all, latest_find(place, all, model).name) : NULL;
+}
+
+int files_aside_recognize(const struct files_place *place, struct file_order *order)
+{
+	struct generation *average = NULL;
+	struct files_directory all;
+	struct reason ignored;
+
+	if (files_directory_open(place, "checkpoints", false, &all, &ignored) == 0)
+		average = former_read(place, all.fd, order);
+	files_directory_close(place, &all);
+	order->recognized = SEEN_NOTHING;
+	if (average) {
+		order->generation = (struct generation_name){ .step = average->step, .version = average->version };
+		order->recognized = seen_find(average->seen, average->step, order->weights, &order->step);
+	}
+	generation_free(average);
+	return 0;
+}
 
 int files_model_return(const struct files_place *place, struct file_order *order)
 {

@@ -8,7 +8,14 @@
 
 struct file_order;
 
-/* FILE_RETURN: returns the status; the sentence is the order's. */
+/*
+ * Whether an average is not worth the place of the one that was set aside of its model: its training has ended before the first update.
+ * all: "checkpoints".
+ */
+bool files_gives_way(const struct files_place *place, int all, const char *directory);
+
+/* FILE_RECOGNIZE and FILE_RETURN: both return the status; the sentence is the order's. */
+int files_aside_recognize(const struct files_place *place, struct file_order *order);
 int files_model_return(const struct files_place *place, struct file_order *order);
 
 /*

@@ -64,20 +64,27 @@ static void trained(uint32_t count, uint64_t last_step)
 		push(step, (float)step);
 }
 
+static struct request request_of(uint32_t rank, enum operation operation)
+{
+	struct request request = { .operation = operation };
+
+	request_set(&request, model, text_of("net"));
+	request_set(&request, rank, rank);
+	request_set(&request, epoch, trainers[rank].epoch);
+	request_set(&request, client, trainers[rank].client);
+	request_set(&request, timeout_ms, 1000);
+	return request;
+}
+
 static uint64_t ask(uint32_t rank, float value)
 {
 	const struct fake_trainer *trainer = &trainers[rank];
-	struct request request = { .operation = OP_RECOGNIZE };
+	struct request request = request_of(rank, OP_RECOGNIZE);
 	struct manifest *manifest = fake_manifest(rank, world);
 	float values[FAKE_ELEMENTS];
 
 	for (uint32_t i = 0; i < FAKE_ELEMENTS; i++)
 		values[i] = value;
-	request_set(&request, model, text_of("net"));
-	request_set(&request, rank, rank);
-	request_set(&request, epoch, trainer->epoch);
-	request_set(&request, client, trainer->client);
-	request_set(&request, timeout_ms, 1000);
 	request_set(&request, weights, weights_sum(manifest, (const uint8_t *)values));
 	manifest_destroy(manifest);
 	return fake_host_ask(&host, trainer->peer + 1000, &request, NULL, 0);
@@ -257,6 +264,38 @@ START_TEST(an_average_is_whole_on_disk_before_it_gives_way_to_a_new_training)
 }
 END_TEST
 
+/* What the weights that the ranks have asked about are to the average that was set aside. */
+static void recognized_aside(const char *result, uint64_t step)
+{
+	const struct request request = request_of(world - 1, OP_RECOGNIZE_ASIDE);
+
+	recognized_check(fake_host_ask(&host, trainers[world - 1].peer + 1000, &request, NULL, 0), result, step);
+}
+
+START_TEST(an_average_that_has_given_way_still_knows_its_snapshots)
+{
+	trained((uint32_t)_i, 5);
+	recognized(7, "no", 0);
+	recognized_aside("nothing", 0);
+	/* Neither of the next two averages has an update, so that the first one stays. */
+	for (int round = 0; round < 4; round++) {
+		if (round % 2 == 0) {
+			join("anew", NULL, NULL);
+			push(0, 100);
+			recognized_aside("nothing", 0);
+		} else {
+			(void)fake_host_expect(&host, fake_query(&host, OP_CHECKPOINT, "net"), 0);
+		}
+		recognized(5, "no", 0);
+		recognized_aside("newest", 5);
+		recognized(3, "no", 0);
+		recognized_aside("earlier", 3);
+		recognized(7, "no", 0);
+		recognized_aside("no", 0);
+	}
+}
+END_TEST
+
 START_TEST(an_average_that_goes_back_leaves_the_later_one_on_disk)
 {
 	const uint64_t start_step = 4;
@@ -303,6 +342,7 @@ int main(void)
 	tcase_add_test(tcase, the_next_daemon_knows_the_snapshots_from_a_checkpoint);
 	tcase_add_test(tcase, sums_of_snapshots_written_as_text_come_back_as_they_were);
 	tcase_add_test(tcase, an_average_is_whole_on_disk_before_it_gives_way_to_a_new_training);
+	tcase_add_loop_test(tcase, an_average_that_has_given_way_still_knows_its_snapshots, 1, 4);
 	tcase_add_test(tcase, an_average_that_goes_back_leaves_the_later_one_on_disk);
 	tcase_add_test(tcase, without_a_disk_the_log_says_which_average_is_lost);
 	return run_suite(suite_of(tcase));

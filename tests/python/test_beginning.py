@@ -1,13 +1,8 @@
-"""A training begins under a name that has an average: does that go on, has training gone back, or is it another one?
-
-The average is the mean of the weights and the average before, so that every snapshot can be read from it.
-"""
+"""A training begins under a name that has an average: does that go on, has training gone back, or is it another one?"""
 
 import copy
 import functools
-import json
 import logging
-import os
 import subprocess
 import sys
 import warnings
@@ -16,67 +11,13 @@ import emad
 import emad.torch
 import pytest
 import torch
-from conftest import BUILD, WAIT_SECONDS, DaemonProcess, stand_still
+from conftest import WAIT_SECONDS, DaemonProcess, stand_still
 from emad._drop_ins import names
 from emad._models import optimizers
 from ports import free_port
+from users_script import HALF, Script, said, same, whole
 
-HALF = "constant:decay=0.5"
 TELLS_OF_STEPS = pytest.mark.skipif(optimizers._register is None, reason="this PyTorch does not tell which optimizer makes a step")
-
-
-class Script:
-    """What a user's script has: a model, an optimizer, and its own checkpoints."""
-
-    def __init__(self, client, name, seed=0, optimizer=torch.optim.Adam, checkpoint=None, loads_late=False, gives=True, **options):
-        torch.manual_seed(seed)
-        self.model = torch.nn.Linear(4, 3)
-        self.optimizer = optimizer(self.model.parameters(), lr=0.1)
-        if not loads_late:
-            self.load(checkpoint)
-        given = self.optimizer if gives else None
-        self.ema = emad.torch.ModelEMA(self.model, name=name, client=client, optimizer=given, **{"schedule": HALF, **options})
-        if loads_late:
-            self.load(checkpoint)
-
-    def load(self, checkpoint):
-        if checkpoint is not None:
-            self.model.load_state_dict(checkpoint["model"])
-            if "optimizer" in checkpoint:
-                self.optimizer.load_state_dict(checkpoint["optimizer"])
-
-    def train(self, first, last):
-        """Trains from step `first` to `last`, each with data of its own. Returns the last step's checkpoint."""
-        for step in range(first, last + 1):
-            inputs = torch.randn(8, 4, generator=torch.Generator().manual_seed(step))
-            self.optimizer.zero_grad()
-            (self.model(inputs) - inputs[:, :3]).square().mean().backward()
-            self.optimizer.step()
-            self.ema.update(self.model)
-        return copy.deepcopy({"model": self.model.state_dict(), "optimizer": self.optimizer.state_dict()})
-
-    def average(self):
-        return {key: value.clone() for key, value in self.ema.state_dict()["ema"].items()}
-
-    def end(self):
-        average = self.average()
-        self.ema.close()
-        return average
-
-
-def same(one, other):
-    return all(torch.equal(one[key], other[key]) for key in one)
-
-
-def whole(client, name, last=12, **options):
-    """The average of the same training without a break, under another name."""
-    script = Script(client, f"{name}/whole", **options)
-    script.train(1, last)
-    return script.end()
-
-
-def said(caplog):
-    return " ".join(record.getMessage() for record in caplog.records)
 
 
 # The newest snapshot
@@ -355,6 +296,89 @@ def test_a_cell_that_is_run_again_with_another_width_begins_anew(client, name, c
         assert view.step == 8 and same(average, view.state_dict())
 
 
+@pytest.mark.parametrize("options", [{"schedule": "constant:decay=0.25"}, {"profiles": {"raw": "raw"}}])
+@pytest.mark.parametrize("optimizer", [torch.optim.Adam, torch.optim.SGD])
+def test_a_cell_that_is_run_again_with_other_schedules_begins_anew(client, name, caplog, options, optimizer):
+    script = Script(client, name, optimizer=optimizer)
+    script.train(1, 8)
+    average = script.end()
+    script = Script(client, name, optimizer=optimizer, **options)
+    script.train(1, 12)
+    assert same(script.end(), whole(client, name, optimizer=optimizer, **options))
+    assert len(caplog.records) == 1 and "a new training begins" in said(caplog)
+    client.rollback(name, aside=True)
+    with client.view(name) as view:
+        assert view.step == 8 and same(average, view.state_dict())
+
+
+def test_a_cell_that_is_run_again_with_another_layer_begins_anew(client, name, caplog):
+    for count in (1, 2, 1):
+        model = torch.nn.Sequential(*(torch.nn.Linear(3, 3, bias=False) for _ in range(count)))
+        with emad.torch.ModelEMA(model, name=name, client=client, optimizer=torch.optim.Adam(model.parameters())) as ema:
+            ema.update(model)
+            assert ema.updates == 1
+    assert "the model has a '1.weight', unlike the average" in said(caplog) and "the model has no '1.weight'" in said(caplog)
+
+
+@pytest.mark.parametrize("options", [{}, {"loads_late": True}, {"gives": False}])
+@pytest.mark.parametrize("last", [8, 9])
+def test_a_training_that_goes_on_with_another_schedule_keeps_its_average(client, name, caplog, options, last):
+    """last: the training had made a step since its checkpoint, or none."""
+    script = Script(client, name)
+    checkpoint, average = script.train(1, 8), script.average()
+    script.train(9, last)
+    script.end()
+    script = Script(client, name, checkpoint=checkpoint, schedule="constant:decay=0.75", **options)
+    weights = script.train(9, 9)["model"]
+    assert script.ema.updates == 9
+    torch.testing.assert_close(script.end(), {key: 0.75 * average[key] + 0.25 * weights[key] for key in average})
+    assert "its average had other schedules, and goes on with those of the script" in said(caplog)
+
+
+def test_a_decay_that_is_changed_on_the_way_does_not_warm_up_again(client, name):
+    script = Script(client, name, schedule=None, decay=0.9, tau=4)
+    checkpoint = script.train(1, 8)
+    average = script.end()
+    script = Script(client, name, checkpoint=checkpoint, schedule=None, decay=0.8, tau=4)
+    weights, decay = script.train(9, 9)["model"], script.ema.decay(9)
+    torch.testing.assert_close(script.end(), {key: decay * average[key] + (1 - decay) * weights[key] for key in average})
+
+
+def test_a_script_that_only_reads_the_average_leaves_it_its_profiles(client, name):
+    script = Script(client, name, schedule=f"{HALF};copy=bias", precision="f64", profiles={"raw": "raw"})
+    script.train(1, 4)
+    average, profiles = script.end(), client.show(name)["profiles"]
+    with emad.torch.ModelEMA(torch.nn.Linear(4, 3), name=name, client=client) as ema:
+        assert same(ema.state_dict()["ema"], average)
+    assert client.show(name)["profiles"] == profiles
+
+
+def test_values_that_a_script_makes_the_average_go_on_by_the_script_s_schedule(client, name):
+    script = Script(client, name)
+    script.train(1, 4)
+    script.end()
+    script = Script(client, name, schedule="constant:decay=0.75")
+    script.ema.ema = torch.nn.Linear(4, 3)
+    average, weights = script.average(), script.train(5, 5)["model"]
+    torch.testing.assert_close(script.end(), {key: 0.75 * average[key] + 0.25 * weights[key] for key in average})
+
+
+@pytest.mark.parametrize("mistake", ["constant:decay=2", f"{HALF};melt=bias"])
+def test_a_wrong_schedule_is_refused_at_once_also_where_the_name_has_an_average(client, name, mistake):
+    Script(client, name).end()
+    with pytest.raises((emad.ProfileError, emad.ScheduleError)):
+        Script(client, name, schedule=mistake)
+
+
+def test_other_schedules_are_refused_where_the_weights_cannot_tell_whether_the_average_goes_on(client, name, run, tmp_path):
+    script = Script(client, f"{name}/exported")
+    script.ema.save(tmp_path / "average.safetensors")
+    script.end()
+    assert run("import", name, tmp_path / "average.safetensors", "--profile", "ema=constant:decay=0.75").returncode == 0
+    with pytest.raises(emad.ProfileError, match="resume=adapt takes yours over.*resume=never starts anew"):
+        Script(client, name)
+
+
 def test_the_former_average_takes_no_weights_while_there_is_no_room_for_the_new_one(client, name, monkeypatch):
     script = Script(client, name)
     script.train(1, 8)
@@ -563,31 +587,3 @@ def test_two_averages_of_one_name_take_the_states_of_a_checkpoint(client, name):
         script.ema.update(script.model)
         assert script.ema.updates == 4
         assert same(script.average(), other.average())
-
-
-# An average that was set aside
-
-
-def test_rollback_aside_exchanges_the_average_and_the_one_set_aside(client, name):
-    script = Script(client, name)
-    script.train(1, 5)
-    first = script.end()
-    script = Script(client, name, seed=1)
-    script.train(1, 3)
-    second = script.end()
-    for average in (first, second):
-        done = subprocess.run(
-            [BUILD / "emactl", "rollback", name, "--aside", "--json"],
-            env={**os.environ, "EMAD_SOCKET": client.url}, capture_output=True, text=True, check=False,
-        )  # fmt: skip
-        assert done.returncode == 0, done.stderr
-        assert json.loads(done.stdout)["step"] == (5 if average is first else 3)
-        with client.view(name) as view:
-            assert same(average, {key: value.clone() for key, value in view.state_dict().items()})
-    assert client.rollback(name, aside=True).step == 5
-    with pytest.raises(TypeError, match="a step, or aside"):
-        client.rollback(name)
-    with pytest.raises(emad.ArgumentError, match="no dry run"):
-        client.rollback(name, aside=True, dry_run=True)
-    with pytest.raises(emad.NoVersionError, match="nothing was set aside"):
-        client.rollback(f"{name}/none", aside=True)

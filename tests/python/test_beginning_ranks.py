@@ -32,7 +32,7 @@ def whole(tensor):
     return (tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor).detach().clone()
 
 
-def train(kind, name, seed, first, last, checkpoint=None, late=False):
+def train(kind, name, seed, first, last, checkpoint=None, late=False, decay=0.5):
     '''Returns a checkpoint, the average, and the count of updates.'''
     torch.manual_seed(seed)
     plain = torch.nn.Sequential(torch.nn.Linear(6, 8), torch.nn.Linear(8, 4))
@@ -40,7 +40,7 @@ def train(kind, name, seed, first, last, checkpoint=None, late=False):
         plain.load_state_dict(checkpoint[0])
     model = torch.nn.parallel.DistributedDataParallel(plain) if kind == "copies" else fully_shard(plain)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    ema = emad.torch.ModelEMA(model, optimizer=optimizer, name=name, schedule="constant:decay=0.5", timeout=240)
+    ema = emad.torch.ModelEMA(model, optimizer=optimizer, name=name, schedule=f"constant:decay={decay}", timeout=240)
     if checkpoint and late:
         with torch.no_grad():
             for key, parameter in plain.named_parameters():
@@ -80,6 +80,49 @@ for kind in sys.argv[2:]:
         assert updates == 3, (kind, late, updates)
         same(average, train(kind, f"{name}/other-{late}", 2, 1, 3)[1])
         middle, _, _ = train(kind, name, 0, 1, 4)
+    for late in (False, True):  # the training is started once without its checkpoint, and gets its average back
+        train(kind, name, 2, 1, 3, decay=0.25)
+        _, average, updates = train(kind, name, 1, 5, 12, middle, late)
+        assert updates == 12, (kind, late, updates)
+        same(average, expected)
+        middle, _, _ = train(kind, name, 0, 1, 4)
+dist.destroy_process_group()
+"""
+
+STAGES = """
+import sys, time, warnings
+import torch
+import torch.distributed as dist
+import emad.torch
+from emad._drop_ins import recognition
+
+warnings.filterwarnings("error", "emad")
+dist.init_process_group("gloo")
+rank, kept, recognize = dist.get_rank(), None, recognition.recognize
+
+
+def recognize_late(*arguments):
+    time.sleep(rank * 0.1)  # the frozen stage asks first
+    return recognize(*arguments)
+
+
+recognition.recognize = recognize_late
+for seed, steps in ((1, 4), (2, 8)):
+    torch.manual_seed(seed * rank)
+    stage = torch.nn.ModuleDict({f"stage{rank}": torch.nn.Linear(4, 4)})
+    optimizer = torch.optim.SGD(stage.parameters(), lr=0.1 * rank)  # the first stage is frozen
+    ema = emad.torch.ModelEMA(stage, optimizer=optimizer, name=sys.argv[1], group=dist.group.WORLD, timeout=240)
+    if kept:
+        stage.load_state_dict(kept)
+    for _ in range(4):
+        stage[f"stage{rank}"](torch.ones(4)).sum().backward()
+        optimizer.step()
+        ema.update(stage)
+    ema.flush()
+    assert ema.updates == steps, ema.updates
+    kept = stage.state_dict()
+    dist.barrier()
+    ema.close()
 dist.destroy_process_group()
 """
 
@@ -87,3 +130,7 @@ dist.destroy_process_group()
 @pytest.mark.parametrize("kind", ["copies", pytest.param("shards", marks=need_dcp)])
 def test_all_ranks_go_on_or_back_or_begin_anew(daemon, name, kind):
     run_ranks(daemon, ["-c", PROGRAM, name, kind])
+
+
+def test_a_pipeline_goes_on_where_a_checkpoint_leaves_one_stage_as_it_is(daemon, name):
+    run_ranks(daemon, ["-c", STAGES, name])

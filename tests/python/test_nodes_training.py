@@ -220,6 +220,32 @@ def test_the_first_weights_decide_for_all_nodes(tmp_path, name):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("step", [1, 5])
+def test_nodes_whose_training_went_back_have_the_average_of_an_uninterrupted_one(tmp_path, name, step):
+    """The daemons still have the average of step 5. That of step 1 has gone, so that theirs stands still for some steps."""
+    with running_nodes(tmp_path) as nodes:
+        expected = run_script(nodes, f"{name}/whole", "--updates", "9", "--reads")
+        run_script(nodes, name, "--reads")
+        said = run_script(nodes, name, "--steps-before", str(step), "--updates", str(9 - step), "--reads")
+    for lines, expected_lines in zip(said, expected):
+        assert f"training goes on from its weights of step {step}" in lines[0] and lines[1:] == expected_lines, lines
+
+
+@pytest.mark.long
+def test_all_ranks_hear_how_an_average_comes_back_of_which_each_node_has_set_a_part_aside(tmp_path, name):
+    with running_nodes(tmp_path) as nodes:
+        run_script(nodes, name)
+        run_script(nodes, name, "--seed", "1", "--updates", "2")
+        for lines in run_script(nodes, name, "--steps-before", "6", "--updates", "1"):
+            assert any(f"type `emactl rollback {name} --aside` on each node" in line for line in lines), lines
+        for node in nodes:
+            with emad.Client(node.url, WAIT_SECONDS) as client:
+                assert client.rollback(name, aside=True).step == 6
+        for lines in run_script(nodes, name, "--steps-before", "6", "--updates", "1"):
+            assert lines[-1] == "7", lines
+
+
+@pytest.mark.long
 def test_a_node_that_goes_back_knows_the_weights_with_which_training_goes_on(tmp_path, name):
     with running_nodes(tmp_path) as nodes:
         run_script(nodes, name)

@@ -8,6 +8,6 @@
     registered.py        takes a name at the daemon, and finds the average of that name there, or begins one
     pushed.py            counts updates, and pushes the tensors
 
-ExponentialMovingAverage stands upon shown.py. Whether an average goes on with a training is decided in beginning.py, and who may have
-a name in names.py.
+ExponentialMovingAverage stands upon shown.py. Whether an average goes on with a training is decided in beginning.py, by what
+recognition.py finds out, and aside.py brings a former one back. Who may have a name is decided in names.py.
 """

@@ -14,6 +14,11 @@ caller's own averages, its results are the snapshots; such an average goes on, u
 If a training begins with an earlier snapshot and a new optimizer, it is a new one, too: somebody tunes a stored model. The average would
 otherwise stand still until that training has passed its step.
 
+If the average has not taken the weights, the one that was set aside before it may have: somebody forgot to resume, or two trainings take
+turns under one name. Then that one comes back, and the table holds for it.
+
+A script may have other schedules than the average, as in a sweep over the decay. That decides nothing. An average that goes on takes them.
+
 Many scripts load their checkpoint after they have made the average. So this is decided right before an optimizer's first step. If none is
 heard of, the first update decides it, by the weights of the registration. An average that gives way is written to disk whole before, and
 `emactl rollback NAME --aside` brings it back.
@@ -23,23 +28,14 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import shlex
 import weakref
-from collections.abc import Collection, Iterable, Mapping
-from ctypes import byref
-from typing import (
-    Any,
-    Callable,
-    NamedTuple,
-)
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from typing import Any
 
 import torch
 
-from .. import _abi, _library
-from .._abi import CRecognition
-from .._device.push import device_of
+from .. import _abi
 from .._errors import Error, ManifestError, ProfileError
-from .._library import milliseconds
 from .._models.modules import canonical_name
 from .._models.optimizers import (
     call_before_steps_of_any,
@@ -47,36 +43,20 @@ from .._models.optimizers import (
     is_new,
     steps_made,
 )
-
-_OTHERS_SECONDS = 600.0  # that other ranks may take to begin
-_MADE_HERE = -1  # a further result, beside those of emad_recognize: a function of the caller's own makes the average in this process
+from .._ranks.node_boxes import STEPS
+from .._warn import warn
+from . import aside
+from .recognition import (
+    MADE_HERE,
+    WITHOUT_SNAPSHOTS,
+    Known,
+    of_all_ranks,
+    recognize,
+    recognize_aside,
+    recognize_together,
+)
 
 _log = logging.getLogger("emad")
-
-
-class Known(NamedTuple):
-    """What weights are to an average."""
-
-    result: int
-    step: int
-    """The step of the snapshot that these weights are."""
-
-
-def recognize(average: Any, tensors: Mapping[str, torch.Tensor]) -> Known:
-    """Asks the daemon what these weights are to the average. Of a model with several ranks all have to ask."""
-    if not average._pushes_weights:
-        return Known(_MADE_HERE, 0)
-    trainer = average._trainer
-    seconds = _OTHERS_SECONDS if average._choices.get("world", 1) > 1 else average._client.timeout
-    if device_of(tensors.values()) is not None:
-        tensors = {name: tensor.detach().cpu() for name, tensor in tensors.items()}
-    found = CRecognition()
-    with trainer._lock:
-        handle = trainer._begin(tensors)
-        _library.check(
-            trainer._library.emad_recognize(handle, trainer._reading.pointers, milliseconds(seconds), byref(found))
-        )
-    return Known(found.recognized, found.step)
 
 
 class Beginning:
@@ -88,11 +68,13 @@ class Beginning:
         tensors = average._places.tensors()
         self._optimizers = optimizers
         self._known = recognize(average, tensors)
-        self._marks = _marks_of(tensors)
+        # The first forward pass changes buffers. A new average begins with those of now, as it would under a name of its own.
+        self._buffers = {place.name: _copy_of(tensors[place.name]) for place in average._places.places if place.is_buffer}
+        self._marks = self._marks_of(tensors)
         self._start: dict[str, Any] | None = None  # these weights, if a new average may have to begin with them
         if optimizers:
             return
-        if self._known.result not in (_abi.EMAD_RECOGNIZED_NEWEST, *_WITHOUT_SNAPSHOTS):
+        if self._known.result not in (_abi.EMAD_RECOGNIZED_NEWEST, *WITHOUT_SNAPSHOTS):
             self._start = {name: _copy_of(tensor) for name, tensor in tensors.items()}
         reference = weakref.ref(average)
         self._remove = call_before_steps_of_any(_tensors_of(average), lambda optimizers: _step_begins(reference, optimizers))
@@ -101,6 +83,11 @@ class Beginning:
     def is_training(self) -> bool:
         """Whether this is a training for certain. A script that has given no optimizer may only read the average."""
         return bool(self._optimizers)
+
+    @property
+    def knows_snapshots(self) -> bool:
+        """Whether the average can tell weights that it has taken from others."""
+        return self._known.result not in WITHOUT_SNAPSHOTS
 
     def end(self) -> None:
         for remove in self._remove:
@@ -111,18 +98,23 @@ class Beginning:
         self.end()  # otherwise optimizers would go on calling for an average that is gone
 
     def decide(self, average: Any, optimizers: Iterable[Any] | None) -> None:
-        tensors = average._places.tensors()
-        known = self._known
-        # recognize() needs all ranks. With several these ask once more, whether their own weights have changed or not.
-        if average._choices.get("world", 1) > 1 or average._has_other_parts or _marks_of(tensors) != self._marks:
-            known = recognize(average, tensors)
-        known, at_first = _of_all_nodes(average, known), _of_all_nodes(average, self._known)
-        if optimizers is not None:
-            _act(average, known, [*self._optimizers, *optimizers], tensors)
-        elif known.result in (_abi.EMAD_RECOGNIZED_NO, *_WITHOUT_SNAPSHOTS):
-            _act(average, at_first, self._optimizers, self._start or tensors)
-        else:  # a checkpoint was loaded, and then the first step was left out, as for gradients that are not finite
-            _act(average, known, self._optimizers, tensors)
+        known, at_first = recognize_together(average, average._trainer.last_step), of_all_ranks(average, self._known)
+        tensors = average._tensors_at(None)
+        if self._marks_of(tensors) == self._marks:
+            tensors = {**tensors, **self._buffers}
+        all_optimizers = [*self._optimizers, *(optimizers or ())]
+        if _is_unsure(average, known) and _goes_on(former := recognize_aside(average), all_optimizers):
+            _bring_back(average, former, all_optimizers)
+        elif optimizers is None and known.result in (_abi.EMAD_RECOGNIZED_NO, *WITHOUT_SNAPSHOTS):
+            _act(average, at_first, all_optimizers, self._start or tensors)
+        else:  # without optimizers: a checkpoint was loaded, and then the first step was left out, as for gradients that are not finite
+            _act(average, known, all_optimizers, tensors)
+        _now_or_later(average, take_profiles)
+
+    def _marks_of(self, tensors: Mapping[str, Any]) -> list[Any]:
+        """Marks of the parameters, which are others after somebody has written into these, as loading a checkpoint does."""
+        parameters = {name: tensor for name, tensor in tensors.items() if name not in self._buffers and name != STEPS}
+        return [(tensor.data_ptr(), tensor._version) for tensor in _listed(parameters)]
 
 
 class Followed:
@@ -139,15 +131,27 @@ class Followed:
 
 
 class Postponed:
-    """A new training whose average could not begin yet, as for want of memory. The former average must not take its weights."""
+    """A training that could not register for its average yet, as for want of memory. No other average must take its weights."""
 
     is_training = False
+
+    def __init__(self, register: Callable[[Any], None]):
+        self._register = register
 
     def end(self) -> None:
         """There is nothing to undo."""
 
     def decide(self, average: Any, _optimizers: Iterable[Any] | None) -> None:
-        _begin_new(average, average._places.tensors())
+        _now_or_later(average, self._register)
+
+
+def _now_or_later(average: Any, register: Callable[[Any], None]) -> None:
+    """If the registration fails, each update tries it again."""
+    try:
+        register(average)
+    except BaseException:
+        average._beginning = Postponed(register)
+        raise
 
 
 def _begin_new(average: Any, tensors: Mapping[str, torch.Tensor]) -> None:
@@ -155,10 +159,22 @@ def _begin_new(average: Any, tensors: Mapping[str, torch.Tensor]) -> None:
     try:
         average._begin_at(tensors, 0)
     except BaseException:
-        average._beginning = Postponed()
+        average._beginning = Postponed(lambda later: _begin_new(later, later._places.tensors()))
         raise
     finally:
         del average._replacing
+
+
+@contextlib.contextmanager
+def _untold(average: Any) -> Iterator[None]:
+    """The first process of DistributedDataParallel tells the others nothing of registrations in this block. They expect one note."""
+    copies = average._copies
+    if not average._follows:
+        average._copies = None
+    try:
+        yield
+    finally:
+        average._copies = copies
 
 
 def begin(average: Any, optimizers: Iterable[Any] | None = None) -> None:
@@ -171,63 +187,82 @@ def begin(average: Any, optimizers: Iterable[Any] | None = None) -> None:
     if beginning is None or (optimizers is not None and isinstance(beginning, (Followed, Postponed))):
         return
     average._decided()
-    copies = average._copies
-    if not average._follows:
-        average._copies = None  # the other processes are told once, when it is decided
-    try:
-        beginning.decide(average, optimizers)
-    except Exception as error:  # noqa: BLE001  # training goes on
-        average._in_trouble(error, 0.0)
-    finally:
-        average._copies = copies
+    with _untold(average):
+        try:
+            beginning.decide(average, optimizers)
+        except Exception as error:  # noqa: BLE001  # training goes on
+            average._in_trouble(error, 0.0)
     if not average._follows:
         average._tell_copies(average._updates)
 
 
-_WITHOUT_SNAPSHOTS = (_abi.EMAD_RECOGNIZED_NOTHING, _MADE_HERE)
-
-# The nodes may differ in what they know of their parts. The result that stands last here counts: a part that is not trained is the same at
-# every step, and so fits all of them.
-_BY_WEIGHT = (
-    _MADE_HERE,
-    _abi.EMAD_RECOGNIZED_NOTHING,
-    _abi.EMAD_RECOGNIZED_NEWEST,
-    _abi.EMAD_RECOGNIZED_EARLIER,
-    _abi.EMAD_RECOGNIZED_FIRST,
-    _abi.EMAD_RECOGNIZED_NO,
-)
+def _is_unsure(average: Any, known: Known) -> bool:
+    """Whether the weights may be those of another average's training: this one does not know them, or has had no update."""
+    return known.result == _abi.EMAD_RECOGNIZED_NO or (known.result == _abi.EMAD_RECOGNIZED_NEWEST and average._trainer.last_step == 0)
 
 
-def _of_all_nodes(average: Any, known: Known) -> Known:
-    """What counts of all that the ranks know. When this returns, all have asked the daemon, and the average may begin anew."""
-    found: Known = max(average._tell_ranks(known), key=lambda one: (_BY_WEIGHT.index(one.result), -one.step))
-    return found
+def _goes_on(known: Known, optimizers: list[Any]) -> bool:
+    """Whether an average goes on with a training that begins with one of its snapshots."""
+    if known.result == _abi.EMAD_RECOGNIZED_EARLIER:
+        return not any(map(is_new, optimizers))
+    return known.result == _abi.EMAD_RECOGNIZED_NEWEST and known.step > 0
+
+
+def _exchange(average: Any) -> str:
+    """Registers for the average that was set aside. Returns why it is still the present one; "" if it is not."""
+    if average._has_other_parts:  # one daemon might exchange its part, and another one refuse to
+        return "each node has a part of it"
+    failure = aside.exchange(average)
+    with _untold(average):
+        _now_or_later(average, aside.join)
+    return failure
+
+
+def _bring_back(average: Any, known: Known, optimizers: list[Any]) -> None:
+    """Goes on with the average that was set aside. If that fails, the present one goes on, because a new one would displace it for good."""
+    present_step = average._trainer.last_step
+    failure = _exchange(average)
+    if failure:
+        warn(
+            f"'{average.name}': the average that was set aside has taken these weights, but cannot be brought back now: {failure}. The "
+            f"training goes into another average, of step {present_step}. To go on with its own, end it, type {aside.command(average)}"
+            f"{' on each node' if average._has_other_parts else ''}, and start it again"
+        )
+        return
+    _log.warning(
+        "'%s': the average that was set aside is back, for it has taken these weights; the one of step %d is set aside in its place",
+        average.name, present_step,
+    )  # fmt: skip
+    _act(average, known, optimizers, average._places.tensors())
 
 
 def _act(average: Any, known: Known, optimizers: list[Any], tensors: Mapping[str, torch.Tensor]) -> None:
     last_step = average._trainer.last_step
     has_steps = any(map(has_made_steps, optimizers))
     name = f"'{average.name}'"
-    if known.result == _abi.EMAD_RECOGNIZED_NEWEST:
+    if last_step == 0 and known.result != _abi.EMAD_RECOGNIZED_NOTHING:  # nothing is averaged yet, and so nothing is to be said
+        if known.result != _abi.EMAD_RECOGNIZED_NEWEST:
+            _begin_new(average, tensors)
+    elif known.result == _abi.EMAD_RECOGNIZED_NEWEST:
         average._updates = known.step
         _log.warning("%s: its average goes on from step %d, for training begins with the weights that it took last", name, known.step)
-    elif known.result in _WITHOUT_SNAPSHOTS and not (known.result == _MADE_HERE and any(map(is_new, optimizers))):
+    elif known.result in WITHOUT_SNAPSHOTS and not (known.result == MADE_HERE and any(map(is_new, optimizers))):
         _log.warning("%s is there already: its average goes on, from step %d; resume='never' starts anew", name, last_step)
     elif known.result == _abi.EMAD_RECOGNIZED_NO and has_steps:
         _log.warning(
             "%s: its average goes on from step %d: it has not taken these weights, but the optimizer has made steps before%s; "
             "resume='never' starts anew", name, last_step, _doubt(average, optimizers, last_step),
         )  # fmt: skip
-    elif known.result == _abi.EMAD_RECOGNIZED_EARLIER and not any(map(is_new, optimizers)):
+    elif _goes_on(known, optimizers):
         _go_back(average, known.step, last_step)
     else:
         why = {
-            _MADE_HERE: "is made by a function of your own, and the optimizer is new",
+            MADE_HERE: "is made by a function of your own, and the optimizer is new",
             _abi.EMAD_RECOGNIZED_NO: "has never taken these weights",
             _abi.EMAD_RECOGNIZED_FIRST: "began with these weights",
             _abi.EMAD_RECOGNIZED_EARLIER: f"took these weights at step {known.step}, and the optimizer is new",
         }[known.result]
-        farewell = _farewell(average)
+        farewell = aside.farewell(average)
         _begin_new(average, tensors)
         _log.warning("%s: a new training begins, for the average %s: that one, of step %d, %s", name, why, last_step, farewell)
 
@@ -247,41 +282,51 @@ def _doubt(average: Any, optimizers: list[Any], last_step: int) -> str:
 
 
 def begin_changed(average: Any, optimizers: list[Any]) -> bool:
-    """Registers a model whose tensors have the names of the average's, but other dtypes or shapes. Whether it was one.
+    """Registers a model whose tensors are not the average's. False: the daemon's refusal stands.
 
-    With other dtypes its first weights decide, as ever. With other shapes it is another model, if the optimizer is certainly new.
+    With other dtypes its first weights decide, as ever. With other names or shapes it is another model, if its optimizers have made no step.
     """
     if average._choices.get("world", 1) > 1 or average._has_other_parts:
         return False
-    there = {row["name"]: tuple(row["shape"]) for row in average._client.show(average.name)["tensors"]}
+    there = {row["name"]: list(row["shape"]) for row in average._client.show(average.name)["tensors"]}
     tensors = average._places.tensors()
-    here = {canonical_name(name): tuple(tensor.shape) for name, tensor in tensors.items()}
+    here = {canonical_name(name): list(tensor.shape) for name, tensor in tensors.items()}
     if here == there:
         average._register(tensors, 0, "adapt")
         return True
-    if here.keys() != there.keys() or not optimizers or not all(map(is_new, optimizers)):
+    if not optimizers or any(map(has_made_steps, optimizers)):
         return False
-    name, shape = next((name, shape) for name, shape in here.items() if shape != there[name])
-    farewell = _farewell(average)
+    farewell = aside.farewell(average)
     average._register(tensors, 0, "anew")
     _log.warning(
-        "'%s': a new training begins, for '%s' of the model is %s, and %s in the average: that one %s; resume='adapt' goes on with what "
-        "both have", average.name, name, list(shape), list(there[name]), farewell,
+        "'%s': a new training begins, for %s: that one %s; resume='adapt' goes on with what both have",
+        average.name, _difference(here, there), farewell,
     )  # fmt: skip
     return True
 
 
-def _farewell(average: Any) -> str:
-    """What becomes of the present average when another one takes its place. No rank begins that before all have asked for this one."""
-    farewell = f"is set aside, and `emactl rollback {shlex.quote(average.name)} --aside` brings it back"
-    with contextlib.suppress(Error):  # the other ranks wait
-        if average._client.history(average.name)["directory"] is None:
-            farewell = "is gone, for the daemon has no directory for checkpoints"
-    return str(average._tell_ranks(farewell)[0])
+def _difference(here: Mapping[str, list[int]], there: Mapping[str, list[int]]) -> str:
+    """The first difference between the shapes of the model's tensors and of the average's."""
+    name = next(name for name in {**here, **there} if here.get(name) != there.get(name))
+    if name in here and name in there:
+        return f"'{name}' of the model is {here[name]}, and {there[name]} in the average"
+    return f"the model has {'a' if name in here else 'no'} '{name}', unlike the average"
+
+
+def take_profiles(average: Any) -> None:
+    """Gives an average that goes on the profiles of the script, if it has others."""
+    if average._former_profiles is None:
+        return
+    before = average._trainer
+    with _untold(average):
+        average._register(average._places.tensors(), 0, "adapt")
+    before.close()
+    average._tell_parts()
+    _log.warning("'%s': its average had other schedules, and goes on with those of the script", average.name)
 
 
 def _go_back(average: Any, step: int, last_step: int) -> None:
-    farewell = _farewell(average)
+    farewell = aside.farewell(average)
     nearest = go_near(average, step)
     average._updates = step
     what = f"of step {last_step}"
@@ -328,11 +373,12 @@ def restore(average: Any, values: Mapping[str, torch.Tensor], updates: int, call
     average._decided()
     average.fence()
     try:
-        known = recognize(average, average._tensors_at(updates))
-    except Error:  # the other ranks wait
-        known = Known(_abi.EMAD_RECOGNIZED_NO, 0)
-    known = _of_all_nodes(average, known)
-    if known.result in (_abi.EMAD_RECOGNIZED_NO, *_WITHOUT_SNAPSHOTS) or known.step != updates:
+        known = recognize_together(average, updates)
+    except Error:
+        return False
+    if _is_unsure(average, known) and (former := recognize_aside(average)).step == updates and not _exchange(average):
+        known = former
+    if known.result in (_abi.EMAD_RECOGNIZED_NO, *WITHOUT_SNAPSHOTS) or known.step != updates or average._former_profiles:
         return False
     before, choices = average._trainer, average._choices
     average._choices = {**choices, "rewind": "restore"}
@@ -362,14 +408,11 @@ def _tensors_of(average: Any) -> Callable[[], Collection[Any]]:
 
     def tensors() -> Collection[Any]:
         found = reference()
-        return () if found is None else found._tensors()
+        with contextlib.suppress(ManifestError):  # the next update says what the model has lost, and not the step of any optimizer
+            return () if found is None else found._tensors()
+        return ()
 
     return tensors
-
-
-def _marks_of(tensors: Mapping[str, Any]) -> list[Any]:
-    """Marks of the tensors, which are others after somebody has written into these, as loading a checkpoint does."""
-    return [(tensor.data_ptr(), tensor._version) for tensor in _listed(tensors)]
 
 
 def _copy_of(tensor: Any) -> Any:

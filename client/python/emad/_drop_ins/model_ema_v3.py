@@ -116,8 +116,8 @@ class ModelEmaV3(AveragedModel):
         except ProfileError:
             if self._schedule == self._without_steps:
                 raise
-            self._schedule = self._without_steps  # the training before may have called update() without steps
-            super()._register(start, updates, resume)
+            with self._trying("_schedule", self._without_steps):  # the training before may have called update() without steps
+                super()._register(start, updates, resume)
         if self._follows:
             self._schedule = self._trainer.schedule
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import threading
 import weakref
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any, Callable
 
 import torch
@@ -13,7 +14,7 @@ from .._arguments import whole_number
 from .._client import Client
 from .._device.model import check_device_buffer
 from .._device.push import device_of
-from .._errors import ManifestError, NoVersionError
+from .._errors import ManifestError, NoVersionError, ProfileError
 from .._models.optimizers import (
     FirstStep,
     call_before_steps,
@@ -25,7 +26,15 @@ from .._models.optimizers import (
 from .._ranks.copies import Note, Writer
 from .._warn import warn
 from . import names
-from .beginning import Beginning, Followed, Postponed, begin, begin_changed, go_near
+from .beginning import (
+    Beginning,
+    Followed,
+    Postponed,
+    begin,
+    begin_changed,
+    go_near,
+    take_profiles,
+)
 from .first_step import open_trainer
 from .given import name_of
 from .pushed import Pushed
@@ -51,6 +60,9 @@ class Registered(Pushed):
 
     _former: Mapping[str, Any] = {}
     """The attributes that the average has at the daemon. It keeps them until the caller gives others."""
+
+    _former_profiles: Mapping[str, str] | None = None
+    """The profiles of the average under the name, where the script has others. They stay until it is decided whether that one goes on."""
 
     def _specifications(self, updates: int) -> dict[str, str]:
         """The profiles to register when that many updates have been made already."""
@@ -128,6 +140,11 @@ class Registered(Pushed):
         except ManifestError:
             if not self._may_begin or not begin_changed(self, optimizers):
                 raise
+        except ProfileError as refusal:
+            if not self._may_begin or "resume=adapt" not in str(refusal):  # the daemon advises that only for profiles without a mistake
+                raise
+            self._find_with_former_profiles(optimizers, refusal)
+            return
         if self._trainer.resumed and self._trainer.version:
             # With `updates` the next update stands for all that the average has missed, and those that it has are left out.
             self._updates = updates or self._trainer.last_step
@@ -135,6 +152,17 @@ class Registered(Pushed):
                 self._beginning = Followed() if self._trainer.is_open else None
             elif self._may_begin:
                 self._beginning = Beginning(self, optimizers)
+
+    def _find_with_former_profiles(self, optimizers: list[Any], refusal: ProfileError) -> None:
+        """Registers for an average of other profiles, and leaves it as it is. The refusal stands if the first weights cannot decide."""
+        self._former_profiles = dict(row["specification"].split("=", 1) for row in self._client.show(self.name)["profiles"])
+        self._register(self._places.tensors(), 0, "")
+        self._updates = self._trainer.last_step
+        self._beginning = Beginning(self, optimizers)
+        if not self._beginning.knows_snapshots:
+            self._decided()
+            self._trainer.close()
+            raise refusal
 
     def _follow_steps(self, optimizers: list[Any]) -> list[Callable[[], None]]:
         """Hears of the optimizers' steps, before they change the weights. Returns what ends that."""
@@ -206,14 +234,12 @@ class Registered(Pushed):
             self.name = elsewhere[0].model
         is_on_device = self._device is not None or device_of(start.values()) is not None
         self._leave_device()
-        profiles, rules = self._specifications(updates), self._rules()
-        if self._precision is not None:
-            profiles[self.profile] = with_key(profiles[self.profile], f"precision={self._precision}")
+        former_profiles = self._former_profiles if resume in ("", "must") else None
         self._trainer = open_trainer(
             self,
             start,
             None if is_on_device else self._made_in_first_step(),
-            profiles={name: with_rules(specification, rules) for name, specification in profiles.items()},
+            profiles=former_profiles or self._profiles(updates),
             attributes=self._told(self._metadata or self._former) or None,
             start_step=updates,
             resume=resume,
@@ -221,12 +247,31 @@ class Registered(Pushed):
             device=is_on_device,
             **{"buffers": [place.name for place in places if place.is_buffer], **self._choices},
         )
+        self._former_profiles = former_profiles
         self._look_at(places)
         is_continued = bool(self._trainer.resumed and self._trainer.version)
         begin = self._trainer.last_step if is_continued else updates
         self._tell_copies(begin, is_open=is_continued and self._may_begin)
         if elsewhere is not None:
             self._tell_elsewhere(begin, *elsewhere)
+
+    @contextlib.contextmanager
+    def _trying(self, attribute: str, value: Any) -> Iterator[None]:
+        """Gives an attribute the value with which an average may have begun. It has its own again if the block fails."""
+        own = getattr(self, attribute)
+        setattr(self, attribute, value)
+        try:
+            yield
+        except BaseException:
+            setattr(self, attribute, own)
+            raise
+
+    def _profiles(self, updates: int) -> dict[str, str]:
+        """The script's profiles, with its precision and all rules."""
+        profiles, rules = self._specifications(updates), self._rules()
+        if self._precision is not None:
+            profiles[self.profile] = with_key(profiles[self.profile], f"precision={self._precision}")
+        return {name: with_rules(specification, rules) for name, specification in profiles.items()}
 
     def _made_in_first_step(self) -> FirstStep | None:
         """What the training's first step makes, in each process that registers."""
@@ -254,8 +299,8 @@ class Registered(Pushed):
         """What all processes say that hold the model together. A collective, if there are several."""
         return [mine]
 
-    def _tensors_at(self, _step: int) -> Mapping[str, torch.Tensor]:
-        """The model's tensors as they would be pushed at a step."""
+    def _tensors_at(self, _step: int | None) -> Mapping[str, torch.Tensor]:
+        """The model's tensors as they would be pushed at a step. None: at whatever step."""
         return self._places.tensors()
 
     def _tell_parts(self) -> None:
@@ -299,6 +344,7 @@ class Registered(Pushed):
     def _seed(self, values: Mapping[str, torch.Tensor], **counts: Any) -> None:
         """Makes these values the average. counts: as of Trainer.seed."""
         self._decided()
+        take_profiles(self)
         self._trainer.seed(self.profile, values, **counts)
 
 

@@ -166,7 +166,7 @@ class Sharded(Shown):
         before.close()
         self._updates = self._trainer.last_step
 
-    def _tensors_at(self, step: int) -> Mapping[str, torch.Tensor]:
+    def _tensors_at(self, step: int | None) -> Mapping[str, torch.Tensor]:
         if self._plan is not None:
             self._plan.begin_step(step)
         return super()._tensors_at(step)

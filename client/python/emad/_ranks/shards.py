@@ -261,10 +261,10 @@ class Plan:
         for name in names:
             yield name, [part for told in self.tell_all(parts.get(name, [])) for part in told]
 
-    def begin_step(self, step: int) -> None:
-        """What is pushed next is of that step."""
+    def begin_step(self, step: int | None) -> None:
+        """What is pushed next is of that step. None: nobody knows of which."""
         if self.further:
-            self._steps.copy_(torch.tensor(steps_at(step), dtype=torch.float64, device="cpu"))
+            self._steps.copy_(torch.tensor(0 if step is None else steps_at(step), dtype=torch.float64, device="cpu"))
 
     def options(self) -> dict[str, Any]:
         """What the registration says of it."""

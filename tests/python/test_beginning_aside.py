@@ -1,0 +1,146 @@
+"""An average that has given way to another one stays on disk, and comes back by a command or with its training."""
+
+import copy
+import json
+import os
+import subprocess
+
+import emad
+import pytest
+import torch
+from conftest import BUILD
+from users_script import HALF, Script, said, same, whole
+
+
+def test_a_training_that_ends_before_its_first_update_leaves_the_average_that_is_set_aside(client, name):
+    script = Script(client, name)
+    script.train(1, 5)
+    average = script.end()
+    for seed in (1, 2, 3):
+        Script(client, name, seed=seed).end()
+    assert client.rollback(name, aside=True).step == 5
+    with client.view(name) as view:
+        assert same(average, view.state_dict())
+
+
+@pytest.mark.parametrize("options", [{}, {"loads_late": True}, {"gives": False, "loads_late": True}, {"optimizer": torch.optim.SGD}])
+@pytest.mark.parametrize("is_written", [False, True])
+def test_an_average_comes_back_to_a_training_that_was_once_started_without_its_checkpoint(client, name, caplog, options, is_written):
+    """is_written: the average of the mistaken start has a checkpoint, and has taken the place of the right one on disk."""
+    kind = {"optimizer": options.get("optimizer", torch.optim.Adam)}
+    script = Script(client, name, **kind)
+    checkpoint = script.train(1, 8)
+    script.end()
+    script = Script(client, name, **kind)
+    script.train(1, 2)
+    script.end()
+    if is_written:
+        client.checkpoint(name)
+    script = Script(client, name, seed=1, checkpoint=checkpoint, **options)
+    script.train(9, 12)
+    assert script.ema.updates == 12
+    assert same(script.end(), whole(client, name, **kind))
+    assert "the average that was set aside is back, for it has taken these weights; the one of step 2 is set aside" in said(caplog)
+
+
+@pytest.mark.parametrize("schedules", [(HALF, HALF), (HALF, "constant:decay=0.75")])
+def test_two_trainings_that_take_turns_under_one_name_keep_their_averages(client, name, schedules):
+    checkpoints, averages = {}, {}
+    for first in (1, 5, 9):
+        for seed in (0, 1):
+            script = Script(client, name, seed=seed, checkpoint=checkpoints.get(seed), schedule=schedules[seed])
+            checkpoints[seed] = script.train(first, first + 3)
+            averages[seed] = script.end()
+    assert all(same(averages[seed], whole(client, f"{name}/{seed}", seed=seed, schedule=schedules[seed])) for seed in (0, 1))
+
+
+def test_an_average_that_comes_back_goes_back_with_its_training(client, name):
+    script = Script(client, name)
+    checkpoint = script.train(1, 5)
+    script.train(6, 8)
+    script.end()
+    script = Script(client, name, seed=1)
+    script.train(1, 2)
+    script.end()
+    script = Script(client, name, checkpoint=checkpoint)
+    script.train(6, 12)
+    assert same(script.end(), whole(client, name))
+
+
+def test_a_loaded_state_finds_its_scores_in_the_average_that_was_set_aside(client, name):
+    script = Script(client, name)
+    script.train(1, 3)
+    best = script.average()
+    script.ema.score(accuracy=0.9)
+    checkpoint, state = script.train(4, 5), copy.deepcopy(script.ema.state_dict())
+    script.end()
+    script = Script(client, name, seed=1)
+    script.train(1, 2)
+    script.end()
+    script = Script(client, name, checkpoint=checkpoint)
+    script.ema.load_state_dict(state)
+    script.train(6, 12)
+    assert same(script.end(), whole(client, name))
+    with client.view(name, best="accuracy") as view:
+        assert view.step == 3 and same(best, view.state_dict())
+
+
+@pytest.mark.parametrize("optimizer", [torch.optim.Adam, torch.optim.SGD])
+def test_an_average_that_a_reader_keeps_from_coming_back_stays_aside_and_is_named(client, name, optimizer):
+    script = Script(client, name, optimizer=optimizer)
+    checkpoint = script.train(1, 8)
+    script.end()
+    script = Script(client, name, seed=1, optimizer=optimizer)
+    script.train(1, 2)
+    script.end()
+    script = Script(client, name, checkpoint=checkpoint, optimizer=optimizer)
+    with client.view(name), pytest.warns(RuntimeWarning, match="cannot be brought back now.*is in use.*type `emactl rollback .* --aside`"):
+        script.train(9, 9)
+    script.end()
+    assert client.rollback(name, aside=True).step == 8
+
+
+def test_training_goes_on_while_there_is_no_room_for_the_average_that_has_come_back(client, name, monkeypatch):
+    script = Script(client, name)
+    checkpoint = script.train(1, 8)
+    script.end()
+    script = Script(client, name, seed=1)
+    script.train(1, 2)
+    script.end()
+    script = Script(client, name, checkpoint=checkpoint)
+
+    def refuse(*_arguments, **_options):
+        raise emad.OutOfMemoryError("9 bytes are needed and 3 are available")
+
+    monkeypatch.setattr(client, "trainer", refuse)
+    with pytest.warns(RuntimeWarning, match="9 bytes are needed.*averaging resumes when it can"):
+        script.train(9, 10)
+    monkeypatch.undo()
+    script.train(11, 12)
+    assert script.ema.updates == 10
+    script.end()
+
+
+def test_rollback_aside_exchanges_the_average_and_the_one_set_aside(client, name):
+    script = Script(client, name)
+    script.train(1, 5)
+    first = script.end()
+    script = Script(client, name, seed=1)
+    script.train(1, 3)
+    second = script.end()
+    for average in (first, second):
+        done = subprocess.run(
+            [BUILD / "emactl", "rollback", name, "--aside", "--json"],
+            env={**os.environ, "EMAD_SOCKET": client.url}, capture_output=True, text=True, check=False,
+        )  # fmt: skip
+        assert done.returncode == 0, done.stderr
+        assert json.loads(done.stdout)["step"] == (5 if average is first else 3)
+        with client.view(name) as view:
+            assert same(average, {key: value.clone() for key, value in view.state_dict().items()})
+    assert client.rollback(name, aside=True).step == 5
+    with pytest.raises(TypeError, match="a step, or aside"):
+        client.rollback(name)
+    with pytest.raises(emad.ArgumentError, match="no dry run"):
+        client.rollback(name, aside=True, dry_run=True)
+    with pytest.raises(emad.NoVersionError, match="nothing was set aside"):
+        client.rollback(f"{name}/none", aside=True)

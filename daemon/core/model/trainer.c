@@ -38,6 +38,7 @@ void trainer_restore(struct trainer *trainer, const struct owner *holder, uint64
 	trainer->holder = *holder;
 	trainer->holder_epoch = trainer->since = epoch;
 	trainer->holder_is_guessed = is_guessed;
+	trainer->is_unheard = true;
 }
 
 void trainer_attach(struct trainer *trainer, uint64_t peer, bool is_remote)
@@ -63,11 +64,17 @@ void trainer_leave(struct trainer *trainer)
 {
 	trainer->attached_peer = 0;
 	trainer->away_due_ms = 0;
+	trainer->is_unheard = false;
 }
 
 bool trainer_is_gone(const struct trainer *trainer)
 {
 	return trainer->holder_epoch != 0 && trainer->attached_peer == 0 && trainer->registered_peer == 0;
+}
+
+bool trainer_has_left(const struct trainer *trainer)
+{
+	return trainer_is_gone(trainer) && !trainer->is_unheard;
 }
 
 bool trainer_is_present(const struct trainer *trainer)

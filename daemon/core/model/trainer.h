@@ -43,6 +43,7 @@ struct trainer {
 	uint64_t holder_epoch;    /* the epoch of that registration */
 	uint64_t since;           /* lower epochs are of older trainers; higher ones that an earlier daemon gave out are of newer ones */
 	bool holder_is_guessed;   /* the emad that took the registration did not write down whose it is */
+	bool is_unheard;          /* an earlier daemon took the registration, and this one has not seen its trainer come or go */
 	struct reason refusal;    /* why its latest snapshot was refused */
 	struct reason asked;      /* which other training waits for its name; "": none */
 	bool asked_told;          /* the trainer has heard of that */
@@ -80,6 +81,9 @@ void trainer_leave(struct trainer *trainer);
 
 /* Whether nobody acts for the trainer, and nobody is expected to. */
 bool trainer_is_gone(const struct trainer *trainer);
+
+/* Whether this daemon has seen the trainer go. One that an earlier daemon has registered, but not attached, may be on its way. */
+bool trainer_has_left(const struct trainer *trainer);
 
 /* Whether somebody acts for the trainer now; not where it is only expected back. */
 bool trainer_is_present(const struct trainer *trainer);

@@ -208,7 +208,7 @@ void update_give_up(struct model *model, uint32_t rank, uint32_t awaited, struct
 
 	reason_set(&model->ranks[rank].trainer.refusal, STATUS_EREFUSED,
 	           "step %" PRIu64 " was dropped: rank %" PRIu32 " %s", record->stages[oldest].step, awaited,
-	           trainer_is_gone(&model->ranks[awaited].trainer) ? "has gone, and has not pushed it"
-	                                                           : "is late, and has not pushed it");
+	           trainer_has_left(&model->ranks[awaited].trainer) ? "has gone, and has not pushed it"
+	                                                            : "is late, and has not pushed it");
 	drop(model, rank, (uint32_t)oldest, counters);
 }

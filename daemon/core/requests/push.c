@@ -307,7 +307,7 @@ static int32_t awaited_rank(struct call *call, struct model *model, uint32_t ran
 	while ((awaited = update_awaited_rank(model, rank, ret_step)) >= 0) {
 		const struct trainer *trainer = &model->ranks[awaited].trainer;
 
-		if (call->service->stopping || (!trainer_is_gone(trainer) && !trainer->is_late))
+		if (call->service->stopping || (!trainer_has_left(trainer) && !trainer->is_late))
 			return awaited;
 		update_give_up(model, rank, (uint32_t)awaited, &call->service->counters);
 		service_mark_changed(call->service, model);

@@ -93,6 +93,28 @@ START_TEST(a_rank_that_has_gone_holds_up_nobody)
 }
 END_TEST
 
+START_TEST(a_rank_that_had_no_stages_yet_when_the_daemon_died_is_waited_for)
+{
+	uint64_t number;
+
+	for (uint32_t r = 0; r < world; r++) {
+		begin(r, fake_manifest(r, world), NULL);
+		fake_trainer_registered(&trainers[r], fake_trainer_register(&trainers[r]));
+	}
+	fake_trainer_attached(&trainers[0], fake_trainer_attach(&trainers[0]));
+	ck_assert_int_eq(fake_host_crash(&host), 0);
+	fake_trainer_attached(&trainers[0], fake_trainer_attach(&trainers[0]));
+	push(0, 1, 0, 1);
+	push(0, 2, 1, 1);
+	number = fake_trainer_reserve(&trainers[0], 5000);
+	ck_assert_ptr_null(fake_host_answer(&host, number));
+	fake_trainer_join(&trainers[1]);
+	push(1, 1, 0, 1);
+	fake_host_expect(&host, number, 0);
+	ck_assert_uint_eq(newest_step(), 1);
+}
+END_TEST
+
 START_TEST(a_late_rank_is_named_and_waited_for_once)
 {
 	uint64_t number;
@@ -265,6 +287,7 @@ int main(void)
 	tcase_add_checked_fixture(ranks, setup, host_end);
 	tcase_add_loop_test(ranks, a_loss_refuses_the_step_of_all_ranks, 0, 2);
 	tcase_add_test(ranks, a_rank_that_has_gone_holds_up_nobody);
+	tcase_add_test(ranks, a_rank_that_had_no_stages_yet_when_the_daemon_died_is_waited_for);
 	tcase_add_test(ranks, a_late_rank_is_named_and_waited_for_once);
 	tcase_add_test(ranks, ranks_that_coalesce_keep_the_same_steps);
 	tcase_add_test(ranks, other_parts_for_as_many_ranks_go_on);

@@ -4,8 +4,10 @@
 #include "tests/integration/scarce.h"
 
 #include <errno.h>
+#include <malloc.h>
 #include <stdlib.h>
 #include <sys/time.h>
+#include <unistd.h>
 
 /* What glibc calls its own by, so that they can be replaced. */
 void *__libc_malloc(size_t bytes);

@@ -10,7 +10,6 @@ import sys
 import machine
 from pages import examples
 
-BUILT = f"cd {machine.ROOT}\nexport BUILD={machine.BUILD}\n"
 # They log users in. A host of the tests has none by itself.
 LOGIN_UNITS = (
     "dbus.service", "dbus.socket", "polkit.service", "systemd-logind.service", "user@.service", "user-runtime-dir@.service", "user.slice",
@@ -20,6 +19,10 @@ LOGIN_UNITS = (
 def typed(page, heading):
     """The first commands of a section."""
     return next(text for language, text in examples(page, heading) if language == "sh")
+
+
+def in_checkout(host, text):
+    return f"cd {host.folder}/checkout\nexport BUILD={machine.BUILD}\n{text}"
 
 
 def by_alice(host, text):
@@ -40,7 +43,7 @@ def users_log_in(host):
 
 
 def a_daemon_for_everybody_is_installed(host):
-    host.run("sh", "-ec", "USER=alice\n" + BUILT + typed("README.md", "## One daemon for everybody on a host"))
+    host.run("sh", "-ec", "USER=alice\n" + in_checkout(host, typed("README.md", "## One daemon for everybody on a host")))
     assert "emad 0" in by_alice(host, "emactl ping")
 
 
@@ -64,20 +67,20 @@ def a_daemon_without_systemd_keeps_its_memory_in_files(host):
 def nothing_is_left_when_it_is_removed(host):
     host.run("systemctl", "start", "emad")
     host.run("umount", "/var/lib/emad")  # which a test's host has on a disk of its own
-    host.run("sh", "-ec", BUILT + typed("systemd/README.md", "## Remove it"))
+    host.run("sh", "-ec", in_checkout(host, typed("systemd/README.md", "## Remove it")))
     left = host.run("find", "/usr/local", "/etc", "/var/lib", "/run", "-name", "*emad*").stdout
     assert not left, left
     assert not host.run("getent", "passwd", "emad", check=False).stdout + host.run("getent", "group", "emad", check=False).stdout
 
 
 def a_user_installs_and_removes_a_service_without_root(host):
-    if not by_alice(host, f"test ! -r {machine.ROOT}/Makefile || echo readable"):
+    if not by_alice(host, f"test ! -r {host.folder}/checkout/Makefile || echo readable"):
         return f"an ordinary user cannot read {machine.ROOT}"
-    by_alice(host, BUILT + typed("systemd/README.md", "## For yourself, without root"))
+    by_alice(host, in_checkout(host, typed("systemd/README.md", "## For yourself, without root")))
     assert "emad 0" in by_alice(host, "~/.local/bin/emactl ping")
     assert by_alice(host, "systemctl --user is-active emad; loginctl show-user --value -p Linger alice").split() == ["active", "yes"]
     _, (_, removes) = examples("systemd/README.md", "## Remove it")
-    by_alice(host, BUILT + removes)
+    by_alice(host, in_checkout(host, removes))
     left = by_alice(host, "find ~ -name '*emad*'")
     assert not left, left
     return None

@@ -8,6 +8,9 @@ folder=$1
 mount --make-rprivate /
 mount -t proc -o nosuid,nodev,noexec proc /proc
 mount --bind "$folder" "$folder"
+# All users find the checkout there, wherever it lies.
+mkdir -p "$folder/checkout"
+mount --bind -o ro "$(dirname "$0")/../.." "$folder/checkout"
 exec 9<"$folder" # /tmp, where the folder may be, is about to be hidden
 mkdir -p "$folder/copies"
 mount -t tmpfs -o mode=755 tmpfs "$folder/copies"
@@ -20,7 +23,7 @@ done
 mount -o remount,bind,ro /
 mount -t tmpfs -o mode=1777 tmpfs /tmp
 mkdir -p "$folder"
-mount -c --bind /proc/self/fd/9 "$folder"
+mount -c --rbind /proc/self/fd/9 "$folder"
 exec 9<&-
 mount -t tmpfs -o mode=755,nosuid,nodev tmpfs /run
 mkdir -p /run/lock

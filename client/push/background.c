@@ -142,6 +142,8 @@ static void *background_main(void *argument)
 	struct reason reason;
 	int code;
 
+	/* The caller wakes this thread in the fence, too. An ordinary thread would take the caller's processor at once, for milliseconds. */
+	(void)pthread_setschedparam(pthread_self(), SCHED_BATCH, &(struct sched_param){0});
 	pthread_mutex_lock(&background->lock);
 	for (;;) {
 		while (background->count == 0 && !background->stops)

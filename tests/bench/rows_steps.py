@@ -6,9 +6,11 @@ which copies the weights behind the next forward and backward pass. What a step 
 processor when; the note has what it takes of the processors' time, the daemon's included.
 """
 
+import contextlib
+import ctypes
 import statistics
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 import emad.torch
 import torch
@@ -17,6 +19,20 @@ from stand import Daemon, Goal, Row, compared, rounds
 LAYERS, STEPS = 24, 4
 SIZES = ((1024, 128), (1024, 512), (2048, 128))  # width, which makes 25 or 100 M parameters, and batch
 GOAL = Goal(most=1.05)
+M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # of mallopt(3)
+
+
+@contextlib.contextmanager
+def freed_memory_kept() -> Iterator[None]:
+    """Otherwise glibc gives the gradients' memory back to the system in each step of one of the two models, whichever lies at the end of
+    the heap. Getting it again takes a fifth of a step."""
+    libc = ctypes.CDLL(None)
+    libc.mallopt(M_MMAP_THRESHOLD, 32 << 20)
+    libc.mallopt(M_TRIM_THRESHOLD, (2 << 30) - 1)
+    try:
+        yield
+    finally:
+        libc.mallopt(M_TRIM_THRESHOLD, 64 << 20)  # with the other one, where glibc's own rule ends
 
 
 class Training:
@@ -73,5 +89,5 @@ def whole_steps(daemon: Daemon, width: int, batch: int, round_count: int) -> Row
 
 
 def rows(quick: bool) -> list[Row]:
-    with Daemon() as daemon:
+    with Daemon() as daemon, freed_memory_kept():
         return [whole_steps(daemon, *size, 2 if quick else 5) for size in (((256, 64),) if quick else SIZES)]

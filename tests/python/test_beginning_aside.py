@@ -85,6 +85,38 @@ def test_a_loaded_state_finds_its_scores_in_the_average_that_was_set_aside(clien
         assert view.step == 3 and same(best, view.state_dict())
 
 
+@pytest.mark.parametrize("options", [{"schedule": "constant:decay=0.75"}, {"schedule": "constant:decay=0.75", "profiles": {"slow": "swa"}}])
+@pytest.mark.parametrize("last", [5, 8])
+def test_a_loaded_state_keeps_its_scores_under_other_schedules(client, name, options, last):
+    script = Script(client, name)
+    checkpoint, state = script.train(1, 5), copy.deepcopy(script.ema.state_dict())
+    script.ema.score(accuracy=0.9)
+    script.train(6, last)
+    script.end()
+    script = Script(client, name, checkpoint=checkpoint, **options)
+    script.ema.load_state_dict(state)
+    weights = script.train(6, 6)["model"]
+    torch.testing.assert_close(script.end(), {key: 0.75 * state["ema"][key] + 0.25 * weights[key] for key in weights})
+    with client.view(name, best="accuracy") as view:
+        assert view.step == 5 and same(state["ema"], view.state_dict())
+    if last > 5:
+        assert client.rollback(name, aside=True).step == last
+
+
+def test_a_loaded_state_of_another_training_sets_the_average_aside_and_says_so(client, name, caplog):
+    other = Script(client, f"{name}/other", seed=1)
+    checkpoint, state = other.train(1, 3), copy.deepcopy(other.ema.state_dict())
+    other.end()
+    script = Script(client, name)
+    script.train(1, 5)
+    script.end()
+    script = Script(client, name, checkpoint=checkpoint)
+    script.ema.load_state_dict(state)
+    assert same(script.end(), state["ema"])
+    assert "that one, of step 5, with its scores, is set aside, and `emactl rollback" in said(caplog)
+    assert client.rollback(name, aside=True).step == 5
+
+
 @pytest.mark.parametrize("optimizer", [torch.optim.Adam, torch.optim.SGD])
 def test_an_average_that_a_reader_keeps_from_coming_back_stays_aside_and_is_named(client, name, optimizer):
     script = Script(client, name, optimizer=optimizer)

@@ -161,8 +161,6 @@ def _begin_new(average: Any, tensors: Mapping[str, torch.Tensor]) -> None:
     except BaseException:
         average._beginning = Postponed(lambda later: _begin_new(later, later._places.tensors()))
         raise
-    finally:
-        del average._replacing
 
 
 @contextlib.contextmanager
@@ -299,7 +297,7 @@ def begin_changed(average: Any, optimizers: list[Any]) -> bool:
     farewell = aside.farewell(average)
     average._register(tensors, 0, "anew")
     _log.warning(
-        "'%s': a new training begins, for %s: that one %s; resume='adapt' goes on with what both have",
+        "'%s': a new training begins, for %s: that one %s; after that, resume='adapt' goes on with what both have",
         average.name, _difference(here, there), farewell,
     )  # fmt: skip
     return True
@@ -366,10 +364,11 @@ def go_near(average: Any, step: int) -> int:
 def restore(average: Any, values: Mapping[str, torch.Tensor], updates: int, calls: float | None = None) -> bool:
     """Takes the average back to values that the script has kept of it, so that it keeps its scores up to that step.
 
-    They are its own if the model has the weights that it took at that step. False: they are not, and nothing has changed.
+    They are its own if the model has the weights that it took at that step. False: they are not, and the caller begins anew with them.
     """
     if average._follows or average._kept is not None:
         return False
+    is_found = isinstance(average._beginning, Beginning)  # the average was there before this training
     average._decided()
     average.fence()
     try:
@@ -378,8 +377,17 @@ def restore(average: Any, values: Mapping[str, torch.Tensor], updates: int, call
         return False
     if _is_unsure(average, known) and (former := recognize_aside(average)).step == updates and not _exchange(average):
         known = former
-    if known.result in (_abi.EMAD_RECOGNIZED_NO, *WITHOUT_SNAPSHOTS) or known.step != updates or average._former_profiles:
+    if known.result in WITHOUT_SNAPSHOTS:
         return False
+    if known.result == _abi.EMAD_RECOGNIZED_NO or known.step != updates:
+        if is_found and average._trainer.last_step:
+            average._replacing = "anew"
+            _log.warning(
+                "'%s': the average that the script has kept takes the place of one that has not taken the model's weights at step %d: "
+                "that one, of step %d, with its scores, %s", average.name, updates, average._trainer.last_step, aside.farewell(average),
+            )  # fmt: skip
+        return False
+    take_profiles(average)
     before, choices = average._trainer, average._choices
     average._choices = {**choices, "rewind": "restore"}
     try:

@@ -56,7 +56,7 @@ class Registered(Pushed):
     _kept: Mapping[str, Any] | None = None
     """The average as it was when another one of this process took its name."""
     _replacing = "never"
-    """The argument resume of Client.trainer with which this average begins anew."""
+    """The argument resume of Client.trainer with which this average next begins anew."""
 
     _former: Mapping[str, Any] = {}
     """The attributes that the average has at the daemon. It keeps them until the caller gives others."""
@@ -336,6 +336,7 @@ class Registered(Pushed):
         before = self._trainer
         self._calls = calls
         self._register(start, updates, self._replacing)
+        self._replacing = "never"
         before.close()
         if seed is not None:
             self._seed(seed, updates=updates, step=updates, calls=calls)

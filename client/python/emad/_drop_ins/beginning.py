@@ -35,7 +35,7 @@ from typing import Any
 import torch
 
 from .. import _abi
-from .._errors import Error, ManifestError, ProfileError
+from .._errors import ArgumentError, Error, ManifestError, ProfileError
 from .._models.modules import canonical_name
 from .._models.optimizers import (
     call_before_steps_of_any,
@@ -295,7 +295,10 @@ def begin_changed(average: Any, optimizers: list[Any]) -> bool:
     if not optimizers or any(map(has_made_steps, optimizers)):
         return False
     farewell = aside.farewell(average)
-    average._register(tensors, 0, "anew")
+    try:
+        average._register(tensors, 0, "anew")
+    except ArgumentError:  # an earlier daemon sets no average aside
+        return False
     _log.warning(
         "'%s': a new training begins, for %s: that one %s; after that, resume='adapt' goes on with what both have",
         average.name, _difference(here, there), farewell,

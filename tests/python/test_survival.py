@@ -266,6 +266,14 @@ if how == "raise":
 """
 
 
+def test_a_reader_adds_nothing_to_the_finalizers_that_python_goes_through_at_its_end(client, name, monkeypatch):
+    """If another thread adds one meanwhile, Python runs none of them, and trainers stay open."""
+    with client.trainer(name, {"w": torch.ones(2)}, profiles={"ema": "yolo"}):
+        monkeypatch.delattr("weakref.finalize")
+        with emad.Client(client.url, WAIT_SECONDS) as reader, reader.view(name) as view:
+            assert view["w"].sum() == 2
+
+
 @pytest.mark.long
 def test_the_interpreter_may_end_while_a_push_is_under_way(run_python, name):
     done = run_python(EXIT_UNDER_LOAD, name)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 import weakref
 from collections.abc import Callable
@@ -15,6 +16,7 @@ class Closes(Protocol):
 
 
 _called: set[int] = set()  # threads of the library that are in a Python function now
+_owners: dict[object, weakref.ref[object]] = {}  # of close_unless_program_ends: a reference calls nothing unless somebody holds it
 
 
 def called_by_library(function: Callable[..., int]) -> Callable[..., int]:
@@ -41,6 +43,21 @@ def close_with(owner: object, close: Callable[..., None], *arguments: Any) -> we
     takes the process down with SIGABRT.
     """
     return weakref.finalize(owner, _close, close, arguments)
+
+
+def close_unless_program_ends(owner: object, close: Callable[..., object], *arguments: Any) -> Callable[[], None]:
+    """Closes once: when the result is called, or the owner is collected. At the end of the program other threads may still use it.
+
+    This is no weakref.finalize, because those threads may open and close such things meanwhile. Python would then skip all finalizers.
+    """
+    key, owners, is_finalizing = object(), _owners, sys.is_finalizing  # the module loses its names when the interpreter ends
+
+    def end(_reference: object = None) -> None:
+        if not is_finalizing() and owners.pop(key, None) is not None:
+            close(*arguments)
+
+    owners[key] = weakref.ref(owner, end)
+    return end
 
 
 def _close(close: Callable[..., None], arguments: tuple[Any, ...]) -> None:

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from . import _library
 from ._abi import CClientOptions, CDaemon, CRange, CViewInfo
 from ._arguments import count_number, step_number
-from ._closing import Closes
+from ._closing import Closes, close_unless_program_ends
 from ._errors import ClosedError
 from ._library import in_slices, milliseconds
 
@@ -51,8 +51,7 @@ class Handle:
 
     def __init__(self, library: ctypes.CDLL, pointer: c_void_p):
         self.pointer = pointer
-        self.close = weakref.finalize(self, library.emad_client_close, pointer)
-        self.close.atexit = False  # other threads may be using it; the end of the process closes it
+        self.close = close_unless_program_ends(self, library.emad_client_close, pointer)
 
 
 class Connection:

@@ -30,6 +30,7 @@ from typing import Any, Callable, Dict, Iterator, List, NamedTuple, Optional, Tu
 from . import _library, _scores
 from ._abi import EMAD_EREVOKED, CElements, CViewInfo, CViewOptions, CViewTensor
 from ._arguments import step_number
+from ._closing import close_unless_program_ends
 from ._connection import Connection
 from ._errors import ClosedError, CorruptError, ManifestError, RevokedError
 from ._library import in_slices, milliseconds
@@ -103,8 +104,7 @@ class View(Mapping):
         self._library = _library.load()
         self._lock = threading.Lock()
         self._held = _Held(model)
-        self._finalizer = weakref.finalize(self, _close, self._library, handle, client._handle, self._held)
-        self._finalizer.atexit = False  # other threads may be reading; the end of the process ends the lease
+        self._finalizer = close_unless_program_ends(self, _close, self._library, handle, client._handle, self._held)
         self._handle: Optional[c_void_p] = handle
         self._checked = False
         self._entries: Optional[Dict[str, _Entry]] = None

@@ -49,8 +49,8 @@ class Training:
             self.ema.update(self.model)
 
     def train_until_found(self):
-        """Trains until the next daemon has registered the model again."""
-        while self.ema._trainer.info().restart_count == 0:
+        """Trains until the next daemon has registered the model again, and the training has heard of it."""
+        while self.ema._trainer._restart_count == 0:
             self.train()
             self.ema.fence()
 

@@ -474,9 +474,9 @@ def test_a_daemon_that_comes_back_does_not_begin_the_average_anew(own_daemon, na
         client.checkpoint(name)
         own_daemon.kill()
         own_daemon.start()
-        with pytest.warns(RuntimeWarning, match="had lost"):
+        with pytest.warns(RuntimeWarning, match="had lost"):  # noqa: PT031  # the flush tells what the steps were too quick for
             script.train(6, 8)
-        script.ema.flush()
+            script.ema.flush()
         assert script.ema.updates == 8
         assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 

@@ -15,7 +15,7 @@ from conftest import WAIT_SECONDS, DaemonProcess, stand_still
 from emad._drop_ins import names
 from emad._models import optimizers
 from ports import free_port
-from users_script import HALF, Script, said, same, whole
+from users_script import HALF, Script, bring_back, said, same, whole
 
 TELLS_OF_STEPS = pytest.mark.skipif(optimizers._register is None, reason="this PyTorch does not tell which optimizer makes a step")
 
@@ -291,7 +291,7 @@ def test_a_cell_that_is_run_again_with_another_width_begins_anew(client, name, c
         ema.update(model)
         assert ema.updates == 1
     assert "'weight' of the model is [3, 5], and [3, 4] in the average: that one is set aside" in said(caplog)
-    client.rollback(name, aside=True)
+    bring_back(client, name)
     with client.view(name) as view:
         assert view.step == 8 and same(average, view.state_dict())
 
@@ -306,7 +306,7 @@ def test_a_cell_that_is_run_again_with_other_schedules_begins_anew(client, name,
     script.train(1, 12)
     assert same(script.end(), whole(client, name, optimizer=optimizer, **options))
     assert len(caplog.records) == 1 and "a new training begins" in said(caplog)
-    client.rollback(name, aside=True)
+    bring_back(client, name)
     with client.view(name) as view:
         assert view.step == 8 and same(average, view.state_dict())
 
@@ -399,7 +399,7 @@ def test_the_former_average_takes_no_weights_while_there_is_no_room_for_the_new_
     script.train(2, 5)
     assert refused == ["anew"] * 2 and script.ema.updates == 4
     script.end()
-    client.rollback(name, aside=True)
+    bring_back(client, name)
     with client.view(name) as view:
         assert view.step == 8 and same(average, view.state_dict())
 

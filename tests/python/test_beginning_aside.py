@@ -9,7 +9,7 @@ import emad
 import pytest
 import torch
 from conftest import BUILD
-from users_script import HALF, Script, said, same, whole
+from users_script import HALF, Script, bring_back, said, same, whole
 
 
 def test_a_training_that_ends_before_its_first_update_leaves_the_average_that_is_set_aside(client, name):
@@ -18,7 +18,7 @@ def test_a_training_that_ends_before_its_first_update_leaves_the_average_that_is
     average = script.end()
     for seed in (1, 2, 3):
         Script(client, name, seed=seed).end()
-    assert client.rollback(name, aside=True).step == 5
+    assert bring_back(client, name) == 5
     with client.view(name) as view:
         assert same(average, view.state_dict())
 
@@ -100,7 +100,7 @@ def test_a_loaded_state_keeps_its_scores_under_other_schedules(client, name, opt
     with client.view(name, best="accuracy") as view:
         assert view.step == 5 and same(state["ema"], view.state_dict())
     if last > 5:
-        assert client.rollback(name, aside=True).step == last
+        assert bring_back(client, name) == last
 
 
 def test_a_loaded_state_of_another_training_sets_the_average_aside_and_says_so(client, name, caplog):
@@ -114,7 +114,7 @@ def test_a_loaded_state_of_another_training_sets_the_average_aside_and_says_so(c
     script.ema.load_state_dict(state)
     assert same(script.end(), state["ema"])
     assert "that one, of step 5, with its scores, is set aside, and `emactl rollback" in said(caplog)
-    assert client.rollback(name, aside=True).step == 5
+    assert bring_back(client, name) == 5
 
 
 @pytest.mark.parametrize("optimizer", [torch.optim.Adam, torch.optim.SGD])
@@ -129,7 +129,7 @@ def test_an_average_that_a_reader_keeps_from_coming_back_stays_aside_and_is_name
     with client.view(name), pytest.warns(RuntimeWarning, match="cannot be brought back now.*is in use.*type `emactl rollback .* --aside`"):
         script.train(9, 9)
     script.end()
-    assert client.rollback(name, aside=True).step == 8
+    assert bring_back(client, name) == 8
 
 
 def test_training_goes_on_while_there_is_no_room_for_the_average_that_has_come_back(client, name, monkeypatch):
@@ -169,7 +169,7 @@ def test_rollback_aside_exchanges_the_average_and_the_one_set_aside(client, name
         assert json.loads(done.stdout)["step"] == (5 if average is first else 3)
         with client.view(name) as view:
             assert same(average, {key: value.clone() for key, value in view.state_dict().items()})
-    assert client.rollback(name, aside=True).step == 5
+    assert bring_back(client, name) == 5
     with pytest.raises(TypeError, match="a step, or aside"):
         client.rollback(name)
     with pytest.raises(emad.ArgumentError, match="no dry run"):

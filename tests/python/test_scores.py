@@ -11,6 +11,7 @@ import emad
 import numpy as np
 import pytest
 from conftest import WAIT_SECONDS, DaemonProcess, strace_works
+from users_script import bring_back
 
 PROFILES = {"ema": "constant:decay=0.5", "raw": "raw"}
 
@@ -377,7 +378,7 @@ def test_an_average_that_comes_back_has_its_own_best(own_daemon, reached, name):
         best = scored[-1]
         assert raw_value(reached, name, "accuracy") == (best, first + best)
     for expected in ((1, 201), (2, 302), (1, 201)):
-        reached.rollback(name, aside=True)
+        bring_back(reached, name)
         assert raw_value(reached, name, "accuracy") == expected
     own_daemon.kill()
     own_daemon.start()
@@ -428,9 +429,9 @@ def test_what_a_training_gave_up_comes_back_with_its_best(reached, trainer, name
             other.push(step, weights(step + 100), wait=True)
             score(reached, name, accuracy=step)
     assert raw_value(reached, name, "accuracy") == (5, 105)
-    reached.rollback(name, aside=True)
+    bring_back(reached, name)
     assert raw_value(reached, name, "accuracy") == (5, 5)
-    reached.rollback(name, aside=True)
+    bring_back(reached, name)
     assert raw_value(reached, name, "accuracy") == (5, 105)
 
 

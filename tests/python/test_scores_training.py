@@ -8,6 +8,7 @@ import pytest
 import torch
 from conftest import WAIT_SECONDS
 from emad.torch import AveragedModel, ExponentialMovingAverage, ModelEMA
+from users_script import bring_back
 
 
 def test_a_score_is_of_the_weights_that_the_model_has_in_the_block(client, name, model):
@@ -85,5 +86,5 @@ def test_a_training_that_loads_its_own_checkpoint_keeps_the_scores_up_to_there(o
         training.train(3, 11)
         assert scored()[:2] == ([1, 2, 3, 4, 5], 5)
         training.average.close()
-        client.rollback(name, aside=True)
+        bring_back(client, name)
         assert scored()[1] == 4

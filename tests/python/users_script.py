@@ -4,9 +4,11 @@ The average is the mean of the weights and the average before, so that every sna
 """
 
 import copy
+import time
 
 import emad.torch
 import torch
+from conftest import WAIT_SECONDS
 
 HALF = "constant:decay=0.5"
 
@@ -63,3 +65,14 @@ def whole(client, name, last=12, **options):
 
 def said(caplog):
     return " ".join(record.getMessage() for record in caplog.records)
+
+
+def bring_back(client, name):
+    """The step of the average that was set aside, which is in place now. The daemon may not have seen yet that a script has ended."""
+    due = time.monotonic() + WAIT_SECONDS
+    while True:
+        try:
+            return client.rollback(name, aside=True).step
+        except emad.BusyError:
+            if time.monotonic() >= due:
+                raise

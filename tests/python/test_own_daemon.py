@@ -347,6 +347,8 @@ def test_emactl_stop_ends_no_daemon_whose_averages_do_not_fit_on_the_disk(home: 
 
 
 def test_a_full_tmp_is_named_where_no_daemon_can_start(home: dict[str, str], emactl: Path) -> None:
+    if emactl.is_relative_to("/tmp"):
+        pytest.skip("the programs lie in /tmp, which this test hides")
     full = on_small_disk("/tmp", "head -c 16k /dev/zero >/tmp/full;")
     with tempfile.TemporaryDirectory(dir="/var/tmp") as state:
         command = [*full, emactl, "start"]

@@ -54,6 +54,15 @@ from ._sums import Part, Sum, merge, posthoc
 from ._tensors import Piece
 from ._trainer import FlushResult, PushResult, Trainer, TrainerInfo
 from ._view import View
+from ._warn import (
+    DaemonWarning,
+    EmadWarning,
+    MetricWarning,
+    ModelWarning,
+    PerformanceWarning,
+    ResumeWarning,
+    UsageWarning,
+)
 
 __version__ = "0.1.0"
 
@@ -66,6 +75,8 @@ __all__ = [
     "ClosedError",
     "CorruptError",
     "Daemon",
+    "DaemonWarning",
+    "EmadWarning",
     "Error",
     "ExistsError",
     "Exported",
@@ -76,18 +87,22 @@ __all__ = [
     "InternalError",
     "LimitError",
     "ManifestError",
+    "MetricWarning",
+    "ModelWarning",
     "NameError",
     "NoModelError",
     "NoProfileError",
     "NoVersionError",
     "OutOfMemoryError",
     "Part",
+    "PerformanceWarning",
     "Piece",
     "ProfileError",
     "ProtocolError",
     "Publisher",
     "PushResult",
     "RefusedError",
+    "ResumeWarning",
     "RevokedError",
     "RolledBack",
     "ScheduleError",
@@ -97,6 +112,7 @@ __all__ = [
     "TimeoutError",
     "Trainer",
     "TrainerInfo",
+    "UsageWarning",
     "VersionError",
     "View",
     "merge",

@@ -1,4 +1,4 @@
-"""Warnings that name the line of the caller's own program."""
+"""The package's warning classes, and warnings that name the line of the caller's own program."""
 
 from __future__ import annotations
 
@@ -6,9 +6,37 @@ import sys
 import warnings
 
 
-def warn(text: str) -> None:
+class EmadWarning(RuntimeWarning):
+    """Base class of all warnings of emad. Filter by class, as in ``warnings.simplefilter("error", emad.ResumeWarning)``."""
+
+
+class ResumeWarning(EmadWarning):
+    """A resume is not exact, or emad had to guess which run the weights belong to."""
+
+
+class DaemonWarning(EmadWarning):
+    """The daemon is unreachable or has rejected an update. Training continues."""
+
+
+class PerformanceWarning(EmadWarning):
+    """emad slows the training down, or takes more memory than it needs to."""
+
+
+class UsageWarning(EmadWarning):
+    """An argument or a call has no effect, or probably not the intended one."""
+
+
+class ModelWarning(EmadWarning):
+    """The model has changed, or has something that emad cannot average or save."""
+
+
+class MetricWarning(EmadWarning):
+    """A metric could not be read or stored, or emad had to guess its direction."""
+
+
+def warn(text: str, category: type[EmadWarning] = EmadWarning) -> None:
     """Names the innermost line that is neither in this package nor in PyTorch, which may have called it."""
     frame, level = sys._getframe(1), 2
     while frame.f_back is not None and frame.f_globals.get("__name__", "").partition(".")[0] in (__package__, "contextlib", "torch"):
         frame, level = frame.f_back, level + 1
-    warnings.warn(f"emad: {text}", RuntimeWarning, stacklevel=level)
+    warnings.warn(f"emad: {text}", category, stacklevel=level)

@@ -242,7 +242,8 @@ crash_jobs := crash:$(B)/tests/integration/test_crash \
 	$(failpoint_names:%=crash:$(B)/tests/integration/test_crash:--failpoints:build/failpoints/emad:%)
 soak_jobs := crash:$(B)/tests/integration/test_soak
 systemd_jobs := $(patsubst %,systemd:%,$(shell grep -l '^import machine' tests/systemd/*.py))
-marked = $(shell grep -l 'pytest\.mark\.$(1)\b' $(wildcard tests/python/test_*.py))
+python_tests := $(filter-out tests/python/integrations/%,$(wildcard tests/python/*/test_*.py))
+marked = $(shell grep -l 'pytest\.mark\.$(1)\b' $(python_tests))
 # Several pytests that share these files out.
 shares = $(foreach n,$(shell seq $$((2 * $(JOBS))) | head -n 8),share:$(subst $(space),:,$(strip $(1))))
 kill_jobs := $(patsubst %,share:%,$(call marked,kill))
@@ -251,7 +252,7 @@ faults_programs := $(patsubst %.c,$(B)/%,$(shell grep -l '"tests/unit/sweep.h"' 
 faults_longest := %/test_service_recovery %/test_power_cut
 # The longest Python test runs in two processes.
 faults_jobs := $(patsubst %,faults:%,$(filter $(faults_longest),$(faults_programs))) \
-	$(foreach k,once forever,share:tests/python/test_scarce_memory.py:-k:$(k)) \
+	$(foreach k,once forever,share:tests/python/faults/test_scarce_memory.py:-k:$(k)) \
 	$(patsubst %,share:%:-m:sweep,$(filter-out %/test_scarce_memory.py,$(call marked,sweep))) \
 	$(patsubst %,faults:%,$(filter-out $(faults_longest),$(faults_programs)))
 faults_needs := $(faults_programs) $(scarce_programs)
@@ -259,7 +260,7 @@ network_jobs := $(patsubst %,python:%,$(call marked,network))
 # Files that have a target of their own run there.
 long_jobs := $(call shares,$(filter-out $(call marked,kill) $(call marked,network),$(call marked,long)) -m long)
 stop_jobs := integration:$(B)/tests/integration/test_stop
-python_files := $(if $(USES),$(shell grep -l '$(USES)' tests/python/test_*.py),$(wildcard tests/python/test_*.py))
+python_files := $(if $(USES),$(shell grep -l '$(USES)' $(python_tests)),$(python_tests))
 python_jobs := $(call shares,$(python_files))
 integrations_jobs := $(patsubst %,share:%,$(wildcard tests/python/integrations/test_*.py))
 lint_jobs := $(patsubst %,lint:%,$(filter-out %/lint.py,$(wildcard tests/lint/*.py)))

@@ -25,7 +25,7 @@ average=$(cat <<-'END'
 END
 )
 
-python_tests=$(printf ' tests/python/test_%s.py' client push view model_ema equality drop_ins drop_ins_averaged_model own_daemon)
+python_tests=$(printf ' tests/python/%s.py' api/test_{client,push,view,own_daemon} ema/test_{model_ema,equality,drop_ins,drop_ins_averaged_model})
 
 oldest=build/distributions/glibc-2.28
 systems=(glibc-2.28 bookworm trixie)

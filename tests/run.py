@@ -26,7 +26,7 @@ import tempfile
 import threading
 import time
 
-from python.warm_python import warm_python
+from python.support.warm_python import warm_python
 
 # Kinds of programs, and whether one has the machine for itself.
 KINDS = {

@@ -17,7 +17,7 @@ import torch
 
 from stand import BUILD, ROOT, WAIT_SECONDS, Daemon, Goal, Pushed, Row, compared, seconds_of, tensors
 
-sys.path.append(str(ROOT / "tests" / "python"))
+sys.path += [str(ROOT / "tests" / "python"), str(ROOT / "tests" / "python" / "support")]
 
 from ports import free_port  # noqa: E402
 

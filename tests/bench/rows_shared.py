@@ -14,7 +14,7 @@ import emad
 import torch
 from stand import ROOT, Daemon, Row, compared, rounds
 
-sys.path.append(str(ROOT / "tests" / "python"))
+sys.path += [str(ROOT / "tests" / "python"), str(ROOT / "tests" / "python" / "support")]
 
 from users import as_user
 
@@ -56,7 +56,7 @@ class Trainings:
 
 @contextlib.contextmanager
 def greedy(daemon: Daemon) -> Iterator[None]:
-    program = Path(ROOT, "tests", "python", "greedy.py")
+    program = Path(ROOT, "tests", "python", "support", "greedy.py")
     with subprocess.Popen([sys.executable, program, daemon.folder, str(GREEDY)], stdout=subprocess.PIPE) as process:
         try:
             if process.stdout is None or process.stdout.readline() != b"full\n":

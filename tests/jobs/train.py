@@ -19,6 +19,6 @@ for _ in range(10):
 with ema.average_parameters(model):
     sys.stdout.write(f"updates: {ema.updates}\n")  # in one piece, for two ranks write to the same file
 torch.distributed.destroy_process_group()
-# PyTorch may abort a rank while its interpreter ends (see tests/python/warm_python.py), and torchrun then kills the other one.
+# PyTorch may abort a rank while its interpreter ends (see tests/python/support/warm_python.py), and torchrun then kills the other one.
 sys.stdout.flush()
 os._exit(0)

@@ -22,12 +22,18 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = ROOT / "client" / "python"
+TESTS = ROOT / "tests" / "python"
+SUPPORT = TESTS / "support"
+# Tests import helpers, and each other, by file name alone, so file names are unique across the folders.
+FOLDERS = sorted({str(file.parent) for file in TESTS.glob("*/test_*.py")} | {str(SUPPORT)})
+# The PYTHONPATH of a child process that imports the same.
+IMPORT_PATH = os.pathsep.join([str(PACKAGE), str(TESTS), *FOLDERS])
 BUILD = ROOT / "build" / os.environ.get("BUILD", "release")
 # How long a test waits for what must come: so long that only what never comes is late. With less time a test would fail because
 # the machine is slow or busy.
 WAIT_SECONDS = 240
 
-sys.path.insert(0, str(PACKAGE))
+sys.path[:0] = [str(PACKAGE), *FOLDERS]
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # the models are small, and torch's threads wait busily for each other
 
 import emad
@@ -398,10 +404,9 @@ def run_python(daemon):
     """Runs a program with the package on its path and the daemon in EMAD_SOCKET; returns the finished process."""
 
     def run(program: str, *arguments: str, timeout: float = WAIT_SECONDS, python: str = sys.executable, **environment: str):
-        paths = [str(PACKAGE), str(Path(__file__).parent)]
         return subprocess.run(
             [python, "-c", program, *arguments],
-            env={**os.environ, "PYTHONPATH": os.pathsep.join(paths), "EMAD_SOCKET": daemon.url, **environment},
+            env={**os.environ, "PYTHONPATH": IMPORT_PATH, "EMAD_SOCKET": daemon.url, **environment},
             capture_output=True,
             text=True,
             timeout=timeout,

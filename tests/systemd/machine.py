@@ -11,7 +11,7 @@ import tempfile
 import time
 
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
-sys.path += [os.path.join(ROOT, "tests"), os.path.join(ROOT, "tests/python")]
+sys.path += [os.path.join(ROOT, "tests"), os.path.join(ROOT, "tests/python"), os.path.join(ROOT, "tests/python/support")]
 from run_suite import run_suite
 
 BUILD = os.environ.get("BUILD", "release")

@@ -10,11 +10,11 @@ from typing import Any
 
 import emad
 import pytest
-from conftest import PACKAGE
+from conftest import IMPORT_PATH
 from pages import examples
 
 TESTED = Path(sys.prefix) / "tested"  # tests/setup.sh gets them
-FOLDERS = os.pathsep.join(map(str, (PACKAGE, Path(__file__).parent, Path(__file__).parents[1], TESTED)))
+FOLDERS = os.pathsep.join([IMPORT_PATH, str(TESTED)])
 
 CASES = {
     "pytorch": ("pytorch-*/test/optim", ["test_swa_utils.py"]),

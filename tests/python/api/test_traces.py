@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 import torch
 
-RECORDED = json.loads((Path(__file__).parents[1] / "vectors" / "reference_traces.json").read_text())
+RECORDED = json.loads((Path(__file__).parents[2] / "vectors" / "reference_traces.json").read_text())
 TRACES = {trace: recorded for trace, recorded in RECORDED.items() if "trace" in recorded}
 
 # trace: (profile, steps per call)

@@ -8,14 +8,12 @@ bit, the average of the whole tensors that the ranks had. `make check-kill` kill
 from __future__ import annotations
 
 import multiprocessing
-import os
 import time
-from pathlib import Path
 
 import emad
 import pytest
 import torch
-from conftest import PACKAGE, SWEEPS_WHOLE, WAIT_SECONDS, DaemonProcess, chance
+from conftest import IMPORT_PATH, SWEEPS_WHOLE, WAIT_SECONDS, DaemonProcess, chance
 from ranks import need_dcp, need_gloo
 
 pytestmark = [pytest.mark.kill, need_gloo, need_dcp]
@@ -86,7 +84,7 @@ def test_the_average_of_killed_ranks_goes_on(own_daemon, tmp_path, monkeypatch):
 
     folder, random = killed_ranks.Folder(tmp_path), chance()
     # Ranks are forked from a process that has imported torch, and finds what it is to import in this variable alone.
-    monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(PACKAGE), str(Path(__file__).parent)]))
+    monkeypatch.setenv("PYTHONPATH", IMPORT_PATH)
     processes = multiprocessing.get_context("forkserver")
     processes.set_forkserver_preload(["killed_ranks"])
     folder.put("first", killed_ranks.Net().state_dict())

@@ -582,7 +582,7 @@ ema._device.drain = interrupted
 
 @pytest.mark.long
 def test_the_measurement_for_gpus_runs(device):
-    program = Path(__file__).parents[1] / "bench" / "measure_gpu.py"
+    program = Path(__file__).parents[2] / "bench" / "measure_gpu.py"
     small = ["--device", "simulated", "--parameters", "1e4", "--tensors", "10", "--seconds", "0.01"]
     done = subprocess.run([warm_python(), program, *small], check=False, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr

@@ -44,7 +44,7 @@ COMMANDS = (
     "publish",
     "apply",
 )
-ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
+ROOT = os.path.abspath(os.path.join(__file__, "../../../.."))
 INFINITY, NAN = struct.pack("<f", math.inf), struct.pack("<f", math.nan)
 
 

@@ -6,12 +6,11 @@ import contextlib
 import multiprocessing
 import os
 import time
-from pathlib import Path
 from typing import NamedTuple
 from unittest import mock
 
 import told_rank
-from conftest import PACKAGE, WAIT_SECONDS
+from conftest import IMPORT_PATH, WAIT_SECONDS
 from nodes import Host
 from ports import free_port
 
@@ -78,9 +77,8 @@ def told_ranks():
             rank.end()
         return ranks
 
-    path = os.pathsep.join([str(PACKAGE), str(Path(__file__).parent)])
     try:
-        with mock.patch.dict(os.environ, PYTHONPATH=path):
+        with mock.patch.dict(os.environ, PYTHONPATH=IMPORT_PATH):
             yield ranks_of
     finally:
         for rank in begun:

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import math
 import warnings
-from pathlib import Path
 
 import emad
 import pytest
-from conftest import WAIT_SECONDS
+from conftest import SUPPORT, WAIT_SECONDS
 from nodes import HERE, running_nodes
 from ranks import need_gloo, run_ranks
 from told_ranks import do_all, told_ranks, wait_for
@@ -202,7 +201,7 @@ def test_all_ranks_hear_once_that_another_training_asks_for_their_name(begin, tm
 
 def run_script(nodes, name, *options, world=2):
     """What each rank of nodes_script.py says, in lines."""
-    script = Path(__file__).with_name("nodes_script.py")
+    script = SUPPORT / "nodes_script.py"
     return [text.splitlines() for text in run_ranks(None, [script, name, *options], world=world, nodes=nodes)]
 
 

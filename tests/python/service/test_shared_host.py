@@ -13,7 +13,7 @@ from pathlib import Path
 import emad
 import numpy as np
 import pytest
-from conftest import HTTP_SETTINGS, WAIT_SECONDS, DaemonProcess, port_of
+from conftest import HTTP_SETTINGS, SUPPORT, WAIT_SECONDS, DaemonProcess, port_of
 from ports import free_port
 from users import ALICE, BOB, CAROL, Accounts, User, as_user, needs_root
 from wire import Peer, frame, message, pack
@@ -223,7 +223,7 @@ def test_one_greedy_user_stops_no_training_of_sixty_three_others(start, place):
     daemon = start("[access]\nsocket-mode=0666\n[limits]\nconnections-max=1024\nwaiting-max=1024\nlease-min=100ms\n"
                    "receiving-max=128M\nreplies-max=64M\nmodels-max-per-user=8\n")
     uids, steps = range(3000, 3063), 5
-    with subprocess.Popen([sys.executable, Path(__file__).with_name("greedy.py"), place, str(BOB)], stdout=subprocess.PIPE) as greedy:
+    with subprocess.Popen([sys.executable, SUPPORT / "greedy.py", place, str(BOB)], stdout=subprocess.PIPE) as greedy:
         try:
             assert greedy.stdout.readline() == b"full\n"
             trainers = {}

@@ -1,9 +1,8 @@
 """Models that several processes hold together: sharded.py is what each of them runs."""
 
-from pathlib import Path
 
 import pytest
-from conftest import sampled
+from conftest import SUPPORT, sampled
 from nodes import running_nodes
 from ranks import need_dcp, need_gloo, run_ranks
 
@@ -25,7 +24,7 @@ NODES_LAYOUTS = [
 
 def check(layouts, daemon=None, **options):
     # In one group of processes: each has to import torch.
-    said = run_ranks(daemon, [Path(__file__).with_name("sharded.py"), *layouts], **options)
+    said = run_ranks(daemon, [SUPPORT / "sharded.py", *layouts], **options)
     assert [line for line in said[0].splitlines() if line in layouts] == layouts
 
 

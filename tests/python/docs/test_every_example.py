@@ -10,42 +10,42 @@ from pages import ROOT
 RUN_BY = {
     "README.md": {
         "tests/bare/readme.sh": ["emad", "Install"],
-        "tests/python/test_readme.py": ["Use", "Read", "Schedule and commands"],
-        "tests/python/test_wheel.py": ["Other ways to install"],
+        "tests/python/docs/test_readme.py": ["Use", "Read", "Schedule and commands"],
+        "tests/python/release/test_wheel.py": ["Other ways to install"],
         "tests/systemd/guide.py": ["One daemon for everybody on a host"],
     },
     "client/README.md": {
-        "tests/python/test_pages.py": [
+        "tests/python/docs/test_pages.py": [
             "Average", "Checkpoint", "Evaluate", "Evaluate beside the training", "Export", "Look", "Score",
         ],
     },
     "client/TRAINING.md": {
-        "tests/python/test_pages.py": ["Weights on a CPU", "Updates that count more", "Your own daemon"],
+        "tests/python/docs/test_pages.py": ["Weights on a CPU", "Updates that count more", "Your own daemon"],
     },
     "client/PROFILES.md": {
-        "tests/python/test_pages.py": ["With ModelEMA"],
-        "tests/python/test_readme.py": ["A trainer of your own", "Change profiles", "Change the model", "Start from a file"],
+        "tests/python/docs/test_pages.py": ["With ModelEMA"],
+        "tests/python/docs/test_readme.py": ["A trainer of your own", "Change profiles", "Change the model", "Start from a file"],
     },
     "client/READING.md": {
-        "tests/python/test_pages.py": [
+        "tests/python/docs/test_pages.py": [
             "From Python", "From the shell", "The best version", "Is the average better than the weights?", "Compare, combine, check",
         ],
         "tests/python/integrations/test_lm_eval.py": ["Hugging Face models"],
-        "tests/python/integrations/test_pages.py": ["Adapters"],
+        "tests/python/integrations/test_framework_pages.py": ["Adapters"],
     },
     "client/HOSTS.md": {
-        "tests/python/test_torchrun.py": [
+        "tests/python/distributed/test_torchrun.py": [
             "Several processes", "One daemon for several hosts", "A daemon on each host", "Read from another host",
         ],
-        "tests/python/test_pages.py": ["Several processes", "A daemon on each host", "Push the parts yourself"],
+        "tests/python/docs/test_pages.py": ["Several processes", "A daemon on each host", "Push the parts yourself"],
     },
     "client/LIBRARIES.md": {
-        "tests/python/integrations/test_pages.py": ["Lightning", "Hugging Face's Trainer", "Accelerate"],
+        "tests/python/integrations/test_framework_pages.py": ["Lightning", "Hugging Face's Trainer", "Accelerate"],
         "tests/python/integrations/test_own_tests.py": ["timm"],
-        "tests/python/test_pages.py": ["Take an average along"],
+        "tests/python/docs/test_pages.py": ["Take an average along"],
     },
     "client/ENGINES.md": {
-        "tests/python/test_hugging_face.py": ["On the same host", "On other hosts", "From a training script"],
+        "tests/python/files/test_hugging_face.py": ["On the same host", "On other hosts", "From a training script"],
     },
     "client/TROUBLESHOOTING.md": {},
     "systemd/README.md": {
@@ -53,10 +53,10 @@ RUN_BY = {
         "tests/systemd/hosts.py": ["Connect other machines"],
         "tests/jobs/slurm.sh": ["Slurm, Kubernetes, containers"],
         "tests/jobs/container.sh": ["Slurm, Kubernetes, containers"],
-        "tests/python/test_pages.py": ["Settings", "Restore an older average", "HTTP: metrics, a page, downloads"],
+        "tests/python/docs/test_pages.py": ["Settings", "Restore an older average", "HTTP: metrics, a page, downloads"],
     },
-    "proto/PROTOCOL.md": {"tests/python/test_pages.py": ["A client in ten messages"]},
-    "proto/SCHEDULES.md": {"tests/python/test_pages.py": ["Writing one"]},
+    "proto/PROTOCOL.md": {"tests/python/docs/test_pages.py": ["A client in ten messages"]},
+    "proto/SCHEDULES.md": {"tests/python/docs/test_pages.py": ["Writing one"]},
     "daemon/README.md": {},
 }
 COMMANDS_OF_TESTS = ("tests/README.md", "tests/bench/RESULTS.md")

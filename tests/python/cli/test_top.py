@@ -19,7 +19,7 @@ from conftest import WAIT_SECONDS, DaemonProcess, begin_on_terminal
 numpy = pytest.importorskip("numpy")
 emad = pytest.importorskip("emad")
 
-COMPLETION = Path(__file__).resolve().parents[2] / "client" / "emactl" / "completion"
+COMPLETION = Path(__file__).resolve().parents[3] / "client" / "emactl" / "completion"
 
 
 @pytest.fixture(scope="module")

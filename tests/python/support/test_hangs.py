@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from conftest import PACKAGE, WAIT_SECONDS
+from conftest import IMPORT_PATH, WAIT_SECONDS
 
 HANGING = """
 import conftest, threading, time
@@ -36,7 +36,7 @@ def test_hanging():
 def test_what_hangs_is_ended(tmp_path: Path, limit: str, waits: str, says: str) -> None:
     (tmp_path / "test_hanging.py").write_text(HANGING.format(limit=limit, waits=waits))
     environment = {key: value for key, value in os.environ.items() if not key.startswith("EMAD_TEST_")}
-    environment["PYTHONPATH"] = f"{Path(__file__).parent}:{PACKAGE}"
+    environment["PYTHONPATH"] = IMPORT_PATH
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-p", "conftest", "-p", "no:cacheprovider", "test_hanging.py"],
         cwd=tmp_path, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=WAIT_SECONDS, check=False,

@@ -4,9 +4,9 @@
 #include "client/emad.h"
 
 #include "client/connection/error.h"
-#include "proto/limits.h"
-#include "proto/quantity.h"
-#include "proto/schedule_text.h"
+#include "proto/schedule/schedule_text.h"
+#include "proto/util/quantity.h"
+#include "proto/wire/limits.h"
 
 static int parse(enum quantity kind, const char *text, const char *wanted, uint64_t *ret_value)
 {

@@ -12,14 +12,14 @@
 #include "daemon/core/common/turns.h"
 #include "daemon/core/config/config.h"
 #include "daemon/core/http/web.h"
-#include "daemon/core/service.h"
+#include "daemon/core/service/service.h"
 #include "daemon/daemon_log.h"
 #include "daemon/io/runtime.h"
 #include "daemon/io/systemd.h"
 #include "daemon/io/waker.h"
 #include "daemon/network_files.h"
 #include "daemon/options.h"
-#include "proto/status.h"
+#include "proto/wire/status.h"
 
 enum { SIGNALS_WARNING_COUNT = 3 };
 

@@ -6,7 +6,7 @@
 #include "daemon/io/log.h"
 #include "daemon/io/log_writer.h"
 #include "daemon/io/systemd.h"
-#include "proto/status.h"
+#include "proto/wire/status.h"
 
 enum {
 	SETTLE_MS_MAX = 200,    /* to wait for the log before the daemon says that it is ready */

@@ -6,10 +6,10 @@
 #include <sys/random.h>
 
 #include "daemon/io/attach.h"
-#include "daemon/io/disk/files.h"
 #include "daemon/io/memory/memory.h"
 #include "daemon/io/network/transport.h"
 #include "daemon/io/process.h"
+#include "daemon/io/store/files.h"
 #include "daemon/io/workers.h"
 #include "daemon/time_now.h"
 

@@ -18,7 +18,7 @@
 #include "daemon/daemon.h"
 #include "daemon/network_files.h"
 #include "daemon/options.h"
-#include "proto/limits.h"
+#include "proto/wire/limits.h"
 
 enum {
 	MALLOC_MAPPED_BYTES = CHUNK_BYTES_MAX + 64 * 1024, /* larger blocks get a mapping of their own */

@@ -6,7 +6,7 @@
 
 #include "daemon/core/config/config.h"
 #include "daemon/core/config/tokens.h"
-#include "proto/status.h"
+#include "proto/wire/status.h"
 
 struct network_files {
 	struct tokens tokens;

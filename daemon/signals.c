@@ -9,7 +9,7 @@
 #include <string.h>
 
 #include "daemon/deadline.h"
-#include "daemon/io/disk/files.h"
+#include "daemon/io/store/files.h"
 #include "daemon/io/users_file.h"
 #include "daemon/reload.h"
 #include "daemon/time_now.h"

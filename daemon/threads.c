@@ -11,11 +11,11 @@
 #include <string.h>
 
 #include "daemon/io/common/thread_room.h"
-#include "daemon/io/disk/files.h"
 #include "daemon/io/http/http.h"
 #include "daemon/io/jobs.h"
 #include "daemon/io/memory/memory.h"
 #include "daemon/io/network/transport.h"
+#include "daemon/io/store/files.h"
 #include "daemon/io/workers.h"
 #include "daemon/time_now.h"
 

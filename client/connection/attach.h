@@ -2,7 +2,7 @@
  * The attach socket: the daemon's AF_UNIX SOCK_SEQPACKET listener, which passes file descriptors and ends what belongs
  * to a connection when the connection ends (a lease, a trainer's claim on its stages).
  *
- * One datagram is one message (proto/message.h). A connection is a file descriptor, which attach_close ends. Used by
+ * One datagram is one message (proto/wire/message.h). A connection is a file descriptor, which attach_close ends. Used by
  * one thread at a time.
  */
 #pragma once
@@ -11,9 +11,9 @@
 #include <stddef.h>
 #include <stdint.h>
 
-#include "proto/limits.h"
-#include "proto/message.h"
-#include "proto/status.h"
+#include "proto/wire/limits.h"
+#include "proto/wire/message.h"
+#include "proto/wire/status.h"
 
 enum { ATTACH_REPLY_BYTES_MAX = MESSAGE_PREFIX_BYTES + MESSAGE_HEADER_BYTES_MAX };
 

@@ -6,7 +6,7 @@
 #include "client/connection/attach.h"
 #include "client/connection/daemon_start.h"
 #include "client/connection/wait.h"
-#include "proto/name.h"
+#include "proto/util/name.h"
 
 #include <assert.h>
 #include <errno.h>

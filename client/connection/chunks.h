@@ -10,7 +10,7 @@
 #include <stdint.h>
 
 #include "client/connection/client.h"
-#include "proto/limits.h"
+#include "proto/wire/limits.h"
 
 struct chunks {
 	struct emad_client *client; /* borrowed, like context */

@@ -11,8 +11,8 @@
 #include "client/emad.h"
 #include "client/connection/credentials.h"
 #include "client/connection/link.h"
-#include "proto/message.h"
-#include "proto/status.h"
+#include "proto/wire/message.h"
+#include "proto/wire/status.h"
 
 struct emad_client {
 	pid_t pid;         /* the process that opened it; no other may use it */

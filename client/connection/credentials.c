@@ -10,7 +10,7 @@
 #include <string.h>
 #include <unistd.h>
 
-#include "proto/typed.h"
+#include "proto/util/typed.h"
 
 enum { FILE_BYTES_MAX = 1024 * 1024 };
 

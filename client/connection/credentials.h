@@ -5,7 +5,7 @@
 #pragma once
 
 #include "client/emad.h"
-#include "proto/status.h"
+#include "proto/wire/status.h"
 
 struct credentials {
 	char *token;       /* owned, as all; NULL: none */

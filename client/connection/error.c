@@ -6,8 +6,8 @@
 #include "client/connection/error.h"
 
 #include "client/emad.h"
-#include "proto/dtype.h"
-#include "proto/message.h"
+#include "proto/tensor/dtype.h"
+#include "proto/wire/message.h"
 
 #include <stdio.h>
 #include <stdlib.h>

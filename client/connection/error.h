@@ -6,7 +6,7 @@
  */
 #pragma once
 
-#include "proto/status.h"
+#include "proto/wire/status.h"
 
 /* Keeps the sentence when code is a failure (status_text(code) when reason is empty) and returns code. */
 int error_report(int code, const struct reason *reason);

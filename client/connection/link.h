@@ -1,7 +1,7 @@
 /*
  * The link: requests to the daemon over NNG's streams. Only the link's own files know NNG.
  *
- * It speaks REQ of the scalability protocols by itself (proto/sp.h) instead of using an nng_req0 socket, because NNG
+ * It speaks REQ of the scalability protocols by itself (proto/wire/sp.h) instead of using an nng_req0 socket, because NNG
  * 1.5.2 can hang for ever in the background when a req socket's peer dies, and then neither reconnects nor closes. A
  * call takes a connection that rests, or makes one, has it for itself until the answer is there, and puts it back: so
  * calls of several threads are under way at once, and no thread waits in the background.
@@ -17,7 +17,7 @@
 #include <stddef.h>
 #include <stdint.h>
 
-#include "proto/status.h"
+#include "proto/wire/status.h"
 
 enum { LINK_GRACE_MS = 2000 }; /* longer than a restart of the daemon takes */
 

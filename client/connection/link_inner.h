@@ -12,8 +12,8 @@
 #include <stdint.h>
 
 #include "client/connection/link.h"
-#include "proto/sp.h"
-#include "proto/status.h"
+#include "proto/wire/sp.h"
+#include "proto/wire/status.h"
 
 struct credentials;
 

@@ -3,8 +3,8 @@
  */
 #include "client/connection/link_inner.h"
 
-#include "proto/limits.h"
-#include "proto/message.h"
+#include "proto/wire/limits.h"
+#include "proto/wire/message.h"
 
 #include <stdlib.h>
 #include <string.h>

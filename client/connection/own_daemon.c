@@ -15,7 +15,7 @@
 #include <time.h>
 #include <unistd.h>
 
-#include "proto/users_file.h"
+#include "proto/wire/users_file.h"
 
 #define SYSTEM_DIRECTORY "/run/emad"
 

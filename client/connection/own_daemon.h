@@ -2,7 +2,7 @@
  * The user's own daemon, for hosts without a system daemon: where it is, and which processes use it.
  *
  * There is one daemon for each state directory, so that all processes that mean the same averages share it. Each process holds a
- * lock (proto/users_file.h) until it ends. After the last process the daemon ends, too.
+ * lock (proto/wire/users_file.h) until it ends. After the last process the daemon ends, too.
  */
 #pragma once
 
@@ -10,7 +10,7 @@
 #include <stdbool.h>
 #include <sys/types.h>
 
-#include "proto/status.h"
+#include "proto/wire/status.h"
 
 struct own_daemon {
 	char state_dir[PATH_MAX]; /* EMAD_STATE_DIR, else $XDG_STATE_HOME/emad, else ~/.local/state/emad */

@@ -4,7 +4,7 @@
 #include "client/connection/url.h"
 
 #include "client/connection/own_daemon.h"
-#include "proto/typed.h"
+#include "proto/util/typed.h"
 
 #include <ctype.h>
 #include <stdbool.h>

@@ -6,7 +6,7 @@
 #include "client/emactl/commands/top_rows.h"
 #include "client/emactl/requests/fields.h"
 #include "client/emactl/tensors/model_or_file.h"
-#include "proto/schedule.h"
+#include "proto/schedule/schedule.h"
 
 #include <stdio.h>
 #include <string.h>

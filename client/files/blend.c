@@ -12,9 +12,9 @@
 #include "client/files/file_layout.h"
 #include "client/files/input_file.h"
 #include "client/files/output_file.h"
-#include "proto/convert.h"
-#include "proto/nonfinite.h"
-#include "proto/sentence.h"
+#include "proto/tensor/convert.h"
+#include "proto/tensor/nonfinite.h"
+#include "proto/util/sentence.h"
 
 #include <assert.h>
 #include <errno.h>

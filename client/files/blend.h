@@ -10,9 +10,9 @@
 #include <stdint.h>
 
 #include "client/emad.h"
-#include "proto/dtype.h"
-#include "proto/safetensors.h"
-#include "proto/status.h"
+#include "proto/format/safetensors.h"
+#include "proto/tensor/dtype.h"
+#include "proto/wire/status.h"
 
 enum { BLEND_OPEN_COUNT = 64 }; /* how many files are open at a time, unless told otherwise */
 

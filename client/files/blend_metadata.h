@@ -5,7 +5,7 @@
 
 #include <stdint.h>
 
-#include "proto/safetensors.h"
+#include "proto/format/safetensors.h"
 
 /*
  * Joins the given pairs with those of contents that still hold: the model, the attributes, the user's metadata, and whatever is

@@ -3,9 +3,9 @@
  */
 #include "client/files/file_layout.h"
 
-#include "proto/image.h"
-#include "proto/safetensors_write.h"
-#include "proto/sentence.h"
+#include "proto/format/image.h"
+#include "proto/format/safetensors_write.h"
+#include "proto/util/sentence.h"
 
 #include <errno.h>
 #include <inttypes.h>

@@ -9,10 +9,10 @@
 
 #include <stdint.h>
 
-#include "proto/dtype.h"
-#include "proto/runs.h"
-#include "proto/safetensors.h"
-#include "proto/status.h"
+#include "proto/format/safetensors.h"
+#include "proto/tensor/dtype.h"
+#include "proto/wire/runs.h"
+#include "proto/wire/status.h"
 
 struct file_layout_tensor {
 	uint32_t index;   /* of the tensor in the image's entries */

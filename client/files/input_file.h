@@ -10,8 +10,8 @@
 #include <sys/types.h>
 #include <time.h>
 
-#include "proto/safetensors.h"
-#include "proto/status.h"
+#include "proto/format/safetensors.h"
+#include "proto/wire/status.h"
 
 struct input_file {
 	const char *path; /* borrowed until input_file_close */

@@ -4,7 +4,7 @@
 #include "client/files/output_dtype.h"
 
 #include "client/connection/error.h"
-#include "proto/nearest.h"
+#include "proto/util/nearest.h"
 
 #include <ctype.h>
 #include <stdio.h>

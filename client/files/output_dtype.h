@@ -4,8 +4,8 @@
 #pragma once
 
 #include "client/emad.h"
-#include "proto/dtype.h"
-#include "proto/status.h"
+#include "proto/tensor/dtype.h"
+#include "proto/wire/status.h"
 
 /* The dtype of a name that people type. STATUS_EARGUMENT with the nearest and all of them. */
 int output_dtype_parse(const char *name, enum emad_served_dtype *ret_dtype, struct reason *reason);

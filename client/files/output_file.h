@@ -14,7 +14,7 @@
 #include <stddef.h>
 #include <stdint.h>
 
-#include "proto/status.h"
+#include "proto/wire/status.h"
 
 enum { OUTPUT_TEMPORARY_BYTES = 64 };
 

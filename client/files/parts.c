@@ -4,7 +4,7 @@
 #include "client/files/parts.h"
 
 #include "client/files/input_file.h"
-#include "proto/name.h"
+#include "proto/util/name.h"
 
 #include <dirent.h>
 #include <errno.h>

@@ -6,7 +6,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 
-#include "proto/status.h"
+#include "proto/wire/status.h"
 
 struct part {
 	char *path;     /* owned, like all strings here */

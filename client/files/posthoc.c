@@ -11,8 +11,8 @@
 #include "client/files/parts.h"
 #include "client/files/posthoc_weights.h"
 #include "client/files/sum.h"
-#include "proto/limits.h"
-#include "proto/schedule.h"
+#include "proto/schedule/schedule.h"
+#include "proto/wire/limits.h"
 
 #include <errno.h>
 #include <inttypes.h>

@@ -14,8 +14,8 @@
  */
 #include "client/files/posthoc_weights.h"
 
-#include "proto/limits.h"
-#include "proto/schedule.h"
+#include "proto/schedule/schedule.h"
+#include "proto/wire/limits.h"
 
 #include <assert.h>
 #include <errno.h>

@@ -11,7 +11,7 @@
 
 #include <stdint.h>
 
-#include "proto/status.h"
+#include "proto/wire/status.h"
 
 enum {
 	POSTHOC_COUNT_MAX = 16384,     /* snapshots that can be added up at once */

@@ -6,7 +6,7 @@
 #include "client/files/blend.h"
 #include "client/files/output_dtype.h"
 #include "client/files/posthoc_weights.h"
-#include "proto/name.h"
+#include "proto/util/name.h"
 
 #include <errno.h>
 #include <inttypes.h>

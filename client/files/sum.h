@@ -7,8 +7,8 @@
 
 #include "client/emad.h"
 #include "client/files/parts.h"
-#include "proto/dtype.h"
-#include "proto/status.h"
+#include "proto/tensor/dtype.h"
+#include "proto/wire/status.h"
 
 struct sum_request {
 	struct parts *parts;  /* oldest first, weighted; the last one that is named newest is last or of its step */

@@ -7,7 +7,7 @@
 #include <stdint.h>
 
 #include "client/emad.h"
-#include "proto/message.h"
+#include "proto/wire/message.h"
 
 struct enclosure {
 	char *metadata; /* owned; NULL for none */

@@ -14,8 +14,8 @@
 
 #include "client/memory/copy.h"
 #include "client/memory/copy_threads.h"
-#include "proto/manifest.h"
-#include "proto/portions.h"
+#include "proto/tensor/manifest.h"
+#include "proto/util/portions.h"
 
 /* Where a piece lies in a stage. Every training step walks all of these, so each takes little of a cache line. */
 struct fill_place {

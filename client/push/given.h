@@ -8,7 +8,7 @@
 
 #include <stdint.h>
 
-#include "proto/manifest.h"
+#include "proto/tensor/manifest.h"
 
 struct given_buffer {
 	uint32_t piece;

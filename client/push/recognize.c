@@ -6,8 +6,8 @@
 #include "client/connection/error.h"
 #include "client/connection/wait.h"
 #include "client/push/claim.h"
-#include "proto/convert.h"
-#include "proto/weights_sum.h"
+#include "proto/tensor/convert.h"
+#include "proto/tensor/weights_sum.h"
 
 #include <errno.h>
 #include <stdlib.h>

@@ -16,9 +16,9 @@
 #include <stdbool.h>
 #include <stdint.h>
 
-#include "proto/layout.h"
-#include "proto/manifest.h"
-#include "proto/status.h"
+#include "proto/tensor/manifest.h"
+#include "proto/wire/layout.h"
+#include "proto/wire/status.h"
 
 /* The mapped stage segment of a rank; where no memory is shared with the daemon, memory of the trainer's own. */
 struct stage_map {

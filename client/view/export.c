@@ -10,7 +10,7 @@
 #include "client/files/file_layout.h"
 #include "client/files/output_dtype.h"
 #include "client/files/output_file.h"
-#include "proto/convert.h"
+#include "proto/tensor/convert.h"
 
 #include <errno.h>
 #include <inttypes.h>

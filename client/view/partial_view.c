@@ -4,10 +4,10 @@
 #include "client/view/partial_view.h"
 
 #include "client/files/output_dtype.h"
-#include "proto/array.h"
-#include "proto/convert.h"
-#include "proto/limits.h"
-#include "proto/message.h"
+#include "proto/tensor/convert.h"
+#include "proto/util/array.h"
+#include "proto/wire/limits.h"
+#include "proto/wire/message.h"
 
 #include <errno.h>
 #include <inttypes.h>

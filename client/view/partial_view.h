@@ -12,7 +12,7 @@
 
 #include "client/emad.h"
 #include "client/files/file_layout.h"
-#include "proto/runs.h"
+#include "proto/wire/runs.h"
 
 /* Wanted bytes that lie one behind the other in the daemon's image. */
 struct partial_view_span {

@@ -8,7 +8,7 @@
 #include "client/memory/prefault.h"
 #include "client/view/selection.h"
 #include "client/connection/wait.h"
-#include "proto/runs.h"
+#include "proto/wire/runs.h"
 
 #include <errno.h>
 #include <inttypes.h>

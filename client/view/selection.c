@@ -3,10 +3,10 @@
  */
 #include "client/view/selection.h"
 
-#include "proto/name.h"
-#include "proto/nearest.h"
-#include "proto/profile.h"
-#include "proto/sentence.h"
+#include "proto/schedule/profile.h"
+#include "proto/util/name.h"
+#include "proto/util/nearest.h"
+#include "proto/util/sentence.h"
 
 #include <errno.h>
 #include <limits.h>

@@ -6,7 +6,7 @@
 #include <stdbool.h>
 #include <stddef.h>
 
-#include "proto/safetensors.h"
+#include "proto/format/safetensors.h"
 
 /*
  * Says for each tensor whether one of the texts names or matches it, in *ret_chosen, which the caller frees. A text that is a

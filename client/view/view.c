@@ -12,9 +12,9 @@
 #include "client/view/selection.h"
 #include "client/view/view_inner.h"
 #include "client/files/output_dtype.h"
-#include "proto/layout.h"
-#include "proto/name.h"
-#include "proto/safetensors_tied.h"
+#include "proto/wire/layout.h"
+#include "proto/util/name.h"
+#include "proto/format/safetensors_tied.h"
 
 #include <errno.h>
 #include <inttypes.h>

@@ -4,7 +4,7 @@
 #pragma once
 
 #include "client/connection/client.h"
-#include "proto/safetensors.h"
+#include "proto/format/safetensors.h"
 
 /* What a caller of emad_view_open_elements wants beside the options: a step (NULL: none) and elements (NULL: whole tensors). */
 struct view_choice {

@@ -10,8 +10,8 @@
 #include "client/view/view.h"
 
 #include "client/view/view_inner.h"
-#include "proto/image.h"
-#include "proto/layout.h"
+#include "proto/format/image.h"
+#include "proto/wire/layout.h"
 
 #include <errno.h>
 #include <inttypes.h>

@@ -7,9 +7,9 @@
 #include <sys/types.h>
 
 #include "client/emad.h"
-#include "proto/layout.h"
-#include "proto/safetensors.h"
-#include "proto/status.h"
+#include "proto/format/safetensors.h"
+#include "proto/wire/layout.h"
+#include "proto/wire/status.h"
 
 struct emad_view {
 	pid_t pid;      /* the process that opened it; a view needs no client once it is open */

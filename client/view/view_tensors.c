@@ -7,8 +7,8 @@
 #include "client/connection/wait.h"
 #include "client/files/output_dtype.h"
 #include "client/view/view_inner.h"
-#include "proto/convert.h"
-#include "proto/sentence.h"
+#include "proto/tensor/convert.h"
+#include "proto/util/sentence.h"
 
 #include <errno.h>
 #include <inttypes.h>

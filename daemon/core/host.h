@@ -13,13 +13,13 @@
 
 #include "daemon/core/average/apply.h"
 #include "daemon/core/common/event.h"
-#include "daemon/core/disk/listing.h"
-#include "daemon/core/model/seen.h"
+#include "daemon/core/model/update/seen.h"
 #include "daemon/core/peer.h"
-#include "proto/generation.h"
-#include "proto/limits.h"
-#include "proto/message.h"
-#include "proto/status.h"
+#include "daemon/core/store/listing.h"
+#include "proto/format/generation.h"
+#include "proto/wire/limits.h"
+#include "proto/wire/message.h"
+#include "proto/wire/status.h"
 
 /* A segment of shared memory, mapped and zero at first. The next daemon finds a kept segment by its identity. */
 struct memory {

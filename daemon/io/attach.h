@@ -12,9 +12,9 @@
 #include "daemon/core/common/shares.h"
 #include "daemon/core/common/turns.h"
 #include "daemon/core/peer.h"
-#include "proto/counters.h"
-#include "proto/message.h"
-#include "proto/status.h"
+#include "proto/wire/counters.h"
+#include "proto/wire/message.h"
+#include "proto/wire/status.h"
 
 struct attach;
 

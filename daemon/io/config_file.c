@@ -16,7 +16,7 @@
 #include "daemon/core/config/comment.h"
 #include "daemon/core/config/config_nearest.h"
 #include "daemon/core/config/doubt.h"
-#include "proto/typed.h"
+#include "proto/util/typed.h"
 
 enum {
 	SECTION_COUNT_MAX = DEFAULTS_COUNT_MAX + 8,

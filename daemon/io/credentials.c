@@ -11,7 +11,7 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-#include "proto/typed.h"
+#include "proto/util/typed.h"
 
 enum { CREDENTIAL_BYTES_MAX = 1024 * 1024 };
 

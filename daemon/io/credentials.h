@@ -6,7 +6,7 @@
 
 #include <stdbool.h>
 
-#include "proto/status.h"
+#include "proto/wire/status.h"
 
 /*
  * Reads a file as text, to be freed with free(). A secret one must not be readable by others than its owner and its

@@ -6,7 +6,7 @@
 #include <stdbool.h>
 
 #include "daemon/core/config/config.h"
-#include "proto/status.h"
+#include "proto/wire/status.h"
 
 /* Raises the limit as far as it may be. */
 void descriptors_raise(void);

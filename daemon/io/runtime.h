@@ -6,7 +6,7 @@
 
 #include <sys/types.h>
 
-#include "proto/status.h"
+#include "proto/wire/status.h"
 
 struct runtime {
 	char path[96]; /* absolute; short enough for the sockets' paths (sockaddr_un holds 107 bytes) */

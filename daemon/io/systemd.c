@@ -20,7 +20,7 @@
 #include <time.h>
 #include <unistd.h>
 
-#include "proto/status.h"
+#include "proto/wire/status.h"
 
 enum {
 	HANDED_FD_FIRST = 3,

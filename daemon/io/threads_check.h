@@ -6,7 +6,7 @@
 
 #include <stdint.h>
 
-#include "proto/status.h"
+#include "proto/wire/status.h"
 
 /* Makes so many threads, with signals blocked, and ends them again. 0, or -errno with a sentence that has both numbers. */
 int threads_check(uint32_t count, struct reason *reason);

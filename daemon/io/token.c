@@ -10,7 +10,7 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-#include "proto/typed.h"
+#include "proto/util/typed.h"
 
 enum { FILE_BYTES_MAX = 4095 }; /* so much of the file is read */
 

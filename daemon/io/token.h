@@ -4,7 +4,7 @@
 #pragma once
 
 #include "daemon/core/http/web.h"
-#include "proto/status.h"
+#include "proto/wire/status.h"
 
 enum { TOKEN_BYTES_MIN = 16 };
 

@@ -11,7 +11,7 @@
 #include <time.h>
 #include <unistd.h>
 
-#include "proto/users_file.h"
+#include "proto/wire/users_file.h"
 
 enum { CLEANED_S = 24 * 3600 }; /* the file gets a new time each day, because cleaners of temporary files remove old ones */
 

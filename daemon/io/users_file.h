@@ -1,11 +1,11 @@
 /*
- * The locks by which a daemon and its users know of each other: see proto/users_file.h.
+ * The locks by which a daemon and its users know of each other: see proto/wire/users_file.h.
  */
 #pragma once
 
 #include <stdbool.h>
 
-#include "proto/status.h"
+#include "proto/wire/status.h"
 
 /* Makes the file, and takes the lock that shows that the daemon is there. The file stays open until the process ends. -errno. */
 int users_file_open(const char *directory, int *ret_fd, struct reason *reason);

@@ -7,7 +7,7 @@
  *
  *   bench_convert [ROUNDS [MEBI-ELEMENTS]]    best of 5 rounds of 32 Mi elements
  */
-#include "proto/convert.h"
+#include "proto/tensor/convert.h"
 #include "tests/bench/clock.h"
 
 #include <stdint.h>

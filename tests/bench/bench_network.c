@@ -12,8 +12,8 @@
  *   bench_network --store URL       the peer, until its standard input ends
  */
 #include "client/connection/chunks.h"
-#include "proto/manifest.h"
-#include "proto/message.h"
+#include "proto/tensor/manifest.h"
+#include "proto/wire/message.h"
 #include "tests/bench/stock_nng.h"
 
 #include <string.h>

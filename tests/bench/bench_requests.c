@@ -9,7 +9,7 @@
  *   bench_requests DAEMON_URL FOLDER ROUNDS MILLISECONDS    one JSON object a line: requests a second of every round
  *   bench_requests --echo URL REPLY_BYTES                   the echo, until its standard input ends
  */
-#include "proto/message.h"
+#include "proto/wire/message.h"
 #include "tests/bench/stock_nng.h"
 
 #include <string.h>

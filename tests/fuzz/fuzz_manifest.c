@@ -1,7 +1,7 @@
 /*
  * The manifest decoder: whatever is accepted must come back the same from its own bytes, fit its stage, and be found.
  */
-#include "proto/manifest.h"
+#include "proto/tensor/manifest.h"
 
 #include "tests/fuzz/target.h"
 

@@ -2,9 +2,9 @@
  * Messages: any bytes are split and decoded, as a request and as a reply, without harm; what is accepted is encoded and
  * decoded to the same message.
  */
-#include "proto/message.h"
+#include "proto/wire/message.h"
 
-#include "proto/name.h"
+#include "proto/util/name.h"
 #include "tests/fuzz/target.h"
 
 #include <string.h>

@@ -2,9 +2,9 @@
  * Names: any bytes are judged without harm, with a printable sentence; an accepted model name is a safe relative path;
  * a canonical name is canonical.
  */
-#include "proto/name.h"
+#include "proto/util/name.h"
 
-#include "proto/limits.h"
+#include "proto/wire/limits.h"
 #include "tests/fuzz/target.h"
 
 #include <stdlib.h>

@@ -1,10 +1,10 @@
 /*
  * Bounded msgpack: what is accepted can be read to its last leaf, and written again it reads as the same bytes do.
  */
-#include "proto/pack.h"
+#include "proto/wire/pack.h"
 
-#include "proto/limits.h"
-#include "proto/name.h"
+#include "proto/util/name.h"
+#include "proto/wire/limits.h"
 #include "tests/fuzz/target.h"
 
 #include <stdlib.h>

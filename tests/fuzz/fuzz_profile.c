@@ -2,7 +2,7 @@
  * Any text as a profile: it is refused with a sentence, or its canonical text parses back to the same profile, and
  * every tensor is given something to become.
  */
-#include "proto/profile.h"
+#include "proto/schedule/profile.h"
 
 #include "tests/fuzz/target.h"
 

@@ -2,7 +2,7 @@
  * The safetensors reader. The input is the beginning of a file; how much data lies behind the header is taken from the
  * last byte. What is accepted must tile the data and be found by name.
  */
-#include "proto/safetensors.h"
+#include "proto/format/safetensors.h"
 
 #include "tests/fuzz/target.h"
 

@@ -2,9 +2,9 @@
  * Any text as a schedule: it is refused with a sentence, or its canonical text parses back to the same schedule, every
  * call and every gap has a decay in [0, 1], and what it becomes for another batch can be written out too.
  */
-#include "proto/schedule.h"
+#include "proto/schedule/schedule.h"
 
-#include "proto/limits.h"
+#include "proto/wire/limits.h"
 #include "tests/fuzz/target.h"
 
 #include <stdlib.h>

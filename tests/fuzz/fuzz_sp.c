@@ -4,9 +4,9 @@
  * The input's first byte chooses the transport (bit 0) and seeds the sizes of the pieces; the rest is the stream. Its
  * handshake is put in front unless bit 1 is set.
  */
-#include "proto/sp.h"
+#include "proto/wire/sp.h"
 
-#include "proto/name.h"
+#include "proto/util/name.h"
 #include "tests/fuzz/target.h"
 
 #include <stdlib.h>

@@ -13,7 +13,7 @@
 #include <stddef.h>
 #include <stdint.h>
 
-#include "proto/profile.h"
+#include "proto/schedule/profile.h"
 #include "tests/integration/sample.h"
 
 struct reference {

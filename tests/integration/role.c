@@ -15,7 +15,7 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-#include "proto/layout.h"
+#include "proto/wire/layout.h"
 #include "tests/integration/harness.h"
 #include "tests/integration/process.h"
 #include "tests/integration/wire.h"

@@ -8,7 +8,7 @@
 #include <stdbool.h>
 #include <stdlib.h>
 
-#include "proto/convert.h"
+#include "proto/tensor/convert.h"
 
 enum { COLUMN_COUNT = 24 };
 

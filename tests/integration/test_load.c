@@ -19,7 +19,7 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
-#include "proto/layout.h"
+#include "proto/wire/layout.h"
 #include "tests/run_suite.h"
 
 /* With the thread sanitizer an update takes ten times as long. */

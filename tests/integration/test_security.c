@@ -19,7 +19,7 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
-#include "proto/layout.h"
+#include "proto/wire/layout.h"
 #include "tests/run_suite.h"
 
 enum { OTHER_UID = 65534, ROWS = 3000, CALL_MAX_MS = WAIT_MAX_MS };

@@ -9,7 +9,7 @@
 #include "tests/integration/role.h"
 #include "tests/integration/wire.h"
 
-#include "proto/layout.h"
+#include "proto/wire/layout.h"
 #include "tests/run_suite.h"
 
 #include <check.h>

@@ -7,8 +7,8 @@
 #include <stddef.h>
 #include <stdint.h>
 
-#include "proto/manifest.h"
-#include "proto/message.h"
+#include "proto/tensor/manifest.h"
+#include "proto/wire/message.h"
 
 enum { WIRE_HANDSHAKE_BYTES = 8, WIRE_FRAME_BYTES_MAX = 9 + 4 + MESSAGE_PREFIX_BYTES + MESSAGE_HEADER_BYTES_MAX };
 

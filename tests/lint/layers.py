@@ -14,7 +14,7 @@ MAY_INCLUDE = (
     ("proto/", ("proto/",)),
     ("daemon/core/", ("proto/", "daemon/core/")),
     ("daemon/io/common/", ("proto/", "daemon/core/")),  # what several folders of daemon/io/ need
-    ("daemon/io/disk/", ("proto/", "daemon/core/", "daemon/io/common/", "daemon/io/disk/")),  # one subject in several files
+    ("daemon/io/store/", ("proto/", "daemon/core/", "daemon/io/common/", "daemon/io/store/")),  # one subject in several files
     ("daemon/io/http/", ("proto/", "daemon/core/", "daemon/io/common/", "daemon/io/http/")),
     ("daemon/io/memory/", ("proto/", "daemon/core/", "daemon/io/common/", "daemon/io/memory/")),
     ("daemon/io/network/", ("proto/", "daemon/core/", "daemon/io/common/", "daemon/io/network/")),
@@ -38,7 +38,7 @@ ONE_FILE_EACH = (
 )
 
 JANSSON_FILES = ("client/emactl/terminal/answer.h", "daemon/core/common/attributes.c", "daemon/core/config/config_text.c",
-                 "daemon/core/model/generation_text.c", "daemon/core/model/generation_decode.c", "daemon/core/model/history.c", "daemon/core/model/scores.c", "daemon/core/common/json_text.c",
+                 "daemon/core/store/generation_text.c", "daemon/core/store/generation_decode.c", "daemon/core/model/history.c", "daemon/core/model/scores.c", "daemon/core/common/json_text.c",
                  "daemon/core/report/report_json.h")
 
 PURE = ("proto/", "daemon/core/")

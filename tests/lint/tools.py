@@ -56,7 +56,7 @@ def cppcheck_command():
         # cppcheck does not see that a loop over a constant number of parts runs at least once.
         "--suppress=uninitvar:daemon/core/average/kernel_inner.h",
         # cppcheck takes a result that holds no pointer for one that refers to the arguments.
-        "--suppress=returnDanglingLifetime:proto/schedule.c",
+        "--suppress=returnDanglingLifetime:proto/schedule/schedule.c",
         "-I.",
     ]
 

@@ -4,7 +4,7 @@
  */
 #include "tests/unit/apply_bench.h"
 
-#include "proto/layout.h"
+#include "proto/wire/layout.h"
 
 #include <check.h>
 #include <math.h>

@@ -8,9 +8,9 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "daemon/core/model/average_id.h"
-#include "daemon/io/disk/files.h"
-#include "proto/layout.h"
+#include "daemon/core/catalog/average_id.h"
+#include "daemon/io/store/files.h"
+#include "proto/wire/layout.h"
 #include "tests/unit/disk_model.h"
 
 enum { FILE_COUNT = 2, BYTES_MAX = 1300, TEXT_BYTES_MAX = 100 };

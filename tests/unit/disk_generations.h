@@ -9,7 +9,7 @@
 #include <stdint.h>
 
 #include "daemon/core/host.h"
-#include "daemon/io/disk/files_place.h"
+#include "daemon/io/store/place.h"
 
 enum { DISK_FACTS = 1000 }; /* serial numbers of the same files are so far apart */
 

@@ -20,7 +20,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 
-#include "daemon/io/disk/files_place.h"
+#include "daemon/io/store/place.h"
 
 enum {
 	DISK_SECTOR_BYTES = 512,

@@ -3,7 +3,7 @@
  */
 #include "tests/unit/fake_clients.h"
 
-#include "proto/safetensors.h"
+#include "proto/format/safetensors.h"
 #include "tests/unit/random_model.h"
 
 #include <check.h>

@@ -3,7 +3,7 @@
  */
 #pragma once
 
-#include "proto/manifest.h"
+#include "proto/tensor/manifest.h"
 #include "tests/unit/fake_host.h"
 
 enum { FAKE_ELEMENTS = 24 }; /* how many the tensor of fake_manifest has */

@@ -6,8 +6,8 @@
  */
 #pragma once
 
-#include "daemon/core/service.h"
-#include "proto/message.h"
+#include "daemon/core/service/service.h"
+#include "proto/wire/message.h"
 #include "tests/unit/fake_memory.h"
 
 enum {

@@ -4,7 +4,7 @@
 #pragma once
 
 #include "daemon/core/host.h"
-#include "proto/layout.h"
+#include "proto/wire/layout.h"
 
 struct fake_host;
 

@@ -8,7 +8,7 @@
 #include <stdbool.h>
 #include <stddef.h>
 
-#include "daemon/io/disk/files_place.h"
+#include "daemon/io/store/place.h"
 
 enum { FAULTY_FILES_KILLED = 77 }; /* exit status */
 

@@ -4,8 +4,8 @@
 #include "tests/unit/kill_faults.h"
 
 #include "daemon/core/model/model.h"
-#include "daemon/core/model/rank.h"
-#include "daemon/core/model/seal.h"
+#include "daemon/core/model/ranks/rank.h"
+#include "daemon/core/model/ranks/seal.h"
 
 #include <stdlib.h>
 #include <string.h>

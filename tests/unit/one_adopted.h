@@ -10,8 +10,8 @@
 #include <check.h>
 #include <string.h>
 
-#include "daemon/core/model/seal.h"
-#include "daemon/core/model/saved_state.h"
+#include "daemon/core/model/ranks/seal.h"
+#include "daemon/core/model/memory/saved_state.h"
 #include "daemon/core/requests/call.h"
 
 enum { TRAINERS = 4 };

@@ -8,7 +8,7 @@
 #include <check.h>
 #include <string.h>
 
-#include "daemon/core/model/service_state.h"
+#include "daemon/core/service/service_state.h"
 
 static struct fake_host host;
 

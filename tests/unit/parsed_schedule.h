@@ -5,7 +5,7 @@
 
 #include <check.h>
 
-#include "proto/schedule.h"
+#include "proto/schedule/schedule.h"
 
 static inline struct schedule parsed(const char *specification)
 {

@@ -9,8 +9,8 @@
 #include <stdint.h>
 
 #include "daemon/core/average/plan.h"
-#include "proto/manifest.h"
-#include "proto/profile.h"
+#include "proto/schedule/profile.h"
+#include "proto/tensor/manifest.h"
 
 enum { RANDOM_WORLD_MAX = 4 };
 

@@ -8,7 +8,7 @@
 
 #include "client/emactl/explain/explain.h"
 #include "client/emactl/terminal/format_number.h"
-#include "proto/schedule_text.h"
+#include "proto/schedule/schedule_text.h"
 
 #include <inttypes.h>
 #include <math.h>

@@ -15,7 +15,7 @@
 #include "client/emactl/terminal/format_number.h"
 #include "client/emactl/terminal/table.h"
 #include "client/emactl/terminal/transfer.h"
-#include "proto/dtype.h"
+#include "proto/tensor/dtype.h"
 
 #include <inttypes.h>
 #include <stdio.h>

@@ -10,8 +10,8 @@
 #include "client/emactl/terminal/format_number.h"
 #include "client/emactl/terminal/table.h"
 #include "client/files/output_file.h"
-#include "proto/convert.h"
-#include "proto/sentence.h"
+#include "proto/tensor/convert.h"
+#include "proto/util/sentence.h"
 
 #include <errno.h>
 #include <inttypes.h>

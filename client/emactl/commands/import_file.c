@@ -5,9 +5,9 @@
 
 #include "client/emactl/terminal/format_number.h"
 #include "client/emactl/terminal/progress.h"
-#include "proto/name.h"
-#include "proto/nonfinite.h"
-#include "proto/number.h"
+#include "proto/tensor/nonfinite.h"
+#include "proto/util/name.h"
+#include "proto/util/number.h"
 
 #include <inttypes.h>
 #include <stdlib.h>

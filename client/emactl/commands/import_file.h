@@ -9,7 +9,7 @@
 #include "client/emactl/emactl.h"
 #include "client/emactl/files/foreign_file.h"
 #include "client/files/input_file.h"
-#include "proto/profile.h"
+#include "proto/schedule/profile.h"
 
 struct progress;
 

@@ -12,8 +12,8 @@
 #include "client/emactl/terminal/file_progress.h"
 #include "client/emactl/terminal/format_number.h"
 #include "client/emactl/terminal/table.h"
-#include "proto/number.h"
-#include "proto/quantity.h"
+#include "proto/util/number.h"
+#include "proto/util/quantity.h"
 
 #include <inttypes.h>
 #include <stdio.h>

@@ -11,7 +11,7 @@
 #include "client/emactl/terminal/file_progress.h"
 #include "client/emactl/terminal/format_number.h"
 #include "client/emactl/watch/version_wait.h"
-#include "proto/typed.h"
+#include "proto/util/typed.h"
 
 #include <errno.h>
 #include <inttypes.h>

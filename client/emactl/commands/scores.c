@@ -6,7 +6,7 @@
 #include "client/emactl/explain/plot.h"
 #include "client/emactl/requests/ask.h"
 #include "client/emactl/terminal/format_number.h"
-#include "proto/limits.h"
+#include "proto/wire/limits.h"
 
 #include <math.h>
 #include <stdio.h>

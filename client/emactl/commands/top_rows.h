@@ -9,7 +9,7 @@
 #include <stdio.h>
 
 #include "client/emactl/requests/fields.h"
-#include "proto/limits.h"
+#include "proto/wire/limits.h"
 
 /* X(NAME, letter, what it means). A row shows the first that holds. */
 #define TOP_STATES(X)                                                                                                 \

@@ -5,7 +5,7 @@
 
 #include "client/emactl/emactl.h"
 #include "client/emactl/terminal/table.h"
-#include "proto/profile.h"
+#include "proto/schedule/profile.h"
 
 #include <stdio.h>
 

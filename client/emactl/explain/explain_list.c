@@ -4,7 +4,7 @@
 #include "client/emactl/explain/explain.h"
 
 #include "client/emactl/terminal/format_number.h"
-#include "proto/schedule_text.h"
+#include "proto/schedule/schedule_text.h"
 
 #include <stdio.h>
 #include <string.h>

@@ -6,7 +6,7 @@
 #include "client/emactl/explain/explain.h"
 
 #include "client/emactl/terminal/format_number.h"
-#include "proto/schedule_text.h"
+#include "proto/schedule/schedule_text.h"
 
 #include <math.h>
 #include <stdio.h>

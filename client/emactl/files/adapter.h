@@ -14,8 +14,8 @@
 #include <stdbool.h>
 #include <stddef.h>
 
-#include "proto/safetensors.h"
-#include "proto/status.h"
+#include "proto/format/safetensors.h"
+#include "proto/wire/status.h"
 
 /* A part of a tensor's name, between dots. */
 struct name_part {

@@ -3,8 +3,8 @@
  */
 #include "client/emactl/files/average_tensors.h"
 
-#include "proto/convert.h"
-#include "proto/sentence.h"
+#include "proto/tensor/convert.h"
+#include "proto/util/sentence.h"
 
 #include <errno.h>
 #include <stdio.h>

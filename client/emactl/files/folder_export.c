@@ -8,7 +8,7 @@
 #include "client/emactl/files/packing.h"
 #include "client/emactl/files/weights_file.h"
 #include "client/view/view.h"
-#include "proto/layout.h"
+#include "proto/wire/layout.h"
 
 #include <errno.h>
 #include <inttypes.h>

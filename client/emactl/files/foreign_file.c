@@ -4,7 +4,7 @@
 #include "client/emactl/files/foreign_file.h"
 
 #include "client/emad.h"
-#include "proto/name.h"
+#include "proto/util/name.h"
 
 #include <errno.h>
 #include <fcntl.h>

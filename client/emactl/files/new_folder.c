@@ -4,7 +4,7 @@
 #include "client/emactl/files/new_folder.h"
 
 #include "client/emactl/files/weights_folder.h"
-#include "proto/name.h"
+#include "proto/util/name.h"
 
 #include <dirent.h>
 #include <errno.h>

@@ -10,7 +10,7 @@
 
 #include <stdbool.h>
 
-#include "proto/status.h"
+#include "proto/wire/status.h"
 
 struct new_folder {
 	char *path;      /* owned, like the next member; absolute if the folder exists already */

@@ -7,7 +7,7 @@
 #include <stddef.h>
 #include <stdint.h>
 
-#include "proto/status.h"
+#include "proto/wire/status.h"
 
 /* Takes packed bytes; 0, or a code that ends the packing. */
 typedef int packing_take(void *context, const void *bytes, size_t byte_count, struct reason *reason);

@@ -3,7 +3,7 @@
  */
 #include "client/emactl/files/weights_file.h"
 
-#include "proto/safetensors_write.h"
+#include "proto/format/safetensors_write.h"
 
 #include <errno.h>
 #include <fcntl.h>

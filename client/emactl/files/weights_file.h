@@ -13,8 +13,8 @@
 
 #include <stdint.h>
 
-#include "proto/safetensors_write.h"
-#include "proto/status.h"
+#include "proto/format/safetensors_write.h"
+#include "proto/wire/status.h"
 
 struct weights_file {
 	const char *name;    /* borrowed until weights_file_close */

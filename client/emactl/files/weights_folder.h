@@ -5,7 +5,7 @@
 
 #include "client/emactl/requests/fields.h"
 #include "client/files/input_file.h"
-#include "proto/safetensors.h"
+#include "proto/format/safetensors.h"
 
 struct weights_part {
 	char *name;                   /* owned, like the next two members; the file's name in the folder */

@@ -9,7 +9,7 @@
 #include <stdint.h>
 
 #include "client/emad.h"
-#include "proto/status.h"
+#include "proto/wire/status.h"
 
 struct folder_apply_info {
 	uint64_t before, version; /* the folder's versions before and after; before 0: there was none */

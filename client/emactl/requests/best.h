@@ -4,7 +4,7 @@
 #pragma once
 
 #include "client/emactl/emactl.h"
-#include "proto/limits.h"
+#include "proto/wire/limits.h"
 
 /* A version that is on disk as a model of its own, and the average that earned the score. */
 struct best {

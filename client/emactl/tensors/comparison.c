@@ -3,7 +3,7 @@
  */
 #include "client/emactl/tensors/comparison.h"
 
-#include "proto/status.h"
+#include "proto/wire/status.h"
 
 #include <errno.h>
 #include <stdlib.h>

@@ -5,7 +5,7 @@
 
 #include "client/emactl/terminal/format_number.h"
 #include "client/emactl/terminal/table.h"
-#include "proto/sentence.h"
+#include "proto/util/sentence.h"
 
 #include <inttypes.h>
 #include <stdio.h>

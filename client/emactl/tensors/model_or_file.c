@@ -7,8 +7,8 @@
 #include "client/emactl/terminal/table.h"
 #include "client/emactl/terminal/transfer.h"
 #include "client/view/view.h"
-#include "proto/name.h"
-#include "proto/sentence.h"
+#include "proto/util/name.h"
+#include "proto/util/sentence.h"
 
 #include <errno.h>
 #include <inttypes.h>

@@ -13,7 +13,7 @@
 
 #include "client/emactl/emactl.h"
 #include "client/files/input_file.h"
-#include "proto/limits.h"
+#include "proto/wire/limits.h"
 
 struct model_or_file {
 	const char *text; /* borrowed; as the user typed it */

@@ -3,7 +3,7 @@
  */
 #include "client/emactl/tensors/npy.h"
 
-#include "proto/limits.h"
+#include "proto/wire/limits.h"
 
 #include <inttypes.h>
 #include <stdio.h>

@@ -7,7 +7,7 @@
 #include <stddef.h>
 #include <stdint.h>
 
-#include "proto/dtype.h"
+#include "proto/tensor/dtype.h"
 
 enum { NPY_HEADER_BYTES_MAX = 512 };
 

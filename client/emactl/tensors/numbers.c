@@ -6,7 +6,7 @@
  */
 #include "client/emactl/tensors/numbers.h"
 
-#include "proto/convert.h"
+#include "proto/tensor/convert.h"
 
 #include <math.h>
 #include <string.h>

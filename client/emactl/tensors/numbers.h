@@ -8,7 +8,7 @@
 #include <stddef.h>
 #include <stdint.h>
 
-#include "proto/dtype.h"
+#include "proto/tensor/dtype.h"
 
 enum { NUMBERS_CHUNK_COUNT = 16384 }; /* elements at a time: 128 KiB of doubles, which stay in the cache */
 

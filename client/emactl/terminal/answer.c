@@ -4,7 +4,7 @@
 #include "client/emactl/terminal/answer.h"
 
 #include "client/emactl/terminal/format_number.h"
-#include "proto/status.h"
+#include "proto/wire/status.h"
 
 #include <limits.h>
 #include <math.h>

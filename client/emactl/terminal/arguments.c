@@ -5,8 +5,8 @@
  */
 #include "client/emactl/emactl.h"
 
-#include "proto/nearest.h"
-#include "proto/quantity.h"
+#include "proto/util/nearest.h"
+#include "proto/util/quantity.h"
 
 #include <getopt.h>
 #include <stdio.h>

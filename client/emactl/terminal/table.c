@@ -3,7 +3,7 @@
  */
 #include "client/emactl/terminal/table.h"
 
-#include "proto/status.h"
+#include "proto/wire/status.h"
 
 #include <errno.h>
 #include <stdarg.h>

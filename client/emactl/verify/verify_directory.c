@@ -10,8 +10,8 @@
 #include "client/emactl/terminal/format_number.h"
 #include "client/emactl/terminal/table.h"
 #include "client/emactl/verify/verify_file.h"
-#include "proto/generation.h"
-#include "proto/name.h"
+#include "proto/format/generation.h"
+#include "proto/util/name.h"
 
 #include <dirent.h>
 #include <errno.h>

@@ -9,7 +9,7 @@
 #include <errno.h>
 #include <stdlib.h>
 
-#include "proto/layout.h"
+#include "proto/wire/layout.h"
 
 enum { CHUNK_BYTES = 1 << 20 };
 

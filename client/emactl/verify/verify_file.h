@@ -8,7 +8,7 @@
 
 #include "client/emactl/terminal/progress.h"
 #include "client/files/input_file.h"
-#include "proto/nonfinite.h"
+#include "proto/tensor/nonfinite.h"
 
 struct verification {
 	struct input_file source;

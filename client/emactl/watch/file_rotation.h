@@ -8,8 +8,8 @@
 #include <stddef.h>
 #include <stdint.h>
 
-#include "proto/limits.h"
-#include "proto/status.h"
+#include "proto/wire/limits.h"
+#include "proto/wire/status.h"
 
 enum { ROTATION_NAME_BYTES = MODEL_NAME_BYTES_MAX + PROFILE_NAME_BYTES_MAX + 64 };
 

@@ -6,7 +6,7 @@
  */
 #include "client/emactl/watch/placeholders.h"
 
-#include "proto/nearest.h"
+#include "proto/util/nearest.h"
 
 #include <ctype.h>
 #include <limits.h>

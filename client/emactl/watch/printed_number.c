@@ -3,7 +3,7 @@
  */
 #include "client/emactl/watch/printed_number.h"
 
-#include "proto/number.h"
+#include "proto/util/number.h"
 
 #include <ctype.h>
 #include <errno.h>

@@ -7,7 +7,7 @@
 #pragma once
 
 #include "client/emactl/emactl.h"
-#include "proto/limits.h"
+#include "proto/wire/limits.h"
 
 struct version_wait {
 	const struct emactl *emactl; /* borrowed */

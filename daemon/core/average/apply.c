@@ -9,8 +9,8 @@
 #include <string.h>
 
 #include "daemon/core/average/rounded.h"
-#include "proto/convert.h"
-#include "proto/nonfinite.h"
+#include "proto/tensor/convert.h"
+#include "proto/tensor/nonfinite.h"
 
 /* A block of a copy moves as much as a block of a plan. */
 enum { COPY_BLOCK_BYTES = 2 * 1024 * 1024 };

@@ -18,9 +18,9 @@
 #include "daemon/core/average/decays.h"
 #include "daemon/core/average/kernel.h"
 #include "daemon/core/average/plan.h"
-#include "proto/limits.h"
-#include "proto/portions.h"
-#include "proto/schedule.h"
+#include "proto/schedule/schedule.h"
+#include "proto/util/portions.h"
+#include "proto/wire/limits.h"
 
 /* In place of a sum of squares: no profile averaged the tensor, and its values were not added up. */
 #define SQUARES_UNKNOWN (-1.0)

@@ -6,7 +6,7 @@
 #include <stdio.h>
 #include <string.h>
 
-#include "proto/name.h"
+#include "proto/util/name.h"
 
 static const char *const ENDINGS[] = {
 	[PART_AVERAGE] = "-average",

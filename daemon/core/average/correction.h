@@ -1,5 +1,5 @@
 /*
- * Corrected averages (schedule_part in proto/schedule.h). Each is made of two others, which are profiles of their own and exist
+ * Corrected averages (schedule_part in proto/schedule/schedule.h). Each is made of two others, which are profiles of their own and exist
  * as long as it does:
  *
  *     ema = ema-average + bias * (weights - ema-start)
@@ -10,8 +10,8 @@
 #include <stddef.h>
 #include <stdint.h>
 
-#include "proto/dtype.h"
-#include "proto/profile.h"
+#include "proto/schedule/profile.h"
+#include "proto/tensor/dtype.h"
 
 /* The two averages that a corrected one is made of, as indices of profiles. */
 struct correction {

@@ -6,7 +6,7 @@
 #include <errno.h>
 #include <stdlib.h>
 
-#include "proto/schedule_text.h"
+#include "proto/schedule/schedule_text.h"
 
 /* How many calls the loop thread works out itself, in some hundred microseconds. */
 enum { LOOP_CALLS_MAX = 4096 };

@@ -12,9 +12,9 @@
 #include <stdbool.h>
 #include <stdint.h>
 
-#include "proto/limits.h"
-#include "proto/profile.h"
-#include "proto/schedule.h"
+#include "proto/schedule/profile.h"
+#include "proto/schedule/schedule.h"
+#include "proto/wire/limits.h"
 
 struct decay {
 	struct schedule schedule; /* the schedule whose decay this is */

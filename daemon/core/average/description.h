@@ -9,10 +9,10 @@
 #include <stddef.h>
 #include <stdint.h>
 
-#include "proto/limits.h"
-#include "proto/manifest.h"
-#include "proto/profile.h"
-#include "proto/status.h"
+#include "proto/schedule/profile.h"
+#include "proto/tensor/manifest.h"
+#include "proto/wire/limits.h"
+#include "proto/wire/status.h"
 
 /* Allocates *ret_bytes (free with free()). -ENOMEM; STATUS_ELIMIT as manifest_encode. */
 int description_encode(const struct manifest *manifest, const struct profile *profiles, uint32_t profile_count,

@@ -8,7 +8,7 @@
 #include <string.h>
 
 #include "daemon/core/average/description.h"
-#include "proto/layout.h"
+#include "proto/wire/layout.h"
 
 static int specifications_make(struct geometry *geometry)
 {

@@ -10,11 +10,11 @@
 #include <stdint.h>
 
 #include "daemon/core/average/correction.h"
-#include "proto/image.h"
-#include "proto/limits.h"
-#include "proto/manifest.h"
-#include "proto/profile.h"
-#include "proto/status.h"
+#include "proto/format/image.h"
+#include "proto/schedule/profile.h"
+#include "proto/tensor/manifest.h"
+#include "proto/wire/limits.h"
+#include "proto/wire/status.h"
 
 /* What one profile does with one tensor, and where it lies. */
 struct placement {

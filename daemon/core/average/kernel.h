@@ -28,8 +28,8 @@
 #include <stddef.h>
 #include <stdint.h>
 
-#include "proto/dtype.h"
-#include "proto/schedule.h"
+#include "proto/schedule/schedule.h"
+#include "proto/tensor/dtype.h"
 
 enum {
 	KERNEL_LANES = 16,

@@ -14,9 +14,9 @@
 #include <stdint.h>
 
 #include "daemon/core/average/geometry.h"
-#include "proto/limits.h"
-#include "proto/manifest.h"
-#include "proto/status.h"
+#include "proto/tensor/manifest.h"
+#include "proto/wire/limits.h"
+#include "proto/wire/status.h"
 
 enum {
 	PLAN_BLOCK_ELEMENTS = 256 * 1024,

@@ -5,7 +5,7 @@
 
 #include <assert.h>
 
-#include "proto/convert.h"
+#include "proto/tensor/convert.h"
 
 bool rounded_is(const struct schedule *schedule, enum dtype dtype)
 {

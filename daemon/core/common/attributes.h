@@ -7,7 +7,7 @@
 #include <stddef.h>
 #include <stdint.h>
 
-#include "proto/status.h"
+#include "proto/wire/status.h"
 
 /*
  * Checks that the text is a JSON object of at most ATTRIBUTES_BYTES_MAX (METADATA_BYTES_MAX) bytes as compact JSON. *ret_json

@@ -6,7 +6,7 @@
 
 #include <stddef.h>
 
-#include "proto/status.h"
+#include "proto/wire/status.h"
 
 struct json_t;
 

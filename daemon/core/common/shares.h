@@ -15,7 +15,7 @@
 #include <stdint.h>
 
 #include "daemon/core/peer.h"
-#include "proto/status.h"
+#include "proto/wire/status.h"
 
 /* What users share, each kind by itself. */
 enum share_kind {

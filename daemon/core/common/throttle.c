@@ -6,7 +6,7 @@
 #include <inttypes.h>
 #include <stdio.h>
 
-#include "proto/status.h"
+#include "proto/wire/status.h"
 
 static struct throttle_bucket *bucket_of(struct throttle *throttle, const void *origin, uint64_t now_ms)
 {

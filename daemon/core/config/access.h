@@ -1,7 +1,7 @@
 /*
  * Access: which classes of requests a peer is let into.
  *
- * Requests are classed as open, read, push and admin (proto/message.h). For each of the last three there is a list of
+ * Requests are classed as open, read, push and admin (proto/wire/message.h). For each of the last three there is a list of
  * users and one of groups. A user on a list of a class is let into it and into those below it: who may push may also
  * read. If both lists of a class are empty, every user who can connect is let into it, except into admin. The daemon's own
  * user and root are let in everywhere: they could do without asking.
@@ -12,7 +12,7 @@
 #include <stddef.h>
 #include <stdint.h>
 
-#include "proto/message.h"
+#include "proto/wire/message.h"
 
 enum {
 	ACCESS_IDS_MAX = 64,         /* of one list */

@@ -7,7 +7,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 
-#include "proto/status.h"
+#include "proto/wire/status.h"
 
 enum { ADDRESS_COUNT_MAX = 8, ADDRESS_TEXT_BYTES_MAX = 256 };
 

@@ -9,9 +9,9 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "proto/nearest.h"
-#include "proto/schedule.h"
-#include "proto/typed.h"
+#include "proto/schedule/schedule.h"
+#include "proto/util/nearest.h"
+#include "proto/util/typed.h"
 
 bool config_has_parts(int key)
 {

@@ -11,10 +11,10 @@
 #include <string.h>
 
 #include "daemon/core/config/network.h"
-#include "proto/generation.h"
-#include "proto/limits.h"
-#include "proto/quantity.h"
-#include "proto/typed.h"
+#include "proto/format/generation.h"
+#include "proto/util/quantity.h"
+#include "proto/util/typed.h"
+#include "proto/wire/limits.h"
 
 #define AT(member) offsetof(struct config, member)
 #define DEFAULT_AT(member) offsetof(struct defaults, member)

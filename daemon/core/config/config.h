@@ -15,7 +15,7 @@
 #include "daemon/core/config/faults.h"
 #include "daemon/core/config/model_defaults.h"
 #include "daemon/core/config/settings.h"
-#include "proto/status.h"
+#include "proto/wire/status.h"
 
 enum {
 	CONFIG_PATH_BYTES_MAX = 256,

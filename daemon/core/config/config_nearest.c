@@ -5,7 +5,7 @@
 
 #include <string.h>
 
-#include "proto/nearest.h"
+#include "proto/util/nearest.h"
 
 const char *config_section_nearest(const char *name)
 {

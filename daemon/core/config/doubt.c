@@ -9,9 +9,9 @@
 #include <string.h>
 
 #include "daemon/core/config/guards.h"
-#include "proto/profile_doubt.h"
-#include "proto/quantity.h"
-#include "proto/typed.h"
+#include "proto/schedule/profile_doubt.h"
+#include "proto/util/quantity.h"
+#include "proto/util/typed.h"
 
 enum {
 	BYTES_DOUBTFUL = 65536, /* a smaller size or rate was meant in mebibytes */

@@ -5,7 +5,7 @@
 
 #include <stdint.h>
 
-#include "proto/status.h"
+#include "proto/wire/status.h"
 
 enum { CONFIG_FAULT_COUNT_MAX = 20 };
 

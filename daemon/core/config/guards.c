@@ -7,10 +7,10 @@
 #include <stdio.h>
 #include <string.h>
 
-#include "proto/nearest.h"
-#include "proto/number.h"
-#include "proto/quantity.h"
-#include "proto/typed.h"
+#include "proto/util/nearest.h"
+#include "proto/util/number.h"
+#include "proto/util/quantity.h"
+#include "proto/util/typed.h"
 
 static const char *const NONFINITE_NAMES[] = {
 	[NONFINITE_REFUSE] = "refuse",

@@ -11,8 +11,8 @@
 
 #include <stddef.h>
 
-#include "proto/message.h"
-#include "proto/status.h"
+#include "proto/wire/message.h"
+#include "proto/wire/status.h"
 
 enum guard_nonfinite {
 	NONFINITE_REFUSE,

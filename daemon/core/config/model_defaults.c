@@ -8,9 +8,9 @@
 #include <string.h>
 
 #include "daemon/core/config/guards.h"
-#include "proto/name.h"
-#include "proto/profile.h"
-#include "proto/typed.h"
+#include "proto/schedule/profile.h"
+#include "proto/util/name.h"
+#include "proto/util/typed.h"
 
 /* Copies the next of some patterns without its quotes. False at the end. */
 static bool pattern_next(const char **list, char pattern[DEFAULTS_PATTERN_BYTES_MAX + 1])

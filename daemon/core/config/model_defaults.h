@@ -7,8 +7,8 @@
 #include <stdbool.h>
 #include <stdint.h>
 
-#include "proto/message.h"
-#include "proto/status.h"
+#include "proto/wire/message.h"
+#include "proto/wire/status.h"
 
 enum {
 	DEFAULTS_COUNT_MAX = 64,

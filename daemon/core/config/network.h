@@ -9,8 +9,8 @@
 #include <stddef.h>
 #include <stdint.h>
 
-#include "proto/message.h"
-#include "proto/status.h"
+#include "proto/wire/message.h"
+#include "proto/wire/status.h"
 
 enum { NETWORK_URL_COUNT_MAX = 7 };
 

@@ -10,8 +10,8 @@
 #include <string.h>
 
 #include "daemon/core/config/access.h"
-#include "proto/name.h"
-#include "proto/typed.h"
+#include "proto/util/name.h"
+#include "proto/util/typed.h"
 
 /* Whether the blank at text has no width. */
 static bool is_unseen(const char *text)

@@ -12,8 +12,8 @@
 #include <stdint.h>
 
 #include "daemon/core/peer.h"
-#include "proto/message.h"
-#include "proto/status.h"
+#include "proto/wire/message.h"
+#include "proto/wire/status.h"
 
 enum {
 	TOKEN_COUNT_MAX = 256,

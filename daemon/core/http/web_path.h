@@ -16,8 +16,8 @@
 
 #include <stddef.h>
 
-#include "proto/limits.h"
-#include "proto/status.h"
+#include "proto/wire/limits.h"
+#include "proto/wire/status.h"
 
 enum web_resource {
 	WEB_PAGE,    /* / */

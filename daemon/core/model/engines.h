@@ -7,8 +7,8 @@
 #include <stdbool.h>
 #include <stdint.h>
 
-#include "proto/pack.h"
-#include "proto/status.h"
+#include "proto/wire/pack.h"
+#include "proto/wire/status.h"
 
 enum { ENGINE_COUNT_MAX = 64, ENGINE_NAME_BYTES_MAX = 128, ENGINE_FORGET_MS = 60000 };
 

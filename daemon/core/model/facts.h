@@ -30,7 +30,7 @@ enum { REWOUND_COUNT_MAX = 16 };
  *     voters         who must agree to a step before its version is published (votes.h); 0: nobody is asked
  *     ballot         a random number that the voters share, or the nodes that each have a part of the average; 0: there are none
  *     trained_since  the first epoch of the trainers that have the model, or had it last; earlier epochs are of earlier trainers
- *     scored         it is a version of another model, and on disk for its score (daemon/core/disk/scored.h)
+ *     scored         it is a version of another model, and on disk for its score (daemon/core/store/scored.h)
  *     origin         the average_id with which the average began, if it has had another one since; 0: it has not
  */
 #define NAMED_FACTS(X) X(FLAG, unnamed) X(COUNT, voters) X(NUMBER, ballot) X(NUMBER, trained_since) \

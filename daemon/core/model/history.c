@@ -9,7 +9,7 @@
 #include <string.h>
 
 #include "daemon/core/common/json_text.h"
-#include "proto/limits.h"
+#include "proto/wire/limits.h"
 
 static json_t *entry_make(const struct history_entry *entry)
 {

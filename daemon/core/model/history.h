@@ -10,7 +10,7 @@
 
 #include <stdint.h>
 
-#include "proto/limits.h"
+#include "proto/wire/limits.h"
 
 struct history_entry {
 	uint64_t step;

@@ -4,9 +4,9 @@
 #include "daemon/core/model/model.h"
 
 #include "daemon/core/common/attributes.h"
-#include "daemon/core/model/holes.h"
+#include "daemon/core/model/memory/holes.h"
+#include "daemon/core/model/memory/segments.h"
 #include "daemon/core/model/profile_change.h"
-#include "daemon/core/model/segments.h"
 
 #include <errno.h>
 #include <inttypes.h>

@@ -19,28 +19,28 @@
 #include <stdint.h>
 
 #include "daemon/core/average/geometry.h"
+#include "daemon/core/catalog/ended.h"
 #include "daemon/core/config/settings.h"
 #include "daemon/core/host.h"
-#include "daemon/core/model/due.h"
-#include "daemon/core/model/enclosure.h"
-#include "daemon/core/model/ended.h"
 #include "daemon/core/model/engines.h"
 #include "daemon/core/model/facts.h"
-#include "daemon/core/model/growth_state.h"
 #include "daemon/core/model/history.h"
-#include "daemon/core/model/on_disk.h"
+#include "daemon/core/model/memory/growth_state.h"
+#include "daemon/core/model/memory/saved_state.h"
+#include "daemon/core/model/memory/segments.h"
+#include "daemon/core/model/memory/versions.h"
 #include "daemon/core/model/profile_change.h"
+#include "daemon/core/model/ranks/enclosure.h"
+#include "daemon/core/model/ranks/trainer.h"
+#include "daemon/core/model/ranks/upload.h"
 #include "daemon/core/model/recent.h"
-#include "daemon/core/model/saved_state.h"
-#include "daemon/core/model/segments.h"
-#include "daemon/core/model/trainer.h"
-#include "daemon/core/model/update.h"
-#include "daemon/core/model/upload.h"
-#include "daemon/core/model/versions.h"
-#include "daemon/core/model/votes.h"
-#include "proto/layout.h"
-#include "proto/manifest.h"
-#include "proto/profile.h"
+#include "daemon/core/model/update/update.h"
+#include "daemon/core/model/update/votes.h"
+#include "daemon/core/service/due.h"
+#include "daemon/core/store/on_disk.h"
+#include "proto/schedule/profile.h"
+#include "proto/tensor/manifest.h"
+#include "proto/wire/layout.h"
 
 /* What the daemon knows of one rank beside its record in the head segment. */
 struct rank {
@@ -184,7 +184,7 @@ int32_t model_former_slot(const struct model *model);
 
 /*
  * Whether lists and limits count a model. They leave out models that were removed, successors that are still hidden, and versions of
- * other models that somebody reads (daemon/core/disk/scored.h).
+ * other models that somebody reads (daemon/core/store/scored.h).
  */
 bool model_is_listed(const struct model *model);
 

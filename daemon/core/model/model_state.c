@@ -6,7 +6,7 @@
 #include <errno.h>
 #include <string.h>
 
-#include "daemon/core/model/rank.h"
+#include "daemon/core/model/ranks/rank.h"
 
 /* JSON quoting at most doubles compact JSON; the rest is names, numbers and a specification. */
 const size_t MODEL_METADATA_BYTES =

@@ -10,7 +10,7 @@
 
 #include "daemon/core/config/tokens.h"
 #include "daemon/core/model/model.h"
-#include "daemon/core/model/service_state.h"
+#include "daemon/core/service/service_state.h"
 
 struct owner owner_of_peer(const struct service *service, const struct peer *peer)
 {

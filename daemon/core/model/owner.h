@@ -16,7 +16,7 @@
 #include <stdint.h>
 
 #include "daemon/core/peer.h"
-#include "proto/status.h"
+#include "proto/wire/status.h"
 
 struct model;
 struct service;

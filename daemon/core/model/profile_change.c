@@ -10,11 +10,11 @@
 
 #include "daemon/core/failpoint.h"
 #include "daemon/core/model/history.h"
-#include "daemon/core/model/holes.h"
+#include "daemon/core/model/memory/holes.h"
+#include "daemon/core/model/memory/saved_state.h"
+#include "daemon/core/model/memory/segments.h"
 #include "daemon/core/model/model.h"
-#include "daemon/core/model/saved_state.h"
-#include "daemon/core/model/seen.h"
-#include "daemon/core/model/segments.h"
+#include "daemon/core/model/update/seen.h"
 
 struct old_average old_average_take(struct old_average *old_average, struct old_average *other)
 {

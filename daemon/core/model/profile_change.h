@@ -11,8 +11,8 @@
 
 #include "daemon/core/host.h"
 #include "daemon/core/model/owner.h"
-#include "proto/limits.h"
-#include "proto/profile.h"
+#include "proto/schedule/profile.h"
+#include "proto/wire/limits.h"
 
 struct geometry;
 struct model;

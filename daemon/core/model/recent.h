@@ -9,7 +9,7 @@
 
 #include <stdint.h>
 
-#include "proto/limits.h"
+#include "proto/wire/limits.h"
 
 enum {
 	RECENT_SPAN_MS = 3600000,

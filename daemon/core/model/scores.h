@@ -1,5 +1,5 @@
 /*
- * What evaluations have said of an average's versions, and which versions are on disk for their scores (daemon/core/disk/scored.h).
+ * What evaluations have said of an average's versions, and which versions are on disk for their scores (daemon/core/store/scored.h).
  * This table belongs to the model's facts, and is JSON, so that saved states and checkpoints hold it as it is:
  *
  *     {"rows": [[1000, "accuracy", "ema", 0.91, false], ...], "kept": [1000, 3000]}
@@ -18,7 +18,7 @@
 #include <stddef.h>
 #include <stdint.h>
 
-#include "proto/status.h"
+#include "proto/wire/status.h"
 
 struct json_t;
 

@@ -10,9 +10,9 @@
 
 #include "daemon/core/average/kernel.h"
 #include "daemon/core/model/owner.h"
-#include "daemon/core/model/service_state.h"
 #include "daemon/core/report/metrics_models.h"
-#include "proto/name.h"
+#include "daemon/core/service/service_state.h"
+#include "proto/util/name.h"
 
 static const struct {
 	uint64_t most_us;

@@ -1,5 +1,5 @@
 /*
- * Metrics: the counters of proto/counters.h, and what is known of each model and profile, as text for Prometheus.
+ * Metrics: the counters of proto/wire/counters.h, and what is known of each model and profile, as text for Prometheus.
  *
  * Two formats: OpenMetrics 1.0, and the older text format 0.0.4 that everything reads. Names and units are by the
  * conventions of Prometheus: base units last, `_total` for what only grows, times as seconds since 1970 rather than

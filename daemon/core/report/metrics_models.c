@@ -3,12 +3,12 @@
  */
 #include "daemon/core/report/metrics_models.h"
 
-#include "daemon/core/disk/checkpoint.h"
+#include "daemon/core/model/memory/segments.h"
 #include "daemon/core/model/model.h"
-#include "daemon/core/model/seal.h"
-#include "daemon/core/model/segments.h"
-#include "daemon/core/model/service_state.h"
+#include "daemon/core/model/ranks/seal.h"
 #include "daemon/core/report/report_scores.h"
+#include "daemon/core/service/service_state.h"
+#include "daemon/core/store/checkpoint.h"
 
 struct model_metric {
 	enum metric_kind kind;

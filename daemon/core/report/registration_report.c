@@ -4,7 +4,7 @@
 #include "daemon/core/report/registration_report.h"
 
 #include "daemon/core/model/model.h"
-#include "proto/name.h"
+#include "proto/util/name.h"
 
 #include <inttypes.h>
 #include <stdio.h>

@@ -8,8 +8,8 @@
 #include <stddef.h>
 
 #include "daemon/core/model/model.h"
-#include "proto/manifest.h"
-#include "proto/message.h"
+#include "proto/tensor/manifest.h"
+#include "proto/wire/message.h"
 
 enum { REPORT_BYTES_MAX = 2048, STANDING_BYTES_MAX = 400, WARNING_BYTES_MAX = 256 };
 

@@ -6,10 +6,10 @@
 
 #include <stdlib.h>
 
-#include "daemon/core/disk/checkpoint.h"
+#include "daemon/core/store/checkpoint.h"
 #include "daemon/core/model/model.h"
-#include "daemon/core/model/service_state.h"
-#include "daemon/core/model/left_on_disk.h"
+#include "daemon/core/service/service_state.h"
+#include "daemon/core/catalog/left_on_disk.h"
 
 static json_t *limits_json(bool *whole, const struct settings *settings)
 {

@@ -5,7 +5,7 @@
 #include "daemon/core/report/report.h"
 #include "daemon/core/report/report_json.h"
 
-#include "daemon/core/model/service_state.h"
+#include "daemon/core/service/service_state.h"
 
 /* ---- memory ------------------------------------------------------------------------------------------------------ */
 

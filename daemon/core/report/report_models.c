@@ -11,15 +11,15 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "daemon/core/disk/archive.h"
-#include "daemon/core/disk/checkpoint.h"
-#include "daemon/core/disk/scored.h"
-#include "daemon/core/disk/stock.h"
-#include "daemon/core/model/left_on_disk.h"
+#include "daemon/core/catalog/left_on_disk.h"
+#include "daemon/core/catalog/stock.h"
+#include "daemon/core/model/memory/segments.h"
 #include "daemon/core/model/model.h"
-#include "daemon/core/model/seal.h"
-#include "daemon/core/model/segments.h"
-#include "daemon/core/model/service_state.h"
+#include "daemon/core/model/ranks/seal.h"
+#include "daemon/core/service/service_state.h"
+#include "daemon/core/store/archive.h"
+#include "daemon/core/store/checkpoint.h"
+#include "daemon/core/store/scored.h"
 
 enum { MOVER_COUNT_MAX = 10 };
 

@@ -5,11 +5,11 @@
 
 #include <string.h>
 
-#include "daemon/core/disk/scored.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/model/scores.h"
-#include "daemon/core/model/service_state.h"
 #include "daemon/core/report/exposition.h"
+#include "daemon/core/service/service_state.h"
+#include "daemon/core/store/scored.h"
 
 static json_t *best_row(const struct model *model, const char *name)
 {

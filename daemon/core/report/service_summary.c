@@ -1,12 +1,12 @@
 /*
  * The line in which the service says how it is. See service.h.
  */
-#include "daemon/core/model/service_state.h"
+#include "daemon/core/service/service_state.h"
 
 #include <inttypes.h>
 #include <stdio.h>
 
-#include "daemon/core/disk/checkpoint.h"
+#include "daemon/core/store/checkpoint.h"
 
 /* "1.5 GiB" */
 static void memory_text(uint64_t bytes, char *text, size_t text_capacity)

@@ -4,9 +4,9 @@
 #include <errno.h>
 #include <inttypes.h>
 
-#include "daemon/core/model/growth.h"
+#include "daemon/core/model/memory/growth.h"
+#include "daemon/core/model/memory/segments.h"
 #include "daemon/core/model/model.h"
-#include "daemon/core/model/segments.h"
 #include "daemon/core/requests/call.h"
 
 /* Whether a trainer may be handed a stage to write into. */

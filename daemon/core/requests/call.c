@@ -7,12 +7,12 @@
 #include <stdio.h>
 #include <string.h>
 
-#include "daemon/core/model/average_id.h"
-#include "daemon/core/model/ended.h"
+#include "daemon/core/catalog/average_id.h"
+#include "daemon/core/catalog/ended.h"
+#include "daemon/core/catalog/from_checkpoints.h"
 #include "daemon/core/model/model.h"
-#include "daemon/core/recovery/from_checkpoints.h"
 #include "daemon/core/requests/rights.h"
-#include "proto/sentence.h"
+#include "proto/util/sentence.h"
 
 int call_model(struct call *call, struct model **ret_model)
 {

@@ -3,8 +3,8 @@
  */
 #pragma once
 
-#include "daemon/core/model/call_state.h"
-#include "proto/name.h"
+#include "daemon/core/service/call_state.h"
+#include "proto/util/name.h"
 
 /* The handlers, one for each operation: 0 when the request has been answered, CALL_WAIT, or why it fails. */
 #define X(operation, name) int name##_handle(struct call *call);

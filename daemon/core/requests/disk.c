@@ -7,12 +7,12 @@
 #include <inttypes.h>
 #include <stdio.h>
 
-#include "daemon/core/disk/checkpoint.h"
-#include "daemon/core/disk/rollback.h"
-#include "daemon/core/disk/stock.h"
-#include "daemon/core/model/segments.h"
-#include "daemon/core/model/update.h"
+#include "daemon/core/catalog/stock.h"
+#include "daemon/core/model/memory/segments.h"
+#include "daemon/core/model/update/update.h"
 #include "daemon/core/requests/disk_query.h"
+#include "daemon/core/store/checkpoint.h"
+#include "daemon/core/store/rollback.h"
 
 /* Whether the request of that number has its answer; else call->waits is set. */
 static bool is_answered(struct call *call, struct model *model, uint64_t ask)

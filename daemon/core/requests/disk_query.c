@@ -9,12 +9,12 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "daemon/core/disk/archive.h"
-#include "daemon/core/disk/checkpoint.h"
-#include "daemon/core/disk/stock.h"
-#include "daemon/core/model/ended.h"
-#include "daemon/core/model/left_on_disk.h"
-#include "daemon/core/model/average_id.h"
+#include "daemon/core/store/archive.h"
+#include "daemon/core/store/checkpoint.h"
+#include "daemon/core/catalog/stock.h"
+#include "daemon/core/catalog/ended.h"
+#include "daemon/core/catalog/left_on_disk.h"
+#include "daemon/core/catalog/average_id.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/report/report.h"
 #include "daemon/core/requests/call.h"

@@ -10,8 +10,8 @@
 #include <string.h>
 
 #include "daemon/core/model/model.h"
-#include "proto/limits.h"
-#include "proto/safetensors.h"
+#include "proto/format/safetensors.h"
+#include "proto/wire/limits.h"
 
 enum { BEGIN_BYTES = SAFETENSORS_SIZE_BYTES + 1 }; /* the header's size, and "{" */
 

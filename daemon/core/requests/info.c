@@ -5,8 +5,8 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "daemon/core/catalog/stock.h"
 #include "daemon/core/config/tokens.h"
-#include "daemon/core/disk/stock.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/report/report.h"
 #include "daemon/core/requests/call.h"

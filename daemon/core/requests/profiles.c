@@ -9,14 +9,14 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "daemon/core/disk/archive.h"
-#include "daemon/core/model/ended.h"
+#include "daemon/core/catalog/ended.h"
+#include "daemon/core/model/memory/saved_state.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/model/profile_change.h"
-#include "daemon/core/model/saved_state.h"
 #include "daemon/core/report/registration_report.h"
 #include "daemon/core/requests/call.h"
-#include "proto/profile_doubt.h"
+#include "daemon/core/store/archive.h"
+#include "proto/schedule/profile_doubt.h"
 
 int profiles_parse(const struct text_list *list, struct profile *ret_profiles, uint32_t *ret_count,
                    struct reason *reason)

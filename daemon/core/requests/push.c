@@ -5,15 +5,15 @@
 #include <math.h>
 
 #include "daemon/core/common/attributes.h"
-#include "daemon/core/model/growth.h"
+#include "daemon/core/model/memory/growth.h"
+#include "daemon/core/model/memory/saved_state.h"
 #include "daemon/core/model/model.h"
-#include "daemon/core/model/saved_state.h"
-#include "daemon/core/model/seal.h"
-#include "daemon/core/model/seen.h"
-#include "daemon/core/model/shutdown.h"
+#include "daemon/core/model/ranks/seal.h"
+#include "daemon/core/model/update/seen.h"
 #include "daemon/core/requests/call.h"
 #include "daemon/core/requests/remote_push.h"
 #include "daemon/core/requests/rights.h"
+#include "daemon/core/service/shutdown.h"
 
 static void count_answer(struct counters *counters, const struct answer *answer)
 {

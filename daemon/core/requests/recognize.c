@@ -7,7 +7,7 @@
 
 #include <inttypes.h>
 
-#include "daemon/core/model/seen.h"
+#include "daemon/core/model/update/seen.h"
 
 /* Notes the weights with which a rank begins. If the ranks had an answer for other weights, all of them must ask again. */
 static void ask(struct model *model, uint32_t rank, uint64_t weights)

@@ -8,17 +8,17 @@
 #include <inttypes.h>
 #include <string.h>
 
-#include "daemon/core/disk/archive.h"
-#include "daemon/core/disk/stock.h"
-#include "daemon/core/model/average_id.h"
+#include "daemon/core/catalog/average_id.h"
+#include "daemon/core/catalog/from_checkpoints.h"
+#include "daemon/core/catalog/stock.h"
 #include "daemon/core/model/model.h"
-#include "daemon/core/recovery/from_checkpoints.h"
 #include "daemon/core/report/registration_report.h"
 #include "daemon/core/requests/call.h"
 #include "daemon/core/requests/register_aside.h"
 #include "daemon/core/requests/register_join.h"
 #include "daemon/core/requests/register_wish.h"
 #include "daemon/core/requests/rights.h"
+#include "daemon/core/store/archive.h"
 
 /* Says which average on disk is given up for a new one. other: the model that the new one replaces, or NULL. */
 static uint16_t given_up(const struct service *service, const char *name, const struct model *other)

@@ -5,11 +5,11 @@
 
 #include <inttypes.h>
 
-#include "daemon/core/disk/checkpoint.h"
-#include "daemon/core/model/average_id.h"
+#include "daemon/core/catalog/average_id.h"
+#include "daemon/core/model/memory/saved_state.h"
 #include "daemon/core/model/model.h"
-#include "daemon/core/model/saved_state.h"
 #include "daemon/core/requests/call.h"
+#include "daemon/core/store/checkpoint.h"
 
 static void tell_lost(struct call *call, const struct model *model, const char *why)
 {

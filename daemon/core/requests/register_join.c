@@ -8,19 +8,19 @@
 #include <stdio.h>
 #include <string.h>
 
-#include "daemon/core/disk/archive.h"
-#include "daemon/core/disk/rollback.h"
-#include "daemon/core/disk/scored.h"
+#include "daemon/core/catalog/average_id.h"
 #include "daemon/core/failpoint.h"
-#include "daemon/core/model/average_id.h"
+#include "daemon/core/model/memory/saved_state.h"
+#include "daemon/core/model/memory/segments.h"
 #include "daemon/core/model/model.h"
-#include "daemon/core/model/saved_state.h"
-#include "daemon/core/model/segments.h"
 #include "daemon/core/report/registration_report.h"
 #include "daemon/core/requests/call.h"
 #include "daemon/core/requests/register_aside.h"
 #include "daemon/core/requests/register_wish.h"
 #include "daemon/core/requests/rights.h"
+#include "daemon/core/store/archive.h"
+#include "daemon/core/store/rollback.h"
+#include "daemon/core/store/scored.h"
 
 bool register_is_repeated(const struct call *call, const struct model *model, const struct wish *wish)
 {

@@ -11,7 +11,7 @@
 #include "daemon/core/common/attributes.h"
 #include "daemon/core/config/model_defaults.h"
 #include "daemon/core/requests/call.h"
-#include "proto/profile_doubt.h"
+#include "proto/schedule/profile_doubt.h"
 
 void wish_finish(struct wish *wish)
 {

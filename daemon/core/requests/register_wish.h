@@ -7,9 +7,9 @@
 #include <stdint.h>
 
 #include "daemon/core/config/guards.h"
-#include "proto/limits.h"
-#include "proto/manifest.h"
-#include "proto/profile.h"
+#include "proto/schedule/profile.h"
+#include "proto/tensor/manifest.h"
+#include "proto/wire/limits.h"
 
 struct call;
 

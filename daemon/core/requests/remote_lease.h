@@ -2,7 +2,7 @@
  * Remote leases: those of readers that share no memory with the daemon.
  *
  * A reader leases a version and fetches its image in parts, which may be all of it or the places of the tensors that it
- * wants; what it fetches is copied, or converted (proto/runs.h), while the lease holds and within the request, so that a
+ * wants; what it fetches is copied, or converted (proto/wire/runs.h), while the lease holds and within the request, so that a
  * part is of that version or not there at all. What one request may fetch is bounded, because the loop does it.
  *
  * Like a reader on this host, remote leases have a mapping beside the model's, one for all leases of a slot: whatever
@@ -13,7 +13,7 @@
 #include <stdint.h>
 
 #include "daemon/core/requests/call.h"
-#include "proto/runs.h"
+#include "proto/wire/runs.h"
 
 enum { REMOTE_LEASE_COUNT_MAX = 2048 }; /* at once */
 

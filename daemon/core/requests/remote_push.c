@@ -8,7 +8,7 @@
 #include <string.h>
 
 #include "daemon/core/model/model.h"
-#include "daemon/core/model/seal.h"
+#include "daemon/core/model/ranks/seal.h"
 
 /* Notes that the holder of a rank was heard. */
 static void holder_note(const struct call *call, struct rank *rank)

@@ -2,7 +2,7 @@
  * Remote trainers, which share no memory with the daemon, and what they have in common with remote readers (remote_lease.h).
  *
  * A trainer claims its stages, sends a snapshot in chunks, each of which the host receives straight into its place, and
- * then pushes as any other. Chunks may say that wider weights travel in a shorter dtype (proto/runs.h).
+ * then pushes as any other. Chunks may say that wider weights travel in a shorter dtype (proto/wire/runs.h).
  *
  * Neither claim nor lease is a matter of one connection, which may break at any time: they end when nothing was heard of
  * their holder for as long as the settings say, or when the holder says so.
@@ -12,7 +12,7 @@
 #include <stdint.h>
 
 #include "daemon/core/requests/call.h"
-#include "proto/runs.h"
+#include "proto/wire/runs.h"
 
 /* 0 if all chunks of a pushed snapshot have come. Else this sends the answer, and returns CALL_ANSWERED. */
 enum { CALL_ANSWERED = 2 };

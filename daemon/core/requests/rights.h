@@ -1,7 +1,7 @@
 /*
  * Rights: who may ask for what, on whose models.
  *
- * The table of operations (proto/message.h) says into which class a peer must be let for each, and on whose models the peer may do it.
+ * The table of operations (proto/wire/message.h) says into which class a peer must be let for each, and on whose models the peer may do it.
  * Every handler gets its model through call_model or call_rank, which check that here. Only the handler knows what a request discards:
  * it calls rights_check_discard before.
  */

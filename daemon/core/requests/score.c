@@ -8,12 +8,12 @@
 #include <inttypes.h>
 #include <string.h>
 
-#include "daemon/core/disk/checkpoint.h"
-#include "daemon/core/disk/scored.h"
-#include "daemon/core/disk/stock.h"
-#include "daemon/core/model/left_on_disk.h"
-#include "daemon/core/model/saved_state.h"
+#include "daemon/core/catalog/left_on_disk.h"
+#include "daemon/core/catalog/stock.h"
+#include "daemon/core/model/memory/saved_state.h"
 #include "daemon/core/model/scores.h"
+#include "daemon/core/store/checkpoint.h"
+#include "daemon/core/store/scored.h"
 
 /* Whether something is on disk under the name that the version would get there, and the daemon must find out what. */
 static bool waits_for_disk(struct call *call, const struct model *model)

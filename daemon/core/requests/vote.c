@@ -21,8 +21,8 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "daemon/core/model/memory/saved_state.h"
 #include "daemon/core/model/model.h"
-#include "daemon/core/model/saved_state.h"
 #include "daemon/core/requests/call.h"
 
 int voters_handle(struct call *call)

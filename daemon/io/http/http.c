@@ -20,7 +20,7 @@
 #include "daemon/io/http/http_connection.h"
 #include "daemon/io/http/http_inner.h"
 #include "daemon/io/http/http_socket.h"
-#include "proto/counters.h"
+#include "proto/wire/counters.h"
 
 enum {
 	REQUEST_BYTES_MAX = 16384, /* all of its head */

@@ -22,7 +22,7 @@
 
 #include "daemon/core/config/address.h"
 #include "daemon/core/http/web.h"
-#include "proto/status.h"
+#include "proto/wire/status.h"
 
 enum { HTTP_NAME_BYTES_MAX = 112 }; /* a socket's path may be that long */
 

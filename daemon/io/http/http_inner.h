@@ -10,7 +10,7 @@
 
 #include "daemon/io/http/http.h"
 #include "daemon/io/http/http_connection.h"
-#include "proto/layout.h"
+#include "proto/wire/layout.h"
 
 enum { LISTENER_COUNT_MAX = 2 * ADDRESS_COUNT_MAX };
 

@@ -7,7 +7,7 @@
 #include <stddef.h>
 
 #include "daemon/core/config/address.h"
-#include "proto/status.h"
+#include "proto/wire/status.h"
 
 /* Listens at an address. -errno with a sentence. */
 int http_socket_listen(const struct address *address, int waiting_count_max, int *ret_fd, struct reason *reason);

@@ -18,7 +18,7 @@
 #include <unistd.h>
 
 #include "daemon/core/failpoint.h"
-#include "proto/layout.h"
+#include "proto/wire/layout.h"
 
 enum {
 	HUGE_PAGE_BYTES = 2 * 1024 * 1024,

@@ -1,5 +1,5 @@
 /*
- * The NNG socket: REQ/REP of the scalability protocols, served on NNG's streams with our own framing (proto/sp.h).
+ * The NNG socket: REQ/REP of the scalability protocols, served on NNG's streams with our own framing (proto/wire/sp.h).
  *
  * Not nng_rep0, because in NNG 1.5.2 one connect() and close() stops such a listener for ever, because a stalled peer
  * has no time limit there, and because a stream receives straight to the place that we name. Any stock NNG `req` socket
@@ -31,9 +31,9 @@
 #include "daemon/core/common/shares.h"
 #include "daemon/core/common/turns.h"
 #include "daemon/core/peer.h"
-#include "proto/counters.h"
-#include "proto/message.h"
-#include "proto/status.h"
+#include "proto/wire/counters.h"
+#include "proto/wire/message.h"
+#include "proto/wire/status.h"
 
 struct transport;
 

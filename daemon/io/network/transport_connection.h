@@ -8,7 +8,7 @@
 #include "daemon/io/network/transport_flow.h"
 #include "daemon/io/network/transport_inner.h"
 #include "daemon/io/network/transport_replies.h"
-#include "proto/sp.h"
+#include "proto/wire/sp.h"
 
 enum { CONNECTION_ORIGIN_BYTES = 56 }; /* [IPv6]:port */
 

@@ -6,7 +6,7 @@
 #include "daemon/io/common/socket_file.h"
 #include "daemon/io/network/transport.h"
 #include "daemon/io/network/transport_pending.h"
-#include "proto/sp.h"
+#include "proto/wire/sp.h"
 
 struct listener {
 	struct pending accepting; /* waits for a connection, or pauses after a failed accept */

@@ -5,7 +5,7 @@
 
 #include <errno.h>
 
-#include "proto/status.h"
+#include "proto/wire/status.h"
 
 void pending_list_init(struct pending_list *list, void (*wake)(void *context), void *context)
 {

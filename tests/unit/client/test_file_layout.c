@@ -4,7 +4,7 @@
  */
 #include "client/files/file_layout.h"
 
-#include "proto/image.h"
+#include "proto/format/image.h"
 #include "tests/run_suite.h"
 #include "tests/unit/failing_heap.h"
 

@@ -6,7 +6,7 @@
 
 #include "client/connection/link_inner.h"
 #include "client/connection/wait.h"
-#include "proto/sp.h"
+#include "proto/wire/sp.h"
 #include "tests/run_suite.h"
 
 #include <check.h>

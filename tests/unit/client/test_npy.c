@@ -1,7 +1,7 @@
 /* NumPy's header, against what NumPy 2 itself writes. */
 #include "client/emactl/tensors/npy.h"
 
-#include "proto/limits.h"
+#include "proto/wire/limits.h"
 #include "tests/run_suite.h"
 
 #include <check.h>

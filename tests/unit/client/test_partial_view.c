@@ -5,9 +5,9 @@
 #include "client/view/partial_view.h"
 
 #include "client/files/output_dtype.h"
-#include "proto/convert.h"
-#include "proto/limits.h"
-#include "proto/message.h"
+#include "proto/tensor/convert.h"
+#include "proto/wire/limits.h"
+#include "proto/wire/message.h"
 #include "tests/run_suite.h"
 #include "tests/unit/failing_heap.h"
 

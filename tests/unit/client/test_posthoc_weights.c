@@ -4,8 +4,8 @@
  */
 #include "client/files/posthoc_weights.h"
 
-#include "proto/limits.h"
-#include "proto/schedule.h"
+#include "proto/schedule/schedule.h"
+#include "proto/wire/limits.h"
 #include "tests/run_suite.h"
 #include "tests/unit/failing_heap.h"
 

@@ -3,8 +3,8 @@
  */
 #include "client/view/selection.h"
 
-#include "proto/limits.h"
-#include "proto/safetensors_write.h"
+#include "proto/format/safetensors_write.h"
+#include "proto/wire/limits.h"
 #include "tests/run_suite.h"
 #include "tests/unit/failing_heap.h"
 

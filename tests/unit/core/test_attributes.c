@@ -3,7 +3,7 @@
  */
 #include "daemon/core/common/attributes.h"
 
-#include "proto/limits.h"
+#include "proto/wire/limits.h"
 #include "tests/run_suite.h"
 #include "tests/unit/failing_heap.h"
 

@@ -2,7 +2,7 @@
  * Daemons that never hear of each other always have a step in common on disk: trainings whose pace changes without warning, daemons
  * that see each step at different times, slow disks, and a power failure at every moment.
  */
-#include "daemon/core/disk/common_steps.h"
+#include "daemon/core/store/common_steps.h"
 #include "tests/run_suite.h"
 #include "tests/unit/sweep.h"
 

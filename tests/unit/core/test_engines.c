@@ -7,7 +7,7 @@
 #include <stdio.h>
 #include <string.h>
 
-#include "proto/message.h"
+#include "proto/wire/message.h"
 #include "tests/run_suite.h"
 
 static struct engines engines;

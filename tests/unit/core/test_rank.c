@@ -1,8 +1,8 @@
 /*
  * The push states: every transition of one rank's stages, and which step of all ranks is next.
  */
-#include "daemon/core/model/rank.h"
-#include "daemon/core/model/seal.h"
+#include "daemon/core/model/ranks/rank.h"
+#include "daemon/core/model/ranks/seal.h"
 #include "tests/run_suite.h"
 
 #include <check.h>

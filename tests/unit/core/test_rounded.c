@@ -2,7 +2,7 @@
  * Averages that are rounded like half-precision weights: each operation against the same one spelled out here.
  */
 #include "daemon/core/average/rounded.h"
-#include "proto/convert.h"
+#include "proto/tensor/convert.h"
 #include "tests/run_suite.h"
 
 #include <check.h>

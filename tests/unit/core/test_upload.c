@@ -1,11 +1,11 @@
 /*
  * Chunks of a snapshot: which are allowed, and when all are there.
  */
-#include "daemon/core/model/upload.h"
+#include "daemon/core/model/ranks/upload.h"
 
 #include <check.h>
 
-#include "proto/limits.h"
+#include "proto/wire/limits.h"
 #include "tests/run_suite.h"
 
 enum { CHUNK = CHUNK_BYTES_MAX };

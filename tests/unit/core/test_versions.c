@@ -1,7 +1,7 @@
 /*
  * Slots and leases: which slot an update may fill, and until when a reader keeps his.
  */
-#include "daemon/core/model/versions.h"
+#include "daemon/core/model/memory/versions.h"
 
 #include "tests/run_suite.h"
 #include "tests/unit/failing_heap.h"

@@ -4,8 +4,8 @@
 #include "daemon/core/http/web.h"
 
 #include "daemon/core/model/recent.h"
-#include "daemon/core/model/service_state.h"
 #include "daemon/core/report/metrics.h"
+#include "daemon/core/service/service_state.h"
 #include "tests/run_suite.h"
 #include "tests/unit/failing_heap.h"
 #include "tests/unit/one_service.h"

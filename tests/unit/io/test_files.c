@@ -2,7 +2,7 @@
  * Files on a real disk: whole or not there, whatever call fails; nothing outside of the state directory; and the loop
  * gets every order back.
  */
-#include "daemon/io/disk/files.h"
+#include "daemon/io/store/files.h"
 
 #include <check.h>
 #include <errno.h>
@@ -17,8 +17,8 @@
 #include <sys/file.h>
 #include <unistd.h>
 
-#include "daemon/core/disk/retention.h"
-#include "proto/generation.h"
+#include "daemon/core/store/retention.h"
+#include "proto/format/generation.h"
 #include "tests/directory_remove.h"
 #include "tests/run_suite.h"
 #include "tests/unit/faulty_files.h"

@@ -2,7 +2,7 @@
  * Generations on a real disk: what is found after a kill, kept, marked, set aside and listed. On a disk in memory test_generation_faults.c
  * has every call fail, and test_power_cut.c cuts the power at every call.
  */
-#include "daemon/io/disk/files.h"
+#include "daemon/io/store/files.h"
 
 #include <check.h>
 #include <errno.h>
@@ -12,9 +12,9 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
+#include "daemon/core/catalog/average_id.h"
 #include "daemon/core/host.h"
-#include "daemon/core/model/average_id.h"
-#include "proto/layout.h"
+#include "proto/wire/layout.h"
 #include "tests/directory_remove.h"
 #include "tests/run_suite.h"
 #include "tests/unit/faulty_files.h"

@@ -2,7 +2,7 @@
  * One file on a real disk: every byte and the checksum are right whether it goes past the page cache or through it and
  * wherever a call fails, and a limit is kept, by a clock of the test's own.
  */
-#include "daemon/io/disk/files_write.h"
+#include "daemon/io/store/write.h"
 
 #include <check.h>
 #include <errno.h>
@@ -13,8 +13,8 @@
 #include <sys/mman.h>
 #include <unistd.h>
 
-#include "daemon/io/disk/files_pace.h"
-#include "proto/layout.h"
+#include "daemon/io/store/pace.h"
+#include "proto/wire/layout.h"
 #include "tests/run_suite.h"
 
 enum { MEBI = 1024 * 1024, IMAGE_BYTES = 40 * MEBI, DIRECT_UNIT = 4096 };

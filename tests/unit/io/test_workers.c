@@ -3,7 +3,7 @@
  */
 #include "daemon/io/workers.h"
 
-#include "proto/layout.h"
+#include "proto/wire/layout.h"
 #include "tests/run_suite.h"
 #include "tests/unit/processors.h"
 #include "tests/unit/random_model.h"

@@ -2,7 +2,7 @@
  * Conversion between floating-point dtypes, against a reference that knows nothing of bits: all values of a small
  * format in a row, and the nearest of them found by comparing with the middle of two neighbours.
  */
-#include "proto/convert.h"
+#include "proto/tensor/convert.h"
 #include "tests/run_suite.h"
 #include "tests/unit/random_model.h"
 #include "tests/unit/sweep.h"

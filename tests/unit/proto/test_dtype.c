@@ -1,5 +1,5 @@
 /* Element types and the sizes of shapes. */
-#include "proto/dtype.h"
+#include "proto/tensor/dtype.h"
 #include "tests/run_suite.h"
 
 #include <check.h>

@@ -1,7 +1,7 @@
 /*
  * Names of generations, and the end of a manifest.
  */
-#include "proto/generation.h"
+#include "proto/format/generation.h"
 #include "tests/run_suite.h"
 
 #include <check.h>

@@ -1,9 +1,9 @@
 /*
  * The image: the order of the tensors, the header as bytes, and that our own reader reads it.
  */
-#include "proto/image.h"
+#include "proto/format/image.h"
 
-#include "proto/safetensors.h"
+#include "proto/format/safetensors.h"
 #include "tests/run_suite.h"
 #include "tests/unit/failing_heap.h"
 

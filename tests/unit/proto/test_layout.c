@@ -2,7 +2,7 @@
  * The shared memory's layout: sizes, and that a header is believed only when every bit of it is as sealed.
  * The places of the members are asserted in layout.c itself.
  */
-#include "proto/layout.h"
+#include "proto/wire/layout.h"
 #include "tests/run_suite.h"
 
 #include <check.h>

@@ -1,7 +1,7 @@
 /*
  * The manifest: what may be in it, where the pieces lie, its bytes, comparing, and whether the ranks tile the model.
  */
-#include "proto/manifest.h"
+#include "proto/tensor/manifest.h"
 
 #include "tests/run_suite.h"
 #include "tests/unit/failing_heap.h"

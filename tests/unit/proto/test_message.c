@@ -3,7 +3,7 @@
  *
  * Nothing here lists fields by hand where the tables can: a new field is tested by having been added.
  */
-#include "proto/message.h"
+#include "proto/wire/message.h"
 
 #include "tests/run_suite.h"
 #include "tests/unit/heap_count.h"

@@ -2,9 +2,9 @@
  * Names: the alphabet of models and profiles, the freedom of tensors, UTF-8 against its definition, and that the
  * canonical form is one.
  */
-#include "proto/name.h"
+#include "proto/util/name.h"
 
-#include "proto/limits.h"
+#include "proto/wire/limits.h"
 #include "tests/run_suite.h"
 
 #include <check.h>

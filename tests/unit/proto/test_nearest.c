@@ -1,7 +1,7 @@
 /*
  * Edit distances, and what was probably meant.
  */
-#include "proto/nearest.h"
+#include "proto/util/nearest.h"
 #include "tests/run_suite.h"
 
 #include <check.h>

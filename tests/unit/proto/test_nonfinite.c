@@ -1,5 +1,5 @@
 /* Counting NaN and infinity, against the C library's own idea of them where it has one. */
-#include "proto/nonfinite.h"
+#include "proto/tensor/nonfinite.h"
 #include "tests/run_suite.h"
 
 #include <check.h>

@@ -2,9 +2,9 @@
  * Bounded msgpack: what is written comes back, whatever is hostile is refused with its offset, and neither costs more
  * than it should.
  */
-#include "proto/pack.h"
+#include "proto/wire/pack.h"
 
-#include "proto/limits.h"
+#include "proto/wire/limits.h"
 #include "tests/run_suite.h"
 #include "tests/unit/heap_count.h"
 #include "tests/unit/sweep.h"

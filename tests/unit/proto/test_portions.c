@@ -1,7 +1,7 @@
 /*
  * Portions: every item is taken once, whoever takes them, and a processor gets the same ones each time.
  */
-#include "proto/portions.h"
+#include "proto/util/portions.h"
 
 #include <pthread.h>
 #include <string.h>

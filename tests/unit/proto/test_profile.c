@@ -1,7 +1,7 @@
 /*
  * Profiles: their text form, and what each schedule's library does with each sort of tensor.
  */
-#include "proto/profile.h"
+#include "proto/schedule/profile.h"
 #include "tests/run_suite.h"
 
 #include <check.h>

@@ -1,7 +1,7 @@
 /*
  * Profiles that can be used and may be meant otherwise, and those that leave no doubt.
  */
-#include "proto/profile_doubt.h"
+#include "proto/schedule/profile_doubt.h"
 #include "tests/run_suite.h"
 
 #include <check.h>

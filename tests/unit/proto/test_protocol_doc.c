@@ -4,12 +4,12 @@
  *
  * Run from the root of the source tree.
  */
-#include "proto/dtype.h"
-#include "proto/layout.h"
-#include "proto/limits.h"
-#include "proto/message.h"
-#include "proto/schedule.h"
-#include "proto/status.h"
+#include "proto/schedule/schedule.h"
+#include "proto/tensor/dtype.h"
+#include "proto/wire/layout.h"
+#include "proto/wire/limits.h"
+#include "proto/wire/message.h"
+#include "proto/wire/status.h"
 #include "tests/run_suite.h"
 
 #include <check.h>
@@ -138,7 +138,7 @@ static void dtypes_table(struct table *table)
 #undef X
 }
 
-/* The limits that a client can reach; a daemon has more (proto/limits.h, proto/pack.h). */
+/* The limits that a client can reach; a daemon has more (proto/wire/limits.h, proto/wire/pack.h). */
 static void limits_table(struct table *table)
 {
 	table->heading = "## Limits";

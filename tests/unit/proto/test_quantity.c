@@ -1,5 +1,5 @@
 /* Counts, sizes and times: every spelling of one value, and what is none. */
-#include "proto/quantity.h"
+#include "proto/util/quantity.h"
 #include "tests/run_suite.h"
 
 #include <check.h>

@@ -2,10 +2,10 @@
  * Runs: the dtype at a place of a stage follows from a few sums, for every manifest; what is narrowed and widened is
  * rounded once, and every way of cutting a stage into parts gives the same bytes.
  */
-#include "proto/runs.h"
+#include "proto/wire/runs.h"
 
-#include "proto/convert.h"
-#include "proto/manifest.h"
+#include "proto/tensor/convert.h"
+#include "proto/tensor/manifest.h"
 #include "tests/run_suite.h"
 
 #include <check.h>

@@ -1,7 +1,7 @@
 /*
  * Reading safetensors: what the format allows is read, everything else is refused with a sentence.
  */
-#include "proto/safetensors.h"
+#include "proto/format/safetensors.h"
 
 #include "tests/run_suite.h"
 #include "tests/unit/failing_heap.h"

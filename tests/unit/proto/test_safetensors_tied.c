@@ -1,7 +1,7 @@
 /*
  * Tied weights are found under all names that the model has for them.
  */
-#include "proto/safetensors.h"
+#include "proto/format/safetensors.h"
 
 #include "tests/run_suite.h"
 #include "tests/unit/failing_heap.h"

@@ -2,10 +2,10 @@
  * Schedules as texts: what is accepted, what is refused with which sentence, and that every schedule survives being
  * written and read again. The decays are tested in test_schedule_formula.c.
  */
-#include "proto/schedule.h"
-#include "proto/schedule_text.h"
+#include "proto/schedule/schedule.h"
+#include "proto/schedule/schedule_text.h"
 
-#include "proto/limits.h"
+#include "proto/wire/limits.h"
 #include "tests/run_suite.h"
 #include "tests/unit/parsed_schedule.h"
 

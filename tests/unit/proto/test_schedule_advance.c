@@ -2,7 +2,7 @@
  * Averages call by call and over gaps: which calls count, the product of their decays, starts at zero, and states that
  * are taken up again.
  */
-#include "proto/schedule.h"
+#include "proto/schedule/schedule.h"
 #include "tests/run_suite.h"
 #include "tests/unit/parsed_schedule.h"
 

@@ -2,7 +2,7 @@
  * Decays: against the formulas in long double, against the golden values of the specification, and the recorded
  * trajectories of the reference implementations (tests/vectors) replayed in float64.
  */
-#include "proto/schedule.h"
+#include "proto/schedule/schedule.h"
 #include "tests/run_suite.h"
 #include "tests/unit/parsed_schedule.h"
 

@@ -2,9 +2,9 @@
  * Schedules for other batch sizes, and with other decays. Whether an average keeps its reach in samples is tested on
  * averages: K small calls against one large one.
  */
-#include "proto/schedule.h"
+#include "proto/schedule/schedule.h"
 
-#include "proto/limits.h"
+#include "proto/wire/limits.h"
 #include "tests/run_suite.h"
 #include "tests/unit/parsed_schedule.h"
 

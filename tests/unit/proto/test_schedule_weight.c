@@ -1,7 +1,7 @@
 /*
  * Snapshots with weights: whole ones are calls, and others are parts of calls.
  */
-#include "proto/schedule.h"
+#include "proto/schedule/schedule.h"
 #include "tests/run_suite.h"
 #include "tests/unit/parsed_schedule.h"
 

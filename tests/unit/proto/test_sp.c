@@ -2,7 +2,7 @@
  * The SP framing: whatever the pieces in which a stream arrives, the same requests come out; whatever is not the
  * protocol is refused at the first byte that shows it, and stays refused.
  */
-#include "proto/sp.h"
+#include "proto/wire/sp.h"
 #include "tests/run_suite.h"
 
 #include <check.h>

@@ -1,5 +1,5 @@
 /* Status codes: every code has a name and a text, and reasons stay printable, terminated and whole. */
-#include "proto/status.h"
+#include "proto/wire/status.h"
 #include "tests/run_suite.h"
 
 #include <check.h>

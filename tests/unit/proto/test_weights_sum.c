@@ -1,7 +1,7 @@
 /*
  * The sum by which weights are known again: what it depends on, and that the parts of a model add up to the whole.
  */
-#include "proto/weights_sum.h"
+#include "proto/tensor/weights_sum.h"
 
 #include "tests/run_suite.h"
 

@@ -1,10 +1,10 @@
 /*
  * The service through a host of its own: what is pushed is averaged and served.
  */
-#include "daemon/core/model/service_state.h"
+#include "daemon/core/service/service_state.h"
 #include "tests/unit/one_model.h"
 
-#include "proto/safetensors.h"
+#include "proto/format/safetensors.h"
 #include "tests/run_suite.h"
 
 #include <check.h>

@@ -11,7 +11,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "daemon/core/model/left_on_disk.h"
+#include "daemon/core/catalog/left_on_disk.h"
 #include "tests/run_suite.h"
 #include "tests/unit/disk_generations.h"
 #include "tests/unit/disk_model.h"

@@ -4,7 +4,7 @@
  */
 #include "tests/unit/one_service.h"
 
-#include "proto/safetensors.h"
+#include "proto/format/safetensors.h"
 #include "tests/run_suite.h"
 #include "tests/unit/random_model.h"
 #include "tests/unit/sweep.h"

@@ -5,8 +5,8 @@
 
 #include <check.h>
 
-#include "daemon/core/model/growth.h"
-#include "daemon/core/model/segments.h"
+#include "daemon/core/model/memory/growth.h"
+#include "daemon/core/model/memory/segments.h"
 #include "tests/run_suite.h"
 
 enum { READER = 900, OTHER_READER = 901 };

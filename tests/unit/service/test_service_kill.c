@@ -13,10 +13,10 @@
 #include "tests/unit/service_walk.h"
 #include "tests/unit/sweep.h"
 
+#include "daemon/core/model/memory/saved_state.h"
+#include "daemon/core/model/memory/segments.h"
+#include "daemon/core/model/memory/versions.h"
 #include "daemon/core/model/profile_change.h"
-#include "daemon/core/model/saved_state.h"
-#include "daemon/core/model/segments.h"
-#include "daemon/core/model/versions.h"
 #include "daemon/core/requests/call.h"
 #include "tests/run_suite.h"
 

@@ -4,7 +4,7 @@
  * daemon says of which rank it was, averages everything but a snapshot of which nothing is known any more, and answers
  * a push that is repeated as before, or decides it again; never is one averaged twice. What is not found is not used.
  */
-#include "daemon/core/model/seal.h"
+#include "daemon/core/model/ranks/seal.h"
 #include "tests/unit/one_service.h"
 #include "tests/unit/memory_left.h"
 #include "tests/unit/sweep.h"

@@ -13,8 +13,8 @@
 
 #include "daemon/core/config/tokens.h"
 #include "daemon/core/http/web.h"
+#include "daemon/core/model/memory/saved_state.h"
 #include "daemon/core/model/owner.h"
-#include "daemon/core/model/saved_state.h"
 #include "tests/run_suite.h"
 
 enum { ALICE = 1000, BOB, CAROL, DAVE, ERIN, SOCKET_PEER = 700, STREAM_PEER = 5000, LEASE = 99 };

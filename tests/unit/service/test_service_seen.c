@@ -9,8 +9,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "daemon/core/model/seen.h"
-#include "proto/weights_sum.h"
+#include "daemon/core/model/update/seen.h"
+#include "proto/tensor/weights_sum.h"
 #include "tests/run_suite.h"
 #include "tests/unit/disk_generations.h"
 #include "tests/unit/disk_model.h"

@@ -8,7 +8,7 @@
 #include <string.h>
 
 #include "daemon/core/model/model.h"
-#include "daemon/core/model/service_state.h"
+#include "daemon/core/service/service_state.h"
 
 enum { BALLOT = 77, VOTERS = 2, OTHERS = 900 /* the peer of those who vote */ };
 

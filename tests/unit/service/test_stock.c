@@ -1,7 +1,7 @@
 /*
  * Which averages go from disk, by the limits that are set.
  */
-#include "daemon/core/disk/stock.h"
+#include "daemon/core/catalog/stock.h"
 
 #include <check.h>
 #include <string.h>

@@ -1,0 +1,157 @@
+/*
+ * Makes and compares identities. See average_id.h.
+ */
+#include "daemon/core/catalog/average_id.h"
+
+#include <inttypes.h>
+#include <stdio.h>
+#include <string.h>
+
+#include "daemon/core/model/history.h"
+#include "daemon/core/model/model.h"
+#include "daemon/core/service/call_state.h"
+#include "proto/wire/layout.h"
+
+/* Makes an identity that fits JSON's signed integers, and is not 0, which stands for none. */
+static uint64_t id_of(uint64_t number)
+{
+	return number >> 1 ? number >> 1 : 1;
+}
+
+uint16_t average_id_digest(uint64_t id)
+{
+	return (uint16_t)(layout_checksum(&id, sizeof id) % (GIVEN_UP_ANY - GIVEN_UP_NONE - 1) + GIVEN_UP_NONE + 1);
+}
+
+uint64_t average_id_new(const struct host *host, uint16_t given_up)
+{
+	return (host->random(host->context) << 16 | given_up) & INT64_MAX;
+}
+
+uint16_t average_id_given_up(uint64_t id)
+{
+	return (uint16_t)id;
+}
+
+bool average_id_replaces(uint64_t id, uint64_t other)
+{
+	const uint16_t given_up = average_id_given_up(id);
+
+	return given_up == GIVEN_UP_ANY || (other != 0 && given_up == average_id_digest(other));
+}
+
+int average_undecided(uint64_t step, struct reason *reason)
+{
+	return reason_set(reason, STATUS_EEXISTS, "another average of step %" PRIu64 " has come into its place since this one began, "
+	                  "perhaps with a file system that was mounted late, and stays: to go on from that one, 'emactl remove' this "
+	                  "one and start the training again; to replace it, start with resume=never", step);
+}
+
+uint64_t average_id_of(uint64_t written, const char *model)
+{
+	return written ? written : id_of(layout_checksum(model, strlen(model)));
+}
+
+bool average_named(const struct call *call)
+{
+	return call->request->present & REQUEST_HAS(average_id) && call->request->average_id != 0;
+}
+
+bool average_has_trainers(const struct model *model)
+{
+	for (uint32_t r = 0; r < model->world; r++)
+		if (model->segments.records[r].epoch != 0)
+			return true;
+	return false;
+}
+
+void average_trained(struct model *model)
+{
+	uint64_t since = UINT64_MAX;
+
+	for (uint32_t r = 0; r < model->world; r++)
+		if (model->ranks[r].trainer.since < since)
+			since = model->ranks[r].trainer.since;
+	/* Until all ranks have registered, the epoch that was read from disk stays. */
+	if (since > 0)
+		facts_train(&model->facts, since);
+}
+
+/* Whether the epoch is of a trainer that an earlier daemon has registered, and that is newer than all trainers of the model. */
+static bool is_newer_than_all(const struct service *service, const struct model *model, uint64_t epoch)
+{
+	uint64_t since = 0;
+
+	for (uint32_t r = 0; r < model->world; r++)
+		if (model->ranks[r].trainer.since > since)
+			since = model->ranks[r].trainer.since;
+	return epoch >= since && epoch < service->epoch_first;
+}
+
+/* Whether another trainer has taken the sender's place since the sender registered, as far as the daemon knows. */
+static bool is_replaced(const struct model *model, const struct request *request)
+{
+	const uint64_t epoch = request->average_epoch;
+
+	if (epoch == 0)
+		return false;
+	if (request->average_id != model->facts.average_id)
+		return !average_has_trainers(model) && average_id_replaces(model->facts.average_id, request->average_id) &&
+		       epoch < model->facts.trained_since;
+	if (request->rank < model->world && model->ranks[request->rank].trainer.since > 0)
+		return epoch < model->ranks[request->rank].trainer.since;
+	return epoch < model->facts.trained_since;
+}
+
+int average_check(struct call *call, const struct model *model, bool *ret_gives_way)
+{
+	*ret_gives_way = false;
+	if (!average_named(call))
+		return 0;
+	if (is_replaced(model, call->request))
+		return reason_set(&call->reason, STATUS_EFENCED,
+		                  "a newer trainer has registered model '%s' since this one did: this one can push no more; if it "
+		                  "should go on, start it again and stop the other", model->name);
+	if (call->request->average_id == model->facts.average_id)
+		return 0;
+	if (average_has_trainers(model) && !is_newer_than_all(call->service, model, call->request->average_epoch))
+		return reason_set(&call->reason, STATUS_EFENCED,
+		                  "model '%s' is another average now, started while the daemon did not know this trainer: it can "
+		                  "push no more; resume=never takes the name back", model->name);
+	*ret_gives_way = true;
+	return 0;
+}
+
+void average_continued(struct model *model, uint64_t step)
+{
+	char from[64];
+
+	snprintf(from, sizeof from, "step %" PRIu64, model->facts.step);
+	for (uint32_t p = 0; p < model->geometry->profile_count; p++) {
+		const struct slot_profile *facts = model_newest_facts(model, p);
+		struct history_entry entry = {
+			.step = step,
+			.updates = facts ? facts->updates : 0,
+			.change = "continued",
+			.from = from,
+		};
+
+		/* Without memory the average is right and its history lacks a line. */
+		(void)history_append(&model->histories.of[p], &entry);
+	}
+}
+
+void average_follow(struct call *call, struct model *model)
+{
+	const struct request *request = call->request;
+	uint64_t step = model->facts.step;
+
+	if (!average_named(call) || !(request->present & REQUEST_HAS(average_step)) || !model->facts.has_step ||
+	    step <= request->average_step)
+		return;
+	average_continued(model, request->average_step);
+	facts_step(&model->facts, request->average_step);
+	service_event(call->service, EVENT_NOTICE, model->name, 0,
+	              "%s: its checkpoint is of step %" PRIu64 ", from before training went back: the average goes on from step %"
+	              PRIu64, model->name, step, model->facts.step);
+}

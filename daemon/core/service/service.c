@@ -1,0 +1,284 @@
+/*
+ * The entry points of the service: requests, connections that end, time, other settings and the end. See service.h.
+ *
+ * Each calls the module that the event concerns, and then goes over the models that have changed (service_changes.c). Memory
+ * that was made comes in at service_memory.c, averages that were computed at service_updates.c, files that were written at
+ * service_files.c. The handlers of requests are in requests/.
+ */
+#include "daemon/core/service/service.h"
+
+#include <errno.h>
+#include <stdlib.h>
+
+#include "daemon/core/adopt/from_memory.h"
+#include "daemon/core/catalog/from_checkpoints.h"
+#include "daemon/core/catalog/stock.h"
+#include "daemon/core/model/model.h"
+#include "daemon/core/requests/call.h"
+#include "daemon/core/requests/disk_query.h"
+#include "daemon/core/requests/dispatch.h"
+#include "daemon/core/requests/remote_lease.h"
+#include "daemon/core/requests/remote_push.h"
+#include "daemon/core/requests/waiting.h"
+#include "daemon/core/service/shutdown.h"
+#include "daemon/core/store/checkpoint.h"
+
+int service_create(const struct host *host, const struct settings *settings, const struct service_facts *facts,
+                   struct service **ret_service)
+{
+	struct service *service = calloc(1, sizeof *service);
+
+	if (!service)
+		return -ENOMEM;
+	if (unpacked_create(&service->unpacked) != 0) {
+		free(service);
+		return -ENOMEM;
+	}
+	service->host = *host;
+	service->settings = *settings;
+	service->facts = *facts;
+	waiting_init(service);
+	service->changed_end = &service->changed;
+	service->instance = host->random(host->context) >> 1; /* JSON's integers are signed */
+	service->model_id_next = 1;
+	service->epoch_next = 1;
+	*ret_service = service;
+	return 0;
+}
+
+void service_destroy(struct service *service)
+{
+	if (!service)
+		return;
+	waiting_finish(service);
+	while (service->models) {
+		struct model *next = service->models->next;
+
+		model_destroy(service->models, &service->host);
+		service->models = next;
+	}
+	while (service->orders_late) {
+		struct segment_order *next = service->orders_late->next;
+
+		free(service->orders_late);
+		service->orders_late = next;
+	}
+	remote_lease_finish(service);
+	stock_finish(service);
+	recover_finish(service);
+	disk_query_finish(service);
+	unpacked_destroy(service->unpacked);
+	shares_finish(&service->shares);
+	free(service);
+}
+
+struct counters *service_counters(struct service *service)
+{
+	return &service->counters;
+}
+
+struct shares *service_shares(struct service *service)
+{
+	return &service->shares;
+}
+
+void service_request(struct service *service, const struct instant *now, const struct exchange *exchange,
+                     const uint8_t *header, size_t header_bytes, const uint8_t *body, size_t body_bytes)
+{
+	struct call call = {
+		.service = service,
+		.now = now,
+		.body = body,
+		.body_bytes = body_bytes,
+		.exchange = exchange,
+	};
+
+	service->counters.requests++;
+	if (dispatch_request(&call, header, header_bytes) == CALL_WAIT) {
+		int code = waiting_add(&call, header, header_bytes);
+
+		if (code) {
+			call_fail(service, exchange, code, &call.reason);
+			waiting_forget(service, call.waits);
+		}
+	}
+	service_process_changes(service, now);
+}
+
+/* Ends the peer's leases on the model, and its trainers there. */
+static void peer_leave(struct service *service, const struct instant *now, struct model *model, uint64_t peer)
+{
+	if (versions_release(&model->versions, peer) > 0)
+		service_mark_changed(service, model);
+	for (uint32_t r = 0; r < model->world; r++) {
+		if (!trainer_lost(&model->ranks[r].trainer, peer))
+			continue;
+		if (model->ranks[r].trainer.is_remote) {
+			remote_gone(service, now, &model->ranks[r]);
+			continue;
+		}
+		trainer_leave(&model->ranks[r].trainer);
+		service_mark_changed(service, model);
+	}
+	waiting_forget(service, model);
+}
+
+void service_peer_gone(struct service *service, const struct instant *now, uint64_t peer)
+{
+	struct model *only = NULL;
+	const bool is_one = service_peer_forget(service, peer, &only);
+
+	waiting_gone(service, peer);
+	if (only)
+		peer_leave(service, now, only, peer);
+	for (struct model *model = is_one ? NULL : service->models; model; model = model->next)
+		peer_leave(service, now, model, peer);
+	service_process_changes(service, now);
+}
+
+void service_peer_judged(struct service *service, const struct instant *now, const struct peer *peer)
+{
+	waiting_judged(service, now, peer);
+	service_process_changes(service, now);
+}
+
+void service_memory_made(struct service *service, const struct instant *now, struct segment_order *order)
+{
+	service_order_end(service, now, order);
+	service_process_changes(service, now);
+}
+
+void service_applied(struct service *service, const struct instant *now, struct apply *apply)
+{
+	service_update_end(service, now, apply);
+	service_process_changes(service, now);
+}
+
+void service_tick(struct service *service, const struct instant *now)
+{
+	struct model *model;
+
+	waiting_tick(service, now);
+	remote_lease_tick(service, now);
+	recover_tick(service, now);
+	stock_tick(service, now);
+	remote_tick(service, now);
+	while ((model = due_first(service)) != NULL && model->due.ms <= now->monotonic_ms) {
+		due_set(service, model, UINT64_MAX);
+		service_mark_changed(service, model);
+	}
+	if (service->awaited_due_ms != 0 && service->awaited_due_ms <= now->monotonic_ms) {
+		service->awaited_due_ms = 0;
+		service_peer_gone(service, now, PEER_AWAITED);
+	}
+	service_process_changes(service, now);
+}
+
+void service_sweep(struct service *service, const struct instant *now)
+{
+	for (struct model *model = service->models; model; model = model->next) {
+		if (model->serving)
+			recent_note(model, now->monotonic_ms);
+		engines_sweep(&model->engines, now->monotonic_ms);
+		service_due_note(service, model);
+	}
+}
+
+uint64_t service_due_ms(const struct service *service)
+{
+	uint64_t due_ms = remote_lease_due_ms(service), waiting_ms = waiting_due_ms(service);
+
+	if (service->awaited_due_ms != 0 && service->awaited_due_ms < due_ms)
+		due_ms = service->awaited_due_ms;
+	if (waiting_ms < due_ms)
+		due_ms = waiting_ms;
+	if (service->away_due_ms != 0 && service->away_due_ms < due_ms)
+		due_ms = service->away_due_ms;
+	if (recover_due_ms(service) < due_ms)
+		due_ms = recover_due_ms(service);
+	if (stock_due_ms(service) < due_ms)
+		due_ms = stock_due_ms(service);
+	if (service->lingers && service->linger_due_ms < due_ms)
+		due_ms = service->linger_due_ms;
+	if (due_first(service) && due_first(service)->due.ms < due_ms)
+		due_ms = due_first(service)->due.ms;
+	return due_ms;
+}
+
+void service_reconfigure(struct service *service, const struct instant *now, const struct settings *settings)
+{
+	service->settings = *settings;
+	if (service->stopping)
+		service->settings.lease_min_ms = 0;
+	/* The new lease-min may let updates wait less long for readers. */
+	for (struct model *model = service->models; model; model = model->next)
+		service_mark_changed(service, model);
+	service_limits_warn(service);
+	service_process_changes(service, now);
+}
+
+void service_checkpoint(struct service *service, const struct instant *now)
+{
+	for (struct model *model = service->models; model; model = model->next) {
+		checkpoint_hasten(service, model);
+		service_mark_changed(service, model);
+	}
+	service_process_changes(service, now);
+}
+
+void service_stop(struct service *service, const struct instant *now)
+{
+	service->stopping = true;
+	shutdown_begin(service, now);
+	service->settings.lease_min_ms = 0; /* accepted snapshots do not wait for readers any more */
+	waiting_retry(service, now, 0);
+	for (struct model *model = service->models; model; model = model->next)
+		service_mark_changed(service, model);
+	service_process_changes(service, now);
+}
+
+bool service_idle(const struct service *service)
+{
+	for (const struct model *model = service->models; model; model = model->next)
+		if (model->update.applying || on_disk_busy(model) || model->update.room_due_ms != 0 ||
+		    checkpoint_owed(service, model))
+			return false;
+	return service->stray_count == 0 && !service->lingers;
+}
+
+void service_tell_lost(const struct service *service)
+{
+	shutdown_tell(service);
+}
+
+bool service_checkpointing(const struct service *service)
+{
+	for (const struct model *model = service->models; model; model = model->next)
+		if (checkpoint_owed(service, model))
+			return true;
+	return false;
+}
+
+int service_recover_memory(struct service *service, const struct instant *now, const struct memory *segments, uint32_t count)
+{
+	int code = recover_from_memory(service, now, segments, count);
+
+	if (!code)
+		service_process_changes(service, now);
+	return code;
+}
+
+int service_recover_checkpoints(struct service *service, const struct instant *now)
+{
+	return recover_from_checkpoints(service, now);
+}
+
+bool service_recovering(const struct service *service)
+{
+	return service->recovery.running && !service->recovery.settled;
+}
+
+int service_recovery_error(const struct service *service)
+{
+	return service->recovery.error;
+}

@@ -1,0 +1,128 @@
+/*
+ * Goes over the models that have changed, one after the other, until nothing is left to do. See service_state.h.
+ */
+#include "daemon/core/model/memory/growth.h"
+#include "daemon/core/model/model.h"
+#include "daemon/core/service/service_state.h"
+
+#include "daemon/core/catalog/ended.h"
+#include "daemon/core/catalog/from_checkpoints.h"
+#include "daemon/core/model/memory/saved_state.h"
+#include "daemon/core/model/memory/segments.h"
+#include "daemon/core/model/profile_change.h"
+#include "daemon/core/model/ranks/rank.h"
+#include "daemon/core/requests/waiting.h"
+#include "daemon/core/service/shutdown.h"
+#include "daemon/core/store/checkpoint.h"
+#include "daemon/core/store/rollback.h"
+
+/*
+ * Lets a successor that has its memory take over from its predecessor. First it fences the predecessor's trainers, so that no
+ * more comes and all accepted snapshots can be averaged.
+ */
+static void inherit(struct service *service, struct model *successor)
+{
+	struct segment_order failure = { .status = 0 };
+	struct model *predecessor = successor->predecessor;
+
+	if (!successor->serving)
+		return;
+	for (uint32_t r = 0; r < predecessor->world; r++) {
+		/* An update may wait for this rank's vote, which will not come: so the update ends. */
+		if (rank_is_held(&predecessor->segments.records[r]))
+			service_mark_changed(service, predecessor);
+		rank_vacate(&predecessor->segments.records[r]);
+	}
+	if (predecessor->update.applying || predecessor->update.room_due_ms != 0 || on_disk_busy(predecessor))
+		return;
+	failure.status = profile_change_inherit(successor, &service->host, &failure.reason);
+	/* Snapshots of steps that other ranks have left out are lost with the predecessor, and counted. */
+	for (uint32_t r = 0; !failure.status && r < predecessor->world; r++)
+		service->counters.pushes_incomplete += rank_pending(&predecessor->segments.records[r], predecessor->stage_count);
+	if (failure.status) {
+		service_event(service, EVENT_ERROR, successor->name, failure.status, "%s: %s", successor->name,
+		              failure.reason.text);
+		waiting_fail(service, successor->id, &failure);
+		service_remove(service, successor);
+		for (uint32_t r = 0; r < predecessor->world; r++)
+			rank_reclaim(&predecessor->segments.records[r]);
+		return;
+	}
+	service_remove(service, predecessor);
+	service_event(service, EVENT_NOTICE, successor->name, 0, "%s: adapted to a new registration", successor->name);
+}
+
+/* Replaces a model's profiles between two updates, when the slots of the new ones have been made. */
+static void profiles_complete(struct service *service, struct model *model)
+{
+	struct segment_order failure = { .for_profile_change = true };
+	bool adopted;
+
+	failure.status = profile_change_complete(model, &service->host, &adopted, &failure.reason);
+	if (!failure.status)
+		return;
+	service_event(service, EVENT_ERROR, model->name, failure.status, "%s: its profiles stay as they are: %s",
+	              model->name, failure.reason.text[0] ? failure.reason.text : status_text(failure.status));
+	waiting_fail(service, model->id, &failure);
+}
+
+static void model_process(struct service *service, const struct instant *now, struct model *model)
+{
+	if (model->predecessor)
+		inherit(service, model);
+	/* inherit may have removed the model. */
+	if (model->removed)
+		return;
+	rollback_sweep(service, model);
+	profiles_complete(service, model);
+	if (model->saved_state.is_stale)
+		saved_state_note(model);
+	service_update_begin(service, now, model);
+	growth_sweep(service, now, model);
+	checkpoint_settle(service, now, model);
+	ended_settle(service, now, model);
+	for (uint32_t r = 0; model->serving && r < model->world; r++)
+		segments_stage_sweep(model, r, &service->host);
+	if (model->successor && !model->update.applying)
+		service_mark_changed(service, model->successor);
+}
+
+/* Notes when a model is due next. id: the model may be gone, or 0. */
+static void note(struct service *service, uint64_t id)
+{
+	struct model *model = id > 0 ? service_model(service, id) : NULL;
+
+	if (model)
+		service_due_note(service, model);
+}
+
+static void changes_process(struct service *service, const struct instant *now)
+{
+	struct model *model;
+
+	if (service->recovery.ended) {
+		service->recovery.ended = false;
+		waiting_retry(service, now, 0);
+	}
+	while ((model = service_next_changed(service)) != NULL) {
+		uint64_t id = model->id;
+
+		if (model->removed && !model->update.applying && !on_disk_busy(model)) {
+			left_return(service, model);
+			service_unlink(service, model);
+		} else if (!model->removed) {
+			model_process(service, now, model);
+		}
+		waiting_retry(service, now, id);
+		note(service, id);
+	}
+	note(service, service->asked_model);
+	service->asked_model = 0;
+}
+
+void service_process_changes(struct service *service, const struct instant *now)
+{
+	do
+		changes_process(service, now);
+	while (recover_settle(service, now) || service_orders_resume(service, now) || shutdown_settle(service, now));
+}

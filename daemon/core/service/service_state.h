@@ -1,0 +1,193 @@
+/*
+ * What the service holds, and what its parts do for each other. Files outside daemon/core/ include service.h instead.
+ */
+#pragma once
+
+#include "daemon/core/catalog/recovery_state.h"
+#include "daemon/core/common/shares.h"
+#include "daemon/core/host.h"
+#include "daemon/core/model/model.h"
+#include "daemon/core/service/service.h"
+#include "proto/wire/counters.h"
+#include "proto/wire/message.h"
+
+/* A request that waits. */
+struct waiting_request {
+	struct waiting_request *next;
+	uint64_t model; /* id of the model that it waits for; 0: it waits for what is on disk */
+	bool wants_profiles;   /* it waits for slots for other profiles, or may */
+	uint64_t attach_epoch; /* of the registration whose stages it waits for; 0: for something else */
+	uint64_t deadline_ms;
+	uint64_t awaited; /* as in struct call */
+	enum operation operation;
+	struct exchange exchange;
+	struct share share; /* what it takes of the room for waiting requests */
+	size_t capacity, header_bytes, body_bytes;
+	uint8_t bytes[]; /* header, then body */
+};
+
+enum { METRICS_BUCKET_COUNT = 12, MODEL_TABLE_SIZE = 4096, PEER_TABLE_SIZE = 16384 };
+
+/* How long updates took: counted by upper bounds, the last without one. */
+struct metrics_times {
+	uint64_t counts[METRICS_BUCKET_COUNT + 1];
+	uint64_t sum_us;
+};
+
+/* Which model a connection has asked for: when the connection ends, the daemon need not search the other models. */
+struct peer_place {
+	uint64_t peer;
+	uint64_t model; /* id; 0: none yet; UINT64_MAX: several */
+};
+
+struct service {
+	struct host host;
+	struct settings settings;
+	struct service_facts facts;
+	struct counters counters;
+	struct shares shares;
+	struct metrics_times update_times;
+	struct unpacked *unpacked; /* owned */
+	struct model *models;      /* owned; newest first */
+	struct model *by_name[MODEL_TABLE_SIZE], *by_id[MODEL_TABLE_SIZE]; /* hash tables of them; each place has a list */
+	struct peer_place peers[PEER_TABLE_SIZE]; /* by the peer's number; a peer is left out if another has its place */
+	struct model *due_first;   /* the first model in the heap of due.h */
+	uint64_t asked_model;      /* id of the model that the latest request was about */
+	struct model *changed;     /* to be looked at before the entry point returns, in this order */
+	struct model **changed_end;
+	struct waiting_request *waiting;     /* owned; oldest first */
+	struct waiting_request **waiting_end;
+	struct waiting_request *waiting_spare; /* owned; so that waiting for pushes in turn allocates nothing */
+	uint64_t waiting_due_ms; /* the earliest deadline of a waiting request, or earlier; service_tick makes it exact */
+	uint64_t instance; /* random */
+	uint64_t model_id_next;
+	uint64_t epoch_next;
+	uint64_t epoch_first; /* of this daemon; earlier ones may have handed out more epochs than is known */
+	uint64_t awaited_due_ms; /* until when trainers and readers of an earlier daemon may come back; 0: none is awaited */
+	uint64_t asks;        /* requests that wait for the disk, numbered from 1 */
+	uint64_t stray_count; /* orders for the disk that belong to no model and are with the host */
+	bool room_comes; /* the next order for memory has to wait until models that have ended are gone (ended.h) */
+	struct segment_order *orders_late; /* owned; the orders that wait for that */
+	struct file_order *disk_queries; /* owned; orders that are done, until their requests have looked at them */
+	struct recovery recovery;
+	struct stock stock;
+	struct remote_lease *remote_leases; /* owned */
+	uint64_t remote_leases_due_ms; /* when to look whether a lease has ended */
+	uint64_t away_due_ms; /* when the next remote trainer that is not heard of is given up, or earlier; 0: never */
+	uint64_t remote_lease_next; /* number of the next lease */
+	bool stopping;
+	bool lingers; /* while stopping: steps that some ranks have pushed may still be completed */
+	uint64_t linger_due_ms;
+};
+
+/* ---- model_list.c ------------------------------------------------------------------------------------------------ */
+
+/* The model with that id, or NULL. */
+struct model *service_model(const struct service *service, uint64_t id);
+
+/* Notes that a peer has asked for something of a model. */
+void service_peer_asks(struct service *service, uint64_t peer, uint64_t model);
+
+/* Forgets a peer that has gone. Returns whether it had asked for one model at most; *ret_model is that model, or NULL. */
+bool service_peer_forget(struct service *service, uint64_t peer, struct model **ret_model);
+
+/* An earlier daemon has handed out that epoch, and perhaps later ones: this daemon goes on far above it. */
+void service_epochs_pass(struct service *service, uint64_t epoch);
+
+/* The model of that name, also while its memory is being made, or NULL. */
+struct model *service_find(const struct service *service, const char *name, size_t name_bytes);
+
+/*
+ * Whether a model fits into all limits beside the others; the limits on the number of models count for a new one alone. other: the
+ * model that has its name; replaced: `other`, if it goes at once; NULL for none. STATUS_ELIMIT, STATUS_EMEMORY.
+ */
+int service_fits(const struct service *service, const struct model *model, const struct model *other,
+                 const struct model *replaced, struct reason *reason);
+
+/* Gives a new model its id. The next model gets another one only when this one is in the list. */
+void service_number(const struct service *service, struct model *model);
+
+/*
+ * service_include puts a model into the service's list, service_unlink takes one out and destroys it. predecessor: the model whose newest
+ * version this one waits to inherit; NULL for none.
+ */
+void service_include(struct service *service, struct model *model, struct model *predecessor);
+void service_unlink(struct service *service, struct model *model);
+
+/* Takes a model out of the service; it is destroyed before the entry point returns, or when no update of it runs any more. */
+void service_remove(struct service *service, struct model *model);
+
+/* Something changed in the model: look at it again before the entry point returns. */
+void service_mark_changed(struct service *service, struct model *model);
+
+/* Takes the next changed model out of the list, or returns NULL. A model that changes again comes after all others. */
+struct model *service_next_changed(struct service *service);
+
+/* Whether a request waits that has that number in `awaited`. */
+bool service_awaited(const struct service *service, uint64_t awaited);
+
+/* ---- service_admit.c --------------------------------------------------------------------------------------------- */
+
+/*
+ * Adds a model to the service and orders its memory. other: the model of that name, which it replaces at once, or
+ * (inherits) whose successor it becomes; NULL for none.
+ */
+int service_admit(struct service *service, struct model *model, struct model *other, bool inherits,
+                  struct reason *reason);
+
+/* ---- memory_limits.c --------------------------------------------------------------------------------------------- */
+
+/* Bytes of all models' segments, also those on their way. */
+uint64_t service_memory_bytes(const struct service *service);
+
+/*
+ * Whether a model's segments fit beside all others' and its owner's, by their bytes and their number. replaced: a model
+ * that gives its own back for it; NULL for none. STATUS_EMEMORY, STATUS_ELIMIT.
+ */
+int service_memory_check(const struct service *service, const struct model *model, const struct model *replaced,
+                         struct reason *reason);
+
+/* Says of each limit that the models are beyond: they stay, as they do after a restart and when it is lowered. */
+void service_limits_warn(const struct service *service);
+
+/* Orders memory, at once or when there is room for it. -ENOMEM. */
+int service_order(struct service *service, const struct segment_order *order);
+
+/* Hands an order to the host, and takes it: it is from the heap. */
+void service_order_take(struct service *service, struct segment_order *order);
+
+/* ---- service_memory.c -------------------------------------------------------------------------------------------- */
+
+/* Goes on when the host has fulfilled an order, or failed to. Takes the order. */
+void service_order_end(struct service *service, const struct instant *now, struct segment_order *order);
+
+/* Hands orders that have waited for room to the host, or fails them. True if there were any, and no model is about to leave. */
+bool service_orders_resume(struct service *service, const struct instant *now);
+
+/* ---- service_due.c ----------------------------------------------------------------------------------------------- */
+
+/* Finds out when a model wants to be looked at next: to be called whenever something has happened to it. */
+void service_due_note(struct service *service, struct model *model);
+
+/* ---- service_changes.c ------------------------------------------------------------------------------------------- */
+
+/* Looks at every changed model: next update, freed stages, requests that waited. Every entry point ends with it. */
+void service_process_changes(struct service *service, const struct instant *now);
+
+/* ---- service_updates.c ------------------------------------------------------------------------------------------- */
+
+/* Begins the model's next update, if there is one to begin, and tells of what has been refused since. */
+void service_update_begin(struct service *service, const struct instant *now, struct model *model);
+
+/* Ends an update that the workers have finished. */
+void service_update_end(struct service *service, const struct instant *now, struct apply *apply);
+
+/* ---- service_events.c -------------------------------------------------------------------------------------------- */
+
+/* Tells the host of an event that has no kind of its own. model: NULL: it is about none. code: an error's, or 0. */
+void service_event(const struct service *service, enum event_severity severity, const char *model, int code,
+                   const char *format, ...) __attribute__((format(printf, 5, 6)));
+
+/* Tells of an event with all that is known: about's text and origin are filled in here. */
+void service_event_about(const struct service *service, const struct event *about, const char *format, ...)
+	__attribute__((format(printf, 3, 4)));

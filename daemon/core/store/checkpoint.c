@@ -1,0 +1,501 @@
+/*
+ * Orders checkpoints that are due, and hears what became of them. See checkpoint.h.
+ */
+#include "daemon/core/store/checkpoint.h"
+
+#include <errno.h>
+#include <inttypes.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "daemon/core/store/common_steps.h"
+#include "daemon/core/catalog/stock.h"
+#include "daemon/core/failpoint.h"
+#include "daemon/core/model/model.h"
+#include "daemon/core/model/memory/saved_state.h"
+#include "daemon/core/service/shutdown.h"
+#include "daemon/core/model/update/version_notes.h"
+#include "daemon/core/service/call_state.h"
+
+enum { RETRY_MS_MIN = 1000, RETRY_MS_MAX = 300000 };
+
+bool checkpoint_possible(const struct service *service)
+{
+	return service->facts.state_dir && service->facts.state_dir[0];
+}
+
+/* ---- when -------------------------------------------------------------------------------------------------------- */
+
+/*
+ * Whether the newest version must be written whole. That may be so if it is on disk already: this daemon does not know the checksums of
+ * files that an earlier one has written, and needs them for a new manifest.
+ */
+static bool is_newer(const struct model *model)
+{
+	const struct slot_header *newest = versions_newest(&model->versions);
+	const struct checkpoint *checkpoint = &model->checkpoint;
+
+	return newest && (newest->version > checkpoint->version ||
+	                  (newest->version == checkpoint->version && checkpoint->file_count == 0 &&
+	                   model->saved_state.revision != checkpoint->facts));
+}
+
+/* Whether the files on disk are those that a manifest of now would be about. */
+static bool files_fit(const struct checkpoint *checkpoint, const struct geometry *geometry)
+{
+	if (checkpoint->file_count != geometry->profile_count)
+		return false;
+	for (uint32_t p = 0; p < geometry->profile_count; p++)
+		if (strcmp(checkpoint->files[p].profile, geometry->profiles[p].name) != 0)
+			return false;
+	return true;
+}
+
+/* The newest version is on disk, and more has been said of the model since. */
+static bool has_new_facts(const struct service *service, const struct model *model)
+{
+	const struct slot_header *newest = versions_newest(&model->versions);
+	const struct checkpoint *checkpoint = &model->checkpoint;
+
+	return newest && newest->version == checkpoint->version && model->saved_state.revision != checkpoint->facts &&
+	       (service->stopping || !model_newest_is_old(model)) &&
+	       files_fit(checkpoint, model_newest_geometry(model));
+}
+
+/* Whether no step comes any more, because all trainers have gone or the daemon ends. */
+static bool has_ended(const struct service *service, const struct model *model)
+{
+	bool ended = true;
+
+	for (uint32_t r = 0; r < model->world; r++)
+		ended = ended && trainer_is_gone(&model->ranks[r].trainer);
+	return ended || service->stopping;
+}
+
+/* Whether the training may be about to end. Somebody who asks for a checkpoint may know that it is. */
+static bool may_end(const struct service *service, const struct model *model)
+{
+	return model->checkpoint.asked > model->checkpoint.answered || has_ended(service, model);
+}
+
+/*
+ * The slot of the version before the newest one, if it must be written first; -1: it need not be. If several nodes average a model,
+ * another node may end before it has published the newest step, and then all go on from the step before. When one such version has been
+ * written, the newest follows in any case: while the training goes on there is always another version before the newest. The slot of an
+ * old average is written only when the daemon ends, because the next update needs it.
+ */
+static int32_t former_due(const struct service *service, const struct model *model)
+{
+	const int32_t slot = may_end(service, model) && !model->checkpoint.is_former ? model_former_slot(model) : -1;
+	const uint64_t version = slot < 0 ? 0 : model->versions.slots[slot]->version;
+
+	if (slot < 0 || version == model->checkpoint.version || version == model->checkpoint.former_version ||
+	    (slot == (int32_t)model->slot_count && !service->stopping))
+		return -1;
+	return slot;
+}
+
+static bool has_news(const struct service *service, const struct model *model)
+{
+	return is_newer(model) || has_new_facts(service, model) || former_due(service, model) >= 0;
+}
+
+/*
+ * Whether a version is written although the model has other profiles by now. It is if somebody was told of it, for example that the model
+ * went back to it. The next update drops the version, and waits until it is on disk.
+ */
+static bool is_promised(const struct model *model)
+{
+	const struct checkpoint *checkpoint = &model->checkpoint;
+
+	return (checkpoint->asked > checkpoint->answered || checkpoint->failure_count > 0) &&
+	       model->old_average.geometry->manifest == model->manifest;
+}
+
+bool checkpoint_lacks_version(const struct model *model)
+{
+	return model_newest_is_old(model) && !is_promised(model) &&
+	       (is_newer(model) || model->saved_state.revision != model->checkpoint.facts);
+}
+
+/* Whether a request is removing the model's checkpoints, and its client still waits for that. */
+static bool is_removed(const struct service *service, const struct model *model)
+{
+	const struct checkpoint *checkpoint = &model->checkpoint;
+
+	return checkpoint->discarding || (checkpoint->remover != 0 && service_awaited(service, checkpoint->remover));
+}
+
+/* Whether a checkpoint could begin now. */
+static bool is_able(const struct service *service, const struct model *model)
+{
+	if (!checkpoint_possible(service) || !model->serving || model->removed || model->predecessor ||
+	    on_disk_busy(model) || is_removed(service, model) || !has_news(service, model))
+		return false;
+	if (service->stopping)
+		return !model->update.applying && model->update.room_due_ms == 0 && !shutdown_awaits(service, model);
+	return (!model_newest_is_old(model) || is_promised(model)) && !model->profile_change.made &&
+	       !(model->successor && model->successor->serving);
+}
+
+/* When a checkpoint is due by the settings. */
+static uint64_t settings_due_ms(const struct service *service, const struct model *model)
+{
+	const struct checkpoint *checkpoint = &model->checkpoint;
+	const struct settings *settings = &service->settings;
+	uint64_t due_ms;
+
+	if (model_is_averaged_together(model) && !has_ended(service, model))
+		return common_steps_due_ms(&checkpoint->steps, settings->checkpoint_interval_ms);
+	if (settings->checkpoint_updates > 0 &&
+	    versions_newest(&model->versions)->version - checkpoint->version >= settings->checkpoint_updates)
+		return 0;
+	if (settings->checkpoint_interval_ms == 0 ||
+	    __builtin_add_overflow(checkpoint->since_ms, settings->checkpoint_interval_ms, &due_ms))
+		return UINT64_MAX;
+	return due_ms;
+}
+
+uint64_t checkpoint_due_ms(const struct service *service, const struct model *model)
+{
+	const struct checkpoint *checkpoint = &model->checkpoint;
+
+	if (!is_able(service, model))
+		return UINT64_MAX;
+	if (checkpoint->asked > checkpoint->answered)
+		return 0;
+	if (service->stopping)
+		return checkpoint->gives_up ? UINT64_MAX : 0;
+	if (checkpoint->failure_count > 0)
+		return checkpoint->retry_ms;
+	if (checkpoint->is_former)
+		return 0;
+	return settings_due_ms(service, model);
+}
+
+bool checkpoint_owed(const struct service *service, const struct model *model)
+{
+	return model->checkpoint.writing ||
+	       (service->stopping && !model->checkpoint.gives_up && is_able(service, model));
+}
+
+/* ---- orders ------------------------------------------------------------------------------------------------------ */
+
+/* The norms of a version's snapshot, one a tensor; NULL: not known, or no memory, and then the first guard is lenient. */
+static double *squares_make(const struct model *model, uint32_t slot)
+{
+	const struct manifest *manifest = model_slot_geometry(model, slot)->manifest;
+	const double *noted = version_notes_squares(model->versions.slots[slot], manifest->tensor_count);
+	double *squares = noted && manifest == model->manifest ? calloc(manifest->tensor_count, sizeof *squares) : NULL;
+
+	if (squares)
+		memcpy(squares, noted, manifest->tensor_count * sizeof *squares);
+	return squares;
+}
+
+static char *manifest_text(const struct service *service, const struct model *model, uint32_t slot, size_t *ret_bytes)
+{
+	struct generation *generation = malloc(sizeof *generation);
+	char *text;
+
+	if (!generation)
+		return NULL;
+	saved_state_generation(model, slot, generation);
+	generation->agent = service->facts.agent;
+	generation->epoch = service->epoch_next - 1;
+	generation->manifest = model_slot_geometry(model, slot)->manifest;
+	generation->value_squares = squares_make(model, slot);
+	text = generation_encode(generation, ret_bytes);
+	free(generation->value_squares);
+	free(generation);
+	return text;
+}
+
+/* How many generations stay behind the one that is about to be written, and with it. */
+static uint64_t keep_count(const struct service *service, struct model *model)
+{
+	const struct settings *settings = &service->settings;
+	const struct defaults *defaults = defaults_find(settings->defaults, settings->default_count, model->name);
+	uint64_t count = settings->checkpoint_keep_count;
+
+	if (defaults && defaults->checkpoint_keep_count)
+		count = defaults->checkpoint_keep_count;
+	if (count < GENERATION_COUNT_MIN)
+		count = GENERATION_COUNT_MIN;
+	return model_is_averaged_together(model)
+	               ? common_steps_write(&model->checkpoint.steps, !model->checkpoint.is_former, count)
+	               : count;
+}
+
+static void order_fill(const struct service *service, const struct instant *now, struct model *model, uint32_t slot)
+{
+	const struct settings *settings = &service->settings;
+	const struct defaults *defaults = defaults_find(settings->defaults, settings->default_count, model->name);
+	const struct slot_header *header = model->versions.slots[slot];
+	struct file_order *order = model->checkpoint.order;
+
+	order->work = model->checkpoint.is_former || is_newer(model) ? FILE_CHECKPOINT : FILE_FACTS;
+	order->is_former = header->version < model->checkpoint.version;
+	order->model = model->id;
+	order->wall_us = now->wall_us;
+	generation_directory_write(model->name, order->directory);
+	order->generation = (struct generation_name){ header->step, header->version };
+	order->unnamed = model->facts.unnamed;
+	order->starts = !model->checkpoint.owns;
+	order->gone_count = 0;
+	order->average_id = model->facts.average_id;
+	order->founds = service->counters.checkpoints_written + service->counters.models_recovered == 0;
+	order->keep_steps = defaults && defaults->checkpoint_keep_steps ? defaults->checkpoint_keep_steps
+	                                                                : settings->checkpoint_keep_steps;
+	if (order->work == FILE_CHECKPOINT)
+		order->keep_count = keep_count(service, model);
+	on_disk_items(model, slot, order);
+	for (uint32_t p = 0; order->work == FILE_FACTS && p < order->count; p++)
+		order->items[p].checksum = model->checkpoint.files[p].checksum;
+}
+
+static void failed(struct service *service, const struct instant *now, struct model *model, int status,
+                   const char *why)
+{
+	struct checkpoint *checkpoint = &model->checkpoint;
+	uint64_t wait_ms = RETRY_MS_MIN;
+
+	for (uint32_t i = 0; i < checkpoint->failure_count && wait_ms < RETRY_MS_MAX; i++)
+		wait_ms *= 2;
+	if (wait_ms > RETRY_MS_MAX)
+		wait_ms = RETRY_MS_MAX;
+	checkpoint->failure_count++;
+	checkpoint->retry_ms = now->monotonic_ms + wait_ms;
+	checkpoint->gives_up = service->stopping;
+	reason_set(&checkpoint->error, status, "%s", why);
+	service->counters.checkpoints_failed++;
+	service_event(service, EVENT_ERROR, model->name, status,
+	              "%s: a checkpoint failed: %s; %s step %" PRIu64 "; %s %" PRIu64 " s", model->name, why,
+	              checkpoint->version ? "on disk is" : "none is on disk, the newest version is of",
+	              checkpoint->version ? checkpoint->step : versions_newest(&model->versions)->step,
+	              service->stopping ? "there is no time for another try in" : "the next try is in", wait_ms / 1000);
+}
+
+static int begin(struct service *service, const struct instant *now, struct model *model)
+{
+	struct checkpoint *checkpoint = &model->checkpoint;
+	const int32_t former = former_due(service, model);
+	const uint32_t slot = (uint32_t)(former >= 0 ? former : model->versions.current);
+	size_t bytes;
+	char *text;
+	int code;
+
+	if (!checkpoint->order)
+		checkpoint->order = calloc(1, sizeof *checkpoint->order);
+	text = checkpoint->order ? manifest_text(service, model, slot, &bytes) : NULL;
+	code = text ? versions_pin(&model->versions, slot) : -ENOMEM;
+	if (code) {
+		free(text);
+		return code;
+	}
+	checkpoint->is_former = former >= 0;
+	order_fill(service, now, model, slot);
+	checkpoint->order->text = text;
+	checkpoint->order->text_bytes = bytes;
+	atomic_store_explicit(&checkpoint->order->written_bytes, 0, memory_order_relaxed);
+	checkpoint->slot = slot;
+	checkpoint->writing = true;
+	checkpoint->asked_writing = checkpoint->asked;
+	checkpoint->facts_writing = model->saved_state.revision;
+	service->host.file_write(service->host.context, checkpoint->order);
+	return 0;
+}
+
+/* Notes the newest step if it is another one than before. */
+static void step_note(const struct service *service, const struct instant *now, struct model *model)
+{
+	const struct slot_header *newest = versions_newest(&model->versions);
+	struct common_steps *steps = &model->checkpoint.steps;
+
+	if (!newest || !model_is_averaged_together(model) || (steps->since_ms != 0 && newest->step == steps->step))
+		return;
+	if (steps->since_ms == 0 && model->checkpoint.version == 0)
+		common_steps_begin(steps, now->monotonic_ms);
+	common_steps_note(steps, newest->step, now->monotonic_ms, service->settings.checkpoint_interval_ms,
+	                  service->settings.checkpoint_updates);
+}
+
+void checkpoint_settle(struct service *service, const struct instant *now, struct model *model)
+{
+	struct checkpoint *checkpoint = &model->checkpoint;
+	int code;
+
+	if (checkpoint->since_ms == 0 && versions_newest(&model->versions))
+		checkpoint->since_ms = now->monotonic_ms;
+	step_note(service, now, model);
+	if (!checkpoint->writing && checkpoint->asked > checkpoint->answered && !has_news(service, model)) {
+		checkpoint->answered = checkpoint->asked;
+		checkpoint->answer = 0;
+	}
+	if (checkpoint_due_ms(service, model) > now->monotonic_ms)
+		return;
+	code = begin(service, now, model);
+	if (!code)
+		return;
+	failed(service, now, model, code, status_text(code));
+	checkpoint->answered = checkpoint->asked;
+	checkpoint->answer = code;
+}
+
+/* ---- results ----------------------------------------------------------------------------------------------------- */
+
+/* Keeps the sizes and checksums of the files: a manifest that is written anew has them, too. */
+static void files_record(struct checkpoint *checkpoint)
+{
+	const struct file_order *order = checkpoint->order;
+
+	checkpoint->file_count = order->count;
+	for (uint32_t i = 0; i < order->count; i++) {
+		strcpy(checkpoint->files[i].profile, order->items[i].profile);
+		checkpoint->files[i].checksum = order->items[i].checksum;
+	}
+}
+
+void checkpoint_written(struct service *service, const struct instant *now, struct model *model)
+{
+	struct checkpoint *checkpoint = &model->checkpoint;
+	struct file_order *order = checkpoint->order;
+	const char *why = order->reason.text[0] ? order->reason.text : status_text(order->status);
+
+	FAILPOINT("checkpoint-unnoted");
+	checkpoint->writing = false;
+	versions_unpin(&model->versions, checkpoint->slot);
+	free(order->text);
+	order->text = NULL;
+	if (!checkpoint->is_former || order->status != 0) {
+		checkpoint->answered = checkpoint->asked_writing;
+		checkpoint->answer = order->status;
+	}
+	if (order->is_former)
+		checkpoint->is_former = false; /* the newest was there before */
+	/* Somebody has removed the checkpoint whose manifest was to be renewed: what there is now is written whole. */
+	if (order->work == FILE_FACTS && order->status == -ENOENT)
+		on_disk_lose(model);
+	if (order->status != 0) {
+		failed(service, now, model, order->status, why);
+		return;
+	}
+	if (order->is_former) {
+		checkpoint->former_version = order->generation.version;
+	} else {
+		files_record(checkpoint);
+		checkpoint->facts = checkpoint->facts_writing;
+		if (checkpoint->version < order->generation.version)
+			checkpoint->former_version = checkpoint->version;
+		checkpoint->version = order->generation.version;
+		checkpoint->step = order->generation.step;
+	}
+	checkpoint->owns = true;
+	checkpoint->wall_us = now->wall_us;
+	checkpoint->since_ms = now->monotonic_ms;
+	if (order->work == FILE_CHECKPOINT)
+		common_steps_written(&checkpoint->steps);
+	checkpoint->failure_count = 0;
+	checkpoint->error.text[0] = '\0';
+	saved_state_note(model);
+	service->counters.checkpoints_written++;
+	service_event(service, order->reason.text[0] ? EVENT_WARNING : service->stopping ? EVENT_NOTICE : EVENT_DEBUG,
+	              model->name, 0, "%s: checkpoint of step %" PRIu64 ", version %" PRIu64 "%s%s", model->name,
+	              order->generation.step, order->generation.version, order->reason.text[0] ? ", but " : "", order->reason.text);
+}
+
+/* Whether there may be files under the model's name, its own or those of an earlier average. */
+static bool is_on_disk(const struct service *service, const struct model *model)
+{
+	const struct checkpoint *checkpoint = &model->checkpoint;
+
+	return checkpoint_possible(service) && (checkpoint->owns || checkpoint->writing || checkpoint->suspects ||
+	                                        stock_sum(service, model->name).is_there);
+}
+
+static int discard(struct service *service, const struct instant *now, const struct model *model)
+{
+	struct file_order *order = calloc(1, sizeof *order);
+
+	if (!order)
+		return -ENOMEM;
+	order->work = FILE_DISCARD;
+	order->model = model->id;
+	order->wall_us = now->wall_us;
+	order->all = true;
+	order->average_id = model->facts.average_id;
+	order->count = model->geometry->profile_count;
+	for (uint32_t p = 0; p < order->count; p++)
+		strcpy(order->items[p].profile, model->geometry->profiles[p].name);
+	generation_directory_write(model->name, order->directory);
+	service->stray_count++;
+	service->host.file_write(service->host.context, order);
+	return 0;
+}
+
+int checkpoint_discard(struct call *call, struct model *model)
+{
+	struct service *service = call->service;
+	struct checkpoint *checkpoint = &model->checkpoint;
+	int code;
+
+	if (!call->awaited)
+		call->awaited = ++service->asks;
+	checkpoint->remover = call->awaited;
+	call->waits = model;
+	if (checkpoint->discarding)
+		return CALL_WAIT;
+	if (!is_on_disk(service, model))
+		return 0;
+	code = discard(service, call->now, model);
+	if (code)
+		return code;
+	checkpoint->discarding = true;
+	return CALL_WAIT;
+}
+
+void checkpoint_discarded(struct service *service, struct model *model, const struct file_order *order)
+{
+	FAILPOINT("checkpoint-aside");
+	if (order->status != 0 && order->status != STATUS_EEXISTS) {
+		service->recovery.has_leftovers = true;
+		service_event(service, EVENT_ERROR, NULL, order->status,
+		              "the checkpoints of a removed model stay on disk: %s", order->reason.text);
+	} else if (order->status == 0 && order->reason.text[0]) {
+		service_event(service, EVENT_NOTICE, NULL, 0, "%s", order->reason.text);
+	}
+	if (!model)
+		return;
+	/* If the files could not be set aside, the model is removed nevertheless, as somebody has asked for it. */
+	model->checkpoint.discarding = false;
+	model->checkpoint.suspects = false;
+	model->checkpoint.owns = false;
+	model->checkpoint.version = 0;
+	model->checkpoint.file_count = 0;
+	saved_state_note(model);
+}
+
+void checkpoint_hasten(struct service *service, struct model *model)
+{
+	if (checkpoint_possible(service))
+		on_disk_ask(model, ++service->asks);
+}
+
+struct checkpoint_news checkpoint_news(const struct service *service)
+{
+	struct checkpoint_news news = { NULL, NULL };
+
+	for (const struct model *model = service->models; model; model = model->next) {
+		const struct checkpoint *checkpoint = &model->checkpoint;
+
+		if (model->removed || model->predecessor)
+			continue;
+		if (checkpoint->wall_us > 0 &&
+		    (!news.latest || checkpoint->since_ms > news.latest->checkpoint.since_ms))
+			news.latest = model;
+		if (checkpoint->failure_count > 0 &&
+		    (!news.failing || checkpoint->failure_count > news.failing->checkpoint.failure_count))
+			news.failing = model;
+	}
+	return news;
+}

@@ -1,0 +1,149 @@
+/*
+ * Says what still happens on disk, and hands it on to a successor. See on_disk.h.
+ */
+#include "daemon/core/store/on_disk.h"
+
+#include <stdlib.h>
+#include <string.h>
+
+#include "daemon/core/model/model.h"
+
+bool on_disk_fills(const struct model *model)
+{
+	switch (model->rollback.state) {
+	case ROLLBACK_SEEKING:
+	case ROLLBACK_FILLING:
+	case ROLLBACK_FILLED:
+		return true;
+	case ROLLBACK_IDLE:
+	case ROLLBACK_SOUGHT:
+	case ROLLBACK_MAKING:
+	case ROLLBACK_COPYING: /* `update.applying` is set meanwhile, which is enough */
+	case ROLLBACK_FAILED:
+		break;
+	}
+	return false;
+}
+
+bool on_disk_busy(const struct model *model)
+{
+	return model->archive.writing || model->checkpoint.writing || model->scored.writing || on_disk_fills(model);
+}
+
+bool on_disk_writes_old(const struct model *model)
+{
+	return model->checkpoint.writing && model->checkpoint.slot == model->slot_count;
+}
+
+const struct archived_profile *on_disk_archived(const struct model *model, const char *profile)
+{
+	for (uint32_t i = 0; i < PROFILE_COUNT_MAX; i++)
+		if (strcmp(model->archive.profiles[i].profile, profile) == 0)
+			return &model->archive.profiles[i];
+	return NULL;
+}
+
+void on_disk_ask(struct model *model, uint64_t ask)
+{
+	model->checkpoint.asked = ask;
+}
+
+void on_disk_lose(struct model *model)
+{
+	model->checkpoint.version = 0;
+	model->checkpoint.file_count = 0;
+}
+
+void on_disk_take_archived(struct model *model, uint32_t profile, const char *name, uint64_t step)
+{
+	struct archived_profile *archived = &model->archive.profiles[profile];
+
+	strcpy(archived->profile, name);
+	archived->has_step = true;
+	archived->step = step;
+}
+
+void on_disk_slot_drop(struct rollback *rollback, const struct host *host)
+{
+	if (rollback->memory.base)
+		host->memory_drop(host->context, &rollback->memory);
+	geometry_destroy(rollback->geometry);
+	free(rollback->sources);
+	rollback->memory = (struct memory){ 0 };
+	rollback->geometry = NULL;
+	rollback->sources = NULL;
+}
+
+void on_disk_take_checkpoint(struct model *model, uint64_t version, uint64_t step, uint64_t now_ms)
+{
+	struct checkpoint *checkpoint = &model->checkpoint;
+
+	checkpoint->owns = version != 0;
+	checkpoint->version = version;
+	checkpoint->step = step;
+	checkpoint->since_ms = now_ms;
+}
+
+void on_disk_take_files(struct model *model, const struct generation *generation)
+{
+	struct checkpoint *checkpoint = &model->checkpoint;
+
+	checkpoint->file_count = generation->profile_count;
+	for (uint32_t p = 0; p < generation->profile_count; p++) {
+		strcpy(checkpoint->files[p].profile, generation->profiles[p].profile.name);
+		checkpoint->files[p].checksum = generation->profiles[p].file_checksum;
+	}
+}
+
+void on_disk_suspect(struct model *model)
+{
+	model->checkpoint.suspects = true;
+}
+
+void on_disk_own(struct model *model)
+{
+	model->checkpoint.owns = true;
+}
+
+void on_disk_part(struct model *model)
+{
+	struct checkpoint *checkpoint = &model->checkpoint;
+
+	checkpoint->owns = checkpoint->suspects = false;
+	checkpoint->version = checkpoint->former_version = 0;
+	checkpoint->file_count = 0;
+}
+
+void on_disk_inherit(struct model *successor, const struct model *predecessor)
+{
+	const struct checkpoint *before = &predecessor->checkpoint;
+	struct checkpoint *checkpoint = &successor->checkpoint;
+
+	memcpy(successor->archive.profiles, predecessor->archive.profiles, sizeof successor->archive.profiles);
+	checkpoint->owns = before->owns;
+	checkpoint->suspects = before->suspects;
+	checkpoint->version = before->version;
+	checkpoint->step = before->step;
+	checkpoint->file_count = before->file_count;
+	memcpy(checkpoint->files, before->files, sizeof checkpoint->files);
+	checkpoint->wall_us = before->wall_us;
+	checkpoint->since_ms = before->since_ms;
+}
+
+void on_disk_finish(struct model *model, const struct host *host)
+{
+	free(model->archive.order);
+	if (model->checkpoint.order)
+		free(model->checkpoint.order->text);
+	free(model->checkpoint.order);
+	if (model->scored.order)
+		free(model->scored.order->text);
+	free(model->scored.order);
+	on_disk_slot_drop(&model->rollback, host);
+	generation_finish(&model->rollback.generation);
+	free(model->rollback.order);
+	model->archive = (struct archive){ 0 };
+	model->checkpoint = (struct checkpoint){ 0 };
+	model->scored = (struct scored){ 0 };
+	model->rollback = (struct rollback){ 0 };
+}

@@ -1,0 +1,182 @@
+/*
+ * What a model knows of its files: its checkpoint, its archived averages, the versions that are kept for their scores, and the version
+ * that it is going back to. The code that has them written and read is in daemon/core/store/.
+ *
+ * Loop thread only.
+ */
+#pragma once
+
+#include <stdbool.h>
+#include <stdint.h>
+
+#include "daemon/core/average/geometry.h"
+#include "daemon/core/catalog/stored.h"
+#include "daemon/core/host.h"
+#include "daemon/core/store/generation_text.h"
+#include "proto/wire/limits.h"
+
+struct model;
+
+/* ---- checkpoint: daemon/core/store/checkpoint.h ------------------------------------------------------------------- */
+
+/* A file of the newest generation on disk. */
+struct checkpoint_file {
+	char profile[PROFILE_NAME_BYTES_MAX + 1];
+	uint64_t checksum;
+};
+
+/* The steps of a model that several daemons average, see daemon/core/store/common_steps.h. */
+struct common_steps {
+	uint64_t step;          /* the newest step */
+	uint64_t since_ms;      /* when that step came; 0: none has come to this daemon */
+	uint64_t lead_ms;       /* how long before that step no other was as round */
+	uint64_t round_ms[64];  /* by n: when the latest multiple of 2^n came; 0: before this daemon started */
+	uint64_t due_ms;        /* when a step was last due */
+	uint64_t busy_ms;       /* when another daemon may last have begun a checkpoint */
+	bool is_due;            /* the newest step is to be written */
+	bool is_common;         /* all daemons write the newest step */
+	bool writes_common;     /* all daemons write the step that is being written */
+	uint64_t written_count; /* checkpoints, by this daemon */
+	uint64_t common[2];     /* which of these checkpoints, counted from 1, were the last two common ones; 0: none */
+};
+
+struct checkpoint {
+	bool writing;
+	uint32_t slot;            /* pinned while writing */
+	bool is_former;           /* the latest checkpoint is of the version before the newest; the newest follows at once */
+	struct file_order *order; /* owned; made for the first checkpoint; the host's while writing */
+	bool owns;         /* the model's directory holds checkpoints of this very average */
+	bool suspects;     /* it may hold some that nobody has noted: the daemon before could have died too early */
+	uint64_t version;  /* of the newest checkpoint on disk; 0: none */
+	uint64_t step;
+	uint64_t former_version; /* of the checkpoint before, if this daemon has written it; 0: not known */
+	uint32_t file_count; /* of the newest checkpoint; 0: not known */
+	struct checkpoint_file files[PROFILE_COUNT_MAX];
+	uint64_t facts, facts_writing; /* the model's revision (saved_state.h) that is on disk, or on its way there */
+	uint64_t wall_us;  /* when the newest was written; 0: before this daemon started */
+	uint64_t since_ms; /* from when the interval counts; 0: no version yet */
+	struct common_steps steps;
+	uint32_t failure_count; /* since a checkpoint was written */
+	uint64_t retry_ms;
+	struct reason error; /* why the latest checkpoint failed; "": it was written */
+	/* Numbers of requests: the last that asked for a checkpoint, the last that the running one is for, the last with an answer. */
+	uint64_t asked, asked_writing, answered;
+	int answer;
+	bool gives_up; /* the last checkpoint, at the daemon's end, could not be written */
+	uint64_t remover; /* number of the request that removes the model: nothing is written while it waits; 0: none */
+	bool discarding; /* the host is setting aside what is on disk */
+};
+
+/* ---- archived averages: daemon/core/store/archive.h --------------------------------------------------------------- */
+
+/* What is known of the files of one profile. */
+struct archived_profile {
+	char profile[PROFILE_NAME_BYTES_MAX + 1]; /* "": not in use */
+	bool has_step;       /* the directory holds files of this very average */
+	uint64_t step;       /* of the newest file */
+	struct reason error; /* why the latest file was given up; "": it was written */
+};
+
+/* A version that waits until the one before is on disk. */
+struct archive_waiting {
+	uint64_t version;  /* 0: none waits */
+	uint32_t slot;
+	bool pinned;
+	uint32_t profiles; /* profiles that are due: bits by index in the geometry, which stays as long as the slot holds the version */
+};
+
+struct archive {
+	bool writing;
+	uint32_t slot;            /* pinned while writing */
+	struct file_order *order; /* owned; made for the first file; the host's while writing */
+	struct archive_waiting waiting;
+	uint64_t skipped_count; /* versions that were not archived since one was */
+	struct archived_profile profiles[PROFILE_COUNT_MAX];
+};
+
+/* ---- scored versions: daemon/core/store/scored.h ------------------------------------------------------------------ */
+
+/* The scored version that is being written, or was written last. */
+struct scored {
+	bool writing;
+	uint32_t slot;            /* pinned while writing */
+	struct file_order *order; /* owned; the host's while writing; NULL before the first */
+	char name[MODEL_NAME_BYTES_MAX + 1]; /* of the model that the version becomes on disk */
+	struct stored_model stored;
+	uint64_t asker; /* number of the request that waits for the version; 0: it has its answer */
+};
+
+/* ---- going back: daemon/core/store/rollback.h --------------------------------------------------------------------- */
+
+enum rollback_state {
+	ROLLBACK_IDLE,
+	ROLLBACK_SEEKING, /* the host looks for the version */
+	ROLLBACK_SOUGHT,
+	ROLLBACK_MAKING, /* the host makes memory for it */
+	ROLLBACK_FILLING,
+	ROLLBACK_COPYING, /* the workers make a copy of the version: its readers keep it as it is */
+	ROLLBACK_FILLED,
+	ROLLBACK_FAILED,
+};
+
+struct rollback {
+	enum rollback_state state;
+	uint64_t asker;           /* number of the request that wants to go back */
+	bool holds;               /* no update begins */
+	struct file_order *order; /* owned; made for the first rollback */
+	bool found;
+	struct generation generation; /* if one was found */
+	uint32_t slot;                /* FILLING, COPYING, FILLED: the slot that is being written */
+	int32_t source;               /* COPYING, FILLED: 1 + the slot that is copied; 0: the version is from disk */
+	struct geometry *geometry;    /* owned; of the version found, if it has other profiles than the model; else NULL */
+	struct memory memory;         /* owned; a slot of that geometry; `bytes` is set as soon as it is ordered */
+	struct placement *sources;    /* owned; where in that slot the model's geometry finds its averages */
+	int error;                    /* FAILED: what the disk failed with, or the memory */
+};
+
+/*
+ * Whether a slot is being written to disk, or filled from there: then the slots can be neither given back nor rewound.
+ */
+bool on_disk_busy(const struct model *model);
+
+/* Whether the old average is being written to disk. Until that is done, no update may take its place. */
+bool on_disk_writes_old(const struct model *model);
+
+/* Whether a slot is being filled from disk for a rollback. */
+bool on_disk_fills(const struct model *model);
+
+/* Puts the averages of a version into an order that writes them. */
+void on_disk_items(const struct model *model, uint32_t slot, struct file_order *order);
+
+/* What is known of the archived averages of a profile; NULL: nothing. */
+const struct archived_profile *on_disk_archived(const struct model *model, const char *profile);
+
+/* Notes that a request of that number, or the daemon itself, wants the newest version on disk. */
+void on_disk_ask(struct model *model, uint64_t ask);
+
+/* Notes that the model's newest checkpoint is not on disk any more. */
+void on_disk_lose(struct model *model);
+
+/* Notes the newest archived average of a profile, as an earlier daemon has written it down. */
+void on_disk_take_archived(struct model *model, uint32_t profile, const char *name, uint64_t step);
+
+/* Notes the newest checkpoint on disk, and its files. version 0: there is none. */
+void on_disk_take_checkpoint(struct model *model, uint64_t version, uint64_t step, uint64_t now_ms);
+void on_disk_take_files(struct model *model, const struct generation *generation);
+
+/* Notes that the daemon before could have died between a checkpoint and its note. */
+void on_disk_suspect(struct model *model);
+
+/* Notes that the model's directory holds checkpoints of this very average. */
+void on_disk_own(struct model *model);
+
+/* Notes that the model's directory holds checkpoints of another average from now on. */
+void on_disk_part(struct model *model);
+
+/* Hands what is known of a predecessor's files on to its successor. */
+void on_disk_inherit(struct model *successor, const struct model *predecessor);
+
+/* Gives back the slot that a version of other profiles was to be read into. */
+void on_disk_slot_drop(struct rollback *rollback, const struct host *host);
+
+void on_disk_finish(struct model *model, const struct host *host);

@@ -1,0 +1,256 @@
+/*
+ * Opens directories one below the other, and checks whose they are. See directory.h.
+ */
+#include "daemon/io/store/directory.h"
+
+#include <errno.h>
+#include <fcntl.h>
+#include <limits.h>
+#include <stdio.h>
+#include <string.h>
+#include <sys/file.h>
+#include <unistd.h>
+
+#include "daemon/io/common/lock_holder.h"
+
+/* ---- the state directory ----------------------------------------------------------------------------------------- */
+
+/*
+ * Locks the state directory; several of our threads share the lock. It keeps out emads of earlier releases, which knew no other lock;
+ * place->claim keeps out all others. Returns 0 or -1 with errno: EWOULDBLOCK if somebody else holds the lock.
+ */
+static int root_lock(const struct files_place *place, int fd)
+{
+	if (place->calls->flock(fd, LOCK_SH | LOCK_NB) == 0)
+		return 0;
+	if (!lock_is_lacking(errno))
+		return -1;
+	files_lacks_note(place, FILES_LACKS_LOCKS);
+	return 0;
+}
+
+/* Brings the directory's name to the disk, even if the directory was there: the daemon that made it may have been killed before. */
+static int root_synchronise(const struct files_place *place, int root, struct reason *reason)
+{
+	int above = place->calls->openat(root, "..", O_RDONLY | O_DIRECTORY | O_CLOEXEC, 0), code = 0;
+
+	if (above < 0 && (errno == EACCES || errno == EPERM))
+		return 0;
+	if (above < 0 || files_synchronise(place, above) != 0)
+		code = files_failed(place, reason, "synchronising the directory above", place->state_dir);
+	if (above >= 0)
+		place->calls->close(above);
+	return code;
+}
+
+/*
+ * Makes "checkpoints" in a new state directory at once. So if it is missing after checkpoints were written, the directory is a mount
+ * point whose file system is gone (checkpoint.c).
+ */
+static int root_furnish(const struct files_place *place, int root, struct reason *reason)
+{
+	if ((place->calls->mkdirat(root, "checkpoints", 0700) != 0 && errno != EEXIST) || files_synchronise(place, root) != 0)
+		return files_failed(place, reason, "making the directory", "checkpoints");
+	return 0;
+}
+
+/* Fails only if another daemon has the directory. If it cannot be locked, as on a full disk, the order is tried all the same. */
+static int root_claim(const struct files_place *place, struct reason *reason)
+{
+	struct reason why = { "" };
+
+	if (!place->claim || place->claim(place->claim_context, &why) != -EEXIST)
+		return 0;
+	return reason_set(reason, -EBUSY, "%s", why.text);
+}
+
+static int root_open(const struct files_place *place, bool makes, struct reason *reason, int *ret_root)
+{
+	const struct files_calls *calls = place->calls;
+	const char *state_dir = place->state_dir;
+	bool made = makes && calls->mkdir(state_dir, 0700) == 0;
+	int fd, code;
+
+	if (makes && !made && errno != EEXIST)
+		return files_failed(place, reason, "making the state directory", state_dir);
+	fd = calls->open(state_dir, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
+	if (fd < 0)
+		return files_failed(place, reason, "opening the state directory", state_dir);
+	code = root_claim(place, reason);
+	if (code)
+		;
+	else if (root_lock(place, fd) == 0)
+		code = makes ? root_synchronise(place, fd, reason) : 0;
+	else if (errno == EWOULDBLOCK)
+		code = reason_set(reason, -EBUSY, "another emad writes to the state directory '%.200s': give "
+		                  "each its own with --state-dir", state_dir);
+	else
+		code = files_failed(place, reason, "locking the state directory", state_dir);
+	if (!code && made)
+		code = root_furnish(place, fd, reason);
+	if (code)
+		calls->close(fd);
+	else
+		*ret_root = fd;
+	return code;
+}
+
+/* ---- below it ---------------------------------------------------------------------------------------------------- */
+
+/* Opens a directory in another one. path: what sentences call it. */
+static int open_in(const struct files_place *place, int parent, const char *name, const char *path, bool makes, int *ret_fd,
+                   struct reason *reason)
+{
+	const int flags = O_RDONLY | O_DIRECTORY | O_NOFOLLOW | O_CLOEXEC;
+	const struct files_calls *calls = place->calls;
+	struct stat facts;
+	int fd = calls->openat(parent, name, flags, 0), code = 0;
+
+	if (fd < 0 && errno == ENOENT && makes && (calls->mkdirat(parent, name, 0700) == 0 || errno == EEXIST))
+		fd = calls->openat(parent, name, flags, 0);
+	if (fd < 0)
+		return files_failed(place, reason, "opening the directory", path);
+	/* Synchronises the name even if it was there: the daemon that made it may have been killed before it did so. */
+	if (calls->fstat(fd, &facts) != 0) {
+		code = files_failed(place, reason, "looking at the directory", path);
+	} else if (facts.st_uid != geteuid()) {
+		errno = EPERM;
+		code = files_failed(place, reason, "opening the directory", path);
+	} else if (makes && files_synchronise(place, parent) != 0) {
+		code = files_failed(place, reason, "synchronising the parent of", path);
+	}
+	if (code)
+		calls->close(fd);
+	else
+		*ret_fd = fd;
+	return code;
+}
+
+int files_directory_open_in(const struct files_place *place, int parent, const char *name, bool makes, int *ret_fd,
+                            struct reason *reason)
+{
+	return open_in(place, parent, name, name, makes, ret_fd, reason);
+}
+
+static int enter(const struct files_place *place, struct files_directory *directory, const char *name, const char *path,
+                 bool makes, struct reason *reason)
+{
+	int fd, code = open_in(place, directory->fd, name, path, makes, &fd, reason);
+
+	if (code)
+		return code;
+	if (directory->parent != directory->root)
+		place->calls->close(directory->parent);
+	directory->parent = directory->fd;
+	directory->fd = fd;
+	return 0;
+}
+
+int files_directory_enter(const struct files_place *place, struct files_directory *directory, const char *name, bool makes,
+                          struct reason *reason)
+{
+	return enter(place, directory, name, name, makes, reason);
+}
+
+/* Closes all but the state directory itself. */
+static void leave(const struct files_place *place, struct files_directory *directory)
+{
+	if (directory->fd != directory->root)
+		place->calls->close(directory->fd);
+	if (directory->parent != directory->root)
+		place->calls->close(directory->parent);
+	directory->parent = directory->fd = directory->root;
+}
+
+int files_directory_change(const struct files_place *place, struct files_directory *directory, const char *path, bool makes,
+                           struct reason *reason)
+{
+	char name[NAME_MAX + 1];
+	const char *at = path;
+	int code = 0;
+
+	leave(place, directory);
+	while (!code && *at) {
+		size_t bytes = strcspn(at, "/");
+
+		snprintf(name, sizeof name, "%.*s", (int)bytes, at);
+		code = enter(place, directory, name, path, makes, reason);
+		at += bytes + (at[bytes] == '/');
+	}
+	return code;
+}
+
+int files_directory_open(const struct files_place *place, const char *path, bool makes, struct files_directory *directory,
+                         struct reason *reason)
+{
+	int code = root_open(place, makes, reason, &directory->root);
+
+	if (code)
+		directory->root = -1;
+	directory->parent = directory->fd = directory->root;
+	return code ? code : files_directory_change(place, directory, path, makes, reason);
+}
+
+void files_directory_close(const struct files_place *place, struct files_directory *directory)
+{
+	leave(place, directory);
+	if (directory->root >= 0)
+		place->calls->close(directory->root);
+	*directory = (struct files_directory){ -1, -1, -1 };
+}
+
+/* ---- what is in one ---------------------------------------------------------------------------------------------- */
+
+int files_directory_list(const struct files_place *place, int fd, const char *path,
+                         int (*take)(void *context, const char *name), void *context, struct reason *reason)
+{
+	const struct files_calls *calls = place->calls;
+	int copy = calls->openat(fd, ".", O_RDONLY | O_DIRECTORY | O_CLOEXEC, 0), code = 0;
+	DIR *stream = copy >= 0 ? calls->fdopendir(copy) : NULL;
+	const struct dirent *entry;
+
+	if (!stream) {
+		code = files_failed(place, reason, "listing", path);
+		if (copy >= 0)
+			calls->close(copy);
+		return code;
+	}
+	while (!code && (errno = 0, entry = calls->readdir(stream)))
+		if (strcmp(entry->d_name, ".") != 0 && strcmp(entry->d_name, "..") != 0)
+			code = take(context, entry->d_name);
+	if (!code && errno != 0)
+		code = files_failed(place, reason, "listing", path);
+	calls->closedir(stream);
+	return code;
+}
+
+struct removal {
+	const struct files_place *place;
+	int directory, error;
+	struct reason *reason;
+};
+
+/* Removes a file, and goes on with the next one if that fails. */
+static int file_remove(void *context, const char *name)
+{
+	struct removal *removal = context;
+
+	if (removal->place->calls->unlinkat(removal->directory, name, 0) != 0)
+		removal->error = files_failed(removal->place, removal->reason, "removing", name);
+	return 0;
+}
+
+int files_remove(const struct files_place *place, int parent, const char *name, struct reason *reason)
+{
+	struct removal removal = { .place = place, .reason = reason };
+	int code = files_directory_open_in(place, parent, name, false, &removal.directory, reason);
+	const int flags = code == -ENOTDIR ? 0 : AT_REMOVEDIR;
+
+	if (!code) {
+		code = files_directory_list(place, removal.directory, name, file_remove, &removal, reason);
+		place->calls->close(removal.directory);
+	}
+	if ((code && code != -ENOTDIR) || removal.error)
+		return code ? code : removal.error;
+	return place->calls->unlinkat(parent, name, flags) == 0 ? 0 : files_failed(place, reason, "removing", name);
+}

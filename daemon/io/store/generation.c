@@ -1,0 +1,279 @@
+/*
+ * Lists a model's checkpoints, and removes them. See generation.h.
+ */
+#include "daemon/io/store/generation.h"
+
+#include <errno.h>
+#include <fcntl.h>
+#include <inttypes.h>
+#include <limits.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "daemon/core/catalog/average_id.h"
+#include "daemon/core/host.h"
+#include "daemon/core/store/generation_text.h"
+#include "daemon/io/store/read.h"
+#include "proto/util/name.h"
+
+const char FILES_MARK[] = "keep";
+const struct files_kind files_generations = { "checkpoints", generation_name_parse };
+
+enum {
+	STEPS_TOLD_MAX = 12,
+	ASIDE_COUNT_MAX = 9999, /* names of the same second */
+};
+
+int files_model_open(const struct files_place *place, const char *name, struct files_directory *model, struct reason *reason)
+{
+	char path[LISTED_NAME_BYTES + 16];
+
+	snprintf(path, sizeof path, "checkpoints/%s", name);
+	return files_directory_open(place, path, false, model, reason);
+}
+
+/* ---- names ------------------------------------------------------------------------------------------------------- */
+
+void files_temporary_name(const struct generation_name *generation, char ret_name[FILES_TEMPORARY_NAME_BYTES])
+{
+	char name[GENERATION_NAME_BYTES];
+
+	generation_name_write(generation, name);
+	snprintf(ret_name, FILES_TEMPORARY_NAME_BYTES, ".%s.tmp", name);
+}
+
+static int names_add(struct files_names *names, const struct generation_name *name)
+{
+	if (names->count == names->capacity) {
+		size_t capacity = names->capacity ? 2 * names->capacity : 16;
+		struct generation_name *items = reallocarray(names->items, capacity, sizeof *items);
+
+		if (!items)
+			return -ENOMEM;
+		names->items = items;
+		names->capacity = capacity;
+	}
+	names->items[names->count++] = *name;
+	return 0;
+}
+
+static int names_compare(const void *a, const void *b)
+{
+	return generation_compare(a, b);
+}
+
+struct names_list {
+	const struct files_place *place;
+	int directory;
+	const struct files_kind *kind;
+	bool cleans;
+	struct files_names *names;
+	struct reason *reason;
+};
+
+static int name_take(void *context, const char *text)
+{
+	const struct names_list *list = context;
+	const size_t bytes = strlen(text);
+	struct generation_name name;
+	char inner[NAME_MAX + 1];
+
+	if (list->kind->parse(text, &name))
+		return names_add(list->names, &name);
+	if (!list->cleans || text[0] != '.' || !name_ends(text + 1, ".tmp"))
+		return 0;
+	snprintf(inner, sizeof inner, "%.*s", (int)bytes - 5, text + 1);
+	return list->kind->parse(inner, &name) ? files_remove(list->place, list->directory, text, list->reason) : 0;
+}
+
+int files_names_list(const struct files_place *place, int directory, const struct files_kind *kind, bool cleans,
+                     struct files_names *names, struct reason *reason)
+{
+	struct names_list list = { place, directory, kind, cleans, names, reason };
+	int code = files_directory_list(place, directory, kind->path, name_take, &list, reason);
+
+	if (names->count > 0)
+		qsort(names->items, names->count, sizeof *names->items, names_compare);
+	return code;
+}
+
+void files_names_tell(const struct files_names *names, struct reason *reason)
+{
+	char text[sizeof reason->text] = "";
+	size_t shown = names->count < STEPS_TOLD_MAX ? names->count : STEPS_TOLD_MAX, used = 0;
+
+	for (size_t i = 0; i < shown; i++)
+		used += (size_t)snprintf(text + used, sizeof text - used, "%s%" PRIu64, i == 0 ? "" : ", ",
+		                         names->items[names->count - 1 - i].step);
+	if (names->count == 0)
+		reason_set(reason, 0, "nothing");
+	else if (names->count > shown)
+		reason_set(reason, 0, "steps %s and %zu older ones", text, names->count - shown);
+	else
+		reason_set(reason, 0, "step%s %s", names->count == 1 ? "" : "s", text);
+}
+
+/* ---- whose they are ---------------------------------------------------------------------------------------------- */
+
+int files_average_read(const struct files_place *place, int directory, const struct generation_name *generation,
+                       uint64_t *ret_average_id, struct reason *reason)
+{
+	struct generation_summary summary = { .average_id = 0 };
+	char name[GENERATION_NAME_BYTES], *text = NULL;
+	size_t bytes;
+	int inner, code;
+
+	generation_name_write(generation, name);
+	code = files_directory_open_in(place, directory, name, false, &inner, reason);
+	if (code)
+		return code;
+	code = files_manifest_read(place, inner, &text, &bytes, reason);
+	place->calls->close(inner);
+	if (!code)
+		code = generation_summary_read(text, bytes, &summary, reason);
+	if (!code)
+		*ret_average_id = average_id_of(summary.average_id, summary.model);
+	free(text);
+	return code;
+}
+
+bool files_generation_read(const struct files_place *place, int directory, const struct generation_name *name,
+                           struct generation *ret_generation)
+{
+	char inner_name[GENERATION_NAME_BYTES], *text = NULL;
+	struct reason ignored;
+	size_t bytes;
+	int inner, code;
+
+	generation_name_write(name, inner_name);
+	code = files_directory_open_in(place, directory, inner_name, false, &inner, &ignored);
+	if (code)
+		return false;
+	code = files_manifest_read(place, inner, &text, &bytes, &ignored);
+	place->calls->close(inner);
+	if (!code)
+		code = generation_decode(text, bytes, ret_generation, &ignored);
+	free(text);
+	return !code;
+}
+
+/* The newest generation that can be read says whose all are. If none can, they are the order's own if it has any on disk. */
+int files_average_check(const struct files_place *place, int directory, const struct files_names *names,
+                        struct file_order *order)
+{
+	uint64_t there = 0;
+	struct reason why;
+	int code = STATUS_ECORRUPT;
+
+	for (size_t i = names->count; i-- > 0 && code == STATUS_ECORRUPT;)
+		code = files_average_read(place, directory, &names->items[i], &there, &why);
+	if (names->count == 0 || (code && !order->starts) || there == order->average_id ||
+	    (order->starts && average_id_replaces(order->average_id, there)))
+		return 0;
+	if (code && code != STATUS_ECORRUPT)
+		return reason_set(&order->reason, code, "%s", why.text[0] ? why.text : status_text(code));
+	return average_undecided(names->items[names->count - 1].step, &order->reason);
+}
+
+int files_model_check(const struct files_place *place, int root, struct file_order *order)
+{
+	struct files_names names = { NULL, 0, 0 };
+	struct reason ignored;
+	int all, model, code = 0;
+
+	/* Files that cannot be opened or listed do not count as another average's. */
+	if (files_directory_open_in(place, root, "checkpoints", false, &all, &ignored) != 0)
+		return 0;
+	if (files_directory_open_in(place, all, order->directory, false, &model, &ignored) == 0) {
+		if (files_names_list(place, model, &files_generations, false, &names, &ignored) == 0)
+			code = files_average_check(place, model, &names, order);
+		place->calls->close(model);
+	}
+	place->calls->close(all);
+	free(names.items);
+	return code;
+}
+
+/* ---- what stays and what goes ------------------------------------------------------------------------------------ */
+
+bool files_is_marked(const struct files_place *place, int parent, const char *name)
+{
+	struct reason ignored;
+	int directory, mark;
+	bool marked;
+
+	if (files_directory_open_in(place, parent, name, false, &directory, &ignored) != 0)
+		return true;
+	mark = place->calls->openat(directory, FILES_MARK, O_RDONLY | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC, 0);
+	marked = mark >= 0 || errno != ENOENT;
+	if (mark >= 0)
+		place->calls->close(mark);
+	place->calls->close(directory);
+	return marked;
+}
+
+int files_generation_mark(const struct files_place *place, int parent, const struct generation_name *generation, bool marks,
+                          struct reason *reason)
+{
+	const int flags = O_WRONLY | O_CREAT | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC;
+	char name[GENERATION_NAME_BYTES];
+	int directory, mark, code;
+
+	generation_name_write(generation, name);
+	code = files_directory_open_in(place, parent, name, false, &directory, reason);
+	if (code)
+		return code;
+	if (marks) {
+		mark = place->calls->openat(directory, FILES_MARK, flags, 0600);
+		if (mark >= 0)
+			place->calls->close(mark);
+		else
+			code = files_failed(place, reason, "making", FILES_MARK);
+	} else if (place->calls->unlinkat(directory, FILES_MARK, 0) != 0 && errno != ENOENT) {
+		code = files_failed(place, reason, "removing", FILES_MARK);
+	}
+	if (!code && files_synchronise(place, directory) != 0)
+		code = files_failed(place, reason, "synchronising the directory of", FILES_MARK);
+	place->calls->close(directory);
+	return code;
+}
+
+bool files_aside_parse(const char *name, char ret_model[MODEL_NAME_BYTES_MAX + 1], uint64_t *ret_wall_s)
+{
+	static const char mark[] = "%%old-";
+	const char *at = strstr(name, mark);
+	char directory[GENERATION_DIRECTORY_BYTES];
+	char *end;
+
+	if (!at || (size_t)(at - name) >= sizeof directory)
+		return false;
+	snprintf(directory, sizeof directory, "%.*s", (int)(at - name), name);
+	*ret_wall_s = strtoull(at + strlen(mark), &end, 10);
+	return *ret_wall_s > 0 && (*end == '\0' || *end == '-') && generation_directory_parse(directory, ret_model);
+}
+
+int files_name_aside(const struct files_place *place, int directory, const char *name, const char *aside)
+{
+	char numbered[FILES_ASIDE_NAME_BYTES + 8];
+
+	snprintf(numbered, sizeof numbered, "%s", aside);
+	for (int i = 2; place->calls->renameat(directory, name, directory, numbered) != 0; i++) {
+		if ((errno != ENOTEMPTY && errno != EEXIST) || i > ASIDE_COUNT_MAX)
+			return -1;
+		snprintf(numbered, sizeof numbered, "%s-%d", aside, i);
+	}
+	return 0;
+}
+
+int files_generation_remove(const struct files_place *place, int directory, const struct generation_name *generation,
+                            struct reason *reason)
+{
+	char name[GENERATION_NAME_BYTES], temporary[FILES_TEMPORARY_NAME_BYTES];
+
+	generation_name_write(generation, name);
+	files_temporary_name(generation, temporary);
+	if (place->calls->renameat(directory, name, directory, temporary) != 0)
+		return files_failed(place, reason, "removing", name);
+	return files_remove(place, directory, temporary, reason);
+}

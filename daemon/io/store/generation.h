@@ -1,0 +1,89 @@
+/*
+ * The generations of a model on disk: which there are, whose they are, and how they get out of the way. See
+ * proto/format/generation.h for what one is; checkpoint.c writes them, recovery.c reads them.
+ *
+ * A generation is written, and removed, under another name, ".NAME.tmp": under its own name it is whole, or not there. What a crash has
+ * left of one is removed when the model is next written.
+ */
+#pragma once
+
+#include <stdbool.h>
+#include <stddef.h>
+#include <stdint.h>
+
+#include "daemon/io/store/directory.h"
+#include "proto/format/generation.h"
+
+enum {
+	FILES_TEMPORARY_NAME_BYTES = GENERATION_NAME_BYTES + 5,
+	FILES_ASIDE_NAME_BYTES = GENERATION_DIRECTORY_BYTES + 32,
+};
+
+/* The file in a generation's directory with which somebody has marked it as staying. */
+extern const char FILES_MARK[];
+
+struct file_order;
+struct generation;
+
+struct files_names {
+	struct generation_name *items; /* owned; oldest first */
+	size_t count, capacity;
+};
+
+/* Opens a model's directory, which must be there; parent is "checkpoints". As files_directory_open. */
+int files_model_open(const struct files_place *place, const char *name, struct files_directory *model, struct reason *reason);
+
+/* What a directory holds, by the form of its names. */
+struct files_kind {
+	const char *path; /* in sentences */
+	bool (*parse)(const char *text, struct generation_name *ret_name);
+};
+extern const struct files_kind files_generations;
+
+/* Lists the names of a kind in a directory. cleans: removes what was left half-written, as ".NAME.tmp". */
+int files_names_list(const struct files_place *place, int directory, const struct files_kind *kind, bool cleans,
+                     struct files_names *names, struct reason *reason);
+
+/* The steps of some checkpoints as a phrase: "steps 1200, 1100, 1000 and 3 older ones", or "nothing". */
+void files_names_tell(const struct files_names *names, struct reason *reason);
+
+/* ".NAME.tmp" */
+void files_temporary_name(const struct generation_name *generation, char ret_name[FILES_TEMPORARY_NAME_BYTES]);
+
+/* Whether a generation is marked. One that cannot be looked into counts as marked. */
+bool files_is_marked(const struct files_place *place, int parent, const char *name);
+
+/* Marks a generation, or takes its mark away; it may be so already. */
+int files_generation_mark(const struct files_place *place, int parent, const struct generation_name *generation, bool marks,
+                          struct reason *reason);
+
+/*
+ * Whether the order's average may have the place of these generations: there are none, or they are its own, or of an average that
+ * was given up for it (average_id.h). Else STATUS_EEXISTS with a sentence.
+ */
+int files_average_check(const struct files_place *place, int directory, const struct files_names *names,
+                        struct file_order *order);
+
+/*
+ * As files_average_check, for all generations that the order's model has in an open state directory. The order then writes into
+ * that directory, although another file system may be mounted over it at any moment.
+ */
+int files_model_check(const struct files_place *place, int root, struct file_order *order);
+
+/* The average of one generation, as its manifest says. */
+int files_average_read(const struct files_place *place, int directory, const struct generation_name *generation,
+                       uint64_t *ret_average_id, struct reason *reason);
+
+/* What the manifest of a generation says, to be freed by generation_finish. False: it cannot be read. */
+bool files_generation_read(const struct files_place *place, int directory, const struct generation_name *name,
+                           struct generation *ret_generation);
+
+/* Whether a directory below "checkpoints" was set aside, of which model, and when: "run42%net%%old-1790000000". */
+bool files_aside_parse(const char *name, char ret_model[MODEL_NAME_BYTES_MAX + 1], uint64_t *ret_wall_s);
+
+/* Gives a name another one, with "-2", "-3", ... behind it where that is taken. Returns 0 or -1 with errno. */
+int files_name_aside(const struct files_place *place, int directory, const char *name, const char *aside);
+
+/* Removes a generation for good, under another name first: half of one must not pass for the whole. */
+int files_generation_remove(const struct files_place *place, int directory, const struct generation_name *generation,
+                            struct reason *reason);

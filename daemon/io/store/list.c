@@ -1,0 +1,273 @@
+/*
+ * Lists what there is, and sets marks. See list.h.
+ */
+#include "daemon/io/store/list.h"
+
+#include <errno.h>
+#include <inttypes.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "daemon/core/host.h"
+#include "daemon/core/store/retention.h"
+#include "daemon/io/store/generation.h"
+#include "daemon/io/store/read.h"
+
+static const char REASON[] = "reason.txt";
+
+/* ---- generations ------------------------------------------------------------------------------------------------- */
+
+/* Whether a generation's files are there, with the sizes that its manifest says. */
+static bool sizes_look(const struct files_place *place, int directory, const struct generation_summary *summary,
+                       struct listed_generation *at)
+{
+	bool whole = true;
+
+	for (uint32_t i = 0; i < summary->file_count; i++) {
+		char name[GENERATION_FILE_NAME_BYTES];
+		uint64_t bytes = 0, wall_us;
+		bool found;
+
+		generation_file_name(summary->files[i].profile, name);
+		found = files_file_look(place, directory, name, &bytes, &wall_us);
+		at->bytes += bytes;
+		if (found && bytes == summary->files[i].bytes)
+			continue;
+		whole = false;
+		snprintf(at->reason, sizeof at->reason, "%s has %" PRIu64 " bytes, its manifest says %" PRIu64, name, bytes,
+		         summary->files[i].bytes);
+	}
+	return whole;
+}
+
+static void contents_look(const struct files_place *place, int directory, struct listed_generation *at)
+{
+	struct generation_summary summary;
+	struct reason reason = { "" };
+	uint64_t bytes;
+	char *text;
+	size_t text_bytes;
+	int code = files_manifest_read(place, directory, &text, &text_bytes, &reason);
+
+	if (!code) {
+		code = generation_summary_read(text, text_bytes, &summary, &reason);
+		free(text);
+	}
+	if (files_file_look(place, directory, FILES_MANIFEST, &bytes, &at->wall_us))
+		at->bytes += bytes;
+	if (code) {
+		sentence_set(at->reason, sizeof at->reason, "%s",
+		             reason.text[0] ? reason.text : status_text(code));
+		return;
+	}
+	at->updates = summary.updates;
+	at->whole = sizes_look(place, directory, &summary, at);
+}
+
+/* Reads why a generation was set aside, if that was written down. */
+static void reason_look(const struct files_place *place, int directory, struct listed_generation *at)
+{
+	struct reason reason;
+	uint64_t bytes;
+	int fd;
+
+	if (files_file_open(place, directory, REASON, &bytes, &fd, &reason) != 0)
+		return;
+	if (bytes >= sizeof at->reason)
+		bytes = sizeof at->reason - 1;
+	memset(at->reason, 0, sizeof at->reason);
+	if (files_bytes_read(place, fd, REASON, (uint8_t *)at->reason, bytes, &reason) != 0)
+		at->reason[0] = '\0';
+	place->calls->close(fd);
+	/* Somebody else may have written it: one line, and no control characters. */
+	reason_set(&reason, 0, "%.*s", (int)strcspn(at->reason, "\n"), at->reason);
+	sentence_set(at->reason, sizeof at->reason, "%s", reason.text);
+}
+
+static void generation_look(const struct files_place *place, int model, struct listed_generation *at)
+{
+	char name[GENERATION_NAME_BYTES], path[GENERATION_NAME_BYTES + 32];
+	struct reason reason;
+	int directory;
+
+	generation_name_write(&at->name, name);
+	if (at->aside_s > 0)
+		snprintf(path, sizeof path, "%s.bad-%" PRIu64, name, at->aside_s);
+	else
+		snprintf(path, sizeof path, "%s", name);
+	if (files_directory_open_in(place, model, path, false, &directory, &reason) != 0) {
+		sentence_set(at->reason, sizeof at->reason, "%s", reason.text);
+		return;
+	}
+	at->keeps = files_is_marked(place, model, path);
+	contents_look(place, directory, at);
+	if (at->aside_s > 0) {
+		at->whole = false;
+		reason_look(place, directory, at);
+	}
+	place->calls->close(directory);
+}
+
+/* Sorts newer generations before older ones, and one that was set aside behind the one that took its place. */
+static int generations_compare(const void *a, const void *b)
+{
+	const struct listed_generation *left = a, *right = b;
+	int order = generation_compare(&right->name, &left->name);
+
+	return order ? order : (left->aside_s > right->aside_s) - (left->aside_s < right->aside_s);
+}
+
+/* Adds a generation to the listing. If the listing is full, the oldest gives way. */
+static void generation_add(struct listing *listing, const struct listed_generation *one)
+{
+	uint32_t oldest = 0;
+
+	if (listing->generation_count < LISTING_GENERATION_COUNT_MAX) {
+		listing->generations[listing->generation_count++] = *one;
+		return;
+	}
+	listing->generations_left_out++;
+	for (uint32_t i = 1; i < listing->generation_count; i++)
+		if (generations_compare(&listing->generations[i], &listing->generations[oldest]) > 0)
+			oldest = i;
+	if (generations_compare(one, &listing->generations[oldest]) < 0)
+		listing->generations[oldest] = *one;
+}
+
+static int generation_take(void *context, const char *name)
+{
+	struct listed_generation one = { .whole = false };
+
+	if (generation_name_parse(name, &one.name) || generation_aside_parse(name, &one.name, &one.aside_s))
+		generation_add(context, &one);
+	return 0;
+}
+
+static int generations_list(const struct files_place *place, struct file_order *order)
+{
+	struct listing *listing = order->listing;
+	struct files_directory model;
+	int code = files_model_open(place, order->directory, &model, &order->reason);
+
+	if (!code)
+		code = files_directory_list(place, model.fd, order->directory, generation_take, listing, &order->reason);
+	qsort(listing->generations, listing->generation_count, sizeof listing->generations[0], generations_compare);
+	for (uint32_t i = 0; i < listing->generation_count && !code; i++)
+		generation_look(place, model.fd, &listing->generations[i]);
+	files_directory_close(place, &model);
+	return code == -ENOENT ? 0 : code;
+}
+
+int files_look(const struct files_place *place, struct file_order *order)
+{
+	struct listed_generation at = { .name = order->generation };
+	struct files_directory model;
+	int code = files_model_open(place, order->directory, &model, &order->reason);
+
+	if (!code)
+		generation_look(place, model.fd, &at);
+	files_directory_close(place, &model);
+	return code || at.whole ? code : reason_set(&order->reason, -ENOENT, "%s", at.reason);
+}
+
+/* ---- kept averages ----------------------------------------------------------------------------------------------- */
+
+static int snapshots_compare(const void *a, const void *b)
+{
+	const struct listed_snapshot *left = a, *right = b;
+
+	if (left->step != right->step)
+		return left->step < right->step ? 1 : -1;
+	return (left->item > right->item) - (left->item < right->item);
+}
+
+static void snapshot_add(struct listing *listing, const struct listed_snapshot *one)
+{
+	uint32_t oldest = 0;
+
+	if (listing->snapshot_count < LISTING_SNAPSHOT_COUNT_MAX) {
+		listing->snapshots[listing->snapshot_count++] = *one;
+		return;
+	}
+	listing->snapshots_left_out++;
+	for (uint32_t i = 1; i < listing->snapshot_count; i++)
+		if (snapshots_compare(&listing->snapshots[i], &listing->snapshots[oldest]) > 0)
+			oldest = i;
+	if (snapshots_compare(one, &listing->snapshots[oldest]) < 0)
+		listing->snapshots[oldest] = *one;
+}
+
+struct listed_item {
+	const struct files_place *place;
+	int directory;
+	uint32_t index;
+	struct listing *listing;
+};
+
+static int snapshot_take(void *context, const char *name)
+{
+	const struct listed_item *item = context;
+	struct listed_snapshot one = { .item = item->index };
+
+	if (retention_name_parse(name, &one.step) &&
+	    files_file_look(item->place, item->directory, name, &one.bytes, &one.wall_us))
+		snapshot_add(item->listing, &one);
+	return 0;
+}
+
+static int snapshots_list(const struct files_place *place, struct file_order *order, uint32_t index)
+{
+	const char *path = order->items[index].directory;
+	struct listed_item item = { .place = place, .index = index, .listing = order->listing };
+	struct files_directory directory;
+	int code = files_directory_open(place, path, false, &directory, &order->reason);
+
+	item.directory = directory.fd;
+	if (!code)
+		code = files_directory_list(place, directory.fd, path, snapshot_take, &item, &order->reason);
+	files_directory_close(place, &directory);
+	return code == -ENOENT ? 0 : code;
+}
+
+int files_list(const struct files_place *place, struct file_order *order)
+{
+	int code;
+
+	order->listing = calloc(1, sizeof *order->listing);
+	if (!order->listing)
+		return -ENOMEM;
+	code = generations_list(place, order);
+	for (uint32_t i = 0; i < order->count && !code; i++)
+		code = snapshots_list(place, order, i);
+	qsort(order->listing->snapshots, order->listing->snapshot_count, sizeof order->listing->snapshots[0],
+	      snapshots_compare);
+	return code;
+}
+
+/* ---- marks ------------------------------------------------------------------------------------------------------- */
+
+int files_mark(const struct files_place *place, struct file_order *order)
+{
+	struct files_names names = { NULL, 0, 0 };
+	const struct generation_name *found = NULL;
+	struct files_directory model;
+	int code = files_model_open(place, order->directory, &model, &order->reason);
+
+	if (!code)
+		code = files_names_list(place, model.fd, &files_generations, false, &names, &order->reason);
+	for (size_t i = 0; i < names.count && !code; i++)
+		if (names.items[i].step == order->step)
+			found = &names.items[i];
+	if ((!code && !found) || code == -ENOENT) {
+		files_names_tell(&names, &order->reason);
+		code = STATUS_ENOVERSION;
+	}
+	if (!code) {
+		order->generation = *found;
+		code = files_generation_mark(place, model.fd, found, order->marks, &order->reason);
+	}
+	files_directory_close(place, &model);
+	free(names.items);
+	return code;
+}

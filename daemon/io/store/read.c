@@ -1,0 +1,111 @@
+/*
+ * Reads a file chunk by chunk. See read.h.
+ */
+#include "daemon/io/store/read.h"
+
+#include <errno.h>
+#include <fcntl.h>
+#include <inttypes.h>
+#include <stdlib.h>
+
+#include "proto/format/generation.h"
+
+const char FILES_MANIFEST[] = "manifest.json";
+
+enum { CHUNK_BYTES = 4 * 1024 * 1024 }; /* between two looks at whether to stop */
+
+int files_file_open(const struct files_place *place, int directory, const char *name, uint64_t *ret_bytes, int *ret_fd,
+                     struct reason *reason)
+{
+	int fd = place->calls->openat(directory, name, O_RDONLY | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC, 0), code;
+	struct stat facts;
+
+	if (fd < 0 && (errno == ENOENT || errno == ELOOP))
+		return reason_set(reason, STATUS_ECORRUPT, "%s is %s", name, errno == ENOENT ? "missing" : "a link");
+	if (fd < 0)
+		return files_failed(place, reason, "opening", name);
+	if (place->calls->fstat(fd, &facts) != 0)
+		code = files_failed(place, reason, "looking at", name);
+	else
+		code = S_ISREG(facts.st_mode) ? 0 : reason_set(reason, STATUS_ECORRUPT, "%s is no file", name);
+	if (code) {
+		place->calls->close(fd);
+		return code;
+	}
+	*ret_bytes = (uint64_t)facts.st_size;
+	*ret_fd = fd;
+	return 0;
+}
+
+int files_bytes_read(const struct files_place *place, int fd, const char *name, uint8_t *target, uint64_t byte_count,
+                      struct reason *reason)
+{
+	uint64_t done = 0;
+
+	while (done < byte_count) {
+		uint64_t left = byte_count - done;
+		ssize_t count;
+
+		if (atomic_load_explicit(place->abandons, memory_order_relaxed))
+			return reason_set(reason, STATUS_ESHUTDOWN, "the daemon stopped while '%s' was being read",
+			                  name);
+		count = place->calls->read(fd, target + done, left < CHUNK_BYTES ? left : CHUNK_BYTES);
+		if (count < 0 && errno == EINTR)
+			continue;
+		if (count < 0)
+			return files_failed(place, reason, "reading", name);
+		if (count == 0)
+			return reason_set(reason, STATUS_ECORRUPT, "%s ends after %" PRIu64 " of %" PRIu64 " bytes",
+			                  name, done, byte_count);
+		done += (uint64_t)count;
+	}
+	return 0;
+}
+
+int files_manifest_read(const struct files_place *place, int directory, char **ret_text, size_t *ret_bytes,
+                        struct reason *reason)
+{
+	uint64_t bytes;
+	char *text;
+	int fd, code = files_file_open(place, directory, FILES_MANIFEST, &bytes, &fd, reason);
+
+	if (code)
+		return code;
+	if (bytes > GENERATION_TEXT_BYTES_MAX) {
+		place->calls->close(fd);
+		return reason_set(reason, STATUS_ECORRUPT, "%s has %" PRIu64 " bytes, at most %" PRIu64
+		                  " are allowed", FILES_MANIFEST, bytes, GENERATION_TEXT_BYTES_MAX);
+	}
+	text = malloc(bytes + 1);
+	code = text ? files_bytes_read(place, fd, FILES_MANIFEST, (uint8_t *)text, bytes, reason) : -ENOMEM;
+	place->calls->close(fd);
+	if (!code && !generation_text_check(text, bytes))
+		code = reason_set(reason, STATUS_ECORRUPT,
+		                  "%s is cut off or damaged: the checksum at its end is not that of its %" PRIu64
+		                  " bytes", FILES_MANIFEST, bytes);
+	if (code) {
+		free(text);
+		return code;
+	}
+	*ret_text = text;
+	*ret_bytes = bytes;
+	return 0;
+}
+
+bool files_file_look(const struct files_place *place, int directory, const char *name, uint64_t *ret_bytes,
+                     uint64_t *ret_wall_us)
+{
+	int fd = place->calls->openat(directory, name, O_RDONLY | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC, 0);
+	struct stat facts;
+	bool found;
+
+	if (fd < 0)
+		return false;
+	found = place->calls->fstat(fd, &facts) == 0 && S_ISREG(facts.st_mode);
+	place->calls->close(fd);
+	if (found) {
+		*ret_bytes = (uint64_t)facts.st_size;
+		*ret_wall_us = (uint64_t)facts.st_mtim.tv_sec * 1000000 + (uint64_t)facts.st_mtim.tv_nsec / 1000;
+	}
+	return found;
+}

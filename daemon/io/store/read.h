@@ -1,0 +1,25 @@
+/*
+ * Reading one file, for the files_*.c beside this one. STATUS_ECORRUPT: the file is missing, cut off, or no regular file. -errno: it
+ * cannot be read, and may be as good as ever.
+ */
+#pragma once
+
+#include <stddef.h>
+
+#include "daemon/io/store/place.h"
+
+extern const char FILES_MANIFEST[];
+
+int files_file_open(const struct files_place *place, int directory, const char *name, uint64_t *ret_bytes, int *ret_fd,
+                    struct reason *reason);
+
+int files_bytes_read(const struct files_place *place, int fd, const char *name, uint8_t *target, uint64_t byte_count,
+                     struct reason *reason);
+
+/* The manifest of the generation in a directory, its checksum looked at; *ret_text is freed with free(). */
+int files_manifest_read(const struct files_place *place, int directory, char **ret_text, size_t *ret_bytes,
+                        struct reason *reason);
+
+/* The size of a file, and when it was written, in microseconds since 1970; false where it is none. */
+bool files_file_look(const struct files_place *place, int directory, const char *name, uint64_t *ret_bytes,
+                     uint64_t *ret_wall_us);

@@ -1,0 +1,74 @@
+/*
+ * The image: how one profile of one version lies in memory. It is a whole safetensors file.
+ *
+ *     0            8                  8 + header                                   image bytes
+ *     | header size | JSON header, spaces | tensors, widest dtype first, no holes      |
+ *                                         ^ a page boundary
+ *
+ * So export, checkpoint and download write these bytes as they are, and an update runs over long runs of one dtype. The JSON header
+ * lists the tensors first and `__metadata__` last. What it says of the tensors never changes. With a new version the daemon writes
+ * the metadata anew, into room that was reserved for them.
+ *
+ * Tensors are ordered by the width of the average's dtype (widest first), then by that dtype, then by the dtype that is pushed; then
+ * averaged tensors come before copied ones, and these before frozen ones; then the order of the manifest counts. The header has the
+ * same order. Daemons of other releases compare it byte by byte when they take over memory and checkpoints, so it must stay.
+ */
+#pragma once
+
+#include <stddef.h>
+#include <stdint.h>
+
+#include "proto/schedule/profile.h"
+#include "proto/tensor/manifest.h"
+#include "proto/wire/runs.h"
+#include "proto/wire/status.h"
+
+enum { IMAGE_PAGE_BYTES = 4096 };
+
+struct image_tensor {
+	uint32_t tensor;  /* index in the manifest */
+	enum dtype dtype; /* as stored here */
+	enum schedule_entry entry;
+	int32_t rule; /* index of the profile's rule for the tensor; -1: no rule names it */
+	uint32_t member; /* where in `header` its entry begins; that ends where the next tensor's begins */
+	uint64_t offset; /* bytes from the start of the tensors */
+	uint64_t bytes;
+};
+
+struct image {
+	uint32_t tensor_count;        /* without dropped ones */
+	struct image_tensor *tensors; /* owned; in the file's order */
+	uint32_t *index_of;           /* owned; by index in the manifest: the index in tensors; UINT32_MAX: the tensor is dropped */
+	char *header;                 /* owned; the JSON header without metadata, which never changes */
+	size_t header_fixed_bytes;
+	uint64_t data_offset; /* where the tensors begin: 8 + JSON header, a multiple of IMAGE_PAGE_BYTES */
+	uint64_t data_bytes;
+	struct runs runs;     /* of the tensors */
+	uint64_t image_bytes; /* data_offset + data_bytes */
+};
+
+/* A string pair of __metadata__: UTF-8 without NUL; no key twice. */
+struct image_metadata {
+	const char *key;
+	const char *value;
+	size_t value_bytes;
+};
+
+/*
+ * Lays out the image of a profile. metadata_capacity: how many bytes the pairs of the metadata may take as JSON.
+ * STATUS_EPROFILE: the profile drops every tensor. STATUS_ELIMIT, -ENOMEM.
+ */
+int image_create(const struct manifest *manifest, const struct profile *profile, size_t metadata_capacity,
+                 struct image **ret_image, struct reason *reason);
+void image_destroy(struct image *image);
+
+/*
+ * Writes the whole header (size, tensors, metadata, spaces) at the start of a region of image_bytes. STATUS_ELIMIT with both numbers:
+ * the metadata do not fit. STATUS_EARGUMENT: they are not UTF-8, or contain a NUL. After a failure the region is as it was. Does not
+ * allocate.
+ */
+int image_header_write(const struct image *image, uint8_t *region, const struct image_metadata *metadata,
+                       size_t metadata_count, struct reason *reason);
+
+/* Finds the end of the JSON in a header, whose first data_offset bytes end with spaces. 0: there is no JSON. */
+uint64_t image_header_end(const uint8_t *region, uint64_t data_offset);

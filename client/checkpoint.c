@@ -1,8 +1,13 @@
 /*
- * Asks the daemon to write averages to disk, to keep checkpoints, and to take an average back.
+ * Asks the daemon to write checkpoints, to keep them, to roll back, and to remove archived runs.
  */
 #include "client/connection/client.h"
 #include "client/connection/error.h"
+
+#include <stdlib.h>
+#include <string.h>
+
+enum { RUN_ID_DIGITS = 16 };
 
 static int checkpoint_ask(struct emad_client *client, const char *model, int timeout_ms, uint64_t *ret_step,
                           struct reason *reason)
@@ -67,6 +72,20 @@ int emad_checkpoint_keep(struct emad_client *client, const char *model, uint64_t
 	return error_report(code, &reason);
 }
 
+static void rolled_back_take(struct client_answer *answer, struct emad_rolled_back *ret_rolled_back)
+{
+	if (ret_rolled_back)
+		*ret_rolled_back = (struct emad_rolled_back){
+			.version = answer->reply.version,
+			.step = answer->reply.step,
+			.updates = answer->reply.updates,
+			.step_before = answer->reply.last_step,
+			.taken = answer->reply.taken,
+			.from_disk = text_equal(answer->reply.source, "disk"),
+		};
+	client_answer_finish(answer);
+}
+
 int emad_rollback(struct emad_client *client, const char *model, uint64_t step, unsigned flags, int timeout_ms,
                   struct emad_rolled_back *ret_rolled_back)
 {
@@ -90,17 +109,60 @@ int emad_rollback(struct emad_client *client, const char *model, uint64_t step, 
 		request_set(&request, before_change, true);
 	if (code == 0)
 		code = model_ask(client, &request, model, timeout_ms, &answer, &reason);
-	if (code)
-		return error_report(code, &reason);
-	if (ret_rolled_back)
-		*ret_rolled_back = (struct emad_rolled_back){
-			.version = answer.reply.version,
-			.step = answer.reply.step,
-			.updates = answer.reply.updates,
-			.step_before = answer.reply.last_step,
-			.taken = answer.reply.taken,
-			.from_disk = text_equal(answer.reply.source, "disk"),
-		};
-	client_answer_finish(&answer);
-	return error_report(0, &reason);
+	if (code == 0)
+		rolled_back_take(&answer, ret_rolled_back);
+	return error_report(code, &reason);
+}
+
+/* Adds the id of an archived run to a request. */
+static int run_set(struct request *request, const char *run, struct reason *reason)
+{
+	if (!run || strlen(run) != RUN_ID_DIGITS || strspn(run, "0123456789abcdefABCDEF") != RUN_ID_DIGITS)
+		return reason_set(reason, STATUS_EARGUMENT, "the id of a run has %d hexadecimal digits; the model's history lists the ids",
+		                  RUN_ID_DIGITS);
+	request_set(request, run, strtoull(run, NULL, 16));
+	return 0;
+}
+
+/* Sends a request with a run. An older daemon refuses it for its protocol version, which tells the user nothing. */
+static int run_ask(struct emad_client *client, struct request *request, const char *model, int timeout_ms,
+                   struct client_answer *ret_answer, struct reason *reason)
+{
+	const int code = model_ask(client, request, model, timeout_ms, ret_answer, reason);
+
+	if (code == STATUS_EVERSION)
+		return reason_set(reason, code, "this daemon is too old to choose among archived runs: upgrade it. Nothing has changed");
+	return code;
+}
+
+int emad_rollback_run(struct emad_client *client, const char *model, const char *run, int timeout_ms,
+                      struct emad_rolled_back *ret_rolled_back)
+{
+	struct request request = {.operation = OP_ROLLBACK};
+	struct reason reason = {.text = ""};
+	struct client_answer answer;
+	int code = client_check(client, &reason);
+
+	request_set(&request, step, UINT64_MAX);
+	request_set(&request, aside, true);
+	if (code == 0)
+		code = run_set(&request, run, &reason);
+	if (code == 0)
+		code = run_ask(client, &request, model, timeout_ms, &answer, &reason);
+	if (code == 0)
+		rolled_back_take(&answer, ret_rolled_back);
+	return error_report(code, &reason);
+}
+
+int emad_remove_run(struct emad_client *client, const char *model, const char *run, int timeout_ms)
+{
+	struct request request = {.operation = OP_REMOVE};
+	struct reason reason = {.text = ""};
+	int code = client_check(client, &reason);
+
+	if (code == 0)
+		code = run_set(&request, run, &reason);
+	if (code == 0)
+		code = run_ask(client, &request, model, timeout_ms, NULL, &reason);
+	return error_report(code, &reason);
 }

@@ -4,6 +4,7 @@
 #include "client/emactl/complete.h"
 
 #include "client/emactl/commands/top_rows.h"
+#include "client/emactl/requests/ask.h"
 #include "client/emactl/requests/fields.h"
 #include "client/emactl/tensors/model_or_file.h"
 #include "proto/schedule/schedule.h"
@@ -122,8 +123,8 @@ static void words_print(const struct typed *typed, const char *prefix, const cha
 		candidate_print(typed, prefix, *words, NULL);
 }
 
-/* Asks the daemon for a model's facts (NULL: for the list of models). NULL: there is no answer. The caller calls json_decref. */
-static json_t *daemon_ask(const struct typed *typed, const char *model)
+/* Asks the daemon about a model (NULL: for the list of models). NULL: there is no answer. The caller calls json_decref. */
+static json_t *daemon_ask(const struct typed *typed, ask_model_question *question, const char *model)
 {
 	struct emad_client *client;
 	json_error_t complaint;
@@ -132,7 +133,7 @@ static json_t *daemon_ask(const struct typed *typed, const char *model)
 
 	if (emad_client_open(typed->url, PATIENCE_MS, &client))
 		return NULL;
-	if (model ? emad_show_json(client, model, PATIENCE_MS, &json) : emad_list_json(client, PATIENCE_MS, &json))
+	if (model ? question(client, model, PATIENCE_MS, &json) : emad_list_json(client, PATIENCE_MS, &json))
 		json = NULL;
 	emad_client_close(client);
 	answer = json ? fields_parse(json, &complaint) : NULL;
@@ -142,7 +143,7 @@ static json_t *daemon_ask(const struct typed *typed, const char *model)
 
 static void models_print(const struct typed *typed, const char *prefix)
 {
-	json_t *answer = daemon_ask(typed, NULL), *row;
+	json_t *answer = daemon_ask(typed, NULL, NULL), *row;
 	size_t i;
 
 	json_array_foreach(json_object_get(answer, "models"), i, row)
@@ -158,7 +159,7 @@ static void models_print(const struct typed *typed, const char *prefix)
 /* Prints the names of a model's profiles or tensors, which the key says. False: there is no such model. */
 static bool parts_print(const struct typed *typed, const char *prefix, const char *model, const char *key)
 {
-	json_t *answer = daemon_ask(typed, model), *row;
+	json_t *answer = daemon_ask(typed, emad_show_json, model), *row;
 	const bool is_there = answer != NULL;
 	size_t i;
 
@@ -171,6 +172,23 @@ static bool parts_print(const struct typed *typed, const char *prefix, const cha
 	}
 	json_decref(answer);
 	return is_there;
+}
+
+static void runs_print(const struct typed *typed, const char *prefix, const char *model)
+{
+	json_t *answer = model ? daemon_ask(typed, emad_history_json, model) : NULL, *row;
+	char description[PLACE_BYTES];
+	size_t i;
+
+	json_array_foreach(json_object_get(answer, "archived"), i, row)
+	{
+		const char *id = json_string_value(json_object_get(row, "id"));
+
+		snprintf(description, sizeof(description), "step %" JSON_INTEGER_FORMAT, json_integer_value(json_object_get(row, "step")));
+		if (id)
+			candidate_print(typed, prefix, id, description);
+	}
+	json_decref(answer);
 }
 
 static void tensors_print(const struct typed *typed, const char *prefix)
@@ -240,6 +258,8 @@ static void place_print(const struct typed *typed, const char *prefix, const cha
 		model_profiles_print(typed);
 	else if (strcmp(place, "PROFILE") == 0 || strcmp(place, "SPEC") == 0)
 		parts_print(typed, prefix, model_before(typed), "profiles");
+	else if (strcmp(place, "RUN") == 0)
+		runs_print(typed, prefix, model_before(typed));
 	else if (strcmp(place, "TENSOR") == 0)
 		tensors_print(typed, prefix);
 	else if (strcmp(place, "SCHEDULE") == 0)

@@ -19,6 +19,7 @@
 enum {
 	PROTOCOL_VERSION = 1,
 	PROTOCOL_VERSION_WEIGHT = 2, /* of a request with a weight, so that daemons that do not know weights refuse it */
+	PROTOCOL_VERSION_RUN = 3,    /* of a request with a run, so that older daemons refuse it and do not act on another run */
 	MESSAGE_PREFIX_BYTES = 4,
 	FETCH_RANGE_BYTES = 16, /* in the body of a fetch: first byte and number of bytes, both big-endian */
 };
@@ -86,6 +87,7 @@ struct text_list {
 	X(U64, version, "number of the version, as its reader was told")                                              \
 	X(U64, first_step, "bytes that the rank takes for its first step besides: gradients, and what the optimizer keeps") \
 	X(TEXT, asker, "process of a training that waits for a name, and its host, as 4711 on gpu1")                   \
+	X(U64, run, "id of the archived run to bring back or to remove")                                              \
 	X(TEXT, agent, "program and version of the sender, for logs")
 
 #define REPLY_FIELDS(X)                                                                                               \
@@ -227,7 +229,7 @@ struct reply {
  * STATUS_EPROTOCOL with a sentence: a field has a wrong type, or a required one is missing. STATUS_EVERSION with both: another
  * protocol version. STATUS_ELIMIT: a list of more than PROFILE_COUNT_MAX texts.
  * A request must carry op and v, a reply status; all other fields of a reply are optional. A request with a weight is of version
- * PROTOCOL_VERSION_WEIGHT, so that a daemon that does not know weights refuses it.
+ * PROTOCOL_VERSION_WEIGHT, so that a daemon that does not know weights refuses it; likewise one with a run, PROTOCOL_VERSION_RUN.
  */
 int request_decode(struct unpacked *unpacked, const uint8_t *header, size_t header_bytes, struct request *ret_request,
                    struct reason *reason);

@@ -8,6 +8,7 @@
 
 #include "client/emactl/files/folder_export.h"
 #include "client/emactl/files/weights_name.h"
+#include "client/emactl/requests/archived.h"
 #include "client/emactl/requests/ask.h"
 #include "client/emactl/requests/best.h"
 #include "client/emactl/tensors/model_or_file.h"
@@ -21,7 +22,7 @@
 #include <stdio.h>
 #include <string.h>
 
-enum { EXPORT_OUTPUT, EXPORT_MIN_STEP, EXPORT_DTYPE, EXPORT_LIKE, EXPORT_PART, EXPORT_BEST };
+enum { EXPORT_OUTPUT, EXPORT_MIN_STEP, EXPORT_DTYPE, EXPORT_LIKE, EXPORT_PART, EXPORT_BEST, EXPORT_RUN };
 
 static const struct command_option EXPORT_OPTIONS[] = {
 	[EXPORT_OUTPUT] = {"output", 'o', "FILE", "the file to write; replaced if it exists (required)"},
@@ -30,6 +31,7 @@ static const struct command_option EXPORT_OPTIONS[] = {
 	[EXPORT_LIKE] = {"like", 'L', "FOLDER", "write a folder like this Hugging Face model instead of a file"},
 	[EXPORT_PART] = {"part", 0, NULL, "of a model on several nodes: what this daemon has is enough"},
 	[EXPORT_BEST] = {"best", 'B', "SCORE", "the version with the best SCORE, as accuracy, instead of the newest"},
+	[EXPORT_RUN] = {"run", 'r', "RUN", "export the archived run with this id instead of the current one"},
 	{0},
 };
 
@@ -157,6 +159,24 @@ static int profiles_error(const struct emactl *emactl, const char *first, const 
 	return output_error(emactl, EMAD_EARGUMENT, "two profiles, '%s' and '%s': export takes one", first, second);
 }
 
+/* With --run or --best, finds the name under which the daemon serves that version. `version` must outlive `wanted`. */
+static int stored_choose(const struct emactl *emactl, struct emad_client *client, struct wanted *wanted, struct best *version)
+{
+	const char *run = emactl->values[EXPORT_RUN], *score = emactl->values[EXPORT_BEST];
+	int status;
+
+	if (!run && !score)
+		return 0;
+	status = run ? archived_version_find(emactl, client, wanted->model, run, score, version)
+	             : best_find(emactl, client, wanted->model, score, version);
+	if (status)
+		return status;
+	strcpy(wanted->model, version->model);
+	if (!wanted->profile && version->profile[0])
+		wanted->profile = version->profile;
+	return 0;
+}
+
 static int export_run(struct emactl *emactl)
 {
 	const char *path = emactl->values[EXPORT_OUTPUT], *min_step_text = emactl->values[EXPORT_MIN_STEP];
@@ -195,12 +215,8 @@ static int export_run(struct emactl *emactl)
 		status = profiles_error(emactl, wanted.profile, second);
 	if (second)
 		wanted.profile = second;
-	if (!status && emactl->values[EXPORT_BEST])
-		status = best_find(emactl, client, wanted.model, emactl->values[EXPORT_BEST], &best);
-	if (!status && emactl->values[EXPORT_BEST]) {
-		strcpy(wanted.model, best.model);
-		wanted.profile = wanted.profile ? wanted.profile : best.profile;
-	}
+	if (!status)
+		status = stored_choose(emactl, client, &wanted, &best);
 	if (!status)
 		status = whole_check(emactl, client, &wanted);
 	if (!status)
@@ -228,6 +244,8 @@ const struct command COMMAND_EXPORT = {
 		"PEFT saved.\n"
 		"\n--best SCORE writes the version that evaluations found best ('emactl scores'), and, if you name no\n"
 		"profile, the average that earned it.\n"
+		"\n--run RUN writes the last version of an archived run, or with --best its best one. The run stays\n"
+		"archived, and training is not disturbed. 'emactl history' lists the ids.\n"
 		"\nJSON: one object: model, profile (null when none was named), file, dtype (null as kept), version,\n"
 		"step, updates, decay, published_us (since 1970), tensors, file_bytes, elapsed_us, overflows (values\n"
 		"that were too large), overflow_tensor (the first with one, or null).\n",
@@ -236,14 +254,16 @@ const struct command COMMAND_EXPORT = {
 		    "  emactl export run42/net slow -o slow.safetensors --min-step 100000 --timeout 3600\n"
 		    "  emactl export run42/net -o half.safetensors --dtype bf16\n"
 		    "  emactl export run42/net --best accuracy -o best.safetensors\n"
+		    "  emactl export run42/net --run 3f9c -o earlier.safetensors\n"
 		    "  emactl export run42/net --like ~/models/Qwen3-0.6B -o averaged\n",
 	.exits = "  0   written\n"
 		 "  65  this daemon has a part of the model alone\n"
-		 "  66  no such model or profile, or it has no version yet\n"
+		 "  66  no such model, profile or archived run, or it has no version yet\n"
 		 "  69  the daemon cannot be reached\n"
 		 "  73  the file cannot be created\n"
 		 "  74  writing failed\n"
 		 "  75  the step did not come in time, or the daemon took the version back; try again\n"
+		 "  76  the daemon is too old for --run\n"
 		 "  77  this user may not use the daemon's socket\n",
 	.run = export_run,
 };

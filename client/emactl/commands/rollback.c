@@ -3,6 +3,7 @@
  */
 #include "client/emactl/emactl.h"
 
+#include "client/emactl/requests/archived.h"
 #include "client/emactl/requests/ask.h"
 
 #include <inttypes.h>
@@ -55,6 +56,16 @@ static const struct field CHANGE_FACTS[] = {
 	{"TO", "to", FIELD_TEXT, TABLE_PLAIN},
 };
 
+static const struct field ARCHIVED_FIELDS[] = {
+	{"RUN", "id", FIELD_TEXT, TABLE_PLAIN},
+	{"KIND", "kind", FIELD_TEXT, TABLE_PLAIN},
+	{"STEP", "step", FIELD_INTEGER, TABLE_PLAIN},
+	{"UPDATES", "updates", FIELD_INTEGER, TABLE_PLAIN},
+	{"WRITTEN", "written_us", FIELD_DATE_US, TABLE_PLAIN},
+	{"SIZE", "bytes", FIELD_BYTES, TABLE_PLAIN},
+	{"BEST", "best", FIELD_SCORES, TABLE_PLAIN},
+};
+
 static const char *letter_of(const json_t *row)
 {
 	const char *state = json_string_value(json_object_get(row, "state"));
@@ -92,13 +103,36 @@ static void left_out_print(const json_t *answer, const char *key)
 		printf("and %" JSON_INTEGER_FORMAT " older ones\n", json_integer_value(count));
 }
 
+static int archived_print(const struct emactl *emactl, const json_t *rows)
+{
+	if (json_array_size(rows) == 0)
+		return 0;
+	printf("\narchived runs (rollback, export and remove take --run RUN)\n");
+	return fields_print_rows(rows, ARCHIVED_FIELDS, COUNT_OF(ARCHIVED_FIELDS), emactl->is_colour, stdout);
+}
+
+static void title_print(const struct emactl *emactl, const json_t *run)
+{
+	const char *id = json_string_value(json_object_get(run, "id"));
+
+	table_write_safe(stdout, emactl->arguments[0]);
+	if (json_is_null(run)) {
+		printf(" has no current run\n");
+		return;
+	}
+	if (id) {
+		printf(", run ");
+		table_write_safe(stdout, id);
+	}
+	printf("\nS: c newest, m in memory; d on disk, k on disk and marked to stay, x damaged, a set aside; s kept\n");
+}
+
 static int history_print(const struct emactl *emactl, json_t *answer)
 {
 	const char *directory = json_string_value(json_object_get(answer, "directory"));
 	int code;
 
-	table_write_safe(stdout, emactl->arguments[0]);
-	printf("   S: c newest, m in memory; d on disk, k on disk and marked to stay, x damaged, a set aside; s kept\n");
+	title_print(emactl, json_object_get(answer, "run"));
 	code = rows_print(emactl, "in memory", json_object_get(answer, "versions"), VERSION_FACTS,
 	                  COUNT_OF(VERSION_FACTS));
 	if (!code)
@@ -114,6 +148,8 @@ static int history_print(const struct emactl *emactl, json_t *answer)
 	if (!code)
 		code = rows_print(emactl, "changes", json_object_get(answer, "changes"), CHANGE_FACTS,
 		                  COUNT_OF(CHANGE_FACTS));
+	if (!code)
+		code = archived_print(emactl, json_object_get(answer, "archived"));
 	if (!directory && !code)
 		printf("\nthe daemon has no directory for checkpoints\n");
 	return code ? output_error(emactl, code, "not enough memory to print the answer") : 0;
@@ -136,7 +172,7 @@ const struct command COMMAND_HISTORY = {
 	.arguments = "MODEL",
 	.argument_count_min = 1,
 	.argument_count_max = 1,
-	.summary = "list a model's versions, in memory and on disk",
+	.summary = "list a model's versions and its archived runs",
 	.text = "Lists the versions that 'emactl rollback' can go back to, and the changes of the profiles, newest\n"
 		"first:\n"
 		"  in memory    the versions in the slots, and who reads them\n"
@@ -145,11 +181,17 @@ const struct command COMMAND_HISTORY = {
 		"               set aside (a) ones come with the reason\n"
 		"  averages     kept on disk by snapshot=\n"
 		"  changes      made while the profiles ran: started, schedule, seeded, rewound, continued, rolled back\n"
+		"  archived     earlier runs under this name (run), and steps that a resume from an older checkpoint\n"
+		"               left behind (abandoned): the id, the last step, when it was written, the size of all its\n"
+		"               files, and its best scores. 'emactl rollback', 'export' and 'remove' take the id as --run\n"
 		"\nJSON: the daemon's answer as one object: model, step, version, directory (null: the daemon has\n"
 		"none), owned (false: the checkpoints are of an average before this one), versions, generations\n"
-		"(state is whole, damaged or aside), generations_left_out, snapshots, snapshots_left_out, changes.\n",
+		"(state is whole, damaged or aside), generations_left_out, snapshots, snapshots_left_out, changes,\n"
+		"run (id, origin; null: there is no current run), archived (id, origin, kind, step, updates, written_us,\n"
+		"archived_us, bytes, best, and model: the name under which it can be read).\n",
 	.examples = "  emactl history run42/net\n"
-		    "  emactl history run42/net --json | jq -r '.generations[] | select(.state == \"whole\") | .step'\n",
+		    "  emactl history run42/net --json | jq -r '.generations[] | select(.state == \"whole\") | .step'\n"
+		    "  emactl history run42/net --json | jq -r '.archived[].id'\n",
 	.exits = "  0   done\n"
 		 "  64  no model can have that name\n"
 		 "  66  no such model\n" DAEMON_EXITS,
@@ -158,11 +200,12 @@ const struct command COMMAND_HISTORY = {
 
 /* ---- rollback ------------------------------------------------------------------------------------------------- */
 
-enum { ROLLBACK_STEP, ROLLBACK_ASIDE, ROLLBACK_DRY_RUN, ROLLBACK_LIST };
+enum { ROLLBACK_STEP, ROLLBACK_ASIDE, ROLLBACK_RUN, ROLLBACK_DRY_RUN, ROLLBACK_LIST };
 
 static const struct command_option ROLLBACK_OPTIONS[] = {
 	[ROLLBACK_STEP] = {"step", 'S', "N", "go back to the newest version of step N or an earlier one"},
-	[ROLLBACK_ASIDE] = {"aside", 'a', NULL, "go back to the average that was set aside when another training began"},
+	[ROLLBACK_ASIDE] = {"aside", 'a', NULL, "bring back the newest archived run, and archive the current one"},
+	[ROLLBACK_RUN] = {"run", 'r', "RUN", "as --aside, but bring back the archived run with this id"},
 	[ROLLBACK_DRY_RUN] = {"dry-run", 'n', NULL, "only say which version that is, and where"},
 	[ROLLBACK_LIST] = {"list", 'l', NULL, "list the versions, as 'emactl history' does"},
 	{0},
@@ -189,8 +232,8 @@ static void rollback_print(const struct emactl *emactl, const struct emad_rolled
 	if (emactl->is_quiet)
 		return;
 	table_write_safe(stdout, emactl->arguments[0]);
-	if (emactl->values[ROLLBACK_ASIDE])
-		printf(" is the average of step %" PRIu64 " again, which was set aside; the same command undoes this\n", back->step);
+	if (emactl->values[ROLLBACK_ASIDE] || emactl->values[ROLLBACK_RUN])
+		printf(": the archived run is back, at step %" PRIu64 "; 'emactl history' lists the archived runs\n", back->step);
 	else if (back->taken == back->version)
 		printf(" is at step %" PRIu64 " already (version %" PRIu64 "): nothing %s done\n", back->step, back->version,
 		       emactl->values[ROLLBACK_DRY_RUN] ? "would be" : "was");
@@ -203,30 +246,44 @@ static void rollback_print(const struct emactl *emactl, const struct emad_rolled
 		       back->updates);
 }
 
+static int rollback_ask(const struct emactl *emactl, struct emad_client *client, uint64_t step, struct emad_rolled_back *ret_back)
+{
+	const char *model = emactl->arguments[0], *typed = emactl->values[ROLLBACK_RUN];
+	const unsigned flags = (emactl->values[ROLLBACK_DRY_RUN] ? EMAD_ROLLBACK_DRY_RUN : 0) |
+	                       (emactl->values[ROLLBACK_ASIDE] ? EMAD_ROLLBACK_ASIDE : 0);
+	struct archived_run run;
+	int code, status = typed ? archived_find(emactl, client, model, typed, &run) : 0;
+
+	if (status)
+		return status;
+	code = typed ? emad_rollback_run(client, model, run.id, emactl->timeout_ms, ret_back)
+	             : emad_rollback(client, model, step, flags, emactl->timeout_ms, ret_back);
+	return code ? output_library_error(emactl, code) : 0;
+}
+
 static int rollback_run(struct emactl *emactl)
 {
-	const bool is_aside = emactl->values[ROLLBACK_ASIDE];
-	const unsigned flags = (emactl->values[ROLLBACK_DRY_RUN] ? EMAD_ROLLBACK_DRY_RUN : 0) | (is_aside ? EMAD_ROLLBACK_ASIDE : 0);
+	const bool is_aside = emactl->values[ROLLBACK_ASIDE] || emactl->values[ROLLBACK_RUN];
 	const uint64_t range[2] = {0, UINT64_MAX};
-	struct emad_rolled_back back;
+	struct emad_rolled_back back = {0};
 	struct emad_client *client;
 	uint64_t step = 0;
-	int status = 0, code;
+	int status = 0;
 
 	if (emactl->values[ROLLBACK_LIST])
 		return history_run(emactl);
 	if (!emactl->values[ROLLBACK_STEP] == !is_aside)
-		return output_error(emactl, EMAD_EARGUMENT, "rollback needs --step N or --aside; 'emactl history' shows what there is");
+		return output_error(emactl, EMAD_EARGUMENT, "rollback needs --step N or --aside or --run RUN; 'emactl history' shows what there is");
+	if (is_aside && emactl->values[ROLLBACK_DRY_RUN])
+		return output_error(emactl, EMAD_EARGUMENT, "--dry-run goes with --step only; 'emactl history' lists the archived runs, newest first");
 	if (!is_aside)
 		status = arguments_number(emactl, "--step", emactl->values[ROLLBACK_STEP], range, &step);
 	if (!status)
 		status = ask_connect(emactl, &client);
 	if (status)
 		return status;
-	code = emad_rollback(client, emactl->arguments[0], step, flags, emactl->timeout_ms, &back);
-	if (code)
-		status = output_library_error(emactl, code);
-	else
+	status = rollback_ask(emactl, client, step, &back);
+	if (!status)
 		rollback_print(emactl, &back);
 	emad_client_close(client);
 	return status;
@@ -234,10 +291,10 @@ static int rollback_run(struct emactl *emactl)
 
 const struct command COMMAND_ROLLBACK = {
 	.name = "rollback",
-	.arguments = "MODEL --step N|--aside",
+	.arguments = "MODEL --step N|--aside|--run RUN",
 	.argument_count_min = 1,
 	.argument_count_max = 1,
-	.summary = "take an average back to an earlier step",
+	.summary = "roll back to an earlier step, or to an archived run",
 	.text = "Takes all profiles of a model back to step N. If there is no version of that step, it takes the\n"
 		"newest one before it, from memory or from disk. 'emactl history' lists them. The daemon compares the\n"
 		"checksums of a checkpoint first. If one is damaged, the daemon sets it aside and takes the one\n"
@@ -250,9 +307,11 @@ const struct command COMMAND_ROLLBACK = {
 		"  - Averages that snapshot= kept of later steps move aside, to PROFILE.old-TIME.\n"
 		"  - The profiles' history has a line 'rolled back', and the daemon writes a checkpoint at once.\n"
 		"  - Open views stay readable.\n"
-		"\nWhen another training begins under the name, or goes on from an older checkpoint, the average that is\n"
-		"there is set aside. --aside brings it back, and sets the present one aside; asking again undoes that.\n"
-		"End the training first.\n"
+		"\nA new run under the name archives the one that is there, and a resume from an older checkpoint archives\n"
+		"the later steps. --aside brings back the newest archived run with its scores, best versions and\n"
+		"snapshot= files, and archives the current one; a second --aside undoes that. --run chooses another run\n"
+		"by its id from 'emactl history'; the first 4 digits are enough if no other id has them. Stop the\n"
+		"training first.\n"
 		"\nIf you ask for a step again, nothing changes. A profile that the older version does not have begins with the\n"
 		"next snapshot. You cannot go back to a checkpoint with other tensors; 'emactl import' makes a model\n"
 		"of its files.\n"
@@ -262,11 +321,13 @@ const struct command COMMAND_ROLLBACK = {
 	.examples = "  emactl rollback run42/net --list\n"
 		    "  emactl rollback run42/net --step 120000 --dry-run\n"
 		    "  emactl rollback run42/net --step 120000\n"
-		    "  emactl rollback run42/net --aside\n",
+		    "  emactl rollback run42/net --aside\n"
+		    "  emactl rollback run42/net --run 3f9c\n",
 	.exits = "  0   done, or nothing was to be done\n"
 		 "  64  the command line is wrong\n"
 		 "  65  the checkpoint is of other tensors\n"
-		 "  66  no such model, or no version of that step or an earlier one: the sentence says which there are\n"
+		 "  66  no such model or archived run, or no version of that step or an earlier one\n"
+		 "  76  the daemon is too old for --run; nothing has changed\n"
 		 DAEMON_EXITS,
 	.run = rollback_run,
 };

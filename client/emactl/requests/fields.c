@@ -87,6 +87,36 @@ static void line_add_pairs(struct line *line, json_t *object)
 	}
 }
 
+static void line_add_scores(struct line *line, json_t *scores)
+{
+	const char *name, *separator = "";
+	json_t *score;
+
+	json_object_foreach(scores, name, score)
+	{
+		if (!json_is_object(score))
+			continue;
+		line_add(line, separator);
+		line_add(line, name);
+		line_add(line, "=");
+		line_add_scalar(line, json_object_get(score, "value"));
+		line_add(line, " (step ");
+		line_add_scalar(line, json_object_get(score, "step"));
+		line_add(line, ")");
+		separator = ", ";
+	}
+}
+
+static void line_add_date(struct line *line, uint64_t time_us)
+{
+	const time_t seconds = (time_t)(time_us / 1000000);
+	struct tm local;
+	char text[32];
+
+	if (time_us > 0 && localtime_r(&seconds, &local) && strftime(text, sizeof(text), "%Y-%m-%d %H:%M", &local) > 0)
+		line_add(line, text);
+}
+
 static void line_add_ranks(struct line *line, const json_t *object)
 {
 	line_add(line, format_integer(json_object_get(object, "ranks_attached")).text);
@@ -120,6 +150,8 @@ static void line_add_amount(struct line *line, const json_t *value, enum field_k
 		line_add(line, format_bytes(amount).text);
 	else if (kind == FIELD_MS)
 		line_add(line, format_duration_us(amount < UINT64_MAX / 1000 ? amount * 1000 : UINT64_MAX).text);
+	else if (kind == FIELD_DATE_US)
+		line_add_date(line, amount);
 	else
 		line_add(line, format_age_us(now_us, amount).text);
 }
@@ -147,6 +179,7 @@ void field_text(const json_t *object, const struct field *field, uint64_t now_us
 	case FIELD_BYTES:
 	case FIELD_MS:
 	case FIELD_AGE_US:
+	case FIELD_DATE_US:
 		line_add_amount(&line, value, field->kind, now_us);
 		break;
 	case FIELD_REAL:
@@ -168,6 +201,9 @@ void field_text(const json_t *object, const struct field *field, uint64_t now_us
 		break;
 	case FIELD_PAIRS:
 		line_add_pairs(&line, value);
+		break;
+	case FIELD_SCORES:
+		line_add_scores(&line, value);
 		break;
 	}
 	if (line.bytes == 0)

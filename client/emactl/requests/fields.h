@@ -23,10 +23,12 @@ enum field_kind {
 	FIELD_MEASURE, /* 4 significant digits */
 	FIELD_MS,      /* a duration in milliseconds */
 	FIELD_AGE_US,  /* a time in microseconds since 1970: how long ago */
+	FIELD_DATE_US, /* the same as a date in local time: "2025-03-01 14:05" */
 	FIELD_RANKS,   /* "1/2": ranks_attached of world; the key is not used */
 	FIELD_YES,     /* a boolean */
 	FIELD_SHAPE,   /* [64, 3]; whole numbers */
 	FIELD_PAIRS,   /* an object: "ema=average swa=copy" */
+	FIELD_SCORES,  /* an object of scores by name: "accuracy=0.93 (step 1200), loss=0.2 (step 900)" */
 };
 
 struct field {

@@ -6,7 +6,7 @@ import os
 from ctypes import byref, c_char_p, c_uint64, c_void_p
 from typing import Any, Callable, Dict, Iterable, Iterator, List, Mapping, NamedTuple, Optional, Sequence, Tuple, Union
 
-from . import _library, _scores, _watch
+from . import _library, _runs, _scores, _watch
 from ._abi import (
     EMAD_ROLLBACK_ASIDE,
     EMAD_ROLLBACK_BEFORE_CHANGE,
@@ -211,6 +211,7 @@ class Client(Connection):
         group: Any = None,
         part: bool = False,
         best: Optional[str] = None,
+        run: Optional[str] = None,
     ) -> View:
         """Opens the newest version of a profile (None: the model's first) for reading in place; over tcp, copies it.
 
@@ -229,6 +230,7 @@ class Client(Connection):
         processes. Without it each process opens the newest version, which may differ between them while training goes on.
         best: the version with the best score of this name instead of the newest: see View.score. profile None: the profile
         that earned this score.
+        run: read the archived run with this id (see history) instead of the current one: its last version, or with best its best.
         part: an average that lies at the daemons of several nodes is read by a client of them all. True: the part that this
         daemon has is enough; otherwise reading its tensors raises ManifestError.
 
@@ -237,11 +239,16 @@ class Client(Connection):
         """
 
         def kept(name: str, profile: Optional[str]) -> View:
-            """A version that is on disk for its score."""
+            """A version that is on disk for its score, or in an archived run."""
             opened = self._view(name, profile, None, timeout, dtype, tensors, None, module, group, part)
             opened.model = model
             return opened
 
+        if run is not None:
+            if step is not None or min_step is not None:
+                raise ArgumentError("step and min_step do not go with run: an archived run is read at its last step, or with best")
+            stored = _runs.find_version(self.history(model, timeout), run, best)
+            return kept(stored.model, profile or stored.profile)
         if best is not None:
             found = _scores.best_of(self.nodes[0] if self.nodes else self, model, best)
             return kept(found["model"], profile or found["profile"])
@@ -343,6 +350,7 @@ class Client(Connection):
         progress: Optional[Callable[[int, int], Any]] = None,
         dtype: Any = None,
         part: bool = False,
+        run: Optional[str] = None,
     ) -> Exported:
         """Writes a profile to a safetensors file. On any failure the file is as it was.
 
@@ -350,8 +358,10 @@ class Client(Connection):
         progress: called now and then with the bytes written and the bytes in all; what it raises stops the export.
         dtype: torch.bfloat16, "bf16", a NumPy dtype: all floating-point tensors are converted to it, each value rounded
         once. A RuntimeWarning tells of values that are too large for it; see Exported.overflow_count.
-        part: as for view.
+        part, run: as for view.
         """
+        if run is not None:
+            model = _runs.find_version(self.history(model, timeout), run, None).model
         if not part and not self.nodes:
             with self.view(model, profile, min_step, timeout, tensors=[]) as view:
                 iter(view)  # ManifestError: this daemon has only a part
@@ -384,8 +394,26 @@ class Client(Connection):
         tell_overflow(exported, model, served_name(served), path)
         return exported
 
-    def remove(self, model: str, timeout: Optional[float] = None) -> int:
-        """Forgets a model; returns the bytes freed. Views that are open stay readable."""
+    def remove(self, model: str, timeout: Optional[float] = None, *, run: Optional[str] = None) -> int:
+        """Deletes a model with all its runs, from memory and from disk. Views that are open stay readable.
+
+        Args:
+            model: The model's name.
+            timeout: Seconds; None: the client's.
+            run: Delete only the archived run with this id (see history).
+
+        Returns:
+            The bytes of memory that were freed; 0 for an archived run.
+
+        Raises:
+            NoModelError: There is no such model.
+            NoVersionError: It has no such archived run.
+            VersionError: The daemon is too old to choose a run. Nothing was deleted.
+        """
+        if run is not None:
+            names = _library.text(model, "model"), _library.text(run, "run")
+            _library.check(self._library.emad_remove_run(self._pointer(), *names, milliseconds(timeout)))
+            return 0
         freed = c_uint64()
         _library.check(
             self._library.emad_remove(
@@ -418,7 +446,12 @@ class Client(Connection):
 
     def history(self, model: str, timeout: Optional[float] = None) -> Dict[str, Any]:
         """What there is of a model, newest first: "versions" in memory, "generations" on disk (state is "whole",
-        "damaged" or "aside"), "snapshots" (averages kept under their steps), "changes" of the profiles."""
+        "damaged" or "aside"), "snapshots" (averages kept under their steps), "changes" of the profiles.
+
+        "run" has the "id" of the current run. "archived" lists earlier runs, and steps that a resume abandoned, with "id", "kind"
+        ("run" or "abandoned"), "step", "updates", "written_us", "bytes" and the "best" scores. view, export, rollback and remove take
+        such an id as run=.
+        """
         return self._json(self._library.emad_history_json, (_library.text(model, "model"),), timeout)
 
     def scores(self, model: str, timeout: Optional[float] = None) -> Dict[str, Any]:
@@ -437,6 +470,7 @@ class Client(Connection):
         before_change: bool = False,
         dry_run: bool = False,
         aside: bool = False,
+        run: Optional[str] = None,
         timeout: Optional[float] = None,
     ) -> RolledBack:
         """Takes the average back to the newest version of that step or an earlier one, in memory or on disk.
@@ -447,26 +481,26 @@ class Client(Connection):
         before_change: only to a version from before the latest change of tensors, ranks or profiles. Where several nodes average
         the model, that version is in memory until the second step after the change.
         dry_run: only says which version it would be.
-        aside: instead of a step: back to the average that was set aside latest, because another training began under its name or
-        went back. The present average is set aside in exchange, so that asking again undoes this. No trainer may have the model.
+        aside: instead of a step: brings back the newest archived run, with its scores and best versions. The current run is
+        archived in exchange, so that asking again undoes this. No trainer may have the model.
+        run: as aside, but brings back the archived run with this id (see history). Asking again changes nothing. VersionError if
+        the daemon is too old to choose a run.
 
         NoVersionError, which says what there is; ManifestError when the checkpoint is of other tensors; NoModelError,
         TimeoutError; PermissionError: it needs the daemon's admin permission.
         """
-        if (step is None) != aside:
-            raise TypeError("rollback() takes a step, or aside=True")
-        choices = {EMAD_ROLLBACK_DRY_RUN: dry_run, EMAD_ROLLBACK_BEFORE_CHANGE: before_change, EMAD_ROLLBACK_ASIDE: aside}
-        found = CRolledBack()
-        _library.check(
-            self._library.emad_rollback(
-                self._pointer(),
-                _library.text(model, "model"),
-                step_number(step or 0),
-                sum(flag for flag, is_chosen in choices.items() if is_chosen),
-                milliseconds(timeout),
-                byref(found),
-            )
-        )
+        if (step is None) != (aside or run is not None):
+            raise TypeError("rollback() takes a step, or aside=True, or a run")
+        name, found = _library.text(model, "model"), CRolledBack()
+        if run is None:
+            choices = {EMAD_ROLLBACK_DRY_RUN: dry_run, EMAD_ROLLBACK_BEFORE_CHANGE: before_change, EMAD_ROLLBACK_ASIDE: aside}
+            flags = sum(flag for flag, is_chosen in choices.items() if is_chosen)
+            code = self._library.emad_rollback(self._pointer(), name, step_number(step or 0), flags, milliseconds(timeout), byref(found))
+        elif dry_run or before_change:
+            raise ArgumentError("dry_run and before_change go with a step, not with a run")
+        else:
+            code = self._library.emad_rollback_run(self._pointer(), name, _library.text(run, "run"), milliseconds(timeout), byref(found))
+        _library.check(code)
         return RolledBack(
             found.version,
             found.step,

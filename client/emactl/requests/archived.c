@@ -1,0 +1,110 @@
+/*
+ * Looks up an archived run in a model's history. See archived.h.
+ */
+#include "client/emactl/requests/archived.h"
+
+#include "client/emactl/requests/fields.h"
+
+#include <stdio.h>
+#include <string.h>
+#include <strings.h>
+
+/* A shorter prefix may be meant as a position in the list, and would then choose another run. */
+enum { PREFIX_DIGITS_MIN = 4 };
+
+static bool id_matches(const json_t *run, const char *typed)
+{
+	const char *id = json_string_value(json_object_get(run, "id"));
+
+	return id && strncasecmp(id, typed, strlen(typed)) == 0;
+}
+
+static int row_choose(const struct emactl *emactl, const json_t *history, const char *model, const char *typed, json_t **ret_row)
+{
+	const json_t *rows = json_object_get(history, "archived");
+	json_t *row, *found = NULL;
+	size_t i;
+
+	if (!json_is_array(rows))
+		return output_error(emactl, EMAD_EVERSION, "this daemon is too old to choose among archived runs: upgrade it");
+	json_array_foreach(rows, i, row)
+	{
+		if (!id_matches(row, typed))
+			continue;
+		if (found)
+			return output_error(emactl, EMAD_EARGUMENT, "the ids of several archived runs of '%s' begin with %s: give more digits",
+			                    model, typed);
+		found = row;
+	}
+	if (!found && id_matches(json_object_get(history, "run"), typed))
+		return output_error(emactl, EMAD_ENOVERSION, "%s is the current run of '%s', not an archived one", typed, model);
+	if (!found)
+		return output_error(emactl, EMAD_ENOVERSION, "'%s' has no archived run %s; 'emactl history %s' lists them", model, typed, model);
+	*ret_row = json_incref(found);
+	return 0;
+}
+
+/* The caller calls json_decref. */
+static int row_find(const struct emactl *emactl, struct emad_client *client, const char *model, const char *typed, json_t **ret_row)
+{
+	const size_t digits = strlen(typed);
+	json_error_t complaint;
+	char *json = NULL;
+	json_t *history;
+	int code, status;
+
+	if (digits < PREFIX_DIGITS_MIN || digits > RUN_ID_DIGITS || strspn(typed, "0123456789abcdefABCDEF") != digits)
+		return output_error(emactl, EMAD_EARGUMENT, "--run takes an id from 'emactl history %s', or at least its first %d digits",
+		                    model, PREFIX_DIGITS_MIN);
+	code = emad_history_json(client, model, emactl->timeout_ms, &json);
+	if (code)
+		return output_library_error(emactl, code);
+	history = fields_parse(json, &complaint);
+	emad_free(json);
+	if (!history)
+		return output_error(emactl, EMAD_EPROTOCOL, "the daemon's answer is not the JSON that was expected: %s", complaint.text);
+	status = row_choose(emactl, history, model, typed, ret_row);
+	json_decref(history);
+	return status;
+}
+
+int archived_find(const struct emactl *emactl, struct emad_client *client, const char *model, const char *typed,
+                  struct archived_run *ret_run)
+{
+	json_t *row = NULL;
+	const int status = row_find(emactl, client, model, typed, &row);
+
+	if (status)
+		return status;
+	snprintf(ret_run->id, sizeof(ret_run->id), "%s", json_string_value(json_object_get(row, "id")));
+	ret_run->step = (uint64_t)json_integer_value(json_object_get(row, "step"));
+	ret_run->bytes = (uint64_t)json_integer_value(json_object_get(row, "bytes"));
+	json_decref(row);
+	return 0;
+}
+
+int archived_version_find(const struct emactl *emactl, struct emad_client *client, const char *model, const char *typed,
+                          const char *score, struct best *ret_version)
+{
+	const char *name, *profile;
+	const json_t *version;
+	json_t *row = NULL;
+	int status = row_find(emactl, client, model, typed, &row);
+
+	if (status)
+		return status;
+	version = score ? json_object_get(json_object_get(row, "best"), score) : row;
+	name = json_string_value(json_object_get(version, "model"));
+	profile = json_string_value(json_object_get(version, "profile"));
+	if (name) {
+		snprintf(ret_version->model, sizeof(ret_version->model), "%s", name);
+		snprintf(ret_version->profile, sizeof(ret_version->profile), "%s", profile ? profile : "");
+	} else if (score) {
+		status = output_error(emactl, EMAD_ENOVERSION, "run %s of '%s' has no version with a best %s; 'emactl history %s' lists its scores",
+		                      typed, model, score, model);
+	} else {
+		status = output_error(emactl, EMAD_ENOVERSION, "run %s of '%s' has no checkpoint that can be read", typed, model);
+	}
+	json_decref(row);
+	return status;
+}

@@ -1,0 +1,36 @@
+"""Archived runs, as the daemon lists them in a model's history."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from ._errors import NoVersionError, VersionError
+
+
+class StoredVersion(NamedTuple):
+    """Where a version of an archived run can be read."""
+
+    model: str
+    """The read-only name under which the daemon serves it."""
+    profile: str | None
+    """The profile that earned the score, if the version was chosen by one."""
+
+
+def find_version(history: Mapping[str, Any], run: str, best: str | None) -> StoredVersion:
+    """Finds the newest version of an archived run, or the one with the best score of that name."""
+    model = history["model"]
+    if "archived" not in history:
+        raise VersionError("this daemon is too old to choose among archived runs: upgrade it")
+    rows = {row["id"]: row for row in history["archived"]}
+    if run not in rows:
+        raise NoVersionError(f"'{model}' has no archived run {run!r}; it has: {', '.join(rows) or 'none'}")
+    row = rows[run]
+    if best is None:
+        if row["model"] is None:
+            raise NoVersionError(f"run {run} of '{model}' has no checkpoint that can be read")
+        return StoredVersion(row["model"], None)
+    kept = {name: score for name, score in row["best"].items() if score and score["model"]}
+    if best not in kept:
+        raise NoVersionError(f"run {run} of '{model}' has no version with a best {best}; it has: {', '.join(kept) or 'none'}")
+    return StoredVersion(kept[best]["model"], kept[best]["profile"])

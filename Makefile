@@ -5,6 +5,7 @@
 #
 #   BUILD=release|debug|asan|tsan|failpoints   what is built, into build/$(BUILD)
 #   CC CPPFLAGS CFLAGS LDFLAGS      yours; CFLAGS replaces the optimisation and debugging flags
+#   SYSTEMD=link|dlopen             links libsystemd (the default where its headers are), or loads it under a service manager
 #   PREFIX DESTDIR sysconfdir       where `make install` puts things
 #   PYTHON                          interpreter with PyTorch, instead of one that tests/setup.sh prepares
 #   USES=torch                      leaves the files out of `make check-python` that do not use it
@@ -65,12 +66,20 @@ PKG_CONFIG ?= pkg-config
 # Debian 13 has the later name.
 msgpack := $(or $(shell $(PKG_CONFIG) --exists msgpack-c 2>/dev/null && echo msgpack-c),msgpack)
 libraries := libuv=libuv1-dev $(msgpack)=libmsgpack-dev libxxhash=libxxhash-dev jansson=libjansson-dev \
-	libmicrohttpd=libmicrohttpd-dev ncursesw=libncurses-dev libzstd=libzstd-dev
+	libmicrohttpd=libmicrohttpd-dev ncursesw=libncurses-dev libzstd=libzstd-dev libsystemd=libsystemd-dev
 
 setting_up := check check-unit check-integration check-python check-long check-stop check-kill check-faults check-network crash soak \
 	check-systemd check-asan check-tsan fuzz bench demo lint wheel deb check-distributions check-jobs check-aarch64 \
 	wheel-aarch64 release
 building := $(filter-out $(setting_up) help clean uninstall,$(or $(MAKECMDGOALS),all))
+# libsystemd alone is optional. 246 is the first with sd_notify_barrier.
+systemd := $(or $(SYSTEMD),$(shell $(PKG_CONFIG) --atleast-version=246 libsystemd 2>/dev/null && echo link),dlopen)
+ifeq ($(systemd),dlopen)
+libraries := $(filter-out libsystemd=%,$(libraries))
+else ifneq ($(systemd),link)
+$(error SYSTEMD=$(SYSTEMD) is neither link nor dlopen)
+endif
+lacks_systemd := $(if $(SYSTEMD),,$(filter dlopen,$(systemd)))
 needed := $(libraries) $(if $(filter-out all install demo-run,$(building)),check=check)
 modules_of = $(foreach l,$(1),$(firstword $(subst =, ,$(l))))
 
@@ -84,6 +93,7 @@ endef
 ifneq ($(building),)
 absent := $(shell $(find_absent))
 ifneq ($(absent),)
+absent += $(if $(lacks_systemd),libsystemd-dev)
 elsewhere := $(if $(shell command -v apt-get),,micromamba create -f client/python/environment.yml && micromamba activate emad)
 $(error Missing Debian package$(if $(word 2,$(absent)),s) $(absent): run '$(or $(elsewhere),sudo apt-get install -y $(absent))')
 endif
@@ -152,6 +162,9 @@ $(B)/%.o: %.c $(B)/flags
 
 $(library) $(proto): CFLAGS_OBJECT := $(PIC)
 
+$(B)/daemon/io/systemd.o: CFLAGS_OBJECT := $(if $(filter dlopen,$(systemd)),-DEMAD_DLOPEN_LIBSYSTEMD)
+$(B)/daemon/io/systemd.o: $(B)/systemd
+
 # It takes the page into the program.
 $(B)/daemon/core/http/web_page.o: daemon/core/http/web_page.html
 
@@ -161,8 +174,11 @@ differs = $(if $(subst x$(strip $(1)),,x$(strip $(2)))$(subst x$(strip $(2)),,x$
 recorded = $(call differs,$($(1)),$(shell cat $(B)/$(1) 2>/dev/null))
 $(B)/flags: $(call recorded,flags)
 $(B)/sources: $(call recorded,sources)
-$(B)/flags $(B)/sources:
+$(B)/systemd: $(call recorded,systemd)
+$(B)/flags $(B)/sources $(B)/systemd:
 	$(Q)mkdir -p $(@D)
+	$(if $(and $(lacks_systemd),$(filter systemd,$(@F))),@echo "libsystemd's headers (libsystemd-dev 246 or later) are missing:" \
+		"emad is built without it and loads the host's libsystemd.so.0 when systemd starts it" >&2)
 	$(Q)printf '%s\n' '$(subst ','\'',$($(@F)))' >$@
 
 FORCE:

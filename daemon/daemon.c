@@ -14,6 +14,7 @@
  *
  * Users and groups are looked up on threads of their own (io/jobs.h), because other hosts may be asked for them.
  * What the loop has to say goes to the log writer, a thread that writes the log and never wakes anybody.
+ * Notices for systemd go to a thread of the same kind, the notifier (io/systemd.h).
  * Every box in brackets is a list with a lock of its own; `wake` is waker_wake.
  */
 #include "daemon/daemon.h"
@@ -102,8 +103,10 @@ static int start(struct daemon *daemon, struct reason *reason)
 	struct instant now;
 	int code = systemd_handed_take(&daemon->handed);
 
-	if (code)
+	if (code == -ENOMEM)
 		return reason_set(reason, code, "not enough memory to start");
+	if (code)
+		return reason_set(reason, code, "cannot use the descriptors that LISTEN_FDS and LISTEN_FDNAMES announce: %s", strerror(-code));
 	daemon->attach_listener_fd = systemd_listener(&daemon->handed, "attach", SOCK_SEQPACKET);
 	descriptors_raise();
 	code = runtime_open(daemon->config->runtime_dir, &daemon->runtime, reason);
@@ -208,6 +211,7 @@ int daemon_run(const struct options *options, struct config *config, struct reas
 	daemon_log_say_left_out(&daemon.daemon_log, time_now().monotonic_ms + THROTTLE_REFILL_MS);
 	if (!code)
 		daemon_log_say(&daemon.daemon_log, EVENT_NOTICE, "stopped");
+	systemd_notifier_stop(daemon.notifier);
 	daemon_log_stop(&daemon.daemon_log, signals_close_ms(&daemon));
 	network_files_free(daemon.network);
 	free(daemon.config);

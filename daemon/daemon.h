@@ -67,13 +67,13 @@ struct daemon {
 	int state_lock_fd; /* belongs to the files thread once that runs */
 	char segments_dir[CONFIG_PATH_BYTES_MAX];
 	struct systemd_handed handed;
+	struct systemd_notifier *notifier; /* owned; NULL: there is no service manager */
 	int attach_listener_fd; /* -1: none */
 	struct daemon_log daemon_log;
 	uint64_t drain_due_ms;
 	bool listening; /* the sockets are there */
 	bool reloading;    /* the configuration is being read again */
 	bool reload_again; /* the configuration has changed meanwhile, and is read once more */
-	bool reloaded;     /* the configuration has been read, and the service manager does not know it yet */
 	bool unkept;       /* the log has said that segments will not be there after a restart */
 	bool stopping;
 	bool hurried; /* a second signal has come: do not wait for snapshots that were accepted */

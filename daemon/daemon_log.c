@@ -79,8 +79,8 @@ void daemon_log_ready(const struct daemon_log *log, const char *text)
 	systemd_ready(text);
 }
 
-bool daemon_log_reloaded(const struct daemon_log *log, const char *text)
+void daemon_log_reloaded(const struct daemon_log *log, struct systemd_notifier *notifier, const char *text)
 {
 	log_writer_settle(log->log_writer, SETTLE_MS_MAX);
-	return systemd_reloaded(text);
+	systemd_reloaded(notifier, text);
 }

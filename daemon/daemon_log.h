@@ -11,6 +11,7 @@
 #include "daemon/core/common/throttle.h"
 
 struct log_writer;
+struct systemd_notifier;
 
 struct daemon_log {
 	enum event_severity severity_max; /* less severe events are left out */
@@ -42,5 +43,5 @@ void daemon_log_say_left_out(struct daemon_log *log, uint64_t now_ms);
 /* Tells the service manager that the daemon answers requests, when all earlier lines are in the log. */
 void daemon_log_ready(const struct daemon_log *log, const char *text);
 
-/* Tells the service manager that settings were read again. False: the service manager must be told once more later. */
-bool daemon_log_reloaded(const struct daemon_log *log, const char *text);
+/* Tells the service manager that a reload is complete, when all earlier lines are in the log. */
+void daemon_log_reloaded(const struct daemon_log *log, struct systemd_notifier *notifier, const char *text);

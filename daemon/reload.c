@@ -185,7 +185,7 @@ static void reloaded(struct daemon *daemon)
 	if (!daemon->listening)
 		return;
 	service_summary(daemon->service, &now, text, sizeof text);
-	daemon->reloaded = !daemon_log_reloaded(&daemon->daemon_log, text);
+	daemon_log_reloaded(&daemon->daemon_log, daemon->notifier, text);
 }
 
 static void reading_done(struct job *job)
@@ -220,7 +220,7 @@ void reload_run(struct daemon *daemon)
 		return;
 	/* A daemon that is still starting tells the service manager when it is ready, and nothing before. */
 	if (daemon->listening)
-		systemd_reloading();
+		systemd_reloading(daemon->notifier);
 	reading = calloc(1, sizeof *reading);
 	config = calloc(1, sizeof *config);
 	if (!reading || !config) {

@@ -36,7 +36,7 @@ static void on_ending(uv_signal_t *handle, int number)
 	}
 	daemon->stopping = true;
 	users_file_end(daemon->users_fd);
-	systemd_stopping();
+	systemd_stopping(daemon->notifier);
 	daemon_log_say_of(&daemon->daemon_log, EVENT_STOPPING, EVENT_NOTICE,
 	                  "stopping: new work is refused, what was accepted is finished");
 	timers_drain(daemon);
@@ -129,7 +129,7 @@ void signals_limit_end(struct daemon *daemon)
 	(void)uv_signal_stop(&daemon->terminate);
 	(void)uv_signal_stop(&daemon->interrupt);
 	deadline_end(daemon->error != 0, daemon->hurried);
-	systemd_extend(deadline_end_ms() + 1000);
+	systemd_extend(daemon->notifier, deadline_end_ms() + 1000);
 	signals_unblock();
 }
 

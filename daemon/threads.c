@@ -63,7 +63,7 @@ static void on_wake(void *context)
 		http_poll(daemon->http);
 	jobs_poll(daemon->jobs);
 	if (workers_pulse_end(daemon->workers))
-		systemd_alive();
+		systemd_alive(daemon->notifier);
 }
 
 void threads_wake(void *context)
@@ -141,6 +141,16 @@ static int files_begin(struct daemon *daemon, struct reason *reason)
 	return 0;
 }
 
+static int notifier_start(struct daemon *daemon, struct reason *reason)
+{
+	const int code = systemd_notifier_start(&daemon->notifier);
+
+	if (systemd_lacks_library())
+		daemon_log_say(&daemon->daemon_log, EVENT_WARNING, "libsystemd.so.0 cannot be loaded, so readiness notification, socket "
+		               "activation and the fd store are off: install it (Debian: libsystemd0)");
+	return code ? reason_set(reason, code, "cannot create the thread that notifies systemd: %s: %s", strerror(-code), thread_room_hint()) : 0;
+}
+
 int threads_start(struct daemon *daemon, struct reason *reason)
 {
 	const struct memory_options memory = {
@@ -161,6 +171,8 @@ int threads_start(struct daemon *daemon, struct reason *reason)
 	if (code)
 		reason_set(reason, code, "the thread that writes the log cannot be made: %s: %s", strerror(-code),
 		           thread_room_hint());
+	if (!code)
+		code = notifier_start(daemon, reason);
 	if (!code)
 		code = memory_start(&memory, &daemon->maker, reason);
 	if (!code) {

@@ -42,13 +42,10 @@ static void on_status(uv_timer_t *timer)
 	char text[TIMERS_SUMMARY_BYTES_MAX];
 
 	if (service_recovering(daemon->service))
-		systemd_extend(RECOVER_MS_MORE);
+		systemd_extend(daemon->notifier, RECOVER_MS_MORE);
 	service_sweep(daemon->service, &now);
 	service_summary(daemon->service, &now, text, sizeof text);
-	if (daemon->reloaded)
-		daemon->reloaded = !systemd_reloaded(text);
-	else
-		systemd_status(text);
+	systemd_status(daemon->notifier, text);
 	if (daemon->http)
 		http_sweep(daemon->http);
 	daemon_log_say_left_out(&daemon->daemon_log, now.monotonic_ms);
@@ -73,7 +70,7 @@ static void on_drain(uv_timer_t *timer)
 	/* A second signal ends this wait at once. */
 	if (now_ms < daemon->drain_due_ms ||
 	    (service_checkpointing(daemon->service) && now_ms < daemon->drain_due_ms + CHECKPOINT_MS_MAX)) {
-		systemd_extend(EXTEND_MS);
+		systemd_extend(daemon->notifier, EXTEND_MS);
 		return;
 	}
 	daemon_log_say(&daemon->daemon_log, EVENT_WARNING,

@@ -22,7 +22,7 @@ if [ ! -e "$root.complete" ]; then
 	touch "$root.complete"
 fi
 export PKG_CONFIG_SYSROOT_DIR=$root PKG_CONFIG_LIBDIR=$root/usr/lib/aarch64-linux-gnu/pkgconfig:$root/usr/share/pkgconfig
-make -s B=$built CC="aarch64-linux-gnu-gcc --sysroot=$root" AR=aarch64-linux-gnu-ar all "${tests[@]/#/$built/tests/unit/}"
+make -s SYSTEMD=dlopen B=$built CC="aarch64-linux-gnu-gcc --sysroot=$root" AR=aarch64-linux-gnu-ar all "${tests[@]/#/$built/tests/unit/}"
 for program in emad emactl; do
 	qemu-aarch64-static -L "$root" $built/$program --version
 done

@@ -2,7 +2,8 @@
 #
 # Makes what `pip install` takes, into build/wheel: an sdist, and a wheel that runs on other machines, because the libraries
 # that it needs are put into it. It takes a compiler and these libraries from conda-forge, so that it needs neither root nor
-# anything but Python, and 2 GB. PYTHON: the interpreter that does it.
+# anything but Python, and 2 GB. PYTHON: the interpreter that does it. libsystemd stays out: the daemon loads the host's
+# own when systemd starts it.
 #
 #   wheel.sh aarch64    makes another wheel, of what `make check-aarch64` has built with Debian's libraries. It needs glibc 2.34,
 #                       as Debian's libraries do. A Debian with an older glibc gets no security updates any more.
@@ -43,7 +44,7 @@ compile() {
 	"$tools/bin/python" client/python/toolchain.py "$toolchain"
 	step "compiling, a minute or two"
 	env -u MAKEFLAGS -u MAKELEVEL -u MFLAGS PATH="$toolchain/bin:$PATH" \
-		make -s -j"$(nproc)" B="$1" CC=cc LDFLAGS="-Wl,-rpath,$toolchain/libraries/lib" all
+		make -s -j"$(nproc)" B="$1" CC=cc SYSTEMD=dlopen LDFLAGS="-Wl,-rpath,$toolchain/libraries/lib" all
 }
 
 # For `emactl top`: conda-forge's ncurses names these files otherwise than other systems do, and finds no others.

@@ -1,129 +1,76 @@
 /*
- * The service manager's and the journal's protocols: variables of the environment, and datagrams. See systemd.h, sd_notify(3),
- * sd_listen_fds(3) and systemd.io/JOURNAL_NATIVE_PROTOCOL.
+ * The daemon's use of libsystemd: sd_listen_fds(3), sd_notify(3) and sd_journal_sendv(3). See systemd.h.
  */
 #include "daemon/io/systemd.h"
 
 #include <errno.h>
-#include <fcntl.h>
 #include <inttypes.h>
-#include <poll.h>
+#include <pthread.h>
 #include <stdarg.h>
-#include <stddef.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
-#include <sys/un.h>
+#include <sys/uio.h>
 #include <syslog.h>
 #include <time.h>
 #include <unistd.h>
 
+#ifdef EMAD_DLOPEN_LIBSYSTEMD
+#include "daemon/io/common/libsystemd_dlopen.h"
+#else
+#define SD_JOURNAL_SUPPRESS_LOCATION /* every entry would name this file */
+#include <systemd/sd-daemon.h>
+#include <systemd/sd-journal.h>
+#define libsystemd_load() true
+#endif
+
+#include "daemon/io/common/condition.h"
 #include "proto/wire/status.h"
 
 enum {
-	HANDED_FD_FIRST = 3,
-	FIELD_BYTES_MAX = 1024, /* size of a value in the journal */
-	JOURNAL_BYTES_MAX = 8 * (FIELD_BYTES_MAX + 32),
-	UNSTORE_WAIT_MS = 1000, /* to wait for a busy service manager; after that it frees the memory when it can */
+	NOTICE_BYTES_MAX = 1024,
+	FIELD_BYTES_MAX = 1024,
+	FIELD_COUNT_MAX = 8,
+	UNSTORE_WAIT_US = 1000000, /* after that, a busy service manager frees the memory whenever it gets to it */
+	STOP_WAIT_MS = 200,        /* for the last notices to be sent */
 };
 
-static const char JOURNAL[] = "/run/systemd/journal/socket";
-
-/* Sends a datagram to the socket at path ("@...": an abstract one), with a descriptor unless fd is -1. -errno. */
-static int datagram_send(const char *path, const char *text, int fd, int flags)
+/* Whether a service manager has set this variable, and libsystemd is there to act on it. */
+static bool is_offered(const char *variable)
 {
-	union {
-		struct cmsghdr header;
-		char bytes[CMSG_SPACE(sizeof(int))];
-	} control = { .bytes = "" };
-	struct sockaddr_un address = { .sun_family = AF_UNIX };
-	const size_t path_bytes = strlen(path);
-	struct iovec part = { (char *)text, strlen(text) };
-	struct msghdr message = { .msg_name = &address, .msg_iov = &part, .msg_iovlen = 1 };
-	int channel, code = 0;
+	const char *value = getenv(variable);
 
-	if (path_bytes < 2 || path_bytes >= sizeof address.sun_path || (path[0] != '/' && path[0] != '@'))
-		return -EINVAL;
-	memcpy(address.sun_path, path, path_bytes);
-	if (path[0] == '@')
-		address.sun_path[0] = '\0';
-	message.msg_namelen = (socklen_t)(offsetof(struct sockaddr_un, sun_path) + path_bytes);
-	if (fd >= 0) {
-		control.header = (struct cmsghdr){ CMSG_LEN(sizeof fd), SOL_SOCKET, SCM_RIGHTS };
-		memcpy(CMSG_DATA(&control.header), &fd, sizeof fd);
-		message.msg_control = &control;
-		message.msg_controllen = sizeof control;
-	}
-	channel = socket(AF_UNIX, SOCK_DGRAM | SOCK_CLOEXEC, 0);
-	if (channel < 0 || sendmsg(channel, &message, MSG_NOSIGNAL | flags) < 0)
-		code = -errno;
-	if (channel >= 0)
-		close(channel);
-	return code;
+	return value && value[0] && libsystemd_load();
 }
 
-/* Sends a message to the service manager, if there is one, and does not wait. False: its queue is full. */
-static bool report(const char *format, ...) __attribute__((format(printf, 1, 2)));
-
-static bool report(const char *format, ...)
+bool systemd_lacks_library(void)
 {
-	const char *path = getenv("NOTIFY_SOCKET");
-	char text[512];
-	va_list arguments;
-
-	va_start(arguments, format);
-	vsnprintf(text, sizeof text, format, arguments);
-	va_end(arguments);
-	return !path || datagram_send(path, text, -1, MSG_DONTWAIT) != -EAGAIN;
+	return (getenv("NOTIFY_SOCKET") || getenv("LISTEN_FDS")) && !libsystemd_load();
 }
 
-void systemd_ready(const char *status)
-{
-	const char *path = getenv("NOTIFY_SOCKET");
-	char text[1024];
-
-	/* Waits until the queue has room: without this message nobody would know that we serve. */
-	sentence_set(text, sizeof text, "READY=1\nSTATUS=%.900s", status);
-	if (path)
-		(void)datagram_send(path, text, -1, 0);
-}
-
-/* ---- what is handed over ----------------------------------------------------------------------------------------- */
-
-/* How many descriptors were handed over to this process. */
-static uint32_t handed_count(void)
-{
-	const char *pid = getenv("LISTEN_PID"), *count = getenv("LISTEN_FDS");
-
-	return pid && count && strtol(pid, NULL, 10) == (long)getpid() ? (uint32_t)strtoul(count, NULL, 10) : 0;
-}
+/* ---- inherited descriptors and the fd store ---------------------------------------------------------------------- */
 
 int systemd_handed_take(struct systemd_handed *ret_handed)
 {
-	const char *names = getenv("LISTEN_FDNAMES");
-	struct systemd_handed handed = { .count = handed_count() };
+	char **names = NULL;
+	const int count = is_offered("LISTEN_FDS") ? sd_listen_fds_with_names(true, &names) : 0;
+	struct systemd_descriptor *descriptors;
 
-	handed.descriptors = calloc(handed.count + 1, sizeof *handed.descriptors);
-	for (uint32_t i = 0; handed.descriptors && i < handed.count; i++) {
-		const size_t name_bytes = names ? strcspn(names, ":") : 0;
-
-		handed.descriptors[i] = (struct systemd_descriptor){ strndup(names ? names : "", name_bytes), HANDED_FD_FIRST + (int)i };
-		if (!handed.descriptors[i].name) {
-			handed.count = i;
-			systemd_handed_finish(&handed);
-			return -ENOMEM;
-		}
-		(void)fcntl(handed.descriptors[i].fd, F_SETFD, FD_CLOEXEC);
-		names = names && names[name_bytes] ? names + name_bytes + 1 : NULL;
+	if (count < 0)
+		return count;
+	descriptors = calloc((size_t)count + 1, sizeof *descriptors);
+	for (int i = 0; i < count; i++) {
+		if (descriptors)
+			descriptors[i] = (struct systemd_descriptor){ names[i], SD_LISTEN_FDS_START + i };
+		else
+			free(names[i]);
 	}
-	if (!handed.descriptors)
+	free(names);
+	if (!descriptors)
 		return -ENOMEM;
-	unsetenv("LISTEN_PID");
-	unsetenv("LISTEN_FDS");
-	unsetenv("LISTEN_FDNAMES");
-	*ret_handed = handed;
+	*ret_handed = (struct systemd_handed){ (uint32_t)count, descriptors };
 	return 0;
 }
 
@@ -138,21 +85,12 @@ void systemd_handed_finish(struct systemd_handed *handed)
 	*handed = (struct systemd_handed){ .count = 0 };
 }
 
-static bool is_listener(int fd, int type)
-{
-	int found = 0, listens = 0;
-	socklen_t found_bytes = sizeof found, listens_bytes = sizeof listens;
-
-	return getsockopt(fd, SOL_SOCKET, SO_TYPE, &found, &found_bytes) == 0 && found == type &&
-	       getsockopt(fd, SOL_SOCKET, SO_ACCEPTCONN, &listens, &listens_bytes) == 0 && listens;
-}
-
 int systemd_listener(struct systemd_handed *handed, const char *name, int type)
 {
 	for (uint32_t i = 0; i < handed->count; i++) {
 		int fd = handed->descriptors[i].fd;
 
-		if (fd < 0 || strcmp(handed->descriptors[i].name, name) != 0 || !is_listener(fd, type))
+		if (fd < 0 || strcmp(handed->descriptors[i].name, name) != 0 || sd_is_socket(fd, AF_UNSPEC, type, true) <= 0)
 			continue;
 		handed->descriptors[i].fd = -1;
 		return fd;
@@ -161,113 +99,238 @@ int systemd_listener(struct systemd_handed *handed, const char *name, int type)
 }
 
 /*
- * Whether the service manager itself has started us. Other programs that listen on NOTIFY_SOCKET want to hear READY=1, and store
- * nothing. Some do not even read, and this daemon would wait for them for ever.
+ * Whether systemd itself started this process. Other supervisors that set NOTIFY_SOCKET have no fd store, and some stop reading after
+ * READY=1, so that sending to them would block forever.
  */
-static bool is_service(void)
+static bool has_fd_store(void)
 {
 	const char *pid = getenv("SYSTEMD_EXEC_PID");
 
-	return getenv("NOTIFY_SOCKET") && pid && strtol(pid, NULL, 10) == (long)getpid();
+	return pid && strtol(pid, NULL, 10) == (long)getpid() && is_offered("NOTIFY_SOCKET");
 }
 
 int systemd_store(const char *name, int fd)
 {
 	char text[128];
+	int result;
 
-	if (!is_service())
+	if (!has_fd_store())
 		return 0;
 	snprintf(text, sizeof text, "FDSTORE=1\nFDNAME=%.80s", name);
-	return datagram_send(getenv("NOTIFY_SOCKET"), text, fd, 0);
+	result = sd_pid_notify_with_fds(0, false, text, &fd, 1);
+	return result < 0 ? result : 0;
 }
 
 void systemd_unstore(const char *name)
 {
 	char text[128];
-	int barrier[2];
 
-	if (!is_service())
+	if (!has_fd_store())
 		return;
 	snprintf(text, sizeof text, "FDSTOREREMOVE=1\nFDNAME=%.80s", name);
-	if (datagram_send(getenv("NOTIFY_SOCKET"), text, -1, 0) != 0 || pipe2(barrier, O_CLOEXEC) != 0)
-		return;
-	/* The service manager closes the descriptor of this message when it has handled all earlier messages. */
-	if (datagram_send(getenv("NOTIFY_SOCKET"), "BARRIER=1", barrier[1], 0) == 0) {
-		close(barrier[1]);
-		(void)poll(&(struct pollfd){ .fd = barrier[0] }, 1, UNSTORE_WAIT_MS);
-	} else {
-		close(barrier[1]);
-	}
-	close(barrier[0]);
+	if (sd_notify(false, text) > 0)
+		(void)sd_notify_barrier(false, UNSTORE_WAIT_US);
 }
 
-/* ---- what is told ------------------------------------------------------------------------------------------------ */
+/* ---- notifications ----------------------------------------------------------------------------------------------- */
 
-void systemd_status(const char *status)
+/* In the order in which pending notices are sent. */
+enum notice { NOTICE_RELOADING, NOTICE_RELOADED, NOTICE_STATUS, NOTICE_STOPPING, NOTICE_EXTEND, NOTICE_WATCHDOG, NOTICE_COUNT };
+
+struct systemd_notifier {
+	pthread_t thread;
+	pthread_mutex_t lock;
+	pthread_cond_t changed;
+	char pending[NOTICE_COUNT][NOTICE_BYTES_MAX]; /* guarded by lock, like all below; "": none */
+	bool stopping, stopped;
+};
+
+/* Moves the first pending notice into text. False: there is none. */
+static bool notice_take(struct systemd_notifier *notifier, char text[NOTICE_BYTES_MAX])
 {
-	(void)report("STATUS=%s", status);
+	for (int i = 0; i < NOTICE_COUNT; i++) {
+		if (!notifier->pending[i][0])
+			continue;
+		strcpy(text, notifier->pending[i]);
+		notifier->pending[i][0] = '\0';
+		return true;
+	}
+	return false;
 }
 
-void systemd_reloading(void)
+static void *notifier_run(void *context)
+{
+	struct systemd_notifier *notifier = context;
+	char text[NOTICE_BYTES_MAX];
+
+	pthread_mutex_lock(&notifier->lock);
+	while (!notifier->stopped) {
+		if (notice_take(notifier, text)) {
+			pthread_mutex_unlock(&notifier->lock);
+			(void)sd_notify(false, text);
+			pthread_mutex_lock(&notifier->lock);
+		} else if (notifier->stopping) {
+			notifier->stopped = true;
+		} else {
+			pthread_cond_wait(&notifier->changed, &notifier->lock);
+		}
+	}
+	pthread_cond_broadcast(&notifier->changed);
+	pthread_mutex_unlock(&notifier->lock);
+	return NULL;
+}
+
+static void notifier_free(struct systemd_notifier *notifier)
+{
+	pthread_cond_destroy(&notifier->changed);
+	pthread_mutex_destroy(&notifier->lock);
+	free(notifier);
+}
+
+int systemd_notifier_start(struct systemd_notifier **ret_notifier)
+{
+	struct systemd_notifier *notifier;
+	int error;
+
+	if (!is_offered("NOTIFY_SOCKET")) {
+		*ret_notifier = NULL;
+		return 0;
+	}
+	notifier = calloc(1, sizeof *notifier);
+	if (!notifier)
+		return -ENOMEM;
+	pthread_mutex_init(&notifier->lock, NULL);
+	condition_init(&notifier->changed);
+	error = pthread_create(&notifier->thread, NULL, notifier_run, notifier);
+	if (error) {
+		notifier_free(notifier);
+		return -error;
+	}
+	*ret_notifier = notifier;
+	return 0;
+}
+
+void systemd_notifier_stop(struct systemd_notifier *notifier)
+{
+	const struct timespec deadline = condition_deadline(STOP_WAIT_MS);
+	bool stopped;
+
+	if (!notifier)
+		return;
+	pthread_mutex_lock(&notifier->lock);
+	notifier->stopping = true;
+	pthread_cond_broadcast(&notifier->changed);
+	while (!notifier->stopped && pthread_cond_timedwait(&notifier->changed, &notifier->lock, &deadline) == 0)
+		;
+	stopped = notifier->stopped;
+	pthread_mutex_unlock(&notifier->lock);
+	if (!stopped) {
+		pthread_detach(notifier->thread);
+		return;
+	}
+	pthread_join(notifier->thread, NULL);
+	notifier_free(notifier);
+}
+
+static void post(struct systemd_notifier *notifier, enum notice notice, const char *format, ...) __attribute__((format(printf, 3, 4)));
+
+static void post(struct systemd_notifier *notifier, enum notice notice, const char *format, ...)
+{
+	va_list arguments;
+
+	if (!notifier)
+		return;
+	pthread_mutex_lock(&notifier->lock);
+	/* If it were sent after this notice, the READY=1 of the previous reload would end the new one early. */
+	if (notice == NOTICE_RELOADING)
+		notifier->pending[NOTICE_RELOADED][0] = '\0';
+	va_start(arguments, format);
+	sentence_print(notifier->pending[notice], NOTICE_BYTES_MAX, format, arguments);
+	va_end(arguments);
+	pthread_cond_broadcast(&notifier->changed);
+	pthread_mutex_unlock(&notifier->lock);
+}
+
+void systemd_ready(const char *status)
+{
+	char text[NOTICE_BYTES_MAX];
+
+	/* sd_notifyf would allocate, and this notice must not be lost for lack of memory. */
+	sentence_set(text, sizeof text, "READY=1\nSTATUS=%.900s", status);
+	if (is_offered("NOTIFY_SOCKET"))
+		(void)sd_notify(false, text);
+}
+
+void systemd_status(struct systemd_notifier *notifier, const char *status)
+{
+	post(notifier, NOTICE_STATUS, "STATUS=%s", status);
+}
+
+void systemd_reloading(struct systemd_notifier *notifier)
 {
 	struct timespec now;
 
 	clock_gettime(CLOCK_MONOTONIC, &now);
-	(void)report("RELOADING=1\nMONOTONIC_USEC=%" PRIu64, (uint64_t)now.tv_sec * 1000000 + (uint64_t)now.tv_nsec / 1000);
+	post(notifier, NOTICE_RELOADING, "RELOADING=1\nMONOTONIC_USEC=%" PRIu64, (uint64_t)now.tv_sec * 1000000 + (uint64_t)now.tv_nsec / 1000);
 }
 
-bool systemd_reloaded(const char *status)
+void systemd_reloaded(struct systemd_notifier *notifier, const char *status)
 {
-	return report("READY=1\nSTATUS=%s", status);
+	post(notifier, NOTICE_RELOADED, "READY=1\nSTATUS=%s", status);
 }
 
-void systemd_stopping(void)
+void systemd_stopping(struct systemd_notifier *notifier)
 {
-	(void)report("STOPPING=1\nSTATUS=finishing what was accepted");
+	post(notifier, NOTICE_STOPPING, "STOPPING=1\nSTATUS=applying queued snapshots and writing checkpoints");
 }
 
-void systemd_extend(uint64_t timeout_ms)
+void systemd_extend(struct systemd_notifier *notifier, uint64_t timeout_ms)
 {
-	(void)report("EXTEND_TIMEOUT_USEC=%" PRIu64, timeout_ms * 1000);
+	post(notifier, NOTICE_EXTEND, "EXTEND_TIMEOUT_USEC=%" PRIu64, timeout_ms * 1000);
+}
+
+void systemd_alive(struct systemd_notifier *notifier)
+{
+	post(notifier, NOTICE_WATCHDOG, "WATCHDOG=1");
 }
 
 uint64_t systemd_watchdog_ms(void)
 {
-	const char *timeout_us = getenv("WATCHDOG_USEC"), *pid = getenv("WATCHDOG_PID");
+	uint64_t timeout_us = 0;
 
-	return timeout_us && (!pid || strtol(pid, NULL, 10) == (long)getpid()) ? strtoull(timeout_us, NULL, 10) / 1000 : 0;
+	return is_offered("WATCHDOG_USEC") && sd_watchdog_enabled(false, &timeout_us) > 0 ? timeout_us / 1000 : 0;
 }
 
-void systemd_alive(void)
-{
-	(void)report("WATCHDOG=1");
-}
+/* ---- the journal ------------------------------------------------------------------------------------------------- */
 
+/* The check that systemd.exec(5) describes for $JOURNAL_STREAM; libsystemd has no function for it. */
 bool systemd_has_journal(void)
 {
 	const char *stream = getenv("JOURNAL_STREAM");
 	uint64_t device, inode;
 	struct stat facts;
 
-	return stream && sscanf(stream, "%" SCNu64 ":%" SCNu64, &device, &inode) == 2 && fstat(2, &facts) == 0 &&
-	       facts.st_dev == device && facts.st_ino == inode;
+	return stream && sscanf(stream, "%" SCNu64 ":%" SCNu64, &device, &inode) == 2 && fstat(STDERR_FILENO, &facts) == 0 &&
+	       facts.st_dev == device && facts.st_ino == inode && libsystemd_load();
 }
 
-/* Adds "NAME=value" and a line's end. The value must not have one itself. */
-static void field_add(char text[JOURNAL_BYTES_MAX], const char *name, const char *format, ...) __attribute__((format(printf, 3, 4)));
+struct journal_entry {
+	int count;
+	struct iovec fields[FIELD_COUNT_MAX];
+	char texts[FIELD_COUNT_MAX][FIELD_BYTES_MAX];
+};
 
-static void field_add(char text[JOURNAL_BYTES_MAX], const char *name, const char *format, ...)
+static void field_add(struct journal_entry *entry, const char *format, ...) __attribute__((format(printf, 2, 3)));
+
+static void field_add(struct journal_entry *entry, const char *format, ...)
 {
-	const size_t begin = strlen(text);
-	char value[FIELD_BYTES_MAX];
+	char *text = entry->texts[entry->count];
 	va_list arguments;
 
 	va_start(arguments, format);
-	sentence_print(value, sizeof value, format, arguments);
+	sentence_print(text, FIELD_BYTES_MAX, format, arguments);
 	va_end(arguments);
-	for (char *end = value; (end = strchr(end, '\n'));)
-		*end = ' ';
-	snprintf(text + begin, JOURNAL_BYTES_MAX - begin, "%s=%s\n", name, value);
+	entry->fields[entry->count++] = (struct iovec){ text, strlen(text) };
 }
 
 void systemd_journal(const struct event *event)
@@ -279,19 +342,20 @@ void systemd_journal(const struct event *event)
 		[EVENT_DEBUG] = LOG_DEBUG,
 	};
 	const char *id = event_id(event->kind);
-	char text[JOURNAL_BYTES_MAX] = "SYSLOG_IDENTIFIER=emad\n";
+	struct journal_entry entry = { .count = 0 };
 
-	field_add(text, "MESSAGE", "%s", event->text);
-	field_add(text, "PRIORITY", "%d", priorities[event->severity]);
+	field_add(&entry, "SYSLOG_IDENTIFIER=emad");
+	field_add(&entry, "MESSAGE=%s", event->text);
+	field_add(&entry, "PRIORITY=%d", priorities[event->severity]);
 	if (id)
-		field_add(text, "MESSAGE_ID", "%s", id);
+		field_add(&entry, "MESSAGE_ID=%s", id);
 	if (event->model)
-		field_add(text, "EMAD_MODEL", "%s", event->model);
+		field_add(&entry, "EMAD_MODEL=%s", event->model);
 	if (event->error)
-		field_add(text, "EMAD_ERROR", "%s", event->error);
+		field_add(&entry, "EMAD_ERROR=%s", event->error);
 	if (event->step != UINT64_MAX)
-		field_add(text, "EMAD_STEP", "%" PRIu64, event->step);
+		field_add(&entry, "EMAD_STEP=%" PRIu64, event->step);
 	if (event->pid >= 0)
-		field_add(text, "EMAD_CLIENT_PID", "%" PRId64, event->pid);
-	(void)datagram_send(JOURNAL, text, -1, 0);
+		field_add(&entry, "EMAD_CLIENT_PID=%" PRId64, event->pid);
+	(void)sd_journal_sendv(entry.fields, entry.count);
 }

@@ -1,6 +1,6 @@
 /*
- * systemd: readiness, status, the store of descriptors, and the journal. Everything here does nothing when the daemon was not
- * started by systemd, and none of its libraries is needed.
+ * systemd integration, through libsystemd: inherited sockets, the fd store, readiness, status, the watchdog and the journal. Without
+ * a service manager all of it does nothing.
  */
 #pragma once
 
@@ -9,60 +9,70 @@
 
 #include "daemon/core/host.h"
 
-/* Tells the service manager that requests are answered from now on. */
-void systemd_ready(const char *status);
+/* Whether a service manager expects to hear from a daemon that loads libsystemd at run time, and cannot find it. */
+bool systemd_lacks_library(void);
 
-/* What the service manager has handed over: listening sockets, and descriptors that an earlier daemon has stored. */
+/* The descriptors that the service manager passed: listening sockets, and what the previous daemon put into the fd store. */
 struct systemd_handed {
 	uint32_t count;
 	struct systemd_descriptor {
 		char *name; /* owned */
-		int fd;     /* owned; -1: somebody has taken it */
+		int fd;     /* owned; -1: the caller has taken it */
 	} *descriptors; /* owned */
 };
 
-/* Takes all that was handed over. Call it once, before there are threads. -ENOMEM: nobody has the descriptors then. */
+/* Takes all passed descriptors. Call it once, before there are threads. -ENOMEM, or another -errno if LISTEN_FDS is wrong. */
 int systemd_handed_take(struct systemd_handed *ret_handed);
 
-/* Closes what nobody has taken. */
+/* Closes the descriptors that were not taken. */
 void systemd_handed_finish(struct systemd_handed *handed);
 
-/* Takes a listening socket of that name and type (SOCK_SEQPACKET); -1: there is none, or no more. */
+/* Takes a listening socket of that name and type (SOCK_SEQPACKET); -1: there is none left. */
 int systemd_listener(struct systemd_handed *handed, const char *name, int type);
 
 /*
- * systemd_store has the service manager keep a descriptor under that name, and hand it to the next process of this service.
- * systemd_unstore has it closed there, so that its memory is free when we close it, too. Any thread; both wait for the service manager.
- * -errno.
+ * systemd_store puts a descriptor into the fd store, from which the next process of this service inherits it. -errno.
+ * systemd_unstore removes it, so that its memory is freed when the daemon closes it. Any thread; both block on the service manager.
  */
 int systemd_store(const char *name, int fd);
 void systemd_unstore(const char *name);
 
+/* Reports that startup is complete. Blocks until the notice is queued. */
+void systemd_ready(const char *status);
+
+/*
+ * sd_notify(3) blocks while the service manager's queue is full, which the event loop must never do. The notifier is a thread that
+ * sends the notices below. Only the latest of each kind stays pending. All functions accept a NULL notifier.
+ */
+struct systemd_notifier;
+
+/* Returns NULL in *ret_notifier if there is no service manager to notify. -ENOMEM, -EAGAIN. */
+int systemd_notifier_start(struct systemd_notifier **ret_notifier);
+
+/* Sends what is pending and frees the notifier. If the service manager does not read, the thread is left until the process exits. */
+void systemd_notifier_stop(struct systemd_notifier *notifier);
+
 /* Sets the line that `systemctl status` shows. */
-void systemd_status(const char *status);
+void systemd_status(struct systemd_notifier *notifier, const char *status);
 
-/* Says that the daemon reads its configuration again, until systemd_reloaded is called. */
-void systemd_reloading(void);
+void systemd_reloading(struct systemd_notifier *notifier);
+void systemd_reloaded(struct systemd_notifier *notifier, const char *status);
+void systemd_stopping(struct systemd_notifier *notifier);
 
-/* Says that the configuration has been read. False: the service manager's queue is full, and the caller must try again later. */
-bool systemd_reloaded(const char *status);
+/* Extends the unit's start or stop timeout to this long from now. */
+void systemd_extend(struct systemd_notifier *notifier, uint64_t timeout_ms);
 
-void systemd_stopping(void);
+/* Sends the watchdog's keep-alive ping. */
+void systemd_alive(struct systemd_notifier *notifier);
 
-/* Says that the daemon is still ending, and gives it so much time from now on. */
-void systemd_extend(uint64_t timeout_ms);
-
-/* How often at least the service manager wants a sign of life from this process; 0: it wants none. */
+/* The unit's WatchdogSec=; 0: the watchdog is off. */
 uint64_t systemd_watchdog_ms(void);
 
-/* Gives the service manager the sign of life, when all parts of the daemon have given theirs. */
-void systemd_alive(void);
-
-/* Whether standard error goes to the journal, so that events should go there with their fields. */
+/* Whether standard error is connected to the journal, so that events should be sent there with their fields. */
 bool systemd_has_journal(void);
 
 /*
- * Writes an event into the journal: MESSAGE, PRIORITY, and what is known of MESSAGE_ID (event.h), EMAD_MODEL, EMAD_STEP,
- * EMAD_CLIENT_PID, EMAD_ERROR.
+ * Writes an event to the journal: MESSAGE, PRIORITY, and where known MESSAGE_ID (event.h), EMAD_MODEL, EMAD_STEP, EMAD_CLIENT_PID and
+ * EMAD_ERROR. Call it only if systemd_has_journal().
  */
 void systemd_journal(const struct event *event);

@@ -86,6 +86,16 @@ static void listened(void)
 	ck_assert_int_eq(pthread_join(listener, NULL), 0);
 }
 
+/* Waits for the next message, once listened() has ended the listener. */
+static char *receive(char text[256])
+{
+	const ssize_t bytes = recv(notify, text, 255, 0);
+
+	ck_assert_int_gt(bytes, 0);
+	text[bytes] = '\0';
+	return text;
+}
+
 static void teardown(void)
 {
 	char path[128];
@@ -144,6 +154,64 @@ START_TEST(a_service_manager_that_has_gone_is_an_error)
 	ck_assert_int_lt(systemd_store("emad-0123456789abcdef", 0), 0);
 	systemd_unstore("emad-0123456789abcdef");
 	notify = -1;
+}
+END_TEST
+
+START_TEST(a_reload_is_reported_in_order)
+{
+	struct systemd_notifier *notifier;
+	char text[256];
+
+	listened();
+	ck_assert_int_eq(systemd_notifier_start(&notifier), 0);
+	systemd_reloading(notifier);
+	systemd_reloaded(notifier, "2 models");
+	systemd_extend(notifier, 1500);
+	ck_assert_str_eq(strtok(receive(text), "\n"), "RELOADING=1");
+	ck_assert_str_eq(receive(text), "READY=1\nSTATUS=2 models");
+	ck_assert_str_eq(receive(text), "EXTEND_TIMEOUT_USEC=1500000");
+	systemd_notifier_stop(notifier);
+}
+END_TEST
+
+/* sd_notify would block here. Of the reloads that happen meanwhile, the last one must still be reported. */
+START_TEST(a_full_queue_blocks_nobody_and_loses_no_reload)
+{
+	struct systemd_notifier *notifier;
+	const int fd = socket(AF_UNIX, SOCK_DGRAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0);
+	struct sockaddr_un address = { .sun_family = AF_UNIX };
+	char text[256], status[32];
+	int notice_count = 0;
+
+	listened();
+	snprintf(address.sun_path, sizeof address.sun_path, "%s/notify", scratch);
+	while (sendto(fd, "-", 1, 0, (const struct sockaddr *)&address, sizeof address) == 1)
+		;
+	ck_assert_int_eq(systemd_notifier_start(&notifier), 0);
+	for (int i = 0; i <= 10000; i++) {
+		snprintf(status, sizeof status, "%d", i);
+		systemd_reloading(notifier);
+		systemd_reloaded(notifier, status);
+	}
+	while (strcmp(receive(text), "READY=1\nSTATUS=10000") != 0)
+		notice_count += text[0] != '-';
+	ck_assert_int_ge(notice_count, 1);
+	systemd_notifier_stop(notifier);
+	close(fd);
+}
+END_TEST
+
+START_TEST(without_a_service_manager_there_is_no_notifier)
+{
+	struct systemd_notifier *notifier;
+
+	listened();
+	unsetenv("NOTIFY_SOCKET");
+	ck_assert_int_eq(systemd_notifier_start(&notifier), 0);
+	ck_assert_ptr_null(notifier);
+	systemd_alive(notifier);
+	systemd_notifier_stop(notifier);
+	ck_assert(!systemd_lacks_library());
 }
 END_TEST
 
@@ -212,6 +280,9 @@ int main(void)
 	tcase_add_test(tcase, a_descriptor_is_stored_and_removed_by_its_name);
 	tcase_add_test(tcase, nothing_is_stored_with_others_than_the_service_manager);
 	tcase_add_test(tcase, a_service_manager_that_has_gone_is_an_error);
+	tcase_add_test(tcase, a_reload_is_reported_in_order);
+	tcase_add_test(tcase, a_full_queue_blocks_nobody_and_loses_no_reload);
+	tcase_add_test(tcase, without_a_service_manager_there_is_no_notifier);
 	tcase_add_test(tcase, what_is_handed_over_is_taken_once_and_by_name);
 	return run_suite(suite_of(tcase));
 }

@@ -239,7 +239,9 @@ def a_trainer_pushes_and_an_evaluator_follows(host):
             line = watch.stdout.readline()
             if found := re.match(r"(\d+) \S+\.safetensors$", line):
                 seen.append(int(found.group(1)))
-        assert seen == sorted(seen) and len(seen) <= 3, seen
+        # --every 1000: at most one version per thousand steps. A quick evaluator also gets one from before step 1000.
+        thousands = [step // 1000 for step in seen]
+        assert thousands == sorted(set(thousands)), seen
     finally:
         os.killpg(watch.pid, 15)
         watch.communicate()

@@ -46,7 +46,20 @@ def why_not_built() -> str:
     environment = {name: value for name, value in os.environ.items() if name not in ("MAKEFLAGS", "MAKELEVEL", "MFLAGS")}
     command = ["make", "-s", f"-j{os.cpu_count()}", "BUILD=release", "all"]
     done = subprocess.run(command, cwd=SOURCE, env=environment, capture_output=True, text=True, check=False)
-    return done.stderr.strip() if done.returncode else ""
+    if done.returncode:
+        return done.stderr.strip()
+    sys.stderr.write(done.stderr)
+    return ""
+
+
+def project_urls() -> dict[str, str]:
+    """The license, and the repository that this tree was cloned from if that is a web address without credentials."""
+    urls = {"License": "https://www.apache.org/licenses/LICENSE-2.0"}
+    if SOURCE is not None and (SOURCE / ".git").exists() and shutil.which("git"):
+        origin = subprocess.run(["git", "remote", "get-url", "origin"], cwd=SOURCE, capture_output=True, text=True, check=False).stdout
+        if re.fullmatch(r"https://[\w.:-]+/[\w./~-]+\n", origin):
+            urls["Source"] = origin.strip().removesuffix(".git")
+    return urls
 
 
 class BuildAll(build_py):
@@ -103,4 +116,8 @@ class WithPrograms(Distribution):
         return True
 
 
-setup(distclass=WithPrograms, cmdclass={"build_py": BuildAll, "sdist": SourceWithTree, "bdist_wheel": AnyPython})
+setup(
+    distclass=WithPrograms,
+    cmdclass={"build_py": BuildAll, "sdist": SourceWithTree, "bdist_wheel": AnyPython},
+    project_urls=project_urls(),
+)

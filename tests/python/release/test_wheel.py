@@ -113,7 +113,7 @@ def test_a_wheel_lists_each_library_in_it_and_has_its_licence(made: list[Path]) 
 
 @pytest.mark.parametrize("system", ["darwin", "win32"])
 def test_other_systems_are_told_how_they_read_averages(system: str, web: Web, tmp_path: Path) -> None:
-    pytest.importorskip("setuptools", "70.1")
+    pytest.importorskip("setuptools", "77")
     # These modules look at sys.platform when they are loaded, so they are loaded before it changes.
     build = f"""if True:
         import ctypes.util, sys, sysconfig

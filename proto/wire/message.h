@@ -83,6 +83,7 @@ struct text_list {
 	X(TEXT, score, "what a version was scored for, as accuracy")                                                   \
 	X(F64, value, "the score; what is not finite is kept, and never the best")                                    \
 	X(BOOL, lower, "whether lower scores are better; where it is left out, as was said before or as the name says")         \
+	X(BOOL, scores_only, "the JSON needs no other member than `scores`")                                          \
 	X(U64, published_us, "when the version was published, as its reader was told")                                \
 	X(U64, version, "number of the version, as its reader was told")                                              \
 	X(U64, first_step, "bytes that the rank takes for its first step besides: gradients, and what the optimizer keeps") \

@@ -3,7 +3,6 @@
  */
 #include "daemon/core/model/scores.h"
 
-#include <ctype.h>
 #include <errno.h>
 #include <inttypes.h>
 #include <jansson.h>
@@ -19,49 +18,6 @@ struct json_t *scores_create(void)
 void scores_destroy(struct json_t *scores)
 {
 	json_decref(scores);
-}
-
-/* ---- names ------------------------------------------------------------------------------------------------------- */
-
-/* Words of which lower values are better; the first ones also at the end of another word ("valloss"). */
-static const char *const LOWER[] = {
-	"loss", "error", "perplexity", "err",  "ppl",  "wer", "cer", "ter", "eer", "fid", "kid",  "mse",     "rmse",
-	"mae",  "mape",  "nll",        "bpb",  "bpc",  "bpd", "ece", "kl",  "fvd", "fad", "lpips", "entropy", "latency",
-};
-enum { ENDING_COUNT = 3 };
-
-static bool is_word(const char *text, const char *word)
-{
-	while (*word && tolower((unsigned char)*text) == *word) {
-		text++;
-		word++;
-	}
-	return !*word;
-}
-
-static bool word_means_lower(const char *word, size_t bytes)
-{
-	for (size_t i = 0; i < sizeof LOWER / sizeof LOWER[0]; i++) {
-		const size_t known = strlen(LOWER[i]);
-
-		if ((bytes == known || (i < ENDING_COUNT && bytes > known)) && is_word(word + bytes - known, LOWER[i]))
-			return true;
-	}
-	return false;
-}
-
-bool score_name_means_lower(const char *name)
-{
-	while (*name) {
-		size_t bytes = 0;
-
-		while (isalpha((unsigned char)name[bytes]))
-			bytes++;
-		if (word_means_lower(name, bytes))
-			return true;
-		name += bytes + (name[bytes] != '\0');
-	}
-	return false;
 }
 
 /* ---- reading ----------------------------------------------------------------------------------------------------- */
@@ -97,7 +53,7 @@ bool scores_lower(const struct json_t *scores, const char *name)
 	for (size_t i = 0; scores_read(scores, i, &at); i++)
 		if (strcmp(at.name, name) == 0)
 			return at.is_lower_better;
-	return score_name_means_lower(name);
+	return score_name_direction(name) == SCORE_LOWER;
 }
 
 /* The index of a step in the list of versions on disk; the list's length: the step is not in it. */

@@ -18,12 +18,12 @@
 #include <stddef.h>
 #include <stdint.h>
 
+#include "proto/util/score_name.h"
 #include "proto/wire/status.h"
 
 struct json_t;
 
 enum {
-	SCORE_NAME_BYTES_MAX = 64,
 	SCORE_NAME_COUNT_MAX = 32,
 	SCORE_COUNT_MAX = 512,
 	SCORES_BYTES_MAX = 24576, /* of all rows, as text: a saved state has room for that */
@@ -40,9 +40,6 @@ struct score {
 /* NULL: no memory. */
 struct json_t *scores_create(void);
 void scores_destroy(struct json_t *scores);
-
-/* Whether lower values are better, judged by the name: they are of losses, errors and the like. */
-bool score_name_means_lower(const char *name);
 
 /* Whether lower values of a name are better: as somebody has said before, or else as the name says. */
 bool scores_lower(const struct json_t *scores, const char *name);

@@ -46,6 +46,15 @@ json_t *report_scores(bool *whole, const struct model *model)
 	return names;
 }
 
+char *report_scores_only(const struct model *model)
+{
+	bool whole = true;
+	json_t *root = json_object();
+
+	report_put(&whole, root, "scores", report_scores(&whole, model));
+	return report_dump(root, whole);
+}
+
 static void sample_write(struct exposition *page, const struct model *model, const struct score *score)
 {
 	fputs(page->name, page->file);

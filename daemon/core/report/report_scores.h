@@ -15,5 +15,8 @@ struct service;
  */
 json_t *report_scores(bool *whole, const struct model *model);
 
+/* {"scores": ...}, for trainers that poll. The caller frees the string; NULL: out of memory. */
+char *report_scores_only(const struct model *model);
+
 /* Writes the latest score of each name and profile, and the best of each name. */
 void metrics_scores_write(struct exposition *page, const struct service *service);

@@ -9,6 +9,7 @@
 #include "daemon/core/config/tokens.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/report/report.h"
+#include "daemon/core/report/report_scores.h"
 #include "daemon/core/requests/call.h"
 
 /* A peer that shows a token is known by the token's name from now on, as long as the connection stands. */
@@ -81,7 +82,11 @@ int show_handle(struct call *call)
 	struct model *model;
 	int code = call_model(call, &model);
 
-	return code ? code : json_reply(call, report_show(call->service, model, true));
+	if (code)
+		return code;
+	if (call->request->present & REQUEST_HAS(scores_only) && call->request->scores_only)
+		return json_reply(call, report_scores_only(model));
+	return json_reply(call, report_show(call->service, model, true));
 }
 
 int engine_handle(struct call *call)

@@ -54,18 +54,17 @@ static int version_check(struct call *call, const struct model *model)
 
 static int score_make(struct call *call, const struct model *model, char name[SCORE_NAME_BYTES_MAX + 1], struct score *ret_score)
 {
-	static const char LETTERS[] = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789._/@+:-";
 	const struct request *request = call->request;
 	const struct geometry *geometry = model_newest_geometry(model);
 	uint32_t profile = 0;
 	int code = call_profile(call, model, geometry, &profile);
 
+	if (!code)
+		code = score_name_check(request->score.bytes, request->score.count, &call->reason);
+	if (!code)
+		code = text_copy(request->score, name, SCORE_NAME_BYTES_MAX + 1);
 	if (code)
 		return code;
-	if (text_copy(request->score, name, SCORE_NAME_BYTES_MAX + 1) != 0 || !*name || strlen(name) != request->score.count ||
-	    name[strspn(name, LETTERS)])
-		return reason_set(&call->reason, STATUS_ENAME, "the name of a score has 1 to %d of the characters "
-		                  "A-Z a-z 0-9 . _ / @ + : -, as val/accuracy", SCORE_NAME_BYTES_MAX);
 	if (!(request->present & REQUEST_HAS(value)))
 		return reason_set(&call->reason, STATUS_EARGUMENT, "the score '%s' has no value", name);
 	*ret_score = (struct score){

@@ -1,4 +1,4 @@
-/* The table of scores: which are better by their names, what stays where there are too many, and which versions stay on disk. */
+/* The table of scores: what stays where there are too many, and which versions stay on disk. */
 #include "daemon/core/model/scores.h"
 
 #include <check.h>
@@ -39,18 +39,6 @@ static size_t count(void)
 		i++;
 	return i;
 }
-
-START_TEST(names_of_scores_say_which_values_are_better)
-{
-	static const char *const lower[] = { "loss", "val/loss", "eval_loss", "valLoss", "top1_error", "WER", "FID50k", "perplexity" };
-	static const char *const higher[] = { "accuracy", "acc", "f1", "glosses", "answer", "fidelity", "mAP", "bleu" };
-
-	for (size_t i = 0; i < sizeof lower / sizeof lower[0]; i++)
-		ck_assert_msg(score_name_means_lower(lower[i]), "%s", lower[i]);
-	for (size_t i = 0; i < sizeof higher / sizeof higher[0]; i++)
-		ck_assert_msg(!score_name_means_lower(higher[i]), "%s", higher[i]);
-}
-END_TEST
 
 START_TEST(the_best_score_is_that_of_a_version_on_disk)
 {
@@ -132,7 +120,6 @@ int main(void)
 	TCase *all = tcase_create("scores");
 
 	tcase_add_checked_fixture(all, setup, teardown);
-	tcase_add_test(all, names_of_scores_say_which_values_are_better);
 	tcase_add_test(all, the_best_score_is_that_of_a_version_on_disk);
 	tcase_add_test(all, too_many_scores_are_thinned_evenly);
 	tcase_add_test(all, a_score_name_in_use_makes_room_for_no_other);

@@ -1,0 +1,25 @@
+/*
+ * Names of scores: which are valid, and what a name suggests about its metric's direction.
+ */
+#pragma once
+
+#include <stddef.h>
+
+#include "proto/wire/status.h"
+
+enum { SCORE_NAME_BYTES_MAX = 128 };
+
+enum score_direction {
+	SCORE_UNKNOWN, /* the name has no word of a well-known metric */
+	SCORE_HIGHER,
+	SCORE_LOWER,
+};
+
+/*
+ * Checks for 1 to SCORE_NAME_BYTES_MAX bytes of printable UTF-8. Other libraries choose these names, as "metrics/mAP50-95(B)", so
+ * they are never part of a path, and whoever prints one escapes it. STATUS_ENAME with a message.
+ */
+int score_name_check(const char *name, size_t bytes, struct reason *reason);
+
+/* Guesses from the words in a name whether higher or lower values are better. */
+enum score_direction score_name_direction(const char *name);

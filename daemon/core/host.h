@@ -70,7 +70,7 @@ enum file_work {
 	FILE_UNARCHIVE,       /* set aside the archived averages of later steps (archive.h) */
 	FILE_LIST,       /* what there is of a model (disk_query.h) */
 	FILE_MARK,       /* mark a generation as one that stays, or take the mark away (disk_query.h) */
-	FILE_LOOK,       /* whether a generation is there, and has all its files (ended.h) */
+	FILE_LOOK,       /* whether a generation is there, and has all its files (eviction.h) */
 	FILE_STOCK,      /* what there is of all models (stock.h) */
 	FILE_RETURN,     /* exchange a model's generations with those that were set aside last (disk_query.h) */
 	FILE_RECOGNIZE,  /* whether the average that was set aside last has taken certain weights (disk_query.h) */

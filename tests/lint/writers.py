@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """
-Proves that the state of a model has one owner: each part of `struct model` and `struct rank` is written by the files of
-one module alone. All others read it, and call that module to change it.
+Proves that the parts of a model that keep an invariant are written by one module each. All others read them, and call that
+module to change them. Plain data is not listed, and needs no setters.
 """
 
 from __future__ import annotations
@@ -13,34 +13,25 @@ import lint
 
 CORE = "daemon/core/"
 
-# Each part, and how the paths of the files begin that may write to it.
+# Structs, or single members, and how the paths of the files begin that may write to them.
 PARTS = {
-    "model": ("model/model", "catalog/"),
-    "model_facts": ("model/facts",),
+    "model.state": ("model/state",),
+    "model.pin_count": ("model/state",),
     "histories": ("model/history",),
     "unsaved": ("model/memory/saved_state",),
     "segments": ("model/memory/segments",),
     "stages": ("model/memory/segments",),
-    "slot_growth": ("model/memory/growth",),
-    "stage_growth": ("model/memory/growth",),
+    "versions": ("model/memory/versions",),
     "trainer": ("model/ranks/trainer",),
     "upload": ("model/ranks/upload",),
     "enclosure": ("model/ranks/enclosure",),
-    "versions": ("model/memory/versions",),
     "votes": ("model/update/votes",),
     "update": ("model/update/update",),
     "old_average": ("model/profile_change",),
     "profile_change": ("model/profile_change",),
-    "archive": ("store/", "catalog/"),
-    "checkpoint": ("store/", "catalog/"),
     "due": ("service/due",),
-    "ended": ("catalog/ended",),
-    "engines": ("model/engines",),
-    "recent": ("model/recent",),
-    "rollback": ("store/", "catalog/"),
-    "scored": ("store/", "catalog/"),
+    "eviction": ("catalog/eviction",),
 }
-WHOLE = ("model", "rank")
 # Variables of these names have the same structs, but hold what is read from disk or written there, not the model's state.
 COPIES = ("generation",)
 
@@ -79,6 +70,8 @@ def writes(code: str, structs: Structs) -> Iterator[tuple[int, str, str]]:
                     break
                 if kind in PARTS:
                     part, member = kind, name
+                elif f"{kind}.{name}" in PARTS:
+                    part, member = f"{kind}.{name}", name
                 kind, pointer = structs.get(kind or "", {}).get(name, (None, ""))
                 if pointer and kind not in PARTS:
                     part = None  # what the pointer leads to is not the part itself
@@ -90,11 +83,7 @@ def writes(code: str, structs: Structs) -> Iterator[tuple[int, str, str]]:
 
 def check(files: dict[str, str]) -> list[str]:
     structs = structs_of(files)
-    findings = [
-        f"struct {whole}: no file owns struct {kind} ({name}): add it to PARTS"
-        for whole in WHOLE for name, (kind, pointer) in structs.get(whole, {}).items()
-        if not pointer and kind not in PARTS
-    ]
+    findings = []
     for path, text in files.items():
         if not path.startswith(CORE) or not path.endswith(".c"):
             continue
@@ -102,7 +91,7 @@ def check(files: dict[str, str]) -> list[str]:
         for offset, part, member in writes(code, structs):
             if not path.removeprefix(CORE).startswith(PARTS[part]):
                 line = code.count("\n", 0, offset) + 1
-                findings.append(f"{path}:{line}: writes {member} of struct {part}, as only {' and '.join(PARTS[part])} may")
+                findings.append(f"{path}:{line}: writes {member} of {part}, as only {' and '.join(PARTS[part])} may")
     return findings
 
 
@@ -110,7 +99,7 @@ if __name__ == "__main__":
     lint.main([
         lint.Rule(
             "writers", check,
-            {"daemon/core/report/planted.c": "void f(struct model *model)\n{\n\tmodel->facts.step = 1;\n}\n"},
+            {"daemon/core/report/planted.c": "void f(struct model *model)\n{\n\tmodel->state = MODEL_IDLE;\n}\n"},
             {"daemon/core/report/planted.c": "void f(struct model *m)\n{\n\tm->ranks[m->world - 1].trainer.pid++;\n}\n"},
             {"daemon/core/model/planted.c": "void f(struct update *update)\n{\n\tupdate->applying = false;\n}\n"},
         )

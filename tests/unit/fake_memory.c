@@ -3,6 +3,7 @@
  */
 #include "tests/unit/fake_memory.h"
 
+#include "daemon/core/model/model.h"
 #include "tests/unit/fake_host.h"
 
 #include <assert.h>
@@ -12,6 +13,30 @@
 #include <sys/mman.h>
 
 enum { HOLE_BYTE = 0xa5 };
+
+static bool is_within(const void *pointer, const struct memory *memory)
+{
+	return (uintptr_t)pointer - (uintptr_t)memory->base < memory->bytes;
+}
+
+/* The real host would crash: its threads read and write through these pointers until their job completes. */
+static void fake_host_assert_unused(const struct fake_host *host, const struct memory *memory)
+{
+	for (uint64_t i = 0; i < host->file_count; i++) {
+		const struct file_order *job = host->files[i];
+		const bool writes = job->work == FILE_CHECKPOINT || job->work == FILE_ARCHIVE;
+
+		for (uint32_t p = 0; p < job->count && (writes || job->work == FILE_FILL); p++)
+			assert(!is_within(writes ? job->items[p].bytes : job->items[p].target, memory));
+	}
+	for (uint64_t i = 0; i < host->apply_count; i++) {
+		const struct model *model = host->applies[i]->owner;
+
+		assert(memory->base != model->segments.head_memory.base);
+		assert(model->versions.current < 0 || memory->base != model_newest_memory(model)->base);
+		assert(model->versions.writing < 0 || memory->base != model_slot_memory(model, (uint32_t)model->versions.writing)->base);
+	}
+}
 
 /* Nobody has touched it. */
 static void hole_check(const struct fake_segment *segment)
@@ -40,6 +65,7 @@ void fake_memory_hollow(void *context, const struct memory *memory)
 	struct fake_segment *segment = &host->segments[memory->fd / 2];
 
 	assert(segment->base == memory->base && memory->hole_offset + memory->hole_bytes <= segment->bytes);
+	fake_host_assert_unused(host, memory);
 	hole_set(host, segment, memory);
 }
 
@@ -53,6 +79,7 @@ void fake_memory_drop(void *context, struct memory *memory)
 		return;
 	assert(memory->base && segment->base == memory->base && segment->bytes == memory->bytes);
 	assert(segment->segment == memory->segment);
+	fake_host_assert_unused(host, memory);
 	hole_check(segment);
 	if (host->arena) {
 		segment->base = NULL;

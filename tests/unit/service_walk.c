@@ -41,7 +41,7 @@ static void reference_follow(struct walk *walk, uint32_t index)
 	if (id == reference->id)
 		return;
 	/* A successor goes on from the newest version of its predecessor, which is newer than the reference perhaps. */
-	if (model && model->serving && reference->id != 0 && versions_newest(&model->versions)) {
+	if (model && model_is_available(model) && reference->id != 0 && versions_newest(&model->versions)) {
 		reference->id = id;
 		walk->successor_count++;
 	} else {
@@ -182,11 +182,11 @@ static void reference_check(struct walk *walk, uint32_t index)
 
 	reference_follow(walk, index);
 	newest = model ? versions_newest(&model->versions) : NULL;
-	if (model && model->serving)
+	if (model && model_is_available(model))
 		entries_clean(reference, model, false);
 	if (newest && (!reference->started || newest->step != reference->step))
 		reference_advance(walk, index, newest->step);
-	if (model && model->serving)
+	if (model && model_is_available(model))
 		entries_clean(reference, model, true);
 	ck_assert_int_eq(newest != NULL, reference->started);
 	if (!newest)
@@ -227,7 +227,7 @@ static void reader_open(struct walk *walk, struct reader *reader, uint32_t index
 	const struct model *model = model_now(walk, index);
 	const struct fake_reply *view;
 
-	if (!model || !model->serving || !versions_newest(&model->versions))
+	if (!model || !model_is_available(model) || !versions_newest(&model->versions))
 		return;
 	view = fake_host_expect(&walk->host, fake_view(&walk->host, peer, names[index], NULL, 0, 0), 0);
 	*reader = (struct reader){
@@ -307,7 +307,7 @@ static bool is_mapped(struct walk *walk, const struct actor *actor)
 {
 	const struct model *model = model_now(walk, actor->model);
 
-	return actor->attached && model && model->serving && actor->trainer.rank < model->world &&
+	return actor->attached && model && model_is_available(model) && actor->trainer.rank < model->world &&
 	       model->ranks[actor->trainer.rank].stages.memory.base == actor->trainer.stages &&
 	       model->segments.records[actor->trainer.rank].epoch == actor->trainer.epoch;
 }
@@ -375,7 +375,7 @@ static bool is_taken(struct walk *walk, const struct step *step)
 {
 	const struct fake_trainer *trainer = &step->actor->trainer;
 	const struct model *model = model_now(walk, step->actor->model);
-	const struct rank_record *record = model && model->serving && step->mapped ? &model->segments.records[trainer->rank] : NULL;
+	const struct rank_record *record = model && model_is_available(model) && step->mapped ? &model->segments.records[trainer->rank] : NULL;
 
 	return record && record->epoch == trainer->epoch && stage_state(&record->stages[step->stage]) != STAGE_FREE &&
 	       record->stages[step->stage].sequence == trainer->sequence;
@@ -481,7 +481,7 @@ static void entry_check(const struct model *model, const struct reference *refer
 /* A model of which no rank has pushed anything may be forgotten with the last one that asks for it. */
 static bool holds_something(const struct model *model)
 {
-	return model && model->serving && (versions_newest(&model->versions) || model_lag(model) > 0);
+	return model && model_is_available(model) && (versions_newest(&model->versions) || model_lag(model) > 0);
 }
 
 /* Whether a registration waits that replaces the model as soon as it can. */

@@ -21,6 +21,7 @@
 #include "daemon/core/adopt/ranks.h"
 #include "daemon/core/average/description.h"
 #include "daemon/core/catalog/average_id.h"
+#include "daemon/core/catalog/limits.h"
 #include "daemon/core/failpoint.h"
 #include "daemon/core/model/memory/holes.h"
 #include "daemon/core/model/memory/saved_state.h"
@@ -357,7 +358,7 @@ static void adopted(struct service *service, const struct adoption *adoption)
 		.pid = -1,
 	};
 
-	model_serve(model);
+	model_set_state(model, MODEL_SERVING);
 	service_include(service, model, NULL);
 	service->counters.models_adopted++;
 	service->counters.snapshots_adopted += adoption->found.snapshot_count;
@@ -525,6 +526,6 @@ int recover_from_memory(struct service *service, const struct instant *now, cons
 		service->awaited_due_ms =
 		        now->monotonic_ms + (service->settings.lease_min_ms > AWAITED_MS ? service->settings.lease_min_ms
 		                                                                         : AWAITED_MS);
-	service_limits_warn(service);
+	limits_warn(service);
 	return 0;
 }

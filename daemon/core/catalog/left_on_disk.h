@@ -1,5 +1,5 @@
 /*
- * Models that are on disk alone. Most of them have ended, under this daemon (ended.h) or an earlier one: each is read when
+ * Models that are on disk alone. Most of them have ended, under this daemon (eviction.h) or an earlier one: each is read when
  * somebody asks for it (from_checkpoints.h). Others could not be read, for want of room, or because of their files, or because they
  * are of another emad; then whoever asks is told why. No other model takes the name of one unless a trainer asks for that
  * (resume=never).

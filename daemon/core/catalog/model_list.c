@@ -4,11 +4,10 @@
 #include "daemon/core/model/model.h"
 #include "daemon/core/service/service_state.h"
 
-#include <inttypes.h>
+#include <assert.h>
 #include <string.h>
 
 #include "daemon/core/failpoint.h"
-#include "daemon/core/model/owner.h"
 
 enum { EPOCHS_BETWEEN = 1 << 20 };
 
@@ -31,7 +30,7 @@ static struct model **id_place(const struct service *service, uint64_t id)
 struct model *service_find(const struct service *service, const char *name, size_t name_bytes)
 {
 	for (struct model *model = *name_place(service, name, name_bytes); model; model = model->name_next)
-		if (!model->removed && !model->predecessor && strlen(model->name) == name_bytes &&
+		if (model_has_name(model) && strlen(model->name) == name_bytes &&
 		    memcmp(model->name, name, name_bytes) == 0)
 			return model;
 	return NULL;
@@ -67,26 +66,6 @@ bool service_peer_forget(struct service *service, uint64_t peer, struct model **
 	return known.model != UINT64_MAX;
 }
 
-int service_fits(const struct service *service, const struct model *model, const struct model *other,
-                 const struct model *replaced, struct reason *reason)
-{
-	uint64_t count = 0;
-	int code;
-
-	/* A model that is there already adds nothing to the number of models. */
-	if (model->id != 0)
-		return service_memory_check(service, model, replaced, reason);
-	for (const struct model *at = service->models; at; at = at->next)
-		count += model_is_listed(at) && at != other;
-	if (count >= service->settings.model_count_max)
-		return reason_set(reason, STATUS_ELIMIT,
-		                  "%" PRIu64 " models are the limit of %" PRIu64
-		                  " (models-max): remove one with 'emactl remove MODEL', or raise models-max",
-		                  count, service->settings.model_count_max);
-	code = owner_count_check(service, model, other, reason);
-	return code ? code : service_memory_check(service, model, replaced, reason);
-}
-
 void service_number(const struct service *service, struct model *model)
 {
 	model->id = service->model_id_next;
@@ -99,8 +78,10 @@ void service_include(struct service *service, struct model *model, struct model 
 	if (service->model_id_next <= model->id)
 		service->model_id_next = model->id + 1;
 	model->predecessor = predecessor;
-	if (predecessor)
+	if (predecessor) {
 		predecessor->successor = model;
+		model_set_state(model, MODEL_ADAPTING);
+	}
 	model->next = service->models;
 	service->models = model;
 	place = name_place(service, model->name, strlen(model->name));
@@ -115,6 +96,7 @@ void service_unlink(struct service *service, struct model *model)
 {
 	struct model **link = &service->models;
 
+	assert(model->state == MODEL_DRAINING && !model_is_pinned(model));
 	while (*link != model)
 		link = &(*link)->next;
 	*link = model->next;
@@ -130,7 +112,15 @@ void service_unlink(struct service *service, struct model *model)
 
 void service_remove(struct service *service, struct model *model)
 {
-	model->removed = true;
+	if (model->state == MODEL_DRAINING)
+		return;
+	if (model->predecessor)
+		model_detach(model);
+	if (model->successor) {
+		service_mark_changed(service, model->successor);
+		model_detach(model->successor);
+	}
+	model_set_state(model, MODEL_DRAINING);
 	/* The model may have to stay until its files are written, but averages no more. */
 	growth_slots_forget(&model->growth);
 	update_cancel(&model->update);
@@ -138,14 +128,6 @@ void service_remove(struct service *service, struct model *model)
 	if (model->segments.head)
 		model->segments.head->gone = HEAD_GONE;
 	FAILPOINT("model-gone");
-	/* The model's predecessor or successor goes on alone. */
-	if (model->predecessor)
-		model->predecessor->successor = NULL;
-	if (model->successor) {
-		model->successor->predecessor = NULL;
-		service_mark_changed(service, model->successor);
-	}
-	model->predecessor = model->successor = NULL;
 	service_mark_changed(service, model);
 }
 

@@ -26,7 +26,7 @@ enum { REWOUND_COUNT_MAX = 16 };
  * Flags and numbers that a restart keeps by their names: X(type, name). An older daemon or checkpoint that does not know one
  * leaves it at 0.
  *
- *     unnamed        nobody chose the model's name: it gives way where another model needs the room (ended.h)
+ *     unnamed        nobody chose the model's name: it gives way where another model needs the room (eviction.h)
  *     voters         who must agree to a step before its version is published (votes.h); 0: nobody is asked
  *     ballot         a random number that the voters share, or the nodes that each have a part of the average; 0: there are none
  *     trained_since  the first epoch of the trainers that have the model, or had it last; earlier epochs are of earlier trainers

@@ -1,7 +1,5 @@
 /*
- * A model: its geometry, its memory, its ranks, and the one update that may be under way.
- *
- *     create -> (memory is made) -> serving -> removed (an update may still run) -> destroy
+ * A model: its geometry, its memory, its ranks, and the one update that may be under way. state.h has its life cycle.
  *
  * If the profiles change, the model needs other slots; if the tensors or the number of ranks change, it needs a whole new model.
  * Either way the version that was newest stays readable as the `old average`, and the next update goes on from it into the new slots.
@@ -19,7 +17,7 @@
 #include <stdint.h>
 
 #include "daemon/core/average/geometry.h"
-#include "daemon/core/catalog/ended.h"
+#include "daemon/core/catalog/eviction.h"
 #include "daemon/core/config/settings.h"
 #include "daemon/core/host.h"
 #include "daemon/core/model/engines.h"
@@ -34,6 +32,7 @@
 #include "daemon/core/model/ranks/trainer.h"
 #include "daemon/core/model/ranks/upload.h"
 #include "daemon/core/model/recent.h"
+#include "daemon/core/model/state.h"
 #include "daemon/core/model/update/update.h"
 #include "daemon/core/model/update/votes.h"
 #include "daemon/core/service/due.h"
@@ -51,10 +50,6 @@ struct rank {
 	struct enclosure enclosures[STAGE_COUNT_MAX];
 };
 
-/*
- * Each part has a file of its own in this folder, which alone writes to it; tests/lint/writers.py has the list. All may
- * read.
- */
 struct model {
 	uint64_t id;
 	char name[MODEL_NAME_BYTES_MAX + 1];
@@ -69,16 +64,15 @@ struct model {
 	uint64_t first_step_bytes; /* that the trainers of all ranks take besides for their first step */
 	char *changes;          /* owned; how its tensors differ from those of its predecessor; NULL: it had none */
 
+	enum model_state state; /* changed by model_set_state alone */
+	uint32_t pin_count;     /* disk jobs that use the model */
+
 	/* The model's place in the lists of the service. */
 	struct model *next;        /* in the service's list */
 	struct model *name_next, *id_next; /* in its tables */
 	struct due due;
 	struct model *predecessor; /* the model whose newest version this one waits to inherit, hidden until then */
 	struct model *successor;   /* the model that waits to inherit from this one */
-	bool serving;              /* its memory is there */
-	bool recovers;             /* its averages are still read from disk: it has no saved state */
-	bool removed;              /* no longer in the service's list of names; destroyed when the update ends */
-	bool yields;               /* it would give way to another model (ended.h) */
 	bool changed;              /* in the service's list of models to look at again */
 	struct model *changed_next;
 
@@ -97,7 +91,7 @@ struct model {
 	struct checkpoint checkpoint;
 	struct scored scored;
 	struct rollback rollback;
-	struct ended ended;
+	struct eviction eviction;
 	struct recent recent;
 	struct engines engines;
 };
@@ -127,23 +121,23 @@ struct model_counts model_counts_wanted(const struct settings *settings, const c
 int model_create(const struct model_counts *counts, const char *name, struct manifest *manifest,
                  const struct profile *profiles, uint32_t profile_count, struct model **ret_model, struct reason *reason);
 
-/* Frees a model and gives its memory back through the host. No update may be under way, and no file be written. */
+/* Frees a model and gives its memory back through the host. No job may use it any more. */
 void model_destroy(struct model *model, const struct host *host);
 
 /* Gives back the memory of a model that stays for a moment: it is then as if its memory had not been made yet. */
 void model_memory_drop(struct model *model, const struct host *host);
 
-/* model_serve: the averages are there, for trainers and readers. model_recover: they are still to be read from disk. */
-void model_serve(struct model *model);
-void model_recover(struct model *model);
+/* Makes a successor an ordinary model, because it has inherited its predecessor's average or the predecessor is removed. */
+void model_detach(struct model *successor);
 
-/*
- * Has the service count a model as gone, or as there again. So it can try whether another model would fit before it removes any.
- */
-void model_yield(struct model *model, bool yields);
+/* Whether the head segment is there, with the records of the ranks. */
+bool model_has_memory(const struct model *model);
 
-/* A successor has inherited its predecessor's average: both go on alone. */
-void model_part(struct model *successor);
+/* Whether any rank's trainer is connected, or expected to reconnect. */
+bool model_has_trainer(const struct model *model);
+
+/* Whether an update is under way or due. Snapshots of a model with several ranks do not count: their step may never be complete. */
+bool model_is_updating(const struct model *model);
 
 /* Notes how a model's tensors differ from those of the model that it goes on from. -ENOMEM. */
 int model_note_changes(struct model *model, const char *changes);

@@ -29,6 +29,10 @@ struct owner {
 };
 
 struct owner owner_of_peer(const struct service *service, const struct peer *peer);
+
+/* For whom a model's memory counts: while slots for other profiles are being made, for the owner who wants them. */
+const struct owner *owner_of_memory(const struct model *model);
+
 bool owner_is_known(const struct owner *owner);
 bool owner_equal(const struct owner *a, const struct owner *b);
 
@@ -44,18 +48,6 @@ struct owner_sum {
  * models.
  */
 struct owner_sum *owner_sums(const struct service *service, uint32_t *ret_count);
-
-/*
- * Whether a model's owner may have as much memory as the model takes. replaced: the model whose place it takes, as in
- * service_admit; NULL for none. STATUS_EMEMORY; STATUS_ELIMIT for their number.
- */
-int owner_memory_check(const struct service *service, const struct model *model, const struct model *replaced,
-                       struct reason *reason);
-int owner_count_check(const struct service *service, const struct model *model, const struct model *replaced,
-                      struct reason *reason);
-
-/* Warns of owners who have more than the changed settings allow. */
-void owner_warn(const struct service *service);
 
 /* "uid 1000", "token 'trainer'" */
 void owner_text(const struct owner *owner, char text[OWNER_TEXT_BYTES]);

@@ -293,7 +293,7 @@ int profile_change_complete(struct model *model, const struct host *host, bool *
 	int code;
 
 	*ret_adopted = false;
-	if (!profile_change->made || model->update.applying || on_disk_busy(model))
+	if (!profile_change->made || model_is_pinned(model) || on_disk_fills(model))
 		return 0;
 	if (profile_change->swaps)
 		return swap_adopt(model, host, ret_adopted, reason);
@@ -358,7 +358,7 @@ int profile_change_inherit(struct model *successor, const struct host *host, str
 	facts_inherit(&successor->facts, &predecessor->facts);
 	seen_inherit(successor->segments.seen, predecessor->segments.seen);
 	on_disk_inherit(successor, predecessor);
-	model_part(successor);
+	model_detach(successor);
 	/* From here on the predecessor's name is the successor's, also for a daemon that finds both. */
 	FAILPOINT("successor-taken");
 	saved_state_note(successor);

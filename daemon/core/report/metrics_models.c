@@ -112,7 +112,7 @@ MODEL_VALUE(ranks_attached)
 	uint64_t count = 0;
 
 	(void)service;
-	for (uint32_t r = 0; model->serving && r < model->world; r++)
+	for (uint32_t r = 0; model_has_memory(model) && r < model->world; r++)
 		count += model->ranks[r].trainer.attached_peer != 0;
 	*ret_value = (double)count;
 	return true;
@@ -123,7 +123,7 @@ MODEL_VALUE(refused)
 	uint64_t count = 0;
 
 	(void)service;
-	for (uint32_t r = 0; model->serving && r < model->world; r++)
+	for (uint32_t r = 0; model_has_memory(model) && r < model->world; r++)
 		count += seal_counted(&model->segments.records[r].refused);
 	*ret_value = (double)count;
 	return true;
@@ -134,7 +134,7 @@ MODEL_VALUE(coalesced)
 	uint64_t count = 0;
 
 	(void)service;
-	for (uint32_t r = 0; model->serving && r < model->world; r++)
+	for (uint32_t r = 0; model_has_memory(model) && r < model->world; r++)
 		count += seal_counted(&model->segments.records[r].coalesced);
 	*ret_value = (double)count;
 	return true;
@@ -208,7 +208,7 @@ static void stages_write(struct exposition *page, const struct service *service)
 	for (const struct model *model = service->models; model; model = model->next) {
 		uint64_t counts[4] = { 0 };
 
-		if (!model_is_listed(model) || !model->serving)
+		if (!model_is_listed(model) || !model_is_available(model))
 			continue;
 		for (uint32_t r = 0; r < model->world; r++)
 			for (uint32_t i = 0; i < model->stage_count; i++)
@@ -228,7 +228,7 @@ static void slots_write(struct exposition *page, const struct service *service)
 	for (const struct model *model = service->models; model; model = model->next) {
 		uint64_t counts[5] = { 0 };
 
-		if (!model_is_listed(model) || !model->serving)
+		if (!model_is_listed(model) || !model_is_available(model))
 			continue;
 		for (uint32_t i = 0; i < model->versions.slot_count; i++) {
 			bool is_current = (int32_t)i == model->versions.current;

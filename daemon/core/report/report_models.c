@@ -28,7 +28,7 @@ static void model_members(bool *whole, const struct model *model, json_t *row)
 	const struct slot_header *newest = versions_newest(&model->versions);
 	uint64_t attached = 0, refused = 0, parameters = 0;
 
-	for (uint32_t r = 0; model->serving && r < model->world; r++) {
+	for (uint32_t r = 0; model_has_memory(model) && r < model->world; r++) {
 		attached += model->ranks[r].trainer.attached_peer != 0 && model->ranks[r].trainer.attached_peer != PEER_AWAITED;
 		refused += seal_counted(&model->segments.records[r].refused);
 	}

@@ -42,7 +42,7 @@ void service_summary(const struct service *service, const struct instant *now, c
 	int bytes;
 
 	for (const struct model *model = service->models; model; model = model->next) {
-		const uint64_t *newest = model->removed ? NULL : model_newest_step(model);
+		const uint64_t *newest = model->state == MODEL_DRAINING ? NULL : model_newest_step(model);
 
 		count += model_is_listed(model);
 		if (newest && *newest > step)

@@ -8,7 +8,7 @@
 #include <string.h>
 
 #include "daemon/core/catalog/average_id.h"
-#include "daemon/core/catalog/ended.h"
+#include "daemon/core/catalog/eviction.h"
 #include "daemon/core/catalog/from_checkpoints.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/requests/rights.h"
@@ -24,8 +24,8 @@ int call_model(struct call *call, struct model **ret_model)
 	if (code)
 		return code;
 	model = service_find(call->service, name.bytes, name.count);
-	if (model && model->serving) {
-		ended_use(model, call->now->monotonic_ms);
+	if (model && model_is_available(model)) {
+		eviction_touch(model, call->now->monotonic_ms);
 		call->service->asked_model = model->id;
 		*ret_model = model;
 		return rights_check_model(call, model);
@@ -42,7 +42,7 @@ int call_model(struct call *call, struct model **ret_model)
 		const char *quote = sentence_name_quote(other->name);
 		size_t used = strlen(known);
 
-		if (!model_is_listed(other) || !other->serving)
+		if (!model_is_listed(other) || !model_is_available(other))
 			continue;
 		snprintf(known + used, sizeof known - used, "%s%s%.60s%s", used ? ", " : "", quote, other->name, quote);
 	}

@@ -65,7 +65,7 @@ static int all_answer(struct call *call, uint64_t ask)
 		struct reason before = call->reason;
 		int wrong;
 
-		if (!model->serving || model->removed || model->predecessor)
+		if (!model_is_available(model))
 			continue;
 		wrong = check(call, model);
 		if (!wrong && !is_answered(call, model, ask))
@@ -154,7 +154,9 @@ int rollback_handle(struct call *call)
 	int code;
 
 	if (call->request->present & REQUEST_HAS(aside) && call->request->aside)
-		return aside_handle(call);
+		return looks ? reason_set(&call->reason, STATUS_EARGUMENT, "aside cannot be combined with dry_run: 'history' lists the "
+		                          "archived runs without changing anything")
+		             : aside_handle(call);
 	code = call_model(call, &model);
 	if (code)
 		return code;

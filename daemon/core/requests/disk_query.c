@@ -12,7 +12,7 @@
 #include "daemon/core/store/archive.h"
 #include "daemon/core/store/checkpoint.h"
 #include "daemon/core/catalog/stock.h"
-#include "daemon/core/catalog/ended.h"
+#include "daemon/core/catalog/eviction.h"
 #include "daemon/core/catalog/left_on_disk.h"
 #include "daemon/core/catalog/average_id.h"
 #include "daemon/core/model/model.h"
@@ -332,7 +332,7 @@ int ended_return(struct call *call, const char *name, uint64_t *ret_step)
 		return code ? code : return_ask(call, name);
 	}
 	code = call_model(call, &model);
-	if (!code && !ended_leave(service, model))
+	if (!code && !eviction_request(service, model))
 		code = reason_set(&call->reason, STATUS_EBUSY, "model '%s' is in use, or cannot be written to disk: end its training, "
 		                  "and close what reads it", name);
 	return code ? code : CALL_WAIT;

@@ -9,7 +9,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "daemon/core/catalog/ended.h"
+#include "daemon/core/catalog/eviction.h"
 #include "daemon/core/model/memory/saved_state.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/model/profile_change.h"
@@ -58,7 +58,7 @@ int profiles_want(struct call *call, struct model *model, const struct profile *
 		profile_change_own(&model->profile_change, manages, &memory_owner);
 	}
 	if (!code && wants_order) {
-		code = ended_make_room(call->service, model, NULL, NULL, &call->reason);
+		code = eviction_make_room(call->service, model, &call->reason);
 		if (!code)
 			code = service_order(call->service, &order);
 		if (code)

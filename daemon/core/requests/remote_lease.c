@@ -40,7 +40,7 @@ static uint64_t remote_lease_end_ms(const struct service *service, const struct 
 	const struct model *model = service_model(service, lease->model);
 	uint64_t guaranteed_ms = lease->since_ms + service->settings.lease_min_ms;
 
-	if (model && !model->removed && versions_holds(&model->versions, lease->peer, lease->slot))
+	if (model && model->state != MODEL_DRAINING && versions_holds(&model->versions, lease->peer, lease->slot))
 		return lease->due_ms;
 	return guaranteed_ms < lease->due_ms ? guaranteed_ms : lease->due_ms;
 }

@@ -145,10 +145,10 @@ int waiting_add(struct call *call, const uint8_t *header, size_t header_bytes)
 static void waiting_drop(struct service *service, struct waiting_request **link)
 {
 	struct waiting_request *waiting = *link;
-	struct model *model = waiting->awaited ? service_model(service, waiting->model) : NULL;
+	struct model *model = service_model(service, waiting->model);
 
-	/* The model may hold something for the request, and lets go of it. */
-	if (model)
+	/* The model may hold something for the request, and lets go of it. Without a trainer it may be idle now. */
+	if (model && (waiting->awaited || !model_has_trainer(model)))
 		service_mark_changed(service, model);
 
 	*link = waiting->next;
@@ -160,9 +160,9 @@ static void waiting_drop(struct service *service, struct waiting_request **link)
 
 void waiting_forget(struct service *service, struct model *model)
 {
-	if (!model || model->recovers || versions_newest(&model->versions))
+	if (!model || model->state == MODEL_LOADING || versions_newest(&model->versions))
 		return;
-	for (uint32_t r = 0; model->serving && r < model->world; r++)
+	for (uint32_t r = 0; model_has_memory(model) && r < model->world; r++)
 		if (model->segments.records[r].epoch != 0)
 			return;
 	for (const struct waiting_request *waiting = service->waiting; waiting; waiting = waiting->next)

@@ -12,6 +12,7 @@
 
 #include "daemon/core/adopt/from_memory.h"
 #include "daemon/core/catalog/from_checkpoints.h"
+#include "daemon/core/catalog/limits.h"
 #include "daemon/core/catalog/stock.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/requests/call.h"
@@ -177,7 +178,7 @@ void service_tick(struct service *service, const struct instant *now)
 void service_sweep(struct service *service, const struct instant *now)
 {
 	for (struct model *model = service->models; model; model = model->next) {
-		if (model->serving)
+		if (model_is_available(model))
 			recent_note(model, now->monotonic_ms);
 		engines_sweep(&model->engines, now->monotonic_ms);
 		service_due_note(service, model);
@@ -213,7 +214,7 @@ void service_reconfigure(struct service *service, const struct instant *now, con
 	/* The new lease-min may let updates wait less long for readers. */
 	for (struct model *model = service->models; model; model = model->next)
 		service_mark_changed(service, model);
-	service_limits_warn(service);
+	limits_warn(service);
 	service_process_changes(service, now);
 }
 

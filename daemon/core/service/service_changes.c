@@ -5,7 +5,7 @@
 #include "daemon/core/model/model.h"
 #include "daemon/core/service/service_state.h"
 
-#include "daemon/core/catalog/ended.h"
+#include "daemon/core/catalog/eviction.h"
 #include "daemon/core/catalog/from_checkpoints.h"
 #include "daemon/core/model/memory/saved_state.h"
 #include "daemon/core/model/memory/segments.h"
@@ -25,7 +25,7 @@ static void inherit(struct service *service, struct model *successor)
 	struct segment_order failure = { .status = 0 };
 	struct model *predecessor = successor->predecessor;
 
-	if (!successor->serving)
+	if (successor->state != MODEL_INHERITING)
 		return;
 	for (uint32_t r = 0; r < predecessor->world; r++) {
 		/* An update may wait for this rank's vote, which will not come: so the update ends. */
@@ -33,7 +33,7 @@ static void inherit(struct service *service, struct model *successor)
 			service_mark_changed(service, predecessor);
 		rank_vacate(&predecessor->segments.records[r]);
 	}
-	if (predecessor->update.applying || predecessor->update.room_due_ms != 0 || on_disk_busy(predecessor))
+	if (model_is_pinned(predecessor) || predecessor->update.room_due_ms != 0 || on_disk_fills(predecessor))
 		return;
 	failure.status = profile_change_inherit(successor, &service->host, &failure.reason);
 	/* Snapshots of steps that other ranks have left out are lost with the predecessor, and counted. */
@@ -71,7 +71,7 @@ static void model_process(struct service *service, const struct instant *now, st
 	if (model->predecessor)
 		inherit(service, model);
 	/* inherit may have removed the model. */
-	if (model->removed)
+	if (model->state == MODEL_DRAINING)
 		return;
 	rollback_sweep(service, model);
 	profiles_complete(service, model);
@@ -80,20 +80,23 @@ static void model_process(struct service *service, const struct instant *now, st
 	service_update_begin(service, now, model);
 	growth_sweep(service, now, model);
 	checkpoint_settle(service, now, model);
-	ended_settle(service, now, model);
-	for (uint32_t r = 0; model->serving && r < model->world; r++)
+	eviction_advance(service, now, model);
+	for (uint32_t r = 0; model_has_memory(model) && r < model->world; r++)
 		segments_stage_sweep(model, r, &service->host);
 	if (model->successor && !model->update.applying)
 		service_mark_changed(service, model->successor);
 }
 
-/* Notes when a model is due next. id: the model may be gone, or 0. */
+/* After requests were handled: notes when the model is due next, and whether they began or ceased to use it. id may be stale, or 0. */
 static void note(struct service *service, uint64_t id)
 {
 	struct model *model = id > 0 ? service_model(service, id) : NULL;
 
-	if (model)
-		service_due_note(service, model);
+	if (!model)
+		return;
+	service_due_note(service, model);
+	if (eviction_is_stale(service, model))
+		service_mark_changed(service, model);
 }
 
 static void changes_process(struct service *service, const struct instant *now)
@@ -104,19 +107,19 @@ static void changes_process(struct service *service, const struct instant *now)
 		service->recovery.ended = false;
 		waiting_retry(service, now, 0);
 	}
+	note(service, service->asked_model);
 	while ((model = service_next_changed(service)) != NULL) {
 		uint64_t id = model->id;
 
-		if (model->removed && !model->update.applying && !on_disk_busy(model)) {
+		if (model->state == MODEL_DRAINING && !model_is_pinned(model)) {
 			left_return(service, model);
 			service_unlink(service, model);
-		} else if (!model->removed) {
+		} else if (model->state != MODEL_DRAINING) {
 			model_process(service, now, model);
 		}
 		waiting_retry(service, now, id);
 		note(service, id);
 	}
-	note(service, service->asked_model);
 	service->asked_model = 0;
 }
 

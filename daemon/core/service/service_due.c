@@ -8,7 +8,7 @@
 
 void service_due_note(struct service *service, struct model *model)
 {
-	const uint64_t others[] = { model->update.room_due_ms, model->growth.spare_due_ms, model->ended.due_ms };
+	const uint64_t others[] = { model->update.room_due_ms, model->growth.spare_due_ms, model->eviction.due_ms };
 	uint64_t due_ms = checkpoint_due_ms(service, model);
 
 	for (size_t i = 0; i < sizeof others / sizeof others[0]; i++)

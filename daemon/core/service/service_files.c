@@ -8,7 +8,7 @@
 #include <inttypes.h>
 #include <stdlib.h>
 
-#include "daemon/core/catalog/ended.h"
+#include "daemon/core/catalog/eviction.h"
 #include "daemon/core/catalog/from_checkpoints.h"
 #include "daemon/core/catalog/stock.h"
 #include "daemon/core/requests/disk_query.h"
@@ -31,6 +31,7 @@ static void model_file_written(struct service *service, const struct instant *no
 {
 	struct model *model = service_model(service, order->model);
 
+	model_unpin(model);
 	if (order->work == FILE_ARCHIVE) {
 		archive_written(service, now, model);
 	} else if (order == model->scored.order) {
@@ -107,7 +108,7 @@ static void stray_file_written(struct service *service, const struct instant *no
 	else if (order->work == FILE_STOCK)
 		stock_listed(service, now, order);
 	else if (order->work == FILE_LOOK && model)
-		ended_looked(service, now, model, order);
+		eviction_verified(service, now, model, order);
 	if (order->status == STATUS_EEXISTS)
 		undecided_note(service, order);
 	if (order->ask == 0) {

@@ -7,7 +7,7 @@
 
 #include <stdlib.h>
 
-#include "daemon/core/catalog/ended.h"
+#include "daemon/core/catalog/eviction.h"
 #include "daemon/core/catalog/from_checkpoints.h"
 #include "daemon/core/model/memory/segments.h"
 #include "daemon/core/model/profile_change.h"
@@ -26,11 +26,11 @@ void service_order_end(struct service *service, const struct instant *now, struc
 	struct model *model = service_model(service, order->model);
 	bool is_stage = order->epoch != 0 && !order->fills;
 	bool is_whole = model && !is_stage && !order->fills;
-	bool is_wanted = model && !model->removed && (!is_stage || model->segments.records[order->rank].epoch == order->epoch) &&
+	bool is_wanted = model && model->state != MODEL_DRAINING && (!is_stage || model->segments.records[order->rank].epoch == order->epoch) &&
 	                 (!order->fills || growth_is_wanted(model, order));
 	bool made = order->status == 0;
 
-	if (is_wanted && order->status == STATUS_EMEMORY && ended_give_back(service, model, order->lacking_bytes)) {
+	if (is_wanted && order->status == STATUS_EMEMORY && eviction_free_bytes(service, model, order->lacking_bytes)) {
 		service_order_take(service, order);
 		return;
 	}
@@ -50,7 +50,7 @@ void service_order_end(struct service *service, const struct instant *now, struc
 		if (order->for_profile_change)
 			profile_change_made(model, order, &service->host);
 		else if (is_stage)
-			ended_refuse(service, model, order->rank);
+			eviction_abort_start(service, model, order->rank);
 		else
 			service_remove(service, model);
 	} else {
@@ -71,7 +71,7 @@ bool service_orders_resume(struct service *service, const struct instant *now)
 {
 	struct segment_order *order = service->orders_late, *next;
 
-	if (!order || ended_any_leaves(service))
+	if (!order || eviction_is_pending(service))
 		return false;
 	service->orders_late = NULL;
 	for (; order; order = next) {
@@ -80,7 +80,7 @@ bool service_orders_resume(struct service *service, const struct instant *now)
 		next = order->next;
 		order->lacking_bytes = 0;
 		/* A model that was to make room may have stayed, because somebody needs it again. */
-		order->status = model && !model->removed ? ended_make_room(service, model, NULL, NULL, &order->reason) : STATUS_EMEMORY;
+		order->status = model && model->state != MODEL_DRAINING ? eviction_make_room(service, model, &order->reason) : STATUS_EMEMORY;
 		if (order->status == 0)
 			service_order_take(service, order);
 		else

@@ -66,7 +66,7 @@ struct service {
 	uint64_t awaited_due_ms; /* until when trainers and readers of an earlier daemon may come back; 0: none is awaited */
 	uint64_t asks;        /* requests that wait for the disk, numbered from 1 */
 	uint64_t stray_count; /* orders for the disk that belong to no model and are with the host */
-	bool room_comes; /* the next order for memory has to wait until models that have ended are gone (ended.h) */
+	bool room_comes; /* the next order for memory has to wait until idle models are evicted (eviction.h) */
 	struct segment_order *orders_late; /* owned; the orders that wait for that */
 	struct file_order *disk_queries; /* owned; orders that are done, until their requests have looked at them */
 	struct recovery recovery;
@@ -97,13 +97,6 @@ void service_epochs_pass(struct service *service, uint64_t epoch);
 /* The model of that name, also while its memory is being made, or NULL. */
 struct model *service_find(const struct service *service, const char *name, size_t name_bytes);
 
-/*
- * Whether a model fits into all limits beside the others; the limits on the number of models count for a new one alone. other: the
- * model that has its name; replaced: `other`, if it goes at once; NULL for none. STATUS_ELIMIT, STATUS_EMEMORY.
- */
-int service_fits(const struct service *service, const struct model *model, const struct model *other,
-                 const struct model *replaced, struct reason *reason);
-
 /* Gives a new model its id. The next model gets another one only when this one is in the list. */
 void service_number(const struct service *service, struct model *model);
 
@@ -114,7 +107,7 @@ void service_number(const struct service *service, struct model *model);
 void service_include(struct service *service, struct model *model, struct model *predecessor);
 void service_unlink(struct service *service, struct model *model);
 
-/* Takes a model out of the service; it is destroyed before the entry point returns, or when no update of it runs any more. */
+/* Takes a model out of the service; it is destroyed before the entry point returns, or when no job pins it any more. */
 void service_remove(struct service *service, struct model *model);
 
 /* Something changed in the model: look at it again before the entry point returns. */
@@ -126,7 +119,7 @@ struct model *service_next_changed(struct service *service);
 /* Whether a request waits that has that number in `awaited`. */
 bool service_awaited(const struct service *service, uint64_t awaited);
 
-/* ---- service_admit.c --------------------------------------------------------------------------------------------- */
+/* ---- admit.c ----------------------------------------------------------------------------------------------------- */
 
 /*
  * Adds a model to the service and orders its memory. other: the model of that name, which it replaces at once, or
@@ -135,26 +128,16 @@ bool service_awaited(const struct service *service, uint64_t awaited);
 int service_admit(struct service *service, struct model *model, struct model *other, bool inherits,
                   struct reason *reason);
 
-/* ---- memory_limits.c --------------------------------------------------------------------------------------------- */
-
-/* Bytes of all models' segments, also those on their way. */
-uint64_t service_memory_bytes(const struct service *service);
-
-/*
- * Whether a model's segments fit beside all others' and its owner's, by their bytes and their number. replaced: a model
- * that gives its own back for it; NULL for none. STATUS_EMEMORY, STATUS_ELIMIT.
- */
-int service_memory_check(const struct service *service, const struct model *model, const struct model *replaced,
-                         struct reason *reason);
-
-/* Says of each limit that the models are beyond: they stay, as they do after a restart and when it is lowered. */
-void service_limits_warn(const struct service *service);
-
 /* Orders memory, at once or when there is room for it. -ENOMEM. */
 int service_order(struct service *service, const struct segment_order *order);
 
 /* Hands an order to the host, and takes it: it is from the heap. */
 void service_order_take(struct service *service, struct segment_order *order);
+
+/* ---- limits.c ---------------------------------------------------------------------------------------------------- */
+
+/* Bytes of all models' segments, also those on their way. */
+uint64_t service_memory_bytes(const struct service *service);
 
 /* ---- service_memory.c -------------------------------------------------------------------------------------------- */
 

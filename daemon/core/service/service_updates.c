@@ -140,7 +140,7 @@ void service_update_end(struct service *service, const struct instant *now, stru
 		return;
 	}
 	kernels_note(service, now, model);
-	if (model->removed)
+	if (model->state == MODEL_DRAINING)
 		update_abandon(&model->update);
 	else
 		result = update_end(model, &service->host, now, &service->counters, &reason);
@@ -148,7 +148,7 @@ void service_update_end(struct service *service, const struct instant *now, stru
 		apply_start(service, model);
 		return;
 	}
-	if (!model->removed) {
+	if (model->state != MODEL_DRAINING) {
 		metrics_time_add(&service->update_times, service->counters.apply_us - apply_us);
 		recent_note(model, now->monotonic_ms);
 	}

@@ -32,7 +32,7 @@ static bool is_completable(const struct model *model)
 {
 	bool some = false;
 
-	if (model->world == 1 || !model->serving || model->removed || model->predecessor)
+	if (model->world == 1 || !model_is_available(model))
 		return false;
 	for (uint32_t r = 0; r < model->world; r++) {
 		uint64_t peer = model->ranks[r].trainer.attached_peer;
@@ -111,6 +111,6 @@ void shutdown_tell(const struct service *service)
 	if (memory_is_kept(service))
 		return;
 	for (const struct model *model = service->models; model; model = model->next)
-		for (uint32_t r = 0; model->serving && !model->removed && r < model->world; r++)
+		for (uint32_t r = 0; model_is_available(model) && r < model->world; r++)
 			rank_tell(service, model, r);
 }

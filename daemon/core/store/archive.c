@@ -186,6 +186,7 @@ static int order_begin(struct service *service, const struct instant *now, struc
 			item_make(model, p, slot, &archive->order->items[archive->order->count++]);
 	archive->writing = true;
 	archive->slot = slot;
+	model_pin(model);
 	service->host.file_write(service->host.context, archive->order);
 	return 0;
 }
@@ -196,7 +197,7 @@ static int order_begin(struct service *service, const struct instant *now, struc
  */
 static bool is_closed(const struct service *service, const struct model *model)
 {
-	return service->stopping || !has_directory(service) || model->removed || model->profile_change.made || (model->successor && model->successor->serving);
+	return service->stopping || !has_directory(service) || model->state == MODEL_DRAINING || model->profile_change.made || (model->successor && model->successor->state == MODEL_INHERITING);
 }
 
 /* Orders these profiles of the newest version, or lets them wait for the disk. */

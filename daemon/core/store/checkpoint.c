@@ -72,6 +72,18 @@ static bool has_ended(const struct service *service, const struct model *model)
 	return ended || service->stopping;
 }
 
+/* Whether the last trainer has closed or died, and all that it pushed is averaged. */
+static bool is_finished(const struct model *model)
+{
+	bool had_trainer = false;
+
+	if (model_has_trainer(model) || model_is_updating(model))
+		return false;
+	for (uint32_t r = 0; r < model->world; r++)
+		had_trainer = had_trainer || trainer_is_gone(&model->ranks[r].trainer);
+	return had_trainer;
+}
+
 /* Whether the training may be about to end. Somebody who asks for a checkpoint may know that it is. */
 static bool may_end(const struct service *service, const struct model *model)
 {
@@ -102,13 +114,13 @@ static bool has_news(const struct service *service, const struct model *model)
 
 /*
  * Whether a version is written although the model has other profiles by now. It is if somebody was told of it, for example that the model
- * went back to it. The next update drops the version, and waits until it is on disk.
+ * went back to it, and if it is the last one of a run. The next update drops the version, and waits until it is on disk.
  */
 static bool is_promised(const struct model *model)
 {
 	const struct checkpoint *checkpoint = &model->checkpoint;
 
-	return (checkpoint->asked > checkpoint->answered || checkpoint->failure_count > 0) &&
+	return (checkpoint->asked > checkpoint->answered || checkpoint->failure_count > 0 || is_finished(model)) &&
 	       model->old_average.geometry->manifest == model->manifest;
 }
 
@@ -129,13 +141,13 @@ static bool is_removed(const struct service *service, const struct model *model)
 /* Whether a checkpoint could begin now. */
 static bool is_able(const struct service *service, const struct model *model)
 {
-	if (!checkpoint_possible(service) || !model->serving || model->removed || model->predecessor ||
+	if (!checkpoint_possible(service) || !model_is_available(model) ||
 	    on_disk_busy(model) || is_removed(service, model) || !has_news(service, model))
 		return false;
 	if (service->stopping)
 		return !model->update.applying && model->update.room_due_ms == 0 && !shutdown_awaits(service, model);
 	return (!model_newest_is_old(model) || is_promised(model)) && !model->profile_change.made &&
-	       !(model->successor && model->successor->serving);
+	       !(model->successor && model->successor->state == MODEL_INHERITING);
 }
 
 /* When a checkpoint is due by the settings. */
@@ -168,7 +180,7 @@ uint64_t checkpoint_due_ms(const struct service *service, const struct model *mo
 		return checkpoint->gives_up ? UINT64_MAX : 0;
 	if (checkpoint->failure_count > 0)
 		return checkpoint->retry_ms;
-	if (checkpoint->is_former)
+	if (checkpoint->is_former || is_finished(model))
 		return 0;
 	return settings_due_ms(service, model);
 }
@@ -302,6 +314,7 @@ static int begin(struct service *service, const struct instant *now, struct mode
 	checkpoint->writing = true;
 	checkpoint->asked_writing = checkpoint->asked;
 	checkpoint->facts_writing = model->saved_state.revision;
+	model_pin(model);
 	service->host.file_write(service->host.context, checkpoint->order);
 	return 0;
 }
@@ -488,7 +501,7 @@ struct checkpoint_news checkpoint_news(const struct service *service)
 	for (const struct model *model = service->models; model; model = model->next) {
 		const struct checkpoint *checkpoint = &model->checkpoint;
 
-		if (model->removed || model->predecessor)
+		if (!model_has_name(model))
 			continue;
 		if (checkpoint->wall_us > 0 &&
 		    (!news.latest || checkpoint->since_ms > news.latest->checkpoint.since_ms))

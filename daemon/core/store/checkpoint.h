@@ -5,6 +5,8 @@
  *                                 ^                                              | failed
  *                                 +---- after 1 s, 2 s, 4 s ... 5 min -----------+
  *
+ * The end is that of the daemon, or of the run: its last trainer has closed or died.
+ *
  * Attributes, guards and the stride of a model may change without a new version. A checkpoint then writes only the manifest of the
  * generation on disk anew, and its averages stay.
  *

@@ -173,7 +173,7 @@ static int model_make(struct service *service, struct generation *generation, st
 			                  "file with 'emactl import'", profiles[p].name,
 			                  model->geometry->images[p]->image_bytes,
 			                  generation->profiles[p].file_bytes);
-	model_recover(model);
+	model_set_state(model, MODEL_LOADING);
 	facts_own(&model->facts, generation->facts.average_id, &generation->facts.owner, &generation->facts.memory_owner);
 	if (!code)
 		code = service_admit(service, model, NULL, false, reason);
@@ -254,6 +254,7 @@ void reading_memory(struct service *service, const struct instant *now, struct r
 		item->byte_count = reading->generation.profiles[p].file_bytes;
 		item->checksum = reading->generation.profiles[p].file_checksum;
 	}
+	model_pin(model);
 	submit(service, now, reading, FILE_FILL);
 }
 
@@ -265,7 +266,7 @@ static void profiles_resume(struct service *service, struct model *model, const 
 	int code = profile_change_resume(model, generation->next_profiles, generation->next_count, &order, &reason);
 
 	if (!code)
-		code = ended_make_room(service, model, NULL, NULL, &reason);
+		code = eviction_make_room(service, model, &reason);
 	if (!code)
 		code = service_order(service, &order);
 	if (!code)
@@ -292,7 +293,7 @@ static void publish(struct service *service, const struct instant *now, struct r
 	versions_publish(&model->versions, generation->version);
 	model->segments.head->version = generation->version;
 	/* Until here there was nothing for trainers. Had this daemon died before, the next one would read the checkpoint again. */
-	model_serve(model);
+	model_set_state(model, MODEL_SERVING);
 	service_mark_changed(service, model);
 	saved_state_note(model);
 	if (generation->next_count > 0)
@@ -370,6 +371,7 @@ void reading_done(struct service *service, const struct instant *now, struct rea
 	const struct file_order *order = &reading->order;
 
 	if (order->work == FILE_FILL) {
+		model_unpin(reading->model);
 		filled(service, now, reading);
 	} else if (order->status == STATUS_ECORRUPT) {
 		service->counters.checkpoints_bad++;

@@ -59,6 +59,7 @@ static void submit(struct service *service, const struct instant *now, struct mo
 	rollback->order->status = 0;
 	rollback->order->reason.text[0] = '\0';
 	rollback->state = work == FILE_SEEK ? ROLLBACK_SEEKING : ROLLBACK_FILLING;
+	model_pin(model);
 	service->host.file_write(service->host.context, rollback->order);
 }
 
@@ -153,7 +154,7 @@ void rollback_written(struct service *service, const struct instant *now, struct
 		versions_abandon(&model->versions);
 	/* A damaged checkpoint is counted; one that was thinned out meanwhile is not damaged. */
 	service->counters.checkpoints_bad += code == STATUS_ECORRUPT;
-	if (!model->removed && (code == STATUS_ECORRUPT || (filled && code == -ENOENT))) {
+	if (model->state != MODEL_DRAINING && (code == STATUS_ECORRUPT || (filled && code == -ENOENT))) {
 		seek_older(service, now, model, order->reason.text);
 		return;
 	}
@@ -165,7 +166,7 @@ void rollback_written(struct service *service, const struct instant *now, struct
 	} else {
 		found(service, now, model);
 	}
-	if (model->removed && rollback->state != ROLLBACK_SEEKING)
+	if (model->state == MODEL_DRAINING && rollback->state != ROLLBACK_SEEKING)
 		end(service, model);
 }
 
@@ -372,7 +373,7 @@ static int fill(struct call *call, struct model *model)
 void rollback_copied(struct service *service, struct model *model)
 {
 	rollback_slot_copied(model);
-	if (model->removed)
+	if (model->state == MODEL_DRAINING)
 		end(service, model);
 }
 

@@ -8,6 +8,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "daemon/core/catalog/limits.h"
 #include "daemon/core/store/rollback.h"
 #include "daemon/core/model/memory/growth.h"
 #include "daemon/core/model/model.h"
@@ -23,7 +24,7 @@ static int make(struct call *call, struct model *model)
 
 	order.memory[0].bytes = rollback->memory.bytes = rollback->geometry->slot_bytes;
 	snprintf(order.label, sizeof order.label, "emad:%.50s", model->name);
-	code = service_memory_check(call->service, model, NULL, &call->reason);
+	code = limits_check_growth(call->service, model, &call->reason);
 	if (!code)
 		code = service_order(call->service, &order);
 	if (code) {

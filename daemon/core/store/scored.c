@@ -129,6 +129,7 @@ static int begin(struct call *call, struct model *model, uint32_t slot)
 	scored->slot = slot;
 	scored->asker = call->awaited;
 	scored->writing = true;
+	model_pin(model);
 	service->host.file_write(service->host.context, order);
 	return CALL_WAIT;
 }
@@ -304,7 +305,7 @@ void scored_forget(struct service *service, const struct instant *now, const cha
 			discard(service, now, left->name);
 	}
 	for (struct model *read = service->models; read; read = read->next)
-		if (!read->removed && read->facts.scored && is_of(read->name, model))
+		if (read->state != MODEL_DRAINING && read->facts.scored && is_of(read->name, model))
 			discard(service, now, read->name);
 	for (size_t i = 0; i < service->stock.count; i++)
 		if (is_aside_of(&service->stock.items[i], model))
@@ -388,7 +389,7 @@ static bool is_left_over(const struct service *service, const struct instant *no
 		return false;
 	/* The daemon knows the scores of models in memory alone. Without them it cannot tell which versions are kept, and removes none. */
 	model = service_find(service, name, strlen(name));
-	if (!model || !model->serving || model->scored.writing)
+	if (!model || !model_is_available(model) || model->scored.writing)
 		return false;
 	if (item->aside_s == 0 && scores_keep(model->facts.scores, step))
 		return false;

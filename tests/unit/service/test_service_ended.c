@@ -298,8 +298,8 @@ START_TEST(a_model_that_cannot_be_written_stays_in_memory)
 	fake_trainer_join(&trainers[4]);
 	fake_trainer_fill(&trainers[4], 0, 4);
 	fake_host_expect(&host, fake_trainer_push(&trainers[4], 2, 0, true), 0);
-	fake_host_gone(&host, trainers[4].peer);
 	disk_faults_set(disk, &full);
+	fake_host_gone(&host, trainers[4].peer);
 	fake_host_expect(&host, fake_trainer_register(&trainers[5]), STATUS_EMEMORY);
 	ck_assert(is_there(4));
 	ck_assert_float_eq(fake_average(&host, "run42", NULL), 4);
@@ -307,6 +307,92 @@ START_TEST(a_model_that_cannot_be_written_stays_in_memory)
 	fake_host_wait(&host, MINUTE_MS);
 	fake_trainer_join(&trainers[5]);
 	ck_assert(!is_there(4));
+}
+END_TEST
+
+/* How the training ends: 0: its trainer goes after the last update; 1: before it; 2: after its profiles were changed. */
+START_TEST(a_run_is_written_once_when_its_last_trainer_has_gone)
+{
+	const char *const added[] = { "slow=constant:decay=0.999", NULL };
+
+	host.settings.checkpoint_interval_ms = 10 * MINUTE_MS;
+	limit(1 << 30, 16);
+	fake_trainer_join(&trainers[4]);
+	fake_trainer_fill(&trainers[4], 0, 4);
+	fake_host_expect(&host, fake_trainer_push(&trainers[4], 1, 0, true), 0);
+	host.prompt = _i != 1;
+	fake_host_expect(&host, fake_trainer_push(&trainers[4], 2, 0, false), 0);
+	if (_i == 2)
+		fake_host_expect(&host, fake_profiles_set(&host, "run42", added, 1000), 0);
+	ck_assert_uint_eq(service_counters(host.service)->checkpoints_written, 0);
+	fake_host_gone(&host, trainers[4].peer);
+	host.prompt = true;
+	fake_host_settle(&host);
+	ck_assert_uint_eq(service_counters(host.service)->checkpoints_written, 1);
+	/* No time has passed, and the memory is lost. */
+	fake_host_restart(&host);
+	ck_assert_int_eq(service_recover_checkpoints(host.service, &host.now), 0);
+	fake_host_settle(&host);
+	ck_assert_float_eq(fake_average(&host, "run42", NULL), 4);
+	ck_assert_uint_eq(*model_newest_step(service_find(host.service, "run42", 5)), 2);
+}
+END_TEST
+
+/* The first model is named (bit 0) or not, and the retry of its checkpoint fails (bit 1) or not. */
+START_TEST(a_new_training_waits_for_the_retried_checkpoint_of_the_model_that_must_make_room)
+{
+	const bool is_named = _i & 1, fails = _i & 2;
+	const int first = is_named ? 4 : 0;
+	uint64_t registration;
+
+	limit(1 << 30, 1);
+	run(first);
+	fake_trainer_join(&trainers[first]);
+	fake_trainer_fill(&trainers[first], 0, (float)first);
+	fake_host_expect(&host, fake_trainer_push(&trainers[first], 2, 0, true), 0);
+	host.file_status = -ENOSPC;
+	fake_host_gone(&host, trainers[first].peer);
+	ck_assert_uint_eq(service_counters(host.service)->checkpoints_failed, 1);
+	host.holds_files = true;
+	fake_host_wait(&host, 1000);
+	ck_assert_uint_gt(host.file_count, 0);
+	registration = fake_trainer_register(&trainers[5]);
+	ck_assert_ptr_null(fake_host_answer(&host, registration));
+	ck_assert(is_there(first));
+	host.file_status = fails ? -ENOSPC : 0;
+	host.holds_files = false;
+	fake_host_settle(&host);
+	fake_host_expect(&host, registration, is_named && fails ? STATUS_ELIMIT : 0);
+	ck_assert(is_there(first) == (is_named && fails) && is_there(5) != is_there(first));
+	limit(1 << 30, 16);
+	if (!fails || is_named)
+		ck_assert_float_eq(fake_average(&host, trainers[first].model, NULL), (float)first);
+}
+END_TEST
+
+START_TEST(the_state_of_a_model_follows_its_use)
+{
+	const struct model *model;
+
+	fake_trainer_join(&trainers[4]);
+	model = service_find(host.service, "run42", 5);
+	ck_assert_int_eq(model->state, MODEL_SERVING);
+	fake_host_expect(&host, fake_trainer_push(&trainers[4], 1, 0, true), 0);
+	fake_host_gone(&host, trainers[4].peer);
+	ck_assert_int_eq(model->state, MODEL_IDLE);
+	/* A request that waits in vain uses the model until its deadline. */
+	(void)fake_view(&host, READER, "run42", "ema", 7, 5000);
+	ck_assert_int_eq(model->state, MODEL_SERVING);
+	fake_host_wait(&host, 5000);
+	ck_assert_int_eq(model->state, MODEL_IDLE);
+	host.holds_files = true;
+	fake_host_wait(&host, MINUTE_MS);
+	ck_assert_int_eq(model->state, MODEL_EVICTING);
+	fake_host_expect(&host, fake_view(&host, READER, "run42", "ema", 0, 0), 0);
+	ck_assert_int_eq(model->state, MODEL_SERVING);
+	host.holds_files = false;
+	fake_host_settle(&host);
+	ck_assert(is_there(4));
 }
 END_TEST
 
@@ -385,6 +471,25 @@ START_TEST(a_model_set_aside_comes_back_and_the_same_request_undoes_it)
 }
 END_TEST
 
+START_TEST(a_dry_run_brings_no_archived_run_back)
+{
+	struct request request = { .operation = OP_ROLLBACK };
+
+	run(4);
+	trainers[4].resume = "never";
+	fake_trainer_join(&trainers[4]);
+	fake_trainer_fill(&trainers[4], 0, 7);
+	fake_host_expect(&host, fake_trainer_push(&trainers[4], 3, 0, true), 0);
+	fake_host_gone(&host, trainers[4].peer);
+	request_set(&request, model, text_of("run42"));
+	request_set(&request, step, 0);
+	request_set(&request, aside, true);
+	request_set(&request, dry_run, true);
+	fake_host_expect(&host, fake_host_ask(&host, 2000, &request, NULL, 0), STATUS_EARGUMENT);
+	ck_assert_float_eq(fake_average(&host, "run42", NULL), 7);
+}
+END_TEST
+
 int main(void)
 {
 	TCase *tests = tcase_create("service_ended"), *on_disk = tcase_create("on disk");
@@ -404,6 +509,10 @@ int main(void)
 	tcase_add_test(on_disk, a_model_stays_in_memory_while_somebody_uses_it);
 	tcase_add_test(on_disk, named_models_are_written_to_disk_and_make_room);
 	tcase_add_test(on_disk, a_model_that_cannot_be_written_stays_in_memory);
+	tcase_add_loop_test(on_disk, a_run_is_written_once_when_its_last_trainer_has_gone, 0, 3);
+	tcase_add_loop_test(on_disk, a_new_training_waits_for_the_retried_checkpoint_of_the_model_that_must_make_room, 0, 4);
+	tcase_add_test(on_disk, the_state_of_a_model_follows_its_use);
+	tcase_add_test(on_disk, a_dry_run_brings_no_archived_run_back);
 	tcase_add_test(on_disk, files_that_somebody_has_removed_are_written_again_before_their_model_goes);
 	tcase_add_test(on_disk, removing_a_model_that_lives_on_disk_leaves_nothing_there);
 	tcase_add_test(on_disk, a_list_shows_a_model_on_disk_as_it_was_in_memory);

@@ -5,7 +5,7 @@
 
 #include <inttypes.h>
 
-#include "daemon/core/catalog/ended.h"
+#include "daemon/core/catalog/eviction.h"
 #include "daemon/core/model/memory/holes.h"
 #include "daemon/core/model/memory/segments.h"
 #include "daemon/core/model/model.h"
@@ -25,7 +25,7 @@ static int part_order(struct service *service, struct model *model, struct memor
 	memory->hole_offset += bytes;
 	memory->hole_bytes -= bytes;
 	code = service->stopping ? reason_set(reason, STATUS_ESHUTDOWN, "the daemon is shutting down")
-	                          : ended_make_room(service, model, NULL, NULL, reason);
+	                          : eviction_make_room(service, model, reason);
 	if (!code)
 		code = service_order(service, order);
 	if (!code)
@@ -105,7 +105,7 @@ void growth_sweep(const struct service *service, const struct instant *now, stru
 
 	versions_keep_former(&model->versions, model_former_slot(model));
 	slot = versions_spare(&model->versions);
-	if (!service->settings.grows || !model->serving || versions_whole_count(&model->versions) <= HOLES_SLOT_COUNT || slot < 0) {
+	if (!service->settings.grows || !model_is_available(model) || versions_whole_count(&model->versions) <= HOLES_SLOT_COUNT || slot < 0) {
 		model->growth.spare_due_ms = 0;
 		return;
 	}
@@ -144,7 +144,7 @@ uint32_t growth_stages_admit(struct service *service, struct model *model, uint3
 	if (!model->grows || count == 1)
 		return count;
 	at->growth.more_bytes = (count - 1) * layout_page_round(at->stages.pieces->stage_bytes);
-	code = ended_make_room(service, model, NULL, NULL, &reason);
+	code = eviction_make_room(service, model, &reason);
 	if (code)
 		stage_refused(service, model, rank, at->growth.more_bytes, code, &reason);
 	return code ? 1 : count;

@@ -229,7 +229,7 @@ int saved_state_write(struct model *model)
 
 void saved_state_note(struct model *model)
 {
-	if (model->segments.head && !model->recovers && saved_state_write(model) != 0)
+	if (model->segments.head && model->state != MODEL_LOADING && saved_state_write(model) != 0)
 		model->saved_state.is_stale = true;
 }
 

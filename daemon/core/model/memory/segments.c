@@ -184,8 +184,8 @@ void segments_adopt(struct model *model, struct segment_order *order)
 	FAILPOINT("head-made");
 	segments_adopt_slots(model, &order->memory[1]);
 	saved_state_note(model);
-	if (!model->recovers)
-		model_serve(model);
+	if (model->state != MODEL_LOADING)
+		model_set_state(model, model->state == MODEL_ADAPTING ? MODEL_INHERITING : MODEL_SERVING);
 }
 
 void segments_adopt_stage(struct model *model, const struct segment_order *order)

@@ -162,7 +162,7 @@ void update_begin(struct model *model, const struct settings *settings, const st
 
 	*ret_begun = false;
 	model->update.room_due_ms = 0;
-	if (!model->serving || model->removed || model->predecessor || model->update.applying || model->update.is_left ||
+	if (!model_is_available(model) || model->update.applying || model->update.is_left ||
 	    model->rollback.holds || on_disk_writes_old(model) || !model->update.plan)
 		return;
 	if (!update_select(model, next, counters) || update_slot_take(model, settings, now, counters, &slot) != 0)

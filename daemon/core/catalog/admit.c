@@ -1,7 +1,10 @@
 /*
- * How a model comes into the service: room is made for it, and it takes the place of another one of its name.
+ * How a model comes into the service: room is made for it, its memory is ordered, and it replaces its namesake.
  */
-#include "daemon/core/catalog/ended.h"
+#include <errno.h>
+#include <stdlib.h>
+
+#include "daemon/core/catalog/eviction.h"
 #include "daemon/core/model/memory/segments.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/service/service_state.h"
@@ -19,14 +22,14 @@ int service_admit(struct service *service, struct model *model, struct model *ot
 {
 	struct model *replaced = inherits ? NULL : other;
 	struct segment_order order;
-	int code = ended_make_room(service, model, other, replaced, reason);
+	int code = eviction_admit(service, model, other, !inherits, reason);
 
 	if (code)
 		return code;
 	service_number(service, model);
 	segments_order(model, &order);
 	/* A daemon of the trainer's own user shares its container's memory: the trainer's first step must fit as well. */
-	if (!inherits && !model->recovers && model->facts.owner.uid == service->facts.uid)
+	if (!inherits && model->state != MODEL_LOADING && model->facts.owner.uid == service->facts.uid)
 		order.first_step_bytes = first_step_bytes(model, replaced);
 	code = service_order(service, &order);
 	if (code)
@@ -48,4 +51,33 @@ int service_admit(struct service *service, struct model *model, struct model *ot
 	}
 	service_include(service, model, inherits ? other : NULL);
 	return 0;
+}
+
+int service_order(struct service *service, const struct segment_order *order)
+{
+	struct segment_order *copy = malloc(sizeof *copy);
+
+	if (!copy)
+		return -ENOMEM;
+	*copy = *order;
+	service_order_take(service, copy);
+	return 0;
+}
+
+void service_order_take(struct service *service, struct segment_order *order)
+{
+	for (uint32_t i = 0; !order->fills && i < order->count; i++) {
+		enum segment_kind kind = order->epoch != 0 ? SEGMENT_STAGE
+		                         : order->for_profile_change || order->for_rollback || i > 0 ? SEGMENT_SLOT
+		                                                                     : SEGMENT_HEAD;
+
+		order->memory[i].segment = segment_identity(service->host.random(service->host.context), kind);
+	}
+	if (!service->room_comes) {
+		service->host.memory_make(service->host.context, order);
+		return;
+	}
+	service->room_comes = false;
+	order->next = service->orders_late;
+	service->orders_late = order;
 }

@@ -1,0 +1,240 @@
+/*
+ * Adds up what the models use, and compares it with the limits. See limits.h.
+ */
+#include "daemon/core/catalog/limits.h"
+
+#include <inttypes.h>
+#include <stdlib.h>
+
+#include "daemon/core/model/model.h"
+#include "daemon/core/model/owner.h"
+#include "daemon/core/service/service_state.h"
+
+uint64_t service_memory_bytes(const struct service *service)
+{
+	uint64_t bytes = 0;
+
+	for (const struct model *model = service->models; model; model = model->next)
+		bytes += model_bytes_held(model);
+	return bytes;
+}
+
+/* Counts the stages of every rank, attached or not, so that no rank of a model that is there is refused its stages. */
+static uint64_t model_segment_count(const struct model *model)
+{
+	return 1 + model->slot_count + model->world +
+	       (model->profile_change.slot_bytes_sum > 0 ? model->slot_count : 0) +
+	       (model->old_average.memory.base != NULL) + (model->rollback.memory.bytes > 0);
+}
+
+/* One model's part of the usage. A removed model's segments count until it is destroyed, because their descriptors are open. */
+static struct usage usage_of(const struct model *model, const struct model *applicant)
+{
+	struct usage usage = {
+		.model_count = model_is_listed(model),
+		.memory_bytes = model_bytes_held(model),
+		.segment_count = model_segment_count(model),
+	};
+
+	if (owner_equal(&model->facts.owner, &applicant->facts.owner))
+		usage.owner_model_count = usage.model_count;
+	if (owner_equal(owner_of_memory(model), owner_of_memory(applicant)))
+		usage.owner_memory_bytes = usage.memory_bytes;
+	return usage;
+}
+
+struct usage limits_usage(const struct service *service, const struct model *applicant, const struct model *namesake, bool replaces)
+{
+	struct usage sum = { 0 };
+
+	for (const struct model *model = service->models; model; model = model->next) {
+		struct usage part;
+
+		if (model == applicant)
+			continue;
+		part = usage_of(model, applicant);
+		sum.segment_count += part.segment_count;
+		if (model != namesake) {
+			sum.model_count += part.model_count;
+			sum.owner_model_count += part.owner_model_count;
+		}
+		if (model != namesake || !replaces) {
+			sum.memory_bytes += part.memory_bytes;
+			sum.owner_memory_bytes += part.owner_memory_bytes;
+		}
+	}
+	return sum;
+}
+
+struct usage limits_without(struct usage usage, const struct model *applicant, const struct model *victim)
+{
+	const struct usage part = usage_of(victim, applicant);
+
+	usage.model_count -= part.model_count;
+	usage.memory_bytes -= part.memory_bytes;
+	usage.segment_count -= part.segment_count;
+	usage.owner_model_count -= part.owner_model_count;
+	usage.owner_memory_bytes -= part.owner_memory_bytes;
+	return usage;
+}
+
+/* ---- checks ------------------------------------------------------------------------------------------------------ */
+
+static bool fits(uint64_t needed, uint64_t used, uint64_t most)
+{
+	return needed <= most && used <= most - needed;
+}
+
+static int models_check(const struct service *service, uint64_t count, struct reason *reason)
+{
+	const uint64_t most = service->settings.model_count_max;
+
+	if (count < most)
+		return 0;
+	return reason_set(reason, STATUS_ELIMIT,
+	                  "%" PRIu64 " models are the limit of %" PRIu64
+	                  " (models-max): remove one with 'emactl remove MODEL', or raise models-max", count, most);
+}
+
+static int owner_models_check(const struct service *service, const struct model *model, uint64_t count, struct reason *reason)
+{
+	const uint64_t most = service->settings.owner_model_count_max;
+	char owner[OWNER_TEXT_BYTES];
+
+	if (most == 0 || count < most)
+		return 0;
+	owner_text(&model->facts.owner, owner);
+	return reason_set(reason, STATUS_ELIMIT,
+	                  "%" PRIu64 " models of %s are the limit of %" PRIu64 " (models-max-per-user): remove one of them with "
+	                  "'emactl remove MODEL', or have models-max-per-user raised",
+	                  count, owner, most);
+}
+
+static int memory_check(const struct service *service, const struct model *model, uint64_t used, struct reason *reason)
+{
+	const uint64_t most = service->settings.memory_bytes_max, needed = model_bytes(model);
+
+	if (fits(needed, used, most))
+		return 0;
+	return reason_set(reason, STATUS_EMEMORY,
+	                  "model '%s' needs %" PRIu64 " bytes (its weights have %" PRIu64 "%s), but %" PRIu64 " of %" PRIu64
+	                  " (memory-max) are left: remove a model with 'emactl remove MODEL', or raise memory-max",
+	                  model->name, needed, model->payload_bytes,
+	                  model->profile_change.geometry ? ", and the old slots stay meanwhile" : "",
+	                  most > used ? most - used : 0, most);
+}
+
+static int owner_memory_check(const struct service *service, const struct model *model, uint64_t used, struct reason *reason)
+{
+	const uint64_t most = service->settings.owner_memory_bytes_max, needed = model_bytes(model);
+	char owner[OWNER_TEXT_BYTES];
+
+	if (most == 0 || fits(needed, used, most))
+		return 0;
+	owner_text(owner_of_memory(model), owner);
+	return reason_set(reason, STATUS_EMEMORY,
+	                  "model '%s' needs %" PRIu64 " bytes, but %" PRIu64 " of %" PRIu64
+	                  " (memory-max-per-user) are left to %s: remove one of that user's models with 'emactl remove "
+	                  "MODEL', or have memory-max-per-user raised",
+	                  model->name, needed, most > used ? most - used : 0, most, owner);
+}
+
+static int segments_check(const struct service *service, const struct model *model, uint64_t used, struct reason *reason)
+{
+	const uint64_t most = service->settings.segment_count_max, needed = model_segment_count(model);
+
+	if (fits(needed, used, most))
+		return 0;
+	if (service->settings.open_file_count_max > 0)
+		return reason_set(reason, STATUS_ELIMIT,
+		                  "model '%s' needs %" PRIu64 " segments, and %" PRIu64 " of %" PRIu64 " are left, because the "
+		                  "daemon may open %" PRIu64 " files: raise LimitNOFILE= of its unit (docker run --ulimit "
+		                  "nofile=N; in a shell ulimit -Hn), and start it again",
+		                  model->name, needed, most > used ? most - used : 0, most,
+		                  service->settings.open_file_count_max);
+	return reason_set(reason, STATUS_ELIMIT,
+	                  "model '%s' needs %" PRIu64 " segments (one, %" PRIu32 " slots, %" PRIu32 " ranks%s), but %" PRIu64
+	                  " of %" PRIu64 " (segments-max) are left: remove a model with 'emactl remove MODEL', or raise "
+	                  "segments-max",
+	                  model->name, needed, model->slot_count, model->world,
+	                  model->profile_change.geometry ? ", and its old slots meanwhile" : "", most > used ? most - used : 0, most);
+}
+
+int limits_check(const struct service *service, const struct model *applicant, const struct usage *usage, struct reason *reason)
+{
+	/* A model that grows adds nothing to the number of models. */
+	const bool is_new = applicant->state == MODEL_ALLOCATING || applicant->state == MODEL_LOADING;
+	/* A stored model stays readable when the limits per user are lowered. */
+	const bool has_quota = applicant->state != MODEL_LOADING;
+	int code = is_new ? models_check(service, usage->model_count, reason) : 0;
+
+	if (!code && is_new && has_quota)
+		code = owner_models_check(service, applicant, usage->owner_model_count, reason);
+	if (!code)
+		code = memory_check(service, applicant, usage->memory_bytes, reason);
+	if (!code)
+		code = segments_check(service, applicant, usage->segment_count, reason);
+	if (!code && has_quota)
+		code = owner_memory_check(service, applicant, usage->owner_memory_bytes, reason);
+	return code;
+}
+
+int limits_check_growth(const struct service *service, const struct model *model, struct reason *reason)
+{
+	const struct usage usage = limits_usage(service, model, NULL, false);
+
+	return limits_check(service, model, &usage, reason);
+}
+
+/* ---- warnings ---------------------------------------------------------------------------------------------------- */
+
+static void owners_warn(const struct service *service)
+{
+	uint64_t bytes_max = service->settings.owner_memory_bytes_max;
+	uint64_t count_max = service->settings.owner_model_count_max;
+	char owner[OWNER_TEXT_BYTES];
+	struct owner_sum *sums;
+	uint32_t count;
+
+	if (bytes_max == 0 && count_max == 0)
+		return;
+	sums = owner_sums(service, &count);
+	for (uint32_t i = 0; i < count; i++) {
+		const struct owner_sum *sum = &sums[i];
+
+		owner_text(&sum->owner, owner);
+		if (bytes_max > 0 && sum->memory_bytes > bytes_max)
+			service_event(service, EVENT_WARNING, NULL, 0, "memory-max-per-user is %" PRIu64 " bytes now, and the "
+			              "models of %s use %" PRIu64 ": they stay, and new ones are refused until 'emactl remove' "
+			              "has made room", bytes_max, owner, sum->memory_bytes);
+		if (count_max > 0 && sum->model_count > count_max)
+			service_event(service, EVENT_WARNING, NULL, 0, "models-max-per-user is %" PRIu64 " now, and there are %"
+			              PRIu64 " of %s: they stay, and new ones are refused until 'emactl remove' has made room",
+			              count_max, sum->model_count, owner);
+	}
+	free(sums);
+}
+
+void limits_warn(const struct service *service)
+{
+	const struct settings *settings = &service->settings;
+	uint64_t used = service_memory_bytes(service), count = 0, segments = 0;
+
+	for (const struct model *model = service->models; model; model = model->next) {
+		count += model_is_listed(model);
+		segments += model_segment_count(model);
+	}
+	if (used > settings->memory_bytes_max)
+		service_event(service, EVENT_WARNING, NULL, 0, "memory-max is %" PRIu64 " bytes now, and the models use %" PRIu64
+		              ": they stay, and new ones are refused until 'emactl remove' has made room",
+		              settings->memory_bytes_max, used);
+	if (count > settings->model_count_max)
+		service_event(service, EVENT_WARNING, NULL, 0, "models-max is %" PRIu64 " now, and there are %" PRIu64
+		              " models: they stay, and new ones are refused until 'emactl remove' has made room",
+		              settings->model_count_max, count);
+	if (segments > settings->segment_count_max)
+		service_event(service, EVENT_WARNING, NULL, 0, "segments-max is %" PRIu64 " now, and the models take %" PRIu64
+		              ": they stay, and new ones are refused until 'emactl remove' has made room",
+		              settings->segment_count_max, segments);
+	owners_warn(service);
+}

@@ -1,0 +1,40 @@
+/*
+ * The limits on models in memory: models-max, memory-max, segments-max, and the two limits per user.
+ *
+ * Nothing here changes a model. To find out whether a model would fit once others are gone, subtract them from the usage.
+ *
+ * Loop thread only.
+ */
+#pragma once
+
+#include <stdbool.h>
+#include <stdint.h>
+
+#include "proto/wire/status.h"
+
+struct model;
+struct service;
+
+/* What all other models use of the limits that apply to one model, the applicant. */
+struct usage {
+	uint64_t model_count, memory_bytes, segment_count;
+	uint64_t owner_model_count, owner_memory_bytes; /* of the applicant's owner */
+};
+
+/*
+ * Adds up all models but the applicant. namesake: the model that has the applicant's name, or NULL; it does not count as another
+ * model. If the applicant replaces it, its memory does not count either.
+ */
+struct usage limits_usage(const struct service *service, const struct model *applicant, const struct model *namesake, bool replaces);
+
+/* The usage as it would be without a model that is part of it. */
+struct usage limits_without(struct usage usage, const struct model *applicant, const struct model *victim);
+
+/* Whether the applicant fits beside that usage. STATUS_ELIMIT, STATUS_EMEMORY. */
+int limits_check(const struct service *service, const struct model *applicant, const struct usage *usage, struct reason *reason);
+
+/* Whether a model that has asked for more memory still fits, with no other model evicted. STATUS_ELIMIT, STATUS_EMEMORY. */
+int limits_check_growth(const struct service *service, const struct model *model, struct reason *reason);
+
+/* Logs each limit that is exceeded, as it can be after a restart or a reload. The models stay. */
+void limits_warn(const struct service *service);

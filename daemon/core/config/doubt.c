@@ -15,7 +15,19 @@
 
 enum {
 	BYTES_DOUBTFUL = 65536, /* a smaller size or rate was meant in mebibytes */
+	MINUTE_MS = 60000,
 	HOUR_MS = 3600000,
+	GIBIBYTE = 1 << 30,
+};
+
+/* Settings that delete data, and what they delete. For these a missing unit or a tiny value is never accepted in silence. */
+static const struct retention {
+	const char *name, *deletes;
+} RETENTIONS[] = {
+	{ "unnamed-age", "unnamed and archived runs" },
+	{ "unnamed-max", "unnamed and archived runs" },
+	{ "ended-age", "finished runs" },
+	{ "ended-max", "finished runs" },
 };
 
 /* "@USER@", which a template has left. */
@@ -86,6 +98,83 @@ static bool point_is_doubtful(const struct config_key *key, const char *text, st
 	return true;
 }
 
+static bool lacks_unit(const char *text)
+{
+	return text[strspn(text, "0123456789.eE+- ")] == '\0';
+}
+
+/* Whether a time has the unit "m" or "M", which systemd.time(7) and many people use for months. */
+static bool has_unit_m(const char *text)
+{
+	for (const char *at = strpbrk(text, "mM"); at; at = strpbrk(at + 1, "mM"))
+		if (!isalpha((unsigned char)at[1]))
+			return true;
+	return false;
+}
+
+static const struct retention *retention_of(const struct config_key *key)
+{
+	for (size_t i = 0; i < sizeof RETENTIONS / sizeof RETENTIONS[0]; i++)
+		if (strcmp(RETENTIONS[i].name, key->name) == 0)
+			return &RETENTIONS[i];
+	return NULL;
+}
+
+static bool retention_is_doubtful(const struct config_key *key, const char *text, uint64_t value, struct reason *ret_why)
+{
+	const struct retention *retention = retention_of(key);
+	const bool is_age = key->kind == CONFIG_DURATION_MS;
+	const char *mistake;
+	char limit[40];
+
+	if (!retention || value == 0)
+		return false;
+	if (lacks_unit(text))
+		mistake = is_age ? "has no unit and is read as seconds" : "has no unit and is read as bytes";
+	else if (is_age && has_unit_m(text))
+		mistake = "is read as minutes, not months";
+	else if (value < (is_age ? HOUR_MS : GIBIBYTE))
+		mistake = is_age ? "is less than an hour" : "is less than 1G";
+	else
+		return false;
+	config_format_number(key, value, limit, sizeof limit);
+	reason_set(ret_why, 0, "%s=%.40s %s: %s are deleted %s %s%s. Write %s, or 0 for no limit", key->name, text, mistake, retention->deletes,
+	           is_age ? "after" : "once they exceed", limit, isdigit((unsigned char)limit[strlen(limit) - 1]) ? " bytes" : "",
+	           is_age ? "an age such as 180d" : "a size such as 500G");
+	return true;
+}
+
+/* "checkpoint-interval=10" beside a default of 10min. */
+static bool minutes_are_doubtful(const struct config_key *key, const char *text, uint64_t ms, struct reason *ret_why)
+{
+	uint64_t usual_ms = 0;
+
+	(void)quantity_parse(QUANTITY_TIME_MS, key->fallback, &usual_ms);
+	if (usual_ms < MINUTE_MS || ms == 0 || ms >= MINUTE_MS || !lacks_unit(text))
+		return false;
+	reason_set(ret_why, 0, "%s=%.40s has no unit and is read as seconds: write %.40smin or %.40ss", key->name, text, text, text);
+	return true;
+}
+
+/* In a unit, TimeoutStopSec=0 means no timeout. */
+static bool no_wait_is_doubtful(const struct config_key *key, uint64_t ms, struct reason *ret_why)
+{
+	if (ms > 0 || strcmp(key->name, "stop-timeout") != 0)
+		return false;
+	reason_set(ret_why, 0, "%s=0 does not turn the timeout off: snapshots that are still queued at shutdown are not applied. "
+	           "Write 1d to wait for them", key->name);
+	return true;
+}
+
+/* /proc/meminfo counts in KiB, Slurm in MiB. A memory limit that is too low rejects models and evicts unnamed ones. */
+static bool memory_is_doubtful(const struct config_key *key, const char *text, uint64_t bytes, struct reason *ret_why)
+{
+	if (bytes == 0 || bytes >= GIBIBYTE || !lacks_unit(text))
+		return false;
+	reason_set(ret_why, 0, "%s=%.40s is in bytes: write a size such as 64G, or a percentage such as 50%%", key->name, text);
+	return true;
+}
+
 /* Programs that count in milliseconds write 30000, far more than is usual here. But 36000 are ten hours. */
 static bool seconds_are_doubtful(const struct config_key *key, const char *text, uint64_t ms, struct reason *ret_why)
 {
@@ -152,21 +241,25 @@ static bool guards_are_doubtful(const struct config_key *key, const char *text, 
 bool config_is_doubtful(const struct config_key *key, const char *text, const void *values, struct reason *ret_why)
 {
 	const void *place = (const char *)values + key->offset;
+	const uint64_t *number = place;
 
 	switch (key->kind) {
 	case CONFIG_PATH:
 	case CONFIG_FILE:
 		return path_is_doubtful(key, place, ret_why);
 	case CONFIG_MODE:
-		return mode_is_doubtful(key, *(const uint64_t *)place, ret_why);
+		return mode_is_doubtful(key, *number, ret_why);
 	case CONFIG_BYTES:
-	case CONFIG_PART:
-		return point_is_doubtful(key, text, ret_why) || bytes_are_doubtful(key, *(const uint64_t *)place, ret_why) ||
-		       bits_are_doubtful(key, text, *(const uint64_t *)place, ret_why);
+		return point_is_doubtful(key, text, ret_why) || retention_is_doubtful(key, text, *number, ret_why) ||
+		       bytes_are_doubtful(key, *number, ret_why) || bits_are_doubtful(key, text, *number, ret_why);
 	case CONFIG_MEMORY:
-		return point_is_doubtful(key, text, ret_why);
+	case CONFIG_PART:
+		return point_is_doubtful(key, text, ret_why) || memory_is_doubtful(key, text, *number, ret_why) ||
+		       bytes_are_doubtful(key, *number, ret_why);
 	case CONFIG_DURATION_MS:
-		return point_is_doubtful(key, text, ret_why) || seconds_are_doubtful(key, text, *(const uint64_t *)place, ret_why);
+		return point_is_doubtful(key, text, ret_why) || retention_is_doubtful(key, text, *number, ret_why) ||
+		       seconds_are_doubtful(key, text, *number, ret_why) || minutes_are_doubtful(key, text, *number, ret_why) ||
+		       no_wait_is_doubtful(key, *number, ret_why);
 	case CONFIG_PROFILES:
 		return profiles_are_doubtful(key, text, ret_why);
 	case CONFIG_GUARDS:

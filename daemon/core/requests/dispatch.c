@@ -3,6 +3,8 @@
  */
 #include "daemon/core/requests/dispatch.h"
 
+#include <inttypes.h>
+
 #include "daemon/core/requests/rights.h"
 
 static int (*const handlers[OPERATION_COUNT])(struct call *) = {
@@ -25,6 +27,31 @@ static int shutdown_check(struct call *call)
 	return reason_set(&call->reason, STATUS_ESHUTDOWN, "the daemon is shutting down");
 }
 
+/*
+ * Rejects steps and counts that would be stored and are too large for the signed integers of JSON reports and manifests. Requests that
+ * only look a step up may name any.
+ */
+static int range_check(struct call *call)
+{
+	const struct request *request = call->request;
+	const bool stores_step = request->operation == OP_PUSH || request->operation == OP_SCORE || request->operation == OP_ENGINE;
+	const struct {
+		const char *name;
+		uint64_t value;
+	} fields[] = {
+		{ "step", stores_step ? request->step : 0 },
+		{ "start_step", request->start_step },
+		{ "stride", request->stride },
+		{ "updates", request->updates },
+	};
+
+	for (size_t i = 0; i < sizeof fields / sizeof fields[0]; i++)
+		if (fields[i].value > INT64_MAX)
+			return reason_set(&call->reason, STATUS_EARGUMENT, "%s=%" PRIu64 " is out of range: the maximum is 2^63 - 1. Was it a "
+			                  "negative number?", fields[i].name, fields[i].value);
+	return 0;
+}
+
 /* Checks what needs no body: whether the peer may ask this, here and now. */
 static int request_check(struct call *call)
 {
@@ -35,6 +62,8 @@ static int request_check(struct call *call)
 		code = reason_set(&call->reason, STATUS_EARGUMENT,
 		                  "'%s' is answered on the attach socket only, because its reply carries a file "
 		                  "descriptor: connect to attach.sock beside this socket", operation->name);
+	if (!code)
+		code = range_check(call);
 	return code ? code : shutdown_check(call);
 }
 

@@ -320,7 +320,7 @@ START_TEST(the_largest_attributes_fit_into_the_image)
 	strcat(text, "\"}");
 	trainer.attributes = text;
 	fake_trainer_join(&trainer);
-	push(&trainer, UINT64_MAX - 1, 1, "started");
+	push(&trainer, INT64_MAX - 1, 1, "started");
 }
 END_TEST
 

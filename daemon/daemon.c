@@ -150,6 +150,17 @@ static int start(struct daemon *daemon, struct reason *reason)
 	return daemon->error;
 }
 
+/* -EIO if a final checkpoint failed, timed out or was interrupted, so that the exit status tells scripts and systemd. */
+static int unsaved_check(const struct daemon *daemon, struct reason *reason)
+{
+	const uint32_t count = service_unsaved_count(daemon->service);
+
+	if (count == 0)
+		return 0;
+	return reason_set(reason, -EIO, "stopped without a final checkpoint of %" PRIu32 " model%s: '%s' lacks the latest updates; "
+	                  "the log says why", count, count == 1 ? "" : "s", daemon->state_dir);
+}
+
 static void on_walk(uv_handle_t *handle, void *context)
 {
 	(void)context;
@@ -201,6 +212,8 @@ int daemon_run(const struct options *options, struct config *config, struct reas
 		signals_unblock();
 		(void)uv_run(&daemon.loop, UV_RUN_DEFAULT);
 		signals_block();
+		if (!daemon.error)
+			daemon.error = unsaved_check(&daemon, reason);
 		code = daemon.error;
 		service_tell_lost(daemon.service);
 		signals_limit_end(&daemon);

@@ -83,6 +83,7 @@ struct daemon {
 
 /*
  * Runs until SIGTERM or SIGINT; at SIGHUP the daemon reads the configuration again by the options. Takes the config. 0 for a
- * clean end; -EEXIST if another daemon has the runtime directory, or another code, with a sentence, if this one could not start.
+ * clean end; -EIO if a final checkpoint is missing; -EEXIST if another daemon has the runtime directory, or another code if this one
+ * could not start. Each comes with a reason.
  */
 int daemon_run(const struct options *options, struct config *config, struct reason *reason);

@@ -3,6 +3,7 @@
  */
 #include "daemon/deadline.h"
 
+#include <errno.h>
 #include <signal.h>
 #include <stdlib.h>
 #include <sysexits.h>
@@ -19,6 +20,15 @@ static void on_end_overdue(int number)
 {
 	(void)number;
 	_exit(EXIT_SUCCESS);
+}
+
+static void on_unsaved_overdue(int number)
+{
+	static const char text[] = "emad: stopped without a final checkpoint of every model\n";
+
+	(void)number;
+	(void)!write(STDERR_FILENO, text, sizeof text - 1);
+	_exit(EX_IOERR);
 }
 
 /* Ends the process when the end of a failed start takes too long. */
@@ -55,9 +65,9 @@ void deadline_sockets(bool begins)
 	alarm_set(begins ? START_SECONDS_MAX : 0);
 }
 
-void deadline_end(bool failed, bool hurried)
+void deadline_end(int error, bool hurried)
 {
-	struct sigaction overdue = { .sa_handler = failed ? on_failure_overdue : on_end_overdue };
+	struct sigaction overdue = { .sa_handler = !error ? on_end_overdue : error == -EIO ? on_unsaved_overdue : on_failure_overdue };
 	struct sigaction hurry = { .sa_handler = on_end_hurried };
 
 	(void)sigaction(SIGALRM, &overdue, NULL);

@@ -7,8 +7,8 @@
 #include <stdbool.h>
 #include <stdint.h>
 
-/* Bounds all that comes after the loop. A signal that comes meanwhile shortens the time. failed: the exit status says so. */
-void deadline_end(bool failed, bool hurried);
+/* Bounds all that comes after the loop. A signal that comes meanwhile shortens the time. error: what daemon_run will return. */
+void deadline_end(int error, bool hurried);
 
 /* Bounds the time in which a daemon that could not start closes what it has begun. */
 void deadline_failure(void);

@@ -30,27 +30,26 @@ static void help(FILE *file)
 	fputs("Usage: emad [--config FILE] [--KEY VALUE]...\n"
 	      "       emad --check-config [FILE] | --print-config [--json] | --default-config\n"
 	      "\n"
-	      "Keeps exponential moving averages of model weights in shared memory. Trainers push\n"
-	      "snapshots to it, and anybody on the host reads consistent averaged versions; see\n"
-	      "emactl(1). It runs in the foreground until SIGTERM or SIGINT; SIGHUP makes it read its\n"
-	      "settings again.\n"
+	      "Keeps exponential moving averages (EMA) of model weights in shared memory. Training jobs\n"
+	      "push weights to it, and other processes read consistent versions; see emactl(1). It runs\n"
+	      "in the foreground until SIGTERM or SIGINT. SIGHUP reloads the configuration.\n"
 	      "\n"
-	      "  -c, --config FILE       read settings from FILE (default: /etc/emad/emad.conf if there),\n"
-	      "                          then from FILE.d/*.conf in the order of their names; with '-'\n"
-	      "                          before it FILE need not be there\n"
-	      "      --check-config      list every mistake in the settings, and what may be meant\n"
-	      "                          otherwise, and end\n"
+	      "  -c, --config FILE       read settings from FILE (default: /etc/emad/emad.conf if it exists),\n"
+	      "                          then from FILE.d/*.conf in lexical order; with the prefix '-',\n"
+	      "                          FILE is optional\n"
+	      "      --check-config      list errors and suspicious values in the configuration, and exit\n"
 	      "      --print-config      print the settings in effect, and where each was set; --json\n"
-	      "      --default-config    print a settings file of all defaults, with explanations\n"
-	      "  -r, --runtime-dir DIR   directory for its sockets (default: $RUNTIME_DIRECTORY, /run/emad)\n"
-	      "  -s, --state-dir DIR     directory for checkpoints and for averages that snapshot= keeps\n"
+	      "      --default-config    print a configuration file with every setting, its default and\n"
+	      "                          its explanation\n"
+	      "  -r, --runtime-dir DIR   directory for the sockets (default: $RUNTIME_DIRECTORY, /run/emad)\n"
+	      "  -s, --state-dir DIR     directory for checkpoints and snapshot= files\n"
 	      "                          (default: $STATE_DIRECTORY, else none)\n"
-	      "      --segments-dir DIR  keep shared memory over a restart without systemd: a directory of its\n"
-	      "                          own on a tmpfs, such as /dev/shm/emad\n"
-	      "      --KEY VALUE         any of the settings below, such as --memory-max 8G; overrides\n"
+	      "      --segments-dir DIR  keep shared memory across restarts without systemd, in a dedicated\n"
+	      "                          directory on a tmpfs, such as /dev/shm/emad\n"
+	      "      --KEY VALUE         any setting of emad.conf(5), such as --memory-max 8G; overrides\n"
 	      "                          all files\n"
-	      "  -h, --help              this text\n"
-	      "  -V, --version           the version\n"
+	      "  -h, --help              print this help\n"
+	      "  -V, --version           print the version\n"
 	      "\n"
 	      "Clients find it by EMAD_SOCKET=ipc://DIR/emad.sock.\n"
 	      "\n"
@@ -58,13 +57,11 @@ static void help(FILE *file)
 	      "  emad --runtime-dir /tmp/emad &\n"
 	      "  EMAD_SOCKET=ipc:///tmp/emad/emad.sock emactl ping\n"
 	      "\n"
-	      "Settings, with their defaults:\n",
-	      file);
-	config_text_help(file);
-	fputs("\n"
-	      "Exit status: 0 after an orderly end, 64 for a wrong option, 69 when the runtime directory\n"
-	      "or the state directory is in use by another emad, 71 when the system refuses something, 77 without permission,\n"
-	      "78 for a wrong setting; of --check-config 0 or 78.\n",
+	      "All settings: 'man emad.conf' or 'emad --default-config'.\n"
+	      "\n"
+	      "Exit status: 0 clean shutdown, 64 invalid option, 69 runtime or state directory in use by\n"
+	      "another emad, 71 system error, 74 a final checkpoint was not written, 77 permission denied,\n"
+	      "78 invalid configuration (also from --check-config).\n",
 	      file);
 }
 
@@ -80,6 +77,8 @@ static int exit_status(int code)
 	case -EPERM:
 	case -EROFS:
 		return EX_NOPERM;
+	case -EIO:
+		return EX_IOERR;
 	case STATUS_EARGUMENT:
 		return EX_CONFIG;
 	default:

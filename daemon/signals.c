@@ -128,7 +128,7 @@ void signals_limit_end(struct daemon *daemon)
 	}
 	(void)uv_signal_stop(&daemon->terminate);
 	(void)uv_signal_stop(&daemon->interrupt);
-	deadline_end(daemon->error != 0, daemon->hurried);
+	deadline_end(daemon->error, daemon->hurried);
 	systemd_extend(daemon->notifier, deadline_end_ms() + 1000);
 	signals_unblock();
 }

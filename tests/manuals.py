@@ -341,7 +341,7 @@ def every_option_command_and_key_is_explained():
     keys = re.findall(r"^#([\w-]+)=", printed("emad", "--default-config"), re.M)
     assert len(keys) > 30 and not [key for key in keys if f'.It Cm "{key}"' not in text]
     text = source(PAGES["emad.8"])
-    for option in re.findall(r"^ .*?--([a-z][\w-]*)", printed("emad", "--help").split("Settings,")[0], re.M):
+    for option in re.findall(r"^ .*?--([a-z][\w-]*)", printed("emad", "--help"), re.M):
         assert f"Fl \\-{option}" in text or f"--{option}" in text or "emactl" in option, option
     text = source(PAGES["libemad.3"])
     assert len(functions()) > 30 and not [name for name in functions() if f".Fn {name}" not in text]

@@ -284,7 +284,7 @@ static const struct {
 	{{"--runtime-dir", "/nonexistent/emad"}, 71, "/nonexistent/emad"},
 	{{"--runtime-dir", "/dev/null"}, 71, "/dev/null"},
 	{{"--version"}, 0, "emad 0"},
-	{{"--help"}, 0, "lease-min"},
+	{{"--help"}, 0, "emad.conf(5)"},
 };
 
 START_TEST(says_which_option_is_wrong)

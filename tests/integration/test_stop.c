@@ -21,6 +21,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/wait.h>
+#include <sysexits.h>
 #include <unistd.h>
 
 enum {
@@ -69,15 +70,15 @@ static void daemon_close(void)
 	harness_close(&harness);
 }
 
-/* Waits for the end, which must be an orderly one. */
-static void ends_with_0(void)
+/* Waits until the daemon has exited with this status. */
+static void ends_with(int exit_status)
 {
 	int status = process_wait(harness.pid, TIMEOUT_MS);
 
 	harness.pid = 0;
-	if (status != 0)
+	if (status != W_EXITCODE(exit_status, 0))
 		harness_log_print(&harness);
-	ck_assert_msg(status == 0, status == -1 ? "the daemon did not end in time" : "the daemon ended with status %#x",
+	ck_assert_msg(status == W_EXITCODE(exit_status, 0), status == -1 ? "the daemon did not end in time" : "the daemon ended with status %#x",
 	              (unsigned)status);
 }
 
@@ -152,7 +153,7 @@ START_TEST(ends_with_0_under_load_every_time_and_loses_nothing)
 		process_sleep_ms((int)seed_next(&seed, 40));
 		begun_ms = harness_now_ms();
 		kill(harness.pid, SIGTERM);
-		ends_with_0();
+		ends_with(0);
 		crew_doubt(&crew);
 		if (harness_now_ms() - begun_ms > slowest_ms)
 			slowest_ms = harness_now_ms() - begun_ms;
@@ -242,7 +243,7 @@ static void end_between_ranks(void)
 	rank_push(0, 4, "{\"of\":4}");
 	begun_ms = harness_now_ms();
 	kill(harness.pid, SIGTERM);
-	ends_with_0();
+	ends_with(0);
 	ck_assert_int_ge(harness_now_ms() - begun_ms, LINGER_MS);
 	ck_assert(log_has("step 3 of rank 0 was accepted and is in no average yet: unless its memory is kept, its trainer"));
 	ck_assert(log_has("step 4 of rank 0 was accepted and is in no average yet: unless its memory is kept, its trainer"));
@@ -414,7 +415,7 @@ START_TEST(finishes_what_was_accepted_and_refuses_what_is_new)
 		                 EMAD_ESHUTDOWN);
 		process_thread_release(hanging);
 		hanging = 0;
-		ends_with_0();
+		ends_with(0);
 		ck_assert_int_eq(process_wait(trainer, TIMEOUT_MS), 0);
 		ck_assert_uint_eq(page.all[0].applied, applied + 1);
 		ck_assert_uint_eq(page.all[0].errors, 1);
@@ -439,7 +440,7 @@ START_TEST(a_second_signal_ends_it_at_once)
 	begun_ms = harness_now_ms();
 	kill(harness.pid, SIGTERM);
 	ck_assert(process_thread_reap(hanging, TIMEOUT_MS));
-	ends_with_0();
+	ends_with(EX_IOERR); /* the hanging update has kept the final checkpoint from being written */
 	printf("a second signal ended it after %lld ms\n", harness_now_ms() - begun_ms);
 	ck_assert_int_eq(process_wait(trainer, TIMEOUT_MS), 0);
 	/* Files that this daemon has left do no harm to the next one. */
@@ -457,7 +458,7 @@ START_TEST(ends_in_time_with_a_thread_that_hangs)
 		return;
 	kill(harness.pid, SIGTERM);
 	ck_assert(process_thread_reap(hanging, TIMEOUT_MS));
-	ends_with_0();
+	ends_with(EX_IOERR);
 	ck_assert(log_has("not everything that was accepted"));
 	ck_assert_int_eq(process_wait(trainer, TIMEOUT_MS), 0);
 }

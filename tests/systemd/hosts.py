@@ -197,7 +197,8 @@ def clients_install_what_they_need(_host):
     for name in ("pyproject.toml", "setup.py"):
         shutil.copy(os.path.join(machine.ROOT, "client/python", name), f"{away.home}/tree/client/python")
     # In a process of its own, because setuptools cannot be imported after a look for pip.
-    wheels = subprocess.run([sys.executable, "-c", "import setuptools.command.bdist_wheel"], capture_output=True, check=False)
+    is_recent = "import setuptools; assert int(setuptools.__version__.split('.')[0]) >= 77"
+    wheels = subprocess.run([sys.executable, "-c", is_recent], capture_output=True, check=False)
     if not has("pip") or wheels.returncode:
         # The package then uses the libemad that `make install` has put there.
         shutil.copytree(f"{away.home}/tree/client/python/emad", f"{away.home}/site/emad")

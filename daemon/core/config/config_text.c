@@ -86,21 +86,6 @@ static void key_comment(const struct config_key *key, const char *indent, FILE *
 	paragraph(file, indent, text);
 }
 
-void config_text_help(FILE *file)
-{
-	const char *section = "";
-
-	for (int i = 0; i < config_key_count; i++) {
-		const struct config_key *key = &config_keys[i];
-
-		if (strcmp(section, key->section) != 0)
-			fprintf(file, config_is_default(key) ? "  [%s PATTERN]\n" : "  [%s]\n", key->section);
-		section = key->section;
-		fprintf(file, "    %s=%s\n", key->name, key->fallback ? key->fallback : "");
-		key_comment(key, "        ", file);
-	}
-}
-
 void config_text_default(FILE *file)
 {
 	const char *section = "";

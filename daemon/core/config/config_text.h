@@ -8,9 +8,6 @@
 
 #include "daemon/core/config/config.h"
 
-/* Every key with its default and meaning, for --help. */
-void config_text_help(FILE *file);
-
 /* The commented file of all keys and defaults, as /etc/emad/emad.conf is installed. */
 void config_text_default(FILE *file);
 

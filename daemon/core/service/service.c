@@ -252,6 +252,15 @@ void service_tell_lost(const struct service *service)
 	shutdown_tell(service);
 }
 
+uint32_t service_unsaved_count(const struct service *service)
+{
+	uint32_t count = 0;
+
+	for (const struct model *model = service->models; model; model = model->next)
+		count += checkpoint_is_behind(service, model);
+	return count;
+}
+
 bool service_checkpointing(const struct service *service)
 {
 	for (const struct model *model = service->models; model; model = model->next)

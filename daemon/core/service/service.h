@@ -120,6 +120,9 @@ bool service_idle(const struct service *service);
 /* Before the end: tells of every snapshot that was accepted and is in no average. */
 void service_tell_lost(const struct service *service);
 
+/* How many models have a newer state than their last checkpoint; 0 without a state directory. */
+uint32_t service_unsaved_count(const struct service *service);
+
 /* Whether a checkpoint is being written, or will be before the end. */
 bool service_checkpointing(const struct service *service);
 

@@ -191,6 +191,11 @@ bool checkpoint_owed(const struct service *service, const struct model *model)
 	       (service->stopping && !model->checkpoint.gives_up && is_able(service, model));
 }
 
+bool checkpoint_is_behind(const struct service *service, const struct model *model)
+{
+	return checkpoint_possible(service) && model->serving && !model->removed && !model->predecessor && has_news(service, model);
+}
+
 /* ---- orders ------------------------------------------------------------------------------------------------------ */
 
 /* The norms of a version's snapshot, one a tensor; NULL: not known, or no memory, and then the first guard is lenient. */

@@ -44,6 +44,9 @@ bool checkpoint_lacks_version(const struct model *model);
 /* Whether the daemon's end must wait for the model's checkpoint. */
 bool checkpoint_owed(const struct service *service, const struct model *model);
 
+/* Whether the state directory lacks the model's newest state. False without a state directory. */
+bool checkpoint_is_behind(const struct service *service, const struct model *model);
+
 /*
  * The model is to be removed on request: what is on disk goes aside first, so that nobody is told of a removal that a
  * crash would undo. 0 when that is done, or has failed; until then CALL_WAIT, and nothing is written for as long as the

@@ -153,6 +153,25 @@ def process(tmp_path, trouble):
     started.kill()
 
 
+@pytest.mark.parametrize("is_mended", [False, True])
+def test_the_exit_status_says_whether_the_final_checkpoint_was_written(process, trouble, is_mended):
+    process.start(trouble.path)
+    with emad.Client(process.url) as client:
+        push(client, 1, 3)
+        until(client, lambda shown: shown["step"] == 3)
+        trouble.begin()
+        push(client, 4, 5)
+        until(client, lambda shown: shown["failures"] > 0)
+    if is_mended:
+        trouble.end()
+    assert process.stop() == (0 if is_mended else os.EX_IOERR)
+    if not is_mended:
+        trouble.end()
+    process.start(trouble.path)
+    with emad.Client(process.url) as client:
+        assert served(client)[0] == (5 if is_mended else 3)
+
+
 def test_training_goes_on_while_the_disk_is_away_and_the_checkpoint_is_made_up_for(process, trouble, emactl):
     process.start(trouble.path)
     with emad.Client(process.url) as client:

@@ -355,9 +355,9 @@ static char *printed(void (*print)(FILE *file))
 	return text;
 }
 
-START_TEST(the_default_file_and_the_help_have_every_key)
+START_TEST(the_default_file_has_every_key)
 {
-	char *file = printed(config_text_default), *help = printed(config_text_help);
+	char *file = printed(config_text_default);
 
 	for (int i = 0; i < config_key_count; i++) {
 		const struct config_key *key = &config_keys[i];
@@ -365,15 +365,12 @@ START_TEST(the_default_file_and_the_help_have_every_key)
 
 		snprintf(line, sizeof line, "\n#%s=%s\n", key->name, key->fallback ? key->fallback : "");
 		ck_assert_msg(strstr(file, line) != NULL, "%s", line);
-		snprintf(line, sizeof line, "    %s=%s\n", key->name, key->fallback ? key->fallback : "");
-		ck_assert_msg(strstr(help, line) != NULL, "%s", line);
 	}
 	/* The meaning stands in front of its key, with its range. */
 	ck_assert_ptr_nonnull(strstr(file, "# Models at once. (1 to 65536)\n#models-max=4096\n"));
 	ck_assert_ptr_nonnull(strstr(file, "\n[limits]\n"));
 	ck_assert_ptr_nonnull(strstr(file, "\n#[model PATTERN]\n"));
 	free(file);
-	free(help);
 }
 END_TEST
 
@@ -442,7 +439,7 @@ int main(void)
 	tcase_add_test(tcase, a_part_is_of_the_limit_that_stands_in_the_end);
 	tcase_add_test(tcase, what_is_left_open_follows_the_host);
 	tcase_add_test(tcase, a_reload_keeps_what_only_a_start_can_change);
-	tcase_add_test(tcase, the_default_file_and_the_help_have_every_key);
+	tcase_add_test(tcase, the_default_file_has_every_key);
 	tcase_add_test(tcase, every_value_is_printed_with_where_it_was_set);
 	tcase_add_test(tcase, the_json_says_the_same);
 	return run_suite(suite_of(tcase));

@@ -441,6 +441,11 @@ static enum dtype shadow_dtype(const struct schedule *schedule, enum dtype dtype
 	return dtype;
 }
 
+static bool rule_matches(const struct profile_rule *rule, const struct tensor *tensor, const char *name)
+{
+	return (tensor->is_marked && strcmp(rule->pattern, "@marked") == 0) || pattern_matches(rule->pattern, name);
+}
+
 struct profile_choice profile_choose(const struct profile *profile, const struct tensor *tensor)
 {
 	const bool is_float = dtype_is_float(tensor->dtype);
@@ -457,7 +462,7 @@ struct profile_choice profile_choose(const struct profile *profile, const struct
 	for (uint32_t i = 0; i < profile->rule_count && choice.rule < 0; i++) {
 		const struct profile_rule *rule = &profile->rules[i];
 
-		if ((is_float || rule->entry != ENTRY_AVERAGE) && pattern_matches(rule->pattern, name)) {
+		if ((is_float || rule->entry != ENTRY_AVERAGE) && rule_matches(rule, tensor, name)) {
 			choice.entry = rule->entry;
 			choice.rule = (int32_t)i;
 		}

@@ -7,6 +7,7 @@
  * A rule is `action=pattern`: average, copy (the latest value), freeze (the value at the start), drop (not held), or
  * average@DECAY for a decay of their own. Patterns are globs over canonical names: * any characters, ? one, [a-z] one of
  * a set, [!a-z] one outside of it. The first rule that matches wins. Integers are never averaged: `average` skips them.
+ * The pattern @marked matches the tensors that the trainer has marked, however many they are and whatever their names.
  */
 #pragma once
 

@@ -34,6 +34,7 @@ static const char *const FORM_NAMES[] = {
 	[FORM_FUSED] = "fused",
 	[FORM_DIVIDE] = "divide",
 	[FORM_MUL_FUSED] = "mul-fused",
+	[FORM_SUB_FUSED] = "sub-fused",
 };
 
 static const char *const ENTRY_NAMES[] = {
@@ -69,11 +70,17 @@ enum schedule_entry schedule_entry_default(const struct schedule *schedule, bool
 	return is_buffer && !averages_buffers ? kind->float_buffer : ENTRY_AVERAGE;
 }
 
+/* Whether a decay of 0 goes through the form: s - (s-x) is not always x in floating point. */
+static bool lerps_at_zero(const struct schedule *schedule)
+{
+	return schedule->kind->zero_key > 0 && schedule->values[schedule->kind->zero_key - 1] != 0;
+}
+
 struct schedule_result schedule_at(const struct schedule *schedule, const struct schedule_call *call)
 {
 	struct schedule_result result = schedule->kind->at(schedule->values, call);
 
-	if (result.action == ACTION_LERP && result.decay == 0)
+	if (result.action == ACTION_LERP && result.decay == 0 && !lerps_at_zero(schedule))
 		result.action = ACTION_COPY;
 	return result;
 }
@@ -395,6 +402,8 @@ struct schedule_result schedule_calls_end(const struct schedule_calls *calls, co
 		return (struct schedule_result){.action = ACTION_NOOP, .decay = 1};
 	if (is_debiased(schedule) && decay > 0)
 		decay = rest > 0 ? fmin(decay * rest / ret_after->decay_rest, 1) : 0;
+	if (lerps_at_zero(schedule) && calls->copy_count == 0)
+		return (struct schedule_result){.action = ACTION_LERP, .decay = decay};
 	return (struct schedule_result){.action = decay > 0 ? ACTION_LERP : ACTION_COPY, .decay = decay};
 }
 

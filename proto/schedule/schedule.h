@@ -30,7 +30,8 @@ enum schedule_form {
 	FORM_FUSED,   /* as FORM_LERP, in one rounding; below d = 0.5 from the other end: x - d*(x-s) */
 	FORM_DIVIDE,  /* s + (x-s)/n with n = 1/(1-d): the mean of n values */
 	FORM_MUL_FUSED, /* s*d, rounded, then + (1-d)*x in one rounding */
-	FORM_LAST = FORM_MUL_FUSED,
+	FORM_SUB_FUSED, /* s-x, rounded, then s - (1-d)*(s-x) in one rounding */
+	FORM_LAST = FORM_SUB_FUSED,
 };
 
 /* What becomes of an entry of the state. */
@@ -119,6 +120,7 @@ struct schedule_kind {
 	uint8_t every_key;   /* 1 + the index of the key that says `one of how many calls acts`; 0: no call is left out by its number */
 	uint8_t every_first; /* the number of the first call that acts; 0: that many */
 	uint8_t done_key;    /* 1 + the index of the key that says how many updates were done before the start; 0: none */
+	uint8_t zero_key;    /* 1 + the index of the flag with which a decay of 0 stays a LERP; 0: it is always a COPY */
 	uint8_t part_key;    /* 1 + the index of the key whose value is a schedule_part - 1; 0: its averages stand alone */
 	double (*bias_at)(const double *values, uint64_t step); /* with a part_key */
 	uint32_t key_count;
@@ -173,6 +175,7 @@ int schedule_format(const struct schedule *schedule, char *text, size_t text_cap
 /*
  * The action at a call. Total: any parsed schedule, any n >= 1, any steps; decay is always in [0, 1].
  * A LERP whose decay comes out as exactly 0 is answered as COPY: the same value without the rounding of the form.
+ * The exception is a schedule whose zero_key is set.
  */
 struct schedule_result schedule_at(const struct schedule *schedule, const struct schedule_call *call);
 

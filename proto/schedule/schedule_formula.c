@@ -3,8 +3,8 @@
  *
  * Each formula is written for accuracy in double: 1 - (1+x)^-p as -expm1(-p*log1p(x)) and (1-x)^p as exp(p*log1p(-x)), which
  * keeps the decay within 1e-15 of the formula at any call number, and keeps small decays good to the last digits too. The
- * exceptions are yolo, half-life and bema, which perform their library's operations in its order: there the promise is equality
- * to the bit with the loop in PyTorch, and a decay that is better by half a unit would break it.
+ * exceptions are yolo, half-life, bema and schedules with exact=1, which perform their library's operations in its order: there the
+ * promise is equality to the bit with the loop in PyTorch, and a decay that is better by half a unit would break it.
  *
  * Call numbers are kept as integers wherever a remainder is taken, and turned into doubles only inside a formula:
  * beyond 2^53 all of them have reached their limit.
@@ -134,9 +134,11 @@ struct schedule_result diffusers_at(const double *values, const struct schedule_
 	double decay;
 
 	if (s <= 0)
-		return copy();
+		return lerp(0.0);
 	if (values[WARMUP_WARMUP] == 0)
 		decay = (1.0 + s) / (10.0 + s);
+	else if (values[DIFFUSERS_EXACT] != 0)
+		decay = 1.0 - pow(1.0 + s / values[WARMUP_GAMMA], -values[WARMUP_POWER]);
 	else
 		decay = inverse_power(s, values[WARMUP_GAMMA], values[WARMUP_POWER]);
 	return lerp(fmax(fmin(decay, values[WARMUP_DECAY]), values[WARMUP_MIN_DECAY]));
@@ -150,6 +152,26 @@ struct schedule_result k_diffusion_at(const double *values, const struct schedul
 	return lerp(fmin(values[KD_MAX], fmax(values[KD_MIN], decay)));
 }
 
+/* base^-power as torch.pow computes it for one float32 on the CPU, where some exponents have formulas of their own. */
+static float torch_inverse_pow(float base, double power)
+{
+	if (power == 0.5)
+		return 1.0F / sqrtf(base);
+	if (power == 1)
+		return 1.0F / base;
+	if (power == 2)
+		return 1.0F / (base * base);
+	return (float)pow(base, -power);
+}
+
+/* ema_pytorch keeps its step in a tensor, so PyTorch computes its decay in float32. */
+static double ema_pytorch_decay_f32(const double *values, double epoch)
+{
+	const float base = 1.0F + (float)epoch / (float)values[EP_GAMMA];
+
+	return fminf((float)values[EP_DECAY], fmaxf((float)values[EP_MIN], 1.0F - torch_inverse_pow(base, values[EP_POWER])));
+}
+
 struct schedule_result ema_pytorch_at(const double *values, const struct schedule_call *call)
 {
 	uint64_t step = call->n - 1;
@@ -159,6 +181,8 @@ struct schedule_result ema_pytorch_at(const double *values, const struct schedul
 		return noop();
 	if (epoch <= 0 || step == 0)
 		return copy();
+	if (values[EP_EXACT] != 0)
+		return lerp(ema_pytorch_decay_f32(values, epoch));
 	return lerp(fmin(values[EP_DECAY],
 	                 fmax(values[EP_MIN], inverse_power(epoch, values[EP_GAMMA], values[EP_POWER]))));
 }

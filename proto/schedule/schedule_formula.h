@@ -25,13 +25,13 @@ enum { TORCH_EMA_DECAY, TORCH_EMA_USE_NUM_UPDATES };
 
 struct schedule_result timm_at(const double *values, const struct schedule_call *call);
 struct schedule_result diffusers_at(const double *values, const struct schedule_call *call);
-enum { WARMUP_DECAY, WARMUP_MIN_DECAY, WARMUP_AFTER, WARMUP_WARMUP, WARMUP_GAMMA, WARMUP_POWER };
+enum { WARMUP_DECAY, WARMUP_MIN_DECAY, WARMUP_AFTER, WARMUP_WARMUP, WARMUP_GAMMA, WARMUP_POWER, DIFFUSERS_EXACT };
 
 struct schedule_result k_diffusion_at(const double *values, const struct schedule_call *call);
 enum { KD_GAMMA, KD_POWER, KD_MIN, KD_MAX, KD_START_AT };
 
 struct schedule_result ema_pytorch_at(const double *values, const struct schedule_call *call);
-enum { EP_DECAY, EP_AFTER, EP_EVERY, EP_GAMMA, EP_POWER, EP_MIN };
+enum { EP_DECAY, EP_AFTER, EP_EVERY, EP_GAMMA, EP_POWER, EP_MIN, EP_EXACT };
 
 struct schedule_result ema_pytorch_karras_at(const double *values, const struct schedule_call *call);
 enum { KARRAS_SIGMA, KARRAS_EVERY, KARRAS_GAMMA };

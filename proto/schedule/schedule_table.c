@@ -125,14 +125,15 @@ static const struct schedule_kind KINDS[] = {
 	.source = "diffusers, training_utils.EMAModel; holds parameters only",
 	.formula = "s = max(0, n-after-1); s = 0: COPY; v = (1+s)/(10+s), with warmup=1: 1-(1+s/gamma)^-power; "
 	           "LERP max(min(v, decay), min_decay)",
-	.form = FORM_SUB, .float_buffer = ENTRY_DROP, .integer = ENTRY_DROP, .at = diffusers_at,
+	.form = FORM_SUB, .float_buffer = ENTRY_DROP, .integer = ENTRY_DROP, .at = diffusers_at, .zero_key = 1 + DIFFUSERS_EXACT,
 	STARTS_AS_COPY, BUFFERS_FIXED, SCALES_WHERE(WARMUP_WARMUP, 1, RISES_ALONE "; with warmup=1 it can be"),
 	KEYS([WARMUP_DECAY] = NUMBER("decay", "max_value", .9999, 0, 1, DECAY, "largest decay"),
 	     [WARMUP_MIN_DECAY] = NUMBER("min_decay", "min_value", 0, 0, 1, DECAY, "smallest decay"),
 	     [WARMUP_AFTER] = WHOLE("after", "update_after_step", 0, 0, LENGTH, "calls that only copy"),
 	     [WARMUP_WARMUP] = FLAG("warmup", "use_ema_warmup", 0, "1: warm up by gamma and power"),
 	     [WARMUP_GAMMA] = NUMBER("gamma", "inv_gamma", 1, LENGTH_MIN, LENGTH_MAX, RAMP, "length of the warm-up"),
-	     [WARMUP_POWER] = NUMBER("power", NULL, 2. / 3, 0, 1000, NONE, "steepness of the warm-up")),
+	     [WARMUP_POWER] = NUMBER("power", NULL, 2. / 3, 0, 1000, NONE, "steepness of the warm-up"),
+	     [DIFFUSERS_EXACT] = FLAG("exact", NULL, 0, "1: round as diffusers does, whose COPY is a LERP 0")),
 },
 {
 	.name = "k-diffusion",
@@ -162,7 +163,8 @@ static const struct schedule_kind KINDS[] = {
 	     [EP_EVERY] = WHOLE("every", "update_every", 10, 1, NONE, "calls from one firing to the next"),
 	     [EP_GAMMA] = NUMBER("gamma", "inv_gamma", 1, LENGTH_MIN, LENGTH_MAX, RAMP, "length of the warm-up"),
 	     [EP_POWER] = NUMBER("power", NULL, 2. / 3, 0, 1000, NONE, "steepness of the warm-up"),
-	     [EP_MIN] = NUMBER("min", "min_value min_decay", 0, 0, 1, DECAY, "smallest decay")),
+	     [EP_MIN] = NUMBER("min", "min_value min_decay", 0, 0, 1, DECAY, "smallest decay"),
+	     [EP_EXACT] = FLAG("exact", NULL, 0, "1: compute the decay in float32, as ema_pytorch does")),
 },
 {
 	.name = "ema-pytorch-karras",

@@ -46,7 +46,7 @@ static const struct schedule_key COMMON_KEYS[COMMON_COUNT] = {
 		.name = "form",
 		.maximum = FORM_LAST,
 		.is_integer = true,
-		.words = "lerp mul-add sub fused divide mul-fused",
+		.words = "lerp mul-add sub fused divide mul-fused sub-fused",
 		.text = "order of the floating-point operations; each schedule has its own default",
 	},
 	[COMMON_PRECISION] = {

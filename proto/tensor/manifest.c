@@ -300,6 +300,9 @@ static int tensor_compare(const struct tensor *here, const struct tensor *model,
 		return reason_set(reason, STATUS_EMANIFEST, "tensor %u '%.*s': a %s here, a %s in the model", index,
 		                  name_bytes, name, here->is_buffer ? "buffer" : "parameter",
 		                  model->is_buffer ? "buffer" : "parameter");
+	if (here->is_marked != model->is_marked)
+		return reason_set(reason, STATUS_EMANIFEST, "tensor %u '%.*s': marked %s", index, name_bytes, name,
+		                  here->is_marked ? "here, but not in the model" : "in the model, but not here");
 	return 0;
 }
 

@@ -30,6 +30,7 @@ struct tensor {
 	char *name; /* owned; canonical */
 	enum dtype dtype;
 	bool is_buffer; /* state that is not trained (running means, counters) */
+	bool is_marked; /* by the trainer, for rules with the pattern @marked; set after manifest_add_tensor */
 	uint32_t dimension_count;
 	uint64_t extents[DIMENSION_COUNT_MAX];
 	uint64_t element_count;
@@ -93,7 +94,7 @@ int manifest_finish(struct manifest *manifest, struct reason *reason);
 /*
  * The body of a register request: a msgpack array of tensors, each an array
  *
- *     [name, dtype's number, flags (bit 0: buffer), [extents...], pieces]
+ *     [name, dtype's number, flags (bit 0: buffer, bit 1: marked), [extents...], pieces]
  *
  * where pieces is nil for one piece that is the whole tensor, else an array of [[offsets...], [extents...]].
  * The encoder allocates *ret_bytes (free with free()). The decoder finishes the manifest; STATUS_EPROTOCOL where the

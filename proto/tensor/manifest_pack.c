@@ -15,6 +15,8 @@
 enum {
 	TENSOR_ITEM_COUNT = 5,
 	FLAG_BUFFER = 1,
+	FLAG_MARKED = 2,
+	FLAGS_ALL = FLAG_BUFFER | FLAG_MARKED,
 	ITEM_BYTES_MAX = 9, /* of a number, or of the head of a text or array */
 };
 
@@ -52,7 +54,7 @@ static void tensor_pack(struct packer *packer, const struct manifest *manifest, 
 	pack_array(packer, TENSOR_ITEM_COUNT);
 	pack_text(packer, tensor->name, strlen(tensor->name));
 	pack_u64(packer, tensor->dtype);
-	pack_u64(packer, tensor->is_buffer ? FLAG_BUFFER : 0);
+	pack_u64(packer, (tensor->is_buffer ? FLAG_BUFFER : 0U) | (tensor->is_marked ? FLAG_MARKED : 0U));
 	numbers_pack(packer, tensor->extents, tensor->dimension_count);
 	if (end - first == 1 && piece_is_whole(&manifest->pieces[first], tensor)) {
 		pack_nil(packer);
@@ -169,15 +171,18 @@ static int tensor_unpack(struct manifest *manifest, const struct value *value, s
 	if (!value_u64(value_item(value, 1), &dtype) || dtype >= DTYPE_COUNT)
 		return reason_set(reason, STATUS_EPROTOCOL, "tensor %zu: its dtype is not one of 0..%d", tensor,
 		                  DTYPE_COUNT - 1);
-	if (!value_u64(value_item(value, 2), &flags) || flags > FLAG_BUFFER)
+	if (!value_u64(value_item(value, 2), &flags) || flags > FLAGS_ALL)
 		return reason_set(reason, STATUS_EPROTOCOL, "tensor %zu: its flags are not one of 0..%d", tensor,
-		                  FLAG_BUFFER);
+		                  FLAGS_ALL);
 	code = numbers_unpack(value_item(value, 3), tensor, "extents", extents, &dimension_count, reason);
 	if (code)
 		return code;
 	code = manifest_add_tensor(manifest, name.bytes, name.count, (enum dtype)dtype, flags & FLAG_BUFFER, extents,
 	                           dimension_count, reason);
-	return code ? code : pieces_unpack(manifest, value_item(value, 4), tensor, reason);
+	if (code)
+		return code;
+	manifest->tensors[manifest->tensor_count - 1].is_marked = flags & FLAG_MARKED;
+	return pieces_unpack(manifest, value_item(value, 4), tensor, reason);
 }
 
 int manifest_decode(const uint8_t *bytes, size_t count, struct manifest **ret_manifest, struct reason *reason)

@@ -43,6 +43,8 @@ static double f64_blend(enum schedule_form form, double shadow, double value, do
 		return shadow + (value - shadow) / (1.0 / take);
 	case FORM_MUL_FUSED:
 		return fma(take, value, shadow * decay);
+	case FORM_SUB_FUSED:
+		return fma(-take, shadow - value, shadow);
 	}
 	abort();
 }
@@ -64,6 +66,8 @@ static float f32_blend(enum schedule_form form, float shadow, float value, doubl
 		return shadow + (value - shadow) / (float)(1.0 / (1.0 - decay));
 	case FORM_MUL_FUSED:
 		return fmaf(take, value, shadow * keep);
+	case FORM_SUB_FUSED:
+		return fmaf(-take, shadow - value, shadow);
 	}
 	abort();
 }

@@ -206,6 +206,8 @@ float blend_f32(enum schedule_form form, double decay, float s, float x)
 		return s + (x - s) / (float)(1.0 / (1.0 - decay));
 	case FORM_MUL_FUSED:
 		return fmaf(take, x, s * keep);
+	case FORM_SUB_FUSED:
+		return fmaf(-take, s - x, s);
 	}
 	abort();
 }
@@ -227,6 +229,8 @@ double blend_f64(enum schedule_form form, double decay, double s, double x)
 		return s + (x - s) / (1.0 / (1.0 - decay));
 	case FORM_MUL_FUSED:
 		return fma(take, x, s * decay);
+	case FORM_SUB_FUSED:
+		return fma(-take, s - x, s);
 	}
 	abort();
 }

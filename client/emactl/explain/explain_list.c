@@ -41,6 +41,8 @@ const char *explain_form(enum schedule_form form)
 		return "s + (x-s)/n, n = 1/(1-d)";
 	case FORM_MUL_FUSED:
 		return "s*d + (1-d)*x, the second product not rounded";
+	case FORM_SUB_FUSED:
+		return "s - (1-d)*(s-x), the product not rounded";
 	}
 	return "-";
 }

@@ -49,7 +49,8 @@ static const char RULES[] =
 	"A pattern is compared with the whole canonical name (`model.0.conv.weight`, without what wrappers add).\n"
 	"`*` matches any characters, dots too, or none; `?` one byte, of which a character beyond ASCII has several;\n"
 	"`[a-z0]` one of these, and `[!a-z]` one that is none of these. In a shell a profile wants quotes:\n"
-	"`'ema=yolo;copy=*.running_*'`.\n\n";
+	"`'ema=yolo;copy=*.running_*'`. The pattern `@marked` matches the tensors that the trainer has marked\n"
+	"(`marked=` of `Client.trainer`, `EMAD_TENSOR_MARKED`), however many they are and whatever their names.\n\n";
 
 static const char STARTS[] =
 	"## Starts\n\n"
@@ -140,6 +141,7 @@ static void common_write(void)
 		       : form == FORM_FUSED ? "in float32 equal to the bit with `torch.lerp` and `torch._foreach_lerp_` on the CPU"
 		       : form == FORM_DIVIDE ? "the mean of `n` values, as PyTorch's `AveragedModel` computes it on the CPU"
 		       : form == FORM_MUL_FUSED ? "in float32 equal to the bit with `s.mul_(d).add_(x, alpha=1-d)` on the CPU"
+		       : form == FORM_SUB_FUSED ? "in float32 equal to the bit with `s.sub_(s-x, alpha=1-d)` on the CPU"
 					    : "weights that stand still are kept to the bit");
 	putchar('\n');
 }

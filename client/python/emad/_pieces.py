@@ -47,18 +47,24 @@ def spread(tensors: Mapping[str, Any], lists: Mapping[str, list[Piece]]) -> dict
 
 
 def manifest_of(
-    tensors: Mapping[str, Any], sources: Sequence[Source], pieces: Pieces, buffers: Iterable[str], trained: Mapping[str, int]
+    tensors: Mapping[str, Any],
+    sources: Sequence[Source],
+    pieces: Pieces,
+    buffers: Iterable[str],
+    trained: Mapping[str, int],
+    marked: Iterable[str],
 ) -> tuple[Any, int]:
     """The array of struct emad_tensor, which keeps alive what it points to, and its length."""
-    marked = set(buffers)
-    for name in [*pieces, *sorted(marked)]:
+    buffers, marked = set(buffers), set(marked)
+    for name in [*pieces, *sorted(buffers | marked)]:
         if name not in tensors:
-            raise ValueError(f"'{name}' is named in pieces or buffers, but there is no tensor of that name")
+            raise ValueError(f"'{name}' is named in pieces or buffers or marked, but there is no tensor of that name")
     lists = listed(pieces)
     by_name = {source.name: source for source in sources}
     entries: list[CTensor] = []
     for name, tensor in tensors.items():
-        flags = _abi.EMAD_TENSOR_BUFFER if name in marked else trained.get(name, 0) * _abi.EMAD_TENSOR_TRAINED
+        flags = _abi.EMAD_TENSOR_BUFFER if name in buffers else trained.get(name, 0) * _abi.EMAD_TENSOR_TRAINED
+        flags |= _abi.EMAD_TENSOR_MARKED if name in marked else 0
         if name not in lists:
             entries.append(_entry(name, flags, by_name[name], pieces.get(name)))
         elif lists[name]:
@@ -74,7 +80,7 @@ def box_name(name: str, index: int) -> str:
 
 
 def _entry(name: str, flags: int, source: Source, given: Any) -> CTensor:
-    source.is_buffer = flags == _abi.EMAD_TENSOR_BUFFER
+    source.is_buffer = bool(flags & _abi.EMAD_TENSOR_BUFFER)
     piece = check_piece(source, given)
     entry = _named(name, flags, source.dtype, piece.shape if piece else source.shape)
     if piece:

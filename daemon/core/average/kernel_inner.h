@@ -47,7 +47,7 @@ enum {
 };
 
 /* What a run does with its values: the forms of schedule.h, and the assignment. */
-enum step { STEP_LERP, STEP_MUL_ADD, STEP_SUB, STEP_FUSED, STEP_DIVIDE, STEP_MUL_FUSED, STEP_ASSIGN };
+enum step { STEP_LERP, STEP_MUL_ADD, STEP_SUB, STEP_FUSED, STEP_DIVIDE, STEP_MUL_FUSED, STEP_SUB_FUSED, STEP_ASSIGN };
 
 /* The lanes while a loop runs: small enough to live in registers. */
 struct sums {
@@ -186,6 +186,7 @@ static void move_ordinary(void *target, const void *source, size_t bytes)
 		[FORM_LERP] = lerp_##kind##_##type, [FORM_MUL_ADD] = mul_add_##kind##_##type,                         \
 		[FORM_SUB] = sub_##kind##_##type, [FORM_FUSED] = fused_##kind##_##type,                               \
 		[FORM_DIVIDE] = divide_##kind##_##type, [FORM_MUL_FUSED] = mul_fused_##kind##_##type,                 \
+		[FORM_SUB_FUSED] = sub_fused_##kind##_##type,                                                         \
 	}
 #define TABLE(kind)                                                                                                   \
 	{                                                                                                             \

@@ -48,6 +48,9 @@ INLINE void X(block)(REAL *target, const REAL *shadow, const REAL *value, enum s
 			case STEP_MUL_FUSED:
 				result = X(multiply_add)(take, x, s * keep);
 				break;
+			case STEP_SUB_FUSED:
+				result = X(multiply_add)(-take, s - x, s);
+				break;
 			case STEP_ASSIGN:
 				break;
 			}
@@ -162,6 +165,7 @@ INLINE void X(run)(REAL *target, const REAL *shadow, const REAL *value, size_t c
 	UPDATE(fused_##stores, STEP_FUSED, may_stream)                                                                 \
 	UPDATE(divide_##stores, STEP_DIVIDE, may_stream)                                                               \
 	UPDATE(mul_fused_##stores, STEP_MUL_FUSED, may_stream)                                                         \
+	UPDATE(sub_fused_##stores, STEP_SUB_FUSED, may_stream)                                                         \
 	static void X(assign_##stores)(REAL *target, const REAL *shadow, const REAL *value, size_t count,              \
 	                              unsigned phase, struct kernel_lanes *drift, struct kernel_lanes *value_squares) \
 	{                                                                                                             \

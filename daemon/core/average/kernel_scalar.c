@@ -130,6 +130,7 @@ static void lanes_add(struct kernel_lanes *lanes, size_t position, double value)
 	       fuse(is_near ? take : take - 1, difference, is_near ? shadow : value))                                 \
 	UPDATE(mul_fused_##suffix, real, real keep = (real)decay; real take = (real)(1.0 - decay),                    \
 	       fuse(take, value, shadow * keep))                                                                      \
+	UPDATE(sub_fused_##suffix, real, real take = (real)(1.0 - decay), fuse(-take, shadow - value, shadow))        \
 	static void assign_##suffix(real *target, const real *shadow, const real *value, size_t count,                \
 	                            unsigned phase, struct kernel_lanes *drift, struct kernel_lanes *value_squares)   \
 	{                                                                                                             \
@@ -167,9 +168,9 @@ const struct kernel_set kernel_scalar = {
 		[DTYPE_F8_E5M2] = f8_e5m2_to_f64,
 	},
 	.update_f32 = { [FORM_LERP] = lerp_f32, [FORM_MUL_ADD] = mul_add_f32, [FORM_SUB] = sub_f32, [FORM_FUSED] = fused_f32,
-	                [FORM_DIVIDE] = divide_f32, [FORM_MUL_FUSED] = mul_fused_f32 },
+	                [FORM_DIVIDE] = divide_f32, [FORM_MUL_FUSED] = mul_fused_f32, [FORM_SUB_FUSED] = sub_fused_f32 },
 	.update_f64 = { [FORM_LERP] = lerp_f64, [FORM_MUL_ADD] = mul_add_f64, [FORM_SUB] = sub_f64, [FORM_FUSED] = fused_f64,
-	                [FORM_DIVIDE] = divide_f64, [FORM_MUL_FUSED] = mul_fused_f64 },
+	                [FORM_DIVIDE] = divide_f64, [FORM_MUL_FUSED] = mul_fused_f64, [FORM_SUB_FUSED] = sub_fused_f64 },
 	.assign_f32 = assign_f32,
 	.assign_f64 = assign_f64,
 	.move = move,

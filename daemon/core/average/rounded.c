@@ -80,6 +80,18 @@ static void weigh(const struct rounded_update *update, float *target, const floa
 	add(update->dtype, target, kept, taken, count);
 }
 
+/* s - (1-d)*(s-x), as sub_(s - x, alpha=1-d) does it: 1-d is rounded, and the product is not. */
+static void subtract_scaled(const struct rounded_update *update, float *target, const float *shadow, const float *value, size_t count)
+{
+	float step[KERNEL_CHUNK], take = (float)(1.0 - update->decay);
+
+	round_to(update->dtype, &take, &take, 1);
+	subtract(update->dtype, step, shadow, value, count);
+	for (size_t i = 0; i < count; i++)
+		step[i] *= take; /* exact */
+	subtract(update->dtype, target, shadow, step, count);
+}
+
 void rounded_update(const struct rounded_update *update, float *target, const float *shadow, const float *value, size_t count,
                     unsigned phase, struct kernel_lanes *drift, struct kernel_lanes *value_squares)
 {
@@ -109,6 +121,9 @@ void rounded_update(const struct rounded_update *update, float *target, const fl
 	case FORM_MUL_ADD:
 	case FORM_MUL_FUSED:
 		weigh(update, target, shadow, value, count);
+		break;
+	case FORM_SUB_FUSED:
+		subtract_scaled(update, target, shadow, value, count);
 		break;
 	}
 }

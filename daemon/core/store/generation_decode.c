@@ -232,11 +232,13 @@ static int seen_decode(struct source *source, struct generation *generation, str
 
 static int tensor_decode(const json_t *row, struct manifest *manifest, struct reason *reason)
 {
-	const json_t *name = json_array_get(row, 0), *extents = json_array_get(row, 2), *flag = json_array_get(row, 3);
+	const json_t *name = json_array_get(row, 0), *extents = json_array_get(row, 2), *kind = json_array_get(row, 3);
+	const json_t *flag = json_is_object(kind) ? json_object_get(kind, "buffer") : kind;
 	const char *dtype_text = json_string_value(json_array_get(row, 1));
 	size_t dimension_count = json_array_size(extents);
 	uint64_t shape[DIMENSION_COUNT_MAX];
 	enum dtype dtype;
+	int code;
 
 	if (!json_is_string(name) || !json_is_array(extents) || !json_is_boolean(flag) || !dtype_text ||
 	    !dtype_parse(dtype_text, &dtype) || dimension_count > DIMENSION_COUNT_MAX)
@@ -248,8 +250,11 @@ static int tensor_decode(const json_t *row, struct manifest *manifest, struct re
 			return corrupt(reason, "tensors");
 		shape[d] = (uint64_t)json_integer_value(extent);
 	}
-	return manifest_add_tensor(manifest, json_string_value(name), json_string_length(name), dtype,
+	code = manifest_add_tensor(manifest, json_string_value(name), json_string_length(name), dtype,
 	                           json_is_true(flag), shape, (uint32_t)dimension_count, reason);
+	if (!code)
+		manifest->tensors[manifest->tensor_count - 1].is_marked = json_is_true(json_object_get(kind, "marked"));
+	return code;
 }
 
 /* Reads the sum of squares, the fifth value in a tensor's row, which may be missing. */

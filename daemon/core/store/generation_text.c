@@ -178,7 +178,7 @@ char *generation_facts_encode(const struct generation *generation)
 
 static char *tensor_text(const struct tensor *tensor)
 {
-	json_t *extents = json_array(), *row;
+	json_t *extents = json_array(), *kind, *row;
 	char *text;
 
 	for (uint32_t d = 0; d < tensor->dimension_count; d++)
@@ -186,7 +186,9 @@ static char *tensor_text(const struct tensor *tensor)
 			json_decref(extents);
 			return NULL;
 		}
-	row = json_pack("[s, s, o, b]", tensor->name, dtype_name(tensor->dtype), extents, tensor->is_buffer);
+	/* Earlier releases read only a boolean here, so the longer form is kept for the tensors that need it. */
+	kind = tensor->is_marked ? json_pack("{s:b, s:b}", "buffer", tensor->is_buffer, "marked", true) : json_boolean(tensor->is_buffer);
+	row = json_pack("[s, s, o, o]", tensor->name, dtype_name(tensor->dtype), extents, kind);
 	text = json_text(row);
 	json_decref(row);
 	return text;

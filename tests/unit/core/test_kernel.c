@@ -238,7 +238,7 @@ START_TEST(rounds_every_operation_on_its_own)
 		volatile float expected[FORM_COUNT] = {
 			[FORM_LERP] = s + part, [FORM_MUL_ADD] = kept + taken, [FORM_SUB] = s - reverse_part,
 			[FORM_FUSED] = take < 0.5F ? fmaf(take, difference, s) : fmaf(take - 1, difference, x),
-			[FORM_DIVIDE] = s + quotient, [FORM_MUL_FUSED] = fmaf(take, x, kept)};
+			[FORM_DIVIDE] = s + quotient, [FORM_MUL_FUSED] = fmaf(take, x, kept), [FORM_SUB_FUSED] = fmaf(-take, reverse, s)};
 		volatile double square = (double)difference * (double)difference;
 
 		for (int index = 0; set_at(index); index++) {
@@ -270,7 +270,7 @@ START_TEST(rounds_every_operation_on_its_own_in_double)
 		volatile double expected[FORM_COUNT] = {
 			[FORM_LERP] = s + part, [FORM_MUL_ADD] = kept + taken, [FORM_SUB] = s - reverse_part,
 			[FORM_FUSED] = take < 0.5 ? fma(take, difference, s) : fma(take - 1, difference, x),
-			[FORM_DIVIDE] = s + quotient, [FORM_MUL_FUSED] = fma(take, x, kept)};
+			[FORM_DIVIDE] = s + quotient, [FORM_MUL_FUSED] = fma(take, x, kept), [FORM_SUB_FUSED] = fma(-take, reverse, s)};
 		volatile double before = 0.1, square = difference * difference, after = before + square;
 
 		for (int index = 0; set_at(index); index++) {

@@ -41,6 +41,8 @@ static float expected(enum dtype dtype, enum schedule_form form, double decay, f
 		return R(s + R(R(x - s) / (float)(1.0 / (1.0 - decay))));
 	case FORM_MUL_FUSED:
 		return R(fmaf(R(take), x, R(s * keep)));
+	case FORM_SUB_FUSED:
+		return R(fmaf(-R(take), R(s - x), s));
 	}
 	return NAN;
 #undef R

@@ -341,7 +341,7 @@ static const struct {
 	{B("\x91\x95\xa1w\x0c\x00\x90\xc0"), STATUS_EPROTOCOL, "dtype"},
 	{B("\x91\x95\xa1w\xff\x00\x90\xc0"), STATUS_EPROTOCOL, "dtype"},
 	{B("\x91\x95\xa1w\xa3" "F32\x00\x90\xc0"), STATUS_EPROTOCOL, "dtype"},
-	{B("\x91\x95\xa1w\x01\x02\x90\xc0"), STATUS_EPROTOCOL, "flags"},
+	{B("\x91\x95\xa1w\x01\x04\x90\xc0"), STATUS_EPROTOCOL, "flags"},
 	{B("\x91\x95\xa1w\x01\xc3\x90\xc0"), STATUS_EPROTOCOL, "flags"},
 	{B("\x91\x95\xa1w\x01\x00\x01\xc0"), STATUS_EPROTOCOL, "extents"},
 	{B("\x91\x95\xa1w\x01\x00\x91\xff\xc0"), STATUS_EPROTOCOL, "extents"},

@@ -180,7 +180,7 @@ START_TEST(unknown_names_are_answered_with_the_nearest_and_all)
 	               false);
 	assert_refused("constant:fork=lerp", "did you mean 'form'?", false);
 	assert_refused("constant:form=muladd",
-	               "form 'muladd' is unknown; did you mean 'mul-add'? known: lerp, mul-add, sub, fused, divide, mul-fused", true);
+	               "form 'muladd' is unknown; did you mean 'mul-add'? known: lerp, mul-add, sub, fused, divide, mul-fused, sub-fused", true);
 	assert_refused("mmengine:decay=0.99", "schedule 'mmengine' has no key 'decay'", false);
 }
 END_TEST
@@ -286,9 +286,9 @@ START_TEST(long_names_do_not_push_the_known_ones_out_of_the_sentence)
 	text[SCHEDULE_BYTES_MAX] = '\0';
 	assert_refused(text, ", paddle", false);
 	memcpy(text, "ema-pytorch:", 12);
-	assert_refused(text, "gamma, power, min, form, precision, begin, cadence, snapshot, keep", false);
+	assert_refused(text, "gamma, power, min, exact, form, precision, begin, cadence, snapshot, keep", false);
 	text[100] = '=';
-	assert_refused(text, "gamma, power, min, form, precision, begin, cadence, snapshot, keep", false);
+	assert_refused(text, "gamma, power, min, exact, form, precision, begin, cadence, snapshot, keep", false);
 	memcpy(text, "ema-pytorch:every=", 18);
 	assert_refused(text, "write one in [1, 9e+15]", false);
 }
@@ -460,7 +460,10 @@ START_TEST(every_call_of_every_schedule_has_a_decay)
 		struct schedule_result result = schedule_at(&schedule, &call);
 
 		ck_assert(result.decay >= 0 && result.decay <= 1);
-		ck_assert_int_eq(result.action == ACTION_COPY, result.decay == 0);
+		if (schedule.kind->zero_key > 0 && schedule.values[schedule.kind->zero_key - 1] != 0)
+			ck_assert_int_eq(result.action, ACTION_LERP);
+		else
+			ck_assert_int_eq(result.action == ACTION_COPY, result.decay == 0);
 		ck_assert(result.action != ACTION_NOOP || result.decay == 1);
 	}
 	ck_assert_str_eq(schedule_action_name(ACTION_COPY), "copy");

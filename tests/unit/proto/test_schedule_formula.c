@@ -455,6 +455,7 @@ static double averaged(const struct schedule *schedule, struct schedule_result r
 	case FORM_MUL_FUSED:
 		return s * d + (1 - d) * x;
 	case FORM_SUB:
+	case FORM_SUB_FUSED:
 		return s - (1 - d) * (s - x);
 	}
 	return NAN;

@@ -36,10 +36,12 @@ sharder=deepspeed==0.20.3
 sharder_needs=(einops hjson msgpack ninja psutil py-cpuinfo pydantic setuptools tqdm wheel)
 # Libraries whose averages the tests compare with. What else they require is there, or has no part in that.
 originals=(diffusers==0.43.0 mmengine==0.10.7 addict==2.4.0 platformdirs==4.16.0 termcolor==3.4.0 yapf==0.43.0)
+# JAX for its example, and an optimizer that moves the weights before a validation.
+others=(jax==0.10.2 jaxlib==0.10.2 ml_dtypes==0.7.0 opt_einsum==3.4.0 schedulefree==1.4.1)
 # Libraries whose own tests run on emad's classes, too. Those tests are in their sources alone; PyTorch's sources are Debian 13's.
-# All of it has a folder to itself, because Transformers uses torchvision where it finds that.
-tested=(timm==1.0.31 pytorch-ignite==0.5.5)
-tested_needs=(torchvision==0.28.0 expecttest==0.3.0)
+# All of it has a folder to itself, because Transformers uses torchvision and torchao where it finds them.
+tested=(timm==1.0.31 pytorch-ignite==0.5.5 ema-pytorch==0.8.3)
+tested_needs=(torchvision==0.28.0 expecttest==0.3.0 torchao==0.18.0)
 pytorch_source=pytorch_2.6.0+dfsg.orig.tar.xz
 pytorch_source_sha256=099a9601bc40d67656e75735c44abedb0fbe92d08817852ab7472eebb7e6ddff
 frameworks_venv=build/frameworks
@@ -260,7 +262,7 @@ frameworks_create() {
 	say "installing ${frameworks[*]} into $frameworks_venv (a minute)"
 	log=$(mktemp)
 	if ! { "${install[@]}" "torch==$torch" "${frameworks[@]}" "${receiver_needs[@]}" &&
-		"${install[@]}" --no-deps "$receiver" "${originals[@]}"; } >"$log" 2>&1 </dev/null; then
+		"${install[@]}" --no-deps "$receiver" "${originals[@]}" "${others[@]}"; } >"$log" 2>&1 </dev/null; then
 		tail -n 5 "$log" >&2
 		rm -f "$log"
 		return 1
@@ -296,7 +298,7 @@ tested_fetch() { # PYTHON FOLDER
 }
 
 frameworks_wanted() { # PYTHON
-	echo "$1 ${frameworks[*]} $receiver $sharder ${originals[*]} ${tested[*]}"
+	echo "$1 ${frameworks[*]} $receiver $sharder ${originals[*]} ${others[*]} ${tested[*]} ${tested_needs[*]}"
 }
 
 # Without the frameworks their tests are skipped.

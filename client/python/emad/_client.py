@@ -123,10 +123,11 @@ class Client(Connection):
         unnamed: bool = False,
         device: bool = False,
         trained: Optional[Mapping[str, int]] = None,
+        marked: Optional[Iterable[str]] = None,
     ) -> Trainer:
         """Registers a model, or this rank of it.
 
-        tensors: names and NumPy arrays or torch tensors. A model of that name with the same names, dtypes and shapes
+        tensors: names and NumPy arrays, torch tensors, or anything with __array__ or __dlpack__ (JAX). A model of that name with the same names, dtypes and shapes
         is continued (Trainer.resumed, Trainer.last_step); otherwise these values are the start of its averages, at
         start_step (None: 0). resume="never" replaces a model of that name. resume="anew" does so too, but sets the old average aside
         whole, and rollback(aside=True) brings it back. resume="must" raises NoModelError when there is no such model.
@@ -156,6 +157,7 @@ class Client(Connection):
         attributes: what can be written as JSON; it travels with the averages.
         buffers: the names of tensors that are state but are not trained (running means, counters); schedules treat
         them as their library of origin does.
+        marked: the names of the tensors that the pattern @marked matches, for a rule such as "copy=@marked".
         rank, world, pieces: a model that is spread over several processes; pieces says for each tensor of which this
         rank holds a part where that part lies. If it holds several parts of a tensor, pieces and tensors both have a list of them.
         An empty list: this rank holds nothing of the tensor, and the one in tensors only says its dtype and whole shape.
@@ -194,6 +196,7 @@ class Client(Connection):
             unnamed=unnamed,
             device=device,
             trained=trained,
+            marked=marked,
         )
         self._remember(opened)
         return opened

@@ -7,6 +7,7 @@ in sys.modules; the same for NumPy.
 from __future__ import annotations
 
 import ctypes
+import importlib
 import operator
 import sys
 from ctypes import byref, c_uint
@@ -52,13 +53,21 @@ def torch_dtype(short: str) -> Any:
 
 
 def numpy_dtype(short: str) -> Any:
-    """The NumPy dtype for a safetensors name, or None where NumPy has no such type."""
+    """The NumPy dtype for a safetensors name, or None. bfloat16 and float8 need the package ml_dtypes."""
     import numpy
 
     long = _PLAIN.get(short)
-    if long in (None, "bfloat16", "float8_e4m3fn", "float8_e5m2"):
+    if long not in ("bfloat16", "float8_e4m3fn", "float8_e5m2"):
+        return None if long is None else numpy.dtype(long)
+    try:
+        return numpy.dtype(getattr(importlib.import_module("ml_dtypes"), long))
+    except ImportError:
         return None
-    return numpy.dtype(long)
+
+
+def is_native(tensor: Any) -> bool:
+    """Whether it is a NumPy array or a torch tensor. _foreign.py converts the arrays of other frameworks."""
+    return _is_torch(tensor) or _is_array(tensor)
 
 
 def unaveraged_kind(tensor: Any) -> str:
@@ -261,7 +270,7 @@ def describe(name: str, tensor: Any) -> Tuple[str, Tuple[int, ...]]:
     else:
         raise TypeError(
             f"tensor '{name}' is a {type(tensor).__module__}.{type(tensor).__qualname__}; "
-            "a NumPy array or a torch.Tensor is accepted"
+            "a NumPy array or a torch.Tensor is accepted, and any array with __array__ or __dlpack__"
         )
     short = _NAMES.get(long)
     if short is None:

@@ -167,7 +167,7 @@ class View(Mapping):
         dtype = numpy_dtype(served)
         if dtype is None:
             raise TypeError(
-                f"tensor '{name}' is {served}, which NumPy does not have; use tensor('{name}') or state_dict()"
+                f"tensor '{name}' is {served}, which NumPy does not have; use tensor('{name}') or state_dict(), or install ml_dtypes"
             )
         if not entry.count:
             return numpy.empty(entry.shape, dtype)

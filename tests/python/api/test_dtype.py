@@ -4,7 +4,9 @@ import json
 import os
 import struct
 import subprocess
+import sys
 import warnings
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -183,10 +185,17 @@ def test_numpy_arrays_are_converted_where_numpy_has_the_dtype(opened):
         assert (served["w"] == STATE["w"].numpy()).all()
         assert served["none"].shape == (0, 5)
         assert served["n"] == 7
-    with view(dtype="bf16") as served:
+    with view(dtype="bf16") as served, mock.patch.dict(sys.modules, ml_dtypes=None):
         with pytest.raises(TypeError, match="'w' is BF16, which NumPy does not have"):
             served["w"]
         assert served["n"] == 7
+
+
+def test_bfloat16_is_read_as_ml_dtypes(opened):
+    bfloat16 = pytest.importorskip("ml_dtypes").bfloat16
+    with opened(STATE)(dtype=bfloat16) as served:
+        assert served["w"].dtype == bfloat16
+        assert (served["w"] == STATE["w"].numpy().astype(bfloat16)).all()
 
 
 def test_only_what_is_kept_in_another_dtype_is_copied(opened):

@@ -152,7 +152,8 @@ struct stage_record {
 	uint64_t sequence;
 	uint64_t version; /* of which the snapshot becomes a part; sealed when the stage is APPLYING */
 	uint64_t updates;
-	uint32_t seeds; /* 1: the snapshot is the average itself, of this profile after so many updates */
+	/* Byte 0 is 1: the snapshot is the average itself, of this profile after so many updates. 1, 2: refine_bytes, refine_offset. */
+	uint32_t seeds;
 	uint32_t metadata_bytes;    /* of the metadata pushed with the snapshot; rank 0's are kept after the records */
 	uint64_t metadata_checksum; /* over the metadata */
 	char profile[PROFILE_NAME_BYTES_MAX]; /* a shorter name ends with NUL */

@@ -132,15 +132,18 @@ static int fields_read(const struct value *map, const struct field *fields, int 
 }
 
 /* A daemon ignores the fields that it does not know. Those that must not be ignored raise the request's version. */
-static int request_version(bool has_weight, bool has_run)
+static int request_version(bool has_weight, bool has_run, bool refines)
 {
+	if (refines)
+		return PROTOCOL_VERSION_REFINE;
 	return has_run ? PROTOCOL_VERSION_RUN : has_weight ? PROTOCOL_VERSION_WEIGHT : PROTOCOL_VERSION;
 }
 
 /* This check comes first, because another version may mean something else by its other fields. */
 static int version_check(const struct value *map, bool is_request, struct reason *reason)
 {
-	const int expected = is_request ? request_version(value_get(map, "weight"), value_get(map, "run")) : PROTOCOL_VERSION;
+	const int expected =
+		is_request ? request_version(value_get(map, "weight"), value_get(map, "run"), value_get(map, "refine_bytes")) : PROTOCOL_VERSION;
 	const struct value *value = value_get(map, "v");
 	uint64_t version;
 
@@ -314,7 +317,8 @@ int request_encode(const struct request *request, uint8_t *bytes, size_t capacit
 
 	assert(request->operation < OPERATION_COUNT && request->present >> REQUEST_FIELD_COUNT == 0);
 	request_set(&whole, op, text_of(message_operations[request->operation].name));
-	request_set(&whole, v, (uint64_t)request_version(request->present & REQUEST_HAS(weight), request->present & REQUEST_HAS(run)));
+	request_set(&whole, v, (uint64_t)request_version(request->present & REQUEST_HAS(weight), request->present & REQUEST_HAS(run),
+	                                                 request->present & REQUEST_HAS(refine_bytes)));
 	return message_write(request_fields, whole.present, &whole, bytes, capacity, ret_bytes, reason);
 }
 

@@ -20,6 +20,7 @@ enum {
 	PROTOCOL_VERSION = 1,
 	PROTOCOL_VERSION_WEIGHT = 2, /* of a request with a weight, so that daemons that do not know weights refuse it */
 	PROTOCOL_VERSION_RUN = 3,    /* of a request with a run, so that older daemons refuse it and do not act on another run */
+	PROTOCOL_VERSION_REFINE = 4, /* of a seed with refine_bytes, so that older daemons do not take its bits for values */
 	MESSAGE_PREFIX_BYTES = 4,
 	FETCH_RANGE_BYTES = 16, /* in the body of a fetch: first byte and number of bytes, both big-endian */
 };
@@ -89,6 +90,8 @@ struct text_list {
 	X(U64, first_step, "bytes that the rank takes for its first step besides: gradients, and what the optimizer keeps") \
 	X(TEXT, asker, "process of a training that waits for a name, and its host, as 4711 on gpu1")                   \
 	X(U64, run, "id of the archived run to bring back or to remove")                                              \
+	X(U64, refine_bytes, "the seed holds further bits of values that have this many bytes: 4 or 8")               \
+	X(U64, refine_offset, "with `refine_bytes`: the first byte that it holds, counted from the least significant") \
 	X(TEXT, agent, "program and version of the sender, for logs")
 
 #define REPLY_FIELDS(X)                                                                                               \

@@ -41,7 +41,7 @@ const struct message_operation message_operations[OPERATION_COUNT] = {
 		.whose = WHOSE_REGISTRATION,
 		.required = HAS(model) | HAS(rank) | HAS(epoch) | HAS(client) | HAS(sequence) | HAS(step) | HAS(stage),
 		.optional = HAS(wait) | HAS(timeout_ms) | HAS(loss) | HAS(metadata) | HAS(profile) | HAS(updates) |
-			    HAS(weight) | HAS(chunked) | HAS(ballot) | HAS(agent),
+			    HAS(weight) | HAS(refine_bytes) | HAS(refine_offset) | HAS(chunked) | HAS(ballot) | HAS(agent),
 		.waits_for = WAITS_FOR_UPDATES,
 		.text = "a stage holds a whole snapshot",
 	},

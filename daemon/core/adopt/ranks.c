@@ -115,6 +115,7 @@ static int enclosure_read(struct service *service, struct model *model, uint32_t
 	if (enclosure.seeds) {
 		enclosure.updates = record->updates;
 		enclosure.calls = record->calls;
+		enclosure.refinement = (struct refinement){ (uint8_t)(record->seeds >> 8), (uint8_t)(record->seeds >> 16) };
 	} else {
 		memcpy(&enclosure.weight, &record->updates, sizeof enclosure.weight);
 	}

@@ -97,6 +97,7 @@ static struct schedule_result action_of(const struct apply *apply, const struct 
 		return at->actions[placement->group];
 	case APPLY_SEED:
 		return (struct schedule_result){ ACTION_COPY, 0 };
+	case APPLY_REFINE:
 	case APPLY_HOLD:
 		break;
 	}
@@ -154,6 +155,7 @@ static bool takes_value(const struct apply *apply, enum schedule_entry entry, ui
 		return entry == ENTRY_COPY || (entry == ENTRY_FIRST && at->is_first);
 	case APPLY_SEED:
 		return true;
+	case APPLY_REFINE:
 	case APPLY_HOLD:
 		break;
 	}
@@ -312,6 +314,13 @@ static bool profile_apply(const struct apply *apply, const struct stretch *stret
 		return false;
 	if (placement->entry != ENTRY_AVERAGE) {
 		carry(apply, placement, source, takes_value(apply, placement->entry, profile), stretch);
+		return false;
+	}
+	if (apply->profiles[profile].mode == APPLY_REFINE && continues(apply, source) && source->dtype == placement->dtype &&
+	    refine_applies(apply->profiles[profile].refinement, stretch->dtype, placement->dtype)) {
+		refine(apply->profiles[profile].refinement, stretch->dtype, stretch->source, placement->dtype,
+		       shadow_at(apply, source, stretch->first), apply->target + placement->offset + stretch->first * element_bytes,
+		       stretch->count);
 		return false;
 	}
 	*ret_action = action_of(apply, placement, source, profile);

@@ -18,6 +18,7 @@
 #include "daemon/core/average/decays.h"
 #include "daemon/core/average/kernel.h"
 #include "daemon/core/average/plan.h"
+#include "daemon/core/average/refine.h"
 #include "proto/schedule/schedule.h"
 #include "proto/util/portions.h"
 #include "proto/wire/limits.h"
@@ -44,6 +45,7 @@ enum apply_pass {
 enum apply_mode {
 	APPLY_UPDATE, /* as the schedule says */
 	APPLY_SEED,   /* the snapshot is the average itself */
+	APPLY_REFINE, /* the snapshot holds further bits of the average that was just seeded */
 	APPLY_HOLD,   /* everything stays: another profile is seeded */
 };
 
@@ -54,6 +56,7 @@ struct apply_profile {
 	struct schedule_result start; /* of tensors that have no old shadow: COPY or ZERO */
 	bool is_first;                /* call 1: entries that keep the first value take it */
 	double bias;                  /* of a corrected average */
+	struct refinement refinement; /* APPLY_REFINE */
 };
 
 struct apply {

@@ -103,6 +103,20 @@ static int weight_check(struct call *call, const struct model *model, double wei
 	return 0;
 }
 
+/* Reads which bits of an average a seed holds. They mean nothing without the seed before, which gave the other bits. */
+static int refinement_make(struct call *call, const struct model *model, struct enclosure *enclosure)
+{
+	const uint64_t bytes = call->request->refine_bytes, offset = call->request->refine_offset;
+
+	if (!enclosure->seeds || (bytes != sizeof(float) && bytes != sizeof(double)) || offset >= bytes)
+		return reason_set(&call->reason, STATUS_EARGUMENT,
+		                  "refine_bytes needs a profile, must be 4 or 8, and must be larger than refine_offset");
+	if (!model_newest_facts(model, (uint32_t)geometry_profile(model->geometry, enclosure->profile)))
+		return reason_set(&call->reason, STATUS_ENOVERSION, "profile '%s' has no average to refine: seed it first", enclosure->profile);
+	enclosure->refinement = (struct refinement){ (uint8_t)bytes, (uint8_t)offset };
+	return 0;
+}
+
 /* Reads and checks what comes with a snapshot beside its values. */
 static int enclosure_make(struct call *call, const struct model *model, struct enclosure *ret_enclosure)
 {
@@ -129,6 +143,8 @@ static int enclosure_make(struct call *call, const struct model *model, struct e
 			code = rights_check_discard(call, model->name, &model->facts.owner, "a seed replaces the average");
 		enclosure.updates = request->updates;
 	}
+	if (!code && request->present & REQUEST_HAS(refine_bytes))
+		code = refinement_make(call, model, &enclosure);
 	if (request->present & REQUEST_HAS(weight))
 		*(enclosure.seeds ? &enclosure.calls : &enclosure.weight) = request->weight;
 	if (!code && request->present & REQUEST_HAS(metadata))

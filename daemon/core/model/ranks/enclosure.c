@@ -34,7 +34,7 @@ void enclosure_write(struct model *model, uint32_t rank, uint32_t stage, const s
 	struct stage_record *record = &model->segments.records[rank].stages[stage];
 	size_t bytes = enclosure->metadata ? strlen(enclosure->metadata) : 0;
 
-	record->seeds = enclosure->seeds;
+	record->seeds = enclosure->seeds | (uint32_t)enclosure->refinement.bytes << 8 | (uint32_t)enclosure->refinement.offset << 16;
 	record->updates = enclosure->updates;
 	if (!enclosure->seeds)
 		memcpy(&record->updates, &enclosure->weight, sizeof record->updates);

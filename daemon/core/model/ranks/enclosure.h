@@ -8,6 +8,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 
+#include "daemon/core/average/refine.h"
 #include "proto/wire/limits.h"
 
 struct model;
@@ -19,6 +20,7 @@ struct enclosure {
 	uint64_t updates;                         /* with seeds: how many the average has had */
 	double weight; /* how many calls of the schedules the snapshot counts for; 0: as many as its step says */
 	double calls;  /* with seeds: the calls that schedule_resumed_at takes; 0: not said */
+	struct refinement refinement; /* with seeds */
 };
 
 /* Frees what an enclosure holds, and empties it. */

@@ -70,7 +70,8 @@ static void profile_seed(const struct model *model, const struct profile *profil
 	if (strcmp(profile->name, seed->profile) == 0 || correction_needs(seed->profile, profile)) {
 		state = seed->calls > 0 ? schedule_resumed_at(&profile->schedule, seed->updates, seed->calls, step)
 		                        : schedule_resumed(&profile->schedule, seed->updates, step);
-		apply->mode = APPLY_SEED;
+		apply->mode = seed->refinement.bytes ? APPLY_REFINE : APPLY_SEED;
+		apply->refinement = seed->refinement;
 		apply->start = (struct schedule_result){ ACTION_COPY, 0 };
 		*facts = (struct slot_profile){
 			.region_offset = facts->region_offset,
@@ -328,7 +329,7 @@ static enum update_result publish(struct model *model, const struct host *host, 
 	enum outcome outcome = model->update.apply.shadow ? OUTCOME_APPLIED : OUTCOME_STARTED;
 	uint64_t version = model->update.version_next, calls = target->calls;
 
-	if (model->update.enclosure.seeds)
+	if (model->update.enclosure.seeds && !model->update.enclosure.refinement.bytes)
 		seed_record(model, target);
 	accept(model, host, now, counters);
 	decide(model, outcome, version, calls, reason);

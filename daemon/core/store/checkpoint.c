@@ -193,7 +193,7 @@ bool checkpoint_owed(const struct service *service, const struct model *model)
 
 bool checkpoint_is_behind(const struct service *service, const struct model *model)
 {
-	return checkpoint_possible(service) && model->serving && !model->removed && !model->predecessor && has_news(service, model);
+	return checkpoint_possible(service) && model_is_available(model) && has_news(service, model);
 }
 
 /* ---- orders ------------------------------------------------------------------------------------------------------ */

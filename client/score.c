@@ -3,6 +3,16 @@
  */
 #include "client/connection/client.h"
 #include "client/connection/error.h"
+#include "proto/util/score_name.h"
+
+#include <string.h>
+
+enum emad_score_order emad_score_order_guess(const char *name)
+{
+	const enum score_direction direction = name ? score_name_direction(name) : SCORE_UNKNOWN;
+
+	return direction == SCORE_LOWER ? EMAD_SCORE_LOWER : direction == SCORE_HIGHER ? EMAD_SCORE_HIGHER : EMAD_SCORE_BY_NAME;
+}
 
 static void request_fill(struct request *request, const struct emad_score *score)
 {
@@ -35,6 +45,8 @@ int emad_score(struct emad_client *client, const char *model, const struct emad_
 
 	if (code == 0)
 		code = score ? client_model_check(model, &reason) : reason_set(&reason, STATUS_EARGUMENT, "score is NULL");
+	if (code == 0 && score->name)
+		code = score_name_check(score->name, strlen(score->name), &reason);
 	if (code)
 		return error_report(code, &reason);
 	wanted_ms = client_timeout(client, timeout_ms);

@@ -332,6 +332,15 @@ int emad_show_json(struct emad_client *client, const char *model, int timeout_ms
 	return model_json(client, &request, model, timeout_ms, ret_json);
 }
 
+int emad_scores_json(struct emad_client *client, const char *model, int timeout_ms, char **ret_json)
+{
+	struct request request = {.operation = OP_SHOW};
+
+	/* An older daemon ignores the field, and answers with everything. */
+	request_set(&request, scores_only, true);
+	return model_json(client, &request, model, timeout_ms, ret_json);
+}
+
 int emad_history_json(struct emad_client *client, const char *model, int timeout_ms, char **ret_json)
 {
 	struct request request = {.operation = OP_HISTORY};

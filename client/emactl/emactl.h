@@ -16,7 +16,7 @@
 
 struct emactl;
 
-enum { COMMAND_OPTION_COUNT_MAX = 12, REPEATED_COUNT_MAX = 64 };
+enum { COMMAND_OPTION_COUNT_MAX = 16, REPEATED_COUNT_MAX = 64 };
 
 struct command_option {
 	const char *name;     /* without "--"; NULL ends the list */
@@ -58,8 +58,8 @@ struct emactl {
 
 /* All commands, in the order of the help; COMMAND_NAME is in commands/. */
 #define COMMANDS(X) \
-	X(PING) X(STATUS) X(LIST) X(SHOW) X(SCORES) X(TOP) X(PAGE) X(WATCH) X(GET) X(DIFF) X(EXPORT) X(IMPORT) X(POSTHOC) X(MERGE) \
-	X(VERIFY) X(EXPLAIN) X(PROFILE) X(HISTORY) X(CHECKPOINT) X(ROLLBACK) X(REMOVE) X(DOCTOR) X(START) X(STOP) \
+	X(PING) X(STATUS) X(LIST) X(SHOW) X(SCORES) X(TOP) X(PAGE) X(WATCH) X(GET) X(DIFF) X(EXPORT) X(IMPORT) X(POSTHOC) X(TUNE) \
+	X(MERGE) X(VERIFY) X(EXPLAIN) X(PROFILE) X(HISTORY) X(CHECKPOINT) X(ROLLBACK) X(REMOVE) X(DOCTOR) X(START) X(STOP) \
 	X(PUBLISH) X(APPLY)
 
 #define X(name) extern const struct command COMMAND_##name;

@@ -47,6 +47,9 @@ double posthoc_error(const struct posthoc_point *snapshots, uint32_t count, cons
 #define POSTHOC_STD_MIN 1e-3
 #define POSTHOC_STD_MAX 0.28867513459481287 /* 12^-1/2 */
 
+/* Above this error, users are told that the snapshots are too few. */
+#define POSTHOC_ERROR_NOTED 0.05
+
 /* The relative width of an exponent's average; the inverse of schedule_power_exponent. */
 double posthoc_std(double exponent);
 

@@ -8,18 +8,17 @@
 
 #include "client/emactl/commands/sum_report.h"
 #include "client/emactl/files/weights_name.h"
-#include "client/emactl/requests/ask.h"
+#include "client/emactl/requests/snapshots.h"
 #include "client/emactl/terminal/file_progress.h"
 #include "client/emactl/terminal/format_number.h"
 #include "client/emactl/terminal/table.h"
+#include "client/files/posthoc_weights.h"
 #include "proto/util/number.h"
 #include "proto/util/quantity.h"
 
 #include <inttypes.h>
 #include <stdio.h>
-#include <stdlib.h>
 #include <string.h>
-#include <sys/stat.h>
 
 enum {
 	POSTHOC_STD,
@@ -31,10 +30,7 @@ enum {
 	POSTHOC_DRY_RUN,
 };
 
-enum { PATH_COUNT_MAX = 10000, ERROR_DIGITS = 3 };
-
-/* Above this error the command says that the snapshots do not make the wanted average well. */
-static const double ERROR_NOTED = .05;
+enum { ERROR_DIGITS = 3 };
 
 static const struct command_option POSTHOC_OPTIONS[] = {
 	[POSTHOC_STD] = {"std", 0, "WIDTH", "the wanted width, a part of the training so far: 0.15 (required)"},
@@ -49,57 +45,9 @@ static const struct command_option POSTHOC_OPTIONS[] = {
 
 /* The arguments of emad_posthoc. */
 struct posthoc {
-	const char *model; /* NULL with --files */
-	const char *const *paths;
-	size_t path_count;
+	struct snapshots snapshots;
 	struct emad_posthoc_options options;
 };
-
-/* ---- where the snapshots are ---------------------------------------------------------------------------------- */
-
-static bool is_directory(const char *path)
-{
-	struct stat facts;
-
-	return stat(path, &facts) == 0 && S_ISDIR(facts.st_mode);
-}
-
-/* Finds the model's directory in one that may have all models, or else takes that directory itself. The caller frees *ret_path. */
-static int directory_choose(const struct emactl *emactl, const char *directory, const char *model, char **ret_path)
-{
-	char *inner;
-
-	if (asprintf(&inner, "%s/%s", directory, model) < 0)
-		return output_error(emactl, EMAD_EMEMORY, "not enough memory for a path");
-	if (!is_directory(inner)) {
-		free(inner);
-		inner = strdup(directory);
-		if (!inner)
-			return output_error(emactl, EMAD_EMEMORY, "not enough memory for a path");
-	}
-	*ret_path = inner;
-	return 0;
-}
-
-static int directory_ask(const struct emactl *emactl, const char *model, char **ret_path)
-{
-	const char *directory;
-	json_t *answer;
-	int status = ask_model_json(emactl, emad_show_json, model, &answer);
-
-	if (status)
-		return status;
-	directory = json_string_value(json_object_get(answer, "snapshot_dir"));
-	if (directory && *directory)
-		status = directory_choose(emactl, directory, model, ret_path);
-	else
-		status = output_error(emactl, EMAD_ENOVERSION,
-		                      "the daemon keeps no snapshots of %s: say where they are with --from DIR, or "
-		                      "let a profile keep them: power:std=0.1,snapshot=1000",
-		                      model);
-	json_decref(answer);
-	return status;
-}
 
 /* ---- the report ----------------------------------------------------------------------------------------------- */
 
@@ -107,7 +55,7 @@ static void notes_print(const struct emactl *emactl, const struct emad_sum *sum)
 {
 	if (sum->later_count)
 		output_note(emactl, "%zu snapshots behind step %" PRIu64 " are left out", sum->later_count, sum->step);
-	if (sum->error > ERROR_NOTED)
+	if (sum->error > POSTHOC_ERROR_NOTED)
 		output_note(emactl,
 		            "these snapshots do not make this average well (error %s %%): more of them are needed, or "
 		            "such of a second width",
@@ -122,7 +70,7 @@ static int posthoc_report(const struct emactl *emactl, const struct posthoc *pos
 	if (emactl->is_json)
 		return output_answer(emactl, sum_report_add(json_pack(
 			"{s:o, s:o, s:o, s:o}",
-			"model", answer_text(posthoc->model), "std", answer_real(posthoc->options.std),
+			"model", answer_text(posthoc->snapshots.model), "std", answer_real(posthoc->options.std),
 			"error", answer_real(sum->error), "later", answer_number(sum->later_count)), report, true));
 	if (emactl->is_quiet && report->file)
 		return 0;
@@ -152,7 +100,7 @@ static int posthoc_make(const struct emactl *emactl, const struct posthoc *posth
 	struct file_progress copying;
 	int code, status;
 
-	code = emad_posthoc(posthoc->paths, posthoc->path_count, NULL, &options, &sum);
+	code = emad_posthoc(posthoc->snapshots.paths, posthoc->snapshots.path_count, NULL, &options, &sum);
 	if (code)
 		return output_library_error(emactl, code);
 	notes_print(emactl, sum);
@@ -164,7 +112,7 @@ static int posthoc_make(const struct emactl *emactl, const struct posthoc *posth
 		file_progress_begin(&copying, emactl);
 		options.progress = file_progress_progress;
 		options.context = &copying;
-		code = emad_posthoc(posthoc->paths, posthoc->path_count, report.file, &options, &sum);
+		code = emad_posthoc(posthoc->snapshots.paths, posthoc->snapshots.path_count, report.file, &options, &sum);
 		file_progress_end(&copying, code);
 		if (code)
 			return file_progress_error(emactl, code);
@@ -203,37 +151,15 @@ static int options_read(const struct emactl *emactl, struct emad_posthoc_options
 
 static int posthoc_run(struct emactl *emactl)
 {
-	const char *from = emactl->values[POSTHOC_FROM];
 	struct posthoc posthoc = {0};
-	const char *paths[1];
-	char *directory = NULL;
 	int status = options_read(emactl, &posthoc.options);
 
-	if (status)
-		return status;
-	if (emactl->values[POSTHOC_FILES]) {
-		if (from)
-			return output_error(emactl, EMAD_EARGUMENT,
-			                    "with --files the arguments say where the snapshots are: leave --from out");
-		posthoc.paths = (const char *const *)emactl->arguments;
-		posthoc.path_count = emactl->argument_count;
-		return posthoc_make(emactl, &posthoc);
-	}
-	if (emactl->argument_count > 1)
-		return output_error(emactl, EMAD_EARGUMENT,
-		                    "posthoc takes one MODEL, '%s' is one too many; with --files the arguments are "
-		                    "files",
-		                    emactl->arguments[1]);
-	posthoc.model = posthoc.options.model = emactl->arguments[0];
-	status = from ? directory_choose(emactl, from, posthoc.model, &directory)
-	              : directory_ask(emactl, posthoc.model, &directory);
-	if (status)
-		return status;
-	paths[0] = directory;
-	posthoc.paths = paths;
-	posthoc.path_count = 1;
-	status = posthoc_make(emactl, &posthoc);
-	free(directory);
+	if (!status)
+		status = snapshots_find(emactl, emactl->values[POSTHOC_FROM], emactl->values[POSTHOC_FILES], &posthoc.snapshots);
+	posthoc.options.model = posthoc.snapshots.model;
+	if (!status)
+		status = posthoc_make(emactl, &posthoc);
+	snapshots_finish(&posthoc.snapshots);
 	return status;
 }
 
@@ -241,7 +167,7 @@ const struct command COMMAND_POSTHOC = {
 	.name = "posthoc",
 	.arguments = "MODEL|FILE...",
 	.argument_count_min = 1,
-	.argument_count_max = PATH_COUNT_MAX,
+	.argument_count_max = SNAPSHOTS_PATH_COUNT_MAX,
 	.summary = "make an average of another width from snapshots",
 	.text = "Makes an average of any length after the training. It needs snapshots of two profiles with the\n"
 		"schedule 'power', which the daemon keeps on disk, for example:\n"

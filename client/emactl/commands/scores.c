@@ -3,16 +3,24 @@
  */
 #include "client/emactl/emactl.h"
 
+#include "client/emactl/commands/scores_csv.h"
 #include "client/emactl/explain/plot.h"
 #include "client/emactl/requests/ask.h"
 #include "client/emactl/terminal/format_number.h"
 #include "proto/wire/limits.h"
 
+#include <errno.h>
 #include <math.h>
 #include <stdio.h>
 #include <string.h>
 
 enum { DIGITS = 6 };
+enum { SCORES_CSV };
+
+static const struct command_option SCORES_OPTIONS[] = {
+	[SCORES_CSV] = {"csv", 0, NULL, "print a table for spreadsheets: a row per step and profile, a column per metric"},
+	{0},
+};
 
 /* One name's scores, and the profiles that have some. */
 struct scored_name {
@@ -176,6 +184,8 @@ static int scores_print(const struct emactl *emactl, json_t *scores)
 		                    emactl->arguments[0], wanted, emactl->arguments[0]);
 	if (json_object_size(scores) == 0)
 		output_note(emactl, "Nobody has scored this model yet: see 'emactl watch --score', or View.score in Python.");
+	if (emactl->values[SCORES_CSV])
+		return scores_csv_write(scores, wanted, stdout) ? output_error(emactl, -ENOMEM, "not enough memory to print the answer") : 0;
 	json_object_foreach(scores, name, row)
 	{
 		struct scored_name found = name_read(name, row);
@@ -193,8 +203,11 @@ static int scores_print(const struct emactl *emactl, json_t *scores)
 static int scores_run(struct emactl *emactl)
 {
 	json_t *answer;
-	int status = ask_model_json(emactl, emad_show_json, emactl->arguments[0], &answer);
+	int status;
 
+	if (emactl->values[SCORES_CSV] && emactl->is_json)
+		return output_error(emactl, EMAD_EARGUMENT, "choose either --csv or --json");
+	status = ask_model_json(emactl, emad_scores_json, emactl->arguments[0], &answer);
 	if (status)
 		return status;
 	status = scores_print(emactl, json_object_get(answer, "scores"));
@@ -212,14 +225,18 @@ const struct command COMMAND_SCORES = {
 		"plot over the steps for each profile, and a table. A '*' marks the best. It stays on the daemon's\n"
 		"disk until a better one comes, as a model of the name MODEL@STEP. 'emactl export --best' writes it to\n"
 		"a file. Scores come from 'emactl watch --score' and from View.score in Python.\n"
-		"\nHigher scores are better, unless the name says loss, error, perplexity or the like. With --quiet it\n"
-		"prints only the best.\n"
+		"\nWhoever gives a score can say whether higher or lower is better; otherwise emad goes by the name. With\n"
+		"--quiet it prints only the best.\n"
+		"\nWith --csv, a name that a spreadsheet would run as a formula gets a ' in front. A missing score is an empty\n"
+		"cell, and one that is not finite is NaN.\n"
 		"\nThe daemon keeps up to 512 scores of a model. Beyond that some between others go, and the best stay. They\n"
 		"have up to 32 names. Another one takes the place of that which was given longest ago, if that was in the\n"
 		"first half of the training, and is refused otherwise.\n"
 		"\nJSON: one object a line, for each name: name, lower (whether lower ones are better), best (step,\n"
 		"profile, value, model; null: no value is finite), scores (step, profile, value; null: not finite).\n",
+	.options = SCORES_OPTIONS,
 	.examples = "  emactl scores run42/net\n"
+		    "  emactl scores run42/net --csv >scores.csv\n"
 		    "  emactl scores run42/net accuracy --json | jq .best\n",
 	.exits = "  0   done, also when there are no scores\n"
 		 "  64  no model can have that name\n"

@@ -56,7 +56,7 @@ struct top_row {
 	uint64_t published_us, checkpoint_us; /* wall clock */
 	uint64_t refused_at_us; /* when `refused` was seen to grow */
 	char refusal[256];      /* the latest refusal, or the error of a file; "" */
-	char best[96];          /* "accuracy 0.93 @12000", of the first score; "" */
+	char best[192];         /* "accuracy 0.93 @12000", of the first score; "" */
 };
 
 struct top {

@@ -9,17 +9,15 @@
 #include "client/emactl/terminal/file_progress.h"
 #include "client/emactl/terminal/format_number.h"
 #include "client/emactl/terminal/table.h"
+#include "client/emactl/watch/evaluation.h"
 #include "client/emactl/watch/file_rotation.h"
-#include "client/emactl/watch/placeholders.h"
-#include "client/emactl/watch/printed_number.h"
-#include "client/emactl/watch/run_command.h"
+#include "client/emactl/watch/score_report.h"
 #include "client/emactl/watch/version_wait.h"
 #include "client/view/view.h"
 
 #include <errno.h>
 #include <inttypes.h>
 #include <limits.h>
-#include <math.h>
 #include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -30,7 +28,7 @@
 
 enum { WATCH_EVERY, WATCH_EXEC, WATCH_DIR, WATCH_KEEP, WATCH_UNTIL, WATCH_STOP, WATCH_DTYPE, WATCH_LIKE, WATCH_PART, WATCH_SCORE, WATCH_LOWER };
 
-enum { PATH_BYTES = 4096, RUN_FAILED = 1, SCORE_TRIES = 60 };
+enum { PATH_BYTES = 4096, RUN_FAILED = 1 };
 
 static const struct command_option WATCH_OPTIONS[] = {
 	[WATCH_EVERY] = {"every", 'e', "STEPS", "take the first version at or behind each multiple of STEPS (default: 1)"},
@@ -42,8 +40,8 @@ static const struct command_option WATCH_OPTIONS[] = {
 	[WATCH_DTYPE] = {"dtype", 'd', "DTYPE", "of the files: f64, f32, f16, bf16, f8_e4m3 or f8_e5m2"},
 	[WATCH_LIKE] = {"like", 'L', "FOLDER", "hand over folders like this Hugging Face model, as {dir}"},
 	[WATCH_PART] = {"part", 0, NULL, "of a model on several nodes: what this daemon has is enough"},
-	[WATCH_SCORE] = {"score", 0, "NAME", "the last number that COMMAND prints is this score of the version"},
-	[WATCH_LOWER] = {"lower", 0, NULL, "lower scores are better, whatever their name is"},
+	[WATCH_SCORE] = {"score", 0, "NAME", "read this metric from COMMAND's output; NAME=min or NAME=max; repeatable", true},
+	[WATCH_LOWER] = {"lower", 0, NULL, "lower is better for every --score without =min or =max"},
 	{0},
 };
 
@@ -59,7 +57,8 @@ struct watch {
 	uint64_t version; /* of the version that was printed last */
 	uint64_t run_count, failure_count;
 	int interrupted_by; /* the signal that asked for the end during a run */
-	struct emad_score score; /* of the version that is evaluated */
+	struct evaluation evaluation;
+	struct emad_score score; /* identifies the version that is evaluated */
 };
 
 /* ---- versions ------------------------------------------------------------------------------------------------- */
@@ -120,22 +119,6 @@ static int version_tell(struct watch *watch, struct emad_view *view)
 
 /* ---- scores --------------------------------------------------------------------------------------------------- */
 
-/*
- * Sends the score, several times if need be: the daemon takes long to write a large version, and may be started anew just when an
- * evaluation of hours ends.
- */
-static int score_send(const struct watch *watch, struct emad_scored *ret_scored)
-{
-	int code = EMAD_ETIMEOUT;
-
-	for (int i = 0; i < SCORE_TRIES && (code == EMAD_ETIMEOUT || code == EMAD_EAWAY || code == EMAD_ESHUTDOWN); i++) {
-		if (code != EMAD_ETIMEOUT)
-			sleep(1);
-		code = emad_score(watch->versions.client, watch->versions.model, &watch->score, watch->emactl->timeout_ms, ret_scored);
-	}
-	return code;
-}
-
 /* Has the version stay on the daemon's disk until it is scored. source: the name under which it is a model there. */
 static int version_keep(struct watch *watch, struct emad_view *view, char source[MODEL_NAME_BYTES_MAX + 1])
 {
@@ -145,24 +128,7 @@ static int version_keep(struct watch *watch, struct emad_view *view, char source
 		return code;
 	if (snprintf(source, MODEL_NAME_BYTES_MAX + 1, "%s@%" PRIu64, watch->versions.model, watch->score.step) > MODEL_NAME_BYTES_MAX)
 		return EMAD_ELIMIT;
-	return score_send(watch, NULL);
-}
-
-static void version_score(struct watch *watch)
-{
-	struct emad_score *score = &watch->score;
-	struct emad_scored scored = {0};
-
-	score->profile = watch->profile;
-	score->name = watch->emactl->values[WATCH_SCORE];
-	score->order = watch->emactl->values[WATCH_LOWER] ? EMAD_SCORE_LOWER : EMAD_SCORE_BY_NAME;
-	if (score_send(watch, &scored))
-		output_note(watch->emactl, "warning: the score of step %" PRIu64 " is not kept: %s", score->step, emad_error());
-	else if (scored.warning[0])
-		output_note(watch->emactl, "warning: %s", scored.warning);
-	else if (scored.is_best)
-		output_note(watch->emactl, "%s of step %" PRIu64 " is the best so far: %s %s", watch->profile_name, score->step, score->name,
-		            format_real(score->value, 6).text);
+	return score_send(&watch->versions, &watch->score, NULL);
 }
 
 /* ---- evaluations ---------------------------------------------------------------------------------------------- */
@@ -170,13 +136,21 @@ static void version_score(struct watch *watch)
 static json_t *run_answer(const struct watch *watch, const struct emad_export_info *info, const char *file,
                           const struct command_result *result)
 {
-	return json_pack("{s:s, s:o, s:o, s:o, s:o, s:o, s:o, s:o, s:o, s:o}",
+	const struct evaluation *evaluation = &watch->evaluation;
+	json_t *scores = json_object();
+
+	for (const struct metric *metric = evaluation->metrics; metric < evaluation->metrics + evaluation->metric_count; metric++)
+		if (metric->is_found)
+			scores = answer_add(scores, json_pack("{s:o}", metric->name, answer_real(metric->value)));
+	return json_pack("{s:s, s:o, s:o, s:o, s:o, s:o, s:o, s:o, s:o, s:o, s:o, s:O}",
 	                 "event", "run", "model", answer_text(watch->versions.model),
 	                 "profile", answer_text(watch->profile_name), "step", answer_number(info->step),
 	                 "version", answer_number(info->version), "file", answer_text(file),
 	                 "exit", result->signal ? json_null() : json_integer(result->exit_status),
 	                 "signal", result->signal ? json_integer(result->signal) : json_null(),
-	                 "elapsed_us", answer_number(result->elapsed_us), "value", answer_real(watch->score.value));
+	                 "elapsed_us", answer_number(result->elapsed_us),
+	                 "value", evaluation->metrics[0].is_found ? answer_real(evaluation->metrics[0].value) : json_null(),
+	                 "scores", scores, "warnings", evaluation->warnings);
 }
 
 static void run_line(const struct watch *watch, const struct emad_export_info *info, const struct command_result *result)
@@ -203,72 +177,42 @@ static const char *suffix_of(const struct watch *watch)
 static void command_check(const struct watch *watch)
 {
 	const char *const file = watch->like ? NULL : "", *const folder = watch->like ? "" : NULL;
-	const struct placeholder placeholders[] = {
+
+	evaluation_check(&watch->evaluation, (const struct placeholder[]){
 		{"file", file}, {"dir", folder}, {"model", ""}, {"profile", ""}, {"step", ""}, {"version", ""}, {0},
-	};
-	size_t bytes;
-	const char *missed = placeholders_missed(watch->emactl->values[WATCH_EXEC], placeholders, &bytes);
-
-	if (missed)
-		output_note(watch->emactl, "warning: --exec: %.*s stays as it is: there are {%s}, {model}, {profile}, {step} and {version}",
-		            (int)bytes, missed, watch->like ? "dir" : "file");
-}
-
-/* Fills in the command, and sets the same values in its environment. The caller frees the command. */
-static char *command_make(const struct watch *watch, const char *file, const struct emad_export_info *info)
-{
-	char step[24], version[24];
-	const char *word = watch->like ? "dir" : "file";
-	const struct placeholder placeholders[] = {
-		{word, file},   {"model", watch->versions.model}, {"profile", watch->profile_name},
-		{"step", step}, {"version", version},             {0},
-	};
-
-	snprintf(step, sizeof(step), "%" PRIu64, info->step);
-	snprintf(version, sizeof(version), "%" PRIu64, info->version);
-	setenv(watch->like ? "EMAD_DIR" : "EMAD_FILE", file, 1);
-	setenv("EMAD_MODEL", watch->versions.model, 1);
-	setenv("EMAD_PROFILE", watch->profile_name, 1);
-	setenv("EMAD_STEP", step, 1);
-	setenv("EMAD_VERSION", version, 1);
-	return placeholders_fill(watch->emactl->values[WATCH_EXEC], placeholders);
+	});
 }
 
 /* Runs the command for a version. 0, or an exit status if watching is over. */
-static int evaluation_run(struct watch *watch, const char *file, const struct emad_export_info *info)
+static int version_run(struct watch *watch, const char *file, const struct emad_export_info *info)
 {
 	const struct emactl *emactl = watch->emactl;
-	char *command = command_make(watch, file, info);
-	struct command_result result = {0};
-	struct printed_number *printed = NULL;
-	int output = emactl->is_json ? STDERR_FILENO : STDOUT_FILENO, code = 0;
-	bool has_value;
+	char step[24], version[24];
+	const struct placeholder placeholders[] = {
+		{watch->like ? "dir" : "file", file}, {"model", watch->versions.model}, {"profile", watch->profile_name},
+		{"step", step}, {"version", version}, {0},
+	};
+	struct command_result result;
+	int status;
 
-	if (!command)
-		return output_error(emactl, EMAD_EMEMORY, "not enough memory for the command");
-	fflush(stdout);
-	if (emactl->values[WATCH_SCORE])
-		code = printed_number_begin(output, &printed, &output);
-	if (!code)
-		code = run_command(command, output, &result);
-	watch->score.value = (double)NAN;
-	has_value = printed_number_end(printed, &watch->score.value);
-	free(command);
-	if (code)
-		return output_error(emactl, code, "the command cannot be started: %s", status_text(code));
+	snprintf(step, sizeof(step), "%" PRIu64, info->step);
+	snprintf(version, sizeof(version), "%" PRIu64, info->version);
+	json_array_clear(watch->evaluation.warnings);
+	status = evaluation_run(&watch->evaluation, placeholders, emactl->is_json ? STDERR_FILENO : STDOUT_FILENO, &result);
+	if (status)
+		return status;
 	watch->run_count++;
 	watch->failure_count += result.exit_status != 0;
 	watch->interrupted_by = result.interrupted_by;
+	if (!emactl->is_json && (!emactl->is_quiet || result.exit_status != 0))
+		run_line(watch, info, &result);
+	fflush(stdout);
+	watch->score.profile = watch->profile;
+	status = score_report(&watch->versions, &watch->evaluation, &watch->score, watch->profile_name);
 	if (emactl->is_json)
 		output_answer(emactl, run_answer(watch, info, file, &result));
-	else if (!emactl->is_quiet || result.exit_status != 0)
-		run_line(watch, info, &result);
-	if (has_value && result.exit_status == 0)
-		version_score(watch);
-	else if (printed && result.exit_status == 0)
-		output_note(emactl, "warning: the command has printed no number, so step %" PRIu64 " has no score", info->step);
 	fflush(stdout);
-	return result.exit_status != 0 && emactl->values[WATCH_STOP] ? RUN_FAILED : 0;
+	return result.exit_status != 0 && emactl->values[WATCH_STOP] ? RUN_FAILED : status;
 }
 
 /* Writes the newest version as a folder. Returns what emad_export would, but prints the error's sentence itself. */
@@ -376,7 +320,7 @@ static int version_evaluate(struct watch *watch, struct emad_view *view)
 	is_more = emad_due_take(&watch->versions.due, info.step);
 	for (uint32_t i = 0; i < watch->versions.profile_count && !status && !watch->interrupted_by; i++) {
 		profile_choose(watch, i);
-		status = evaluation_run(watch, paths[i], &info);
+		status = version_run(watch, paths[i], &info);
 		files_trim(watch, paths[i]);
 	}
 	return status ? status : is_more ? 0 : -1;
@@ -451,6 +395,8 @@ static int watch_run(struct emactl *emactl)
 	int status, code;
 
 	status = options_read(&watch, &every, &until);
+	if (!status)
+		status = evaluation_init(&watch.evaluation, emactl, emactl->values[WATCH_EXEC], emactl->values[WATCH_LOWER]);
 	code = !status && emactl->values[WATCH_LIKE] ? weights_folder_open(emactl->values[WATCH_LIKE], &watch.like, &reason) : 0;
 	if (code)
 		status = output_error(emactl, code, "--like: %s", reason.text);
@@ -464,6 +410,7 @@ static int watch_run(struct emactl *emactl)
 	if (!status)
 		status = watch_loop(&watch);
 	version_wait_finish(&watch.versions);
+	evaluation_finish(&watch.evaluation);
 	weights_folder_close(watch.like);
 	return status > 0 ? status : EX_OK;
 }
@@ -490,23 +437,29 @@ const struct command COMMAND_WATCH = {
 		"and profile.\n"
 		"\nWith --like FOLDER it writes complete Hugging Face folders instead, as 'emactl export --like' does.\n"
 		"{dir} and EMAD_DIR are the whole path of the folder, which is called MODEL.PROFILE.STEP.\n"
-		"\nWith --score NAME the last number that the command prints is a score of the version, as accuracy. The\n"
-		"best version stays on the daemon's disk: see 'emactl scores' and 'emactl export --best'. Each is written\n"
-		"there before the command begins, so that this may take hours. MODEL:ema,raw has each version evaluated in\n"
-		"both profiles, one after the other.\n"
+		"\nWith --score NAME the value beside NAME in the command's output becomes a score of the version. It may be\n"
+		"JSON at any depth, a Python dict, 'NAME: 0.9', 'NAME=0.9', or a row or column of a table, on standard\n"
+		"output or standard error. Of running values the last counts. TASK/NAME picks one row or key of several, as\n"
+		"hellaswag/acc does. If the command prints only one number, that needs no label. If emactl has to guess, a\n"
+		"warning shows the line and the number. Repeat --score for several metrics.\n"
+		"\nNAME=min or NAME=max says which direction is better; otherwise emactl goes by the name, and says so. The\n"
+		"best version stays on the daemon's disk: see 'emactl scores' and 'emactl export --best'. Each version is\n"
+		"written there before the command starts, so that an evaluation may take hours. MODEL:ema,raw evaluates each\n"
+		"version in both profiles, one after the other.\n"
 		"\nA version is due when its step reaches the next multiple of --every. At the start, the newest\n"
 		"version is due if its step is such a multiple. If training goes back to an earlier step, the steps\n"
 		"after it are due again.\n"
 		"\nCtrl-C interrupts the command (SIGINT) and waits for it to end. A second Ctrl-C kills it.\n"
 		"\nJSON: one object a line, with event: \"version\" has model, profile, step, version, updates, decay,\n"
 		"drift, lag, published_us, missed; \"run\" has model, profile, step, version, file, exit (null when a\n"
-		"signal ended it), signal, elapsed_us, value (that --score takes, or null). With --json, the output of\n"
-		"COMMAND goes to standard error.\n",
+		"signal ended it), signal, elapsed_us, value (of the first --score, or null), scores (all, by name),\n"
+		"warnings. With --json, the output of COMMAND goes to standard error.\n",
 	.options = WATCH_OPTIONS,
 	.examples = "  emactl watch run42/net\n"
 		    "  emactl watch run42/net --json | jq --unbuffered .drift\n"
 		    "  emactl watch run42/net:slow --every 1000 --exec 'python3 evaluate.py {file} --step {step}'\n"
 		    "  emactl watch run42/net:ema,raw -e 1000 --score accuracy -x 'python3 evaluate.py {file}'\n"
+		    "  emactl watch run42/net -e 1000 --score fid=min --score clip=max -x 'python3 evaluate.py {file}'\n"
 		    "  emactl watch run42/net -e 5000 -x 'cp {file} /mnt/best/' --keep 3 --dir /scratch -u 100000\n"
 		    "  emactl watch run42/net -e 1000 --like ~/models/Qwen3-0.6B -x 'lm_eval --model_args pretrained={dir}'\n",
 	.exits = "  0   --until-step was reached, or the reader of the output has gone\n"

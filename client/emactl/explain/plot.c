@@ -5,7 +5,7 @@
 
 #include <math.h>
 
-enum { LEVELS = 8, LABEL_COLUMNS = 8 };
+enum { LEVELS = 8, LABEL_COLUMNS = PLOT_INDENT - 2 };
 
 /* Adds a little before rounding, so that the last bit of a double does not decide on values that are a half in theory. */
 static int level_of(double height)

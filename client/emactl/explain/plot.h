@@ -5,7 +5,7 @@
 
 #include <stdio.h>
 
-enum { PLOT_COLUMNS = 60, PLOT_ROWS = 8 };
+enum { PLOT_COLUMNS = 60, PLOT_ROWS = 8, PLOT_INDENT = 10 }; /* the indent is that of the first column */
 
 struct plot {
 	double heights[PLOT_COLUMNS];  /* 0..1 of the plot's height; what is outside is cut */

@@ -15,6 +15,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/mman.h>
 #include <unistd.h>
 
 enum { CHUNK_BYTES = 1024 * 1024, ATTEMPT_COUNT_MAX = 3, NUMBER_BYTES = 24 };
@@ -28,8 +29,8 @@ struct job {
 	const struct emad_export_options *options;
 	struct publication *publication;           /* NULL: none */
 	const struct safetensors *average;
-	struct emad_view *view;         /* owned, like all members that follow */
-	struct emad_view_info facts;    /* of view */
+	struct emad_view *view;         /* owned, like all members that follow; NULL: the weights are a file's */
+	struct emad_view_info facts;    /* of view; of a file only the image */
 	struct average_tensors tensors;
 	struct new_folder folder;
 	struct weights_file file; /* the file that is being written */
@@ -51,6 +52,12 @@ static int progress_tell(const struct job *job, struct reason *reason)
 		return reason_set(reason, -ECANCELED, "the export was stopped after %" PRIu64 " of %" PRIu64 " bytes",
 		                  job->done_bytes, job->total_bytes);
 	return 0;
+}
+
+/* Checks that the bytes read so far are of one version. */
+static int source_check(const struct job *job, struct reason *reason)
+{
+	return job->view ? view_check(job->view, reason) : 0;
 }
 
 /* Replaces the old bytes by their difference from the new ones. Returns whether there is any. */
@@ -117,7 +124,7 @@ static int tensor_write(struct job *job, uint32_t index, struct reason *reason)
 		code = chunk_write(job, count * element_bytes, index, count == left, reason);
 		job->done_bytes += count * element_bytes;
 		if (!code)
-			code = view_check(job->view, reason);
+			code = source_check(job, reason);
 		if (!code)
 			code = progress_tell(job, reason);
 	}
@@ -257,16 +264,16 @@ static int folder_fill(struct job *job, struct reason *reason)
 	}
 	if (!code)
 		code = index_write(job, reason);
-	return code ? code : view_check(job->view, reason);
+	return code ? code : source_check(job, reason);
 }
 
 /* Looks at the average, and at the files that it is to become. */
 static int job_prepare(struct job *job, struct reason *reason)
 {
 	struct emad_export_info *info = &job->result.info;
-	int code = view_info(job->view, &job->facts, reason);
+	int code = job->view ? view_info(job->view, &job->facts, reason) : 0;
 
-	if (!code)
+	if (!code && job->view)
 		code = view_tensors(job->view, &job->average, reason);
 	if (!code)
 		code = average_tensors_match(job->average, job->facts.image, job->like, &job->tensors, reason);
@@ -394,5 +401,30 @@ int folder_export(struct emad_client *client, const char *model, const char *pro
 			*ret_info = job.result;
 		job_finish(&job);
 	}
+	return code;
+}
+
+int folder_export_file(const char *file, const struct weights_folder *like, const char *path, const struct emad_export_options *options,
+                       struct folder_export_info *ret_info, struct reason *reason)
+{
+	struct job job = {.like = like, .options = options, .folder.fd = -1};
+	struct safetensors *contents = NULL;
+	struct input_file input;
+	int code = input_file_begin_reading(file, &input, &contents, reason);
+	void *image = code ? MAP_FAILED : mmap(NULL, input.file_bytes, PROT_READ, MAP_PRIVATE, input.fd, 0);
+
+	if (!code && image == MAP_FAILED)
+		code = reason_set(reason, -errno, "cannot map %s: %s", input_file_name(file), status_text(-errno));
+	if (!code) {
+		job.average = contents;
+		job.facts.image = image;
+		code = job_run(&job, path, reason);
+		if (!code)
+			*ret_info = job.result;
+		job_finish(&job);
+		munmap(image, input.file_bytes);
+	}
+	safetensors_destroy(contents);
+	input_file_close(&input);
 	return code;
 }

@@ -38,3 +38,7 @@ void publication_finish(struct publication *publication);
 int folder_export(struct emad_client *client, const char *model, const char *profile, const struct weights_folder *like,
                   const char *path, const struct emad_export_options *options, struct publication *publication,
                   struct folder_export_info *ret_info, struct reason *reason);
+
+/* As folder_export, with the weights of a safetensors file that nobody changes meanwhile. Of options, only the progress counts. */
+int folder_export_file(const char *file, const struct weights_folder *like, const char *path, const struct emad_export_options *options,
+                       struct folder_export_info *ret_info, struct reason *reason);

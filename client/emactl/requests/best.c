@@ -10,7 +10,7 @@
 int best_find(const struct emactl *emactl, struct emad_client *client, const char *model, const char *name, struct best *ret_best)
 {
 	char *json = NULL;
-	int code = emad_show_json(client, model, emactl->timeout_ms, &json), status = 0;
+	int code = emad_scores_json(client, model, emactl->timeout_ms, &json), status = 0;
 	const char *kept, *profile;
 	json_error_t complaint;
 	json_t *answer, *best;

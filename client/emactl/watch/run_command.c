@@ -16,7 +16,7 @@
 enum { EXIT_NO_SHELL = 127 };
 
 /* Runs in the child, between fork and exec: only calls that are safe in a program with threads. */
-static void child_become(const char *command, int output, const sigset_t *mask, pid_t parent)
+static void child_become(const char *command, const int outputs[2], const sigset_t *mask, pid_t parent)
 {
 	const int nothing = open("/dev/null", O_RDONLY);
 
@@ -28,8 +28,8 @@ static void child_become(const char *command, int output, const sigset_t *mask, 
 	signal(SIGPIPE, SIG_DFL);
 	if (nothing >= 0)
 		dup2(nothing, STDIN_FILENO);
-	if (output != STDOUT_FILENO)
-		dup2(output, STDOUT_FILENO);
+	dup2(outputs[0], STDOUT_FILENO);
+	dup2(outputs[1], STDERR_FILENO);
 	sigprocmask(SIG_SETMASK, mask, NULL);
 	execl("/bin/sh", "sh", "-c", command, (char *)NULL);
 	_exit(EXIT_NO_SHELL);
@@ -56,7 +56,7 @@ static void child_wait(pid_t child, const sigset_t *signals, struct command_resu
 	result->signal = WIFSIGNALED(status) ? WTERMSIG(status) : 0;
 }
 
-int run_command(const char *command, int output, struct command_result *ret_result)
+int run_command(const char *command, const int outputs[2], struct command_result *ret_result)
 {
 	const uint64_t started_us = wait_now_us();
 	struct command_result result = {0};
@@ -73,7 +73,7 @@ int run_command(const char *command, int output, struct command_result *ret_resu
 	sigprocmask(SIG_BLOCK, &signals, &before);
 	child = fork();
 	if (child == 0)
-		child_become(command, output, &before, self);
+		child_become(command, outputs, &before, self);
 	if (child < 0) {
 		const int error = errno;
 

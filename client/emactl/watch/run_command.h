@@ -16,7 +16,7 @@ struct command_result {
 };
 
 /*
- * Runs the command by /bin/sh in this program's environment. The command has no input, and `output` is its standard output.
- * -errno: it could not be started.
+ * Runs the command by /bin/sh in this program's environment. The command has no input, and `outputs` are its standard output and
+ * standard error. -errno: it could not be started.
  */
-int run_command(const char *command, int output, struct command_result *ret_result);
+int run_command(const char *command, const int outputs[2], struct command_result *ret_result);

@@ -53,6 +53,7 @@ from ._publish import Publisher, publish
 from ._sums import Part, Sum, merge, posthoc
 from ._tensors import Piece
 from ._trainer import FlushResult, PushResult, Trainer, TrainerInfo
+from ._tune import Trial, Tuned
 from ._view import View
 from ._warn import (
     DaemonWarning,
@@ -112,6 +113,8 @@ __all__ = [
     "TimeoutError",
     "Trainer",
     "TrainerInfo",
+    "Trial",
+    "Tuned",
     "UsageWarning",
     "VersionError",
     "View",

@@ -6,7 +6,7 @@ import os
 from ctypes import byref, c_char_p, c_uint64, c_void_p
 from typing import Any, Callable, Dict, Iterable, Iterator, List, Mapping, NamedTuple, Optional, Sequence, Tuple, Union
 
-from . import _library, _runs, _scores, _watch
+from . import _library, _runs, _scores, _tune, _watch
 from ._abi import (
     EMAD_ROLLBACK_ASIDE,
     EMAD_ROLLBACK_BEFORE_CHANGE,
@@ -14,6 +14,7 @@ from ._abi import (
     CExportInfo,
     CExportOptions,
     CRolledBack,
+    CTuneOptions,
 )
 from ._arguments import Guards, Profiles, count_number, specifications_of, step_number
 from ._connection import Connection
@@ -463,7 +464,79 @@ class Client(Connection):
         Each has "lower" (whether lower values are better), "scores" in the order of their "step", with "profile" and "value" (None: not
         finite), and "best": the same of the best score, with "model", the name of its version on disk (None: it is not there).
         """
-        return dict(self.show(model, timeout).get("scores", {}))
+        return _scores.read(self, model, timeout)
+
+    def tune(
+        self,
+        model: str,
+        evaluate: Callable[[Any], Any],
+        *,
+        score: Optional[str] = None,
+        lower: Optional[bool] = None,
+        output: Union[str, "os.PathLike[str]", None] = None,
+        trials: int = 12,
+        std_range: Tuple[float, float] = (0.01, 0.28),
+        step: Optional[int] = None,
+        dtype: Any = None,
+        files: bool = False,
+        snapshots: Union[str, "os.PathLike[str]", None] = None,
+        directory: Union[str, "os.PathLike[str]"] = ".",
+        restart: bool = False,
+    ) -> _tune.Tuned:
+        """Finds the EMA length with the best metric after a run with posthoc=, as `emactl tune` does::
+
+            def evaluate(weights):
+                model.load_state_dict(weights)
+                return validation_loss(model)
+
+            tuned = client.tune("run42/net", evaluate, lower=True, output="best.safetensors")
+            print(tuned.best.std, tuned.best.decay)
+
+        It reconstructs EMAs from the run's snapshots: first a coarse range of lengths, then around the best. If it is interrupted, the
+        same call resumes it. A MetricWarning reports an evaluation that failed and was skipped, a best length at the edge of the
+        range, and too few snapshots.
+
+        Args:
+            model: The run's name.
+            evaluate: Takes a state_dict of CPU tensors. Returns the metric, or a dict of metrics. Give it a fixed seed.
+            score: The metric's name; needed if evaluate returns a dict.
+            lower: Whether lower is better. None: as the run's scores of that name say, or else the name of the metric or of the
+                function. A function of which nothing is known is minimized, with a warning.
+            output: A file for the best weights: safetensors, or for .pt, .pth, .ckpt and .bin one of torch.save.
+            trials: How many evaluations, from 3 to 100.
+            std_range: The shortest and the longest length, as fractions of the run, within 0.001 and 0.2886.
+            step: The step of a snapshot; None: the newest.
+            dtype: Of the floating-point tensors, such as torch.bfloat16; None: as in the snapshots.
+            files: Pass evaluate the Path of a safetensors file instead of a state_dict. This needs no PyTorch.
+            snapshots: Their directory; None: ask the daemon, whose disk this process must be able to read.
+            directory: Where one candidate at a time and the results so far are kept.
+            restart: Ignore the results of an interrupted search.
+
+        Returns:
+            The best trial and all others.
+
+        Raises:
+            NoVersionError: There is no snapshot (of that step), or every evaluation has failed.
+            ArgumentError: An argument is out of range, or evaluate returned a dict without `score`.
+            OSError: A snapshot cannot be read, or a file cannot be written.
+        """
+        if count_number(trials, "trials") not in range(3, 101) or min(std_range) <= 0:
+            raise ArgumentError(f"tune() takes 3 to 100 trials and positive lengths, not {trials} and {std_range}")
+        found, known = _tune.find_snapshots(self, model, snapshots)
+        objective = _tune.Objective(evaluate, score, files)
+        served = served_name(served_number(dtype))
+        options = CTuneOptions(
+            is_lower_better=objective.is_lower_better(known) if lower is None else bool(lower),
+            trial_count=trials,
+            std_min=std_range[0],
+            std_max=std_range[1],
+            directory=os.fsencode(directory),
+            restart=bool(restart),
+            step=step_number(step or 0),
+            model=_library.text(model, "model"),
+            dtype=served and served.encode(),
+        )
+        return _tune.search(found, objective, options, output)
 
     def rollback(
         self,

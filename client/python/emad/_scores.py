@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from ctypes import byref, c_void_p
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar, Union
 
 from . import _library
 from ._abi import (
@@ -18,7 +19,14 @@ from ._abi import (
 )
 from ._connection import Connection
 from ._errors import AwayError, LimitError, NoModelError, NoVersionError, ShutdownError
-from ._warn import warn
+from ._errors import NameError as InvalidNameError
+from ._warn import MetricWarning, warn
+
+_log = logging.getLogger("emad")
+_Result = TypeVar("_Result")
+
+Lower = Union[bool, Mapping[str, bool], None]
+"""Whether lower is better: for all metrics of a call, or by their names."""
 
 WRITE_SECONDS = 600.0
 """The daemon gets at least so long to write a version to disk."""
@@ -43,30 +51,42 @@ def named(client: Connection, view: c_void_p) -> CScore:
     return score
 
 
-def give(version: Version, scores: Mapping[str, Any], lower: bool | None) -> None:
-    """Tells the daemon of scores. If it does not keep one, there is a warning and no error, which would end an evaluation loop."""
-    order = EMAD_SCORE_BY_NAME if lower is None else EMAD_SCORE_LOWER if lower else EMAD_SCORE_HIGHER
-    best: dict[str, Any] | None = None
-    failure: LimitError | None = None
-    for name, value in scores.items():
-        members = {"name": _library.text(name, "a score's name"), "value": float(value), "order": order}
-        try:
-            found = _ask(version, is_followed=1, **members)
-        except (NoVersionError, NoModelError) as error:
-            warn(f"{name}={float(value):g} is not kept: {error}")
-            return
-        except LimitError as error:
-            failure = failure or error  # the names behind this one may be known already
-            continue
-        if found.warning:
-            warn(f"'{version.model}': {name}={float(value):g} is the best so far, but {found.warning.decode()}")
-        elif found.is_best:
-            best = members
-    if best:
-        with contextlib.suppress(NoVersionError, NoModelError):  # training went back between the two requests
-            _ask(version, **best)  # this request alone waits until the scores are on disk
-    if failure:
-        warn(f"not all scores of '{version.model}' are kept: {failure}")
+def give(versions: Sequence[Version], scores: Mapping[str, Any], lower: Lower) -> None:
+    """Sends scores to each daemon that has the version. One that is not kept costs a warning, and neither the others nor the loop."""
+    values = _values(scores)
+    if not values:
+        return
+    said = {name: lower.get(name) if isinstance(lower, Mapping) else lower for name in values}
+    guessed = _unknown(versions[0], [name for name in values if said[name] is None])
+    said.update((name, guess_lower(name)) for name in guessed)
+    kept = [_send(version, values, said) for version in versions]
+    announce([name for name in guessed if name in kept[0]], "lower={NAME: True or False}")
+
+
+def guess(name: str) -> int:
+    """The direction that the words in a name suggest, as an EMAD_SCORE_ constant."""
+    return int(_library.load().emad_score_order_guess(_library.text(name, "a score's name")))
+
+
+def guess_lower(name: str) -> bool:
+    return guess(name) == EMAD_SCORE_LOWER
+
+
+def announce(names: Sequence[str], remedy: str) -> None:
+    """Tells the user which directions were taken from names. A name without a well-known word is worth a warning."""
+    lower, higher, unknown = (
+        ", ".join(repr(name) for name in names if guess(name) == order) for order in (EMAD_SCORE_LOWER, EMAD_SCORE_HIGHER, EMAD_SCORE_BY_NAME)
+    )
+    if lower or higher:
+        taken = " and ".join(f"{word} is better for {listed}" for word, listed in (("lower", lower), ("higher", higher)) if listed)
+        _log.warning("Going by the name, %s; pass %s to change that", taken, remedy)
+    if unknown:
+        warn(f"assuming that higher is better for {unknown}; pass {remedy} to say which version is the best", MetricWarning)
+
+
+def read(client: Connection, model: str, timeout: float | None = None) -> dict[str, Any]:
+    """A run's scores by their names, as Client.scores returns them."""
+    return dict(client._json(client._library.emad_scores_json, (_library.text(model, "model"),), timeout).get("scores", {}))
 
 
 def keep(version: Version) -> None:
@@ -76,7 +96,7 @@ def keep(version: Version) -> None:
 
 def best_of(client: Connection, model: str, name: str) -> dict[str, Any]:
     """The best score of a name. Its member "model" is the name under which the version is on disk."""
-    scores = client.show(model).get("scores", {})
+    scores = read(client, model)
     if name not in scores:
         raise NoVersionError(f"'{model}' has no score '{name}'; it has: {', '.join(scores) or 'none'}")
     best = scores[name]["best"]
@@ -85,6 +105,58 @@ def best_of(client: Connection, model: str, name: str) -> dict[str, Any]:
     if best["model"] is None:
         raise NoVersionError(f"the version of '{model}' with the best {name}, that of step {best['step']}, is not on disk")
     return dict(best)
+
+
+def _values(scores: Mapping[str, Any]) -> dict[str, float]:
+    values = {}
+    for name, value in scores.items():
+        try:
+            _library.text(name, "the name")
+            values[name] = float(value)
+        except (TypeError, ValueError, RuntimeError) as error:  # PyTorch raises the last for a tensor of several values
+            warn(f"skipping the metric {name!r}: {error}", MetricWarning)
+    return values
+
+
+def _unknown(version: Version, names: list[str]) -> list[str]:
+    """Those of the names that the run has no score of, and so no direction."""
+    try:
+        known = _retried(lambda: read(version.client, version.model, max(version.client.timeout, RESTART_SECONDS))) if names else {}
+    except NoModelError:
+        return []  # sending the scores reports it
+    return [name for name in names if name not in known]
+
+
+def _send(version: Version, values: Mapping[str, float], lower: Mapping[str, bool | None]) -> set[str]:
+    """Returns the names whose scores are kept."""
+    kept: set[str] = set()
+    best: dict[str, Any] | None = None
+    failure: LimitError | None = None
+    for name, value in values.items():
+        order = EMAD_SCORE_BY_NAME if lower[name] is None else EMAD_SCORE_LOWER if lower[name] else EMAD_SCORE_HIGHER
+        members = {"name": _library.text(name, "a score's name"), "value": value, "order": order}
+        try:
+            found = _ask(version, is_followed=1, **members)
+        except (NoVersionError, NoModelError) as error:
+            warn(f"{name}={value:g} is not kept: {error}", MetricWarning)
+            return kept
+        except InvalidNameError as error:
+            warn(f"skipping the metric {name!r}: {error}", MetricWarning)
+            continue
+        except LimitError as error:
+            failure = failure or error  # the names behind this one may be known already
+            continue
+        kept.add(name)
+        if found.warning:
+            warn(f"'{version.model}': {name}={value:g} is the best so far, but {found.warning.decode()}", MetricWarning)
+        elif found.is_best:
+            best = members
+    if best:
+        with contextlib.suppress(NoVersionError, NoModelError):  # training was rolled back between the two requests
+            _ask(version, **best)  # this request alone waits until the scores are on disk
+    if failure:
+        warn(f"not all scores of '{version.model}' are kept: {failure}", MetricWarning)
+    return kept
 
 
 def _ask(version: Version, **members: Any) -> CScored:
@@ -100,11 +172,16 @@ def _ask(version: Version, **members: Any) -> CScored:
         code: int = client._library.emad_score(client._pointer(), model, byref(score), slice_ms, byref(found))
         return code
 
+    _retried(lambda: _library.in_slices(asking, max(client.timeout, WRITE_SECONDS), _library.check))
+    return found
+
+
+def _retried(request: Callable[[], _Result]) -> _Result:
+    """Repeats a request while the daemon restarts."""
     due = time.monotonic() + RESTART_SECONDS
     while True:
         try:
-            _library.in_slices(asking, max(client.timeout, WRITE_SECONDS), _library.check)
-            return found
+            return request()
         except (AwayError, ShutdownError):
             if time.monotonic() >= due:
                 raise

@@ -229,17 +229,25 @@ class View(Mapping):
         load(self, module, strict)
         self.check()
 
-    def score(self, scores: Any = None, *, lower: Optional[bool] = None, **named: Any) -> None:
-        """Keeps what an evaluation says of this version: view.score(accuracy=0.93), or view.score({"val/loss": 0.2}).
+    def score(self, scores: Any = None, *, lower: _scores.Lower = None, **named: Any) -> None:
+        """Stores metrics of this version: view.score(accuracy=0.93), or view.score({"val/loss": 0.2}).
 
-        The best version of each name stays on the daemon's disk until a better one comes: client.view(model, best="accuracy") opens it.
-        Higher values are better, unless the name says loss, error, perplexity or the like, or you say lower=True. NaN is kept, and
-        never the best. The same name again replaces the score. The view may be closed by then.
-        If the evaluation took so long that the best version has gone, there is a warning: client.watch(..., score=True) prevents that.
-        There is one as well, and the score is not kept, if the average went back behind the version, or is of another training by now.
+        The best version of each metric stays on the daemon's disk until a better one comes: client.view(model, best="accuracy") opens
+        it. NaN is stored, but is never the best. Scoring a name again replaces its value. The view may be closed by then.
+
+        A MetricWarning reports what is not stored, and the other metrics still are: a value that is no number, a version that was
+        rolled back or is of another run by now, or a best version that has left memory, which watch(..., score=True) prevents.
+
+        Args:
+            scores: Numbers by their names, which may be any printable text of up to 128 bytes.
+            lower: Whether lower is better, for all these metrics or by name: {"crps": True}. The run remembers it. Without it emad
+                goes by the name (lower for a loss, an error, FID and the like), and says so once.
+            **named: More metrics.
+
+        Raises:
+            AwayError: The daemon has been unreachable for a minute.
         """
-        for version in self._versions():
-            _scores.give(version, {**(scores or {}), **named}, lower)
+        _scores.give(self._versions(), {**(scores or {}), **named}, lower)
 
     def _keep(self) -> None:
         """Has the version stay on disk until it is scored."""

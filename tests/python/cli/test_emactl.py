@@ -32,6 +32,7 @@ COMMANDS = (
     "export",
     "import",
     "posthoc",
+    "tune",
     "merge",
     "verify",
     "explain",

@@ -9,6 +9,7 @@ import os
 from collections import OrderedDict
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 from .._errors import ArgumentError
 from .._safetensors import SIZE_BYTES, header_of, header_size
@@ -43,11 +44,11 @@ def written_as_called(path: str | bytes | os.PathLike[str]) -> Iterator[str]:
             file.unlink(missing_ok=True)
 
 
-def _save(written: Path, saved: Path) -> None:
-    """Converts a safetensors file. Each tensor is read when it is written."""
+def read_safetensors(path: Path) -> tuple[OrderedDict[str, Any], dict[str, str]]:
+    """Maps a safetensors file into memory, copy-on-write. Returns its torch tensors and its metadata."""
     import torch
 
-    with open(written, "rb") as file:
+    with open(path, "rb") as file:
         image = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY))
     begin = SIZE_BYTES + header_size(image)
     header, metadata = header_of(bytes(image[SIZE_BYTES:begin]))
@@ -59,6 +60,14 @@ def _save(written: Path, saved: Path) -> None:
         offset = begin + fields["data_offsets"][0]
         values = torch.frombuffer(image, dtype=dtype, count=count, offset=offset) if count else torch.empty(0, dtype=dtype)
         state[name] = values.reshape(fields["shape"])
+    return state, metadata
+
+
+def _save(written: Path, saved: Path) -> None:
+    """Converts a safetensors file. Each tensor is read when it is written."""
+    import torch
+
+    state, metadata = read_safetensors(written)
     setattr(state, METADATA, metadata)
     with open(saved, "xb") as file:
         torch.save(state, file)

@@ -1,0 +1,394 @@
+/*
+ * tune: searches for the EMA length with the best metric. The library chooses and writes the candidates (emad_tune_open); this file
+ * has each evaluated as watch would.
+ */
+#include "client/emactl/emactl.h"
+
+#include "client/emactl/commands/tune_report.h"
+#include "client/emactl/files/folder_export.h"
+#include "client/emactl/files/new_folder.h"
+#include "client/emactl/files/weights_name.h"
+#include "client/emactl/requests/snapshots.h"
+#include "client/emactl/terminal/file_progress.h"
+#include "client/emactl/terminal/format_number.h"
+#include "client/emactl/watch/evaluation.h"
+#include "client/files/output_file.h"
+#include "client/files/tune_search.h"
+#include "proto/util/number.h"
+
+#include <errno.h>
+#include <inttypes.h>
+#include <limits.h>
+#include <math.h>
+#include <signal.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/stat.h>
+#include <unistd.h>
+
+enum {
+	TUNE_SCORE, TUNE_EXEC, TUNE_OUTPUT, TUNE_LOWER, TUNE_TRIALS, TUNE_RANGE, TUNE_STEP, TUNE_DTYPE, TUNE_LIKE, TUNE_DIR, TUNE_RESTART,
+	TUNE_FROM, TUNE_FILES,
+};
+
+enum { ALL_FAILED = 1, PATH_BYTES = PATH_MAX + 128 };
+
+static const struct command_option TUNE_OPTIONS[] = {
+	[TUNE_SCORE] = {"score", 0, "NAME", "the metric in COMMAND's output; NAME=min or NAME=max (required)", true},
+	[TUNE_EXEC] = {"exec", 'x', "COMMAND", "evaluates the weights in {file} (required)"},
+	[TUNE_OUTPUT] = {"output", 'o', "FILE", "write the best weights; a directory with --like"},
+	[TUNE_LOWER] = {"lower", 0, NULL, "lower is better, as with NAME=min"},
+	[TUNE_TRIALS] = {"trials", 'n', "N", "how many evaluations, 3 to 100 (default: 12)"},
+	[TUNE_RANGE] = {"range", 0, "MIN:MAX", "the lengths to search, within 0.001 and 0.2886 (default: 0.01:0.28)"},
+	[TUNE_STEP] = {"step", 'S', "STEP", "at this step; there must be a snapshot of it (default: the newest)"},
+	[TUNE_DTYPE] = {"dtype", 'd', "DTYPE", "f64, f32, f16, bf16, f8_e4m3 or f8_e5m2 (default: as in the snapshots)"},
+	[TUNE_LIKE] = {"like", 'L', "FOLDER", "write directories like this Hugging Face model, as {dir}"},
+	[TUNE_DIR] = {"dir", 'C', "DIR", "where the candidate and the results so far are kept (default: .)"},
+	[TUNE_RESTART] = {"restart", 0, NULL, "ignore the results of an interrupted search"},
+	[TUNE_FROM] = {"from", 0, "DIR", "where the snapshots are (default: as the daemon says)"},
+	[TUNE_FILES] = {"files", 0, NULL, "the arguments are snapshots or exported files; needs no daemon"},
+	{0},
+};
+
+struct tune {
+	const struct emactl *emactl;
+	struct snapshots snapshots;
+	struct evaluation evaluation;
+	struct emad_tune_options options;
+	struct weights_folder *like; /* owned, like the next member; NULL: candidates are files */
+	struct emad_tune *search;
+	struct file_progress copying;
+	uint64_t run_count, run_us; /* of this process, for the estimate of the time left */
+	int interrupted_by;
+};
+
+/* ---- writing weights ------------------------------------------------------------------------------------------ */
+
+/* Ends the progress bar of a call that has written weights, and reports its failure. reason: NULL if it was the library's. */
+static int copy_end(struct tune *tune, int code, const struct reason *reason)
+{
+	file_progress_end(&tune->copying, code);
+	signal(SIGINT, SIG_DFL);
+	signal(SIGTERM, SIG_DFL);
+	if (!code)
+		return 0;
+	output_error(tune->emactl, code, "%s", !reason ? emad_error() : reason->text[0] ? reason->text : status_text(code));
+	return file_progress_exit_status(code);
+}
+
+/* Replaces a file of weights by a directory like that of --like. */
+static int folder_write(struct tune *tune, const char *file, const char *folder)
+{
+	const struct emad_export_options options = {.progress = file_progress_progress, .context = &tune->copying};
+	struct folder_export_info info;
+	struct reason reason = {""};
+	int code;
+
+	file_progress_begin(&tune->copying, tune->emactl);
+	code = folder_export_file(file, tune->like, folder, &options, &info, &reason);
+	unlink(file);
+	if (!code && info.left_out_count > 0 && tune->run_count == 0)
+		evaluation_warn(&tune->evaluation, "skipping %" PRIu64 " tensors that %s does not have, such as '%s'", info.left_out_count,
+		                tune->emactl->values[TUNE_LIKE], info.left_out);
+	return copy_end(tune, code, &reason);
+}
+
+static int best_write(struct tune *tune, const char *directory)
+{
+	const char *output = tune->emactl->values[TUNE_OUTPUT];
+	char file[PATH_BYTES];
+	int status;
+
+	snprintf(file, sizeof(file), "%s/best.safetensors", directory);
+	file_progress_begin(&tune->copying, tune->emactl);
+	status = copy_end(tune, emad_tune_write(tune->search, tune->like ? file : output), NULL);
+	return status || !tune->like ? status : folder_write(tune, file, output);
+}
+
+/* ---- trials --------------------------------------------------------------------------------------------------- */
+
+static void trial_tell(struct tune *tune, const struct emad_trial *trial, const struct command_result *result)
+{
+	const struct metric *metric = &tune->evaluation.metrics[0];
+	struct emad_tune_info info;
+	char head[64];
+
+	emad_tune_info(tune->search, &info);
+	snprintf(head, sizeof(head), "trial %" PRIu32 "/%" PRIu32 ", std %g", info.trial_count, info.trial_count_max, trial->std);
+	tune->run_count++;
+	tune->run_us += result->elapsed_us;
+	if (result->signal)
+		evaluation_warn(&tune->evaluation, "%s: skipped, the command was killed by signal %d (%s)", head, result->signal,
+		                strsignal(result->signal));
+	else if (result->exit_status != 0)
+		evaluation_warn(&tune->evaluation, "%s: skipped, the command exited with status %d", head, result->exit_status);
+	else if (!isfinite(metric->value))
+		evaluation_warn(&tune->evaluation, "%s: skipped, there is no finite %s", head, metric->name);
+	else if (info.trial_count == info.trial_count_max)
+		output_note(tune->emactl, "%s: %s %s", head, metric->name, format_real(metric->value, 6).text);
+	else
+		output_note(tune->emactl, "%s: %s %s%s; about %s left", head, metric->name, format_real(metric->value, 6).text,
+		            info.best->std == trial->std ? ", the best so far" : "",
+		            format_duration_us(tune->run_us / tune->run_count * (info.trial_count_max - info.trial_count)).text);
+}
+
+/* Evaluates a candidate, which is a file or a directory. */
+static int trial_run(struct tune *tune, const struct emad_trial *trial, const char *path, uint64_t step)
+{
+	const struct metric *metric = &tune->evaluation.metrics[0];
+	char step_text[24], std_text[NUMBER_BYTES_MAX];
+	const struct placeholder placeholders[] = {
+		{tune->like ? "dir" : "file", path}, {"model", tune->snapshots.model ? tune->snapshots.model : ""},
+		{"step", step_text}, {"std", std_text}, {0},
+	};
+	struct command_result result;
+	int status, code;
+
+	snprintf(step_text, sizeof(step_text), "%" PRIu64, step);
+	number_format(trial->std, std_text);
+	status = evaluation_run(&tune->evaluation, placeholders, STDERR_FILENO, &result);
+	if (status)
+		return status;
+	/* A command that handles the interrupt may exit with 0 after a part of its data. */
+	tune->interrupted_by = result.interrupted_by;
+	if (tune->interrupted_by)
+		return 0;
+	code = emad_tune_tell(tune->search, metric->is_found ? metric->value : (double)NAN);
+	if (code)
+		return output_library_error(tune->emactl, code);
+	trial_tell(tune, trial, &result);
+	return 0;
+}
+
+/* As trial_run, for --like. Each length has a path of its own, because evaluation programs cache results by the path. */
+static int folder_trial_run(struct tune *tune, const struct emad_trial *trial, const char *file, const struct emad_tune_info *info)
+{
+	char parent[PATH_BYTES], folder[PATH_BYTES + 32];
+	struct reason reason = {""};
+	int status, code;
+
+	snprintf(parent, sizeof(parent), "%s/candidate", info->directory);
+	snprintf(folder, sizeof(folder), "%s/std-%g", parent, trial->std);
+	/* A killed search may have left one. */
+	code = folder_remove(parent, &reason);
+	if (!code && mkdir(parent, 0777) < 0)
+		code = reason_set(&reason, -errno, "cannot create %s: %s", parent, status_text(-errno));
+	status = code ? copy_end(tune, code, &reason) : folder_write(tune, file, folder);
+	if (!status)
+		status = trial_run(tune, trial, folder, info->step);
+	if (folder_remove(parent, &reason))
+		evaluation_warn(&tune->evaluation, "%s", reason.text);
+	return status;
+}
+
+static int trials_run(struct tune *tune)
+{
+	struct emad_tune_info info;
+	struct emad_trial trial;
+	const char *file = "";
+	int status = 0;
+
+	emad_tune_info(tune->search, &info);
+	output_note(tune->emactl, "Searching with %zu snapshots up to step %" PRIu64 ", in %" PRIu32 " trials.", info.snapshot_count,
+	            info.step, info.trial_count_max);
+	if (info.resumed_count > 0)
+		output_note(tune->emactl, "Resuming an interrupted search after %" PRIu32 " trials; --restart discards them.", info.resumed_count);
+	while (file && !status && !tune->interrupted_by) {
+		file_progress_begin(&tune->copying, tune->emactl);
+		status = copy_end(tune, emad_tune_ask(tune->search, &trial, &file), NULL);
+		if (file && !status)
+			status = tune->like ? folder_trial_run(tune, &trial, file, &info) : trial_run(tune, &trial, file, info.step);
+	}
+	return status;
+}
+
+/* The results are printed also if the weights cannot be written: they may have taken hours. */
+static int results_give(struct tune *tune)
+{
+	const struct emactl *emactl = tune->emactl;
+	struct tune_report report = {
+		.model = tune->snapshots.model, .score = tune->evaluation.metrics[0].name, .is_lower = tune->options.is_lower_better,
+		.warnings = tune->evaluation.warnings,
+	};
+	int write_status = 0, status;
+
+	emad_tune_info(tune->search, &report.info);
+	if (!report.info.best) {
+		output_error(emactl, EMAD_ENOVERSION, "all %" PRIu32 " evaluations have failed: check that the command runs, and prints %s",
+		             report.info.trial_count, report.score);
+		return ALL_FAILED;
+	}
+	if (emactl->values[TUNE_OUTPUT])
+		write_status = best_write(tune, report.info.directory);
+	report.file = write_status ? NULL : emactl->values[TUNE_OUTPUT];
+	if (*report.info.edge_warning)
+		evaluation_warn(&tune->evaluation, "%s", report.info.edge_warning);
+	if (*report.info.snapshot_warning)
+		evaluation_warn(&tune->evaluation, "%s", report.info.snapshot_warning);
+	status = tune_report_print(emactl, &report);
+	return write_status ? write_status : status;
+}
+
+/* ---- the command ---------------------------------------------------------------------------------------------- */
+
+static int range_read(const struct emactl *emactl, const char *text, struct emad_tune_options *options)
+{
+	const size_t bytes = strcspn(text, ":,");
+	char first[NUMBER_TEXT_BYTES_MAX];
+
+	snprintf(first, sizeof(first), "%.*s", (int)bytes, text);
+	if (!text[bytes] || !number_parse(first, &options->std_min) || !number_parse(text + bytes + 1, &options->std_max) ||
+	    options->std_min <= 0 || options->std_max <= 0)
+		return output_error(emactl, EMAD_EARGUMENT, "--range takes two lengths, such as 0.02:0.2, not '%s'", text);
+	return 0;
+}
+
+static int options_read(struct tune *tune)
+{
+	const struct emactl *emactl = tune->emactl;
+	const char *const *values = emactl->values;
+	uint64_t trial_count = 0;
+	int status = evaluation_init(&tune->evaluation, emactl, values[TUNE_EXEC], values[TUNE_LOWER]);
+
+	if (status)
+		return status;
+	if (!values[TUNE_EXEC] || tune->evaluation.metric_count != 1)
+		return output_error(emactl, EMAD_EARGUMENT, "tune needs one metric and a command: --score fid --exec 'python3 evaluate.py {file}'");
+	if (values[TUNE_LIKE] && values[TUNE_DTYPE])
+		return output_error(emactl, EMAD_EARGUMENT, "with --like the tensors get the dtypes of that model: leave --dtype out");
+	if (values[TUNE_TRIALS])
+		status = arguments_number(emactl, "--trials", values[TUNE_TRIALS], (const uint64_t[2]){TRIAL_COUNT_MIN, TRIAL_COUNT_MAX},
+		                          &trial_count);
+	tune->options = (struct emad_tune_options){
+		.trial_count = (uint32_t)trial_count, .directory = values[TUNE_DIR], .restart = values[TUNE_RESTART] != NULL,
+		.dtype = values[TUNE_DTYPE], .progress = file_progress_progress, .context = &tune->copying,
+	};
+	if (!status && values[TUNE_STEP])
+		status = arguments_number(emactl, "--step", values[TUNE_STEP], (const uint64_t[2]){1, UINT64_MAX}, &tune->options.step);
+	if (!status && values[TUNE_RANGE])
+		status = range_read(emactl, values[TUNE_RANGE], &tune->options);
+	return status;
+}
+
+/* Finds out before the search, not after it, that the result cannot be written. */
+static int output_check(const struct tune *tune, const char *output)
+{
+	struct reason reason = {""};
+	struct output_file file;
+	struct new_folder folder;
+	int code;
+
+	if (!*output || strcmp(output, "-") == 0)
+		return output_error(tune->emactl, EMAD_EARGUMENT, "-o needs a path: standard output has the table");
+	if (tune->like) {
+		code = new_folder_begin(output, false, &folder, &reason);
+		if (!code)
+			new_folder_abandon(&folder);
+	} else {
+		const int status = weights_name_check(tune->emactl, output);
+
+		if (status)
+			return status;
+		code = output_file_open(output, &file, &reason);
+		if (!code) {
+			code = output_file_begin(&file, &reason);
+			output_file_abandon(&file);
+			output_file_close(&file);
+		}
+	}
+	if (code)
+		output_error(tune->emactl, code, "-o: %s", reason.text[0] ? reason.text : status_text(code));
+	return file_progress_exit_status(code);
+}
+
+static int search_open(struct tune *tune)
+{
+	const struct emactl *emactl = tune->emactl;
+	const struct metric *metric = &tune->evaluation.metrics[0];
+	const char *like = emactl->values[TUNE_LIKE];
+	char *evaluation;
+	int code;
+
+	evaluation_check(&tune->evaluation, (const struct placeholder[]){
+		{"file", like ? NULL : ""}, {"dir", like}, {"model", ""}, {"step", ""}, {"std", ""}, {0},
+	});
+	if (asprintf(&evaluation, "%s\n%s\n%s", metric->name, like ? like : "", emactl->values[TUNE_EXEC]) < 0)
+		return output_error(emactl, EMAD_EMEMORY, "not enough memory for the command");
+	tune->options.evaluation = evaluation;
+	tune->options.model = tune->snapshots.model;
+	tune->options.is_lower_better = evaluation_is_lower(&tune->evaluation, metric, json_object_get(tune->snapshots.show, "scores"));
+	code = emad_tune_open(tune->snapshots.paths, tune->snapshots.path_count, &tune->options, &tune->search);
+	free(evaluation);
+	return code ? output_library_error(emactl, code) : 0;
+}
+
+static int tune_run(struct emactl *emactl)
+{
+	const char *const *values = emactl->values;
+	struct tune tune = {.emactl = emactl};
+	struct reason reason = {""};
+	int status = options_read(&tune);
+	const int code = !status && values[TUNE_LIKE] ? weights_folder_open(values[TUNE_LIKE], &tune.like, &reason) : 0;
+
+	if (code)
+		status = output_error(emactl, code, "--like: %s", reason.text);
+	if (!status && values[TUNE_OUTPUT])
+		status = output_check(&tune, values[TUNE_OUTPUT]);
+	if (!status)
+		status = snapshots_find(emactl, values[TUNE_FROM], values[TUNE_FILES], &tune.snapshots);
+	if (!status)
+		status = search_open(&tune);
+	if (!status)
+		status = trials_run(&tune);
+	if (!status && !tune.interrupted_by)
+		status = results_give(&tune);
+	emad_tune_close(tune.search, !status && !tune.interrupted_by);
+	snapshots_finish(&tune.snapshots);
+	evaluation_finish(&tune.evaluation);
+	weights_folder_close(tune.like);
+	if (tune.interrupted_by) {
+		output_note(emactl, "Interrupted. The same command resumes the search.");
+		signal(tune.interrupted_by, SIG_DFL);
+		raise(tune.interrupted_by);
+	}
+	return status;
+}
+
+const struct command COMMAND_TUNE = {
+	.name = "tune",
+	.arguments = "MODEL|FILE...",
+	.argument_count_min = 1,
+	.argument_count_max = SNAPSHOTS_PATH_COUNT_MAX,
+	.summary = "find the EMA length with the best metric, after the run",
+	.text = "Finds the best EMA length without training again. It reconstructs EMAs of several lengths from snapshots, as\n"
+		"'emactl posthoc' does, and evaluates each with your command: first a coarse range, then around the best.\n"
+		"Train with ModelEMA(..., posthoc=1000) to have a snapshot every 1000 steps; aim at 20 or more per run.\n"
+		"\nIn COMMAND, {file} is a safetensors file of the candidate, or with --like {dir} a Hugging Face directory.\n"
+		"{std}, {step} and {model} are filled in, too, and all are in the environment as EMAD_FILE, EMAD_STD and so on.\n"
+		"The metric is read as by 'emactl watch --score'. The command's output goes to standard error. Evaluate with a\n"
+		"fixed seed, so that the candidates differ only in their weights. A failed evaluation is reported and skipped.\n"
+		"\nPrints a table and a curve of the metric over the length:\n"
+		"  STD    the length: the standard deviation of the averaged steps, as a fraction of the run\n"
+		"  DECAY  the constant decay per step that averages over as many steps\n"
+		"  ERROR  how well the snapshots reconstruct that length; above 5 % they are too few\n"
+		"It warns if the best length is at the edge of the range, or the snapshots are too few for it.\n"
+		"\nOne candidate is on disk at a time, in a directory emad-tune-* that is removed at the end. If the search is\n"
+		"interrupted, the same command resumes it, as long as the snapshots are the same.\n"
+		"\nJSON: one object: model, score, lower, step, snapshots, best and trials (std, decay, error, value; null: the\n"
+		"evaluation failed), resumed (trials of an interrupted search), at_edge, few_snapshots, file, warnings.\n",
+	.options = TUNE_OPTIONS,
+	.examples = "  emactl tune run42/net --score fid --exec 'python3 evaluate.py {file}' -o best.safetensors\n"
+		    "  emactl tune run42/net --score accuracy=max -x 'python3 evaluate.py {file}' --trials 20 --step 80000\n"
+		    "  emactl tune run42/net --score hellaswag/acc_norm --like ~/models/Qwen3-0.6B -o best \\\n"
+		    "    -x 'lm_eval --model_args pretrained={dir} --tasks hellaswag'\n",
+	.exits = "  0   a best length was found\n"
+		 "  1   every evaluation failed\n"
+		 "  64  the command line is wrong\n"
+		 "  65  a snapshot is damaged, or does not fit the others\n"
+		 "  66  no such model, file or step, or no snapshots\n"
+		 "  69  the daemon is unreachable; --from DIR and --files do without it\n"
+		 "  73  a file cannot be created\n"
+		 "  74  reading or writing failed\n"
+		 "  75  the same search is already running\n",
+	.run = tune_run,
+};

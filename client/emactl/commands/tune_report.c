@@ -1,0 +1,133 @@
+/*
+ * Shows the metric over the EMA length. See tune_report.h.
+ */
+#include "client/emactl/commands/tune_report.h"
+
+#include "client/emactl/explain/plot.h"
+#include "client/emactl/terminal/format_number.h"
+#include "client/emactl/terminal/table.h"
+
+#include <inttypes.h>
+#include <math.h>
+#include <string.h>
+
+enum { DIGITS = 6 };
+
+static json_t *trial_answer(const struct emad_trial *trial)
+{
+	return json_pack("{s:o, s:o, s:o, s:o}", "std", answer_real(trial->std), "decay", answer_real(trial->decay),
+	                 "error", answer_real(trial->error), "value", answer_real(trial->value));
+}
+
+static json_t *report_answer(const struct tune_report *report)
+{
+	const struct emad_tune_info *info = &report->info;
+	json_t *trials = json_array();
+
+	for (uint32_t i = 0; i < info->trial_count; i++)
+		answer_append(&trials, trial_answer(&info->trials[i]));
+	return json_pack("{s:o, s:o, s:b, s:o, s:o, s:o, s:o, s:o, s:b, s:b, s:o, s:O}",
+	                 "model", answer_text(report->model), "score", answer_text(report->score), "lower", report->is_lower,
+	                 "step", answer_number(info->step), "snapshots", answer_number(info->snapshot_count),
+	                 "best", trial_answer(info->best), "trials", trials, "resumed", answer_number(info->resumed_count),
+	                 "at_edge", *info->edge_warning != '\0', "few_snapshots", *info->snapshot_warning != '\0',
+	                 "file", answer_text(report->file), "warnings", report->warnings);
+}
+
+/* With three digits of 1 - decay, which is what matters: "0.999812". */
+static struct formatted decay_format(double decay)
+{
+	return format_real(decay, decay < 1 ? 2 - (int)floor(log10(1 - decay)) : DIGITS);
+}
+
+static int trials_print(const struct emactl *emactl, const struct tune_report *report)
+{
+	const struct table_column columns[] = {{"STD", false}, {"DECAY", false}, {"ERROR", true}, {report->score, true}};
+	const struct emad_tune_info *info = &report->info;
+	struct table *table = table_create(columns, sizeof(columns) / sizeof(columns[0]));
+	int code;
+
+	for (const struct emad_trial *trial = info->trials; trial < info->trials + info->trial_count; trial++) {
+		table_cell(table, TABLE_PLAIN, "%s", format_real(trial->std, DIGITS).text);
+		table_cell(table, TABLE_PLAIN, "%s", decay_format(trial->decay).text);
+		table_cell(table, TABLE_PLAIN, "%.1f %%", 100 * trial->error);
+		if (isnan(trial->value))
+			table_cell(table, TABLE_BAD, "failed");
+		else
+			table_cell(table, trial == info->best ? TABLE_GOOD : TABLE_PLAIN, "%s%s", trial == info->best ? "* " : "",
+			           format_real(trial->value, DIGITS).text);
+	}
+	code = table_print(table, stdout, emactl->is_colour);
+	table_destroy(table);
+	return code ? output_error(emactl, code, "not enough memory to print the answer") : 0;
+}
+
+static int column_of(const struct emad_tune_info *info, const struct emad_trial *trial)
+{
+	const double first = info->trials[0].std, last = info->trials[info->trial_count - 1].std;
+
+	return (int)lround(log(trial->std / first) / log(last / first) * (PLOT_COLUMNS - 1));
+}
+
+/* Joins the trials by straight lines, over a logarithmic axis. */
+static void curve_print(const struct emad_tune_info *info)
+{
+	const struct emad_trial *end = info->trials + info->trial_count, *before = NULL;
+	double lowest = INFINITY, highest = -INFINITY;
+	struct formatted top, bottom;
+	struct plot plot = {.rows = {[0] = top.text, [PLOT_ROWS - 1] = bottom.text}};
+	char axis[4 * PLOT_COLUMNS];
+
+	for (const struct emad_trial *trial = info->trials; trial < end; trial++) {
+		lowest = fmin(lowest, trial->value);
+		highest = fmax(highest, trial->value);
+	}
+	if (lowest == highest)
+		return;
+	for (const struct emad_trial *trial = info->trials; trial < end; trial++) {
+		const int to = column_of(info, trial), from = before ? column_of(info, before) : to;
+
+		if (isnan(trial->value))
+			continue;
+		for (int column = from; column <= to; column++) {
+			const double value = to > from ? before->value + (trial->value - before->value) * (column - from) / (to - from) : trial->value;
+
+			/* The lowest value gets some height, too, so that it is visible. */
+			plot.heights[column] = 0.05 + 0.95 * (value - lowest) / (highest - lowest);
+		}
+		before = trial;
+	}
+	top = format_real(highest, 4);
+	bottom = format_real(lowest, 4);
+	snprintf(axis, sizeof(axis), "%-*g%10g  std (log)\n%*s", PLOT_COLUMNS - 10, info->trials[0].std, end[-1].std,
+	         PLOT_INDENT + column_of(info, info->best) + (int)strlen("^ best"), "^ best");
+	plot.axis = axis;
+	putchar('\n');
+	plot_write(&plot, stdout);
+}
+
+int tune_report_print(const struct emactl *emactl, const struct tune_report *report)
+{
+	const struct emad_trial *best = report->info.best;
+
+	if (emactl->is_json)
+		return output_answer(emactl, report_answer(report));
+	if (!emactl->is_quiet) {
+		const int status = trials_print(emactl, report);
+
+		if (status)
+			return status;
+		curve_print(&report->info);
+		putchar('\n');
+	}
+	printf("The %s %s at step %" PRIu64 " is %s, with std %s.\n", report->is_lower ? "lowest" : "highest", report->score,
+	       report->info.step, format_real(best->value, DIGITS).text, format_real(best->std, DIGITS).text);
+	printf("For the next run: power:std=%s, or about decay=%s per step if it is as long.\n", format_real(best->std, DIGITS).text,
+	       decay_format(best->decay).text);
+	if (report->file && !emactl->is_quiet) {
+		printf("Wrote ");
+		table_write_safe(stdout, report->file);
+		putchar('\n');
+	}
+	return 0;
+}

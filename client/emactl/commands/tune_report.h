@@ -1,0 +1,18 @@
+/*
+ * Prints the result of a search: a table and a curve, or JSON.
+ */
+#pragma once
+
+#include "client/emactl/emactl.h"
+
+struct tune_report {
+	const char *model; /* NULL with --files */
+	const char *score;
+	bool is_lower;
+	struct emad_tune_info info; /* it has a best trial */
+	const char *file;           /* where that was written, or NULL */
+	json_t *warnings;           /* borrowed */
+};
+
+/* 0, or an exit status with the error printed. */
+int tune_report_print(const struct emactl *emactl, const struct tune_report *report);

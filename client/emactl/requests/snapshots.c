@@ -1,0 +1,66 @@
+/*
+ * Takes the snapshots' place from the command line, or asks the daemon. See snapshots.h.
+ */
+#include "client/emactl/requests/snapshots.h"
+
+#include "client/emactl/requests/ask.h"
+
+#include <stdlib.h>
+#include <string.h>
+#include <sys/stat.h>
+
+static bool is_directory(const char *path)
+{
+	struct stat facts;
+
+	return stat(path, &facts) == 0 && S_ISDIR(facts.st_mode);
+}
+
+/* The model's subdirectory if there is one, else the directory itself. The caller frees it; NULL: out of memory. */
+static char *directory_choose(const char *directory, const char *model)
+{
+	char *inner;
+
+	if (asprintf(&inner, "%s/%s", directory, model) < 0)
+		return NULL;
+	if (is_directory(inner))
+		return inner;
+	free(inner);
+	return strdup(directory);
+}
+
+int snapshots_find(const struct emactl *emactl, const char *from, bool are_files, struct snapshots *snapshots)
+{
+	if (are_files && from)
+		return output_error(emactl, EMAD_EARGUMENT, "with --files the arguments say where the snapshots are: leave --from out");
+	if (are_files) {
+		snapshots->paths = (const char *const *)emactl->arguments;
+		snapshots->path_count = emactl->argument_count;
+		return 0;
+	}
+	if (emactl->argument_count > 1)
+		return output_error(emactl, EMAD_EARGUMENT, "%s takes one MODEL, '%s' is one too many; with --files the arguments are files",
+		                    emactl->command->name, emactl->arguments[1]);
+	snapshots->model = emactl->arguments[0];
+	if (!from) {
+		const int status = ask_model_json(emactl, emad_show_json, snapshots->model, &snapshots->show);
+
+		if (status)
+			return status;
+		from = json_string_value(json_object_get(snapshots->show, "snapshot_dir"));
+		if (!from || !*from)
+			return output_error(emactl, EMAD_ENOVERSION,
+			                    "the daemon keeps no snapshots of %s: say where they are with --from DIR, or train with "
+			                    "posthoc=1000 or a profile such as power:std=0.1,snapshot=1000", snapshots->model);
+	}
+	snapshots->directory = directory_choose(from, snapshots->model);
+	snapshots->paths = (const char *const *)&snapshots->directory;
+	snapshots->path_count = 1;
+	return snapshots->directory ? 0 : output_error(emactl, EMAD_EMEMORY, "not enough memory for a path");
+}
+
+void snapshots_finish(struct snapshots *snapshots)
+{
+	free(snapshots->directory);
+	json_decref(snapshots->show);
+}

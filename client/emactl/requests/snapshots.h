@@ -1,0 +1,23 @@
+/*
+ * Finds the snapshots that posthoc and tune read, from the arguments of the command.
+ */
+#pragma once
+
+#include "client/emactl/emactl.h"
+
+enum { SNAPSHOTS_PATH_COUNT_MAX = 10000 };
+
+struct snapshots {
+	const char *model; /* NULL with --files */
+	const char *const *paths;
+	size_t path_count;
+	char *directory; /* owned, like the next member; NULL with --files */
+	json_t *show;    /* what the daemon has said about the model; NULL: it was not asked */
+};
+
+/*
+ * from: the value of --from, or NULL. are_files: --files was given. An exit status with the error printed. The caller zeroes
+ * *snapshots first, does not move it, and always calls snapshots_finish.
+ */
+int snapshots_find(const struct emactl *emactl, const char *from, bool are_files, struct snapshots *snapshots);
+void snapshots_finish(struct snapshots *snapshots);

@@ -1,0 +1,155 @@
+/*
+ * Runs an evaluation, and tells the user of every guess. See evaluation.h.
+ */
+#include "client/emactl/watch/evaluation.h"
+
+#include "client/emactl/terminal/format_number.h"
+#include "client/emactl/watch/output_capture.h"
+#include "client/emactl/watch/printed_metric.h"
+#include "client/emactl/watch/printed_text.h"
+#include "proto/util/name.h"
+
+#include <ctype.h>
+#include <stdarg.h>
+#include <stdlib.h>
+#include <string.h>
+#include <unistd.h>
+
+enum { WARNING_BYTES = 1024, LINE_BYTES_SHOWN = 500, DIGITS = 10 };
+
+static int metric_add(struct evaluation *evaluation, const char *text, bool is_lower)
+{
+	struct metric metric = {.order = is_lower ? EMAD_SCORE_LOWER : EMAD_SCORE_BY_NAME};
+	struct reason reason = {""};
+	size_t bytes = strlen(text);
+	unsigned i = 0;
+
+	if (name_ends(text, "=min") || name_ends(text, "=max")) {
+		metric.order = name_ends(text, "=min") ? EMAD_SCORE_LOWER : EMAD_SCORE_HIGHER;
+		bytes -= strlen("=min");
+	}
+	if (score_name_check(text, bytes, &reason))
+		return output_error(evaluation->emactl, EMAD_ENAME, "--score: %s", reason.text);
+	memcpy(metric.name, text, bytes);
+	while (i < evaluation->metric_count && strcmp(evaluation->metrics[i].name, metric.name) != 0)
+		i++;
+	evaluation->metrics[i] = metric;
+	evaluation->metric_count += i == evaluation->metric_count;
+	return 0;
+}
+
+int evaluation_init(struct evaluation *evaluation, const struct emactl *emactl, const char *command, bool is_lower)
+{
+	int status = 0;
+
+	*evaluation = (struct evaluation){.emactl = emactl, .command = command, .warnings = json_array()};
+	for (unsigned i = 0; i < emactl->repeated_count && !status; i++)
+		status = metric_add(evaluation, emactl->repeated[i], is_lower);
+	return status;
+}
+
+void evaluation_finish(struct evaluation *evaluation)
+{
+	json_decref(evaluation->warnings);
+}
+
+void evaluation_warn(const struct evaluation *evaluation, const char *format, ...)
+{
+	char text[WARNING_BYTES];
+	va_list arguments;
+
+	va_start(arguments, format);
+	vsnprintf(text, sizeof(text), format, arguments);
+	va_end(arguments);
+	output_note(evaluation->emactl, "warning: %s", text);
+	json_array_append_new(evaluation->warnings, answer_text(text));
+}
+
+void evaluation_check(const struct evaluation *evaluation, const struct placeholder *placeholders)
+{
+	size_t bytes, used = 0;
+	const char *missed = placeholders_missed(evaluation->command, placeholders, &bytes);
+	char names[128] = "";
+
+	if (!missed)
+		return;
+	for (; placeholders->name; placeholders++)
+		if (placeholders->value)
+			used += (size_t)snprintf(names + used, sizeof(names) - used, "%s{%s}",
+			                         used == 0 ? "" : placeholders[1].name ? ", " : " and ", placeholders->name);
+	evaluation_warn(evaluation, "--exec: %.*s stays as it is: there are %s", (int)bytes, missed, names);
+}
+
+bool evaluation_is_lower(const struct evaluation *evaluation, const struct metric *metric, const json_t *scores)
+{
+	const json_t *known = json_object_get(json_object_get(scores, metric->name), "lower");
+	const enum score_direction guess = score_name_direction(metric->name);
+
+	if (metric->order != EMAD_SCORE_BY_NAME)
+		return metric->order == EMAD_SCORE_LOWER;
+	if (known)
+		return json_is_true(known);
+	if (guess == SCORE_UNKNOWN)
+		evaluation_warn(evaluation, "assuming that higher is better for %s; say --score '%s=min' or '%s=max'", metric->name,
+		                metric->name, metric->name);
+	else
+		output_note(evaluation->emactl, "Going by its name, %s is better for %s; --score '%s=%s' changes that.",
+		            guess == SCORE_LOWER ? "lower" : "higher", metric->name, metric->name, guess == SCORE_LOWER ? "max" : "min");
+	return guess == SCORE_LOWER;
+}
+
+static void metric_read(const struct evaluation *evaluation, struct metric *metric, char *const texts[2])
+{
+	const struct printed_metric found = printed_metric_find(texts[0], texts[1], metric->name, evaluation->metric_count == 1);
+	const char *line = found.line ? found.line + strspn(found.line, " ") : "";
+	const size_t bytes = (size_t)(printed_line_end(line) - line);
+	const int shown = (int)(bytes > LINE_BYTES_SHOWN ? utf8_whole_bytes(line, LINE_BYTES_SHOWN) : bytes);
+
+	metric->is_found = found.certainty != METRIC_MISSING;
+	metric->value = found.value;
+	if (found.certainty == METRIC_MISSING)
+		evaluation_warn(evaluation, "the command has printed no number for %s; print it as '%s: VALUE'", metric->name, metric->name);
+	else if (found.certainty == METRIC_UNLABELLED)
+		evaluation_warn(evaluation, "no number is labelled %s; took %s from the line '%.*s'. Print it as '%s: VALUE'", metric->name,
+		                format_real(found.value, DIGITS).text, shown, line, metric->name);
+	else if (found.certainty == METRIC_AMBIGUOUS)
+		evaluation_warn(evaluation, "the value of %s is ambiguous; took %s from the line '%.*s'. Give --score the whole label, or "
+		                "TASK/NAME for one row or key of several", metric->name, format_real(found.value, DIGITS).text, shown, line);
+}
+
+static void environment_set(const struct placeholder *placeholders)
+{
+	char name[32];
+
+	for (; placeholders->name; placeholders++) {
+		snprintf(name, sizeof(name), "EMAD_%s", placeholders->name);
+		for (char *at = name; *at; at++)
+			*at = (char)toupper((unsigned char)*at);
+		setenv(name, placeholders->value, 1);
+	}
+}
+
+int evaluation_run(struct evaluation *evaluation, const struct placeholder *placeholders, int output, struct command_result *ret_result)
+{
+	char *command = placeholders_fill(evaluation->command, placeholders), *texts[2];
+	struct output_capture *captures[2] = {NULL, NULL};
+	int outputs[2] = {output, STDERR_FILENO}, code = command ? 0 : EMAD_EMEMORY;
+
+	environment_set(placeholders);
+	fflush(stdout);
+	for (int i = 0; i < 2 && !code && evaluation->metric_count > 0; i++)
+		code = output_capture_begin(outputs[i], &captures[i], &outputs[i]);
+	if (!code)
+		code = run_command(command, outputs, ret_result);
+	for (int i = 0; i < 2; i++)
+		texts[i] = output_capture_end(captures[i]);
+	for (unsigned i = 0; i < evaluation->metric_count; i++) {
+		evaluation->metrics[i].is_found = false;
+		if (!code && ret_result->exit_status == 0)
+			metric_read(evaluation, &evaluation->metrics[i], texts);
+	}
+	free(texts[0]);
+	free(texts[1]);
+	free(command);
+	return code ? output_error(evaluation->emactl, code, "the command cannot be started: %s", status_text(code)) : 0;
+}

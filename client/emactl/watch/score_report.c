@@ -1,0 +1,79 @@
+/*
+ * Sends scores, and says which are the best so far. See score_report.h.
+ */
+#include "client/emactl/watch/score_report.h"
+
+#include "client/emactl/requests/fields.h"
+#include "client/emactl/terminal/format_number.h"
+
+#include <inttypes.h>
+#include <unistd.h>
+
+enum { SCORE_TRIES = 60 };
+
+int score_send(const struct version_wait *versions, const struct emad_score *score, struct emad_scored *ret_scored)
+{
+	int code = EMAD_ETIMEOUT;
+
+	for (int i = 0; i < SCORE_TRIES && (code == EMAD_ETIMEOUT || code == EMAD_EAWAY || code == EMAD_ESHUTDOWN); i++) {
+		if (code != EMAD_ETIMEOUT)
+			sleep(1);
+		code = emad_score(versions->client, versions->model, score, versions->emactl->timeout_ms, ret_scored);
+	}
+	return code;
+}
+
+/* NULL: the daemon has not answered. */
+static json_t *scores_ask(const struct version_wait *versions)
+{
+	json_error_t complaint;
+	json_t *answer;
+	char *text;
+
+	if (emad_scores_json(versions->client, versions->model, versions->emactl->timeout_ms, &text))
+		return NULL;
+	answer = fields_parse(text, &complaint);
+	emad_free(text);
+	return answer;
+}
+
+int score_report(const struct version_wait *versions, const struct evaluation *evaluation, const struct emad_score *version,
+                 const char *profile_name)
+{
+	json_t *answer = evaluation->metric_count > 0 ? scores_ask(versions) : NULL;
+	struct emad_score best = {0};
+	int status = 0;
+
+	for (const struct metric *metric = evaluation->metrics; metric < evaluation->metrics + evaluation->metric_count; metric++) {
+		struct emad_score score = *version;
+		struct emad_scored scored;
+		int code;
+
+		if (!metric->is_found)
+			continue;
+		score.name = metric->name;
+		score.value = metric->value;
+		score.is_followed = true;
+		score.order = metric->order;
+		if (answer)
+			score.order = evaluation_is_lower(evaluation, metric, json_object_get(answer, "scores")) ? EMAD_SCORE_LOWER : EMAD_SCORE_HIGHER;
+		code = score_send(versions, &score, &scored);
+		if (code == EMAD_ENAME) {
+			status = output_library_error(versions->emactl, code);
+		} else if (code) {
+			evaluation_warn(evaluation, "the score of step %" PRIu64 " is not kept: %s", score.step, emad_error());
+		} else if (scored.warning[0]) {
+			evaluation_warn(evaluation, "%s", scored.warning);
+		} else if (scored.is_best) {
+			best = score;
+			output_note(versions->emactl, "%s of step %" PRIu64 " is the best so far: %s %s", profile_name, score.step, score.name,
+			            format_real(score.value, 6).text);
+		}
+	}
+	/* Only this request waits until the scores are on disk, so that several cost one checkpoint. */
+	best.is_followed = false;
+	if (best.name && score_send(versions, &best, NULL))
+		evaluation_warn(evaluation, "the scores of step %" PRIu64 " may not be on disk: %s", best.step, emad_error());
+	json_decref(answer);
+	return status;
+}

@@ -1,0 +1,213 @@
+"""emactl tune and Client.tune: the search for the best EMA length, against true averages of a drifting, noisy run."""
+
+import json
+import math
+import signal
+import time
+import warnings
+from pathlib import Path
+
+import emad
+import numpy as np
+import pytest
+from conftest import WAIT_SECONDS
+
+safetensors_numpy = pytest.importorskip("safetensors.numpy")
+
+MODEL, STEPS, EVERY, SIZE = "tuned/net", 1200, 40, 2000
+TRUE_LENGTHS = np.geomspace(0.01, 0.28, 12)
+PROFILES = {"short": f"power:std=0.05,snapshot={EVERY}", "long": f"power:std=0.1,snapshot={EVERY}"}
+PEAK = """awk -v s={std} 'BEGIN { print "step 7, quality:", 5 - log(s / 0.07) ^ 2, "in 3 s" }'"""
+"""A quick evaluation whose best length is 0.07."""
+
+
+def exponent(std):
+    t = std**-2
+    return max(root.real for root in np.roots([1, 7, 16 - t, 12 - t]) if abs(root.imag) < 1e-9)
+
+
+class Run:
+    """SGD with noisy gradients on a quadratic whose minimum drifts: short averages are noisy, and long ones lag."""
+
+    def __init__(self, client):
+        random = np.random.default_rng(3)
+        velocity = random.standard_normal(SIZE) / STEPS
+        weights = np.zeros(SIZE)
+        powers = np.array([[exponent(std) + 1] for std in TRUE_LENGTHS])
+        self.true = np.zeros((len(powers), SIZE))
+        with client.trainer(MODEL, {"w": weights}, profiles=PROFILES) as trainer:
+            for step in range(1, STEPS + 1):
+                self.minimum = velocity * step
+                weights = weights - 0.5 * (weights - self.minimum + 1.5 * random.standard_normal(SIZE))
+                self.true += (1 - (1 - 1 / step) ** powers) * (weights - self.true)
+                trainer.push(step, {"w": weights}, wait=step % EVERY == 0)
+                due = time.monotonic() + WAIT_SECONDS
+                while step % EVERY == 0 and any(row["snapshot_step"] != step for row in client.show(MODEL)["profiles"]):
+                    assert time.monotonic() < due
+                    time.sleep(0.002)
+
+    def loss(self, weights):
+        return float(np.mean((weights - self.minimum) ** 2))
+
+    def loss_of_file(self, path):
+        return self.loss(safetensors_numpy.load_file(path)["w"])
+
+
+@pytest.fixture(scope="module")
+def trained(daemon):
+    with emad.Client(daemon.url, timeout=WAIT_SECONDS) as client:
+        yield Run(client)
+        client.remove(MODEL)
+
+
+@pytest.fixture
+def tune(trained, run, tmp_path):
+    """Runs emactl tune in tmp_path, and returns its JSON."""
+
+    def run_tune(*arguments, score="quality=max", command=PEAK):
+        done = run("tune", MODEL, "--json", "--score", score, "--exec", command, *arguments, cwd=tmp_path)
+        assert done.returncode == 0, done.stderr
+        return json.loads(done.stdout)
+
+    return run_tune
+
+
+def peak(path):
+    return 5 - math.log(float(path.stem.removeprefix("std-")) / 0.07) ** 2
+
+
+def test_the_result_is_within_two_percent_of_the_best_of_twelve_true_averages(trained, client, tmp_path):
+    losses = [trained.loss(average) for average in trained.true]
+    best = int(np.argmin(losses))
+    assert 0 < best < 11 and min(losses[0], losses[-1]) > 1.5 * losses[best]
+    output = tmp_path / "best.safetensors"
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        tuned = client.tune(MODEL, trained.loss_of_file, lower=True, files=True, output=output, directory=tmp_path)
+    assert trained.loss_of_file(output) == tuned.best.value == pytest.approx(losses[best], rel=0.02)
+    assert TRUE_LENGTHS[best - 1] < tuned.best.std < TRUE_LENGTHS[best + 1]
+    assert (len(tuned.trials), tuned.step, tuned.at_edge, tuned.few_snapshots) == (12, STEPS, False, False)
+    assert list(tmp_path.iterdir()) == [output]
+
+
+def test_the_equivalent_decay_weighs_the_steps_with_the_same_spread(tune):
+    for trial in tune("--trials", "3")["trials"]:
+        ages = np.arange(50 * STEPS)
+        weights = trial["decay"] ** ages
+        spread = math.sqrt(np.average((ages - np.average(ages, weights=weights)) ** 2, weights=weights))
+        assert spread == pytest.approx(trial["std"] * STEPS)
+
+
+def test_the_command_and_the_function_run_the_same_search(tune, client, run, tmp_path):
+    answer = tune("-o", "best.safetensors", "--dtype", "f16", "--step", "800")
+    tuned = client.tune(MODEL, peak, lower=False, files=True, step=800, directory=tmp_path)
+    assert [trial["std"] for trial in answer["trials"]] == [trial.std for trial in tuned.trials]
+    assert answer["best"]["std"] == tuned.best.std == pytest.approx(0.07, rel=0.08)
+    assert (answer["step"], answer["lower"], answer["file"]) == (800, False, "best.safetensors")
+    assert run("posthoc", MODEL, "--std", tuned.best.std, "-S", 800, "-d", "f16", "-o", tmp_path / "again").returncode == 0
+    assert (tmp_path / "again").read_bytes() == (tmp_path / "best.safetensors").read_bytes()
+
+
+def test_people_get_progress_a_table_and_a_curve(trained, run, tmp_path):
+    done = run("tune", MODEL, "--score", "quality=max", "-x", f"ls $(dirname {{file}}) >>seen; {PEAK}", "--trials", 5, cwd=tmp_path)
+    assert done.returncode == 0 and [f"{number}/5" in done.stderr for number in range(1, 6)] == [True] * 5
+    assert done.stdout.count(" %") == 5 and done.stdout.count("* ") == 1 and "█" in done.stdout and "in 3 s" not in done.stdout
+    assert (tmp_path / "seen").read_text().count(".safetensors") == 5  # one candidate at a time
+
+
+def test_failed_evaluations_are_reported_and_skipped(tune, run, tmp_path):
+    answer = tune(command="case {std} in 0.0529) exit 3;; 0.01) kill -9 $$;; 0.28) echo nan; exit;; 0.161) exit;; esac; " + PEAK)
+    assert [trial["std"] for trial in answer["trials"] if trial["value"] is None] == [0.01, 0.0529, 0.161, 0.28]
+    assert answer["best"]["std"] == pytest.approx(0.07, rel=0.15) and len(answer["warnings"]) >= 4
+    done = run("tune", MODEL, "--score", "loss", "-x", "false", "-o", "best.safetensors", cwd=tmp_path)
+    assert (done.returncode, list(tmp_path.iterdir())) == (1, [])
+
+
+def test_it_warns_of_a_best_length_at_the_edge_and_of_too_few_snapshots(tune, client, tmp_path):
+    for arguments, expected in (("--range 0.05:0.2", (0, 0)), ("--range 0.1:0.2", (1, 0)), (f"--step {2 * EVERY}", (0, 1))):
+        answer = tune("--trials", "8", *arguments.split())
+        assert (answer["at_edge"], answer["few_snapshots"], len(answer["warnings"])) == (*expected, sum(expected))
+    with pytest.warns(emad.MetricWarning):
+        assert client.tune(MODEL, peak, lower=True, files=True, trials=3, directory=tmp_path).at_edge
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
+def test_an_interrupted_search_resumes(tune, run, tmp_path, number):
+    command = f"echo {{std}} >>calls; if [ $(wc -l <calls) = 4 ]; then kill -{number:d} $PPID; exec sleep {WAIT_SECONDS}; fi; {PEAK}"
+    assert run("tune", MODEL, "--score", "quality=max", "-x", command, cwd=tmp_path).returncode == -number
+    assert tune("--trials", "3")["resumed"] == 0  # another command's search
+    (journal,) = tmp_path.glob("emad-tune-*/trials")
+    journal.write_text(journal.read_text() + "0.07 99")  # cut short by a crash
+    answer = tune(command=command)
+    assert answer["resumed"] == 3 and answer["trials"] == tune()["trials"]
+    assert len((tmp_path / "calls").read_text().split()) == 13
+    assert [path.name for path in tmp_path.iterdir()] == ["calls"]
+
+
+@pytest.mark.parametrize("restart", [False, True])
+def test_an_interrupted_function_resumes_and_retries_what_failed(trained, client, tmp_path, restart):
+    calls = []
+
+    def evaluate(path):
+        calls.append(path)
+        if len(calls) in (2, 5):
+            raise KeyboardInterrupt if len(calls) == 5 else RuntimeError
+        if len(calls) == 6:
+            with pytest.raises(OSError):  # the same search, while this one runs
+                client.tune(MODEL, evaluate, score="quality", lower=False, files=True, directory=tmp_path)
+        return {"quality": peak(path), "other": 0}
+
+    with pytest.warns(emad.MetricWarning), pytest.raises(KeyboardInterrupt):
+        client.tune(MODEL, evaluate, score="quality", lower=False, files=True, directory=tmp_path)
+    tuned = client.tune(MODEL, evaluate, score="quality", lower=False, files=True, directory=tmp_path, restart=restart)
+    assert len(calls) == 5 + (12 if restart else 9) and None not in [trial.value for trial in tuned.trials]
+
+
+def test_the_direction_comes_from_the_runs_scores_or_else_the_name(tune, client, tmp_path):
+    with client.view(MODEL) as view:
+        view.score(places=1, lower=True)
+    for score, lower in (("places", True), ("fid", True), ("accuracy", False), ("fid=max", False)):
+        assert tune("--trials", "3", score=score, command="echo {std}")["lower"] == lower
+    with pytest.warns(emad.MetricWarning):
+        for score, lower in (("places", True), ("accuracy", False), (None, True)):
+            assert client.tune(MODEL, peak, score=score, files=True, trials=3, directory=tmp_path).lower == lower
+
+
+def test_a_function_gets_a_state_dict(trained, client, tmp_path):
+    torch = pytest.importorskip("torch")
+    output = tmp_path / "best.pt"
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", emad.MetricWarning)
+        tuned = client.tune(MODEL, lambda state: state["w"].var(), lower=True, trials=3, dtype=torch.float32, output=output, directory=tmp_path)
+    weights = torch.load(output)["w"]
+    assert (weights.dtype, float(weights.var())) == (torch.float32, tuned.best.value)
+
+
+def test_candidates_can_be_hugging_face_directories(trained, tune, tmp_path):
+    like = tmp_path / "like"
+    like.mkdir()
+    (like / "config.json").write_text("{}")
+    safetensors_numpy.save_file({"w": np.zeros(SIZE, np.float32)}, like / "model.safetensors")
+    command = f"test -e {{dir}}/config.json && find emad-tune-* -name '*.safetensors' >>seen && {PEAK}"
+    answer = tune("--like", like, "-o", "best", "--trials", "3", command=command)
+    assert [Path(line).name for line in (tmp_path / "seen").read_text().split()] == ["model.safetensors"] * 3
+    assert tune("-o", "best.safetensors", "--trials", "3", "--dtype", "f32")["best"] == answer["best"]
+    written, expected = (safetensors_numpy.load_file(tmp_path / name)["w"] for name in ("best/model.safetensors", "best.safetensors"))
+    assert np.array_equal(written, expected) and not list(tmp_path.glob("emad-tune-*"))
+
+
+@pytest.mark.parametrize(
+    ("arguments", "status"),
+    [("-o missing/best.safetensors", 73), ("-o best.pt", 64), ("--trials 2", 64), ("--range 0.2:0.1", 64), ("--range 0.1", 64),
+     ("--score other", 64), ("--dtype f7", 64), ("--step 41", 66), ("--dir missing", 66), ("--like missing", 66)],
+)  # fmt: skip
+def test_mistakes_are_found_before_the_first_evaluation(trained, run, tmp_path, arguments, status):
+    done = run("tune", MODEL, "--score", "loss", "-x", "touch ran", *arguments.split(), cwd=tmp_path)
+    assert (done.returncode, list(tmp_path.iterdir())) == (status, []), done.stderr
+
+
+def test_a_run_without_snapshots_is_an_error(client, run, name):
+    with client.trainer(name, {"w": np.zeros(2)}):
+        assert run("tune", name, "--score", "loss", "-x", "true").returncode == 66
+        with pytest.raises(emad.NoVersionError):
+            client.tune(name, peak)

@@ -178,6 +178,14 @@ static void row_check(const struct scan *scan, struct printed_number *number)
 	}
 }
 
+/* Whether a label begins a cell of CSV. In a sentence the number after a comma belongs to the next clause. */
+static bool begins_cell(const struct scan *scan, struct span label, char delimiter)
+{
+	const char *at = label.begin - (label.begin > scan->line.begin && label.begin[-1] == '"');
+
+	return scan->depth == 0 && (at == scan->line.begin || at[-1] == delimiter);
+}
+
 /* Reads the value behind a label. */
 static bool value_read(const struct scan *scan, struct span label, struct printed_number *ret_number)
 {
@@ -191,8 +199,9 @@ static bool value_read(const struct scan *scan, struct span label, struct printe
 		at += strspn(at, "-") + 1;
 	else if (at > gap && (strncmp(at, "is ", 3) == 0 || strncmp(at, "of ", 3) == 0))
 		at += 2 + (at[2] == ':');
-	else if (is_one_of(*at, ",;") && label.begin - scan->line.begin <= 1)
-		delimiter = *at++;
+	else if (is_one_of(*at, ",;") && begins_cell(scan, label, *at))
+		for (delimiter = *at; *at == delimiter || *at == ' ' || (*at == '"' && is_one_of(at[1], "\" ,;"));)
+			at++;
 	if (at == label.end)
 		return false;
 	at += strspn(at, " ");

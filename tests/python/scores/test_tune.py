@@ -169,8 +169,8 @@ def test_the_direction_comes_from_the_runs_scores_or_else_the_name(tune, client,
     for score, lower in (("places", True), ("fid", True), ("accuracy", False), ("fid=max", False)):
         assert tune("--trials", "3", score=score, command="echo {std}")["lower"] == lower
     with pytest.warns(emad.MetricWarning):
-        for score, lower in (("places", True), ("accuracy", False), (None, True)):
-            assert client.tune(MODEL, peak, score=score, files=True, trials=3, directory=tmp_path).lower == lower
+        tuned = [client.tune(MODEL, peak, score=score, files=True, trials=3, directory=tmp_path) for score in ("places", "accuracy", None)]
+    assert [each.lower for each in tuned] == [True, False, True]
 
 
 def test_a_function_gets_a_state_dict(trained, client, tmp_path):

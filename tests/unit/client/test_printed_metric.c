@@ -100,6 +100,7 @@ static const struct example CERTAIN[] = {
 	{"test_acc", 0.9134, {"─────────\n   Test metric     DataLoader 0\n─────────\n  test_acc_epoch    0.9134\n    test_loss        0.31\n"}},
 	{"accuracy", 0.91, {"           precision  recall  f1-score  support\n\n accuracy                         0.91     5000\n"}},
 	{"acc", 0.9134, {"metric,value\nacc,0.9134\nloss,0.31\n"}},
+	{"acc", 0.9134, {"task;metric;;value;stderr\nqa;acc;↑;0,9134;0,004\n"}},
 	{"Acc@1", 80.38, {"", TIMM_BATCHES " * Acc@1 80.380 (19.620) Acc@5 95.100 (4.900)\n"}},
 	{"top1", 80.38, {"--result\n{\n    \"model\": \"resnet50\",\n    \"top1\": 80.38,\n    \"top1_err\": 19.62,\n    \"img_size\": 224\n}\n"}},
 	/* Columns of tables. */

@@ -221,8 +221,8 @@ def its_status_line_tells_of_models_and_checkpoints(host):
     train(host, "run/status", 5)
     host.run("emactl", "checkpoint")
     # The thread that writes checkpoints has a lower priority than the others.
-    nice = sorted(map(int, host.run("ps", "-L", "-o", "ni=", "-p", host.property("MainPID")).stdout.split()))
-    assert len(set(nice[:-1])) == 1 and nice[-1] == min(nice[0] + 10, 19), nice
+    nice = host.run("ps", "-L", "-o", "ni=", "-p", host.property("MainPID")).stdout.split()
+    assert nice.count("10") == 1 and nice.count("0") == len(nice) - 1
     # The line is renewed every five seconds.
     host.wait("a line", lambda: re.search(
         r"[0-9]+ models?, step [0-9]+, lag [0-9]+, [0-9.]+ [MG]iB, checkpoint [0-9]+ s ago", host.property("StatusText")))

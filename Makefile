@@ -70,7 +70,7 @@ libraries := libuv=libuv1-dev $(msgpack)=libmsgpack-dev libxxhash=libxxhash-dev 
 
 setting_up := check check-unit check-integration check-python check-long check-stop check-kill check-faults check-network crash soak \
 	check-systemd check-asan check-tsan fuzz bench demo lint wheel deb check-distributions check-jobs check-aarch64 \
-	wheel-aarch64 release
+	wheel-aarch64 release check-build check-released check-debian-python
 building := $(filter-out $(setting_up) help clean uninstall,$(or $(MAKECMDGOALS),all))
 # libsystemd alone is optional. 246 is the first with sd_notify_barrier.
 systemd := $(or $(SYSTEMD),$(shell $(PKG_CONFIG) --atleast-version=246 libsystemd 2>/dev/null && echo link),dlopen)
@@ -121,7 +121,7 @@ products := $(B)/emad $(B)/emactl $(B)/libemad.so
 .SECONDARY:
 .SUFFIXES:
 .DEFAULT_GOAL := all
-.PHONY: all FORCE tests-run fuzz-run demo-run bench-run manuals schedules install uninstall clean help $(setting_up)
+.PHONY: all FORCE tests-build tests-run fuzz-run demo-run bench-run manuals schedules install uninstall clean help $(setting_up)
 
 all: $(products) ## builds the daemon, emactl and libemad.so into build/release
 
@@ -275,6 +275,7 @@ faults_needs := $(faults_programs) $(scarce_programs)
 network_jobs := $(patsubst %,python:%,$(call marked,network))
 # Files that have a target of their own run there.
 long_jobs := $(call shares,$(filter-out $(call marked,kill) $(call marked,network),$(call marked,long)) -m long)
+released_jobs := $(call shares,$(wildcard tests/python/*/test_released*.py) -m long)
 stop_jobs := integration:$(B)/tests/integration/test_stop
 python_files := $(if $(USES),$(shell grep -l '$(USES)' $(python_tests)),$(python_tests))
 python_jobs := $(call shares,$(python_files))
@@ -297,7 +298,8 @@ test_environment = EMAD_TEST_COMMIT=$(commit_number) BUILD=$(BUILD) CK_FORK=no E
 	ASAN_OPTIONS=detect_stack_use_after_return=1 \
 	REPLAY_VERBOSE=1 UBSAN_OPTIONS=print_stacktrace=1 TSAN_OPTIONS="halt_on_error=1 suppressions=$(abspath tests/tsan.supp)"
 
-tests-run: $(products) $(foreach s,$(SUITES),$($(s)_needs))
+tests-build: $(products) $(foreach s,$(SUITES),$($(s)_needs))
+tests-run: tests-build
 	@$(test_environment) $(fixed_addresses_$(BUILD)) $(or $(PYTHON),python3) tests/run.py --jobs $(JOBS) \
 		$(foreach s,$(SUITES),$($(s)_jobs))
 
@@ -310,6 +312,9 @@ run_with_python = +@PYTHON=$$(tests/setup.sh python) && export PYTHON && $(2) $(
 check: ## installs missing packages, builds, and runs the tests and lints, and a sample of those that take long
 	$(call set_up,lint,web network)
 	$(call run_with_python,python lint integration unit replay)
+check-build: ## installs missing packages and builds what the tests of the running daemon share, but runs nothing
+	$(call set_up,lint,web network systemd)
+	$(call run_with_python,python crash soak stop,,tests-build)
 check-unit: ## the unit tests
 	$(call set_up)
 	$(call run,unit)
@@ -319,6 +324,13 @@ check-integration: ## the tests with real processes
 check-python: ## the tests of the Python package
 	$(call set_up,,web network)
 	$(call run_with_python,python)
+check-debian-python: ## the tests that use PyTorch, and the demo, with Debian's older PyTorch
+	@tests/setup.sh python-debian
+	+@$(inner) check-python PYTHON=/usr/bin/python3 USES=torch
+	+@$(inner) demo PYTHON=/usr/bin/python3
+check-released: ## this tree together with the last release, which it builds
+	$(call set_up)
+	$(call run_with_python,released)
 check-integrations: ## the Python package with Lightning, Hugging Face's Trainer and Accelerate, which it installs
 	$(call set_up)
 	+@PYTHON=$$(tests/setup.sh frameworks) && export PYTHON && $(inner) tests-run SUITES=integrations

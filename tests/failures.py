@@ -2,7 +2,7 @@
 """
 What fails is told at the end, where whoever sees the last lines of a log alone finds it: by tests/run.py of its
 programs, and by .ci/run of its stages. The programs here fail, each in its own way; .ci/run is the real one, in a
-folder whose `make`, tests/setup.sh and tests/bare/readme.sh are ours.
+folder whose `make`, `git`, tests/setup.sh and tests/bare/readme.sh are ours.
 """
 import importlib.util
 import os
@@ -119,47 +119,42 @@ def a_failure_of_pytest_is_told_by_its_name(folder):
     return None
 
 
-def the_whole_run_ends_with_what_failed(folder):
-    """One stage of .ci/run has failing programs, one is no test and fails, and one fails after its tests."""
+def ci_of(folder, commit="00000000"):
+    """A function that runs .ci/run: one stage has failing programs, one is no test and fails, and one fails after its tests."""
     jobs = " ".join(plant(folder, ["good", "check"]))
     write(
         os.path.join(folder, "bin", "make"),
         f"""#!/bin/sh
         case "$*" in
         check) {sys.executable} {TESTS}/run.py {jobs} && exit 0; echo 'make: *** [Makefile:1: tests-run] Error 1'; exit 2 ;;
-        demo) {NOISE} echo 'the daemon did not become ready'; echo 'make: *** [Makefile:2: demo] Error 1'; exit 2 ;;
-        soak*) echo '4 passed, 0 failed'; echo 'no room on the disk'; exit 1 ;;
+        lint) {NOISE} echo 'the daemon did not become ready'; echo 'make: *** [Makefile:2: demo] Error 1'; exit 2 ;;
+        *=30) echo '4 passed, 0 failed'; echo 'no room on the disk'; exit 1 ;;
         *) echo '1 passed, 0 failed' ;;
         esac
         """,
     )
+    write(os.path.join(folder, "bin", "git"), f"#!/bin/sh\necho {commit}\n")
     write(os.path.join(folder, "tests", "setup.sh"), "#!/bin/sh\n")
-    write(
-        os.path.join(folder, "tests", "bare", "readme.sh"),
-        """#!/bin/sh
-        case "$*" in
-        'bookworm emad') make check ;;
-        '-u trixie emad') make demo ;;
-        *) make other ;;
-        esac
-        """,
-    )
+    write(os.path.join(folder, "tests", "bare", "readme.sh"), '#!/bin/sh\n[ "$1" = bookworm ] && exec make check\nmake other\n')
     with open(CI, encoding="utf-8") as file:
         ci = write(os.path.join(folder, ".ci", "run"), file.read())
-    status, lines = output_of([ci], folder, PATH=os.path.join(folder, "bin") + os.pathsep + os.environ["PATH"])
-    stages = sum(line.startswith("==== ") for line in lines[: lines.index("The last lines of what failed:")]) // 2
-    assert stages > 15
-    assert status == 1
-    assert re.fullmatch(r"all stages after \d+ s", lines[-2])
-    assert lines[-1] == f"{5 + 4 + stages - 3} passed, 3 failed", lines[-1]
+    return lambda *words: output_of([ci, *words], folder, PATH=os.path.join(folder, "bin") + os.pathsep + os.environ["PATH"])
+
+
+def stages_of(lines):
+    """The stages that ran, and those that the summary names as left out."""
+    ran = [found[1] for line in lines if (found := re.fullmatch(r"==== (\S+): exit status \d+ after \d+ s", line))]
+    return ran, [name for name in lines[-3].removeprefix("left out: ").split() if name != "nothing"]
+
+
+def the_whole_run_ends_with_what_failed(folder):
+    status, lines = ci_of(folder)("full")
+    ran, left_out = stages_of(lines)
+    assert status == 1 and len(ran) > 15 and not left_out
+    assert lines[-1] == f"{5 + 4 + len(ran) - 3} passed, 3 failed", lines[-1]
     told = lines[lines.index("What failed:") :]
     assert len(told) < END_LINES
-    heads = [line for line in told if line.startswith("====")]
-    assert [re.sub(r"\d+ s$", "", line) for line in heads] == [
-        "==== tests/bare/readme.sh bookworm emad: exit status 2 after ",
-        "==== tests/bare/readme.sh -u trixie emad: exit status 2 after ",
-        "==== nice -n 5 make soak SOAK_SECONDS=600: exit status 1 after ",
-    ]
+    assert [line.split()[1] for line in told if line.startswith("====")] == ["lint:", "readme-check:", "soak:"]
     says(told, "/check: 2 passed, 1 failed, exit status 1", "! tests/x.c:12:F:core:adds_up:0: Assertion 'sum == 4' failed")
     says(told, "! the daemon did not become ready", "! no room on the disk")
     # Before these lines stand the ends of the failed stages' outputs.
@@ -167,9 +162,30 @@ def the_whole_run_ends_with_what_failed(folder):
     assert ends.count("     | line 999") == 2 and "     | line 800" not in ends
 
 
+def the_quick_tier_names_what_it_leaves_out_and_commits_take_turns(folder):
+    rows = [line[2:].split() for line in ci_of(folder)("list")[1][1:-1]]
+    always = {"lint", "readme-check", "readme-install", "frameworks", "asan", "soak", "released"}
+    reached = set()
+    for commit in range(6):
+        ci = ci_of(folder, f"{commit:08x}")
+        ran, left_out = stages_of(ci()[1])
+        assert always < set(ran) and sorted(ran + left_out) == sorted(row[0] for row in rows)
+        assert {line.split()[1] for line in ci("list")[1] if line.startswith("* ")} == set(ran)
+        reached |= set(ran)
+    assert reached == {row[0] for row in rows if row[1] != "full"}
+
+
+def named_stages_run_alone(folder):
+    ci = ci_of(folder)
+    status, lines = ci("systemd", "asan")
+    assert status == 0 and stages_of(lines)[0] == ["systemd", "asan"] and lines[-1] == "2 passed, 0 failed", lines
+    assert ci("asan", "nonsense")[0] == 64
+
+
 TESTS_HERE = (
     nothing_is_added_when_all_is_well, every_way_to_fail_is_told_in_the_last_lines, the_end_of_each_output_is_shown_again,
     a_failure_of_pytest_is_told_by_its_name, the_whole_run_ends_with_what_failed,
+    the_quick_tier_names_what_it_leaves_out_and_commits_take_turns, named_stages_run_alone,
 )
 
 

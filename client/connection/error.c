@@ -25,11 +25,18 @@ OUTCOMES(X)
 #undef X
 
 static _Thread_local struct reason error_latest;
+static _Thread_local const char *mismatch_latest;
 
 int error_report(int code, const struct reason *reason)
 {
+	return error_report_mismatch(code, reason, NULL);
+}
+
+int error_report_mismatch(int code, const struct reason *reason, const char *mismatch)
+{
 	if (code >= 0)
 		return code;
+	mismatch_latest = mismatch;
 	if (reason->text[0])
 		error_latest = *reason;
 	else
@@ -40,6 +47,11 @@ int error_report(int code, const struct reason *reason)
 const char *emad_error(void)
 {
 	return error_latest.text;
+}
+
+const char *emad_error_reason(void)
+{
+	return mismatch_latest ? mismatch_latest : "";
 }
 
 const char *emad_code_name(int code)

@@ -9,6 +9,7 @@
 
 #include <inttypes.h>
 #include <stdlib.h>
+#include <string.h>
 
 static const char *const RESUME_NAMES[] = {
 	[EMAD_RESUME_AUTO] = "auto",
@@ -92,6 +93,25 @@ static void registered(struct registration *registration, const struct reply *re
 	client_text_copy(reply->warning, registration->warning, sizeof(registration->warning));
 }
 
+/* What a refused registration differs in; NULL: resume=adapt would not help. sentence: the reply's `error`. */
+static const char *mismatch_of(const struct reply *reply, const char *sentence)
+{
+	static const char *const KNOWN[] = {"tensors", "profiles", "world"};
+
+	if (reply->present & REPLY_HAS(reason)) {
+		for (size_t i = 0; i < sizeof(KNOWN) / sizeof(KNOWN[0]); i++)
+			if (text_equal(reply->reason, KNOWN[i]))
+				return KNOWN[i];
+		return NULL;
+	}
+	/* Daemons of earlier releases say it in their sentence alone. */
+	if ((reply->status != STATUS_EPROFILE && reply->status != STATUS_EMANIFEST) || !strstr(sentence, "resume=adapt"))
+		return NULL;
+	if (reply->status == STATUS_EPROFILE)
+		return "profiles";
+	return strstr(sentence, "world is ") == sentence ? "world" : "tensors";
+}
+
 static int claim_register(struct registration *registration, int64_t deadline_ms, struct reason *reason)
 {
 	struct request request;
@@ -111,6 +131,7 @@ static int claim_register(struct registration *registration, int64_t deadline_ms
 		return code;
 	registration->unanswered = 0;
 	code = client_answer_code(&answer, reason);
+	registration->mismatch = code && reason ? mismatch_of(&answer.reply, reason->text) : NULL;
 	if (code == 0 && !(answer.reply.present & REPLY_HAS(epoch)))
 		code = reason_set(reason, STATUS_EPROTOCOL, "the daemon's answer to register has no epoch");
 	if (code == 0)

@@ -136,7 +136,8 @@ struct text_list {
 	X(U64, average_id, "identity of the average that is registered for, or read: a random number kept with it")       \
 	X(TEXT, recognized, "what the weights are to the average: nothing, no, first, earlier or newest")             \
 	X(BOOL, best, "the score is the best of its name")                                                            \
-	X(U64, tensor_count, "tensors in the image")
+	X(U64, tensor_count, "tensors in the image")                                                                  \
+	X(TEXT, reason, "what differs, if register is refused and resume=adapt would succeed: tensors, profiles or world")
 
 #define MESSAGE_MEMBER_TEXT(name) struct text name;
 #define MESSAGE_MEMBER_U64(name) uint64_t name;

@@ -21,6 +21,9 @@ class Error(Exception):
     name: str = "internal"
     """The code's name, "no-model" or "ENOENT"."""
 
+    reason: str = ""
+    """What differs, if a registration was refused that resume="adapt" would accept: "tensors", "profiles" or "world"."""
+
 
 class ProtocolError(Error):
     """The bytes received are not a valid message."""
@@ -187,8 +190,8 @@ _CLASSES = {
 }  # fmt: skip
 
 
-def error_from(code: int, name: str, sentence: str) -> Error:
-    """The exception for a code. name and sentence as the library gives them."""
+def error_from(code: int, name: str, sentence: str, reason: str = "") -> Error:
+    """The exception for a code. name, sentence and reason as the library gives them."""
     if code == -errnos.ENOMEM:
         kind: type = OutOfMemoryError
     elif -4096 < code < 0:
@@ -199,6 +202,7 @@ def error_from(code: int, name: str, sentence: str) -> Error:
     error = kind(sentence or name)
     error.code = code
     error.name = name
+    error.reason = reason
     if kind is SystemCallError:
         error.errno = -code
         error.strerror = sentence

@@ -132,8 +132,9 @@ def fail(code: int, addition: str = "") -> NoReturn:
     """Raises the exception for a code that the library has just returned to this thread."""
     library = load()
     sentence = library.emad_error().decode(errors="replace")
+    reason = library.emad_error_reason().decode()
     name = library.emad_code_name(code).decode(errors="replace")
-    raise error_from(code, name, sentence + addition)
+    raise error_from(code, name, sentence + addition, reason)
 
 
 def check(code: int) -> None:

@@ -99,14 +99,27 @@ void call_reply(struct call *call, struct reply *reply, const struct attachment 
 	call->service->host.reply(call->service->host.context, call->exchange, reply, attachment);
 }
 
-void call_fail(struct service *service, const struct exchange *exchange, int code, const struct reason *reason)
+static void fail(struct service *service, const struct exchange *exchange, int code, const struct reason *reason,
+                 const char *mismatch)
 {
 	struct reply reply = { 0 };
 
 	service->counters.requests_failed++;
 	reply_set(&reply, status, code);
 	reply_set(&reply, error, text_of(reason->text[0] ? reason->text : status_text(code)));
+	if (mismatch)
+		reply_set(&reply, reason, text_of(mismatch));
 	service->host.reply(service->host.context, exchange, &reply, NULL);
+}
+
+void call_fail(struct service *service, const struct exchange *exchange, int code, const struct reason *reason)
+{
+	fail(service, exchange, code, reason, NULL);
+}
+
+void call_refuse(const struct call *call, int code)
+{
+	fail(call->service, call->exchange, code, &call->reason, call->mismatch);
 }
 
 int call_wire(struct call *call, enum dtype *ret_wire)

@@ -14,6 +14,9 @@ OPERATIONS(X)
 /* Answers with a failure; its text where the reason has none. */
 void call_fail(struct service *service, const struct exchange *exchange, int code, const struct reason *reason);
 
+/* Answers a call with the error that its handler has returned. */
+void call_refuse(const struct call *call, int code);
+
 /* Sends a reply with status 0. attachment may be NULL. */
 void call_reply(struct call *call, struct reply *reply, const struct attachment *attachment);
 

@@ -101,7 +101,7 @@ int dispatch_request(struct call *call, const uint8_t *header, size_t header_byt
 			rights_hide(call, code);
 	}
 	if (code < 0)
-		call_fail(service, call->exchange, code, &call->reason);
+		call_refuse(call, code);
 	service_peer_asks(service, call->exchange->peer.id, service->asked_model);
 	if (code == CALL_WAIT && call->waits)
 		service_peer_asks(service, call->exchange->peer.id, call->waits->id);

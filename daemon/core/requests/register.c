@@ -134,6 +134,21 @@ static int profiles_fit(const struct model *model, const struct wish *wish, stru
 	return reason_set(reason, code, "%.400s; resume=adapt takes yours over from the current average, resume=never starts anew", difference.text);
 }
 
+/* Refuses a registration that would need resume=adapt, and tells the client what differs. */
+static int match_check(struct call *call, const struct model *model, const struct wish *wish)
+{
+	int code = tensors_fit(model, wish, &call->reason);
+
+	if (code == STATUS_EMANIFEST)
+		call->mismatch = model->world != wish->world ? "world" : "tensors";
+	if (code)
+		return code;
+	code = profiles_fit(model, wish, &call->reason);
+	if (code)
+		call->mismatch = "profiles";
+	return code;
+}
+
 /* Refuses tensors whose names differ from the average's by a prefix alone: the average would be replaced by raw weights. */
 static int prefix_check(struct call *call, const struct model *model, const struct wish *wish)
 {
@@ -296,12 +311,7 @@ static int wish_grant(struct call *call, struct wish *wish)
 		return code ? code : model_start(call, wish, model, false);
 	}
 	wish_resume(wish, model);
-	if (adapts)
-		code = model_adapt(call, model, wish);
-	else
-		code = tensors_fit(model, wish, &call->reason);
-	if (!code && !adapts)
-		code = profiles_fit(model, wish, &call->reason);
+	code = adapts ? model_adapt(call, model, wish) : match_check(call, model, wish);
 	return code ? code : register_join(call, model, wish);
 }
 

@@ -238,11 +238,13 @@ static int parts_fit(struct call *call, struct model *model, const struct wish *
 	struct reason why;
 	int code = update_check_pieces(model, wish->rank, wish->manifest, &why);
 
-	if (code == STATUS_EMANIFEST && wish->resume == RESUME_ADAPT)
+	if (code == STATUS_EMANIFEST && wish->resume == RESUME_ADAPT) {
 		code = parts_forget(call, model, wish->rank);
-	else if (code == STATUS_EMANIFEST)
+	} else if (code == STATUS_EMANIFEST) {
+		call->mismatch = "tensors";
 		return reason_set(&call->reason, code, "%.400s; where all ranks begin anew with other parts, resume=adapt goes on "
 		                  "with them", why.text);
+	}
 	if (code && code != CALL_WAIT)
 		call->reason = why;
 	return code;

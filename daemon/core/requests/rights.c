@@ -135,6 +135,7 @@ void rights_hide(struct call *call, int code)
 	if (call->is_public || operation->access == ACCESS_OPEN || rights_tells(call, model) ||
 	    (!model && request->operation == OP_REGISTER) || (is_rank && rights_holds(call, model, (uint32_t)request->rank)))
 		return;
+	call->mismatch = NULL;
 	reason_set(&call->reason, code, "%s; those who may read are told more (read-users= and read-groups= in [access] of the "
 	           "daemon's configuration)", status_text(code));
 }

@@ -23,5 +23,6 @@ struct call {
 	uint64_t awaited;    /* the handler's: what it sets before the request waits is there when it is handled again */
 	struct model *waits; /* with CALL_WAIT: the model that the request waits for; NULL: it waits for what is on disk */
 	struct reason reason;
+	const char *mismatch; /* the `reason` of the reply if the request fails; NULL: none */
 	bool is_public; /* the reason says nothing that its peer may not know */
 };

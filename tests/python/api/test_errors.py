@@ -100,6 +100,26 @@ def test_a_wrong_option_of_a_trainer_is_refused_by_its_name(client, name, option
         client.trainer(name, GOOD, **options)
 
 
+@pytest.mark.parametrize(
+    ("size", "options", "kind", "reason"),
+    [
+        (4, {}, emad.ManifestError, "tensors"),
+        (3, {"profiles": ["other=constant:decay=0.5"]}, emad.ProfileError, "profiles"),
+        (3, {"rank": 0, "world": 2}, emad.ManifestError, "world"),
+    ],
+)
+def test_a_refused_registration_says_what_differs(client, name, size, options, kind, reason):
+    weights = {"w": np.ones(3, np.float32)}
+    with client.trainer(name, weights) as first:
+        first.push(1, weights, wait=True)
+    with pytest.raises(kind) as refusal:
+        client.trainer(name, {"w": np.ones(size, np.float32)}, **options)
+    assert refusal.value.reason == pickle.loads(pickle.dumps(refusal.value)).reason == reason
+    with pytest.raises(emad.Error) as later:
+        client.show(name + "-missing")
+    assert later.value.reason == ""
+
+
 def test_wrong_names_and_urls_are_refused(client, name):
     with pytest.raises(TypeError, match="model"):
         client.trainer(7, GOOD)

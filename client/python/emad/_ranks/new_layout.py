@@ -116,7 +116,7 @@ def _former(url: str, timeout: float) -> Client:
     except AwayError as error:
         host = urlsplit(url).hostname or "its host"
         text = f"{error}. If it was your own daemon, `emactl start` on {host} starts it again, with its averages"
-        raise error_from(error.code, error.name, text) from None
+        raise error_from(error.code, error.name, text, error.reason) from None
 
 
 def _take_over(

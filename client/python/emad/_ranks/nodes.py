@@ -88,7 +88,7 @@ class _Nodes:
 def _named(error: Error, client: Connection) -> Error:
     """A daemon's failure, with its URL in the message."""
     text = str(error)
-    return error_from(error.code, error.name, text if str(client.url) in text else f"{client.url}: {text}")
+    return error_from(error.code, error.name, text if str(client.url) in text else f"{client.url}: {text}", error.reason)
 
 
 def _close(answers: Sequence[Any]) -> None:

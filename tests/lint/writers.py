@@ -22,13 +22,11 @@ PARTS = {
     "segments": ("model/memory/segments",),
     "stages": ("model/memory/segments",),
     "versions": ("model/memory/versions",),
-    "trainer": ("model/ranks/trainer",),
     "upload": ("model/ranks/upload",),
     "enclosure": ("model/ranks/enclosure",),
     "votes": ("model/update/votes",),
     "update": ("model/update/update",),
     "old_average": ("model/profile_change",),
-    "profile_change": ("model/profile_change",),
     "due": ("service/due",),
     "eviction": ("catalog/eviction",),
 }
@@ -100,7 +98,7 @@ if __name__ == "__main__":
         lint.Rule(
             "writers", check,
             {"daemon/core/report/planted.c": "void f(struct model *model)\n{\n\tmodel->state = MODEL_IDLE;\n}\n"},
-            {"daemon/core/report/planted.c": "void f(struct model *m)\n{\n\tm->ranks[m->world - 1].trainer.pid++;\n}\n"},
+            {"daemon/core/report/planted.c": "void f(struct model *m)\n{\n\tm->ranks[m->world - 1].stages.count++;\n}\n"},
             {"daemon/core/model/planted.c": "void f(struct update *update)\n{\n\tupdate->applying = false;\n}\n"},
         )
     ])

@@ -23,7 +23,6 @@
 #include "daemon/core/catalog/average_id.h"
 #include "daemon/core/catalog/limits.h"
 #include "daemon/core/failpoint.h"
-#include "daemon/core/model/memory/holes.h"
 #include "daemon/core/model/memory/saved_state.h"
 #include "daemon/core/model/memory/segments.h"
 #include "daemon/core/model/model.h"

@@ -9,7 +9,7 @@
 #include <string.h>
 
 #include "daemon/core/common/attributes.h"
-#include "daemon/core/model/memory/holes.h"
+#include "daemon/core/model/memory/segments.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/model/ranks/seal.h"
 #include "daemon/core/service/service_state.h"
@@ -96,7 +96,7 @@ static int stage_take(const struct service *service, const struct leftovers *lef
 		service->host.memory_hollow(service->host.context, &memory);
 	}
 	segments_take_stages(at, manifest, &memory, count);
-	growth_stages_have(&at->growth, model->grows ? (count - 1) * stride : 0);
+	at->growth.more_bytes = model->grows ? (count - 1) * stride : 0;
 	/* The rank's trainer comes back and attaches again, or somebody else takes the rank. */
 	trainer_await(&at->trainer);
 	return 0;

@@ -26,7 +26,7 @@ int service_admit(struct service *service, struct model *model, struct model *ot
 
 	if (code)
 		return code;
-	service_number(service, model);
+	model->id = service->model_id_next; /* which advances when the model is included */
 	segments_order(model, &order);
 	/* A daemon of the trainer's own user shares its container's memory: the trainer's first step must fit as well. */
 	if (!inherits && model->state != MODEL_LOADING && model->facts.owner.uid == service->facts.uid)

@@ -66,11 +66,6 @@ bool service_peer_forget(struct service *service, uint64_t peer, struct model **
 	return known.model != UINT64_MAX;
 }
 
-void service_number(const struct service *service, struct model *model)
-{
-	model->id = service->model_id_next;
-}
-
 void service_include(struct service *service, struct model *model, struct model *predecessor)
 {
 	struct model **place;

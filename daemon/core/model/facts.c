@@ -1,5 +1,5 @@
 /*
- * The only writer of a model's facts. See facts.h.
+ * Creates, moves and updates a model's facts. See facts.h.
  */
 #include "daemon/core/model/facts.h"
 
@@ -47,11 +47,6 @@ void facts_part(struct model_facts *facts, uint64_t average_id)
 uint64_t facts_origin(const struct model_facts *facts)
 {
 	return facts->origin ? facts->origin : facts->average_id;
-}
-
-void facts_own_memory(struct model_facts *facts, const struct owner *memory_owner)
-{
-	facts->memory_owner = *memory_owner;
 }
 
 void facts_train(struct model_facts *facts, uint64_t since)
@@ -124,11 +119,6 @@ bool facts_are_back_at(const struct model_facts *facts, uint64_t version)
 		if (facts->rewound[i].version == version)
 			return true;
 	return false;
-}
-
-void facts_manage(struct model_facts *facts)
-{
-	facts->managed = true;
 }
 
 void facts_take_attributes(struct model_facts *facts, char *attributes)

@@ -79,8 +79,6 @@ void facts_part(struct model_facts *facts, uint64_t average_id);
 /* The identity with which the average began. Views and scores name the average by that, also after it went back. */
 uint64_t facts_origin(const struct model_facts *facts);
 
-void facts_own_memory(struct model_facts *facts, const struct owner *memory_owner);
-
 /* Sets since which epoch the model has its trainers. */
 void facts_train(struct model_facts *facts, uint64_t since);
 
@@ -106,9 +104,6 @@ bool facts_gave_up(const struct model_facts *facts, uint64_t version, uint64_t s
 
 /* Whether a version is an earlier one that the average went back to, under its new number. */
 bool facts_are_back_at(const struct model_facts *facts, uint64_t version);
-
-/* Notes that profiles were changed on request. */
-void facts_manage(struct model_facts *facts);
 
 /* Take texts; NULL for none. */
 void facts_take_attributes(struct model_facts *facts, char *attributes);

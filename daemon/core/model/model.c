@@ -4,7 +4,6 @@
 #include "daemon/core/model/model.h"
 
 #include "daemon/core/common/attributes.h"
-#include "daemon/core/model/memory/holes.h"
 #include "daemon/core/model/memory/segments.h"
 #include "daemon/core/model/profile_change.h"
 #include "daemon/core/model/ranks/rank.h"

@@ -23,7 +23,7 @@
 #include "daemon/core/model/engines.h"
 #include "daemon/core/model/facts.h"
 #include "daemon/core/model/history.h"
-#include "daemon/core/model/memory/growth_state.h"
+#include "daemon/core/model/memory/growth.h"
 #include "daemon/core/model/memory/saved_state.h"
 #include "daemon/core/model/memory/segments.h"
 #include "daemon/core/model/memory/versions.h"

@@ -10,7 +10,6 @@
 
 #include "daemon/core/failpoint.h"
 #include "daemon/core/model/history.h"
-#include "daemon/core/model/memory/holes.h"
 #include "daemon/core/model/memory/saved_state.h"
 #include "daemon/core/model/memory/segments.h"
 #include "daemon/core/model/model.h"
@@ -187,14 +186,9 @@ int profile_change_resume(struct model *model, const struct profile *profiles, u
 		return code;
 	/* New slots are needed even if the profiles are the same again: some of them begin anew. */
 	slots_want(model, geometry, order);
-	profile_change_own(&model->profile_change, model->facts.managed, &model->facts.memory_owner);
+	model->profile_change.manages = model->facts.managed;
+	model->profile_change.memory_owner = model->facts.memory_owner;
 	return 0;
-}
-
-void profile_change_own(struct profile_change *profile_change, bool manages, const struct owner *memory_owner)
-{
-	profile_change->manages = manages;
-	profile_change->memory_owner = *memory_owner;
 }
 
 void profile_change_made(struct model *model, const struct segment_order *order, const struct host *host)
@@ -276,7 +270,7 @@ static int swap_adopt(struct model *model, const struct host *host, bool *ret_ad
 
 	*ret_adopted = !code;
 	if (!code && model->profile_change.manages)
-		facts_manage(&model->facts);
+		model->facts.managed = true;
 	if (code)
 		profile_change_drop(model, host);
 	else
@@ -316,8 +310,8 @@ int profile_change_complete(struct model *model, const struct host *host, bool *
 	if (old_average.memory.base)
 		versions_inherit(&model->versions, (struct slot_header *)(void *)old_average.memory.base);
 	if (profile_change->manages)
-		facts_manage(&model->facts);
-	facts_own_memory(&model->facts, &profile_change->memory_owner);
+		model->facts.managed = true;
+	model->facts.memory_owner = profile_change->memory_owner;
 	*profile_change = (struct profile_change){ 0 };
 	*ret_adopted = true;
 	FAILPOINT("profile-change-taken");
@@ -347,7 +341,7 @@ int profile_change_inherit(struct model *successor, const struct host *host, str
 		return reason_set(reason, code, "not enough memory to go on from the earlier averages");
 	}
 	histories_take(&successor->histories, &histories);
-	recent_inherit(&successor->recent, &predecessor->recent);
+	successor->recent = predecessor->recent;
 	old_average.memory = newest_take(predecessor, &leavings);
 	versions_hand_on(&predecessor->versions);
 	successor->old_average = old_average;

@@ -53,9 +53,6 @@ int profile_change_begin(struct model *model, const struct profile *profiles, ui
 int profile_change_resume(struct model *model, const struct profile *profiles, uint32_t profile_count,
                           struct segment_order *order, struct reason *reason);
 
-/* Notes who has asked for the change, because the client may be gone when it is adopted. manages: a command has asked for it. */
-void profile_change_own(struct profile_change *profile_change, bool manages, const struct owner *memory_owner);
-
 /* The slots have been made (or not: status); they are adopted as soon as no update runs. */
 void profile_change_made(struct model *model, const struct segment_order *order, const struct host *host);
 

@@ -79,8 +79,3 @@ void recent_note(struct model *model, uint64_t now_ms)
 	}
 	recent->count++;
 }
-
-void recent_inherit(struct recent *recent, const struct recent *predecessor)
-{
-	*recent = *predecessor;
-}

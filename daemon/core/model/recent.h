@@ -36,8 +36,5 @@ struct model;
 /* Adds how the model does now, where a point is due. */
 void recent_note(struct model *model, uint64_t now_ms);
 
-/* Takes over the points of the model that this one replaces. */
-void recent_inherit(struct recent *recent, const struct recent *predecessor);
-
 /* The column of a profile, or -1. */
 int recent_column(const struct recent *recent, const char *profile);

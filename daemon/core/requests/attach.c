@@ -45,7 +45,7 @@ static int stages_order(struct call *call, struct model *model, uint32_t rank)
 	int code = segments_order_stage(model, rank, first_count, &order, &call->reason);
 
 	if (code) {
-		growth_stages_have(&model->ranks[rank].growth, 0);
+		model->ranks[rank].growth.more_bytes = 0;
 		return code;
 	}
 	/* If the average goes on, nobody has looked yet whether this training has room beside it. */

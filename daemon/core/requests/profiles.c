@@ -55,7 +55,8 @@ int profiles_want(struct call *call, struct model *model, const struct profile *
 		struct owner memory_owner = wants_order && !manages ? owner_of_peer(call->service, &call->exchange->peer)
 		                                                    : model->facts.memory_owner;
 
-		profile_change_own(&model->profile_change, manages, &memory_owner);
+		model->profile_change.manages = manages;
+		model->profile_change.memory_owner = memory_owner;
 	}
 	if (!code && wants_order) {
 		code = eviction_make_room(call->service, model, &call->reason);
@@ -176,7 +177,7 @@ static int profiles_change(struct call *call,
 	free(profiles);
 	if (code)
 		return code;
-	facts_manage(&model->facts);
+	model->facts.managed = true;
 	saved_state_change(model);
 	service_event(call->service, EVENT_NOTICE, model->name, 0, "%s: profiles changed on request: %" PRIu32 " now",
 	              model->name, model->geometry->profile_count);

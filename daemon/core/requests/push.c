@@ -186,7 +186,7 @@ static bool loss_refuses(struct call *call, struct model *model, uint32_t rank, 
 	} else {
 		return false;
 	}
-	trainer_refuse(&model->ranks[rank].trainer, &reason);
+	model->ranks[rank].trainer.refusal = reason;
 	rank_refuse(&model->segments.records[rank], push, OUTCOME_LOSS, ret_answer);
 	service_mark_changed(call->service, model);
 	return true;
@@ -347,7 +347,7 @@ static int stage_lacks(struct call *call, struct model *model, uint32_t rank, in
 		                  " of '%s' still wait to be "
 		                  "applied; push less often, or give the daemon more workers",
 		                  model->ranks[rank].stages.count, rank, model->name);
-	trainer_be_late(&model->ranks[awaited].trainer);
+	model->ranks[awaited].trainer.is_late = true;
 	return reason_set(&call->reason, STATUS_EBUSY,
 	                  "rank %" PRId32 " of '%s' is late: it has not pushed step %" PRIu64 ", which rank %" PRIu32
 	                  " waits for; until it pushes again, steps without it are dropped", awaited, model->name, step, rank);

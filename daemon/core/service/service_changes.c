@@ -87,6 +87,17 @@ static void model_process(struct service *service, const struct instant *now, st
 		service_mark_changed(service, model->successor);
 }
 
+void service_due_note(struct service *service, struct model *model)
+{
+	const uint64_t others[] = { model->update.room_due_ms, model->growth.spare_due_ms, model->eviction.due_ms };
+	uint64_t due_ms = checkpoint_due_ms(service, model);
+
+	for (size_t i = 0; i < sizeof others / sizeof others[0]; i++)
+		if (others[i] != 0 && others[i] < due_ms)
+			due_ms = others[i];
+	due_set(service, model, due_ms);
+}
+
 /* After requests were handled: notes when the model is due next, and whether they began or ceased to use it. id may be stale, or 0. */
 static void note(struct service *service, uint64_t id)
 {

@@ -97,9 +97,6 @@ void service_epochs_pass(struct service *service, uint64_t epoch);
 /* The model of that name, also while its memory is being made, or NULL. */
 struct model *service_find(const struct service *service, const char *name, size_t name_bytes);
 
-/* Gives a new model its id. The next model gets another one only when this one is in the list. */
-void service_number(const struct service *service, struct model *model);
-
 /*
  * service_include puts a model into the service's list, service_unlink takes one out and destroys it. predecessor: the model whose newest
  * version this one waits to inherit; NULL for none.
@@ -147,15 +144,13 @@ void service_order_end(struct service *service, const struct instant *now, struc
 /* Hands orders that have waited for room to the host, or fails them. True if there were any, and no model is about to leave. */
 bool service_orders_resume(struct service *service, const struct instant *now);
 
-/* ---- service_due.c ----------------------------------------------------------------------------------------------- */
-
-/* Finds out when a model wants to be looked at next: to be called whenever something has happened to it. */
-void service_due_note(struct service *service, struct model *model);
-
 /* ---- service_changes.c ------------------------------------------------------------------------------------------- */
 
 /* Looks at every changed model: next update, freed stages, requests that waited. Every entry point ends with it. */
 void service_process_changes(struct service *service, const struct instant *now);
+
+/* Finds out when a model wants to be looked at next: to be called whenever something has happened to it. */
+void service_due_note(struct service *service, struct model *model);
 
 /* ---- service_updates.c ------------------------------------------------------------------------------------------- */
 

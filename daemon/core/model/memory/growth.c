@@ -6,7 +6,6 @@
 #include <inttypes.h>
 
 #include "daemon/core/catalog/eviction.h"
-#include "daemon/core/model/memory/holes.h"
 #include "daemon/core/model/memory/segments.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/service/service_state.h"
@@ -55,6 +54,24 @@ bool growth_is_wanted(const struct model *model, const struct segment_order *ord
 }
 
 /* ---- slots ------------------------------------------------------------------------------------------------------- */
+
+void growth_slot_want(struct slot_growth *growth)
+{
+	if (growth->wish == GROWTH_NONE)
+		growth->wish = GROWTH_WANTED;
+}
+
+void growth_slot_found(struct slot_growth *growth)
+{
+	if (growth->wish == GROWTH_REFUSED)
+		growth->wish = GROWTH_NONE;
+}
+
+void growth_slots_forget(struct slot_growth *growth)
+{
+	growth->wish = GROWTH_NONE;
+	growth->spare_due_ms = 0;
+}
 
 static void slot_refused(const struct service *service, struct model *model, int code, const struct reason *reason)
 {
@@ -120,6 +137,28 @@ void growth_sweep(const struct service *service, const struct instant *now, stru
 }
 
 /* ---- stages ------------------------------------------------------------------------------------------------------ */
+
+void growth_waits(struct stage_growth *growth)
+{
+	growth->wait_count++;
+	growth->has_waited = true;
+}
+
+void growth_pushed(struct stage_growth *growth)
+{
+	if (!growth->has_waited)
+		growth->wait_count = 0;
+	growth->has_waited = false;
+	if (growth->wish == GROWTH_REFUSED)
+		growth->wish = GROWTH_NONE;
+}
+
+void growth_stages_forget(struct stage_growth *growth)
+{
+	growth->wish = GROWTH_NONE;
+	growth->wait_count = 0;
+	growth->more_bytes = 0;
+}
 
 static void stage_refused(const struct service *service, const struct model *model, uint32_t rank, uint64_t bytes,
                           int code, const struct reason *reason)

@@ -2,7 +2,7 @@
  * Growth: a model begins with two slots and one stage for each rank. It gets more of them, up to slots= and stages=, when
  * it needs them: where an update finds every slot leased, or a trainer every stage taken.
  *
- * A segment has its whole size from the start, so that nobody has to map it again, and holes (holes.h), which take no
+ * A segment has its whole size from the start, so that nobody has to map it again, and holes (segments.h), which take no
  * memory and count in no limit. Memory for them is admitted like a new model. If that is refused, the update waits for
  * a reader, and the trainer for an update, as they do when slots= and stages= are reached.
  *
@@ -22,6 +22,43 @@ struct model;
 struct service;
 
 enum { GROWTH_SPARE_MS = 30 * 60 * 1000 };
+
+/* Whether a model wants one more slot, or a rank one more stage, and what has come of that. */
+enum growth {
+	GROWTH_NONE,
+	GROWTH_WANTED,
+	GROWTH_ORDERED,
+	GROWTH_REFUSED, /* not asked for again until the model has done without it once */
+};
+
+struct slot_growth {
+	enum growth wish;      /* for another slot */
+	bool told;             /* the log has said why it is refused */
+	uint64_t spare_due_ms; /* when a slot that is not needed is given back; 0: all are needed */
+};
+
+/* Whether a rank gets more stages. */
+struct stage_growth {
+	enum growth wish;
+	bool told;
+	uint32_t wait_count; /* pushes in a row that had to wait for a stage */
+	bool has_waited;     /* the push that comes next has had to wait */
+	uint64_t more_bytes; /* of the rank's stages beyond those that are always kept for it */
+};
+
+/* growth_slot_want: an update has found no free slot. growth_slot_found: an update has found one. */
+void growth_slot_want(struct slot_growth *growth);
+void growth_slot_found(struct slot_growth *growth);
+
+/* The model has other slots, or does not write to its slots any more. */
+void growth_slots_forget(struct slot_growth *growth);
+
+/* growth_waits: a trainer has found no free stage for its push. growth_pushed: the push has come, perhaps after such a wait. */
+void growth_waits(struct stage_growth *growth);
+void growth_pushed(struct stage_growth *growth);
+
+/* The rank has no stages any more. */
+void growth_stages_forget(struct stage_growth *growth);
 
 /* Orders the slot that an update or a rollback wants. Returns whether a slot is on its way. */
 bool growth_slot_order(struct service *service, struct model *model);

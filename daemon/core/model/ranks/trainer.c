@@ -82,11 +82,6 @@ bool trainer_is_present(const struct trainer *trainer)
 	return trainer->attached_peer != 0 && trainer->attached_peer != PEER_AWAITED && trainer->attached_peer != PEER_AWAY;
 }
 
-void trainer_be_late(struct trainer *trainer)
-{
-	trainer->is_late = true;
-}
-
 void trainer_be_heard(struct trainer *trainer, uint64_t wall_us)
 {
 	if (trainer->heard_us > 0 && wall_us > trainer->heard_us && wall_us - trainer->heard_us > trainer->pause_us)
@@ -106,11 +101,6 @@ void trainer_give_up_below(struct trainer *trainer, uint64_t sequence)
 {
 	if (sequence > trainer->sequence_min)
 		trainer->sequence_min = sequence;
-}
-
-void trainer_refuse(struct trainer *trainer, const struct reason *reason)
-{
-	trainer->refusal = *reason;
 }
 
 void trainer_be_asked(struct trainer *trainer, const struct reason *asked)

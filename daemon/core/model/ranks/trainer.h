@@ -88,8 +88,7 @@ bool trainer_has_left(const struct trainer *trainer);
 /* Whether somebody acts for the trainer now; not where it is only expected back. */
 bool trainer_is_present(const struct trainer *trainer);
 
-/* trainer_be_late: other ranks have waited for the trainer in vain. trainer_be_heard: the trainer has pushed. */
-void trainer_be_late(struct trainer *trainer);
+/* The trainer has pushed. */
 void trainer_be_heard(struct trainer *trainer, uint64_t wall_us);
 
 /* Whether a connection that has ended acted for the trainer, which has not left yet. */
@@ -100,9 +99,6 @@ bool trainer_lost(struct trainer *trainer, uint64_t peer);
  * way over another connection, and its stage may hold something else by the time it comes.
  */
 void trainer_give_up_below(struct trainer *trainer, uint64_t sequence);
-
-/* Notes why the trainer's latest snapshot was refused. */
-void trainer_refuse(struct trainer *trainer, const struct reason *reason);
 
 /*
  * trainer_be_asked: another training waits for the trainer's name; of several the first counts. trainer_take_asked: what the trainer

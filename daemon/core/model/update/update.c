@@ -282,7 +282,7 @@ static void decide(struct model *model, enum outcome outcome, uint64_t version, 
 {
 	for (uint32_t r = 0; r < model->world; r++) {
 		if (reason->text[0])
-			trainer_refuse(&model->ranks[r].trainer, reason);
+			model->ranks[r].trainer.refusal = *reason;
 		update_settle(model, r, model->update.next.stages[r], outcome, version, calls);
 	}
 	enclosure_clear(&model->update.enclosure);

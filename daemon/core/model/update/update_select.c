@@ -181,7 +181,7 @@ void update_refuse_step(struct model *model, uint64_t step, enum outcome outcome
 		for (uint32_t i = 0; i < model->stage_count; i++) {
 			if (stage_state(&record->stages[i]) != STAGE_READY || record->stages[i].step != step)
 				continue;
-			trainer_refuse(&model->ranks[r].trainer, reason);
+			model->ranks[r].trainer.refusal = *reason;
 			update_settle(model, r, i, outcome, 0, 0);
 		}
 	}

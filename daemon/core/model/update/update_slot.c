@@ -1,7 +1,7 @@
 /*
  * Slots for updates, and for copies of versions. See update.h.
  */
-#include "daemon/core/model/memory/holes.h"
+#include "daemon/core/model/memory/segments.h"
 #include "daemon/core/model/model.h"
 
 /*

@@ -5,6 +5,7 @@ an upgrade may be taken back.
 from __future__ import annotations
 
 import fcntl
+import functools
 import json
 import os
 import shutil
@@ -14,8 +15,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+import numpy as np
 import pytest
 from conftest import BUILD, CLAIMS, PACKAGE, ROOT, WAIT_SECONDS, DaemonProcess
+
+import emad
 
 pytestmark = pytest.mark.long
 
@@ -127,6 +131,40 @@ def test_trainers_readers_and_emactl_of_one_release_work_with_the_daemon_of_the_
         done = subprocess.run([*emactl, *arguments], env=trees[client].environment(daemon_of.url), capture_output=True, text=True, check=False)
         assert done.returncode == 0, (arguments, done.stderr)
     trainer.end()
+
+
+def test_the_released_daemon_refuses_a_chosen_run_and_changes_nothing(trees, daemon_of, run, tmp_path):
+    daemon_of.start_of(trees["released"])
+    with emad.Client(daemon_of.url) as client:
+        for step in (5, 3):
+            with client.trainer("net", {"w": np.zeros(4, "f4")}, resume="anew") as trainer:
+                trainer.push(step, {"w": np.ones(4, "f4")}, wait=True)
+            client.checkpoint("net")
+        files, run_id = sorted((tmp_path / "state").rglob("*")), "0123456789abcdef"
+        for request in (client.remove, client.rollback, client.view, functools.partial(client.export, profile=None, path=tmp_path / "a")):
+            with pytest.raises(emad.VersionError):
+                request("net", run=run_id)
+        for command in (["remove"], ["rollback"], ["export", "-o", tmp_path / "a"]):
+            assert run(*command, "net", "--run", run_id, url=daemon_of.url).returncode == os.EX_PROTOCOL
+        assert sorted((tmp_path / "state").rglob("*")) == files
+        assert run("history", "net", url=daemon_of.url).returncode == 0
+        assert client.rollback("net", aside=True).step == 5
+
+
+def test_memory_of_the_released_daemon_is_adopted_with_what_no_checkpoint_has(trees, daemon_of, tmp_path):
+    """The second run has replaced the first, which is still in its place on disk, when the released daemon is killed."""
+    daemon_of.configuration.write_text(f"[daemon]\nsegments-dir={tmp_path}/segments\n")
+    daemon_of.start_of(trees["released"])
+    with emad.Client(daemon_of.url) as client:
+        for step in (5, 3):
+            with client.trainer("net", {"w": np.zeros(4, "f4")}, profiles={"raw": "constant:decay=0"}, resume="anew") as trainer:
+                trainer.push(step, {"w": np.full(4, step, "f4")}, wait=True)
+        daemon_of.kill()
+        daemon_of.start_of(trees["here"])
+        assert read(HERE, daemon_of.url)[::2] == [3, 3.0]
+        for step in (5, 3):
+            assert client.rollback("net", aside=True).step == step
+            assert read(HERE, daemon_of.url)[::2] == [step, step]
 
 
 @pytest.mark.parametrize(("client", "server"), [("released", "here"), ("here", "released")])

@@ -175,7 +175,6 @@ def test_a_training_that_starts_anew_moves_the_old_files_aside(keeper, emactl):
         directory = Path(client.show("net")["snapshot_dir"])
         command = [emactl, "--socket", keeper.url, "posthoc", "net", "--std", "0.12", "-n", "--json"]
         made = subprocess.run(command, capture_output=True, text=True)
-        client.remove("net")
     assert made.returncode == 0, made.stderr
     assert [part["file"] for part in json.loads(made.stdout)["parts"]] == [
         str(directory / "ema" / f"{step:020}.safetensors") for step in (10, 20)

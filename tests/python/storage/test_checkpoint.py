@@ -156,9 +156,10 @@ def test_any_safetensors_reader_takes_the_files(own):
 def test_emactl_tells_of_the_last_checkpoint(own, emactl):
     own.start()
     with emad.Client(own.url) as client:
-        train(client, 1, 5)
-        assert "last checkpoint -" in told(emactl, own, "status")
-        assert "checkpoint step -" in told(emactl, own, "show", NAME)
+        with client.trainer(NAME, weights(0), profiles=PROFILES) as trainer:
+            trainer.push(5, weights(5), wait=True)
+            assert "last checkpoint -" in told(emactl, own, "status")
+            assert "checkpoint step -" in told(emactl, own, "show", NAME)
         client.checkpoint(NAME)
         assert client.status()["checkpoint"]["model"] == NAME
         said = told(emactl, own, "status")
@@ -449,7 +450,7 @@ def test_checkpoints_that_are_a_link_as_a_whole_are_refused(own, tmp_path):
         train(client, 1, 2)
         with pytest.raises(OSError, match="a link or a file is in the place of a directory"):
             client.checkpoint(NAME)
-    assert own.stop() == 0
+    assert own.stop() == os.EX_IOERR
     assert os.listdir(tmp_path / "elsewhere") == []
 
 

@@ -11,7 +11,7 @@ int best_find(const struct emactl *emactl, struct emad_client *client, const cha
 {
 	char *json = NULL;
 	int code = emad_scores_json(client, model, emactl->timeout_ms, &json), status = 0;
-	const char *kept, *profile;
+	const char *kept, *profile, *fallback;
 	json_error_t complaint;
 	json_t *answer, *best;
 
@@ -22,9 +22,13 @@ int best_find(const struct emactl *emactl, struct emad_client *client, const cha
 	best = json_object_get(json_object_get(json_object_get(answer, "scores"), name), "best");
 	kept = json_string_value(json_object_get(best, "model"));
 	profile = json_string_value(json_object_get(best, "profile"));
+	fallback = json_string_value(json_object_get(json_object_get(best, "fallback"), "model"));
 	if (kept && profile) {
 		snprintf(ret_best->model, sizeof(ret_best->model), "%s", kept);
 		snprintf(ret_best->profile, sizeof(ret_best->profile), "%s", profile);
+	} else if (fallback) {
+		status = output_error(emactl, EMAD_ENOVERSION, "the version of '%s' with the best %s is not on disk; the best that is can be read "
+		                      "as the model '%s'", model, name, fallback);
 	} else if (json_is_object(best)) {
 		status = output_error(emactl, EMAD_ENOVERSION, "the version of '%s' with the best %s is not on disk; 'emactl scores' has its step",
 		                      model, name);

@@ -103,7 +103,9 @@ def best_of(client: Connection, model: str, name: str) -> dict[str, Any]:
     if best is None:
         raise NoVersionError(f"no score '{name}' of '{model}' is a finite number")
     if best["model"] is None:
-        raise NoVersionError(f"the version of '{model}' with the best {name}, that of step {best['step']}, is not on disk")
+        kept = best.get("fallback")
+        way_out = f"; the best that is has {name}={kept['value']:g}: view({kept['model']!r}, {kept['profile']!r}) reads it" if kept else ""
+        raise NoVersionError(f"the version of '{model}' with the best {name}, that of step {best['step']}, is not on disk{way_out}")
     return dict(best)
 
 

@@ -17,11 +17,21 @@
 #include <sysexits.h>
 #include <unistd.h>
 
-static const struct command *const commands[] = {
 #define X(name) &COMMAND_##name,
-	COMMANDS(X)
-#undef X
+static const struct command *const commands[] = {COMMANDS(X)};
+
+static const struct {
+	const char *title;
+	const struct command *const *commands; /* ended by NULL */
+} GROUPS[] = {
+	{"Inspect EMAs", (const struct command *const[]){COMMANDS_INSPECT(X) NULL}},
+	{"Evaluate and tune", (const struct command *const[]){COMMANDS_EVALUATE(X) NULL}},
+	{"Read and write files", (const struct command *const[]){COMMANDS_FILES(X) NULL}},
+	{"Manage runs", (const struct command *const[]){COMMANDS_RUNS(X) NULL}},
+	{"Update inference engines", (const struct command *const[]){COMMANDS_SERVE(X) NULL}},
+	{"Manage the daemon", (const struct command *const[]){COMMANDS_DAEMON(X) NULL}},
 };
+#undef X
 
 enum { COMMAND_COUNT = sizeof(commands) / sizeof(commands[0]), HELP_INDENT = 26, COMMAND_INDENT = 36 };
 
@@ -31,7 +41,7 @@ enum { CONNECT_MS = 2000, TIMEOUT_MS = 10000 };
 static const char EXITS_TEXT[] =
 	"  0   done\n"
 	"  1   diff: there are differences; doctor: something fails;\n"
-	"      watch: a run failed\n"
+	"      watch: an evaluation failed; tune: all did\n"
 	"  64  the command line is wrong\n"
 	"  65  bad data: a damaged file, a schedule that is not valid\n"
 	"  66  no such model, profile, version or file\n"
@@ -70,10 +80,13 @@ static void help_all(void)
 	char text[64];
 
 	printf("usage: emactl [OPTIONS] COMMAND [ARGUMENTS]\n\n"
-	       "Inspects and manages the averaged model weights that the emad daemon keeps.\n\ncommands:\n");
-	for (size_t i = 0; i < COMMAND_COUNT; i++) {
-		snprintf(text, sizeof(text), "  %s %s", commands[i]->name, commands[i]->arguments);
-		help_row(text, COMMAND_INDENT, commands[i]->summary);
+	       "Inspects, evaluates and exports the EMA weights that the emad daemon keeps.\n\ncommands:\n");
+	for (size_t i = 0; i < sizeof(GROUPS) / sizeof(GROUPS[0]); i++) {
+		printf("%s %s\n", i > 0 ? "\n" : "", GROUPS[i].title);
+		for (const struct command *const *command = GROUPS[i].commands; *command; command++) {
+			snprintf(text, sizeof(text), "  %s %s", (*command)->name, (*command)->arguments);
+			help_row(text, COMMAND_INDENT, (*command)->summary);
+		}
 	}
 	printf("\n'emactl COMMAND --help' explains a command.\n\noptions, before or after the command:\n");
 	help_options(COMMON_OPTIONS);

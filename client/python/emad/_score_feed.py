@@ -1,0 +1,71 @@
+"""Scores from evaluators in other processes, as rows for the trainer's logger."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Iterable, Mapping
+
+from . import _scores
+from ._connection import Connection
+from ._errors import Error
+from ._errors import TimeoutError as DaemonTimeoutError
+
+STEP = "ema/step"
+
+TIMEOUT_SECONDS = 1.0
+PAUSE_SECONDS = 60.0
+"""After a timeout the daemon is not asked for so long, so that one that hangs does not slow down every step."""
+
+Row = dict[str, float]
+
+
+def row_of(step: int, scores: Mapping[str, float], profile: str | None = None) -> Row:
+    """Scores under their names in the logger. profile: None for the main one."""
+    prefix = "ema/" if profile is None else f"ema/{profile}/"
+    return {STEP: step, **{f"{STEP}_" if prefix + name == STEP else prefix + name: value for name, value in scores.items()}}
+
+
+class ScoreFeed:
+    """Returns each score of a run once."""
+
+    def __init__(self) -> None:
+        self._seen: dict[int, Row] = {}
+        self._paused_until = 0.0
+
+    @property
+    def seen(self) -> list[Row]:
+        """What will not be returned (again), for skip() after a resume."""
+        return [dict(row) for row in self._seen.values()]
+
+    def skip(self, rows: Iterable[Mapping[str, float]]) -> None:
+        """Notes scores that the logger has already."""
+        for row in rows:
+            self._seen.setdefault(int(row[STEP]), {}).update(row)
+
+    def poll(self, client: Connection, model: str, main_profile: str) -> list[Row]:
+        """The new and the changed scores, a row for each step, oldest first. Nothing while the daemon cannot answer."""
+        if time.monotonic() < self._paused_until:
+            return []
+        try:
+            scores = _scores.read(client, model, TIMEOUT_SECONDS)
+        except DaemonTimeoutError:
+            self._paused_until = time.monotonic() + PAUSE_SECONDS
+            return []
+        except Error:
+            return []  # updates report the daemon's trouble
+        current: dict[int, Row] = {}
+        for name, metric in scores.items():
+            for score in metric["scores"]:
+                value = math.nan if score["value"] is None else score["value"]
+                profile = None if score["profile"] == main_profile else score["profile"]
+                current.setdefault(score["step"], {}).update(row_of(score["step"], {name: value}, profile))
+        seen, self._seen = self._seen, current
+        rows = ({key: value for key, value in row.items() if key == STEP or _is_new(value, seen.get(step, {}).get(key))}
+                for step, row in sorted(current.items()))  # fmt: skip
+        return [row for row in rows if len(row) > 1]
+
+
+def _is_new(value: float, seen: float | None) -> bool:
+    """The daemon reports every value that is not finite as NaN."""
+    return seen is None or (value != seen and (math.isfinite(value) or math.isfinite(seen)))

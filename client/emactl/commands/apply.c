@@ -16,7 +16,7 @@
 enum { APPLY_TO, APPLY_NUMBER };
 
 static const struct command_option APPLY_OPTIONS[] = {
-	[APPLY_TO] = {"to", 'T', "FOLDER", "the local folder; created if missing (required)"},
+	[APPLY_TO] = {"to", 'T', "FOLDER", "the local directory; created if missing (required)"},
 	[APPLY_NUMBER] = {"number", 'n', "N", "this version, also an older one (default: the newest)"},
 	{0},
 };
@@ -51,7 +51,7 @@ static int apply_run(struct emactl *emactl)
 	int code;
 
 	if (!emactl->values[APPLY_TO] || !*emactl->values[APPLY_TO])
-		return output_error(emactl, EMAD_EARGUMENT, "apply needs the folder to bring there: --to FOLDER");
+		return output_error(emactl, EMAD_EARGUMENT, "apply needs the directory to update: --to FOLDER");
 	if (emactl->values[APPLY_NUMBER]) {
 		const int status = arguments_number(emactl, "--number", emactl->values[APPLY_NUMBER], (const uint64_t[2]){1, INT64_MAX},
 		                                    &number);
@@ -78,23 +78,23 @@ const struct command COMMAND_APPLY = {
 	.arguments = "DIR",
 	.argument_count_min = 1,
 	.argument_count_max = 1,
-	.summary = "bring a local folder to a version that was published",
-	.text = "Makes a complete Hugging Face folder of the newest version that 'emactl publish' wrote to DIR. It\n"
-		"takes the complete version before it, or the contents of the folder, and applies the differences\n"
-		"since. It compares all checksums. The folder changes at once: if the program is killed, it has the\n"
+	.summary = "update a local directory to a published version",
+	.text = "Makes a complete Hugging Face directory of the newest version that 'emactl publish' wrote to DIR. It\n"
+		"takes the complete version before it, or the contents of the directory, and applies the differences\n"
+		"since. It compares all checksums. The directory changes at once: if the program is killed, it has the\n"
 		"old version or the new one. Small files that you added to it stay.\n"
-		"\nIt replaces only folders that it has written itself, or that SGLang's /pull_weights has, which can\n"
-		"go on with such a folder as well. It needs no daemon.\n"
+		"\nIt replaces only directories that it has written itself, or that SGLang's /pull_weights has, which can\n"
+		"continue from such a directory as well. It needs no daemon.\n"
 		"\nJSON: one object: folder, number, before (the version that it was; 0: none), base (the version that\n"
 		"differences were added to), file_bytes, elapsed_us.\n",
 	.options = APPLY_OPTIONS,
 	.examples = "  emactl apply /shared/run42 --to /scratch/run42\n"
 		    "  emactl apply /shared/run42 --to /scratch/old --number 12\n",
-	.exits = "  0   the folder is at that version\n"
+	.exits = "  0   the directory is at that version\n"
 		 "  64  the command line is wrong\n"
 		 "  65  a version is damaged\n"
 		 "  66  no such version, or one that it is built on is missing\n"
-		 "  73  the folder holds something else\n"
+		 "  73  the directory holds something else\n"
 		 "  74  reading or writing failed\n",
 	.run = apply_run,
 };

@@ -102,9 +102,9 @@ const struct command COMMAND_CHECKPOINT = {
 	.argument_count_max = 1,
 	.summary = "write a model, or all of them, to disk now",
 	.text = "Writes the newest version of every profile to the daemon's state directory, and answers when it is\n"
-		"there. Training and reading go on. Versions that are on disk already are not written again. The\n"
-		"daemon also does this by itself: every checkpoint-interval, and when it ends. It loads the\n"
-		"checkpoints when it starts again.\n"
+		"there. Training and readers continue. Versions that are on disk already are not written again. The\n"
+		"daemon also does this by itself: every checkpoint-interval, and when it stops. It loads the checkpoints\n"
+		"when it starts again.\n"
 		"\nLarge models may need more time: set --timeout. You can safely ask again.\n"
 		"\nThe daemon removes all but the newest checkpoints (checkpoint-keep). --keep marks the one that is\n"
 		"written, or with --step an older one, so that it stays. --unkeep --step N takes the mark away. Both\n"
@@ -117,7 +117,7 @@ const struct command COMMAND_CHECKPOINT = {
 		    "  emactl checkpoint run42/net --unkeep --step 120000\n",
 	.exits = "  0   on disk\n"
 		 "  64  the command line is wrong, or the daemon has no state directory\n"
-		 "  66  no such model, or it has no average yet, or no checkpoint of that step\n"
+		 "  66  no such model, or it has no EMA yet, or no checkpoint of that step\n"
 		 "  69  the daemon cannot be reached\n"
 		 "  73  it cannot be written\n"
 		 "  75  it is not there in time\n"

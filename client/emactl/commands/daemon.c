@@ -47,7 +47,7 @@ static int ping_run(struct emactl *emactl)
 const struct command COMMAND_PING = {
 	.name = "ping",
 	.arguments = "",
-	.summary = "ask whether the daemon answers",
+	.summary = "check that the daemon responds",
 	.text = "Connects to the daemon and prints who it is and how long the answer took. With --quiet, only the\n"
 		"exit code tells whether it answered.\n"
 		"\nJSON: one object: agent, instance (a number that changes with each start of the daemon), pid,\n"
@@ -211,10 +211,10 @@ const struct command COMMAND_STATUS = {
 	.name = "status",
 	.arguments = "",
 	.summary = "show the daemon's state and counters",
-	.text = "Shows who the daemon is, what it uses of its limits, and its counters since it started. With --quiet\n"
-		"it leaves out the counters. A '-' stands for a value that the daemon does not send.\n"
-		"\nMemory is the sum that 'emactl list' shows for all models, and room for one snapshot of each trainer\n"
-		"that is away.\n"
+	.text = "Shows who the daemon is, what it uses of its limits, and its counters since it started. With --quiet it\n"
+		"omits the counters. A '-' stands for a value that the daemon does not send.\n"
+		"\nMemory is the sum that 'emactl list' shows for all models, and room for one snapshot of each\n"
+		"disconnected trainer.\n"
 		"\nJSON: the daemon's answer as one object: agent, pid, instance, uptime_ms, runtime_dir, state_dir,\n"
 		"segments_dir, http_listen, workers, kernel, connections, waiting, models, memory_bytes,\n"
 		"memory_bytes_max, counters; users, whose models these are: uid (null: none), owner_token (a token that\n"

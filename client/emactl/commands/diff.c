@@ -12,7 +12,7 @@ enum { DIFF_TOP };
 enum { ATTEMPT_COUNT = 2, PAIRING_COUNT = 3 };
 
 static const struct command_option DIFF_OPTIONS[] = {
-	[DIFF_TOP] = {"top", 'n', "N", "show the N most distant tensors alone (default: all that differ)"},
+	[DIFF_TOP] = {"top", 'n', "N", "show only the N most distant tensors (default: all that differ)"},
 	{0},
 };
 
@@ -104,18 +104,17 @@ const struct command COMMAND_DIFF = {
 	.arguments = "MODEL[:PROFILE]|FILE MODEL[:PROFILE]|FILE",
 	.argument_count_min = 2,
 	.argument_count_max = 2,
-	.summary = "how far two averages or files are from each other",
-	.text = "Compares two averages, two safetensors files, or one with the other, tensor by tensor. An argument\n"
-		"is a file if it ends in .safetensors, begins with /, ./ or ../, or names a file that exists. If you\n"
-		"leave out the profile of a model, emactl takes the first one. Two profiles of one model come from\n"
-		"the same version.\n"
+	.summary = "compare two EMAs or files, tensor by tensor",
+	.text = "Compares two EMAs, two safetensors files, or one with the other, tensor by tensor. An argument is a file\n"
+		"if it ends in .safetensors, begins with /, ./ or ../, or names a file that exists. If you leave out the\n"
+		"profile of a model, emactl takes the first one. Two profiles of one model come from the same version.\n"
 		"\nPrints each tensor that differs, the most distant first:\n"
-		"  RELATIVE    the L2 norm of the difference, as a part of that of the first tensor\n"
+		"  RELATIVE    the L2 norm of the difference, as a fraction of that of the first tensor\n"
 		"  DISTANCE    the L2 norm of the difference\n"
 		"  LARGEST     the largest difference of one element\n"
 		"  COSINE      of the angle between the two\n"
 		"  ELEMENTS    how many of them differ\n"
-		"  NOT FINITE  how many of those are NaN or infinite on one side; the sums leave them out, and RELATIVE\n"
+		"  NOT FINITE  how many of those are NaN or infinite on one side; the sums skip them, and RELATIVE\n"
 		"              is infinite\n"
 		"It also names tensors that only one side has, and tensors of different shapes. Dtypes may differ,\n"
 		"because emactl compares values. NaN equals NaN. Large models take no more memory than small ones.\n"
@@ -132,11 +131,11 @@ const struct command COMMAND_DIFF = {
 	.exits = "  0   equal\n"
 		 "  1   there are differences, also when tensors are missing or of another shape\n"
 		 "  64  the command line is wrong; like all that follow: they could not be compared\n"
-		 "  65  a file is damaged, or no safetensors file\n"
+		 "  65  a file is damaged, or not a safetensors file\n"
 		 "  66  no such model, profile or file, or it has no version yet\n"
 		 "  69  the daemon cannot be reached\n"
 		 "  74  reading failed\n"
-		 "  75  the daemon took a version back twice, or did not answer in time\n"
+		 "  75  the daemon revoked a version twice, or did not answer in time\n"
 		 "  77  this user may not read the file, or not use the daemon's socket\n",
 	.run = diff_run,
 };

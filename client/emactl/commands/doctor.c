@@ -162,32 +162,32 @@ static int doctor_run(struct emactl *emactl)
 const struct command COMMAND_DOCTOR = {
 	.name = "doctor",
 	.arguments = "",
-	.summary = "check that the host and the daemon are as they should be",
+	.summary = "diagnose the host and the daemon",
 	.text = "Checks everything that emad depends on. It says for each item whether it is good (ok), may cause\n"
 		"trouble (warn) or does (fail), and prints the command that fixes it:\n"
-		"  daemon           it answers; your own is started if it has averages\n"
+		"  daemon           it answers; the per-user daemon is started if it has EMAs\n"
 		"  version          the daemon, this tool and its library have the same one\n"
 		"  socket           this user may connect to it\n"
 		"  attach socket    the same for the one beside it, which hands out the shared memory\n"
 		"  memory           the host has as much as the daemon may use (memory-max)\n"
-		"  control group    no limit kills the daemon before it refuses more models\n"
+		"  control group    no limit kills the daemon before it rejects more models\n"
 		"  open files       there are enough: each connection and each model takes some\n"
 		"  state directory  it has room, and belongs to the daemon\n"
 		"  settings         they are right\n"
 		"  HTTP, network    each address of [http] and [network] answers; it says whether that is loopback, and\n"
-		"                   encrypted. While the daemon is away: no other program has taken the port\n"
+		"                   encrypted. If the daemon is down: no other program has taken the port\n"
 		"  HTTP token,      the files that these settings name exist, and not everybody may read them\n"
 		"  tokens, TLS key\n"
 		"  certificate      it is good for another 30 days\n"
-		"  locked memory    how much this user may lock; page-locked copies for GPUs may need it\n"
+		"  locked memory    how much this user may lock; pinned memory for GPUs may need it\n"
 		"  huge pages       shared memory can have them; updates are slower without\n"
 		"  kernel           memory can be sealed against readers and trainers\n"
 		"  clock            it is right and synchronised\n"
 		"  NNG              emad was tried with its version\n"
-		"It leaves out checks that are impossible from here, as of a daemon on another host or in a\n"
-		"container. Root can check most. With --quiet it shows only warnings and failures.\n"
+		"It skips checks that are impossible from here, as of a daemon on another host or in a container. Root\n"
+		"can check most. With --quiet it shows only warnings and failures.\n"
 		"\nJSON: one object: healthy, the numbers ok, warn and fail, and checks, an array of objects with name,\n"
-		"verdict (ok, warn, fail), text and fix (null when there is nothing to mend).\n",
+		"verdict (ok, warn, fail), text and fix (null when there is nothing to fix).\n",
 	.examples = "  emactl doctor\n"
 		    "  sudo emactl doctor --quiet\n"
 		    "  emactl doctor --json | jq -r '.checks[] | select(.verdict != \"ok\") | .fix'\n",

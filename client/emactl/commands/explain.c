@@ -30,9 +30,9 @@ static const struct command_option EXPLAIN_OPTIONS[] = {
 	[EXPLAIN_CALLS] = {"calls", 'n', "N", "how many calls to follow (default: some up to 100,000)"},
 	[EXPLAIN_START] = {"start", 'f', "N", "the first call, counted from 1 (default: 1)"},
 	[EXPLAIN_STEP_DELTA] = {"step-delta", 'd', "D", "trainer's steps (or images) between calls (default: 1)"},
-	[EXPLAIN_EVERY] = {"every", 'e', "K", "print each K-th call alone, from the first (default: 1)"},
+	[EXPLAIN_EVERY] = {"every", 'e', "K", "print only every K-th call, from the first (default: 1)"},
 	[EXPLAIN_SCALE_BATCH] = {"scale-batch", 'b', "K", "rewrite it for a batch K times as large"},
-	[EXPLAIN_PLOT] = {"plot", 'p', NULL, "draw its decay and what the average is made of, in place of calls"},
+	[EXPLAIN_PLOT] = {"plot", 'p', NULL, "draw its decay and what the EMA is made of, in place of calls"},
 	[EXPLAIN_LIST] = {"list", 'l', NULL, "list all schedules instead"},
 	[EXPLAIN_REFERENCE] = {"reference", 'r', NULL, "print the page on all schedules instead (Markdown)"},
 	{0},
@@ -434,20 +434,19 @@ const struct command COMMAND_EXPLAIN = {
 	.summary = "show what a schedule does at each call",
 	.text = "Shows the formula and the keys of a schedule, and then what calls of the update do: some between 1 and\n"
 		"100,000, or those that you ask for.\n"
-		"  ACTION   copy (the average becomes the pushed value), lerp (blend), noop (the average stays)\n"
-		"  DECAY    the weight of the old average: 0 for copy, 1 for noop\n"
+		"  ACTION   copy (the EMA becomes the pushed value), lerp (blend), noop (the EMA stays)\n"
+		"  DECAY    the weight of the old EMA: 0 for copy, 1 for noop\n"
 		"  HORIZON  1/(1-decay): over about how many calls this decay averages\n"
-		"  KEPT     with --calls, --start or --every: the product of all decays, which is the share that the average\n"
+		"  KEPT     with --calls, --start or --every: the product of all decays, which is the share that the EMA\n"
 		"           from before the first printed call still has\n"
 		"\nWrite a schedule as NAME or NAME:KEY=VALUE,KEY=VALUE. A profile is a name, a schedule, and rules for\n"
 		"tensors that need other treatment: NAME=SCHEDULE;ACTION=PATTERN;ACTION=PATTERN. Actions are average,\n"
 		"average@DECAY, copy, freeze and drop. Patterns may have * ? [a-z] [!a-z]. The first rule that\n"
 		"matches a tensor applies. Put quotes around a profile, because shells interpret ';' and '*'.\n"
 		"\nThe table of keys has the schedule's own ones first. Every schedule takes those from 'form' on.\n"
-		"\n--scale-batch K rewrites the schedule for a batch K times as large (0.5: half as large), so that the\n"
-		"average reaches as far back in samples as before: a decay d becomes d^K, and a number of calls is\n"
-		"divided by K. It prints the new specification, and for each key the old value, the new one and the\n"
-		"reason.\n"
+		"\n--scale-batch K rewrites the schedule for a batch K times as large (0.5: half as large), so that the EMA\n"
+		"reaches as far back in samples as before: a decay d becomes d^K, and a number of calls is divided by K.\n"
+		"It prints the new specification, and for each key the old value, the new one and the reason.\n"
 		"\nIt needs no daemon. With --quiet it prints only the calls, or only the new specification.\n"
 		"\nJSON: one object a line, of the first ten calls unless you ask for others: n, action, decay (the\n"
 		"fewest digits that read back as the same double), and step for schedules that look at it. With\n"

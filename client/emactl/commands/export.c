@@ -28,8 +28,8 @@ static const struct command_option EXPORT_OPTIONS[] = {
 	[EXPORT_OUTPUT] = {"output", 'o', "FILE", "the file to write; replaced if it exists (required)"},
 	[EXPORT_MIN_STEP] = {"min-step", 'm', "STEP", "wait (within --timeout) for this step or a later one"},
 	[EXPORT_DTYPE] = {"dtype", 'd', "DTYPE", "convert to f64, f32, f16, bf16, f8_e4m3 or f8_e5m2"},
-	[EXPORT_LIKE] = {"like", 'L', "FOLDER", "write a folder like this Hugging Face model instead of a file"},
-	[EXPORT_PART] = {"part", 0, NULL, "of a model on several nodes: what this daemon has is enough"},
+	[EXPORT_LIKE] = {"like", 'L', "FOLDER", "write a directory like this Hugging Face model instead of a file"},
+	[EXPORT_PART] = {"part", 0, NULL, "for a multi-node model: use only this daemon's shard"},
 	[EXPORT_BEST] = {"best", 'B', "SCORE", "the version with the best SCORE, as accuracy, instead of the newest"},
 	[EXPORT_RUN] = {"run", 'r', "RUN", "export the archived run with this id instead of the current one"},
 	{0},
@@ -129,7 +129,7 @@ static int folder_copy(const struct emactl *emactl, struct emad_client *client, 
 	}
 	export_report(emactl, wanted, &result.info, progress_elapsed_us(&copying.progress));
 	if (result.left_out_count)
-		output_note(emactl, "warning: tensors of the average that %s does not have were left out: %" PRIu64 ", the first is '%s'",
+		output_note(emactl, "warning: tensors of the EMA that %s does not have were skipped: %" PRIu64 ", the first is '%s'",
 		            emactl->values[EXPORT_LIKE], result.left_out_count, result.left_out);
 	return 0;
 }
@@ -190,10 +190,10 @@ static int export_run(struct emactl *emactl)
 	if (!path || !*path)
 		return output_error(emactl, EMAD_EARGUMENT, "export needs the file to write: -o FILE");
 	if (emactl->values[EXPORT_LIKE] && dtype_text)
-		return output_error(emactl, EMAD_EARGUMENT, "--dtype does not go with --like, whose dtypes are those of the folder");
+		return output_error(emactl, EMAD_EARGUMENT, "--dtype does not go with --like, which uses that model's dtypes");
 	if (strcmp(path, "-") == 0)
 		return output_error(emactl, EMAD_EARGUMENT,
-		                    "export writes a file whole or not at all, so it cannot write to standard output");
+		                    "export writes its file atomically, so it cannot write to standard output");
 	if (!emactl->values[EXPORT_LIKE])
 		status = weights_name_check(emactl, path);
 	if (!status && min_step_text)
@@ -230,20 +230,19 @@ const struct command COMMAND_EXPORT = {
 	.arguments = "MODEL [PROFILE]",
 	.argument_count_min = 1,
 	.argument_count_max = 2,
-	.summary = "write an average to a safetensors file",
-	.text = "Writes the newest version of an average to a file that any safetensors reader can load. Name the\n"
-		"profile as PROFILE or as MODEL:PROFILE; otherwise emactl takes the model's first one. The file has\n"
-		"one whole version, even while training goes on. If writing fails, FILE stays as it was.\n"
+	.summary = "write an EMA to a safetensors file",
+	.text = "Writes the newest version of an EMA to a file that any safetensors reader can load. Name the profile as\n"
+		"PROFILE or as MODEL:PROFILE; otherwise emactl takes the model's first one. The file has one consistent\n"
+		"version, even while training continues. If writing fails, FILE stays as it was.\n"
 		"\n--dtype converts all floating-point tensors, and rounds each value once, to the nearest. Integers\n"
 		"stay as they are. Write the dtype as safetensors or PyTorch (bfloat16) do. A value that is too large\n"
 		"for the dtype becomes infinite, or 448 in f8_e4m3, which has no infinity. A warning then says how\n"
 		"many values did, and names the first tensor.\n"
-		"\n--like FOLDER writes a complete Hugging Face folder instead, with the configuration, tokenizer and\n"
-		"other small files of FOLDER, its tensor names, dtypes and division into files. from_pretrained loads\n"
-		"it as it is. The new folder must not exist yet, or be empty. FOLDER may also hold an adapter that\n"
-		"PEFT saved.\n"
+		"\n--like FOLDER writes a complete Hugging Face directory instead, with the configuration, tokenizer and\n"
+		"other small files of FOLDER, its tensor names, dtypes and sharding. from_pretrained loads it as it is.\n"
+		"The new directory must not exist yet, or be empty. FOLDER may also hold an adapter that PEFT saved.\n"
 		"\n--best SCORE writes the version that evaluations found best ('emactl scores'), and, if you name no\n"
-		"profile, the average that earned it.\n"
+		"profile, the EMA that earned it.\n"
 		"\n--run RUN writes the last version of an archived run, or with --best its best one. The run stays\n"
 		"archived, and training is not disturbed. 'emactl history' lists the ids.\n"
 		"\nJSON: one object: model, profile (null when none was named), file, dtype (null as kept), version,\n"
@@ -257,12 +256,12 @@ const struct command COMMAND_EXPORT = {
 		    "  emactl export run42/net --run 3f9c -o earlier.safetensors\n"
 		    "  emactl export run42/net --like ~/models/Qwen3-0.6B -o averaged\n",
 	.exits = "  0   written\n"
-		 "  65  this daemon has a part of the model alone\n"
+		 "  65  this daemon has only a shard of the model\n"
 		 "  66  no such model, profile or archived run, or it has no version yet\n"
 		 "  69  the daemon cannot be reached\n"
 		 "  73  the file cannot be created\n"
 		 "  74  writing failed\n"
-		 "  75  the step did not come in time, or the daemon took the version back; try again\n"
+		 "  75  the step did not come in time, or the daemon revoked the version; try again\n"
 		 "  76  the daemon is too old for --run\n"
 		 "  77  this user may not use the daemon's socket\n",
 	.run = export_run,

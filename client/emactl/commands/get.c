@@ -25,10 +25,10 @@ enum { GET_STATS, GET_NPY, GET_OUTPUT, GET_PART };
 enum { ATTEMPT_COUNT = 2, EDGE_COUNT = 3, DIGITS = 6 };
 
 static const struct command_option GET_OPTIONS[] = {
-	[GET_STATS] = {"stats", 0, NULL, "print the numbers alone, without values"},
+	[GET_STATS] = {"stats", 0, NULL, "print only the statistics, without values"},
 	[GET_NPY] = {"npy", 0, NULL, "write it as a NumPy file, to standard output without --output"},
 	[GET_OUTPUT] = {"output", 'o', "FILE", "with --npy: the file to write; replaced if it exists"},
-	[GET_PART] = {"part", 0, NULL, "of a model on several nodes: what this daemon has is enough"},
+	[GET_PART] = {"part", 0, NULL, "for a multi-node model: use only this daemon's shard"},
 	{0},
 };
 
@@ -387,7 +387,7 @@ static int options_check(const struct emactl *emactl)
 	const char *path = emactl->values[GET_OUTPUT];
 
 	if (path && !emactl->values[GET_NPY])
-		return output_error(emactl, EMAD_EARGUMENT, "get writes a file as --npy alone");
+		return output_error(emactl, EMAD_EARGUMENT, "get writes a file only with --npy");
 	if (emactl->values[GET_STATS] && emactl->values[GET_NPY])
 		return output_error(emactl, EMAD_EARGUMENT, "get does one of --stats and --npy");
 	if (emactl->values[GET_NPY] && !path && emactl->is_json)
@@ -415,10 +415,10 @@ const struct command COMMAND_GET = {
 	.arguments = "MODEL[:PROFILE]|FILE TENSOR",
 	.argument_count_min = 2,
 	.argument_count_max = 2,
-	.summary = "print or save one tensor of an average",
-	.text = "Shows one tensor of an average's newest version, or of a safetensors file: its dtype and shape, its\n"
-		"first and last values, min, max, mean and std of the finite values, and how many values are zero,\n"
-		"NaN and infinite. --stats prints only these numbers, --quiet only the values.\n"
+	.summary = "print or save one tensor of an EMA",
+	.text = "Shows one tensor of an EMA's newest version, or of a safetensors file: its dtype and shape, its first\n"
+		"and last values, min, max, mean and std of the finite values, and how many values are zero, NaN and\n"
+		"infinite. --stats prints only these numbers, --quiet only the values.\n"
 		"\nAn argument is a file if it ends in .safetensors, begins with /, ./ or ../, or names a file that\n"
 		"exists.\n"
 		"\n--npy writes a NumPy file (format 1.0), which numpy.load reads. NumPy has neither bfloat16 nor\n"
@@ -435,12 +435,12 @@ const struct command COMMAND_GET = {
 		    "      print(numpy.load(io.BytesIO(sys.stdin.buffer.read())))'\n",
 	.exits = "  0   done\n"
 		 "  64  the command line is wrong\n"
-		 "  65  the file is damaged, or no safetensors file\n"
+		 "  65  the file is damaged, or not a safetensors file\n"
 		 "  66  no such model, profile, file or tensor (the nearest is named), or no version yet\n"
 		 "  69  the daemon cannot be reached\n"
 		 "  73  the output file cannot be created\n"
 		 "  74  reading or writing failed\n"
-		 "  75  the daemon took the version back twice, or did not answer in time\n"
+		 "  75  the daemon revoked the version twice, or did not answer in time\n"
 		 "  77  this user may not read the file, or not use the daemon's socket\n",
 	.run = get_run,
 };

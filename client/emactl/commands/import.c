@@ -128,7 +128,7 @@ static void import_report(const struct emactl *emactl, const struct import *impo
 	       format_bytes(info->payload_bytes).text, import->step, import->updates);
 	table_write_safe(stdout, info->report);
 	putchar('\n');
-	output_note(emactl, "The training job goes on from it when it registers '%s' with resume=adapt.", model);
+	output_note(emactl, "The training job resumes from it when it registers '%s' with resume=adapt.", model);
 }
 
 static int import_register(const struct emactl *emactl, struct emad_client *client, const struct import *import)
@@ -195,17 +195,17 @@ const struct command COMMAND_IMPORT = {
 	.arguments = "MODEL FILE",
 	.argument_count_min = 2,
 	.argument_count_max = 2,
-	.summary = "start a model from a file",
-	.text = "Makes a new model of the average in a file. Readers see it at once. A training job continues it by\n"
-		"registering MODEL with resume=adapt. Its dtypes may differ from the file's (a bfloat16 model, a\n"
-		"float32 average), and so may its number of ranks. With the first snapshot, tensors that only the\n"
-		"training has begin, and tensors that only the file has end.\n"
+	.summary = "create a model from a checkpoint file",
+	.text = "Makes a new model of the EMA in a file. Readers see it at once. A training job resumes it by registering\n"
+		"MODEL with resume=adapt. Its dtypes may differ from the file's (a bfloat16 model, a float32 EMA), and so\n"
+		"may its number of ranks. At the first update, tensors that only the job has are added, and those that\n"
+		"only the file has are dropped.\n"
 		"\nFiles that emad wrote (emactl export) say which profile they hold, and of how many updates and which\n"
 		"step. For files of other programs, give --profile, and --updates because warm-ups depend on it.\n"
-		"\nemad's Python package reads pickles (.pt, .pth, .ckpt, .pkl), models in several files, their\n"
-		"index.json and folders. It must be installed for the first python3 on the PATH, or for EMAD_PYTHON.\n"
-		"It runs no code from a file. It finds the average in checkpoints of many programs, also where it lies\n"
-		"among the weights; --strip takes either. Of other checkpoints it lists the parts, and --key takes one.\n"
+		"\nemad's Python package reads pickles (.pt, .pth, .ckpt, .pkl), models in several files, their index.json\n"
+		"and directories. It must be installed for the first python3 on the PATH, or for EMAD_PYTHON. It runs no\n"
+		"code from a file. It finds the EMA in checkpoints of many programs, also if it is stored among the\n"
+		"weights; --strip takes either. Of other checkpoints it lists the parts, and --key takes one.\n"
 		"\nJSON: one object: model, file, profile (its specification), is_schedule_assumed (the file does not\n"
 		"say its schedule, and the usual one was taken), step, updates, version, tensors, payload_bytes, report.\n",
 	.options = IMPORT_OPTIONS,
@@ -216,7 +216,7 @@ const struct command COMMAND_IMPORT = {
 		    "  emactl import run43/net unet.safetensors --strip model_ema. --updates 5e5 --replace\n",
 	.exits = "  0   imported\n"
 		 "  64  the command line is wrong, or no model can have that name\n"
-		 "  65  the file is damaged, has no average that is known, or holds NaN or infinity; or the model exists\n"
+		 "  65  the file is damaged, has no EMA that is known, or holds NaN or infinity; or the model exists\n"
 		 "  66  no such file\n"
 		 "  69  the daemon cannot be reached\n"
 		 "  71  not enough memory, here or at the daemon\n"

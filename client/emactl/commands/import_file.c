@@ -213,7 +213,7 @@ static const char *way_without_package(const char *path, struct way *way)
 	if (!foreign_file_is(path) && input_file_begin_reading(path, &source, &contents, &unused) == 0)
 		prefix = average_prefix(contents, &bytes);
 	if (prefix)
-		snprintf(way->text, sizeof(way->text), "; or take the average alone, by --strip %.*s", (int)bytes, prefix);
+		snprintf(way->text, sizeof(way->text), "; or take only the EMA, with --strip %.*s", (int)bytes, prefix);
 	input_file_close(&source);
 	safetensors_destroy(contents);
 	return way->text;
@@ -248,7 +248,7 @@ static int import_open(const struct emactl *emactl, struct import *import)
 
 	if (!foreign_file_is(path)) {
 		if (key)
-			return output_error(emactl, EMAD_EARGUMENT, "%s: it holds tensors alone: --strip takes those of a prefix, --key is for "
+			return output_error(emactl, EMAD_EARGUMENT, "%s: it holds only tensors: --strip takes those of a prefix, --key is for "
 			                    "checkpoints", path);
 		code = input_file_begin_reading(path, &import->source, &import->contents, &reason);
 		if (code)
@@ -302,7 +302,7 @@ static int count_choose(const struct emactl *emactl, const struct import *import
 	}
 	*ret_count = fallback;
 	if (!text && option == IMPORT_UPDATES)
-		output_note(emactl, "%s does not say how often it was updated: a warm-up begins anew; --updates says it", import->source.path);
+		output_note(emactl, "%s does not say how often it was updated: a warm-up restarts unless you pass --updates", import->source.path);
 	return text ? arguments_number(emactl, what, text, (const uint64_t[2]){0, UINT64_MAX - 1}, ret_count) : 0;
 }
 
@@ -348,7 +348,7 @@ static void prefix_tell(const struct emactl *emactl, const struct import *import
 		for (uint32_t i = 0; i < contents->entry_count; i++)
 			count += strncmp(contents->entries[i].name, PREFIXES[p], strlen(PREFIXES[p])) == 0;
 		if (count > 0)
-			output_note(emactl, "warning: the names of %u of the %u tensors begin with '%s': --strip %s takes them alone, by the names "
+			output_note(emactl, "warning: the names of %u of the %u tensors begin with '%s': --strip %s takes only those, by the names "
 			            "that the model has", count, contents->entry_count, PREFIXES[p], PREFIXES[p]);
 	}
 }
@@ -431,7 +431,7 @@ static int tensors_choose(const struct emactl *emactl, struct import *import)
 		import->value_bytes += entry->bytes;
 	}
 	if (foreign)
-		output_note(emactl, "left out: %u tensors of dtypes that no average has, such as %s (%s)", foreign_count,
+		output_note(emactl, "skipped %u tensors of dtypes that cannot be averaged, such as %s (%s)", foreign_count,
 		            foreign->name, foreign->foreign);
 	if (import->tensor_count > 0)
 		return 0;
@@ -462,7 +462,7 @@ static int entry_read(struct import *import, const struct safetensors_entry *ent
 	if (scan.nan_count + scan.infinite_count > 0)
 		return reason_set(reason, STATUS_ECORRUPT,
 		                  "%s: tensor '%.200s' holds %" PRIu64 " NaN and %" PRIu64 " infinite values, which would spoil "
-		                  "every average that goes on from them; --profile 'ema=yolo;drop=NAME' leaves a tensor out",
+		                  "every EMA that resumes from them; --profile 'ema=yolo;drop=NAME' leaves a tensor out",
 		                  input_file_name(import->source.path), entry->name, scan.nan_count, scan.infinite_count);
 	return 0;
 }

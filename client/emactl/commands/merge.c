@@ -90,7 +90,7 @@ static int merge_run(struct emactl *emactl)
 		return output_error(emactl, EMAD_EARGUMENT, "merge needs the file to write: -o FILE (or --dry-run)");
 	if (output && strcmp(output, "-") == 0)
 		return output_error(emactl, EMAD_EARGUMENT,
-		                    "merge writes a file whole or not at all, so it cannot write to standard output");
+		                    "merge writes its file atomically, so it cannot write to standard output");
 	status = weights_name_check(emactl, output);
 	return status ? status : merge_make(emactl, &options);
 }
@@ -101,10 +101,10 @@ const struct command COMMAND_MERGE = {
 	.argument_count_min = 1,
 	.argument_count_max = FILE_COUNT_MAX,
 	.summary = "merge checkpoints as if the learning rate had decayed",
-	.text = "Merges the checkpoints of a training with a constant learning rate, as if the learning rate had\n"
-		"decayed over them. FILEs are safetensors files with the same tensors, oldest first. If all files say\n"
-		"of which step they are, or if their names differ only in numbers, emactl sorts them by that and says\n"
-		"so: step-800 comes before step-1000. --shape says how the learning rate falls:\n"
+	.text = "Merges the checkpoints of a run with a constant learning rate, as if the learning rate had decayed over\n"
+		"them. FILEs are safetensors files with the same tensors, oldest first. If all files say of which step\n"
+		"they are, or if their names differ only in numbers, emactl sorts them by that and says so: step-800\n"
+		"comes before step-1000. --shape says how the learning rate falls:\n"
 		"  linear      as 1-x, which gives the plain mean\n"
 		"  minus-sqrt  as 1-sqrt(x): older checkpoints weigh more\n"
 		"  uniform     the plain mean\n"

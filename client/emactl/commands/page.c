@@ -19,7 +19,7 @@ extern char **environ;
 enum { PAGE_PORT };
 
 static const struct command_option PAGE_OPTIONS[] = {
-	[PAGE_PORT] = {"port", 'P', "PORT", "lead to the page from this port of 127.0.0.1 (default: any that is free)"},
+	[PAGE_PORT] = {"port", 'P', "PORT", "serve the page on this port of 127.0.0.1 (default: any that is free)"},
 	{0},
 };
 
@@ -96,7 +96,7 @@ static int path_show(const struct emactl *emactl, const char *path)
 	if (code)
 		return output_error(emactl, code, "cannot listen at 127.0.0.1:%d: %s", (int)wanted, strerrordesc_np(-code));
 	snprintf(url, sizeof(url), "http://127.0.0.1:%d/", port);
-	output_note(emactl, "The page is there for you alone, until you press Ctrl-C.");
+	output_note(emactl, "Serving the page, only for you, until you press Ctrl-C.");
 	url_show(emactl, url);
 	http_forward(listener, path);
 	return 0;
@@ -127,17 +127,17 @@ const struct command COMMAND_PAGE = {
 	.name = "page",
 	.arguments = "",
 	.summary = "open the daemon's web page",
-	.text = "Prints the address of a page that shows models, averages and their drift as training goes on, and\n"
-		"opens it where there is a desktop. From another machine, take the port along:\n"
-		"'ssh -L 8000:127.0.0.1:8000 HOST emactl page --port 8000'.\n"
-		"\nYour own daemon has its page behind a socket that is yours alone. emactl leads your browser there\n"
-		"until you press Ctrl-C, and nobody else's. A daemon for everybody has a page if http-listen= is set.\n"
+	.text = "Prints the address of a page that shows models, EMAs and their drift during training, and opens it where\n"
+		"there is a desktop. From another machine, forward the port: 'ssh -L 8000:127.0.0.1:8000 HOST emactl page\n"
+		"--port 8000'.\n"
+		"\nA per-user daemon serves its page on a private socket. emactl forwards your browser to it, and nobody\n"
+		"else's, until you press Ctrl-C. A system daemon has a page if http-listen= is set.\n"
 		"\nJSON: one object: url.\n",
 	.options = PAGE_OPTIONS,
 	.examples = "  emactl page\n"
 		    "  emactl page --port 8000\n",
 	.exits = "  0   the address was printed\n"
 		 "  69  the daemon cannot be reached, or serves no page\n"
-		 "  74  the port is taken\n",
+		 "  74  the port is in use\n",
 	.run = page_run,
 };

@@ -33,7 +33,7 @@ enum {
 enum { ERROR_DIGITS = 3 };
 
 static const struct command_option POSTHOC_OPTIONS[] = {
-	[POSTHOC_STD] = {"std", 0, "WIDTH", "the wanted width, a part of the training so far: 0.15 (required)"},
+	[POSTHOC_STD] = {"std", 0, "WIDTH", "the EMA length, as a fraction of the run so far: 0.15 (required)"},
 	[POSTHOC_STEP] = {"step", 'S', "STEP", "at this step; there must be a snapshot of it (default: the newest)"},
 	[POSTHOC_OUTPUT] = {"output", 'o', "FILE", "the file to write; replaced if it exists (required)"},
 	[POSTHOC_FROM] = {"from", 0, "DIR", "where the snapshots are (default: as the daemon says)"},
@@ -54,7 +54,7 @@ struct posthoc {
 static void notes_print(const struct emactl *emactl, const struct emad_sum *sum)
 {
 	if (sum->later_count)
-		output_note(emactl, "%zu snapshots behind step %" PRIu64 " are left out", sum->later_count, sum->step);
+		output_note(emactl, "%zu snapshots after step %" PRIu64 " are skipped", sum->later_count, sum->step);
 	if (sum->error > POSTHOC_ERROR_NOTED)
 		output_note(emactl,
 		            "these snapshots do not make this average well (error %s %%): more of them are needed, or "
@@ -138,7 +138,7 @@ static int options_read(const struct emactl *emactl, struct emad_posthoc_options
 		return output_error(emactl, EMAD_EARGUMENT, "posthoc needs the file to write: -o FILE (or --dry-run)");
 	if (output && strcmp(output, "-") == 0)
 		return output_error(emactl, EMAD_EARGUMENT,
-		                    "posthoc writes a file whole or not at all, so it cannot write to standard output");
+		                    "posthoc writes its file atomically, so it cannot write to standard output");
 	status = weights_name_check(emactl, output);
 	if (status)
 		return status;
@@ -168,18 +168,18 @@ const struct command COMMAND_POSTHOC = {
 	.arguments = "MODEL|FILE...",
 	.argument_count_min = 1,
 	.argument_count_max = SNAPSHOTS_PATH_COUNT_MAX,
-	.summary = "make an average of another width from snapshots",
-	.text = "Makes an average of any length after the training. It needs snapshots of two profiles with the\n"
-		"schedule 'power', which the daemon keeps on disk, for example:\n"
+	.summary = "reconstruct an EMA of any length from snapshots (post-hoc EMA)",
+	.text = "Makes an EMA of any length after the run. It needs snapshots of two profiles with the schedule 'power',\n"
+		"which the daemon keeps on disk, for example:\n"
 		"  narrow=power:std=0.05,snapshot=1000  wide=power:std=0.1,snapshot=1000\n"
-		"From these two you can make every width between about half and three times theirs, at the step of\n"
-		"any snapshot. The width (std) is the spread of the weighted steps as a part of all steps so far,\n"
-		"from 0.001 to 0.2886, which is the plain mean.\n"
-		"\nPrints the weight of each snapshot, and the error: how far the sum is from the wanted average, as a\n"
-		"part of it. If the error is more than a few percent, you need more snapshots. Large models take no\n"
-		"more memory than small ones. FILEs may be directories.\n"
-		"\nJSON: one object: model (null with --files), std, error, later (snapshots behind the step, left\n"
-		"out), step, file (null when none was written), file_bytes, elapsed_us, parts (file, profile, step,\n"
+		"From these two you can make every length between about half and three times theirs, at the step of any\n"
+		"snapshot. The length (std) is the standard deviation of the averaged steps as a fraction of all steps so\n"
+		"far, from 0.001 to 0.2886, which is the plain mean.\n"
+		"\nPrints the weight of each snapshot, and the error: how far the sum is from the wanted EMA, as a fraction\n"
+		"of it. If the error is more than a few percent, you need more snapshots. Large models take no more\n"
+		"memory than small ones. FILEs may be directories.\n"
+		"\nJSON: one object: model (null with --files), std, error, later (snapshots after the step, which are\n"
+		"skipped), step, file (null when none was written), file_bytes, elapsed_us, parts (file, profile, step,\n"
 		"std, weight; oldest first).\n",
 	.options = POSTHOC_OPTIONS,
 	.examples = "  emactl posthoc run42/net --std 0.15 -o net-15.safetensors\n"

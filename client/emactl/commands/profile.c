@@ -80,21 +80,21 @@ const struct command COMMAND_PROFILE = {
 	.arguments = "set|remove MODEL SPEC...",
 	.argument_count_min = 3,
 	.argument_count_max = 2 + 16,
-	.summary = "change the averages of a model",
-	.text = "  emactl profile set MODEL NAME=SCHEDULE[;RULE]...   adds averages, or changes those of these names\n"
+	.summary = "add, change or remove the EMAs of a model",
+	.text = "  emactl profile set MODEL NAME=SCHEDULE[;RULE]...   adds EMAs, or changes those of these names\n"
 		"  emactl profile remove MODEL NAME                   stops one and frees its memory\n"
-		"\nTraining and reading go on, and the change applies from the next update. A new average starts from\n"
-		"the next snapshot. A changed one continues from its values and keeps its counts. If the trainer\n"
-		"registers again, the profiles stay as you set them, whatever its script says, unless it registers\n"
-		"with resume=adapt.\n"
+		"\nTraining and readers continue, and the change applies from the next update. A new EMA starts from the\n"
+		"next snapshot. A changed one continues from its values and keeps its counts. If the trainer registers\n"
+		"again, the profiles stay as you set them, whatever its script says, unless it registers with\n"
+		"resume=adapt.\n"
 		"\nA rule treats some tensors differently from the schedule's library. The first rule that matches a\n"
 		"tensor applies:\n"
 		"  copy=PATTERN           the latest value          average=PATTERN        average it nevertheless\n"
 		"  freeze=PATTERN         the value at the start    average@DECAY=PATTERN  with a decay of its own\n"
 		"  drop=PATTERN           not held at all\n"
-		"In a PATTERN, * stands for any characters, ? for one, [a-z] for one of a set, and [!a-z] for one\n"
-		"outside of it. 'emactl explain' describes the schedules. Put quotes around the specification,\n"
-		"because shells interpret ';' and '*'.\n"
+		"In a PATTERN, * matches any characters, ? for one, [a-z] for one of a set, and [!a-z] for one outside of\n"
+		"it. 'emactl explain' describes the schedules. Put quotes around the specification, because shells\n"
+		"interpret ';' and '*'.\n"
 		"\nPrints for each profile which tensors it averages, copies, freezes and drops, and by which rules.\n"
 		"\nJSON: one object: model, report.\n",
 	.examples = "  emactl profile set run42/net 'slow=yolo:decay=0.99999'\n"
@@ -105,7 +105,7 @@ const struct command COMMAND_PROFILE = {
 		 "  65  the schedule or a rule is not valid, or it is the model's only profile\n"
 		 "  66  no such model or profile\n"
 		 "  69  the daemon cannot be reached\n"
-		 "  71  not enough memory: the sentence says how much is needed\n"
+		 "  71  not enough memory: the message says how much is needed\n"
 		 "  75  it did not answer in time\n"
 		 "  77  this user may not use its socket\n",
 	.run = profile_run,

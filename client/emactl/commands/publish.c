@@ -32,9 +32,9 @@ enum { WHOLE_EVERY = 10, KEEP = 10, TOKEN_BYTES = 4096, ERRNO_MAX = 4096, PAUSE_
 
 static const struct command_option PUBLISH_OPTIONS[] = {
 	[PUBLISH_LIKE] = {"like", 'L', "FOLDER", "the Hugging Face model that engines know (required)"},
-	[PUBLISH_TO] = {"to", 'T', "DIR", "where the versions go; created if missing (required)"},
-	[PUBLISH_EVERY] = {"every", 'e', "STEPS", "take the first version at or behind each multiple of STEPS (default: 1)"},
-	[PUBLISH_UNTIL] = {"until-step", 'u', "STEP", "end after a version of this step or later"},
+	[PUBLISH_TO] = {"to", 'T', "DIR", "where to write the versions; created if missing (required)"},
+	[PUBLISH_EVERY] = {"every", 'e', "STEPS", "take the first version at or after each multiple of STEPS (default: 1)"},
+	[PUBLISH_UNTIL] = {"until-step", 'u', "STEP", "exit after a version of this step or later"},
 	[PUBLISH_KEEP] = {"keep", 'k', "N", "keep the newest N, and those that they need; 0: all (default: 10)"},
 	[PUBLISH_WHOLE] = {"whole-every", 'w', "N", "write one of N versions as a complete one (default: 10)"},
 	[PUBLISH_CHECKSUM] = {"checksum", 0, "NAME", "xxh3-128 (SGLang, the default) or adler32 (ModelExpress)"},
@@ -219,7 +219,7 @@ static int version_publish(struct publish *publish, struct emad_view *view)
 	publish->since_whole = publish->publication.is_difference ? publish->since_whole + 1 : 0;
 	publish_report(publish, &result, elapsed_us);
 	if (result.left_out_count && !publish->is_left_out_told)
-		output_note(publish->emactl, "warning: tensors of the average that %s does not have are left out: %" PRIu64
+		output_note(publish->emactl, "warning: tensors of the EMA that %s does not have are skipped: %" PRIu64
 		            ", the first is '%s'", publish->like->path, result.left_out_count, result.left_out);
 	publish->is_left_out_told = true;
 	engines_tell(publish->engines, publish->number, publish->step, !publish->publication.is_difference);
@@ -367,17 +367,18 @@ const struct command COMMAND_PUBLISH = {
 	.arguments = "MODEL[:PROFILE]",
 	.argument_count_min = 1,
 	.argument_count_max = 1,
-	.summary = "hand each due version to inference engines, as differences",
-	.text = "Writes each due version of an average to DIR/weight_v000001 and so on, for inference engines.\n"
-		"('emactl watch --help' says when a version is due.) Some versions are complete Hugging Face folders\n"
-		"like FOLDER. Those between them hold only the differences from the version before. Applied in order,\n"
-		"they give the same bytes as 'emactl export --like'. SGLang and ModelExpress read them, and 'emactl\n"
-		"apply' makes complete folders of them. A version appears whole or not at all.\n"
-		"\nNumbers go on after a restart, and published versions never change. A complete version comes first,\n"
-		"and after each gap: if training went back or began anew, if its model or its average changed, or if\n"
-		"the daemon was started anew. Only one publisher at a time can write to DIR: another one waits for its\n"
-		"end, as long as --timeout says. It keeps the bytes that it wrote last in memory.\n"
-		"\nWith --timeout it may be started before the training: it waits that long for the daemon and the model.\n"
+	.summary = "send new versions to inference engines, as deltas",
+	.text = "Writes each due version of an EMA to DIR/weight_v000001 and so on, for inference engines. ('emactl watch\n"
+		"--help' says when a version is due.) Some versions are complete Hugging Face directories like FOLDER.\n"
+		"Those between them hold only the differences from the version before. Applied in order, they give the\n"
+		"same bytes as 'emactl export --like'. SGLang and ModelExpress read them, and 'emactl apply' makes\n"
+		"complete directories of them. A version appears atomically.\n"
+		"\nNumbering continues after a restart, and published versions never change. A complete version comes\n"
+		"first, and after each gap: if training was rolled back or reset, if its model or its EMA changed, or if\n"
+		"the daemon was restarted. Only one publisher at a time can write to DIR: another one waits for it to\n"
+		"exit, as long as --timeout says. It keeps the bytes that it wrote last in memory.\n"
+		"\nWith --timeout it may be started before the training job: it waits that long for the daemon and the\n"
+		"model.\n"
 		"\n--notify tells an engine about each version. The path of the URL says how:\n"
 		"  http://HOST:PORT/pull_weights?local_checkpoint_dir=PATH   SGLang takes each version to PATH\n"
 		"  http://HOST:PORT/update_weights_from_disk                 SGLang loads the complete versions\n"
@@ -386,24 +387,24 @@ const struct command COMMAND_PUBLISH = {
 		"--notify-timeout to load. If that fails, emactl tries again with the newest version after 2 s, 4 s and\n"
 		"so on up to a minute. Other engines do not wait for it. At the end, emactl notifies the engines that\n"
 		"lack the last version up to three times, and waits for all of them together as long as for one. PATH is\n"
-		"a folder as 'emactl apply' makes it. The daemon's page and metrics show which step each engine has\n"
+		"a directory as 'emactl apply' makes it. The daemon's page and metrics show which step each engine has\n"
 		"loaded, by its host and port.\n"
-		"\nAn engine has loaded a version when it says so. vLLM begins running requests anew then, so that nothing\n"
-		"is answered from the old weights, and gets the step as the label of its weights. Two things are not told\n"
-		"by older engines: a vLLM that answers nothing to /reset_prefix_cache may have kept what it remembers of\n"
+		"\nAn engine has loaded a version when it says so. vLLM then restarts running requests, so that nothing is\n"
+		"answered from the old weights, and gets the step as the label of its weights. Two things are not told by\n"
+		"older engines: a vLLM that answers nothing to /reset_prefix_cache may have kept what it remembers of\n"
 		"prompts, if requests ran; an SGLang that does not go back to version 0 keeps the weights of an earlier\n"
 		"run. Give each run a PATH of its own there.\n"
 		"\nJSON: one object a line, with event: \"published\" has model, step, version, number, is_complete,\n"
-		"file_bytes, elapsed_us; \"engine\" has url, step, number, is_loaded, error (a sentence, or null); \"failed\"\n"
-		"has step and error: after the first version, a full disk or a file system that is away ends nothing, and\n"
-		"the next version that is due is tried.\n",
+		"file_bytes, elapsed_us; \"engine\" has url, step, number, is_loaded, error (a message, or null);\n"
+		"\"failed\" has step and error: after the first version, a full disk or an unavailable file system is not\n"
+		"fatal, and the next version that is due is tried.\n",
 	.options = PUBLISH_OPTIONS,
 	.examples = "  emactl publish run42/net --like ~/models/Qwen3-0.6B --to /shared/run42 --every 100\n"
 		    "  emactl publish run42/net -L ~/models/Qwen3-0.6B -T /shared/run42 \\\n"
 		    "    -N 'http://gpu1:30000/pull_weights?local_checkpoint_dir=/scratch/run42' --token-file key\n",
 	.exits = "  0   --until-step was reached, or the reader of the output has gone\n"
 		 "  64  the command line is wrong, or FOLDER is of another model\n"
-		 "  66  no such model, profile or folder, or it was removed\n"
+		 "  66  no such model, profile or directory, or it was removed\n"
 		 "  69  the daemon could not be reached at the start\n"
 		 "  73  a version cannot be created\n"
 		 "  74  writing failed, at the first version or the last\n"

@@ -107,11 +107,10 @@ const struct command COMMAND_REMOVE = {
 	.argument_count_min = 1,
 	.argument_count_max = 1,
 	.summary = "delete a model, or one of its archived runs",
-	.text = "Deletes a model and all its averages, at once and without asking: its memory, its checkpoints, the\n"
-		"averages that snapshot= kept, its best versions, and all its archived runs. You cannot\n"
-		"undo this: run 'emactl export' first to keep an average. Checkpoints that are marked as kept stay on\n"
-		"disk, set aside. Readers that have the model open keep what they see. If a trainer still pushes to\n"
-		"the model, the push fails.\n"
+	.text = "Deletes a model and all its EMAs, at once and without asking: its memory, its checkpoints, the EMAs that\n"
+		"snapshot= kept, its best versions, and all its archived runs. You cannot undo this: run 'emactl export'\n"
+		"first to keep an EMA. Checkpoints that are marked as kept stay on disk, set aside. Readers that have the\n"
+		"model open keep what they see. If a trainer still pushes to the model, the push fails.\n"
 		"\n--run deletes one archived run with all its files, and nothing else. 'emactl history' lists the ids.\n"
 		"\nJSON: one object: model, freed_bytes (of memory), freed_disk_bytes; with --run also run, the whole id.\n",
 	.options = REMOVE_OPTIONS,

@@ -173,7 +173,7 @@ const struct command COMMAND_HISTORY = {
 	.argument_count_min = 1,
 	.argument_count_max = 1,
 	.summary = "list a model's versions and its archived runs",
-	.text = "Lists the versions that 'emactl rollback' can go back to, and the changes of the profiles, newest\n"
+	.text = "Lists the versions that 'emactl rollback' can roll back to, and the changes of the profiles, newest\n"
 		"first:\n"
 		"  in memory    the versions in the slots, and who reads them\n"
 		"  checkpoints  those in the daemon's state directory. Whole (d, or k if marked to stay): the manifest is\n"
@@ -203,7 +203,7 @@ const struct command COMMAND_HISTORY = {
 enum { ROLLBACK_STEP, ROLLBACK_ASIDE, ROLLBACK_RUN, ROLLBACK_DRY_RUN, ROLLBACK_LIST };
 
 static const struct command_option ROLLBACK_OPTIONS[] = {
-	[ROLLBACK_STEP] = {"step", 'S', "N", "go back to the newest version of step N or an earlier one"},
+	[ROLLBACK_STEP] = {"step", 'S', "N", "roll back to the newest version of step N or an earlier one"},
 	[ROLLBACK_ASIDE] = {"aside", 'a', NULL, "bring back the newest archived run, and archive the current one"},
 	[ROLLBACK_RUN] = {"run", 'r', "RUN", "as --aside, but bring back the archived run with this id"},
 	[ROLLBACK_DRY_RUN] = {"dry-run", 'n', NULL, "only say which version that is, and where"},
@@ -238,10 +238,10 @@ static void rollback_print(const struct emactl *emactl, const struct emad_rolled
 		printf(" is at step %" PRIu64 " already (version %" PRIu64 "): nothing %s done\n", back->step, back->version,
 		       emactl->values[ROLLBACK_DRY_RUN] ? "would be" : "was");
 	else if (emactl->values[ROLLBACK_DRY_RUN])
-		printf(" would go back from step %" PRIu64 " to step %" PRIu64 ": version %" PRIu64 " %s, %" PRIu64
+		printf(" would roll back from step %" PRIu64 " to step %" PRIu64 ": version %" PRIu64 " %s, %" PRIu64
 		       " updates\n", back->step_before, back->step, back->taken, source, back->updates);
 	else
-		printf(" went back from step %" PRIu64 " to step %" PRIu64 ": version %" PRIu64 " %s is version %" PRIu64
+		printf(" rolled back from step %" PRIu64 " to step %" PRIu64 ": version %" PRIu64 " %s is version %" PRIu64
 		       " now, %" PRIu64 " updates\n", back->step_before, back->step, back->taken, source, back->version,
 		       back->updates);
 }
@@ -295,15 +295,15 @@ const struct command COMMAND_ROLLBACK = {
 	.argument_count_min = 1,
 	.argument_count_max = 1,
 	.summary = "roll back to an earlier step, or to an archived run",
-	.text = "Takes all profiles of a model back to step N. If there is no version of that step, it takes the\n"
-		"newest one before it, from memory or from disk. 'emactl history' lists them. The daemon compares the\n"
-		"checksums of a checkpoint first. If one is damaged, the daemon sets it aside and takes the one\n"
-		"before. Until the older version is in place, readers see the current average, and training waits.\n"
+	.text = "Rolls all profiles of a model back to step N. If there is no version of that step, it takes the newest\n"
+		"one before it, from memory or from disk. 'emactl history' lists them. The daemon compares the checksums\n"
+		"of a checkpoint first. If one is damaged, the daemon quarantines it and takes the one before. Until the\n"
+		"older version is in place, readers see the current EMA, and training waits.\n"
 		"\nAfterwards:\n"
 		"  - The version has a new number and is the newest of all.\n"
 		"  - Snapshots that waited to be averaged are dropped (their pushes say 'incomplete').\n"
 		"  - A trainer that restarts from its own checkpoint of step N continues normally with step N+1. A trainer\n"
-		"    that simply goes on is averaged in again: its next push stands for all steps since N, like any gap.\n"
+		"    that simply continues is averaged in again: its next push counts as all steps since N, like any gap.\n"
 		"  - Averages that snapshot= kept of later steps move aside, to PROFILE.old-TIME.\n"
 		"  - The profiles' history has a line 'rolled back', and the daemon writes a checkpoint at once.\n"
 		"  - Open views stay readable.\n"
@@ -312,9 +312,9 @@ const struct command COMMAND_ROLLBACK = {
 		"snapshot= files, and archives the current one; a second --aside undoes that. --run chooses another run\n"
 		"by its id from 'emactl history'; the first 4 digits are enough if no other id has them. Stop the\n"
 		"training first.\n"
-		"\nIf you ask for a step again, nothing changes. A profile that the older version does not have begins with the\n"
-		"next snapshot. You cannot go back to a checkpoint with other tensors; 'emactl import' makes a model\n"
-		"of its files.\n"
+		"\nIf you ask for a step again, nothing changes. A profile that the older version does not have begins with\n"
+		"the next snapshot. You cannot roll back to a checkpoint with other tensors; 'emactl import' makes a\n"
+		"model of its files.\n"
 		"\nJSON: one object: model, step, version (the new number), updates, step_before, taken (the number\n"
 		"that the version had), source (memory or disk), dry_run.\n",
 	.options = ROLLBACK_OPTIONS,

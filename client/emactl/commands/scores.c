@@ -183,7 +183,7 @@ static int scores_print(const struct emactl *emactl, json_t *scores)
 		return output_error(emactl, EMAD_ENOVERSION, "'%s' has no score '%s'; 'emactl scores %s' shows what there is",
 		                    emactl->arguments[0], wanted, emactl->arguments[0]);
 	if (json_object_size(scores) == 0)
-		output_note(emactl, "Nobody has scored this model yet: see 'emactl watch --score', or View.score in Python.");
+		output_note(emactl, "This model has no scores yet: see 'emactl watch --score', or View.score in Python.");
 	if (emactl->values[SCORES_CSV])
 		return scores_csv_write(scores, wanted, stdout) ? output_error(emactl, -ENOMEM, "not enough memory to print the answer") : 0;
 	json_object_foreach(scores, name, row)
@@ -220,7 +220,7 @@ const struct command COMMAND_SCORES = {
 	.arguments = "MODEL [SCORE]",
 	.argument_count_min = 1,
 	.argument_count_max = 2,
-	.summary = "show how good a model's versions are, and which is the best",
+	.summary = "show a run's metrics and its best versions",
 	.text = "Shows the scores that evaluations have given to the versions of a model: for each name the best one, a\n"
 		"plot over the steps for each profile, and a table. A '*' marks the best. It stays on the daemon's\n"
 		"disk until a better one comes, as a model of the name MODEL@STEP. 'emactl export --best' writes it to\n"
@@ -229,9 +229,9 @@ const struct command COMMAND_SCORES = {
 		"--quiet it prints only the best.\n"
 		"\nWith --csv, a name that a spreadsheet would run as a formula gets a ' in front. A missing score is an empty\n"
 		"cell, and one that is not finite is NaN.\n"
-		"\nThe daemon keeps up to 512 scores of a model. Beyond that some between others go, and the best stay. They\n"
-		"have up to 32 names. Another one takes the place of that which was given longest ago, if that was in the\n"
-		"first half of the training, and is refused otherwise.\n"
+		"\nThe daemon keeps up to 512 scores of a model. Beyond that it thins them out, and keeps the best. There\n"
+		"can be 32 metrics. A 33rd replaces the one that was scored longest ago, if that was in the first half of\n"
+		"the run, and is rejected otherwise.\n"
 		"\nJSON: one object a line, for each name: name, lower (whether lower ones are better), best (step,\n"
 		"profile, value, model; null: no value is finite), scores (step, profile, value; null: not finite).\n",
 	.options = SCORES_OPTIONS,

@@ -30,7 +30,7 @@ static int own_find(const struct emactl *emactl, struct own_daemon *ret_own)
 	int code;
 
 	if (named)
-		return output_error(emactl, EMAD_EARGUMENT, "%s is for your own daemon, and %s names the one at %s: leave that out",
+		return output_error(emactl, EMAD_EARGUMENT, "%s is for the per-user daemon, and %s names the one at %s: omit that",
 		                    emactl->command->name, emactl->url ? "--socket" : "EMAD_SOCKET", named);
 	code = own_daemon_find(ret_own, &reason);
 	return code ? output_error(emactl, code, "%s", reason.text) : 0;
@@ -58,7 +58,7 @@ static int start_run(struct emactl *emactl)
 	if (status)
 		return status;
 	if (system_daemon_admits())
-		output_note(emactl, "this host has a daemon for everybody, which your programs take before your own");
+		output_note(emactl, "this host has a system daemon, which your programs prefer to the per-user one");
 	if (emactl->values[START_FOREGROUND])
 		code = daemon_become(&own, wait_deadline(emactl->timeout_ms), &reason);
 	else
@@ -72,14 +72,12 @@ static int start_run(struct emactl *emactl)
 const struct command COMMAND_START = {
 	.name = "start",
 	.arguments = "",
-	.summary = "start a daemon of your own, without root",
-	.text = "Starts a daemon for your own programs. They find it by themselves, unless EMAD_SOCKET names another\n"
-		"one or the host has a daemon for everybody. It runs until 'emactl stop'. Python starts the same\n"
-		"daemon when it needs one. That one ends with the last process that uses it, unless you have run\n"
-		"'emactl start'.\n"
-		"\nThe daemon keeps its averages in EMAD_STATE_DIR, else $XDG_STATE_HOME/emad, else\n"
-		"~/.local/state/emad. Each such folder has a daemon of its own. Settings are in\n"
-		"~/.config/emad/emad.conf, if there.\n"
+	.summary = "start a per-user daemon, without root",
+	.text = "Starts a per-user daemon for your programs. They find it by themselves, unless EMAD_SOCKET names another\n"
+		"one or the host has a system daemon. It runs until 'emactl stop'. Python starts the same daemon when it\n"
+		"needs one. That one exits with the last process that uses it, unless you have run 'emactl start'.\n"
+		"\nThe daemon keeps its EMAs in EMAD_STATE_DIR, else $XDG_STATE_HOME/emad, else ~/.local/state/emad. Each\n"
+		"such directory has a daemon of its own. Settings are in ~/.config/emad/emad.conf, if there.\n"
 		"\nWith --foreground this process itself becomes the daemon, and logs to standard error. The systemd\n"
 		"unit for users does so: 'systemctl --user enable --now emad'.\n"
 		"\nJSON: one object: url, state_dir, pid.\n",
@@ -88,8 +86,8 @@ const struct command COMMAND_START = {
 		    "  EMAD_STATE_DIR=/scratch/run42 emactl start\n",
 	.exits = "  0   it serves, or did already\n"
 		 "  64  EMAD_SOCKET names another daemon\n"
-		 "  69  it has ended again, and says why; with --foreground also: it runs already\n"
-		 "  75  it still reads its averages from disk, and goes on\n",
+		 "  69  it has exited again, and says why; with --foreground also: it runs already\n"
+		 "  75  it is still loading its EMAs from disk, and keeps running\n",
 	.run = start_run,
 };
 
@@ -108,7 +106,7 @@ static int averages_write(const struct emactl *emactl, const struct own_daemon *
 	emad_client_close(client);
 	if (!code || code == EMAD_EAWAY || code == EMAD_ESHUTDOWN || code == EMAD_ETIMEOUT)
 		return 0;
-	return output_error(emactl, code, "the daemon goes on, because its averages are not on disk: %s ('kill %d' ends it "
+	return output_error(emactl, code, "the daemon keeps running, because its EMAs are not on disk: %s ('kill %d' ends it "
 	                    "without them)", emad_error(), (int)pid);
 }
 
@@ -123,7 +121,7 @@ static int stop_run(struct emactl *emactl)
 		return status;
 	pid = own_daemon_pid(&own);
 	if (pid == 0) {
-		output_note(emactl, "no daemon of your own is there");
+		output_note(emactl, "no per-user daemon is running");
 		return 0;
 	}
 	if (pid < 0)
@@ -146,15 +144,14 @@ static int stop_run(struct emactl *emactl)
 const struct command COMMAND_STOP = {
 	.name = "stop",
 	.arguments = "",
-	.summary = "stop the daemon of your own",
-	.text = "Ends your own daemon, also if a program has started it. The daemon first writes all averages to\n"
-		"disk. Training goes on without averaging, until 'emactl start' or the next program starts the daemon\n"
-		"again.\n"
+	.summary = "stop the per-user daemon",
+	.text = "Stops the per-user daemon, also if a program has started it. The daemon first writes all EMAs to disk.\n"
+		"Training continues without averaging, until 'emactl start' or the next program starts the daemon again.\n"
 		"\nJSON: one object: url, state_dir, pid.\n",
 	.examples = "  emactl stop\n",
-	.exits = "  0   it has ended, or none was there\n"
+	.exits = "  0   it has stopped, or none was running\n"
 		 "  64  EMAD_SOCKET names another daemon\n"
-		 "  74  its averages cannot be written to disk, and it goes on\n"
-		 "  75  it is still writing, and ends then\n",
+		 "  74  its EMAs cannot be written to disk, so it keeps running\n"
+		 "  75  it is still writing, and stops afterwards\n",
 	.run = stop_run,
 };

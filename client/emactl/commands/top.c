@@ -28,10 +28,10 @@ enum {
 };
 
 static const struct command_option TOP_OPTIONS[] = {
-	[TOP_ONCE] = {"once", '1', NULL, "print the table once and end"},
+	[TOP_ONCE] = {"once", '1', NULL, "print the table once and exit"},
 	[TOP_SORT] = {"sort", 'k', "KEY", "model, state, step, rate, lag, drift, readers, memory or checkpoint"},
-	[TOP_REVERSE] = {"reverse", 'r', NULL, "the other way round"},
-	[TOP_FILTER] = {"filter", 'f', "TEXT", "only models whose names hold TEXT"},
+	[TOP_REVERSE] = {"reverse", 'r', NULL, "reverse the order"},
+	[TOP_FILTER] = {"filter", 'f', "TEXT", "only models whose names contain TEXT"},
 	[TOP_INTERVAL] = {"interval", 'i', "SECONDS", "time between updates, 0.1 to 3600 (default: 1)"},
 	{0},
 };
@@ -434,14 +434,14 @@ const struct command COMMAND_TOP = {
 	.name = "top",
 	.arguments = "",
 	.summary = "watch all models at a glance",
-	.text = "Shows all models in memory in a table, and updates it every second. Press q to leave, ? for a list of keys.\n"
-		"With --once or --json, or without a terminal, it looks twice, --interval apart, prints the table\n"
-		"once and ends.\n"
-		"  S           R running: versions come         I idle: none for ten seconds\n"
+	.text = "Shows all models in memory in a table, and updates it every second. Press q to leave, ? for a list of\n"
+		"keys. With --once or --json, or without a terminal, it samples twice, --interval apart, prints the table\n"
+		"once and exits.\n"
+		"  S           R running: versions arrive        I idle: none for ten seconds\n"
 		"              W waits for a rank that is missing\n"
 		"              L lagging: every stage of a rank is full, its trainer has to wait\n"
 		"              N new: no snapshot has been applied yet\n"
-		"              E erring: a snapshot was refused in the last ten seconds, values of the average are not\n"
+		"              E error: a snapshot was rejected in the last ten seconds, values of the EMA are not\n"
 		"                finite, or a checkpoint or snapshot could not be written\n"
 		"  STEP        the trainer's step in the newest version, and how many steps a second\n"
 		"  LAG         snapshots that were accepted and are not averaged yet\n"
@@ -449,8 +449,8 @@ const struct command COMMAND_TOP = {
 		"  V/READ      versions in memory, and readers that have one open\n"
 		"  CHECKPOINT  how long ago the newest one was written\n"
 		"  BEST        the best value of the model's first score, and its step; 'emactl scores' has all\n"
-		"  REFUSED     snapshots that were refused, and the latest error about a snapshot or a file\n"
-		"If the daemon goes away, the table stays and says so. It continues when the daemon is back.\n"
+		"  REFUSED     snapshots that were rejected, and the latest error about a snapshot or a file\n"
+		"If the daemon becomes unreachable, the table stays and says so. It continues when the daemon is back.\n"
 		"\nJSON: one object a line: model, state (the letter), step, steps_per_s, version, lag, decay, drift,\n"
 		"versions, readers, memory_bytes, checkpoint_us (since 1970), best, refused, trouble; null where unknown.\n",
 	.options = TOP_OPTIONS,

@@ -64,16 +64,15 @@ const struct command COMMAND_VERIFY = {
 	.argument_count_min = 1,
 	.argument_count_max = FILE_COUNT_MAX,
 	.summary = "check safetensors files and checkpoints",
-	.text = "Checks whether a safetensors file is whole: its header, names, dtypes, shapes and offsets, with no\n"
-		"holes and nothing missing or left over. It reads the whole file and looks for NaN, which is damage,\n"
-		"and for infinity, which it only reports. It shows the contents, and for files that emad wrote, the\n"
-		"average and its step. It needs no daemon.\n"
-		"\nYou can also name a directory of emad: one checkpoint (STEP-VERSION), all checkpoints of a model, or\n"
-		"a whole state directory with the averages that snapshot= keeps. Of a checkpoint it compares the\n"
-		"manifest's checksum and the sizes and checksums of all files, and then checks each file as above. It\n"
-		"prints one line for each checkpoint or average, with the reason if one is damaged. Those that the\n"
-		"daemon has set aside are only listed. A daemon may run meanwhile: checkpoints that it removes are\n"
-		"left out.\n"
+	.text = "Checks whether a safetensors file is intact: its header, names, dtypes, shapes and offsets, with no\n"
+		"holes and nothing missing or left over. It reads the whole file and looks for NaN, which is damage, and\n"
+		"for infinity, which it only reports. It shows the contents, and for files that emad wrote, the EMA and\n"
+		"its step. It needs no daemon.\n"
+		"\nYou can also name a directory of emad: one checkpoint (STEP-VERSION), all checkpoints of a model, or a\n"
+		"whole state directory with the EMAs that snapshot= keeps. Of a checkpoint it compares the manifest's\n"
+		"checksum and the sizes and checksums of all files, and then checks each file as above. It prints one\n"
+		"line for each checkpoint or EMA, with the reason if one is damaged. Those that the daemon has\n"
+		"quarantined are only listed. A daemon may run meanwhile: checkpoints that it removes are skipped.\n"
 		"\nIt checks all paths. The first failure decides the exit code.\n"
 		"\nJSON: one object a checkpoint or kept average: path, kind (checkpoint, average), is_good, aside,\n"
 		"reason, model, step, version (null where it is not known), bytes. One object a file: file, is_good,\n"
@@ -86,7 +85,7 @@ const struct command COMMAND_VERIFY = {
 		    "  emactl verify --json net-ema.safetensors | jq -r '.metadata[\"emad.step\"]'\n",
 	.exits = "  0   every file is good\n"
 		 "  64  it is no regular file, or a directory in which nothing is emad's\n"
-		 "  65  damaged; the sentence says what and where\n"
+		 "  65  damaged; the message says what and where\n"
 		 "  66  no such file or directory\n"
 		 "  74  reading failed\n"
 		 "  77  the file may not be read\n",

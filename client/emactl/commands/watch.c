@@ -31,15 +31,15 @@ enum { WATCH_EVERY, WATCH_EXEC, WATCH_DIR, WATCH_KEEP, WATCH_UNTIL, WATCH_STOP, 
 enum { PATH_BYTES = 4096, RUN_FAILED = 1 };
 
 static const struct command_option WATCH_OPTIONS[] = {
-	[WATCH_EVERY] = {"every", 'e', "STEPS", "take the first version at or behind each multiple of STEPS (default: 1)"},
-	[WATCH_EXEC] = {"exec", 'x', "COMMAND", "run this for each, with the average in a file; see above"},
-	[WATCH_DIR] = {"dir", 'C', "DIR", "where the files go (default: .)"},
+	[WATCH_EVERY] = {"every", 'e', "STEPS", "take the first version at or after each multiple of STEPS (default: 1)"},
+	[WATCH_EXEC] = {"exec", 'x', "COMMAND", "run this for each, with the EMA in a file; see above"},
+	[WATCH_DIR] = {"dir", 'C', "DIR", "where to write the files (default: .)"},
 	[WATCH_KEEP] = {"keep", 'k', "N", "keep the newest N files; 0: all (default: 1)"},
-	[WATCH_UNTIL] = {"until-step", 'u', "STEP", "end after a version of this step or later"},
-	[WATCH_STOP] = {"stop-on-error", 0, NULL, "end at the first run that fails"},
+	[WATCH_UNTIL] = {"until-step", 'u', "STEP", "exit after a version of this step or later"},
+	[WATCH_STOP] = {"stop-on-error", 0, NULL, "exit at the first evaluation that fails"},
 	[WATCH_DTYPE] = {"dtype", 'd', "DTYPE", "of the files: f64, f32, f16, bf16, f8_e4m3 or f8_e5m2"},
-	[WATCH_LIKE] = {"like", 'L', "FOLDER", "hand over folders like this Hugging Face model, as {dir}"},
-	[WATCH_PART] = {"part", 0, NULL, "of a model on several nodes: what this daemon has is enough"},
+	[WATCH_LIKE] = {"like", 'L', "FOLDER", "write directories like this Hugging Face model, as {dir}"},
+	[WATCH_PART] = {"part", 0, NULL, "for a multi-node model: use only this daemon's shard"},
 	[WATCH_SCORE] = {"score", 0, "NAME", "read this metric from COMMAND's output; NAME=min or NAME=max; repeatable", true},
 	[WATCH_LOWER] = {"lower", 0, NULL, "lower is better for every --score without =min or =max"},
 	{0},
@@ -421,22 +421,22 @@ const struct command COMMAND_WATCH = {
 	.argument_count_min = 1,
 	.argument_count_max = 1,
 	.summary = "follow a model's versions, and evaluate each that is due",
-	.text = "Prints a line for each new version of an average until you interrupt it: its step, version and\n"
-		"updates, the decay of its last update, the drift (how far the weights were from the average), the\n"
-		"lag (snapshots that wait to be averaged), and how many versions it MISSED in between. The daemon\n"
-		"reports each version, so nothing is polled. Restarts of the daemon do not end it. With --timeout\n"
-		"it may be started before the training: it waits that long for the daemon and the model.\n"
-		"\nWith --exec COMMAND it runs a shell command for each due version instead. In the command, {file}\n"
-		"stands for a safetensors file of the average, which does not change while the command runs. {step},\n"
-		"{version}, {model} and {profile} stand for their values. emactl inserts each value as text, also\n"
+	.text = "Prints a line for each new version of an EMA until you interrupt it: its step, version and updates, the\n"
+		"decay of its last update, the drift (how far the weights were from the EMA), the lag (snapshots that\n"
+		"wait to be averaged), and how many versions it MISSED in between. The daemon reports each version, so\n"
+		"nothing is polled. Restarts of the daemon do not stop it. With --timeout it may be started before the\n"
+		"training job: it waits that long for the daemon and the model.\n"
+		"\nWith --exec COMMAND it runs a shell command for each due version instead. In the command, {file} is\n"
+		"replaced by a safetensors file of the EMA, which does not change while the command runs. {step},\n"
+		"{version}, {model} and {profile} are replaced by their values. emactl inserts each value as text, also\n"
 		"between quotes. A shell within the command, as in sh -c '...', must take the values from its\n"
 		"environment: EMAD_FILE, EMAD_STEP, \"$EMAD_MODEL\" and so on.\n"
-		"\nOnly one command runs at a time. When it has ended, the next one gets the newest version that is due\n"
-		"by then. If a command fails, emactl reports and counts it, and carries on. The files are called\n"
-		"MODEL.PROFILE.STEP.safetensors, with % for each /. --dir keeps the newest --keep files of that model\n"
-		"and profile.\n"
-		"\nWith --like FOLDER it writes complete Hugging Face folders instead, as 'emactl export --like' does.\n"
-		"{dir} and EMAD_DIR are the whole path of the folder, which is called MODEL.PROFILE.STEP.\n"
+		"\nOnly one command runs at a time. When it has exited, the next one gets the newest version that is due by\n"
+		"then. If a command fails, emactl reports and counts it, and continues. The files are called\n"
+		"MODEL.PROFILE.STEP.safetensors, with % for each /. --dir keeps the newest --keep files of that model and\n"
+		"profile.\n"
+		"\nWith --like FOLDER it writes complete Hugging Face directories instead, as 'emactl export --like' does.\n"
+		"{dir} and EMAD_DIR are the whole path of the directory, which is called MODEL.PROFILE.STEP.\n"
 		"\nWith --score NAME the value beside NAME in the command's output becomes a score of the version. It may be\n"
 		"JSON at any depth, a Python dict, 'NAME: 0.9', 'NAME=0.9', or a row or column of a table, on standard\n"
 		"output or standard error. Of running values the last counts. TASK/NAME picks one row or key of several, as\n"
@@ -446,10 +446,10 @@ const struct command COMMAND_WATCH = {
 		"best version stays on the daemon's disk: see 'emactl scores' and 'emactl export --best'. Each version is\n"
 		"written there before the command starts, so that an evaluation may take hours. MODEL:ema,raw evaluates each\n"
 		"version in both profiles, one after the other.\n"
-		"\nA version is due when its step reaches the next multiple of --every. At the start, the newest\n"
-		"version is due if its step is such a multiple. If training goes back to an earlier step, the steps\n"
-		"after it are due again.\n"
-		"\nCtrl-C interrupts the command (SIGINT) and waits for it to end. A second Ctrl-C kills it.\n"
+		"\nA version is due when its step reaches the next multiple of --every. At the start, the newest version is\n"
+		"due if its step is such a multiple. If training rolls back to an earlier step, the steps after it are\n"
+		"due again.\n"
+		"\nCtrl-C interrupts the command (SIGINT) and waits for it to exit. A second Ctrl-C kills it.\n"
 		"\nJSON: one object a line, with event: \"version\" has model, profile, step, version, updates, decay,\n"
 		"drift, lag, published_us, missed; \"run\" has model, profile, step, version, file, exit (null when a\n"
 		"signal ended it), signal, elapsed_us, value (of the first --score, or null), scores (all, by name),\n"
@@ -463,7 +463,7 @@ const struct command COMMAND_WATCH = {
 		    "  emactl watch run42/net -e 5000 -x 'cp {file} /mnt/best/' --keep 3 --dir /scratch -u 100000\n"
 		    "  emactl watch run42/net -e 1000 --like ~/models/Qwen3-0.6B -x 'lm_eval --model_args pretrained={dir}'\n",
 	.exits = "  0   --until-step was reached, or the reader of the output has gone\n"
-		 "  1   a run failed (with --stop-on-error: it was the last)\n"
+		 "  1   an evaluation failed (with --stop-on-error: it was the last)\n"
 		 "  64  the command line is wrong\n"
 		 "  66  no such model or profile, or it was removed\n"
 		 "  69  the daemon could not be reached at the start\n"

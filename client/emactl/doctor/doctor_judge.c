@@ -58,7 +58,7 @@ static void judge_daemon(const struct doctor_facts *facts, struct doctor_finding
 		return;
 	}
 	if (facts->is_needless) {
-		doctor_find(findings, "daemon", DOCTOR_OK, "none runs, and none is needed yet: Python starts one of your own for a training");
+		doctor_find(findings, "daemon", DOCTOR_OK, "none runs, and none is needed yet: Python starts a per-user daemon when training begins");
 		return;
 	}
 	finding = doctor_find(findings, "daemon", DOCTOR_FAIL, "%s", facts->connect_sentence);

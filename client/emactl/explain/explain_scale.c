@@ -189,7 +189,7 @@ int explain_scale(const struct emactl *emactl, const struct profile *profile, do
 	table_cell(table, TABLE_HEAD, "scaled");
 	table_cell(table, TABLE_GOOD, "%s", after);
 	table_cell(table, TABLE_HEAD, "K");
-	table_cell(table, TABLE_PLAIN, "%s: each call stands for that many times the samples",
+	table_cell(table, TABLE_PLAIN, "%s: each call counts as that many times the samples",
 		   format_real(factor, 12).text);
 	if (strcmp(before, after) == 0) {
 		table_cell(table, TABLE_HEAD, "%s", "");

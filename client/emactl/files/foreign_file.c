@@ -22,7 +22,7 @@ static const char PROGRAM[] = "import sys; sys.path[:] = [folder for folder in s
 			      "from emad.migrate import main; sys.exit(main())";
 
 static const char INSTALL[] = "it is read by emad's Python package with PyTorch, which python3 does not find here: activate the "
-			      "environment that you train in, or run \"pip install 'client/python[migrate]'\" in emad's source folder";
+			      "environment that you train in, or run \"pip install 'client/python[migrate]'\" in emad's source directory";
 
 /* PyTorch's own files begin as zip archives do, or as pickles of protocol 2 and later. */
 static bool is_pickled(const char *path)

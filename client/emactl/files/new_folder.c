@@ -88,7 +88,7 @@ int new_folder_begin(const char *path, bool replaces, struct new_folder *ret_fol
 	int code = folder.path ? 0 : -ENOMEM;
 
 	if (!code && !replaces && access(folder.path, F_OK) == 0 && !is_empty_folder(folder.path))
-		code = reason_set(reason, -EEXIST, "%s is there already and not an empty folder: name a new one", path);
+		code = reason_set(reason, -EEXIST, "%s exists and is not an empty directory: name a new one", path);
 	/*
 	 * If another folder is replaced, the temporary one has the same name each time. So the next program finds what a killed one
 	 * has left.
@@ -98,10 +98,10 @@ int new_folder_begin(const char *path, bool replaces, struct new_folder *ret_fol
 	if (!code && replaces)
 		code = folder_remove(folder.temporary, reason);
 	if (!code && mkdir(folder.temporary, 0777) < 0)
-		code = path_errno(path, "create a folder for", reason);
+		code = path_errno(path, "create a directory for", reason);
 	if (!code) {
 		folder.fd = open(folder.temporary, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
-		code = folder.fd < 0 ? path_errno(path, "open the folder for", reason) : 0;
+		code = folder.fd < 0 ? path_errno(path, "open the directory for", reason) : 0;
 	}
 	*ret_folder = folder;
 	if (code)
@@ -133,14 +133,14 @@ int new_folder_commit(struct new_folder *folder, struct reason *reason)
 		return path_errno(folder->path, "bring to the disk", reason);
 	if (folder->replaces && access(folder->path, F_OK) == 0) {
 		if (renameat2(AT_FDCWD, folder->temporary, AT_FDCWD, folder->path, RENAME_EXCHANGE) < 0)
-			return path_errno(folder->path, "exchange at once (a local file system can) the new folder and", reason);
+			return path_errno(folder->path, "atomically exchange (a local file system can) the new directory and", reason);
 		code = parent_sync(folder->path, reason);
 		/* The two have changed places, so this removes the old folder. */
 		new_folder_abandon(folder);
 		return code;
 	}
 	if (rename(folder->temporary, folder->path) < 0)
-		return path_errno(folder->path, "rename the finished folder to", reason);
+		return path_errno(folder->path, "rename the finished directory to", reason);
 	code = parent_sync(folder->path, reason);
 	free(folder->temporary);
 	folder->temporary = NULL;

@@ -61,7 +61,7 @@ int http_url_parse(const char *text, struct http_url *ret_url, struct reason *re
 	}
 	bytes = strcspn(at, "?");
 	if (bytes >= sizeof(url.path) || strlen(at + bytes) >= sizeof(url.query) || strcspn(at, " \r\n") < bytes)
-		return reason_set(reason, STATUS_EARGUMENT, "'%.100s' is too long, or has blanks in it", text);
+		return reason_set(reason, STATUS_EARGUMENT, "'%.100s' is too long, or contains spaces", text);
 	if (bytes > 0)
 		snprintf(url.path, sizeof(url.path), "%.*s", (int)bytes, at);
 	if (at[bytes] == '?')

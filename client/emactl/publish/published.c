@@ -112,8 +112,8 @@ int published_open(const char *path, struct published *ret_published, struct rea
 	int folder, code = 0;
 
 	if (mkdir(path, 0777) < 0 && errno != EEXIST)
-		return errno == ENOENT ? reason_set(reason, -ENOENT, "cannot create '%s': the folder above it does not exist", path)
-		                       : published_errno(path, "create the folder or look", reason);
+		return errno == ENOENT ? reason_set(reason, -ENOENT, "cannot create '%s': its parent directory does not exist", path)
+		                       : published_errno(path, "create or read the directory", reason);
 	folder = open(path, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
 	published.lock = folder < 0 ? -1 : openat(folder, LOCK, O_RDWR | O_CREAT | O_CLOEXEC, 0666);
 	if (published.lock < 0)

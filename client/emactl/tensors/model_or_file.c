@@ -159,8 +159,8 @@ int model_or_file_check_whole(const struct emactl *emactl, struct emad_view *vie
 	int node, count = nodes_of(view, &node);
 
 	return will_part_do || count == 1 ? 0 : output_error(emactl, EMAD_EMANIFEST,
-	                                    "this daemon has a part of '%s' alone, that of node %d of %d: in Python emad.Client([URL, URL]) with "
-	                                    "the addresses of all their daemons reads the whole, and --part gives this part", model, node, count);
+	                                    "this daemon has only a shard of '%s', that of node %d of %d: in Python emad.Client([URL, URL]) with "
+	                                    "the addresses of all their daemons reads the whole model, and --part gives this shard", model, node, count);
 }
 
 void model_or_file_close(struct model_or_file *operand)

@@ -23,7 +23,7 @@ enum {
 enum common { COMMON_SOCKET, COMMON_TIMEOUT, COMMON_JSON, COMMON_QUIET, COMMON_HELP, COMMON_VERSION, COMMON_COUNT };
 
 const struct command_option COMMON_OPTIONS[] = {
-	[COMMON_SOCKET] = {"socket", 's', "URL", "the daemon's socket (default: $EMAD_SOCKET, else the system's, else your own)"},
+	[COMMON_SOCKET] = {"socket", 's', "URL", "the daemon's socket (default: $EMAD_SOCKET, else the system or per-user daemon)"},
 	[COMMON_TIMEOUT] = {"timeout", 't', "SECONDS",
 	                    "wait this long for the daemon and its answers (default: 2, 10)"},
 	[COMMON_JSON] = {"json", 'j', NULL, "print JSON for programs, errors too"},
@@ -203,7 +203,7 @@ int arguments_parse(struct emactl *emactl, int argc, char **argv, int *ret_index
 			emactl->repeated[emactl->repeated_count++] = optarg;
 	}
 	if (!status && replaced)
-		output_note(emactl, "warning: --%s is given several times, and the last one alone counts", replaced->name);
+		output_note(emactl, "warning: --%s is given several times, and only the last one counts", replaced->name);
 	if (!status)
 		*ret_index = optind;
 	return status;

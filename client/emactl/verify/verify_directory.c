@@ -411,7 +411,7 @@ static int walk_finish(struct walk *walk, const char *path)
 		table_write_safe(stdout, path);
 		printf(": good");
 		if (walk->aside_count > 0)
-			printf(", but for %" PRIu64 " that the daemon has set aside", walk->aside_count);
+			printf(", but for %" PRIu64 " that the daemon has quarantined", walk->aside_count);
 		putchar('\n');
 	}
 	return 0;

@@ -147,7 +147,7 @@ int version_wait_begin(struct version_wait *versions, const struct emactl *emact
 	if (code && code != EMAD_ENOVERSION && code != EMAD_EREVOKED) {
 		status = output_library_error(emactl, code);
 		if (is_absent(code) && !emactl->is_timeout_given)
-			output_note(emactl, "with --timeout SECONDS this command may be started before the training");
+			output_note(emactl, "with --timeout SECONDS this command may be started before the training job");
 		return status;
 	}
 	emad_due_begin(&versions->due, every, until, info.step);
@@ -166,7 +166,7 @@ static int absence_judge(struct version_wait *versions, int code)
 
 	if (instance == 0 || versions->instance == 0 || instance != versions->instance) {
 		if (!versions->is_waiting_told)
-			output_note(versions->emactl, "the daemon was started anew; waiting for its trainer to bring back %s",
+			output_note(versions->emactl, "the daemon has restarted; waiting for its trainer to restore %s",
 			            versions->model);
 		versions->is_waiting_told = true;
 		return 0;
@@ -185,7 +185,7 @@ static int failure_judge(struct version_wait *versions, int code)
 		row = model_ask(versions);
 		step = json_object_get(row, "step");
 		if (json_is_integer(step) && emad_due_see(&versions->due, (uint64_t)json_integer_value(step)))
-			output_note(versions->emactl, "training went back to step %" JSON_INTEGER_FORMAT,
+			output_note(versions->emactl, "training was rolled back to step %" JSON_INTEGER_FORMAT,
 			            json_integer_value(step));
 		json_decref(row);
 		return 0;
@@ -200,7 +200,7 @@ static int failure_judge(struct version_wait *versions, int code)
 	case EMAD_EAWAY:
 	case EMAD_ESHUTDOWN:
 		if (!versions->is_waiting_told)
-			output_note(versions->emactl, "the daemon is away; waiting for it");
+			output_note(versions->emactl, "the daemon is unreachable; waiting for it");
 		versions->is_waiting_told = true;
 		pause_ms(RETRY_MS);
 		return 0;

@@ -240,7 +240,7 @@ def test_emactl_finds_starts_and_stops_the_daemon(home: dict[str, str], emactl: 
     assert run("show", "own/net").returncode == 0
     assert json.loads(run("--json", "stop").stdout)["pid"] == started["pid"]
     wait_gone(started["pid"])
-    assert run("stop").stderr == "no daemon of your own is there\n"
+    assert run("stop").stderr == "no per-user daemon is running\n"
 
 
 @pytest.mark.long

@@ -90,8 +90,8 @@ def test_help_lists_every_command_and_exit_code(run):
         assert word in result.stdout
     for code in (64, 65, 66, 69, 70, 73, 74, 75, 77):
         assert f"\n  {code}  " in result.stdout
-    column = result.stdout.index("ask whether") - result.stdout.index("  ping ")
-    assert f"|FILE\n{' ' * column}how far two averages" in result.stdout  # what is too long has a line of its own
+    column = result.stdout.index("check that the daemon") - result.stdout.index("  ping ")
+    assert f"|FILE\n{' ' * column}compare two EMAs" in result.stdout  # what is too long has a line of its own
     assert run("help").stdout == result.stdout == run("-h").stdout
 
 
@@ -175,7 +175,7 @@ def test_one_grammar_for_all_commands(run):
         (["remove"], "remove needs MODEL"),
         (["get", "m"], "get needs MODEL[:PROFILE]|FILE TENSOR"),
         (["get", "m:", "w"], "a profile is missing behind the colon"),
-        (["get", "m", "w", "-o", "f"], "get writes a file as --npy alone"),
+        (["get", "m", "w", "-o", "f"], "get writes a file only with --npy"),
         (["get", "m", "w", "--npy", "--stats"], "one of --stats and --npy"),
         (["diff", "m"], "diff needs MODEL[:PROFILE]|FILE MODEL[:PROFILE]|FILE"),
         (["diff", "a", "b", "--top", "-1"], "--top takes a whole number"),
@@ -205,7 +205,7 @@ def test_a_wrong_command_line_is_explained(run, arguments, sentence):
 
 
 def test_an_option_with_several_values_is_told(run):
-    warning = "warning: --calls is given several times, and the last one alone counts\n"
+    warning = "warning: --calls is given several times, and only the last one counts\n"
     assert run("explain", "yolo", "--calls", "3", "-n", "4").stderr == warning
     assert run("explain", "yolo", "--calls", "4", "-n", "4", "--timeout", "5", "--timeout", "6").stderr == ""
 

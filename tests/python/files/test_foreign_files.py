@@ -58,7 +58,7 @@ def test_complex_and_packed_tensors_are_read_merged_and_left_out(run, client, na
     assert np.frombuffer(merged["packed"], np.uint32).tolist() == [7, 3]
     assert "U32, whose" not in run("get", files[0], "w").stderr
     assert "is of dtype U32" in run("get", files[0], "packed", status=65).stderr
-    assert "left out: 1 tensors" in run("import", name, files[0], "--updates", 5).stderr
+    assert "skipped 1 tensors" in run("import", name, files[0], "--updates", 5).stderr
     with client.view(name) as view:
         assert {key: value.tolist() for key, value in view.state_dict().items()} == {"c": [[1, 2], [3, -4]], "w": [1, -1]}
 
@@ -125,7 +125,7 @@ def test_import_reads_what_the_package_reads(run, client, name, tmp_path):
     assert found == {"w": [2.5] * 3, "n": 4} and answer["is_schedule_assumed"]
     torch.save({"ema": {"shadow": average, "num_updates": 55, "decay": 0.5}}, tmp_path / "own.pt")
     assert imported(tmp_path / "own.pt")[0]["updates"] == 55
-    assert "does not say how often it was updated: a warm-up begins anew" in run("import", name, index, "--replace").stderr
+    assert "does not say how often it was updated: a warm-up restarts" in run("import", name, index, "--replace").stderr
     torch.save({"ema": average, "updates": 7}, tmp_path / "yolo.pt")  # YOLO's checkpoints tell no schedule
     said = run("import", name, tmp_path / "yolo.pt", "--replace").stderr
     assert "yolo.pt does not say its schedule: 'yolo:decay=0.9999,tau=2000' is taken; --profile names another" in said and "how often" not in said
@@ -179,7 +179,7 @@ def test_of_weights_and_average_in_one_file_one_is_taken(run, client, name, tmp_
     safetensors_numpy.save_file(layers, tmp_path / "gate.safetensors")
     run("import", name, tmp_path / "gate.safetensors", "--updates", 5, "--replace", EMAD_PYTHON="/nowhere/python3")
     done = run("import", name, tmp_path / "both.safetensors", "--replace", status=74, EMAD_PYTHON="/nowhere/python3")
-    assert "or take the average alone, by --strip net_ema.\n" in done.stderr
+    assert "or take only the EMA, with --strip net_ema.\n" in done.stderr
     # Where each layer or each weight has its average beside it, no prefix names all averages.
     for names in (["a.w", "a_ema.w", "b.w", "b_ema.w"], ["a.w", "a.w_ema"]):
         safetensors_numpy.save_file({key: np.ones(3, np.float32) for key in names}, tmp_path / "layers.safetensors")

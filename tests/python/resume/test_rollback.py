@@ -440,7 +440,7 @@ def test_the_tool_shows_and_goes_back(alone, tool):
     assert [row["step"] for row in facts["versions"]] == [20, 19] and facts["owned"]
     assert facts["generations"][0]["updates"] == 9 or facts["generations"][0]["updates"] == 10
     would = tool("rollback", NAME, "--step", "12", "--dry-run")
-    assert would.returncode == 0 and "would go back from step 20 to step 10" in would.stdout and "on disk" in would.stdout
+    assert would.returncode == 0 and "would roll back from step 20 to step 10" in would.stdout and "on disk" in would.stdout
     done = json.loads(tool("rollback", NAME, "--step", "12", "--json").stdout)
     assert (done["step"], done["source"], done["step_before"], done["dry_run"]) == (10, "disk", 20, False)
     assert "already" in tool("rollback", NAME, "--step", "12").stdout

@@ -150,7 +150,7 @@ def test_what_was_set_aside_is_told_and_no_failure(state, verify):
     damaged.rename(f"{damaged}.bad-1790000000")
     done = verify(state)
     assert done.returncode == 0
-    assert done.stdout.splitlines()[-1].endswith("good, but for 1 that the daemon has set aside")
+    assert done.stdout.splitlines()[-1].endswith("good, but for 1 that the daemon has quarantined")
     assert any(line.startswith("aside") and "its checksum is" in line for line in done.stdout.splitlines())
 
 

@@ -98,7 +98,8 @@ int emad_rollback(struct emad_client *client, const char *model, uint64_t step, 
 	if (code == 0 && flags & ~known)
 		code = reason_set(&reason, STATUS_EARGUMENT, "flags are %#x, of which only %#x are known", flags, known);
 	if (code == 0 && flags & EMAD_ROLLBACK_ASIDE && flags != EMAD_ROLLBACK_ASIDE)
-		code = reason_set(&reason, STATUS_EARGUMENT, "what was set aside comes back at once: there is no dry run of it, nor a change before it");
+		code = reason_set(&reason, STATUS_EARGUMENT, "restoring an archived run cannot be combined with a dry run or "
+		                  "before_change");
 	/* A daemon of an earlier release does not know `aside`. With this step it finds nothing to do. */
 	request_set(&request, step, flags & EMAD_ROLLBACK_ASIDE ? UINT64_MAX : step);
 	if (flags & EMAD_ROLLBACK_ASIDE)

@@ -144,7 +144,7 @@ static int start(struct daemon *daemon, struct reason *reason)
 		return reason_set(reason, code, "not enough memory to start");
 	if (!daemon->files)
 		daemon_log_say(&daemon->daemon_log, EVENT_NOTICE, "no checkpoints: without a state directory (--state-dir) the averages "
-		               "end with this daemon");
+		               "are lost when this daemon exits");
 	if (!service_recovering(daemon->service))
 		sockets_open(daemon);
 	return daemon->error;
@@ -204,7 +204,7 @@ int daemon_run(const struct options *options, struct config *config, struct reas
 	code = loop_init(&daemon);
 	if (code) {
 		free(config);
-		return reason_set(reason, code, "the event loop cannot be made: %s", uv_strerror(code));
+		return reason_set(reason, code, "cannot create the event loop: %s", uv_strerror(code));
 	}
 	daemon_log_init(&daemon.daemon_log, (enum event_severity)config->log_level);
 	code = start(&daemon, reason);

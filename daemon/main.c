@@ -108,7 +108,7 @@ static int tokens_print(const struct config *config)
 		fprintf(stderr, "emad: %s\n", tokens->doubt.text);
 	for (uint32_t i = 0; !code && i < tokens->count; i++)
 		if (tokens->items[i].uid >= 0)
-			printf("%s: '%s' stands for uid %" PRId64 "\n", config->token_file, tokens->items[i].name,
+			printf("%s: '%s' maps to uid %" PRId64 "\n", config->token_file, tokens->items[i].name,
 			       tokens->items[i].uid);
 	if (tokens)
 		explicit_bzero(tokens, sizeof *tokens);

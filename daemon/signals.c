@@ -38,7 +38,7 @@ static void on_ending(uv_signal_t *handle, int number)
 	users_file_end(daemon->users_fd);
 	systemd_stopping(daemon->notifier);
 	daemon_log_say_of(&daemon->daemon_log, EVENT_STOPPING, EVENT_NOTICE,
-	                  "stopping: new work is refused, what was accepted is finished");
+	                  "stopping: rejecting new work, applying queued snapshots");
 	timers_drain(daemon);
 	if (daemon->files)
 		files_drain(daemon->files);
@@ -63,8 +63,9 @@ static void on_warning(uv_signal_t *handle, int number)
 	if (daemon->stopping)
 		return;
 	snprintf(text, sizeof text, "SIG%s: %s", sigabbrev_np(number),
-	         daemon->files ? "the end may be near, and every model is written to disk"
-	                       : "the end may be near, and without a state directory (--state-dir) the averages end with this daemon");
+	         daemon->files ? "the job may be preempted soon, writing a checkpoint of every model"
+	                       : "the job may be preempted soon, and without a state directory (--state-dir) the averages are lost when "
+	                       "this daemon exits");
 	/* SIGXCPU comes every second until the end, so the log may leave this line out. */
 	daemon_log_event(&daemon->daemon_log, &(struct event){ .severity = EVENT_WARNING, .text = text, .origin = "signals",
 	                                                       .step = UINT64_MAX, .pid = -1 }, now.monotonic_ms);

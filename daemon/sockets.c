@@ -136,7 +136,8 @@ static int network_start(struct daemon *daemon, struct reason *reason)
 		if (does_without)
 			snprintf(daemon->unreachable, sizeof daemon->unreachable, "other hosts cannot reach its daemon, for %s is in use", url);
 		if (does_without)
-			snprintf(text, sizeof text, "%s: other hosts cannot reach this daemon there, and it goes on without", reason->text);
+			snprintf(text, sizeof text, "%s: other hosts cannot reach this daemon there, and it continues without that "
+			         "address", reason->text);
 		else
 			snprintf(text, sizeof text, "serves at %s", url);
 		daemon_log_say(&daemon->daemon_log, does_without ? EVENT_WARNING : EVENT_NOTICE, text);
@@ -152,7 +153,7 @@ static int transport_begin(struct daemon *daemon, struct reason *reason)
 	if (code)
 		return code;
 	code = transport_start(&options, &daemon->transport);
-	return code ? reason_set(reason, code, "the threads for sockets cannot be made: %s (see connections-max= and the "
+	return code ? reason_set(reason, code, "cannot create the threads for sockets: %s (see connections-max= and the "
 	                         "limits on tasks and memory)", status_text(code)) : 0;
 }
 
@@ -205,13 +206,13 @@ static void on_socket_check(uv_timer_t *timer)
 		return;
 	if (!code && !attach_stands(daemon->attach)) {
 		code = attach_renew(daemon->attach);
-		reason_set(&reason, code, "the sockets in '%s' are gone, and cannot be made again: %s", daemon->runtime.path,
+		reason_set(&reason, code, "the sockets in '%s' are gone, and cannot be recreated: %s", daemon->runtime.path,
 		           strerror(-code));
 	}
 	if (!code) {
 		transport_renew(daemon->transport);
-		reason_set(&reason, 0, "somebody has removed sockets from '%s', perhaps a cleaner of temporary files: they are made "
-		           "again", daemon->runtime.path);
+		reason_set(&reason, 0, "sockets were removed from '%s', perhaps by a cleaner of temporary files: recreating "
+		           "them", daemon->runtime.path);
 	}
 	event.text = reason.text;
 	daemon_log_event(&daemon->daemon_log, &event, time_now().monotonic_ms);

@@ -133,7 +133,7 @@ static int files_begin(struct daemon *daemon, struct reason *reason)
 	int code = files_start(daemon->state_dir, &files_system, threads_wake, daemon, &daemon->files);
 
 	if (code)
-		return reason_set(reason, code, "the thread that writes files cannot be made: %s: %s",
+		return reason_set(reason, code, "cannot create the thread that writes files: %s: %s",
 		                  strerror(-code), thread_room_hint());
 	files_guard(daemon->files, on_claim, daemon);
 	files_listen(daemon->files, on_lacking, daemon);
@@ -169,7 +169,7 @@ int threads_start(struct daemon *daemon, struct reason *reason)
 	pthread_sigmask(SIG_SETMASK, &all, &before);
 	code = daemon_log_start(&daemon->daemon_log);
 	if (code)
-		reason_set(reason, code, "the thread that writes the log cannot be made: %s: %s", strerror(-code),
+		reason_set(reason, code, "cannot create the thread that writes the log: %s: %s", strerror(-code),
 		           thread_room_hint());
 	if (!code)
 		code = notifier_start(daemon, reason);
@@ -178,7 +178,7 @@ int threads_start(struct daemon *daemon, struct reason *reason)
 	if (!code) {
 		code = workers_start((uint32_t)daemon->config->worker_count, threads_wake, daemon, &daemon->workers);
 		if (code)
-			reason_set(reason, code, "the %" PRIu64 " worker threads cannot be made: %s: lower workers=, or %s",
+			reason_set(reason, code, "cannot create the %" PRIu64 " worker threads: %s: lower workers=, or %s",
 			           daemon->config->worker_count, strerror(-code), thread_room_hint());
 	}
 	if (!code && daemon->state_dir[0])
@@ -218,7 +218,7 @@ int threads_recover_memory(struct daemon *daemon, struct reason *reason)
 	}
 	code = service_recover_memory(daemon->service, &now, found.segments, found.count);
 	free(found.segments);
-	return code ? reason_set(reason, code, "not enough memory to go on with %" PRIu32 " segments of an earlier daemon",
+	return code ? reason_set(reason, code, "not enough memory to recover %" PRIu32 " segments of an earlier daemon",
 	                         found.count) : 0;
 }
 

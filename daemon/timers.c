@@ -74,7 +74,7 @@ static void on_drain(uv_timer_t *timer)
 		return;
 	}
 	daemon_log_say(&daemon->daemon_log, EVENT_WARNING,
-	               "not everything that was accepted could be applied, or written to disk, in time");
+	               "not everything that was accepted could be applied or checkpointed before stop-timeout= expired");
 	uv_stop(&daemon->loop);
 }
 

@@ -23,7 +23,7 @@ static void on_look(uv_timer_t *timer)
 	    (is_connected && time_now().monotonic_ms < daemon->asked_ms + daemon->config->end_unused_ms) ||
 	    !users_file_shut(daemon->users_fd))
 		return;
-	daemon_log_say(&daemon->daemon_log, EVENT_NOTICE, "the last process that used this daemon has ended");
+	daemon_log_say(&daemon->daemon_log, EVENT_NOTICE, "the last process that used this daemon has exited");
 	(void)kill(getpid(), SIGTERM);
 }
 

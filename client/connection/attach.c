@@ -91,7 +91,7 @@ static int attach_poll(int connection, short events, int64_t deadline_ms, struct
 
 static int attach_gone(int error, struct reason *reason)
 {
-	return reason_set(reason, STATUS_EAWAY, "the daemon ended the connection%s%s: it may be restarting, try again",
+	return reason_set(reason, STATUS_EAWAY, "the daemon closed the connection%s%s: it may be restarting, try again",
 	                  error ? ": " : "", error ? strerrordesc_np(error) : "");
 }
 

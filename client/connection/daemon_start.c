@@ -58,7 +58,8 @@ static int folder_make(const char *path, struct reason *reason)
 		snprintf(part, sizeof(part), "%.*s", (int)bytes, path);
 		error = mkdir(part, 0700) == 0 ? 0 : errno;
 		if (error && access(part, F_OK) != 0)
-			return reason_set(reason, -error, "the folder '%s' for averages cannot be made: %s: set EMAD_STATE_DIR to another one",
+			return reason_set(reason, -error, "the state directory '%s' cannot be created: %s: set EMAD_STATE_DIR to "
+			                  "another one",
 			                  path, strerrordesc_np(error));
 	} while (path[bytes]);
 	return 0;
@@ -71,14 +72,15 @@ static int turn_take(const struct own_daemon *own, int64_t deadline_ms, int *ret
 	int fd;
 
 	if (mkdir(own->runtime_dir, 0700) != 0 && errno != EEXIST)
-		return reason_set(reason, -errno, "the folder %s for the daemon's sockets cannot be made: %s%s", own->runtime_dir,
+		return reason_set(reason, -errno, "the directory %s for the daemon's sockets cannot be created: %s%s", own->runtime_dir,
 		                  strerrordesc_np(errno), errno == EROFS || errno == EACCES || errno == ENOENT
-		                  ? ": set TMPDIR to a folder on this host that you can write to, with a short path" : "");
+		                  ? ": set TMPDIR to a directory on this host that you can write to, with a short path" : "");
 	fd = open(own->runtime_dir, O_RDONLY | O_DIRECTORY | O_NOFOLLOW | O_CLOEXEC);
 	if (fd < 0 || fstat(fd, &facts) != 0 || facts.st_uid != geteuid() || (facts.st_mode & 022)) {
 		if (fd >= 0)
 			close(fd);
-		return reason_set(reason, -EACCES, "%s is not a folder that only you can write to: remove it, or set EMAD_SOCKET to a daemon",
+		return reason_set(reason, -EACCES, "%s is not a directory that only you can write to: remove it, or set EMAD_SOCKET to "
+		                  "a daemon",
 		                  own->runtime_dir);
 	}
 	while (flock(fd, LOCK_EX | LOCK_NB) != 0) {
@@ -264,8 +266,8 @@ static int tell_end(const char *log, struct reason *reason)
 	if (file)
 		fclose(file);
 	last[strcspn(last, "\n")] = '\0';
-	return reason_set(reason, STATUS_EAWAY, "the daemon that was started for you has ended: %s (EMAD_STATE_DIR names "
-	                  "another folder for its averages; its log is %s)",
+	return reason_set(reason, STATUS_EAWAY, "the daemon that was started for you has exited: %s (EMAD_STATE_DIR selects another "
+	                  "state directory; its log is %s)",
 	                  last + (strncmp(last, "emad: ", 6) == 0 ? 6 : 0), log);
 }
 

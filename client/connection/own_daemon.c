@@ -129,7 +129,7 @@ int own_daemon_find(struct own_daemon *ret_own, struct reason *reason)
 	int count;
 
 	if (named && *named && *named != '/')
-		return reason_set(reason, STATUS_EARGUMENT, "EMAD_STATE_DIR is '%s': give the whole path, from '/' on", named);
+		return reason_set(reason, STATUS_EARGUMENT, "EMAD_STATE_DIR is '%s': give an absolute path", named);
 	if (named && *named)
 		count = snprintf(ret_own->state_dir, PATH_MAX, "%s", named);
 	else if (state)
@@ -137,10 +137,10 @@ int own_daemon_find(struct own_daemon *ret_own, struct reason *reason)
 	else if (home)
 		count = snprintf(ret_own->state_dir, PATH_MAX, "%s/.local/state/emad", home);
 	else
-		return reason_set(reason, STATUS_EARGUMENT, "there is no HOME to keep averages in: set EMAD_STATE_DIR to a folder");
+		return reason_set(reason, STATUS_EARGUMENT, "there is no HOME to keep averages in: set EMAD_STATE_DIR to a directory");
 	if (count >= PATH_MAX)
 		return reason_set(reason, -ENAMETOOLONG,
-		                  "the path of the folder for averages has %d bytes, %d are possible: set EMAD_STATE_DIR to a shorter one",
+		                  "the path of the state directory has %d bytes, %d are possible: set EMAD_STATE_DIR to a shorter one",
 		                  count, PATH_MAX - 1);
 	sockets_name(ret_own);
 	/*
@@ -226,7 +226,7 @@ int own_daemon_be(const struct own_daemon *own, struct reason *reason)
 	pthread_mutex_lock(&use.lock);
 	code = use_open(own, reason);
 	if (code == 0 && fcntl(use.fd, F_SETLK, &range) != 0)
-		code = reason_set(reason, STATUS_EAWAY, "your own daemon runs already, as process %d: 'emactl stop' ends it",
+		code = reason_set(reason, STATUS_EAWAY, "your per-user daemon is already running, as process %d: 'emactl stop' stops it",
 		                  (int)holder_of(USERS_FILE_DAEMON));
 	/* The descriptor stays open through exec, because to close it would release the lock. */
 	if (code == 0 && fcntl(use.fd, F_SETFD, 0) != 0)

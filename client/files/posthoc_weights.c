@@ -107,7 +107,7 @@ static int points_check(const struct posthoc_point *snapshots, uint32_t count, c
 	}
 	if (code == 0 && oldest > target->step)
 		return reason_set(reason, STATUS_EARGUMENT,
-		                  "step %" PRIu64 " is wanted, but the oldest snapshot is of step %" PRIu64
+		                  "step %" PRIu64 " was requested, but the oldest snapshot is of step %" PRIu64
 		                  ": name that step or a later one",
 		                  target->step, oldest);
 	return code;

@@ -70,7 +70,8 @@ static int search_init(struct tune_search *search, const struct emad_tune_option
 		return reason_set(reason, STATUS_EARGUMENT, "a search takes %d to %d trials, not %" PRIu32, TRIAL_COUNT_MIN, TRIAL_COUNT_MAX,
 		                  search->budget);
 	if (!(search->std_min >= POSTHOC_STD_MIN && search->std_min < search->std_max && search->std_max <= POSTHOC_STD_MAX))
-		return reason_set(reason, STATUS_EARGUMENT, "the range of lengths is %g to %g; it must rise, and lie within %g and 0.2886",
+		return reason_set(reason, STATUS_EARGUMENT, "the range of lengths is %g to %g; it must be increasing, and within %g and "
+		                  "0.2886",
 		                  search->std_min, search->std_max, POSTHOC_STD_MIN);
 	return 0;
 }

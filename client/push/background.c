@@ -102,7 +102,7 @@ static int values_await(struct background *background, struct background_push *b
 	}
 	if (is_good)
 		return 0;
-	return reason_set(reason, STATUS_EREFUSED, "step %" PRIu64 " is left out: its values were changed before emad_fence had returned",
+	return reason_set(reason, STATUS_EREFUSED, "step %" PRIu64 " was skipped: its values were changed before emad_fence had returned",
 	                  push->step);
 }
 

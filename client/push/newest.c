@@ -58,8 +58,8 @@ static int answer_read(const struct push *push, const struct client_answer *answ
 		code = reason_set(reason, STATUS_EPROTOCOL, "the daemon's answer to push has no known outcome");
 	if (code == STATUS_EVERSION && push->enclosure && push->enclosure->weight > 0)
 		code = reason_set(reason, STATUS_EVERSION,
-		                  "step %" PRIu64 " has a weight of %g, and this daemon knows none: it is of an earlier emad; install "
-		                  "the one of this library, and start it anew", push->step, push->enclosure->weight);
+		                  "step %" PRIu64 " has a weight of %g, but this daemon is too old for weights: upgrade it to this "
+		                  "library's version and restart it", push->step, push->enclosure->weight);
 	if (code)
 		return code;
 	*ret_result = (struct emad_push_result){
@@ -181,8 +181,9 @@ static void loss_note(struct emad_trainer *trainer, uint64_t accepted_step)
 	newest->lost_step = accepted_step;
 	if (!registration->was_removed) {
 		newest->has_lost = true;
-		info_report(&trainer->info, "; lost with the daemon's memory: the updates behind step %" PRIu64 ", up to step %" PRIu64
-		            ", for which the next one stands", registration->last_step, newest->earlier_step);
+		info_report(&trainer->info, "; lost with the daemon's memory: the updates after "
+		            "step %" PRIu64 ", up to step %" PRIu64 "; the next one counts for "
+		            "them", registration->last_step, newest->earlier_step);
 	}
 	newest->has_earlier = registration->resumed;
 	newest->earlier_step = registration->last_step;

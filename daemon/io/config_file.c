@@ -283,7 +283,8 @@ static void line_pass(struct reading *reading, const char *comment, size_t inden
 	struct reason why;
 
 	if (indent > reading->indent && *comment == ';' && config_has_parts(reading->last) && config_is_rule(comment + 1)) {
-		reason_set(&why, 0, "%s: '%.80s' was taken as a comment: write it behind the ';' of the line before, or '#' before a comment",
+		reason_set(&why, 0, "%s: '%.80s' was taken as a comment: write it after the ';' of the line before, or '#' before a "
+		           "comment",
 		           config_keys[reading->last].name, comment);
 		doubt(reading, reading->section, &why);
 	}
@@ -302,7 +303,7 @@ static void line_go_on(struct reading *reading, char *text)
 	if (reading->last < 0)
 		return;
 	if (reading->passed >= 0) {
-		reason_set(&why, 0, "%s goes on behind a comment with %s=, whose line this may be: put a '#' before it then",
+		reason_set(&why, 0, "%s continues after a commented-out %s=, to which this line may belong: if so, put a '#' before it",
 		           config_keys[reading->last].name, config_keys[reading->passed].name);
 		doubt(reading, reading->section, &why);
 	}
@@ -469,7 +470,7 @@ static void folder_read(struct config *config, const char *folder, const struct 
 	int count = scandir(folder, &entries, is_seen, by_name);
 
 	if (count < 0 && errno != ENOENT)
-		config_fault(faults, -errno, "the folder '%.200s' cannot be read: %s", folder, strerror(errno));
+		config_fault(faults, -errno, "the directory '%.200s' cannot be read: %s", folder, strerror(errno));
 	for (int i = 0; i < count; i++) {
 		char path[2 * CONFIG_PATH_BYTES_MAX + 256];
 

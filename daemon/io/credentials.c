@@ -56,7 +56,7 @@ int credential_read(const char *key, const char *name, bool is_secret, char **re
 	int fd, code;
 
 	if (name[0] != '/' && !directory)
-		return reason_set(reason, -ENOENT, "%s=%s is the name of a credential, and the service manager has handed over none: "
+		return reason_set(reason, -ENOENT, "%s=%s is the name of a credential, and the service manager passed none: "
 		                  "write LoadCredential=%s:/PATH in the unit, or a path here", key, name, name);
 	snprintf(path, sizeof path, "%s%s%s", name[0] == '/' ? "" : directory, name[0] == '/' ? "" : "/", name);
 	fd = open(path, O_RDONLY | O_CLOEXEC | O_NONBLOCK);

@@ -68,7 +68,7 @@ static int directory_open(const char *path, struct runtime *runtime, struct reas
 	char *real;
 
 	if (code)
-		return reason_set(reason, code, "the runtime directory '%s' cannot be made: %s%s", path, strerror(-code),
+		return reason_set(reason, code, "the runtime directory '%s' cannot be created: %s%s", path, strerror(-code),
 		                  hint_of(code));
 	real = realpath(path, NULL);
 	if (!real || stat(real, &facts) != 0) {
@@ -196,7 +196,7 @@ int runtime_renew(struct runtime *runtime, struct reason *reason)
 	if (!code && stat(runtime->path, &facts) != 0)
 		code = -errno;
 	if (code)
-		return reason_set(reason, code, "the runtime directory '%s' is gone, and cannot be made again: %s", runtime->path,
+		return reason_set(reason, code, "the runtime directory '%s' is gone, and cannot be recreated: %s", runtime->path,
 		                  strerror(-code));
 	/* Another user may have made it first, to be taken for this daemon. */
 	if (facts.st_uid != runtime->uid && facts.st_uid != geteuid())
@@ -231,7 +231,7 @@ int runtime_state_lock(const char *state_dir, int *lock_fd, struct reason *reaso
 		close(*lock_fd);
 	*lock_fd = -1;
 	if (mkdir(state_dir, 0700) != 0 && errno != EEXIST)
-		return reason_set(reason, -errno, "the state directory '%s' cannot be made: %s", state_dir,
+		return reason_set(reason, -errno, "the state directory '%s' cannot be created: %s", state_dir,
 		                  strerror(errno));
 	code = lock_take(&file, lock_fd, reason);
 	if (!code)

@@ -273,7 +273,7 @@ START_TEST(what_may_be_meant_otherwise_is_said_and_can_be_used)
 	char line[200];
 
 	conf_write("conf", "[access]\nread-users=root ; bbo\npush-users=root\n");
-	snprintf(line, sizeof(line), "emad: %s:2: [access] read-users: 'bbo' behind the ';' was taken as a comment", path);
+	snprintf(line, sizeof(line), "emad: %s:2: [access] read-users: 'bbo' after the ';' was taken as a comment", path);
 	ck_assert_int_eq(run(check), 0);
 	expect_said(line);
 	expect_said("can be used, but see above\n");
@@ -352,7 +352,7 @@ START_TEST(what_can_change_changes_and_the_rest_is_named)
 	harness_log_wait(&harness, "socket-mode=0600 (");
 	harness_log_wait(&harness, "1 [model PATTERN] sections now, 0 before");
 	harness_log_wait(&harness, "the configuration was read again: 6 differences");
-	harness_log_wait(&harness, "[access] admin-users: 'bbo' behind the ';' was taken as a comment");
+	harness_log_wait(&harness, "[access] admin-users: 'bbo' after the ';' was taken as a comment");
 	/* models-max is set on the command line, which counts more than the file. */
 	ck_assert_int_eq(harness_log_count(&harness, "models-max"), 0);
 	daemon_close();

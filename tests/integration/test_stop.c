@@ -257,7 +257,7 @@ static void loss_is_told(struct emad_trainer *trainer)
 	ck_assert_int_eq(emad_flush(trainer, TIMEOUT_MS, NULL), EMAD_ENOMODEL);
 	ck_assert_ptr_nonnull(strstr(emad_error(), "since step 4 was pushed: it is registered again, from step 2"));
 	OK(emad_trainer_info(trainer, &info));
-	ck_assert_ptr_nonnull(strstr(info.report, "lost with the daemon's memory: the updates behind step 2, up to step 3,"));
+	ck_assert_ptr_nonnull(strstr(info.report, "lost with the daemon's memory: the updates after step 2, up to step 3;"));
 }
 
 static void holds_step(const char *model, uint64_t step)

@@ -61,8 +61,8 @@ int corrections_check(const struct profile *profiles, uint32_t count, struct rea
 			is_needed = schedule_part(&profiles[q].schedule) == PART_CORRECTED &&
 			            correction_needs(profiles[q].name, &profiles[p]);
 		if (!is_needed)
-			return reason_set(reason, STATUS_EPROFILE, "profile '%s': the daemon says part= itself, for a corrected average: "
-			                  "leave it out, and read NAME-average and NAME-start", profiles[p].name);
+			return reason_set(reason, STATUS_EPROFILE, "profile '%s': the daemon sets part= itself for a corrected average: "
+			                  "omit it, and read NAME-average and NAME-start", profiles[p].name);
 	}
 	return 0;
 }

@@ -246,7 +246,7 @@ int plan_create(const struct geometry *geometry, const struct manifest *const *r
 		code = blocks_make(plan);
 	if (code == STATUS_ELIMIT)
 		reason_set(reason, code,
-		           "the ranks' pieces lie in more than %d stretches of memory: cut the tensors along "
+		           "the ranks' shards cover more than %d memory ranges: shard the tensors along "
 		           "fewer dimensions",
 		           PLAN_RUN_COUNT_MAX);
 	if (code) {

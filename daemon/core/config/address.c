@@ -42,8 +42,8 @@ static int address_read(char *text, struct address *ret_address, struct reason *
 		is_right = inet_pton(address.is_v6 ? AF_INET6 : AF_INET, host, address.bytes) == 1;
 	}
 	if (!is_right)
-		return reason_set(reason, STATUS_EARGUMENT, "'%s' is not an address: a number and a port such as "
-		                  "127.0.0.1:9464 or [::1]:9464 are wanted", shown);
+		return reason_set(reason, STATUS_EARGUMENT, "'%s' is not an address: expected an IP address and a port, such as "
+		                  "127.0.0.1:9464 or [::1]:9464", shown);
 	*ret_address = address;
 	return 0;
 }

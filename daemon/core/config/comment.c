@@ -129,8 +129,8 @@ static int items_check(const char *comment, int key, const struct config_host *h
 	why->text[0] = '\0';
 	if (!is_refused && is_sentence(comment, key, host, unused))
 		return 0;
-	return reason_set(why, is_refused ? STATUS_EARGUMENT : 0, "%s: '%.80s' behind the ';' %s: write '#' before a comment, and a blank "
-	                  "between items", config_keys[key].name, comment,
+	return reason_set(why, is_refused ? STATUS_EARGUMENT : 0, "%s: '%.80s' after the ';' %s: write '#' before a comment, and a "
+	                  "space between items", config_keys[key].name, comment,
 	                  is_refused ? "is a comment or belongs to the list" : "was taken as a comment, not as a part of the list");
 }
 
@@ -144,8 +144,8 @@ int config_comment_cut(char *text, int key, const struct config_host *host, stru
 	if (!comment || key < 0)
 		return 0;
 	if (config_is_path(&config_keys[key]) && is_end_of_path(text, comment))
-		return reason_set(why, 0, "%s: '%c%.80s' was taken as a comment: put the path in quotes if it goes on there, or else a blank "
-		                  "behind the '%c'", config_keys[key].name, sign, comment, sign);
+		return reason_set(why, 0, "%s: '%c%.80s' was taken as a comment: put the path in quotes if this is part of it, or else "
+		                  "a space after the '%c'", config_keys[key].name, sign, comment, sign);
 	if (sign == '#')
 		return 0;
 	(void)comment_cut(comment, false, &sign);
@@ -156,7 +156,7 @@ int config_comment_cut(char *text, int key, const struct config_host *host, stru
 	if (!unused)
 		return reason_set(why, -ENOMEM, "%s: not enough memory", config_keys[key].name);
 	if (is_other_key(comment, key, host, unused))
-		reason_set(why, 0, "%s: '%.80s' behind the ';' was taken as a comment: write each key in a line of its own",
+		reason_set(why, 0, "%s: '%.80s' after the ';' was taken as a comment: write each key on its own line",
 		           config_keys[key].name, comment);
 	else if (config_is_list(&config_keys[key]) || config_has_parts(key))
 		code = items_check(comment, key, host, unused, why);

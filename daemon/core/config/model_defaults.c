@@ -72,7 +72,7 @@ const char *defaults_pattern_read(char *text)
 
 		next = end;
 		if (*end && typed_blank_bytes(end + 1) == 0)
-			return "may be one name or several: write quotes around one with a comma, or a blank behind the comma";
+			return "may be one name or several: write quotes around one with a comma, or a space after the comma";
 		next += *end ? 1 + typed_blank_bytes(end + 1) : 0;
 		*end = '\0';
 		word = typed_trim(at);
@@ -82,7 +82,7 @@ const char *defaults_pattern_read(char *text)
 		if (strpbrk(pattern, "|;(){}<>$^&#%~'`\\"))
 			return "has a character that no model's name has: separate several patterns by ', ', and write [!a-z] for others than a-z";
 		if (pattern == word && strchr(pattern, ' '))
-			return "may be one name or several: write quotes around one with a blank, or ', ' between several";
+			return "may be one name or several: write quotes around one with a space, or ', ' between several";
 		if (out > text) {
 			memcpy(out, ", ", 2);
 			out += 2;

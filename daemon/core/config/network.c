@@ -58,7 +58,7 @@ int network_urls_check(const char *urls, struct reason *reason)
 
 	for (const char *at = urls; *at; at += strcspn(at, " "), at += *at == ' ') {
 		if (!network_url(at, 0, url, sizeof url) || !is_url(url))
-			return reason_set(reason, STATUS_EARGUMENT, "%.60s: tcp://ADDRESS:PORT or tls+tcp://ADDRESS:PORT is wanted", at);
+			return reason_set(reason, STATUS_EARGUMENT, "%.60s: expected tcp://ADDRESS:PORT or tls+tcp://ADDRESS:PORT", at);
 		count++;
 	}
 	if (count > NETWORK_URL_COUNT_MAX)

@@ -106,17 +106,17 @@ static int line_parse(char *line, int number, int (*user)(const char *name, uint
 	if (owner && owner[0] == '#')
 		owner = NULL;
 	if (ends_with_comma(name) || ends_with_comma(secret))
-		return reason_set(reason, STATUS_EARGUMENT, "line %d: NAME TOKEN CLASS is wanted, with blanks between them and no commas",
+		return reason_set(reason, STATUS_EARGUMENT, "line %d: expected NAME TOKEN CLASS, separated by spaces and not by commas",
 		                  number);
 	more = owner ? word_take(&line) : NULL;
 	if ((owner && owner[0] == ';') || (more && more[0] == ';'))
-		return reason_set(reason, STATUS_EARGUMENT, "line %d: behind a token a comment begins with '#', not with ';'", number);
+		return reason_set(reason, STATUS_EARGUMENT, "line %d: after a token, a comment starts with '#', not with ';'", number);
 	code = owner ? user_parse(owner, user, &uid) : 0;
 	if (!class || code == STATUS_EARGUMENT || (more && more[0] != '#'))
-		return reason_set(reason, STATUS_EARGUMENT, "line %d: NAME TOKEN CLASS is wanted, and user=USER behind it where the "
-		                  "token stands for a user of this host", number);
+		return reason_set(reason, STATUS_EARGUMENT, "line %d: expected NAME TOKEN CLASS, optionally followed by user=USER to "
+		                  "map the token to a local user", number);
 	if (code)
-		return reason_set(reason, STATUS_EARGUMENT, "line %d: '%.40s' stands for %.60s, and there is no such user on this host",
+		return reason_set(reason, STATUS_EARGUMENT, "line %d: '%.40s' maps to %.60s, but there is no such user on this host",
 		                  number, name, owner);
 	if (tokens->count == TOKEN_COUNT_MAX)
 		return reason_set(reason, STATUS_EARGUMENT, "line %d: more than %d tokens", number, TOKEN_COUNT_MAX);
@@ -137,7 +137,7 @@ static int line_parse(char *line, int number, int (*user)(const char *name, uint
 		return reason_set(reason, STATUS_EARGUMENT, "line %d: '%.40s' has the token of '%s': give each its own", number, name,
 		                  other->name);
 	if (class_parse(class, &token->granted) != 0)
-		return reason_set(reason, STATUS_EARGUMENT, "line %d: the class of '%s' is '%.20s': read, push or admin is wanted",
+		return reason_set(reason, STATUS_EARGUMENT, "line %d: the class of '%s' is '%.20s': expected read, push or admin",
 		                  number, name, class);
 	strcpy(token->name, name);
 	memset(token->secret, 0, sizeof token->secret);

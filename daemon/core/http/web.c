@@ -141,15 +141,15 @@ static bool refuse(const struct web_request *request, const struct web_rules *ru
 		if (web_token_equal(rules->token, request->token))
 			return false;
 		answer_error(answer, 401, -EACCES, request->token ? "the token is not the right one" :
-		             "a token is wanted: 'Authorization: Bearer TOKEN', or as the password of any user; it is "
+		             "a token is required: 'Authorization: Bearer TOKEN', or as the password of any user; it is "
 		             "in the file that http-token-file= of the daemon's configuration names");
 		header(answer, "WWW-Authenticate", "Basic realm=\"emad\", charset=\"UTF-8\"");
 		header(answer, "WWW-Authenticate", "Bearer realm=\"emad\"");
 		return true;
 	}
 	if (rules->is_unread) {
-		answer_error(answer, 403, -EACCES, "read-users= or read-groups= say who may read, and by HTTP nobody's "
-		             "user is known: set http-token-file= in the daemon's configuration");
+		answer_error(answer, 403, -EACCES, "read-users= or read-groups= restrict reading, and HTTP cannot identify users: set "
+		             "http-token-file= in the daemon's configuration");
 		return true;
 	}
 	/* A foreign page's own host name may lead to this host. The browser would then let that page read the answers. */
@@ -238,8 +238,9 @@ static int part_check(struct call *call, const struct model *model, const struct
 	if (count == 1 || (request->part && strcmp(request->part, "0") != 0))
 		return 0;
 	return reason_set(&call->reason, STATUS_EMANIFEST,
-	                  "this daemon has a part of '%s' alone, that of node %" PRIu32 " of %" PRIu32 ": in Python "
-	                  "emad.Client([URL, URL]) with the addresses of all their daemons reads the whole, and ?part=1 gives this part",
+	                  "this daemon has only a shard of '%s', that of node %" PRIu32 " of %" PRIu32 ": in Python "
+	                  "emad.Client([URL, URL]) with the addresses of all their daemons reads the full model, and ?part=1 returns "
+	                  "this shard",
 	                  model->name, node, count);
 }
 
@@ -278,7 +279,7 @@ static int image_answer(struct call *call, const struct web_request *request, st
 		header(answer, "ETag", "%s", tag);
 		return 0;
 	case WEB_UNSATISFIABLE:
-		reason_set(&call->reason, -ERANGE, "the range begins behind the end: there are %" PRIu64 " bytes",
+		reason_set(&call->reason, -ERANGE, "the range starts past the end: there are %" PRIu64 " bytes",
 		           bytes);
 		answer_error(answer, 416, -ERANGE, call->reason.text);
 		header(answer, "Content-Range", "bytes */%" PRIu64, bytes);

@@ -56,7 +56,7 @@ static void times_write(struct exposition *page, const struct metrics_times *tim
 	uint64_t count = 0;
 
 	exposition_family(page, HISTOGRAM, "emad_update_duration_seconds", "seconds",
-	                  "time from the beginning of an update to its end");
+	                  "duration of an update");
 	for (int i = 0; i <= METRICS_BUCKET_COUNT; i++) {
 		count += times->counts[i];
 		fprintf(page->file, "%s_bucket{le=\"%s\"} %" PRIu64 "\n", page->name,
@@ -101,7 +101,7 @@ static void process_write(struct exposition *page, const struct service *service
 
 	if (!service->host.process_read(service->host.context, &facts))
 		return;
-	exposition_family(page, COUNTER, "process_cpu_seconds", "seconds", "time on processors, in user and kernel mode");
+	exposition_family(page, COUNTER, "process_cpu_seconds", "seconds", "CPU time, in user and kernel mode");
 	exposition_sample(page, NULL, NULL, NULL, (double)facts.cpu_us / 1e6);
 	exposition_gauge(page, "process_start_time_seconds", "seconds", "when the process started, since 1970",
 	                 (double)service->facts.started_us / 1e6);

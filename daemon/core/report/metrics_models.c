@@ -224,7 +224,7 @@ static void slots_write(struct exposition *page, const struct service *service)
 	static const char *const states[] = { "current", "writing", "kept", "free", "unused" };
 
 	exposition_family(page, GAUGE, "emad_model_slots", "",
-	                  "slots for versions by state; kept: somebody holds the version; unused: without memory");
+	                  "slots for versions by state; kept: the version is in use; unused: without memory");
 	for (const struct model *model = service->models; model; model = model->next) {
 		uint64_t counts[5] = { 0 };
 

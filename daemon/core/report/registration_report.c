@@ -102,7 +102,8 @@ bool registration_prefix(const struct manifest *here, const struct manifest *mod
 	size_t there = prefix_find(here, model, &name), bytes = there > 0 ? there : prefix_find(model, here, &name);
 
 	if (bytes > 0)
-		(void)reason_set(reason, STATUS_EMANIFEST, "the names %s begin with '%.*s', and those %s do not, so that no tensor goes on",
+		(void)reason_set(reason, STATUS_EMANIFEST, "the names %s begin with '%.*s', and those %s do not, so no tensor can be "
+		                 "resumed",
 		                 there > 0 ? "in the average" : "here", (int)(bytes < 60 ? bytes : 60), name,
 		                 there > 0 ? "here" : "in the average");
 	return bytes > 0;
@@ -205,7 +206,7 @@ void registration_warning(const struct model *model, bool adapts, uint32_t rank,
 {
 	const char *const sentences[] = {
 		adapts && model_newest_is_old(model) && !registration_goes_on(model->manifest, model->old_average.geometry->manifest)
-			? "the average has none of these tensors, and begins anew" : "",
+			? "the average has none of these tensors, and is reset" : "",
 		rank == 0 && has_mistakes(model) ? "some rules do not do what is meant" : "",
 		rank == 0 ? doubt : "",
 	};
@@ -228,21 +229,21 @@ bool registration_standing(const struct model *model, const struct request *requ
 	text[0] = '\0';
 	if (request->present & REQUEST_HAS(average_id)) {
 		if (is_new)
-			snprintf(text, capacity, "the daemon has lost this average: it starts anew with the next snapshot");
+			snprintf(text, capacity, "the daemon has lost this average: it restarts from the next snapshot");
 		else
-			snprintf(text, capacity, "the daemon has lost this registration: the average goes on from step %" PRIu64,
+			snprintf(text, capacity, "the daemon has lost this registration: the average resumes from step %" PRIu64,
 			         model->facts.step);
 		return false;
 	}
 	if (is_new || !is_silent || !model->facts.has_step || start_step >= model->facts.step)
 		return false;
 	if (start_step == 0)
-		snprintf(text, capacity, "the average that is there goes on, from step %" PRIu64 "; resume=never starts anew",
+		snprintf(text, capacity, "the existing average resumes from step %" PRIu64 "; resume=never starts a new run",
 		         model->facts.step);
 	else
 		snprintf(text, capacity,
-		         "training begins at step %" PRIu64 ", and averaged is step %" PRIu64 " already: rewind=back takes the "
-		         "average back, rewind=continue keeps it and goes on with the earlier steps, resume=never starts anew",
+		         "training starts at step %" PRIu64 ", but the average is already at step %" PRIu64 ": rewind=back rolls it "
+		         "back, rewind=continue keeps it and accepts the earlier steps, resume=never starts a new run",
 		         start_step, model->facts.step);
 	return start_step > 0;
 }

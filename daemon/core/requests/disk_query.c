@@ -326,14 +326,14 @@ int ended_return(struct call *call, const char *name, uint64_t *ret_step)
 	 * aside.
 	 */
 	if (!aside && !(model && has_replaced(model)))
-		return reason_set(&call->reason, STATUS_ENOVERSION, "nothing was set aside of '%s'", name);
+		return reason_set(&call->reason, STATUS_ENOVERSION, "'%s' has no archived run", name);
 	if (!model && (!left_find(service, name) || left_find(service, name)->is_known)) {
 		code = return_check(call, name, aside);
 		return code ? code : return_ask(call, name);
 	}
 	code = call_model(call, &model);
 	if (!code && !eviction_request(service, model))
-		code = reason_set(&call->reason, STATUS_EBUSY, "model '%s' is in use, or cannot be written to disk: end its training, "
-		                  "and close what reads it", name);
+		code = reason_set(&call->reason, STATUS_EBUSY, "model '%s' is in use, or cannot be written to disk: stop its training "
+		                  "job and close its readers", name);
 	return code ? code : CALL_WAIT;
 }

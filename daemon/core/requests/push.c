@@ -77,9 +77,9 @@ static int gap_check(struct call *call, const struct model *model, uint64_t step
 			continue;
 		return reason_set(
 			&call->reason, STATUS_EARGUMENT,
-			"step %" PRIu64 " is %" PRIu64 " calls of schedule '%s' behind step %" PRIu64
+			"step %" PRIu64 " is %" PRIu64 " calls of schedule '%s' after step %" PRIu64
 			", and a gap may have %d: if steps count samples, register with stride=SAMPLES per call "
-			"(it is %" PRIu64 "); if training has begun again, with rewind=continue; if updates have weights, divide "
+			"(it is %" PRIu64 "); if training has restarted, with rewind=continue; if updates have weights, divide "
 			"them all by the same number",
 			step, calls, profile->schedule.kind->name, model->facts.step, GAP_CALL_COUNT_MAX, model->facts.stride);
 	}
@@ -208,9 +208,9 @@ static void stale_tell(struct call *call, struct model *model, uint32_t rank, ui
 	if (!newest || !trainer_tell_stale(&model->ranks[rank].trainer))
 		return;
 	service_event_about(call->service, &about,
-	                    "%s: step %" PRIu64 " of rank %" PRIu32 " is behind step %" PRIu64 ", which is averaged: nothing "
-	                    "changes until training has passed that. Where it began anew, register with resume=never; where "
-	                    "it went back, with start_step and rewind=back", model->name, step, rank, *newest);
+	                    "%s: step %" PRIu64 " of rank %" PRIu32 " is ignored, because the average is already at "
+	                    "step %" PRIu64 ". For a new run, register with resume=never; to resume from an earlier checkpoint, with "
+	                    "start_step and rewind=back", model->name, step, rank, *newest);
 }
 
 /* Decides a push that was not answered before. */

@@ -71,7 +71,7 @@ static int model_start(struct call *call, struct wish *wish, struct model *other
 	facts_own(&model->facts, average_id, inherits ? &other->facts.owner : &asker, &asker);
 	if (inherits) {
 		if (versions_newest(&other->versions) && !registration_goes_on(manifest, other->manifest))
-			strcpy(changes, "NO TENSOR GOES ON from the average that was there: ");
+			strcpy(changes, "NO TENSOR IS RESUMED from the existing average: ");
 		used = strlen(changes);
 		registration_difference(manifest, other->manifest, changes + used, sizeof changes - used);
 	}
@@ -106,14 +106,14 @@ static int tensors_fit(const struct model *model, const struct wish *wish, struc
 		return reason_set(
 			reason, STATUS_EMANIFEST,
 			"world is %" PRIu32 " here and %" PRIu32
-			" in the model '%s'; resume=adapt goes on with the other world, resume=never starts anew",
+			" in the model '%s'; resume=adapt resumes with the new world size, resume=never starts a new run",
 			wish->world, model->world, model->name);
 	code = manifest_compare(wish->manifest, model->manifest, &difference);
 	if (code != STATUS_EMANIFEST)
 		return code;
 	registration_difference(wish->manifest, model->manifest, summary, sizeof summary);
 	return reason_set(reason, code,
-	                  "%.240s%s%.150s; resume=adapt goes on with what both have, resume=never starts anew",
+	                  "%.240s%s%.150s; resume=adapt resumes the tensors that both have, resume=never starts a new run",
 	                  difference.text, summary[0] ? "; in all " : "", summary);
 }
 
@@ -131,7 +131,8 @@ static int profiles_fit(const struct model *model, const struct wish *wish, stru
 	if (!code || (wish->profile_count == model->geometry->profile_count &&
 	              profiles_treat_alike(wish->profiles, model->geometry->profiles, wish->profile_count, model->manifest)))
 		return 0;
-	return reason_set(reason, code, "%.400s; resume=adapt takes yours over from the current average, resume=never starts anew", difference.text);
+	return reason_set(reason, code, "%.400s; resume=adapt initializes yours from the current average, resume=never starts a new "
+	                  "run", difference.text);
 }
 
 /* Refuses a registration that would need resume=adapt, and tells the client what differs. */
@@ -159,7 +160,7 @@ static int prefix_check(struct call *call, const struct model *model, const stru
 	    !registration_prefix(wish->manifest, model->manifest, &difference))
 		return 0;
 	return reason_set(&call->reason, STATUS_EMANIFEST, "%.300s: export it and 'emactl import' it with --strip, or rename "
-	                  "these; resume=never starts anew", difference.text);
+	                  "these; resume=never starts a new run", difference.text);
 }
 
 /* Makes the model fit the wish: other profiles in its place, other tensors or another world in a successor. */
@@ -199,7 +200,7 @@ static int average_replace(struct call *call, struct wish *wish, struct model *m
 	const uint64_t step = model->facts.step;
 	struct reason why;
 	int code = rights_check_discard(call, model->name, &model->facts.owner,
-	                                "the average that was trained here is lost, and to start it anew replaces another one");
+	                                "the average that was trained here is lost, and restarting it would replace another one");
 
 	if (!code)
 		code = model_start(call, wish, model, false);
@@ -207,15 +208,15 @@ static int average_replace(struct call *call, struct wish *wish, struct model *m
 		return code;
 	if (has_trainers) {
 		service_event(call->service, EVENT_WARNING, wish->name, 0,
-		              "%s: a trainer came back after an older one that had lost the name to it: the older one's average gives "
-		              "way, and the newer one's starts anew",
+		              "%s: a trainer came back after an older one that had lost the name to it: the older one's average is "
+		              "replaced, and the newer one's restarts",
 		              wish->name);
 		return code;
 	}
 	service_event(call->service, EVENT_WARNING, wish->name, 0,
-	              "%s: the checkpoint of step %" PRIu64 " is of another average than the one that is trained: this one "
-	              "starts anew, and that checkpoint stays%s",
-	              wish->name, step, is_decided ? " until the first of this one, and then goes aside" : "");
+	              "%s: the checkpoint of step %" PRIu64 " is of another average than the one that is trained: this one restarts, "
+	              "and that checkpoint stays%s",
+	              wish->name, step, is_decided ? " until this one's first checkpoint, and is then archived" : "");
 	if (!is_decided) {
 		(void)average_undecided(step, &why);
 		left_keep(call->service, model, why.text);

@@ -16,7 +16,7 @@ static void tell_lost(struct call *call, const struct model *model, const char *
 	const struct slot_header *newest = versions_newest(&model->versions);
 
 	service_event(call->service, EVENT_WARNING, model->name, 0,
-	              "%s: another training begins, and its average of step %" PRIu64 " is not set aside: %s", model->name, newest->step,
+	              "%s: a new run starts, and the average of step %" PRIu64 " was not archived: %s", model->name, newest->step,
 	              why);
 }
 

@@ -43,7 +43,7 @@ static bool registration_end(struct service *service, struct model *model, uint3
 	rank_vacate(record);
 	for (uint32_t r = 0; model->world > 1 && r < model->world; r++)
 		if (r == rank || trainer_is_gone(&model->ranks[r].trainer))
-			update_drop_incomplete(model, r, "a rank was registered anew before all ranks had pushed it",
+			update_drop_incomplete(model, r, "a rank registered again before all ranks had pushed it",
 			                       &service->counters);
 	/* A waiting registration is handled again whenever its model has changed: so mark the model only if it has. */
 	if (changed)
@@ -155,7 +155,7 @@ static int rewind_reach(struct call *call, struct model *model, const struct wis
 		return 0;
 	if (call->request->start_step == 0)
 		return reason_set(&call->reason, STATUS_ENOVERSION,
-		                  "rewind=back: no average is older than step 0; resume=never starts anew");
+		                  "rewind=back: no average is older than step 0; resume=never starts a new run");
 	code = rollback_reach(call, model, call->request->start_step - 1, ret_target);
 	ret_target->sets_aside = wish->rewind == REWIND_ASIDE;
 	return code;
@@ -170,7 +170,7 @@ static void model_rewind(struct call *call, struct model *model, const struct wi
 	if (!rewinds(call, model, wish))
 		return;
 	for (uint32_t r = 0; r < model->world; r++)
-		update_drop_ready(model, r, "the trainer has begun again at an earlier step", &call->service->counters);
+		update_drop_ready(model, r, "the trainer restarted at an earlier step", &call->service->counters);
 	if (goes_back(wish)) {
 		rollback_take(call->service, call->now, model, target, "rewound");
 	} else {
@@ -185,12 +185,12 @@ static void model_rewind(struct call *call, struct model *model, const struct wi
 		aside_part(call, model);
 	call->service->counters.rewinds++;
 	service_event(call->service, EVENT_NOTICE, model->name, 0,
-	              "%s: the trainer begins again at step %" PRIu64 ", averaged was step %" PRIu64 "; the average %s",
+	              "%s: the trainer restarts at step %" PRIu64 ", the average was at step %" PRIu64 "; the average %s",
 	              model->name, start_step, from,
 	              wish->rewind == REWIND_CONTINUE  ? "stays"
 	              : wish->rewind == REWIND_RESTORE ? "gets the values that the trainer has kept"
-	              : target->on_disk               ? "went back to a version on disk"
-	                                              : "went back to a kept version");
+	              : target->on_disk               ? "was rolled back to a version on disk"
+	                                              : "was rolled back to a kept version");
 }
 
 /* Whether a trainer of this very start has registered the rank: its part must fit, whatever others had before. */
@@ -227,8 +227,8 @@ static int parts_forget(struct call *call, struct model *model, uint32_t rank)
 		if (!is_of_this_start(&model->ranks[r]))
 			update_forget_pieces(model, r, &call->service->host);
 	service_event(call->service, EVENT_NOTICE, model->name, 0,
-	              "%s: rank %" PRIu32 " registers another part of the tensors: the average goes on, and the ranks that have "
-	              "not come yet register anew", model->name, rank);
+	              "%s: rank %" PRIu32 " registers a different shard: the average continues, and the remaining ranks must register "
+	              "again", model->name, rank);
 	return 0;
 }
 
@@ -242,8 +242,8 @@ static int parts_fit(struct call *call, struct model *model, const struct wish *
 		code = parts_forget(call, model, wish->rank);
 	} else if (code == STATUS_EMANIFEST) {
 		call->mismatch = "tensors";
-		return reason_set(&call->reason, code, "%.400s; where all ranks begin anew with other parts, resume=adapt goes on "
-		                  "with them", why.text);
+		return reason_set(&call->reason, code, "%.400s; if all ranks restart with different shards, resume=adapt resumes with "
+		                  "them", why.text);
 	}
 	if (code && code != CALL_WAIT)
 		call->reason = why;

@@ -89,8 +89,8 @@ static void remote_lease_end(struct service *service, struct remote_lease **link
 
 static int remote_lease_revoked(struct call *call, uint64_t number)
 {
-	return reason_set(&call->reason, STATUS_EREVOKED, "lease %016" PRIx64 " has ended: its memory was needed for an update, or "
-	                  "nothing was heard of its reader for %" PRIu64 " ms (keepalive); open a newer version", number,
+	return reason_set(&call->reason, STATUS_EREVOKED, "lease %016" PRIx64 " has expired: its memory was needed for an update, or "
+	                  "its reader was silent for %" PRIu64 " ms (keepalive); open a newer version", number,
 	                  call->service->settings.keepalive_ms);
 }
 
@@ -237,8 +237,8 @@ static int range_check(struct call *call, const struct fetch *fetch, uint64_t of
 		return 0;
 	if (offset < lease->data_offset || !runs_is_boundary(&lease->runs, offset - lease->data_offset) ||
 	    !runs_is_boundary(&lease->runs, offset + count - lease->data_offset))
-		return reason_set(&call->reason, STATUS_EARGUMENT, "%" PRIu64 " bytes from byte %" PRIu64 " on do not begin and end "
-		                  "between two elements, which begin at byte %" PRIu64 ": only these have another dtype", count,
+		return reason_set(&call->reason, STATUS_EARGUMENT, "%" PRIu64 " bytes from byte %" PRIu64 " on are not aligned to the "
+		                  "elements, which start at byte %" PRIu64 ": only these have another dtype", count,
 		                  offset, lease->data_offset);
 	return 0;
 }
@@ -258,8 +258,8 @@ static int fetch_measure(struct call *call, struct fetch *fetch)
 	for (uint64_t i = 0; i < fetch->range_count; i++) {
 		range_get(call, fetch, i, &offset, &count);
 		if (count > CHUNK_BYTES_MAX - sum)
-			return reason_set(&call->reason, STATUS_ELIMIT, "%" PRIu64 " bytes behind %" PRIu64 " others, at once at most %d "
-			                  "are possible", count, sum, CHUNK_BYTES_MAX);
+			return reason_set(&call->reason, STATUS_ELIMIT, "%" PRIu64 " bytes after %" PRIu64 " others: at most %d are "
+			                  "possible at once", count, sum, CHUNK_BYTES_MAX);
 		code = range_check(call, fetch, offset, count);
 		if (code)
 			return code;

@@ -74,7 +74,7 @@ int rights_check_discard(struct call *call, const char *name, const struct owner
 	call->service->counters.requests_denied++;
 	return reason_set(&call->reason, -EACCES, "%s, and '%s' is a model of %s, not of %s: ask its owner or an administrator "
 	                  "(admin-users=), or take another name%s", what, name, whose, who,
-	                  call->exchange->peer.remote ? "; a token that shall stand for that user says so by user= in token-file=" : "");
+	                  call->exchange->peer.remote ? "; to map a token to that user, add user= in token-file=" : "");
 }
 
 int rights_check_model(struct call *call, const struct model *model)
@@ -136,7 +136,7 @@ void rights_hide(struct call *call, int code)
 	    (!model && request->operation == OP_REGISTER) || (is_rank && rights_holds(call, model, (uint32_t)request->rank)))
 		return;
 	call->mismatch = NULL;
-	reason_set(&call->reason, code, "%s; those who may read are told more (read-users= and read-groups= in [access] of the "
+	reason_set(&call->reason, code, "%s; users with read access get details (read-users= and read-groups= in [access] of the "
 	           "daemon's configuration)", status_text(code));
 }
 

@@ -33,12 +33,12 @@ static int version_check(struct call *call, const struct model *model)
 	const int32_t slot = versions_kept(&model->versions, request->step, NULL);
 
 	if (request->present & REQUEST_HAS(average_id) && request->average_id != facts_origin(&model->facts))
-		return reason_set(&call->reason, STATUS_ENOVERSION, "step %" PRIu64 " was read of another average: a new training has begun "
-		                  "as '%s' since, and has scores of its own; end that and bring the former average back with 'emactl "
+		return reason_set(&call->reason, STATUS_ENOVERSION, "step %" PRIu64 " was read from another run: a new run has since "
+		                  "started as '%s' and has its own scores; stop it and restore the previous run with 'emactl "
 		                  "rollback --aside' to score it", request->step, model->name);
 	if (request->present & REQUEST_HAS(version) && facts_gave_up(&model->facts, request->version, request->step))
-		return reason_set(&call->reason, STATUS_ENOVERSION, "'%s' went back to an earlier step since, and step %" PRIu64 " that was "
-		                  "read was given up: score a newer version", model->name, request->step);
+		return reason_set(&call->reason, STATUS_ENOVERSION, "'%s' was rolled back since, and step %" PRIu64 " that was read was "
+		                  "abandoned: score a newer version", model->name, request->step);
 	if (scored_is_there(call->service, model, request))
 		return 0;
 	if (!newest || request->step > newest->step)
@@ -47,8 +47,8 @@ static int version_check(struct call *call, const struct model *model)
 	at = slot < 0 ? NULL : model->versions.slots[slot];
 	if (request->present & REQUEST_HAS(published_us) && at && at->step == request->step &&
 	    at->published_us != request->published_us && !facts_are_back_at(&model->facts, at->version))
-		return reason_set(&call->reason, STATUS_ENOVERSION, "step %" PRIu64 " of '%s' was averaged anew since it was read, so "
-		                  "that this score is of another version", request->step, model->name);
+		return reason_set(&call->reason, STATUS_ENOVERSION, "step %" PRIu64 " of '%s' was recomputed since it was read, so this "
+		                  "score belongs to another version", request->step, model->name);
 	return 0;
 }
 

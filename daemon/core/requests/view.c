@@ -34,7 +34,7 @@ int call_profile(struct call *call, const struct model *model, const struct geom
 	for (uint32_t p = 0; p < model->geometry->profile_count; p++)
 		if (strcmp(model->geometry->profiles[p].name, shown) == 0)
 			return reason_set(&call->reason, STATUS_ENOVERSION, "profile '%s' of model '%s' has no version yet: "
-			                  "its average begins with the next push; there are: %s", shown, model->name, known);
+			                  "its average starts with the next push; there are: %s", shown, model->name, known);
 	return reason_set(&call->reason, STATUS_ENOPROFILE, "model '%s' has no profile '%s'; it has: %s", model->name,
 	                  shown, known);
 }
@@ -80,8 +80,8 @@ static int step_missing(struct call *call, const struct model *model)
 			break;
 	}
 	return reason_set(&call->reason, STATUS_ENOVERSION,
-	                  "no version of step %" PRIu64 " of '%s' is in memory; there is step %s: a version stays as long as "
-	                  "somebody reads it", call->request->step, model->name, steps);
+	                  "no version of step %" PRIu64 " of '%s' is in memory; there is step %s: a version stays while a reader "
+	                  "holds it", call->request->step, model->name, steps);
 }
 
 int call_version(struct call *call, struct version *ret_version)

@@ -54,8 +54,8 @@ static int ballot_model(struct call *call, struct model **ret_model)
 
 	if (code || facts_are_voted_on(&(*ret_model)->facts, call->request->ballot))
 		return code;
-	return reason_set(&call->reason, STATUS_EFENCED, "'%s' is not voted on in this ballot: its trainers have not begun it "
-	                  "yet, or have registered anew", (*ret_model)->name);
+	return reason_set(&call->reason, STATUS_EFENCED, "'%s' is not voted on in this ballot: its trainers have not opened it yet, or "
+	                  "have registered again", (*ret_model)->name);
 }
 
 /* Whether all ranks have come to a step, and nothing of it waits any more. */

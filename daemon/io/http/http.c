@@ -353,7 +353,7 @@ static int listener_add(struct http *http, int fd, struct reason *reason)
 		MHD_OPTION_END);
 	if (!listener->daemon) {
 		close(fd);
-		return reason_set(reason, -EAGAIN, "the thread for HTTP at %s cannot be made (see the limits on tasks and "
+		return reason_set(reason, -EAGAIN, "cannot create the thread for HTTP at %s (see the limits on tasks and "
 		                  "memory)", listener->name);
 	}
 	http->listener_count++;

@@ -374,7 +374,7 @@ int memory_start(const struct memory_options *options, struct memory_maker **ret
 
 		memory_directory_close(&maker->directory);
 		free(maker);
-		return reason_set(reason, -error, "the thread that makes segments cannot be made: %s: %s",
+		return reason_set(reason, -error, "cannot create the thread that allocates segments: %s: %s",
 		                  strerror(error), hint);
 	}
 	*ret_maker = maker;

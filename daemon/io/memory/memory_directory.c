@@ -36,8 +36,8 @@ static int owner_check(const struct memory_directory *directory, struct reason *
 		                  directory->path, facts.st_uid, geteuid());
 	if (facts.st_mode & 022)
 		return reason_set(reason, -EPERM,
-		                  "the segments directory '%s' has the permissions %04o, and nobody but its owner may write "
-		                  "into it: run 'chmod 0700 %.200s'",
+		                  "the segments directory '%s' has the permissions %04o, but only its owner may have write access: run "
+		                  "'chmod 0700 %.200s'",
 		                  directory->path, facts.st_mode & 07777, directory->path);
 	return 0;
 }
@@ -101,7 +101,7 @@ int memory_directory_open(const char *path, struct memory_directory *ret_directo
 	int code;
 
 	if (mkdir(path, 0700) != 0 && errno != EEXIST)
-		return reason_set(reason, -errno, "the segments directory '%s' cannot be made: %s", path, strerror(errno));
+		return reason_set(reason, -errno, "the segments directory '%s' cannot be created: %s", path, strerror(errno));
 	directory.fd = open(path, O_RDONLY | O_DIRECTORY | O_NOFOLLOW | O_CLOEXEC);
 	if (directory.fd < 0)
 		return reason_set(reason, -errno, "the segments directory '%s' cannot be opened: %s%s", path, strerror(errno),

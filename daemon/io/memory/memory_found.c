@@ -68,7 +68,7 @@ static int finding_add(struct finding *finding, const char *name, int fd, bool i
 	int code;
 
 	if (!memory_segment_identity(name, &segment)) {
-		say(maker, "'%.200s' was handed over by the service manager, and is nothing that emad knows: it is closed",
+		say(maker, "'%.200s' was passed by the service manager, but emad does not know it: closing it",
 		    name);
 		close(fd);
 		return 0;

@@ -175,7 +175,7 @@ static const char *hint_of(const struct memory *memory, int directory, int code)
 	struct rlimit limit;
 
 	if (memory->fd < 0 && directory < 0 && (code == -EPERM || code == -EACCES || code == -ENOSYS))
-		return "; memfd_create is refused, mostly by a container's rules (seccomp): allow it, or keep segments in files with "
+		return "; memfd_create is denied, usually by a container's seccomp profile: allow it, or keep segments in files with "
 		       "--segments-dir /dev/shm/emad";
 	if (code == -EFBIG)
 		return "; raise LimitFSIZE= of the unit (in a shell ulimit -f)";
@@ -237,8 +237,8 @@ static int facts_check(int fd, bool is_sealed, const struct stat *facts, struct 
 		return reason_set(reason, STATUS_ECORRUPT, "it belongs to uid %u, and the daemon is uid %u", facts->st_uid,
 		                  geteuid());
 	if (facts->st_mode & 077)
-		return reason_set(reason, STATUS_ECORRUPT, "its permissions are %04o, and they must be 0600, so that nobody "
-		                  "else can have written to it", facts->st_mode & 07777);
+		return reason_set(reason, STATUS_ECORRUPT, "its permissions are %04o, and they must be 0600, so that no other user can "
+		                  "have written to it", facts->st_mode & 07777);
 	if (facts->st_size <= 0 || facts->st_size % LAYOUT_PAGE_BYTES != 0)
 		return reason_set(reason, STATUS_ECORRUPT, "it has %jd bytes, and whole pages of %d bytes are needed",
 		                  (intmax_t)facts->st_size, LAYOUT_PAGE_BYTES);

@@ -314,7 +314,7 @@ def test_where_tmp_is_read_only_the_daemon_s_sockets_lie_elsewhere(home: dict[st
             assert run(emactl, "--quiet", "stop", **{variable: place}).returncode == 0
         for command in ("start", "list"):
             refused = run(emactl, command)
-            assert refused.returncode and "Read-only file system: set TMPDIR to a folder" in refused.stderr
+            assert refused.returncode and "Read-only file system: set TMPDIR to a directory" in refused.stderr
         checks = json.loads(run(emactl, "--json", "doctor").stdout)["checks"]
         assert ["daemon"] == [check["name"] for check in checks if check["verdict"] == "fail"], checks
 
@@ -388,7 +388,7 @@ def test_a_service_manager_runs_the_daemon(home: dict[str, str], emactl: Path, t
     trainer.end()
     again = subprocess.run(command, env=home, capture_output=True, text=True, check=False)
     assert (again.returncode, again.stderr) == (
-        69, f"emactl: your own daemon runs already, as process {service.pid}: 'emactl stop' ends it\n",
+        69, f"emactl: your per-user daemon is already running, as process {service.pid}: 'emactl stop' stops it\n",
     )
     # Nobody uses the daemon any more, and it is still there.
     assert subprocess.run([emactl, "--quiet", "stop"], env=home, check=True).returncode == 0

@@ -144,7 +144,7 @@ def test_a_daemon_that_knows_no_weights_is_not_taken_for_one_that_does(tmp_path,
     with running(tmp_path / "run", f"[network]\nlisten=tcp://127.0.0.1:{port}\nanonymous=push\n"):
         earlier = EarlierDaemon(port)
         with emad.Client(earlier.url) as client, client.trainer(name, values(0), profiles=PROFILES) as trainer:
-            with pytest.raises(emad.VersionError, match="weight of 0.5, and this daemon knows none.*start it anew"):
+            with pytest.raises(emad.VersionError, match="weight of 0.5"):
                 trainer.push(1, values(1), weight=0.5)
             assert trainer.push(1, values(1), wait=True).outcome == "applied"
         earlier.close()

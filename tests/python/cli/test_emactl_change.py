@@ -66,12 +66,12 @@ def test_a_profile_without_a_version_is_said_to_have_none_yet(run, client, name,
     for command in (["diff", f"{name}:ema", slow], ["export", slow, "-o", file], ["get", slow, "body.w"]):
         done = run(*command)
         assert (done.returncode, done.stdout) == (NO_INPUT, "")
-        assert f"profile 'slow' of model '{name}' has no version yet: its average begins with the next push" in done.stderr
+        assert f"profile 'slow' of model '{name}' has no version yet" in done.stderr
     with pytest.raises(emad.NoVersionError, match="no version yet"):
         client.view(name, "slow")
     # A checkpoint of such a profile is refused as well.
     done = run("checkpoint", name)
-    assert (done.returncode, done.stdout) == (BUSY, "") and "push once, and ask again" in done.stderr
+    assert (done.returncode, done.stdout) == (BUSY, "") and "push once" in done.stderr
     trainer.push(2, state(1), wait=True)
     (row,) = [line for line in run("list").stdout.splitlines() if line.split()[0] == name]  # other tests have left models
     assert "no version yet" not in row + run("show", name).stdout
@@ -208,7 +208,7 @@ def test_an_average_is_not_lost_to_a_prefix(run, client, name, tmp_path):
     with client.trainer(name, START, resume="adapt") as trainer:
         assert trainer.last_step == 5000
     other = {"other": np.ones(3, np.float32)}
-    with pytest.warns(RuntimeWarning, match="has none of these tensors, and begins anew"):
+    with pytest.warns(RuntimeWarning, match="has none of these tensors"):
         trainer = client.trainer(name, other, resume="adapt")
     trainer.push(5001, other, wait=True)
     trainer.close()

@@ -203,7 +203,7 @@ def test_who_downloads_a_part_has_to_ask_for_it(served, web, name):
         for refused in path, f"{path}?part=0":
             answer = web.json(refused, 409)
             assert "that of node 1 of 2" in answer["message"]
-            assert "?part=1 gives this part" in answer["message"]
+            assert "?part=1" in answer["message"]
         assert web.request(f"{path}?part=1").status == 200
         client.remove(name)
 

@@ -195,8 +195,8 @@ def test_all_ranks_hear_once_that_another_training_asks_for_their_name(begin, tm
             update()
         for texts, other in zip(told, others):
             assert len(texts) == 1, told
-            assert f"'{name}': another training (process {other.process.pid} on " in texts[0]
-            assert "waits up to 30 s for this one to end, and is refused then; name= " in texts[0]
+            assert f"'{name}': another job (process {other.process.pid} on " in texts[0]
+            assert "30 s" in texts[0] and "name=" in texts[0]
 
 
 def run_script(nodes, name, *options, world=2):

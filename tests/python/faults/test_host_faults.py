@@ -536,7 +536,7 @@ def limited(limit):
 @pytest.mark.parametrize(
     "under, says",
     [
-        (["strace", "-D", "-f", "-qq", "-o", "/dev/null", "-e", "inject=memfd_create:error=EPERM"], "memfd_create is refused"),
+        (["strace", "-D", "-f", "-qq", "-o", "/dev/null", "-e", "inject=memfd_create:error=EPERM"], "seccomp"),
         (limited("-f 8"), "ulimit -f"),
         (["unshare", "-m", "sh", "-c", 'mount -t tmpfs none /proc; exec "$@"', "sh"], "/proc is missing"),
     ],

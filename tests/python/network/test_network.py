@@ -147,7 +147,7 @@ def test_other_hosts_are_not_listened_to_without_tokens(tmp_path):
     directory = tmp_path / "run"
     directory.mkdir()
     daemon = DaemonProcess(directory, f"[network]\nlisten=tcp://0.0.0.0:{free_port()}\n")
-    assert "without token-file= nobody could tell who they are" in refused(daemon)
+    assert "without token-file=" in refused(daemon)
 
 
 @pytest.mark.parametrize("anonymous", ["none", "read", "push"])
@@ -192,7 +192,7 @@ def test_an_unknown_token_is_refused_at_once(tmp_path, token_files):
     [
         ("a " + "x" * 15 + " read", 0o600, "line 1: the token of 'a' has 15 bytes"),
         ("a " + "x" * 16 + " all", 0o600, "line 1: the class of 'a' is 'all'"),
-        ("\na b", 0o600, "line 2: NAME TOKEN CLASS is wanted"),
+        ("\na b", 0o600, "line 2: expected NAME TOKEN CLASS"),
         ("a " + "x" * 16 + " read", 0o604, "can be read or written by everybody"),
         ("", 0o600, "is empty"),
     ],

@@ -51,7 +51,7 @@ def test_a_new_training_does_not_join_the_average_of_yesterday(own_daemon, reach
             assert len(caught) == 1
             assert caught[0].filename == __file__
             assert not trainer.resumed
-            assert "starts anew" in trainer.report
+            assert "lost" in trainer.report
             assert value_of(reached, name) == (step, 1)
         own_daemon.logged("is of another average than the one that is trained")
         directory = own_daemon.directory / "state" / "checkpoints"
@@ -131,7 +131,7 @@ def test_a_training_from_scratch_is_told_whose_average_it_continues(client, name
         trainer.push(40, weights(1), wait=True)
     assert not caplog.records
     with client.trainer(name, weights(1), profiles=HALF) as trainer:
-        assert "from step 40; resume=never starts anew" in trainer.report
+        assert "from step 40; resume=never starts a new run" in trainer.report
     assert [record.getMessage() for record in caplog.records] == [
         f"'{name}' is there already: its average goes on, from step 40; resume='never' starts anew"
     ]

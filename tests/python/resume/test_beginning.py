@@ -173,7 +173,7 @@ def test_a_cell_that_is_run_again_begins_anew(client, name, caplog, gives, seed)
     script.train(1, 8)
     script.end()
     script = Script(client, name, seed=seed, gives=gives)
-    assert "goes on, from step 8; resume=never starts anew; the weights with which training begins decide whether it does" in script.ema.report
+    assert "from step 8; resume=never starts a new run; the weights with which training begins decide whether it does" in script.ema.report
     script.train(1, 12)
     assert script.ema.updates == 12 and "goes on" not in script.ema.report
     assert same(script.end(), whole(client, name, seed=seed))
@@ -375,7 +375,7 @@ def test_other_schedules_are_refused_where_the_weights_cannot_tell_whether_the_a
     script.ema.save(tmp_path / "average.safetensors")
     script.end()
     assert run("import", name, tmp_path / "average.safetensors", "--profile", "ema=constant:decay=0.75").returncode == 0
-    with pytest.raises(emad.ProfileError, match="resume=adapt takes yours over.*resume=never starts anew"):
+    with pytest.raises(emad.ProfileError, match="resume=adapt.*resume=never"):
         Script(client, name)
 
 

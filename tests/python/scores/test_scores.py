@@ -313,10 +313,10 @@ def test_a_late_score_of_steps_that_were_given_up_is_refused(reached, trainer, n
         with reached.view(name) as given_up:
             pass
     reached.rollback(name, 2)
-    with pytest.warns(RuntimeWarning, match="accuracy=3 is not kept: .* went back"):
+    with pytest.warns(RuntimeWarning, match="accuracy=3 is not kept: .* rolled back"):
         given_up.score(accuracy=3)
     push(trainer, *range(3, 12))
-    with pytest.warns(RuntimeWarning, match="accuracy=3 is not kept: .* went back"):
+    with pytest.warns(RuntimeWarning, match="accuracy=3 is not kept: .* rolled back"):
         given_up.score(accuracy=3)
     kept.score(accuracy=2)
     assert [row["step"] for row in reached.scores(name)["accuracy"]["scores"]] == [2]

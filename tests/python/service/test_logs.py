@@ -24,7 +24,7 @@ def test_a_trainer_whose_every_step_is_refused_does_not_fill_the_log(own_daemon,
     assert own_daemon.stop() == 0
     lines = own_daemon.log().splitlines()
     refused = [line for line in lines if re.match(rf"[0-9:.]+ warning: {re.escape(name)}: ", line)]
-    left_out = [re.search(r"(\d+) similar messages? w\w+ left out, the last: (.*)", line) for line in lines]
+    left_out = [re.search(r"(\d+) similar messages? w\w+ suppressed, the last: (.*)", line) for line in lines]
     left_out = [match for match in left_out if match]
     assert BURST <= len(refused) <= BURST + 1 + time.monotonic() - begun  # one more each second
     assert left_out and all(name in match.group(2) for match in left_out)

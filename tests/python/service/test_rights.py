@@ -167,7 +167,7 @@ def test_looking_up_the_user_of_a_token_holds_up_nobody():
                 writer = os.open(place / "passwd", os.O_RDWR)  # all who have opened it read to its end when this is closed
                 time.sleep(0.01)
                 os.close(writer)
-            daemon.logged("'trainer' stands for user=somebody, and there is no such user")
+            daemon.logged("'trainer' maps to user=somebody")
         finally:
             daemon.kill()
 
@@ -183,7 +183,7 @@ def test_settings_are_checked_for_what_they_leave_open(tmp_path):
     settings, tokens = tmp_path / "emad.conf", tmp_path / "tokens"
     assert "everybody who can connect may push" in check(settings, "[access]\nread-users=root\n")[1]
     assert "may push" not in check(settings, "[access]\nread-users=root\npush-users=root\n")[1]
-    for user, status, sentence in (("root", 0, "'trainer' stands for uid 0"), ("nobody-here", 78, "no such user on this host")):
+    for user, status, sentence in (("root", 0, "'trainer' maps to uid 0"), ("nobody-here", 78, "no such user on this host")):
         tokens.write_text(f"trainer {'t' * 32} push user={user}\n")
         tokens.chmod(0o600)
         code, said = check(settings, f"[network]\ntoken-file={tokens}\n")

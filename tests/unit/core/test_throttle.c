@@ -34,7 +34,7 @@ START_TEST(a_burst_is_said_and_the_rest_is_counted)
 	ck_assert_int_eq(say(&origins[0], 1000, 5000), THROTTLE_BURST);
 	ck_assert(!throttle_take(&throttle, 5000 + THROTTLE_REFILL_MS - 1, text, sizeof text));
 	ck_assert(throttle_take(&throttle, 5000 + THROTTLE_REFILL_MS, text, sizeof text));
-	ck_assert_str_eq(text, "936 similar messages were left out, the last: step 7 was refused");
+	ck_assert_str_eq(text, "936 similar messages were suppressed, the last: step 7 was refused");
 	ck_assert(!throttle_take(&throttle, 5000 + THROTTLE_REFILL_MS, text, sizeof text));
 }
 END_TEST

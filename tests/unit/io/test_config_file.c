@@ -184,12 +184,12 @@ static const struct {
 	{ "[model a]\nprofiles=ema=yolo ; Freze=*.bias\n", 2, "action 'Freze' is unknown" },
 	{ "[model a]\nguards=nonfinite=refuse ; loss=10\n", 2, "guard 'loss' is unknown" },
 	/* Comments that may be items of the list. */
-	{ "[access]\nread-users=5 ; 6\n", 2, "[access] read-users: '6' behind the ';' is a comment or belongs to the list: write '#'" },
-	{ "[access]\n  push-users=5\n  read-users=5\n     6 ;7, 8\n", 4, "'7, 8' behind the ';'" },
-	{ "[access]\nread-groups= ; 7 # both\n", 2, "'7' behind the ';'" },
-	{ "[network]\nlisten=tcp://127.0.0.1:1 ; tcp://127.0.0.1:2\n", 2, "behind the ';'" },
-	{ "[http]\nhttp-listen=127.0.0.1:1 ; 127.0.0.1:2\n", 2, "behind the ';'" },
-	{ "[model a]\nprofiles=ema=yolo ; slow=swa\n", 2, "'slow=swa' behind the ';'" },
+	{ "[access]\nread-users=5 ; 6\n", 2, "[access] read-users: '6' after the ';' is a comment or belongs to the list: write '#'" },
+	{ "[access]\n  push-users=5\n  read-users=5\n     6 ;7, 8\n", 4, "'7, 8' after the ';'" },
+	{ "[access]\nread-groups= ; 7 # both\n", 2, "'7' after the ';'" },
+	{ "[network]\nlisten=tcp://127.0.0.1:1 ; tcp://127.0.0.1:2\n", 2, "after the ';'" },
+	{ "[http]\nhttp-listen=127.0.0.1:1 ; 127.0.0.1:2\n", 2, "after the ';'" },
+	{ "[model a]\nprofiles=ema=yolo ; slow=swa\n", 2, "'slow=swa' after the ';'" },
 	{ "[model a]\nprofiles=ema=yolo:decay=0,99\n", 2, "numbers are written without commas" },
 	{ "\r\n\r\n[limits]\r\nslots=1\r\n", 4, "slots=1 is outside" },
 };
@@ -225,15 +225,16 @@ static const struct {
 	const char *part;
 } doubtful_texts[] = {
 	/* Comments that may be items with a mistake. */
-	{ "[access]\nread-users=5 ; bbo\n", 2, "[access] read-users: 'bbo' behind the ';' was taken as a comment, not as a part of the list: "
-	  "write '#' before a comment, and a blank between items" },
-	{ "[access]\nread-users= ; bbo # and his team\n", 2, "'bbo' behind the ';'" },
-	{ "[access]\nread-users=5 ; 6, 7, bbo\n", 2, "'6, 7, bbo' behind the ';'" },
-	{ "[access]\npush-groups=5\n  6\n  7 ;8, 9x\n", 4, "[access] push-groups: '8, 9x' behind the ';'" },
-	{ "[network]\nlisten=tcp://127.0.0.1:1 ; tcp//127.0.0.1:2\n", 2, "[network] listen: 'tcp//127.0.0.1:2' behind the ';'" },
-	{ "[http]\nhttp-listen=127.0.0.1:1 ; 127.0.0.1\n", 2, "[http] http-listen: '127.0.0.1' behind the ';'" },
-	{ "[model a]\nprofiles=ema=yolo ; slow swa\n", 2, "[model] profiles: 'slow swa' behind the ';'" },
-	{ "[model a]\nguards=nonfinite=refuse ; loss_max 10\n", 2, "[model] guards: 'loss_max 10' behind the ';'" },
+	{ "[access]\nread-users=5 ; bbo\n", 2, "[access] read-users: 'bbo' after the ';' was taken as a comment, not as a part of the "
+	"list: "
+	  "write '#' before a comment, and a space between items" },
+	{ "[access]\nread-users= ; bbo # and his team\n", 2, "'bbo' after the ';'" },
+	{ "[access]\nread-users=5 ; 6, 7, bbo\n", 2, "'6, 7, bbo' after the ';'" },
+	{ "[access]\npush-groups=5\n  6\n  7 ;8, 9x\n", 4, "[access] push-groups: '8, 9x' after the ';'" },
+	{ "[network]\nlisten=tcp://127.0.0.1:1 ; tcp//127.0.0.1:2\n", 2, "[network] listen: 'tcp//127.0.0.1:2' after the ';'" },
+	{ "[http]\nhttp-listen=127.0.0.1:1 ; 127.0.0.1\n", 2, "[http] http-listen: '127.0.0.1' after the ';'" },
+	{ "[model a]\nprofiles=ema=yolo ; slow swa\n", 2, "[model] profiles: 'slow swa' after the ';'" },
+	{ "[model a]\nguards=nonfinite=refuse ; loss_max 10\n", 2, "[model] guards: 'loss_max 10' after the ';'" },
 	/* Paths as a shell, a unit and a browser have them. */
 	{ "[daemon]\nstate-dir=/home/${USER}/ema\n", 2, "[daemon] state-dir=/home/${USER}/ema: '$' was taken as a character of the path: "
 	  "if it is one, put the path in quotes in a settings file" },
@@ -254,15 +255,15 @@ static const struct {
 	{ "[daemon]\nstate-dir=/srv/ema:ro\n", 2, "':' was taken" },
 	{ "[daemon]\nstate-dir=/srv/ema:rw,Z\n", 2, "':' was taken" },
 	/* A comment that may be the end of the path. */
-	{ "[daemon]\nstate-dir=/srv/ema #1\n", 2, "[daemon] state-dir: '#1' was taken as a comment: put the path in quotes if it goes on "
-	  "there, or else a blank behind the '#'" },
+	{ "[daemon]\nstate-dir=/srv/ema #1\n", 2, "[daemon] state-dir: '#1' was taken as a comment: put the path in quotes if this is "
+	"part of it, or else a space after the '#'" },
 	{ "[daemon]\nstate-dir=/srv/run ;2/ema\n", 2, "';2/ema' was taken as a comment" },
 	{ "[network]\ntls-key=my key #2\n", 2, "[network] tls-key: '#2' was taken as a comment" },
 	/* Two keys in one line, and a rule that looks like a comment. */
 	{ "[daemon]\nstate-dir=/srv/ema log-level=debug\n", 2, "'=' was taken" },
-	{ "[daemon]\nstate-dir=/srv/ema ; log-level=debug\n", 2, "[daemon] state-dir: 'log-level=debug' behind the ';' was taken as a "
-	  "comment: write each key in a line of its own" },
-	{ "[limits]\nslots=4 ; stages = 1\n", 2, "[limits] slots: 'stages = 1' behind the ';'" },
+	{ "[daemon]\nstate-dir=/srv/ema ; log-level=debug\n", 2, "[daemon] state-dir: 'log-level=debug' after the ';' was taken as a "
+	  "comment: write each key on its own line" },
+	{ "[limits]\nslots=4 ; stages = 1\n", 2, "[limits] slots: 'stages = 1' after the ';'" },
 	{ "[model a]\nprofiles=ema=yolo\n  ;copy=*.bias\n", 3, "[model] profiles: ';copy=*.bias' was taken as a comment" },
 	/* Several values. */
 	{ "[model a]\nguards=loss_max=10,loss_max=20\n", 2, "[model] guards: loss_max has several values, and the last one alone counts" },
@@ -270,7 +271,7 @@ static const struct {
 	{ "[model a]\nprofiles=\"ema=yolo:decay=0.9 , tau=2.000\"\n", 2, "[model] profiles: ema: the point in 2.000" },
 	{ "[model a]\nprofiles=ema=yolo;copy=^layer.*$\n", 2, "[model] profiles: ema: rule 1 (^layer.*$): '^' was taken as a letter" },
 	/* A list of which the first line was taken out of force, and the rest was not. */
-	{ "[access]\nread-users=5\n#push-users=6\n  7\n", 4, "[access] read-users goes on behind a comment with push-users=, whose line this" },
+	{ "[access]\nread-users=5\n#push-users=6\n  7\n", 4, "[access] read-users continues after a commented-out push-users=" },
 	/* Numbers without a unit, and those that another program has made of an octal one. */
 	{ "[checkpoint]\ncheckpoint-bandwidth=200\n", 2, "checkpoint-bandwidth=200 is in bytes: write 200M" },
 	{ "[checkpoint]\ncheckpoint-bandwidth=200Mb\n", 2, "checkpoint-bandwidth=200Mb is in bytes: write 200M, or 25M if bits are meant" },

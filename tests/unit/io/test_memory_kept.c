@@ -357,11 +357,11 @@ static const struct {
 	{ "emad-00000000000000ff", 4 * PAGE, 0600, SEALS, 0, true, false, false, "only 0 of its 16384 bytes are there" },
 	{ "emad-00000000000000ff", PAGE, 0600, SEALS, 0, false, true, false, "not open for reading and writing" },
 	{ "emad-00000000000000ff", PAGE, 0600, SEALS, 65534, false, false, false, "it belongs to uid 65534" },
-	{ "emad-00000000000000FF", PAGE, 0600, SEALS, 0, false, false, true, "'emad-00000000000000FF' was handed over" },
-	{ "emad-ff", PAGE, 0600, SEALS, 0, false, false, true, "'emad-ff' was handed over" },
-	{ "emad-0000000000000000", PAGE, 0600, SEALS, 0, false, false, true, "is nothing that emad knows" },
-	{ "emad-00000000000000ff1", PAGE, 0600, SEALS, 0, false, false, true, "is nothing that emad knows" },
-	{ "stored", PAGE, 0600, SEALS, 0, false, false, true, "is nothing that emad knows" },
+	{ "emad-00000000000000FF", PAGE, 0600, SEALS, 0, false, false, true, "'emad-00000000000000FF' was passed" },
+	{ "emad-ff", PAGE, 0600, SEALS, 0, false, false, true, "'emad-ff' was passed" },
+	{ "emad-0000000000000000", PAGE, 0600, SEALS, 0, false, false, true, "emad does not know it" },
+	{ "emad-00000000000000ff1", PAGE, 0600, SEALS, 0, false, false, true, "emad does not know it" },
+	{ "stored", PAGE, 0600, SEALS, 0, false, false, true, "emad does not know it" },
 };
 
 START_TEST(a_descriptor_that_is_not_what_it_must_be_is_refused)

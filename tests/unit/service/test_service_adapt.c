@@ -190,7 +190,7 @@ START_TEST(a_probable_mistake_is_warned_of_until_it_is_none)
 	new[0].profiles[0] = "ema=constant:decay=0.5;copy=a,b";
 	request = fake_trainer_register(&new[0]);
 	ck_assert(text_equal(fake_host_expect(&host, request, 0)->reply.warning,
-	                     "the average has none of these tensors, and begins anew; some rules do not do what is meant"));
+	                     "the average has none of these tensors, and is reset; some rules do not do what is meant"));
 	fake_trainer_registered(&new[0], request);
 	fake_trainer_attached(&new[0], fake_trainer_attach(&new[0]));
 	push(&new[0], 12, 100, "applied");
@@ -559,7 +559,7 @@ START_TEST(without_the_word_other_tensors_are_refused)
 	new[0].resume = NULL;
 	answer = fake_host_expect(&host, fake_trainer_register(&new[0]), STATUS_EMANIFEST);
 	says(answer->error, "1 new ('u'), 1 gone ('n'), 1 of another shape ('v'), 1 of another dtype ('w')");
-	says(answer->error, "resume=adapt goes on with what both have");
+	says(answer->error, "resume=adapt resumes the tensors that both have");
 	push(&old, 12, 0, "applied");
 }
 END_TEST

@@ -170,7 +170,7 @@ START_TEST(an_average_that_was_lost_starts_anew_beside_that_of_yesterday)
 		ck_assert_float_eq(fake_average(&host, "net", NULL), 100);
 		answer = join_again(trainer, step - 1);
 		ck_assert(!answer->reply.resumed);
-		says(answer->report, "the daemon has lost this average: it starts anew with the next snapshot");
+		says(answer->report, "the daemon has lost this average: it restarts from the next snapshot");
 		ck_assert_uint_eq(trainer->average_id, id);
 		ck_assert_str_eq(push(trainer, step, 1), "started");
 		ck_assert_float_eq(fake_average(&host, "net", NULL), 1);
@@ -450,7 +450,7 @@ START_TEST(an_average_goes_on_from_its_older_checkpoint)
 	crash();
 	answer = join_again(trainer, 11);
 	ck_assert(answer->reply.resumed);
-	says(answer->report, "the daemon has lost this registration: the average goes on from step 9");
+	says(answer->report, "the daemon has lost this registration: the average resumes from step 9");
 	ck_assert_uint_eq(answer->reply.last_step, 9);
 	ck_assert_str_eq(push(trainer, 12, 100), "applied");
 	ck_assert_float_eq(fake_average(&host, "net", NULL), 100);
@@ -711,13 +711,13 @@ START_TEST(a_registration_is_told_where_the_average_stands)
 	const struct fake_reply *answer;
 
 	trainer->average_id = 0;
-	says(join(trainer)->report, "the average that is there goes on, from step 9; resume=never starts anew");
+	says(join(trainer)->report, "the existing average resumes from step 9; resume=never starts a new run");
 	trainer->average_id = 0;
 	trainer->start_step = &start_step;
 	host.complaint_count = 0;
 	answer = join(trainer);
-	says(answer->report, "training begins at step 5, and averaged is step 9 already");
-	says(answer->report, "rewind=back takes the average back, rewind=continue keeps it");
+	says(answer->report, "step 5, but the average is already at step 9");
+	says(answer->report, "rewind=back rolls it back, rewind=continue keeps it");
 	ck_assert_uint_eq(host.complaint_count, 1);
 	/* No warning comes if the training begins at the average's step, or says rewind=continue. */
 	trainer->average_id = 0;

@@ -40,8 +40,8 @@ START_TEST(a_trainer_hears_once_of_the_first_that_asks_for_its_name)
 	asks("4711 on gpu1");
 	asks("4712 on gpu2");
 	hears(&trainer, 2,
-	      "another training (process 4711 on gpu1) asks for this name: it waits up to 30 s for this one to end, and is refused then; "
-	      "name= gives it one of its own");
+	      "another job (process 4711 on gpu1) asks for this name: it waits up to 30 s for this one to exit, and then fails; give it "
+	      "its own name=");
 	asks("4713 on gpu3");
 	hears(&trainer, 3, NULL);
 }

@@ -191,7 +191,7 @@ START_TEST(a_rank_waits_for_the_others_and_all_hear_the_same)
 	first = ask(0, 3);
 	ck_assert_ptr_null(fake_host_answer(&host, first));
 	fake_host_wait(&host, 2000);
-	ck_assert_ptr_nonnull(strstr(fake_host_expect(&host, first, STATUS_ETIMEOUT)->error, "rank 1 of 'net' has not said"));
+	ck_assert_ptr_nonnull(strstr(fake_host_expect(&host, first, STATUS_ETIMEOUT)->error, "rank 1 of 'net' has not reported"));
 }
 END_TEST
 

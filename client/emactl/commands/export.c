@@ -112,7 +112,7 @@ static int folder_copy(const struct emactl *emactl, struct emad_client *client, 
 	struct folder_export_info result = {0};
 	struct reason reason = {""};
 	struct file_progress copying;
-	int code = weights_folder_open(emactl->values[EXPORT_LIKE], &like, &reason);
+	int code = weights_folder_open_any(emactl->values[EXPORT_LIKE], &like, &reason);
 
 	if (code)
 		return output_error(emactl, code, "--like: %s", reason.text);
@@ -241,6 +241,9 @@ const struct command COMMAND_EXPORT = {
 		"\n--like FOLDER writes a complete Hugging Face directory instead, with the configuration, tokenizer and\n"
 		"other small files of FOLDER, its tensor names, dtypes and sharding. from_pretrained loads it as it is.\n"
 		"The new directory must not exist yet, or be empty. FOLDER may also hold an adapter that PEFT saved.\n"
+		"It may be a diffusers pipeline, whose other components are copied. If transformers renamed or fused\n"
+		"tensors on loading, name the directory that the model came from: emad.torch has recorded the way back.\n"
+		"A tensor of FOLDER that the EMA cannot fill is named, and nothing is written.\n"
 		"\n--best SCORE writes the version that evaluations found best ('emactl scores'), and, if you name no\n"
 		"profile, the EMA that earned it.\n"
 		"\n--run RUN writes the last version of an archived run, or with --best its best one. The run stays\n"

@@ -4,11 +4,13 @@
 #pragma once
 
 #include "client/emactl/files/adapter.h"
+#include "client/emactl/files/saved_as.h"
 #include "client/emactl/files/weights_folder.h"
 
 struct average_tensor {
-	const struct safetensors_entry *from; /* borrowed from the average */
-	const struct safetensors_entry *as;   /* borrowed from the folder */
+	struct recipe from;                 /* owned */
+	const struct safetensors_entry *as; /* borrowed from the folder, like the next member */
+	const struct weights_part *part;
 	uint64_t element_count;
 };
 
@@ -16,19 +18,40 @@ struct average_tensors {
 	uint32_t count;
 	struct average_tensor *tensors; /* owned; those of the folder's first file, then those of the second, and so on */
 	struct adapter adapter;         /* the adapter, if the folder has that alone; all zero: the folder has the whole model */
-	uint32_t left_out_count;        /* tensors of the average that the folder does not have; tied ones do not count */
-	const char *left_out;           /* the first of them, or NULL; borrowed from the average */
+	uint32_t found_count;           /* less than count after a failure */
+	bool is_named;                  /* the average has them in a module that is called like the folder */
 };
 
 /*
- * Finds each tensor of the folder in the average: under its name, behind a prefix that all have ("module.", "model."), or as
- * PEFT calls it while an adapter is trained. image: the average's bytes, to find tied tensors. STATUS_EARGUMENT with a
- * sentence: a tensor is missing, or has another shape or kind; -ENOMEM.
+ * Finds each tensor of the folder in the average: under its name, behind a prefix that all have ("module.", "model."), by the rules
+ * of saved_as.h, or as PEFT calls it while an adapter is trained. STATUS_EARGUMENT with a sentence: tensors are missing, or have
+ * another shape or kind; only found_count is set then. -ENOMEM.
  */
-int average_tensors_match(const struct safetensors *average, const uint8_t *image, const struct weights_folder *folder,
-                          struct average_tensors *ret_tensors, struct reason *reason);
+int average_tensors_match(const struct safetensors *average, const struct weights_folder *folder, struct average_tensors *ret_tensors,
+                          struct reason *reason);
+
+/*
+ * Finds the components of a pipeline that the average has. ret_tensors has an element for each component; those of other components
+ * are left empty. STATUS_EARGUMENT with a sentence: the average fits none, or fits several with the same tensors. -ENOMEM. The caller
+ * frees the elements after a failure, too.
+ */
+int average_tensors_match_pipeline(const struct safetensors *average, const struct weights_folder *pipeline,
+                                   struct average_tensors *ret_tensors, struct reason *reason);
+
 void average_tensors_free(struct average_tensors *tensors);
 
-/* Reads elements from `first` on in the folder's dtype. Returns how many were too large for that dtype. */
-uint64_t average_tensor_read(const struct average_tensor *tensor, const uint8_t *image, uint64_t first, uint64_t count,
-                             void *elements);
+struct left_out {
+	uint32_t count;
+	const char *first; /* borrowed from the average; NULL: none */
+};
+
+/* Counts the average's tensors that none of these folders gets. Tied ones, which `image` shows, do not count. -ENOMEM. */
+int average_tensors_left_out(const struct average_tensors *folders, uint32_t folder_count, const struct safetensors *average,
+                             const uint8_t *image, struct left_out *ret_left_out);
+
+/*
+ * Reads elements from `first` on in the folder's dtype, and adds those that were too large for it to *overflow_count. Fails only for
+ * a tensor whose values stay the folder's own, as input_file_read does.
+ */
+int average_tensor_read(const struct average_tensor *tensor, const uint8_t *image, uint64_t first, uint64_t count, void *elements,
+                        uint64_t *overflow_count, struct reason *reason);

@@ -11,11 +11,13 @@
 #include "proto/wire/layout.h"
 
 #include <errno.h>
+#include <fcntl.h>
 #include <inttypes.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/mman.h>
+#include <sys/stat.h>
 #include <unistd.h>
 
 enum { CHUNK_BYTES = 1024 * 1024, ATTEMPT_COUNT_MAX = 3, NUMBER_BYTES = 24 };
@@ -32,6 +34,7 @@ struct job {
 	struct emad_view *view;         /* owned, like all members that follow; NULL: the weights are a file's */
 	struct emad_view_info facts;    /* of view; of a file only the image */
 	struct average_tensors tensors;
+	struct average_tensors *components; /* instead of tensors, if like is a pipeline: one for each of its components */
 	struct new_folder folder;
 	struct weights_file file; /* the file that is being written */
 	uint8_t *chunk;           /* CHUNK_BYTES */
@@ -114,10 +117,12 @@ static int tensor_write(struct job *job, uint32_t index, struct reason *reason)
 
 	for (uint64_t first = 0, count; first < tensor->element_count && !code; first += count) {
 		const uint64_t left = tensor->element_count - first;
-		uint64_t overflows;
+		uint64_t overflows = 0;
 
 		count = left < chunk_elements ? left : chunk_elements;
-		overflows = average_tensor_read(tensor, job->facts.image, first, count, job->chunk);
+		code = average_tensor_read(tensor, job->facts.image, first, count, job->chunk, &overflows, reason);
+		if (code)
+			return code;
 		if (overflows > 0 && info->overflow_count == 0)
 			snprintf(info->overflow_tensor, sizeof(info->overflow_tensor), "%s", tensor->as->name);
 		info->overflow_count += overflows;
@@ -267,27 +272,91 @@ static int folder_fill(struct job *job, struct reason *reason)
 	return code ? code : source_check(job, reason);
 }
 
+/* Writes one component of a pipeline: with the average's values if it has them, else as a copy. */
+static int component_write(struct job *job, uint32_t index, struct reason *reason)
+{
+	struct job inner = *job; /* borrows everything */
+	const char *path = job->like->components[index]->path, *name = strrchr(path, '/') + 1;
+	int code;
+
+	inner.like = job->like->components[index];
+	inner.tensors = job->components[index];
+	inner.folder.fd = mkdirat(job->folder.fd, name, 0777) < 0 ? -1 : openat(job->folder.fd, name, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
+	if (inner.folder.fd < 0)
+		return reason_set(reason, -errno, "cannot create the folder %s: %s", name, strerrordesc_np(errno));
+	if (inner.tensors.count > 0) {
+		code = folder_fill(&inner, reason);
+	} else {
+		code = new_folder_copy_weights(&inner.folder, path, reason);
+		code = code ? code : new_folder_copy(&inner.folder, path, reason);
+	}
+	if (!code && fsync(inner.folder.fd) < 0)
+		code = reason_set(reason, -errno, "cannot write the folder %s: %s", name, strerrordesc_np(errno));
+	close(inner.folder.fd);
+	job->done_bytes = inner.done_bytes;
+	job->result = inner.result;
+	return code ? code : progress_tell(job, reason);
+}
+
+static int pipeline_fill(struct job *job, struct reason *reason)
+{
+	int code = new_folder_copy(&job->folder, job->like->path, reason);
+
+	/* The averaged components come first, because the daemon may take the version back while the others are copied. */
+	for (int is_averaged = 1; is_averaged >= 0; is_averaged--) {
+		for (uint32_t i = 0; i < job->like->component_count && !code; i++) {
+			if ((job->components[i].count > 0) == is_averaged)
+				code = component_write(job, i, reason);
+		}
+	}
+	return code;
+}
+
+/* Finds the average's tensors for the folder, or for the components of a pipeline, and counts them. */
+static int tensors_match(struct job *job, uint32_t *ret_count, struct reason *reason)
+{
+	const uint32_t folder_count = job->like->components ? job->like->component_count : 1;
+	const struct average_tensors *folders = &job->tensors;
+	struct left_out left_out;
+	int code;
+
+	if (job->like->components) {
+		folders = job->components = calloc((size_t)folder_count + 1, sizeof(*job->components));
+		code = folders ? average_tensors_match_pipeline(job->average, job->like, job->components, reason) : -ENOMEM;
+	} else {
+		code = average_tensors_match(job->average, job->like, &job->tensors, reason);
+	}
+	if (!code)
+		code = average_tensors_left_out(folders, folder_count, job->average, job->facts.image, &left_out);
+	if (code)
+		return code;
+	for (uint32_t f = 0; f < folder_count; f++) {
+		*ret_count += folders[f].count;
+		for (uint32_t i = 0; i < folders[f].count; i++)
+			job->total_bytes += folders[f].tensors[i].as->bytes;
+	}
+	job->result.left_out_count = left_out.count;
+	snprintf(job->result.left_out, sizeof(job->result.left_out), "%s", left_out.first ? left_out.first : "");
+	return 0;
+}
+
 /* Looks at the average, and at the files that it is to become. */
 static int job_prepare(struct job *job, struct reason *reason)
 {
+	uint32_t tensor_count = 0;
 	struct emad_export_info *info = &job->result.info;
 	int code = job->view ? view_info(job->view, &job->facts, reason) : 0;
 
 	if (!code && job->view)
 		code = view_tensors(job->view, &job->average, reason);
 	if (!code)
-		code = average_tensors_match(job->average, job->facts.image, job->like, &job->tensors, reason);
+		code = tensors_match(job, &tensor_count, reason);
 	if (code)
 		return code;
-	for (uint32_t i = 0; i < job->tensors.count; i++)
-		job->total_bytes += job->tensors.tensors[i].as->bytes;
 	*info = (struct emad_export_info){
 		.version = job->facts.version, .step = job->facts.step, .updates = job->facts.updates, .decay = job->facts.decay,
-		.published_us = job->facts.published_us, .tensor_count = job->tensors.count, .file_bytes = job->total_bytes,
+		.published_us = job->facts.published_us, .tensor_count = tensor_count, .file_bytes = job->total_bytes,
 	};
-	job->result.left_out_count = job->tensors.left_out_count;
-	if (job->tensors.left_out)
-		snprintf(job->result.left_out, sizeof(job->result.left_out), "%s", job->tensors.left_out);
 	job->chunk = malloc(CHUNK_BYTES);
 	return job->chunk ? progress_tell(job, reason) : -ENOMEM;
 }
@@ -363,7 +432,7 @@ static int job_run(struct job *job, const char *path, struct reason *reason)
 		code = new_folder_begin(path, false, &job->folder, reason);
 	if (code)
 		return code;
-	code = folder_fill(job, reason);
+	code = job->components ? pipeline_fill(job, reason) : folder_fill(job, reason);
 	if (!code)
 		code = new_folder_commit(&job->folder, reason);
 	if (!code && job->publication)
@@ -375,6 +444,9 @@ static int job_run(struct job *job, const char *path, struct reason *reason)
 static void job_finish(struct job *job)
 {
 	average_tensors_free(&job->tensors);
+	for (uint32_t i = 0; job->components && i < job->like->component_count; i++)
+		average_tensors_free(&job->components[i]);
+	free(job->components);
 	tensor_checksum_destroy(job->checksum);
 	packer_destroy(job->packer);
 	free(job->checksums);

@@ -271,3 +271,24 @@ int new_folder_copy(const struct new_folder *folder, const char *from, struct re
 {
 	return entries_copy(folder->fd, from, 0, reason);
 }
+
+int new_folder_copy_weights(const struct new_folder *folder, const char *from, struct reason *reason)
+{
+	struct dirent **entries = NULL;
+	const int count = scandir(from, &entries, NULL, alphasort);
+	int code = count < 0 ? path_errno(from, "look through", reason) : 0;
+
+	for (int i = 0; i < count; i++) {
+		const char *name = entries[i]->d_name;
+		char *path;
+
+		if (!code && name[0] != '.' && weights_folder_is_weights(name)) {
+			path = asprintf(&path, "%s/%s", from, name) < 0 ? NULL : path;
+			code = path ? file_copy(folder->fd, name, path, reason) : -ENOMEM;
+			free(path);
+		}
+		free(entries[i]);
+	}
+	free(entries);
+	return code;
+}

@@ -33,6 +33,9 @@ void new_folder_abandon(struct new_folder *folder);
  */
 int new_folder_copy(const struct new_folder *folder, const char *from, struct reason *reason);
 
+/* Copies the weights that lie directly in a folder, in any format, into a new folder. */
+int new_folder_copy_weights(const struct new_folder *folder, const char *from, struct reason *reason);
+
 /* Whether a name is that of a folder which was never finished. */
 bool new_folder_is_temporary(const char *name);
 

@@ -98,14 +98,28 @@ static int parts_by_index(struct weights_folder *folder, const json_t *index, st
 	return code;
 }
 
-/* Adds all safetensors files of a folder without an index. */
+/* Whether a file is a variant of another one in the folder, as model.fp16.safetensors is of model.safetensors. */
+static bool is_variant(const char *name, struct dirent *const *entries, int entry_count)
+{
+	const char *dot = memrchr(name, '.', strlen(name) - strlen(SUFFIX));
+
+	for (int i = 0; dot && i < entry_count; i++) {
+		if (strncmp(entries[i]->d_name, name, (size_t)(dot - name)) == 0 && strcmp(entries[i]->d_name + (dot - name), SUFFIX) == 0)
+			return true;
+	}
+	return false;
+}
+
+/* Adds the safetensors files of a folder without an index. */
 static int parts_by_name(struct weights_folder *folder, struct dirent *const *entries, int entry_count, struct reason *reason)
 {
 	int code = 0;
 
 	for (int i = 0; i < entry_count && !code; i++) {
-		if (entries[i]->d_name[0] != '.' && name_ends(entries[i]->d_name, SUFFIX))
-			code = part_add(folder, entries[i]->d_name, reason);
+		const char *name = entries[i]->d_name;
+
+		if (name[0] != '.' && name_ends(name, SUFFIX) && !is_variant(name, entries, entry_count))
+			code = part_add(folder, name, reason);
 	}
 	if (!code && folder->part_count == 0)
 		code = reason_set(reason, -ENOENT,
@@ -166,7 +180,63 @@ static int folder_fill(struct weights_folder *folder, struct reason *reason)
 	return code;
 }
 
-int weights_folder_open(const char *path, struct weights_folder **ret_folder, struct reason *reason)
+static int weights_filter(const struct dirent *entry)
+{
+	return entry->d_name[0] != '.' && weights_folder_is_weights(entry->d_name);
+}
+
+static bool holds_weights(const char *path)
+{
+	struct dirent **entries = NULL;
+	const int count = scandir(path, &entries, weights_filter, NULL);
+
+	for (int i = 0; i < count; i++)
+		free(entries[i]);
+	free(entries);
+	return count > 0;
+}
+
+/* Adds an entry of a pipeline's folder, if it is a folder with weights. pipeline->components has room for it. */
+static int component_add(struct weights_folder *pipeline, const char *name, struct reason *reason)
+{
+	struct weights_folder *component = calloc(1, sizeof(*component));
+	struct reason why = {""};
+	int code;
+
+	if (!component || asprintf(&component->path, "%s/%s", pipeline->path, name) < 0) {
+		free(component);
+		return -ENOMEM;
+	}
+	if (name[0] == '.' || !holds_weights(component->path)) {
+		weights_folder_close(component);
+		return 0;
+	}
+	pipeline->components[pipeline->component_count++] = component;
+	code = folder_fill(component, &why);
+	return code == 0 || (code == -ENOENT && component->part_count == 0) ? 0 : reason_set(reason, code, "%s", why.text);
+}
+
+static int pipeline_fill(struct weights_folder *pipeline, struct reason *reason)
+{
+	struct dirent **entries = NULL;
+	const int entry_count = scandir(pipeline->path, &entries, NULL, alphasort);
+	int code;
+
+	if (entry_count < 0)
+		return reason_set(reason, -errno, "cannot look through %s: %s", input_file_name(pipeline->path), strerrordesc_np(errno));
+	pipeline->components = calloc((size_t)entry_count + 1, sizeof(*pipeline->components));
+	code = pipeline->components ? 0 : -ENOMEM;
+	for (int i = 0; i < entry_count; i++) {
+		if (!code)
+			code = component_add(pipeline, entries[i]->d_name, reason);
+		free(entries[i]);
+	}
+	free(entries);
+	return code;
+}
+
+static int folder_open(const char *path, int (*fill)(struct weights_folder *, struct reason *), struct weights_folder **ret_folder,
+                       struct reason *reason)
 {
 	struct weights_folder *folder = calloc(1, sizeof(*folder));
 	int code;
@@ -174,12 +244,29 @@ int weights_folder_open(const char *path, struct weights_folder **ret_folder, st
 	if (!folder)
 		return -ENOMEM;
 	folder->path = strdup(path);
-	code = folder->path ? folder_fill(folder, reason) : -ENOMEM;
+	code = folder->path ? fill(folder, reason) : -ENOMEM;
 	if (code)
 		weights_folder_close(folder);
 	else
 		*ret_folder = folder;
 	return code;
+}
+
+int weights_folder_open(const char *path, struct weights_folder **ret_folder, struct reason *reason)
+{
+	return folder_open(path, folder_fill, ret_folder, reason);
+}
+
+int weights_folder_open_any(const char *path, struct weights_folder **ret_folder, struct reason *reason)
+{
+	char *index;
+	bool is_pipeline;
+
+	if (asprintf(&index, "%s/model_index.json", path) < 0)
+		return -ENOMEM;
+	is_pipeline = access(index, F_OK) == 0;
+	free(index);
+	return folder_open(path, is_pipeline ? pipeline_fill : folder_fill, ret_folder, reason);
 }
 
 static int index_write(int to_folder, const char *name, const json_t *index, struct reason *reason)
@@ -235,6 +322,9 @@ void weights_folder_close(struct weights_folder *folder)
 		free(part->name);
 		free(part->path);
 	}
+	for (uint32_t i = 0; i < folder->component_count; i++)
+		weights_folder_close(folder->components[i]);
+	free(folder->components);
 	free(folder->parts);
 	free(folder->path);
 	free(folder->index);

@@ -20,6 +20,9 @@ struct weights_folder {
 	json_t *metadata; /* owned; those of the index, or NULL */
 	uint32_t part_count;
 	struct weights_part *parts; /* owned; sorted by name; no tensor is in two of them */
+	/* A diffusers pipeline has no parts, but folders with weights. One without parts has them in another format. */
+	uint32_t component_count;
+	struct weights_folder **components; /* owned */
 };
 
 /*
@@ -27,6 +30,10 @@ struct weights_folder {
  * STATUS_ECORRUPT, -errno, -ENOMEM, each with a sentence that names the file.
  */
 int weights_folder_open(const char *path, struct weights_folder **ret_folder, struct reason *reason);
+
+/* As weights_folder_open, but a folder with a model_index.json is read as a pipeline. */
+int weights_folder_open_any(const char *path, struct weights_folder **ret_folder, struct reason *reason);
+
 void weights_folder_close(struct weights_folder *folder);
 
 /*

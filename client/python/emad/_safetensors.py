@@ -14,6 +14,12 @@ _END_BYTES = 1 << 17  # of a header's end: its metadata and the room behind them
 TIED = "emad.tied"
 """The attribute of an average that has tied weights once: their further names, each with the name in the average."""
 
+SAVED_AS = "emad.saved_as"
+"""The attribute that says how the tensors in the model's Hugging Face folder are made from the average's (_models/saved_as.py)."""
+
+OWN_ATTRIBUTES = frozenset((TIED, SAVED_AS))
+"""The attributes that emad sets for its own readers."""
+
 
 def header_size(first: Any) -> int:
     """How many bytes of JSON follow the first eight."""

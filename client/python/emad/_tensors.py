@@ -76,12 +76,32 @@ def unaveraged_kind(tensor: Any) -> str:
         return tensor.dtype.name if tensor.dtype.kind == "u" and tensor.dtype.name not in _NAMES else ""
     if not _is_torch(tensor) or hasattr(tensor, "to_local") or tensor.device.type == "meta" or tensor.is_complex():
         return ""
-    is_dense = tensor.layout is sys.modules["torch"].strided
+    is_dense = tensor.layout is sys.modules["torch"].strided and (tensor.requires_grad or not is_opaque(tensor))
     return "" if is_dense and not tensor.is_quantized and dtype_is_known(tensor.dtype) else kind_text(tensor)
+
+
+def is_opaque(tensor: Any) -> bool:
+    """Whether a torch tensor is of a subclass that has no plain storage, as the quantized ones of torchao. DTensors do not count."""
+    torch = sys.modules["torch"]
+    if type(tensor) in (torch.Tensor, torch.nn.Parameter) or hasattr(tensor, "to_local") or tensor.device.type == "meta":
+        return False
+    try:
+        return hasattr(tensor, "__tensor_flatten__") or (tensor.numel() > 0 and not tensor.data_ptr())
+    except (RuntimeError, TypeError):
+        return True
+
+
+def opaque_error(name: str, tensor: Any) -> TypeError:
+    return TypeError(
+        f"tensor '{name}' is a {type(tensor).__name__}, a tensor subclass without plain storage, and cannot be averaged: freeze it "
+        "with requires_grad_(False), so that it stays as the model has it, or train it as a plain tensor"
+    )
 
 
 def kind_text(tensor: Any) -> str:
     """Layout and dtype of a torch tensor, as in "sparse_coo float32"; without the layout for ordinary ones."""
+    if is_opaque(tensor):
+        return type(tensor).__name__
     kinds = [tensor.dtype] if tensor.layout is sys.modules["torch"].strided else [tensor.layout, tensor.dtype]
     return " ".join(str(kind).rpartition(".")[2] for kind in kinds)
 
@@ -285,6 +305,8 @@ def _torch_check(name: str, tensor: Any) -> None:
             f"tensor '{name}' is a DTensor: emad.torch.ModelEMA averages sharded models; in a trainer of your own give "
             "tensor.to_local(), and its place in the whole tensor with pieces="
         )
+    if is_opaque(tensor):
+        raise opaque_error(name, tensor)
     if tensor.layout is not torch.strided or tensor.device.type == "meta" or tensor.is_quantized:
         kind = "quantized" if tensor.is_quantized else f"{tensor.layout} on {tensor.device}"
         raise TypeError(f"tensor '{name}' is {kind}; a dense tensor that has values is accepted")

@@ -35,7 +35,7 @@ from ._connection import Connection
 from ._errors import ClosedError, CorruptError, ManifestError, RevokedError
 from ._library import in_slices, milliseconds
 from ._ranks.node_boxes import MARK, NodeBox, box_of
-from ._safetensors import SIZE_BYTES, TIED, add_tied, header_of, header_size, metadata_of
+from ._safetensors import OWN_ATTRIBUTES, SIZE_BYTES, add_tied, header_of, header_size, metadata_of
 from ._tensors import DTYPES, FLOATS, kept_name, numpy_dtype, served_name, served_number, torch_dtype
 from ._warn import warn
 
@@ -266,7 +266,7 @@ class View(Mapping):
     @property
     def attributes(self) -> Dict[str, Any]:
         """The attributes that travel with the model."""
-        return {name: value for name, value in self._json("emad.attributes", {}).items() if name != TIED}
+        return {name: value for name, value in self._json("emad.attributes", {}).items() if name not in OWN_ATTRIBUTES}
 
     @property
     def metadata(self) -> Dict[str, Any]:

@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import contextlib
+import importlib
 import math
 import mmap
 import os
 from collections import OrderedDict
 from collections.abc import Iterator
 from pathlib import Path
+from typing import TYPE_CHECKING
 from typing import Any
 
 from .._errors import ArgumentError
 from .._safetensors import SIZE_BYTES, header_of, header_size
 from .._tensors import torch_dtype
+
+if TYPE_CHECKING:
+    import torch
 
 _ENDINGS = (".pt", ".pth", ".ckpt", ".bin")
 
@@ -21,15 +26,20 @@ METADATA = "emad_metadata"
 """The saved dictionary's attribute with what a safetensors file has as metadata."""
 
 
+def is_torch_name(path: Path) -> bool:
+    """Whether a file of this name is expected to be one of torch.save."""
+    return path.suffix in _ENDINGS
+
+
 @contextlib.contextmanager
 def written_as_called(path: str | bytes | os.PathLike[str]) -> Iterator[str]:
     """Yields where to write a safetensors file. If the path is a name for files of torch.save, it is converted to one afterwards."""
     target = Path(os.fsdecode(path))
-    if target.suffix not in _ENDINGS:
+    if not is_torch_name(target):
         yield os.fsdecode(path)
         return
     try:
-        import torch  # noqa: F401
+        importlib.import_module("torch")
     except ImportError:
         raise ArgumentError(
             f"'{target}' is a name for files of torch.save, for which PyTorch is needed: call it {target.stem}.safetensors"
@@ -63,11 +73,18 @@ def read_safetensors(path: Path) -> tuple[OrderedDict[str, Any], dict[str, str]]
     return state, metadata
 
 
-def _save(written: Path, saved: Path) -> None:
-    """Converts a safetensors file. Each tensor is read when it is written."""
+def mapped(written: Path) -> tuple[OrderedDict[str, torch.Tensor], dict[str, str]]:
+    """The tensors and the metadata of a safetensors file. Each tensor is read when it is used."""
     import torch
 
     state, metadata = read_safetensors(written)
+    return state, metadata
+
+
+def _save(written: Path, saved: Path) -> None:
+    import torch
+
+    state, metadata = mapped(written)
     setattr(state, METADATA, metadata)
     with open(saved, "xb") as file:
         torch.save(state, file)

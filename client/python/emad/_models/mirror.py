@@ -18,6 +18,7 @@ from typing import Any
 
 import torch
 
+from .._tensors import is_opaque
 from .live import Wake, enliven
 from .modules import Place, Places
 from .samples import Samples
@@ -183,7 +184,7 @@ def copy_module(module: torch.nn.Module, known: dict[int, Any]) -> torch.nn.Modu
     with torch.no_grad():  # otherwise copied weights of scripted modules would be results of a computation, and no weights
         made = _copy_module(module, known)
     for tensor in itertools.chain(made.parameters(), made.buffers()):
-        if tensor.layout is torch.strided and 0 in tensor.stride():
+        if tensor.layout is torch.strided and 0 in tensor.stride() and not is_opaque(tensor):
             tensor.data = tensor.detach().clone()  # the elements of an expanded tensor share memory, and cannot be written to
     return made
 

@@ -70,7 +70,8 @@ def boxes_of(tensor: Any) -> list[Box]:
     if where is None:
         return []  # this process is none of the tensor's
     runs = [[(0, extent)] if extent else [] for extent in tensor.shape]
-    for mesh_dimension, placement in enumerate(tensor.placements):
+    for mesh_dimension in _shard_order(tensor):
+        placement = tensor.placements[mesh_dimension]
         if placement.is_partial():
             raise TypeError("a partial tensor has no values before it is reduced")
         if placement.is_replicate():
@@ -86,6 +87,16 @@ def boxes_of(tensor: Any) -> list[Box]:
         Box(tuple(first for first, _, _ in box), tuple(count for _, count, _ in box), tuple(at for _, _, at in box))
         for box in itertools.product(*map(_placed, runs))
     ]
+
+
+def _shard_order(tensor: Any) -> list[int]:
+    """The dimensions of the mesh in the order in which they cut the tensor. Strided shards have their order in the placement."""
+    default = list(range(len(tensor.placements)))
+    entries = getattr(getattr(tensor, "_spec", None), "shard_order", None)
+    if not entries or any(hasattr(placement, "split_factor") for placement in tensor.placements):
+        return default
+    ordered = [dimension for entry in entries for dimension in entry.mesh_dims]
+    return ordered + [dimension for dimension in default if dimension not in ordered]
 
 
 def flat_boxes(shape: Sequence[int], begin: int, end: int, flat_start: int) -> list[Box]:

@@ -1,0 +1,61 @@
+"""Tells the daemon which tensors to copy instead of averaging them. Callers choose these by what they are, never by name."""
+
+from __future__ import annotations
+
+import glob
+import re
+from collections.abc import Collection, Iterator
+from fnmatch import fnmatchcase
+from typing import NamedTuple
+
+import torch
+
+_RULES_MAX = 10  # of the 16 that a profile may have; the others are for the user's own
+_PATTERN_BYTES_MAX = 100
+
+
+class Selection(NamedTuple):
+    """Rules for a profile, and the canonical names that the registration must mark for them."""
+
+    rules: list[str]
+    marked: frozenset[str] = frozenset()
+
+
+def copying(chosen: Collection[str], names: Collection[str]) -> Selection:
+    """Returns rules that copy exactly the chosen tensors.
+
+    Daemons and stored runs of earlier releases know no marks, so patterns are used where a few of them match no other tensor.
+
+    Args:
+        chosen: The canonical names of the tensors to copy.
+        names: The canonical names of all tensors.
+    """
+    others = set(names).difference(chosen)
+    patterns: list[str] = []
+    for name in sorted(chosen):
+        if any(fnmatchcase(name, pattern) for pattern in patterns):
+            continue
+        fitting = (pattern for pattern in _patterns_for(name) if not any(fnmatchcase(other, pattern) for other in others))
+        pattern = next(fitting, None)
+        if pattern is None or len(patterns) == _RULES_MAX:
+            return Selection(["copy=@marked"], frozenset(chosen))
+        patterns.append(pattern)
+    return Selection([f"copy={pattern}" for pattern in sorted(patterns)])
+
+
+def _patterns_for(name: str) -> Iterator[str]:
+    """Patterns that match a name, the most general first."""
+    if ";" not in name and name == name.strip() and len(name.encode()) <= _PATTERN_BYTES_MAX and glob.escape(name) == name:
+        yield from (f"*{name.rpartition('.')[2]}", re.sub(r"\d+", "*", name), name)
+
+
+def power_iteration_vectors(module: torch.nn.Module) -> Iterator[torch.Tensor]:
+    """Yields the buffers of spectral_norm. Their average is no singular vector, and would scale the weights wrongly."""
+    for inner in module.modules():
+        buffers = dict(inner.named_buffers(recurse=False))
+        if type(inner).__name__ == "_SpectralNorm":
+            yield from (buffers[key] for key in ("_u", "_v") if key in buffers)
+        for key, _ in inner.named_parameters(recurse=False):
+            keys = [f"{key.removesuffix('_orig')}_{vector}" for vector in "uv"]
+            if key.endswith("_orig") and buffers.keys() >= set(keys):
+                yield from map(buffers.__getitem__, keys)

@@ -248,6 +248,17 @@ void workers_stop(struct workers *workers)
 	free(workers);
 }
 
+/* Wakes a worker for each block, so that a small model does not wake all threads of a large host. With the lock. */
+static void workers_wake(struct workers *workers, uint32_t block_count)
+{
+	if (block_count >= workers->thread_count) {
+		pthread_cond_broadcast(&workers->cond);
+		return;
+	}
+	for (uint32_t i = 0; i < block_count; i++)
+		pthread_cond_signal(&workers->cond);
+}
+
 void workers_submit(struct workers *workers, struct apply *apply)
 {
 	const uint32_t block_count = apply_block_count(apply);
@@ -262,7 +273,7 @@ void workers_submit(struct workers *workers, struct apply *apply)
 	list_append(empty ? &workers->done : &workers->queue, apply);
 	workers->queued_count += !empty;
 	if (!is_left)
-		pthread_cond_broadcast(&workers->cond);
+		workers_wake(workers, block_count);
 	pthread_mutex_unlock(&workers->lock);
 	if (empty)
 		workers->wake(workers->wake_context);

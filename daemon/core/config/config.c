@@ -39,7 +39,7 @@ const struct config_key config_keys[] = {
 	  "for this daemon alone, such as /dev/shm/emad. Trainers must then run as the daemon's user. Empty: systemd "
 	  "keeps the memory over a restart." },
 	{ "daemon", "workers", CONFIG_COUNT, AT(worker_count), "0", 0, 256, NULL, false,
-	  "Threads that average. 0: one for each processor up to 4, and a quarter of more than 16, at most 8." },
+	  "Threads that average. 0: one for each processor up to 4, and a quarter of more than 16, at most 32." },
 	{ "daemon", "log-level", CONFIG_WORD, AT(log_level), "notice", 0, 3, LEVELS, true,
 	  "The daemon logs messages of this level and more urgent ones." },
 	{ "daemon", "stop-timeout", CONFIG_DURATION_MS, AT(stop_timeout_ms), "20s", 0, DAY_MS, NULL, true,
@@ -638,7 +638,7 @@ void config_resolve(struct config *config, const struct config_host *host)
 	const uint64_t few = host->processor_count < 4 ? host->processor_count : 4, quarter = host->processor_count / 4;
 
 	if (config->worker_count == 0)
-		config->worker_count = quarter <= few ? few : quarter < 8 ? quarter : 8;
+		config->worker_count = quarter <= few ? few : quarter < 32 ? quarter : 32;
 }
 
 bool config_differs(const struct config_key *key, const struct config *a, const struct config *b)

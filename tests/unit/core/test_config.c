@@ -298,7 +298,7 @@ START_TEST(what_is_left_open_follows_the_host)
 {
 	static const struct {
 		uint64_t processors, workers;
-	} rows[] = { { 1, 1 }, { 2, 2 }, { 4, 4 }, { 16, 4 }, { 24, 6 }, { 256, 8 } };
+	} rows[] = { { 1, 1 }, { 2, 2 }, { 4, 4 }, { 16, 4 }, { 24, 6 }, { 64, 16 }, { 128, 32 }, { 256, 32 } };
 
 	for (size_t i = 0; i < sizeof rows / sizeof rows[0]; i++) {
 		struct config_host smaller = host;

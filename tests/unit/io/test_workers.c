@@ -10,10 +10,13 @@
 
 #include <check.h>
 #include <errno.h>
+#include <glob.h>
 #include <pthread.h>
 #include <semaphore.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <unistd.h>
 
 enum { JOBS = 12 };
 
@@ -520,6 +523,68 @@ START_TEST(the_loop_does_one_block_of_an_update_that_is_alone)
 }
 END_TEST
 
+/* How often a thread has gone to sleep, by its file in /proc: 0 if it is no worker, -1 if it is not asleep now. */
+static long sleep_count(const char *status_path)
+{
+	FILE *status = fopen(status_path, "r");
+	bool is_worker = false, is_asleep = false;
+	char line[256];
+	long count = 0;
+
+	while (status && fgets(line, sizeof line, status)) {
+		is_worker |= strstr(line, "Name:\temad-worker") == line;
+		is_asleep |= strstr(line, "State:\tS") == line;
+		if (strstr(line, "voluntary_ctxt_switches:") == line)
+			count = strtol(strchr(line, ':') + 1, NULL, 10);
+	}
+	if (status)
+		fclose(status);
+	return !is_worker ? 0 : is_asleep ? count : -1;
+}
+
+/* Waits until all workers sleep, and stay asleep. ret_counts has one for each of the threads. */
+static void await_sleep(const glob_t *threads, long *ret_counts)
+{
+	for (bool have_settled = false; !have_settled; usleep(1000)) {
+		have_settled = true;
+		for (size_t i = 0; i < threads->gl_pathc; i++) {
+			const long count = sleep_count(threads->gl_pathv[i]);
+
+			have_settled &= count >= 0 && count == ret_counts[i];
+			ret_counts[i] = count;
+		}
+	}
+}
+
+START_TEST(a_small_update_wakes_a_worker_for_each_block)
+{
+	enum { WORKER_COUNT = 32, BLOCK_COUNT = 3, THREAD_COUNT_MAX = 2 * WORKER_COUNT };
+	long before[THREAD_COUNT_MAX] = { 0 }, after[THREAD_COUNT_MAX] = { 0 };
+	struct workers *workers;
+	struct paced paced;
+	glob_t threads;
+	int count = 0, woken_count = 0;
+
+	paced_init(&paced, 1, BLOCK_COUNT, false);
+	ck_assert_int_eq(workers_start(WORKER_COUNT, wake, NULL, &workers), 0);
+	ck_assert_int_eq(glob("/proc/self/task/*/status", 0, NULL, &threads), 0);
+	ck_assert_uint_le(threads.gl_pathc, THREAD_COUNT_MAX);
+	await_sleep(&threads, before);
+	workers_submit(workers, &paced.apply);
+	while (count < 1) {
+		sem_wait(&woken);
+		workers_poll(workers, done_counting, &count);
+	}
+	await_sleep(&threads, after);
+	for (size_t i = 0; i < threads.gl_pathc; i++)
+		woken_count += after[i] != before[i];
+	ck_assert_int_eq(woken_count, BLOCK_COUNT);
+	globfree(&threads);
+	workers_stop(workers);
+	paced_finish(&paced);
+}
+END_TEST
+
 /* A sign that will not come must not keep the daemon from ending. */
 START_TEST(stopping_does_not_wait_for_signs_of_life)
 {
@@ -564,6 +629,7 @@ int main(void)
 	                    sizeof shares / sizeof shares[0]);
 	tcase_add_test(tcase, of_updates_under_way_the_smallest_is_done_first_whenever_it_came);
 	tcase_add_test(tcase, the_loop_does_one_block_of_an_update_that_is_alone);
+	tcase_add_test(tcase, a_small_update_wakes_a_worker_for_each_block);
 	tcase_add_test(tcase, stopping_does_not_wait_for_signs_of_life);
 	tcase_add_test(tcase, threads_that_cannot_be_made_are_an_error);
 	return run_suite(suite_of(tcase));

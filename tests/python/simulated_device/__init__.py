@@ -39,8 +39,6 @@ class Counts(NamedTuple):
     free_copies: int
     """Copies to the host that ran beside it."""
     blocking_copies: int
-    replays: int
-    """How often a graph was replayed."""
 
 
 @contextlib.contextmanager
@@ -61,11 +59,19 @@ class Simulated:
         self.library.simulated_page_unlock.argtypes = [ctypes.c_size_t]
         self.library.simulated_page_lock_count.restype = ctypes.c_size_t
         self.library.simulated_free_bytes.argtypes = [ctypes.c_size_t]
+        self.library.simulated_download_runs.restype = ctypes.c_bool
+        self.library.simulated_item_waited_bytes.restype = ctypes.c_size_t
 
     def counts(self) -> Counts:
-        found = (ctypes.c_int64 * 5)()
+        found = (ctypes.c_int64 * 4)()
         self.library.simulated_counts(found)
         return Counts(*found)
+
+    @contextlib.contextmanager
+    def host_never_waits(self) -> Iterator[None]:
+        self.counts()
+        yield
+        assert self.counts().host_waits == 0
 
     def page_lock_count(self) -> int:
         return int(self.library.simulated_page_lock_count())
@@ -81,9 +87,21 @@ class Simulated:
     def page_locks_refused(self) -> contextlib.AbstractContextManager[None]:
         return _on(self.library.simulated_page_locks_refuse)
 
-    def graphs_refused(self) -> contextlib.AbstractContextManager[None]:
-        """No graph can be recorded inside the with block."""
-        return _on(self.library.simulated_graphs_refuse)
+    def downloads_slow(self) -> contextlib.AbstractContextManager[None]:
+        """Inside the with block a copy from device 0 keeps the copy engine until another stream waits for it."""
+        return _on(self.library.simulated_downloads_slow)
+
+    def download_runs(self) -> bool:
+        return bool(self.library.simulated_download_runs())
+
+    def item_waited_bytes(self) -> int:
+        """How many bytes the copy engine copied for other streams while the latest item() waited for it."""
+        return int(self.library.simulated_item_waited_bytes())
+
+    def touched_devices(self) -> set[int]:
+        """The devices on which CUDA would have made a context, since the last call."""
+        bits = self.library.simulated_touched_devices()
+        return {index for index in range(2) if bits >> index & 1}
 
     @contextlib.contextmanager
     def free_memory(self, byte_count: int) -> Iterator[None]:
@@ -173,6 +191,7 @@ def load() -> Simulated:
 def _end(torch_module: types.ModuleType, library: ctypes.CDLL) -> None:
     # Jobs hold Python's buffers, which cannot be freed once the interpreter is gone: let all jobs end before.
     library.simulated_downloads_hold(False)
+    library.simulated_downloads_slow(False)
     library.simulated_operators_hold(False)
     for index in range(2):
         torch_module.accelerator.synchronize(index)

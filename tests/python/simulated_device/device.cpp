@@ -160,13 +160,12 @@ at::Tensor copy_from(const at::Tensor& from, const at::Tensor& to, bool non_bloc
   const bool is_download = !is_ours(to), is_inside = is_ours(from) && is_ours(to);
   const at::Tensor& host = is_download ? to : from;
   const bool runs_free = is_inside || (non_blocking && page_locks.holds(host.data_ptr(), host.nbytes()));
-  Queue& queue = current_queue(index_of(is_ours(from) ? from.device() : to.device()));
+  const int device = index_of(is_ours(from) ? from.device() : to.device());
+  Queue& queue = current_queue(device);
   at::Tensor source = is_ours(from) ? seen_inside(from) : runs_free ? from : from.clone();
   at::Tensor target = is_ours(to) ? seen_inside(to) : to.detach();
-  queue.put([=] {
-    (is_download ? download_gate : operator_gate).pass();
-    target.copy_(source);
-  });
+  CopyEngine* engine = is_inside ? nullptr : &(is_download ? download_engines : upload_engines)[device];
+  queue.put([=] { target.copy_(source); }, {engine, target.nbytes(), is_download ? &download_gate : &operator_gate});
   if (is_inside && from.device() != to.device())
     wait_for(queue, current_queue(index_of(to.device())));
   if (!is_download)
@@ -192,7 +191,10 @@ at::Tensor empty(c10::IntArrayRef size, std::optional<at::ScalarType> dtype, std
 }
 
 at::Scalar local_scalar(const at::Tensor& self) {
-  current_queue(index_of(self.device())).wait();
+  const int device = index_of(self.device());
+  Queue& queue = current_queue(device);
+  queue.put([] {}, {.engine = &download_engines[device], .bytes = self.nbytes(), .is_item = true});
+  queue.wait();
   return seen_inside(self).item();
 }
 
@@ -261,23 +263,28 @@ extern "C" {
 int simulated_page_lock(uintptr_t address, size_t bytes) {
   return simulated::last_error = simulated::page_locks.add(address, bytes);
 }
-int simulated_page_unlock(uintptr_t address) { return simulated::last_error = simulated::page_locks.remove(address); }
+int simulated_page_unlock(uintptr_t address) {
+  simulated::touch(simulated::current_device);
+  return simulated::last_error = simulated::page_locks.remove(address);
+}
 size_t simulated_page_lock_count() { return simulated::page_locks.count(); }
 void simulated_page_locks_refuse(bool refuse) { simulated::page_locks.refuses = refuse; }
 void simulated_downloads_hold(bool hold) { simulated::download_gate.close(hold); }
 void simulated_operators_hold(bool hold) { simulated::operator_gate.close(hold); }
 int simulated_captures_spare(int*) { return simulated::spares_captures = true, 0; }
-void simulated_graphs_refuse(bool refuse) { simulated::refuses_graphs = refuse; }
+void simulated_downloads_slow(bool slow) { simulated::download_engines[0].slow(slow); }
+bool simulated_download_runs() { return simulated::download_engines[0].is_copying; }
+size_t simulated_item_waited_bytes() { return simulated::item_waited_bytes; }
+unsigned simulated_touched_devices() { return simulated::touched_devices.exchange(0); }
 void simulated_free_bytes(size_t bytes) { simulated::free_bytes = bytes; }
 
 // Counts since the last call: waits of the main thread for the device, jobs, copies to the host that did not hold it up,
-// copies that did, graphs replayed.
+// copies that did.
 void simulated_counts(int64_t* counts) {
   simulated::Counters& counters = simulated::counters;
   counts[0] = counters.host_waits.exchange(0);
   counts[1] = counters.jobs.exchange(0);
   counts[2] = counters.free_copies.exchange(0);
   counts[3] = counters.blocking_copies.exchange(0);
-  counts[4] = counters.replays.exchange(0);
 }
 }

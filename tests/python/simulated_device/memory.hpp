@@ -39,13 +39,23 @@ class Arena {
       top_ += std::get<2>(block);
     }
     blocks_[found] = block;
+    allocated_[device].increase(std::get<2>(block));
     return found;
   }
   void give_back(char* address) {
     std::lock_guard<std::mutex> held(lock_);
     auto it = blocks_.find(address);
     unused_.insert({it->second, address});
+    allocated_[std::get<0>(it->second)].decrease(std::get<2>(it->second));
     blocks_.erase(it);
+  }
+  c10::CachingAllocator::Stat allocated(int device) {
+    std::lock_guard<std::mutex> held(lock_);
+    return allocated_[device];
+  }
+  void reset_peak(int device) {
+    std::lock_guard<std::mutex> held(lock_);
+    allocated_[device].reset_peak();
   }
   void* inside(const void* address) { return address ? inside_ + ((const char*)address - device_) : nullptr; }
 
@@ -56,6 +66,7 @@ class Arena {
   std::mutex lock_;
   std::multimap<Block, char*> unused_;
   std::map<char*, Block> blocks_;
+  c10::CachingAllocator::Stat allocated_[DEVICE_COUNT];
 };
 inline Arena& arena() {
   static auto* one = new Arena();
@@ -65,6 +76,7 @@ inline Arena& arena() {
 struct DeviceMemory final : c10::DeviceAllocator {
   c10::DataPtr allocate(size_t bytes) override {
     const Device device(KIND, current_device);
+    touch(current_device);
     char* found = bytes ? arena().take(bytes, current_device) : nullptr;
     return {found, found, found ? &release : &c10::detail::deleteNothing, device};
   }
@@ -76,9 +88,13 @@ struct DeviceMemory final : c10::DeviceAllocator {
   bool initialized() override { return true; }
   void emptyCache(c10::MempoolId_t) override {}
   void recordStream(const c10::DataPtr&, Stream) override {}
-  c10::CachingDeviceAllocator::DeviceStats getDeviceStats(DeviceIndex) override { return {}; }
+  c10::CachingDeviceAllocator::DeviceStats getDeviceStats(DeviceIndex device) override {
+    c10::CachingDeviceAllocator::DeviceStats stats;
+    stats.allocated_bytes[0] = arena().allocated(device);  // 0: of all pools together
+    return stats;
+  }
   void resetAccumulatedStats(DeviceIndex) override {}
-  void resetPeakStats(DeviceIndex) override {}
+  void resetPeakStats(DeviceIndex device) override { arena().reset_peak(device); }
   std::pair<size_t, size_t> getMemoryInfo(DeviceIndex) override { return {free_bytes, ARENA_BYTES}; }
 };
 
@@ -87,6 +103,7 @@ class PageLocks {
  public:
   enum { SUCCESS = 0, REFUSED = 2, ALREADY_REGISTERED = 712, NOT_REGISTERED = 713 };
   int add(uintptr_t address, size_t bytes) {
+    touch(current_device);
     std::lock_guard<std::mutex> held(lock_);
     if (refuses)
       return REFUSED;

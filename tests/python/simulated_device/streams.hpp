@@ -1,7 +1,8 @@
 // Streams, events and graphs of the simulated accelerator.
 //
 // A stream is a thread with a queue. Operators, copies and events are jobs, and the host runs ahead of them, as it does
-// of a GPU. While a thread captures a graph, its jobs go into the graph, which puts them into a queue when it is replayed.
+// of a GPU. Copies between host and device also need the copy engine of their direction. While a thread captures a graph,
+// its jobs go into the graph, which puts them into a queue when it is replayed.
 #pragma once
 
 #include <ATen/core/GraphImplInterface.h>
@@ -33,7 +34,7 @@ constexpr auto KIND = c10::DeviceType::PrivateUse1;
 constexpr int DEVICE_COUNT = 2;
 
 struct Counters {
-  std::atomic<int64_t> host_waits{0}, jobs{0}, free_copies{0}, blocking_copies{0}, replays{0};
+  std::atomic<int64_t> host_waits{0}, jobs{0}, free_copies{0}, blocking_copies{0};
 };
 inline Counters counters;
 
@@ -63,6 +64,54 @@ class Gate {
 };
 inline Gate download_gate, operator_gate;
 
+// A GPU has one copy engine for each direction. It serves streams in the order in which they ask, whatever their priority, and stays
+// with a stream as long as that has one copy directly behind another: https://github.com/meta-pytorch/torchrec/pull/4315
+class CopyEngine {
+ public:
+  // Returns how many bytes the engine has copied for others meanwhile.
+  size_t acquire() {
+    std::unique_lock<std::mutex> held(lock_);
+    const uint64_t ticket = tickets_++;
+    const size_t before = copied_bytes_;
+    changed_.notify_all();
+    changed_.wait(held, [&] { return serving_ == ticket; });
+    return copied_bytes_ - before;
+  }
+  // Ends a copy. A slow engine does not end it before another stream waits, so that a test decides who is late.
+  void finish(size_t bytes) {
+    std::unique_lock<std::mutex> held(lock_);
+    is_copying = true;
+    changed_.wait(held, [&] { return !is_slow_ || bytes <= SMALL_BYTES || tickets_ > serving_ + 1; });
+    is_copying = false;
+    copied_bytes_ += bytes;
+  }
+  void release() {
+    std::lock_guard<std::mutex> held(lock_);
+    serving_++;
+    changed_.notify_all();
+  }
+  void slow(bool is_slow) {
+    std::lock_guard<std::mutex> held(lock_);
+    is_slow_ = is_slow;
+    changed_.notify_all();
+  }
+  std::atomic<bool> is_copying{false};
+
+ private:
+  static constexpr size_t SMALL_BYTES = 16;  // of item(), which is never slow
+  std::mutex lock_;
+  std::condition_variable changed_;
+  uint64_t tickets_ = 0, serving_ = 0;
+  size_t copied_bytes_ = 0;
+  bool is_slow_ = false;
+};
+inline CopyEngine download_engines[DEVICE_COUNT], upload_engines[DEVICE_COUNT];
+inline std::atomic<size_t> item_waited_bytes{0};  // that were copied while the latest item() waited for the engine
+
+// A bit for each device on which CUDA would have made a context, which takes hundreds of MiB there.
+inline std::atomic<unsigned> touched_devices{0};
+inline void touch(int device) { touched_devices |= 1u << device; }
+
 // As with CUDA, a refused call leaves its error behind for the thread's next operator, unless somebody takes it before.
 inline thread_local int last_error = 0;
 
@@ -72,17 +121,26 @@ inline thread_local std::vector<Job>* capture = nullptr;  // of the graph that t
 inline std::atomic<bool> is_spoiled = false;
 inline thread_local bool spares_captures = false;
 
+// What a job needs of a copy engine.
+struct Transfer {
+  CopyEngine* engine = nullptr;  // none: the job is no copy between host and device
+  size_t bytes = 0;
+  Gate* gate = nullptr;  // passed before the engine is asked for
+  bool is_item = false;
+};
+
 class Queue {
  public:
-  Queue() { std::thread([this] { run(); }).detach(); }
-  void put(Job job) {
+  explicit Queue(int device) : device_(device) { std::thread([this] { run(); }).detach(); }
+  void put(Job job, Transfer transfer = {}) {
+    touch(device_);
     const int error = std::exchange(last_error, 0);
     TORCH_CHECK(!error, "simulated device: error ", error, ", which may be that of an earlier call");
     counters.jobs++;
     if (capture)
       return capture->push_back(std::move(job));
     std::lock_guard<std::mutex> held(lock_);
-    jobs_.push_back(std::move(job));
+    jobs_.emplace_back(std::move(job), transfer);
     given_++;
     changed_.notify_all();
   }
@@ -103,14 +161,22 @@ class Queue {
   void run() {
     at::NoGradGuard no_grad;
     at::AutoDispatchBelowADInplaceOrView below;
+    CopyEngine* engine = nullptr;  // that this stream has
     for (;;) {
       Job job;
+      Transfer transfer;
       {
         std::unique_lock<std::mutex> held(lock_);
         changed_.wait(held, [this] { return !jobs_.empty(); });
-        job = std::move(jobs_.front());
+        std::tie(job, transfer) = std::move(jobs_.front());
         jobs_.pop_front();
       }
+      if (transfer.gate && !engine)
+        transfer.gate->pass();
+      const size_t waited_bytes = transfer.engine && !engine ? transfer.engine->acquire() : 0;
+      if (transfer.is_item)
+        item_waited_bytes = waited_bytes;
+      engine = transfer.engine;
       try {
         job();
       } catch (const std::exception& error) {
@@ -118,15 +184,20 @@ class Queue {
         abort();
       }
       job = nullptr;  // what it held is let go before anybody hears that it is done
+      if (engine)
+        engine->finish(transfer.bytes);
       std::lock_guard<std::mutex> held(lock_);
+      if (engine && (jobs_.empty() || jobs_.front().second.engine != engine))
+        std::exchange(engine, nullptr)->release();
       done_++;
       changed_.notify_all();
     }
   }
 
+  const int device_;
   std::mutex lock_;
   std::condition_variable changed_;
-  std::deque<Job> jobs_;
+  std::deque<std::pair<Job, Transfer>> jobs_;
   uint64_t given_ = 0, done_ = 0;
 };
 
@@ -140,7 +211,7 @@ inline Queue& queue_of(int device, int64_t stream) {
   std::lock_guard<std::mutex> held(queues_lock);
   Queue*& queue = queues[{device, stream}];
   if (!queue)
-    queue = new Queue();
+    queue = new Queue(device);
   return *queue;
 }
 inline Queue& queue_of(const Stream& stream) { return queue_of(stream.device_index(), stream.id()); }
@@ -183,6 +254,7 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
     return Stream(Stream::UNSAFE, Device(KIND, index_of(device)), 0);
   }
   Stream getNewStream(Device device, int) const override {
+    touch(index_of(device));
     return Stream(Stream::UNSAFE, Device(KIND, index_of(device)), next_stream++);
   }
   Stream getStreamFromGlobalPool(Device device, bool) const override { return getNewStream(device, 0); }
@@ -248,8 +320,6 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
   void destroyEvent(void* event, const DeviceIndex) const noexcept override { delete static_cast<Event*>(event); }
 };
 
-inline std::atomic<bool> refuses_graphs = false;
-
 struct Graph final : at::GraphImplInterface {
   explicit Graph(const at::GraphImplArgs&) {}
   void capture_begin(at::MempoolId_t, at::GraphCaptureMode) override {
@@ -260,11 +330,10 @@ struct Graph final : at::GraphImplInterface {
   }
   void capture_end() override {
     capture = nullptr;
-    TORCH_CHECK(!is_spoiled && !refuses_graphs, "simulated device: another thread has spoiled the graph");
+    TORCH_CHECK(!is_spoiled, "simulated device: another thread has spoiled the graph");
   }
   void instantiate() override {}
   void replay() override {
-    counters.replays++;
     current_queue(current_device).put([all = jobs] {
       for (const Job& job : all)
         job();

@@ -4,9 +4,12 @@
 #include "client/emad.h"
 
 #include "client/connection/error.h"
+#include "proto/schedule/profile.h"
 #include "proto/schedule/schedule_text.h"
 #include "proto/util/quantity.h"
 #include "proto/wire/limits.h"
+
+#include <string.h>
 
 static int parse(enum quantity kind, const char *text, const char *wanted, uint64_t *ret_value)
 {
@@ -42,6 +45,29 @@ int emad_schedule_rhythm(const char *schedule, uint64_t *ret_every, uint64_t *re
 		code = schedule_parse(schedule, &parsed, &reason);
 	if (code == 0 && schedule_rhythm(&parsed, ret_every, ret_rest) != 0)
 		code = reason_set(&reason, STATUS_ELIMIT, "'%.100s' acts too rarely for that", schedule);
+	return error_report(code, &reason);
+}
+
+int emad_profile_decay(const char *profile, uint64_t update, double *ret_decay)
+{
+	const struct schedule_call call = {.n = update, .step = update, .step_previous = update - 1};
+	struct reason reason = {.text = ""};
+	struct profile parsed;
+	int code;
+
+	if (!profile || !ret_decay)
+		code = reason_set(&reason, STATUS_EARGUMENT, "%s is NULL", profile ? "the result" : "profile");
+	else if (update == 0)
+		code = reason_set(&reason, STATUS_EARGUMENT, "updates are counted from 1");
+	else
+		code = profile_parse(profile, strlen(profile), &parsed, &reason);
+	for (int32_t rule = -1; code == 0 && rule < (int32_t)parsed.rule_count; rule++) {
+		const struct schedule schedule = profile_schedule(&parsed, rule);
+		const double decay = schedule_at(&schedule, &call).decay;
+
+		if (rule < 0 || decay < *ret_decay)
+			*ret_decay = decay;
+	}
 	return error_report(code, &reason);
 }
 

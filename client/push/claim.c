@@ -170,7 +170,7 @@ static int attach_map(struct registration *registration, int connection, int64_t
 	 * steps never asks, so it gets all.
 	 */
 	if (registration->policy != EMAD_POLICY_SKIP)
-		request_set(&request, stage, registration->fills_ahead);
+		request_set(&request, stage, registration->fills_ahead && !registration->has_one_stage);
 	code = attach_ask(connection, &request, deadline_ms, &answer, reason);
 	/* A daemon of an earlier release makes all stages, and refuses a request that names one. */
 	if (code == STATUS_EPROTOCOL) {

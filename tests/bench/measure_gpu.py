@@ -1,29 +1,27 @@
 #!/usr/bin/env python3
 """
-Measures on a GPU what an average costs the training, in about five minutes. Prints tables in Markdown.
+Measures on a GPU what an EMA costs the training, in about three minutes. Prints tables in Markdown. `make check-gpu` runs it.
 
-    make && tests/bench/measure_gpu.py                                     # with an interpreter that has PyTorch for the GPU
-    tests/bench/measure_gpu.py --parameters 1e8 --tensors 320 --seconds 5  # shorter
-    tests/bench/measure_gpu.py --device simulated --parameters 1e5 --tensors 40 --seconds 0.2  # tries whether it runs
+    make && tests/bench/measure_gpu.py                       # with an interpreter that has PyTorch for the GPU
+    tests/bench/measure_gpu.py --parameters 1e8 --seconds 5  # shorter
+    tests/bench/measure_gpu.py --device simulated --parameters 1e5 --seconds 0.2  # tries whether it runs
 
-The model takes 16 bytes of device memory for each parameter, and the averages on the device 4 more. A daemon of the
-measurement's own needs 5 times the weights in the host's shared memory. Nothing else should use the GPU meanwhile.
+The model takes 16 bytes of device memory for each parameter, and an EMA on the device 4 more. The measurement's own daemon needs up to
+20 bytes of host memory for each. Nothing else should use the GPU meanwhile.
 
-Ways to the host: how long page-locking takes, and how fast copies are to memory that is page-locked in one way or another.
-Beginning a snapshot: how long the host is busy until the copy of so many tensors is on its way.
-Training: a step and update(), without an average, with emad, and with PyTorch's AveragedModel on the device; medians.
-Wrong: whether a snapshot differed from the weights at the time of update(), although the training went on at once.
+First table: how long pinning takes, and how fast copies to the host are.
+Second table: a step with update(), without and with loss.item() right after it, and the peak of device memory beyond the training's.
+Last line: whether a snapshot differed from the weights at the time of update(), although the training continued at once.
 """
 
 from __future__ import annotations
 
 import argparse
-import functools
 import mmap
 import platform
-import statistics
 import sys
 import time
+import warnings
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -34,10 +32,11 @@ ROOT = Path(__file__).resolve().parents[2]
 sys.path[:0] = [str(ROOT / "client" / "python"), str(ROOT / "tests" / "python")]
 
 import emad.torch
-from emad._device.accelerator import graph_of, page_lock, page_unlock
+from emad._device.accelerator import page_lock, page_unlock
 from stand import Daemon
 
-LAYERS = 24
+LAYERS = 8
+WARMUP_STEPS = 32  # by then every="auto" is chosen
 PAGE_BYTES = 4096
 COPY_BYTES_MAX = 4 << 30
 
@@ -52,18 +51,6 @@ def table(*titles: str) -> None:
     print()
     row(*titles)
     row(*["---"] * len(titles))
-
-
-def median_us(call: Callable[[], None], count: int = 30) -> float:
-    """Of the host's time in a call, with an idle device before each."""
-    times = []
-    for _ in range(count):
-        torch.accelerator.synchronize()
-        begin = time.perf_counter()
-        call()
-        times.append(time.perf_counter() - begin)
-    torch.accelerator.synchronize()
-    return statistics.median(times) * 1e6
 
 
 # ---- ways to the host ------------------------------------------------------------------------------------------------
@@ -102,106 +89,69 @@ def ways_to_the_host(device: torch.device, parameters: int) -> None:
     row("torch.empty(pin_memory=True)", seconds / byte_count * 1e9, gigabytes_per_second(pinned, device))
 
 
-# ---- beginning a snapshot --------------------------------------------------------------------------------------------
-
-
-def beginning(device: torch.device, parameters: int, counts: list[int]) -> None:
-    ways: dict[str, list[Any]] = {}
-    for count in counts:
-        size = max(1, parameters // count // 10)
-        weights = [torch.ones(size, device=device) for _ in range(count)]
-        buffer = torch.empty(size * count, device=device)
-        views = list(buffer.split(size))
-        host = torch.empty(size * count, pin_memory=True)
-        places = list(host.split(size))
-
-        def one_by_one(places: list = places, weights: list = weights) -> None:
-            for place, weight in zip(places, weights):
-                place.copy_(weight, non_blocking=True)
-
-        def gather(views: list = views, weights: list = weights) -> None:
-            torch._foreach_copy_(views, weights)
-
-        def gathered(gather: Callable[[], None] = gather, host: Any = host, buffer: Any = buffer) -> None:
-            gather()
-            host.copy_(buffer, non_blocking=True)
-
-        graph = graph_of(device, gather)
-        replayed = None if graph is None else functools.partial(gathered, graph.replay)
-        ways.setdefault("a copy for each tensor", []).append(median_us(one_by_one, 5))
-        ways.setdefault("a gather and one copy", []).append(median_us(gathered))
-        ways.setdefault("a gather replayed as a graph, and one copy", []).append("-" if replayed is None else median_us(replayed))
-    table("beginning a snapshot, us", *[f"{count} tensors" for count in counts])
-    for name, cells in ways.items():
-        row(name, *cells)
-
-
 # ---- training --------------------------------------------------------------------------------------------------------
 
 
 class Training:
     """Steps of a model of linear layers."""
 
-    def __init__(self, device: torch.device, parameters: int):
+    def __init__(self, device: torch.device, parameters: int, batch: int):
         width = max(8, int((parameters / LAYERS) ** 0.5))
         torch.manual_seed(0)
         self.model = torch.nn.Sequential(*[torch.nn.Linear(width, width) for _ in range(LAYERS)]).to(device)
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=1e-4)
-        self.batch = torch.randn(512, width).to(device)
-        self.loss: torch.Tensor | None = None
+        self.batch = torch.randn(batch, width).to(device)
 
-    def step(self) -> None:
-        before = self.loss
+    def step(self) -> torch.Tensor:
         self.optimizer.zero_grad()
-        self.loss = self.model(self.batch).square().mean()
-        self.loss.backward()
+        loss = self.model(self.batch).square().mean()
+        loss.backward()
         self.optimizer.step()
-        if before is not None:
-            before.item()  # as whoever logs it: the host is one step ahead
+        return loss.detach()
 
 
-def averages(daemon: Daemon) -> Iterator[tuple[str, Callable[[Training], Any]]]:
-    yield "none", lambda training: None
-    yield (
-        "emad",
-        lambda training: emad.torch.ModelEMA(
-            training.model, decay=0.999, optimizer=training.optimizer, name="measured", resume="never", url=daemon.url
-        ),
-    )
-    yield "AveragedModel on the device", on_device
+class InProcess:
+    """An EMA as training scripts keep it: on the device, or on the CPU with blocking copies, as timm's device="cpu" does."""
+
+    def __init__(self, training: Training, device: Any):
+        self._shadows = [parameter.detach().to(device, copy=True) for parameter in training.model.parameters()]
+
+    def update(self, model: torch.nn.Module) -> None:
+        weights = [parameter.detach().to(self._shadows[0].device) for parameter in model.parameters()]
+        torch._foreach_lerp_(self._shadows, weights, 1e-4)
 
 
-def on_device(training: Training) -> Any:
-    from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
+def averages(daemon: Daemon, device: torch.device) -> Iterator[tuple[str, Callable[[Training], Any]]]:
+    def of_emad(training: Training, **options: Any) -> Any:
+        return emad.torch.ModelEMA(training.model, decay=0.9999, resume="never", url=daemon.url, **options)
 
-    averaged = AveragedModel(training.model, multi_avg_fn=get_ema_multi_avg_fn(0.999))
-    averaged.update = averaged.update_parameters
-    return averaged
+    yield "none", lambda _: None
+    yield "on the device", lambda training: InProcess(training, device)
+    yield "on the CPU, blocking", lambda training: InProcess(training, "cpu")
+    yield "emad, optimizer=", lambda training: of_emad(training, optimizer=training.optimizer)
+    yield "emad, optimizer=, every=1", lambda training: of_emad(training, optimizer=training.optimizer, every=1)
+    yield "emad, every=1", lambda training: of_emad(training, every=1)
 
 
-def measure(training: Training, average: Any, seconds: float) -> tuple[float, float, float]:
-    """Milliseconds of a step, and microseconds in update(): the median and the worst."""
-    updates = []
-    for _ in range(3):
-        training.step()
+def step_ms(training: Training, average: Any, seconds: float, *, reads_loss: bool, steps: int = 3) -> float:
+    """Trains for at least so long and so many steps."""
+    torch.accelerator.synchronize()
+    begin, count, before = time.perf_counter(), 0, None
+    while time.perf_counter() - begin < seconds or count < steps:
+        loss = training.step()
         if average is not None:
             average.update(training.model)
-    torch.accelerator.synchronize()
-    begin = time.perf_counter()
-    while time.perf_counter() - begin < seconds or len(updates) < 3:
-        training.step()
-        before = time.perf_counter()
-        if average is not None:
-            average.update(training.model)
-        updates.append(time.perf_counter() - before)
-    torch.accelerator.synchronize()
-    total = time.perf_counter() - begin
-    return total / len(updates) * 1e3, statistics.median(updates) * 1e6, max(updates) * 1e6
+        if reads_loss:
+            loss.item()
+        elif before is not None:
+            before.synchronize()  # the host stays one step ahead, and not hundreds
+        before, count = torch.accelerator.current_stream().record_event(), count + 1
+    torch.accelerator.current_stream().synchronize()
+    return (time.perf_counter() - begin) / count * 1e3
 
 
-def wrong_count(device: torch.device, parameters: int, daemon: Daemon) -> int:
-    """Of ten snapshots, with steps right behind update()."""
-    training = Training(device, parameters)
+def wrong_count(training: Training, daemon: Daemon) -> int:
+    """Of ten snapshots, with steps right after update()."""
     wrong = 0
     with emad.torch.ModelEMA(
         training.model, schedule="constant:decay=0", optimizer=training.optimizer, name="checked", url=daemon.url
@@ -218,42 +168,46 @@ def wrong_count(device: torch.device, parameters: int, daemon: Daemon) -> int:
     return wrong
 
 
-def trainings(device: torch.device, parameters: int, seconds: float) -> None:
-    with Daemon() as daemon:
-        table(
-            f"average, {parameters / 1e6:g} M parameters",
-            "step, ms",
-            "update(), us",
-            "worst, us",
-            "device memory, GB",
-        )
-        for name, make in averages(daemon):
-            training = Training(device, parameters)
-            training.step()
-            torch.accelerator.synchronize()
-            before = free(device)
-            average = make(training)
-            figures = measure(training, average, seconds)
-            row(name, *figures, (before - free(device)) / 1e9)
-            if hasattr(average, "close"):
-                average.close()
-            del training, average
-        print(f"\nWrong snapshots: {wrong_count(device, parameters, daemon)} of 10")
-
-
-def free(device: torch.device) -> int:
-    from emad._device.accelerator import free_bytes
-
+def peak_mib() -> float:
+    """Of allocated device memory since the last call."""
     torch.accelerator.synchronize()
-    return free_bytes(device) or 0
+    peak = torch.accelerator.max_memory_allocated()
+    torch.accelerator.reset_peak_memory_stats()
+    return peak / 2**20
+
+
+def trainings(training: Training, seconds: float) -> None:
+    device, count = training.batch.device, sum(parameter.numel() for parameter in training.model.parameters())
+    step_ms(training, None, 0, reads_loss=True)
+    peak_mib()
+    resting = peak_mib()
+    step_ms(training, None, 0, reads_loss=False)
+    stepping = peak_mib()
+    table(f"EMA of {count / 1e6:.3g} M parameters", "step, ms", "with item(), ms", "training, MiB", "swap for validation, MiB", "every")
+    with Daemon() as daemon, warnings.catch_warnings(record=True) as caught:
+        for name, make in averages(daemon, device):
+            average = make(training)
+            step_ms(training, average, 0, reads_loss=False, steps=WARMUP_STEPS)
+            times = [step_ms(training, average, seconds, reads_loss=reads_loss) for reads_loss in (False, True)]
+            cells: list[Any] = [round(peak_mib() - stepping), "-", "-"]
+            if isinstance(average, emad.torch.ModelEMA):
+                with average, average.average_parameters(training.model):
+                    cells[1:] = round(peak_mib() - resting), average.every
+                daemon.client.remove(average.name)
+            row(name, *times, *cells)
+            del average
+            peak_mib()
+        print(f"\nWrong snapshots: {wrong_count(training, daemon)} of 10")
+    for warning in caught:
+        print(f"\nWarning: {warning.message}")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--device", help="the accelerator that PyTorch finds; simulated: that of the tests")
-    parser.add_argument("--parameters", type=float, default=1e9)
-    parser.add_argument("--tensors", type=int, nargs="+", default=[320, 10000])
-    parser.add_argument("--seconds", type=float, default=30, help="for each training")
+    parser.add_argument("--parameters", type=float, default=5e8)
+    parser.add_argument("--batch", type=int, default=2048, help="rows, which decide how long a step takes")
+    parser.add_argument("--seconds", type=float, default=10, help="for each figure")
     given = parser.parse_args()
     if given.device == "simulated":
         import simulated_device
@@ -271,8 +225,7 @@ def main() -> None:
         print("\nThis device is simulated: the figures say nothing.")
     parameters = int(given.parameters)
     ways_to_the_host(device, parameters)
-    beginning(device, parameters, given.tensors)
-    trainings(device, parameters, given.seconds)
+    trainings(Training(device, parameters, given.batch), given.seconds)
 
 
 if __name__ == "__main__":

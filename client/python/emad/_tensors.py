@@ -244,7 +244,7 @@ class Source:
             is_pinned = _copies_itself(tensor)
             if not isinstance(self.stage, torch.Tensor):
                 with torch.inference_mode(False):  # what is made in that mode could not be written to outside of it
-                    self.stage = torch.empty(self.shape, dtype=tensor.dtype, device="cpu", pin_memory=is_pinned)
+                    self.stage = _pinned_like(tensor) if is_pinned else torch.empty(self.shape, dtype=tensor.dtype, device="cpu")
             # Without pinned memory non_blocking is ignored; with it settle() waits once for all tensors.
             self.stage.copy_(tensor, non_blocking=is_pinned)
             self.held = self.stage
@@ -269,6 +269,12 @@ def settle(sources: "list[Source]") -> None:
         from ._device.accelerator import current_stream
 
         current_stream(device).synchronize()
+
+
+def _pinned_like(tensor: Any) -> Any:
+    from ._device.accelerator import pinned_bytes
+
+    return pinned_bytes(tensor.device, tensor.numel() * tensor.element_size()).view(tensor.dtype).view(tensor.shape)
 
 
 def _copies_itself(tensor: Any) -> bool:

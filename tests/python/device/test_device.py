@@ -1,7 +1,7 @@
-"""Weights on an accelerator, a simulated one: no host that waits, and no snapshot that is of two steps."""
+"""Weights on an accelerator: no host that waits, and no snapshot that is of two steps."""
 
+import contextlib
 import gc
-import re
 import subprocess
 import threading
 import time
@@ -9,7 +9,6 @@ import warnings
 from pathlib import Path
 
 import pytest
-import simulated_device
 from conftest import WAIT_SECONDS
 from ports import free_port
 from test_network import running
@@ -17,7 +16,9 @@ from warm_python import warm_python
 
 torch = pytest.importorskip("torch")
 
+import devices
 import emad.torch
+from devices import DEVICE, Training, differences, load_zeros, simulated_only, snapshots_of, wrong_tensors
 from emad._device.accelerator import (
     current_stream,
     new_stream,
@@ -26,73 +27,12 @@ from emad._device.accelerator import (
     using,
 )
 from emad._device.filling import Filling
-from emad._device.pace import Pace
 
-SIMULATED = "simulated"
-
-
-@pytest.fixture(scope="module")
-def device():
-    try:
-        return simulated_device.load()
-    except simulated_device.Unavailable as reason:
-        pytest.skip(f"no simulated device: {reason}")
-
-
-@pytest.fixture
-def client(daemon):
-    """A client that waits long, because an update waits for a stage as long as its client does."""
-    with emad.Client(daemon.url, timeout=WAIT_SECONDS) as opened:
-        yield opened
-
-
-class Training:
-    """A small model whose forward pass changes buffers, its optimizer and its batches."""
-
-    def __init__(self, place=SIMULATED):
-        torch.manual_seed(0)
-        self.model = torch.nn.Sequential(
-            torch.nn.Linear(16, 32), torch.nn.BatchNorm1d(32), torch.nn.ReLU(), torch.nn.Linear(32, 4)
-        ).to(place)
-        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=1e-2)
-        self.batches = [torch.randn(8, 16).to(place) for _ in range(4)]
-        self.count = 0
-
-    def step(self):
-        self.optimizer.zero_grad()
-        self.model(self.batches[self.count % 4]).square().mean().backward()
-        self.optimizer.step()
-        self.count += 1
-
-    def state(self):
-        """A copy of the weights on the device, made in turn with the training's work."""
-        return {name: tensor.detach().clone() for name, tensor in self.model.state_dict().items()}
-
-
-def snapshots_of(training, client, name, **options):
-    """An average that keeps nothing of the snapshots before."""
-    return emad.torch.ModelEMA(
-        training.model, schedule="constant:decay=0;copy=*", name=name, client=client, resume="never", **options
-    )
-
-
-def differences(found, wanted):
-    return [name for name, tensor in wanted.items() if not torch.equal(found[name].cpu(), tensor.cpu())]
-
-
-def wrong_tensors(ema, wanted):
-    """The tensors of the newest snapshot that are not as wanted."""
-    ema.flush(WAIT_SECONDS)
-    with ema._client.view(ema.name) as view:
-        return differences(view.state_dict(), wanted)
+client, device = devices.client, devices.device
 
 
 def step_again(training):
     training.step()
-
-
-def load_zeros(training):
-    training.model.load_state_dict({name: tensor * 0 for name, tensor in training.model.state_dict().items()})
 
 
 def write_behind_pytorch(training):
@@ -107,56 +47,47 @@ def write_behind_pytorch(training):
 def test_the_host_never_waits_and_weights_may_change_at_once(device, client, name, knows_optimizer, spoil):
     training = Training()
     training.step()
-    host_waits = 0
     with snapshots_of(training, client, name, optimizer=training.optimizer if knows_optimizer else None) as ema:
         for _ in range(3):
-            with device.downloads_held():  # the copy to the host is late
+            with device.downloads_held(), device.host_never_waits():  # the copy to the host is late
                 with device.operators_held():  # and the optimizer's step as well
-                    device.counts()
                     training.step()
                     wanted = training.state()
                     ema.update(training.model)
                 spoil(training)
-                host_waits += device.counts().host_waits
             assert wrong_tensors(ema, wanted) == []
-    assert host_waits == 0
 
 
 BYTES = 4 * (16 * 32 + 32 + 4 * 32 + 32 * 4 + 4) + 8  # how large the model is
 
 
-@pytest.mark.parametrize(
-    ("device_buffer", "free_bytes", "used"),
-    [
-        ("auto", BYTES * 8, f"{BYTES} bytes hold a copy of the weights"),
-        ("auto", BYTES * 8 - 1, f"the weights, {BYTES} bytes, pass through {BYTES - 1} bytes"),
-        (BYTES, BYTES, f"{BYTES} bytes hold a copy"),
-        (900, BYTES * 8, "pass through 900 bytes"),  # too few for the largest tensor
-        (0, BYTES * 8, "pass through 0 bytes"),
-    ],
-)
+@simulated_only
+@pytest.mark.parametrize(("free_bytes", "used"), [(BYTES * 8, BYTES), (BYTES * 8 - 1, BYTES - 1)])
+def test_a_full_copy_takes_an_eighth_of_the_free_memory_at_most(device, client, name, free_bytes, used):
+    with device.free_memory(free_bytes), snapshots_of(Training(), client, name) as ema:
+        assert f" {used} bytes" in ema.report.splitlines()[-1]
+
+
+# All weights; too few for the largest tensor; for some of the buffers; none.
+@pytest.mark.parametrize("device_buffer", [BYTES, 900, 300, 0])
 @pytest.mark.parametrize("knows_optimizer", [True, False])
-def test_little_device_memory_is_enough(device, client, name, device_buffer, free_bytes, used, knows_optimizer):
+def test_little_device_memory_is_enough(device, client, name, device_buffer, knows_optimizer):
     training = Training()
+    training.step()
     optimizer = training.optimizer if knows_optimizer else None
-    host_waits = 0
-    with device.free_memory(free_bytes):
-        ema = snapshots_of(training, client, name, optimizer=optimizer, device_buffer=device_buffer)
-    with ema:
-        assert used in ema.report.splitlines()[-1]
+    with snapshots_of(training, client, name, optimizer=optimizer, device_buffer=device_buffer) as ema:
+        assert f" {device_buffer} bytes" in ema.report.splitlines()[-1]
         for _ in range(3):
-            with device.downloads_held():
+            with device.downloads_held(), device.host_never_waits():
                 with device.operators_held():
-                    device.counts()
                     training.step()
                     wanted = training.state()
                     ema.update(training.model)
                 training.step()
-                host_waits += device.counts().host_waits
             assert wrong_tensors(ema, wanted) == []
-    assert host_waits == 0
 
 
+@simulated_only
 def test_what_is_changed_too_early_is_left_out(device, client, name):
     """Without room for a copy on the device the weights must stay until the optimizer's next step."""
     training = Training()
@@ -184,6 +115,7 @@ def locked_by_others(device):
 
 
 @pytest.mark.long
+@simulated_only
 def test_the_device_copies_into_the_stages_while_the_host_runs_ahead(device, client, name):
     before = locked_by_others(device)
     training = Training()
@@ -202,6 +134,7 @@ def test_the_device_copies_into_the_stages_while_the_host_runs_ahead(device, cli
     assert locked_by_others(device) == before
 
 
+@simulated_only
 def test_whoever_skips_never_waits(device, client, name):
     training = Training()
     with snapshots_of(training, client, name, policy="skip") as ema:
@@ -236,6 +169,7 @@ def test_an_average_may_be_let_go_of_by_the_thread_that_pushes(device, client, n
 
 
 @pytest.mark.long
+@simulated_only
 def test_training_survives_the_daemon(device, own_daemon, name):
     """The memory that a device copies to stays there while the daemon comes and goes."""
     before = locked_by_others(device)
@@ -268,6 +202,7 @@ def test_training_survives_the_daemon(device, own_daemon, name):
     assert locked_by_others(device) == before
 
 
+@simulated_only
 def test_without_page_locks_there_is_pinned_memory(device, client, name, caplog):
     training = Training()
     with device.page_locks_refused(), snapshots_of(training, client, name) as ema:
@@ -282,9 +217,10 @@ def test_without_page_locks_there_is_pinned_memory(device, client, name, caplog)
     ]
 
 
+@simulated_only
 def test_refused_page_locks_leave_no_error_behind(device):
     memory = torch.zeros(4096, dtype=torch.uint8)
-    place = torch.device(SIMULATED)
+    place = torch.device(DEVICE)
     with device.page_locks_refused():
         assert not page_lock(place, memory.data_ptr(), memory.nbytes)
     page_unlock(place, memory.data_ptr())  # this memory is not locked
@@ -306,6 +242,7 @@ def test_a_daemon_on_another_host_gets_the_weights_of_a_device(device, tmp_path,
         assert wrong_tensors(ema, wanted) == []
 
 
+@simulated_only
 def test_weights_lie_on_several_devices_and_move(device, client, name):
     training = Training("cpu")
     with snapshots_of(training, client, name) as ema:
@@ -322,13 +259,14 @@ def test_weights_lie_on_several_devices_and_move(device, client, name):
 def test_shadow_params_are_where_the_parameters_are(device, client, name):
     training = Training()
     with emad.torch.ExponentialMovingAverage(training.model.parameters(), 0.5, name=name, client=client) as ema:
-        assert {shadow.device for shadow in ema.shadow_params} == {torch.device(SIMULATED, 0)}
+        assert {shadow.device for shadow in ema.shadow_params} == {torch.device(DEVICE, 0)}
         ema.to("cpu")
         assert {shadow.device for shadow in ema.shadow_params} == {torch.device("cpu")}
 
 
+@simulated_only
 def test_a_stream_is_used_with_its_device(device):
-    second = torch.device(SIMULATED, 1)
+    second = torch.device(DEVICE, 1)
     for stream in (current_stream(second), new_stream(second)):
         with using(stream):
             assert torch.accelerator.current_device_index() == 1
@@ -336,22 +274,25 @@ def test_a_stream_is_used_with_its_device(device):
         assert torch.accelerator.current_device_index() == 0
 
 
-def test_only_the_device_of_the_weights_is_used(device, client, name, monkeypatch):
-    """CUDA takes memory of each device that a thread calls it for."""
-    runtime, used = torch.simulated.cudart, set()
-
-    def cudart():
-        used.add(torch.accelerator.current_device_index())
-        return runtime()
-
-    monkeypatch.setattr(torch.simulated, "cudart", cudart)
+@pytest.mark.parametrize("is_refused", [False, True])
+@simulated_only
+def test_only_the_device_of_the_weights_is_used(device, client, name, is_refused):
+    """CUDA takes hundreds of MiB on each device that a thread calls it for. The thread's current device is the other one."""
     training = Training("simulated:1")
-    with torch.accelerator.device_index(1), snapshots_of(training, client, name) as ema:
-        ema.update(training.model)
-        ema.flush(WAIT_SECONDS)
-    assert used == {1}
+    gc.collect()
+    emad._device.accelerator._has_streams.cache_clear()
+    device.touched_devices()
+    with device.page_locks_refused() if is_refused else contextlib.nullcontext():
+        with snapshots_of(training, client, name, optimizer=training.optimizer, device_buffer=900) as ema:
+            training.optimizer.step()
+            ema.update(training.model)
+            with ema.average_parameters(training.model):
+                pass
+            ema.load_state_dict(ema.state_dict())
+    assert device.touched_devices() == {1}
 
 
+@simulated_only
 def test_a_model_may_move_while_it_is_copied(device, client, name):
     """While the device copies, PyTorch gives the memory that it reads to nobody else."""
     training = Training()
@@ -374,7 +315,7 @@ def test_a_model_may_move_while_it_is_copied(device, client, name):
 def test_tensors_of_another_shape_are_refused_and_of_another_dtype_converted(device, client, name):
     training = Training()
     with snapshots_of(training, client, name) as ema:
-        training.model[3].weight = torch.nn.Parameter(torch.zeros(4, 31).to(SIMULATED))
+        training.model[3].weight = torch.nn.Parameter(torch.zeros(4, 31).to(DEVICE))
         with pytest.raises(emad.ManifestError, match=r"'3.weight' .* \[4, 31\]"):
             ema.update(training.model)
         training = Training()
@@ -387,45 +328,6 @@ def test_tensors_of_another_shape_are_refused_and_of_another_dtype_converted(dev
                 assert value.dtype in (torch.float16, torch.int64)
                 wanted[key] = value.to(torch.float32 if value.is_floating_point() else torch.int64)
             assert wrong_tensors(ema, wanted) == []
-
-
-def test_copies_that_hold_up_the_training_are_told_of():
-    slow, quick = Pace(), Pace()
-    for copy in range(20):
-        slow.begin(copy)
-        assert slow.end(copy + 0.95) is None  # the first copy only begins the measurement
-        quick.begin(copy)
-        quick.end(copy + 0.5)
-    slow.begin(20)
-    slow.begin(20.5)
-    copying, interval = slow.end(20.95)
-    assert (copying, interval) == (pytest.approx(0.95), pytest.approx(1))
-    quick.begin(20)
-    assert quick.end(20.5) is None
-
-
-def test_a_training_hears_how_long_copies_hold_it_up(device, client, name):
-    is_over = threading.Event()
-
-    def let_copies_through_now_and_then():
-        while not is_over.wait(0.001):
-            with device.downloads_held():
-                is_over.wait(0.02)
-
-    slow = threading.Thread(target=let_copies_through_now_and_then)
-    training = Training()
-    deadline = time.monotonic() + WAIT_SECONDS
-    with snapshots_of(training, client, name) as ema, warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        slow.start()
-        try:
-            while not caught and time.monotonic() < deadline:
-                ema.update(training.model)
-        finally:
-            is_over.set()
-            slow.join()
-    told = r"takes [\d.]+ ms of the [\d.]+ ms between two copies, so the training waits for it: every=2 copies half as often"
-    assert re.search(told, str(caught[0].message))
 
 
 def test_snapshots_weigh_what_the_update_said(device, client, name):
@@ -465,9 +367,10 @@ def test_masters_are_averaged_in_the_place_of_parameters(device, client, name):
         emad.torch.ModelEMA(model, weights={"9.weight": masters["0.weight"]}, client=client)
 
 
-@pytest.mark.parametrize("piece_bytes", [256 << 20, 600])  # all at once, or the largest tensor alone
+@pytest.mark.parametrize("piece_bytes", [256 << 20, 600])  # all at once, or the largest tensor in four pieces
+@simulated_only
 def test_averages_come_back_by_few_copies(device, client, name, piece_bytes, monkeypatch):
-    monkeypatch.setattr(emad._device.upload, "_PIECE_BYTES", piece_bytes)
+    monkeypatch.setattr(emad._device.pieces, "PIECE_BYTES", piece_bytes)
     training = Training()
     with emad.torch.ModelEMA(training.model, decay=0.9, name=name, client=client) as ema:
         training.step()
@@ -476,8 +379,8 @@ def test_averages_come_back_by_few_copies(device, client, name, piece_bytes, mon
         with client.view(name, timeout=WAIT_SECONDS, min_step=1) as view:
             average = {key: tensor.clone() for key, tensor in view.state_dict().items()}
             device.counts()
-            there = view.state_dict(device=SIMULATED)
-            assert device.counts().jobs < (10 if piece_bytes > BYTES else 20)
+            there = view.state_dict(device=DEVICE)
+            assert device.counts().jobs < (10 if piece_bytes > BYTES else 30)
         assert differences(there, average) == []
         with ema.average_parameters(training.model):
             assert differences(training.state(), average) == []
@@ -485,11 +388,12 @@ def test_averages_come_back_by_few_copies(device, client, name, piece_bytes, mon
         assert differences(ema.ema.state_dict(), average) == []
 
 
+@simulated_only
 def test_beginning_a_copy_takes_the_same_few_calls_for_any_model(device, client, name):
     """A job is one thing that the host asks the device for."""
     jobs = []
     for layer_count in (2, 200):
-        model = torch.nn.ModuleList(torch.nn.Linear(2, 2) for _ in range(layer_count)).to(SIMULATED)
+        model = torch.nn.ModuleList(torch.nn.Linear(2, 2) for _ in range(layer_count)).to(DEVICE)
         with emad.torch.ModelEMA(model, name=f"{name}-{layer_count}", client=client) as ema:
             ema.update(model)
             ema.flush(WAIT_SECONDS)
@@ -533,6 +437,7 @@ def test_a_loaded_state_goes_on_from_the_device(device, client, name):
 
 
 @pytest.mark.long
+@simulated_only
 def test_the_last_update_arrives_when_the_process_ends(run_python, device, client, name):
     program = """
 import sys
@@ -554,6 +459,7 @@ with device.downloads_held():
 
 
 @pytest.mark.long
+@simulated_only
 def test_ctrl_c_at_the_end_gives_up_a_copy_and_ends_its_thread(run_python, device, name):
     program = """
 import atexit, pathlib, sys
@@ -581,9 +487,10 @@ ema._device.drain = interrupted
 
 
 @pytest.mark.long
+@simulated_only
 def test_the_measurement_for_gpus_runs(device):
     program = Path(__file__).parents[2] / "bench" / "measure_gpu.py"
-    small = ["--device", "simulated", "--parameters", "1e4", "--tensors", "10", "--seconds", "0.01"]
+    small = ["--device", "simulated", "--parameters", "1e4", "--batch", "2", "--seconds", "0.01"]
     done = subprocess.run([warm_python(), program, *small], check=False, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     assert "Wrong snapshots: 0 of 10" in done.stdout
@@ -591,7 +498,7 @@ def test_the_measurement_for_gpus_runs(device):
 
 def test_what_a_process_holds_of_a_sharded_model_is_averaged_from_the_device(device, client, name, one_process):
     model = torch.nn.Linear(7, 5, bias=False)
-    own = torch.arange(35.0).to(SIMULATED)
+    own = torch.arange(35.0).to(DEVICE)
     model.weight.ds_shape, model.weight.ds_tensor = model.weight.shape, own  # as ZeRO-3 leaves them
     model.weight.data = torch.empty(0)
     with emad.torch.ModelEMA(model, schedule="constant:decay=0.5", name=name, client=client) as ema:
@@ -606,11 +513,11 @@ def test_what_a_process_holds_of_a_sharded_model_is_averaged_from_the_device(dev
 
 @pytest.mark.parametrize("kind", [emad.torch.AveragedModel, emad.torch.ModelEmaV3])
 def test_an_averaged_model_is_where_it_was_asked_for(device, client, name, kind):
-    for place in (None, "cpu", SIMULATED):
+    for place in (None, "cpu", DEVICE):
         training = Training()
         with kind(training.model, device=place, name=f"{name}/{place}", client=client) as averaged:
             training.step()
             averaged.update_parameters(training.model)
             found = dict(averaged.module.named_parameters())
-            assert {tensor.device.type for tensor in found.values()} == {torch.device(place or SIMULATED).type}
+            assert {tensor.device.type for tensor in found.values()} == {torch.device(place or DEVICE).type}
             assert differences(found, dict(training.model.named_parameters())) == []

@@ -1,9 +1,11 @@
 """Averages in the place of sharded weights, in one process."""
 
+import pytest
 import torch
 from emad._ranks.boxes import flat_boxes
 from emad._ranks.held import Held
 from emad._ranks.shard_values import overwriting
+from ranks import need_gloo, run_ranks
 
 
 def test_a_flat_parameter_is_kept_once_for_all_tensors_in_it():
@@ -15,5 +17,33 @@ def test_a_flat_parameter_is_kept_once_for_all_tensors_in_it():
     with overwriting(torch.nn.Module()) as lent:
         lent.put(held, {name: torch.full((4,), -1.0) for name in held})
         assert (flat == -1).all()
-        assert sum(weights.numel() for _, weights in lent._raw) == flat.numel()
+        assert sum(saved.raw.numel() for saved in lent._swap._saved.values()) == flat.numel()
     assert torch.equal(flat, torch.arange(12.0))
+
+
+WITHOUT_CPU_BACKEND = """
+import itertools
+import torch
+import torch.distributed as dist
+from torch.distributed.tensor import Replicate, Shard, distribute_tensor, init_device_mesh
+from emad._ranks import rendezvous
+from emad._ranks.shard_values import whole_of
+
+dist.init_process_group("gloo")
+mesh = init_device_mesh("cpu", (2, 2))
+whole = torch.arange(15.0).view(5, 3)
+layouts = itertools.product([Shard(0), Shard(1), Replicate()], repeat=2)
+tensors = [distribute_tensor(whole, mesh, layout) for layout in layouts]
+rendezvous.device = lambda group: "cuda"  # as for NCCL, where full_tensor() of shards on the CPU fails
+type(tensors[0]).full_tensor = None
+for tensor in tensors:
+    assert torch.equal(whole_of(tensor), whole), tensor.placements
+dist.destroy_process_group()
+"""
+
+
+@need_gloo
+@pytest.mark.long
+@pytest.mark.skipif(torch.__version__ < (2, 5), reason="this torch has no public DTensor")
+def test_shards_on_the_cpu_are_gathered_without_a_backend_for_it(daemon):
+    run_ranks(daemon, ["-c", WITHOUT_CPU_BACKEND], world=4)

@@ -8,14 +8,11 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import functools
-import logging
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import torch
-
-_log = logging.getLogger("emad")
 
 _THREAD_LOCAL = 1  # cudaStreamCaptureModeThreadLocal
 _IS_GENERIC = hasattr(torch, "accelerator") and hasattr(torch.Stream, "__enter__")
@@ -23,18 +20,18 @@ _IS_GENERIC = hasattr(torch, "accelerator") and hasattr(torch.Stream, "__enter__
 
 def has_streams(device: torch.device) -> bool:
     """Whether copies from this device can run beside the host and beside its other work."""
-    return device.type not in ("cpu", "meta") and _type_has_streams(device.type)
+    return device.type not in ("cpu", "meta") and _has_streams(device)
 
 
 @functools.cache
-def _type_has_streams(kind: str) -> bool:
+def _has_streams(device: torch.device) -> bool:
     if not _IS_GENERIC:
-        return kind == "cuda"
+        return device.type == "cuda"
     accelerator = torch.accelerator.current_accelerator()
-    if accelerator is None or accelerator.type != kind:
+    if accelerator is None or accelerator.type != device.type:
         return False
     try:
-        return isinstance(new_stream(torch.device(kind)).record_event().query(), bool)
+        return isinstance(new_stream(device).record_event().query(), bool)
     except (RuntimeError, NotImplementedError):  # not every device's plugin for PyTorch has streams and events
         return False
 
@@ -44,7 +41,8 @@ def current_stream(device: torch.device) -> Any:
 
 
 def new_stream(device: torch.device) -> Any:
-    return torch.Stream(device=device) if _IS_GENERIC else torch.cuda.Stream(device)
+    """A stream of high priority, so that its few short kernels do not queue behind the training's while the copy engine is idle."""
+    return torch.Stream(device=device, priority=-1) if _IS_GENERIC else torch.cuda.Stream(device, priority=-1)
 
 
 def select(device: torch.device) -> None:
@@ -73,43 +71,15 @@ def copy_each(targets: Sequence[torch.Tensor], values: Sequence[torch.Tensor]) -
         target.copy_(value)
 
 
-def graph_of(device: torch.device, work: Callable[[], None]) -> Any:
-    """The work as a graph, whose replay() gives it to the device by one call. None where PyTorch offers no graphs.
-
-    While it is recorded no other thread may wait for the whole device: CUDA refuses that. So do this before the training begins.
-    """
-    if not _has_graphs(device):
-        return None
-    work()  # once before: what the device loads at the first time cannot be recorded
-    is_cuda = device.type == "cuda"
-    try:
-        graph = torch.cuda.CUDAGraph() if is_cuda else torch.accelerator.Graph()
-        with using(new_stream(device)):
-            graph.capture_begin(**({"capture_error_mode": "thread_local"} if is_cuda else {}))
-            try:
-                work()
-            finally:
-                graph.capture_end()
-        return graph
-    except RuntimeError as error:
-        _log.info("%s records no graph, and takes a call for each of its parts: %s", device, error)
-        return None
-
-
-def _has_graphs(device: torch.device) -> bool:
-    if device.type != "cuda":
-        return _IS_GENERIC and hasattr(torch.accelerator, "Graph")
-    # Before PyTorch 2.13 a recording makes random numbers fail in other threads, and a failed recording makes them fail for good.
-    # ROCm spoils a recording when another thread asks for an event.
-    return torch.version.hip is None and torch.__version__ >= (2, 13)
-
-
 def is_recording(device: torch.device) -> bool:
     """Whether what this thread asks of the device goes into a graph, to be done later."""
     stream = current_stream(device)
     if hasattr(stream, "is_capturing"):
         return bool(stream.is_capturing())
-    return device.type == "cuda" and torch.cuda.is_current_stream_capturing()
+    if device.type != "cuda":
+        return False
+    with torch.cuda.device(device):
+        return bool(torch.cuda.is_current_stream_capturing())
 
 
 def spare_recordings(device: torch.device) -> None:
@@ -151,18 +121,34 @@ def page_lock(device: torch.device, address: int, byte_count: int) -> bool:
 
     page_unlock must come before the memory is unmapped.
     """
-    runtime = _runtime(device)
-    if runtime is None:
+    with using(current_stream(device)):  # otherwise CUDA would create a context on the thread's current device
+        runtime = _runtime(device)
+        if runtime is None:
+            return False
+        if int(runtime.cudaHostRegister(address, byte_count, 0)) == 0:
+            return True
+        _forget_error(device)
         return False
-    if int(runtime.cudaHostRegister(address, byte_count, 0)) == 0:
-        return True
-    _forget_error(device)
-    return False
 
 
 def page_unlock(device: torch.device, address: int) -> None:
-    if int(_runtime(device).cudaHostUnregister(address)) != 0:
-        _forget_error(device)
+    with using(current_stream(device)):
+        if int(_runtime(device).cudaHostUnregister(address)) != 0:
+            _forget_error(device)
+
+
+def pinned_bytes(device: torch.device, byte_count: int) -> torch.Tensor:
+    """Pinned memory from PyTorch's allocator, for copies to and from this device."""
+    with using(current_stream(device)), torch.inference_mode(False):
+        return torch.empty(byte_count, dtype=torch.uint8, device="cpu", pin_memory=True)
+
+
+def free_cached_pinned(device: torch.device) -> None:
+    """Returns the pinned memory that PyTorch's allocator has cached to the system, where PyTorch has a public way."""
+    # PyTorch 2.13 crashes in this call for a backend that has no such cache.
+    if device.type == "cuda" and _IS_GENERIC and hasattr(torch.accelerator, "empty_host_cache"):
+        with using(current_stream(device)):
+            torch.accelerator.empty_host_cache()
 
 
 def _runtime(device: torch.device) -> Any:

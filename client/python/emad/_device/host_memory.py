@@ -9,6 +9,7 @@ import ctypes
 import logging
 import os
 import weakref
+from collections.abc import Callable
 from ctypes import byref, c_ubyte, c_uint32
 
 import torch
@@ -18,7 +19,7 @@ from .._abi import CStages
 from .._errors import BusyError, RevokedError
 from .._library import milliseconds
 from .._trainer import Trainer
-from .accelerator import current_stream, page_lock, page_unlock, using
+from .accelerator import free_cached_pinned, page_lock, page_unlock, pinned_bytes
 
 _log = logging.getLogger("emad")
 
@@ -38,22 +39,28 @@ class _Mapping:
         return int(ctypes.addressof(self.stages.memory.contents) + stage * self.stages.stride)
 
     def memory(self, stage: int) -> torch.Tensor:
-        return torch.frombuffer((c_ubyte * self.stages.stage_bytes).from_address(self.address(stage)), dtype=torch.uint8)
+        with torch.inference_mode(False):
+            return torch.frombuffer((c_ubyte * self.stages.stage_bytes).from_address(self.address(stage)), dtype=torch.uint8)
 
     def lock(self, stage: int) -> bool:
         """Locks the stage's pages, unless they are locked already. False: the driver refuses."""
         address = self.address(stage)
-        if stage not in self._locked:
-            with using(current_stream(self._device)):  # otherwise CUDA would take memory of another device
-                if page_lock(self._device, address, self.stages.stride):
-                    self._locked[stage] = address
+        if stage not in self._locked and page_lock(self._device, address, self.stages.stride):
+            self._locked[stage] = address
         return stage in self._locked
+
+    def unlock(self) -> None:
+        _unlock(self._locked, self._device)
+
+
+def _unlock(locked: dict[int, int], device: torch.device) -> None:
+    while locked:
+        page_unlock(device, locked.popitem()[1])
 
 
 def _unmap(library: ctypes.CDLL, stages: CStages, locked: dict[int, int], device: torch.device, process: int) -> None:
     if os.getpid() == process:  # a forked child leaves the locks to its parent
-        for address in locked.values():
-            page_unlock(device, address)
+        _unlock(locked, device)
     library.emad_stages_unmap(byref(stages))
 
 
@@ -78,7 +85,7 @@ class HostCopy:
 
 
 class HostMemory:
-    """Takes stages of a trainer, for a device to fill."""
+    """Takes stages of a trainer, for a device to fill. If that device is the CPU, they are not pinned."""
 
     def __init__(self, trainer: Trainer, device: torch.device):
         self._trainer = trainer
@@ -87,7 +94,7 @@ class HostMemory:
         self._pinned: dict[int, torch.Tensor] | None = None  # PyTorch's memory for each stage, where the driver locks none of theirs
 
     def take(self, timeout: float) -> HostCopy | None:
-        """Takes a stage; None: none is free yet. timeout: for the daemon, which is asked when nothing is under way to it."""
+        """Takes a stage; None: none is free yet. timeout: for the daemon, which is asked when nothing is under way to it; 0: it is not."""
         trainer, stage = self._trainer, c_uint32()
         while True:
             if self._mapping is None:
@@ -108,9 +115,39 @@ class HostMemory:
         trainer = self._trainer
         _library.check(trainer._library.emad_stage_return(trainer._open_handle(), byref(copy.stages), copy.stage))
 
+    def borrow(self, vacate: Callable[[], None]) -> HostCopy | None:
+        """Takes a free stage for other data than a snapshot; None: there is none.
+
+        vacate: called before the trainer pushes or closes. It must move the data elsewhere and call end_loan().
+        """
+        with self._trainer._lock:
+            loan = self._trainer._background.loan
+            if loan.vacate is not None or not self._trainer._handle or not self._trainer.payload_bytes:
+                return None
+            copy = self.take(0)
+            if copy is not None:
+                loan.vacate = vacate
+            return copy
+
+    def end_loan(self, copy: HostCopy) -> None:
+        with self._trainer._lock:
+            self._trainer._background.loan.vacate = None
+            if self._trainer._handle:
+                self.give_back(copy)
+
+    def close(self) -> None:
+        """Frees the pinned memory. No copy may be under way."""
+        self._trainer._background.loan.recall()
+        mapping, self._mapping = self._mapping, None
+        if mapping is not None:
+            mapping.unlock()
+        if self._pinned:
+            self._pinned.clear()
+            free_cached_pinned(self._device)
+
     def _pinned_for(self, mapping: _Mapping, stage: int) -> torch.Tensor | None:
         if self._pinned is None:
-            if mapping.lock(stage):
+            if self._device.type == "cpu" or mapping.lock(stage):
                 return None
             self._pinned = {}
             _log.warning(
@@ -119,6 +156,5 @@ class HostMemory:
                 self._device.type,
             )
         if stage not in self._pinned:
-            with torch.inference_mode(False):
-                self._pinned[stage] = torch.empty(mapping.stages.stage_bytes, dtype=torch.uint8, device="cpu", pin_memory=True)
+            self._pinned[stage] = pinned_bytes(self._device, mapping.stages.stage_bytes)
         return self._pinned[stage]

@@ -1,20 +1,24 @@
-"""Snapshots of a device that has no room for a copy of its weights: they pass through a small buffer, piece by piece.
+"""Copies the weights of one GPU into a stage through a small buffer, piece by piece.
 
-That happens beside the training, so that they must not change meanwhile: before the next optimizer step the device waits.
-What a forward pass changes, the model's buffers, is copied at once.
+    training stream   ... optimizer | forward, backward            | wait | optimizer ...
+    copy stream                     | gather, copy, gather, copy ...      |
+
+The parameters are read during the next forward and backward pass, so the next optimizer step has to wait for the copy. The model's
+buffers, which a forward pass changes, are copied on the device before that pass.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
 import torch
 
 from .._push.layout import Layout, view_in
 from .._tensors import Source
-from .accelerator import current_stream, is_recording, new_stream, using
-from .snapshot import Gather
+from . import pieces
+from .accelerator import current_stream, using
+from .snapshot import CopyStream, Gather
 
 
 class Passing:
@@ -26,69 +30,72 @@ class Passing:
         sources: Sequence[Source],
         indices: Sequence[int],
         layout: Layout,
+        tensors: Sequence[torch.Tensor],
+        *,
         byte_count: int,
         buffers: Collection[int],
     ):
         self.device = device
-        self._stream = new_stream(device)
-        self._sources = sources
-        self._layout = layout
-        self._copied: Any = None
-        self._kept: Gather | None = None
-        early = [index for index in indices if index in buffers]
-        early_bytes = sum(sources[index].bytes for index in early)
-        self.may_wait = early_bytes * 2 <= byte_count
-        """Whether the rest can wait until the next optimizer step."""
-        if early and self.may_wait:
-            memory = torch.empty(early_bytes, dtype=torch.uint8, device=device)
-            self._kept = Gather(memory, sources, early, layout)
-            byte_count -= early_bytes
-            indices = [index for index in indices if index not in buffers]
-        self._pieces: list[Gather | int] = []  # a single tensor that is too large for the buffer goes alone
-        self._cut(indices, byte_count)
+        self.copies = CopyStream(device)
+        self._sources, self._layout = sources, layout
+        kept = _smallest(sources, [index for index in indices if index in buffers], byte_count // 2)
+        kept_bytes = sum(sources[index].bytes for index in kept)
+        piece_bytes = min(byte_count - kept_bytes, pieces.PIECE_BYTES)
+        self.byte_count = kept_bytes + piece_bytes
+        """Of the device memory that it takes."""
+        self.read_later = [index for index in indices if index not in buffers]
+        """Indices of the tensors that are still read after take() has returned and the training stream has continued."""
+        self._kept = Gather(torch.empty(kept_bytes, dtype=torch.uint8, device=device), sources, kept, layout, tensors)
+        memory = torch.empty(piece_bytes, dtype=torch.uint8, device=device)
+        # A piece is several small tensors, or the index of one that is too large for the buffer and is copied from where it is.
+        self._first: list[Gather | int] = []  # with buffers that had no room in _kept: the forward pass waits for these
+        self._rest: list[Gather | int] = []
+        for members in _runs(sources, indices, piece_bytes):
+            is_alone = sources[members[0]].bytes > piece_bytes
+            is_urgent = any(index in buffers and index not in self._kept.views for index in members)
+            (self._first if is_urgent else self._rest).append(members[0] if is_alone else Gather(memory, sources, members, layout, tensors))
 
-    def _cut(self, indices: Sequence[int], byte_count: int) -> None:
-        largest = min(byte_count, sum(self._sources[index].bytes for index in indices))
-        memory = torch.empty(largest, dtype=torch.uint8, device=self.device)
-        piece: list[int] = []
-        room = byte_count
-        for index in [*indices, -1]:
-            size = self._sources[index].bytes if index >= 0 else byte_count + 1
-            if size > room and piece:
-                self._pieces.append(Gather(memory, self._sources, piece, self._layout))
-                piece, room = [], byte_count
-            if index >= 0 and size <= room:
-                piece.append(index)
-                room -= size
-            elif index >= 0:
-                self._pieces.append(index)
+    def take(self, tensors: Sequence[torch.Tensor], host: torch.Tensor) -> Any:
+        """Starts a copy of the tensors. Returns the event after it."""
+        training, stream = current_stream(self.device), self.copies.stream
+        self._kept.gather(tensors)
+        tensors = [self._kept.views.get(index, tensor) for index, tensor in enumerate(tensors)] if self._kept.views else tensors
+        stream.wait_event(training.record_event())
+        with using(stream):
+            if self._first:
+                self._download(self._first, tensors, host)
+                training.wait_event(stream.record_event())
+            self._download(self._rest, tensors, host)
+            return stream.record_event()
 
-    def take(self, tensors: Sequence[torch.Tensor], host: torch.Tensor) -> tuple[Any, Any]:
-        """Begins a copy of the tensors. Returns the events before and behind it."""
-        training = current_stream(self.device)
-        if self._kept is not None:
-            if self._copied is not None:
-                training.wait_event(self._copied)
-            self._kept.gather(tensors)
-        ready = training.record_event()
-        self._stream.wait_event(ready)
-        with using(self._stream):
-            if self._kept is not None:
-                self._kept.copy_to(host)
-            for piece in self._pieces:
-                if isinstance(piece, int):
-                    target = view_in(host, self._layout.offsets[piece], self._sources[piece])
-                    target.copy_(tensors[piece], non_blocking=True)
-                else:
-                    piece.gather(tensors)
-                    piece.copy_to(host)
-            self._copied = self._stream.record_event()
-        return ready, self._copied
+    def _download(self, some: Sequence[Gather | int], tensors: Sequence[torch.Tensor], host: torch.Tensor) -> None:
+        for piece in some:
+            if isinstance(piece, int):
+                self.copies.download(view_in(host, self._layout.offsets[piece], self._sources[piece]), tensors[piece])
+            else:
+                piece.gather(tensors)
+                piece.download(self.copies, host)
 
-    def hold(self) -> None:
-        """What the training does next waits, on the device, until the latest copy has ended.
 
-        What is recorded cannot wait for that; whoever records a graph has waited for the device before.
-        """
-        if self._copied is not None and not is_recording(self.device):
-            current_stream(self.device).wait_event(self._copied)
+def _smallest(sources: Sequence[Source], indices: Sequence[int], byte_count: int) -> list[int]:
+    """As many of the tensors as fit into byte_count, in their order."""
+    chosen = set()
+    for index in sorted(indices, key=lambda index: sources[index].bytes):
+        byte_count -= sources[index].bytes
+        if byte_count >= 0:
+            chosen.add(index)
+    return [index for index in indices if index in chosen]
+
+
+def _runs(sources: Sequence[Source], indices: Sequence[int], byte_count: int) -> Iterator[list[int]]:
+    """Groups consecutive tensors that fit into byte_count together. A larger one is a group by itself."""
+    run: list[int] = []
+    room = byte_count
+    for index in indices:
+        if run and sources[index].bytes > room:
+            yield run
+            run, room = [], byte_count
+        run.append(index)
+        room -= sources[index].bytes
+    if run:
+        yield run

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import atexit
+import operator
 import os
 import time
-from collections.abc import Collection, Iterable, Sequence
+import weakref
+from collections.abc import Callable, Collection, Iterable, Sequence
 from ctypes import byref
 from typing import Any, NamedTuple
 
@@ -16,17 +18,23 @@ from .._arguments import Enclosure
 from .._closing import program_ends
 from .._errors import BusyError, Error, RefusedError, TimeoutError
 from .._library import SLICE_SECONDS, milliseconds
-from .._push.background import begin_push
+from .._models.optimizers import call_before_steps_of_others
+from .._push import fences
+from .._push.background import begin_push, patience_seconds
 from .._push.layout import layout_of
+from .._push.pace import Cost
 from .._tensors import torch_dtype
 from .._trainer import Trainer
-from .accelerator import has_streams
+from .accelerator import current_stream, has_streams
 from .filling import Filling, Push
 from .host_memory import HostCopy, HostMemory
 from .model import Snapshot, Snapshots
-from .pace import Slowness
 
 _PAUSE_SECONDS = 0.0005  # between two looks for a stage
+
+# A second stage takes as much host memory as the weights, for good. So the daemon is asked for one only after the device has been idle
+# for want of a stage in this many pushes in a row. By then the start is over, and every="auto" has been chosen.
+_STALLS_MAX = 28
 
 
 class Outcome(NamedTuple):
@@ -49,10 +57,12 @@ class DevicePusher:
         device_buffer: str | int,
         policy: str,
         timeout: float,
+        may_wait: bool = False,
     ):
-        """buffers: the indices of tensors that a forward pass may change."""
+        """buffers: the indices of tensors that a forward pass may change. may_wait: as push() will be told."""
         self._trainer = trainer
         self._device_buffer = device_buffer
+        self._may_wait = may_wait
         self._skips = policy == "skip"
         self._timeout = timeout
         self._process = os.getpid()
@@ -65,15 +75,23 @@ class DevicePusher:
         self._dtypes = [torch_dtype(source.dtype) for source in trainer._sources]
         for index in range(len(trainer._sources)):
             trainer._reading.forget(index)  # the memory that was needed to push the start
+        self._watch: list[Callable[[], None]] = []  # ends the calls by optimizers that emad was not given
         self.check(tensors)
         device = device_of(tensors)
         assert device is not None
-        self._memory = HostMemory(trainer, device)
+        self._device = device
+        self.memory = HostMemory(trainer, device)
+        """The stages, which a swap may borrow."""
+        self._stalls = 0 if trainer._has_one_stage else _STALLS_MAX
+        self._cost = Cost()  # of the host, in all
+        self._cost_told = Cost()
         self._filling = Filling(device)
         trainer._alive.append(self._filling)
         self._failure: Exception | None = None  # of an earlier push: the library told it when the latest began
+        self._has_broken_off = False
         self._begun = 0  # the number of the latest push
         self._told = 0  # the number of the latest push of which the caller knows what has become
+        fences.add(self)
 
     def check(self, tensors: Sequence[Any]) -> None:
         """Looks at tensors that are to be pushed. ManifestError, TypeError: they are not those of the registration."""
@@ -93,31 +111,41 @@ class DevicePusher:
         """
         trainer = self._trainer
         with trainer._lock:
+            if may_wait != self._may_wait:
+                self._may_wait = may_wait
+                self._follow(tensors)
             copy = self._copy_free()
             if copy is None:
                 return  # the next snapshot stands for this one too
             assert self._snapshots is not None
+            began = time.monotonic()
             may_wait, self._hears_steps = may_wait and self._hears_steps, False
+            self._begun = number = self._begun + 1
             try:
-                snapshot = self._snapshots.take(tensors, copy.memory, may_wait)
+                self._latest = snapshot = self._snapshots.prepare(tensors)
+                self._filling.pushes[number] = Push(step, copy, snapshot)
             except BaseException:
-                self._memory.give_back(copy)
+                self.memory.give_back(copy)
                 raise
             try:
+                reached = current_stream(self._device).record_event()
+                self._snapshots.start(snapshot, tensors, copy.memory)
+                if not may_wait:
+                    self.fence()
                 with trainer._enclosing(trainer._open_handle(), enclosure):
-                    self._begin(Push(step, copy, snapshot))
-            except Exception:  # not after Ctrl-C: the library may have begun the push already
-                self._filling.pushes.pop(self._begun, None)
-                self._memory.give_back(copy)
+                    self._begin(number)
+            except BaseException:
+                self._has_broken_off = True  # after Ctrl-C nobody knows whether the library has got the push
                 raise
-            self._latest = snapshot if may_wait else None
+            if reached.query():  # otherwise the device still has earlier work, and the host's time costs the step nothing
+                self._cost = self._cost.plus(Cost(work=time.monotonic() - began))
 
     def fence(self) -> None:
         """From now on the weights that were handed over may change: the device itself waits for the copy."""
-        if self._latest is not None and self._snapshots is not None:
-            self._latest.fence()
+        latest = self._latest
+        if latest is not None:
+            latest.fence()
             self._latest = None
-            self._snapshots.hold()
 
     def hear_step(self) -> None:
         """Called when the optimizer changes the weights, but not when a graph repeats a step that was recorded."""
@@ -139,12 +167,14 @@ class DevicePusher:
             self._told = ended
         return Outcome(failure, int(self._trainer._facts().restart_count))
 
-    def take_slowness(self) -> Slowness | None:
-        """Tells, once, that copies hold up the training."""
-        slowness = self._filling.slowness
-        if slowness is not None:
-            self._filling.slowness = None
-        return slowness
+    def take_cost(self) -> Cost:
+        """How long pushes have kept the device idle since the last call."""
+        total = self._cost.plus(Cost(queue=self._filling.next_seconds, copy=self._filling.fence_seconds))
+        cost, self._cost_told = Cost(*map(operator.sub, total, self._cost_told)), total
+        return cost
+
+    def take_slowness(self) -> None:
+        return None
 
     def drain(self, timeout: float | None = None) -> None:
         """Waits until the daemon has been told of everything, or does not answer."""
@@ -152,9 +182,10 @@ class DevicePusher:
         while self._call("emad_settle", milliseconds(SLICE_SECONDS)) == _abi.EMAD_ETIMEOUT:
             if deadline is not None and time.monotonic() >= deadline:
                 raise TimeoutError(f"the latest weights have not been handed over in {timeout:g} s")
+        self._abandon()
 
     def close(self) -> None:
-        """Waits for what is under way. At the end of the program Ctrl-C gives up what is not copied yet."""
+        """Waits for what is under way, and frees device memory and pinned memory. At the end of the program Ctrl-C gives up what is not copied yet."""
         if os.getpid() != self._process:
             return
         try:
@@ -165,6 +196,15 @@ class DevicePusher:
             else:
                 atexit.register(self.close)  # the copy goes on until then
             raise
+        while self._watch:
+            self._watch.pop()()
+        for push in [*self._filling.pushes.values(), self._filling.latest]:  # a daemon that does not answer holds them up
+            if push is not None:
+                push.snapshot.synchronize()
+        self._snapshots, self._latest, self._checked = None, None, []
+        if self._call("emad_settle", 0) == 0:
+            self._filling.latest = None
+        self.memory.close()
 
     def _call(self, name: str, timeout_ms: int) -> int:
         trainer = self._trainer
@@ -172,11 +212,20 @@ class DevicePusher:
             code: int = getattr(trainer._library, name)(trainer._handle, timeout_ms)
             return code
 
-    def _begin(self, push: Push) -> None:
+    def _abandon(self) -> None:
+        """Frees the stages of pushes that an exception or Ctrl-C has stopped before the library got them."""
+        if self._has_broken_off and self._call("emad_settle", 0) == 0:  # then its thread has taken all pushes that it got
+            while self._filling.pushes:
+                _, push = self._filling.pushes.popitem()
+                push.snapshot.synchronize()
+                push.snapshot.release()
+                self.memory.give_back(push.copy)
+            self._has_broken_off = False
+
+    def _begin(self, number: int) -> None:
         """Leaves the push to the library's thread."""
         trainer, filling = self._trainer, self._filling
-        self._begun = number = self._begun + 1
-        filling.pushes[number] = push
+        push = filling.pushes[number]
         arguments = trainer._open_handle(), push.step, byref(push.copy.stages), push.copy.stage, filling.callback, number
         self._failure = self._known(begin_push(lambda: int(trainer._library.emad_stage_push_begin(*arguments)))) or self._failure
 
@@ -191,24 +240,79 @@ class DevicePusher:
         """Goes on with other tensors: sharded models make new ones each time, and the model may have been moved."""
         sources = self._trainer._sources
         for source, dtype, tensor in zip(sources, self._dtypes, tensors):
-            if getattr(tensor, "dtype", None) is not dtype or tensor.shape != source.shape:
+            found = getattr(tensor, "dtype", None)
+            # The copy converts, so that model.half() needs no converted weights on the device.
+            converts = isinstance(found, torch.dtype) and found.is_floating_point and dtype.is_floating_point
+            if (found is not dtype and not converts) or tensor.shape != source.shape:
                 source.check(tensor)
-        if self._snapshots is not None and self._snapshots.devices == [tensor.device for tensor in tensors]:
-            return
+        before = self._snapshots
+        if before is not None and before.is_fenced == self._may_wait and before.fit(tensors):
+            if before.devices == [tensor.device for tensor in tensors]:
+                return
         self.fence()
-        self._snapshots = Snapshots(sources, tensors, self._layout, self._buffers, self._device_buffer)
+        before = self._snapshots = None  # its buffers make room for the new ones
+        self._snapshots = Snapshots(sources, tensors, self._layout, self._buffers, self._device_buffer, is_fenced=self._may_wait)
         self._trainer._tell_memory(self._snapshots.report)
+        if self._snapshots.reads_later and not self._watch:
+            self._watch = _fence_before_steps(self)
+
+    @property
+    def addresses(self) -> Collection[int]:
+        """Of the weights that must not change before fence()."""
+        latest = self._latest
+        return () if latest is None else latest.addresses
 
     def _copy_free(self) -> HostCopy | None:
         """A stage to copy to; None: there is none, and the policy is to skip."""
-        deadline = time.monotonic() + self._timeout
+        self._trainer._background.loan.recall()
+        self._abandon()
+        copy, idle = self.memory.take(0), 0.0
+        if copy is None:
+            copy, idle = self._await_stage()
+        self._cost = self._cost.plus(Cost(queue=idle))
+        if self._stalls < _STALLS_MAX:
+            self._stalls = self._stalls + 1 if idle else 0
+        return copy
+
+    def _await_stage(self) -> tuple[HostCopy | None, float]:
+        """Waits for a stage. Also returns for how long the device was idle meanwhile: until then waiting costs the step nothing."""
+        training, idle = current_stream(self._device), 0.0
+        patience = min(patience_seconds(self._timeout, self._layout.byte_count), self._timeout / 2)
+        before = time.monotonic()
+        deadline = before + self._timeout
         while True:
-            copy = self._memory.take(SLICE_SECONDS)
+            # Asking the daemon makes it allocate a second stage. But only by asking does the library notice that it has gone.
+            if idle > patience:
+                self._stalls = _STALLS_MAX
+            copy = self.memory.take(SLICE_SECONDS if self._stalls >= _STALLS_MAX else 0)
+            now = time.monotonic()
+            if training.query():
+                idle += now - before
+            elif self._stalls < _STALLS_MAX:  # the host is ahead of a long step, which is no fault of the daemon's
+                deadline += now - before
+            before = now
             if copy is not None or self._skips:
-                return copy
-            if time.monotonic() >= deadline:
+                return copy, idle
+            if now >= deadline:
                 raise BusyError(f"the snapshots before are not averaged yet, after {self._timeout:g} s")
             time.sleep(_PAUSE_SECONDS)
+            self._abandon()
+
+
+def _fence_before_steps(pusher: DevicePusher) -> list[Callable[[], None]]:
+    """Makes every optimizer that has one of the weights wait for their copy: PyTorch does not count what fused ones write."""
+    reference = weakref.ref(pusher)
+
+    def addresses() -> Collection[int]:
+        alive = reference()
+        return () if alive is None else alive.addresses
+
+    def fence() -> None:
+        alive = reference()
+        if alive is not None:
+            alive.fence()
+
+    return call_before_steps_of_others(pusher, addresses, fence)
 
 
 def device_of(tensors: Iterable[Any]) -> torch.device | None:

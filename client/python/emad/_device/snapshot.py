@@ -1,14 +1,10 @@
-"""Snapshots of weights that lie on accelerators: from many tensors into one piece of host memory, laid out as a stage.
+"""Copies the weights of one GPU into a stage, by way of a full copy on that GPU.
 
     training stream   ... optimizer | gather | forward, backward, optimizer | gather ...
-    copying stream                           | copy to the host             | copy ...
+    copy stream                              | piece, piece, ...            | piece ...
 
-The gather copies all weights of a device into one buffer there, by one call for each dtype, or for all where that can be a
-graph. Afterwards they may change, by any means; the buffer goes to the host behind the next step. Where it is still being
-read when the next gather begins, the device waits, and not the host: nothing here blocks.
-
-A device without room for that has a small buffer, through which the copying stream passes the weights piece by piece. Until
-then they must not change: passing.py has that way.
+The gather copies all weights into one buffer, with one call for each dtype. After that they may change by any means, and the buffer
+goes to the host during the next step. passing.py has the other way, which needs no such buffer.
 """
 
 from __future__ import annotations
@@ -22,16 +18,36 @@ import torch
 from .._push.layout import Layout, view_in
 from .._tensors import Source
 from .accelerator import copy_each, current_stream, new_stream, using
-from .replay import Replay
+from .pieces import in_pieces
+
+
+class CopyStream:
+    """A stream whose copies to the host let other streams' copies, such as that of loss.item(), go between them."""
+
+    def __init__(self, device: torch.device):
+        self.stream = new_stream(device)
+        self._counter = torch.empty(1, dtype=torch.uint8, device=device)
+
+    def download(self, target: torch.Tensor, value: torch.Tensor) -> None:
+        """Starts a copy to the host. The stream must be the current one."""
+        for there, here in in_pieces(target, value):
+            there.copy_(here, non_blocking=True)
+            # A GPU has one copy engine for each direction. It ignores priorities, and stays with a stream until that runs a kernel:
+            # https://github.com/meta-pytorch/torchrec/pull/4315
+            self._counter.add_(1)
 
 
 class Gather:
-    """Some tensors, copied into device memory one behind the other, in the order of a stage."""
+    """Some tensors, copied into device memory one after the other, in the order of a stage."""
 
-    def __init__(self, buffer: torch.Tensor, sources: Sequence[Source], indices: Sequence[int], layout: Layout):
+    def __init__(
+        self, buffer: torch.Tensor, sources: Sequence[Source], indices: Sequence[int], layout: Layout, tensors: Sequence[torch.Tensor]
+    ):
+        self.views: dict[int, torch.Tensor] = {}
+        """Where each tensor is in the buffer, by its index."""
         self._buffer = buffer
-        self._ranges: list[list[int]] = []  # of neighbours in the stage: where they begin there and here, bytes
-        by_dtype: dict[str, tuple[list[int], list[torch.Tensor]]] = {}
+        self._ranges: list[list[int]] = []  # of neighbours in the stage: offset there, offset here, bytes
+        groups: dict[tuple[str, torch.dtype, bool], list[int]] = {}
         end = 0  # the widest elements come first in a stage, so that all are aligned here too
         for index in indices:
             source, offset = sources[index], layout.offsets[index]
@@ -39,55 +55,44 @@ class Gather:
                 self._ranges[-1][2] += source.bytes
             else:
                 self._ranges.append([offset, end, source.bytes])
-            members, views = by_dtype.setdefault(source.dtype, ([], []))
-            members.append(index)
-            views.append(view_in(buffer, end, source))
+            self.views[index] = view_in(buffer, end, source)
             end += source.bytes
-        self._groups = [(_picker(members), views) for members, views in by_dtype.values()]
+            # One channels_last tensor, or one of another dtype, would make PyTorch launch a kernel for each tensor of its group.
+            groups.setdefault((source.dtype, tensors[index].dtype, tensors[index].is_contiguous()), []).append(index)
+        self._groups = [(_picker(members), [self.views[index] for index in members]) for members in groups.values()]
 
     def gather(self, tensors: Sequence[torch.Tensor]) -> None:
         for pick, views in self._groups:
             copy_each(views, pick(tensors))
 
-    def copy_to(self, host: torch.Tensor) -> None:
+    def download(self, stream: CopyStream, host: torch.Tensor) -> None:
         for there, here, length in self._ranges:
-            host[there : there + length].copy_(self._buffer[here : here + length], non_blocking=True)
+            stream.download(host[there : there + length], self._buffer[here : here + length])
 
 
 class Gathered:
-    """The tensors of a device that has room for a copy of them all."""
+    """The tensors of a device that has a buffer for all of them."""
+
+    read_later: Sequence[int] = ()
+    """Indices of the tensors that are still read when take() has returned."""
 
     def __init__(
-        self,
-        device: torch.device,
-        sources: Sequence[Source],
-        indices: Sequence[int],
-        layout: Layout,
-        tensors: Sequence[torch.Tensor],
+        self, device: torch.device, sources: Sequence[Source], indices: Sequence[int], layout: Layout, tensors: Sequence[torch.Tensor]
     ):
-        """tensors: those that are there now, of all devices."""
-        self._device = device
-        self._stream = new_stream(device)
-        self._copied: Any = None  # behind the latest copy out of the buffer
+        self.device = device
+        self.copies = CopyStream(device)
         buffer = torch.empty(sum(sources[index].bytes for index in indices), dtype=torch.uint8, device=device)
-        self._all = Gather(buffer, sources, indices, layout)
-        self._replay = Replay(device, tensors, _picker(indices), self._all.gather)
+        self._all = Gather(buffer, sources, indices, layout, tensors)
 
-    def take(self, tensors: Sequence[torch.Tensor], host: torch.Tensor) -> tuple[Any, Any]:
-        """Begins a copy of the tensors as they are. Returns the events before and behind it."""
-        training = current_stream(self._device)
-        if self._copied is not None:
-            training.wait_event(self._copied)
-        if not self._replay.run(tensors, training):
-            self._all.gather(tensors)
-        ready = training.record_event()
-        self._stream.wait_event(ready)
-        with using(self._stream):
-            self._all.copy_to(host)
-            self._copied = self._stream.record_event()
-        return ready, self._copied
+    def take(self, tensors: Sequence[torch.Tensor], host: torch.Tensor) -> Any:
+        """Starts a copy of the tensors as they are. Returns the event after it."""
+        self._all.gather(tensors)
+        self.copies.stream.wait_event(current_stream(self.device).record_event())
+        with using(self.copies.stream):
+            self._all.download(self.copies, host)
+            return self.copies.stream.record_event()
 
 
 def _picker(indices: Sequence[int]) -> Callable[[Sequence[Any]], Sequence[Any]]:
-    """What makes a sequence of the members with these indices out of one of all."""
+    """A function that picks the members with these indices from a sequence."""
     return itemgetter(*indices) if len(indices) > 1 else lambda members: [members[index] for index in indices]

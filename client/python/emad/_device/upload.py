@@ -7,9 +7,9 @@ from typing import Any
 
 import torch
 
-from .accelerator import copy_each, current_stream, has_streams
+from . import pieces
+from .accelerator import copy_each, current_stream, has_streams, pinned_bytes
 
-_PIECE_BYTES = 256 << 20  # of values at once, or a single larger one
 _ALIGNMENT = 16
 
 
@@ -19,7 +19,7 @@ def fill(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
     with torch.no_grad():
         for target, value in pairs:
             if has_streams(target.device) and value.device.type == "cpu" and value.numel():
-                by_device.setdefault(target.device, []).append((target, value))
+                by_device.setdefault(target.device, []).extend(pieces.in_pieces(target, value.expand(target.shape)))
             else:
                 target.copy_(value)
         for device, members in by_device.items():
@@ -32,9 +32,9 @@ def _bytes_of(value: torch.Tensor) -> int:
 
 def _fill_device(device: torch.device, pairs: list[tuple[torch.Tensor, torch.Tensor]]) -> None:
     sizes = [-(-_bytes_of(value) // _ALIGNMENT) * _ALIGNMENT for _, value in pairs]
-    room = min(sum(sizes), max(_PIECE_BYTES, *sizes, 0))
+    room = min(sum(sizes), max(pieces.PIECE_BYTES, *sizes))
+    host = pinned_bytes(device, room)
     with torch.inference_mode(False):
-        host = torch.empty(room, dtype=torch.uint8, device="cpu", pin_memory=True)
         inside = torch.empty(room, dtype=torch.uint8, device=device)
     read: Any = None  # the event behind the latest copy out of the host's memory
     first = 0

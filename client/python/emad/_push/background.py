@@ -11,6 +11,7 @@ from typing import Any
 from .. import _abi, _library
 from .._errors import BusyError, Error, RefusedError
 from .._library import SLICE_SECONDS, milliseconds
+from . import fences
 from .reading import Reading
 
 # A daemon that does not get on holds up a training once, for a quarter of the timeout or a second, and longer for large weights.
@@ -24,6 +25,24 @@ _SMALL_BYTES = 2048  # of a tensor, on average
 _SLICE_MS = milliseconds(SLICE_SECONDS)
 
 _FAILURES_MAX = 4  # two are expected, of the push before and of this one; the limit keeps a faulty library from repeating one for ever
+
+
+def patience_seconds(timeout: float, byte_count: int) -> float:
+    """How long a training waits for a daemon that makes no progress."""
+    return max(_PATIENCE_SECONDS_MIN, timeout / _PATIENCE_PART) + byte_count / _BYTES_PER_SECOND
+
+
+class Loan:
+    """A stage that holds other data than a snapshot: the raw weights, during a validation."""
+
+    def __init__(self) -> None:
+        self.vacate: Callable[[], None] | None = None
+        """Moves that data elsewhere and returns the stage. None: no stage is lent."""
+
+    def recall(self) -> None:
+        """Gets the stage back, because a push needs it."""
+        if self.vacate is not None:
+            self.vacate()
 
 
 def begin_push(begin: Callable[[], int]) -> Error | None:
@@ -47,16 +66,18 @@ class Background:
         """timeout: the client's. is_alone: no push waits for other ranks, or for a network."""
         self.in_flight = False
         """A copy may still be reading the tensors, or its failure has not been collected."""
+        self.loan = Loan()
         self._library, self._handle, self._lock = library, handle, lock
         self._reading = reading
         self._is_alone = is_alone
         count, total = len(reading.sources), sum(source.bytes for source in reading.sources)
         self._are_small = count >= _MANY_TENSORS and total <= count * _SMALL_BYTES
-        seconds = max(_PATIENCE_SECONDS_MIN, timeout / _PATIENCE_PART) + total / _BYTES_PER_SECOND
+        seconds = patience_seconds(timeout, total)
         self._wait_ms = milliseconds(min(seconds, timeout) if is_alone else timeout)  # at most, for a daemon that gets on
         self._is_given_up = False  # whether nobody waits for the copy any more
         self._is_behind = False  # whether the daemon was behind when somebody last waited for it
         self._failure: Error | None = None  # of a push, and nobody has been told of it
+        fences.add(self)
 
     def push(self, step: int, tensors: Sequence[Any], may_wait: bool) -> None:
         """Pushes the tensors, which the reading has taken. may_wait: they do not change before wait_copied() has returned.
@@ -83,6 +104,7 @@ class Background:
             raise
 
     def _begin(self, begin: Callable[[], int]) -> None:
+        self.loan.recall()
         before = self.in_flight, self._is_given_up
         self.in_flight, self._is_given_up = True, False  # before the library's call, as Ctrl-C may come right after it
         try:
@@ -102,6 +124,11 @@ class Background:
             code = self._library.emad_settle(self._handle, _SLICE_MS)
         self._is_behind = code != 0
         _library.check(code)
+
+    def fence(self) -> None:
+        """From now on the tensors may change."""
+        if self.in_flight:
+            self.gives_up()
 
     def gives_up(self) -> bool:
         """Waits for the copy, but not for a daemon that is behind. True: the values may change although they are not copied."""

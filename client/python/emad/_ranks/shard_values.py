@@ -3,53 +3,46 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 import torch
 
 from .._device import upload
+from .._device.host_memory import HostMemory
 from .._errors import ManifestError
-from .._models.modules import Places, Swapped, unwrap
+from .._models.modules import Places, unwrap
+from .._models.swap import Swap
+from . import rendezvous
 from .boxes import Box, boxes_of, is_dtensor, local_of
 from .held import Held, held_of, reshard
 from .node_boxes import NodeBox, Parts, cut, parts_of, values_in
 
 
-class Overwritten(Swapped):
-    """Averages are written over the weights, because PyTorch gathers sharded weights from that very memory."""
+class Overwritten:
+    """Swaps values into the shards that this process holds."""
+
+    def __init__(self, swap: Swap):
+        self._swap = swap
 
     def put(self, held: Mapping[str, Held], state: Mapping[str, torch.Tensor]) -> None:
-        self.restore()  # an earlier attempt may have ended half-way, because its view was revoked
         parts = parts_of(state)
-        self._keep(one for name, one in held.items() if name in parts)
+        self._swap.save(one.own().detach() for name, one in held.items() if name in parts)
         _fill(held, parts)
 
     def put_alike(self, held: Mapping[str, Held], given: Mapping[str, Held]) -> None:
-        """Writes another module's tensors over the weights. It must be spread over the processes in the same way."""
-        self._keep(held.values())
-        for name, one in held.items():
-            one.own().detach().copy_(given[name].own())
-
-    def _keep(self, held: Iterable[Held]) -> None:
-        """Copies the weights. Many tensors may have theirs in one flat parameter."""
-        own = {(tensor.data_ptr(), tensor.shape): tensor for tensor in (one.own().detach() for one in held)}
-        self._raw += [(tensor, tensor.clone()) for tensor in own.values()]
-
-    def _give_back(self, tensor: torch.Tensor, raw: torch.Tensor) -> None:
-        with torch.no_grad():
-            tensor.copy_(raw)
+        """Writes another module's tensors over the weights. It must be sharded in the same way."""
+        self._swap.put((one.own().detach(), given[name].own()) for name, one in held.items())
 
 
 @contextlib.contextmanager
-def overwriting(module: torch.nn.Module) -> Iterator[Overwritten]:
-    """The module gets its own weights back when the with block ends."""
-    overwritten = Overwritten()
-    try:
-        yield overwritten
-    finally:
-        reshard(module)  # a forward pass has put whole tensors of the averages together, which must go
-        overwritten.restore()
+def overwriting(module: torch.nn.Module, stages: HostMemory | None = None, *, on_device: bool = False) -> Iterator[Overwritten]:
+    """The module gets its raw weights back when the with block ends. The arguments are those of Swap."""
+    with Swap(stages, on_device=on_device) as swap:
+        try:
+            yield Overwritten(swap)
+        finally:
+            reshard(module)  # a forward pass has gathered whole tensors of the averages, which must go
 
 
 def load(view: Any, module: torch.nn.Module, strict: bool) -> None:
@@ -142,6 +135,24 @@ def rows_of(held: Held, parts: Parts) -> torch.Tensor:
     own = cut((begin, *(0,) * len(shape[1:])), (end - begin, *shape[1:]), parts)
     stride = torch.empty(shape, device="meta").stride()
     return DTensor.from_local(own, mesh, [Shard(0)], run_check=False, shape=torch.Size(shape), stride=stride)
+
+
+def whole_of(tensor: Any) -> torch.Tensor:
+    """A collective: all values of a DTensor. Its shards may be on the CPU although its groups have only NCCL."""
+    mesh, own = tensor.device_mesh, local_of(tensor)
+    groups = [mesh.get_group(dimension) for dimension, placement in enumerate(tensor.placements) if not placement.is_replicate()]
+    if own.device.type != "cpu" or {rendezvous.device(group) for group in groups} == {"cpu"}:
+        whole: torch.Tensor = tensor.full_tensor()
+        return whole
+    parts = [(box, box.in_own(own).clone()) for box in boxes_of(tensor)]
+    for group in groups:  # collectives of objects work with every backend
+        every: list[Any] = [None] * group.size()
+        torch.distributed.all_gather_object(every, parts, group=group)
+        parts = [part for theirs in every for part in theirs]
+    whole = torch.empty(tensor.shape, dtype=own.dtype, device="cpu")
+    for box, values in parts:
+        box.in_whole(whole).copy_(values)
+    return whole
 
 
 def has_boxes(given: Any, boxes: list[Box]) -> bool:

@@ -39,7 +39,7 @@ class ShardedCopy(torch.nn.Module):
             fence()
         modes = [(module, module.training) for module in model.modules()]
         try:
-            with torch.no_grad(), overwriting(model) as overwritten:
+            with torch.no_grad(), overwriting(model, on_device=True) as overwritten:
                 overwritten.put_alike(held_of(Places(model)), held_of(Places(self)))
                 return model.train(self.training)(*arguments, **options)
         finally:

@@ -39,7 +39,7 @@ from .node_boxes import (
     joined,
     steps_at,
 )
-from .shard_values import has_boxes, value_of
+from .shard_values import has_boxes, value_of, whole_of
 
 
 class _Told(NamedTuple):
@@ -369,7 +369,7 @@ class ShardPlaces:
         found = {}
         for tensor in self._plan.named_by_any(others):
             if hasattr(state.get(tensor), "full_tensor"):
-                whole = state[tensor].full_tensor()  # type: ignore[attr-defined]
+                whole = whole_of(state[tensor])
                 for name in names.get(tensor, []):
                     found[name] = [value_of(self.held[tensor], whole, box).clone() for _, box in self._members[name]]
         return found

@@ -1,0 +1,148 @@
+"""Swaps other values into a model's tensors in place, and restores the raw values bit for bit.
+
+In place, because CUDA graphs and sharding wrappers hold the tensors' addresses. The raw values wait in host memory: in a free stage
+where the process has one, which costs no further memory.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable
+from typing import NamedTuple
+
+import torch
+
+from .._device import upload
+from .._device.accelerator import current_stream, has_streams
+from .._device.host_memory import HostCopy, HostMemory
+from .._device.pieces import in_pieces
+from .._errors import Error
+from .._push.fences import fence_all
+
+
+class _Saved(NamedTuple):
+    memory: torch.Tensor  # of a tensor of the model
+    raw: torch.Tensor  # its values
+    is_in_stage: bool
+
+
+class Swap:
+    """Keeps the raw values of tensors until the with block ends, whatever happens in it.
+
+    ::
+
+        with Swap(stages) as swap:
+            swap.put(zip(model.parameters(), averages))
+            validate(model)
+
+    The writes do not count for autograd, so a backward pass that is still to come finds its saved weights valid.
+    """
+
+    def __init__(self, stages: HostMemory | None = None, *, on_device: bool = False):
+        """stages: of which one may be borrowed. on_device: keep the raw values beside the tensors, for swaps in every step."""
+        self._stages = stages
+        self._on_device = on_device
+        self._stage: HostCopy | None = None
+        self._stage_used = 0
+        self._tensors: dict[int, tuple[torch.Tensor, torch.Tensor]] = {}  # by id: each tensor, and the memory that it had
+        self._saved: dict[tuple[object, ...], _Saved] = {}  # tied tensors are here once
+
+    def __enter__(self) -> Swap:  # noqa: PYI034  # typing.Self needs Python 3.11
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.restore()
+
+    def put(self, pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
+        """Writes each value into the tensor beside it. The value of a complex tensor may be given as pairs of real numbers.
+
+        It may be called again: a tensor keeps the raw values that it had the first time.
+        """
+        pairs = list(pairs)
+        self.save(tensor for tensor, _ in pairs)
+        with torch.inference_mode():  # only in this mode can the tensors of a model that was made in it be written
+            upload.fill(_writable(tensor.data, value) for tensor, value in pairs)
+
+    def save(self, tensors: Iterable[torch.Tensor]) -> None:
+        """Keeps the raw values of tensors that the caller is going to overwrite."""
+        fence_all()
+        torch.clear_autocast_cache()  # inside torch.autocast it has converted copies of the weights
+        new: dict[tuple[object, ...], torch.Tensor] = {}
+        for tensor in tensors:
+            memory = self._tensors.setdefault(id(tensor), (tensor, tensor.data))[1]
+            if memory.numel() and _key(memory) not in self._saved:
+                new[_key(memory)] = _writable(memory, memory)[0]
+        if new and self._stages is not None and not self._saved:
+            with contextlib.suppress(Error):
+                self._stage = self._stages.borrow(self._vacate)
+        with torch.inference_mode():
+            # Widest elements first, so that all are aligned without gaps, and the weights fit into a stage exactly.
+            saved = {key: self._place(memory) for key, memory in sorted(new.items(), key=lambda item: -item[1].element_size())}
+            for memory, raw, _ in saved.values():
+                for target, value in in_pieces(raw, memory):
+                    target.copy_(value, non_blocking=has_streams(memory.device))
+        for device in filter(has_streams, {memory.device for memory in new.values()}):
+            current_stream(device).synchronize()
+        self._saved.update(saved)  # only now, so that restore() after an interrupt writes no value that was not copied
+
+    def restore(self) -> None:
+        """Writes the raw values back. Ctrl-C is raised when that is done."""
+        interrupt = None
+        while True:
+            try:
+                self._write_back()
+                break
+            except KeyboardInterrupt as error:
+                interrupt = error
+        if interrupt is not None:
+            raise interrupt
+
+    def _write_back(self) -> None:
+        if self._saved:
+            fence_all()
+            with torch.inference_mode():
+                # The latest first: where tensors overlap, the earliest has the raw values.
+                upload.fill((memory, raw) for memory, raw, _ in reversed(self._saved.values()))
+            torch.clear_autocast_cache()
+        for tensor, memory in self._tensors.values():
+            if _key(tensor) != _key(memory):  # the block has converted or moved the model
+                tensor.data = memory
+        self._tensors, self._saved = {}, {}
+        self._end_loan()
+
+    def _place(self, memory: torch.Tensor) -> _Saved:
+        """Finds room for the raw values of a tensor."""
+        if self._on_device:
+            return _Saved(memory, torch.empty_like(memory), False)
+        width = memory.element_size()
+        begin = -(-self._stage_used // width) * width
+        end = begin + memory.numel() * width
+        if self._stage is None or end > len(self._stage.memory):
+            return _Saved(memory, torch.empty(memory.shape, dtype=memory.dtype, device="cpu"), False)
+        self._stage_used = end
+        return _Saved(memory, self._stage.memory[begin:end].view(memory.dtype).view(memory.shape), True)
+
+    def _vacate(self) -> None:
+        """Moves the raw values out of the stage, because the block pushes a snapshot or closes the EMA."""
+        self._saved = {key: _Saved(one.memory, one.raw.clone(), False) if one.is_in_stage else one for key, one in self._saved.items()}
+        self._end_loan()
+
+    def _end_loan(self) -> None:
+        stage, self._stage, self._stage_used = self._stage, None, 0
+        if stage is not None and self._stages is not None:
+            self._stages.end_loan(stage)
+
+
+def _key(tensor: torch.Tensor) -> tuple[object, ...]:
+    """Equal for tensors that are the same view of the same memory."""
+    return tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
+
+
+def _writable(memory: torch.Tensor, value: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    """A tensor and its value in a form that copy_() accepts: an expanded tensor has each of its elements once."""
+    if memory.is_complex() and not value.is_complex():
+        memory = torch.view_as_real(memory)
+    for dimension, stride in enumerate(memory.stride()):
+        if stride == 0 and memory.shape[dimension] > 1:
+            memory, value = memory.narrow(dimension, 0, 1), value.narrow(dimension, 0, 1)
+    return memory, value

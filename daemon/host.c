@@ -72,9 +72,9 @@ static void apply_start(void *context, struct apply *apply)
 	workers_submit(((struct daemon *)context)->workers, apply);
 }
 
-static void file_write(void *context, struct file_order *order)
+static void job_submit(void *context, struct store_job *job)
 {
-	files_write(((struct daemon *)context)->files, order);
+	files_submit(((struct daemon *)context)->files, job);
 }
 
 static uint64_t number_random(void *context)
@@ -114,7 +114,7 @@ struct host host_table(struct daemon *daemon)
 		.identify = identify,
 		.reply = reply,
 		.apply_start = apply_start,
-		.file_write = file_write,
+		.store_submit = job_submit,
 		.random = number_random,
 		.event = event_tell,
 		.process_read = process_facts_read,

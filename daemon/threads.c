@@ -39,12 +39,12 @@ static void on_applied(void *context, struct apply *apply)
 	service_applied(daemon->service, &now, apply);
 }
 
-static void on_files(void *context, struct file_order *order)
+static void on_files(void *context, struct store_job *job)
 {
 	struct daemon *daemon = context;
 	struct instant now = time_now();
 
-	service_file_written(daemon->service, &now, order);
+	service_job_done(daemon->service, &now, job);
 	if (daemon->http)
 		http_again(daemon->http);
 }
@@ -111,7 +111,7 @@ static void on_lacking(void *context, const char *text)
 	on_say(context, EVENT_WARNING, text);
 }
 
-/* The files thread calls this before each order. */
+/* The files thread calls this before each job. */
 static int on_claim(void *context, struct reason *reason)
 {
 	struct daemon *daemon = context;

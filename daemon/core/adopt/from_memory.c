@@ -29,7 +29,7 @@
 #include "daemon/core/model/profile_change.h"
 #include "daemon/core/model/update/version_notes.h"
 #include "daemon/core/service/service_state.h"
-#include "daemon/core/store/archive.h"
+#include "daemon/core/store/snapshots.h"
 #include "proto/util/name.h"
 
 /*
@@ -332,7 +332,7 @@ static int facts_restore(struct service *service, struct adoption *adoption, con
 	update_continue(&model->update, before);
 	update_continue(&model->update, model->segments.head->version);
 	on_disk_take_checkpoint(model, saved_state->checkpoint_version, saved_state->checkpoint_step, now->monotonic_ms);
-	on_disk_suspect(model);
+	model->checkpoint.suspects = true;
 	if (saved_state->checkpoint_lags)
 		saved_state_outdate_disk(model);
 	if (!newest)
@@ -520,7 +520,7 @@ int recover_from_memory(struct service *service, const struct instant *now, cons
 	if (code)
 		return code;
 	for (struct model *model = service->models; model; model = model->next)
-		archive_adopted(service, now, model);
+		snapshots_adopted(service, now, model);
 	if (service->models)
 		service->awaited_due_ms =
 		        now->monotonic_ms + (service->settings.lease_min_ms > AWAITED_MS ? service->settings.lease_min_ms

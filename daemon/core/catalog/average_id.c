@@ -88,6 +88,12 @@ static bool is_newer_than_all(const struct service *service, const struct model 
 	return epoch >= since && epoch < service->epoch_first;
 }
 
+/* A rollback gives a run a new id, and its trainers go on under the one that they have heard. */
+static bool is_named_by(const struct model *model, const struct request *request)
+{
+	return request->average_id == model->facts.average_id || request->average_id == model->facts.trained_as;
+}
+
 /* Whether another trainer has taken the sender's place since the sender registered, as far as the daemon knows. */
 static bool is_replaced(const struct model *model, const struct request *request)
 {
@@ -95,7 +101,7 @@ static bool is_replaced(const struct model *model, const struct request *request
 
 	if (epoch == 0)
 		return false;
-	if (request->average_id != model->facts.average_id)
+	if (!is_named_by(model, request))
 		return !average_has_trainers(model) && average_id_replaces(model->facts.average_id, request->average_id) &&
 		       epoch < model->facts.trained_since;
 	if (request->rank < model->world && model->ranks[request->rank].trainer.since > 0)
@@ -112,7 +118,7 @@ int average_check(struct call *call, const struct model *model, bool *ret_gives_
 		return reason_set(&call->reason, STATUS_EFENCED,
 		                  "a newer trainer has registered model '%s' since this one did: this one can push no more; if it "
 		                  "should go on, start it again and stop the other", model->name);
-	if (call->request->average_id == model->facts.average_id)
+	if (is_named_by(model, call->request))
 		return 0;
 	if (average_has_trainers(model) && !is_newer_than_all(call->service, model, call->request->average_epoch))
 		return reason_set(&call->reason, STATUS_EFENCED,

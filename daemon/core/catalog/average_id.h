@@ -1,6 +1,6 @@
 /*
  * The identity of an average: a random number that is kept with it, in memory and on disk, for as long as it goes on:
- * over other tensors and profiles, rewinds and rollbacks. An average that starts anew gets another identity.
+ * over other tensors and profiles. An average that starts anew gets another identity, and so does one that abandons steps (replace.h).
  *
  * The last 16 bits say which earlier average its owner, or an administrator, gave up for it (resume=never): the earlier average's
  * checkpoints go aside when the new one has some. Checkpoints of any other average stay, and somebody has to decide between the two:

@@ -8,10 +8,12 @@
 #include <inttypes.h>
 #include <stdlib.h>
 
-#include "daemon/core/catalog/left_on_disk.h"
+#include "daemon/core/catalog/catalog.h"
 #include "daemon/core/catalog/limits.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/service/service_state.h"
+#include "daemon/core/store/checkpoint.h"
+#include "daemon/core/store/job.h"
 
 enum { UNUSED_MS = 60000 };
 
@@ -44,31 +46,16 @@ static bool has_reader(const struct model *model)
 
 static bool is_in_use(const struct service *service, const struct model *model)
 {
-	const bool is_changing = model->successor || model->profile_change.geometry || model->checkpoint.discarding ||
+	const bool is_changing = model->successor || model->profile_change.geometry || model->checkpoint.is_removing ||
 	                         on_disk_fills(model) || model_is_updating(model);
 
 	return model_has_trainer(model) || is_changing || has_reader(model) || has_waiting_request(service, model);
 }
 
-/*
- * Whether the newest version and the metadata are on disk. If several nodes average the model together, the version before must be
- * there too, because all nodes may have to roll back to it (checkpoint.c).
- */
-static bool is_saved(const struct model *model)
-{
-	const struct slot_header *newest = versions_newest(&model->versions);
-	const struct checkpoint *checkpoint = &model->checkpoint;
-	const int32_t former = model_former_slot(model);
-
-	return newest && checkpoint->owns && !model_newest_is_old(model) && newest->version == checkpoint->version &&
-	       model->saved_state.revision == checkpoint->facts &&
-	       (former < 0 || model->versions.slots[former]->version == checkpoint->former_version);
-}
-
 static enum method method_of(const struct service *service, const struct model *model)
 {
 	/* The first scan of the state directory has ended. Without a state directory there is none. */
-	const bool has_disk = service->recovery.settled;
+	const bool has_disk = service->loader.has_scanned;
 
 	if (!model_is_available(model) || is_in_use(service, model))
 		return EVICT_NEVER;
@@ -88,7 +75,7 @@ static enum method method_of(const struct service *service, const struct model *
 static void unload(struct service *service, struct model *model)
 {
 	assert(!model_is_pinned(model));
-	service->recovery.ended = true;
+	catalog_wake(service);
 	service_remove(service, model);
 	model_memory_drop(model, &service->host);
 }
@@ -104,7 +91,7 @@ static void discard(struct service *service, struct model *model, const struct m
 		.pid = -1,
 	};
 
-	if (versions_newest(&model->versions) && model->checkpoint.owns && !left_end(service, model))
+	if (versions_newest(&model->versions) && model->checkpoint.owns && catalog_note_saved(service, model) != 0)
 		return;
 	service_event_about(service, &about, "%s: removed to make room for '%s': %s, its trainer has gone, and nobody reads it",
 	                    model->name, applicant->name,
@@ -119,7 +106,7 @@ static void begin(struct service *service, struct model *model)
 		model_set_state(model, MODEL_IDLE);
 	if (model->state == MODEL_IDLE)
 		model_set_state(model, MODEL_EVICTING);
-	if (!is_saved(model))
+	if (!checkpoint_is_complete(model))
 		on_disk_ask(model, ++service->asks);
 	service_mark_changed(service, model);
 }
@@ -127,7 +114,7 @@ static void begin(struct service *service, struct model *model)
 /* Leaves EVICTING, and wakes the requests that wait for the eviction. */
 static void cancel(struct service *service, struct model *model, enum model_state state)
 {
-	service->recovery.ended = true;
+	catalog_wake(service);
 	model_set_state(model, state);
 }
 
@@ -139,46 +126,50 @@ static void postpone(struct service *service, const struct instant *now, struct 
 	model->eviction.due_ms = now->monotonic_ms + UNUSED_MS;
 }
 
-/* Somebody may have deleted the checkpoint, or unmounted its file system. */
-static void verify(struct service *service, const struct instant *now, struct model *model)
+static void verified(struct service *service, const struct instant *now, struct model *model, struct store_job *job)
 {
-	struct file_order *job = calloc(1, sizeof *job);
-
-	if (!job) {
-		postpone(service, now, model);
+	if (!model)
 		return;
-	}
-	job->work = FILE_LOOK;
-	job->model = model->id;
-	job->wall_us = now->wall_us;
-	job->generation = (struct generation_name){ model->checkpoint.step, model->checkpoint.version };
-	generation_directory_write(model->name, job->directory);
-	service->stray_count++;
-	model->eviction.is_verifying = true;
-	service->host.file_write(service->host.context, job);
-}
-
-void eviction_verified(struct service *service, const struct instant *now, struct model *model, const struct file_order *job)
-{
 	model->eviction.is_verifying = false;
 	if (model->state != MODEL_EVICTING || method_of(service, model) != EVICT_TO_DISK)
 		return;
 	if (job->status != 0) {
 		service_event(service, EVENT_WARNING, model->name, job->status, "%s: its checkpoint of step %" PRIu64
-		              " is not on disk any more, and is written again: %s", model->name, job->generation.step,
-		              job->reason.text[0] ? job->reason.text : status_text(job->status));
+		              " is not on disk any more, and is written again: %s", model->name, job->checkpoint.step,
+		              store_job_message(job));
 		on_disk_lose(model);
 		begin(service, model);
-	} else if (!is_saved(model) || model_is_pinned(model) || model->checkpoint.version != job->generation.version) {
+	} else if (!checkpoint_is_complete(model) || model_is_pinned(model) || model->checkpoint.version != job->checkpoint.version) {
 		eviction_advance(service, now, model);
-	} else if (!left_end(service, model)) {
+	} else if (catalog_note_saved(service, model) != 0) {
 		postpone(service, now, model);
 	} else {
 		service_event(service, EVENT_NOTICE, model->name, 0, "%s: its training has ended: step %" PRIu64 " is on disk, where it "
 		              "is read when somebody asks for it, and %" PRIu64 " MiB of memory are free", model->name,
-		              job->generation.step, model_bytes_held(model) >> 20);
+		              job->checkpoint.step, model_bytes_held(model) >> 20);
 		unload(service, model);
 	}
+}
+
+/* Somebody may have deleted the checkpoint, or unmounted its file system. */
+static void verify(struct service *service, const struct instant *now, struct model *model)
+{
+	struct store_job *job;
+
+	/* An archived run is never written, so there is nothing to repair. */
+	if (run_name_is_read_only(model->name)) {
+		unload(service, model);
+		return;
+	}
+	job = store_job_create(JOB_VERIFY, model->name, model);
+	if (!job) {
+		postpone(service, now, model);
+		return;
+	}
+	job->checkpoint = (struct generation_name){ model->checkpoint.step, model->checkpoint.version };
+	job->done = verified;
+	model->eviction.is_verifying = true;
+	store_submit(service, now, job);
 }
 
 void eviction_abort_start(struct service *service, struct model *model, uint32_t rank)
@@ -224,7 +215,7 @@ void eviction_advance(struct service *service, const struct instant *now, struct
 			cancel(service, model, MODEL_IDLE);
 		return;
 	}
-	if (!is_saved(model) || model_is_pinned(model))
+	if (!checkpoint_is_complete(model) || model_is_pinned(model))
 		return;
 	if (model->state == MODEL_IDLE && eviction->used_ms + UNUSED_MS > now->monotonic_ms) {
 		eviction->due_ms = eviction->used_ms + UNUSED_MS;
@@ -234,15 +225,6 @@ void eviction_advance(struct service *service, const struct instant *now, struct
 		model_set_state(model, MODEL_EVICTING);
 	if (!eviction->is_verifying)
 		verify(service, now, model);
-}
-
-bool eviction_request(struct service *service, struct model *model)
-{
-	if (method_of(service, model) != EVICT_TO_DISK)
-		return false;
-	if (model->state != MODEL_EVICTING)
-		begin(service, model);
-	return true;
 }
 
 bool eviction_is_pending(const struct service *service)

@@ -19,7 +19,6 @@
 
 #include "proto/wire/status.h"
 
-struct file_order;
 struct instant;
 struct model;
 struct service;
@@ -46,9 +45,6 @@ int eviction_admit(struct service *service, const struct model *applicant, const
 /* Evicts idle models to free the bytes that the machine lacks for the applicant. False: they have less, and none is evicted. */
 bool eviction_free_bytes(struct service *service, const struct model *applicant, uint64_t bytes);
 
-/* Evicts one model, and then retries the requests that wait for the disk. False: it is in use, or cannot be written. */
-bool eviction_request(struct service *service, struct model *model);
-
 /* Whether any model is being evicted. */
 bool eviction_is_pending(const struct service *service);
 
@@ -61,5 +57,3 @@ bool eviction_is_stale(const struct service *service, const struct model *model)
 /* Moves a model between SERVING, IDLE and EVICTING, and takes the next step of its eviction. */
 void eviction_advance(struct service *service, const struct instant *now, struct model *model);
 
-/* Completes the job that has checked the files of a model that is being evicted. */
-void eviction_verified(struct service *service, const struct instant *now, struct model *model, const struct file_order *job);

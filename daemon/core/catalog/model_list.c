@@ -77,6 +77,7 @@ void service_include(struct service *service, struct model *model, struct model 
 		predecessor->successor = model;
 		model_set_state(model, MODEL_ADAPTING);
 	}
+	catalog_outdate(service, model->name);
 	model->next = service->models;
 	service->models = model;
 	place = name_place(service, model->name, strlen(model->name));
@@ -116,6 +117,7 @@ void service_remove(struct service *service, struct model *model)
 		model_detach(model->successor);
 	}
 	model_set_state(model, MODEL_DRAINING);
+	catalog_outdate(service, model->name);
 	/* The model may have to stay until its files are written, but averages no more. */
 	growth_slots_forget(&model->growth);
 	update_cancel(&model->update);

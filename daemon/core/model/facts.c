@@ -38,12 +38,6 @@ void facts_own(struct model_facts *facts, uint64_t average_id, const struct owne
 	facts->memory_owner = *memory_owner;
 }
 
-void facts_part(struct model_facts *facts, uint64_t average_id)
-{
-	facts->origin = facts_origin(facts);
-	facts->average_id = average_id;
-}
-
 uint64_t facts_origin(const struct model_facts *facts)
 {
 	return facts->origin ? facts->origin : facts->average_id;
@@ -105,12 +99,17 @@ void facts_go_back(struct model_facts *facts, uint64_t version, uint64_t step)
 	rewound[facts->rewound_count++] = (struct rewound){ version, step };
 }
 
-bool facts_gave_up(const struct model_facts *facts, uint64_t version, uint64_t step)
+bool rewound_abandons(const struct rewound *rewound, uint32_t count, uint64_t version, uint64_t step)
 {
-	for (uint32_t i = 0; i < facts->rewound_count; i++)
-		if (version < facts->rewound[i].version && step > facts->rewound[i].step)
+	for (uint32_t i = 0; i < count; i++)
+		if (version < rewound[i].version && step > rewound[i].step)
 			return true;
 	return false;
+}
+
+bool facts_gave_up(const struct model_facts *facts, uint64_t version, uint64_t step)
+{
+	return rewound_abandons(facts->rewound, facts->rewound_count, version, step);
 }
 
 bool facts_are_back_at(const struct model_facts *facts, uint64_t version)

@@ -32,9 +32,12 @@ enum { REWOUND_COUNT_MAX = 16 };
  *     trained_since  the first epoch of the trainers that have the model, or had it last; earlier epochs are of earlier trainers
  *     scored         it is a version of another model, and on disk for its score (daemon/core/store/scored.h)
  *     origin         the average_id with which the average began, if it has had another one since; 0: it has not
+ *     parent         its average_id before it last abandoned steps; 0: it never has
+ *     fork_step      the last step that it has in common with that parent
+ *     trained_as     the average_id that its trainers have heard, if it has got another one since; else 0
  */
 #define NAMED_FACTS(X) X(FLAG, unnamed) X(COUNT, voters) X(NUMBER, ballot) X(NUMBER, trained_since) \
-	X(FLAG, scored) X(NUMBER, origin)
+	X(FLAG, scored) X(NUMBER, origin) X(NUMBER, parent) X(NUMBER, fork_step) X(NUMBER, trained_as)
 
 #define FACT_FLAG(name) bool name;
 #define FACT_COUNT(name) uint32_t name;
@@ -73,8 +76,6 @@ void facts_finish(struct model_facts *facts);
 /* Sets whose average the model is, and for whom its memory counts. */
 void facts_own(struct model_facts *facts, uint64_t average_id, const struct owner *owner,
                const struct owner *memory_owner);
-/* Gives an average that went back an identity of its own: the average that it was stays on disk beside it. */
-void facts_part(struct model_facts *facts, uint64_t average_id);
 
 /* The identity with which the average began. Views and scores name the average by that, also after it went back. */
 uint64_t facts_origin(const struct model_facts *facts);
@@ -101,6 +102,7 @@ void facts_go_back(struct model_facts *facts, uint64_t version, uint64_t step);
 
 /* Whether the average gave a version up when it went back to an earlier step. Nobody may go back to such a version. */
 bool facts_gave_up(const struct model_facts *facts, uint64_t version, uint64_t step);
+bool rewound_abandons(const struct rewound *rewound, uint32_t count, uint64_t version, uint64_t step);
 
 /* Whether a version is an earlier one that the average went back to, under its new number. */
 bool facts_are_back_at(const struct model_facts *facts, uint64_t version);

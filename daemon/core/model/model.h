@@ -18,6 +18,7 @@
 
 #include "daemon/core/average/geometry.h"
 #include "daemon/core/catalog/eviction.h"
+#include "daemon/core/catalog/replace.h"
 #include "daemon/core/config/settings.h"
 #include "daemon/core/host.h"
 #include "daemon/core/model/engines.h"
@@ -87,10 +88,12 @@ struct model {
 	struct votes votes; /* on the steps of its ballot */
 	struct old_average old_average;
 	struct profile_change profile_change;
-	struct archive archive;
+	struct snapshots snapshots;
 	struct checkpoint checkpoint;
 	struct scored scored;
 	struct rollback rollback;
+	struct rollback_outcome rolled_back;
+	struct notice notice;
 	struct eviction eviction;
 	struct recent recent;
 	struct engines engines;

@@ -95,9 +95,20 @@ static bool best_find(const json_t *scores, const char *name, bool is_kept, stru
 	return found;
 }
 
+bool scores_best_kept(const struct json_t *scores, const char *name, struct score *ret_best)
+{
+	return best_find(scores, name, true, ret_best);
+}
+
 bool scores_best(const struct json_t *scores, const char *name, struct score *ret_best)
 {
-	return best_find(scores, name, true, ret_best) || best_find(scores, name, false, ret_best);
+	struct score kept;
+
+	if (!best_find(scores, name, false, ret_best))
+		return false;
+	if (best_find(scores, name, true, &kept) && !is_better(ret_best, &kept))
+		*ret_best = kept;
+	return true;
 }
 
 bool scores_want(const struct json_t *scores, const struct score *score)
@@ -114,11 +125,13 @@ static bool is_alike(const struct score *score, const struct score *other)
 	return strcmp(score->name, other->name) == 0 && strcmp(score->profile, other->profile) == 0;
 }
 
+/* Whether a row is the best of its name, or the best whose version is kept. */
 static bool is_best(const json_t *scores, const struct score *score)
 {
 	struct score best;
 
-	return scores_best(scores, score->name, &best) && best.step == score->step && is_alike(&best, score);
+	return (scores_best(scores, score->name, &best) && best.step == score->step && is_alike(&best, score)) ||
+	       (scores_best_kept(scores, score->name, &best) && best.step == score->step && is_alike(&best, score));
 }
 
 /* How far apart the two rows around a row are, of the same name and profile, in steps. UINT64_MAX: the row is the first or the last. */
@@ -186,6 +199,17 @@ static uint32_t names_list(const json_t *scores, struct last names[SCORE_NAME_CO
 		count += n == count;
 		names[n] = (struct last){ at.name, at.step };
 	}
+	return count;
+}
+
+size_t scores_list_best(const struct json_t *scores, struct score ret_best[SCORE_NAME_COUNT_MAX])
+{
+	struct last names[SCORE_NAME_COUNT_MAX];
+	const uint32_t name_count = names_list(scores, names);
+	size_t count = 0;
+
+	for (uint32_t n = 0; n < name_count; n++)
+		count += scores_best(scores, names[n].name, &ret_best[count]);
 	return count;
 }
 
@@ -282,14 +306,37 @@ int scores_put(struct json_t *scores, const struct score *score, bool *ret_chang
 	return 0;
 }
 
-int scores_note_kept(struct json_t *scores, uint64_t step)
+/* ---- versions on disk -------------------------------------------------------------------------------------------- */
+
+struct step_key {
+	char text[21];
+};
+
+static struct step_key key_of(uint64_t step)
+{
+	struct step_key key;
+
+	snprintf(key.text, sizeof key.text, "%" PRIu64, step);
+	return key;
+}
+
+static int writer_set(json_t *scores, uint64_t step, uint64_t writer)
+{
+	if (!json_object_get(scores, "writers") && json_object_set_new(scores, "writers", json_object()) != 0)
+		return -ENOMEM;
+	return json_object_set_new(json_object_get(scores, "writers"), key_of(step).text, json_integer((json_int_t)writer)) ? -ENOMEM : 0;
+}
+
+int scores_note_kept(struct json_t *scores, uint64_t step, uint64_t writer)
 {
 	json_t *kept = array_of(scores, "kept");
 
+	if (!kept || writer_set(scores, step, writer) != 0)
+		return -ENOMEM;
 	/* The version that was kept last stands at the end. */
 	if (scores_keep(scores, step))
 		json_array_remove(kept, kept_index(scores, step));
-	return kept && json_array_append_new(kept, json_integer((json_int_t)step)) == 0 ? 0 : -ENOMEM;
+	return json_array_append_new(kept, json_integer((json_int_t)step)) == 0 ? 0 : -ENOMEM;
 }
 
 static bool has_best(const json_t *scores, uint64_t step)
@@ -302,25 +349,94 @@ static bool has_best(const json_t *scores, uint64_t step)
 	return false;
 }
 
-bool scores_drop(struct json_t *scores, uint64_t *ret_step)
+bool scores_read_kept(const struct json_t *scores, size_t index, struct kept_version *ret_version)
 {
-	json_t *kept = kept_of(scores);
+	const json_t *value = json_array_get(kept_of(scores), index);
+	const uint64_t step = (uint64_t)json_integer_value(value);
 
-	for (size_t i = 0; i + EVALUATED_COUNT_MAX < json_array_size(kept); i++) {
-		const uint64_t step = (uint64_t)json_integer_value(json_array_get(kept, i));
-
-		if (has_best(scores, step))
-			continue;
-		json_array_remove(kept, i);
-		*ret_step = step;
-		return true;
-	}
-	return false;
+	if (!value)
+		return false;
+	*ret_version = (struct kept_version){
+		.step = step,
+		.writer = (uint64_t)json_integer_value(json_object_get(json_object_get(scores, "writers"), key_of(step).text)),
+		.is_best = has_best(scores, step),
+	};
+	return true;
 }
 
-bool scores_drop_behind(struct json_t *scores, uint64_t step, uint64_t *ret_step)
+int scores_name_writers(struct json_t *scores, uint64_t writer)
 {
-	json_t *kept = kept_of(scores);
+	struct kept_version version;
+	int code = 0;
+
+	for (size_t i = 0; !code && scores_read_kept(scores, i, &version); i++)
+		if (version.writer == 0)
+			code = writer_set(scores, version.step, writer);
+	return code;
+}
+
+static void kept_remove(json_t *scores, size_t index, uint64_t step)
+{
+	json_array_remove(kept_of(scores), index);
+	(void)json_object_del(json_object_get(scores, "writers"), key_of(step).text);
+}
+
+/*
+ * For a score that was once the best of its name: the share of all steps since then during which it was. That estimates how likely
+ * the checkpoint from which somebody resumes lies in that time. 0 for any other score.
+ */
+static double reign_of(const json_t *scores, const struct score *score)
+{
+	uint64_t beaten = UINT64_MAX, last = score->step;
+	struct score at;
+
+	for (size_t i = 0; scores_read(scores, i, &at); i++) {
+		if (strcmp(at.name, score->name) != 0)
+			continue;
+		if (isfinite(at.value) && (at.step < score->step ? !is_better(score, &at) : at.step == score->step && is_better(&at, score)))
+			return 0;
+		if (at.step > score->step && at.step < beaten && is_better(&at, score))
+			beaten = at.step;
+		last = at.step;
+	}
+	return isfinite(score->value) && beaten != UINT64_MAX ? (double)(beaten - score->step) / (double)(last - score->step) : 0;
+}
+
+static double worth_of(const json_t *scores, uint64_t step)
+{
+	double worth = 0;
+	struct score at;
+
+	for (size_t i = 0; scores_read(scores, i, &at); i++)
+		if (at.step == step)
+			worth = fmax(worth, reign_of(scores, &at));
+	return worth;
+}
+
+bool scores_drop(struct json_t *scores, struct kept_version *ret_version)
+{
+	size_t chosen = SIZE_MAX, former_count = 0;
+	double least = INFINITY;
+	struct kept_version version;
+
+	for (size_t i = 0; i + EVALUATED_COUNT_MAX < json_array_size(kept_of(scores)) && scores_read_kept(scores, i, &version); i++) {
+		const double worth = version.is_best ? (double)INFINITY : worth_of(scores, version.step);
+
+		former_count += !version.is_best;
+		if (worth < least) {
+			least = worth;
+			chosen = i;
+			*ret_version = version;
+		}
+	}
+	if (chosen == SIZE_MAX || (least > 0 && former_count <= FORMER_BEST_COUNT_MAX))
+		return false;
+	kept_remove(scores, chosen, ret_version->step);
+	return true;
+}
+
+bool scores_drop_behind(struct json_t *scores, uint64_t step, struct kept_version *ret_version)
+{
 	struct score at;
 
 	for (size_t i = 0; scores_read(scores, i, &at);) {
@@ -329,10 +445,9 @@ bool scores_drop_behind(struct json_t *scores, uint64_t step, uint64_t *ret_step
 		else
 			i++;
 	}
-	for (size_t i = 0; i < json_array_size(kept); i++) {
-		*ret_step = (uint64_t)json_integer_value(json_array_get(kept, i));
-		if (*ret_step > step) {
-			json_array_remove(kept, i);
+	for (size_t i = 0; scores_read_kept(scores, i, ret_version); i++) {
+		if (ret_version->step > step) {
+			kept_remove(scores, i, ret_version->step);
 			return true;
 		}
 	}

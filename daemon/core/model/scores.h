@@ -2,7 +2,7 @@
  * What evaluations have said of an average's versions, and which versions are on disk for their scores (daemon/core/store/scored.h).
  * This table belongs to the model's facts, and is JSON, so that saved states and checkpoints hold it as it is:
  *
- *     {"rows": [[1000, "accuracy", "ema", 0.91, false], ...], "kept": [1000, 3000]}
+ *     {"rows": [[1000, "accuracy", "ema", 0.91, false], ...], "kept": [1000, 3000], "writers": {"1000": ID, ...}}
  *               step    name       profile  value; null: not finite
  *                                                 lower ones are better
  *
@@ -28,6 +28,7 @@ enum {
 	SCORE_COUNT_MAX = 512,
 	SCORES_BYTES_MAX = 24576, /* of all rows, as text: a saved state has room for that */
 	EVALUATED_COUNT_MAX = 4,  /* versions that stay for being evaluated, whatever their scores are */
+	FORMER_BEST_COUNT_MAX = 3, /* versions that stay because they would be the best again after a resume from an earlier step */
 };
 
 struct score {
@@ -35,6 +36,13 @@ struct score {
 	uint64_t step;
 	double value; /* what is not finite is never the best */
 	bool is_lower_better;
+};
+
+/* A version that is on disk for its scores. */
+struct kept_version {
+	uint64_t step;
+	uint64_t writer; /* the id under which the run wrote it; 0: an earlier release did not record that */
+	bool is_best;    /* of some name */
 };
 
 /* NULL: no memory. */
@@ -47,8 +55,17 @@ bool scores_lower(const struct json_t *scores, const char *name);
 /* Reads a row by its index. False: there are not so many. */
 bool scores_read(const struct json_t *scores, size_t index, struct score *ret_score);
 
-/* The best score of a name, among the versions that are kept, or among all if none is. False: no value of the name is finite. */
+/* The best score of a name. Of equal ones it is one whose version is kept. False: no value of the name is finite. */
 bool scores_best(const struct json_t *scores, const char *name, struct score *ret_best);
+
+/* The best score of a name among the versions that are kept. */
+bool scores_best_kept(const struct json_t *scores, const char *name, struct score *ret_best);
+
+/* The best score of each name. Returns how many there are. */
+size_t scores_list_best(const struct json_t *scores, struct score ret_best[SCORE_NAME_COUNT_MAX]);
+
+/* Reads a version that is kept by its index. False: there are not so many. */
+bool scores_read_kept(const struct json_t *scores, size_t index, struct kept_version *ret_version);
 
 /* Whether the version of a step is on disk for its scores. */
 bool scores_keep(const struct json_t *scores, uint64_t step);
@@ -64,13 +81,16 @@ bool scores_want(const struct json_t *scores, const struct score *score);
 int scores_put(struct json_t *scores, const struct score *score, bool *ret_changed, struct reason *reason);
 
 /* Notes that the version of a step is on disk. -ENOMEM. */
-int scores_note_kept(struct json_t *scores, uint64_t step);
+int scores_note_kept(struct json_t *scores, uint64_t step, uint64_t writer);
 
-/* Forgets one version that need not stay on disk any longer, and says its step. To be called until it returns false. */
-bool scores_drop(struct json_t *scores, uint64_t *ret_step);
+/* Records a writer for the kept versions that have none. -ENOMEM. */
+int scores_name_writers(struct json_t *scores, uint64_t writer);
+
+/* Forgets one version that need not stay on disk any longer. To be called until it returns false. */
+bool scores_drop(struct json_t *scores, struct kept_version *ret_version);
 
 /*
  * For an average that goes back to a step: removes the scores of later steps, and forgets one later version that is on disk. To be
  * called until it returns false.
  */
-bool scores_drop_behind(struct json_t *scores, uint64_t step, uint64_t *ret_step);
+bool scores_drop_behind(struct json_t *scores, uint64_t step, struct kept_version *ret_version);

@@ -319,7 +319,7 @@ PROFILE_VALUE(image)
 
 PROFILE_VALUE(kept_step)
 {
-	const struct archived_profile *kept = on_disk_archived(model, model->geometry->profiles[profile].name);
+	const struct snapshot_profile *kept = on_disk_snapshots(model, model->geometry->profiles[profile].name);
 
 	(void)facts;
 	*ret_value = kept ? (double)kept->step : 0;

@@ -11,7 +11,7 @@
 #include "proto/tensor/manifest.h"
 #include "proto/wire/message.h"
 
-enum { REPORT_BYTES_MAX = 2048, STANDING_BYTES_MAX = 400, WARNING_BYTES_MAX = 256 };
+enum { REPORT_BYTES_MAX = 2048, STANDING_BYTES_MAX = 400, WARNING_BYTES_MAX = 768 };
 
 /* What a model does with its tensors by each profile, and what its latest change of tensors was. */
 void registration_report(const struct model *model, char *text, size_t capacity);

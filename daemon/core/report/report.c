@@ -9,7 +9,8 @@
 #include "daemon/core/store/checkpoint.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/service/service_state.h"
-#include "daemon/core/catalog/left_on_disk.h"
+#include "daemon/core/catalog/catalog.h"
+#include "daemon/core/store/job.h"
 
 static json_t *limits_json(bool *whole, const struct settings *settings)
 {
@@ -39,19 +40,19 @@ static json_t *checkpoint_writings(bool *whole, const struct service *service)
 	json_t *rows = json_array();
 
 	for (const struct model *model = service->models; model; model = model->next) {
-		const struct file_order *order = model->checkpoint.order;
+		const struct store_job *job = model->checkpoint.writing;
 		uint64_t bytes = 0;
 		json_t *row;
 
-		if (!model->checkpoint.writing || order->work != FILE_CHECKPOINT)
+		if (!job || job->save.as != SAVE_CHECKPOINT)
 			continue;
-		for (uint32_t i = 0; i < order->count; i++)
-			bytes += order->items[i].byte_count;
+		for (uint32_t i = 0; i < job->save.file_count; i++)
+			bytes += job->save.files[i].byte_count;
 		row = json_object();
 		report_put(whole, row, "model", json_string(model->name));
 		report_put(whole, row, "bytes", report_number(bytes));
 		report_put(whole, row, "written_bytes",
-		           report_number(atomic_load_explicit(&order->written_bytes, memory_order_relaxed)));
+		           report_number(atomic_load_explicit(&job->save.written_bytes, memory_order_relaxed)));
 		report_append(whole, rows, row);
 	}
 	return rows;
@@ -102,9 +103,9 @@ static json_t *left_rows(bool *whole, const struct service *service)
 {
 	json_t *rows = json_array();
 
-	for (const struct left_model *left = service->recovery.left; left; left = left->next)
-		if (left->cause != LEFT_ENDED)
-			report_append(whole, rows, json_pack("{s:s, s:s}", "model", left->name, "error", left->why.text));
+	for (const struct load_note *note = service->loader.notes; note; note = note->next)
+		if (note->error != LOAD_OK)
+			report_append(whole, rows, json_pack("{s:s, s:s}", "model", note->name, "error", note->why.text));
 	return rows;
 }
 
@@ -139,7 +140,7 @@ char *report_status(const struct service *service, const struct instant *now)
 	report_put(whole, root, "checkpoint", checkpoint_summary(whole, service));
 	report_put(whole, root, "left_on_disk", left_rows(whole, service));
 	report_put(whole, root, "state_dir_error",
-	           service->recovery.blind.text[0] ? json_text_string("%s", service->recovery.blind.text) : json_null());
+	           service->loader.scan_error.text[0] ? json_text_string("%s", service->loader.scan_error.text) : json_null());
 	report_put(whole, root, "limits", limits_json(whole, &service->settings));
 	report_put(whole, root, "counters", counters);
 	return report_dump(root, is_whole);

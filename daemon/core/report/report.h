@@ -4,9 +4,10 @@
 #pragma once
 
 #include <stdbool.h>
+#include <stddef.h>
 #include <stdint.h>
 
-struct file_order;
+struct store_job;
 struct instant;
 struct model;
 struct service;
@@ -19,13 +20,18 @@ char *report_error(int status, const char *sentence);
 
 /* ---- report_models.c --------------------------------------------------------------------------------------------- */
 
-char *report_list(const struct service *service);
+char *report_list(struct service *service);
 char *report_show(const struct service *service, const struct model *model, bool tensors); /* with a row for each */
 
 /* ---- report_history.c -------------------------------------------------------------------------------------------- */
 
 /* order: what the disk holds, NULL where the daemon has none. */
-char *report_history(const struct service *service, const struct model *model, const struct file_order *order);
+char *report_history(const struct service *service, const char *name, const struct model *model, const struct store_job *job);
+
+bool report_has_archived_runs(const struct service *service, const char *name);
+
+/* Renders up to so many rows that report_list will need. -EAGAIN: more are left. -ENOMEM. */
+int report_list_prepare(struct service *service, size_t count_max);
 
 /* ---- report_recent.c --------------------------------------------------------------------------------------------- */
 

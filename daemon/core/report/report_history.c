@@ -5,7 +5,9 @@
 #include "daemon/core/report/report.h"
 #include "daemon/core/report/report_json.h"
 
+#include "daemon/core/report/report_runs.h"
 #include "daemon/core/service/service_state.h"
+#include "daemon/core/store/job.h"
 
 /* ---- memory ------------------------------------------------------------------------------------------------------ */
 
@@ -77,10 +79,10 @@ static json_t *generation_row(bool *whole, const struct listed_generation *at)
 	return row;
 }
 
-static void disk_members(bool *whole, const struct file_order *order, json_t *root)
+static void disk_members(bool *whole, const struct store_job *job, json_t *root)
 {
 	json_t *generations = json_array(), *snapshots = json_array();
-	const struct listing *listing = order ? order->listing : NULL;
+	const struct listing *listing = job ? job->history.listing : NULL;
 
 	for (uint32_t i = 0; listing && i < listing->generation_count; i++)
 		report_append(whole, generations, generation_row(whole, &listing->generations[i]));
@@ -88,7 +90,7 @@ static void disk_members(bool *whole, const struct file_order *order, json_t *ro
 		const struct listed_snapshot *at = &listing->snapshots[i];
 		json_t *row = json_object();
 
-		report_put(whole, row, "profile", json_string(order->items[at->item].profile));
+		report_put(whole, row, "profile", json_string(job->history.profiles[at->item]));
 		report_put(whole, row, "step", report_number(at->step));
 		report_put(whole, row, "written_us", report_number(at->wall_us));
 		report_put(whole, row, "bytes", report_number(at->bytes));
@@ -125,23 +127,22 @@ static json_t *change_rows(bool *whole, const struct model *model)
 	return rows;
 }
 
-char *report_history(const struct service *service, const struct model *model, const struct file_order *order)
+char *report_history(const struct service *service, const char *name, const struct model *model, const struct store_job *job)
 {
-	const struct slot_header *newest = versions_newest(&model->versions);
-	char directory[GENERATION_DIRECTORY_BYTES];
+	const struct slot_header *newest = model ? versions_newest(&model->versions) : NULL;
 	bool is_whole = true, *whole = &is_whole;
 	json_t *root = json_object();
 
-	generation_directory_write(model->name, directory);
-	report_put(whole, root, "model", json_string(model->name));
+	report_put(whole, root, "model", json_string(name));
 	report_put(whole, root, "step", newest ? report_number(newest->step) : json_null());
 	report_put(whole, root, "version", report_number(newest ? newest->version : 0));
-	report_put(whole, root, "directory", order ? json_text_string("%s/checkpoints/%s", service->facts.state_dir, directory)
-	                                           : json_null());
+	report_put(whole, root, "directory", job ? json_text_string("%s/checkpoints/%s", service->facts.state_dir, job->directory)
+	                                         : json_null());
 	/* False until this average has a checkpoint: what is on disk before that is another average. */
-	report_put(whole, root, "owned", json_boolean(model->checkpoint.owns));
-	report_put(whole, root, "versions", version_rows(whole, model));
-	disk_members(whole, order, root);
-	report_put(whole, root, "changes", change_rows(whole, model));
+	report_put(whole, root, "owned", json_boolean(model && model->checkpoint.owns));
+	report_put(whole, root, "versions", model ? version_rows(whole, model) : json_array());
+	disk_members(whole, job, root);
+	report_put(whole, root, "changes", model ? change_rows(whole, model) : json_array());
+	report_runs_members(whole, service, name, root);
 	return report_dump(root, is_whole);
 }

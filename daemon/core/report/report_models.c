@@ -3,6 +3,7 @@
  */
 #include "daemon/core/report/report.h"
 #include "daemon/core/report/report_json.h"
+#include "daemon/core/report/report_runs.h"
 #include "daemon/core/report/report_scores.h"
 
 #include <inttypes.h>
@@ -11,15 +12,13 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "daemon/core/catalog/left_on_disk.h"
-#include "daemon/core/catalog/stock.h"
+#include "daemon/core/catalog/catalog.h"
 #include "daemon/core/model/memory/segments.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/model/ranks/seal.h"
 #include "daemon/core/service/service_state.h"
-#include "daemon/core/store/archive.h"
+#include "daemon/core/store/snapshots.h"
 #include "daemon/core/store/checkpoint.h"
-#include "daemon/core/store/scored.h"
 
 enum { MOVER_COUNT_MAX = 10 };
 
@@ -53,78 +52,11 @@ static void model_members(bool *whole, const struct model *model, json_t *row)
 	report_put(whole, row, "refused", report_number(refused));
 }
 
-/* What the disk has of a model; null where the daemon keeps nothing there. */
-static void disk_members(bool *whole, const struct service *service, const char *model, json_t *row)
-{
-	const struct stock_sum sum = stock_sum(service, model);
-	const bool keeps = checkpoint_possible(service);
-
-	report_put(whole, row, "disk_bytes", keeps ? report_number(sum.bytes) : json_null());
-	report_put(whole, row, "aside_bytes", keeps ? report_number(sum.aside_bytes) : json_null());
-	report_put(whole, row, "aside_us", sum.aside_s > 0 ? report_number(sum.aside_s * 1000000) : json_null());
-}
-
-/* A model that is on disk alone has the members of one in memory. left: NULL where there is only what was set aside. */
-static json_t *stored_row(bool *whole, const struct service *service, const char *name, const struct left_model *left)
-{
-	static const char *const nothing[] = { "memory_bytes", "ranks_attached", "lag", "leases", "refused" };
-	static const struct stored_model none = { .owner.uid = OWNER_UNKNOWN };
-	const bool is_known = left && left->is_known, is_whole = !left || left->cause == LEFT_ENDED;
-	const struct stored_model *stored = is_known ? &left->stored : &none;
-	json_t *row = json_object(), *profiles = json_array();
-
-	for (uint32_t p = 0; p < stored->profile_count; p++)
-		report_append(whole, profiles, json_string(stored->profiles[p]));
-	report_put(whole, row, "model", json_string(name));
-	report_put(whole, row, "state", json_string(left ? "disk" : "aside"));
-	report_put(whole, row, "error", is_whole ? json_null() : json_string(left->why.text));
-	report_put(whole, row, "tensors", report_number(stored->tensor_count));
-	report_put(whole, row, "parameters", report_number(stored->parameter_count));
-	report_put(whole, row, "payload_bytes", report_number(stored->payload_bytes));
-	report_put_owner(whole, row, "owner", &stored->owner);
-	report_put(whole, row, "unnamed", json_boolean(stored->unnamed));
-	report_put(whole, row, "world", report_number(stored->world));
-	report_put(whole, row, "step", is_known ? report_number(stored->step) : json_null());
-	report_put(whole, row, "updates", report_number(stored->updates));
-	report_put(whole, row, "version", report_number(stored->version));
-	report_put(whole, row, "last_update_us", is_known ? report_number(stored->published_us) : json_null());
-	for (size_t i = 0; i < sizeof nothing / sizeof nothing[0]; i++)
-		report_put(whole, row, nothing[i], report_number(0));
-	report_put(whole, row, "profiles", profiles);
-	report_put(whole, row, "profiles_without_version", json_array());
-	disk_members(whole, service, name, row);
-	return row;
-}
-
-/* Whether there is only a file, a link or an empty directory of that name, which no daemon has made. */
-static bool is_nothing(const struct service *service, const struct left_model *left)
-{
-	const struct stock_sum sum = stock_sum(service, left->name);
-
-	return left->cause == LEFT_ENDED && !left->is_known && sum.is_there && sum.bytes == 0;
-}
-
-/* Adds rows for models that are on disk alone. */
-static void stored_rows(bool *whole, const struct service *service, json_t *rows)
-{
-	const struct stock *stock = &service->stock;
-
-	for (const struct left_model *left = service->recovery.left; left; left = left->next)
-		if (!service_find(service, left->name, strlen(left->name)) && !is_nothing(service, left) && !scored_is_left(service, left))
-			report_append(whole, rows, stored_row(whole, service, left->name, left));
-	for (size_t i = 0; i < stock->count; i++) {
-		const char *name = stock->items[i].model;
-
-		if (stock->items[i].aside_s > 0 && (i == 0 || strcmp(stock->items[i - 1].model, name) != 0) &&
-		    !service_find(service, name, strlen(name)) && !left_find(service, name) && !scored_stays(service, &stock->items[i]))
-			report_append(whole, rows, stored_row(whole, service, name, NULL));
-	}
-}
-
-char *report_list(const struct service *service)
+char *report_list(struct service *service)
 {
 	bool is_whole = true, *whole = &is_whole;
-	json_t *root = json_object(), *rows = json_array();
+	json_t *rows = json_array();
+	char *resident_rows, *text;
 
 	for (const struct model *model = service->models; model; model = model->next) {
 		json_t *row = json_object(), *profiles = json_array(), *without = json_array();
@@ -137,7 +69,7 @@ char *report_list(const struct service *service)
 		model_members(whole, model, row);
 		report_put(whole, row, "state", json_string("memory"));
 		report_put(whole, row, "error", json_null());
-		disk_members(whole, service, model->name, row);
+		report_disk_members(whole, service, model->name, row);
 		report_put(whole, row, "profiles", profiles);
 		report_put(whole, row, "profiles_without_version", without);
 		if (model_is_listed(model))
@@ -145,15 +77,16 @@ char *report_list(const struct service *service)
 		else
 			json_decref(row);
 	}
-	stored_rows(whole, service, rows);
-	report_put(whole, root, "models", rows);
-	return report_dump(root, is_whole);
+	resident_rows = report_dump(rows, is_whole);
+	text = resident_rows ? report_list_join(service, resident_rows) : NULL;
+	free(resident_rows);
+	return text;
 }
 
 /* Adds the newest step of a profile on disk, and what went wrong there; null: nothing. */
 static void kept_members(bool *whole, const struct model *model, const char *profile, json_t *row)
 {
-	const struct archived_profile *kept = on_disk_archived(model, profile);
+	const struct snapshot_profile *kept = on_disk_snapshots(model, profile);
 
 	report_put(whole, row, "snapshot_step", kept && kept->has_step ? report_number(kept->step) : json_null());
 	report_put(whole, row, "snapshot_error", kept && kept->error.text[0] ? json_string(kept->error.text) : json_null());
@@ -377,16 +310,16 @@ static void tensor_rows_write(bool *whole, const struct model *model, FILE *file
 /* Where the averages of a model are kept on disk; null where none are. */
 static json_t *snapshot_dir(const struct service *service, const struct model *model)
 {
-	char directory[ARCHIVE_DIRECTORY_BYTES_MAX];
+	char directory[SNAPSHOTS_DIRECTORY_BYTES_MAX];
 	bool keeps = false;
 
 	for (uint32_t p = 0; p < model->geometry->profile_count; p++) {
 		const struct profile *profile = &model->geometry->profiles[p];
-		const struct archived_profile *kept = on_disk_archived(model, profile->name);
+		const struct snapshot_profile *kept = on_disk_snapshots(model, profile->name);
 
 		keeps = keeps || profile->schedule.snapshot > 0 || (kept && kept->has_step);
 	}
-	archive_directory(model, directory);
+	snapshots_directory(model, directory);
 	return keeps ? json_text_string("%s/%s", service->facts.state_dir, directory) : json_null();
 }
 

@@ -9,19 +9,28 @@
 #include "daemon/core/model/scores.h"
 #include "daemon/core/report/exposition.h"
 #include "daemon/core/service/service_state.h"
-#include "daemon/core/store/scored.h"
 
-static json_t *best_row(const struct model *model, const char *name)
+static json_t *score_row(const struct model *model, const struct score *score)
 {
-	char kept[MODEL_NAME_BYTES_MAX + 1];
-	struct score best;
-	bool is_kept;
+	char version[MODEL_NAME_BYTES_MAX + 1];
+	const bool is_kept = scores_keep(model->facts.scores, score->step) && version_name_write(model->name, score->step, version);
+
+	return json_pack("{s:o, s:s, s:o, s:o}", "step", report_number(score->step), "profile", score->profile, "value",
+	                 report_real(score->value), "model", is_kept ? json_string(version) : json_null());
+}
+
+/* A worse version never stands in for the best one. If that is not on disk, "fallback" names the best that is. */
+static json_t *best_row(bool *whole, const struct model *model, const char *name)
+{
+	struct score best, kept;
+	json_t *row;
 
 	if (!scores_best(model->facts.scores, name, &best))
 		return json_null();
-	is_kept = scores_keep(model->facts.scores, best.step) && scored_name_write(model->name, best.step, kept);
-	return json_pack("{s:o, s:s, s:o, s:o}", "step", report_number(best.step), "profile", best.profile, "value",
-	                 report_real(best.value), "model", is_kept ? json_string(kept) : json_null());
+	row = score_row(model, &best);
+	if (!scores_keep(model->facts.scores, best.step) && scores_best_kept(model->facts.scores, name, &kept))
+		report_put(whole, row, "fallback", score_row(model, &kept));
+	return row;
 }
 
 json_t *report_scores(bool *whole, const struct model *model)
@@ -36,7 +45,7 @@ json_t *report_scores(bool *whole, const struct model *model)
 			report_put(whole, names, at.name, json_object());
 			row = json_object_get(names, at.name);
 			report_put(whole, row, "lower", json_boolean(at.is_lower_better));
-			report_put(whole, row, "best", best_row(model, at.name));
+			report_put(whole, row, "best", best_row(whole, model, at.name));
 			report_put(whole, row, "scores", json_array());
 		}
 		report_append(whole, json_object_get(row, "scores"),

@@ -55,9 +55,9 @@ void service_summary(const struct service *service, const struct instant *now, c
 	                 count == 1 ? "" : "s", step, lag, memory);
 	if (bytes < 0 || (size_t)bytes >= text_capacity)
 		return;
-	if (service->recovery.blind.text[0]) {
+	if (service->loader.scan_error.text[0]) {
 		snprintf(text + bytes, text_capacity - (size_t)bytes, ", models on disk cannot be read: %s",
-		         service->recovery.blind.text);
+		         service->loader.scan_error.text);
 	} else if (news.failing) {
 		snprintf(text + bytes, text_capacity - (size_t)bytes, ", checkpoint of %s failing: %s", news.failing->name,
 		         news.failing->checkpoint.error.text);

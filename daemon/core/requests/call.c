@@ -9,7 +9,7 @@
 
 #include "daemon/core/catalog/average_id.h"
 #include "daemon/core/catalog/eviction.h"
-#include "daemon/core/catalog/from_checkpoints.h"
+#include "daemon/core/catalog/loader.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/requests/rights.h"
 #include "proto/util/sentence.h"
@@ -31,11 +31,15 @@ int call_model(struct call *call, struct model **ret_model)
 		return rights_check_model(call, model);
 	}
 	(void)text_copy(name, shown, sizeof shown);
+	call->waits = NULL;
+	/* A model that is being loaded has its name already. */
+	if (model && model->state == MODEL_LOADING && message_operations[call->request->operation].whose != WHOSE_REGISTRATION)
+		return CALL_WAIT;
 	/* A trainer hears that there is no model: it registers again, and goes on if the average on disk is its own. */
 	if (message_operations[call->request->operation].whose == WHOSE_REGISTRATION)
-		code = recover_check(call->service, shown, &call->reason) ? STATUS_ENOMODEL : 0;
+		code = loader_check(call->service, shown, &call->reason) ? STATUS_ENOMODEL : 0;
 	else
-		code = recover_ask(call->service, shown, !call->retried, &call->reason);
+		code = loader_ask(call->service, call->now, shown, !call->retried, &call->reason);
 	if (code)
 		return code;
 	for (const struct model *other = call->service->models; other; other = other->next) {
@@ -46,7 +50,7 @@ int call_model(struct call *call, struct model **ret_model)
 			continue;
 		snprintf(known + used, sizeof known - used, "%s%s%.60s%s", used ? ", " : "", quote, other->name, quote);
 	}
-	left_names(call->service, on_disk, sizeof on_disk);
+	catalog_names(call->service, on_disk, sizeof on_disk);
 	return reason_set(&call->reason, STATUS_ENOMODEL, "there is no model '%s'; %s%s%s%s", shown,
 	                  known[0]     ? "there are: "
 	                  : on_disk[0] ? ""

@@ -38,6 +38,11 @@ bool call_is_newer(const struct call *call);
  */
 int call_wire(struct call *call, enum dtype *ret_wire);
 
+/* ---- runs.c ------------------------------------------------------------------------------------------------------ */
+
+/* Handles `rollback` with `aside`: restores an archived run. */
+int runs_restore(struct call *call);
+
 /* ---- attach.c ---------------------------------------------------------------------------------------------------- */
 
 /*

@@ -1,17 +1,17 @@
 /*
- * Requests that write to the state directory, or go back to what is there: checkpoint, rollback, remove.
+ * Requests that write to the state directory, or go back to what is there: checkpoint, checkpoint_keep, rollback.
  */
 #include "daemon/core/model/model.h"
 #include "daemon/core/requests/call.h"
 
+#include <errno.h>
 #include <inttypes.h>
 #include <stdio.h>
 
-#include "daemon/core/catalog/stock.h"
 #include "daemon/core/model/memory/segments.h"
 #include "daemon/core/model/update/update.h"
-#include "daemon/core/requests/disk_query.h"
 #include "daemon/core/store/checkpoint.h"
+#include "daemon/core/store/job.h"
 #include "daemon/core/store/rollback.h"
 
 /* Whether the request of that number has its answer; else call->waits is set. */
@@ -80,6 +80,12 @@ static int all_answer(struct call *call, uint64_t ask)
 	return waits ? CALL_WAIT : code;
 }
 
+static int no_state_directory(struct call *call)
+{
+	return reason_set(&call->reason, STATUS_EARGUMENT, "this daemon has no directory for checkpoints: start emad with --state-dir DIR "
+	                  "(or state-dir=DIR in emad.conf)");
+}
+
 int checkpoint_handle(struct call *call)
 {
 	struct reply reply = { 0 };
@@ -87,9 +93,7 @@ int checkpoint_handle(struct call *call)
 	int code;
 
 	if (!checkpoint_possible(call->service))
-		return reason_set(&call->reason, STATUS_EARGUMENT,
-		                  "this daemon has no directory for checkpoints: start emad with --state-dir DIR (or "
-		                  "state-dir=DIR in emad.conf)");
+		return no_state_directory(call);
 	if (!call->retried)
 		call->awaited = ++call->service->asks;
 	if (!(call->request->present & REQUEST_HAS(model))) {
@@ -110,38 +114,66 @@ int checkpoint_handle(struct call *call)
 	return code;
 }
 
-static void rollback_reply(struct call *call, const struct rollback_target *target, uint64_t version,
-                           uint64_t last_step)
+static int mark_submit(struct call *call, const struct model *model)
 {
-	struct reply reply = { 0 };
+	struct store_job *job = store_job_create(JOB_MARK, model->name, model);
 
-	reply_set(&reply, version, version);
-	reply_set(&reply, step, target->step);
-	reply_set(&reply, updates, target->updates);
-	reply_set(&reply, last_step, last_step);
-	reply_set(&reply, taken, target->version);
-	reply_set(&reply, source, text_of(target->on_disk ? "disk" : "memory"));
-	call_reply(call, &reply, NULL);
+	if (job)
+		job->mark = (struct job_mark){ .step = call->request->step, .keep = call->request->keep };
+	return store_submit_for(call, job);
 }
 
-/* Puts back what was last set aside of a model. */
-static int aside_handle(struct call *call)
+int checkpoint_keep_handle(struct call *call)
 {
+	const struct store_job *job = NULL;
 	struct reply reply = { 0 };
-	char name[MODEL_NAME_BYTES_MAX + 1] = "";
-	uint64_t step;
-	int code = model_name_check(call->request->model.bytes, call->request->model.count, &call->reason);
+	struct model *model;
+	int code = call_model(call, &model);
 
 	if (!code)
-		code = text_copy(call->request->model, name, sizeof name);
-	if (!code)
-		code = ended_return(call, name, &step);
-	if (code)
-		return code;
-	reply_set(&reply, step, step);
-	reply_set(&reply, source, text_of("disk"));
+		code = checkpoint_possible(call->service) ? store_result(call, &job) : no_state_directory(call);
+	if (code || !job)
+		return code ? code : mark_submit(call, model);
+	if (job->status == STATUS_ENOVERSION)
+		return reason_set(&call->reason, job->status, "'%s' has no checkpoint of step %" PRIu64 ": on disk is %s", model->name,
+		                  call->request->step, job->reason.text);
+	if (job->status != 0)
+		return reason_set(&call->reason, job->status, "%s", store_job_message(job));
+	reply_set(&reply, step, job->mark.name.step);
+	reply_set(&reply, version, job->mark.name.version);
 	call_reply(call, &reply, NULL);
 	return 0;
+}
+
+static struct rollback_outcome outcome_of(const struct rollback_target *target, uint64_t new_version, uint64_t last_step)
+{
+	return (struct rollback_outcome){ 0, target->version, target->step, target->updates, new_version, last_step, target->on_disk };
+}
+
+static int rollback_reply(struct call *call, struct rollback_outcome outcome)
+{
+	struct reply reply = { 0 };
+
+	reply_set(&reply, version, outcome.new_version);
+	reply_set(&reply, step, outcome.step);
+	reply_set(&reply, updates, outcome.updates);
+	reply_set(&reply, last_step, outcome.last_step);
+	reply_set(&reply, taken, outcome.version);
+	reply_set(&reply, source, text_of(outcome.is_from_disk ? "disk" : "memory"));
+	call_reply(call, &reply, NULL);
+	return 0;
+}
+
+/* Answers when the rollback is on disk. Until then a crash would undo it. */
+static int rollback_confirm(struct call *call, struct model *model)
+{
+	call->waits = model;
+	if (!replace_is_forking(model))
+		return rollback_reply(call, model->rolled_back);
+	if (model->checkpoint.failure_count == 0)
+		return CALL_WAIT;
+	return reason_set(&call->reason, model->checkpoint.answer, "'%s' is rolled back in memory, but not on disk yet, and the daemon "
+	                  "tries again: %s", model->name, model->checkpoint.error.text);
 }
 
 int rollback_handle(struct call *call)
@@ -156,10 +188,12 @@ int rollback_handle(struct call *call)
 	if (call->request->present & REQUEST_HAS(aside) && call->request->aside)
 		return looks ? reason_set(&call->reason, STATUS_EARGUMENT, "aside cannot be combined with dry_run: 'history' lists the "
 		                          "archived runs without changing anything")
-		             : aside_handle(call);
+		             : runs_restore(call);
 	code = call_model(call, &model);
 	if (code)
 		return code;
+	if (call->awaited && model->rolled_back.ticket == call->awaited)
+		return rollback_confirm(call, model);
 	newest = versions_newest(&model->versions);
 	if (!newest)
 		return reason_set(&call->reason, STATUS_ENOVERSION,
@@ -174,46 +208,17 @@ int rollback_handle(struct call *call)
 	last_version = newest->version;
 	if (looks || target.version == last_version) {
 		rollback_drop(call->service, model, call->awaited);
-		rollback_reply(call, &target, last_version, last_step);
-		return 0;
+		return rollback_reply(call, outcome_of(&target, last_version, last_step));
 	}
 	for (uint32_t r = 0; r < model->world; r++)
 		update_drop_ready(model, r, "the average was rolled back to an earlier step on request",
 		                  &call->service->counters);
-	rollback_take(call->service, call->now, model, &target, "rolled back");
+	(void)rollback_take(call->service, call->now, model, &target, "rolled back");
 	call->service->counters.rewinds++;
 	service_event(call->service, EVENT_NOTICE, model->name, 0,
 	              "%s: rolled back on request from step %" PRIu64 " to step %" PRIu64 ", version %" PRIu64 " %s", model->name,
 	              last_step, target.step, target.version, target.on_disk ? "on disk" : "in memory");
-	rollback_reply(call, &target, versions_newest(&model->versions)->version, last_step);
-	return 0;
-}
-
-int remove_handle(struct call *call)
-{
-	struct event about = { .severity = EVENT_NOTICE, .kind = EVENT_MODEL_REMOVED, .pid = call->exchange->peer.pid };
-	struct reply reply = { 0 };
-	struct model *model;
-	int code;
-
-	/* Waits until it is known what is on disk: the model's scored versions are removed with it. */
-	if (!call->awaited && !call->expired && !stock_is_known(call->service, call->now)) {
-		call->waits = NULL;
-		return CALL_WAIT;
-	}
-	if (disk_query_removes(call, &code))
-		return code;
-	code = call_model(call, &model);
-	if (code)
-		return code;
-	code = checkpoint_discard(call, model);
-	if (code)
-		return code;
-	about.model = model->name;
-	about.step = model->facts.has_step ? model->facts.step : UINT64_MAX;
-	service_event_about(call->service, &about, "%s: removed on request", model->name);
-	reply_set(&reply, freed_bytes, segments_bytes(model));
-	service_remove(call->service, model);
-	call_reply(call, &reply, NULL);
-	return 0;
+	model->rolled_back = outcome_of(&target, versions_newest(&model->versions)->version, last_step);
+	model->rolled_back.ticket = call->awaited;
+	return rollback_confirm(call, model);
 }

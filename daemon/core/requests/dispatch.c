@@ -5,6 +5,8 @@
 
 #include <inttypes.h>
 
+#include <string.h>
+
 #include "daemon/core/requests/rights.h"
 
 static int (*const handlers[OPERATION_COUNT])(struct call *) = {
@@ -52,6 +54,19 @@ static int range_check(struct call *call)
 	return 0;
 }
 
+static int read_only_check(struct call *call)
+{
+	const struct request *request = call->request;
+	char name[MODEL_NAME_BYTES_MAX + 1];
+
+	if (message_operations[request->operation].access <= ACCESS_READ || !(request->present & REQUEST_HAS(model)) ||
+	    !memchr(request->model.bytes, '@', request->model.count) || text_copy(request->model, name, sizeof name) != 0 ||
+	    !run_name_is_read_only(name))
+		return 0;
+	return reason_set(&call->reason, STATUS_EARGUMENT, "'%s' is an archived run, which can only be read: 'emactl rollback --aside' "
+	                  "restores it", name);
+}
+
 /* Checks what needs no body: whether the peer may ask this, here and now. */
 static int request_check(struct call *call)
 {
@@ -64,6 +79,8 @@ static int request_check(struct call *call)
 		                  "descriptor: connect to attach.sock beside this socket", operation->name);
 	if (!code)
 		code = range_check(call);
+	if (!code)
+		code = read_only_check(call);
 	return code ? code : shutdown_check(call);
 }
 

@@ -5,7 +5,6 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "daemon/core/catalog/stock.h"
 #include "daemon/core/config/tokens.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/report/report.h"
@@ -70,8 +69,13 @@ int status_handle(struct call *call)
 
 int list_handle(struct call *call)
 {
-	if (!call->expired && !stock_is_known(call->service, call->now)) {
-		call->waits = NULL;
+	enum { ROWS_AT_ONCE = 50 }; /* about a millisecond of work */
+
+	call->waits = NULL;
+	if (!call->expired && !catalog_knows_all(call->service, call->now))
+		return CALL_WAIT;
+	if (!call->expired && !call->service->stopping && report_list_prepare(call->service, ROWS_AT_ONCE) == -EAGAIN) {
+		catalog_wake_later(call->service, call->now);
 		return CALL_WAIT;
 	}
 	return json_reply(call, report_list(call->service));

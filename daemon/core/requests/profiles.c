@@ -15,7 +15,7 @@
 #include "daemon/core/model/profile_change.h"
 #include "daemon/core/report/registration_report.h"
 #include "daemon/core/requests/call.h"
-#include "daemon/core/store/archive.h"
+#include "daemon/core/store/snapshots.h"
 #include "proto/schedule/profile_doubt.h"
 
 int profiles_parse(const struct text_list *list, struct profile *ret_profiles, uint32_t *ret_count,
@@ -44,7 +44,7 @@ int profiles_want(struct call *call, struct model *model, const struct profile *
 {
 	struct segment_order order;
 	bool is_done = false, wants_order = false, is_busy = model->profile_change.geometry != NULL;
-	int code = archive_check(call->service, model, profiles, profile_count, &call->reason);
+	int code = snapshots_check(call->service, model, profiles, profile_count, &call->reason);
 
 	if (!code)
 		code = profile_change_begin(model, profiles, profile_count, &is_done, &wants_order, &order,

@@ -9,32 +9,28 @@
 #include <string.h>
 
 #include "daemon/core/catalog/average_id.h"
-#include "daemon/core/catalog/from_checkpoints.h"
-#include "daemon/core/catalog/stock.h"
+#include "daemon/core/catalog/loader.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/report/registration_report.h"
 #include "daemon/core/requests/call.h"
-#include "daemon/core/requests/register_aside.h"
 #include "daemon/core/requests/register_join.h"
 #include "daemon/core/requests/register_wish.h"
 #include "daemon/core/requests/rights.h"
-#include "daemon/core/store/archive.h"
+#include "daemon/core/store/job.h"
+#include "daemon/core/store/snapshots.h"
 
-/* Says which average on disk is given up for a new one. other: the model that the new one replaces, or NULL. */
+/* Says which run on disk a new one replaces. other: the model in memory that it replaces, or NULL. */
 static uint16_t given_up(const struct service *service, const char *name, const struct model *other)
 {
-	const struct left_model *left = left_find(service, name);
+	const struct unloaded unloaded = loader_unloaded(service, name);
 
-	if (left)
-		return left->average_id ? average_id_digest(left->average_id) : GIVEN_UP_ANY;
+	if (unloaded.exists)
+		return unloaded.run_id ? average_id_digest(unloaded.run_id) : GIVEN_UP_ANY;
 	if (!other)
-		return recover_is_sure(service) ? GIVEN_UP_NONE : GIVEN_UP_ANY;
+		return service->loader.has_scanned && !service->loader.scan_error.text[0] ? GIVEN_UP_NONE : GIVEN_UP_ANY;
 	if (other->checkpoint.owns || other->checkpoint.writing)
 		return average_id_digest(other->facts.average_id);
-	/*
-	 * The replaced average was never written to disk. The files there are still of the average before it, which is given up now,
-	 * too.
-	 */
+	/* The replaced run was never written. The files there are still those of the run before it. */
 	return average_id_given_up(other->facts.average_id);
 }
 
@@ -69,6 +65,8 @@ static int model_start(struct call *call, struct wish *wish, struct model *other
 	                                                    given_up(call->service, wish->name, other));
 	/* An average that goes on stays its owner's, also if another user registers it. */
 	facts_own(&model->facts, average_id, inherits ? &other->facts.owner : &asker, &asker);
+	if (!inherits && !average_named(call))
+		replace_describe(call->service, wish->name, &model->notice);
 	if (inherits) {
 		if (versions_newest(&other->versions) && !registration_goes_on(manifest, other->manifest))
 			strcpy(changes, "NO TENSOR IS RESUMED from the existing average: ");
@@ -77,7 +75,7 @@ static int model_start(struct call *call, struct wish *wish, struct model *other
 	}
 	code = changes[0] ? model_note_changes(model, changes) : 0;
 	if (!code)
-		code = archive_check(call->service, model, wish->profiles, wish->profile_count, &call->reason);
+		code = snapshots_check(call->service, model, wish->profiles, wish->profile_count, &call->reason);
 	if (!code)
 		code = service_admit(call->service, model, other, inherits, &call->reason);
 	if (code) {
@@ -166,25 +164,27 @@ static int prefix_check(struct call *call, const struct model *model, const stru
 /* Makes the model fit the wish: other profiles in its place, other tensors or another world in a successor. */
 static int model_adapt(struct call *call, struct model *model, struct wish *wish)
 {
+	const bool drops = !geometry_is_continued(model->geometry, wish->manifest, wish->profiles, wish->profile_count);
 	struct reason difference;
-	int code = 0;
+	int code = 0, fits;
 
 	/* A trainer that registers again names the profiles with which it began. A command may have changed them since. */
 	if (average_named(call) && (model->facts.managed || wish->takes_profiles) && tensors_fit(model, wish, &difference) == 0)
 		return 0;
-	if (!geometry_is_continued(model->geometry, wish->manifest, wish->profiles, wish->profile_count))
+	if (drops)
 		code = rights_check_discard(call, model->name, &model->facts.owner,
 		                            "resume=adapt with these tensors and profiles drops averages that it has");
 	if (code)
 		return code;
-	code = tensors_fit(model, wish, &difference);
-	if (!code)
-		return profiles_want(call, model, wish->profiles, wish->profile_count);
-	if (code != STATUS_EMANIFEST)
-		return code;
-	code = prefix_check(call, model, wish);
+	fits = tensors_fit(model, wish, &difference);
+	code = fits == STATUS_EMANIFEST ? prefix_check(call, model, wish) : fits;
+	/* The averages that a script no longer names are archived. A trainer that only comes back has had that done before. */
+	if (!code && drops && !average_named(call))
+		code = replace_archive_copy(call, model);
 	if (code)
 		return code;
+	if (fits == 0)
+		return profiles_want(call, model, wish->profiles, wish->profile_count);
 	if (model->successor) {
 		call->waits = model->successor;
 		return CALL_WAIT;
@@ -198,12 +198,14 @@ static int average_replace(struct call *call, struct wish *wish, struct model *m
 	const bool is_decided = average_id_replaces(call->request->average_id, model->facts.average_id);
 	const bool has_trainers = average_has_trainers(model);
 	const uint64_t step = model->facts.step;
+	struct load_note *note = NULL;
 	struct reason why;
 	int code = rights_check_discard(call, model->name, &model->facts.owner,
 	                                "the average that was trained here is lost, and restarting it would replace another one");
 
-	if (!code)
-		code = model_start(call, wish, model, false);
+	if (code || (code = replace_flush(call, model)) != 0)
+		return code;
+	code = model_start(call, wish, model, false);
 	if (code != CALL_WAIT)
 		return code;
 	if (has_trainers) {
@@ -219,7 +221,12 @@ static int average_replace(struct call *call, struct wish *wish, struct model *m
 	              wish->name, step, is_decided ? " until this one's first checkpoint, and is then archived" : "");
 	if (!is_decided) {
 		(void)average_undecided(step, &why);
-		left_keep(call->service, model, why.text);
+		note = loader_note_error(call->service, wish->name, LOAD_CONFLICT, why.text);
+	}
+	/* Without memory for the note, the next checkpoint finds the conflict. */
+	if (note) {
+		note->owner = model->facts.owner;
+		note->run_id = model->facts.average_id;
 	}
 	return code;
 }
@@ -235,39 +242,37 @@ static void wish_resume(struct wish *wish, const struct model *model)
 	}
 }
 
-/*
- * Whether the request must wait until it is known what is on disk under the name. An average that is replaced need not be read: its
- * manifest says whose it is.
- */
+/* Whether the request must wait until it is known what is on disk under the name. A run that is replaced need not be loaded. */
 static bool waits_for_disk(struct call *call, const struct wish *wish)
 {
-	const struct left_model *left = left_find(call->service, wish->name);
-	const bool is_unseen = wish->begins_anew && !average_named(call) && left && left->cause == LEFT_ENDED;
+	const struct unloaded unloaded = loader_unloaded(call->service, wish->name);
 
-	if (is_unseen && left->is_known)
-		return false;
-	return (is_unseen && !stock_is_known(call->service, call->now)) ||
-	       recover_waits(call->service, call->now, wish->name, !call->retried);
+	if (wish->begins_anew && !average_named(call) && unloaded.exists && unloaded.error == LOAD_OK) {
+		if (!catalog_knows(call->service, call->now, wish->name) || loader_is_reading(call->service, wish->name))
+			return true;
+		if (unloaded.run_id != 0)
+			return false;
+	}
+	return loader_waits(call->service, call->now, wish->name, !call->retried);
 }
 
 /* Registers a name of which no model is in memory, but perhaps one on disk. */
 static int name_grant(struct call *call, struct wish *wish)
 {
-	const struct left_model *left;
+	struct unloaded unloaded;
 	bool replaces = wish->begins_anew;
 	int code;
 
-	if (waits_for_disk(call, wish) && !call->expired) {
+	if (store_is_moving(call->service, wish->name) || (waits_for_disk(call, wish) && !call->expired)) {
 		call->waits = NULL;
 		return CALL_WAIT;
 	}
-	left = left_find(call->service, wish->name);
-	code = recover_check(call->service, wish->name, &call->reason);
-	if (left && left->average_id != 0 && average_named(call))
-		replaces = left->average_id != call->request->average_id;
+	unloaded = loader_unloaded(call->service, wish->name);
+	code = loader_check(call->service, wish->name, &call->reason);
+	if (unloaded.run_id != 0 && average_named(call))
+		replaces = unloaded.run_id != call->request->average_id;
 	if (code && replaces)
-		code = rights_check_discard(call, wish->name, left && left->average_id != 0 ? &left->owner : NULL,
-		                            "a new average replaces the one on disk");
+		code = rights_check_discard(call, wish->name, unloaded.owner, "a new average replaces the one on disk");
 	if (code == STATUS_EBUSY)
 		service_event(call->service, EVENT_WARNING, wish->name, code, "not registered: %s", call->reason.text);
 	if (!code && wish->resume == RESUME_MUST)
@@ -275,24 +280,33 @@ static int name_grant(struct call *call, struct wish *wish)
 		                  wish->name);
 	if (!code)
 		code = model_start(call, wish, NULL, false);
-	if (code == CALL_WAIT) {
-		if (left && average_id_replaces(call->waits->facts.average_id, left->average_id))
-			left_forget(call->service, wish->name);
-	}
+	if (code == CALL_WAIT && unloaded.exists && average_id_replaces(call->waits->facts.average_id, unloaded.run_id))
+		loader_note_forget(call->service, wish->name);
 	return code;
+}
+
+static int run_replace(struct call *call, struct wish *wish, struct model *model)
+{
+	const struct unloaded unloaded = loader_unloaded(call->service, wish->name);
+	int code = rights_check_discard(call, model->name, &model->facts.owner, "resume=never replaces the average");
+
+	if (!code && unloaded.exists)
+		code = rights_check_discard(call, model->name, unloaded.owner, "resume=never replaces another average on disk too");
+	if (!code)
+		code = replace_flush(call, model);
+	return code ? code : model_start(call, wish, model, false);
 }
 
 static int wish_grant(struct call *call, struct wish *wish)
 {
 	struct model *model = service_find(call->service, wish->name, strlen(wish->name));
 	bool adapts = wish->resume == RESUME_ADAPT || average_named(call), gives_way;
-	const struct left_model *left;
 	int code;
 
 	if (!model)
 		return name_grant(call, wish);
 	call->waits = model;
-	if (!model_is_available(model))
+	if (!model_is_available(model) || model->checkpoint.is_removing)
 		return CALL_WAIT;
 	if (register_is_repeated(call, model, wish))
 		return register_join(call, model, wish);
@@ -301,16 +315,8 @@ static int wish_grant(struct call *call, struct wish *wish)
 		return code;
 	if (gives_way)
 		return average_replace(call, wish, model);
-	if (wish->begins_anew && !model_is_fresh(model, wish)) {
-		if (wish->resume == RESUME_ANEW && aside_waits(call, model))
-			return CALL_WAIT;
-		code = rights_check_discard(call, model->name, &model->facts.owner, "resume=never replaces the average");
-		left = left_find(call->service, wish->name);
-		if (!code && left)
-			code = rights_check_discard(call, model->name, left->average_id ? &left->owner : NULL,
-			                            "resume=never replaces another average on disk too");
-		return code ? code : model_start(call, wish, model, false);
-	}
+	if (wish->begins_anew && !model_is_fresh(model, wish))
+		return run_replace(call, wish, model);
 	wish_resume(wish, model);
 	code = adapts ? model_adapt(call, model, wish) : match_check(call, model, wish);
 	return code ? code : register_join(call, model, wish);

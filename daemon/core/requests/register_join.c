@@ -15,10 +15,10 @@
 #include "daemon/core/model/model.h"
 #include "daemon/core/report/registration_report.h"
 #include "daemon/core/requests/call.h"
-#include "daemon/core/requests/register_aside.h"
 #include "daemon/core/requests/register_wish.h"
 #include "daemon/core/requests/rights.h"
-#include "daemon/core/store/archive.h"
+#include "daemon/core/store/checkpoint.h"
+#include "daemon/core/store/snapshots.h"
 #include "daemon/core/store/rollback.h"
 #include "daemon/core/store/scored.h"
 
@@ -76,6 +76,10 @@ static void registration_take(struct call *call, struct model *model, struct wis
 	facts_register(&model->facts, &wish->guards, wish->stride, wish->coalesces,
 	               call->request->present & REQUEST_HAS(unnamed) && call->request->unnamed, wish->attributes);
 	wish->attributes = NULL;
+	if (!average_named(call))
+		model->facts.trained_as = 0;
+	if (wish->rank == 0 && model->notice.epoch == 0)
+		model->notice.epoch = service->epoch_next;
 	segments_stage_drop(model, wish->rank, &service->host);
 	/* The daemon answers a repeated request from the rank's record: what the request asks for must be saved before that. */
 	saved_state_change(model);
@@ -134,10 +138,12 @@ static bool rewinds(const struct call *call, const struct model *model, const st
 	       call->request->start_step <= last_step;
 }
 
-/* Whether the present average stays on disk whole when the trainer begins again. */
-static bool sets_aside(const struct wish *wish)
+/* Whether the trainer brings the values of an earlier step along, and the model has later ones. */
+static bool restores_earlier(const struct call *call, const struct model *model, const struct wish *wish)
 {
-	return wish->rewind == REWIND_ASIDE || wish->rewind == REWIND_RESTORE;
+	const struct slot_header *newest = versions_newest(&model->versions);
+
+	return wish->rewind == REWIND_RESTORE && rewinds(call, model, wish) && newest && newest->step > call->request->start_step;
 }
 
 /* Whether an earlier version takes the average's place. Otherwise the average stays, or the trainer brings its values along. */
@@ -149,40 +155,62 @@ static bool goes_back(const struct wish *wish)
 /* Finds the version to go back to, if the trainer wants that: 0 when it is at hand, CALL_WAIT, STATUS_ENOVERSION. */
 static int rewind_reach(struct call *call, struct model *model, const struct wish *wish, struct rollback_target *ret_target)
 {
-	int code;
-
+	if (restores_earlier(call, model, wish))
+		return checkpoint_flush(call, model);
 	if (!rewinds(call, model, wish) || !goes_back(wish))
 		return 0;
 	if (call->request->start_step == 0)
 		return reason_set(&call->reason, STATUS_ENOVERSION,
 		                  "rewind=back: no average is older than step 0; resume=never starts a new run");
-	code = rollback_reach(call, model, call->request->start_step - 1, ret_target);
-	ret_target->sets_aside = wish->rewind == REWIND_ASIDE;
-	return code;
+	return rollback_reach(call, model, call->request->start_step - 1, ret_target);
+}
+
+/* Tells the trainer what has become of the steps after `step`. */
+static void abandonment_tell(const struct service *service, struct model *model, uint64_t step, uint64_t last_step, uint64_t archived_id)
+{
+	struct score best[SCORE_NAME_COUNT_MAX], kept;
+	size_t count = scores_list_best(model->facts.scores, best);
+
+	if (archived_id != 0)
+		notice_add(&model->notice, "steps %" PRIu64 " to %" PRIu64 " are abandoned, and archived as run %016" PRIx64 " ('emactl rollback "
+		           "--aside' restores them)", step + 1, last_step, archived_id);
+	else if (!checkpoint_possible(service))
+		notice_add(&model->notice, "steps %" PRIu64 " to %" PRIu64 " are abandoned, and not archived: the daemon has no state directory",
+		           step + 1, last_step);
+	while (archived_id != 0 && count-- > 0)
+		if (!scores_best_kept(model->facts.scores, best[count].name, &kept) || kept.step != best[count].step)
+			notice_add(&model->notice, "the version with the best '%s' so far, step %" PRIu64 ", is not on disk any more",
+			           best[count].name, best[count].step);
 }
 
 /* Has the average follow a trainer that begins again at an earlier step. No update may be under way. */
 static void model_rewind(struct call *call, struct model *model, const struct wish *wish,
                          const struct rollback_target *target)
 {
-	uint64_t start_step = call->request->start_step, from = model->facts.step;
+	const uint64_t start_step = call->request->start_step, from = model->facts.step;
+	const bool abandons = goes_back(wish) ? target->archives : restores_earlier(call, model, wish);
+	uint64_t archived_id = 0;
 
 	if (!rewinds(call, model, wish))
 		return;
 	for (uint32_t r = 0; r < model->world; r++)
 		update_drop_ready(model, r, "the trainer restarted at an earlier step", &call->service->counters);
 	if (goes_back(wish)) {
-		rollback_take(call->service, call->now, model, target, "rewound");
+		archived_id = rollback_take(call->service, call->now, model, target, "rewound");
 	} else {
+		if (abandons) {
+			facts_go_back(&model->facts, model->update.version_next, start_step);
+			archived_id = replace_fork(call->service, model, start_step);
+		}
 		average_continued(model, start_step);
 		facts_begin_at(&model->facts, start_step, wish->stride);
 	}
 	if (wish->rewind == REWIND_RESTORE) {
-		scored_back(call->service, call->now, model, start_step, true);
-		archive_back(call->service, call->now, model, start_step);
+		scored_rewind(call->service, call->now, model, start_step);
+		snapshots_rewind(call->service, call->now, model, start_step);
 	}
-	if (sets_aside(wish))
-		aside_part(call, model);
+	if (abandons)
+		abandonment_tell(call->service, model, goes_back(wish) ? target->step : start_step, from, archived_id);
 	call->service->counters.rewinds++;
 	service_event(call->service, EVENT_NOTICE, model->name, 0,
 	              "%s: the trainer restarts at step %" PRIu64 ", the average was at step %" PRIu64 "; the average %s",
@@ -250,16 +278,28 @@ static int parts_fit(struct call *call, struct model *model, const struct wish *
 	return code;
 }
 
+/*
+ * Answers once a run that went back has a checkpoint under its new id. A daemon that lost its memory before would not know the id that
+ * the trainer comes back with. If that write fails the trainer may begin all the same, since nothing has been lost.
+ */
+static int register_confirm(struct call *call, struct model *model, const struct wish *wish)
+{
+	call->waits = model;
+	if (goes_back(wish) && replace_is_forking(model) && !replace_awaits_seed(model) && model->checkpoint.failure_count == 0 &&
+	    !call->expired && !call->service->stopping)
+		return CALL_WAIT;
+	register_reply(call, model, wish);
+	return 0;
+}
+
 int register_join(struct call *call, struct model *model, struct wish *wish)
 {
 	struct manifest *pieces = wish->manifest;
 	struct rollback_target target = { .on_disk = false };
 	int code;
 
-	if (register_is_repeated(call, model, wish)) {
-		register_reply(call, model, wish);
-		return 0;
-	}
+	if (register_is_repeated(call, model, wish))
+		return register_confirm(call, model, wish);
 	code = parts_fit(call, model, wish);
 	if (!code && wish->rewind != REWIND_CONTINUE && rewinds(call, model, wish))
 		code = rights_check_discard(call, model->name, &model->facts.owner, "rewind=back takes the average back");
@@ -270,8 +310,6 @@ int register_join(struct call *call, struct model *model, struct wish *wish)
 		call->waits = model;
 		return CALL_WAIT;
 	}
-	if (sets_aside(wish) && rewinds(call, model, wish) && aside_waits(call, model))
-		return CALL_WAIT;
 	code = rewind_reach(call, model, wish, &target);
 	if (code == CALL_WAIT)
 		return code;
@@ -287,6 +325,5 @@ int register_join(struct call *call, struct model *model, struct wish *wish)
 	model_rewind(call, model, wish, &target);
 	average_follow(call, model);
 	registration_take(call, model, wish);
-	register_reply(call, model, wish);
-	return 0;
+	return register_confirm(call, model, wish);
 }

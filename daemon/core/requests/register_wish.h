@@ -13,7 +13,7 @@
 
 struct call;
 
-/* ANEW does what NEVER does, and ASIDE what BACK does, for a training that did not ask for it: the former average goes aside whole. */
+/* ANEW is the same as NEVER, and ASIDE the same as BACK. In earlier releases only these two archived anything. */
 enum resume { RESUME_AUTO, RESUME_ADAPT, RESUME_NEVER, RESUME_MUST, RESUME_ANEW };
 enum rewind { REWIND_REFUSE, REWIND_CONTINUE, REWIND_BACK, REWIND_ASIDE, REWIND_RESTORE };
 

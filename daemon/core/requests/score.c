@@ -8,22 +8,11 @@
 #include <inttypes.h>
 #include <string.h>
 
-#include "daemon/core/catalog/left_on_disk.h"
-#include "daemon/core/catalog/stock.h"
+#include "daemon/core/catalog/catalog.h"
 #include "daemon/core/model/memory/saved_state.h"
 #include "daemon/core/model/scores.h"
 #include "daemon/core/store/checkpoint.h"
 #include "daemon/core/store/scored.h"
-
-/* Whether something is on disk under the name that the version would get there, and the daemon must find out what. */
-static bool waits_for_disk(struct call *call, const struct model *model)
-{
-	char name[MODEL_NAME_BYTES_MAX + 1];
-	const struct left_model *left = scored_name_write(model->name, call->request->step, name) ? left_find(call->service, name) : NULL;
-
-	call->waits = NULL;
-	return left && !left->is_known && !call->expired && !stock_is_known(call->service, call->now);
-}
 
 /* Checks that the version that was evaluated still counts: it is of this average, and was neither given up nor replaced since. */
 static int version_check(struct call *call, const struct model *model)
@@ -98,7 +87,7 @@ static int wait_for_disk(struct call *call, struct model *model)
 	const bool is_coming = (checkpoint->writing && checkpoint->facts_writing == revision) ||
 	                       checkpoint->asked > (checkpoint->writing ? checkpoint->asked_writing : checkpoint->answered);
 
-	/* If the checkpoint cannot be written, the log says so, and the daemon tries again. Nobody waits for that. */
+	/* If the checkpoint cannot be written, the reply warns of that, and the daemon tries again. Nobody waits for it. */
 	if (checkpoint->facts == revision || checkpoint->failure_count > 0 || checkpoint_lacks_version(model))
 		return 0;
 	if (!is_coming) {
@@ -142,7 +131,7 @@ int score_handle(struct call *call)
 	bool is_best = false;
 	int code = call_model(call, &model);
 
-	if (!code && waits_for_disk(call, model))
+	if (!code && !call->expired && !catalog_knows(call->service, call->now, model->name))
 		code = CALL_WAIT;
 	if (!code)
 		code = version_check(call, model);
@@ -160,6 +149,8 @@ int score_handle(struct call *call)
 	code = has_score ? score_take(call, model, &score, &is_best) : 0;
 	if (code)
 		return code;
+	if (is_best && !why.text[0] && model->checkpoint.failure_count > 0 && model->checkpoint.facts != model->saved_state.revision)
+		reason_set(&why, 0, "the score is not on disk yet, and the daemon tries again: %s", model->checkpoint.error.text);
 	reply_set(&reply, step, call->request->step);
 	reply_set(&reply, best, is_best);
 	if (why.text[0])

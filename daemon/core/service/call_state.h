@@ -26,3 +26,11 @@ struct call {
 	const char *mismatch; /* the `reason` of the reply if the request fails; NULL: none */
 	bool is_public; /* the reason says nothing that its peer may not know */
 };
+
+/* The number by which a request is known while it waits. */
+static inline uint64_t call_ticket(struct call *call)
+{
+	if (!call->awaited)
+		call->awaited = ++call->service->asks;
+	return call->awaited;
+}

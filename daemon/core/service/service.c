@@ -2,8 +2,7 @@
  * The entry points of the service: requests, connections that end, time, other settings and the end. See service.h.
  *
  * Each calls the module that the event concerns, and then goes over the models that have changed (service_changes.c). Memory
- * that was made comes in at service_memory.c, averages that were computed at service_updates.c, files that were written at
- * service_files.c. The handlers of requests are in requests/.
+ * that was made comes in at service_memory.c, averages that were computed at service_updates.c. The handlers of requests are in requests/.
  */
 #include "daemon/core/service/service.h"
 
@@ -11,18 +10,18 @@
 #include <stdlib.h>
 
 #include "daemon/core/adopt/from_memory.h"
-#include "daemon/core/catalog/from_checkpoints.h"
+#include "daemon/core/catalog/cleanup.h"
+#include "daemon/core/catalog/loader.h"
 #include "daemon/core/catalog/limits.h"
-#include "daemon/core/catalog/stock.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/requests/call.h"
-#include "daemon/core/requests/disk_query.h"
 #include "daemon/core/requests/dispatch.h"
 #include "daemon/core/requests/remote_lease.h"
 #include "daemon/core/requests/remote_push.h"
 #include "daemon/core/requests/waiting.h"
 #include "daemon/core/service/shutdown.h"
 #include "daemon/core/store/checkpoint.h"
+#include "daemon/core/store/job.h"
 
 int service_create(const struct host *host, const struct settings *settings, const struct service_facts *facts,
                    struct service **ret_service)
@@ -65,9 +64,9 @@ void service_destroy(struct service *service)
 		service->orders_late = next;
 	}
 	remote_lease_finish(service);
-	stock_finish(service);
-	recover_finish(service);
-	disk_query_finish(service);
+	loader_finish(service);
+	catalog_finish(service);
+	store_finish(service);
 	unpacked_destroy(service->unpacked);
 	shares_finish(&service->shares);
 	free(service);
@@ -155,14 +154,21 @@ void service_applied(struct service *service, const struct instant *now, struct 
 	service_process_changes(service, now);
 }
 
+void service_job_done(struct service *service, const struct instant *now, struct store_job *job)
+{
+	store_complete(service, now, job);
+	service_process_changes(service, now);
+	store_sweep(service);
+}
+
 void service_tick(struct service *service, const struct instant *now)
 {
 	struct model *model;
 
 	waiting_tick(service, now);
 	remote_lease_tick(service, now);
-	recover_tick(service, now);
-	stock_tick(service, now);
+	loader_tick(service, now);
+	catalog_tick(service, now);
 	remote_tick(service, now);
 	while ((model = due_first(service)) != NULL && model->due.ms <= now->monotonic_ms) {
 		due_set(service, model, UINT64_MAX);
@@ -195,10 +201,10 @@ uint64_t service_due_ms(const struct service *service)
 		due_ms = waiting_ms;
 	if (service->away_due_ms != 0 && service->away_due_ms < due_ms)
 		due_ms = service->away_due_ms;
-	if (recover_due_ms(service) < due_ms)
-		due_ms = recover_due_ms(service);
-	if (stock_due_ms(service) < due_ms)
-		due_ms = stock_due_ms(service);
+	if (loader_due_ms(service) < due_ms)
+		due_ms = loader_due_ms(service);
+	if (catalog_due_ms(service) < due_ms)
+		due_ms = catalog_due_ms(service);
 	if (service->lingers && service->linger_due_ms < due_ms)
 		due_ms = service->linger_due_ms;
 	if (due_first(service) && due_first(service)->due.ms < due_ms)
@@ -209,6 +215,7 @@ uint64_t service_due_ms(const struct service *service)
 void service_reconfigure(struct service *service, const struct instant *now, const struct settings *settings)
 {
 	service->settings = *settings;
+	cleanup_schedule(service, now);
 	if (service->stopping)
 		service->settings.lease_min_ms = 0;
 	/* The new lease-min may let updates wait less long for readers. */
@@ -244,7 +251,7 @@ bool service_idle(const struct service *service)
 		if (model->update.applying || on_disk_busy(model) || model->update.room_due_ms != 0 ||
 		    checkpoint_owed(service, model))
 			return false;
-	return service->stray_count == 0 && !service->lingers;
+	return !store_is_busy(service) && !service->lingers;
 }
 
 void service_tell_lost(const struct service *service)
@@ -280,15 +287,15 @@ int service_recover_memory(struct service *service, const struct instant *now, c
 
 int service_recover_checkpoints(struct service *service, const struct instant *now)
 {
-	return recover_from_checkpoints(service, now);
+	return loader_start(service, now);
 }
 
 bool service_recovering(const struct service *service)
 {
-	return service->recovery.running && !service->recovery.settled;
+	return service->loader.is_running && !service->loader.has_scanned;
 }
 
 int service_recovery_error(const struct service *service)
 {
-	return service->recovery.error;
+	return service->loader.error;
 }

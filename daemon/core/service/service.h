@@ -68,8 +68,8 @@ void service_memory_made(struct service *service, const struct instant *now, str
 /* The workers have finished an update. */
 void service_applied(struct service *service, const struct instant *now, struct apply *apply);
 
-/* The host has written an order's files, or failed to. */
-void service_file_written(struct service *service, const struct instant *now, struct file_order *order);
+/* The host has run a disk job. */
+void service_job_done(struct service *service, const struct instant *now, struct store_job *job);
 
 /*
  * Takes over the segments that an earlier daemon has left behind, all of them mapped: whole models go on where they

@@ -2,11 +2,12 @@
  * Goes over the models that have changed, one after the other, until nothing is left to do. See service_state.h.
  */
 #include "daemon/core/model/memory/growth.h"
+#include "daemon/core/catalog/cleanup.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/service/service_state.h"
 
 #include "daemon/core/catalog/eviction.h"
-#include "daemon/core/catalog/from_checkpoints.h"
+#include "daemon/core/catalog/loader.h"
 #include "daemon/core/model/memory/saved_state.h"
 #include "daemon/core/model/memory/segments.h"
 #include "daemon/core/model/profile_change.h"
@@ -81,6 +82,7 @@ static void model_process(struct service *service, const struct instant *now, st
 	growth_sweep(service, now, model);
 	checkpoint_settle(service, now, model);
 	eviction_advance(service, now, model);
+	replace_sweep(service, model);
 	for (uint32_t r = 0; model_has_memory(model) && r < model->world; r++)
 		segments_stage_sweep(model, r, &service->host);
 	if (model->successor && !model->update.applying)
@@ -114,8 +116,8 @@ static void changes_process(struct service *service, const struct instant *now)
 {
 	struct model *model;
 
-	if (service->recovery.ended) {
-		service->recovery.ended = false;
+	if (service->catalog.wakes) {
+		service->catalog.wakes = false;
 		waiting_retry(service, now, 0);
 	}
 	note(service, service->asked_model);
@@ -123,7 +125,8 @@ static void changes_process(struct service *service, const struct instant *now)
 		uint64_t id = model->id;
 
 		if (model->state == MODEL_DRAINING && !model_is_pinned(model)) {
-			left_return(service, model);
+			if (!model->facts.scored)
+				cleanup_schedule(service, now);
 			service_unlink(service, model);
 		} else if (model->state != MODEL_DRAINING) {
 			model_process(service, now, model);
@@ -138,5 +141,5 @@ void service_process_changes(struct service *service, const struct instant *now)
 {
 	do
 		changes_process(service, now);
-	while (recover_settle(service, now) || service_orders_resume(service, now) || shutdown_settle(service, now));
+	while (loader_settle(service, now) || service_orders_resume(service, now) || shutdown_settle(service, now));
 }

@@ -8,7 +8,7 @@
 #include <stdlib.h>
 
 #include "daemon/core/catalog/eviction.h"
-#include "daemon/core/catalog/from_checkpoints.h"
+#include "daemon/core/catalog/loader.h"
 #include "daemon/core/model/memory/segments.h"
 #include "daemon/core/model/profile_change.h"
 #include "daemon/core/requests/waiting.h"
@@ -63,7 +63,7 @@ void service_order_end(struct service *service, const struct instant *now, struc
 		service_mark_changed(service, model);
 	}
 	if (is_whole)
-		recover_memory(service, now, model, made ? NULL : &order->reason);
+		loader_memory_made(service, now, model, made ? NULL : &order->reason);
 	free(order);
 }
 

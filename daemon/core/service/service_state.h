@@ -3,7 +3,8 @@
  */
 #pragma once
 
-#include "daemon/core/catalog/recovery_state.h"
+#include "daemon/core/catalog/catalog.h"
+#include "daemon/core/catalog/loader.h"
 #include "daemon/core/common/shares.h"
 #include "daemon/core/host.h"
 #include "daemon/core/model/model.h"
@@ -65,12 +66,11 @@ struct service {
 	uint64_t epoch_first; /* of this daemon; earlier ones may have handed out more epochs than is known */
 	uint64_t awaited_due_ms; /* until when trainers and readers of an earlier daemon may come back; 0: none is awaited */
 	uint64_t asks;        /* requests that wait for the disk, numbered from 1 */
-	uint64_t stray_count; /* orders for the disk that belong to no model and are with the host */
 	bool room_comes; /* the next order for memory has to wait until idle models are evicted (eviction.h) */
 	struct segment_order *orders_late; /* owned; the orders that wait for that */
-	struct file_order *disk_queries; /* owned; orders that are done, until their requests have looked at them */
-	struct recovery recovery;
-	struct stock stock;
+	struct store_job *jobs; /* owned; those that the host has, and complete ones whose requests still wait */
+	struct catalog catalog;
+	struct loader loader;
 	struct remote_lease *remote_leases; /* owned */
 	uint64_t remote_leases_due_ms; /* when to look whether a lease has ended */
 	uint64_t away_due_ms; /* when the next remote trainer that is not heard of is given up, or earlier; 0: never */

@@ -11,7 +11,7 @@
 
 #include "daemon/core/model/update/update.h"
 #include "daemon/core/report/metrics.h"
-#include "daemon/core/store/archive.h"
+#include "daemon/core/store/snapshots.h"
 #include "daemon/core/store/rollback.h"
 
 static void revocation_tell(const struct service *service, const struct model *model, uint64_t count)
@@ -66,7 +66,7 @@ static void update_conclude(struct service *service, const struct instant *now, 
 	if (reason->text[0])
 		refusal_tell(service, model, step, reason);
 	if (result == UPDATE_PUBLISHED)
-		archive_published(service, now, model, model->update.after);
+		snapshots_published(service, now, model, model->update.after);
 	service_mark_changed(service, model);
 }
 

@@ -9,13 +9,12 @@
 #include <string.h>
 
 #include "daemon/core/store/common_steps.h"
-#include "daemon/core/catalog/stock.h"
 #include "daemon/core/failpoint.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/model/memory/saved_state.h"
 #include "daemon/core/service/shutdown.h"
-#include "daemon/core/model/update/version_notes.h"
 #include "daemon/core/service/call_state.h"
+#include "daemon/core/store/save.h"
 
 enum { RETRY_MS_MIN = 1000, RETRY_MS_MAX = 300000 };
 
@@ -51,6 +50,11 @@ static bool files_fit(const struct checkpoint *checkpoint, const struct geometry
 	return true;
 }
 
+static bool is_flushing(const struct model *model)
+{
+	return model->checkpoint.flush_ask > model->checkpoint.answered;
+}
+
 /* The newest version is on disk, and more has been said of the model since. */
 static bool has_new_facts(const struct service *service, const struct model *model)
 {
@@ -58,7 +62,7 @@ static bool has_new_facts(const struct service *service, const struct model *mod
 	const struct checkpoint *checkpoint = &model->checkpoint;
 
 	return newest && newest->version == checkpoint->version && model->saved_state.revision != checkpoint->facts &&
-	       (service->stopping || !model_newest_is_old(model)) &&
+	       (service->stopping || is_flushing(model) || !model_newest_is_old(model)) &&
 	       files_fit(checkpoint, model_newest_geometry(model));
 }
 
@@ -109,7 +113,8 @@ static int32_t former_due(const struct service *service, const struct model *mod
 
 static bool has_news(const struct service *service, const struct model *model)
 {
-	return is_newer(model) || has_new_facts(service, model) || former_due(service, model) >= 0;
+	return !replace_awaits_seed(model) && !run_name_is_read_only(model->name) &&
+	       (is_newer(model) || has_new_facts(service, model) || former_due(service, model) >= 0);
 }
 
 /*
@@ -120,6 +125,8 @@ static bool is_promised(const struct model *model)
 {
 	const struct checkpoint *checkpoint = &model->checkpoint;
 
+	if (is_flushing(model) || replace_is_forking(model))
+		return true;
 	return (checkpoint->asked > checkpoint->answered || checkpoint->failure_count > 0 || is_finished(model)) &&
 	       model->old_average.geometry->manifest == model->manifest;
 }
@@ -130,19 +137,11 @@ bool checkpoint_lacks_version(const struct model *model)
 	       (is_newer(model) || model->saved_state.revision != model->checkpoint.facts);
 }
 
-/* Whether a request is removing the model's checkpoints, and its client still waits for that. */
-static bool is_removed(const struct service *service, const struct model *model)
-{
-	const struct checkpoint *checkpoint = &model->checkpoint;
-
-	return checkpoint->discarding || (checkpoint->remover != 0 && service_awaited(service, checkpoint->remover));
-}
-
 /* Whether a checkpoint could begin now. */
 static bool is_able(const struct service *service, const struct model *model)
 {
 	if (!checkpoint_possible(service) || !model_is_available(model) ||
-	    on_disk_busy(model) || is_removed(service, model) || !has_news(service, model))
+	    on_disk_busy(model) || model->checkpoint.is_removing || !has_news(service, model))
 		return false;
 	if (service->stopping)
 		return !model->update.applying && model->update.room_due_ms == 0 && !shutdown_awaits(service, model);
@@ -168,6 +167,13 @@ static uint64_t settings_due_ms(const struct service *service, const struct mode
 	return due_ms;
 }
 
+/* Whether the newest version is where a run has resumed. Until that is on disk, a crash would bring the abandoned steps back. */
+static bool is_resuming(const struct model *model)
+{
+	return replace_is_forking(model) || (model->facts.parent != 0 && is_newer(model) &&
+	                                     versions_newest(&model->versions)->step == model->facts.fork_step);
+}
+
 uint64_t checkpoint_due_ms(const struct service *service, const struct model *model)
 {
 	const struct checkpoint *checkpoint = &model->checkpoint;
@@ -180,7 +186,7 @@ uint64_t checkpoint_due_ms(const struct service *service, const struct model *mo
 		return checkpoint->gives_up ? UINT64_MAX : 0;
 	if (checkpoint->failure_count > 0)
 		return checkpoint->retry_ms;
-	if (checkpoint->is_former || is_finished(model))
+	if (checkpoint->is_former || is_finished(model) || is_resuming(model))
 		return 0;
 	return settings_due_ms(service, model);
 }
@@ -196,37 +202,7 @@ bool checkpoint_is_behind(const struct service *service, const struct model *mod
 	return checkpoint_possible(service) && model_is_available(model) && has_news(service, model);
 }
 
-/* ---- orders ------------------------------------------------------------------------------------------------------ */
-
-/* The norms of a version's snapshot, one a tensor; NULL: not known, or no memory, and then the first guard is lenient. */
-static double *squares_make(const struct model *model, uint32_t slot)
-{
-	const struct manifest *manifest = model_slot_geometry(model, slot)->manifest;
-	const double *noted = version_notes_squares(model->versions.slots[slot], manifest->tensor_count);
-	double *squares = noted && manifest == model->manifest ? calloc(manifest->tensor_count, sizeof *squares) : NULL;
-
-	if (squares)
-		memcpy(squares, noted, manifest->tensor_count * sizeof *squares);
-	return squares;
-}
-
-static char *manifest_text(const struct service *service, const struct model *model, uint32_t slot, size_t *ret_bytes)
-{
-	struct generation *generation = malloc(sizeof *generation);
-	char *text;
-
-	if (!generation)
-		return NULL;
-	saved_state_generation(model, slot, generation);
-	generation->agent = service->facts.agent;
-	generation->epoch = service->epoch_next - 1;
-	generation->manifest = model_slot_geometry(model, slot)->manifest;
-	generation->value_squares = squares_make(model, slot);
-	text = generation_encode(generation, ret_bytes);
-	free(generation->value_squares);
-	free(generation);
-	return text;
-}
+/* ---- jobs -------------------------------------------------------------------------------------------------------- */
 
 /* How many generations stay behind the one that is about to be written, and with it. */
 static uint64_t keep_count(const struct service *service, struct model *model)
@@ -239,36 +215,10 @@ static uint64_t keep_count(const struct service *service, struct model *model)
 		count = defaults->checkpoint_keep_count;
 	if (count < GENERATION_COUNT_MIN)
 		count = GENERATION_COUNT_MIN;
-	return model_is_averaged_together(model)
-	               ? common_steps_write(&model->checkpoint.steps, !model->checkpoint.is_former, count)
-	               : count;
-}
-
-static void order_fill(const struct service *service, const struct instant *now, struct model *model, uint32_t slot)
-{
-	const struct settings *settings = &service->settings;
-	const struct defaults *defaults = defaults_find(settings->defaults, settings->default_count, model->name);
-	const struct slot_header *header = model->versions.slots[slot];
-	struct file_order *order = model->checkpoint.order;
-
-	order->work = model->checkpoint.is_former || is_newer(model) ? FILE_CHECKPOINT : FILE_FACTS;
-	order->is_former = header->version < model->checkpoint.version;
-	order->model = model->id;
-	order->wall_us = now->wall_us;
-	generation_directory_write(model->name, order->directory);
-	order->generation = (struct generation_name){ header->step, header->version };
-	order->unnamed = model->facts.unnamed;
-	order->starts = !model->checkpoint.owns;
-	order->gone_count = 0;
-	order->average_id = model->facts.average_id;
-	order->founds = service->counters.checkpoints_written + service->counters.models_recovered == 0;
-	order->keep_steps = defaults && defaults->checkpoint_keep_steps ? defaults->checkpoint_keep_steps
-	                                                                : settings->checkpoint_keep_steps;
-	if (order->work == FILE_CHECKPOINT)
-		order->keep_count = keep_count(service, model);
-	on_disk_items(model, slot, order);
-	for (uint32_t p = 0; order->work == FILE_FACTS && p < order->count; p++)
-		order->items[p].checksum = model->checkpoint.files[p].checksum;
+	if (model_is_averaged_together(model))
+		count = common_steps_write(&model->checkpoint.steps, !model->checkpoint.is_former, count);
+	/* A run that has just ended is often resumed from an earlier step. Its last checkpoint must not displace that one. */
+	return is_flushing(model) ? UINT64_MAX : count + is_finished(model);
 }
 
 static void failed(struct service *service, const struct instant *now, struct model *model, int status,
@@ -293,34 +243,32 @@ static void failed(struct service *service, const struct instant *now, struct mo
 	              service->stopping ? "there is no time for another try in" : "the next try is in", wait_ms / 1000);
 }
 
+static void written(struct service *service, const struct instant *now, struct model *model, struct store_job *job);
+
 static int begin(struct service *service, const struct instant *now, struct model *model)
 {
+	const struct settings *settings = &service->settings;
+	const struct defaults *defaults = defaults_find(settings->defaults, settings->default_count, model->name);
 	struct checkpoint *checkpoint = &model->checkpoint;
 	const int32_t former = former_due(service, model);
 	const uint32_t slot = (uint32_t)(former >= 0 ? former : model->versions.current);
-	size_t bytes;
-	char *text;
-	int code;
+	struct store_job *job = save_job_create(service, model, slot, former >= 0 || is_newer(model) ? SAVE_CHECKPOINT : SAVE_MANIFEST);
 
-	if (!checkpoint->order)
-		checkpoint->order = calloc(1, sizeof *checkpoint->order);
-	text = checkpoint->order ? manifest_text(service, model, slot, &bytes) : NULL;
-	code = text ? versions_pin(&model->versions, slot) : -ENOMEM;
-	if (code) {
-		free(text);
-		return code;
-	}
+	if (!job)
+		return -ENOMEM;
 	checkpoint->is_former = former >= 0;
-	order_fill(service, now, model, slot);
-	checkpoint->order->text = text;
-	checkpoint->order->text_bytes = bytes;
-	atomic_store_explicit(&checkpoint->order->written_bytes, 0, memory_order_relaxed);
-	checkpoint->slot = slot;
-	checkpoint->writing = true;
+	job->save.is_former = job->save.name.version < checkpoint->version;
+	job->save.keep_steps = defaults && defaults->checkpoint_keep_steps ? defaults->checkpoint_keep_steps
+	                                                                   : settings->checkpoint_keep_steps;
+	if (job->save.as == SAVE_CHECKPOINT)
+		job->save.keep_count = keep_count(service, model);
+	for (uint32_t p = 0; job->save.as == SAVE_MANIFEST && p < job->save.file_count; p++)
+		job->save.files[p].checksum = checkpoint->files[p].checksum;
+	job->done = written;
+	checkpoint->writing = job;
 	checkpoint->asked_writing = checkpoint->asked;
 	checkpoint->facts_writing = model->saved_state.revision;
-	model_pin(model);
-	service->host.file_write(service->host.context, checkpoint->order);
+	store_submit(service, now, job);
 	return 0;
 }
 
@@ -363,134 +311,115 @@ void checkpoint_settle(struct service *service, const struct instant *now, struc
 /* ---- results ----------------------------------------------------------------------------------------------------- */
 
 /* Keeps the sizes and checksums of the files: a manifest that is written anew has them, too. */
-static void files_record(struct checkpoint *checkpoint)
+static void files_record(struct checkpoint *checkpoint, const struct store_job *job)
 {
-	const struct file_order *order = checkpoint->order;
-
-	checkpoint->file_count = order->count;
-	for (uint32_t i = 0; i < order->count; i++) {
-		strcpy(checkpoint->files[i].profile, order->items[i].profile);
-		checkpoint->files[i].checksum = order->items[i].checksum;
+	checkpoint->file_count = job->save.file_count;
+	for (uint32_t i = 0; i < job->save.file_count; i++) {
+		strcpy(checkpoint->files[i].profile, job->save.files[i].profile);
+		checkpoint->files[i].checksum = job->save.files[i].checksum;
 	}
 }
 
-void checkpoint_written(struct service *service, const struct instant *now, struct model *model)
+static void result_take(struct service *service, const struct instant *now, struct model *model, const struct store_job *job)
 {
 	struct checkpoint *checkpoint = &model->checkpoint;
-	struct file_order *order = checkpoint->order;
-	const char *why = order->reason.text[0] ? order->reason.text : status_text(order->status);
 
-	FAILPOINT("checkpoint-unnoted");
-	checkpoint->writing = false;
-	versions_unpin(&model->versions, checkpoint->slot);
-	free(order->text);
-	order->text = NULL;
-	if (!checkpoint->is_former || order->status != 0) {
+	if (!checkpoint->is_former || job->status != 0) {
 		checkpoint->answered = checkpoint->asked_writing;
-		checkpoint->answer = order->status;
+		checkpoint->answer = job->status;
 	}
-	if (order->is_former)
+	if (job->save.is_former)
 		checkpoint->is_former = false; /* the newest was there before */
 	/* Somebody has removed the checkpoint whose manifest was to be renewed: what there is now is written whole. */
-	if (order->work == FILE_FACTS && order->status == -ENOENT)
+	if (job->save.as == SAVE_MANIFEST && job->status == -ENOENT)
 		on_disk_lose(model);
-	if (order->status != 0) {
-		failed(service, now, model, order->status, why);
+	if (job->status != 0) {
+		failed(service, now, model, job->status, store_job_message(job));
 		return;
 	}
-	if (order->is_former) {
-		checkpoint->former_version = order->generation.version;
+	if (job->save.is_former) {
+		checkpoint->former_version = job->save.name.version;
 	} else {
-		files_record(checkpoint);
+		files_record(checkpoint, job);
 		checkpoint->facts = checkpoint->facts_writing;
-		if (checkpoint->version < order->generation.version)
+		if (checkpoint->version < job->save.name.version)
 			checkpoint->former_version = checkpoint->version;
-		checkpoint->version = order->generation.version;
-		checkpoint->step = order->generation.step;
+		checkpoint->version = job->save.name.version;
+		checkpoint->step = job->save.name.step;
 	}
 	checkpoint->owns = true;
 	checkpoint->wall_us = now->wall_us;
 	checkpoint->since_ms = now->monotonic_ms;
-	if (order->work == FILE_CHECKPOINT)
+	if (job->save.as == SAVE_CHECKPOINT)
 		common_steps_written(&checkpoint->steps);
 	checkpoint->failure_count = 0;
 	checkpoint->error.text[0] = '\0';
 	saved_state_note(model);
 	service->counters.checkpoints_written++;
-	service_event(service, order->reason.text[0] ? EVENT_WARNING : service->stopping ? EVENT_NOTICE : EVENT_DEBUG,
+	service_event(service, job->reason.text[0] ? EVENT_WARNING : service->stopping ? EVENT_NOTICE : EVENT_DEBUG,
 	              model->name, 0, "%s: checkpoint of step %" PRIu64 ", version %" PRIu64 "%s%s", model->name,
-	              order->generation.step, order->generation.version, order->reason.text[0] ? ", but " : "", order->reason.text);
+	              job->save.name.step, job->save.name.version, job->reason.text[0] ? ", but " : "", job->reason.text);
 }
 
-/* Whether there may be files under the model's name, its own or those of an earlier average. */
-static bool is_on_disk(const struct service *service, const struct model *model)
+static void written(struct service *service, const struct instant *now, struct model *model, struct store_job *job)
 {
+	FAILPOINT("checkpoint-unnoted");
+	model->checkpoint.writing = NULL;
+	result_take(service, now, model, job);
+	/* A trainer that starts the model again is to find the other run. */
+	if (job->status == STATUS_EEXISTS && !loader_note_find(service, model->name))
+		(void)loader_note_error(service, model->name, LOAD_CONFLICT, job->reason.text);
+	else if (job->status == 0)
+		loader_note_forget(service, model->name);
+	save_ended(service, now, model);
+}
+
+/* ---- flushing ---------------------------------------------------------------------------------------------------- */
+
+static bool has_newest(const struct model *model)
+{
+	const struct slot_header *newest = versions_newest(&model->versions);
 	const struct checkpoint *checkpoint = &model->checkpoint;
 
-	return checkpoint_possible(service) && (checkpoint->owns || checkpoint->writing || checkpoint->suspects ||
-	                                        stock_sum(service, model->name).is_there);
+	return newest && checkpoint->owns && newest->version == checkpoint->version && model->saved_state.revision == checkpoint->facts;
 }
 
-static int discard(struct service *service, const struct instant *now, const struct model *model)
+bool checkpoint_is_complete(const struct model *model)
 {
-	struct file_order *order = calloc(1, sizeof *order);
+	const int32_t former = model_former_slot(model);
 
-	if (!order)
-		return -ENOMEM;
-	order->work = FILE_DISCARD;
-	order->model = model->id;
-	order->wall_us = now->wall_us;
-	order->all = true;
-	order->average_id = model->facts.average_id;
-	order->count = model->geometry->profile_count;
-	for (uint32_t p = 0; p < order->count; p++)
-		strcpy(order->items[p].profile, model->geometry->profiles[p].name);
-	generation_directory_write(model->name, order->directory);
-	service->stray_count++;
-	service->host.file_write(service->host.context, order);
-	return 0;
+	return has_newest(model) && !model_newest_is_old(model) &&
+	       (former < 0 || model->versions.slots[former]->version == model->checkpoint.former_version);
 }
 
-int checkpoint_discard(struct call *call, struct model *model)
+bool checkpoint_has_written_for(const struct call *call, const struct model *model)
 {
-	struct service *service = call->service;
+	return call->awaited && model->checkpoint.answered >= call->awaited && model->checkpoint.answer == 0;
+}
+
+int checkpoint_flush(struct call *call, struct model *model)
+{
 	struct checkpoint *checkpoint = &model->checkpoint;
-	int code;
+	const uint64_t ticket = call_ticket(call);
+	const bool is_updating = model->rollback.holds ? model->update.applying : model_is_updating(model);
+	const struct slot_header *newest = versions_newest(&model->versions);
+	/* Evaluators may go on changing the metadata, so one write is enough for that. */
+	const bool is_saved = has_newest(model) ||
+	                      (checkpoint_has_written_for(call, model) && newest && checkpoint->version >= newest->version);
 
-	if (!call->awaited)
-		call->awaited = ++service->asks;
-	checkpoint->remover = call->awaited;
 	call->waits = model;
-	if (checkpoint->discarding)
-		return CALL_WAIT;
-	if (!is_on_disk(service, model))
+	if (!checkpoint_possible(call->service))
 		return 0;
-	code = discard(service, call->now, model);
-	if (code)
-		return code;
-	checkpoint->discarding = true;
-	return CALL_WAIT;
-}
-
-void checkpoint_discarded(struct service *service, struct model *model, const struct file_order *order)
-{
-	FAILPOINT("checkpoint-aside");
-	if (order->status != 0 && order->status != STATUS_EEXISTS) {
-		service->recovery.has_leftovers = true;
-		service_event(service, EVENT_ERROR, NULL, order->status,
-		              "the checkpoints of a removed model stay on disk: %s", order->reason.text);
-	} else if (order->status == 0 && order->reason.text[0]) {
-		service_event(service, EVENT_NOTICE, NULL, 0, "%s", order->reason.text);
+	if (!newest || is_saved || replace_awaits_seed(model))
+		return is_updating || on_disk_busy(model) ? CALL_WAIT : 0;
+	if (checkpoint->answered >= ticket && checkpoint->answer != 0)
+		return reason_set(&call->reason, checkpoint->answer, "nothing was changed, because step %" PRIu64 " of '%s' cannot be "
+		                  "written first: %s", newest->step, model->name, checkpoint->error.text);
+	if (!is_flushing(model) || checkpoint->flush_ask < ticket) {
+		checkpoint->flush_ask = checkpoint->asked = ++call->service->asks;
+		service_mark_changed(call->service, model);
 	}
-	if (!model)
-		return;
-	/* If the files could not be set aside, the model is removed nevertheless, as somebody has asked for it. */
-	model->checkpoint.discarding = false;
-	model->checkpoint.suspects = false;
-	model->checkpoint.owns = false;
-	model->checkpoint.version = 0;
-	model->checkpoint.file_count = 0;
-	saved_state_note(model);
+	return CALL_WAIT;
 }
 
 void checkpoint_hasten(struct service *service, struct model *model)

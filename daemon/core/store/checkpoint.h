@@ -11,7 +11,7 @@
  * generation on disk anew, and its averages stay.
  *
  * The newest version is written while updates go on in the other slots; a model with two slots waits for the disk. Of a
- * model, one version at a time is on its way to disk, as a checkpoint or as an archived average (archive.h).
+ * model, one version at a time is on its way to disk, as a checkpoint or as a file of snapshot= (snapshots.h).
  *
  * Loop thread only.
  */
@@ -33,9 +33,6 @@ void checkpoint_settle(struct service *service, const struct instant *now, struc
 /* When checkpoint_settle must be called next; UINT64_MAX: something else will happen before. */
 uint64_t checkpoint_due_ms(const struct service *service, const struct model *model);
 
-/* The host has written a checkpoint, or failed to. */
-void checkpoint_written(struct service *service, const struct instant *now, struct model *model);
-
 /*
  * Whether the checkpoint waits for the next update, because profiles or tensors were changed and their average has not begun.
  */
@@ -47,15 +44,17 @@ bool checkpoint_owed(const struct service *service, const struct model *model);
 /* Whether the state directory lacks the model's newest state. False without a state directory. */
 bool checkpoint_is_behind(const struct service *service, const struct model *model);
 
-/*
- * The model is to be removed on request: what is on disk goes aside first, so that nobody is told of a removal that a
- * crash would undo. 0 when that is done, or has failed; until then CALL_WAIT, and nothing is written for as long as the
- * request waits. -ENOMEM: nothing has happened.
- */
-int checkpoint_discard(struct call *call, struct model *model);
+/* Whether the newest version and the metadata are on disk, and for several nodes the version before it. */
+bool checkpoint_is_complete(const struct model *model);
 
-/* The host has set the checkpoints of a model aside, or failed to. model: NULL when it is gone. */
-void checkpoint_discarded(struct service *service, struct model *model, const struct file_order *order);
+/*
+ * Has all that a model has accepted written, before something is taken away from it. No older checkpoint is deleted for that: the
+ * request may be about to go back to one. 0, CALL_WAIT, or why it cannot be written.
+ */
+int checkpoint_flush(struct call *call, struct model *model);
+
+/* Whether a checkpoint that began after the request came has been written. */
+bool checkpoint_has_written_for(const struct call *call, const struct model *model);
 
 /* The newest version is written as soon as it can be, as if somebody had asked for it. */
 void checkpoint_hasten(struct service *service, struct model *model);

@@ -29,7 +29,7 @@ struct generation_profile {
 	struct profile profile;
 	struct slot_profile facts; /* all but the region's place */
 	char *history;             /* owned by a decoded generation, else borrowed; NULL: none */
-	bool has_snapshot;         /* averages of it are kept on disk (archive.h) */
+	bool has_snapshot;         /* averages of it are kept on disk (snapshots.h) */
 	uint64_t snapshot_step;    /* of the newest of them */
 	uint64_t file_bytes;       /* decoded only, like file_checksum */
 	uint64_t file_checksum;

@@ -7,6 +7,7 @@
 #include <string.h>
 
 #include "daemon/core/model/model.h"
+#include "daemon/core/store/job.h"
 
 bool on_disk_fills(const struct model *model)
 {
@@ -27,19 +28,19 @@ bool on_disk_fills(const struct model *model)
 
 bool on_disk_busy(const struct model *model)
 {
-	return model->archive.writing || model->checkpoint.writing || model->scored.writing || on_disk_fills(model);
+	return model->snapshots.writing || model->checkpoint.writing || model->scored.writing || on_disk_fills(model);
 }
 
 bool on_disk_writes_old(const struct model *model)
 {
-	return model->checkpoint.writing && model->checkpoint.slot == model->slot_count;
+	return model->checkpoint.writing && model->checkpoint.writing->slot == (int32_t)model->slot_count;
 }
 
-const struct archived_profile *on_disk_archived(const struct model *model, const char *profile)
+const struct snapshot_profile *on_disk_snapshots(const struct model *model, const char *profile)
 {
 	for (uint32_t i = 0; i < PROFILE_COUNT_MAX; i++)
-		if (strcmp(model->archive.profiles[i].profile, profile) == 0)
-			return &model->archive.profiles[i];
+		if (strcmp(model->snapshots.profiles[i].profile, profile) == 0)
+			return &model->snapshots.profiles[i];
 	return NULL;
 }
 
@@ -54,9 +55,9 @@ void on_disk_lose(struct model *model)
 	model->checkpoint.file_count = 0;
 }
 
-void on_disk_take_archived(struct model *model, uint32_t profile, const char *name, uint64_t step)
+void on_disk_take_snapshot(struct model *model, uint32_t profile, const char *name, uint64_t step)
 {
-	struct archived_profile *archived = &model->archive.profiles[profile];
+	struct snapshot_profile *archived = &model->snapshots.profiles[profile];
 
 	strcpy(archived->profile, name);
 	archived->has_step = true;
@@ -95,31 +96,14 @@ void on_disk_take_files(struct model *model, const struct generation *generation
 	}
 }
 
-void on_disk_suspect(struct model *model)
-{
-	model->checkpoint.suspects = true;
-}
-
-void on_disk_own(struct model *model)
-{
-	model->checkpoint.owns = true;
-}
-
-void on_disk_part(struct model *model)
-{
-	struct checkpoint *checkpoint = &model->checkpoint;
-
-	checkpoint->owns = checkpoint->suspects = false;
-	checkpoint->version = checkpoint->former_version = 0;
-	checkpoint->file_count = 0;
-}
-
 void on_disk_inherit(struct model *successor, const struct model *predecessor)
 {
 	const struct checkpoint *before = &predecessor->checkpoint;
 	struct checkpoint *checkpoint = &successor->checkpoint;
 
-	memcpy(successor->archive.profiles, predecessor->archive.profiles, sizeof successor->archive.profiles);
+	memcpy(successor->snapshots.profiles, predecessor->snapshots.profiles, sizeof successor->snapshots.profiles);
+	successor->notice = predecessor->notice;
+	successor->scored.copied_version = predecessor->scored.copied_version;
 	checkpoint->owns = before->owns;
 	checkpoint->suspects = before->suspects;
 	checkpoint->version = before->version;
@@ -132,17 +116,9 @@ void on_disk_inherit(struct model *successor, const struct model *predecessor)
 
 void on_disk_finish(struct model *model, const struct host *host)
 {
-	free(model->archive.order);
-	if (model->checkpoint.order)
-		free(model->checkpoint.order->text);
-	free(model->checkpoint.order);
-	if (model->scored.order)
-		free(model->scored.order->text);
-	free(model->scored.order);
 	on_disk_slot_drop(&model->rollback, host);
 	generation_finish(&model->rollback.generation);
-	free(model->rollback.order);
-	model->archive = (struct archive){ 0 };
+	model->snapshots = (struct snapshots){ 0 };
 	model->checkpoint = (struct checkpoint){ 0 };
 	model->scored = (struct scored){ 0 };
 	model->rollback = (struct rollback){ 0 };

@@ -1,5 +1,5 @@
 /*
- * What a model knows of its files: its checkpoint, its archived averages, the versions that are kept for their scores, and the version
+ * What a model knows of its files: its checkpoint, its snapshot= files, the versions that are kept for their scores, and the version
  * that it is going back to. The code that has them written and read is in daemon/core/store/.
  *
  * Loop thread only.
@@ -10,12 +10,12 @@
 #include <stdint.h>
 
 #include "daemon/core/average/geometry.h"
-#include "daemon/core/catalog/stored.h"
 #include "daemon/core/host.h"
 #include "daemon/core/store/generation_text.h"
 #include "proto/wire/limits.h"
 
 struct model;
+struct store_job;
 
 /* ---- checkpoint: daemon/core/store/checkpoint.h ------------------------------------------------------------------- */
 
@@ -41,10 +41,8 @@ struct common_steps {
 };
 
 struct checkpoint {
-	bool writing;
-	uint32_t slot;            /* pinned while writing */
-	bool is_former;           /* the latest checkpoint is of the version before the newest; the newest follows at once */
-	struct file_order *order; /* owned; made for the first checkpoint; the host's while writing */
+	const struct store_job *writing; /* NULL: none is being written */
+	bool is_former; /* the latest checkpoint is of the version before the newest; the newest follows at once */
 	bool owns;         /* the model's directory holds checkpoints of this very average */
 	bool suspects;     /* it may hold some that nobody has noted: the daemon before could have died too early */
 	uint64_t version;  /* of the newest checkpoint on disk; 0: none */
@@ -63,14 +61,14 @@ struct checkpoint {
 	uint64_t asked, asked_writing, answered;
 	int answer;
 	bool gives_up; /* the last checkpoint, at the daemon's end, could not be written */
-	uint64_t remover; /* number of the request that removes the model: nothing is written while it waits; 0: none */
-	bool discarding; /* the host is setting aside what is on disk */
+	uint64_t flush_ask; /* the last of those numbers that is for a flush */
+	bool is_removing;   /* its files are being deleted: nothing is written any more */
 };
 
-/* ---- archived averages: daemon/core/store/archive.h --------------------------------------------------------------- */
+/* ---- snapshot= files: daemon/core/store/snapshots.h --------------------------------------------------------------- */
 
 /* What is known of the files of one profile. */
-struct archived_profile {
+struct snapshot_profile {
 	char profile[PROFILE_NAME_BYTES_MAX + 1]; /* "": not in use */
 	bool has_step;       /* the directory holds files of this very average */
 	uint64_t step;       /* of the newest file */
@@ -78,32 +76,25 @@ struct archived_profile {
 };
 
 /* A version that waits until the one before is on disk. */
-struct archive_waiting {
+struct snapshots_waiting {
 	uint64_t version;  /* 0: none waits */
 	uint32_t slot;
 	bool pinned;
 	uint32_t profiles; /* profiles that are due: bits by index in the geometry, which stays as long as the slot holds the version */
 };
 
-struct archive {
+struct snapshots {
 	bool writing;
-	uint32_t slot;            /* pinned while writing */
-	struct file_order *order; /* owned; made for the first file; the host's while writing */
-	struct archive_waiting waiting;
+	struct snapshots_waiting waiting;
 	uint64_t skipped_count; /* versions that were not archived since one was */
-	struct archived_profile profiles[PROFILE_COUNT_MAX];
+	struct snapshot_profile profiles[PROFILE_COUNT_MAX];
 };
 
 /* ---- scored versions: daemon/core/store/scored.h ------------------------------------------------------------------ */
 
-/* The scored version that is being written, or was written last. */
 struct scored {
-	bool writing;
-	uint32_t slot;            /* pinned while writing */
-	struct file_order *order; /* owned; the host's while writing; NULL before the first */
-	char name[MODEL_NAME_BYTES_MAX + 1]; /* of the model that the version becomes on disk */
-	struct stored_model stored;
-	uint64_t asker; /* number of the request that waits for the version; 0: it has its answer */
+	bool writing;            /* a scored version, or an archived copy (catalog/replace.h) */
+	uint64_t copied_version; /* of the latest such copy */
 };
 
 /* ---- going back: daemon/core/store/rollback.h --------------------------------------------------------------------- */
@@ -123,7 +114,9 @@ struct rollback {
 	enum rollback_state state;
 	uint64_t asker;           /* number of the request that wants to go back */
 	bool holds;               /* no update begins */
-	struct file_order *order; /* owned; made for the first rollback */
+	uint64_t step_max;        /* of the version that is wanted */
+	struct generation_name bound; /* the checkpoint that was tried last */
+	struct reason reason;     /* why it has failed, or which steps are on disk */
 	bool found;
 	struct generation generation; /* if one was found */
 	uint32_t slot;                /* FILLING, COPYING, FILLED: the slot that is being written */
@@ -132,6 +125,14 @@ struct rollback {
 	struct memory memory;         /* owned; a slot of that geometry; `bytes` is set as soon as it is ordered */
 	struct placement *sources;    /* owned; where in that slot the model's geometry finds its averages */
 	int error;                    /* FAILED: what the disk failed with, or the memory */
+};
+
+/* What a rollback has done, while its request waits until that is on disk. */
+struct rollback_outcome {
+	uint64_t ticket;
+	uint64_t version, step, updates; /* of the version that it went back to */
+	uint64_t new_version, last_step;
+	bool is_from_disk;
 };
 
 /*
@@ -145,11 +146,8 @@ bool on_disk_writes_old(const struct model *model);
 /* Whether a slot is being filled from disk for a rollback. */
 bool on_disk_fills(const struct model *model);
 
-/* Puts the averages of a version into an order that writes them. */
-void on_disk_items(const struct model *model, uint32_t slot, struct file_order *order);
-
-/* What is known of the archived averages of a profile; NULL: nothing. */
-const struct archived_profile *on_disk_archived(const struct model *model, const char *profile);
+/* What is known of the snapshot= files of a profile; NULL: nothing. */
+const struct snapshot_profile *on_disk_snapshots(const struct model *model, const char *profile);
 
 /* Notes that a request of that number, or the daemon itself, wants the newest version on disk. */
 void on_disk_ask(struct model *model, uint64_t ask);
@@ -157,21 +155,12 @@ void on_disk_ask(struct model *model, uint64_t ask);
 /* Notes that the model's newest checkpoint is not on disk any more. */
 void on_disk_lose(struct model *model);
 
-/* Notes the newest archived average of a profile, as an earlier daemon has written it down. */
-void on_disk_take_archived(struct model *model, uint32_t profile, const char *name, uint64_t step);
+/* Notes the newest snapshot= file of a profile, as an earlier daemon has written it down. */
+void on_disk_take_snapshot(struct model *model, uint32_t profile, const char *name, uint64_t step);
 
 /* Notes the newest checkpoint on disk, and its files. version 0: there is none. */
 void on_disk_take_checkpoint(struct model *model, uint64_t version, uint64_t step, uint64_t now_ms);
 void on_disk_take_files(struct model *model, const struct generation *generation);
-
-/* Notes that the daemon before could have died between a checkpoint and its note. */
-void on_disk_suspect(struct model *model);
-
-/* Notes that the model's directory holds checkpoints of this very average. */
-void on_disk_own(struct model *model);
-
-/* Notes that the model's directory holds checkpoints of another average from now on. */
-void on_disk_part(struct model *model);
 
 /* Hands what is known of a predecessor's files on to its successor. */
 void on_disk_inherit(struct model *successor, const struct model *predecessor);

@@ -13,63 +13,94 @@
 #include "daemon/core/model/model.h"
 #include "daemon/core/model/profile_change.h"
 #include "daemon/core/model/memory/saved_state.h"
-#include "daemon/core/catalog/left_on_disk.h"
+#include "daemon/core/catalog/catalog.h"
 #include "daemon/core/model/update/version_notes.h"
 #include "daemon/core/service/service_state.h"
 
 static const struct generation_name NEWEST = { UINT64_MAX, UINT64_MAX };
 
-/* ---- orders ------------------------------------------------------------------------------------------------------ */
+/* ---- jobs -------------------------------------------------------------------------------------------------------- */
 
-static void submit(struct service *service, const struct instant *now, struct reading *reading, enum file_work work)
+static void job_done(struct service *service, const struct instant *now, struct model *model, struct store_job *job);
+
+/* Memory is short, so no more models are read. At the start the daemon ends then; later they are read another time. */
+static void give_up(struct service *service, struct reading *reading, int code)
 {
-	struct file_order *order = &reading->order;
-
-	order->work = work;
-	order->step = UINT64_MAX; /* FILE_SEEK: any step */
-	order->wall_us = now->wall_us;
-	order->status = 0;
-	order->reason.text[0] = '\0';
-	reading->state = work == FILE_FILL ? READING_FILLS : READING_SEEKS;
-	reading->bound = order->generation;
-	service->host.file_write(service->host.context, order);
+	service->loader.shortage = code;
+	reading->is_over = true;
 }
 
-static void reading_empty(struct reading *reading)
+/* NULL: the reading has been given up. */
+static struct store_job *job_create(struct service *service, struct reading *reading, enum job_kind kind)
 {
+	struct store_job *job = store_job_create(kind, reading->name, reading->model);
+
+	if (!job) {
+		service_event(service, EVENT_ERROR, NULL, -ENOMEM, "checkpoints cannot be read: %s", status_text(-ENOMEM));
+		give_up(service, reading, -ENOMEM);
+		return NULL;
+	}
+	strcpy(job->directory, reading->directory);
+	job->done = job_done;
+	reading->job = job;
+	return job;
+}
+
+/* Goes on with the checkpoint before, unless the daemon stops, or lacks memory. */
+static void seek_older(struct service *service, const struct instant *now, struct reading *reading)
+{
+	struct store_job *job;
+
 	generation_finish(&reading->generation);
-	free(reading->order.text);
-	reading->order.text = NULL;
 	reading->model = NULL;
+	reading->is_over = service->stopping || service->loader.shortage;
+	if (reading->is_over || !(job = job_create(service, reading, JOB_FIND)))
+		return;
+	job->find = (struct job_find){ .name = reading->bound, .step_max = UINT64_MAX, .expects_root = true };
+	store_submit(service, now, job);
 }
 
-struct reading *reading_begin(struct service *service, const struct instant *now, const char *directory)
+struct reading *reading_begin(struct service *service, const struct instant *now, const char *name)
 {
+	const struct stored_directory *directory = catalog_directory(service, name);
 	struct reading *reading = calloc(1, sizeof *reading);
 
 	if (!reading)
 		return NULL;
-	strcpy(reading->order.directory, directory);
-	(void)generation_directory_parse(directory, reading->name);
-	reading->order.generation = NEWEST;
-	submit(service, now, reading, FILE_SEEK);
-	return reading;
+	strcpy(reading->name, name);
+	if (directory)
+		strcpy(reading->directory, directory->name);
+	else
+		generation_directory_write(name, reading->directory);
+	reading->bound = NEWEST;
+	seek_older(service, now, reading);
+	if (!reading->is_over)
+		return reading;
+	reading_free(reading);
+	return NULL;
 }
 
 void reading_free(struct reading *reading)
 {
-	reading_empty(reading);
+	generation_finish(&reading->generation);
 	free(reading);
 }
 
-/* Goes on with the generation before, unless the daemon stops, or lacks memory. */
-static void seek_older(struct service *service, const struct instant *now, struct reading *reading)
+void reading_describe(const struct generation *manifest, const struct geometry *geometry, uint8_t *slot, struct job_read *ret_read)
 {
-	reading_empty(reading);
-	if (service->stopping || service->recovery.shortage)
-		reading->state = READING_OVER;
-	else
-		submit(service, now, reading, FILE_SEEK);
+	ret_read->name = (struct generation_name){ manifest->step, manifest->version };
+	ret_read->run_id = average_id_of(manifest->facts.average_id, manifest->model);
+	ret_read->file_count = manifest->profile_count;
+	for (uint32_t p = 0; p < manifest->profile_count; p++) {
+		const struct generation_profile *profile = &manifest->profiles[p];
+
+		ret_read->files[p] = (struct store_file){
+			.bytes = slot + geometry->region_offsets[p],
+			.byte_count = profile->file_bytes,
+			.checksum = profile->file_checksum,
+		};
+		strcpy(ret_read->files[p].profile, profile->profile.name);
+	}
 }
 
 /* ---- what stays on disk ------------------------------------------------------------------------------------------ */
@@ -79,63 +110,61 @@ bool reading_is_shortage(int code)
 	return code == -ENOMEM || code == -EMFILE || code == -ENFILE;
 }
 
-/* Memory is short, so no more models are read. At the start the daemon ends then; later they are read another time. */
-static void give_up(struct service *service, struct reading *reading, int code)
-{
-	service->recovery.shortage = code;
-	reading->state = READING_OVER;
-}
-
 /* "checkpoints/run42%net/0000...-0000...", or its directory where no generation is known. */
 struct place_text {
-	char text[LISTED_NAME_BYTES + GENERATION_NAME_BYTES + 16];
+	char text[STORED_NAME_BYTES + GENERATION_NAME_BYTES + 16];
 };
 
-static struct place_text place_of(const struct file_order *order)
+static struct place_text place_of(const struct reading *reading)
 {
-	bool is_any = generation_compare(&order->generation, &NEWEST) == 0;
+	bool is_any = generation_compare(&reading->bound, &NEWEST) == 0;
 	struct place_text place;
 	char name[GENERATION_NAME_BYTES];
 
-	generation_name_write(&order->generation, name);
-	snprintf(place.text, sizeof place.text, "checkpoints/%s%s%s", order->directory, is_any ? "" : "/", is_any ? "" : name);
+	generation_name_write(&reading->bound, name);
+	snprintf(place.text, sizeof place.text, "checkpoints/%s%s%s", reading->directory, is_any ? "" : "/", is_any ? "" : name);
 	return place;
 }
 
 /* An older generation would need as much. */
-static bool is_for_room(enum left_cause cause)
+static bool is_for_room(enum load_error cause)
 {
-	return cause == LEFT_NO_ROOM || cause == LEFT_NO_MEMORY;
+	return cause == LOAD_NO_ROOM || cause == LOAD_NO_MEMORY;
 }
 
-/* Notes why a model is not recovered. If several generations fail, the newest one's reason counts. False: no memory. */
-static bool note(struct service *service, const struct reading *reading, enum left_cause cause, int code, const char *why)
+/* Notes why a model is not loaded. If several checkpoints fail, the newest one's reason counts. False: no memory. */
+static bool note(struct service *service, const struct reading *reading, enum load_error cause, int code, const char *why)
 {
-	const struct generation *generation = reading->generation.model[0] ? &reading->generation : NULL;
-	const struct left_model *left = left_find(service, reading->name);
-	/* The sentence about memory has other numbers each time. */
-	bool is_known = left && left->cause == cause && (cause == LEFT_NO_MEMORY || strcmp(left->why.text, why) == 0);
+	const struct generation *manifest = &reading->generation;
+	struct load_note *known = loader_note_find(service, reading->name);
 
-	/* The model is tried again and again, and the log tells of it once. */
-	if (!is_known)
-		service_event(service, EVENT_ERROR, reading->name, code, "%s stays on disk: %s", place_of(&reading->order).text, why);
-	return (left && left->failed && !is_for_room(cause)) || left_note(service, reading->name, cause, generation, why);
+	/* The model is tried again and again, and the log tells of it once. The message about memory has other numbers each time. */
+	if (!known || known->error != cause || (cause != LOAD_NO_MEMORY && strcmp(known->why.text, why) != 0))
+		service_event(service, EVENT_ERROR, reading->name, code, "%s stays on disk: %s", place_of(reading).text, why);
+	if (known && known->has_failed && !is_for_room(cause))
+		return true;
+	known = loader_note_error(service, reading->name, cause, why);
+	if (known && manifest->model[0]) {
+		known->owner = manifest->facts.owner;
+		known->run_id = average_id_of(manifest->facts.average_id, manifest->model);
+	}
+	return known != NULL;
 }
 
 /* Leaves a generation on disk that is not damaged, and cannot be taken now. */
-static void leave(struct service *service, const struct instant *now, struct reading *reading, enum left_cause cause, int code,
+static void leave(struct service *service, const struct instant *now, struct reading *reading, enum load_error cause, int code,
                   const char *why)
 {
 	if (!why[0])
 		why = status_text(code);
 	if (reading_is_shortage(code))
-		service_event(service, EVENT_ERROR, reading->name, code, "%s stays on disk: %s", place_of(&reading->order).text, why);
+		service_event(service, EVENT_ERROR, reading->name, code, "%s stays on disk: %s", place_of(reading).text, why);
 	else if (!note(service, reading, cause, code, why))
 		code = -ENOMEM;
 	if (reading_is_shortage(code))
 		give_up(service, reading, code);
 	else if (is_for_room(cause))
-		reading->state = READING_OVER;
+		reading->is_over = true;
 	else
 		seek_older(service, now, reading);
 }
@@ -143,12 +172,18 @@ static void leave(struct service *service, const struct instant *now, struct rea
 /* ---- the model --------------------------------------------------------------------------------------------------- */
 
 /* Has the host set aside a generation that is damaged in a way that only the core sees. */
-static void set_aside(struct service *service, const struct instant *now, struct reading *reading, const char *why)
+static void quarantine(struct service *service, const struct instant *now, struct reading *reading, const char *why)
 {
+	struct store_job *job = job_create(service, reading, JOB_QUARANTINE);
+
+	if (!job)
+		return;
 	service->counters.checkpoints_bad++;
 	service_event(service, EVENT_ERROR, NULL, STATUS_ECORRUPT, "%s is set aside: %s",
-	              place_of(&reading->order).text, why);
-	submit(service, now, reading, FILE_BAD);
+	              place_of(reading).text, why);
+	job->checkpoint = reading->bound;
+	reason_set(&job->reason, 0, "%s", why);
+	store_submit(service, now, job);
 }
 
 static int model_make(struct service *service, struct generation *generation, struct model **ret_model, struct reason *reason)
@@ -197,65 +232,85 @@ static void met(struct service *service, struct reading *reading, struct model *
 		 * The checkpoint is of the average in memory, and not newer. The daemon before may have died before it could
 		 * note that.
 		 */
-		on_disk_own(model);
+		model->checkpoint.owns = true;
 	} else if (model->checkpoint.owns || !average_id_replaces(model->facts.average_id, average_id)) {
 		(void)average_undecided(generation->step, &why);
-		if (!note(service, reading, LEFT_UNDECIDED, STATUS_EEXISTS, why.text))
+		if (!note(service, reading, LOAD_CONFLICT, STATUS_EEXISTS, why.text))
 			give_up(service, reading, -ENOMEM);
 	}
-	reading->state = READING_OVER;
+	reading->is_over = true;
 }
 
-void reading_take(struct service *service, const struct instant *now, struct reading *reading)
+static bool is_in_its_directory(const struct reading *reading)
+{
+	char in_place[GENERATION_DIRECTORY_BYTES];
+	struct stored_directory directory;
+
+	(void)stored_name_parse(reading->directory, &directory);
+	generation_directory_write(directory.model, in_place);
+	return generation_is_in_place(&reading->generation, in_place, &reading->bound);
+}
+
+/* Turns an archived run into a model under its read-only name, which lists do not show. False: another run has taken its directory. */
+static bool archived_rename(const struct service *service, struct reading *reading)
+{
+	const struct stored_directory *directory = catalog_directory(service, reading->name);
+	struct generation *manifest = &reading->generation;
+
+	manifest->facts.average_id = average_id_of(manifest->facts.average_id, manifest->model);
+	manifest->facts.scored = true;
+	manifest->next_count = 0;
+	facts_ballot(&manifest->facts, 0, 0);
+	for (uint32_t p = 0; p < manifest->profile_count; p++)
+		manifest->profiles[p].has_snapshot = false;
+	strcpy(manifest->model, reading->name);
+	return directory && strcmp(directory->name, reading->directory) == 0;
+}
+
+/* Makes the model whose manifest was found, as far as there is room for it. */
+static void manifest_take(struct service *service, const struct instant *now, struct reading *reading, const struct job_find *found)
 {
 	struct reason reason = { "" };
-	const struct file_order *order = &reading->order;
-	int code = generation_decode(order->text, order->text_bytes, &reading->generation, &reason);
-	const char *name = reading->generation.model;
-	struct model *model = code ? NULL : service_find(service, name, strlen(name));
+	struct model *model = service_find(service, reading->name, strlen(reading->name));
+	int code = generation_decode(found->manifest, found->manifest_bytes, &reading->generation, &reason);
 
 	if (code == STATUS_ECORRUPT) {
-		set_aside(service, now, reading, reason.text);
-	} else if (code) {
-		leave(service, now, reading, code == STATUS_EVERSION ? LEFT_FOREIGN : LEFT_NO_ROOM, code, reason.text);
-	} else if (!generation_is_in_place(&reading->generation, order->directory, &order->generation)) {
-		set_aside(service, now, reading, "its manifest.json is that of another generation");
-	} else if (model) {
-		met(service, reading, model);
-	} else {
-		reading->state = READING_FILLS;
-		code = model_make(service, &reading->generation, &reading->model, &reason);
-		if (code)
-			leave(service, now, reading, code == STATUS_EVERSION ? LEFT_FOREIGN : LEFT_NO_ROOM, code, reason.text);
+		quarantine(service, now, reading, reason.text);
+		return;
 	}
+	if (!code && !is_in_its_directory(reading))
+		quarantine(service, now, reading, "its manifest.json is that of another generation");
+	else if (!code && run_name_is_read_only(reading->name) && !archived_rename(service, reading))
+		reading->is_over = true;
+	else if (!code && model)
+		met(service, reading, model);
+	else if (!code)
+		code = model_make(service, &reading->generation, &reading->model, &reason);
+	if (code)
+		leave(service, now, reading, code == STATUS_EVERSION ? LOAD_FOREIGN : LOAD_NO_ROOM, code, reason.text);
 }
 
 void reading_memory(struct service *service, const struct instant *now, struct reading *reading,
                     const struct reason *lack)
 {
 	struct model *model = reading->model;
-	struct file_order *order = &reading->order;
+	struct store_job *job;
 	uint64_t due_ms;
 
 	if (lack) {
-		leave(service, now, reading, LEFT_NO_MEMORY, STATUS_EMEMORY, lack->text);
+		leave(service, now, reading, LOAD_NO_MEMORY, STATUS_EMEMORY, lack->text);
+		return;
+	}
+	job = job_create(service, reading, JOB_READ);
+	if (!job) {
+		service_remove(service, model);
 		return;
 	}
 	/* No slot is leased yet. */
 	(void)versions_begin(&model->versions, 0, &reading->slot, &due_ms);
-	order->model = model->id;
-	order->count = reading->generation.profile_count;
-	for (uint32_t p = 0; p < order->count; p++) {
-		struct file_item *item = &order->items[p];
-
-		memset(item, 0, sizeof *item);
-		strcpy(item->profile, reading->generation.profiles[p].profile.name);
-		item->target = model->segments.slots[reading->slot].base + model->geometry->region_offsets[p];
-		item->byte_count = reading->generation.profiles[p].file_bytes;
-		item->checksum = reading->generation.profiles[p].file_checksum;
-	}
-	model_pin(model);
-	submit(service, now, reading, FILE_FILL);
+	reading_describe(&reading->generation, model->geometry, model->segments.slots[reading->slot].base, &job->read);
+	job->read.arranges = !reading->generation.facts.scored;
+	store_submit(service, now, job);
 }
 
 /* Goes on with profiles that were changed after the version on disk: the next snapshot is averaged by them. */
@@ -301,90 +356,100 @@ static void publish(struct service *service, const struct instant *now, struct r
 	service_epochs_pass(service, generation->epoch);
 }
 
-static void filled(struct service *service, const struct instant *now, struct reading *reading)
+static void filled(struct service *service, const struct instant *now, struct reading *reading, struct store_job *job)
 {
-	struct file_order *order = &reading->order;
 	struct model *model = reading->model;
 	const struct event about = {
-		.severity = order->reason.text[0] ? EVENT_WARNING : EVENT_NOTICE,
+		.severity = job->reason.text[0] ? EVENT_WARNING : EVENT_NOTICE,
 		.kind = EVENT_MODEL_RESUMED,
 		.model = model->name,
 		.step = reading->generation.step,
 		.pid = -1,
 	};
-	int code = order->status;
+	int code = job->status;
 
 	if (!code && !model_slot_fits(model->geometry, model->segments.slots[reading->slot].base))
-		code = reason_set(&order->reason, STATUS_EVERSION,
+		code = reason_set(&job->reason, STATUS_EVERSION,
 		                  "this emad lays its tensors out otherwise: start the emad that wrote it, or use its files with 'emactl import'");
 	if (!code) {
 		publish(service, now, reading);
 		service->counters.models_recovered++;
-		left_forget(service, model->name);
+		loader_note_forget(service, model->name);
 		service_event_about(service, &about, "%s: recovered from %s: step %" PRIu64 ", version %" PRIu64 ", %" PRIu64
-		                    " updates%s%s", model->name, place_of(order).text,
+		                    " updates%s%s", model->name, place_of(reading).text,
 		                    reading->generation.step, reading->generation.version,
-		                    reading->generation.updates, order->reason.text[0] ? ", but " : "",
-		                    order->reason.text);
-		reading->state = READING_OVER;
+		                    reading->generation.updates, job->reason.text[0] ? ", but " : "",
+		                    job->reason.text);
+		reading->is_over = true;
 		return;
 	}
 	versions_abandon(&model->versions);
 	service_remove(service, model);
 	if (code == STATUS_ECORRUPT) {
 		service->counters.checkpoints_bad++;
-		service_event(service, EVENT_ERROR, NULL, code, "%s was set aside: %s", place_of(order).text,
-		              order->reason.text);
+		service_event(service, EVENT_ERROR, NULL, code, "%s was set aside: %s", place_of(reading).text,
+		              job->reason.text);
 		seek_older(service, now, reading);
 	} else {
 		/* The generation before may be readable. */
-		leave(service, now, reading, code == STATUS_EVERSION ? LEFT_FOREIGN : LEFT_UNREAD, code, order->reason.text);
+		leave(service, now, reading, code == STATUS_EVERSION ? LOAD_FOREIGN : LOAD_UNREADABLE, code, job->reason.text);
 	}
 }
 
-/* Goes on when the host could not look for a generation. */
-static void unseen(struct service *service, const struct instant *now, struct reading *reading)
+/* Goes on when the host could not look for a checkpoint. is_stuck: it came no further than before, so there is no older one. */
+static void find_failed(struct service *service, const struct instant *now, struct reading *reading, const struct store_job *job,
+                        bool is_stuck)
 {
-	const struct file_order *order = &reading->order;
-
-	if (reading_is_shortage(order->status)) {
-		service_event(service, EVENT_ERROR, NULL, order->status, "checkpoints cannot be looked for: %s",
-		              order->reason.text[0] ? order->reason.text : status_text(order->status));
-		give_up(service, reading, order->status);
-	} else if (order->status == -ENOTDIR || order->status == -ELOOP) {
+	if (reading_is_shortage(job->status)) {
+		service_event(service, EVENT_ERROR, NULL, job->status, "checkpoints cannot be looked for: %s", store_job_message(job));
+		give_up(service, reading, job->status);
+	} else if (job->status == -ENOTDIR || job->status == -ELOOP) {
 		/* Somebody has put a file or a link in the place of the directory: no daemon has written there. */
-		service_event(service, EVENT_ERROR, NULL, order->status, "%s", order->reason.text);
-		reading->state = READING_OVER;
-	} else if (!note(service, reading, LEFT_UNREAD, order->status, order->reason.text)) {
+		service_event(service, EVENT_ERROR, NULL, job->status, "%s", job->reason.text);
+		reading->is_over = reading->has_found_nothing = true;
+	} else if (!note(service, reading, LOAD_UNREADABLE, job->status, job->reason.text)) {
 		give_up(service, reading, -ENOMEM);
+	} else if (is_stuck) {
+		reading->is_over = true;
 	} else {
-		/* The host came no further than the bound where it began: there is nothing older. */
-		if (generation_compare(&order->generation, &reading->bound) == 0)
-			reading->state = READING_OVER;
-		else
-			seek_older(service, now, reading);
+		seek_older(service, now, reading);
 	}
 }
 
-void reading_done(struct service *service, const struct instant *now, struct reading *reading)
+static void found(struct service *service, const struct instant *now, struct reading *reading, const struct store_job *job)
 {
-	const struct file_order *order = &reading->order;
+	const bool is_stuck = generation_compare(&job->find.name, &reading->bound) == 0;
 
-	if (order->work == FILE_FILL) {
-		model_unpin(reading->model);
-		filled(service, now, reading);
-	} else if (order->status == STATUS_ECORRUPT) {
+	reading->bound = job->find.name;
+	if (job->status == STATUS_ECORRUPT) {
 		service->counters.checkpoints_bad++;
-		service_event(service, EVENT_ERROR, NULL, order->status, "%s is set aside: %s", place_of(order).text,
-		              order->reason.text);
+		service_event(service, EVENT_ERROR, NULL, job->status, "%s is set aside: %s", place_of(reading).text, job->reason.text);
 		seek_older(service, now, reading);
-	} else if (order->work == FILE_BAD) {
-		if (order->status != 0)
-			service_event(service, EVENT_ERROR, NULL, order->status, "%s", order->reason.text);
-		seek_older(service, now, reading);
-	} else if (order->status != 0) {
-		unseen(service, now, reading);
+	} else if (job->status != 0) {
+		find_failed(service, now, reading, job, is_stuck);
+	} else if (job->find.manifest) {
+		manifest_take(service, now, reading, &job->find);
 	} else {
-		reading->state = order->text ? READING_FOUND : READING_OVER;
+		reading->is_over = reading->has_found_nothing = true;
 	}
+}
+
+static void job_done(struct service *service, const struct instant *now, struct model *model, struct store_job *job)
+{
+	struct reading *reading = service->loader.readings;
+
+	(void)model;
+	while (reading->job != job)
+		reading = reading->next;
+	reading->job = NULL;
+	if (job->kind == JOB_READ) {
+		filled(service, now, reading, job);
+	} else if (job->kind == JOB_FIND) {
+		found(service, now, reading, job);
+	} else {
+		if (job->status != 0)
+			service_event(service, EVENT_ERROR, NULL, job->status, "%s", job->reason.text);
+		seek_older(service, now, reading);
+	}
+	loader_advance(service, now);
 }

@@ -7,8 +7,10 @@
 #include <inttypes.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 
-#include "daemon/core/store/archive.h"
+#include "daemon/core/store/save.h"
+#include "daemon/core/store/snapshots.h"
 #include "daemon/core/store/checkpoint.h"
 #include "daemon/core/store/rollback_slot.h"
 #include "daemon/core/store/scored.h"
@@ -25,7 +27,7 @@ static void end(struct service *service, struct model *model)
 		versions_abandon(&model->versions);
 	generation_finish(&rollback->generation);
 	on_disk_slot_drop(rollback, &service->host);
-	*rollback = (struct rollback){ .order = rollback->order };
+	*rollback = (struct rollback){ .state = ROLLBACK_IDLE };
 	service_mark_changed(service, model);
 }
 
@@ -49,24 +51,39 @@ void rollback_drop(struct service *service, struct model *model, uint64_t asker)
 
 /* ---- the disk ---------------------------------------------------------------------------------------------------- */
 
-static void submit(struct service *service, const struct instant *now, struct model *model, enum file_work work)
+static void found(struct service *service, const struct instant *now, struct model *model, struct store_job *job);
+
+static void fail(struct rollback *rollback, int code, const char *why)
+{
+	rollback->state = ROLLBACK_FAILED;
+	rollback->error = reason_set(&rollback->reason, code, "%s", why);
+}
+
+/* Looks for the newest checkpoint that is older than the one that was tried last. */
+static void find(struct service *service, const struct instant *now, struct model *model)
 {
 	struct rollback *rollback = &model->rollback;
+	struct store_job *job = store_job_create(JOB_FIND, model->name, model);
 
-	rollback->order->work = work;
-	rollback->order->model = model->id;
-	rollback->order->wall_us = now->wall_us;
-	rollback->order->status = 0;
-	rollback->order->reason.text[0] = '\0';
-	rollback->state = work == FILE_SEEK ? ROLLBACK_SEEKING : ROLLBACK_FILLING;
-	model_pin(model);
-	service->host.file_write(service->host.context, rollback->order);
+	generation_finish(&rollback->generation);
+	on_disk_slot_drop(rollback, &service->host);
+	rollback->found = false;
+	if (!job) {
+		fail(rollback, -ENOMEM, status_text(-ENOMEM));
+		return;
+	}
+	job->find.name = rollback->bound;
+	job->find.step_max = rollback->step_max;
+	job->pins = true;
+	job->done = found;
+	rollback->state = ROLLBACK_SEEKING;
+	store_submit(service, now, job);
 }
 
 /* Whether a newer version than that of a slot (-1: none) may be on disk, of this very average. */
 static bool disk_matters(const struct service *service, const struct model *model, int32_t slot)
 {
-	return checkpoint_possible(service) && model->checkpoint.owns &&
+	return checkpoint_possible(service) && (model->checkpoint.owns || replace_is_forking(model)) &&
 	       (slot < 0 || model->checkpoint.version > model->versions.slots[slot]->version);
 }
 
@@ -74,100 +91,67 @@ static int seek(struct call *call, struct model *model, uint64_t step)
 {
 	struct rollback *rollback = &model->rollback;
 
-	if (!rollback->order)
-		rollback->order = calloc(1, sizeof *rollback->order);
-	if (!rollback->order)
-		return -ENOMEM;
-	rollback->order->step = step;
-	rollback->order->generation = (struct generation_name){ UINT64_MAX, UINT64_MAX };
-	generation_directory_write(model->name, rollback->order->directory);
+	rollback->step_max = step;
+	rollback->bound = (struct generation_name){ UINT64_MAX, UINT64_MAX };
 	rollback->asker = call->awaited;
-	submit(call->service, call->now, model, FILE_SEEK);
-	call->waits = model;
-	return CALL_WAIT;
+	find(call->service, call->now, model);
+	return rollback->state == ROLLBACK_FAILED ? rollback->error : CALL_WAIT;
 }
 
-/* The version that was found cannot be taken: looks for an older one. */
-static void seek_older(struct service *service, const struct instant *now, struct model *model, const char *why)
+/* Goes on after a job. A checkpoint that is damaged, or was deleted meanwhile, is passed over. */
+static void job_ended(struct service *service, const struct instant *now, struct model *model, const struct store_job *job)
 {
 	struct rollback *rollback = &model->rollback;
 
-	service_event(service, EVENT_ERROR, model->name, STATUS_ECORRUPT,
-	              "%s: the checkpoint of step %" PRIu64 ", version %" PRIu64 " cannot be gone back to: %s", model->name,
-	              rollback->order->generation.step, rollback->order->generation.version, why);
-	generation_finish(&rollback->generation);
-	on_disk_slot_drop(rollback, &service->host);
-	rollback->found = false;
-	submit(service, now, model, FILE_SEEK);
-}
-
-static void found(struct service *service, const struct instant *now, struct model *model)
-{
-	struct rollback *rollback = &model->rollback;
-	const struct generation *generation = &rollback->generation;
-	struct file_order *order = rollback->order;
-	struct reason reason = { "" };
-	int code = 0;
-
-	if (order->text)
-		code = generation_decode(order->text, order->text_bytes, &rollback->generation, &reason);
-	rollback->found = order->text && !code;
-	/* A file system may have been mounted over the model's own, with those of another average. */
-	if (rollback->found && average_id_of(rollback->generation.facts.average_id, model->name) != model->facts.average_id) {
-		rollback->found = false;
-		reason_set(&order->reason, 0, "another average");
-	}
-	free(order->text);
-	order->text = NULL;
-	if (rollback->found && !generation_is_in_place(&rollback->generation, order->directory, &order->generation))
-		code = reason_set(&reason, STATUS_ECORRUPT, "its manifest.json is that of another generation");
-	if (code == STATUS_ECORRUPT) {
-		seek_older(service, now, model, reason.text);
-		return;
-	}
-	if (rollback->found && facts_gave_up(&model->facts, generation->version, generation->step)) {
-		generation_finish(&rollback->generation);
-		rollback->found = false;
-		submit(service, now, model, FILE_SEEK);
-		return;
-	}
-	rollback->state = code ? ROLLBACK_FAILED : ROLLBACK_SOUGHT;
-	rollback->error = code;
-	if (code)
-		order->reason = reason;
-}
-
-void rollback_written(struct service *service, const struct instant *now, struct model *model)
-{
-	struct rollback *rollback = &model->rollback;
-	struct file_order *order = rollback->order;
-	int code = order->status;
-	bool filled = rollback->state == ROLLBACK_FILLING;
-
-	if (!code && filled &&
-	    !(rollback->geometry ? model_slot_fits(rollback->geometry, rollback->memory.base)
-	                        : model_slot_fits(model->geometry, model->segments.slots[rollback->slot].base)))
-		code = reason_set(&order->reason, STATUS_EVERSION,
-		                  "this emad lays its tensors out otherwise: start the emad that wrote it, or use its files with "
-		                  "'emactl import'");
-	if (filled && code)
-		versions_abandon(&model->versions);
-	/* A damaged checkpoint is counted; one that was thinned out meanwhile is not damaged. */
-	service->counters.checkpoints_bad += code == STATUS_ECORRUPT;
-	if (model->state != MODEL_DRAINING && (code == STATUS_ECORRUPT || (filled && code == -ENOENT))) {
-		seek_older(service, now, model, order->reason.text);
-		return;
-	}
-	if (code) {
-		rollback->state = ROLLBACK_FAILED;
-		rollback->error = code;
-	} else if (filled) {
-		rollback->state = ROLLBACK_FILLED;
-	} else {
-		found(service, now, model);
-	}
-	if (model->state == MODEL_DRAINING && rollback->state != ROLLBACK_SEEKING)
+	service->counters.checkpoints_bad += job->status == STATUS_ECORRUPT;
+	if (model->state == MODEL_DRAINING) {
 		end(service, model);
+	} else if (job->status == STATUS_ECORRUPT || (job->kind == JOB_READ && job->status == -ENOENT)) {
+		service_event(service, EVENT_ERROR, model->name, STATUS_ECORRUPT,
+		              "%s: the checkpoint of step %" PRIu64 ", version %" PRIu64 " cannot be gone back to: %s", model->name,
+		              rollback->bound.step, rollback->bound.version, job->reason.text);
+		find(service, now, model);
+	} else if (job->status != 0) {
+		fail(rollback, job->status, store_job_message(job));
+	} else if (rollback->found && facts_gave_up(&model->facts, rollback->generation.version, rollback->generation.step)) {
+		find(service, now, model);
+	}
+	save_ended(service, now, model);
+}
+
+static void found(struct service *service, const struct instant *now, struct model *model, struct store_job *job)
+{
+	struct rollback *rollback = &model->rollback;
+	const struct generation *manifest = &rollback->generation;
+
+	rollback->state = ROLLBACK_SOUGHT;
+	rollback->bound = job->find.name;
+	if (job->find.manifest)
+		job->status = generation_decode(job->find.manifest, job->find.manifest_bytes, &rollback->generation, &job->reason);
+	rollback->found = job->find.manifest && job->status == 0;
+	/* A file system with another run may have been mounted over the model's own. */
+	if (rollback->found && average_id_of(facts_origin(&manifest->facts), model->name) != facts_origin(&model->facts)) {
+		rollback->found = false;
+		reason_set(&job->reason, 0, "another average");
+	}
+	if (rollback->found && !generation_is_in_place(manifest, job->directory, &job->find.name))
+		job->status = reason_set(&job->reason, STATUS_ECORRUPT, "its manifest.json is that of another generation");
+	rollback->reason = job->reason;
+	job_ended(service, now, model, job);
+}
+
+static void filled(struct service *service, const struct instant *now, struct model *model, struct store_job *job)
+{
+	struct rollback *rollback = &model->rollback;
+
+	if (job->status == 0 && !(rollback->geometry ? model_slot_fits(rollback->geometry, rollback->memory.base)
+	                                             : model_slot_fits(model->geometry, model->segments.slots[rollback->slot].base)))
+		job->status = reason_set(&job->reason, STATUS_EVERSION, "this emad lays its tensors out otherwise: start the emad that "
+		                         "wrote it, or use its files with 'emactl import'");
+	if (job->status != 0)
+		versions_abandon(&model->versions);
+	rollback->state = job->status == 0 ? ROLLBACK_FILLED : ROLLBACK_SOUGHT;
+	job_ended(service, now, model, job);
 }
 
 /* ---- choosing ---------------------------------------------------------------------------------------------------- */
@@ -245,8 +229,7 @@ static int nothing(struct call *call, const struct model *model, uint64_t step)
 {
 	const struct versions *versions = &model->versions;
 	const struct slot_header *newest = versions_newest(versions);
-	const struct file_order *order = model->rollback.order;
-	bool looked = order && checkpoint_possible(call->service) && model->checkpoint.owns;
+	const bool looked = model->rollback.reason.text[0];
 	uint64_t oldest = newest ? newest->step : 0;
 	char hint[(SLOT_COUNT_MAX + 1) * 21 + 64];
 
@@ -257,7 +240,7 @@ static int nothing(struct call *call, const struct model *model, uint64_t step)
 	return reason_set(&call->reason, STATUS_ENOVERSION,
 	                  "model '%.80s' keeps no version of step %" PRIu64 " or earlier: the oldest of its %" PRIu32
 	                  " slots holds step %" PRIu64 "%s%.150s%.180s", model->name, step, versions->slot_count, oldest,
-	                  looked ? ", and on disk is " : "", looked ? order->reason.text : "", hint);
+	                  looked ? ", and on disk is " : "", model->rollback.reason.text, hint);
 }
 
 static struct rollback_target target_in_slot(const struct model *model, uint32_t slot)
@@ -311,8 +294,7 @@ static int choose(struct call *call, struct model *model, uint64_t step, struct 
 	int32_t slot;
 	int code;
 
-	if (!call->awaited)
-		call->awaited = ++call->service->asks;
+	(void)call_ticket(call);
 	call->waits = model;
 	if (rollback->state != ROLLBACK_IDLE && rollback->asker != call->awaited)
 		return CALL_WAIT;
@@ -330,9 +312,8 @@ static int choose(struct call *call, struct model *model, uint64_t step, struct 
 	case ROLLBACK_COPYING:
 		return CALL_WAIT;
 	case ROLLBACK_FAILED:
-		return reason_set(&call->reason, rollback->error, "%s", rollback->order->reason.text[0]
-		                                                        ? rollback->order->reason.text
-		                                                        : status_text(rollback->error));
+		return reason_set(&call->reason, rollback->error, "%s",
+		                  rollback->reason.text[0] ? rollback->reason.text : status_text(rollback->error));
 	case ROLLBACK_SOUGHT:
 		break;
 	case ROLLBACK_FILLED:
@@ -362,12 +343,45 @@ int rollback_look(struct call *call, struct model *model, uint64_t step, struct 
 
 static int fill(struct call *call, struct model *model)
 {
-	int code = rollback_slot_fill(call, model);
+	struct store_job *job = store_job_create(JOB_READ, model->name, model);
+	const int code = job ? rollback_slot_fill(call, model, &job->read) : -ENOMEM;
+
+	if (code) {
+		store_job_destroy(job);
+		return code;
+	}
+	job->done = filled;
+	model->rollback.state = ROLLBACK_FILLING;
+	store_submit(call->service, call->now, job);
+	return CALL_WAIT;
+}
+
+/*
+ * Whether going back to a target abandons steps that are archived. Nodes that undo a change of tensors lose only a step that not all of
+ * them have taken, and their next update must not wait for the disk.
+ */
+static bool archives(const struct call *call, const struct model *model, const struct rollback_target *target)
+{
+	const bool is_old_average = !target->on_disk && target->slot == model->slot_count;
+
+	return target->version != versions_newest(&model->versions)->version && !is_before_change(call) &&
+	       !(is_old_average && model_is_averaged_together(model));
+}
+
+/* Has the target brought into a slot from which it can be taken. */
+static int fetch(struct call *call, struct model *model, const struct rollback_target *target)
+{
+	const int code = target->archives ? checkpoint_flush(call, model) : 0;
 
 	if (code)
 		return code;
-	submit(call->service, call->now, model, FILE_FILL);
-	return CALL_WAIT;
+	if (model->update.applying || on_disk_writes_old(model) || (!target->on_disk && versions_pinned(&model->versions, target->slot)))
+		return CALL_WAIT;
+	if (target->on_disk)
+		return fill(call, model);
+	if (target->slot == model->slot_count)
+		return rollback_slot_wait(call, model, target->slot);
+	return versions_lease_count(&model->versions, target->slot) > 0 ? rollback_slot_copy(call, model, target->slot) : 0;
 }
 
 void rollback_copied(struct service *service, struct model *model)
@@ -385,6 +399,8 @@ int rollback_reach(struct call *call, struct model *model, uint64_t step, struct
 
 	if (code == CALL_WAIT)
 		return code;
+	if (!code)
+		target.archives = archives(call, model, &target);
 	if (!code && rollback->state != ROLLBACK_FILLED) {
 		call->waits = model;
 		/*
@@ -394,17 +410,8 @@ int rollback_reach(struct call *call, struct model *model, uint64_t step, struct
 		if (!rollback->holds)
 			service_mark_changed(call->service, model);
 		rollback->holds = true;
-		if (!target.on_disk && (int32_t)target.slot == model->versions.current)
-			code = 0;
-		else if (model->update.applying || on_disk_writes_old(model) ||
-		         (!target.on_disk && versions_pinned(&model->versions, target.slot)))
-			code = CALL_WAIT;
-		else if (target.on_disk)
-			code = fill(call, model);
-		else if (target.slot == model->slot_count)
-			code = rollback_slot_wait(call, model, target.slot);
-		else if (versions_lease_count(&model->versions, target.slot) > 0)
-			code = rollback_slot_copy(call, model, target.slot);
+		if (target.on_disk || (int32_t)target.slot != model->versions.current)
+			code = fetch(call, model, &target);
 	}
 	if (!code)
 		*ret_target = target;
@@ -415,7 +422,7 @@ int rollback_reach(struct call *call, struct model *model, uint64_t step, struct
 
 /* ---- taking ------------------------------------------------------------------------------------------------------ */
 
-void rollback_take(struct service *service, const struct instant *now, struct model *model,
+uint64_t rollback_take(struct service *service, const struct instant *now, struct model *model,
                    const struct rollback_target *target, const char *change)
 {
 	struct rollback *rollback = &model->rollback;
@@ -430,6 +437,8 @@ void rollback_take(struct service *service, const struct instant *now, struct mo
 		.generation = target->on_disk ? &rollback->generation : NULL,
 		.old_average = target->on_disk && rollback->geometry ? &old_average : NULL,
 	};
+	/* The new id is saved first. After a crash in between, the later steps must not be thinned out as the run's own. */
+	const uint64_t archived_id = target->archives ? replace_fork(service, model, target->step) : 0;
 
 	update_rewind(model, &service->host, now, &back, &service->counters);
 	if (back.old_average) {
@@ -437,13 +446,14 @@ void rollback_take(struct service *service, const struct instant *now, struct mo
 		rollback->geometry = NULL;
 		rollback->sources = NULL;
 	}
-	scored_back(service, now, model, target->step, target->sets_aside);
+	scored_rewind(service, now, model, target->step);
 	saved_state_note(model);
 	/* The slot is no longer being written. */
 	model->rollback.state = ROLLBACK_SOUGHT;
 	end(service, model);
-	archive_back(service, now, model, target->step);
+	snapshots_rewind(service, now, model, target->step);
 	/* Behind a change of tensors another update follows at once, which must not wait for the disk. */
 	if (target->on_disk || target->slot != model->slot_count)
 		checkpoint_hasten(service, model);
+	return archived_id;
 }

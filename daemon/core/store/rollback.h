@@ -10,6 +10,8 @@
  * A checkpoint of other profiles is read into a slot of its own, which is made first. It is to the model what its newest
  * version is after a change of profiles: the next update goes on from there, and profiles that it lacks begin.
  *
+ * The later steps are written first, and stay on disk as an archived run (catalog/replace.h).
+ *
  * It becomes a new version, and the newest of all: numbers only rise. Until then the newest version stays what it was
  * and no update begins, so that a daemon that dies half-way leaves the one or the other. One request of a model at a time; it
  * waits meanwhile, and when it goes away nothing has happened.
@@ -34,7 +36,7 @@ struct rollback_target {
 	bool on_disk;
 	uint32_t slot; /* where it is, or was read into */
 	uint64_t version, step, updates;
-	bool sets_aside; /* what is given up stays on disk as another average */
+	bool archives; /* the later steps have been written, to stay as an archived run */
 };
 
 /*
@@ -47,15 +49,12 @@ int rollback_reach(struct call *call, struct model *model, uint64_t step, struct
 /* Says to which version rollback_reach would go back. Reads no averages, and lets updates go on. */
 int rollback_look(struct call *call, struct model *model, uint64_t step, struct rollback_target *ret_target);
 
-/* Makes it the newest of all. change: as the history has it. */
-void rollback_take(struct service *service, const struct instant *now, struct model *model,
+/* Makes it the newest of all. change: as the history has it. Returns the id under which the later steps are archived, or 0. */
+uint64_t rollback_take(struct service *service, const struct instant *now, struct model *model,
                    const struct rollback_target *target, const char *change);
 
 /* The request of that number has been answered, or no longer needs the version. */
 void rollback_drop(struct service *service, struct model *model, uint64_t asker);
-
-/* The host has looked at the disk, or read a version, or failed to. */
-void rollback_written(struct service *service, const struct instant *now, struct model *model);
 
 /* The host has made the memory, or failed to. */
 void rollback_made(struct service *service, struct model *model, struct segment_order *order);

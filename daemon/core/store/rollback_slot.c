@@ -9,6 +9,7 @@
 #include <string.h>
 
 #include "daemon/core/catalog/limits.h"
+#include "daemon/core/store/reading.h"
 #include "daemon/core/store/rollback.h"
 #include "daemon/core/model/memory/growth.h"
 #include "daemon/core/model/model.h"
@@ -45,7 +46,7 @@ void rollback_made(struct service *service, struct model *model, struct segment_
 		rollback->memory = (struct memory){ 0 };
 		rollback->state = ROLLBACK_FAILED;
 		rollback->error = order->status;
-		rollback->order->reason = order->reason;
+		rollback->reason = order->reason;
 	} else {
 		segments_slot_make(model, rollback->geometry, &rollback->memory, 0);
 	}
@@ -79,28 +80,15 @@ static int slot_take(struct call *call, struct model *model, const struct geomet
 	return 0;
 }
 
-int rollback_slot_fill(struct call *call, struct model *model)
+int rollback_slot_fill(struct call *call, struct model *model, struct job_read *ret_read)
 {
-	struct rollback *rollback = &model->rollback;
-	struct file_order *order = rollback->order;
 	const struct geometry *geometry;
 	uint8_t *slot = NULL;
-	int code = slot_take(call, model, &geometry, &slot);
+	const int code = slot_take(call, model, &geometry, &slot);
 
-	if (code)
-		return code;
-	order->generation = (struct generation_name){ rollback->generation.step, rollback->generation.version };
-	order->count = rollback->generation.profile_count;
-	for (uint32_t p = 0; p < order->count; p++) {
-		struct file_item *item = &order->items[p];
-
-		memset(item, 0, sizeof *item);
-		strcpy(item->profile, rollback->generation.profiles[p].profile.name);
-		item->target = slot + geometry->region_offsets[p];
-		item->byte_count = rollback->generation.profiles[p].file_bytes;
-		item->checksum = rollback->generation.profiles[p].file_checksum;
-	}
-	return 0;
+	if (!code)
+		reading_describe(&model->rollback.generation, geometry, slot, ret_read);
+	return code;
 }
 
 int rollback_slot_wait(struct call *call, struct model *model, uint32_t slot)

@@ -1,17 +1,14 @@
 /*
- * Writing generations, and setting aside those that are in their way.
+ * Writes checkpoints: JOB_SAVE.
  *
- * A generation is written under another name, with every file and the directory synchronised, then renamed and the
- * directory above synchronised: under its name it is whole, or not there. The first one of another average is written in
- * "MODEL%%new", which then changes places with the model's directory.
+ * A checkpoint is written under a temporary name, with every file and the directory synchronised, then renamed, and the directory
+ * above synchronised. So it is complete, or not there. The first one of a run that replaces another is written in "MODEL%%new", which
+ * then changes places with the model's directory. Nothing is deleted before the new checkpoint is on disk.
  */
 #pragma once
 
 #include "daemon/io/store/place.h"
 
-struct file_order;
+struct store_job;
 
-/* FILE_CHECKPOINT, FILE_FACTS, FILE_DISCARD: return the status; the sentence is the order's. */
-int files_checkpoint_write(const struct files_place *place, struct file_order *order);
-int files_facts_write(const struct files_place *place, struct file_order *order);
-int files_model_discard(const struct files_place *place, struct file_order *order);
+int files_save(const struct files_place *place, struct store_job *job);

@@ -54,7 +54,7 @@ static int root_furnish(const struct files_place *place, int root, struct reason
 	return 0;
 }
 
-/* Fails only if another daemon has the directory. If it cannot be locked, as on a full disk, the order is tried all the same. */
+/* Fails only if another daemon has the directory. If it cannot be locked, as on a full disk, the job is tried all the same. */
 static int root_claim(const struct files_place *place, struct reason *reason)
 {
 	struct reason why = { "" };

@@ -19,7 +19,7 @@ struct files_directory {
 
 /*
  * Opens "snapshots/run42/net/ema"; "" is the state directory itself, which may be a link: where it lies is the operator's
- * choice. makes: missing ones are made. Each order opens all of them anew, so that their file systems can be mounted anew
+ * choice. makes: missing ones are made. Each job opens all of them anew, so that their file systems can be mounted anew
  * in between. -errno with a sentence. files_directory_close is right on failure too.
  */
 int files_directory_open(const struct files_place *place, const char *path, bool makes, struct files_directory *directory,

@@ -1,5 +1,5 @@
 /*
- * Runs the thread, and gives each order to the file that does it. See files.h.
+ * Runs the thread, and gives each job to the file that does it. See files.h.
  */
 #include "daemon/io/store/files.h"
 
@@ -13,13 +13,13 @@
 #include <unistd.h>
 
 #include "daemon/io/common/condition.h"
-#include "daemon/io/store/archive.h"
 #include "daemon/io/store/checkpoint.h"
+#include "daemon/io/store/inspect.h"
 #include "daemon/io/store/list.h"
 #include "daemon/io/store/pace.h"
 #include "daemon/io/store/recovery.h"
-#include "daemon/io/store/return.h"
-#include "daemon/io/store/stock.h"
+#include "daemon/io/store/runs.h"
+#include "daemon/io/store/snapshots.h"
 
 enum {
 	NICENESS = 10, /* a tenth of a processor if all are busy, and the disk after others */
@@ -27,7 +27,7 @@ enum {
 };
 
 struct queue {
-	struct file_order *first, **end;
+	struct store_job *first, **end;
 };
 
 struct thread {
@@ -35,14 +35,14 @@ struct thread {
 	pthread_t id;
 	bool is_there; /* the loop thread's: pthread_join must be called */
 	bool ended;    /* guarded by lock; all threads but the first end when they have nothing to do */
-	const struct file_order *under_way; /* guarded by lock */
+	const struct store_job *under_way; /* guarded by lock */
 };
 
 struct files {
 	struct files_place place; /* the first thread's; the others have copies */
 	struct thread threads[THREAD_COUNT];
 	uint32_t running_count;   /* guarded by lock; at 0 no thread uses this struct any more */
-	bool hastens;             /* guarded by lock; the daemon ends, and waits for all orders */
+	bool hastens;             /* guarded by lock; the daemon ends, and waits for all jobs */
 	pthread_mutex_t lock;
 	pthread_cond_t cond; /* its clock is the monotonic one */
 	struct queue todo;   /* guarded by lock */
@@ -50,7 +50,7 @@ struct files {
 	bool stopping;       /* guarded by lock */
 	bool deserted;       /* guarded by lock; nobody waits for the threads any more */
 	struct files_pace pace;
-	atomic_bool draining; /* orders that have not begun are given back */
+	atomic_bool draining; /* jobs that have not begun are given back */
 	atomic_bool abandons; /* the file under way is given up too */
 	void (*wake)(void *context);
 	void *wake_context;
@@ -71,117 +71,109 @@ static void queue_init(struct queue *queue)
 	queue->end = &queue->first;
 }
 
-static void queue_append(struct queue *queue, struct file_order *order)
+static void queue_append(struct queue *queue, struct store_job *job)
 {
-	order->next = NULL;
-	*queue->end = order;
-	queue->end = &order->next;
+	job->queue_next = NULL;
+	*queue->end = job;
+	queue->end = &job->queue_next;
 }
 
 /* Takes out what a place in the queue points to, which may be nothing. */
-static struct file_order *queue_take(struct queue *queue, struct file_order **at)
+static struct store_job *queue_take(struct queue *queue, struct store_job **at)
 {
-	struct file_order *order = *at;
+	struct store_job *job = *at;
 
-	if (order)
-		*at = order->next;
-	if (order && !*at)
+	if (job)
+		*at = job->queue_next;
+	if (job && !*at)
 		queue->end = at;
-	return order;
+	return job;
 }
 
-/* Whether another thread is in the directory of the same model. */
-static bool is_held_up(const struct files *files, const struct file_order *order)
+static bool is_running(const struct files *files, const char *base)
 {
 	for (uint32_t i = 0; i < THREAD_COUNT; i++)
-		if (files->threads[i].under_way && strcmp(files->threads[i].under_way->directory, order->directory) == 0)
+		if (files->threads[i].under_way && strcmp(files->threads[i].under_way->base, base) == 0)
 			return true;
 	return false;
 }
 
-/* Whether somebody waits for an order: it must not wait for a checkpoint that takes minutes to write. */
-static bool is_awaited(const struct file_order *order)
+/* Whether a job must not wait for the writes of other names, which may take minutes. */
+static bool is_urgent(const struct store_job *job)
 {
-	switch (order->work) {
-	case FILE_ARCHIVE:
-	case FILE_CHECKPOINT:
-	case FILE_FACTS:
-	case FILE_UNARCHIVE:
-		return false;
-	case FILE_MODELS:
-	case FILE_FILL:
-	case FILE_BAD:
-	case FILE_DISCARD:
-	case FILE_SEEK:
-	case FILE_LIST:
-	case FILE_MARK:
-	case FILE_LOOK:
-	case FILE_STOCK:
-	case FILE_RETURN:
-	case FILE_RECOGNIZE:
-		break;
-	}
-	return true;
+	return job->kind != JOB_SAVE && job->kind != JOB_SNAPSHOT && job->kind != JOB_REWIND;
 }
 
-/* The next order for a thread, NULL for none. Until the daemon ends, only the first thread takes orders that nobody waits for. */
-static struct file_order *order_take(struct files *files, const struct thread *thread)
+/*
+ * The next job for a thread, or NULL. Until the daemon ends, the further threads only work towards urgent jobs. A job never passes an
+ * earlier one of its name: that one is taken instead.
+ */
+static struct store_job *job_take(struct files *files, const struct thread *thread)
 {
 	const bool takes_all = thread == files->threads || files->hastens;
-	struct file_order **at = &files->todo.first;
+	const struct store_job *wanted = files->todo.first;
+	struct store_job **at = &files->todo.first;
 
-	while (*at && ((!takes_all && !is_awaited(*at)) || is_held_up(files, *at)))
-		at = &(*at)->next;
+	while (wanted && ((!takes_all && !is_urgent(wanted)) || is_running(files, wanted->base)))
+		wanted = wanted->queue_next;
+	if (!wanted)
+		return NULL;
+	while (strcmp((*at)->base, wanted->base) != 0)
+		at = &(*at)->queue_next;
 	return queue_take(&files->todo, at);
 }
 
-void files_order_do(const struct files_place *place, struct file_order *order)
+void files_job_run(const struct files_place *place, struct store_job *job)
 {
-	static int (*const works[])(const struct files_place *place, struct file_order *order) = {
-		[FILE_ARCHIVE] = files_archive_write,
-		[FILE_CHECKPOINT] = files_checkpoint_write,
-		[FILE_FACTS] = files_facts_write,
-		[FILE_MODELS] = files_models_list,
-		[FILE_FILL] = files_generation_fill,
-		[FILE_BAD] = files_generation_bad,
-		[FILE_DISCARD] = files_model_discard,
-		[FILE_SEEK] = files_generation_seek,
-		[FILE_UNARCHIVE] = files_archive_back,
-		[FILE_LIST] = files_list,
-		[FILE_MARK] = files_mark,
-		[FILE_LOOK] = files_look,
-		[FILE_STOCK] = files_stock,
-		[FILE_RETURN] = files_model_return,
-		[FILE_RECOGNIZE] = files_aside_recognize,
+	static int (*const works[])(const struct files_place *place, struct store_job *job) = {
+		[JOB_SCAN] = files_scan,
+		[JOB_SAVE] = files_save,
+		[JOB_FIND] = files_checkpoint_find,
+		[JOB_READ] = files_checkpoint_read,
+		[JOB_QUARANTINE] = files_checkpoint_quarantine,
+		[JOB_VERIFY] = files_verify,
+		[JOB_MARK] = files_mark,
+		[JOB_HISTORY] = files_history,
+		[JOB_SNAPSHOT] = files_snapshots_write,
+		[JOB_REWIND] = files_snapshots_write,
+		[JOB_RECOGNIZE] = files_runs_recognize,
+		[JOB_RESTORE] = files_run_restore,
+		[JOB_REMOVE] = files_name_remove,
+		[JOB_DELETE] = files_directories_delete,
 	};
+	struct reason ignored;
 
-	order->reason.text[0] = '\0';
-	order->status = works[order->work](place, order);
+	if (job->kind == JOB_INSPECT) {
+		job->status = files_inspect_touched(place, job, &job->reason);
+		return;
+	}
+	job->status = works[job->kind](place, job);
+	(void)files_inspect_touched(place, job, &ignored);
 }
 
-static void order_begin(struct files *files, bool is_first, struct file_order *order)
+static void job_begin(struct files *files, bool is_first, struct store_job *job)
 {
 	struct files_place place = files->place;
 
 	if (!is_first)
 		place.lacks = NULL;
-	place.space_hint = order->work == FILE_ARCHIVE
+	place.space_hint = job->kind == JOB_SNAPSHOT
 	                           ? "; make room, set keep= to thin what is kept, or use a larger snapshot="
 	                           : "; make room, or lower checkpoint-keep";
-	/* When the daemon ends, it can do without averages that are archived along the way, but not without checkpoints. */
-	if (order->work == FILE_ARCHIVE && atomic_load_explicit(&files->draining, memory_order_relaxed))
-		files_archive_refuse(order);
+	/* When the daemon ends, it can do without snapshot= files, but not without checkpoints. */
+	if (job->kind == JOB_SNAPSHOT && atomic_load_explicit(&files->draining, memory_order_relaxed))
+		files_snapshots_refuse(job);
 	else
-		files_order_do(&place, order);
+		files_job_run(&place, job);
 }
 
 /* Says once what the file system lacks. The first checkpoint has asked for everything. */
-static void lacks_tell(struct files *files, const struct file_order *order)
+static void lacks_tell(struct files *files, const struct store_job *job)
 {
 	uint32_t lacks = files->lacks;
 	struct reason text;
 
-	if (lacks == 0 || files->lacks_told || !files->say || (order->work != FILE_CHECKPOINT && order->work != FILE_ARCHIVE))
+	if (lacks == 0 || files->lacks_told || !files->say || (job->kind != JOB_SAVE && job->kind != JOB_SNAPSHOT))
 		return;
 	files->lacks_told = true;
 	reason_set(&text, 0, "the file system of the state directory '%.200s' %s%s%s: checkpoints are written all the same",
@@ -200,29 +192,29 @@ static void *run(void *context)
 
 	pthread_mutex_lock(&files->lock);
 	for (;;) {
-		struct file_order *order = order_take(files, thread);
+		struct store_job *job = job_take(files, thread);
 
-		if (!order && ((files->stopping && !files->todo.first) || (!is_first && !files->hastens)))
+		if (!job && ((files->stopping && !files->todo.first) || (!is_first && !files->hastens)))
 			break;
-		if (!order) {
+		if (!job) {
 			pthread_cond_wait(&files->cond, &files->lock);
 			continue;
 		}
 		/* Updates go before files until the daemon ends. If setpriority is refused, all are equal. */
 		if (is_first && !files->hastens && !is_nice)
 			is_nice = setpriority(PRIO_PROCESS, (id_t)gettid(), NICENESS) == 0;
-		thread->under_way = order;
+		thread->under_way = job;
 		pthread_mutex_unlock(&files->lock);
-		order_begin(files, is_first, order);
+		job_begin(files, is_first, job);
 		if (is_first)
-			lacks_tell(files, order);
+			lacks_tell(files, job);
 		pthread_mutex_lock(&files->lock);
 		thread->under_way = NULL;
-		queue_append(&files->done, order);
+		queue_append(&files->done, job);
 		/* Under the lock, so that nobody calls wake when files_stop has returned. */
 		if (!files->deserted)
 			files->wake(files->wake_context);
-		/* Another order may wait until this model's is done. */
+		/* Another job may wait until this model's is done. */
 		pthread_cond_broadcast(&files->cond);
 	}
 	thread->ended = true;
@@ -329,31 +321,48 @@ void files_listen(struct files *files, void (*say)(void *context, const char *te
 	files->say_context = context;
 }
 
-void files_write(struct files *files, struct file_order *order)
+/* The index of a thread to start, or 0 if one is idle. With the lock held. */
+static uint32_t thread_wanted(const struct files *files)
 {
-	bool is_late;
+	uint32_t wanted = 0;
 
-	pthread_mutex_lock(&files->lock);
-	is_late = is_awaited(order) && !files->hastens && (files->threads[0].under_way || files->todo.first);
-	queue_append(&files->todo, order);
-	pthread_cond_broadcast(&files->cond);
-	pthread_mutex_unlock(&files->lock);
-	/* If no second thread can be made the order waits for the first one. */
-	if (is_late)
-		(void)thread_begin(files, 1);
+	for (uint32_t i = THREAD_COUNT; i-- > 1;) {
+		const struct thread *thread = &files->threads[i];
+
+		if (!thread->is_there || thread->ended)
+			wanted = i;
+		else if (!thread->under_way)
+			return 0;
+	}
+	return wanted;
 }
 
-void files_poll(struct files *files, void (*written)(void *context, struct file_order *order), void *context)
+void files_submit(struct files *files, struct store_job *job)
 {
-	struct file_order *order;
+	uint32_t index = 0;
+
+	pthread_mutex_lock(&files->lock);
+	if (is_urgent(job) && !files->hastens && (files->threads[0].under_way || files->todo.first))
+		index = thread_wanted(files);
+	queue_append(&files->todo, job);
+	pthread_cond_broadcast(&files->cond);
+	pthread_mutex_unlock(&files->lock);
+	/* If no further thread can be made, the job waits for one of those that run. */
+	if (index > 0)
+		(void)thread_begin(files, index);
+}
+
+void files_poll(struct files *files, void (*done)(void *context, struct store_job *job), void *context)
+{
+	struct store_job *job;
 
 	do {
 		pthread_mutex_lock(&files->lock);
-		order = queue_take(&files->done, &files->done.first);
+		job = queue_take(&files->done, &files->done.first);
 		pthread_mutex_unlock(&files->lock);
-		if (order)
-			written(context, order);
-	} while (order);
+		if (job)
+			done(context, job);
+	} while (job);
 }
 
 static void drain(struct files *files)
@@ -369,7 +378,7 @@ void files_drain(struct files *files)
 	files->hastens = true;
 	pthread_cond_broadcast(&files->cond);
 	pthread_mutex_unlock(&files->lock);
-	/* If further threads cannot be made, orders take longer. */
+	/* If further threads cannot be made, jobs take longer. */
 	for (uint32_t i = 1; i < THREAD_COUNT && thread_begin(files, i) == 0; i++)
 		;
 }

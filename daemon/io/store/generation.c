@@ -12,9 +12,10 @@
 #include <string.h>
 
 #include "daemon/core/catalog/average_id.h"
-#include "daemon/core/host.h"
 #include "daemon/core/store/generation_text.h"
+#include "daemon/core/store/job.h"
 #include "daemon/io/store/read.h"
+#include "proto/util/array.h"
 #include "proto/util/name.h"
 
 const char FILES_MARK[] = "keep";
@@ -27,7 +28,7 @@ enum {
 
 int files_model_open(const struct files_place *place, const char *name, struct files_directory *model, struct reason *reason)
 {
-	char path[LISTED_NAME_BYTES + 16];
+	char path[STORED_NAME_BYTES + 16];
 
 	snprintf(path, sizeof path, "checkpoints/%s", name);
 	return files_directory_open(place, path, false, model, reason);
@@ -45,16 +46,12 @@ void files_temporary_name(const struct generation_name *generation, char ret_nam
 
 static int names_add(struct files_names *names, const struct generation_name *name)
 {
-	if (names->count == names->capacity) {
-		size_t capacity = names->capacity ? 2 * names->capacity : 16;
-		struct generation_name *items = reallocarray(names->items, capacity, sizeof *items);
+	struct generation_name *items = array_grow(names->items, names->count, &names->capacity, sizeof *items);
 
-		if (!items)
-			return -ENOMEM;
-		names->items = items;
-		names->capacity = capacity;
-	}
-	names->items[names->count++] = *name;
+	if (!items)
+		return -ENOMEM;
+	names->items = items;
+	items[names->count++] = *name;
 	return 0;
 }
 
@@ -109,7 +106,7 @@ void files_names_tell(const struct files_names *names, struct reason *reason)
 	if (names->count == 0)
 		reason_set(reason, 0, "nothing");
 	else if (names->count > shown)
-		reason_set(reason, 0, "steps %s and %zu older ones", text, names->count - shown);
+		reason_set(reason, 0, "steps %s and %zu older ones", text, (size_t)names->count - shown);
 	else
 		reason_set(reason, 0, "step%s %s", names->count == 1 ? "" : "s", text);
 }
@@ -138,59 +135,55 @@ int files_average_read(const struct files_place *place, int directory, const str
 	return code;
 }
 
-bool files_generation_read(const struct files_place *place, int directory, const struct generation_name *name,
-                           struct generation *ret_generation)
+int files_generation_read(const struct files_place *place, int directory, const struct generation_name *name,
+                          struct generation *ret_generation, struct reason *reason)
 {
 	char inner_name[GENERATION_NAME_BYTES], *text = NULL;
-	struct reason ignored;
 	size_t bytes;
 	int inner, code;
 
 	generation_name_write(name, inner_name);
-	code = files_directory_open_in(place, directory, inner_name, false, &inner, &ignored);
+	code = files_directory_open_in(place, directory, inner_name, false, &inner, reason);
 	if (code)
-		return false;
-	code = files_manifest_read(place, inner, &text, &bytes, &ignored);
+		return code;
+	code = files_manifest_read(place, inner, &text, &bytes, reason);
 	place->calls->close(inner);
 	if (!code)
-		code = generation_decode(text, bytes, ret_generation, &ignored);
+		code = generation_decode(text, bytes, ret_generation, reason);
 	free(text);
-	return !code;
+	return code;
 }
 
-/* The newest generation that can be read says whose all are. If none can, they are the order's own if it has any on disk. */
-int files_average_check(const struct files_place *place, int directory, const struct files_names *names,
-                        struct file_order *order)
+/* The newest checkpoint that can be read says whose all are. If none can, they are the run's own if it has any on disk. */
+int files_owner_check(const struct files_place *place, int directory, const struct files_names *names, uint64_t run_id, bool is_first,
+                      uint64_t *ret_owner, struct reason *reason)
 {
-	uint64_t there = 0;
-	struct reason why;
+	struct reason why = { "" };
 	int code = STATUS_ECORRUPT;
 
+	*ret_owner = 0;
 	for (size_t i = names->count; i-- > 0 && code == STATUS_ECORRUPT;)
-		code = files_average_read(place, directory, &names->items[i], &there, &why);
-	if (names->count == 0 || (code && !order->starts) || there == order->average_id ||
-	    (order->starts && average_id_replaces(order->average_id, there)))
+		code = files_average_read(place, directory, &names->items[i], ret_owner, &why);
+	if (names->count == 0 || (code && !is_first) || *ret_owner == run_id || (is_first && average_id_replaces(run_id, *ret_owner)))
 		return 0;
 	if (code && code != STATUS_ECORRUPT)
-		return reason_set(&order->reason, code, "%s", why.text[0] ? why.text : status_text(code));
-	return average_undecided(names->items[names->count - 1].step, &order->reason);
+		return reason_set(reason, code, "%s", why.text[0] ? why.text : status_text(code));
+	return average_undecided(names->items[names->count - 1].step, reason);
 }
 
-int files_model_check(const struct files_place *place, int root, struct file_order *order)
+int files_run_check(const struct files_place *place, int all, struct store_job *job, uint64_t run_id, bool is_first)
 {
 	struct files_names names = { NULL, 0, 0 };
 	struct reason ignored;
-	int all, model, code = 0;
+	uint64_t owner;
+	int model, code = 0;
 
-	/* Files that cannot be opened or listed do not count as another average's. */
-	if (files_directory_open_in(place, root, "checkpoints", false, &all, &ignored) != 0)
+	/* Files that cannot be opened or listed do not count as another run's. */
+	if (all < 0 || files_directory_open_in(place, all, job->directory, false, &model, &ignored) != 0)
 		return 0;
-	if (files_directory_open_in(place, all, order->directory, false, &model, &ignored) == 0) {
-		if (files_names_list(place, model, &files_generations, false, &names, &ignored) == 0)
-			code = files_average_check(place, model, &names, order);
-		place->calls->close(model);
-	}
-	place->calls->close(all);
+	if (files_names_list(place, model, &files_generations, false, &names, &ignored) == 0)
+		code = files_owner_check(place, model, &names, run_id, is_first, &owner, &job->reason);
+	place->calls->close(model);
 	free(names.items);
 	return code;
 }
@@ -237,20 +230,6 @@ int files_generation_mark(const struct files_place *place, int parent, const str
 		code = files_failed(place, reason, "synchronising the directory of", FILES_MARK);
 	place->calls->close(directory);
 	return code;
-}
-
-bool files_aside_parse(const char *name, char ret_model[MODEL_NAME_BYTES_MAX + 1], uint64_t *ret_wall_s)
-{
-	static const char mark[] = "%%old-";
-	const char *at = strstr(name, mark);
-	char directory[GENERATION_DIRECTORY_BYTES];
-	char *end;
-
-	if (!at || (size_t)(at - name) >= sizeof directory)
-		return false;
-	snprintf(directory, sizeof directory, "%.*s", (int)(at - name), name);
-	*ret_wall_s = strtoull(at + strlen(mark), &end, 10);
-	return *ret_wall_s > 0 && (*end == '\0' || *end == '-') && generation_directory_parse(directory, ret_model);
 }
 
 int files_name_aside(const struct files_place *place, int directory, const char *name, const char *aside)

@@ -22,12 +22,12 @@ enum {
 /* The file in a generation's directory with which somebody has marked it as staying. */
 extern const char FILES_MARK[];
 
-struct file_order;
 struct generation;
+struct store_job;
 
 struct files_names {
 	struct generation_name *items; /* owned; oldest first */
-	size_t count, capacity;
+	uint64_t count, capacity;
 };
 
 /* Opens a model's directory, which must be there; parent is "checkpoints". As files_directory_open. */
@@ -58,28 +58,22 @@ int files_generation_mark(const struct files_place *place, int parent, const str
                           struct reason *reason);
 
 /*
- * Whether the order's average may have the place of these generations: there are none, or they are its own, or of an average that
- * was given up for it (average_id.h). Else STATUS_EEXISTS with a sentence.
+ * Whether a run may have the place of these checkpoints: there are none, they are its own, or it is about to write its first one and
+ * was meant to replace their run (average_id.h). Else STATUS_EEXISTS. *ret_owner: their run, or 0.
  */
-int files_average_check(const struct files_place *place, int directory, const struct files_names *names,
-                        struct file_order *order);
+int files_owner_check(const struct files_place *place, int directory, const struct files_names *names, uint64_t run_id, bool is_first,
+                      uint64_t *ret_owner, struct reason *reason);
 
-/*
- * As files_average_check, for all generations that the order's model has in an open state directory. The order then writes into
- * that directory, although another file system may be mounted over it at any moment.
- */
-int files_model_check(const struct files_place *place, int root, struct file_order *order);
+/* The same for the job's directory. all: "checkpoints", or -1. */
+int files_run_check(const struct files_place *place, int all, struct store_job *job, uint64_t run_id, bool is_first);
 
 /* The average of one generation, as its manifest says. */
 int files_average_read(const struct files_place *place, int directory, const struct generation_name *generation,
                        uint64_t *ret_average_id, struct reason *reason);
 
-/* What the manifest of a generation says, to be freed by generation_finish. False: it cannot be read. */
-bool files_generation_read(const struct files_place *place, int directory, const struct generation_name *name,
-                           struct generation *ret_generation);
-
-/* Whether a directory below "checkpoints" was set aside, of which model, and when: "run42%net%%old-1790000000". */
-bool files_aside_parse(const char *name, char ret_model[MODEL_NAME_BYTES_MAX + 1], uint64_t *ret_wall_s);
+/* Reads and decodes a checkpoint's manifest, to be freed by generation_finish. */
+int files_generation_read(const struct files_place *place, int directory, const struct generation_name *name,
+                          struct generation *ret_generation, struct reason *reason);
 
 /* Gives a name another one, with "-2", "-3", ... behind it where that is taken. Returns 0 or -1 with errno. */
 int files_name_aside(const struct files_place *place, int directory, const char *name, const char *aside);

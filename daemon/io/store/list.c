@@ -9,10 +9,10 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "daemon/core/host.h"
 #include "daemon/core/store/retention.h"
 #include "daemon/io/store/generation.h"
 #include "daemon/io/store/read.h"
+#include "daemon/io/store/workspace.h"
 
 static const char REASON[] = "reason.txt";
 
@@ -144,14 +144,14 @@ static int generation_take(void *context, const char *name)
 	return 0;
 }
 
-static int generations_list(const struct files_place *place, struct file_order *order)
+static int generations_list(const struct files_place *place, struct store_job *job)
 {
-	struct listing *listing = order->listing;
+	struct listing *listing = job->history.listing;
 	struct files_directory model;
-	int code = files_model_open(place, order->directory, &model, &order->reason);
+	int code = files_model_open(place, job->directory, &model, &job->reason);
 
 	if (!code)
-		code = files_directory_list(place, model.fd, order->directory, generation_take, listing, &order->reason);
+		code = files_directory_list(place, model.fd, job->directory, generation_take, listing, &job->reason);
 	qsort(listing->generations, listing->generation_count, sizeof listing->generations[0], generations_compare);
 	for (uint32_t i = 0; i < listing->generation_count && !code; i++)
 		generation_look(place, model.fd, &listing->generations[i]);
@@ -159,16 +159,16 @@ static int generations_list(const struct files_place *place, struct file_order *
 	return code == -ENOENT ? 0 : code;
 }
 
-int files_look(const struct files_place *place, struct file_order *order)
+int files_verify(const struct files_place *place, struct store_job *job)
 {
-	struct listed_generation at = { .name = order->generation };
+	struct listed_generation at = { .name = job->checkpoint };
 	struct files_directory model;
-	int code = files_model_open(place, order->directory, &model, &order->reason);
+	int code = files_model_open(place, job->directory, &model, &job->reason);
 
 	if (!code)
 		generation_look(place, model.fd, &at);
 	files_directory_close(place, &model);
-	return code || at.whole ? code : reason_set(&order->reason, -ENOENT, "%s", at.reason);
+	return code || at.whole ? code : reason_set(&job->reason, -ENOENT, "%s", at.reason);
 }
 
 /* ---- kept averages ----------------------------------------------------------------------------------------------- */
@@ -216,56 +216,59 @@ static int snapshot_take(void *context, const char *name)
 	return 0;
 }
 
-static int snapshots_list(const struct files_place *place, struct file_order *order, uint32_t index)
+static int snapshots_list(const struct files_place *place, struct store_job *job, uint32_t index)
 {
-	const char *path = order->items[index].directory;
-	struct listed_item item = { .place = place, .index = index, .listing = order->listing };
+	char path[MODEL_NAME_BYTES_MAX + PROFILE_NAME_BYTES_MAX + 16];
+	struct listed_item item = { .place = place, .index = index, .listing = job->history.listing };
 	struct files_directory directory;
-	int code = files_directory_open(place, path, false, &directory, &order->reason);
+	int code;
 
+	snprintf(path, sizeof path, "snapshots/%s/%s", job->name, job->history.profiles[index]);
+	code = files_directory_open(place, path, false, &directory, &job->reason);
 	item.directory = directory.fd;
 	if (!code)
-		code = files_directory_list(place, directory.fd, path, snapshot_take, &item, &order->reason);
+		code = files_directory_list(place, directory.fd, path, snapshot_take, &item, &job->reason);
 	files_directory_close(place, &directory);
 	return code == -ENOENT ? 0 : code;
 }
 
-int files_list(const struct files_place *place, struct file_order *order)
+int files_history(const struct files_place *place, struct store_job *job)
 {
 	int code;
 
-	order->listing = calloc(1, sizeof *order->listing);
-	if (!order->listing)
+	job->history.listing = calloc(1, sizeof *job->history.listing);
+	if (!job->history.listing)
 		return -ENOMEM;
-	code = generations_list(place, order);
-	for (uint32_t i = 0; i < order->count && !code; i++)
-		code = snapshots_list(place, order, i);
-	qsort(order->listing->snapshots, order->listing->snapshot_count, sizeof order->listing->snapshots[0],
+	code = generations_list(place, job);
+	for (uint32_t i = 0; i < job->history.profile_count && !code; i++)
+		code = snapshots_list(place, job, i);
+	qsort(job->history.listing->snapshots, job->history.listing->snapshot_count, sizeof job->history.listing->snapshots[0],
 	      snapshots_compare);
 	return code;
 }
 
 /* ---- marks ------------------------------------------------------------------------------------------------------- */
 
-int files_mark(const struct files_place *place, struct file_order *order)
+int files_mark(const struct files_place *place, struct store_job *job)
 {
 	struct files_names names = { NULL, 0, 0 };
 	const struct generation_name *found = NULL;
 	struct files_directory model;
-	int code = files_model_open(place, order->directory, &model, &order->reason);
+	int code = files_model_open(place, job->directory, &model, &job->reason);
 
 	if (!code)
-		code = files_names_list(place, model.fd, &files_generations, false, &names, &order->reason);
+		code = files_names_list(place, model.fd, &files_generations, false, &names, &job->reason);
 	for (size_t i = 0; i < names.count && !code; i++)
-		if (names.items[i].step == order->step)
+		if (names.items[i].step == job->mark.step)
 			found = &names.items[i];
 	if ((!code && !found) || code == -ENOENT) {
-		files_names_tell(&names, &order->reason);
+		files_names_tell(&names, &job->reason);
 		code = STATUS_ENOVERSION;
 	}
 	if (!code) {
-		order->generation = *found;
-		code = files_generation_mark(place, model.fd, found, order->marks, &order->reason);
+		job->mark.name = *found;
+		code = files_generation_mark(place, model.fd, found, job->mark.keep, &job->reason);
+		store_job_touch(job, job->directory);
 	}
 	files_directory_close(place, &model);
 	free(names.items);

@@ -6,13 +6,13 @@
 
 #include "daemon/io/store/place.h"
 
-struct file_order;
+struct store_job;
 
-/* Does a FILE_LIST: order->listing. Directories that are not there are empty. -errno, -ENOMEM. */
-int files_list(const struct files_place *place, struct file_order *order);
+/* JOB_HISTORY. Directories that do not exist count as empty. */
+int files_history(const struct files_place *place, struct store_job *job);
 
-/* Does a FILE_MARK, also if the generation is marked, or not, already. STATUS_ENOVERSION with the steps that there are. */
-int files_mark(const struct files_place *place, struct file_order *order);
+/* JOB_MARK; succeeds also if the checkpoint is as it should be already. STATUS_ENOVERSION lists the steps that exist. */
+int files_mark(const struct files_place *place, struct store_job *job);
 
-/* Does a FILE_LOOK: -ENOENT where the generation is not there, or lacks a file. */
-int files_look(const struct files_place *place, struct file_order *order);
+/* JOB_VERIFY */
+int files_verify(const struct files_place *place, struct store_job *job);

@@ -8,10 +8,9 @@
 
 #include "daemon/io/store/place.h"
 
-struct file_order;
+struct store_job;
 
-/* FILE_MODELS, FILE_SEEK, FILE_FILL, FILE_BAD: return the status; the sentence is the order's. */
-int files_models_list(const struct files_place *place, struct file_order *order);
-int files_generation_seek(const struct files_place *place, struct file_order *order);
-int files_generation_fill(const struct files_place *place, struct file_order *order);
-int files_generation_bad(const struct files_place *place, struct file_order *order);
+/* JOB_FIND, JOB_READ, JOB_QUARANTINE */
+int files_checkpoint_find(const struct files_place *place, struct store_job *job);
+int files_checkpoint_read(const struct files_place *place, struct store_job *job);
+int files_checkpoint_quarantine(const struct files_place *place, struct store_job *job);

@@ -17,7 +17,7 @@ static void profile_fill(const struct model *model, const struct geometry *geome
                          uint32_t p, struct generation_profile *at)
 {
 	const struct profile *profile = &geometry->profiles[p];
-	const struct archived_profile *kept = on_disk_archived(model, profile->name);
+	const struct snapshot_profile *kept = on_disk_snapshots(model, profile->name);
 	int32_t index = geometry_profile(model->geometry, profile->name);
 
 	at->profile = *profile;
@@ -99,7 +99,7 @@ void saved_state_restore(struct model *model, struct generation *generation)
 		histories.of[p] = at->history;
 		at->history = NULL;
 		if (at->has_snapshot)
-			on_disk_take_archived(model, p, at->profile.name, at->snapshot_step);
+			on_disk_take_snapshot(model, p, at->profile.name, at->snapshot_step);
 	}
 	histories_take(&model->histories, &histories);
 }

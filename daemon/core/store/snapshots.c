@@ -1,7 +1,7 @@
 /*
- * Orders the writing of averages that are due, and hears what became of it. See archive.h.
+ * Orders the writing of averages that are due, and hears what became of it. See snapshots.h.
  */
-#include "daemon/core/store/archive.h"
+#include "daemon/core/store/snapshots.h"
 
 #include <errno.h>
 #include <inttypes.h>
@@ -13,6 +13,7 @@
 #include "daemon/core/model/memory/saved_state.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/service/service_state.h"
+#include "daemon/core/store/job.h"
 #include "daemon/core/store/retention.h"
 
 /* Of three slots one has the newest version, one is written by updates, and one is on its way to disk. In a fourth a version can wait. */
@@ -46,7 +47,7 @@ static bool has_directory(const struct service *service)
 	return service->facts.state_dir && service->facts.state_dir[0];
 }
 
-int archive_check(const struct service *service, const struct model *model, const struct profile *profiles,
+int snapshots_check(const struct service *service, const struct model *model, const struct profile *profiles,
                   uint32_t profile_count, struct reason *reason)
 {
 	for (uint32_t p = 0; p < profile_count; p++) {
@@ -69,28 +70,28 @@ int archive_check(const struct service *service, const struct model *model, cons
 	return 0;
 }
 
-static struct archived_profile *find(struct model *model, const char *profile)
+static struct snapshot_profile *find(struct model *model, const char *profile)
 {
-	return (struct archived_profile *)on_disk_archived(model, profile);
+	return (struct snapshot_profile *)on_disk_snapshots(model, profile);
 }
 
-void archive_directory(const struct model *model, char ret_directory[ARCHIVE_DIRECTORY_BYTES_MAX])
+void snapshots_directory(const struct model *model, char ret_directory[SNAPSHOTS_DIRECTORY_BYTES_MAX])
 {
-	snprintf(ret_directory, ARCHIVE_DIRECTORY_BYTES_MAX, "snapshots/%s", model->name);
+	snprintf(ret_directory, SNAPSHOTS_DIRECTORY_BYTES_MAX, "snapshots/%s", model->name);
 }
 
 /* Forgets the profiles that the model no longer has: a later profile of the same name starts anew. */
 static void profiles_sync(struct model *model)
 {
-	struct archive *archive = &model->archive;
+	struct snapshots *snapshots = &model->snapshots;
 
 	for (uint32_t i = 0; i < PROFILE_COUNT_MAX; i++)
-		if (archive->profiles[i].profile[0] &&
-		    geometry_profile(model->geometry, archive->profiles[i].profile) < 0)
-			archive->profiles[i] = (struct archived_profile){ 0 };
+		if (snapshots->profiles[i].profile[0] &&
+		    geometry_profile(model->geometry, snapshots->profiles[i].profile) < 0)
+			snapshots->profiles[i] = (struct snapshot_profile){ 0 };
 	for (uint32_t p = 0; p < model->geometry->profile_count; p++) {
 		const struct profile *profile = &model->geometry->profiles[p];
-		struct archived_profile *kept;
+		struct snapshot_profile *kept;
 
 		if (profile->schedule.snapshot == 0 || find(model, profile->name))
 			continue;
@@ -109,22 +110,22 @@ static uint32_t bits_count(uint32_t bits)
 static void skip(struct service *service, struct model *model, uint32_t profiles)
 {
 	service->counters.snapshots_skipped += bits_count(profiles);
-	model->archive.skipped_count += bits_count(profiles);
+	model->snapshots.skipped_count += bits_count(profiles);
 }
 
 static void waiting_clear(struct model *model)
 {
-	struct archive_waiting *waiting = &model->archive.waiting;
+	struct snapshots_waiting *waiting = &model->snapshots.waiting;
 
 	if (waiting->pinned)
 		versions_unpin(&model->versions, waiting->slot);
-	*waiting = (struct archive_waiting){ 0 };
+	*waiting = (struct snapshots_waiting){ 0 };
 }
 
 /* Lets the newest version wait for the disk, in place of an older one that waits already. */
 static void waiting_set(struct service *service, struct model *model, uint32_t profiles)
 {
-	struct archive_waiting *waiting = &model->archive.waiting;
+	struct snapshots_waiting *waiting = &model->snapshots.waiting;
 
 	if (waiting->version != 0)
 		skip(service, model, waiting->profiles);
@@ -136,58 +137,47 @@ static void waiting_set(struct service *service, struct model *model, uint32_t p
 	                  versions_pin(&model->versions, waiting->slot) == 0;
 }
 
-/* ---- orders ------------------------------------------------------------------------------------------------------ */
+/* ---- jobs -------------------------------------------------------------------------------------------------------- */
 
-static void item_make(const struct model *model, uint32_t p, uint32_t slot, struct file_item *item)
+static void written(struct service *service, const struct instant *now, struct model *model, struct store_job *job);
+
+static struct store_job *job_create(enum job_kind kind, const struct model *model, uint64_t step)
 {
-	const struct profile *profile = &model->geometry->profiles[p];
-	const struct archived_profile *kept = on_disk_archived(model, profile->name);
-	char directory[ARCHIVE_DIRECTORY_BYTES_MAX];
+	struct store_job *job = store_job_create(kind, model->name, model);
 
-	archive_directory(model, directory);
-	memset(item, 0, sizeof *item);
-	snprintf(item->profile, sizeof item->profile, "%s", profile->name);
-	snprintf(item->directory, sizeof item->directory, "%s/%s", directory, profile->name);
-	item->bytes = model->segments.slots[slot].base + model->geometry->region_offsets[p];
-	item->byte_count = model->geometry->images[p]->image_bytes;
-	item->starts = !kept || !kept->has_step;
-	item->interval = profile->schedule.snapshot;
-	item->keep_count = profile->schedule.keep;
+	if (!job)
+		return NULL;
+	job->snapshots.step = step;
+	job->snapshots.run = run_identity_of(&model->facts);
+	job->snapshots.is_first = !model->checkpoint.owns;
+	return job;
 }
 
-/* Says to which average the files belong, so that the host leaves those of another average alone. */
-static void order_name(const struct model *model, struct file_order *order)
+/* Has some profiles of a slot written. */
+static int write_begin(struct service *service, const struct instant *now, struct model *model, uint32_t slot, uint32_t profiles)
 {
-	generation_directory_write(model->name, order->directory);
-	order->average_id = model->facts.average_id;
-	order->starts = !model->checkpoint.owns;
-}
+	struct store_job *job = job_create(JOB_SNAPSHOT, model, model->versions.slots[slot]->step);
+	const int code = job ? store_job_pin_slot(job, model, slot) : -ENOMEM;
 
-/* Pins a slot and hands some of its profiles to the host. */
-static int order_begin(struct service *service, const struct instant *now, struct model *model, uint32_t slot,
-                       uint32_t profiles)
-{
-	struct archive *archive = &model->archive;
-	int code;
-
-	if (!archive->order)
-		archive->order = calloc(1, sizeof *archive->order);
-	code = archive->order ? versions_pin(&model->versions, slot) : -ENOMEM;
-	if (code)
+	if (code) {
+		store_job_destroy(job);
 		return code;
-	archive->order->work = FILE_ARCHIVE;
-	archive->order->model = model->id;
-	archive->order->step = model->versions.slots[slot]->step;
-	archive->order->wall_us = now->wall_us;
-	order_name(model, archive->order);
-	archive->order->count = 0;
-	for (uint32_t p = 0; p < model->geometry->profile_count; p++)
+	}
+	for (uint32_t p = 0; p < model->geometry->profile_count; p++) {
+		const struct profile *profile = &model->geometry->profiles[p];
+		const struct snapshot_profile *kept = on_disk_snapshots(model, profile->name);
+
 		if (profiles & 1U << p)
-			item_make(model, p, slot, &archive->order->items[archive->order->count++]);
-	archive->writing = true;
-	archive->slot = slot;
-	model_pin(model);
-	service->host.file_write(service->host.context, archive->order);
+			job->snapshots.items[job->snapshots.count++] = (struct snapshot_file){
+				.file = store_file_of(model, slot, p),
+				.is_first = !kept || !kept->has_step,
+				.interval = profile->schedule.snapshot,
+				.keep_count = profile->schedule.keep,
+			};
+	}
+	job->done = written;
+	model->snapshots.writing = true;
+	store_submit(service, now, job);
 	return 0;
 }
 
@@ -197,7 +187,8 @@ static int order_begin(struct service *service, const struct instant *now, struc
  */
 static bool is_closed(const struct service *service, const struct model *model)
 {
-	return service->stopping || !has_directory(service) || model->state == MODEL_DRAINING || model->profile_change.made || (model->successor && model->successor->state == MODEL_INHERITING);
+	return service->stopping || !has_directory(service) || model->state == MODEL_DRAINING || model->checkpoint.is_removing ||
+	       model->profile_change.made || (model->successor && model->successor->state == MODEL_INHERITING);
 }
 
 /* Orders these profiles of the newest version, or lets them wait for the disk. */
@@ -216,7 +207,7 @@ static void begin(struct service *service, const struct instant *now, struct mod
 		waiting_set(service, model, profiles);
 		return;
 	}
-	code = order_begin(service, now, model, (uint32_t)model->versions.current, profiles);
+	code = write_begin(service, now, model, (uint32_t)model->versions.current, profiles);
 	if (!code)
 		return;
 	service->counters.snapshots_failed += bits_count(profiles);
@@ -224,7 +215,7 @@ static void begin(struct service *service, const struct instant *now, struct mod
 	      "%s: step %" PRIu64 " is not kept on disk: %s", model->name, newest->step, status_text(code));
 }
 
-void archive_published(struct service *service, const struct instant *now, struct model *model, uint64_t step_previous)
+void snapshots_published(struct service *service, const struct instant *now, struct model *model, uint64_t step_previous)
 {
 	const struct slot_header *newest = versions_newest(&model->versions);
 	uint32_t profiles = 0;
@@ -236,14 +227,14 @@ void archive_published(struct service *service, const struct instant *now, struc
 	begin(service, now, model, profiles);
 }
 
-void archive_adopted(struct service *service, const struct instant *now, struct model *model)
+void snapshots_adopted(struct service *service, const struct instant *now, struct model *model)
 {
 	const struct slot_header *newest = versions_newest(&model->versions);
 	uint32_t profiles = 0;
 
 	for (uint32_t p = 0; p < model->geometry->profile_count; p++) {
 		const struct profile *profile = &model->geometry->profiles[p];
-		const struct archived_profile *kept = on_disk_archived(model, profile->name);
+		const struct snapshot_profile *kept = on_disk_snapshots(model, profile->name);
 
 		if (profile->schedule.snapshot > 0 && !has_directory(service))
 			event(service, EVENT_WARNING, model, UINT64_MAX, NULL, "%s/%s: snapshot=%" PRIu64 " is without effect, because "
@@ -259,38 +250,37 @@ void archive_adopted(struct service *service, const struct instant *now, struct 
 }
 
 /* Orders the version that has waited, if no update has taken its slot. */
-void archive_resume(struct service *service, const struct instant *now, struct model *model)
+void snapshots_resume(struct service *service, const struct instant *now, struct model *model)
 {
-	const struct archive_waiting *waiting = &model->archive.waiting;
+	const struct snapshots_waiting *waiting = &model->snapshots.waiting;
 
 	if (waiting->version == 0 || on_disk_busy(model))
 		return;
 	if (is_closed(service, model) ||
 	    model->versions.slots[waiting->slot]->version != waiting->version ||
-	    order_begin(service, now, model, waiting->slot, waiting->profiles) != 0)
+	    write_begin(service, now, model, waiting->slot, waiting->profiles) != 0)
 		skip(service, model, waiting->profiles);
 	waiting_clear(model);
 }
 
 /* ---- results ----------------------------------------------------------------------------------------------------- */
 
-static void item_take(struct service *service, struct model *model, const struct file_item *item)
+static void item_take(struct service *service, struct model *model, uint64_t step, const struct snapshot_file *item)
 {
-	struct archived_profile *kept = find(model, item->profile);
-	uint64_t step = model->archive.order->step;
+	struct snapshot_profile *kept = find(model, item->file.profile);
 	const char *why = item->reason.text[0] ? item->reason.text : status_text(item->status);
 
 	if (item->status == 0) {
 		service->counters.snapshots_written++;
 		if (item->reason.text[0])
 			event(service, EVENT_WARNING, model, step, NULL, "%s/%s: step %" PRIu64 " is on disk, but %s",
-			      model->name, item->profile, step, why);
+			      model->name, item->file.profile, step, why);
 	} else if (item->status == STATUS_ESHUTDOWN) {
 		skip(service, model, 1);
 	} else {
 		service->counters.snapshots_failed++;
 		event(service, EVENT_ERROR, model, step, status_name(item->status),
-		      "%s/%s: step %" PRIu64 " is not kept on disk: %s", model->name, item->profile, step, why);
+		      "%s/%s: step %" PRIu64 " is not kept on disk: %s", model->name, item->file.profile, step, why);
 	}
 	if (!kept || item->status == STATUS_ESHUTDOWN)
 		return;
@@ -306,77 +296,65 @@ static void item_take(struct service *service, struct model *model, const struct
 	kept->step = step;
 }
 
-void archive_written(struct service *service, const struct instant *now, struct model *model)
+static void written(struct service *service, const struct instant *now, struct model *model, struct store_job *job)
 {
-	struct archive *archive = &model->archive;
+	struct snapshots *snapshots = &model->snapshots;
 	uint64_t written_count = service->counters.snapshots_written;
 
-	for (uint32_t i = 0; i < archive->order->count; i++)
-		item_take(service, model, &archive->order->items[i]);
-	archive->writing = false;
-	versions_unpin(&model->versions, archive->slot);
-	if (archive->skipped_count > 0 && service->counters.snapshots_written > written_count) {
-		event(service, EVENT_WARNING, model, archive->order->step, NULL,
+	for (uint32_t i = 0; i < job->snapshots.count; i++)
+		item_take(service, model, job->snapshots.step, &job->snapshots.items[i]);
+	snapshots->writing = false;
+	if (snapshots->skipped_count > 0 && service->counters.snapshots_written > written_count) {
+		event(service, EVENT_WARNING, model, job->snapshots.step, NULL,
 		      "%s: %" PRIu64 " averages were not kept on disk, because writing one takes longer than snapshot= "
-		      "steps: make snapshot= larger", model->name, archive->skipped_count);
-		archive->skipped_count = 0;
+		      "steps: make snapshot= larger", model->name, snapshots->skipped_count);
+		snapshots->skipped_count = 0;
 	}
 	saved_state_note(model);
-	archive_resume(service, now, model);
+	snapshots_resume(service, now, model);
 }
 
 /* ---- going back -------------------------------------------------------------------------------------------------- */
 
-void archive_back(struct service *service, const struct instant *now, struct model *model, uint64_t step)
+static void rewound(struct service *service, const struct instant *now, struct model *model, struct store_job *job)
 {
-	struct archive *archive = &model->archive;
-	char directory[ARCHIVE_DIRECTORY_BYTES_MAX];
-	struct file_order *order;
-
-	if (archive->waiting.version != 0 && model->versions.slots[archive->waiting.slot]->step > step) {
-		skip(service, model, archive->waiting.profiles);
-		waiting_clear(model);
-	}
-	order = calloc(1, sizeof *order);
-	if (!order)
-		return; /* the host moves the files when the next average is archived */
-	archive_directory(model, directory);
-	order->work = FILE_UNARCHIVE;
-	order->model = model->id;
-	order->step = step;
-	order->wall_us = now->wall_us;
-	order_name(model, order);
-	for (uint32_t i = 0; i < PROFILE_COUNT_MAX; i++) {
-		const struct archived_profile *kept = &archive->profiles[i];
-		struct file_item *item = &order->items[order->count];
-
-		if (!kept->profile[0] || !((kept->has_step && kept->step > step) || archive->writing))
-			continue;
-		strcpy(item->profile, kept->profile);
-		snprintf(item->directory, sizeof item->directory, "%s/%s", directory, kept->profile);
-		order->count++;
-	}
-	if (order->count == 0) {
-		free(order);
-		return;
-	}
-	service->stray_count++;
-	service->host.file_write(service->host.context, order);
-}
-
-void archive_went_back(struct service *service, struct model *model, const struct file_order *order)
-{
-	for (uint32_t i = 0; model && i < order->count; i++) {
-		const struct file_item *item = &order->items[i];
-		struct archived_profile *kept = find(model, item->profile);
+	(void)now;
+	for (uint32_t i = 0; model && i < job->snapshots.count; i++) {
+		const struct snapshot_file *item = &job->snapshots.items[i];
+		struct snapshot_profile *kept = find(model, item->file.profile);
 
 		if (item->status != 0)
-			event(service, EVENT_ERROR, model, order->step, status_name(item->status),
-			      "%s/%s: averages of steps behind %" PRIu64 " are still among those that are kept: %s",
-			      model->name, item->profile, order->step, item->reason.text);
-		else if (kept && kept->has_step && item->step_left != UINT64_MAX)
-			kept->step = item->step_left;
+			event(service, EVENT_ERROR, model, job->snapshots.step, status_name(item->status),
+			      "%s/%s: averages of steps behind %" PRIu64 " are still among those that are kept: %s", model->name,
+			      item->file.profile, job->snapshots.step, item->reason.text);
+		else if (kept && kept->has_step && item->newest_step != NO_STEP)
+			kept->step = item->newest_step;
 	}
 	if (model)
 		saved_state_note(model);
+}
+
+void snapshots_rewind(struct service *service, const struct instant *now, struct model *model, uint64_t step)
+{
+	struct snapshots *snapshots = &model->snapshots;
+	struct store_job *job;
+
+	if (snapshots->waiting.version != 0 && model->versions.slots[snapshots->waiting.slot]->step > step) {
+		skip(service, model, snapshots->waiting.profiles);
+		waiting_clear(model);
+	}
+	/* Without memory for the job, the files are moved when the next one is written. */
+	job = job_create(JOB_REWIND, model, step);
+	for (uint32_t i = 0; job && i < PROFILE_COUNT_MAX; i++) {
+		const struct snapshot_profile *kept = &snapshots->profiles[i];
+
+		if (kept->profile[0] && ((kept->has_step && kept->step > step) || snapshots->writing))
+			strcpy(job->snapshots.items[job->snapshots.count++].file.profile, kept->profile);
+	}
+	if (!job || job->snapshots.count == 0) {
+		store_job_destroy(job);
+		return;
+	}
+	job->done = rewound;
+	store_submit(service, now, job);
 }

@@ -1,5 +1,5 @@
 /*
- * Archived averages (snapshot=): which version of which profile is to be written, and what became of it.
+ * The files of snapshot=: which version of which profile is to be written, and what became of it.
  *
  *     published -> due? -> ordered (its slot is pinned) -> written, given up
  *                   |         ^
@@ -27,30 +27,24 @@ struct service;
  * 0 when the model can keep the averages of these profiles. STATUS_EPROFILE with a sentence: the daemon has no state
  * directory, or the model too few slots.
  */
-int archive_check(const struct service *service, const struct model *model, const struct profile *profiles,
+int snapshots_check(const struct service *service, const struct model *model, const struct profile *profiles,
                   uint32_t profile_count, struct reason *reason);
 
 /* A version was published. step_previous: the step of the version before it; for the first version, one stride less than its own. */
-void archive_published(struct service *service, const struct instant *now, struct model *model, uint64_t step_previous);
+void snapshots_published(struct service *service, const struct instant *now, struct model *model, uint64_t step_previous);
 
 /*
  * The model has come from an earlier daemon, which may have died before it wrote an average that was due: this one writes it. The log
  * says so if this daemon has no state directory.
  */
-void archive_adopted(struct service *service, const struct instant *now, struct model *model);
-
-/* The host has written the files of an order, or failed to. */
-void archive_written(struct service *service, const struct instant *now, struct model *model);
+void snapshots_adopted(struct service *service, const struct instant *now, struct model *model);
 
 /* The disk is free: begins to write the version that has waited for it. */
-void archive_resume(struct service *service, const struct instant *now, struct model *model);
+void snapshots_resume(struct service *service, const struct instant *now, struct model *model);
 
 /* The average has gone back to a step: files of later ones go aside, and none of them is written any more. */
-void archive_back(struct service *service, const struct instant *now, struct model *model, uint64_t step);
-
-/* The host has moved the files of later steps aside, or failed to. model: NULL when it is gone. */
-void archive_went_back(struct service *service, struct model *model, const struct file_order *order);
+void snapshots_rewind(struct service *service, const struct instant *now, struct model *model, uint64_t step);
 
 /* "snapshots/MODEL" */
-enum { ARCHIVE_DIRECTORY_BYTES_MAX = 16 + MODEL_NAME_BYTES_MAX };
-void archive_directory(const struct model *model, char ret_directory[ARCHIVE_DIRECTORY_BYTES_MAX]);
+enum { SNAPSHOTS_DIRECTORY_BYTES_MAX = 16 + MODEL_NAME_BYTES_MAX };
+void snapshots_directory(const struct model *model, char ret_directory[SNAPSHOTS_DIRECTORY_BYTES_MAX]);

@@ -1,0 +1,94 @@
+/*
+ * The catalog: what is under each name, in memory or not. It has one entry for each base name (inventory.h).
+ *
+ * A scan of the state directory gives the names of the directories. Each entry is then inspected by a job of its own, when a request
+ * needs it or a few seconds after the scan. From then on every disk job reports what it has changed. The scan is repeated hourly, for
+ * changes that others have made.
+ *
+ * Loop thread only.
+ */
+#pragma once
+
+#include "daemon/core/catalog/run_list.h"
+
+struct instant;
+struct model;
+struct service;
+struct store_job;
+
+enum { CATALOG_BUCKET_COUNT = 8192 };
+
+struct catalog_entry {
+	struct catalog_entry *next, *bucket_next, *queue_next;
+	char name[MODEL_NAME_BYTES_MAX + 1];
+	struct inventory inventory;
+	bool is_due, is_queued, is_inspecting;
+	char *list_rows; /* owned; what `list` says of its models that are not in memory; NULL: out of date */
+};
+
+struct catalog {
+	struct catalog_entry *entries; /* owned; newest first */
+	struct catalog_entry *buckets[CATALOG_BUCKET_COUNT];
+	struct catalog_entry *queue; /* to be inspected */
+	uint32_t inspecting_count;
+	uint64_t inspect_ms;  /* when the queue is begun; 0: it has been */
+	uint64_t patience_ms; /* until when `list` waits for the next inspection; 0: it does not wait */
+	bool is_stalled;      /* `list` has ceased to wait */
+	uint64_t scan_ms;     /* when the scan is repeated; 0: there has been none */
+	uint64_t cleanup_ms;  /* when the limits are applied next (cleanup.h); 0: not before the next change */
+	uint64_t wake_ms;     /* when requests that have yielded to others go on; 0: there are none */
+	bool wakes;           /* requests that wait for the disk are to be handled again */
+};
+
+/* ---- what is under a name ---------------------------------------------------------------------------------------- */
+
+struct catalog_entry *catalog_find(const struct service *service, const char *name);
+
+/* The inventory of a name's base; empty if it has no entry. */
+const struct inventory *catalog_inventory(const struct service *service, const char *name);
+
+/* The directory from which a name would be loaded, or NULL. It also resolves the read-only names of archived runs. */
+const struct stored_directory *catalog_directory(const struct service *service, const char *name);
+
+/* The runs of a name, as run_list_make gives them for the model in memory. -ENOMEM. */
+int catalog_runs(const struct service *service, const char *name, struct run_list *ret_runs);
+
+/* Whether a directory holds a version of a model that exists, in memory or on disk. Lists show only that model. */
+bool catalog_is_version(const struct service *service, const struct stored_directory *directory);
+
+/* Whether the catalog is up to date on a name. If not, requests that wait for the disk are handled again when it is. */
+bool catalog_knows(struct service *service, const struct instant *now, const char *name);
+
+/* The same for all names. It also says yes once the disk has been silent for a second. */
+bool catalog_knows_all(struct service *service, const struct instant *now);
+
+/* The models that are only on disk, for people: "m1, m2, m3 and 871 more". "": there are none. */
+void catalog_names(const struct service *service, char *text, size_t capacity);
+
+/* ---- changes ----------------------------------------------------------------------------------------------------- */
+
+/* Takes the names that a scan has found. -ENOMEM. */
+int catalog_take_scan(struct service *service, const struct instant *now, const struct store_job *job);
+
+/* Takes the directories that a complete job has changed. */
+void catalog_update(struct service *service, const struct instant *now, struct store_job *job);
+
+/* Makes sure that a model which is about to leave memory is found on disk. -ENOMEM. */
+int catalog_note_saved(struct service *service, const struct model *model);
+
+/* Notes that the directory of a name has no checkpoint to load. */
+void catalog_note_empty(struct service *service, const char *name);
+
+/* A model of the name has come into memory, has left it, or has failed to load. */
+void catalog_outdate(struct service *service, const char *name);
+
+/* Has the requests that wait for the disk handled again: before the entry point returns, or after other requests had their turn. */
+void catalog_wake(struct service *service);
+void catalog_wake_later(struct service *service, const struct instant *now);
+
+/* Frees the entries that have no directory. */
+void catalog_prune(struct service *service);
+
+uint64_t catalog_due_ms(const struct service *service);
+void catalog_tick(struct service *service, const struct instant *now);
+void catalog_finish(struct service *service);

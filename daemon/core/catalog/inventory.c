@@ -1,0 +1,326 @@
+/*
+ * Parses the names of directories, and keeps them sorted. See inventory.h.
+ */
+#include "daemon/core/catalog/inventory.h"
+
+#include <errno.h>
+#include <inttypes.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "daemon/core/catalog/average_id.h"
+#include "daemon/core/store/generation_text.h"
+#include "proto/util/array.h"
+
+static const char RUN_MARK[] = "@run-";
+
+enum { ID_DIGITS = 16 };
+
+/* ---- names ------------------------------------------------------------------------------------------------------- */
+
+bool version_name_write(const char *model, uint64_t step, char ret_name[MODEL_NAME_BYTES_MAX + 1])
+{
+	return snprintf(ret_name, MODEL_NAME_BYTES_MAX + 1, "%s@%" PRIu64, model, step) <= MODEL_NAME_BYTES_MAX;
+}
+
+/* The name and the result may be the same array. */
+static void prefix_write(const char *name, const char *end, char ret_prefix[MODEL_NAME_BYTES_MAX + 1])
+{
+	const size_t bytes = (size_t)(end - name);
+
+	memmove(ret_prefix, name, bytes);
+	ret_prefix[bytes] = '\0';
+}
+
+bool version_name_parse(const char *name, char ret_model[MODEL_NAME_BYTES_MAX + 1], uint64_t *ret_step)
+{
+	const char *at = strrchr(name, '@');
+
+	if (!at || !at[1] || at[1 + strspn(at + 1, "0123456789")])
+		return false;
+	*ret_step = strtoull(at + 1, NULL, 10);
+	prefix_write(name, at, ret_model);
+	return true;
+}
+
+bool run_name_write(const char *model, uint64_t id, char ret_name[MODEL_NAME_BYTES_MAX + 1])
+{
+	return snprintf(ret_name, MODEL_NAME_BYTES_MAX + 1, "%s%s%016" PRIx64, model, RUN_MARK, id) <= MODEL_NAME_BYTES_MAX;
+}
+
+bool run_name_parse(const char *name, char ret_model[MODEL_NAME_BYTES_MAX + 1], uint64_t *ret_id, uint64_t *ret_step)
+{
+	char run[MODEL_NAME_BYTES_MAX + 1];
+	const char *at, *digits;
+	uint64_t step = NO_STEP;
+
+	if (version_name_parse(name, run, &step))
+		name = run;
+	at = strrchr(name, '@');
+	if (!at || strncmp(at, RUN_MARK, strlen(RUN_MARK)) != 0)
+		return false;
+	digits = at + strlen(RUN_MARK);
+	if (strspn(digits, "0123456789abcdef") != ID_DIGITS || digits[ID_DIGITS])
+		return false;
+	*ret_id = strtoull(digits, NULL, 16);
+	*ret_step = step;
+	prefix_write(name, at, ret_model);
+	return true;
+}
+
+bool run_name_is_read_only(const char *name)
+{
+	char model[MODEL_NAME_BYTES_MAX + 1];
+	uint64_t id, step;
+
+	return run_name_parse(name, model, &id, &step);
+}
+
+void base_name_write(const char *name, char ret_base[MODEL_NAME_BYTES_MAX + 1])
+{
+	uint64_t id, step;
+
+	prefix_write(name, name + strlen(name), ret_base);
+	while (run_name_parse(ret_base, ret_base, &id, &step) || version_name_parse(ret_base, ret_base, &step))
+		;
+}
+
+/* "old-1790000000", "old-1790000000-2" or "new" */
+static bool suffix_parse(const char *suffix, struct stored_directory *directory)
+{
+	char *end;
+
+	if (strcmp(suffix, "new") == 0)
+		return true;
+	if (strncmp(suffix, "old-", 4) != 0)
+		return false;
+	directory->archived_s = strtoull(suffix + 4, &end, 10);
+	directory->sequence = *end == '-' ? strtoull(end + 1, NULL, 10) : 1;
+	return directory->archived_s > 0 && (*end == '\0' || *end == '-');
+}
+
+bool stored_name_parse(const char *name, struct stored_directory *ret_directory)
+{
+	const char *mark = strstr(name, "%%");
+	const size_t bytes = mark ? (size_t)(mark - name) : strlen(name);
+	char in_place[GENERATION_DIRECTORY_BYTES];
+
+	if (strlen(name) >= sizeof ret_directory->name || bytes >= sizeof in_place)
+		return false;
+	*ret_directory = (struct stored_directory){ .kind = STORED_CHECKPOINTS, .state = STORED_LISTED, .is_in_place = !mark };
+	strcpy(ret_directory->name, name);
+	prefix_write(name, name + bytes, in_place);
+	return generation_directory_parse(in_place, ret_directory->model) && (!mark || suffix_parse(mark + 2, ret_directory));
+}
+
+/* ---- summaries --------------------------------------------------------------------------------------------------- */
+
+struct run_identity run_identity_of(const struct model_facts *facts)
+{
+	return (struct run_identity){ facts->average_id, facts_origin(facts), facts->parent, facts->fork_step };
+}
+
+static void run_summary_finish(struct run_summary *summary)
+{
+	free(summary->kept);
+	free(summary->best);
+	summary->kept = NULL;
+	summary->best = NULL;
+	summary->kept_count = summary->best_count = 0;
+}
+
+void stored_directory_finish(struct stored_directory *directory)
+{
+	run_summary_finish(&directory->summary);
+}
+
+static int scores_summarize(const struct json_t *scores, struct run_summary *summary)
+{
+	struct score best[SCORE_NAME_COUNT_MAX];
+	struct kept_version kept;
+
+	summary->best_count = scores_list_best(scores, best);
+	while (scores_read_kept(scores, summary->kept_count, &kept))
+		summary->kept_count++;
+	summary->best = summary->best_count > 0 ? calloc(summary->best_count, sizeof *summary->best) : NULL;
+	summary->kept = summary->kept_count > 0 ? calloc(summary->kept_count, sizeof *summary->kept) : NULL;
+	if ((summary->best_count > 0 && !summary->best) || (summary->kept_count > 0 && !summary->kept))
+		return -ENOMEM;
+	for (size_t i = 0; i < summary->kept_count; i++)
+		(void)scores_read_kept(scores, i, &summary->kept[i]);
+	for (size_t i = 0; i < summary->best_count; i++) {
+		struct best_score *to = &summary->best[i];
+
+		*to = (struct best_score){ .step = best[i].step, .value = best[i].value, .is_lower_better = best[i].is_lower_better };
+		snprintf(to->name, sizeof to->name, "%s", best[i].name);
+		snprintf(to->profile, sizeof to->profile, "%s", best[i].profile);
+	}
+	return 0;
+}
+
+int run_summary_make(const struct generation *manifest, struct run_summary *ret_summary)
+{
+	const struct model_facts *facts = &manifest->facts;
+	struct run_summary summary = {
+		.run = run_identity_of(facts),
+		.step = manifest->step,
+		.version = manifest->version,
+		.updates = manifest->updates,
+		.published_us = manifest->published_us,
+		.owner = facts->owner,
+		.unnamed = facts->unnamed,
+		.scored = facts->scored,
+		.is_blank = manifest->step == 0 && !facts->scores && !facts->scored,
+		.world = manifest->world,
+		.tensor_count = manifest->manifest->tensor_count,
+		.profile_count = manifest->profile_count,
+		.rewound_count = facts->rewound_count,
+	};
+
+	summary.run.id = average_id_of(summary.run.id, manifest->model);
+	summary.run.origin = average_id_of(summary.run.origin, manifest->model);
+	memcpy(summary.rewound, facts->rewound, sizeof summary.rewound);
+	for (uint32_t t = 0; t < summary.tensor_count; t++) {
+		const struct tensor *tensor = &manifest->manifest->tensors[t];
+
+		summary.payload_bytes += tensor->element_count * dtype_bytes(tensor->dtype);
+		summary.parameter_count += tensor->is_buffer ? 0 : tensor->element_count;
+	}
+	for (uint32_t p = 0; p < summary.profile_count; p++) {
+		const struct generation_profile *profile = &manifest->profiles[p];
+
+		summary.is_blank = summary.is_blank && profile->facts.updates == 0;
+		strcpy(summary.profiles[p], profile->profile.name);
+		summary.snapshot_steps[p] = profile->has_snapshot ? profile->snapshot_step : NO_STEP;
+	}
+	if (scores_summarize(facts->scores, &summary) != 0) {
+		run_summary_finish(&summary);
+		return -ENOMEM;
+	}
+	*ret_summary = summary;
+	return 0;
+}
+
+bool stored_is_version(const struct stored_directory *directory)
+{
+	return directory->state == STORED_KNOWN && directory->summary.scored;
+}
+
+/* ---- the array --------------------------------------------------------------------------------------------------- */
+
+size_t inventory_seek(const struct inventory *inventory, const char *model, uint64_t id)
+{
+	size_t first = 0, end = inventory->count;
+
+	while (first < end) {
+		const size_t middle = first + (end - first) / 2;
+		const int order = strcmp(inventory->items[middle]->model, model);
+
+		if (order < 0 || (order == 0 && inventory->items[middle]->summary.run.id < id))
+			first = middle + 1;
+		else
+			end = middle;
+	}
+	return first;
+}
+
+static bool is_of(const struct inventory *inventory, size_t index, const char *model)
+{
+	return index < inventory->count && strcmp(inventory->items[index]->model, model) == 0;
+}
+
+size_t inventory_end(const struct inventory *inventory, const char *model)
+{
+	size_t end = inventory_seek(inventory, model, UINT64_MAX);
+
+	while (is_of(inventory, end, model))
+		end++;
+	return end;
+}
+
+size_t inventory_find(const struct inventory *inventory, const struct stored_directory *directory)
+{
+	const size_t end = inventory_end(inventory, directory->model);
+
+	for (size_t i = inventory_seek(inventory, directory->model, 0); i < end; i++) {
+		const struct stored_directory *at = inventory->items[i];
+
+		if (at->archived_s == directory->archived_s && at->kind == directory->kind && strcmp(at->name, directory->name) == 0)
+			return i;
+	}
+	return SIZE_MAX;
+}
+
+struct stored_directory *inventory_in_place(const struct inventory *inventory, const char *model)
+{
+	const size_t end = inventory_end(inventory, model);
+
+	for (size_t i = inventory_seek(inventory, model, 0); i < end; i++)
+		if (inventory->items[i]->kind == STORED_CHECKPOINTS && inventory->items[i]->is_in_place)
+			return inventory->items[i];
+	return NULL;
+}
+
+void inventory_remove(struct inventory *inventory, size_t index)
+{
+	run_summary_finish(&inventory->items[index]->summary);
+	free(inventory->items[index]);
+	inventory->count--;
+	memmove(inventory->items + index, inventory->items + index + 1, (inventory->count - index) * sizeof *inventory->items);
+}
+
+struct stored_directory *inventory_put(struct inventory *inventory, struct stored_directory *directory)
+{
+	struct stored_directory **items = array_grow(inventory->items, inventory->count, &inventory->capacity, sizeof *items);
+	struct stored_directory *copy = items ? malloc(sizeof *copy) : NULL;
+	size_t index;
+
+	if (items)
+		inventory->items = items;
+	if (copy)
+		*copy = *directory;
+	else
+		run_summary_finish(&directory->summary);
+	directory->summary.kept = NULL;
+	directory->summary.best = NULL;
+	if (!copy)
+		return NULL;
+	index = inventory_find(inventory, copy);
+	if (index != SIZE_MAX)
+		inventory_remove(inventory, index);
+	index = inventory_seek(inventory, copy->model, copy->summary.run.id);
+	memmove(items + index + 1, items + index, (inventory->count++ - index) * sizeof *items);
+	return items[index] = copy;
+}
+
+void inventory_finish(struct inventory *inventory)
+{
+	while (inventory->count > 0)
+		inventory_remove(inventory, inventory->count - 1);
+	free(inventory->items);
+	*inventory = (struct inventory){ .items = NULL };
+}
+
+size_t inventory_version(const struct inventory *inventory, const char *model, const struct run_identity *run,
+                         const struct kept_version *version)
+{
+	const uint64_t writer = version->writer ? version->writer : run->id;
+	char name[MODEL_NAME_BYTES_MAX + 1];
+	size_t found = SIZE_MAX;
+
+	if (!version_name_write(model, version->step, name))
+		return SIZE_MAX;
+	for (size_t i = inventory_seek(inventory, name, writer); is_of(inventory, i, name) && inventory->items[i]->summary.run.id == writer;
+	     i++)
+		if (stored_is_version(inventory->items[i]) && (found == SIZE_MAX || inventory->items[i]->is_in_place))
+			found = i;
+	if (found != SIZE_MAX || version->writer)
+		return found;
+	/* Earlier releases did not record the writer. The run may have written the version under an earlier id. */
+	for (size_t i = inventory_seek(inventory, name, 0); is_of(inventory, i, name); i++)
+		if (stored_is_version(inventory->items[i]) && inventory->items[i]->summary.run.origin == run->origin &&
+		    (found == SIZE_MAX || inventory->items[i]->is_in_place))
+			found = i;
+	return found;
+}

@@ -1,0 +1,150 @@
+/*
+ * An inventory: the directories that a name has in the state directory, and what is in them. Pure data: disk jobs fill it in, the
+ * catalog keeps it, and run_list.h says which run owns what.
+ *
+ *     checkpoints/M                 the checkpoints of the current run
+ *     checkpoints/M%%old-TIME       those of an archived run
+ *     checkpoints/M%%new            a run that a crash has caught between two renames; it counts as archived
+ *     checkpoints/M@STEP            a version that is kept for its score
+ *     checkpoints/M@STEP%%old-TIME  one that another run's version of the same step has displaced
+ *     snapshots/M/PROFILE           the files of snapshot=
+ *     snapshots/M/PROFILE.old-TIME  those of another run, or of abandoned steps
+ *
+ * A directory's contents say which run it belongs to; its place does not. So a crash between two renames never gives one run's files
+ * to another.
+ */
+#pragma once
+
+#include <stdbool.h>
+#include <stddef.h>
+#include <stdint.h>
+
+#include "daemon/core/model/facts.h"
+#include "daemon/core/model/scores.h"
+#include "proto/format/generation.h"
+#include "proto/wire/limits.h"
+
+struct generation;
+
+enum { STORED_NAME_BYTES = GENERATION_DIRECTORY_BYTES + 40 };
+
+#define NO_STEP UINT64_MAX
+
+struct run_identity {
+	uint64_t id;        /* average_id.h; 0: not known */
+	uint64_t origin;    /* the id with which the run began */
+	uint64_t parent;    /* its id before it last abandoned steps; 0: it never has */
+	uint64_t fork_step; /* the last step that it shares with the parent */
+};
+
+/* What the newest readable manifest in a directory says. */
+struct run_summary {
+	struct run_identity run;
+	uint64_t step, version, updates;
+	uint64_t published_us; /* since 1970 */
+	struct owner owner;
+	bool unnamed;
+	bool scored;   /* a version of another model, kept for its score */
+	bool is_blank; /* it has had no update, and so holds only weights that came from elsewhere: it is never archived */
+	uint32_t world, tensor_count;
+	uint64_t parameter_count, payload_bytes;
+	uint32_t profile_count;
+	char profiles[PROFILE_COUNT_MAX][PROFILE_NAME_BYTES_MAX + 1];
+	uint64_t snapshot_steps[PROFILE_COUNT_MAX]; /* of each profile's newest snapshot= file, or NO_STEP */
+	uint32_t rewound_count;
+	struct rewound rewound[REWOUND_COUNT_MAX];
+	size_t kept_count, best_count;
+	struct kept_version *kept; /* owned */
+	struct best_score *best;   /* owned; one for each name of a score */
+};
+
+struct best_score {
+	char name[SCORE_NAME_BYTES_MAX + 1], profile[PROFILE_NAME_BYTES_MAX + 1];
+	uint64_t step;
+	double value;
+	bool is_lower_better;
+};
+
+enum stored_kind { STORED_CHECKPOINTS, STORED_SNAPSHOTS };
+
+enum stored_state {
+	STORED_LISTED,     /* only its name is known */
+	STORED_GONE,       /* in a job's result: it does not exist any more */
+	STORED_EMPTY,      /* it has no checkpoint, or only quarantined ones */
+	STORED_UNREADABLE, /* none of its manifests can be read */
+	STORED_KNOWN,      /* `summary` is set */
+};
+
+struct stored_directory {
+	enum stored_kind kind;
+	enum stored_state state;
+	char name[STORED_NAME_BYTES];         /* below "checkpoints" or "snapshots/MODEL" */
+	char model[MODEL_NAME_BYTES_MAX + 1]; /* "M" or "M@STEP" */
+	bool is_in_place;                     /* its name has no suffix */
+	uint64_t archived_s;                  /* the TIME in its name, in seconds since 1970; 0: it has none */
+	uint64_t sequence;                    /* orders the directories of one TIME */
+	uint64_t bytes, marked_bytes;
+	uint64_t written_us; /* of its newest file */
+	bool is_dropped;     /* in the catalog: a version that the current run has ceased to keep */
+	/* Of snapshot= files: only `run` (its id is 0 if an earlier release wrote them), the newest `step`, and one profile. */
+	struct run_summary summary;
+};
+
+struct inventory {
+	struct stored_directory **items; /* owned, and each; by model, then by the run's id */
+	uint64_t count, capacity;
+};
+
+/* ---- names ------------------------------------------------------------------------------------------------------- */
+
+/* "run42/net@1000". False: the name would be too long. */
+bool version_name_write(const char *model, uint64_t step, char ret_name[MODEL_NAME_BYTES_MAX + 1]);
+bool version_name_parse(const char *name, char ret_model[MODEL_NAME_BYTES_MAX + 1], uint64_t *ret_step);
+
+/* "run42/net@run-0123456789abcdef": the read-only name of an archived run. False: the name would be too long. */
+bool run_name_write(const char *model, uint64_t id, char ret_name[MODEL_NAME_BYTES_MAX + 1]);
+
+/* Also parses the names of an archived run's versions, "run42/net@run-0123456789abcdef@1000". *ret_step is NO_STEP for the run. */
+bool run_name_parse(const char *name, char ret_model[MODEL_NAME_BYTES_MAX + 1], uint64_t *ret_id, uint64_t *ret_step);
+bool run_name_is_read_only(const char *name);
+
+/* A name without those suffixes. All names with one base share an inventory, and their disk jobs run in order. */
+void base_name_write(const char *name, char ret_base[MODEL_NAME_BYTES_MAX + 1]);
+
+/* ---- directories ------------------------------------------------------------------------------------------------- */
+
+struct run_identity run_identity_of(const struct model_facts *facts);
+
+/* Fills in what the name of a directory below "checkpoints" says. False: no daemon makes such a name. */
+bool stored_name_parse(const char *name, struct stored_directory *ret_directory);
+
+/* -ENOMEM; then there is nothing to free. */
+int run_summary_make(const struct generation *manifest, struct run_summary *ret_summary);
+
+/* Frees the lists of its summary. The numbers stay. */
+void stored_directory_finish(struct stored_directory *directory);
+
+/* Whether a directory holds a version that is kept for its score. */
+bool stored_is_version(const struct stored_directory *directory);
+
+/* Adds a copy of a directory, and takes over what its summary owns. It replaces one of the same name. NULL: out of memory. */
+struct stored_directory *inventory_put(struct inventory *inventory, struct stored_directory *directory);
+
+void inventory_remove(struct inventory *inventory, size_t index);
+void inventory_finish(struct inventory *inventory);
+
+/* The index of the model's first directory whose run has that id or a larger one, or where it would be. */
+size_t inventory_seek(const struct inventory *inventory, const char *model, uint64_t id);
+
+/* The index after the model's last directory. */
+size_t inventory_end(const struct inventory *inventory, const char *model);
+
+/* The index of the directory with the same kind, model and name, or SIZE_MAX. */
+size_t inventory_find(const struct inventory *inventory, const struct stored_directory *directory);
+
+/* "checkpoints/MODEL", or NULL. */
+struct stored_directory *inventory_in_place(const struct inventory *inventory, const char *model);
+
+/* The index of the directory with a version that a run of the model keeps, or SIZE_MAX. */
+size_t inventory_version(const struct inventory *inventory, const char *model, const struct run_identity *run,
+                         const struct kept_version *version);

@@ -1,0 +1,255 @@
+/*
+ * What the catalog says: the runs of a name, and the rows of `list` for models that are not in memory.
+ */
+#include <errno.h>
+#include <inttypes.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "daemon/core/report/report.h"
+#include "daemon/core/report/report_json.h"
+#include "daemon/core/report/report_runs.h"
+#include "daemon/core/service/service_state.h"
+#include "daemon/core/store/checkpoint.h"
+
+/* ---- runs -------------------------------------------------------------------------------------------------------- */
+
+static json_t *id_value(uint64_t id)
+{
+	return json_text_string("%016" PRIx64, id);
+}
+
+static bool is_listed(const struct stored_run *run)
+{
+	const struct stored_directory *directory = run->directory;
+
+	return run->kind != RUN_CURRENT && directory->state == STORED_KNOWN && !(directory->is_in_place && directory->summary.is_blank);
+}
+
+/* run_name: the run's read-only name; NULL: it has none. */
+static json_t *best_members(bool *whole, const struct inventory *inventory, const struct stored_directory *directory,
+                            const char *run_name)
+{
+	const struct run_summary *summary = &directory->summary;
+	json_t *names = json_object();
+
+	for (const struct best_score *best = summary->best; best < summary->best + summary->best_count; best++) {
+		char version[MODEL_NAME_BYTES_MAX + 1];
+		bool is_there = false;
+
+		for (size_t k = 0; k < summary->kept_count; k++)
+			if (summary->kept[k].step == best->step)
+				is_there = inventory_version(inventory, directory->model, &summary->run, &summary->kept[k]) != SIZE_MAX;
+		is_there = is_there && run_name && version_name_write(run_name, best->step, version);
+		report_put(whole, names, best->name,
+		           json_pack("{s:o, s:o, s:s, s:b, s:o}", "step", report_number(best->step), "value", report_real(best->value), "profile",
+		                     best->profile, "lower", best->is_lower_better, "model", is_there ? json_string(version) : json_null()));
+	}
+	return names;
+}
+
+/* The step at which a later run has left this one, or NO_STEP. */
+static uint64_t resumed_step(const struct run_list *runs, const struct model *model, const struct stored_run *run)
+{
+	const struct run_identity *identity = &run->directory->summary.run;
+
+	if (model && model->facts.parent == identity->id)
+		return model->facts.fork_step;
+	for (const struct stored_run *later = run; later-- > runs->items;)
+		if (later->directory->summary.run.parent == identity->id)
+			return later->directory->summary.run.fork_step;
+	return identity->parent ? identity->fork_step : NO_STEP;
+}
+
+static json_t *archived_row(bool *whole, const struct service *service, const struct run_list *runs, const struct stored_run *run)
+{
+	const struct stored_directory *directory = run->directory;
+	const struct run_summary *summary = &directory->summary;
+	const struct model *model = service_find(service, directory->model, strlen(directory->model));
+	const uint64_t first_step = run->kind == RUN_ABANDONED ? resumed_step(runs, model, run) : NO_STEP;
+	char name[MODEL_NAME_BYTES_MAX + 1];
+	const bool has_name = run_name_write(directory->model, summary->run.id, name);
+	json_t *row = json_object();
+
+	report_put(whole, row, "id", id_value(summary->run.id));
+	report_put(whole, row, "origin", id_value(summary->run.origin));
+	report_put(whole, row, "kind", json_string(run->kind == RUN_ABANDONED ? "abandoned" : "run"));
+	report_put(whole, row, "model", has_name ? json_string(name) : json_null());
+	report_put(whole, row, "step", report_number(summary->step));
+	report_put(whole, row, "updates", report_number(summary->updates));
+	if (first_step != NO_STEP)
+		report_put(whole, row, "first_step", report_number(first_step));
+	report_put(whole, row, "written_us", report_number(directory->written_us));
+	report_put(whole, row, "archived_us", report_number(directory->archived_s ? directory->archived_s * 1000000 : directory->written_us));
+	report_put(whole, row, "bytes", report_number(run->bytes));
+	report_put(whole, row, "best", best_members(whole, catalog_inventory(service, directory->model), directory, has_name ? name : NULL));
+	return row;
+}
+
+void report_runs_members(bool *whole, const struct service *service, const char *name, json_t *root)
+{
+	const struct model *model = service_find(service, name, strlen(name));
+	const struct stored_directory *directory = catalog_directory(service, name);
+	struct run_identity current = { .id = 0 };
+	struct run_list runs = { .items = NULL };
+	json_t *rows = json_array();
+
+	if (model && model->state != MODEL_LOADING)
+		current = run_identity_of(&model->facts);
+	else if (directory)
+		current = directory->summary.run;
+	if (catalog_runs(service, name, &runs) != 0)
+		*whole = false;
+	for (size_t i = 0; i < runs.count; i++)
+		if (is_listed(&runs.items[i]))
+			report_append(whole, rows, archived_row(whole, service, &runs, &runs.items[i]));
+	run_list_finish(&runs);
+	report_put(whole, root, "run", current.id ? json_pack("{s:o, s:o}", "id", id_value(current.id), "origin", id_value(current.origin))
+	                                          : json_null());
+	report_put(whole, root, "archived", rows);
+}
+
+bool report_has_archived_runs(const struct service *service, const char *name)
+{
+	const struct inventory *inventory = catalog_inventory(service, name);
+
+	for (size_t i = inventory_seek(inventory, name, 0), end = inventory_end(inventory, name); i < end; i++) {
+		const struct stored_directory *at = inventory->items[i];
+
+		if (at->kind == STORED_CHECKPOINTS && !at->is_in_place && at->state == STORED_KNOWN && !catalog_is_version(service, at))
+			return true;
+	}
+	return false;
+}
+
+/* ---- list -------------------------------------------------------------------------------------------------------- */
+
+void report_disk_members(bool *whole, const struct service *service, const char *name, json_t *row)
+{
+	const bool keeps = checkpoint_possible(service);
+	uint64_t archived_bytes = 0, archived_s = 0;
+	struct run_list runs = { .items = NULL };
+
+	if (catalog_runs(service, name, &runs) != 0)
+		*whole = false;
+	for (size_t i = 0; i < runs.count; i++) {
+		archived_bytes += runs.items[i].kind == RUN_CURRENT ? 0 : runs.items[i].bytes;
+		if (runs.items[i].directory->archived_s > archived_s)
+			archived_s = runs.items[i].directory->archived_s;
+	}
+	report_put(whole, row, "disk_bytes", keeps ? report_number(runs.bytes) : json_null());
+	report_put(whole, row, "aside_bytes", keeps ? report_number(archived_bytes) : json_null());
+	report_put(whole, row, "aside_us", archived_s > 0 ? report_number(archived_s * 1000000) : json_null());
+	run_list_finish(&runs);
+}
+
+/* A model that is only on disk has the same members as one in memory. */
+static json_t *stored_row(bool *whole, const struct service *service, const char *name)
+{
+	static const char *const nothing[] = { "memory_bytes", "ranks_attached", "lag", "leases", "refused" };
+	static const struct run_summary none = { .owner.uid = OWNER_UNKNOWN };
+	const struct stored_directory *directory = inventory_in_place(catalog_inventory(service, name), name);
+	const struct load_note *note = loader_note_find(service, name);
+	const bool is_known = directory && directory->state == STORED_KNOWN;
+	const struct run_summary *stored = is_known ? &directory->summary : &none;
+	json_t *row = json_object(), *profiles = json_array();
+
+	for (uint32_t p = 0; p < stored->profile_count; p++)
+		report_append(whole, profiles, json_string(stored->profiles[p]));
+	report_put(whole, row, "model", json_string(name));
+	report_put(whole, row, "state", json_string(directory ? "disk" : "aside"));
+	report_put(whole, row, "error", note && note->error != LOAD_OK ? json_string(note->why.text) : json_null());
+	report_put(whole, row, "tensors", report_number(stored->tensor_count));
+	report_put(whole, row, "parameters", report_number(stored->parameter_count));
+	report_put(whole, row, "payload_bytes", report_number(stored->payload_bytes));
+	report_put_owner(whole, row, "owner", &stored->owner);
+	report_put(whole, row, "unnamed", json_boolean(stored->unnamed));
+	report_put(whole, row, "world", report_number(stored->world));
+	report_put(whole, row, "step", is_known ? report_number(stored->step) : json_null());
+	report_put(whole, row, "updates", report_number(stored->updates));
+	report_put(whole, row, "version", report_number(stored->version));
+	report_put(whole, row, "last_update_us", is_known ? report_number(stored->published_us) : json_null());
+	for (size_t i = 0; i < sizeof nothing / sizeof nothing[0]; i++)
+		report_put(whole, row, nothing[i], report_number(0));
+	report_put(whole, row, "profiles", profiles);
+	report_put(whole, row, "profiles_without_version", json_array());
+	report_disk_members(whole, service, name, row);
+	return row;
+}
+
+/* Whether the directories from `first` to `end`, which are of one model, are worth a row. */
+static bool has_row(const struct service *service, const struct inventory *inventory, size_t first, size_t end)
+{
+	const char *name = inventory->items[first]->model;
+	const struct model *model = service_find(service, name, strlen(name));
+
+	for (size_t i = first; !model && i < end; i++) {
+		const struct stored_directory *at = inventory->items[i];
+
+		if (!catalog_is_version(service, at) && (at->state != STORED_EMPTY || at->bytes > 0))
+			return true;
+	}
+	return false;
+}
+
+/* The rows of an entry, each with a comma before it. NULL: out of memory. */
+static char *entry_rows(const struct service *service, const struct inventory *inventory)
+{
+	char *text = NULL;
+	size_t bytes;
+	FILE *file = open_memstream(&text, &bytes);
+	bool whole = file != NULL;
+
+	for (size_t i = 0, end; whole && i < inventory->count; i = end) {
+		json_t *value;
+		char *row;
+
+		end = inventory_end(inventory, inventory->items[i]->model);
+		if (!has_row(service, inventory, i, end))
+			continue;
+		value = stored_row(&whole, service, inventory->items[i]->model);
+		row = report_dump(value, whole);
+		whole = row && fprintf(file, ",%s", row) > 0;
+		free(row);
+	}
+	if (file && fclose(file) == 0 && whole)
+		return text;
+	free(text);
+	return NULL;
+}
+
+int report_list_prepare(struct service *service, size_t count_max)
+{
+	for (struct catalog_entry *entry = service->catalog.entries; entry; entry = entry->next) {
+		if (entry->list_rows)
+			continue;
+		if (count_max-- == 0)
+			return -EAGAIN;
+		entry->list_rows = entry_rows(service, &entry->inventory);
+		if (!entry->list_rows)
+			return -ENOMEM;
+	}
+	return 0;
+}
+
+char *report_list_join(struct service *service, const char *resident_rows)
+{
+	static const char head[] = "{\"models\":";
+	size_t bytes = sizeof head + strlen(resident_rows) + 1;
+	char *text, *at;
+
+	if (report_list_prepare(service, SIZE_MAX) != 0)
+		return NULL;
+	for (const struct catalog_entry *entry = service->catalog.entries; entry; entry = entry->next)
+		bytes += strlen(entry->list_rows);
+	text = malloc(bytes);
+	if (!text)
+		return NULL;
+	/* The array goes on where its closing bracket stood. */
+	at = stpcpy(stpcpy(text, head), resident_rows) - 1;
+	for (const struct catalog_entry *entry = service->catalog.entries; entry; entry = entry->next)
+		at = stpcpy(at, entry->list_rows + (at[-1] == '[' && entry->list_rows[0]));
+	strcpy(at, "]}");
+	return text;
+}

@@ -1,0 +1,172 @@
+/*
+ * Submits and completes disk jobs. See job.h.
+ */
+#include "daemon/core/store/job.h"
+
+#include <errno.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "daemon/core/catalog/catalog.h"
+#include "daemon/core/model/model.h"
+#include "daemon/core/service/call_state.h"
+
+struct store_job *store_job_create(enum job_kind kind, const char *name, const struct model *model)
+{
+	struct store_job *job = calloc(1, sizeof *job);
+
+	if (!job)
+		return NULL;
+	job->kind = kind;
+	strcpy(job->name, name);
+	base_name_write(name, job->base);
+	generation_directory_write(name, job->directory);
+	job->model = model ? model->id : 0;
+	job->slot = -1;
+	return job;
+}
+
+void store_job_destroy(struct store_job *job)
+{
+	if (!job)
+		return;
+	if (job->kind == JOB_SCAN) {
+		while (job->scan.count > 0)
+			free(job->scan.names[--job->scan.count]);
+		free(job->scan.names);
+	} else if (job->kind == JOB_SAVE) {
+		free(job->save.manifest);
+	} else if (job->kind == JOB_FIND) {
+		free(job->find.manifest);
+	} else if (job->kind == JOB_HISTORY) {
+		free(job->history.listing);
+	}
+	inventory_finish(&job->directories);
+	free(job);
+}
+
+int store_job_pin_slot(struct store_job *job, struct model *model, uint32_t slot)
+{
+	const int code = versions_pin(&model->versions, slot);
+
+	if (code)
+		return code;
+	job->slot = (int32_t)slot;
+	job->pins = true;
+	return 0;
+}
+
+struct store_file store_file_of(const struct model *model, uint32_t slot, uint32_t profile)
+{
+	const struct geometry *geometry = model_slot_geometry(model, slot);
+	struct store_file file = {
+		.bytes = model_slot_memory(model, slot)->base + geometry->region_offsets[profile],
+		.byte_count = geometry->images[profile]->image_bytes,
+	};
+
+	strcpy(file.profile, geometry->profiles[profile].name);
+	return file;
+}
+
+void store_submit(struct service *service, const struct instant *now, struct store_job *job)
+{
+	job->wall_us = now->wall_us;
+	job->pins = job->pins || job->kind == JOB_READ;
+	if (job->pins)
+		model_pin(service_model(service, job->model));
+	job->next = service->jobs;
+	service->jobs = job;
+	service->host.store_submit(service->host.context, job);
+}
+
+int store_submit_for(struct call *call, struct store_job *job)
+{
+	if (!job)
+		return -ENOMEM;
+	job->ticket = call_ticket(call);
+	call->waits = service_model(call->service, job->model);
+	store_submit(call->service, call->now, job);
+	return CALL_WAIT;
+}
+
+int store_result(struct call *call, const struct store_job **ret_job)
+{
+	const struct store_job *job = call->awaited ? call->service->jobs : NULL;
+
+	/* The list has the newest job first. */
+	while (job && job->ticket != call->awaited)
+		job = job->next;
+	if (job && !job->is_complete) {
+		call->waits = service_model(call->service, job->model);
+		return CALL_WAIT;
+	}
+	*ret_job = job;
+	return 0;
+}
+
+const char *store_job_message(const struct store_job *job)
+{
+	return job->reason.text[0] ? job->reason.text : status_text(job->status);
+}
+
+void store_complete(struct service *service, const struct instant *now, struct store_job *job)
+{
+	struct model *model = service_model(service, job->model);
+
+	job->is_complete = true;
+	if (job->slot >= 0)
+		versions_unpin(&model->versions, (uint32_t)job->slot);
+	if (job->pins)
+		model_unpin(model);
+	if (model)
+		service_mark_changed(service, model);
+	if (!job->pins)
+		catalog_wake(service);
+	catalog_update(service, now, job);
+	if (job->done)
+		job->done(service, now, model, job);
+}
+
+void store_sweep(struct service *service)
+{
+	for (struct store_job **link = &service->jobs; *link;) {
+		struct store_job *job = *link;
+
+		if (job->is_complete && !(job->ticket && service_awaited(service, job->ticket))) {
+			*link = job->next;
+			store_job_destroy(job);
+		} else {
+			link = &job->next;
+		}
+	}
+}
+
+bool store_is_busy(const struct service *service)
+{
+	for (const struct store_job *job = service->jobs; job; job = job->next)
+		if (!job->is_complete)
+			return true;
+	return false;
+}
+
+bool store_is_moving(const struct service *service, const char *name)
+{
+	char base[MODEL_NAME_BYTES_MAX + 1];
+
+	base_name_write(name ? name : "", base);
+	for (const struct store_job *job = service->jobs; job; job = job->next)
+		if (!job->is_complete && (job->kind == JOB_RESTORE || job->kind == JOB_REMOVE || job->kind == JOB_DELETE) &&
+		    (!name || strcmp(job->base, base) == 0))
+			return true;
+	return false;
+}
+
+void store_finish(struct service *service)
+{
+	while (service->jobs) {
+		struct store_job *job = service->jobs;
+
+		service->jobs = job->next;
+		store_job_destroy(job);
+	}
+}

@@ -1,0 +1,245 @@
+/*
+ * Disk jobs: everything that the core has done in the state directory. The host runs the jobs of one base name (inventory.h) one
+ * after the other, in the order of submission. A job reports the directories that it has changed, so the catalog follows the disk
+ * without scanning it.
+ *
+ *     store_job_create -> store_submit -> (the host) -> store_complete: catalog, `done` -> freed, once its request is answered
+ *
+ * A job that writes never touches the checkpoints of a run that nobody decided to replace (average_id.h). It fails with
+ * STATUS_EEXISTS instead.
+ */
+#pragma once
+
+#include <stdbool.h>
+#include <stddef.h>
+#include <stdint.h>
+
+#include "daemon/core/catalog/inventory.h"
+#include "daemon/core/model/update/seen.h"
+#include "daemon/core/store/listing.h"
+#include "proto/wire/status.h"
+
+struct call;
+struct instant;
+struct model;
+struct service;
+
+/* The averages of one profile, in a slot and in a file. */
+struct store_file {
+	char profile[PROFILE_NAME_BYTES_MAX + 1];
+	uint8_t *bytes; /* the slot's contents are pinned until the job completes */
+	uint64_t byte_count;
+	uint64_t checksum; /* a result when the file is written */
+};
+
+/* ---- arguments and results, by kind ------------------------------------------------------------------------------ */
+
+/* Lists the directories below "checkpoints". */
+struct job_scan {
+	char **names; /* result; owned, and each; sorted */
+	uint64_t count, capacity;
+	bool is_vacant; /* result: "checkpoints" or the state directory does not exist */
+};
+
+enum save_as {
+	SAVE_CHECKPOINT,   /* the next checkpoint of the current run; the first one archives the run that it replaces */
+	SAVE_MANIFEST,     /* only the manifest of an existing checkpoint */
+	SAVE_VERSION,      /* a version that is kept for its score, as a model of its own */
+	SAVE_ARCHIVED_RUN, /* the only checkpoint of a new archived run */
+};
+
+/* Writes a checkpoint. */
+struct job_save {
+	enum save_as as;
+	struct generation_name name;
+	struct run_identity run;
+	bool is_first;       /* the run has no checkpoint under this id yet */
+	bool is_former;      /* a later checkpoint of the run exists, and stays */
+	bool has_rewound;    /* some checkpoints may be of abandoned steps */
+	bool creates_root;   /* the state directory has held nothing yet, and may have to be created */
+	uint64_t keep_count; /* how many of the newest checkpoints stay */
+	uint64_t keep_steps; /* the first checkpoint at or after each multiple of this stays too; 0: none */
+	char *manifest;      /* owned; without its end, but with room for it */
+	size_t manifest_bytes;
+	uint32_t file_count;
+	struct store_file files[PROFILE_COUNT_MAX];
+	_Atomic uint64_t written_bytes; /* so far; any thread may read it */
+};
+
+/*
+ * Reads the manifest of the newest checkpoint that is older than `name` and not later than `step_max`. If there is none, the manifest
+ * is NULL and the job's message lists the steps that exist. A damaged checkpoint is quarantined: STATUS_ECORRUPT.
+ */
+struct job_find {
+	struct generation_name name; /* also the result */
+	uint64_t step_max;
+	bool expects_root; /* fail if "checkpoints" itself is gone: its file system may be unmounted */
+	char *manifest;    /* result; owned */
+	size_t manifest_bytes;
+};
+
+/* Reads the averages of a checkpoint. A damaged one is quarantined: STATUS_ECORRUPT. -ENOENT: it has been moved or deleted. */
+struct job_read {
+	struct generation_name name;
+	uint64_t run_id;
+	bool arranges; /* the run is being loaded: finish moving its files into place, if a crash has interrupted that */
+	uint32_t file_count;
+	struct store_file files[PROFILE_COUNT_MAX];
+};
+
+/* Marks the newest checkpoint of a step, so that it is never deleted, or removes the mark. STATUS_ENOVERSION. */
+struct job_mark {
+	uint64_t step;
+	bool keep;
+	struct generation_name name; /* result */
+};
+
+/* Lists a run's checkpoints, and the snapshot= files of some profiles. */
+struct job_history {
+	uint32_t profile_count;
+	char profiles[PROFILE_COUNT_MAX][PROFILE_NAME_BYTES_MAX + 1];
+	struct listing *listing; /* result; owned */
+};
+
+struct snapshot_file {
+	struct store_file file;
+	bool is_first;                 /* the profile has no file yet: those in its directory are another average's */
+	uint64_t interval, keep_count; /* see retention_thin */
+	uint64_t newest_step;          /* result of JOB_REWIND: of the files that stay, or NO_STEP */
+	int status;                    /* result; with 0 the message is a warning */
+	struct reason reason;
+};
+
+/* JOB_SNAPSHOT writes the snapshot= files of one step, and moves files of later steps away. JOB_REWIND only moves them. */
+struct job_snapshots {
+	uint64_t step;
+	struct run_identity run;
+	bool is_first; /* the run has no checkpoint under this id yet */
+	uint32_t count;
+	struct snapshot_file items[PROFILE_COUNT_MAX];
+};
+
+/* Searches all runs but one, newest first, for a snapshot of certain weights. */
+struct job_recognize {
+	uint64_t weights; /* their sum */
+	uint64_t current_id;
+	enum seen_result result;
+	uint64_t run_id, step, last_step; /* results: the run, the step of the snapshot, and the run's newest step */
+};
+
+/* Makes an archived run the current one, with all its files, and archives the current one. STATUS_ENOVERSION. */
+struct job_restore {
+	uint64_t run_id;
+	uint64_t step; /* result: of its newest checkpoint */
+};
+
+/* Deletes everything under a name but marked checkpoints, which stay as an archived run. */
+struct job_remove {
+	uint64_t run_id;      /* of the model in memory, whose files these must be; 0: there is none */
+	bool is_first;        /* that run has no checkpoint yet */
+	int64_t pid;          /* who has asked, for the log */
+	uint64_t freed_bytes; /* of that model's memory */
+	bool has_found;       /* result: there was something to delete */
+};
+
+enum job_kind {
+	JOB_SCAN,
+	JOB_INSPECT, /* fills in `directories`, and adds those of snapshot= files */
+	JOB_SAVE,
+	JOB_FIND,
+	JOB_READ,
+	JOB_QUARANTINE, /* renames `checkpoint` as damaged, for the reason in the job's message */
+	JOB_VERIFY,     /* -ENOENT unless `checkpoint` exists and has all its files */
+	JOB_MARK,
+	JOB_HISTORY,
+	JOB_SNAPSHOT,
+	JOB_REWIND,
+	JOB_RECOGNIZE,
+	JOB_RESTORE,
+	JOB_REMOVE,
+	/*
+	 * Deletes `directories`, but for marked checkpoints. If one of them holds another run than the catalog thought, nothing is
+	 * deleted: STATUS_EBUSY.
+	 */
+	JOB_DELETE,
+};
+
+struct store_job {
+	enum job_kind kind;
+	char name[MODEL_NAME_BYTES_MAX + 1]; /* of the model on disk; "" for JOB_SCAN */
+	char base[MODEL_NAME_BYTES_MAX + 1];
+	char directory[STORED_NAME_BYTES]; /* below "checkpoints" */
+	uint64_t wall_us;                  /* for the names of what is archived */
+	union {
+		struct job_scan scan;
+		struct job_save save;
+		struct job_find find;
+		struct job_read read;
+		struct generation_name checkpoint;
+		struct job_mark mark;
+		struct job_history history;
+		struct job_snapshots snapshots;
+		struct job_recognize recognize;
+		struct job_restore restore;
+		struct job_remove remove;
+	};
+
+	int status; /* with 0 the message is a warning */
+	struct reason reason;
+	struct inventory directories; /* result: those that the job has changed, as they are now */
+	bool is_incomplete;           /* result: `directories` lacks some, for want of memory */
+	struct store_job *queue_next; /* the host's */
+
+	/* The rest belongs to the loop thread. */
+	void (*done)(struct service *service, const struct instant *now, struct model *model, struct store_job *job); /* or NULL */
+	uint64_t model; /* the id of the model that `done` gets, if it still exists; 0: none */
+	bool pins;      /* the model's memory stays until the job completes */
+	int32_t slot;   /* whose contents stay until then; -1: none */
+	uint64_t ticket; /* of the request that waits for the result; 0: none */
+	bool is_complete;
+	struct store_job *next;
+};
+
+/* ---- job.c: loop thread only ------------------------------------------------------------------------------------- */
+
+/* A job for the directory of a name. model: the model that the job is about, or NULL. NULL: out of memory. */
+struct store_job *store_job_create(enum job_kind kind, const char *name, const struct model *model);
+
+/* Frees a job that was not submitted. NULL is allowed. */
+void store_job_destroy(struct store_job *job);
+
+/* Has the job point into a slot, and keeps updates out of that slot until the job completes. -ENOMEM. */
+int store_job_pin_slot(struct store_job *job, struct model *model, uint32_t slot);
+
+/* The bytes of one profile in a slot. */
+struct store_file store_file_of(const struct model *model, uint32_t slot, uint32_t profile);
+
+/* Hands a job to the host. A job that points into its model's memory pins the model. */
+void store_submit(struct service *service, const struct instant *now, struct store_job *job);
+
+/* Submits a job and has the request wait for it. Returns CALL_WAIT, or -ENOMEM if the job is NULL. */
+int store_submit_for(struct call *call, struct store_job *job);
+
+/*
+ * The job that a request has submitted: CALL_WAIT while it runs. Else 0, and *ret_job is the complete job, or NULL if the request has
+ * submitted none.
+ */
+int store_result(struct call *call, const struct store_job **ret_job);
+
+/* The job's message, or the text of its status. */
+const char *store_job_message(const struct store_job *job);
+
+/* Takes a job back from the host. */
+void store_complete(struct service *service, const struct instant *now, struct store_job *job);
+
+/* Frees complete jobs whose requests have been answered. */
+void store_sweep(struct service *service);
+
+/* Whether the host has any job. */
+bool store_is_busy(const struct service *service);
+
+/* Whether a job is about to rename or delete runs under the name's base, so that the catalog is out of date. NULL: under any. */
+bool store_is_moving(const struct service *service, const char *name);
+
+/* Frees all jobs. The host must have let go of them. */
+void store_finish(struct service *service);

@@ -1,0 +1,386 @@
+/*
+ * See arrange.h.
+ */
+#include "daemon/io/store/arrange.h"
+
+#include <errno.h>
+#include <fcntl.h>
+#include <inttypes.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "daemon/core/failpoint.h"
+#include "daemon/io/store/inspect.h"
+#include "daemon/io/store/snapshot_directory.h"
+
+static int synchronise(const struct workspace *workspace, int fd, const char *name, struct reason *reason)
+{
+	return files_synchronise(workspace->place, fd) == 0 ? 0 : files_failed(workspace->place, reason, "synchronising the directory of", name);
+}
+
+void files_staging_name(const char *directory, char ret_name[STORED_NAME_BYTES])
+{
+	snprintf(ret_name, STORED_NAME_BYTES, "%.*s%%%%new", GENERATION_DIRECTORY_BYTES - 1, directory);
+}
+
+/* ---- deleting ---------------------------------------------------------------------------------------------------- */
+
+struct removal {
+	const struct files_place *place;
+	int fd;
+};
+
+/* Removes a checkpoint that was quarantined or displaced: "...-....bad-1790000000". */
+static int displaced_remove(void *context, const char *name)
+{
+	struct removal *removal = context;
+	char inner[GENERATION_NAME_BYTES];
+	struct generation_name checkpoint;
+	struct reason ignored;
+
+	if (strlen(name) < sizeof inner || name[sizeof inner - 1] != '.')
+		return 0;
+	snprintf(inner, sizeof inner, "%.*s", (int)sizeof inner - 1, name);
+	if (generation_name_parse(inner, &checkpoint) && !files_is_marked(removal->place, removal->fd, name))
+		(void)files_remove(removal->place, removal->fd, name, &ignored);
+	return 0;
+}
+
+int files_delete_checkpoints(struct workspace *workspace, const char *name, bool *ret_remains, struct reason *reason)
+{
+	const struct files_place *place = workspace->place;
+	struct files_names names = { NULL, 0, 0 };
+	struct removal removal = { .place = place };
+	char checkpoint[GENERATION_NAME_BYTES];
+	struct reason why = { "" };
+	int code = files_directory_open_in(place, workspace->all, name, false, &removal.fd, &why);
+
+	*ret_remains = code != -ENOENT;
+	store_job_touch(workspace->job, name);
+	if (code)
+		return code == -ENOENT ? 0 : reason_set(reason, code, "%s", why.text);
+	(void)files_directory_list(place, removal.fd, name, displaced_remove, &removal, &why);
+	code = files_names_list(place, removal.fd, &files_generations, true, &names, reason);
+	for (size_t i = 0; !code && i < names.count; i++) {
+		generation_name_write(&names.items[i], checkpoint);
+		if (!files_is_marked(place, removal.fd, checkpoint))
+			code = files_generation_remove(place, removal.fd, &names.items[i], reason);
+	}
+	free(names.items);
+	if (!code)
+		code = synchronise(workspace, removal.fd, name, reason);
+	place->calls->close(removal.fd);
+	*ret_remains = place->calls->unlinkat(workspace->all, name, AT_REMOVEDIR) != 0;
+	return code;
+}
+
+/* ---- archiving --------------------------------------------------------------------------------------------------- */
+
+/* The time and number that put a new archived directory after all others of its model, also if the clock was set back. */
+struct stamp {
+	const char *model;
+	uint64_t archived_s, sequence;
+};
+
+static int stamp_raise(void *context, const char *name)
+{
+	struct stamp *stamp = context;
+	struct stored_directory other;
+
+	if (!strstr(name, "%%") || !stored_name_parse(name, &other) || strcmp(other.model, stamp->model) != 0)
+		return 0;
+	if (other.archived_s > stamp->archived_s || (other.archived_s == stamp->archived_s && other.sequence >= stamp->sequence))
+		*stamp = (struct stamp){ stamp->model, other.archived_s, other.sequence + 1 };
+	return 0;
+}
+
+int files_rename_archived(struct workspace *workspace, const char *name, char *ret_name, struct reason *reason)
+{
+	enum { TRIES_MAX = 9999 };
+	const struct files_place *place = workspace->place;
+	char in_place[GENERATION_DIRECTORY_BYTES], archived[STORED_NAME_BYTES], ignored[MODEL_NAME_BYTES_MAX + 1];
+	struct stored_directory directory;
+	struct stamp stamp = { directory.model, workspace->job->wall_us / 1000000, 1 };
+	uint64_t step;
+	int code = 0;
+
+	(void)stored_name_parse(name, &directory);
+	generation_directory_write(directory.model, in_place);
+	/* The order of versions does not matter, and a score must not cost a listing of all names. */
+	if (!version_name_parse(directory.model, ignored, &step))
+		code = files_directory_list(place, workspace->all, "checkpoints", stamp_raise, &stamp, reason);
+	for (uint32_t i = 0; !code; i++, stamp.sequence++) {
+		const int bytes = snprintf(archived, sizeof archived, "%s%%%%old-%" PRIu64, in_place, stamp.archived_s);
+
+		if (stamp.sequence > 1)
+			snprintf(archived + bytes, sizeof archived - (size_t)bytes, "-%" PRIu64, stamp.sequence);
+		if (place->calls->renameat(workspace->all, name, workspace->all, archived) == 0)
+			break;
+		if ((errno != ENOTEMPTY && errno != EEXIST) || i == TRIES_MAX)
+			code = files_failed(place, reason, "archiving checkpoints as", archived);
+	}
+	if (code)
+		return code;
+	store_job_touch(workspace->job, name);
+	store_job_touch(workspace->job, archived);
+	if (ret_name)
+		strcpy(ret_name, archived);
+	return synchronise(workspace, workspace->all, archived, reason);
+}
+
+int files_archive(struct workspace *workspace, const char *name, uint64_t run_id, struct reason *reason)
+{
+	struct stored_directory directory;
+	const struct run_summary *summary = &directory.summary;
+	struct reason ignored;
+	bool is_spent, remains = true;
+
+	(void)files_inspect_name(workspace, name, &directory, &ignored);
+	is_spent = directory.state == STORED_KNOWN ? summary->is_blank || summary->run.id == run_id
+	                                           : directory.state == STORED_EMPTY && directory.bytes == 0;
+	stored_directory_finish(&directory);
+	if (directory.state == STORED_GONE)
+		return 0;
+	if (is_spent)
+		(void)files_delete_checkpoints(workspace, name, &remains, &ignored);
+	return remains ? files_rename_archived(workspace, name, NULL, reason) : synchronise(workspace, workspace->all, name, reason);
+}
+
+int files_put_in_place(struct workspace *workspace, const char *name, uint64_t run_id, struct reason *reason)
+{
+	const struct files_place *place = workspace->place;
+	char in_place[GENERATION_DIRECTORY_BYTES];
+	struct stored_directory directory;
+	int code;
+
+	(void)stored_name_parse(name, &directory);
+	generation_directory_write(directory.model, in_place);
+	store_job_touch(workspace->job, name);
+	store_job_touch(workspace->job, in_place);
+	if (place->calls->exchange(workspace->all, name, in_place) == 0) {
+		FAILPOINT("run-exchanged");
+		/* The exchange must be on disk before the former directory may be deleted. */
+		code = synchronise(workspace, workspace->all, in_place, reason);
+		return code ? code : files_archive(workspace, name, run_id, reason);
+	}
+	if (errno != ENOENT && errno != EINVAL && errno != ENOSYS && errno != EOPNOTSUPP)
+		return files_failed(place, reason, "exchanging", name);
+	/* Without an exchange a crash may leave the place empty. Both runs are then listed as archived. */
+	code = files_archive(workspace, in_place, run_id, reason);
+	if (!code && place->calls->renameat(workspace->all, name, workspace->all, in_place) != 0)
+		code = files_failed(place, reason, "renaming", name);
+	return code ? code : synchronise(workspace, workspace->all, in_place, reason);
+}
+
+/* ---- abandoned checkpoints --------------------------------------------------------------------------------------- */
+
+bool files_is_abandoned(const struct run_summary *run, const struct generation_name *checkpoint)
+{
+	return rewound_abandons(run->rewound, run->rewound_count, checkpoint->version, checkpoint->step);
+}
+
+/* Leaves the abandoned checkpoints in the list. Those under the run's own id stay with it: nobody has archived them. */
+static int abandoned_list(const struct files_place *place, int fd, const struct run_summary *run, struct files_names *names,
+                          struct reason *reason)
+{
+	size_t count = 0;
+	int code = files_names_list(place, fd, &files_generations, false, names, reason);
+
+	for (size_t i = 0; !code && i < names->count; i++) {
+		uint64_t id = run->run.id;
+		struct reason why = { "" };
+
+		if (files_is_abandoned(run, &names->items[i]))
+			code = files_average_read(place, fd, &names->items[i], &id, &why);
+		if (code)
+			code = code == STATUS_ECORRUPT ? 0 : reason_set(reason, code, "%s", why.text);
+		if (id != run->run.id)
+			names->items[count++] = names->items[i];
+	}
+	names->count = count;
+	return code;
+}
+
+/* Moves checkpoints into the staging directory, newest first: the first one gives it its identity. */
+static int abandoned_stage(struct workspace *workspace, int fd, const struct files_names *names, const char *staging,
+                           struct reason *reason)
+{
+	const struct files_place *place = workspace->place;
+	char name[GENERATION_NAME_BYTES];
+	int to, code = files_directory_open_in(place, workspace->all, staging, true, &to, reason);
+
+	if (code)
+		return code;
+	store_job_touch(workspace->job, workspace->job->directory);
+	store_job_touch(workspace->job, staging);
+	for (size_t i = names->count; !code && i-- > 0;) {
+		generation_name_write(&names->items[i], name);
+		if (place->calls->renameat(fd, name, to, name) != 0)
+			code = files_failed(place, reason, "archiving the abandoned checkpoint", name);
+		FAILPOINT("abandoned-moved");
+	}
+	if (!code)
+		code = synchronise(workspace, to, staging, reason);
+	place->calls->close(to);
+	return code ? code : synchronise(workspace, fd, staging, reason);
+}
+
+static int checkpoints_arrange(struct workspace *workspace, const struct run_summary *run, struct reason *reason)
+{
+	const struct files_place *place = workspace->place;
+	struct files_names names = { NULL, 0, 0 };
+	struct stored_directory staged;
+	char staging[STORED_NAME_BYTES];
+	int fd, code;
+
+	files_staging_name(workspace->job->directory, staging);
+	code = files_inspect_name(workspace, staging, &staged, reason);
+	stored_directory_finish(&staged);
+	/* What a crash has left there is completed if it is a part of these abandoned steps, and else archived by itself. */
+	if (!code && staged.summary.run.id != run->run.parent)
+		code = files_archive(workspace, staging, run->run.id, reason);
+	if (!code)
+		code = files_directory_open_in(place, workspace->all, workspace->job->directory, false, &fd, reason);
+	if (code)
+		return code;
+	code = abandoned_list(place, fd, run, &names, reason);
+	if (!code && names.count > 0)
+		code = abandoned_stage(workspace, fd, &names, staging, reason);
+	place->calls->close(fd);
+	free(names.items);
+	return code ? code : files_archive(workspace, staging, run->run.id, reason);
+}
+
+/* ---- snapshot= files --------------------------------------------------------------------------------------------- */
+
+static bool has_snapshots(const struct run_summary *run, const char *profile)
+{
+	for (uint32_t p = 0; p < run->profile_count; p++)
+		if (strcmp(run->profiles[p], profile) == 0)
+			return run->snapshot_steps[p] != NO_STEP;
+	return false;
+}
+
+/* Leaves only the files in a profile's directory that the run has written, or has in common with their owner. */
+static int foreign_move(struct snapshot_directory *directory, const struct run_summary *run, const struct run_list *runs)
+{
+	const struct run_identity owner = directory->owner;
+	int code = 0;
+
+	if (owner.id == run->run.id || (owner.id == 0 && directory->steps.count == 0))
+		return 0;
+	if (owner.id != 0)
+		code = snapshot_directory_split(directory, run_list_common_step(runs, run->run, owner), &owner);
+	else if (!has_snapshots(run, directory->name))
+		code = snapshot_directory_split(directory, NO_STEP, NULL);
+	if (code)
+		return code;
+	return directory->steps.count > 0 ? snapshot_directory_label(directory, &run->run) : snapshot_directory_delete(directory);
+}
+
+static int own_return(struct snapshot_directory *directory, const struct run_summary *run, const char *profile)
+{
+	struct snapshot_directory in_place;
+	int code;
+
+	if (directory->owner.id != run->run.id)
+		return 0;
+	code = snapshot_directory_open(directory->workspace, profile, true, directory->reason, &in_place);
+	if (!code)
+		code = snapshot_directory_label(&in_place, &run->run);
+	if (!code)
+		code = snapshot_directory_merge(directory, &in_place);
+	snapshot_directory_close(&in_place);
+	return code;
+}
+
+static int snapshots_arrange(struct workspace *workspace, enum arrangement what, const struct run_summary *run,
+                             const struct run_list *runs, struct reason *reason)
+{
+	struct inventory found = { .items = NULL };
+	int code = files_list_snapshots(workspace, workspace->job->name, &found, reason);
+
+	/* The first pass clears the places, the second fills them. */
+	for (uint32_t pass = 0; pass < (what == ARRANGE_ALL ? 2 : 1); pass++) {
+		for (size_t i = 0; !code && i < found.count; i++) {
+			const struct stored_directory *at = found.items[i];
+			struct snapshot_directory directory;
+			struct reason ignored;
+
+			if (at->is_in_place != (pass == 0))
+				continue;
+			code = snapshot_directory_open(workspace, at->name, false, &ignored, &directory);
+			directory.reason = reason;
+			if (code == -ENOTDIR || code == -ELOOP)
+				code = 0;
+			else if (code)
+				*reason = ignored;
+			else
+				code = pass == 0 ? foreign_move(&directory, run, runs) : own_return(&directory, run, at->summary.profiles[0]);
+			snapshot_directory_close(&directory);
+		}
+	}
+	inventory_finish(&found);
+	return code;
+}
+
+/* ---- versions ---------------------------------------------------------------------------------------------------- */
+
+/* Whether all best versions are in place. Checking that is cheaper than listing all names. */
+static bool versions_are_in_place(struct workspace *workspace, const struct run_summary *run)
+{
+	char version[MODEL_NAME_BYTES_MAX + 1], name[GENERATION_DIRECTORY_BYTES];
+	struct stored_directory there;
+	struct reason ignored;
+
+	for (size_t k = 0; k < run->kept_count; k++) {
+		if (!run->kept[k].is_best || !version_name_write(workspace->job->name, run->kept[k].step, version))
+			continue;
+		generation_directory_write(version, name);
+		(void)files_inspect_name(workspace, name, &there, &ignored);
+		stored_directory_finish(&there);
+		if (there.summary.run.id != (run->kept[k].writer ? run->kept[k].writer : run->run.id))
+			return false;
+	}
+	return true;
+}
+
+static int versions_arrange(struct workspace *workspace, const struct run_summary *run, struct reason *reason)
+{
+	struct inventory found;
+	int code = files_inspect_model(workspace, &found, reason);
+
+	for (size_t k = 0; !code && k < run->kept_count; k++) {
+		const size_t index = inventory_version(&found, workspace->job->name, &run->run, &run->kept[k]);
+		const struct stored_directory *version = index == SIZE_MAX ? NULL : found.items[index], *there;
+
+		if (!version || version->is_in_place)
+			continue;
+		/* Somebody may have trained on from the version that is there. */
+		there = inventory_in_place(&found, version->model);
+		if (!there || there->state != STORED_KNOWN || stored_is_version(there))
+			code = files_put_in_place(workspace, version->name, 0, reason);
+	}
+	inventory_finish(&found);
+	return code;
+}
+
+int files_arrange(struct workspace *workspace, enum arrangement what, const struct run_list *runs, struct reason *reason)
+{
+	struct stored_directory current;
+	const struct run_summary *run = &current.summary;
+	int code = files_inspect_name(workspace, workspace->job->directory, &current, reason);
+
+	if (code || current.state != STORED_KNOWN || run->scored) {
+		stored_directory_finish(&current);
+		return code;
+	}
+	code = checkpoints_arrange(workspace, run, reason);
+	if (!code && what >= ARRANGE_SNAPSHOTS)
+		code = snapshots_arrange(workspace, what, run, runs, reason);
+	if (!code && what == ARRANGE_ALL && (runs || !versions_are_in_place(workspace, run)))
+		code = versions_arrange(workspace, run, reason);
+	stored_directory_finish(&current);
+	return code;
+}

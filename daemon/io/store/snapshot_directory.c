@@ -1,0 +1,204 @@
+/*
+ * See snapshot_directory.h.
+ */
+#include "daemon/io/store/snapshot_directory.h"
+
+#include <errno.h>
+#include <fcntl.h>
+#include <inttypes.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "daemon/core/store/retention.h"
+
+enum { LABEL_BYTES = 64, TIME_TRIES_MAX = 9999 };
+
+static bool step_parse(const char *text, struct generation_name *ret_name)
+{
+	ret_name->version = 0;
+	return retention_name_parse(text, &ret_name->step);
+}
+
+static const struct files_kind steps_kind = { "snapshots", step_parse };
+
+static int failed(const struct snapshot_directory *directory, const char *what, const char *name)
+{
+	return files_failed(directory->workspace->place, directory->reason, what, name);
+}
+
+static int synchronise(const struct snapshot_directory *directory)
+{
+	return files_synchronise(directory->workspace->place, directory->fd) == 0 ? 0 : failed(directory, "synchronising", directory->name);
+}
+
+static void touch(const struct snapshot_directory *directory)
+{
+	struct store_job *job = directory->workspace->job;
+
+	store_job_touch_snapshots(job, job->name, directory->name);
+}
+
+/* ---- labels ------------------------------------------------------------------------------------------------------ */
+
+static void label_write(const struct run_identity *run, char ret_label[LABEL_BYTES])
+{
+	snprintf(ret_label, LABEL_BYTES, ".run-%016" PRIx64 "-%" PRIx64 "-%" PRIu64, run->id, run->parent, run->fork_step);
+}
+
+static int label_take(void *context, const char *name)
+{
+	struct run_identity run = { .id = 0 };
+	char label[LABEL_BYTES], *at;
+
+	if (strncmp(name, ".run-", 5) != 0)
+		return 0;
+	run.id = strtoull(name + 5, &at, 16);
+	run.parent = *at ? strtoull(at + 1, &at, 16) : 0;
+	run.fork_step = *at ? strtoull(at + 1, NULL, 10) : 0;
+	label_write(&run, label);
+	if (strcmp(label, name) == 0)
+		*(struct run_identity *)context = run;
+	return 0;
+}
+
+int snapshot_directory_label(struct snapshot_directory *directory, const struct run_identity *owner)
+{
+	const struct files_calls *calls = directory->workspace->place->calls;
+	char before[LABEL_BYTES], label[LABEL_BYTES];
+	int fd;
+
+	label_write(&directory->owner, before);
+	label_write(owner, label);
+	if (owner->id == 0 || strcmp(before, label) == 0)
+		return 0;
+	touch(directory);
+	if (directory->owner.id != 0) {
+		if (calls->renameat(directory->fd, before, directory->fd, label) != 0)
+			return failed(directory, "renaming", before);
+	} else {
+		fd = calls->openat(directory->fd, label, O_WRONLY | O_CREAT | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC, 0600);
+		if (fd < 0)
+			return failed(directory, "making", label);
+		calls->close(fd);
+	}
+	directory->owner = *owner;
+	return synchronise(directory);
+}
+
+/* ---- opening ----------------------------------------------------------------------------------------------------- */
+
+int snapshot_directory_open(struct workspace *workspace, const char *name, bool creates, struct reason *reason,
+                            struct snapshot_directory *ret_directory)
+{
+	const struct files_place *place = workspace->place;
+	int code;
+
+	*ret_directory = (struct snapshot_directory){ .workspace = workspace, .fd = -1, .reason = reason };
+	snprintf(ret_directory->name, sizeof ret_directory->name, "%s", name);
+	code = files_directory_open_in(place, workspace->cursor.fd, name, creates, &ret_directory->fd, reason);
+	if (!code)
+		code = files_directory_list(place, ret_directory->fd, "snapshots", label_take, &ret_directory->owner, reason);
+	return code ? code : files_names_list(place, ret_directory->fd, &steps_kind, false, &ret_directory->steps, reason);
+}
+
+void snapshot_directory_close(struct snapshot_directory *directory)
+{
+	if (directory->fd >= 0)
+		directory->workspace->place->calls->close(directory->fd);
+	free(directory->steps.items);
+}
+
+int snapshot_directory_clean(struct snapshot_directory *directory)
+{
+	directory->steps.count = 0;
+	return files_names_list(directory->workspace->place, directory->fd, &steps_kind, true, &directory->steps, directory->reason);
+}
+
+/* ---- moving ------------------------------------------------------------------------------------------------------ */
+
+/* Moves the newest files until `count` are left. */
+static int files_move(struct snapshot_directory *from, size_t count, const struct snapshot_directory *to)
+{
+	char name[RETENTION_NAME_BYTES];
+	int code;
+
+	touch(from);
+	touch(to);
+	for (; from->steps.count > count; from->steps.count--) {
+		retention_name_write(from->steps.items[from->steps.count - 1].step, name);
+		if (from->workspace->place->calls->renameat(from->fd, name, to->fd, name) != 0)
+			return failed(from, "moving the earlier file", name);
+	}
+	code = synchronise(to);
+	return code ? code : synchronise(from);
+}
+
+/* Creates "PROFILE.old-TIME". If that exists, it has other files, and the next second is taken. */
+static int moved_create(const struct snapshot_directory *directory, char ret_name[STORED_NAME_BYTES])
+{
+	const struct workspace *workspace = directory->workspace;
+
+	for (uint64_t i = 0; i < TIME_TRIES_MAX; i++) {
+		snprintf(ret_name, STORED_NAME_BYTES, "%.*s.old-%" PRIu64, PROFILE_NAME_BYTES_MAX, directory->name,
+		         workspace->job->wall_us / 1000000 + i);
+		if (workspace->place->calls->mkdirat(workspace->cursor.fd, ret_name, 0700) == 0)
+			return 0;
+		if (errno != EEXIST)
+			break;
+	}
+	return failed(directory, "making", ret_name);
+}
+
+int snapshot_directory_split(struct snapshot_directory *directory, uint64_t step, const struct run_identity *owner)
+{
+	struct snapshot_directory moved;
+	char name[STORED_NAME_BYTES];
+	size_t count = 0;
+	int code;
+
+	while (step != NO_STEP && count < directory->steps.count && directory->steps.items[count].step <= step)
+		count++;
+	if (count == directory->steps.count)
+		return 0;
+	code = moved_create(directory, name);
+	if (code)
+		return code;
+	code = snapshot_directory_open(directory->workspace, name, true, directory->reason, &moved);
+	if (!code && owner)
+		code = snapshot_directory_label(&moved, owner);
+	if (!code)
+		code = files_move(directory, count, &moved);
+	snapshot_directory_close(&moved);
+	return code;
+}
+
+int snapshot_directory_merge(struct snapshot_directory *directory, const struct snapshot_directory *into)
+{
+	const int code = files_move(directory, 0, into);
+
+	return code ? code : snapshot_directory_delete(directory);
+}
+
+int snapshot_directory_delete(struct snapshot_directory *directory)
+{
+	const struct workspace *workspace = directory->workspace;
+	const struct files_calls *calls = workspace->place->calls;
+	char name[LABEL_BYTES];
+	int code = snapshot_directory_clean(directory);
+
+	touch(directory);
+	for (size_t i = 0; !code && i < directory->steps.count; i++) {
+		retention_name_write(directory->steps.items[i].step, name);
+		if (calls->unlinkat(directory->fd, name, 0) != 0 && errno != ENOENT)
+			code = failed(directory, "removing", name);
+	}
+	if (!code)
+		code = synchronise(directory);
+	if (code)
+		return code;
+	label_write(&directory->owner, name);
+	(void)calls->unlinkat(directory->fd, name, 0);
+	(void)calls->unlinkat(workspace->cursor.fd, directory->name, AT_REMOVEDIR);
+	return 0;
+}

@@ -1,0 +1,41 @@
+/*
+ * One directory of snapshot= files, and its label: an empty file ".run-ID-PARENT-STEP" that says which run they belong to.
+ *
+ * Files are moved one by one, into a directory that has its label already. So each file has the right owner at every moment. Whole
+ * directories are never renamed: "snapshots/run42/net" may be a profile of "run42", and hold the model "run42/net" as well.
+ */
+#pragma once
+
+#include "daemon/io/store/generation.h"
+#include "daemon/io/store/workspace.h"
+
+struct snapshot_directory {
+	struct workspace *workspace; /* its cursor is at "snapshots/MODEL" */
+	char name[STORED_NAME_BYTES];
+	int fd;
+	struct run_identity owner; /* id 0: it has no label */
+	struct files_names steps;  /* of its files, ascending */
+	struct reason *reason;
+};
+
+/* Opens a directory below the cursor, and lists it. snapshot_directory_close must follow, also after a failure. */
+int snapshot_directory_open(struct workspace *workspace, const char *name, bool creates, struct reason *reason,
+                            struct snapshot_directory *ret_directory);
+void snapshot_directory_close(struct snapshot_directory *directory);
+
+/* Removes the files that a crash has left half-written. */
+int snapshot_directory_clean(struct snapshot_directory *directory);
+
+int snapshot_directory_label(struct snapshot_directory *directory, const struct run_identity *owner);
+
+/*
+ * Moves the files after a step into a new directory "PROFILE.old-TIME". step: NO_STEP moves all. owner: their label; NULL: they
+ * belong to no run.
+ */
+int snapshot_directory_split(struct snapshot_directory *directory, uint64_t step, const struct run_identity *owner);
+
+/* Moves all files into another directory, whose list of steps is then out of date, and removes the empty one. */
+int snapshot_directory_merge(struct snapshot_directory *directory, const struct snapshot_directory *into);
+
+/* Removes the files, the label, and the directory unless somebody else has put something into it. */
+int snapshot_directory_delete(struct snapshot_directory *directory);

@@ -1,0 +1,146 @@
+/*
+ * See snapshots.h.
+ */
+#include "daemon/io/store/snapshots.h"
+
+#include <errno.h>
+#include <stdio.h>
+#include <stdlib.h>
+
+#include "daemon/core/catalog/run_list.h"
+#include "daemon/core/store/retention.h"
+#include "daemon/io/store/snapshot_directory.h"
+#include "daemon/io/store/write.h"
+
+enum { TEMPORARY_NAME_BYTES = RETENTION_NAME_BYTES + 5 };
+
+static int failed(const struct snapshot_directory *directory, const char *what, const char *name)
+{
+	return files_failed(directory->workspace->place, directory->reason, what, name);
+}
+
+/* Leaves only the run's own files up to the job's step in the directory. Others would pass for the run's, and must not be deleted. */
+static int claim(struct snapshot_directory *directory, const struct job_snapshots *job, const struct snapshot_file *item)
+{
+	const struct run_identity parent = { .id = job->run.parent };
+	struct run_identity owner = directory->owner;
+	uint64_t common;
+	int code = snapshot_directory_clean(directory);
+
+	/* Files without a label were written before the run forked. */
+	if (owner.id == 0 && !item->is_first && job->is_first)
+		owner = parent;
+	common = item->is_first ? NO_STEP : run_list_common_step(NULL, job->run, owner);
+	if (!code && owner.id != 0 && owner.id != job->run.id)
+		code = snapshot_directory_split(directory, common, &owner);
+	if (!code)
+		code = snapshot_directory_split(directory, item->is_first ? NO_STEP : job->step, NULL);
+	return code ? code : snapshot_directory_label(directory, &job->run);
+}
+
+/* A failure is only a warning: the new file is there. */
+static void thin(const struct snapshot_directory *directory, uint64_t step, const struct snapshot_file *item)
+{
+	size_t count = directory->steps.count;
+	uint64_t *steps = calloc(count + 1, sizeof *steps);
+	bool *goes = calloc(count + 1, sizeof *goes);
+	char name[RETENTION_NAME_BYTES];
+
+	for (size_t i = 0; steps && i < count; i++)
+		steps[i] = directory->steps.items[i].step;
+	if (steps && (count == 0 || steps[count - 1] != step))
+		steps[count++] = step;
+	if (steps && goes)
+		(void)retention_thin(steps, count, item->interval, item->keep_count, goes);
+	for (size_t i = 0; steps && goes && i < count; i++) {
+		retention_name_write(steps[i], name);
+		if (goes[i] && directory->workspace->place->calls->unlinkat(directory->fd, name, 0) != 0 && errno != ENOENT)
+			(void)failed(directory, "an earlier file could not be removed,", name);
+	}
+	free(steps);
+	free(goes);
+}
+
+static int file_write(const struct snapshot_directory *directory, uint64_t step, const struct store_file *file)
+{
+	const struct files_place *place = directory->workspace->place;
+	char name[RETENTION_NAME_BYTES], temporary[TEMPORARY_NAME_BYTES];
+	const struct files_content content = { name, file->bytes, file->byte_count, NULL, NULL };
+	int code;
+
+	retention_name_write(step, name);
+	snprintf(temporary, sizeof temporary, ".%s.tmp", name);
+	code = files_file_write(place, directory->fd, temporary, &content, directory->reason);
+	if (!code && place->calls->renameat(directory->fd, temporary, directory->fd, name) != 0)
+		code = failed(directory, "renaming", name);
+	if (code) {
+		/* If this fails, the file is removed when the directory is next written to. */
+		(void)place->calls->unlinkat(directory->fd, temporary, 0);
+		return code;
+	}
+	if (files_synchronise(place, directory->fd) != 0) {
+		code = failed(directory, "synchronising the directory of", name);
+		(void)place->calls->unlinkat(directory->fd, name, 0);
+	}
+	return code;
+}
+
+static int item_do(struct workspace *workspace, struct snapshot_file *item)
+{
+	struct store_job *job = workspace->job;
+	struct snapshot_directory directory;
+	int code;
+
+	if (job->kind == JOB_SNAPSHOT && atomic_load_explicit(workspace->place->abandons, memory_order_relaxed))
+		return reason_set(&item->reason, STATUS_ESHUTDOWN, "the daemon is shutting down");
+	code = snapshot_directory_open(workspace, item->file.profile, true, &item->reason, &directory);
+	if (!code)
+		code = claim(&directory, &job->snapshots, item);
+	item->newest_step = directory.steps.count > 0 ? directory.steps.items[directory.steps.count - 1].step : NO_STEP;
+	if (!code && job->kind == JOB_SNAPSHOT)
+		code = file_write(&directory, job->snapshots.step, &item->file);
+	if (!code && job->kind == JOB_SNAPSHOT) {
+		thin(&directory, job->snapshots.step, item);
+		store_job_touch_snapshots(job, job->name, item->file.profile);
+	}
+	snapshot_directory_close(&directory);
+	return code;
+}
+
+/* The scan finds names by their directories below "checkpoints". It would miss the files of a run that never gets a checkpoint. */
+static void name_reserve(const struct workspace *workspace)
+{
+	if (workspace->all >= 0 && workspace->place->calls->mkdirat(workspace->all, workspace->job->directory, 0700) == 0)
+		store_job_touch(workspace->job, workspace->job->directory);
+}
+
+int files_snapshots_write(const struct files_place *place, struct store_job *job)
+{
+	struct job_snapshots *snapshots = &job->snapshots;
+	struct workspace workspace;
+	int code = workspace_open(place, job, true, &job->reason, &workspace);
+
+	/* Whatever is wrong with "checkpoints" need not keep these files from being written. */
+	if (workspace.cursor.root >= 0) {
+		job->reason.text[0] = '\0';
+		code = files_run_check(place, workspace.all, job, snapshots->run.id, snapshots->is_first);
+	}
+	if (!code)
+		code = workspace_snapshots(&workspace, job->name, true, &job->reason);
+	if (!code && snapshots->is_first)
+		name_reserve(&workspace);
+	for (uint32_t i = 0; i < snapshots->count; i++) {
+		struct snapshot_file *item = &snapshots->items[i];
+
+		item->reason = job->reason;
+		item->status = code ? code : item_do(&workspace, item);
+	}
+	workspace_close(&workspace);
+	return 0;
+}
+
+void files_snapshots_refuse(struct store_job *job)
+{
+	for (uint32_t i = 0; i < job->snapshots.count; i++)
+		job->snapshots.items[i].status = reason_set(&job->snapshots.items[i].reason, STATUS_ESHUTDOWN, "the daemon is shutting down");
+}

@@ -1,5 +1,5 @@
 /*
- * Orders, and the loop of recovery. See disk_generations.h.
+ * Jobs, and the loop of recovery. See disk_generations.h.
  */
 #include "tests/unit/disk_generations.h"
 
@@ -29,9 +29,9 @@ const struct files_place disk_place = {
 	.space_hint = "; make room",
 };
 
-void disk_order_do(struct file_order *order)
+void disk_job_run(struct store_job *job)
 {
-	files_order_do(&disk_place, order);
+	files_job_run(&disk_place, job);
 }
 
 void generation_founds(bool founds)
@@ -54,80 +54,87 @@ static void image_fill(uint64_t serial, int file, uint8_t *image)
 	}
 }
 
-static struct file_order *order_make(enum file_work work, const char *directory, const struct generation_name *name)
+static struct store_job *job_make(enum job_kind kind, const char *directory)
 {
-	struct file_order *order = calloc(1, sizeof *order);
+	char name[MODEL_NAME_BYTES_MAX + 1] = "";
+	struct store_job *job;
 
-	ck_assert_ptr_nonnull(order);
-	order->work = work;
-	order->average_id = GIVEN_UP_ANY;
-	order->wall_us = 1790000000000000;
-	strcpy(order->directory, directory);
-	order->generation = *name;
-	order->all = work == FILE_DISCARD;
-	order->keep_count = GENERATION_COUNT_MIN;
-	order->count = FILE_COUNT;
-	for (int i = 0; i < FILE_COUNT; i++) {
-		strcpy(order->items[i].profile, profiles[i]);
-		order->items[i].byte_count = byte_counts[i];
-	}
-	return order;
+	(void)generation_directory_parse(directory, name);
+	job = store_job_create(kind, name, NULL);
+	ck_assert_ptr_nonnull(job);
+	job->wall_us = 1790000000000000;
+	return job;
 }
 
-static int order_do(struct file_order *order)
+static struct store_file file_of(int index, uint8_t *bytes, uint64_t checksum)
 {
-	files_order_do(&disk_place, order);
-	ck_assert(order->status == 0 || order->reason.text[0]);
-	sentence = order->reason;
-	return order->status;
+	struct store_file file = { .bytes = bytes, .byte_count = byte_counts[index], .checksum = checksum };
+
+	strcpy(file.profile, profiles[index]);
+	return file;
 }
 
-static int put(enum file_work work, const char *directory, const struct generation_name *name, uint64_t serial,
-               bool starts)
+static int job_run(struct store_job *job)
 {
-	struct file_order *order = order_make(work, directory, name);
+	files_job_run(&disk_place, job);
+	ck_assert(job->status == 0 || job->reason.text[0]);
+	sentence = job->reason;
+	return job->status;
+}
+
+static int job_run_once(struct store_job *job)
+{
+	const int status = job_run(job);
+
+	store_job_destroy(job);
+	return status;
+}
+
+static int put(enum save_as as, const char *directory, const struct generation_name *name, uint64_t serial, bool is_first)
+{
+	struct store_job *job = job_make(JOB_SAVE, directory);
+	struct job_save *save = &job->save;
 	uint8_t images[FILE_COUNT][BYTES_MAX];
-	int status;
 
-	order->starts = starts;
-	order->founds = may_found;
-	order->text = malloc(TEXT_BYTES_MAX + GENERATION_END_BYTES_MAX);
-	ck_assert_ptr_nonnull(order->text);
-	order->text_bytes = (size_t)snprintf(order->text, TEXT_BYTES_MAX, "{\"serial\":%lu", (unsigned long)serial);
+	save->as = as;
+	save->name = *name;
+	save->run.id = GIVEN_UP_ANY;
+	save->is_first = is_first;
+	save->creates_root = may_found;
+	save->keep_count = GENERATION_COUNT_MIN;
+	save->manifest = malloc(TEXT_BYTES_MAX + GENERATION_END_BYTES_MAX);
+	ck_assert_ptr_nonnull(save->manifest);
+	save->manifest_bytes = (size_t)snprintf(save->manifest, TEXT_BYTES_MAX, "{\"serial\":%lu", (unsigned long)serial);
 	for (int i = 0; i < FILE_COUNT; i++) {
 		image_fill(serial, i, images[i]);
-		order->items[i].bytes = images[i];
-		order->items[i].checksum = layout_checksum(images[i], byte_counts[i]);
+		save->files[save->file_count++] = file_of(i, images[i], layout_checksum(images[i], byte_counts[i]));
 	}
-	status = order_do(order);
-	free(order->text);
-	free(order);
-	return status;
+	return job_run_once(job);
 }
 
 int generation_put(const char *directory, const struct generation_name *name, uint64_t serial, bool starts)
 {
-	return put(FILE_CHECKPOINT, directory, name, serial, starts);
+	return put(SAVE_CHECKPOINT, directory, name, serial, starts);
 }
 
 int generation_facts_put(const char *directory, const struct generation_name *name, uint64_t serial)
 {
-	return put(FILE_FACTS, directory, name, serial, false);
+	return put(SAVE_MANIFEST, directory, name, serial, false);
 }
 
-int generation_take(enum file_work work, const char *directory, const struct generation_name *name)
+int generation_take(enum job_kind kind, const char *directory, const struct generation_name *name)
 {
-	struct file_order *order = order_make(work, directory, name);
-	int status = order_do(order);
+	struct store_job *job = job_make(kind, directory);
 
-	free(order);
-	return status;
+	if (kind == JOB_QUARANTINE)
+		job->checkpoint = *name;
+	return job_run_once(job);
 }
 
 /* Reads the serial number of a manifest, and the checksums that it has for its files. */
-static uint64_t manifest_read(const struct file_order *order, uint64_t ret_checksums[FILE_COUNT])
+static uint64_t manifest_read(const struct job_find *find, uint64_t ret_checksums[FILE_COUNT])
 {
-	char *text = strndup(order->text, order->text_bytes), *at = text;
+	char *text = strndup(find->manifest, find->manifest_bytes), *at = text;
 	unsigned long serial, checksum;
 
 	ck_assert_int_eq(sscanf(text, "{\"serial\":%lu,", &serial), 1);
@@ -142,19 +149,17 @@ static uint64_t manifest_read(const struct file_order *order, uint64_t ret_check
 }
 
 /* Whether the generation that was found is whole. */
-static bool is_filled(struct file_order *order, struct found *found)
+static bool is_filled(const struct store_job *job, struct found *found)
 {
 	uint8_t targets[FILE_COUNT][BYTES_MAX] = { 0 }, expected[BYTES_MAX];
-	struct file_order *fill = order_make(FILE_FILL, order->directory, &order->generation);
-	uint64_t checksums[FILE_COUNT], serial = manifest_read(order, checksums);
+	struct store_job *read = job_make(JOB_READ, job->directory);
+	uint64_t checksums[FILE_COUNT], serial = manifest_read(&job->find, checksums);
 	int status;
 
-	for (int i = 0; i < FILE_COUNT; i++) {
-		fill->items[i].target = targets[i];
-		fill->items[i].checksum = checksums[i];
-	}
-	status = order_do(fill);
-	free(fill);
+	read->read.name = job->find.name;
+	for (int i = 0; i < FILE_COUNT; i++)
+		read->read.files[read->read.file_count++] = file_of(i, targets[i], checksums[i]);
+	status = job_run_once(read);
 	if (status != 0) {
 		found->status = found->status ? found->status : status;
 		found->count_bad += status == STATUS_ECORRUPT;
@@ -165,50 +170,45 @@ static bool is_filled(struct file_order *order, struct found *found)
 		ck_assert_mem_eq(targets[i], expected, byte_counts[i]);
 	}
 	found->serial = serial;
-	found->name = order->generation;
+	found->name = job->find.name;
 	return true;
 }
 
 /* Whether a directory is among those of all models. */
 static bool is_listed(const char *directory, struct found *found)
 {
-	static const struct generation_name none = { 0, 0 };
-	struct file_order *order = order_make(FILE_MODELS, "", &none);
+	struct store_job *job = job_make(JOB_SCAN, "");
 	bool is_there = false;
 
-	found->status = order_do(order);
-	for (size_t i = 0; i < order->name_count; i++) {
-		is_there |= strcmp(order->names[i], directory) == 0;
-		free(order->names[i]);
-	}
-	free(order->names);
-	free(order);
+	found->status = job_run(job);
+	for (size_t i = 0; found->status == 0 && i < job->scan.count; i++)
+		is_there |= strcmp(job->scan.names[i], directory) == 0;
+	store_job_destroy(job);
 	return is_there;
 }
 
 struct found generation_look_for(const char *directory)
 {
 	struct generation_name bound = { UINT64_MAX, UINT64_MAX };
-	struct file_order *order = order_make(FILE_SEEK, directory, &bound);
 	struct found found = { 0 };
 	bool goes_on = is_listed(directory, &found);
 
-	order->step = UINT64_MAX;
 	/* The search goes on after a generation that cannot be read, but not after a failure of its own. */
 	while (goes_on && found.serial == 0) {
-		int status = order_do(order);
+		struct store_job *job = job_make(JOB_FIND, directory);
+		int status;
 
+		job->find = (struct job_find){ .name = bound, .step_max = UINT64_MAX, .expects_root = true };
+		status = job_run(job);
 		if (status != 0) {
 			found.status = found.status ? found.status : status;
 			found.count_bad += status == STATUS_ECORRUPT;
-		} else if (order->text) {
-			(void)is_filled(order, &found);
+		} else if (job->find.manifest) {
+			(void)is_filled(job, &found);
 		}
-		goes_on = (status != 0 || order->text) && generation_compare(&order->generation, &bound) != 0;
-		bound = order->generation;
-		free(order->text);
-		order->text = NULL;
+		goes_on = (status != 0 || job->find.manifest) && generation_compare(&job->find.name, &bound) != 0;
+		bound = job->find.name;
+		store_job_destroy(job);
 	}
-	free(order);
 	return found;
 }

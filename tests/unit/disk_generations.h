@@ -8,7 +8,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 
-#include "daemon/core/host.h"
+#include "daemon/core/store/job.h"
 #include "daemon/io/store/place.h"
 
 enum { DISK_FACTS = 1000 }; /* serial numbers of the same files are so far apart */
@@ -24,10 +24,10 @@ struct found {
 /* The place of the state directory: "/state" on the disk in use. */
 extern const struct files_place disk_place;
 
-/* Does any order there as the daemon does: the file_do of a fake host. */
-void disk_order_do(struct file_order *order);
+/* Does any job there as the daemon does: the file_do of a fake host. */
+void disk_job_run(struct store_job *job);
 
-/* Writes a generation by FILE_CHECKPOINT. Returns the order's status, and asserts that a failure has a sentence. */
+/* Writes a generation by FILE_CHECKPOINT. Returns the job's status, and asserts that a failure has a sentence. */
 int generation_put(const char *directory, const struct generation_name *name, uint64_t serial, bool starts);
 
 /* Writes the manifest of a generation anew by FILE_FACTS, with DISK_FACTS added to its serial number. */
@@ -36,11 +36,11 @@ int generation_facts_put(const char *directory, const struct generation_name *na
 /* Sets whether the next generations may make the state directory. At first they may. */
 void generation_founds(bool founds);
 
-/* The sentence that the latest order came back with; "": none. */
+/* The sentence that the latest job came back with; "": none. */
 const char *generation_sentence(void);
 
-/* Takes a generation away: work is FILE_BAD or FILE_DISCARD. */
-int generation_take(enum file_work work, const char *directory, const struct generation_name *name);
+/* Takes a generation away: work is JOB_QUARANTINE or JOB_REMOVE. */
+int generation_take(enum job_kind kind, const char *directory, const struct generation_name *name);
 
 /*
  * The newest whole generation of a model, as recovery looks for it. Asserts that what is taken is as it was written, all

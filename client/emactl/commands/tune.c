@@ -39,7 +39,7 @@ static const struct command_option TUNE_OPTIONS[] = {
 	[TUNE_OUTPUT] = {"output", 'o', "FILE", "write the best weights; a directory with --like"},
 	[TUNE_LOWER] = {"lower", 0, NULL, "lower is better, as with NAME=min"},
 	[TUNE_TRIALS] = {"trials", 'n', "N", "how many evaluations, 3 to 100 (default: 12)"},
-	[TUNE_RANGE] = {"range", 0, "MIN:MAX", "the lengths to search, within 0.001 and 0.2886 (default: 0.01:0.28)"},
+	[TUNE_RANGE] = {"range", 0, "RANGE", "MIN:MAX of the lengths, within 0.001 and 0.2886 (default: 0.01:0.28)"},
 	[TUNE_STEP] = {"step", 'S', "STEP", "at this step; there must be a snapshot of it (default: the newest)"},
 	[TUNE_DTYPE] = {"dtype", 'd', "DTYPE", "f64, f32, f16, bf16, f8_e4m3 or f8_e5m2 (default: as in the snapshots)"},
 	[TUNE_LIKE] = {"like", 'L', "FOLDER", "write directories like this Hugging Face model, as {dir}"},

@@ -169,7 +169,7 @@ def test_of_weights_and_average_in_one_file_one_is_taken(run, client, name, tmp_
     with client.view(name) as view:
         assert {key: array.tolist() for key, array in view.state_dict().items()} == {"x.w": [2.5] * 3}
     safetensors_numpy.save_file({"student.w": np.ones(3), "teacher.w": np.ones(3)}, tmp_path / "two.safetensors")
-    assert "begin with 'teacher.': --strip teacher. takes them" in run("import", name, tmp_path / "two.safetensors", "--replace").stderr
+    assert "begin with 'teacher.': --strip teacher. takes only those" in run("import", name, tmp_path / "two.safetensors", "--replace").stderr
     layers = {"w": np.ones(3, np.float32), "module.w": np.zeros(3, np.float32)}
     safetensors_numpy.save_file(layers, tmp_path / "layers.safetensors")
     run("import", name, tmp_path / "layers.safetensors", "--updates", 5, "--replace")

@@ -377,6 +377,8 @@ demo: ## trains a small model with a daemon beside it
 bench: ## measures, into build/bench/; QUICK=1 only tries whether everything runs
 	$(call set_up)
 	$(call run_with_python,,,bench-run)
+check-gpu: $(products) ## the device tests and their benchmark on a CUDA GPU; PYTHON= is the one that you train with
+	@$(test_environment) PYTHON=$(or $(PYTHON),python3) tests/check_gpu.sh
 deb: ## makes Debian packages, into build/deb
 	@tests/setup.sh build deb && systemd/debian/build.sh
 check-distributions: wheel deb ## installs wheel and packages on fresh systems, and tests there; needs root, 7 GB

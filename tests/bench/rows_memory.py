@@ -1,0 +1,111 @@
+"""
+Host memory for each parameter: what the daemon has allocated for the model, and what the trainer has beyond the model itself.
+
+Each figure is the peak of its phase. The trainer's part is sampled by a thread, as the growth of the process's anonymous memory.
+"""
+
+import contextlib
+import ctypes
+import re
+import tempfile
+import threading
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import emad.torch
+import torch
+from stand import Daemon, Goal, Row
+
+GROUP = "host"
+SLACK = 1.03  # for headers, and for Python's own objects
+M_MMAP_THRESHOLD = -3  # of mallopt(3)
+
+
+def anonymous_bytes() -> int:
+    return 1024 * int(re.search(r"RssAnon:\s+(\d+)", Path("/proc/self/status").read_text())[1])
+
+
+def shared_bytes(daemon: Daemon) -> int:
+    """The pages that its segments have, whoever has mapped them."""
+    found = {}
+    for descriptor in Path(f"/proc/{daemon.pid}/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):
+            if descriptor.readlink().name.startswith("memfd:"):
+                facts = descriptor.stat()
+                found[facts.st_ino] = facts.st_blocks * 512
+    return sum(found.values())
+
+
+def peak_of(used: Callable[[], int], phase: Callable[[], object]) -> int:
+    samples, is_over = [], threading.Event()
+
+    def sample() -> None:
+        while not is_over.wait(0.002):
+            samples.append(used())
+
+    thread = threading.Thread(target=sample)
+    thread.start()
+    try:
+        kept = phase()
+        samples.append(used())
+    finally:
+        is_over.set()
+        thread.join()
+    del kept
+    return max(samples)
+
+
+def phases(daemon: Daemon, model: torch.nn.Module, folder: str) -> Iterator[tuple[str, float, bool, bool]]:
+    """For each phase its name, its bytes, whether a version is held in it, and whether the user has asked for a copy."""
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    with emad.torch.ModelEMA(torch.nn.Linear(1, 1), client=daemon.client) as first:  # loads code that is no part of the figures
+        first.state_dict()
+    ctypes.CDLL(None).malloc_trim(0)
+    before = anonymous_bytes() + shared_bytes(daemon)
+
+    def used() -> int:
+        return anonymous_bytes() + shared_bytes(daemon) - before
+
+    def train() -> None:
+        for _ in range(4):
+            optimizer.step()
+            ema.update(model)
+            ema.flush(60)  # as after a step that is longer than the copy and the averaging
+
+    def validate() -> None:
+        with ema.average_parameters(model):
+            threading.Event().wait(0.02)
+
+    def read() -> None:
+        with daemon.client.view(ema.name):
+            train()
+
+    with emad.torch.ModelEMA(model, optimizer=optimizer, client=daemon.client) as ema:
+        yield "training", peak_of(used, train), False, False
+        yield "validation", peak_of(used, validate), False, False
+        yield "saving", peak_of(used, lambda: ema.save(f"{folder}/ema.safetensors")), False, False
+        resting = used()
+        yield "more for a state_dict()", peak_of(used, ema.state_dict) - resting, False, True
+        resting = used()
+        yield "more for ema.ema", peak_of(used, lambda: ema.ema) - resting, False, True
+        shown = used() - resting
+        yield "training while a reader holds a version", peak_of(used, read) - shown, True, False
+
+
+def rows_of(dtype: torch.dtype, count: int, device: str = "cpu") -> list[Row]:
+    model = torch.nn.ParameterList(torch.nn.Parameter(torch.ones(count // 8, dtype=dtype).to(device)) for _ in range(8))
+    found = []
+    with Daemon() as daemon, tempfile.TemporaryDirectory() as folder:
+        for name, byte_count, is_held, is_asked in phases(daemon, model, folder):
+            row = Row(GROUP, f"{str(dtype).removeprefix('torch.')}, {name}", "bytes/parameter", byte_count / count)
+            if not is_asked:
+                most = (12 if is_held else 8) + model[0].element_size()  # versions in float32, and one stage
+                goal = Goal(most=most * SLACK, text=str(most))
+                row.goal, row.reached = str(goal), goal.reached(row.value)
+            found.append(row)
+    return found
+
+
+def rows(quick: bool) -> list[Row]:
+    ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 1 << 20)  # what is freed goes back to the system, and does not count in the next phase
+    return [row for dtype in (torch.float32, torch.bfloat16) for row in rows_of(dtype, 1 << (22 if quick else 26))]

@@ -14,23 +14,23 @@ enum { COLUMNS = 100, ORIGIN_BYTES_MAX = CONFIG_PATH_BYTES_MAX + 32 };
 static const char HEAD[] =
         "# Settings of emad. Each is a comment with its default; `emad --default-config` prints this file.\n"
         "#\n"
-        "# emad then reads the files *.conf in the folder emad.conf.d beside this one, in the order of their names. If several\n"
+        "# emad then reads the files *.conf in the directory emad.conf.d beside this one, in the order of their names. If several\n"
         "# files set the same key, the last one wins. Options on the command line override all files. An unknown key or\n"
         "# section is an error, and so is one that comes twice in a file.\n"
         "#\n"
-        "#     emad --check-config     lists every mistake\n"
+        "#     emad --check-config     lists errors and suspicious values\n"
         "#     emad --print-config     shows the settings in effect, and where each was set\n"
-        "#     systemctl reload emad   applies changes (SIGHUP); if there is a mistake, nothing changes and the log names it\n"
+        "#     systemctl reload emad   applies changes (SIGHUP); after an error nothing changes, and the error is logged\n"
         "#\n"
         "# Sizes take K, M, G and T, powers of 1024, also written 8GB or 8GiB. Times take ms, s, min, h and d, also together as\n"
-        "# in 1h30min; without a unit they are seconds. Separate the items of a list by blanks or commas, and\n"
-        "# profiles by blanks. A list continues in lines that are further in than its key. A # or ; after a blank begins a\n"
-        "# comment; behind a list write #. Put a value in quotes if it has one, or a blank at an end.\n";
+        "# in 1h30min; without a unit they are seconds. Separate the items of a list by spaces or commas, and\n"
+        "# profiles by spaces. A list continues on lines that are indented more than its key. A # or ; after a space starts a\n"
+        "# comment; after a list use #. Quote a value that contains one, or starts or ends with a space.\n";
 
 static const char MODEL_HEAD[] =
-        "# Defaults for models by their names, in as many sections as you like. If a registration leaves something out, the first\n"
-        "# section whose pattern matches the model's name says it. * stands for any characters, ? for one, [a-z] for one of a\n"
-        "# set. Separate several patterns by a comma and a blank. Put a pattern with a blank or a comma in quotes.\n"
+        "# Defaults for models by their names, in as many sections as you like. For options that a trainer omits, the first\n"
+        "# section whose pattern matches the model's name applies. * matches any characters, ? one, [a-z] one of a\n"
+        "# set. Separate several patterns by a comma and a space. Quote a pattern that contains a space or a comma.\n"
         "#\n"
         "#     [model vision/*]\n"
         "#     profiles=ema=yolo:decay=0.9999\n"

@@ -1,0 +1,52 @@
+"""The option posthoc=: two more profiles whose snapshots let `emactl tune` reconstruct any EMA length after the run."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import re
+
+from ._arguments import whole_number
+from ._connection import Connection
+from ._errors import Error
+
+_log = logging.getLogger("emad")
+
+LENGTHS = {"posthoc-short": 0.05, "posthoc-long": 0.1}
+"""The profiles and their std, as in EDM2 (Karras et al., 2024)."""
+
+
+def check_interval(posthoc: int | None) -> int | None:
+    """Raises TypeError or ValueError unless it is None or a number of steps."""
+    if posthoc is None:
+        return None
+    if isinstance(posthoc, bool) or whole_number(posthoc, "posthoc") < 1:
+        raise ValueError(f"posthoc is {posthoc}; it must be the number of steps between two snapshots, such as 1000")
+    return whole_number(posthoc, "posthoc")
+
+
+def profiles(interval: int | None, main_schedule: str) -> dict[str, str]:
+    """The profiles to add. They copy, freeze and drop what the rules of the main profile do."""
+    if interval is None:
+        return {}
+    rules = "".join(";" + re.sub(r"^\s*average@[^=]*", "average", rule) for rule in main_schedule.split(";")[1:] if rule.strip())
+    # Batch norm's statistics of the last step do not fit the weights of a long EMA, so buffers are averaged, too.
+    return {name: f"power:std={std},snapshot={interval}{rules};average=*" for name, std in LENGTHS.items()}
+
+
+def report_cost(client: Connection, model: str, interval: int) -> None:
+    """Tells the user what the profiles take of the daemon's memory and disk."""
+    with contextlib.suppress(Error):  # updates report the daemon's trouble
+        shown = client.show(model)
+        size = sum(profile["image_bytes"] for profile in shown["profiles"] if profile["name"] in LENGTHS)
+        _log.warning(
+            "%(model)s: posthoc= takes %(memory)s more CPU memory (%(peak)s while a snapshot is written), and %(disk)s of disk every "
+            "%(interval)d steps in %(directory)s. After the run: emactl tune --help",
+            {"model": model, "memory": _size(2 * size), "peak": _size(3 * size), "disk": _size(size), "interval": interval,
+             "directory": shown["snapshot_dir"]},
+        )  # fmt: skip
+
+
+def _size(count: int) -> str:
+    power = min(4, max(1, (count.bit_length() - 1) // 10))
+    return f"{count / 1024**power:.1f} {'KMGT'[power - 1]}iB"

@@ -29,9 +29,11 @@ from typing import Callable, Dict, List
 ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT / "client" / "python"))
 
+import emad  # noqa: E402
 import torch  # noqa: E402
 
 import rows_http  # noqa: E402
+import rows_memory  # noqa: E402
 import rows_publish  # noqa: E402
 import rows_ranks  # noqa: E402
 import rows_service  # noqa: E402
@@ -43,7 +45,8 @@ import rows_updates  # noqa: E402
 from stand import Daemon, Row  # noqa: E402
 
 GROUPS: Dict[str, Callable[[bool], List[Row]]] = {
-    "trainer": lambda quick: rows_trainer.rows(quick) + rows_steps.rows(quick),
+    "steps": rows_steps.rows,
+    "trainer": rows_trainer.rows,
     "teacher": rows_teacher.rows,
     "throughput": rows_updates.throughput,
     "visible": rows_updates.visible,
@@ -59,16 +62,19 @@ GROUPS: Dict[str, Callable[[bool], List[Row]]] = {
     "requests": rows_service.requests,
     "network": rows_service.network,
     "http": rows_http.rows,
+    "host": rows_memory.rows,
 }
 
 TITLES = {
-    "trainer": "What a training step pays", "teacher": "A training that needs the average in each step",
+    "steps": "Whole training steps", "trainer": "What a training step pays", "host": "Host memory",
+    "teacher": "A training that needs the average in each step",
     "throughput": "Updates", "visible": "Until readers see it",
     "checkpoints": "Checkpoints", "views": "Views", "recovery": "Starts", "memory": "Memory", "fair": "Several models",
     "shared": "Several users",
     "flat": "By size", "ranks": "Processor time of sharded models",
     "publish": "Averages for inference engines", "requests": "Requests", "network": "Network", "http": "HTTP",
 }  # fmt: skip
+IN_FULL = ("host",)  # groups whose rows without a goal are on the page, too
 RESULTS = ROOT / "tests" / "bench" / "RESULTS.md"
 MARKS = ("<!-- measured: begin -->\n", "<!-- measured: end -->\n")
 SECTION = re.compile(r"^\| \*\*(.+?)\*\* .*\n((?:\| [^*].*\n)*)", re.MULTILINE)  # a group's title on the page, and its rows
@@ -125,7 +131,7 @@ def markdown(kept: dict, before: str) -> str:
     machine = kept["machine"]
     all_rows = [Row(**fields) for fields in kept["rows"]]
     with_goals = {row.group for row in all_rows if row.goal}
-    rows = folded([row for row in all_rows if row.goal or row.group not in with_goals])
+    rows = folded([row for row in all_rows if row.goal or row.group in IN_FULL or row.group not in with_goals])
     about = (
         f"{machine['processor']}, {machine['processors']} processors, Linux {machine['linux']}, PyTorch "
         f"{machine['torch']} on {machine['torch_threads']} threads. Figures and ratios are medians over rounds in "
@@ -213,6 +219,7 @@ def main() -> int:
         results_write(json.loads(given.output.read_text()))
         return 0
     warnings.simplefilter("error", RuntimeWarning)  # how ModelEMA tells that an update went wrong
+    warnings.simplefilter("ignore", emad.PerformanceWarning)  # the rows say that more exactly
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("bench: terminated"))  # no daemon stays behind
     facts = machine()
     if given.quick:

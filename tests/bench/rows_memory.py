@@ -18,7 +18,6 @@ from stand import Daemon, Goal, Row
 
 GROUP = "host"
 SLACK = 1.03  # for headers, and for Python's own objects
-M_MMAP_THRESHOLD = -3  # of mallopt(3)
 
 
 def anonymous_bytes() -> int:
@@ -37,6 +36,7 @@ def shared_bytes(daemon: Daemon) -> int:
 
 
 def peak_of(used: Callable[[], int], phase: Callable[[], object]) -> int:
+    ctypes.CDLL(None).malloc_trim(0)  # what an earlier phase has freed does not count
     samples, is_over = [], threading.Event()
 
     def sample() -> None:
@@ -84,12 +84,11 @@ def phases(daemon: Daemon, model: torch.nn.Module, folder: str) -> Iterator[tupl
         yield "training", peak_of(used, train), False, False
         yield "validation", peak_of(used, validate), False, False
         yield "saving", peak_of(used, lambda: ema.save(f"{folder}/ema.safetensors")), False, False
-        resting = used()
-        yield "more for a state_dict()", peak_of(used, ema.state_dict) - resting, False, True
-        resting = used()
-        yield "more for ema.ema", peak_of(used, lambda: ema.ema) - resting, False, True
-        shown = used() - resting
-        yield "training while a reader holds a version", peak_of(used, read) - shown, True, False
+        yield "training while a reader holds a version", peak_of(used, read), True, False
+        for name, copy in (("a state_dict()", ema.state_dict), ("ema.ema", lambda: ema.ema.state_dict())):
+            ctypes.CDLL(None).malloc_trim(0)
+            resting = used()
+            yield f"more for {name}", peak_of(used, copy) - resting, False, True
 
 
 def rows_of(dtype: torch.dtype, count: int, device: str = "cpu") -> list[Row]:
@@ -107,5 +106,4 @@ def rows_of(dtype: torch.dtype, count: int, device: str = "cpu") -> list[Row]:
 
 
 def rows(quick: bool) -> list[Row]:
-    ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 1 << 20)  # what is freed goes back to the system, and does not count in the next phase
     return [row for dtype in (torch.float32, torch.bfloat16) for row in rows_of(dtype, 1 << (22 if quick else 26))]

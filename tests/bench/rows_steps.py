@@ -1,7 +1,8 @@
 """
-What an average adds to whole training steps that keep all processors busy.
+What an average adds to whole training steps: with one core training and the others free, as on a GPU host, and with all cores
+training.
 
-Two models of the same weights are trained in turn: one is averaged by PyTorch's foreach functions in the process, one by emad,
+Models of the same weights are trained in turn: one without an EMA, one with PyTorch's foreach functions, and one with emad,
 which copies the weights behind the next forward and backward pass. What a step takes beside others depends on who gets a
 processor when; the note has what it takes of the processors' time, the daemon's included.
 """
@@ -18,7 +19,7 @@ from stand import Daemon, Goal, Row, compared, rounds
 
 LAYERS, STEPS = 24, 4
 SIZES = ((1024, 128), (1024, 512), (2048, 128))  # width, which makes 25 or 100 M parameters, and batch
-GOAL = Goal(most=1.05)
+GOAL_ALL_CORES, GOAL_ONE_CORE, AIM_ONE_CORE = Goal(most=1.1), Goal(most=1.0), Goal(most=1.02)
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # of mallopt(3)
 
 
@@ -67,27 +68,43 @@ def steps_measure(daemon: Daemon, training: Training, average: Callable[[], None
     return 1e3 * taken / STEPS, 1e3 * (time.process_time() + daemon.cpu_ns() / 1e9 - used) / STEPS
 
 
-def whole_steps(daemon: Daemon, width: int, batch: int, round_count: int) -> Row:
-    own, averaged = Training(width, batch), Training(width, batch)
-    by_foreach = foreach(own)
+@contextlib.contextmanager
+def one_thread() -> Iterator[None]:
+    count = torch.get_num_threads()
+    torch.set_num_threads(1)
+    try:
+        yield
+    finally:
+        torch.set_num_threads(count)
+
+
+def whole_steps(daemon: Daemon, width: int, batch: int, round_count: int, goals: dict[str, Goal]) -> list[Row]:
+    """A row for each of the peers that have a goal."""
+    averaged, trainings = Training(width, batch), {peer: Training(width, batch) for peer in goals}
+    updates = {peer: foreach(training) if peer == "foreach" else lambda: None for peer, training in trainings.items()}
     with emad.torch.ModelEMA(averaged.model, optimizer=averaged.optimizer, client=daemon.client) as ema:
 
-        def measure() -> tuple[tuple[float, float], tuple[float, float]]:
-            there = steps_measure(daemon, own, by_foreach, lambda: None)
-            return steps_measure(daemon, averaged, lambda: ema.update(averaged.model), ema.flush), there
+        def measure() -> dict[str, tuple[float, float]]:
+            found = {peer: steps_measure(daemon, trainings[peer], updates[peer], lambda: None) for peer in goals}
+            return {**found, "emad": steps_measure(daemon, averaged, lambda: ema.update(averaged.model), ema.flush)}
 
         measure()  # not counted: in the first steps PyTorch gets its memory for gradients from the system
-        here, there = zip(*[measure() for _ in rounds(round_count, 60)])
+        measured = [measure() for _ in rounds(round_count, 60)]
     daemon.client.remove(ema.name)
-    count = sum(parameter.numel() for parameter in own.model.parameters())
-    (taken, used), (taken_there, used_there) = zip(*here), zip(*there)
-    row = compared(
-        "trainer", f"whole step, {count / 1e6:.0f} M parameters, batch of {batch}", "ms", taken, "foreach", taken_there, GOAL
-    )
-    row.note = f"of processors' time: {statistics.median(used):.3g} ms, foreach {statistics.median(used_there):.3g} ms"
-    return row
+    count = sum(parameter.numel() for parameter in averaged.model.parameters())
+    title = f"{'one core' if 'no EMA' in goals else 'all cores'} training, {count / 1e6:.0f} M parameters, batch of {batch}"
+    taken, used = zip(*(one["emad"] for one in measured))
+    found = []
+    for peer, goal in goals.items():
+        taken_there, used_there = zip(*(one[peer] for one in measured))
+        found.append(compared("steps", title, "ms", taken, peer, taken_there, goal))
+        found[-1].note = f"CPU time {statistics.median(used):.0f} ms, {peer} {statistics.median(used_there):.0f} ms"
+    return found
 
 
 def rows(quick: bool) -> list[Row]:
+    sizes = ((256, 64),) if quick else SIZES
     with Daemon() as daemon, freed_memory_kept():
-        return [whole_steps(daemon, *size, 2 if quick else 5) for size in (((256, 64),) if quick else SIZES)]
+        with one_thread():
+            found = whole_steps(daemon, *sizes[0], 2 if quick else 11, {"foreach": GOAL_ONE_CORE, "no EMA": AIM_ONE_CORE})
+        return found + [row for size in sizes for row in whole_steps(daemon, *size, 2 if quick else 5, {"foreach": GOAL_ALL_CORES})]

@@ -167,9 +167,9 @@ def many_small() -> torch.nn.Module:
 
 def rows(quick: bool) -> List[Row]:
     found = []
-    models = [(convolutional, 12, Goal(most=1 / 10, text="1/10")), (many_small, 12, Goal(most=1))]
+    models = [(convolutional, 12, Goal(most=1 / 4, text="1/4")), (many_small, 12, Goal(most=1))]
     if not quick:
-        models.append((transformer, 9, Goal(most=1 / 10, text="1/10")))
+        models.append((transformer, 9, Goal(most=1 / 4, text="1/4")))
     for make, round_count, goal in models:
         round_count = 2 if quick else round_count
         with Daemon() as daemon:

@@ -3,6 +3,8 @@
 import random
 
 import pytest
+import torch
+from emad._push.every import auto_decay
 from emad._push.pace import TRIAL_UPDATES, Cost, Pace, Trial, choose_every, error_of
 
 
@@ -81,3 +83,26 @@ def test_the_choice_keeps_the_error_below_one_percent():
             chosen = choose_every(needed, decay)
             assert 1 <= chosen <= 16
             assert error_of(chosen, decay) < 0.01
+
+
+@pytest.mark.parametrize(
+    ("profiles", "decay"),
+    [
+        (["ema=yolo"], 0.9999),
+        (["ema=yolo", "fast=constant:decay=0.99"], 0.99),
+        (["ema=constant:decay=0.999;copy=*.mean;average@0.9=head.*"], 0.9),
+        (["ema=swa"], 0.99999),
+        (["ema=yolo:precision=model"], 0),
+        (["ema=constant:cadence=10"], 0),
+    ],
+)
+def test_the_lowest_decay_of_all_profiles_limits_the_choice(profiles, decay):
+    assert auto_decay(profiles) == pytest.approx(decay, abs=1e-7)
+
+
+def test_deterministic_algorithms_get_each_snapshot():
+    torch.use_deterministic_algorithms(True)
+    try:
+        assert choose_every(8, auto_decay(["ema=yolo"])) == 1
+    finally:
+        torch.use_deterministic_algorithms(False)

@@ -18,6 +18,7 @@ from .._device.host_memory import HostCopy, HostMemory
 from .._device.pieces import in_pieces
 from .._errors import Error
 from .._push.fences import fence_all
+from .modules import Place
 
 
 class _Saved(NamedTuple):
@@ -45,6 +46,7 @@ class Swap:
         self._stage: HostCopy | None = None
         self._stage_used = 0
         self._tensors: dict[int, tuple[torch.Tensor, torch.Tensor]] = {}  # by id: each tensor, and the memory that it had
+        self._places: list[tuple[Place, torch.Tensor]] = []
         self._saved: dict[tuple[object, ...], _Saved] = {}  # tied tensors are here once
 
     def __enter__(self) -> Swap:  # noqa: PYI034  # typing.Self needs Python 3.11
@@ -62,6 +64,12 @@ class Swap:
         self.save(tensor for tensor, _ in pairs)
         with torch.inference_mode():  # only in this mode can the tensors of a model that was made in it be written
             upload.fill(_writable(tensor.data, value) for tensor, value in pairs)
+
+    def put_places(self, values: Iterable[tuple[Place, torch.Tensor]]) -> None:
+        """As put(), for a module's tensors. If the block replaces one, as model.half() does with buffers, the module gets it back."""
+        found = [(place, place.raw(), value) for place, value in values]
+        self._places += [(place, tensor) for place, tensor, _ in found if place.is_buffer]
+        self.put((tensor, value) for _, tensor, value in found)
 
     def save(self, tensors: Iterable[torch.Tensor]) -> None:
         """Keeps the raw values of tensors that the caller is going to overwrite."""
@@ -107,7 +115,9 @@ class Swap:
         for tensor, memory in self._tensors.values():
             if _key(tensor) != _key(memory):  # the block has converted or moved the model
                 tensor.data = memory
-        self._tensors, self._saved = {}, {}
+        for place, tensor in self._places:
+            place.keep(tensor)
+        self._tensors, self._places, self._saved = {}, [], {}
         self._end_loan()
 
     def _place(self, memory: torch.Tensor) -> _Saved:

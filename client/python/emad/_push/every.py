@@ -1,0 +1,111 @@
+"""How often an EMA takes a snapshot: chooses every="auto", and warns once if snapshots slow the training down."""
+
+from __future__ import annotations
+
+import ctypes
+import logging
+import time
+from collections.abc import Callable, Iterable
+
+import torch
+
+from .. import _library
+from .._warn import PerformanceWarning, warn
+from .pace import Cost, Pace, Slowness, Trial, choose_every
+
+_LATE_UPDATE = 100_000  # the decay at this update stands for a schedule's, because warm-ups are over by then
+
+_log = logging.getLogger("emad")
+
+
+class Every:
+    """The value of every=, and the measurements that decide it."""
+
+    def __init__(self, given: int | None):
+        """given: None for "auto"."""
+        self.chosen = given
+        """None while "auto" is still open. It belongs in the EMA's state."""
+        self._is_given = given is not None
+        self._trial = Trial()
+        self._pace: Pace | None = Pace()  # None: the user has been warned
+
+    @property
+    def value(self) -> int:
+        return self.chosen or 1
+
+    def load(self, chosen: int | None) -> None:
+        """Takes the choice of a loaded state, so that the run resumes exactly. A value that the user has given stays."""
+        if not self._is_given:
+            self.chosen, self._trial = chosen, Trial()
+
+    def choose(self, name: str, cost: Cost, decay: Callable[[], float], agree: Callable[[int], int]) -> None:
+        """Counts an update of the trial, and chooses with the last one. Call it in each update while `chosen` is None, on all ranks.
+
+        decay: returns that of auto_decay(). agree: returns the value for all ranks, given this rank's proposal.
+        """
+        if not self._trial.add(time.monotonic(), cost):
+            return
+        found = self._trial.finding()
+        self.chosen = 1  # also if the ranks fail to agree
+        self.chosen = agree(1 if found is None else choose_every(found.every, decay()))
+        if self.chosen > 1:
+            why = "snapshots do not keep up on another rank" if found is None else _measured(found)
+            _log.warning("'%s': using every=%d from now on: %s. Pass every=1 to take a snapshot at each update.", name, self.chosen, why)
+
+    def watch(self, name: str, cost: Cost, is_snapshot: bool) -> None:
+        """Counts an update once the value is chosen. cost: since the update before."""
+        found = None if self._pace is None else self._pace.add(time.monotonic(), cost, is_snapshot, self.value)
+        if found is not None:
+            self._pace = None
+            warn(
+                f"'{name}' slows the training down: {_measured(found)}. Pass every={found.every} to end that; it is {self.value} now.",
+                PerformanceWarning,
+            )
+
+
+class Stopwatch:
+    """What update() and the fence cost a training on the CPU, as a context manager around them."""
+
+    def __init__(self) -> None:
+        self._cost = Cost()
+        self._began = (0.0, 0.0)
+
+    def __enter__(self) -> None:
+        self._began = time.monotonic(), time.thread_time()
+
+    def __exit__(self, *_: object) -> None:
+        work = time.thread_time() - self._began[1]
+        self._cost = self._cost.plus(Cost(queue=max(0.0, time.monotonic() - self._began[0] - work), work=work))
+
+    def take_cost(self) -> Cost:
+        """Since the last call."""
+        cost, self._cost = self._cost, Cost()
+        return cost
+
+
+def auto_decay(profiles: Iterable[str]) -> float:
+    """The decay that limits every="auto": the lowest of these profiles ("name=schedule;rule"). 0 if each update needs a snapshot."""
+    if torch.are_deterministic_algorithms_enabled():
+        return 0.0
+    library, decays = _library.load(), []
+    for profile in profiles:
+        schedule = _library.text(profile.partition("=")[2].partition(";")[0], "schedule")
+        rhythm, rest, decay = ctypes.c_uint64(), ctypes.c_uint64(), ctypes.c_double()
+        # precision=model promises the bits of an EMA in the process, and a schedule that skips updates needs particular ones.
+        if b"precision=model" in schedule.replace(b" ", b""):
+            return 0.0
+        if library.emad_schedule_rhythm(schedule, ctypes.byref(rhythm), ctypes.byref(rest)) != 0 or rhythm.value > 1:
+            return 0.0
+        _library.check(library.emad_profile_decay(_library.text(profile, "profile"), _LATE_UPDATE, ctypes.byref(decay)))
+        decays.append(decay.value)
+    return min(decays, default=0.0)
+
+
+def _measured(found: Slowness) -> str:
+    parts = (
+        (found.cost.queue, "waiting for the daemon and earlier copies"),
+        (found.cost.copy, "waiting for the copy before the optimizer step"),
+        (found.cost.work, "in update()"),
+    )
+    listed = ", ".join(f"{seconds * 1e3:.1f} ms {what}" for seconds, what in parts if seconds >= 5e-5)
+    return f"a step takes {found.step_seconds * 1e3:.1f} ms, and a snapshot adds {listed} ({found.share:.0%} of the time)"

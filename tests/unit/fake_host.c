@@ -81,14 +81,14 @@ static void apply_start(void *context, struct apply *apply)
 	host->applies[host->apply_count++] = apply;
 }
 
-static void file_write(void *context, struct file_order *order)
+static void job_queue(void *context, struct store_job *job)
 {
 	struct fake_host *host = context;
 
 	assert(host->file_count < FAKE_WAITING_MAX);
 	for (uint64_t i = 0; i < host->file_count; i++)
-		assert(host->files[i] != order);
-	host->files[host->file_count++] = order;
+		assert(host->files[i] != job);
+	host->files[host->file_count++] = job;
 }
 
 static uint64_t random_number(void *context)
@@ -160,7 +160,7 @@ static int start(struct fake_host *host)
 		.identify = identify,
 		.reply = reply,
 		.apply_start = apply_start,
-		.file_write = file_write,
+		.store_submit = job_queue,
 		.random = random_number,
 		.event = event,
 		.process_read = process_read,
@@ -350,32 +350,28 @@ void fake_host_apply(struct fake_host *host)
 	service_applied(host->service, &host->now, apply);
 }
 
+static void job_fail(struct store_job *job, int status)
+{
+	static const char MESSAGE[] = "writing 'it': it cannot be written";
+
+	for (uint32_t i = 0; (job->kind == JOB_SNAPSHOT || job->kind == JOB_REWIND) && i < job->snapshots.count; i++)
+		job->snapshots.items[i].status = reason_set(&job->snapshots.items[i].reason, status, MESSAGE);
+	if (job->kind != JOB_SNAPSHOT)
+		job->status = reason_set(&job->reason, status, MESSAGE);
+}
+
 void fake_host_write(struct fake_host *host)
 {
-	struct file_order *order = host->files[0];
+	struct store_job *job = host->files[0];
 
 	assert(host->file_count > 0);
 	host->file_count--;
 	memmove(host->files, host->files + 1, host->file_count * sizeof host->files[0]);
-	if (host->file_do && !host->file_status) {
-		host->file_do(order);
-		service_file_written(host->service, &host->now, order);
-		return;
-	}
-	for (uint32_t i = 0; i < order->count; i++) {
-		order->items[i].status = host->file_status;
-		if (host->file_status)
-			reason_set(&order->items[i].reason, host->file_status, "writing 'it': it cannot be written");
-	}
-	if (order->work != FILE_ARCHIVE) {
-		order->status = host->file_status;
-		/* A sentence that the test has set stays. The order of a checkpoint is used again, and must lose its old sentence. */
-		if (host->file_status && !order->reason.text[0])
-			reason_set(&order->reason, 0, "writing 'it': it cannot be written");
-		else if (!host->file_status && order->work == FILE_CHECKPOINT)
-			order->reason.text[0] = '\0';
-	}
-	service_file_written(host->service, &host->now, order);
+	if (host->file_status)
+		job_fail(job, host->file_status);
+	else if (host->file_do)
+		host->file_do(job);
+	service_job_done(host->service, &host->now, job);
 }
 
 void fake_host_settle(struct fake_host *host)

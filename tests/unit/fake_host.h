@@ -7,6 +7,7 @@
 #pragma once
 
 #include "daemon/core/service/service.h"
+#include "daemon/core/store/job.h"
 #include "proto/wire/message.h"
 #include "tests/unit/fake_memory.h"
 
@@ -43,8 +44,8 @@ struct fake_host {
 	uint64_t memory_room;             /* bytes of memory that it has for segments; 0: any */
 	uint64_t first_step_bytes;        /* what the latest segment order says of the first step */
 	bool holds_files;                 /* files are written when the test says so, even if the host is prompt */
-	int file_status;                  /* not 0: orders of files fail with it */
-	void (*file_do)(struct file_order *order); /* does orders of files that do not fail; NULL: nothing is done */
+	int file_status;                  /* not 0: disk jobs fail with it */
+	void (*file_do)(struct store_job *job); /* runs the disk jobs that do not fail; NULL: nothing is done */
 	const char *state_dir;            /* NULL: the service has none */
 	const char *segments_dir;         /* NULL: segments are sealed */
 	int64_t uid, daemon_uid;          /* the user of further peers, and that of the service */
@@ -52,7 +53,7 @@ struct fake_host {
 	uint64_t order_count, apply_count, file_count; /* how many wait */
 	struct segment_order *orders[FAKE_WAITING_MAX];
 	struct apply *applies[FAKE_WAITING_MAX];
-	struct file_order *files[FAKE_WAITING_MAX];
+	struct store_job *files[FAKE_WAITING_MAX];
 	struct fake_segment *segments;         /* the arena's, or segments_own; fd is 2 * index, fd_read_only one more */
 	struct fake_segment segments_own[FAKE_SEGMENT_COUNT_MAX];
 	struct fake_arena *arena; /* NULL: segments are from the heap */
@@ -104,7 +105,7 @@ const struct fake_reply *fake_host_answer(struct fake_host *host, uint64_t numbe
 /* The answer, asserting its status. */
 const struct fake_reply *fake_host_expect(struct fake_host *host, uint64_t number, int status);
 
-/* Makes the oldest segment order, does the oldest update, or writes the oldest order of files. */
+/* Makes the oldest segment order, does the oldest update, or runs the oldest disk job. */
 void fake_host_make(struct fake_host *host);
 void fake_host_apply(struct fake_host *host);
 void fake_host_write(struct fake_host *host);

@@ -23,11 +23,14 @@ static bool is_within(const void *pointer, const struct memory *memory)
 static void fake_host_assert_unused(const struct fake_host *host, const struct memory *memory)
 {
 	for (uint64_t i = 0; i < host->file_count; i++) {
-		const struct file_order *job = host->files[i];
-		const bool writes = job->work == FILE_CHECKPOINT || job->work == FILE_ARCHIVE;
+		const struct store_job *job = host->files[i];
 
-		for (uint32_t p = 0; p < job->count && (writes || job->work == FILE_FILL); p++)
-			assert(!is_within(writes ? job->items[p].bytes : job->items[p].target, memory));
+		for (uint32_t p = 0; job->kind == JOB_SAVE && p < job->save.file_count; p++)
+			assert(!is_within(job->save.files[p].bytes, memory));
+		for (uint32_t p = 0; job->kind == JOB_READ && p < job->read.file_count; p++)
+			assert(!is_within(job->read.files[p].bytes, memory));
+		for (uint32_t p = 0; job->kind == JOB_SNAPSHOT && p < job->snapshots.count; p++)
+			assert(!is_within(job->snapshots.items[p].file.bytes, memory));
 	}
 	for (uint64_t i = 0; i < host->apply_count; i++) {
 		const struct model *model = host->applies[i]->owner;

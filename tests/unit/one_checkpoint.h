@@ -21,7 +21,7 @@ static inline void start(void)
 	fake_host_init(&host);
 	host.state_dir = "/state";
 	host.holds_files = true;
-	host.file_do = disk_order_do;
+	host.file_do = disk_job_run;
 	host.settings.checkpoint_interval_ms = INTERVAL_MS;
 	fake_host_start(&host);
 }
@@ -61,17 +61,30 @@ static inline void push_until(uint64_t first, uint64_t last)
 		push(step);
 }
 
-static inline struct file_order *order(enum file_work work)
+/* The job that is queued, which must be the only one. */
+static inline struct store_job *queued(enum job_kind kind)
 {
 	ck_assert_uint_eq(host.file_count, 1);
-	ck_assert_int_eq(host.files[0]->work, work);
+	ck_assert_int_eq(host.files[0]->kind, kind);
 	return host.files[0];
 }
 
-/* Has the host do an order, which must be the only one. */
-static inline void disk_do(enum file_work work)
+static inline struct job_save *saving(enum save_as as)
 {
-	(void)order(work);
+	ck_assert_int_eq(queued(JOB_SAVE)->save.as, as);
+	return &host.files[0]->save;
+}
+
+/* Has the host run a job, which must be the only one. */
+static inline void disk_do(enum job_kind kind)
+{
+	(void)queued(kind);
+	fake_host_write(&host);
+}
+
+static inline void disk_save(enum save_as as)
+{
+	(void)saving(as);
 	fake_host_write(&host);
 }
 
@@ -79,14 +92,14 @@ static inline void disk_do(enum file_work work)
 static inline void checkpoint_write(void)
 {
 	(void)fake_query(&host, OP_CHECKPOINT, NULL);
-	disk_do(FILE_CHECKPOINT);
+	disk_save(SAVE_CHECKPOINT);
 }
 
 /* The service looks for the model's checkpoint, and has memory made for it. */
 static inline void disk_seek(void)
 {
-	ck_assert_uint_eq(order(FILE_SEEK)->step, UINT64_MAX);
-	disk_do(FILE_SEEK);
+	ck_assert_uint_eq(queued(JOB_FIND)->find.step_max, UINT64_MAX);
+	disk_do(JOB_FIND);
 	fake_host_settle(&host);
 }
 
@@ -95,7 +108,7 @@ static inline uint64_t disk_find(const char *model)
 {
 	uint64_t number;
 
-	disk_do(FILE_MODELS);
+	disk_do(JOB_SCAN);
 	ck_assert(!service_recovering(host.service));
 	number = fake_query(&host, OP_SHOW, model);
 	disk_seek();

@@ -28,19 +28,16 @@ struct reader {
 	uint64_t offset, byte_count;
 };
 
-/* The disk does the order. But it moves no files between directories, as setting archived averages aside does. */
-static inline void order_do(struct file_order *order)
+/* Runs a job on the disk, and counts it. */
+static inline void job_run(struct store_job *job)
 {
-	seek_count += order->work == FILE_SEEK;
-	fill_count += order->work == FILE_FILL;
-	if (order->work != FILE_UNARCHIVE) {
-		disk_order_do(order);
-		return;
+	seek_count += job->kind == JOB_FIND;
+	fill_count += job->kind == JOB_READ;
+	if (job->kind == JOB_REWIND) {
+		back_count += job->snapshots.count;
+		back_step = job->snapshots.step;
 	}
-	back_count += order->count;
-	back_step = order->step;
-	for (uint32_t i = 0; i < order->count; i++)
-		order->items[i].step_left = order->step;
+	disk_job_run(job);
 }
 
 static inline void start_with(uint64_t slot_count, bool grows)
@@ -50,7 +47,7 @@ static inline void start_with(uint64_t slot_count, bool grows)
 	fake_host_init(&host);
 	host.settings.grows = grows;
 	host.settings.checkpoint_keep_count = 100;
-	host.file_do = order_do;
+	host.file_do = job_run;
 	host.state_dir = "/state";
 	host.holds_files = true;
 	host.settings.slot_count = slot_count;

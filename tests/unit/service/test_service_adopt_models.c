@@ -273,8 +273,8 @@ START_TEST(an_average_that_was_not_written_yet_is_written_now)
 	ck_assert_uint_eq(host.file_count, 1);
 	die();
 	ck_assert_uint_eq(host.file_count, 1);
-	ck_assert_uint_eq(host.files[0]->step, 8);
-	ck_assert(!host.files[0]->items[0].starts);
+	ck_assert_uint_eq(host.files[0]->snapshots.step, 8);
+	ck_assert(!host.files[0]->snapshots.items[0].is_first);
 	fake_host_write(&host);
 	ck_assert_uint_eq(on_disk_archived(net(), "ema")->step, 8);
 	die();

@@ -54,11 +54,12 @@ static void push_until(uint64_t first, uint64_t last)
 		push(step);
 }
 
-/* The order that waits, which must be the only one. */
-static struct file_order *order(void)
+/* The job that is queued, which must be the only one. */
+static struct job_snapshots *order(void)
 {
 	ck_assert_uint_eq(host.file_count, 1);
-	return host.files[0];
+	ck_assert_int_eq(host.files[0]->kind, JOB_SNAPSHOT);
+	return &host.files[0]->snapshots;
 }
 
 /* A member of what show says of the model, or of one of its profiles; free with json_decref. */
@@ -98,13 +99,13 @@ START_TEST(each_profile_is_due_by_its_own_steps)
 	push(4);
 	ck_assert_uint_eq(order()->step, 4);
 	ck_assert_uint_eq(order()->count, 1);
-	ck_assert_str_eq(order()->items[0].directory, "snapshots/run42/net/short");
+	ck_assert_str_eq(order()->items[0].file.profile, "short");
 	ck_assert_uint_eq(order()->items[0].interval, 4);
 	ck_assert_uint_eq(order()->items[0].keep_count, 0);
 	fake_host_write(&host);
 	push_until(5, 6);
 	ck_assert_uint_eq(order()->step, 6);
-	ck_assert_str_eq(order()->items[0].directory, "snapshots/run42/net/long");
+	ck_assert_str_eq(order()->items[0].file.profile, "long");
 	ck_assert_uint_eq(order()->items[0].interval, 6);
 	ck_assert_uint_eq(order()->items[0].keep_count, 3);
 	fake_host_write(&host);
@@ -156,8 +157,8 @@ START_TEST(a_file_is_the_image_that_readers_see)
 	view = fake_host_expect(&host, fake_view(&host, 700, "run42/net", "short", 0, 0), 0);
 	image = fake_host_map(&host, view->fd) + view->reply.region_offset;
 	ck_assert_uint_eq(order()->step, view->reply.step);
-	ck_assert_uint_eq(order()->items[0].byte_count, view->reply.region_bytes);
-	ck_assert_int_eq(memcmp(order()->items[0].bytes, image, view->reply.region_bytes), 0);
+	ck_assert_uint_eq(order()->items[0].file.byte_count, view->reply.region_bytes);
+	ck_assert_int_eq(memcmp(order()->items[0].file.bytes, image, view->reply.region_bytes), 0);
 	fake_host_gone(&host, 700);
 }
 END_TEST
@@ -170,14 +171,14 @@ START_TEST(the_slot_stays_as_it_is_while_updates_go_on)
 	uint64_t bytes;
 
 	push_until(1, 4);
-	bytes = order()->items[0].byte_count;
+	bytes = order()->items[0].file.byte_count;
 	before = malloc(bytes);
-	memcpy(before, order()->items[0].bytes, bytes);
+	memcpy(before, order()->items[0].file.bytes, bytes);
 	/* Waits longer than any lease lasts. */
 	fake_host_wait(&host, 100 * host.settings.lease_min_ms);
 	push_until(5, 40);
 	ck_assert_uint_eq(order()->step, 4);
-	ck_assert_int_eq(memcmp(before, order()->items[0].bytes, bytes), 0);
+	ck_assert_int_eq(memcmp(before, order()->items[0].file.bytes, bytes), 0);
 	ck_assert_uint_eq(counters()->leases_revoked, 0);
 	free(before);
 	fake_host_write(&host);
@@ -289,22 +290,22 @@ END_TEST
 START_TEST(files_of_an_earlier_average_go_aside_once)
 {
 	push_until(1, 4);
-	ck_assert(order()->items[0].starts);
+	ck_assert(order()->items[0].is_first);
 	host.file_status = -EIO;
 	fake_host_write(&host);
 	host.file_status = 0;
 	push_until(5, 6);
-	ck_assert(order()->items[0].starts);
+	ck_assert(order()->items[0].is_first);
 	fake_host_write(&host);
 	push_until(7, 8);
 	/* No file of this profile was written yet, so that this one is its first. */
-	ck_assert_str_eq(order()->items[0].profile, "short");
-	ck_assert(order()->items[0].starts);
+	ck_assert_str_eq(order()->items[0].file.profile, "short");
+	ck_assert(order()->items[0].is_first);
 	fake_host_write(&host);
 	push_until(9, 12);
 	ck_assert_uint_eq(order()->count, 2);
-	ck_assert(!order()->items[0].starts);
-	ck_assert(!order()->items[1].starts);
+	ck_assert(!order()->items[0].is_first);
+	ck_assert(!order()->items[1].is_first);
 }
 END_TEST
 
@@ -315,7 +316,7 @@ START_TEST(a_model_that_starts_anew_moves_the_files_aside)
 	trainer.resume = "never";
 	fake_trainer_join(&trainer);
 	push_until(1, 4);
-	ck_assert(order()->items[0].starts);
+	ck_assert(order()->items[0].is_first);
 }
 END_TEST
 
@@ -334,10 +335,10 @@ START_TEST(an_adapted_model_goes_on_with_its_files)
 	trainer = other;
 	push_until(5, 6);
 	ck_assert_uint_eq(order()->count, 2);
-	ck_assert_str_eq(order()->items[0].profile, "short");
-	ck_assert(!order()->items[0].starts);
-	ck_assert_str_eq(order()->items[1].profile, "new");
-	ck_assert(order()->items[1].starts);
+	ck_assert_str_eq(order()->items[0].file.profile, "short");
+	ck_assert(!order()->items[0].is_first);
+	ck_assert_str_eq(order()->items[1].file.profile, "new");
+	ck_assert(order()->items[1].is_first);
 }
 END_TEST
 
@@ -398,16 +399,16 @@ START_TEST(other_slots_wait_until_the_file_is_written)
 	uint8_t *before;
 
 	push_until(1, 4);
-	bytes = order()->items[0].byte_count;
+	bytes = order()->items[0].file.byte_count;
 	before = malloc(bytes);
-	memcpy(before, order()->items[0].bytes, bytes);
+	memcpy(before, order()->items[0].file.bytes, bytes);
 	request_set(&request, model, text_of("run42/net"));
 	request_set(&request, profiles, list);
 	number = fake_host_ask(&host, 9999, &request, NULL, 0);
 	ck_assert_ptr_null(fake_host_answer(&host, number));
 	push_until(5, 9);
 	ck_assert_ptr_null(fake_host_answer(&host, number));
-	ck_assert_int_eq(memcmp(before, order()->items[0].bytes, bytes), 0);
+	ck_assert_int_eq(memcmp(before, order()->items[0].file.bytes, bytes), 0);
 	free(before);
 	fake_host_write(&host);
 	/* Files that waited in the old slots are not begun. */
@@ -440,7 +441,7 @@ START_TEST(averages_are_kept_on_disk_from_when_a_profile_wants_it_and_no_longer)
 	push_until(13, 15);
 	ck_assert_uint_eq(order()->step, 15);
 	/* The average is still the same one. */
-	ck_assert(!order()->items[0].starts);
+	ck_assert(!order()->items[0].is_first);
 	ck_assert_uint_eq(host.segment_count, segments);
 }
 END_TEST
@@ -561,7 +562,8 @@ START_TEST(the_end_waits_for_the_file_and_begins_none_but_a_checkpoint)
 	service_stop(host.service, &host.now);
 	ck_assert(!service_idle(host.service));
 	fake_host_write(&host);
-	ck_assert_int_eq(order()->work, FILE_CHECKPOINT);
+	ck_assert_uint_eq(host.file_count, 1);
+	ck_assert_int_eq(host.files[0]->kind, JOB_SAVE);
 	ck_assert(!service_idle(host.service));
 	fake_host_write(&host);
 	ck_assert_uint_eq(host.file_count, 0);
@@ -585,14 +587,14 @@ END_TEST
 
 /* The orders that wait, with the checksums of their images from when they were made. */
 struct watched {
-	const struct file_order *order;
+	const struct job_snapshots *order;
 	uint64_t step, sums[PROFILE_COUNT_MAX];
 };
 
 static struct watched watched[FAKE_WAITING_MAX];
 static uint64_t watched_count, random_state, step_newest;
 
-static uint64_t item_sum(const struct file_item *item)
+static uint64_t item_sum(const struct store_file *item)
 {
 	return layout_checksum(item->bytes, item->byte_count);
 }
@@ -601,10 +603,12 @@ static uint64_t item_sum(const struct file_item *item)
 static void watch(void)
 {
 	for (uint64_t i = 0; i < host.file_count; i++) {
-		const struct file_order *at = host.files[i];
+		const struct job_snapshots *at = &host.files[i]->snapshots;
 
+		if (host.files[i]->kind != JOB_SNAPSHOT)
+			continue;
 		for (uint32_t k = 0; k < at->count; k++) {
-			const struct file_item *item = &at->items[k];
+			const struct store_file *item = &at->items[k].file;
 			char member[64];
 
 			if (i >= watched_count) {

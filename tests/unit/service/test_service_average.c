@@ -11,7 +11,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "daemon/core/catalog/left_on_disk.h"
+#include "daemon/core/catalog/loader.h"
 #include "tests/run_suite.h"
 #include "tests/unit/disk_generations.h"
 #include "tests/unit/disk_model.h"
@@ -24,20 +24,20 @@ static struct disk *disk;
 static bool writes_no_id; /* manifests lack the average's id, as those of earlier versions */
 
 /* Cuts a member out of a manifest whose end is not written yet. */
-static void member_cut(struct file_order *order, const char *member)
+static void member_cut(struct job_save *save, const char *member)
 {
-	char *at = strstr(order->text, member), *end = at ? strchr(at, ',') : NULL;
+	char *at = strstr(save->manifest, member), *end = at ? strchr(at, ',') : NULL;
 
 	ck_assert_ptr_nonnull(end);
-	memmove(at, end + 1, order->text_bytes - (size_t)(end + 1 - order->text));
-	order->text_bytes -= (size_t)(end + 1 - at);
+	memmove(at, end + 1, save->manifest_bytes - (size_t)(end + 1 - save->manifest));
+	save->manifest_bytes -= (size_t)(end + 1 - at);
 }
 
-static void file_do(struct file_order *order)
+static void file_do(struct store_job *job)
 {
-	if (writes_no_id && order->work == FILE_CHECKPOINT)
-		member_cut(order, "\"average_id\"");
-	disk_order_do(order);
+	if (writes_no_id && job->kind == JOB_SAVE && job->save.as == SAVE_CHECKPOINT)
+		member_cut(&job->save, "\"average_id\"");
+	disk_job_run(job);
 }
 
 static void setup(void)
@@ -311,11 +311,11 @@ END_TEST
 /* Checks that yesterday's average, of step 9, is on disk again, and that nothing has moved or replaced it. */
 static void yesterday_stays(void)
 {
-	const struct left_model *left;
+	const struct load_note *left;
 
 	says(fake_host_expect(&host, fake_query(&host, OP_CHECKPOINT, "net"), STATUS_EEXISTS)->error,
 	     "another average of step 9 has come into its place");
-	left = left_find(host.service, "net");
+	left = loader_note_find(host.service, "net");
 	ck_assert_ptr_nonnull(left);
 	says(left->why.text, "to replace it, start with resume=never");
 	ck_assert(disk_has(disk, DIRECTORY, "00000000000000000009-"));
@@ -381,7 +381,7 @@ START_TEST(an_average_that_comes_late_stays_over_restarts_until_somebody_has_dec
 	}
 	checkpoint();
 	ck_assert(disk_has(disk, ALL, "net%%old-") == is_replaced);
-	ck_assert_ptr_null(left_find(host.service, "net"));
+	ck_assert_ptr_null(loader_note_find(host.service, "net"));
 	disk_destroy(empty);
 }
 END_TEST

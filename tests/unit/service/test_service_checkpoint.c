@@ -21,16 +21,16 @@ START_TEST(how_many_checkpoints_stay_is_set_for_all_and_by_the_model_s_name)
 	service_reconfigure(host.service, &host.now, &host.settings);
 	push_until(1, 3);
 	fake_host_wait(&host, INTERVAL_MS);
-	ck_assert_uint_eq(order(FILE_CHECKPOINT)->keep_count, 3);
-	ck_assert_uint_eq(order(FILE_CHECKPOINT)->keep_steps, 1000);
+	ck_assert_uint_eq(saving(SAVE_CHECKPOINT)->keep_count, 3);
+	ck_assert_uint_eq(saving(SAVE_CHECKPOINT)->keep_steps, 1000);
 	fake_host_write(&host);
 	host.settings.defaults = &defaults;
 	host.settings.default_count = 1;
 	service_reconfigure(host.service, &host.now, &host.settings);
 	push(4);
 	fake_host_wait(&host, INTERVAL_MS);
-	ck_assert_uint_eq(order(FILE_CHECKPOINT)->keep_count, 5);
-	ck_assert_uint_eq(order(FILE_CHECKPOINT)->keep_steps, 1000);
+	ck_assert_uint_eq(saving(SAVE_CHECKPOINT)->keep_count, 5);
+	ck_assert_uint_eq(saving(SAVE_CHECKPOINT)->keep_steps, 1000);
 	fake_host_write(&host);
 }
 END_TEST
@@ -41,18 +41,18 @@ START_TEST(a_checkpoint_is_due_when_the_interval_is_over_and_there_is_something_
 	fake_host_wait(&host, INTERVAL_MS - 1);
 	ck_assert_uint_eq(host.file_count, 0);
 	fake_host_wait(&host, 1);
-	ck_assert_uint_eq(order(FILE_CHECKPOINT)->generation.step, 3);
-	ck_assert_uint_eq(order(FILE_CHECKPOINT)->generation.version, 3);
-	ck_assert_str_eq(order(FILE_CHECKPOINT)->directory, "run42%net");
-	ck_assert(order(FILE_CHECKPOINT)->starts);
-	ck_assert_uint_eq(order(FILE_CHECKPOINT)->keep_count, 2);
+	ck_assert_uint_eq(saving(SAVE_CHECKPOINT)->name.step, 3);
+	ck_assert_uint_eq(saving(SAVE_CHECKPOINT)->name.version, 3);
+	ck_assert_str_eq(queued(JOB_SAVE)->directory, "run42%net");
+	ck_assert(saving(SAVE_CHECKPOINT)->is_first);
+	ck_assert_uint_eq(saving(SAVE_CHECKPOINT)->keep_count, 2);
 	fake_host_write(&host);
 	ck_assert_uint_eq(counters()->checkpoints_written, 1);
 	fake_host_wait(&host, 10 * INTERVAL_MS);
 	ck_assert_uint_eq(host.file_count, 0);
 	push(4);
 	fake_host_wait(&host, 1);
-	ck_assert(!order(FILE_CHECKPOINT)->starts);
+	ck_assert(!saving(SAVE_CHECKPOINT)->is_first);
 	fake_host_write(&host);
 }
 END_TEST
@@ -71,12 +71,12 @@ START_TEST(a_checkpoint_is_due_after_so_many_updates)
 	push_until(1, 3);
 	ck_assert_uint_eq(host.file_count, 0);
 	push(4);
-	ck_assert_uint_eq(order(FILE_CHECKPOINT)->generation.step, 4);
+	ck_assert_uint_eq(saving(SAVE_CHECKPOINT)->name.step, 4);
 	push_until(5, 6);
 	fake_host_write(&host);
 	ck_assert_uint_eq(host.file_count, 0);
 	push_until(7, 8);
-	ck_assert_uint_eq(order(FILE_CHECKPOINT)->generation.step, 8);
+	ck_assert_uint_eq(saving(SAVE_CHECKPOINT)->name.step, 8);
 	fake_host_write(&host);
 }
 END_TEST
@@ -88,11 +88,11 @@ START_TEST(a_slot_stays_as_it_is_until_it_is_written_while_updates_go_on)
 	push_until(1, 5);
 	number = fake_query(&host, OP_CHECKPOINT, "run42/net");
 	ck_assert_ptr_null(fake_host_answer(&host, number));
-	sum = layout_checksum(order(FILE_CHECKPOINT)->items[1].bytes, order(FILE_CHECKPOINT)->items[1].byte_count);
+	sum = layout_checksum(saving(SAVE_CHECKPOINT)->files[1].bytes, saving(SAVE_CHECKPOINT)->files[1].byte_count);
 	push_until(6, 60);
-	ck_assert_uint_eq(layout_checksum(order(FILE_CHECKPOINT)->items[1].bytes,
-	                                  order(FILE_CHECKPOINT)->items[1].byte_count), sum);
-	disk_do(FILE_CHECKPOINT);
+	ck_assert_uint_eq(layout_checksum(saving(SAVE_CHECKPOINT)->files[1].bytes,
+	                                  saving(SAVE_CHECKPOINT)->files[1].byte_count), sum);
+	disk_save(SAVE_CHECKPOINT);
 	ck_assert_uint_eq(fake_host_expect(&host, number, 0)->reply.step, 5);
 	ck_assert_uint_eq(host.file_count, 0);
 }
@@ -112,7 +112,7 @@ START_TEST(a_request_is_answered_when_the_checkpoint_is_on_disk_and_at_once_when
 	fake_host_write(&host);
 	(void)fake_host_expect(&host, first, 0);
 	ck_assert_ptr_null(fake_host_answer(&host, second));
-	ck_assert_uint_eq(order(FILE_CHECKPOINT)->generation.step, 2);
+	ck_assert_uint_eq(saving(SAVE_CHECKPOINT)->name.step, 2);
 	fake_host_write(&host);
 	ck_assert_uint_eq(fake_host_expect(&host, second, 0)->reply.step, 2);
 	ck_assert_uint_eq(fake_host_expect(&host, fake_query(&host, OP_CHECKPOINT, "run42/net"), 0)->reply.version, 2);
@@ -137,7 +137,7 @@ START_TEST(a_model_whose_profiles_have_changed_is_not_said_to_be_on_disk)
 	/* Of a checkpoint of all models the others are written. Then the answer names the one that was not. */
 	number = fake_query(&host, OP_CHECKPOINT, NULL);
 	ck_assert_ptr_null(fake_host_answer(&host, number));
-	ck_assert_str_eq(order(FILE_CHECKPOINT)->directory, "other");
+	ck_assert_str_eq(queued(JOB_SAVE)->directory, "other");
 	fake_host_write(&host);
 	ck_assert_ptr_nonnull(strstr(fake_host_expect(&host, number, STATUS_EBUSY)->error, "'run42/net' cannot be written"));
 	push(2);
@@ -171,7 +171,7 @@ START_TEST(a_failure_is_told_counted_and_tried_again_later_and_later)
 		fake_host_wait(&host, waits_ms[i] - 1);
 		ck_assert_uint_eq(host.file_count, 0);
 		fake_host_wait(&host, 1);
-		(void)order(FILE_CHECKPOINT);
+		(void)saving(SAVE_CHECKPOINT);
 		fake_host_write(&host);
 	}
 	/* A request has the checkpoint written at once, not at the next try. */
@@ -206,7 +206,7 @@ START_TEST(a_removed_model_does_not_come_back)
 	fake_host_write(&host);
 	first = fake_query(&host, OP_REMOVE, "run42/net");
 	second = fake_query(&host, OP_REMOVE, "run42/net");
-	ck_assert_str_eq(order(FILE_DISCARD)->directory, "run42%net");
+	ck_assert_str_eq(queued(JOB_REMOVE)->directory, "run42%net");
 	ck_assert(!service_idle(host.service));
 	/* If the daemon died now, the next one might find the model again, so nobody is told yet that it is gone. */
 	ck_assert_ptr_null(fake_host_answer(&host, first));
@@ -227,7 +227,7 @@ START_TEST(a_removal_waits_for_the_checkpoint_under_way_and_no_other_begins)
 	push(2);
 	fake_host_write(&host);
 	ck_assert_ptr_null(fake_host_answer(&host, number));
-	ck_assert_str_eq(order(FILE_DISCARD)->directory, "run42%net");
+	ck_assert_str_eq(queued(JOB_REMOVE)->directory, "run42%net");
 	fake_host_write(&host);
 	ck_assert_uint_eq(host.file_count, 0);
 	(void)fake_host_expect(&host, number, 0);
@@ -251,7 +251,7 @@ START_TEST(a_model_that_is_replaced_while_an_update_waits_for_readers_wants_noth
 	successor.resume = "never";
 	fake_trainer_join(&successor);
 	fake_host_wait(&host, 2 * host.settings.lease_min_ms);
-	(void)order(FILE_CHECKPOINT);
+	(void)saving(SAVE_CHECKPOINT);
 	fake_host_write(&host);
 }
 END_TEST
@@ -286,7 +286,7 @@ START_TEST(an_end_is_not_put_off_by_who_goes_on_changing_models)
 	service_stop(host.service, &host.now);
 	/* A removal that has begun goes on, although nobody waits for it any more. Afterwards nothing else begins. */
 	fake_host_expect(&host, begun, STATUS_ESHUTDOWN);
-	ck_assert_str_eq(order(FILE_DISCARD)->directory, "run42%net");
+	ck_assert_str_eq(queued(JOB_REMOVE)->directory, "run42%net");
 	fake_host_write(&host);
 	fake_host_write(&host);
 	ck_assert(service_idle(host.service));
@@ -336,12 +336,12 @@ START_TEST(what_is_said_of_a_model_after_its_checkpoint_is_written_beside_the_sa
 {
 	push_until(1, 9);
 	fake_host_wait(&host, INTERVAL_MS);
-	disk_do(FILE_CHECKPOINT);
+	disk_save(SAVE_CHECKPOINT);
 	fake_host_wait(&host, INTERVAL_MS);
 	ck_assert_uint_eq(host.file_count, 0);
 	attributes_set("{\"lr\":0.5}");
 	fake_host_wait(&host, 1);
-	disk_do(FILE_FACTS);
+	disk_save(SAVE_MANIFEST);
 	fake_host_wait(&host, 10 * INTERVAL_MS);
 	ck_assert_uint_eq(host.file_count, 0);
 	/* At its end the daemon also writes down the choices of a trainer that has registered again. */
@@ -351,11 +351,11 @@ START_TEST(what_is_said_of_a_model_after_its_checkpoint_is_written_beside_the_sa
 	fake_trainer_join(&trainer);
 	service_stop(host.service, &host.now);
 	ck_assert(!service_idle(host.service));
-	disk_do(FILE_FACTS);
+	disk_save(SAVE_MANIFEST);
 	ck_assert(service_idle(host.service));
 	restart();
 	(void)disk_find("run42/net");
-	disk_do(FILE_FILL);
+	disk_do(JOB_READ);
 	shown_has("\"lr\":0.5");
 	shown_has("loss_max=7");
 	shown_has("coalesce");
@@ -366,7 +366,7 @@ START_TEST(what_is_said_of_a_model_after_its_checkpoint_is_written_beside_the_sa
 	fake_trainer_join(&trainer);
 	attributes_set("{\"lr\":0.25}");
 	(void)fake_query(&host, OP_CHECKPOINT, "run42/net");
-	disk_do(FILE_FACTS);
+	disk_save(SAVE_MANIFEST);
 }
 END_TEST
 
@@ -381,16 +381,16 @@ START_TEST(a_request_brings_what_is_said_to_disk_too_and_a_newer_version_all_of_
 	ck_assert_ptr_null(fake_host_answer(&host, number));
 	/* A change that comes while the manifest is being written waits for the next time. */
 	attributes_set("{\"a\":2}");
-	disk_do(FILE_FACTS);
+	disk_save(SAVE_MANIFEST);
 	(void)fake_host_expect(&host, number, 0);
 	number = fake_query(&host, OP_CHECKPOINT, "run42/net");
-	disk_do(FILE_FACTS);
+	disk_save(SAVE_MANIFEST);
 	(void)fake_host_expect(&host, number, 0);
 	(void)fake_host_expect(&host, fake_query(&host, OP_CHECKPOINT, "run42/net"), 0);
 	attributes_set("{\"a\":3}");
 	push(2);
 	(void)fake_query(&host, OP_CHECKPOINT, "run42/net");
-	ck_assert_uint_eq(order(FILE_CHECKPOINT)->generation.version, 2);
+	ck_assert_uint_eq(saving(SAVE_CHECKPOINT)->name.version, 2);
 	fake_host_write(&host);
 }
 END_TEST
@@ -404,17 +404,17 @@ START_TEST(a_generation_that_somebody_removed_is_written_whole)
 	attributes_set("{\"a\":1}");
 	number = fake_query(&host, OP_CHECKPOINT, "run42/net");
 	host.file_status = -EIO;
-	(void)order(FILE_FACTS);
+	(void)saving(SAVE_MANIFEST);
 	fake_host_write(&host);
 	(void)fake_host_expect(&host, number, -EIO);
 	fake_host_wait(&host, 1000);
 	host.file_status = -ENOENT;
-	(void)order(FILE_FACTS);
+	(void)saving(SAVE_MANIFEST);
 	fake_host_write(&host);
 	host.file_status = 0;
 	fake_host_wait(&host, 2000);
-	ck_assert_uint_eq(order(FILE_CHECKPOINT)->generation.version, 1);
-	ck_assert(!order(FILE_CHECKPOINT)->starts);
+	ck_assert_uint_eq(saving(SAVE_CHECKPOINT)->name.version, 1);
+	ck_assert(!saving(SAVE_CHECKPOINT)->is_first);
 	fake_host_write(&host);
 	ck_assert_uint_eq(counters()->checkpoints_failed, 2);
 	ck_assert_uint_eq(counters()->checkpoints_written, 2);
@@ -440,11 +440,11 @@ START_TEST(the_line_for_people_tells_of_the_last_checkpoint)
 	              "%s", head);
 	status_has("\"checkpoint\":{\"model\":null,\"step\":null,\"written_us\":null,\"writing\":[],\"failing\":null,");
 	(void)fake_query(&host, OP_CHECKPOINT, NULL);
-	for (uint32_t i = 0; i < host.files[0]->count; i++)
-		number += host.files[0]->items[i].byte_count;
+	for (uint32_t i = 0; i < host.files[0]->save.file_count; i++)
+		number += host.files[0]->save.files[i].byte_count;
 	snprintf(line, sizeof line, "\"writing\":[{\"model\":\"run42/net\",\"bytes\":%" PRIu64 ",\"written_bytes\":7}]",
 	         number);
-	atomic_store(&host.files[0]->written_bytes, 7);
+	atomic_store(&host.files[0]->save.written_bytes, 7);
 	status_has(line);
 	fake_host_write(&host);
 	for (size_t i = 0; i < 6; i++) {

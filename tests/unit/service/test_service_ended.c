@@ -226,7 +226,7 @@ static void setup_disk(void)
 	disk = disk_create();
 	disk_use(disk);
 	setup();
-	host.file_do = disk_order_do;
+	host.file_do = disk_job_run;
 	ck_assert_int_eq(service_recover_checkpoints(host.service, &host.now), 0);
 	fake_host_settle(&host);
 }

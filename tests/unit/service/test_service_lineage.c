@@ -617,7 +617,7 @@ static void story(uint64_t seed, bool is_told)
 	fake_host_init(&host);
 	host.prompt = false;
 	host.state_dir = "/state";
-	host.file_do = disk_order_do;
+	host.file_do = disk_job_run;
 	host.settings.slot_count = 3 + below(3);
 	host.settings.lease_min_ms = 0;
 	host.settings.grows = below(2);

@@ -44,7 +44,7 @@ static void setup(void)
 	disk_use(disk);
 	fake_host_init(&host);
 	host.state_dir = "/state";
-	host.file_do = disk_order_do;
+	host.file_do = disk_job_run;
 	fake_host_start(&host);
 	fake_trainer_init(&trainer, &host, "run42/net", fake_manifest(0, 1));
 	trainer.profiles[0] = "ema=constant:decay=0.5";

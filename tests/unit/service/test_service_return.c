@@ -31,7 +31,7 @@ START_TEST(a_model_comes_back_as_it_was_and_is_continued)
 	slow = fake_average(&host, "run42/net", "slow");
 	restart();
 	(void)disk_find("run42/net");
-	disk_do(FILE_FILL);
+	disk_do(JOB_READ);
 	ck_assert_uint_eq(counters()->models_recovered, 1);
 	ck_assert(fake_average(&host, "run42/net", "ema") == ema);
 	ck_assert(fake_average(&host, "run42/net", "slow") == slow);
@@ -60,7 +60,7 @@ START_TEST(norms_are_judged_across_a_restart)
 	restart();
 	trainer.guards = "norm_jump=0.5";
 	(void)disk_find("run42/net");
-	disk_do(FILE_FILL);
+	disk_do(JOB_READ);
 	fake_trainer_join(&trainer);
 	fake_trainer_fill(&trainer, 0, 1.375f * 1.51f);
 	ck_assert_str_eq(fake_host_expect(&host, fake_trainer_push(&trainer, 4, 0, true), 0)->outcome, "norm-jump");
@@ -85,7 +85,7 @@ START_TEST(a_model_that_does_not_fit_stays_on_disk)
 	fake_host_init(&host);
 	host.state_dir = "/state";
 	host.holds_files = true;
-	host.file_do = disk_order_do;
+	host.file_do = disk_job_run;
 	host.settings.memory_bytes_max = 4096;
 	fake_host_start(&host);
 	ck_assert_int_eq(service_recover_checkpoints(host.service, &host.now), 0);
@@ -113,29 +113,29 @@ START_TEST(a_model_that_does_not_fit_stays_on_disk)
 	service_reconfigure(host.service, &host.now, &host.settings);
 	number = fake_trainer_register(&trainer);
 	disk_seek();
-	disk_do(FILE_FILL);
+	disk_do(JOB_READ);
 	ck_assert(fake_host_expect(&host, number, 0)->reply.resumed);
 	status_has("\"left_on_disk\":[]");
 }
 END_TEST
 
 /* The host fails to carry out the order that waits. */
-static void disk_refuse(enum file_work work)
+static void disk_refuse(enum job_kind kind)
 {
-	(void)order(work);
+	(void)queued(kind);
 	host.file_status = -EACCES;
 	fake_host_write(&host);
 	host.file_status = 0;
 }
 
 /* Every look at the disk fails until the service answers the request. */
-static const struct fake_reply *refused(uint64_t number, enum file_work work)
+static const struct fake_reply *refused(uint64_t number, enum job_kind kind)
 {
 	for (int i = 0; i < 20 && !fake_host_answer(&host, number); i++) {
 		if (host.file_count == 0)
 			fake_host_wait(&host, 250);
 		else
-			disk_refuse(work);
+			disk_refuse(kind);
 	}
 	return fake_host_expect(&host, number, STATUS_EBUSY);
 }
@@ -165,18 +165,18 @@ START_TEST(while_nobody_knows_what_is_on_disk_no_model_begins)
 	float ema = averaged_before_restart();
 	uint64_t number;
 
-	disk_refuse(FILE_MODELS);
+	disk_refuse(JOB_SCAN);
 	ck_assert(!service_recovering(host.service));
 	ck_assert_ptr_nonnull(strstr(host.event, "which models are on disk cannot be read"));
 	/* The service tells trainers and readers that the model may be on disk. */
-	ck_assert_ptr_nonnull(strstr(refused(fake_trainer_register(&trainer), FILE_MODELS)->error, "may be on disk"));
+	ck_assert_ptr_nonnull(strstr(refused(fake_trainer_register(&trainer), JOB_SCAN)->error, "may be on disk"));
 	(void)fake_host_expect(&host, fake_query(&host, OP_SHOW, "run42/net"), STATUS_EBUSY);
 	/* The next request makes the service look at the disk again. */
 	number = fake_trainer_register(&trainer);
-	disk_do(FILE_MODELS);
+	disk_do(JOB_SCAN);
 	disk_seek();
 	ck_assert_ptr_null(fake_host_answer(&host, number));
-	disk_do(FILE_FILL);
+	disk_do(JOB_READ);
 	continued(number, ema);
 	/* The service plans no further look at the disk. */
 	ck_assert_uint_gt(service_due_ms(host.service), host.now.monotonic_ms + 250);
@@ -189,26 +189,26 @@ START_TEST(a_model_that_cannot_be_read_is_sought_again_and_others_begin)
 	float ema = averaged_before_restart();
 	uint64_t number;
 
-	disk_do(FILE_MODELS);
+	disk_do(JOB_SCAN);
 	number = fake_query(&host, OP_SHOW, "run42/net");
-	disk_refuse(FILE_SEEK);
+	disk_refuse(JOB_FIND);
 	fake_host_expect(&host, number, STATUS_EBUSY);
 	status_has("\"left_on_disk\":[{\"model\":\"run42/net\",\"error\":\"writing 'it'");
 	fake_trainer_init(&other, &host, "other", fake_manifest(0, 1));
 	fake_trainer_join(&other);
-	(void)refused(fake_trainer_register(&trainer), FILE_SEEK);
+	(void)refused(fake_trainer_register(&trainer), JOB_FIND);
 	/* The model's owner cannot be read: only an administrator may replace it. */
 	trainer.resume = "never";
 	host.uid = 1001;
 	host.refused = 1U << ACCESS_ADMIN;
 	number = fake_trainer_register(&trainer);
-	disk_refuse(FILE_SEEK);
+	disk_refuse(JOB_FIND);
 	fake_host_expect(&host, number, -EACCES);
 	trainer.resume = NULL;
 	host.refused = 0;
 	number = fake_trainer_register(&trainer);
 	disk_seek();
-	disk_do(FILE_FILL);
+	disk_do(JOB_READ);
 	continued(number, ema);
 	status_has("\"left_on_disk\":[]");
 }
@@ -225,9 +225,9 @@ START_TEST(a_manifest_in_another_place_goes_aside)
 	disk_calls.close(all);
 	restart();
 	(void)disk_find("other");
-	(void)order(FILE_BAD);
+	(void)queued(JOB_QUARANTINE);
 	fake_host_write(&host);
-	(void)order(FILE_SEEK);
+	(void)queued(JOB_FIND);
 	fake_host_write(&host);
 	ck_assert_uint_eq(counters()->checkpoints_bad, 1);
 }
@@ -239,14 +239,14 @@ START_TEST(a_recovery_that_dies_begins_anew)
 	float ema = averaged_before_restart();
 
 	(void)disk_find("run42/net");
-	(void)order(FILE_FILL);
+	(void)queued(JOB_READ);
 	ck_assert_uint_gt(host.segment_count, 0);
 	ck_assert_int_eq(fake_host_crash(&host), 0);
 	ck_assert_uint_eq(host.segment_count, 0);
 	ck_assert_uint_eq(counters()->models_abandoned, 0);
 	ck_assert_int_eq(service_recover_checkpoints(host.service, &host.now), 0);
 	(void)disk_find("run42/net");
-	disk_do(FILE_FILL);
+	disk_do(JOB_READ);
 	/* A model that has been read whole outlives its daemon in memory. */
 	ck_assert_int_eq(fake_host_crash(&host), 0);
 	ck_assert_uint_eq(counters()->models_adopted, 1);
@@ -262,7 +262,7 @@ START_TEST(the_end_does_not_wait_for_a_recovery)
 	restart();
 	(void)disk_find("run42/net");
 	service_stop(host.service, &host.now);
-	disk_do(FILE_FILL);
+	disk_do(JOB_READ);
 	ck_assert(service_idle(host.service));
 }
 END_TEST

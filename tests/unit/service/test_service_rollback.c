@@ -24,7 +24,7 @@ START_TEST(a_version_in_memory_is_the_newest_at_once)
 	ck_assert_uint_eq(counters()->rewinds, 1);
 	/* The service is writing a checkpoint of the version that it went back to. */
 	ck_assert_uint_eq(host.file_count, 1);
-	ck_assert_int_eq(host.files[0]->work, FILE_CHECKPOINT);
+	ck_assert(host.files[0]->kind == JOB_SAVE && host.files[0]->save.as == SAVE_CHECKPOINT);
 	ck_assert_str_eq(push(5, 5)->outcome, "applied");
 	ck_assert_float_eq(fake_average(&host, "net", "ema"), expected(5));
 }

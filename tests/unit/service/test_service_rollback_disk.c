@@ -264,9 +264,9 @@ END_TEST
 
 enum { PHASE_ASKED, PHASE_SOUGHT, PHASE_FILLED, PHASE_COUNT };
 
-static void leave(struct file_order *order)
+static void leave(struct store_job *job)
 {
-	(void)order;
+	(void)job;
 }
 
 /* Rolls back from disk with the nth allocation of a phase failing; false when the phase needed fewer. */
@@ -286,12 +286,12 @@ static bool without_memory(int phase, uint64_t nth)
 	if (phase == PHASE_FILLED)
 		disk_do();
 	if (phase != PHASE_ASKED) {
-		order_do(host.files[0]);
+		job_run(host.files[0]);
 		host.file_do = leave;
 		failing_heap_arm(nth, false);
 		fake_host_write(&host);
 		failed = failing_heap_disarm();
-		host.file_do = order_do;
+		host.file_do = job_run;
 	}
 	disk_settle();
 	answer = fake_host_answer(&host, number);

@@ -26,7 +26,7 @@ static void setup(void)
 	fake_host_init(&host);
 	host.settings.slot_count = 4;
 	host.state_dir = "/state";
-	host.file_do = disk_order_do;
+	host.file_do = disk_job_run;
 	fake_host_start(&host);
 }
 

@@ -168,8 +168,8 @@ static uint64_t step_written(void)
 	uint64_t step;
 
 	ck_assert_uint_eq(host.file_count, 1);
-	ck_assert_int_eq(host.files[0]->work, FILE_CHECKPOINT);
-	step = host.files[0]->generation.step;
+	ck_assert(host.files[0]->kind == JOB_SAVE && host.files[0]->save.as == SAVE_CHECKPOINT);
+	step = host.files[0]->save.name.step;
 	fake_host_write(&host);
 	return step;
 }
@@ -201,7 +201,7 @@ START_TEST(writes_the_step_before_the_newest_too_where_other_nodes_vote)
 		ck_assert_uint_eq(step_written(), 2);
 	if (is_asked)
 		ck_assert_ptr_null(fake_host_answer(&host, asked));
-	ck_assert_uint_eq(host.files[0]->keep_count, others_vote ? 6 : 2); /* nobody knows yet which ones the other nodes have */
+	ck_assert_uint_eq(host.files[0]->save.keep_count, others_vote ? 6 : 2); /* nobody knows yet which ones the other nodes have */
 	ck_assert_uint_eq(step_written(), 3);
 	if (is_asked)
 		ck_assert_uint_eq(fake_host_expect(&host, asked, 0)->reply.step, 3);
@@ -225,12 +225,12 @@ START_TEST(writes_the_step_before_the_newest_behind_it)
 	ck_assert_uint_eq(step_written(), 3);
 	begin_ballot(77);
 	stop();
-	ck_assert(host.files[0]->is_former);
+	ck_assert(host.files[0]->save.is_former);
 	ck_assert_uint_eq(step_written(), 2);
 	/* What was said of the model since. */
 	ck_assert_uint_eq(host.file_count, 1);
-	ck_assert_int_eq(host.files[0]->work, FILE_FACTS);
-	ck_assert_uint_eq(host.files[0]->generation.step, 3);
+	ck_assert(host.files[0]->kind == JOB_SAVE && host.files[0]->save.as == SAVE_MANIFEST);
+	ck_assert_uint_eq(host.files[0]->save.name.step, 3);
 	fake_host_write(&host);
 	ck_assert(service_idle(host.service));
 }

@@ -358,7 +358,7 @@ START_TEST(checkpoints_are_due_at_the_same_steps_on_all_nodes)
 		ck_assert_uint_eq(fake_host_expect(&host, fake_trainer_flush(&trainer, 0), 0)->reply.last_step, STEPS[i].step);
 		ck_assert_uint_eq(host.file_count, STEPS[i].is_due);
 		if (STEPS[i].is_due) {
-			ck_assert_uint_eq(host.files[0]->generation.step, STEPS[i].step);
+			ck_assert_uint_eq(host.files[0]->save.name.step, STEPS[i].step);
 			fake_host_write(&host);
 		}
 	}
@@ -388,12 +388,12 @@ START_TEST(the_clock_chooses_the_same_steps_on_all_nodes)
 		push(step, 0);
 		agree(step);
 		fake_host_expect(&host, fake_trainer_flush(&trainer, 0), 0);
-		if (host.file_count > 0 && host.files[0]->generation.step + 3 == step) {
+		if (host.file_count > 0 && host.files[0]->save.name.step + 3 == step) {
 			if (written_step == 0)
-				ck_assert_uint_lt(host.files[0]->generation.step, (uint64_t)_i + 64);
+				ck_assert_uint_lt(host.files[0]->save.name.step, (uint64_t)_i + 64);
 			else
-				ck_assert_uint_eq(host.files[0]->generation.step, written_step + 32);
-			written_step = host.files[0]->generation.step;
+				ck_assert_uint_eq(host.files[0]->save.name.step, written_step + 32);
+			written_step = host.files[0]->save.name.step;
 			fake_host_write(&host);
 		}
 	}
@@ -401,7 +401,7 @@ START_TEST(the_clock_chooses_the_same_steps_on_all_nodes)
 	/* The newest step is written, too, if no other comes for an interval. */
 	fake_host_wait(&host, 60 * 1000);
 	ck_assert_uint_eq(host.file_count, 1);
-	ck_assert_uint_eq(host.files[0]->generation.step, 199);
+	ck_assert_uint_eq(host.files[0]->save.name.step, 199);
 }
 END_TEST
 

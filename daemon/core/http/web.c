@@ -10,6 +10,7 @@
 #include <stdio.h>
 #include <string.h>
 
+#include "daemon/core/catalog/catalog.h"
 #include "daemon/core/common/attributes.h"
 #include "daemon/core/http/web_page.h"
 #include "daemon/core/http/web_path.h"
@@ -17,6 +18,7 @@
 #include "daemon/core/report/metrics.h"
 #include "daemon/core/report/report.h"
 #include "daemon/core/requests/call.h"
+#include "proto/util/name.h"
 
 static void header(struct web_answer *answer, const char *name, const char *format, ...)
 	__attribute__((format(printf, 3, 4)));
@@ -368,6 +370,22 @@ static int recent_answer(struct call *call, struct web_answer *answer)
 	return code;
 }
 
+static int runs_answer(struct call *call, const struct web_path *path, struct web_answer *answer)
+{
+	struct service *service = call->service;
+	const int code = model_name_check(path->model, path->model_bytes, &call->reason);
+
+	if (code)
+		return code;
+	if (!catalog_knows(service, call->now, path->model))
+		return CALL_WAIT;
+	if (!service_find(service, path->model, path->model_bytes) && !catalog_directory(service, path->model) &&
+	    !report_has_archived_runs(service, path->model))
+		return reason_set(&call->reason, STATUS_ENOMODEL, "there is no model '%s'", path->model);
+	answer_json(answer, 200, report_runs(service, path->model));
+	return 0;
+}
+
 static int dispatch(struct call *call, const struct web_path *path, const struct web_request *request,
                     const struct web_rules *rules, struct web_answer *answer)
 {
@@ -398,6 +416,8 @@ static int dispatch(struct call *call, const struct web_path *path, const struct
 		return image_answer(call, request, answer);
 	case WEB_RECENT:
 		return recent_answer(call, answer);
+	case WEB_RUNS:
+		return runs_answer(call, path, answer);
 	}
 	return STATUS_EINTERNAL;
 }

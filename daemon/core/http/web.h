@@ -9,6 +9,7 @@
  *     GET /v1/models/M/P.safetensors             the newest average, with ranges; with ?part=1 also where other nodes have
  *                                                the rest
  *     GET /v1/recent/M                           lag and drift of the last hour, for the page's charts
+ *     GET /v1/runs/M                             the current run and the archived ones
  *
  * Nothing can be changed by HTTP. The daemon does not know the users behind a port, so whoever has the token may read
  * everything.

@@ -16,7 +16,7 @@ static const struct {
 	{ "/readyz", WEB_READY }, { "/v1/status", WEB_STATUS }, { "/v1/models", WEB_MODELS },
 };
 
-static const char MODELS[] = "/v1/models/", RECENT[] = "/v1/recent/", SUFFIX[] = ".safetensors";
+static const char MODELS[] = "/v1/models/", RECENT[] = "/v1/recent/", RUNS[] = "/v1/runs/", SUFFIX[] = ".safetensors";
 
 static int digit(char c)
 {
@@ -89,7 +89,8 @@ static const char *behind(const char *text, const char *prefix)
 int web_path_parse(const char *text, struct web_path *ret_path, struct reason *reason)
 {
 	struct web_path path = { .resource = WEB_PAGE };
-	const char *model = behind(text, MODELS), *recent = behind(text, RECENT);
+	const char *model = behind(text, MODELS), *recent = behind(text, RECENT), *runs = behind(text, RUNS);
+	const char *name = recent ? recent : runs;
 	int code;
 
 	for (size_t i = 0; i < sizeof plain / sizeof plain[0]; i++) {
@@ -99,13 +100,13 @@ int web_path_parse(const char *text, struct web_path *ret_path, struct reason *r
 		*ret_path = path;
 		return 0;
 	}
-	if (!model && !recent)
+	if (!model && !name)
 		return reason_set(reason, -ENOENT, "there is nothing at '%.100s'; there are: /, /metrics, /healthz, "
 		                  "/readyz, /v1/status, /v1/models, /v1/models/MODEL, "
-		                  "/v1/models/MODEL/PROFILE.safetensors and /v1/recent/MODEL", text);
-	path.resource = WEB_RECENT;
+		                  "/v1/models/MODEL/PROFILE.safetensors, /v1/recent/MODEL and /v1/runs/MODEL", text);
+	path.resource = recent ? WEB_RECENT : WEB_RUNS;
 	code = model ? model_parse(model, &path, reason)
-	              : name_read(recent, strlen(recent), "model", path.model, sizeof path.model, &path.model_bytes, reason);
+	              : name_read(name, strlen(name), "model", path.model, sizeof path.model, &path.model_bytes, reason);
 	if (code)
 		return code;
 	*ret_path = path;

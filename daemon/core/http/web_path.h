@@ -5,6 +5,7 @@
  *     /v1/models/MODEL                          a model
  *     /v1/models/MODEL/PROFILE.safetensors      an average of it
  *     /v1/recent/MODEL                          its last hour
+ *     /v1/runs/MODEL                            its current run and its archived ones
  *
  * A model's name may hold slashes and dots, so which is which must not depend on what models there are. The last part
  * is a profile if it ends in ".safetensors" and is not the only one; all parts before it, or else all of them, are the
@@ -29,6 +30,7 @@ enum web_resource {
 	WEB_MODEL,
 	WEB_IMAGE,
 	WEB_RECENT,
+	WEB_RUNS,
 };
 
 struct web_path {

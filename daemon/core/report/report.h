@@ -30,6 +30,9 @@ char *report_history(const struct service *service, const char *name, const stru
 
 bool report_has_archived_runs(const struct service *service, const char *name);
 
+/* The current run and the archived ones, as in the history, without loading the model. */
+char *report_runs(const struct service *service, const char *name);
+
 /* Renders up to so many rows that report_list will need. -EAGAIN: more are left. -ENOMEM. */
 int report_list_prepare(struct service *service, size_t count_max);
 

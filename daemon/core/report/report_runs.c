@@ -110,6 +110,16 @@ void report_runs_members(bool *whole, const struct service *service, const char 
 	report_put(whole, root, "archived", rows);
 }
 
+char *report_runs(const struct service *service, const char *name)
+{
+	json_t *root = json_object();
+	bool whole = true;
+
+	report_put(&whole, root, "model", json_string(name));
+	report_runs_members(&whole, service, name, root);
+	return report_dump(root, whole);
+}
+
 bool report_has_archived_runs(const struct service *service, const char *name)
 {
 	const struct inventory *inventory = catalog_inventory(service, name);

@@ -122,6 +122,33 @@ def test_the_page_draws_scores_and_marks_the_best(web, served, models, name, tmp
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("has_current_run", [True, False])
+def test_the_page_lists_archived_runs(web, served, name, tmp_path, has_current_run):
+    tensors = {"weight": numpy.ones(10, "float32")}
+    with emad.Client(served.url) as client:
+        for step in (1234, 7):
+            with client.trainer(name, tensors, resume="never") as trainer:
+                trainer.push(step, tensors, wait=True)
+                with client.view(name) as view:
+                    view.score(accuracy=0.875)
+                if step == 1234:
+                    client.keep_checkpoint(name, client.checkpoint(name))
+        if not has_current_run:
+            client.remove(name)
+        (archived,) = client.history(name)["archived"]
+        page, console = browse(web, tmp_path, fragment=f"#{name}")
+        client.remove(name)
+    assert not console, console
+    assert re.search(r'id="state"[^>]*>live<', page)
+    assert ("hidden" not in re.search(r'<div id="one"[^>]*>', page)[0]) == has_current_run
+    assert "hidden" not in re.search(r'<section[^>]*id="archived-box"[^>]*>', page)[0]
+    cells = dict(re.findall(r'data-label="([^"]*)"[^>]*>([^<]*)<', page.split('id="archived"', 1)[1].split("</tbody>", 1)[0]))
+    assert (cells["Run"], cells["Step"]) == (archived["id"], "1,234")
+    assert time.strftime("%Y", time.localtime(archived["written_us"] / 1e6)) in cells["Written"] and cells["Size"].endswith("KiB")
+    assert "0.875" in cells["Best scores"] or not has_current_run
+
+
+@pytest.mark.long
 def test_a_checkpoint_that_fails_and_a_refusal_are_said(web, served, models, name, tmp_path):
     place = served.directory / "state" / "checkpoints" / f"{name}%first"
     place.parent.mkdir(exist_ok=True)

@@ -34,6 +34,7 @@ static const struct {
 	{ "/v1/models/a/.safetensors", WEB_MODEL, "a/.safetensors", "" },
 	{ "/v1/models/n%C3%A9t+%2B", WEB_MODEL, "n\xc3\xa9t++", "" },
 	{ "/v1/models/a//b", WEB_MODEL, "a//b", "" },
+	{ "/v1/runs/run42/net", WEB_RUNS, "run42/net", "" },
 	{ "/v1/recent/run42/net", WEB_RECENT, "run42/net", "" },
 	{ "/v1/recent/a%2Fb/ema.safetensors", WEB_RECENT, "a/b/ema.safetensors", "" },
 };

@@ -8,6 +8,9 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/stat.h>
+#include <unistd.h>
+
+enum { POLL_US = 200000, POLLS_BEFORE_NOTE = 5 };
 
 static bool is_directory(const char *path)
 {
@@ -29,6 +32,24 @@ static char *directory_choose(const char *directory, const char *model)
 	return strdup(directory);
 }
 
+/* Asks about the model. Right after a run its last snapshot, the one that users want, is still on its way to the disk. */
+static int show_ask(const struct emactl *emactl, struct snapshots *snapshots)
+{
+	int status = ask_model_json(emactl, emad_show_json, snapshots->model, &snapshots->show);
+	const json_int_t step = json_integer_value(json_object_get(snapshots->show, "step"));
+
+	for (unsigned i = 0; !status && json_is_true(json_object_get(snapshots->show, "snapshot_pending")) &&
+	                     json_integer_value(json_object_get(snapshots->show, "step")) == step; i++) {
+		if (i == POLLS_BEFORE_NOTE)
+			output_note(emactl, "Waiting for the daemon to write the newest snapshot.");
+		usleep(POLL_US);
+		json_decref(snapshots->show);
+		snapshots->show = NULL;
+		status = ask_model_json(emactl, emad_show_json, snapshots->model, &snapshots->show);
+	}
+	return status;
+}
+
 int snapshots_find(const struct emactl *emactl, const char *from, bool are_files, struct snapshots *snapshots)
 {
 	if (are_files && from)
@@ -43,7 +64,7 @@ int snapshots_find(const struct emactl *emactl, const char *from, bool are_files
 		                    emactl->command->name, emactl->arguments[1]);
 	snapshots->model = emactl->arguments[0];
 	if (!from) {
-		const int status = ask_model_json(emactl, emad_show_json, snapshots->model, &snapshots->show);
+		const int status = show_ask(emactl, snapshots);
 
 		if (status)
 			return status;

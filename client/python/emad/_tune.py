@@ -8,6 +8,7 @@ import inspect
 import logging
 import math
 import os
+import time
 import traceback
 from collections.abc import Callable, Mapping
 from ctypes import byref, c_char_p, c_void_p
@@ -24,6 +25,7 @@ from ._safetensors import add_tied
 from ._warn import MetricWarning, warn
 
 _log = logging.getLogger("emad")
+_POLL_SECONDS = 0.2
 
 
 @dataclass(frozen=True)
@@ -106,6 +108,11 @@ class Objective:
 def find_snapshots(client: Connection, model: str, snapshots: str | os.PathLike[str] | None) -> tuple[Path, Mapping[str, Any]]:
     """The directory of a run's snapshots, and its scores if the daemon had to be asked."""
     shown = client.show(model) if snapshots is None else {"snapshot_dir": snapshots}
+    # Right after a run its last snapshot, the one that users want, is still on its way to the disk.
+    step = shown.get("step")
+    while shown.get("snapshot_pending") and shown["step"] == step:
+        time.sleep(_POLL_SECONDS)
+        shown = client.show(model)
     if not shown.get("snapshot_dir"):
         raise NoVersionError(f"the daemon keeps no snapshots of '{model}': train with posthoc=1000, or pass their directory as snapshots=")
     directory = Path(shown["snapshot_dir"])

@@ -391,6 +391,7 @@ char *report_show(const struct service *service, const struct model *model, bool
 	report_put(whole, root, "waits_for", awaited(model));
 	report_put(whole, root, "left_out", left_out(whole, model));
 	report_put(whole, root, "snapshot_dir", snapshot_dir(service, model));
+	report_put(whole, root, "snapshot_pending", json_boolean(model->snapshots.writing || model->snapshots.waiting.version != 0));
 	report_put(whole, root, "checkpoint", checkpoint_members(whole, service, model));
 	report_put(whole, root, "attributes", json_loads(model->facts.attributes, 0, NULL));
 	report_put(whole, root, "metadata", model->facts.metadata ? json_loads(model->facts.metadata, 0, NULL) : json_null());

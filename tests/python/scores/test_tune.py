@@ -10,7 +10,7 @@ from pathlib import Path
 import emad
 import numpy as np
 import pytest
-from conftest import WAIT_SECONDS
+from conftest import WAIT_SECONDS, DaemonProcess
 
 safetensors_numpy = pytest.importorskip("safetensors.numpy")
 
@@ -211,3 +211,20 @@ def test_a_run_without_snapshots_is_an_error(client, run, name):
         assert run("tune", name, "--score", "loss", "-x", "true").returncode == 66
         with pytest.raises(emad.NoVersionError):
             client.tune(name, peak)
+
+
+def test_a_search_right_after_the_run_waits_for_the_last_snapshot(run, tmp_path):
+    slow = DaemonProcess(tmp_path, "[checkpoint]\ncheckpoint-bandwidth=4M\n")
+    slow.start()
+    weights = {"w": np.ones(2**18, np.float32)}
+    try:
+        with emad.Client(slow.url, timeout=WAIT_SECONDS) as client, client.trainer(MODEL, weights, profiles=PROFILES) as trainer:
+            for step in (EVERY, 2 * EVERY):
+                trainer.push(step, weights, wait=True)
+            with pytest.warns(emad.MetricWarning):
+                assert client.tune(MODEL, peak, lower=False, files=True, trials=3, directory=tmp_path).step == 2 * EVERY
+            trainer.push(3 * EVERY, weights, wait=True)
+            done = run("tune", MODEL, "--json", "--score", "quality", "-x", PEAK, "-n", 3, "-C", tmp_path, url=slow.url)
+            assert (json.loads(done.stdout)["step"], json.loads(done.stdout)["snapshots"]) == (3 * EVERY, 6)
+    finally:
+        slow.kill()

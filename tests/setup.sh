@@ -25,9 +25,9 @@ checkers=(ruff==0.17.8 mypy==2.5.0)
 # Their own requirements are left out: torch is there, and the tests take from timm the one file that needs nothing else.
 peers=(torch-ema==0.3 ema-pytorch==0.8.3 timm==1.0.31 prometheus-client)
 
-# Frameworks that the package has callbacks for, and a harness that evaluates exported averages. They have an environment of
+# Frameworks that the package has callbacks for, a harness that evaluates exported averages, and a logger. They have an environment of
 # their own, upon that of the interpreter.
-frameworks=(lightning==2.6.6 transformers==5.27.1 accelerate==1.16.0 peft==0.21.2 trl==1.16.0 lm-eval==0.4.13)
+frameworks=(lightning==2.6.6 transformers==5.27.1 accelerate==1.16.0 peft==0.21.2 trl==1.16.0 lm-eval==0.4.13 tensorboard==2.22.0)
 # A receiver of published averages, and of its requirements those that it needs for that.
 receiver=modelexpress==0.7.0
 receiver_needs=(grpcio 'protobuf<7' zstandard)

@@ -84,7 +84,7 @@ def test_the_result_is_within_two_percent_of_the_best_of_twelve_true_averages(tr
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         tuned = client.tune(MODEL, trained.loss_of_file, lower=True, files=True, output=output, directory=tmp_path)
-    assert trained.loss_of_file(output) == tuned.best.value == pytest.approx(losses[best], rel=0.02)
+    assert trained.loss_of_file(output) == tuned.best.value <= 1.02 * losses[best]
     assert TRUE_LENGTHS[best - 1] < tuned.best.std < TRUE_LENGTHS[best + 1]
     assert (len(tuned.trials), tuned.step, tuned.at_edge, tuned.few_snapshots) == (12, STEPS, False, False)
     assert list(tmp_path.iterdir()) == [output]

@@ -95,7 +95,7 @@ class Objective:
 
     def is_lower_better(self, known: Mapping[str, Any]) -> bool:
         """Decides where the caller has not. known: the run's scores."""
-        if self.score in known:
+        if self.score is not None and self.score in known:
             return bool(known[self.score]["lower"])
         name = self.score or getattr(self.evaluate, "__name__", "")
         if self.score is None and _scores.guess(name) == EMAD_SCORE_BY_NAME:
@@ -107,7 +107,7 @@ class Objective:
 
 def find_snapshots(client: Connection, model: str, snapshots: str | os.PathLike[str] | None) -> tuple[Path, Mapping[str, Any]]:
     """The directory of a run's snapshots, and its scores if the daemon had to be asked."""
-    shown = client.show(model) if snapshots is None else {"snapshot_dir": snapshots}
+    shown: dict[str, Any] = client.show(model) if snapshots is None else {"snapshot_dir": snapshots}
     # Right after a run its last snapshot, the one that users want, is still on its way to the disk.
     step = shown.get("step")
     while shown.get("snapshot_pending") and shown["step"] == step:

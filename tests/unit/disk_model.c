@@ -624,16 +624,22 @@ static int model_renameat(int from_directory, const char *from, int to_directory
 
 	if (fails("renameat"))
 		return -1;
-	assert(opened_of(from_directory)->inode == opened_of(to_directory)->inode);
 	in = inode_of(from_directory);
 	inode = named(&in->names, from);
-	other = named(&in->names, to);
+	other = named(&inode_of(to_directory)->names, to);
 	if (inode == NOTHING)
 		return wrong(ENOENT);
 	if (other != NOTHING && disk->inodes[inode].is_directory != disk->inodes[other].is_directory)
 		return wrong(disk->inodes[inode].is_directory ? ENOTDIR : EISDIR);
 	if (other != NOTHING && disk->inodes[other].is_directory && !is_empty(&disk->inodes[other]))
 		return wrong(ENOTEMPTY);
+	/* Between two directories each half reaches the platter with the fsync of its own directory. */
+	if (in != inode_of(to_directory)) {
+		disk->inodes[inode].parent = opened_of(to_directory)->inode;
+		entry_set(opened_of(to_directory)->inode, to, inode);
+		entry_set(opened_of(from_directory)->inode, from, NOTHING);
+		return 0;
+	}
 	change = change_add(in, from);
 	change->kind = RENAME;
 	strcpy(change->other, to);

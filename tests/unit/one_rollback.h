@@ -155,10 +155,14 @@ static inline uint64_t rollback(uint64_t step)
 	return rollback_from(5000, step, false);
 }
 
+/* Lets the disk work until the rollback is answered: the abandoned steps are written before it, and its result after it. */
 static inline const struct fake_reply *expect_back(uint64_t number, uint64_t step, const char *source)
 {
-	const struct fake_reply *answer = fake_host_expect(&host, number, 0);
+	const struct fake_reply *answer;
 
+	while (!fake_host_answer(&host, number) && host.file_count > 0)
+		disk_do();
+	answer = fake_host_expect(&host, number, 0);
 	ck_assert_uint_eq(answer->reply.step, step);
 	ck_assert_msg(text_equal(answer->reply.source, source), "not in %s", source);
 	ck_assert_uint_eq(newest()->step, step);

@@ -264,6 +264,24 @@ static void run_tidy(struct workspace *workspace, int directory, bool thins)
 		checkpoints_thin(workspace->place, directory, job);
 }
 
+/*
+ * Whether the newest checkpoint in place is one that the run wrote under an earlier id, before it abandoned steps. That is so when
+ * all checkpoints under its present id were deleted or quarantined.
+ */
+static bool holds_ancestor(struct workspace *workspace)
+{
+	const struct run_identity *run = &workspace->job->save.run;
+	struct stored_directory directory;
+	struct reason ignored;
+	bool holds;
+
+	(void)files_inspect_name(workspace, workspace->job->directory, &directory, &ignored);
+	holds = run->parent != 0 && directory.state == STORED_KNOWN && directory.summary.run.origin == run->origin &&
+	        directory.summary.step <= run->fork_step;
+	stored_directory_finish(&directory);
+	return holds;
+}
+
 static int in_place_write(struct workspace *workspace)
 {
 	const struct files_place *place = workspace->place;
@@ -279,6 +297,10 @@ static int in_place_write(struct workspace *workspace)
 	code = files_names_list(place, directory, &files_generations, true, &names, &job->reason);
 	if (!code && save->as == SAVE_CHECKPOINT)
 		code = files_owner_check(place, directory, &names, save->run.id, save->is_first, &there, &job->reason);
+	if (code == STATUS_EEXISTS && !save->is_first && holds_ancestor(workspace)) {
+		job->reason.text[0] = '\0';
+		code = 0;
+	}
 	replaces = save->is_first && names.count > 0 && (there == 0 || (there != save->run.id && there != save->run.parent));
 	if (!code)
 		code = replaces ? directory_write(workspace) : run_continue(place, directory, job, &names);

@@ -190,7 +190,8 @@ START_TEST(a_probable_mistake_is_warned_of_until_it_is_none)
 	new[0].profiles[0] = "ema=constant:decay=0.5;copy=a,b";
 	request = fake_trainer_register(&new[0]);
 	ck_assert(text_equal(fake_host_expect(&host, request, 0)->reply.warning,
-	                     "the average has none of these tensors, and is reset; some rules do not do what is meant"));
+	                     "the averages of the profiles and tensors that are gone were deleted, not archived: the daemon has no "
+	                     "state directory; the average has none of these tensors, and is reset; some rules do not do what is meant"));
 	fake_trainer_registered(&new[0], request);
 	fake_trainer_attached(&new[0], fake_trainer_attach(&new[0]));
 	push(&new[0], 12, 100, "applied");

@@ -267,7 +267,7 @@ START_TEST(an_average_that_was_not_written_yet_is_written_now)
 	die();
 	/* The file of step 4 is on disk already. */
 	ck_assert_uint_eq(host.file_count, 0);
-	ck_assert_uint_eq(on_disk_archived(net(), "ema")->step, 4);
+	ck_assert_uint_eq(on_disk_snapshots(net(), "ema")->step, 4);
 	push(trainer, 7, 0, "applied");
 	push(trainer, 8, 0, "applied");
 	ck_assert_uint_eq(host.file_count, 1);
@@ -276,7 +276,7 @@ START_TEST(an_average_that_was_not_written_yet_is_written_now)
 	ck_assert_uint_eq(host.files[0]->snapshots.step, 8);
 	ck_assert(!host.files[0]->snapshots.items[0].is_first);
 	fake_host_write(&host);
-	ck_assert_uint_eq(on_disk_archived(net(), "ema")->step, 8);
+	ck_assert_uint_eq(on_disk_snapshots(net(), "ema")->step, 8);
 	die();
 	ck_assert_uint_eq(host.file_count, 0);
 }

@@ -62,6 +62,24 @@ static struct job_snapshots *order(void)
 	return &host.files[0]->snapshots;
 }
 
+/* Runs disk jobs until a request is answered, and returns the request's number. */
+static uint64_t answered(uint64_t number)
+{
+	while (!fake_host_answer(&host, number)) {
+		ck_assert_uint_gt(host.file_count, 0);
+		fake_host_write(&host);
+		fake_host_settle(&host);
+	}
+	return number;
+}
+
+/* Joins with a registration that has the run written first. */
+static void join_after_writes(struct fake_trainer *joining)
+{
+	fake_trainer_registered(joining, answered(fake_trainer_register(joining)));
+	fake_trainer_attached(joining, fake_trainer_attach(joining));
+}
+
 /* A member of what show says of the model, or of one of its profiles; free with json_decref. */
 static json_t *shown(const char *profile, const char *member)
 {
@@ -314,7 +332,7 @@ START_TEST(a_model_that_starts_anew_moves_the_files_aside)
 	push_until(1, 4);
 	fake_host_write(&host);
 	trainer.resume = "never";
-	fake_trainer_join(&trainer);
+	join_after_writes(&trainer);
 	push_until(1, 4);
 	ck_assert(order()->items[0].is_first);
 }
@@ -331,7 +349,7 @@ START_TEST(an_adapted_model_goes_on_with_its_files)
 	other.profiles[1] = "new=yolo:snapshot=2";
 	other.profile_count = 2;
 	other.resume = "adapt";
-	fake_trainer_join(&other);
+	join_after_writes(&other);
 	trainer = other;
 	push_until(5, 6);
 	ck_assert_uint_eq(order()->count, 2);
@@ -350,13 +368,16 @@ START_TEST(a_removed_model_keeps_its_memory_until_its_file_is_written)
 
 	push_until(1, 4);
 	number = fake_query(&host, OP_REMOVE, "run42/net");
-	(void)fake_host_expect(&host, number, 0);
 	segments = host.segment_count;
 	ck_assert_uint_ge(segments, 3);
-	(void)fake_host_expect(&host, fake_query(&host, OP_SHOW, "run42/net"), STATUS_ENOMODEL);
 	ck_assert(!service_idle(host.service));
 	fake_host_write(&host);
 	ck_assert_uint_eq(counters()->snapshots_written, 1);
+	/* The removal comes after the file, and so deletes it. */
+	ck_assert_ptr_null(fake_host_answer(&host, number));
+	ck_assert_int_eq(host.files[0]->kind, JOB_REMOVE);
+	(void)fake_host_expect(&host, answered(number), 0);
+	(void)fake_host_expect(&host, fake_query(&host, OP_SHOW, "run42/net"), STATUS_ENOMODEL);
 	ck_assert_uint_eq(host.segment_count, 0);
 	ck_assert(service_idle(host.service));
 }
@@ -365,7 +386,7 @@ END_TEST
 START_TEST(the_memory_of_a_removed_model_still_counts)
 {
 	struct fake_trainer other;
-	uint64_t bytes;
+	uint64_t bytes, number;
 
 	host_end();
 	start(3, "/state");
@@ -384,9 +405,9 @@ START_TEST(the_memory_of_a_removed_model_still_counts)
 	trainer.profiles[0] = "ema=power:std=0.1,snapshot=1";
 	fake_trainer_join(&trainer);
 	push(1);
-	(void)fake_host_expect(&host, fake_query(&host, OP_REMOVE, "run42/net"), 0);
+	number = fake_query(&host, OP_REMOVE, "run42/net");
 	(void)fake_host_expect(&host, fake_trainer_register(&other), STATUS_EMEMORY);
-	fake_host_write(&host);
+	(void)fake_host_expect(&host, answered(number), 0);
 	fake_trainer_join(&other);
 }
 END_TEST
@@ -458,8 +479,8 @@ START_TEST(a_successor_waits_until_the_file_of_its_predecessor_is_written)
 	other.resume = "adapt";
 	number = fake_trainer_register(&other);
 	ck_assert_ptr_null(fake_host_answer(&host, number));
-	fake_host_write(&host);
-	(void)fake_host_expect(&host, number, 0);
+	ck_assert_uint_eq(order()->step, 4);
+	(void)fake_host_expect(&host, answered(number), 0);
 	ck_assert_uint_eq(counters()->snapshots_written, 1);
 }
 END_TEST
@@ -489,8 +510,8 @@ START_TEST(going_back_to_a_version_waits_until_it_is_written)
 	push_until(1, 5);
 	number = register_back(5);
 	ck_assert_ptr_null(fake_host_answer(&host, number));
-	fake_host_write(&host);
-	(void)fake_host_expect(&host, number, 0);
+	ck_assert_uint_eq(order()->step, 4);
+	(void)fake_host_expect(&host, answered(number), 0);
 	ck_assert_uint_eq(counters()->rewinds, 1);
 }
 END_TEST
@@ -636,7 +657,8 @@ static void walk_write(void)
 
 	if (host.file_count == 0)
 		return;
-	host.file_status = results[random_below(&random_state, sizeof results / sizeof results[0])];
+	/* Other failures would refuse the walk's registrations and removals. */
+	host.file_status = host.files[0]->kind != JOB_SNAPSHOT ? 0 : results[random_below(&random_state, sizeof results / sizeof results[0])];
 	memmove(watched, watched + 1, --watched_count * sizeof *watched);
 	fake_host_write(&host);
 	fake_host_settle(&host);
@@ -704,6 +726,7 @@ static void walk_register(void)
 		trainer.profile_count = 2;
 		trainer.resume = anew ? "never" : "adapt";
 		number = fake_trainer_register(&trainer);
+		watch();
 		walk_answered(number);
 		fake_trainer_registered(&trainer, number);
 	}
@@ -713,7 +736,11 @@ static void walk_register(void)
 
 static void walk_remove(void)
 {
-	(void)fake_host_expect(&host, fake_query(&host, OP_REMOVE, "run42/net"), 0);
+	const uint64_t number = fake_query(&host, OP_REMOVE, "run42/net");
+
+	watch();
+	walk_answered(number);
+	(void)fake_host_expect(&host, number, 0);
 	walk_register();
 }
 

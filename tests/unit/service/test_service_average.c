@@ -497,7 +497,7 @@ START_TEST(a_checkpoint_of_an_earlier_emad_is_the_same_average_at_every_start)
 }
 END_TEST
 
-START_TEST(an_average_keeps_its_identity_whatever_is_done_to_it)
+START_TEST(an_average_keeps_its_id_until_it_abandons_steps_and_its_origin_for_ever)
 {
 	static const char *const profiles[] = { "slow=constant:decay=0.9", NULL };
 	struct fake_trainer *trainer = yesterday(), *wide;
@@ -511,7 +511,10 @@ START_TEST(an_average_keeps_its_identity_whatever_is_done_to_it)
 	request_set(&request, model, text_of("net"));
 	request_set(&request, step, 10);
 	fake_host_expect(&host, fake_host_ask(&host, 5, &request, NULL, 0), 0);
-	ck_assert_uint_eq(net()->facts.average_id, id);
+	/* The abandoned step is archived under the old id. */
+	ck_assert_uint_eq(facts_origin(&net()->facts), id);
+	ck_assert_uint_ne(net()->facts.average_id, id);
+	id = net()->facts.average_id;
 	trainer->average_id = 0;
 	trainer->start_step = &start_step;
 	trainer->rewind = "continue";
@@ -749,7 +752,7 @@ int main(void)
 	tcase_add_test(tcase, an_average_goes_on_from_its_older_checkpoint);
 	tcase_add_test(tcase, a_push_that_was_averaged_before_the_crash_is_not_averaged_again);
 	tcase_add_test(tcase, a_checkpoint_of_an_earlier_emad_is_the_same_average_at_every_start);
-	tcase_add_test(tcase, an_average_keeps_its_identity_whatever_is_done_to_it);
+	tcase_add_test(tcase, an_average_keeps_its_id_until_it_abandons_steps_and_its_origin_for_ever);
 	tcase_add_test(tcase, a_checkpoint_from_before_training_went_back_goes_on_with_the_earlier_steps);
 	tcase_add_test(tcase, steps_that_were_stale_before_the_crash_are_stale_behind_it);
 	tcase_add_test(tcase, other_tensors_than_those_on_disk_go_on_by_adapting);

@@ -211,8 +211,9 @@ START_TEST(a_removed_model_does_not_come_back)
 	/* If the daemon died now, the next one might find the model again, so nobody is told yet that it is gone. */
 	ck_assert_ptr_null(fake_host_answer(&host, first));
 	fake_host_write(&host);
-	ck_assert(service_idle(host.service));
 	(void)fake_host_expect(&host, first, 0);
+	disk_do(JOB_REMOVE);
+	ck_assert(service_idle(host.service));
 	(void)fake_host_expect(&host, second, STATUS_ENOMODEL);
 }
 END_TEST
@@ -234,11 +235,12 @@ START_TEST(a_removal_waits_for_the_checkpoint_under_way_and_no_other_begins)
 }
 END_TEST
 
-START_TEST(a_model_that_is_replaced_while_an_update_waits_for_readers_wants_nothing_more)
+START_TEST(a_model_that_is_replaced_while_an_update_waits_for_readers_is_written_with_that_update)
 {
 	struct fake_trainer successor;
+	uint64_t number;
 
-	/* Readers lease all slots, so that an update waits when the model is replaced. Its checkpoint keeps the model in memory. */
+	/* Readers lease all slots, so that an update waits when the model is replaced. */
 	for (uint64_t step = 1; step <= 3; step++) {
 		push(step);
 		(void)fake_host_expect(&host, fake_view(&host, 50 + step, "run42/net", NULL, 0, 0), 0);
@@ -249,14 +251,18 @@ START_TEST(a_model_that_is_replaced_while_an_update_waits_for_readers_wants_noth
 	ck_assert_uint_ne(service_due_ms(host.service), UINT64_MAX);
 	fake_trainer_init(&successor, &host, "run42/net", fake_manifest(0, 1));
 	successor.resume = "never";
-	fake_trainer_join(&successor);
+	number = fake_trainer_register(&successor);
+	disk_save(SAVE_CHECKPOINT);
+	ck_assert_ptr_null(fake_host_answer(&host, number));
 	fake_host_wait(&host, 2 * host.settings.lease_min_ms);
-	(void)saving(SAVE_CHECKPOINT);
+	ck_assert_uint_eq(saving(SAVE_CHECKPOINT)->name.step, 4);
 	fake_host_write(&host);
+	fake_host_settle(&host);
+	(void)fake_host_expect(&host, number, 0);
 }
 END_TEST
 
-START_TEST(a_model_is_removed_although_its_checkpoints_cannot_be)
+START_TEST(a_removal_fails_if_the_checkpoints_cannot_be_deleted)
 {
 	uint64_t number;
 
@@ -266,7 +272,7 @@ START_TEST(a_model_is_removed_although_its_checkpoints_cannot_be)
 	number = fake_query(&host, OP_REMOVE, "run42/net");
 	host.file_status = -EROFS;
 	fake_host_write(&host);
-	(void)fake_host_expect(&host, number, 0);
+	(void)fake_host_expect(&host, number, -EROFS);
 	ck_assert(service_idle(host.service));
 }
 END_TEST
@@ -287,7 +293,6 @@ START_TEST(an_end_is_not_put_off_by_who_goes_on_changing_models)
 	/* A removal that has begun goes on, although nobody waits for it any more. Afterwards nothing else begins. */
 	fake_host_expect(&host, begun, STATUS_ESHUTDOWN);
 	ck_assert_str_eq(queued(JOB_REMOVE)->directory, "run42%net");
-	fake_host_write(&host);
 	fake_host_write(&host);
 	ck_assert(service_idle(host.service));
 	fake_host_expect(&host, fake_query(&host, OP_REMOVE, "run42/net"), STATUS_ESHUTDOWN);
@@ -497,8 +502,8 @@ int main(void)
 	tcase_add_test(tcase, the_end_writes_what_is_newer_and_tries_once);
 	tcase_add_test(tcase, a_removed_model_does_not_come_back);
 	tcase_add_test(tcase, a_removal_waits_for_the_checkpoint_under_way_and_no_other_begins);
-	tcase_add_test(tcase, a_model_that_is_replaced_while_an_update_waits_for_readers_wants_nothing_more);
-	tcase_add_test(tcase, a_model_is_removed_although_its_checkpoints_cannot_be);
+	tcase_add_test(tcase, a_model_that_is_replaced_while_an_update_waits_for_readers_is_written_with_that_update);
+	tcase_add_test(tcase, a_removal_fails_if_the_checkpoints_cannot_be_deleted);
 	tcase_add_test(tcase, an_end_is_not_put_off_by_who_goes_on_changing_models);
 	tcase_add_test(tcase, without_a_state_directory_there_are_no_checkpoints);
 	tcase_add_test(tcase, what_is_said_of_a_model_after_its_checkpoint_is_written_beside_the_same_averages);

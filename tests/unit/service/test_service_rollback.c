@@ -10,7 +10,7 @@
 
 /* ---- memory ------------------------------------------------------------------------------------------------------ */
 
-START_TEST(a_version_in_memory_is_the_newest_at_once)
+START_TEST(a_version_in_memory_becomes_the_newest_without_being_read)
 {
 	const struct fake_reply *answer;
 
@@ -22,9 +22,10 @@ START_TEST(a_version_in_memory_is_the_newest_at_once)
 	ck_assert_uint_eq(answer->reply.updates, 3);
 	ck_assert_uint_eq(seek_count, 0);
 	ck_assert_uint_eq(counters()->rewinds, 1);
-	/* The service is writing a checkpoint of the version that it went back to. */
-	ck_assert_uint_eq(host.file_count, 1);
-	ck_assert(host.files[0]->kind == JOB_SAVE && host.files[0]->save.as == SAVE_CHECKPOINT);
+	/* Both the abandoned step and the result were on disk before the answer. */
+	ck_assert_uint_eq(counters()->checkpoints_written, 2);
+	ck_assert(disk_has(disk, "/state/checkpoints", "net%%old-"));
+	ck_assert_uint_eq(net()->checkpoint.version, 6);
 	ck_assert_str_eq(push(5, 5)->outcome, "applied");
 	ck_assert_float_eq(fake_average(&host, "net", "ema"), expected(5));
 }
@@ -119,6 +120,7 @@ START_TEST(without_another_slot_a_version_is_gone_back_to_when_its_readers_have_
 	reader_open(&reader, 910);
 	train(5, 5, 0);
 	number = rollback(4);
+	disk_settle();
 	fake_host_wait(&host, host.settings.lease_min_ms - 1);
 	ck_assert_ptr_null(fake_host_answer(&host, number));
 	reader_check(&reader);
@@ -172,6 +174,7 @@ START_TEST(a_copy_that_nobody_waits_for_changes_nothing)
 	train(5, 5, 0);
 	host.prompt = false;
 	(void)rollback(4);
+	fake_host_write(&host); /* the step that is abandoned */
 	ck_assert_uint_eq(host.apply_count, 1);
 	ck_assert_int_eq(host.applies[0]->pass, PASS_COPY);
 	if (_i == COPY_ASKER_GONE)
@@ -185,6 +188,7 @@ START_TEST(a_copy_that_nobody_waits_for_changes_nothing)
 	host.prompt = true;
 	fake_host_settle(&host);
 	if (_i == COPY_REMOVED) {
+		disk_settle();
 		(void)fake_host_expect(&host, removal, 0);
 		ck_assert_ptr_null(net());
 		return;
@@ -343,9 +347,9 @@ START_TEST(slots_that_readers_hold_are_waited_for_and_taken_back)
 		(void)fake_host_expect(&host, fake_view(&host, peer, "net", NULL, 0, 0), 0);
 	}
 	number = rollback(4);
-	disk_do();
+	disk_settle();
 	ck_assert_ptr_null(fake_host_answer(&host, number));
-	ck_assert_uint_eq(host.file_count, 0);
+	ck_assert_uint_eq(fill_count, 0);
 	fake_host_wait(&host, host.settings.lease_min_ms);
 	disk_settle();
 	(void)expect_back(number, 4, "disk");
@@ -380,7 +384,7 @@ int main(void)
 	TCase *tcase = tcase_create("rollback");
 
 	tcase_add_checked_fixture(tcase, setup, teardown);
-	tcase_add_test(tcase, a_version_in_memory_is_the_newest_at_once);
+	tcase_add_test(tcase, a_version_in_memory_becomes_the_newest_without_being_read);
 	tcase_add_test(tcase, a_repeat_finds_what_it_went_back_to);
 	tcase_add_test(tcase, the_update_under_way_ends_first_and_what_waits_is_dropped);
 	tcase_add_test(tcase, a_slot_on_its_way_to_disk_is_waited_for);
@@ -392,7 +396,7 @@ int main(void)
 	tcase_add_loop_test(tcase, what_was_given_up_is_never_gone_back_to, 0, 2);
 	tcase_add_test(tcase, what_a_reader_has_of_a_given_up_version_is_not_gone_back_to);
 	tcase_add_test(tcase, straight_after_a_change_of_profiles_the_newest_version_is_there);
-	tcase_add_loop_test(tcase, a_rollback_whose_asker_goes_away_changes_nothing, 0, 2);
+	tcase_add_loop_test(tcase, a_rollback_whose_asker_goes_away_changes_nothing, 0, 3);
 	tcase_add_test(tcase, a_rollback_that_waits_too_long_lets_go);
 	tcase_add_test(tcase, two_rollbacks_at_once_come_one_after_the_other);
 	tcase_add_test(tcase, slots_that_readers_hold_are_waited_for_and_taken_back);

@@ -67,7 +67,8 @@ START_TEST(training_waits_while_it_is_read_and_readers_do_not)
 	ck_assert_ptr_null(fake_host_answer(&host, pushed));
 	ck_assert_float_eq(fake_average(&host, "net", "ema"), expected(12));
 	ck_assert_uint_eq(newest()->step, 12);
-	disk_do(); /* the fill */
+	disk_do(); /* the steps that are abandoned */
+	ck_assert_uint_eq(newest()->step, 12);
 	(void)expect_back(number, 4, "disk");
 	ck_assert_str_eq(fake_host_expect(&host, pushed, 0)->outcome, "incomplete");
 }
@@ -120,7 +121,7 @@ START_TEST(when_no_checkpoint_is_left_a_rollback_changes_nothing)
 	disk_file(disk, generation_path(3, 3, "/ema.safetensors"), &bytes)[0] ^= 1;
 	number = rollback(3);
 	disk_settle();
-	says(fake_host_expect(&host, number, STATUS_ENOVERSION)->error, "on disk is nothing; in memory: ");
+	says(fake_host_expect(&host, number, STATUS_ENOVERSION)->error, "on disk is step 9; in memory: ");
 	ck_assert_uint_eq(newest()->step, 9);
 	ck_assert(!net()->rollback.holds && !on_disk_fills(net()));
 	train(10, 12, 0);
@@ -209,6 +210,7 @@ START_TEST(whoever_asks_for_other_profiles_may_go_away)
 	host.prompt = false;
 	(void)rollback(3);
 	fake_host_write(&host);
+	fake_host_write(&host);
 	ck_assert_uint_eq(host.order_count, 1);
 	if (_i == 0) {
 		fake_host_gone(&host, 5000);
@@ -254,6 +256,7 @@ START_TEST(checkpoints_of_an_average_before_are_not_gone_back_to)
 {
 	train(1, 3, 3);
 	trainer.resume = "never";
+	host.holds_files = false;
 	fake_trainer_join(&trainer);
 	push(10, 10);
 	push(11, 10);
@@ -277,7 +280,7 @@ static bool without_memory(int phase, uint64_t nth)
 	bool failed = false;
 
 	train(1, 4, 4);
-	train(5, 12, 0);
+	train(5, 12, 12);
 	if (phase == PHASE_ASKED)
 		failing_heap_arm(nth, false);
 	number = rollback(6);
@@ -297,7 +300,14 @@ static bool without_memory(int phase, uint64_t nth)
 	answer = fake_host_answer(&host, number);
 	ck_assert_msg(answer != NULL, "phase %d: no answer when allocation %lu fails", phase, (unsigned long)nth);
 	ck_assert(answer->reply.status == 0 || (failed && answer->reply.status == -ENOMEM));
-	ck_assert_uint_eq(newest()->step, answer->reply.status == 0 ? 4 : 12);
+	/* If only its checkpoint has failed, the rollback stands, and is written at the next try. */
+	if (answer->reply.status != 0 && net()->checkpoint.failure_count > 0) {
+		fake_host_wait(&host, 1000);
+		disk_settle();
+		ck_assert_uint_eq(net()->checkpoint.step, 4);
+	}
+	ck_assert_uint_eq(newest()->step, net()->checkpoint.step);
+	ck_assert_uint_eq(newest()->step, answer->reply.status == 0 || counters()->checkpoints_failed > 0 ? 4 : 12);
 	ck_assert(!net()->rollback.holds && !on_disk_fills(net()));
 	train(newest()->step + 1, newest()->step + 2, 0);
 	ck_assert_float_eq(fake_average(&host, "net", "ema"), expected(newest()->step));
@@ -392,7 +402,7 @@ START_TEST(averages_kept_of_later_steps_go_aside)
 	disk_settle();
 	ck_assert_uint_eq(back_count, 1);
 	ck_assert_uint_eq(back_step, 5);
-	ck_assert_uint_eq(on_disk_archived(net(), "ema")->step, 5);
+	ck_assert_uint_eq(on_disk_snapshots(net(), "ema")->step, 4);
 }
 END_TEST
 
@@ -419,7 +429,7 @@ START_TEST(history_and_marks_wait_for_the_disk_and_for_nothing_else)
 	(void)fake_query(&host, OP_HISTORY, "net");
 	fake_host_gone(&host, 9999);
 	disk_settle();
-	ck_assert_ptr_null(host.service->disk_queries);
+	ck_assert_ptr_null(host.service->jobs);
 	(void)fake_host_expect(&host, fake_query(&host, OP_HISTORY, "no/such"), STATUS_ENOMODEL);
 }
 END_TEST

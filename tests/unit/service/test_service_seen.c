@@ -314,14 +314,16 @@ START_TEST(an_average_that_goes_back_leaves_the_later_one_on_disk)
 }
 END_TEST
 
-START_TEST(without_a_disk_the_log_says_which_average_is_lost)
+START_TEST(an_average_that_cannot_be_written_is_not_replaced)
 {
 	trained(1, 5);
 	host.file_status = -ENOSPC;
-	host.file_do = NULL;
-	host.event_count = 0;
+	trainers[0].resume = "anew";
+	fake_host_expect(&host, fake_trainer_register(&trainers[0]), -ENOSPC);
+	ck_assert_uint_eq(newest()->step, 5);
+	host.file_status = 0;
 	join("anew", NULL, NULL);
-	ck_assert_uint_gt(host.complaint_count, 0);
+	ck_assert(disk_has(disk, "/state/checkpoints", "net"));
 	push(0, 100);
 	ck_assert_float_eq(fake_average(&host, "net", NULL), 100);
 }
@@ -344,6 +346,6 @@ int main(void)
 	tcase_add_test(tcase, an_average_is_whole_on_disk_before_it_gives_way_to_a_new_training);
 	tcase_add_loop_test(tcase, an_average_that_has_given_way_still_knows_its_snapshots, 1, 4);
 	tcase_add_test(tcase, an_average_that_goes_back_leaves_the_later_one_on_disk);
-	tcase_add_test(tcase, without_a_disk_the_log_says_which_average_is_lost);
+	tcase_add_test(tcase, an_average_that_cannot_be_written_is_not_replaced);
 	return run_suite(suite_of(tcase));
 }

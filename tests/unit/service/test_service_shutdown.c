@@ -201,7 +201,8 @@ START_TEST(writes_the_step_before_the_newest_too_where_other_nodes_vote)
 		ck_assert_uint_eq(step_written(), 2);
 	if (is_asked)
 		ck_assert_ptr_null(fake_host_answer(&host, asked));
-	ck_assert_uint_eq(host.files[0]->save.keep_count, others_vote ? 6 : 2); /* nobody knows yet which ones the other nodes have */
+	/* Nobody knows yet which ones the other nodes have. The last checkpoint of a run displaces none. */
+	ck_assert_uint_eq(host.files[0]->save.keep_count, (others_vote ? 6U : 2U) + !CASES[_i].goes_on);
 	ck_assert_uint_eq(step_written(), 3);
 	if (is_asked)
 		ck_assert_uint_eq(fake_host_expect(&host, asked, 0)->reply.step, 3);

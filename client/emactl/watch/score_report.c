@@ -42,6 +42,7 @@ int score_report(const struct version_wait *versions, const struct evaluation *e
 {
 	json_t *answer = evaluation->metric_count > 0 ? scores_ask(versions) : NULL;
 	struct emad_score best = {0};
+	struct emad_scored written = {0};
 	int status = 0;
 
 	for (const struct metric *metric = evaluation->metrics; metric < evaluation->metrics + evaluation->metric_count; metric++) {
@@ -72,8 +73,10 @@ int score_report(const struct version_wait *versions, const struct evaluation *e
 	}
 	/* Only this request waits until the scores are on disk, so that several cost one checkpoint. */
 	best.is_followed = false;
-	if (best.name && score_send(versions, &best, NULL))
+	if (best.name && score_send(versions, &best, &written))
 		evaluation_warn(evaluation, "the scores of step %" PRIu64 " may not be on disk: %s", best.step, emad_error());
+	else if (written.warning[0])
+		evaluation_warn(evaluation, "%s", written.warning);
 	json_decref(answer);
 	return status;
 }

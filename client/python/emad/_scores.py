@@ -155,7 +155,9 @@ def _send(version: Version, values: Mapping[str, float], lower: Mapping[str, boo
             best = members
     if best:
         with contextlib.suppress(NoVersionError, NoModelError):  # training was rolled back between the two requests
-            _ask(version, **best)  # this request alone waits until the scores are on disk
+            warning = _ask(version, **best).warning  # this request alone waits until the scores are on disk
+            if warning:
+                warn(f"'{version.model}': {best['name'].decode()}={best['value']:g} is the best so far, but {warning.decode()}", MetricWarning)
     if failure:
         warn(f"not all scores of '{version.model}' are kept: {failure}", MetricWarning)
     return kept

@@ -18,7 +18,15 @@ torch = pytest.importorskip("torch")
 
 import devices
 import emad.torch
-from devices import DEVICE, Training, differences, load_zeros, simulated_only, snapshots_of, wrong_tensors
+from devices import (
+    DEVICE,
+    Training,
+    differences,
+    load_zeros,
+    simulated_only,
+    snapshots_of,
+    wrong_tensors,
+)
 from emad._device.accelerator import (
     current_stream,
     new_stream,
@@ -282,13 +290,15 @@ def test_only_the_device_of_the_weights_is_used(device, client, name, is_refused
     gc.collect()
     emad._device.accelerator._has_streams.cache_clear()
     device.touched_devices()
-    with device.page_locks_refused() if is_refused else contextlib.nullcontext():
-        with snapshots_of(training, client, name, optimizer=training.optimizer, device_buffer=900) as ema:
-            training.optimizer.step()
-            ema.update(training.model)
-            with ema.average_parameters(training.model):
-                pass
-            ema.load_state_dict(ema.state_dict())
+    with (
+        device.page_locks_refused() if is_refused else contextlib.nullcontext(),
+        snapshots_of(training, client, name, optimizer=training.optimizer, device_buffer=900) as ema,
+    ):
+        training.optimizer.step()
+        ema.update(training.model)
+        with ema.average_parameters(training.model):
+            pass
+        ema.load_state_dict(ema.state_dict())
     assert device.touched_devices() == {1}
 
 

@@ -13,7 +13,14 @@ torch = pytest.importorskip("torch")
 
 import devices
 import emad.torch
-from devices import DEVICE, Memory, Training, simulated_only, snapshots_of, wrong_tensors
+from devices import (
+    DEVICE,
+    Memory,
+    Training,
+    simulated_only,
+    snapshots_of,
+    wrong_tensors,
+)
 from emad._device import pieces
 from emad._device.accelerator import new_stream, using
 from emad._device.snapshot import CopyStream

@@ -7,7 +7,15 @@ torch = pytest.importorskip("torch")
 
 import devices
 import emad.torch
-from devices import DEVICE, Training, capturing, differences, new_graph, snapshots_of, wrong_tensors
+from devices import (
+    DEVICE,
+    Training,
+    capturing,
+    differences,
+    new_graph,
+    snapshots_of,
+    wrong_tensors,
+)
 from emad._device import pieces
 from emad._device.host_memory import HostMemory
 from emad._models.swap import Swap

@@ -3,11 +3,10 @@
 import contextlib
 import os
 
+import emad.torch
 import pytest
 import simulated_device
 import torch
-
-import emad.torch
 from conftest import WAIT_SECONDS
 
 DEVICE = os.environ.get("EMAD_TEST_DEVICE", "simulated")

@@ -6,7 +6,6 @@ import atexit
 import operator
 import os
 import time
-import weakref
 from collections.abc import Callable, Collection, Iterable, Sequence
 from ctypes import byref
 from typing import Any, NamedTuple
@@ -18,7 +17,6 @@ from .._arguments import Enclosure
 from .._closing import program_ends
 from .._errors import BusyError, Error, RefusedError, TimeoutError
 from .._library import SLICE_SECONDS, milliseconds
-from .._models.optimizers import call_before_steps_of_others
 from .._push import fences
 from .._push.background import begin_push, patience_seconds
 from .._push.layout import layout_of
@@ -246,15 +244,15 @@ class DevicePusher:
             if (found is not dtype and not converts) or tensor.shape != source.shape:
                 source.check(tensor)
         before = self._snapshots
-        if before is not None and before.is_fenced == self._may_wait and before.fit(tensors):
-            if before.devices == [tensor.device for tensor in tensors]:
-                return
+        devices = [tensor.device for tensor in tensors]
+        if before is not None and (before.is_fenced, before.devices) == (self._may_wait, devices) and before.fit(tensors):
+            return
         self.fence()
         before = self._snapshots = None  # its buffers make room for the new ones
         self._snapshots = Snapshots(sources, tensors, self._layout, self._buffers, self._device_buffer, is_fenced=self._may_wait)
         self._trainer._tell_memory(self._snapshots.report)
         if self._snapshots.reads_later and not self._watch:
-            self._watch = _fence_before_steps(self)
+            self._watch = self._trainer._fence_before_steps(self)
 
     @property
     def addresses(self) -> Collection[int]:
@@ -297,22 +295,6 @@ class DevicePusher:
                 raise BusyError(f"the snapshots before are not averaged yet, after {self._timeout:g} s")
             time.sleep(_PAUSE_SECONDS)
             self._abandon()
-
-
-def _fence_before_steps(pusher: DevicePusher) -> list[Callable[[], None]]:
-    """Makes every optimizer that has one of the weights wait for their copy: PyTorch does not count what fused ones write."""
-    reference = weakref.ref(pusher)
-
-    def addresses() -> Collection[int]:
-        alive = reference()
-        return () if alive is None else alive.addresses
-
-    def fence() -> None:
-        alive = reference()
-        if alive is not None:
-            alive.fence()
-
-    return call_before_steps_of_others(pusher, addresses, fence)
 
 
 def device_of(tensors: Iterable[Any]) -> torch.device | None:

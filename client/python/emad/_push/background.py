@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from ctypes import c_void_p
 from typing import Any
 
@@ -124,6 +124,11 @@ class Background:
             code = self._library.emad_settle(self._handle, _SLICE_MS)
         self._is_behind = code != 0
         _library.check(code)
+
+    @property
+    def addresses(self) -> Collection[int]:
+        """Of the tensors that must not change before fence()."""
+        return self._reading.places if self.in_flight else ()
 
     def fence(self) -> None:
         """From now on the tensors may change."""

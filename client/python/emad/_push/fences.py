@@ -6,10 +6,15 @@ A model may have several EMAs. Before one of them swaps its values in, the copie
 from __future__ import annotations
 
 import weakref
+from collections.abc import Collection
 from typing import Protocol
 
 
 class Copier(Protocol):
+    @property
+    def addresses(self) -> Collection[int]:
+        """Of the weights that must not change before fence()."""
+
     def fence(self) -> None:
         """From now on the weights may change."""
 

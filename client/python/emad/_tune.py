@@ -20,7 +20,7 @@ from . import _library, _scores
 from ._abi import EMAD_SCORE_BY_NAME, CTrial, CTuneInfo, CTuneOptions
 from ._connection import Connection
 from ._errors import ArgumentError, NoVersionError
-from ._files.torch_files import read_safetensors, written_as_called
+from ._files.torch_files import map_safetensors, written_as_called
 from ._safetensors import add_tied
 from ._warn import MetricWarning, warn
 
@@ -191,7 +191,7 @@ def _result(info: CTuneInfo, lower: bool) -> Tuned:
 
 def _state_dict(path: Path) -> dict[str, Any]:
     try:
-        state, metadata = read_safetensors(path)
+        state, metadata = map_safetensors(path)
     except ImportError:
         raise ArgumentError("a state_dict needs PyTorch; with files=True, evaluate() gets the path of a safetensors file") from None
     add_tied(state, metadata)

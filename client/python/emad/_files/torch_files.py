@@ -54,7 +54,7 @@ def written_as_called(path: str | bytes | os.PathLike[str]) -> Iterator[str]:
             file.unlink(missing_ok=True)
 
 
-def read_safetensors(path: Path) -> tuple[OrderedDict[str, Any], dict[str, str]]:
+def map_safetensors(path: Path) -> tuple[OrderedDict[str, Any], dict[str, str]]:
     """Maps a safetensors file into memory, copy-on-write. Returns its torch tensors and its metadata."""
     import torch
 
@@ -77,7 +77,7 @@ def mapped(written: Path) -> tuple[OrderedDict[str, torch.Tensor], dict[str, str
     """The tensors and the metadata of a safetensors file. Each tensor is read when it is used."""
     import torch
 
-    state, metadata = read_safetensors(written)
+    state, metadata = map_safetensors(written)
     return state, metadata
 
 

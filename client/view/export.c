@@ -31,6 +31,7 @@ struct job {
 	struct emad_view_info facts;               /* those of the view */
 	const struct safetensors *tensors;         /* borrowed from view */
 	struct file_layout *layout;                     /* owned; NULL if the image is written as it is */
+	bool is_tied_once;
 	uint64_t total_bytes;
 	uint64_t overflow_count;
 	const char *overflow_tensor; /* borrowed from tensors; the first with values too large for the dtype; NULL: none */
@@ -174,7 +175,7 @@ static int job_prepare(struct job *job, struct reason *reason)
 	code = view_info(job->view, &job->facts, reason);
 	if (code == 0)
 		code = view_tensors(job->view, &job->tensors, reason);
-	if (code == 0 && (dtype != EMAD_DTYPE_KEPT || !has_each(job->tensors)))
+	if (code == 0 && (dtype != EMAD_DTYPE_KEPT || !(job->is_tied_once || has_each(job->tensors))))
 		code = file_layout_create(job->tensors, dtype == EMAD_DTYPE_KEPT ? RUNS_AS_KEPT : output_dtype_kept(dtype, DTYPE_F32), NULL,
 		                          &job->layout, reason);
 	if (code == 0)
@@ -201,13 +202,11 @@ static struct emad_export_info job_info(const struct job *job)
 	return info;
 }
 
-static int export_once(struct emad_client *client, const char *model, const char *profile,
-                       const struct emad_export_options *options, struct output_file *target,
+static int export_once(struct emad_client *client, const char *model, const char *profile, struct job job,
                        struct emad_export_info *ret_info, struct reason *reason)
 {
 	/* The view is opened in the dtype that the daemon keeps, because this function counts the values that are too large. */
-	const struct emad_view_options whole = {.min_step = options->min_step, .timeout_ms = options->timeout_ms};
-	struct job job = {.target = target, .options = options};
+	const struct emad_view_options whole = {.min_step = job.options->min_step, .timeout_ms = job.options->timeout_ms};
 	int code;
 
 	code = view_open(client, model, profile, &whole, NULL, &job.view, reason);
@@ -223,28 +222,44 @@ static int export_once(struct emad_client *client, const char *model, const char
 	return code;
 }
 
-int emad_export(struct emad_client *client, const char *model, const char *profile, const char *path,
-                const struct emad_export_options *options, struct emad_export_info *ret_info)
+/* job: its options and is_tied_once are set. */
+static int export_run(struct emad_client *client, const char *model, const char *profile, const char *path, struct job job,
+                      struct emad_export_info *ret_info)
 {
 	static const struct emad_export_options fallback = {.timeout_ms = -1};
 	struct reason reason = {.text = ""};
 	struct output_file target;
 	int code = client_check(client, &reason);
 
-	options = options ? options : &fallback;
+	job.options = job.options ? job.options : &fallback;
+	job.target = &target;
 	if (code == 0 && !path)
 		code = reason_set(&reason, STATUS_EARGUMENT, "path is NULL");
 	if (code == 0)
-		code = output_dtype_check(options->dtype, &reason);
+		code = output_dtype_check(job.options->dtype, &reason);
+	if (code == 0 && job.is_tied_once && job.options->dtype != EMAD_DTYPE_KEPT)
+		code = reason_set(&reason, STATUS_EARGUMENT, "tied weights can be written once only without a conversion: omit the dtype");
 	if (code == 0)
 		code = output_file_open(path, &target, &reason);
 	if (code)
 		return error_report(code, &reason);
 	for (int i = 0; i < ATTEMPT_COUNT_MAX; i++) {
-		code = export_once(client, model, profile, options, &target, ret_info, &reason);
+		code = export_once(client, model, profile, job, ret_info, &reason);
 		if (code != STATUS_EREVOKED)
 			break;
 	}
 	output_file_close(&target);
 	return error_report(code, &reason);
+}
+
+int emad_export(struct emad_client *client, const char *model, const char *profile, const char *path,
+                const struct emad_export_options *options, struct emad_export_info *ret_info)
+{
+	return export_run(client, model, profile, path, (struct job){.options = options}, ret_info);
+}
+
+int emad_export_tied_once(struct emad_client *client, const char *model, const char *profile, const char *path,
+                          const struct emad_export_options *options, struct emad_export_info *ret_info)
+{
+	return export_run(client, model, profile, path, (struct job){.options = options, .is_tied_once = true}, ret_info);
 }

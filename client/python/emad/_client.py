@@ -355,6 +355,7 @@ class Client(Connection):
         dtype: Any = None,
         part: bool = False,
         run: Optional[str] = None,
+        tied_once: bool = False,
     ) -> Exported:
         """Writes a profile to a safetensors file. On any failure the file is as it was.
 
@@ -363,6 +364,7 @@ class Client(Connection):
         dtype: torch.bfloat16, "bf16", a NumPy dtype: all floating-point tensors are converted to it, each value rounded
         once. A RuntimeWarning tells of values that are too large for it; see Exported.overflow_count.
         part, run: as for view.
+        tied_once: tied weights are written under their first name only, as save_pretrained() does; not with a dtype.
         """
         if run is not None:
             model = _runs.find_version(self.history(model, timeout), run, None).model
@@ -374,8 +376,9 @@ class Client(Connection):
         callback = _library.progress_callback(progress, raised)
         options = CExportOptions(step_number(min_step or 0), milliseconds(timeout), served, callback, None)
         info = CExportInfo()
+        write = self._library.emad_export_tied_once if tied_once else self._library.emad_export
         with written_as_called(path) as file:
-            code = self._library.emad_export(
+            code = write(
                 self._pointer(),
                 _library.text(model, "model"),
                 None if profile is None else _library.text(profile, "profile"),

@@ -21,7 +21,6 @@ from ._abi import EMAD_SCORE_BY_NAME, CTrial, CTuneInfo, CTuneOptions
 from ._connection import Connection
 from ._errors import ArgumentError, NoVersionError
 from ._files.torch_files import map_safetensors, written_as_called
-from ._safetensors import add_tied
 from ._warn import MetricWarning, warn
 
 _log = logging.getLogger("emad")
@@ -191,11 +190,9 @@ def _result(info: CTuneInfo, lower: bool) -> Tuned:
 
 def _state_dict(path: Path) -> dict[str, Any]:
     try:
-        state, metadata = map_safetensors(path)
+        return map_safetensors(path)[0]
     except ImportError:
         raise ArgumentError("a state_dict needs PyTorch; with files=True, evaluate() gets the path of a safetensors file") from None
-    add_tied(state, metadata)
-    return state
 
 
 def _describe(value: Any, depth: int = 0) -> str:

@@ -287,3 +287,15 @@ def test_a_new_sharded_average_has_tied_weights_once_though_the_former_one_had_t
         trainer.push(1, start, wait=True)
     run_ranks(daemon, ["-c", STORED_TWICE, name])
     assert names_kept(client, name) == {"0.weight", "1.weight", "1.bias"}
+
+
+def test_an_export_can_have_tied_weights_once(client, name, tmp_path):
+    load = pytest.importorskip("safetensors.torch")
+    with emad.torch.ModelEMA(Tied(3), name=name, client=client) as ema:
+        ema.flush()
+        for file in ("once.safetensors", "once.pt"):
+            client.export(name, None, tmp_path / file, tied_once=True)
+        with pytest.raises(emad.ArgumentError):
+            client.export(name, None, tmp_path / "half.safetensors", dtype="bf16", tied_once=True)
+    assert load.load_file(tmp_path / "once.safetensors").keys() == Tied().state_dict().keys() - {"head.weight"}
+    assert torch.load(tmp_path / "once.pt", weights_only=True)["head.weight"].unique().tolist() == [3]

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from typing import Any
 
 from .._errors import ArgumentError
-from .._safetensors import SIZE_BYTES, header_of, header_size
+from .._safetensors import SIZE_BYTES, add_tied, header_of, header_size
 from .._tensors import torch_dtype
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ def written_as_called(path: str | bytes | os.PathLike[str]) -> Iterator[str]:
 
 
 def map_safetensors(path: Path) -> tuple[OrderedDict[str, Any], dict[str, str]]:
-    """Maps a safetensors file into memory, copy-on-write. Returns its torch tensors and its metadata."""
+    """Maps a safetensors file into memory, copy-on-write. Returns its torch tensors, tied ones under all their names, and its metadata."""
     import torch
 
     with open(path, "rb") as file:
@@ -70,6 +70,7 @@ def map_safetensors(path: Path) -> tuple[OrderedDict[str, Any], dict[str, str]]:
         offset = begin + fields["data_offsets"][0]
         values = torch.frombuffer(image, dtype=dtype, count=count, offset=offset) if count else torch.empty(0, dtype=dtype)
         state[name] = values.reshape(fields["shape"])
+    add_tied(state, metadata)
     return state, metadata
 
 

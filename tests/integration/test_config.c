@@ -259,7 +259,7 @@ START_TEST(everything_that_is_wrong_is_said_at_once)
 		expect_said(line);
 		snprintf(line, sizeof(line), "emad: %s:6: [access] read-users: there is no user 'no-such-user'", path);
 		expect_said(line);
-		snprintf(line, sizeof(line), "emad: %s.d/1.conf:2: [limits] stages=x: a whole number is wanted\n", path);
+		snprintf(line, sizeof(line), "emad: %s.d/1.conf:2: [limits] stages=x: expected a whole number\n", path);
 		expect_said(line);
 		snprintf(line, sizeof(line), "emad: %s.d/1.conf:3: [limits] stages comes for the second time", path);
 		expect_said(line);

@@ -29,78 +29,73 @@ static const char *const POLICIES[] = { "block", "coalesce", NULL };
 
 const struct config_key config_keys[] = {
 	{ "daemon", "runtime-dir", CONFIG_PATH, AT(runtime_dir), "/run/emad", 0, 0, NULL, false,
-	  "Directory for the sockets. It belongs to the daemon's user. If systemd sets RuntimeDirectory=, that is the "
-	  "default." },
+	  "Directory for the sockets, owned by the daemon's user. If the unit sets RuntimeDirectory=, that is the default." },
 	{ "daemon", "state-dir", CONFIG_PATH, AT(state_dir), "", 0, 0, NULL, false,
-	  "Directory for checkpoints, and for averages that a profile keeps with snapshot=. Only the daemon's user can "
-	  "read them. Empty: the daemon keeps nothing on disk. If systemd sets StateDirectory=, that is the default." },
+	  "Directory for checkpoints and for the averages that a profile saves with snapshot=. Only the daemon's user can "
+	  "read them. Empty: nothing is stored on disk. If the unit sets StateDirectory=, that is the default." },
 	{ "daemon", "segments-dir", CONFIG_PATH, AT(segments_dir), "", 0, 0, NULL, false,
-	  "Keeps shared memory in files, so that it outlives the daemon without systemd. Name a directory on a tmpfs "
-	  "for this daemon alone, such as /dev/shm/emad. Trainers must then run as the daemon's user. Empty: systemd "
-	  "keeps the memory over a restart." },
+	  "Keeps shared memory in files, so that it survives a restart of the daemon without systemd. Use a dedicated "
+	  "directory on a tmpfs, such as /dev/shm/emad. Trainers must then run as the daemon's user. Empty: systemd's file "
+	  "descriptor store keeps the memory across restarts." },
 	{ "daemon", "workers", CONFIG_COUNT, AT(worker_count), "0", 0, 256, NULL, false,
-	  "Threads that average. 0: one for each processor up to 4, and a quarter of more than 16, at most 32." },
+	  "Threads that compute the averages. 0: one per CPU core up to 4; with more than 16 cores a quarter of them, at "
+	  "most 32." },
 	{ "daemon", "log-level", CONFIG_WORD, AT(log_level), "notice", 0, 3, LEVELS, true,
 	  "The daemon logs messages of this level and more urgent ones." },
 	{ "daemon", "stop-timeout", CONFIG_DURATION_MS, AT(stop_timeout_ms), "20s", 0, DAY_MS, NULL, true,
-	  "When the daemon ends, it first averages the snapshots that it has accepted. This is the longest time for "
-	  "that." },
+	  "How long the daemon keeps applying queued snapshots at shutdown. 0: it does not wait for them." },
 	{ "daemon", "end-unused", CONFIG_DURATION_MS, AT(end_unused_ms), "0ms", 0, 365 * DAY_MS, NULL, false,
-	  "For the daemon of one user, as trainers and `emactl start` start it. It ends when the last process that "
-	  "found it without EMAD_SOCKET has ended. Other connections keep it running until they have sent no request "
-	  "for this long. 0: it does not end by itself." },
+	  "For a per-user daemon, as trainers and `emactl start` start it. It exits after the last process that found it "
+	  "without EMAD_SOCKET. Other connections keep it running until they have been idle for this long. 0: it never "
+	  "exits by itself." },
 	{ "limits", "memory-max", CONFIG_MEMORY, AT(settings.memory_bytes_max), "80%", MEBI, 1024 * TEBI, NULL, true,
-	  "Shared memory of all models together. A percentage is of the host's memory, or of what control groups leave "
-	  "of it (MemoryMax=). If you set it lower than the memory in use, models stay, and the daemon refuses new "
-	  "ones." },
+	  "Shared memory of all models together. A percentage is of the host's memory, or of the cgroup's limit "
+	  "(MemoryMax=). If you set it below the memory in use, existing models stay and new ones are rejected." },
 	{ "limits", "memory-max-per-user", CONFIG_PART, AT(settings.owner_memory_bytes_max), "0", 0, 1024 * TEBI, NULL, true,
-	  "Shared memory of all models that one user has registered. A percentage is of memory-max. 0: no such limit. "
-	  "It holds for everybody. A token that stands for no user counts as one user, and so do all remote peers "
-	  "without a token together." },
+	  "Shared memory of all models of one user. A percentage is of memory-max. 0: no limit. It applies to every user. A "
+	  "token that maps to no user counts as one user, and so do all remote peers without a token together." },
 	{ "limits", "models-max", CONFIG_COUNT, AT(settings.model_count_max), "4096", 1, 65536, NULL, true,
-	  "Models at once." },
+	  "Maximum number of models." },
 	{ "limits", "models-max-per-user", CONFIG_COUNT, AT(settings.owner_model_count_max), "0", 0, 65536, NULL, true,
-	  "Models of one user at once. 0: no such limit." },
+	  "Maximum number of models per user. 0: no limit." },
 	{ "limits", "segments-max", CONFIG_COUNT, AT(settings.segment_count_max), "16384", 4, 1000000, NULL, true,
-	  "Segments of shared memory of all models together. A model has one, and one for each slot and each rank. Each "
-	  "takes two open files and a place in systemd's store, so set FileDescriptorStoreMax= to at least this number. "
-	  "Where fewer files may be open (LimitNOFILE=), there can be fewer." },
+	  "Shared memory segments of all models together. A model has one, plus one per slot and one per rank. Each takes "
+	  "two open files and an entry in systemd's file descriptor store, so set FileDescriptorStoreMax= to at least this "
+	  "number. A low LimitNOFILE= reduces it." },
 	{ "limits", "connections-max", CONFIG_COUNT, AT(connection_count_max), "2048", 1, 65535, NULL, true,
-	  "Connections to each of the two sockets. If you lower it, open connections stay. Where few files may be open "
-	  "(LimitNOFILE=), there can be fewer: 'emactl status --json' says how many. One user gets at most as "
-	  "much of this limit, and of waiting-max, waiting-memory-max, receiving-max and replies-max, as is left for "
-	  "all others: half, if there are no others. Peers on other hosts together get three quarters. Each token is a "
-	  "user, and all peers without a token are one. Administrators on this host may use all of it." },
+	  "Connections to each of the two sockets. Lowering it closes no connection. A low LimitNOFILE= reduces it: see "
+	  "'emactl status --json'. One user gets at most as much of this limit, and of waiting-max, waiting-memory-max, "
+	  "receiving-max and replies-max, as remains for all others: half, if there are no others. Remote peers together "
+	  "get three quarters. Each token counts as a user, and all peers without a token as one. Local administrators may "
+	  "use all of it." },
 	{ "limits", "waiting-max", CONFIG_COUNT, AT(settings.waiting_count_max), "8192", 1, 1000000, NULL, true,
-	  "Requests that wait for something." },
+	  "Maximum number of blocked requests, such as readers that wait for a step." },
 	{ "limits", "waiting-memory-max", CONFIG_BYTES, AT(settings.waiting_bytes_max), "512M", MEBI, TEBI, NULL, true,
-	  "Memory of all waiting requests together." },
+	  "Memory of all blocked requests together." },
 	{ "limits", "body-max", CONFIG_BYTES, AT(settings.body_bytes_max), "64M", MEBI, MESSAGE_BODY_BYTES_MAX, NULL, true,
-	  "Largest message body. A larger one closes the connection. Manifests of many tensors and ranks are the "
-	  "largest. Connections that are open keep their limit." },
+	  "Maximum size of a message body. A larger one closes the connection. Manifests with many tensors and ranks are "
+	  "the largest. Open connections keep their limit." },
 	{ "limits", "receiving-max", CONFIG_BYTES, AT(receiving_bytes_max), "256M", MESSAGE_BODY_BYTES_MAX, TEBI, NULL, true,
 	  "Memory for message bodies of more than 256K that are being received, all connections together. Further ones "
 	  "wait." },
 	{ "limits", "reply-max", CONFIG_BYTES, AT(reply_bytes_max), "1M", 65536, GIBI, NULL, true,
-	  "Replies that one connection has not taken yet. When there are more, the daemon reads no further requests "
-	  "from it." },
+	  "Unread replies per connection. Above this, the daemon stops reading requests from it." },
 	{ "limits", "replies-max", CONFIG_BYTES, AT(replies_bytes_max), "512M", MEBI, TEBI, NULL, true,
-	  "Replies that all connections together have not taken yet. When there are more, the daemon refuses requests "
-	  "with large replies." },
+	  "Unread replies of all connections together. Above this, the daemon rejects requests with large replies." },
 	{ "limits", "slots", CONFIG_COUNT, AT(settings.slot_count), "3", 2, SLOT_COUNT_MAX, NULL, true,
-	  "Most versions of a model in memory: one is being written, one is current, and readers can hold the others. A "
-	  "model begins with two. A change applies to models that register afterwards." },
+	  "Maximum number of versions of a model in memory: one is being written, one is current, and readers can hold the "
+	  "others. A model starts with two. A change applies to models that register afterwards." },
 	{ "limits", "stages", CONFIG_COUNT, AT(settings.stage_count), "2", 1, STAGE_COUNT_MAX, NULL, true,
-	  "Most snapshots of a trainer in memory: how far it can run ahead of the averaging. A trainer begins with one. "
-	  "A change applies to models that register afterwards." },
+	  "Maximum number of queued snapshots per trainer: how far training can run ahead of the averaging. A trainer "
+	  "starts with one. A change applies to models that register afterwards." },
 	{ "limits", "lease-min", CONFIG_DURATION_MS, AT(settings.lease_min_ms), "30s", 0, 365 * DAY_MS, NULL, true,
 	  "How long a reader can hold back updates when all slots are in use." },
 	{ "limits", "wait-max", CONFIG_DURATION_MS, AT(settings.wait_max_ms), "1h", 1, 365 * DAY_MS, NULL, true,
 	  "Longest wait that a request may ask for." },
 	{ "limits", "handshake-timeout", CONFIG_DURATION_MS, AT(handshake_timeout_ms), "10s", 1, DAY_MS, NULL, true,
-	  "The daemon closes a connection that has not introduced itself after this time." },
+	  "The daemon closes a connection that has not completed its handshake after this time." },
 	{ "limits", "message-timeout", CONFIG_DURATION_MS, AT(message_timeout_ms), "30s", 1, DAY_MS, NULL, true,
-	  "Longest time for receiving one message, and for a client to take one reply." },
+	  "Timeout for receiving one message, and for a client to read one reply." },
 	{ "checkpoint", "checkpoint-interval", CONFIG_DURATION_MS, AT(settings.checkpoint_interval_ms), "10min", 0, 365 *
 	  DAY_MS, NULL, true,
 	  "Time between two checkpoints of a model whose average has changed. 0: no checkpoints by time." },
@@ -108,48 +103,49 @@ const struct config_key config_keys[] = {
 	  "Updates between two checkpoints of a model. 0: no checkpoints by updates." },
 	{ "checkpoint", "checkpoint-keep", CONFIG_COUNT, AT(settings.checkpoint_keep_count), "2", GENERATION_COUNT_MIN,
 	  1000000, NULL, true,
-	  "Checkpoints of a model that stay on disk. The daemon removes older ones. A checkpoint whose directory holds "
-	  "a file `keep` always stays, and does not count." },
+	  "Checkpoints kept per run. The daemon deletes older ones. A checkpoint whose directory holds a file `keep` is "
+	  "never deleted, and does not count." },
 	{ "checkpoint", "checkpoint-keep-steps", CONFIG_COUNT, AT(settings.checkpoint_keep_steps), "0", 0, INT64_MAX, NULL, true,
-	  "Also keeps the first checkpoint at or after each multiple of this many steps, for good. Where training went back and "
-	  "passes a multiple again, that one stays, too. 0: none." },
+	  "Also keeps the first checkpoint at or after each multiple of this many steps. If a run is rolled back and passes "
+	  "a multiple again, that checkpoint is kept too. 0: none." },
 	{ "checkpoint", "unnamed-max", CONFIG_BYTES, AT(settings.unnamed_bytes_max), "20G", 0, 1024 * TEBI, NULL, true,
-	  "Disk space for averages that nobody has named, and for those that were set aside when a new training took "
-	  "their name. When they take more, the daemon removes the oldest; the newest stays. 0: no limit." },
+	  "Disk space for unnamed runs, abandoned steps and archived runs. Above it the daemon deletes them in this order, "
+	  "archived runs with the fewest updates first. It never deletes the longest archived run of a name. 0: no limit." },
 	{ "checkpoint", "unnamed-age", CONFIG_DURATION_MS, AT(settings.unnamed_age_ms), "30d", 0, 3650 * DAY_MS, NULL, true,
-	  "The daemon removes such averages when they are older than this. 0: they stay." },
+	  "The daemon deletes the same runs when they are older than this. Write a unit, as in 30d. 0: no limit." },
 	{ "checkpoint", "ended-max", CONFIG_BYTES, AT(settings.ended_bytes_max), "0", 0, 1024 * TEBI, NULL, true,
-	  "Disk space for all averages without a trainer, named ones too. When they take more, the daemon removes the "
-	  "oldest, unnamed ones first; the newest stays. Checkpoints with a file `keep` stay as well. 0: no limit." },
+	  "Disk space for all runs without a trainer, named ones too. Above it the daemon deletes the oldest, unnamed ones "
+	  "first. The newest is kept, and so are checkpoints with a file `keep`. 0: no limit." },
 	{ "checkpoint", "ended-age", CONFIG_DURATION_MS, AT(settings.ended_age_ms), "0ms", 0, 3650 * DAY_MS, NULL, true,
-	  "The daemon removes averages without a trainer when they are older than this, named ones too. 0: they stay." },
+	  "The daemon deletes runs without a trainer when they are older than this, named ones too. Write a unit, as in "
+	  "180d. 0: no limit." },
 	{ "checkpoint", "checkpoint-bandwidth", CONFIG_BYTES, AT(checkpoint_bytes_per_s), "0", 0, TEBI, NULL, true,
-	  "Bytes a second that the daemon writes for checkpoints and for averages kept with snapshot=, such as 200M. 0: "
-	  "no limit. There is none when the daemon ends." },
+	  "Bytes per second that the daemon writes for checkpoints and snapshot= files, such as 200M. 0: no limit. It does "
+	  "not apply at shutdown." },
 	{ "http", "http-listen", CONFIG_ADDRESSES, AT(http_listen), "", 0, 0, NULL, false,
-	  "Addresses for HTTP, such as 127.0.0.1:9464 or [::1]:9464. It serves metrics, a page, and the averages. With "
-	  "port 0 the log says which port it is. Empty: no HTTP. On a port the daemon cannot tell users apart: set "
-	  "http-token-file=, or every process that reaches the port can read." },
+	  "Addresses for HTTP, such as 127.0.0.1:9464 or [::1]:9464. It serves metrics, a web page, and the averages. With "
+	  "port 0 the log names the port. Empty: no HTTP. TCP does not identify users: set http-token-file=, or every "
+	  "process that reaches the port can read." },
 	{ "http", "http-token-file", CONFIG_PATH, AT(http_token_file), "", 0, 0, NULL, true,
 	  "A file whose first line is the token that every HTTP request must have, except /healthz and /readyz. A "
 	  "systemd credential http.token is the default. The daemon reads the file again at a reload." },
 	{ "http", "http-connections-max", CONFIG_COUNT, AT(http_connection_count_max), "128", 1, 4096, NULL, false,
-	  "HTTP connections for each address. Users share them as they share connections-max; each address of another "
-	  "host is a user. Idle connections make room for new ones. A download takes 256K of memory." },
+	  "HTTP connections per listening address. Users share them as they share connections-max; each remote address "
+	  "counts as a user. Idle connections are closed for new ones. A download takes 256K of memory." },
 	{ "http", "http-timeout", CONFIG_DURATION_MS, AT(http_timeout_ms), "30s", 1000, DAY_MS, NULL, false,
-	  "The daemon closes an HTTP connection on which nothing moves for this time, or which has sent no whole "
-	  "request in twice this time. Whole seconds." },
+	  "The daemon closes an HTTP connection that is idle for this time, or has sent no complete request in twice this "
+	  "time. In whole seconds." },
 	{ "access", "socket-mode", CONFIG_MODE, AT(socket_mode), "0660", 0, 0777, NULL, false,
 	  "Permissions of the sockets: who can connect at all." },
 	{ "access", "read-users", CONFIG_USERS, AT(access.users[ACCESS_READ]), "", 0, 0, NULL, true,
-	  "Users who may read averages and ask about models, besides those who may push. If this and read-groups are "
-	  "empty, everybody who can connect may." },
+	  "Users who may read averages and list models, besides those who may push. If this and read-groups are empty, "
+	  "anyone who can connect may." },
 	{ "access", "read-groups", CONFIG_GROUPS, AT(access.groups[ACCESS_READ]), "", 0, 0, NULL, true,
 	  "Groups that may read. If members join or leave, no reload is needed. On attach.sock the groups of the "
 	  "process count as well." },
 	{ "access", "push-users", CONFIG_USERS, AT(access.users[ACCESS_PUSH]), "", 0, 0, NULL, true,
-	  "Users who may register models and push, besides administrators. If this and push-groups are empty, everybody "
-	  "who can connect may." },
+	  "Users who may register models and push, besides administrators. If this and push-groups are empty, anyone who "
+	  "can connect may." },
 	{ "access", "push-groups", CONFIG_GROUPS, AT(access.groups[ACCESS_PUSH]), "", 0, 0, NULL, true,
 	  "Groups that may push." },
 	{ "access", "admin-users", CONFIG_USERS, AT(access.users[ACCESS_ADMIN]), "", 0, 0, NULL, true,
@@ -158,28 +154,26 @@ const struct config_key config_keys[] = {
 	{ "access", "admin-groups", CONFIG_GROUPS, AT(access.groups[ACCESS_ADMIN]), "", 0, 0, NULL, true,
 	  "Groups that may administer." },
 	{ "network", "listen", CONFIG_URLS, AT(listen), "", 0, 0, NULL, false,
-	  "Addresses for trainers and readers on other hosts, such as tcp://10.0.0.5:7474, with blanks between them. "
-	  "Without a token-file= the daemon accepts only addresses of this host: 127.0.0.1 and [::1]." },
+	  "Addresses for trainers and readers on other nodes, such as tcp://10.0.0.5:7474, separated by spaces. Without "
+	  "token-file= only loopback addresses are allowed: 127.0.0.1 and [::1]." },
 	{ "network", "tls-certificate", CONFIG_FILE, AT(tls_certificate), "", 0, 0, NULL, true,
-	  "For tls+tcp:// addresses: the daemon's certificate, and those between it and its authority, in PEM format. "
-	  "This, the next two and token-file= are paths, or names of systemd credentials (LoadCredential=). The daemon "
-	  "reads the files again at a reload." },
+	  "For tls+tcp:// addresses: the daemon's certificate and its intermediate certificates, in PEM format. This, the "
+	  "next two and token-file= are paths, or names of systemd credentials (LoadCredential=). The daemon reads the "
+	  "files again at a reload." },
 	{ "network", "tls-key", CONFIG_FILE, AT(tls_key), "", 0, 0, NULL, true,
-	  "The certificate's private key. Not everybody may be able to read the file." },
+	  "The certificate's private key. The file must not be world-readable." },
 	{ "network", "tls-ca", CONFIG_FILE, AT(tls_ca), "", 0, 0, NULL, true,
-	  "Authorities that must have signed the clients' certificates. Empty: clients need no certificate." },
+	  "Certificate authorities that must have signed the clients' certificates. Empty: clients need no certificate." },
 	{ "network", "token-file", CONFIG_FILE, AT(token_file), "", 0, 0, NULL, true,
-	  "Tokens of remote clients, in lines of NAME TOKEN CLASS. CLASS is read, push or admin. Add user=USER if the "
-	  "token stands for a user of this host: both then own the same models. Not everybody may be able to read the "
-	  "file." },
+	  "Tokens of remote clients, in lines of NAME TOKEN CLASS. CLASS is read, push or admin. Add user=USER to map the "
+	  "token to a local user: both then own the same models. The file must not be world-readable." },
 	{ "network", "anonymous", CONFIG_WORD, AT(anonymous), "none", 0, 2, ANONYMOUS, true,
-	  "Rights of clients that connect to these addresses without a token." },
+	  "Permissions of clients that connect to these addresses without a token." },
 	{ "network", "keepalive", CONFIG_DURATION_MS, AT(settings.keepalive_ms), "5min", 1000, DAY_MS, NULL, true,
 	  "The daemon disconnects a remote peer that has been silent for this time. It keeps the peer's stages and "
 	  "leases for the same time again." },
 	{ "model", "profiles", CONFIG_PROFILES, DEFAULT_AT(profiles), "", 0, 0, NULL, true,
-	  "Profiles for a registration that names none: specifications with blanks between them. You can write each one "
-	  "into a line of its own that begins with a blank." },
+	  "Profiles for a registration that names none, separated by spaces or on indented lines." },
 	{ "model", "guards", CONFIG_GUARDS, DEFAULT_AT(guards), "", 0, 0, NULL, true,
 	  "Guards that refuse snapshots, such as nonfinite=refuse,loss_max=10,norm_jump=5." },
 	{ "model", "policy", CONFIG_WORD, DEFAULT_AT(coalesces), "block", 0, 1, POLICIES, true,
@@ -251,19 +245,19 @@ static const char *wanted(const struct config_key *key)
 {
 	switch (key->kind) {
 	case CONFIG_PATH:
-		return "an absolute path of at most 255 bytes, without control characters and ' ;', with one kind of quotes at most, and with no "
-		       "';' or ',' at its end,";
+		return "an absolute path of at most 255 bytes, without control characters and ' ;', with one kind of quotes at most, "
+		"and with no ';' or ',' at its end";
 	case CONFIG_FILE:
 		return "an absolute path or the name of a credential, without control characters and ' ;', with one kind of quotes at most, and "
-		       "with no ';' or ',' at its end,";
+		       "with no ';' or ',' at its end";
 	case CONFIG_COUNT:
 		return "a whole number";
 	case CONFIG_BYTES:
 		return "a size such as 512M or 8G";
 	case CONFIG_MEMORY:
-		return "a size such as 512M or 8G, or a part of the memory such as 50%,";
+		return "a size such as 512M or 8G, or a part of the memory such as 50%";
 	case CONFIG_PART:
-		return "a size such as 512M or 8G, or a part of memory-max such as 25%,";
+		return "a size such as 512M or 8G, or a part of memory-max such as 25%";
 	case CONFIG_DURATION_MS:
 		return "a time such as 500ms, 10s, 5min or 1h";
 	case CONFIG_MODE:
@@ -332,7 +326,7 @@ static int number_set(const struct config_key *key, uint64_t *number, const char
 	int code = number_parse(key, text, host, &value);
 
 	if (code == -EINVAL)
-		return reason_set(reason, STATUS_EARGUMENT, "%s=%.60s: %s is wanted%s", key->name, text, wanted(key),
+		return reason_set(reason, STATUS_EARGUMENT, "%s=%.60s: expected %s%s", key->name, text, wanted(key),
 		                  quantity_hint(text));
 	if (!code && key->kind == CONFIG_PART && value & CONFIG_PERCENT) {
 		*number = value;
@@ -375,7 +369,7 @@ static int word_set(const struct config_key *key, uint64_t *index, const char *t
 		snprintf(known + used, sizeof known - used, "%s%s", i == 0 ? "" : key->words[i + 1] ? ", " : " or ",
 		         key->words[i]);
 	}
-	return reason_set(reason, STATUS_EARGUMENT, "%s=%.60s: %s is wanted", key->name, text, known);
+	return reason_set(reason, STATUS_EARGUMENT, "%s=%.60s: expected %s", key->name, text, known);
 }
 
 static int path_set(const struct config_key *key, char *path, const char *text, struct reason *reason)
@@ -395,7 +389,7 @@ static int path_set(const struct config_key *key, char *path, const char *text, 
 		return reason_set(reason, STATUS_EARGUMENT, "%s=%.60s...: the path has %zu bytes, and at most %d are allowed",
 		                  key->name, text, strlen(text), CONFIG_PATH_BYTES_MAX - 1);
 	if (!is_plain)
-		return reason_set(reason, STATUS_EARGUMENT, "%s=%.60s: %s is wanted", key->name, text, wanted(key));
+		return reason_set(reason, STATUS_EARGUMENT, "%s=%.60s: expected %s", key->name, text, wanted(key));
 	strcpy(path, text);
 	return 0;
 }
@@ -512,7 +506,7 @@ int config_set(void *values, int index, const char *text, bool continues, const 
 
 	if (continues && !config_is_list(key))
 		return reason_set(reason, STATUS_EARGUMENT,
-		                  "a line that begins with a blank goes on with the key before it, and %s is not a list", key->name);
+		                  "an indented line continues the key before it, and %s is not a list", key->name);
 	switch (key->kind) {
 	case CONFIG_PATH:
 		return path_set(key, place, text, reason);

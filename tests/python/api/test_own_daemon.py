@@ -235,7 +235,7 @@ def test_emactl_finds_starts_and_stops_the_daemon(home: dict[str, str], emactl: 
     settings.parent.mkdir(parents=True)
     settings.write_text("[daemon]\nworkers=many\n")
     refused = run("start", EMAD_STATE_DIR=f"{tmp_path}/other")
-    assert refused.returncode == 69 and "workers=many: a whole number is wanted" in refused.stderr
+    assert refused.returncode == 69 and "workers=many: expected a whole number" in refused.stderr
     # The first daemon has outlived its trainer, because `emactl start` has started it.
     assert run("show", "own/net").returncode == 0
     assert json.loads(run("--json", "stop").stdout)["pid"] == started["pid"]

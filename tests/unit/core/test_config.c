@@ -150,38 +150,38 @@ END_TEST
 static const struct {
 	const char *section, *name, *text, *part;
 } bad_values[] = {
-	{ "daemon", "workers", "three", "workers=three: a whole number is wanted" },
-	{ "daemon", "workers", "-3", "a whole number is wanted" },
-	{ "daemon", "workers", "", "workers=: a whole number is wanted" },
-	{ "daemon", "workers", "3.5", "a whole number is wanted" },
+	{ "daemon", "workers", "three", "workers=three: expected a whole number" },
+	{ "daemon", "workers", "-3", "expected a whole number" },
+	{ "daemon", "workers", "", "workers=: expected a whole number" },
+	{ "daemon", "workers", "3.5", "expected a whole number" },
 	{ "daemon", "workers", "257", "workers=257 is outside 0 to 256" },
-	{ "daemon", "log-level", "loud", "log-level=loud: error, warning, notice or debug is wanted" },
-	{ "daemon", "runtime-dir", "run", "runtime-dir=run: an absolute path of at most 255 bytes" },
+	{ "daemon", "log-level", "loud", "log-level=loud: expected error, warning, notice or debug" },
+	{ "daemon", "runtime-dir", "run", "runtime-dir=run: expected an absolute path of at most 255 bytes" },
 	{ "daemon", "runtime-dir", "", "an absolute path" },
 	{ "daemon", "state-dir", "state", "an absolute path" },
 	{ "daemon", "state-dir", "/a\nb", "without control characters" },
-	{ "daemon", "state-dir", "/a ;b", "with one kind of quotes at most, and with no ';' or ',' at its end, is wanted" },
+	{ "daemon", "state-dir", "/a ;b", "with one kind of quotes at most, and with no ';' or ',' at its end" },
 	{ "limits", "slots", "1", "slots=1 is outside 2 to 16" },
 	{ "limits", "slots", "17", "slots=17 is outside 2 to 16" },
 	{ "limits", "stages", "0", "stages=0 is outside 1 to 8" },
-	{ "limits", "memory-max", "5X", "memory-max=5X: a size such as 512M or 8G, or a part of the memory such as 50%" },
+	{ "limits", "memory-max", "5X", "memory-max=5X: expected a size such as 512M or 8G, or a part of the memory such as 50%" },
 	{ "limits", "memory-max", "0", "memory-max=0 is outside 1M to 1024T" },
 	{ "limits", "memory-max", "101%", "memory-max=101% is outside" },
 	{ "limits", "memory-max-per-user", "101%", "memory-max-per-user=101% is outside 0 to 1024T" },
 	{ "limits", "memory-max-per-user", "0%", "is outside" },
-	{ "limits", "memory-max-per-user", "many", "a size such as 512M or 8G, or a part of memory-max such as 25%, is wanted" },
+	{ "limits", "memory-max-per-user", "many", "expected a size such as 512M or 8G, or a part of memory-max such as 25%" },
 	{ "limits", "memory-max", "18446744073709551616", "is outside" },
 	{ "limits", "memory-max", "16777216T", "is outside" },
 	{ "limits", "body-max", "65M", "body-max=65M is outside 1M to 64M" },
-	{ "limits", "body-max", "50%", "a size such as 512M or 8G is wanted" },
-	{ "limits", "lease-min", "5 moons", "lease-min=5 moons: a time such as 500ms, 10s, 5min or 1h is wanted" },
-	{ "limits", "memory-max", "1,5G", "is wanted (numbers are written without commas" },
+	{ "limits", "body-max", "50%", "expected a size such as 512M or 8G" },
+	{ "limits", "lease-min", "5 moons", "lease-min=5 moons: expected a time such as 500ms, 10s, 5min or 1h" },
+	{ "limits", "memory-max", "1,5G", "50% (numbers are written without commas" },
 	{ "model", "guards", "loss_max=0,5", "have a comma in a number" },
 	{ "limits", "lease-min", "18446744073709551615ms", "is outside 0ms to 365d" },
 	{ "limits", "wait-max", "0", "wait-max=0 is outside 1ms to 365d" },
 	{ "http", "http-listen", "127.0.0.1:1 here", "http-listen: 'here' is not an address" },
 	{ "http", "http-connections-max", "0", "http-connections-max=0 is outside 1 to 4096" },
-	{ "access", "socket-mode", "0668", "socket-mode=0668: permissions in octal such as 0660 is wanted" },
+	{ "access", "socket-mode", "0668", "socket-mode=0668: expected permissions in octal such as 0660" },
 	{ "access", "socket-mode", "rw", "permissions in octal" },
 	{ "access", "socket-mode", "1777", "socket-mode=1777 is outside 0000 to 0777" },
 	{ "access", "push-users", "alice carol", "push-users: there is no user 'carol' on this host" },
@@ -193,7 +193,7 @@ static const struct {
 	{ "model", "profiles", "yolo", "profiles: " },
 	{ "model", "profiles", "ema=yolo ema=swa", "profiles: two profiles have the name 'ema'" },
 	{ "model", "guards", "loss=3", "guards: guard 'loss' is unknown; did you mean 'loss_max'" },
-	{ "model", "policy", "skip", "policy=skip: block or coalesce is wanted" },
+	{ "model", "policy", "skip", "policy=skip: expected block or coalesce" },
 	{ "model", "stride", "0", "stride=0 is outside 1 to " },
 	{ "model", "slots", "1", "slots=1 is outside 2 to 16" },
 };
@@ -367,7 +367,7 @@ START_TEST(the_default_file_has_every_key)
 		ck_assert_msg(strstr(file, line) != NULL, "%s", line);
 	}
 	/* The meaning stands in front of its key, with its range. */
-	ck_assert_ptr_nonnull(strstr(file, "# Models at once. (1 to 65536)\n#models-max=4096\n"));
+	ck_assert_ptr_nonnull(strstr(file, "# Maximum number of models. (1 to 65536)\n#models-max=4096\n"));
 	ck_assert_ptr_nonnull(strstr(file, "\n[limits]\n"));
 	ck_assert_ptr_nonnull(strstr(file, "\n#[model PATTERN]\n"));
 	free(file);

@@ -153,14 +153,14 @@ static const struct {
 	{ "[model a*]\n[model b*]\n[model a*]\n", 3, "[model a*] comes for the second time, the first is in line 1" },
 	{ "[limits]\nslots=3\nstages=1\nslots=3\n", 4, "[limits] slots comes for the second time, the first is in line 2" },
 	/* Values. */
-	{ "[limits]\nslots=\n", 2, "[limits] slots=: a whole number is wanted" },
+	{ "[limits]\nslots=\n", 2, "[limits] slots=: expected a whole number" },
 	{ "[limits]\nslots=17\n", 2, "[limits] slots=17 is outside 2 to 16" },
-	{ "[limits]\nmemory-max=5X\n", 2, "memory-max=5X: a size such as 512M" },
+	{ "[limits]\nmemory-max=5X\n", 2, "memory-max=5X: expected a size such as 512M" },
 	{ "[access]\nread-users=somebody\n", 2, "[access] read-users: there is no user 'somebody'" },
 	{ "[access]\nread-users=1\n  2\n  somebody\n", 4, "there is no user 'somebody'" },
 	{ "[model *]\nprofiles=ema=swa\n ema=swa\n", 3, "two profiles have the name 'ema'" },
 	{ "[limits]\nslots=3\n  4\n", 3, "slots is not a list" },
-	{ "[limits]\nslots=3\n  and 4\n", 3, "a line that begins with a blank goes on with the key before it" },
+	{ "[limits]\nslots=3\n  and 4\n", 3, "an indented line continues the key before it" },
 	/* Form. */
 	{ "[limits]\nslots\n", 2, "neither [section] nor key=value" },
 	{ "[limits]\nslots ; = 3\n", 2, "neither [section] nor key=value" },
@@ -175,7 +175,7 @@ static const struct {
 	/* Meant otherwise than it would be taken. */
 	{ "[model a|b]\nslots=3\n", 1, "[model a|b] has a character that no model's name has: separate several patterns by ', '" },
 	{ "[model run[^0-9]]\nslots=3\n", 1, "write [!a-z] for others than a-z" },
-	{ "[daemon]\nstate-dir=/srv/ema;\n", 2, "state-dir=/srv/ema;: an absolute path" },
+	{ "[daemon]\nstate-dir=/srv/ema;\n", 2, "state-dir=/srv/ema;: expected an absolute path" },
 	{ "[network]\ntls-key=/etc/emad/key.pem,\n", 2, "an absolute path or the name of a credential" },
 	{ "[checkpoint]\ncheckpoint-updates=1.000\n", 2, "(it may be meant as thousands: write it without a point)" },
 	/* A rule with a mistake is no comment. */

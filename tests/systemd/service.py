@@ -101,7 +101,7 @@ def the_journal_tells_of_models(host):
     assert entry["MESSAGE"].startswith("run/a: rank 0 of 1 registered"), entry
     assert "EMAD_STEP" not in entry
     train(host, "run/a", 9)
-    host.wait("a warning in the journal", lambda: "behind step 5" in entries(host, "EMAD_MODEL=run/a")[-1]["MESSAGE"])
+    host.wait("a warning in the journal", lambda: "already at step 5" in entries(host, "EMAD_MODEL=run/a")[-1]["MESSAGE"])
     registered, behind = entries(host, "EMAD_MODEL=run/a")[-2:]
     assert registered["EMAD_STEP"] == "5", registered
     assert behind["EMAD_STEP"] == "1" and behind["PRIORITY"] == "4", behind

@@ -284,7 +284,7 @@ def test_a_daemon_without_room_for_its_threads_says_so(theirs):
         if "serves at" in said:
             break
         started.wait(timeout=WAIT_SECONDS)
-        assert started.returncode == 71 and "be made: " in said, (tasks, started.returncode, said)
+        assert started.returncode == 71 and ("TasksMax=" in said or "limits on tasks" in said), (tasks, started.returncode, said)
     # With just enough tasks the daemon works, and ends as it should.
     with emad.Client(f"ipc://{theirs}/run/emad.sock") as client:
         reference = Reference()

@@ -175,7 +175,7 @@ def test_a_cell_that_is_run_again_begins_anew(client, name, caplog, gives, seed)
     script = Script(client, name, seed=seed, gives=gives)
     assert "from step 8; resume=never starts a new run; the weights with which training begins decide whether it does" in script.ema.report
     script.train(1, 12)
-    assert script.ema.updates == 12 and "goes on" not in script.ema.report
+    assert script.ema.updates == 12 and "resumes" not in script.ema.report
     assert same(script.end(), whole(client, name, seed=seed))
     assert f"emactl rollback {name} --aside" in said(caplog) or "'" in name
     assert len(caplog.records) == 1

@@ -332,14 +332,14 @@ def test_a_new_training_begins_without_scores(own_daemon, reached, trainer, name
         push(other, 1)
         assert reached.scores(name) == {}
         push(other, *range(2, 12))  # step 1 has gone from memory
-        with pytest.warns(RuntimeWarning, match="accuracy=1 is not kept: .* another average"):
+        with pytest.warns(RuntimeWarning, match="accuracy=1 is not kept: .*--aside"):
             view.score(accuracy=1)
         assert reached.scores(name) == {}
         own_daemon.kill()
         own_daemon.start()
         with pytest.warns(RuntimeWarning, match="begins anew"):
             push(other, 12)
-        with pytest.warns(RuntimeWarning, match="accuracy=1 is not kept: .* another average"):
+        with pytest.warns(RuntimeWarning, match="accuracy=1 is not kept: .*--aside"):
             view.score(accuracy=1)
         score(reached, name, accuracy=0.1)
         assert raw_value(reached, name, "accuracy") == (12, 12)

@@ -112,7 +112,9 @@ static void register_reply(struct call *call, struct model *model, const struct 
 	used = strlen(report);
 	(void)registration_standing(model, call->request, standing, sizeof standing);
 	snprintf(report + used, sizeof report - used, "%s%s", standing[0] ? "; " : "", standing);
-	reply_set(&reply, average_id, model->facts.average_id);
+	/* A trainer that reconnects keeps its id. The run remembers only that one across further rollbacks. */
+	reply_set(&reply, average_id, average_named(call) && call->request->average_id == model->facts.trained_as
+	                                      ? model->facts.trained_as : model->facts.average_id);
 	reply_set(&reply, epoch, model->segments.records[wish->rank].epoch);
 	reply_set(&reply, resumed, newest != NULL);
 	reply_set(&reply, last_step, model->facts.has_step ? model->facts.step : 0);

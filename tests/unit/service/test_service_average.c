@@ -530,6 +530,23 @@ START_TEST(an_average_keeps_its_id_until_it_abandons_steps_and_its_origin_for_ev
 }
 END_TEST
 
+START_TEST(a_trainer_that_reconnects_between_rollbacks_still_finds_its_run_on_disk)
+{
+	struct fake_trainer *trainer = yesterday();
+	struct request request = { .operation = OP_ROLLBACK };
+
+	request_set(&request, model, text_of("net"));
+	request_set(&request, step, 9);
+	for (int i = 0; i < 3; i++) {
+		push(trainer, 10, 0);
+		fake_host_expect(&host, fake_host_ask(&host, 5, &request, NULL, 0), 0);
+		crash();
+		ck_assert(join_again(trainer, 9)->reply.resumed);
+		ck_assert_uint_eq(newest()->step, 9);
+	}
+}
+END_TEST
+
 /* ---- training went back ------------------------------------------------------------------------------------------ */
 
 START_TEST(a_checkpoint_from_before_training_went_back_goes_on_with_the_earlier_steps)
@@ -752,6 +769,7 @@ int main(void)
 	tcase_add_test(tcase, an_average_goes_on_from_its_older_checkpoint);
 	tcase_add_test(tcase, a_push_that_was_averaged_before_the_crash_is_not_averaged_again);
 	tcase_add_test(tcase, a_checkpoint_of_an_earlier_emad_is_the_same_average_at_every_start);
+	tcase_add_test(tcase, a_trainer_that_reconnects_between_rollbacks_still_finds_its_run_on_disk);
 	tcase_add_test(tcase, an_average_keeps_its_id_until_it_abandons_steps_and_its_origin_for_ever);
 	tcase_add_test(tcase, a_checkpoint_from_before_training_went_back_goes_on_with_the_earlier_steps);
 	tcase_add_test(tcase, steps_that_were_stale_before_the_crash_are_stale_behind_it);

@@ -115,3 +115,8 @@ void failing_heap_takes_json(void)
 {
 	json_set_alloc_funcs(json_room, free);
 }
+
+void failing_heap_spares_json(void)
+{
+	json_set_alloc_funcs(__real_malloc, free);
+}

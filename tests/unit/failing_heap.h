@@ -25,3 +25,6 @@ uint64_t failing_heap_sweep(int (*attempt)(void *context), void *context);
 
 /* jansson lives in a shared library, where nothing is wrapped. From now on its allocations fail like all others. */
 void failing_heap_takes_json(void);
+
+/* Undoes that. */
+void failing_heap_spares_json(void);

@@ -82,7 +82,7 @@ int replace_archive_copy(struct call *call, struct model *model)
 		return 0;
 	}
 	call->waits = model;
-	if (on_disk_busy(model) || (!model_has_trainer(model) && model_is_updating(model)))
+	if (!on_disk_can_write(model, (uint32_t)model->versions.current) || (!model_has_trainer(model) && model_is_updating(model)))
 		return CALL_WAIT;
 	job = save_job_create(call->service, model, (uint32_t)model->versions.current, SAVE_ARCHIVED_RUN);
 	if (!job)

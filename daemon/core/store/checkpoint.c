@@ -141,7 +141,7 @@ bool checkpoint_lacks_version(const struct model *model)
 static bool is_able(const struct service *service, const struct model *model)
 {
 	if (!checkpoint_possible(service) || !model_is_available(model) ||
-	    on_disk_busy(model) || model->checkpoint.is_removing || !has_news(service, model))
+	    !on_disk_can_write(model, (uint32_t)model->versions.current) || model->checkpoint.is_removing || !has_news(service, model))
 		return false;
 	if (service->stopping)
 		return !model->update.applying && model->update.room_due_ms == 0 && !shutdown_awaits(service, model);

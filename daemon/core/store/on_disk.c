@@ -33,7 +33,12 @@ bool on_disk_busy(const struct model *model)
 
 bool on_disk_writes_old(const struct model *model)
 {
-	return model->checkpoint.writing && model->checkpoint.writing->slot == (int32_t)model->slot_count;
+	return versions_pinned(&model->versions, model->slot_count);
+}
+
+bool on_disk_can_write(const struct model *model, uint32_t slot)
+{
+	return !on_disk_busy(model) && !(slot == model->slot_count && model->update.applying);
 }
 
 const struct snapshot_profile *on_disk_snapshots(const struct model *model, const char *profile)

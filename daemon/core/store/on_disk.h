@@ -143,6 +143,9 @@ bool on_disk_busy(const struct model *model);
 /* Whether the old average is being written to disk. Until that is done, no update may take its place. */
 bool on_disk_writes_old(const struct model *model);
 
+/* Whether a job may begin to write a slot. The old average must wait for an update under way, which frees it when it is published. */
+bool on_disk_can_write(const struct model *model, uint32_t slot);
+
 /* Whether a slot is being filled from disk for a rollback. */
 bool on_disk_fills(const struct model *model);
 

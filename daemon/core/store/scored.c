@@ -66,7 +66,7 @@ static int write_begin(struct call *call, struct model *model, uint32_t slot)
 	struct store_job *job;
 
 	call->waits = model;
-	if (on_disk_busy(model))
+	if (!on_disk_can_write(model, slot))
 		return CALL_WAIT;
 	job = save_job_create(call->service, model, slot, SAVE_VERSION);
 	if (!job)

@@ -151,6 +151,39 @@ START_TEST(a_model_whose_profiles_have_changed_is_not_said_to_be_on_disk)
 }
 END_TEST
 
+/* The first update after a change of profiles frees the version before it, whichever of the two has begun first. */
+START_TEST(the_version_before_a_change_of_profiles_is_not_freed_while_it_is_written)
+{
+	static const char *const MORE[] = { "fast=constant:decay=0.1", NULL };
+	struct request score = { .operation = OP_SCORE };
+	const struct fake_reply *view;
+	uint64_t scored, pushed = 0;
+
+	push(1);
+	(void)fake_host_expect(&host, fake_profiles_set(&host, "run42/net", MORE, 1000), 0);
+	view = fake_host_expect(&host, fake_view(&host, 900, "run42/net", "ema", 0, 0), 0);
+	request_set(&score, model, text_of("run42/net"));
+	request_set(&score, profile, text_of("ema"));
+	request_set(&score, step, 1);
+	request_set(&score, version, view->reply.version);
+	request_set(&score, average_id, view->reply.average_id);
+	request_set(&score, published_us, view->reply.published_us);
+	request_set(&score, score, text_of("accuracy"));
+	request_set(&score, value, 0.5);
+	host.prompt = false;
+	if (_i == 0)
+		pushed = fake_trainer_push(&trainer, 2, 0, true);
+	scored = fake_host_ask(&host, 900, &score, NULL, 0);
+	if (_i == 1)
+		pushed = fake_trainer_push(&trainer, 2, 0, true);
+	ck_assert_uint_eq(host.apply_count + host.file_count, 1);
+	host.holds_files = false;
+	fake_host_settle(&host);
+	(void)fake_host_expect(&host, scored, 0);
+	(void)fake_host_expect(&host, pushed, 0);
+}
+END_TEST
+
 START_TEST(a_failure_is_told_counted_and_tried_again_later_and_later)
 {
 	static const uint64_t waits_ms[] = {
@@ -498,6 +531,7 @@ int main(void)
 	tcase_add_test(tcase, a_slot_stays_as_it_is_until_it_is_written_while_updates_go_on);
 	tcase_add_test(tcase, a_request_is_answered_when_the_checkpoint_is_on_disk_and_at_once_when_it_was);
 	tcase_add_test(tcase, a_model_whose_profiles_have_changed_is_not_said_to_be_on_disk);
+	tcase_add_loop_test(tcase, the_version_before_a_change_of_profiles_is_not_freed_while_it_is_written, 0, 2);
 	tcase_add_test(tcase, a_failure_is_told_counted_and_tried_again_later_and_later);
 	tcase_add_test(tcase, the_end_writes_what_is_newer_and_tries_once);
 	tcase_add_test(tcase, a_removed_model_does_not_come_back);

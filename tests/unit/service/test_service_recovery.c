@@ -384,6 +384,14 @@ START_TEST(a_recovery_without_memory_condemns_nothing_and_the_next_one_finds_all
 }
 END_TEST
 
+/* A job reads back the manifest that it has written. jansson 2.14 overruns a buffer if it cannot grow it for a closing quote. */
+static void job_run_with_json_memory(struct store_job *job)
+{
+	failing_heap_spares_json();
+	disk_job_run(job);
+	failing_heap_takes_json();
+}
+
 START_TEST(a_checkpoint_without_memory_is_refused_and_changes_nothing)
 {
 	uint64_t nth = 1, refused_count = 0;
@@ -398,6 +406,8 @@ START_TEST(a_checkpoint_without_memory_is_refused_and_changes_nothing)
 		setup();
 		push(NEWEST + 1);
 		averages[NEWEST + 1] = fake_average(&host, "run42/net", "ema");
+		if (!_i)
+			host.file_do = job_run_with_json_memory;
 		failing_heap_arm(nth, _i);
 		number = fake_query(&host, OP_CHECKPOINT, "run42/net");
 		failed = failing_heap_disarm();

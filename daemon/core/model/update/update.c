@@ -13,6 +13,7 @@
 #include "daemon/core/model/memory/saved_state.h"
 #include "daemon/core/model/update/seen.h"
 
+#include <assert.h>
 #include <inttypes.h>
 #include <math.h>
 #include <stdio.h>
@@ -253,6 +254,7 @@ static void accept(struct model *model, const struct host *host, const struct in
 	FAILPOINT("version-published");
 	facts_take_metadata(&model->facts, enclosure_take_metadata(&model->update.enclosure));
 	if (model->old_average.geometry && !keeps) {
+		assert(!on_disk_writes_old(model));
 		versions_disinherit(&model->versions);
 		old_average_drop(&model->old_average, host);
 	}

@@ -76,7 +76,7 @@ static void registration_take(struct call *call, struct model *model, struct wis
 	facts_register(&model->facts, &wish->guards, wish->stride, wish->coalesces,
 	               call->request->present & REQUEST_HAS(unnamed) && call->request->unnamed, wish->attributes);
 	wish->attributes = NULL;
-	if (!average_named(call))
+	if (!average_named(call) || call->request->average_id != model->facts.trained_as)
 		model->facts.trained_as = 0;
 	if (wish->rank == 0 && model->notice.epoch == 0)
 		model->notice.epoch = service->epoch_next;

@@ -156,18 +156,14 @@ START_TEST(the_version_before_a_change_of_profiles_is_not_freed_while_it_is_writ
 {
 	static const char *const MORE[] = { "fast=constant:decay=0.1", NULL };
 	struct request score = { .operation = OP_SCORE };
-	const struct fake_reply *view;
 	uint64_t scored, pushed = 0;
 
 	push(1);
 	(void)fake_host_expect(&host, fake_profiles_set(&host, "run42/net", MORE, 1000), 0);
-	view = fake_host_expect(&host, fake_view(&host, 900, "run42/net", "ema", 0, 0), 0);
+	(void)fake_host_expect(&host, fake_view(&host, 900, "run42/net", "ema", 0, 0), 0);
 	request_set(&score, model, text_of("run42/net"));
 	request_set(&score, profile, text_of("ema"));
 	request_set(&score, step, 1);
-	request_set(&score, version, view->reply.version);
-	request_set(&score, average_id, view->reply.average_id);
-	request_set(&score, published_us, view->reply.published_us);
 	request_set(&score, score, text_of("accuracy"));
 	request_set(&score, value, 0.5);
 	host.prompt = false;

@@ -101,8 +101,9 @@ def the_journal_tells_of_models(host):
     assert entry["MESSAGE"].startswith("run/a: rank 0 of 1 registered"), entry
     assert "EMAD_STEP" not in entry
     train(host, "run/a", 9)
-    host.wait("a warning in the journal", lambda: "already at step 5" in entries(host, "EMAD_MODEL=run/a")[-1]["MESSAGE"])
-    registered, behind = entries(host, "EMAD_MODEL=run/a")[-2:]
+    host.wait("a warning in the journal", lambda: entries(host, "EMAD_MODEL=run/a", "PRIORITY=4"))
+    behind = entries(host, "EMAD_MODEL=run/a", "PRIORITY=4")[0]
+    registered = entries(host, f"MESSAGE_ID={MESSAGE_REGISTERED}")[-1]
     assert registered["EMAD_STEP"] == "5", registered
     assert behind["EMAD_STEP"] == "1" and behind["PRIORITY"] == "4", behind
     host.run("journalctl", "--update-catalog")

@@ -356,7 +356,7 @@ def every_option_command_and_key_is_explained():
 def pages_refer_to_pages_that_there_are():
     for page, path in PAGES.items():
         for name, section in re.findall(r"^\.Xr (\S+) (\d)", source(path), re.M):
-            assert f"{name}.{section}" in PAGES or name in ("systemctl", "journalctl", "systemd.exec", "jq"), f"{page}: {name}"
+            assert f"{name}.{section}" in PAGES or name in ("systemctl", "journalctl", "sd_notify", "systemd.exec", "jq"), f"{page}: {name}"
         for other in PAGES:
             name, section = other.rsplit(".", 1)
             assert other == page or f".Xr {name} {section}" in source(path), f"{page} does not name {other}"

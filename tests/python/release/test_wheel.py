@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import email
 import importlib.util
 import json
 import os
@@ -92,6 +93,17 @@ def test_a_wheel_brings_all_that_ten_lines_of_python_need(made: list[Path], tmp_
     (wheel,) = (file for file in made if file.suffix == ".whl")
     assert "-py3-none-manylinux_2_28_" in wheel.name
     average_with(wheel, tmp_path)
+
+
+@pytest.mark.long
+def test_a_wheel_has_its_metadata_and_leaves_libsystemd_to_the_host(made: list[Path]) -> None:
+    (wheel,) = (file for file in made if file.suffix == ".whl")
+    with zipfile.ZipFile(wheel) as opened:
+        (name,) = (name for name in opened.namelist() if name.endswith(".dist-info/METADATA"))
+        metadata = email.message_from_bytes(opened.read(name))
+        assert not [name for name in opened.namelist() if "libsystemd" in name]
+    assert metadata["License-Expression"] == "Apache-2.0" and metadata["Summary"] and metadata.get_all("Project-URL")
+    assert "emad.torch.ModelEMA" in metadata.get_payload()
 
 
 @pytest.mark.long

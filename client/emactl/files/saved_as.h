@@ -16,8 +16,7 @@
  */
 #pragma once
 
-#include <jansson.h>
-
+#include "client/emactl/requests/fields.h"
 #include "proto/format/safetensors.h"
 
 enum recipe_kind { RECIPE_TENSOR, RECIPE_VIEW, RECIPE_CAT, RECIPE_KEEP };

@@ -10,8 +10,7 @@ import os
 from collections import OrderedDict
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from .._errors import ArgumentError
 from .._safetensors import SIZE_BYTES, add_tied, header_of, header_size
@@ -74,18 +73,10 @@ def map_safetensors(path: Path) -> tuple[OrderedDict[str, Any], dict[str, str]]:
     return state, metadata
 
 
-def mapped(written: Path) -> tuple[OrderedDict[str, torch.Tensor], dict[str, str]]:
-    """The tensors and the metadata of a safetensors file. Each tensor is read when it is used."""
-    import torch
-
-    state, metadata = map_safetensors(written)
-    return state, metadata
-
-
 def _save(written: Path, saved: Path) -> None:
     import torch
 
-    state, metadata = mapped(written)
+    state, metadata = map_safetensors(written)
     setattr(state, METADATA, metadata)
     with open(saved, "xb") as file:
         torch.save(state, file)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import copy
 from collections import OrderedDict
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import torch
@@ -20,6 +20,12 @@ from .modules import WRAPPER_PARTS, Places, canonical_name, canonical_names
 
 class StateError(ManifestError, RuntimeError):
     """A state does not fit a module. The sentence is PyTorch's."""
+
+
+def foreign_state(owner: str, expected: str, keys: Iterable[str]) -> StateError:
+    """The error for a state that another class has saved."""
+    shown = ", ".join(repr(key) for key, _ in zip(keys, range(4)))
+    return StateError(f"{owner} expects a state_dict with {expected}, but this one has {shown}. emad.migrate converts the states of other classes.")
 
 
 def versions_of(module: torch.nn.Module) -> dict[str, Any]:

@@ -13,11 +13,14 @@ The store may be older than the job: torchrun keeps it while it starts the proce
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 import json
 import os
 import socket
 import time
+import zlib
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
@@ -30,6 +33,7 @@ if TYPE_CHECKING:
     from .._client import Client
 
 _NOTE_SECONDS_MIN = 60.0  # the first one registers meanwhile, as long as Client.trainer may take
+_OTHER_SECONDS = 5.0  # how much longer a rank waits for its EMA when rank 0 has made as many others
 _LOOK_SECONDS = 0.5
 _NOTE_LOOK_SECONDS = 0.05  # between two looks at a note whose writer is not there
 _BEGIN_SECONDS = 0.02  # between two looks at an average that has just been registered, and has no version yet
@@ -71,6 +75,35 @@ class Writer(NamedTuple):
 def _first_of(client: Client, model: str) -> int | None:
     first = client.show(model)["ranks"][0]
     return int(first["pid"]) if first.get("present", first["attached"]) else None  # an earlier daemon says less
+
+
+def replicas_of(name: str | None, shapes: Mapping[str, Sequence[int]]) -> Any:
+    """Returns the group that shares an EMA of a model which no wrapper shows to be replicated; None if this process has its own.
+
+    Scripts make the EMA before DistributedDataParallel, or from its ``.module``. A rank shares rank 0's EMA if that has the same name
+    and tensors. Rank 0 never waits, because it may be the only one that makes an EMA.
+    """
+    if name is None or not (torch.distributed.is_available() and torch.distributed.is_initialized()):
+        return None
+    store = rendezvous.store() if torch.distributed.get_world_size() > 1 else None
+    if store is None:
+        return None
+    digest = zlib.crc32(repr(sorted((tensor, tuple(shape)) for tensor, shape in shapes.items())).encode())
+    made, number = f"emad/made/{digest:x}/{name}", _count("made")
+    if torch.distributed.get_rank() == 0:
+        store.set(made, "1")
+        store.set(f"emad/made/{number}", "1")
+        return torch.distributed.group.WORLD
+    deadline = time.monotonic() + _NOTE_SECONDS_MIN
+    # A RuntimeError: the store has ended with rank 0.
+    with telling("the EMA", lambda: "rank 0, to see whether it makes the same one"), contextlib.suppress(RuntimeError):
+        while not store.check([made]) and time.monotonic() < deadline:
+            if store.check([f"emad/made/{number}"]):  # rank 0 has made another EMA in its place, or one of its own before it
+                deadline = min(deadline, time.monotonic() + _OTHER_SECONDS)
+            time.sleep(_NOTE_LOOK_SECONDS)
+        if store.check([made]):
+            return torch.distributed.group.WORLD
+    return None
 
 
 class Copies:

@@ -1,0 +1,84 @@
+"""Turns the daemon's file of an EMA into one that the model loads, with the names and the entries of its own state_dict."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections import OrderedDict
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from .._models.modules import AsReal, Places, canonical_name
+from .._models.saving import as_model_saves, has_own_way, is_dense
+from .._safetensors import header_bytes
+from .._tensors import describe
+from .._warn import ModelWarning, warn
+from .torch_files import METADATA, is_torch_name, map_safetensors
+
+_NAMES_SHOWN = 3
+
+
+def needs_completing(found: Places) -> bool:
+    """Whether the daemon's file may differ from the model's state_dict by more than the values."""
+    return bool(found.left_out) or has_own_way(found.module) or any(canonical_name(one.name) != one.state_name for one in found.places)
+
+
+@contextlib.contextmanager
+def completed_file(path: str | os.PathLike[str], found: Places) -> Iterator[Path]:
+    """Yields where to export the EMA as safetensors. From that, a file which the model loads is written to the path.
+
+    Warns with ModelWarning of entries that a safetensors file cannot hold.
+    """
+    target = Path(path)
+    exported, partial = (target.with_name(f"{target.name}.{os.getpid()}.{kind}") for kind in ("safetensors", "partial"))
+    try:
+        yield exported
+        tensors, metadata = map_safetensors(exported)
+        state = as_model_saves(found.module, _values_of(found, tensors))
+        is_same = state.keys() == tensors.keys() and all(is_dense(one) and one.data_ptr() == tensors[key].data_ptr() for key, one in state.items())
+        if is_same and not is_torch_name(target):
+            os.replace(exported, target)
+            return
+        with open(partial, "xb") as file:
+            if is_torch_name(target):
+                setattr(state, METADATA, metadata)
+                torch.save(state, file)
+            else:
+                _write(file, state, metadata, target)
+            file.flush()
+            os.fsync(file.fileno())
+        os.replace(partial, target)
+    finally:
+        for temporary in (exported, partial):
+            temporary.unlink(missing_ok=True)
+
+
+def _values_of(found: Places, tensors: Mapping[str, torch.Tensor]) -> OrderedDict[str, Any]:
+    values: OrderedDict[str, Any] = OrderedDict()
+    for place in Places(found.module).places:
+        value = tensors.get(canonical_name(place.name))
+        if value is not None:
+            is_complex = isinstance(place.table, AsReal) and value.element_size() >= 4
+            values[place.state_name] = torch.view_as_complex(value) if is_complex else value
+    values.update((place.state_name, place.raw().detach()) for place in found.left_out)
+    return values
+
+
+def _write(file: Any, state: Mapping[str, Any], metadata: Mapping[str, str], target: Path) -> None:
+    dense = {name: torch.view_as_real(one) if one.is_complex() else one for name, one in state.items() if is_dense(one)}
+    lacking = [name for name in state if name not in dense]
+    if lacking:
+        names = ", ".join(f"'{name}'" for name in lacking[:_NAMES_SHOWN]) + (", ..." if lacking[_NAMES_SHOWN:] else "")
+        warn(
+            f"{target} lacks {len(lacking)} entries of the model's state_dict, because safetensors holds only dense tensors: {names}. "
+            f"Save it as {target.stem}.pt to keep them.",
+            ModelWarning,
+        )
+    ordered = sorted(dense.items(), key=lambda item: -item[1].element_size())  # so that every tensor is aligned
+    file.write(header_bytes(((name, *describe(name, one), one.numel() * one.element_size()) for name, one in ordered), metadata)[0])
+    for _, tensor in ordered:
+        if tensor.numel():
+            file.write(tensor.cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data)

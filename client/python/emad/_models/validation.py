@@ -1,0 +1,128 @@
+"""Gives a model the EMA's weights for a validation, so that the training continues as it would have without an EMA."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager
+from typing import Any
+
+import torch
+
+from .modules import Place, Places, canonical_name, unwrap
+
+Swap = Callable[[], AbstractContextManager[Any]]
+
+
+def shapes_of(model: torch.nn.Module) -> dict[str, torch.Size]:
+    """Returns the model's tensors that can be averaged, to see whether it has changed."""
+    return {canonical_name(place.name): place.raw().shape for place in Places(unwrap(model)).places}
+
+
+class Validation:
+    """Swaps the EMA into a model and out again, for the callbacks.
+
+    Integer buffers keep the model's values. So do buffers that a validation has once written, and what it writes stays.
+    """
+
+    def __init__(self) -> None:
+        self._written: set[str] = set()
+        self._swap: tuple[torch.nn.Module, Swap] | None = None
+        self._stack = contextlib.ExitStack()
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the model has the EMA's weights."""
+        return self._swap is not None
+
+    def begin(self, model: torch.nn.Module, swap: Swap) -> None:
+        """Gives the model the EMA's weights. swap: makes the context manager that does it, such as ``average_parameters``."""
+        self._stack.enter_context(self._keeping_buffers(model, swap))
+        self._swap = model, swap
+
+    def end(self) -> None:
+        """Gives the model its own weights back, if it does not have them."""
+        self._swap = None
+        self._stack.close()
+
+    @contextlib.contextmanager
+    def paused(self) -> Iterator[None]:
+        """The model has its own weights inside the with block."""
+        swap = self._swap
+        self.end()
+        yield
+        if swap is not None:
+            self.begin(*swap)
+
+    def with_own_buffers(self, model: torch.nn.Module, state: Mapping[str, Any]) -> dict[str, Any]:
+        """Returns the entries of the EMA's state that are to have the model's own values instead."""
+        own = (place for place in _buffers_of(model) if self._stays(place) and place.state_name in state)
+        return {place.state_name: place.raw().detach().clone() for place in own}
+
+    @contextlib.contextmanager
+    def keeping_own_buffers(self, model: torch.nn.Module) -> Iterator[None]:
+        """Whatever the with block copies into the model, the buffers that are not averaged keep their values."""
+        own = [(place, place.raw().detach().clone()) for place in _buffers_of(model) if self._stays(place)]
+        yield
+        _write(own)
+
+    def _stays(self, place: Place) -> bool:
+        return canonical_name(place.name) in self._written or not (place.raw().is_floating_point() or place.raw().is_complex())
+
+    @contextlib.contextmanager
+    def _keeping_buffers(self, model: torch.nn.Module, swap: Swap) -> Iterator[None]:
+        written: list[tuple[Place, torch.Tensor]] = []
+        with contextlib.ExitStack() as stack:
+            stack.callback(_write, written)
+            with self.keeping_own_buffers(model):
+                stack.enter_context(swap())
+            before = [(place, place.raw(), place.raw().detach().clone()) for place in _buffers_of(model)]
+            yield
+            for place, tensor, value in before:
+                now = place.found()
+                if now is not None and (now is not tensor or not torch.equal(now, value)):
+                    self._written.add(canonical_name(place.name))
+                    written += [(place, now.detach().clone())] if now is tensor else []
+
+
+def _buffers_of(model: torch.nn.Module) -> list[Place]:
+    return [place for place in Places(unwrap(model)).places if place.is_buffer and not hasattr(place.raw(), "to_local")]
+
+
+def _write(values: Iterable[tuple[Place, torch.Tensor]]) -> None:
+    for place, value in values:
+        if place.raw().shape == value.shape:
+            with torch.inference_mode(place.raw().is_inference()), torch.no_grad():
+                place.raw().copy_(value)
+        else:
+            place.raw().data = value
+
+
+@contextlib.contextmanager
+def guarding_modes(optimizers: Iterable[Any], validation: Validation, fence: Callable[[], None]) -> Iterator[None]:
+    """Lets the train() and eval() of schedule-free optimizers, which move the weights, see the model's own weights only."""
+
+    def guarded(switch: Callable[[], None]) -> Callable[[], None]:
+        @functools.wraps(switch)
+        def call() -> None:
+            fence()
+            with validation.paused():
+                switch()
+
+        return call
+
+    with contextlib.ExitStack() as stack:
+        for optimizer in map(_innermost, optimizers):
+            for name in ("train", "eval"):
+                if callable(getattr(type(optimizer), name, None)) and name not in vars(optimizer):
+                    vars(optimizer)[name] = guarded(getattr(optimizer, name))
+                    stack.callback(vars(optimizer).pop, name, None)
+        yield
+
+
+def _innermost(optimizer: Any) -> Any:
+    """The optimizer inside Accelerate's wrapper, which has train() and eval() whatever it wraps."""
+    while type(optimizer).__module__.startswith("accelerate.") and hasattr(optimizer, "optimizer"):
+        optimizer = optimizer.optimizer
+    return optimizer

@@ -8,6 +8,7 @@
  */
 #include "tests/integration/attend.h"
 #include "tests/integration/process.h"
+#include "tests/integration/run_story.h"
 #include "tests/integration/stand.h"
 #include "tests/run_suite.h"
 
@@ -33,7 +34,8 @@ enum {
 };
 
 static struct stand stand;
-static const char *failpoints[FAILPOINT_COUNT_MAX + 1];
+static const char *failpoints[FAILPOINT_COUNT_MAX + 1];     /* that a crew reaches */
+static const char *run_failpoints[FAILPOINT_COUNT_MAX + 1]; /* those of run_story.h */
 
 static void open_with_checkpoints(void)
 {
@@ -353,6 +355,14 @@ START_TEST(a_death_at_any_failpoint_loses_nothing)
 }
 END_TEST
 
+START_TEST(a_death_while_runs_are_moved_loses_none)
+{
+	static size_t next;
+
+	run_story_play(&stand, run_failpoints[next++]);
+}
+END_TEST
+
 /* ---- the harness itself ------------------------------------------------------------------------------------------ */
 
 /* A daemon without its segments has forgotten its averages, which the inspector must notice. */
@@ -469,10 +479,12 @@ static Suite *crash_suite(void)
 {
 	Suite *suite = suite_create("crash");
 
-	if (failpoints[0]) {
+	if (failpoints[0])
 		add(suite, "failpoints", open_with_checkpoints, a_death_at_any_failpoint_loses_nothing);
+	for (size_t i = 0; run_failpoints[i]; i++)
+		add(suite, run_failpoints[i], open_without_checkpoints, a_death_while_runs_are_moved_loses_none);
+	if (failpoints[0] || run_failpoints[0])
 		return suite;
-	}
 	add(suite, "undisturbed", open_with_checkpoints, without_a_death_everything_agrees);
 	add(suite, "checkpoint", open_without_checkpoints, a_checkpoint_is_the_whole_average);
 	add(suite, "host", open_without_checkpoints, a_host_comes_back_with_what_was_on_disk_and_no_less);
@@ -496,8 +508,11 @@ int main(int argc, char **argv)
 			return EXIT_FAILURE;
 		}
 		setenv("EMAD_DAEMON", argv[2], 1);
-		for (int i = 3; i < argc && i - 3 < FAILPOINT_COUNT_MAX; i++)
-			failpoints[i - 3] = argv[i];
+		for (int i = 3, count = 0, run_count = 0; i < argc && i - 3 < FAILPOINT_COUNT_MAX; i++)
+			if (run_story_passes(argv[i]))
+				run_failpoints[run_count++] = argv[i];
+			else
+				failpoints[count++] = argv[i];
 	}
 	return run_suite_as(crash_suite(), CK_NOFORK);
 }

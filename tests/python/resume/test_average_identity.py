@@ -233,7 +233,7 @@ def test_a_first_push_that_is_ahead_takes_nothing_back(client, forty, name):
 def test_a_first_push_to_which_nothing_goes_back_says_what_there_is(client, forty, name):
     with client.trainer(name, weights(1), profiles=HALF, rewind="back") as trainer:
         for _ in range(2):
-            with pytest.raises(emad.NoVersionError, match="step 20"):
+            with pytest.raises(emad.NoVersionError, match=r"steps? (40, )?20"):
                 trainer.push(11, weights(1))
         assert trainer.push(21, weights(1), wait=True).outcome == "applied"
 

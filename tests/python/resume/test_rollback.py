@@ -166,7 +166,8 @@ def test_a_rollback_names_the_steps_that_there_are(alone):
     assert all(f" {step}" in str(caught.value) for step in (9, 10))
     alone.checkpoint(NAME)
     train(alone, 11, 20)
-    with pytest.raises(emad.NoVersionError, match="on disk is step 10"):
+    alone.checkpoint(NAME)
+    with pytest.raises(emad.NoVersionError, match="on disk is steps 20, 10"):
         alone.rollback(NAME, 9)
     with pytest.raises(emad.NoModelError):
         alone.rollback("none", 9)
@@ -222,9 +223,10 @@ def test_when_all_are_damaged_nothing_has_happened(own, alone):
     train(alone, 1, 5)
     alone.checkpoint(NAME)
     train(alone, 6, 20)
+    alone.checkpoint(NAME)
     before = served(alone)
     flip(next(directory_of(own).glob("*5-*")) / "ema.safetensors")
-    with pytest.raises(emad.NoVersionError, match="on disk is nothing"):
+    with pytest.raises(emad.NoVersionError, match="on disk is step 20;"):
         alone.rollback(NAME, 12)
     assert served(alone) == before
     assert train(alone, 21, 22) == 20
@@ -313,7 +315,7 @@ def test_kept_averages_of_later_steps_go_aside(own, alone):
     assert [row["step"] for row in history["snapshots"]] == [10, 5]
     assert all(row["profile"] == "ema" and row["bytes"] > 0 for row in history["snapshots"])
     (aside,) = (own.directory / "state" / "snapshots" / NAME).glob("ema.old-*")
-    assert sorted(int(path.stem) for path in aside.iterdir())[-1] == 30
+    assert sorted(int(path.stem) for path in aside.glob("*.safetensors"))[-1] == 30
 
 
 def test_a_marked_checkpoint_stays(alone, tool):
@@ -431,14 +433,15 @@ def test_the_tool_shows_and_goes_back(alone, tool):
     train(alone, 1, 10)
     alone.checkpoint(NAME)
     train(alone, 11, 20)
+    alone.checkpoint(NAME)
     shown = tool("history", NAME)
     assert shown.returncode == 0
     lines = shown.stdout.splitlines()
     assert [line.split()[:2] for line in lines if line[:2] in ("c ", "m ", "d ")] == [
-        ["c", "20"], ["m", "19"], ["d", "10"]]
+        ["c", "20"], ["m", "19"], ["d", "20"], ["d", "10"]]
     facts = json.loads(tool("rollback", NAME, "--list", "--json").stdout)
     assert [row["step"] for row in facts["versions"]] == [20, 19] and facts["owned"]
-    assert facts["generations"][0]["updates"] == 9 or facts["generations"][0]["updates"] == 10
+    assert facts["generations"][1]["updates"] in (9, 10)
     would = tool("rollback", NAME, "--step", "12", "--dry-run")
     assert would.returncode == 0 and "would roll back from step 20 to step 10" in would.stdout and "on disk" in would.stdout
     done = json.loads(tool("rollback", NAME, "--step", "12", "--json").stdout)

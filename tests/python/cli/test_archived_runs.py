@@ -4,11 +4,10 @@ import json
 import os
 import time
 
+import emad
 import numpy as np
 import pytest
 from state_files import read_weights
-
-import emad
 
 PROFILES = {"raw": "constant:decay=0", "frozen": "constant:decay=1"}
 STEPS = (30, 20, 10)

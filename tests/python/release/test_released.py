@@ -15,11 +15,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+import emad
 import numpy as np
 import pytest
 from conftest import BUILD, CLAIMS, PACKAGE, ROOT, WAIT_SECONDS, DaemonProcess
-
-import emad
 
 pytestmark = pytest.mark.long
 

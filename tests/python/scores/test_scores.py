@@ -67,7 +67,11 @@ def test_the_best_version_stays_until_a_better_one_comes(own_daemon, reached, tr
         assert (view.model, view.step) == (name, 2)
         view.score(accuracy=0.1)  # once more, and worse
     best = reached.scores(name)["accuracy"]["best"]
-    assert (best["step"], best["value"], best["profile"]) == (1, 0.5, "ema")  # of those that are on disk
+    assert (best["step"], best["value"], best["profile"]) == (3, 0.7, "ema")
+    # Step 3 was not the best when it was scored, and was not kept. A worse version must not be served in its place.
+    assert (best["model"], best["fallback"]["step"]) == (None, 1)
+    with pytest.raises(emad.NoVersionError, match=best["fallback"]["model"]):
+        reached.view(name, best="accuracy")
 
 
 def test_a_version_that_is_kept_is_listed_with_its_model(own_daemon, reached, trainer, name):
@@ -89,12 +93,13 @@ def test_a_version_that_is_kept_is_listed_with_its_model(own_daemon, reached, tr
 
 
 def test_versions_that_are_no_longer_the_best_go_from_disk(own_daemon, reached, trainer, name):
-    for step in range(1, 9):
+    """The latest four stay, and three former bests for a resume from an earlier step."""
+    for step in range(1, 21):
         push(trainer, step)
         score(reached, name, accuracy=step)
-    directory = own_daemon.directory / "state" / "checkpoints"
-    kept = {f"{name}@{step}" for step in range(5, 9)}
-    assert left(directory, f"{name}@*", kept) == kept
+    assert own_daemon.stop() == 0
+    kept = {int(path.name.rpartition("@")[2]) for path in (own_daemon.directory / "state" / "checkpoints").glob(f"{name}@*")}
+    assert len(kept) == 7 and kept >= {17, 18, 19, 20}
 
 
 def test_the_best_stays_whatever_the_limits_are(tmp_path, name):
@@ -404,7 +409,10 @@ def test_an_average_has_its_own_best_whenever_the_daemon_dies_while_it_comes_bac
         command = ["strace", "-f", "-p", str(own_daemon.process.pid), "-e", f"inject=renameat2:signal=SIGKILL:when={count}"]
         with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as tracer:
             assert "attached" in tracer.stderr.readline()
-            back = subprocess.run([emactl, "rollback", name, "--aside", "--socket", own_daemon.url], check=False, capture_output=True)
+            with subprocess.Popen([emactl, "rollback", name, "--aside", "--socket", own_daemon.url], stdout=subprocess.DEVNULL) as back:
+                while back.poll() is None and own_daemon.process.poll() is None:
+                    time.sleep(0.01)
+                back.kill()  # it would wait for the next daemon
             is_killed = back.returncode != 0
             tracer.terminate()
             tracer.communicate()

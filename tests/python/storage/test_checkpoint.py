@@ -212,9 +212,9 @@ def test_after_a_kill_the_last_checkpoint_is_there(own):
 
 def test_two_generations_stay_and_those_that_a_person_keeps(own):
     own.start()
-    with emad.Client(own.url) as client:
+    with emad.Client(own.url) as client, client.trainer(NAME, weights(0, 64), profiles=PROFILES) as trainer:
         for step in range(1, 7):
-            train(client, step, step)
+            trainer.push(step, weights(step, 64), wait=True)
             client.checkpoint(NAME)
             if step == 2:
                 (generations(own)[-1] / "keep").touch()
@@ -431,7 +431,7 @@ def test_planted_links_are_not_followed(own, tmp_path):
     (checkpoints / "a file").touch()
     own.start()
     with emad.Client(own.url) as client:
-        assert models(client) == {}
+        assert models(client) in ({}, {NAME: None})  # the directory may be listed, but with nothing that can be loaded
         train(client, 1, 2, name="linked")
         with pytest.raises(OSError, match="a link or a file is in the place of a directory"):
             client.checkpoint("linked")

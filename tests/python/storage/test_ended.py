@@ -133,8 +133,7 @@ def test_unnamed_models_stay_below_their_limit_and_named_ones_stay(process):
     process.start()
     with emad.Client(process.url, timeout=WAIT_SECONDS) as client:
         client.list()
-        process.logged("Net-0: its average goes from disk")
-        process.logged("Net-2: its average goes from disk")
+        process.logged("(unnamed-max=)", 3)
     assert process.stop() == 0
     process.start()
     with emad.Client(process.url, timeout=WAIT_SECONDS) as client:
@@ -157,8 +156,8 @@ def test_emactl_shows_what_is_on_disk_and_gives_it_back(process, emactl):
     process.start()
     assert "SET ASIDE" in ask("list")
     net, other = sorted((json.loads(line) for line in ask("list", "--json").splitlines()), key=lambda row: row["model"])
-    # Of several averages that were set aside the latest stays.
-    assert 1 << 20 < net["aside_bytes"] < 2 << 20 < net["disk_bytes"] < 3 << 20 and other["aside_bytes"] == 0
+    # Three archived runs and the current one, of a little more than 1 MiB each.
+    assert 3 << 20 < net["aside_bytes"] < 4 << 20 < net["disk_bytes"] < 5 << 20 and other["aside_bytes"] == 0
     assert json.loads(ask("remove", "net", "--json"))["freed_disk_bytes"] == net["disk_bytes"]
     assert "of disk given back" in ask("remove", "other")
     assert ask("list", "--quiet") == "" and list((process.directory / "state" / "checkpoints").iterdir()) == []

@@ -3,12 +3,11 @@
 import json
 import subprocess
 
+import emad
 import numpy as np
 import pytest
 from conftest import ROOT, DaemonProcess
 from state_files import read_weights, stored_weights
-
-import emad
 
 STATES = ROOT / "tests/vectors/states"
 RELEASES = sorted(path.stem for path in STATES.glob("*.json"))

@@ -32,6 +32,7 @@ struct job {
 	const struct safetensors *tensors;         /* borrowed from view */
 	struct file_layout *layout;                     /* owned; NULL if the image is written as it is */
 	bool is_tied_once;
+	struct safetensors untied; /* with is_tied_once: a shallow copy of the view's tensors, without the further names */
 	uint64_t total_bytes;
 	uint64_t overflow_count;
 	const char *overflow_tensor; /* borrowed from tensors; the first with values too large for the dtype; NULL: none */
@@ -156,14 +157,15 @@ static int job_run(struct job *job, struct reason *reason)
 	return code;
 }
 
-/* Whether no tensors are tied. The image has tied weights once; a file needs a copy for each of their names. */
-static bool has_each(const struct safetensors *tensors)
+/* How many entries have bytes of their own in the image. The further names of tied weights come after them. */
+static uint32_t own_count(const struct safetensors *tensors)
 {
 	uint64_t bytes = tensors->data_offset;
+	uint32_t count = 0;
 
-	for (uint32_t i = 0; i < tensors->entry_count; i++)
-		bytes += tensors->entries[i].bytes;
-	return bytes == tensors->file_bytes;
+	while (count < tensors->entry_count && bytes + tensors->entries[count].bytes <= tensors->file_bytes)
+		bytes += tensors->entries[count++].bytes;
+	return count;
 }
 
 /* Learns what the view holds, and lays the file out. */
@@ -175,7 +177,12 @@ static int job_prepare(struct job *job, struct reason *reason)
 	code = view_info(job->view, &job->facts, reason);
 	if (code == 0)
 		code = view_tensors(job->view, &job->tensors, reason);
-	if (code == 0 && (dtype != EMAD_DTYPE_KEPT || !(job->is_tied_once || has_each(job->tensors))))
+	if (code == 0 && job->is_tied_once) {
+		job->untied = *job->tensors;
+		job->untied.entry_count = own_count(job->tensors);
+		job->tensors = &job->untied;
+	}
+	if (code == 0 && (dtype != EMAD_DTYPE_KEPT || job->is_tied_once || own_count(job->tensors) < job->tensors->entry_count))
 		code = file_layout_create(job->tensors, dtype == EMAD_DTYPE_KEPT ? RUNS_AS_KEPT : output_dtype_kept(dtype, DTYPE_F32), NULL,
 		                          &job->layout, reason);
 	if (code == 0)
@@ -237,8 +244,6 @@ static int export_run(struct emad_client *client, const char *model, const char 
 		code = reason_set(&reason, STATUS_EARGUMENT, "path is NULL");
 	if (code == 0)
 		code = output_dtype_check(job.options->dtype, &reason);
-	if (code == 0 && job.is_tied_once && job.options->dtype != EMAD_DTYPE_KEPT)
-		code = reason_set(&reason, STATUS_EARGUMENT, "tied weights can be written once only without a conversion: omit the dtype");
 	if (code == 0)
 		code = output_file_open(path, &target, &reason);
 	if (code)

@@ -364,7 +364,7 @@ class Client(Connection):
         dtype: torch.bfloat16, "bf16", a NumPy dtype: all floating-point tensors are converted to it, each value rounded
         once. A RuntimeWarning tells of values that are too large for it; see Exported.overflow_count.
         part, run: as for view.
-        tied_once: tied weights are written under their first name only, as save_pretrained() does; not with a dtype.
+        tied_once: tied weights are written under their first name only, as save_pretrained() does.
         """
         if run is not None:
             model = _runs.find_version(self.history(model, timeout), run, None).model

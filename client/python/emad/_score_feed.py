@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import time
 from collections.abc import Iterable, Mapping
+from typing import Any
 
 from . import _scores
 from ._connection import Connection
@@ -42,6 +44,12 @@ class ScoreFeed:
         """Notes scores that the logger has already."""
         for row in rows:
             self._seen.setdefault(int(row[STEP]), {}).update(row)
+
+    def skip_own(self, step: int, scores: Mapping[str, Any], profile: str | None) -> None:
+        """Notes scores that this process has given, and so has logged itself."""
+        for name, value in scores.items():
+            with contextlib.suppress(TypeError, ValueError, RuntimeError):  # it was skipped with a warning
+                self.skip([row_of(step, {name: float(value)}, profile)])
 
     def poll(self, client: Connection, model: str, main_profile: str) -> list[Row]:
         """The new and the changed scores, a row for each step, oldest first. Nothing while the daemon cannot answer."""

@@ -293,9 +293,7 @@ def test_an_export_can_have_tied_weights_once(client, name, tmp_path):
     load = pytest.importorskip("safetensors.torch")
     with emad.torch.ModelEMA(Tied(3), name=name, client=client) as ema:
         ema.flush()
-        for file in ("once.safetensors", "once.pt"):
-            client.export(name, None, tmp_path / file, tied_once=True)
-        with pytest.raises(emad.ArgumentError):
-            client.export(name, None, tmp_path / "half.safetensors", dtype="bf16", tied_once=True)
+        for file, dtype in (("once.safetensors", None), ("once.pt", "bf16")):
+            client.export(name, None, tmp_path / file, dtype=dtype, tied_once=True)
     assert load.load_file(tmp_path / "once.safetensors").keys() == Tied().state_dict().keys() - {"head.weight"}
     assert torch.load(tmp_path / "once.pt", weights_only=True)["head.weight"].unique().tolist() == [3]

@@ -141,6 +141,9 @@ int score_handle(struct call *call)
 		return code;
 	if (!has_score || scores_want(model->facts.scores, &score))
 		code = version_keep(call, model);
+	/* After a crash a run without a checkpoint gives its name back to the one before it, and this version would be of no run. */
+	if (!code && !has_score && !model->checkpoint.owns)
+		code = wait_for_disk(call, model);
 	if (code == CALL_WAIT || (code && !has_score))
 		return code;
 	/* A version that cannot be kept still gets its score. */

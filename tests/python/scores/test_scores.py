@@ -278,7 +278,7 @@ def test_a_watched_version_stays_when_the_daemon_dies_before_the_first_checkpoin
             pass
         own_daemon.kill()
         own_daemon.start()
-        with pytest.warns(RuntimeWarning, match="begins anew"):
+        with pytest.warns(emad.EmadWarning):
             other.push(2, weights(102), wait=True)
         view.score(accuracy=0.5)
         assert raw_value(reached, name, "accuracy") == (1, 101)
@@ -406,7 +406,8 @@ def test_an_average_has_its_own_best_whenever_the_daemon_dies_while_it_comes_bac
     while is_killed:
         count += 1  # of the renames, whose last one the daemon outlives
         own_daemon.start()
-        command = ["strace", "-f", "-p", str(own_daemon.process.pid), "-e", f"inject=renameat2:signal=SIGKILL:when={count}"]
+        command = ["strace", "-f", "-p", str(own_daemon.process.pid), "-e", "trace=renameat2"]
+        command += ["-e", f"inject=renameat2:signal=SIGKILL:when={count}"]
         with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as tracer:
             assert "attached" in tracer.stderr.readline()
             with subprocess.Popen([emactl, "rollback", name, "--aside", "--socket", own_daemon.url], stdout=subprocess.DEVNULL) as back:

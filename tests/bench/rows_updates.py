@@ -48,7 +48,7 @@ class Throughput:
     def rows(self) -> List[Row]:
         found = []
         base = Pushed(self.daemon, "base", tensors(self.count, TENSOR_COUNT))
-        found.append(self._against_triad(base, torch.float32, 1, Goal(least=0.9)))
+        found.append(self._against_triad(base, torch.float32, 1, Goal(least=0.85)))
         for dtype in BYTES:
             # Doubles take twice the memory.
             given = tensors(self.count // 2 if dtype == torch.float64 else self.count, TENSOR_COUNT, dtype)

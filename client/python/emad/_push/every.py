@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 import torch
 
 from .. import _library
+from .._errors import Error
 from .._warn import PerformanceWarning, warn
 from .pace import Cost, Pace, Slowness, Trial, choose_every
 
@@ -46,8 +47,11 @@ class Every:
         if not self._trial.add(time.monotonic(), cost):
             return
         found = self._trial.finding()
-        self.chosen = 1  # also if the ranks fail to agree
-        self.chosen = agree(1 if found is None else choose_every(found.every, decay()))
+        try:
+            self.chosen = agree(1 if found is None else choose_every(found.every, decay()))
+        except (Error, RuntimeError) as error:  # training continues, and 1 includes the steps at which other ranks take snapshots
+            self.chosen = 1
+            _log.warning("'%s': using every=1, because the ranks could not agree on a value: %s", name, error)
         if self.chosen > 1:
             why = "snapshots do not keep up on another rank" if found is None else _measured(found)
             _log.warning("'%s': using every=%d from now on: %s. Pass every=1 to take a snapshot at each update.", name, self.chosen, why)

@@ -11,10 +11,12 @@ import emad.torch
 import pytest
 import torch
 
+PYTREES = "EMA takes modules only"
 ROUNDING = "averages of bfloat16 weights are kept in float32, so that none is rounded by chance, and none stands still"
 
 # Tests that fail because of a difference that stays. client/LIBRARIES.md tells users of each.
 DIFFERENCES = {
+    "test_ema_tensor_pytree": PYTREES,
     "test_model_ema_v3_bf16_ema_stochastic_rounding": ROUNDING,
     "test_model_ema_v3_stochastic_rounding_rank_rng": ROUNDING,
     "test_model_ema_v3_stochastic_rounding_advances": ROUNDING,
@@ -53,7 +55,13 @@ def ignite() -> None:
     ignite.handlers.EMAHandler = EMAHandler
 
 
-LIBRARIES = {"pytorch": pytorch, "timm": timm, "ignite": ignite}
+def ema_pytorch() -> None:
+    import ema_pytorch
+
+    ema_pytorch.EMA = emad.torch.EMA
+
+
+LIBRARIES = {"pytorch": pytorch, "ema_pytorch": ema_pytorch, "timm": timm, "ignite": ignite}
 
 
 def pytest_addoption(parser: Any) -> None:

@@ -19,6 +19,7 @@ FOLDERS = os.pathsep.join([IMPORT_PATH, str(TESTED)])
 CASES = {
     "pytorch": ("pytorch-*/test/optim", ["test_swa_utils.py"]),
     "timm": ("timm-*", ["tests/test_utils.py", "tests/test_task.py", "-k", "ema or checkpoint"]),
+    "ema_pytorch": ("ema_pytorch-*", ["tests/test_ema_pytorch.py", "-k", "not post_hoc"]),
     "ignite": ("pytorch_ignite-*", ["tests/ignite/handlers/test_ema_handler.py"]),
 }
 

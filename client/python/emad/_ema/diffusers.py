@@ -1,0 +1,341 @@
+"""EMAModel: diffusers' class of that name.
+
+Scripts often make it from a second copy of the model, before the optimizer, and make another one only to read a checkpoint. So it
+keeps its values in this process, as the original does, until the first step() shows which parameters are trained.
+"""
+
+from __future__ import annotations
+
+import operator
+import os
+from collections import OrderedDict
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from .._errors import ManifestError, NoModelError
+from .._models.loading import foreign_state
+from .._models.modules import canonical_name, canonical_names, register_all, unwrap
+from .._models.selection import copying
+from .model_ema import ModelEMA
+from .wrapping import EXTRAS, Wrapping, extras_of, inner_state, options_with
+
+Parameters = Iterable[torch.Tensor]
+
+_EXTRAS_FILE = "emad_state.pt"
+_NUMBER = (int, float)
+_SCALARS: dict[str, Any] = {
+    "decay": _NUMBER, "min_decay": _NUMBER, "optimization_step": int, "update_after_step": int, "use_ema_warmup": bool,
+    "inv_gamma": _NUMBER, "power": _NUMBER,
+}  # fmt: skip
+
+
+class EMAModel(Wrapping):
+    """Replaces diffusers' ``EMAModel``. In float32 the values are equal to the bit; states and folders load in both directions.
+
+    ::
+
+        ema = emad.torch.EMAModel(unet.parameters(), model_cls=UNet2DModel, model_config=unet.config, name="run42/unet")
+        ...
+        ema.step(unet.parameters())
+        ema.save_pretrained("unet_ema")
+
+    Args:
+        parameters: The parameters, or those of a copy of the model. Frozen ones are copied, not averaged.
+        decay, min_decay, update_after_step, use_ema_warmup, inv_gamma, power: The schedule, as in the original. They may be assigned.
+        foreach: Rounds as the original does with this flag. The speed is the same.
+        model_cls, model_config: For ``save_pretrained``. They also give the tensors their names at the daemon.
+        module: The model, to name the tensors where ``model_cls`` is not given. Otherwise they are param.0, param.1, ...
+        **options: emad's keyword options, such as ``name`` and ``optimizer`` (see ModelEMA), and the original's deprecated
+            ``max_value``, ``min_value`` and ``device``. With ``optimizer`` or ``resume``, a run can be resumed by its name alone.
+    """
+
+    def __init__(
+        self,
+        parameters: Parameters | torch.nn.Module,
+        decay: float = 0.9999,
+        min_decay: float = 0.0,
+        update_after_step: int = 0,
+        use_ema_warmup: bool = False,
+        inv_gamma: float = 1.0,
+        power: float = 2 / 3,
+        foreach: bool = False,
+        model_cls: Any = None,
+        model_config: Mapping[str, Any] | None = None,
+        *,
+        module: torch.nn.Module | None = None,
+        **options: Any,
+    ) -> None:
+        if isinstance(parameters, torch.nn.Module):  # a deprecated form, which turns the warm-up on
+            module, use_ema_warmup = parameters, True
+        largest, smallest, _ = (options.pop(key, None) for key in ("max_value", "min_value", "device"))
+        self.decay, self.min_decay = decay if largest is None else largest, min_decay if smallest is None else smallest
+        self.update_after_step, self.use_ema_warmup, self.inv_gamma, self.power = update_after_step, use_ema_warmup, inv_gamma, power
+        self.foreach, self.model_cls, self.model_config = foreach, model_cls, model_config
+        self.cur_decay_value: float | None = None
+        self.temp_stored_params: list[torch.Tensor] | None = None
+        given = _list_of(parameters)
+        self._options = options
+        self._names = _names_in(module, given)
+        self._shapes = [parameter.shape for parameter in given]
+        self._trained: _Trained | None = None
+        self._local: _Local | None = None
+        if _is_optimized(given, options.get("optimizer")):
+            self._register(given, options)
+        else:
+            self._local = _Local(given, options.get("updates", 0))
+
+    @classmethod
+    def from_pretrained(cls, path: str | os.PathLike[str], model_cls: Any, foreach: bool = False, **options: Any) -> EMAModel:
+        """Reads a folder that this class or the original has saved. The daemon is not needed before the first step()."""
+        model = model_cls.from_pretrained(path)
+        ema = cls(model.parameters(), model_cls=model_cls, model_config=model.config, foreach=foreach, **options)
+        state: Any = OrderedDict((key, value) for key, value in model_cls.load_config(path).items() if key in _SCALARS)
+        state["shadow_params"] = list(model.parameters())
+        if Path(path, _EXTRAS_FILE).exists():
+            state._metadata = {EXTRAS: torch.load(Path(path, _EXTRAS_FILE), map_location="cpu", weights_only=True)}
+        ema.load_state_dict(state)
+        return ema
+
+    def save_pretrained(self, path: str | os.PathLike[str]) -> None:
+        """Writes the EMA as a model folder whose configuration has the schedule and the count.
+
+        Raises:
+            ValueError: ``model_cls`` or ``model_config`` was not given.
+        """
+        for key in ("model_cls", "model_config"):
+            if getattr(self, key) is None:
+                raise ValueError(f"`save_pretrained` can only be used if `{key}` was defined at __init__.")
+        model, state = self.model_cls.from_config(self.model_config), self.state_dict()
+        _copy(state.pop("shadow_params"), model.parameters())
+        model.register_to_config(**state)
+        model.save_pretrained(path)
+        Path(path, _EXTRAS_FILE).unlink(missing_ok=True)
+        if hasattr(state, "_metadata"):
+            torch.save(state._metadata[EXTRAS], Path(path, _EXTRAS_FILE))
+
+    @property
+    def optimization_step(self) -> int:
+        """How often step() was called. It may be assigned."""
+        return self._opened().updates if self._local is None else self._local.updates
+
+    @optimization_step.setter
+    def optimization_step(self, count: int) -> None:
+        if self._local is None:
+            self._opened().updates = count
+        else:
+            self._local.updates, self._local.is_loaded = count, True
+
+    @property
+    def shadow_params(self) -> list[torch.Tensor]:
+        """The EMA, in the order of the parameters. What is written into these tensors becomes the EMA."""
+        if self._local is not None:
+            return self._local.values
+        tensors = self._opened().ema.state_dict(keep_vars=True)
+        return [tensors[name].detach() for name in self._all_names()]
+
+    @shadow_params.setter
+    def shadow_params(self, values: Parameters) -> None:
+        self.load_state_dict({"shadow_params": list(values)})
+
+    def get_decay(self, optimization_step: int) -> float:
+        """Returns the decay of a step."""
+        step = max(0, optimization_step - self.update_after_step - 1)
+        if step == 0:
+            return 0.0
+        value: float = 1 - (1 + step / self.inv_gamma) ** -self.power if self.use_ema_warmup else (1 + step) / (10 + step)
+        return max(min(value, self.decay), self.min_decay)
+
+    def step(self, parameters: Parameters | torch.nn.Module) -> None:
+        """Averages the parameters' current values. Call it after ``optimizer.step()``.
+
+        Raises:
+            ManifestError: They are not as many as those of the EMA, or have other shapes.
+        """
+        given = _list_of(parameters)
+        if self._trained is None or not self._trained.fits(given, self._schedule()):
+            self._follow(self._checked(given, "parameters"))
+        assert self._trained is not None
+        self._opened().update(self._trained.module)
+        self.cur_decay_value = self.get_decay(self.optimization_step)
+
+    def copy_to(self, parameters: Parameters) -> None:
+        """Writes the EMA into these parameters."""
+        given = self._checked(list(parameters), "parameters")
+        if self._local is None:
+            self._opened().copy_to(self._module_of(given))
+        else:
+            _copy(self._local.values, given)
+
+    def store(self, parameters: Parameters) -> None:
+        """Keeps a copy of the parameters on the CPU for restore()."""
+        self.temp_stored_params = [parameter.detach().to("cpu", copy=True) for parameter in parameters]
+
+    def restore(self, parameters: Parameters) -> None:
+        """Writes what store() has kept into the parameters.
+
+        Raises:
+            RuntimeError: Nothing is stored.
+        """
+        if self.temp_stored_params is None:
+            raise RuntimeError("This ExponentialMovingAverage has no `store()`ed weights to `restore()`")
+        self.fence()
+        _copy(self.temp_stored_params, parameters)
+        self.temp_stored_params = None
+
+    def to(self, device: Any = None, dtype: Any = None, non_blocking: bool = False) -> None:
+        """Does nothing: the EMA is in the daemon's memory, whatever device the parameters are on."""
+
+    def pin_memory(self) -> None:
+        """Does nothing: emad pins the memory that it copies through."""
+
+    def state_dict(self) -> Any:
+        """Returns the original's state: seven scalars, and ``shadow_params`` as a list of tensors on the CPU."""
+        state: Any = OrderedDict((key, getattr(self, key)) for key in _SCALARS)
+        extras: Mapping[str, Any] | None
+        if self._local is None:
+            inner = self._opened().state_dict()
+            state["shadow_params"], extras = [inner["ema"][name] for name in self._all_names()], extras_of(inner)
+        else:
+            state["shadow_params"], extras = self._local.values, self._local.extras
+        if extras is not None:
+            state._metadata = {EXTRAS: extras}
+        return state
+
+    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
+        """Resumes from a state of this class or of the original. What it does not have stays as it is.
+
+        Raises:
+            ValueError: A scalar is invalid.
+            ManifestError: The state is of another class, or its tensors do not fit.
+        """
+        if "num_updates" in state_dict or (state_dict and not state_dict.keys() & {*_SCALARS, "shadow_params"}):
+            raise foreign_state("EMAModel", "'optimization_step' and 'shadow_params'", state_dict)
+        scalars = {key: state_dict.get(key, getattr(self, key)) for key in _SCALARS}
+        for key, value in scalars.items():
+            if not isinstance(value, _SCALARS[key]) or (key == "decay" and not 0 <= value <= 1):
+                raise ValueError(f"Invalid {key}: {value!r}")
+        values = state_dict.get("shadow_params")
+        if values is not None and not (isinstance(values, list) and all(isinstance(value, torch.Tensor) for value in values)):
+            raise ValueError("shadow_params must be a list of tensors")
+        values = self.state_dict()["shadow_params"] if values is None else self._checked(values, "shadow_params")
+        self._local = _Local(values, scalars.pop("optimization_step"), getattr(state_dict, "_metadata", {}).get(EXTRAS), is_loaded=True)
+        vars(self).update(scalars)
+        if self._trained is not None:
+            self._follow(self._trained.parameters)
+
+    def _opened(self) -> ModelEMA:
+        if self._inner is None:
+            raise NoModelError("an EMAModel registers with the daemon at its first step(); call this after that")
+        return self._inner
+
+    def _schedule(self) -> str:
+        return (
+            f"diffusers:decay={float(self.decay)!r},min_decay={float(self.min_decay)!r},after={int(self.update_after_step)},"
+            f"warmup={int(self.use_ema_warmup)},gamma={float(self.inv_gamma)!r},power={float(self.power)!r},exact=1"
+        ) + (",form=sub-fused" if self.foreach else "")
+
+    def _follow(self, parameters: Sequence[torch.Tensor]) -> None:
+        """Takes other parameters, another schedule or other frozen ones, and gives the daemon the values that are still here."""
+        if self._trained is None:
+            self._register(parameters, self._options)
+        elif self._trained.settings == _settings(parameters, self._schedule()):
+            self._trained = _Trained(self._module_of(parameters), parameters, self._schedule())
+        else:
+            before = self._opened()
+            before.flush()
+            before.close()
+            self._register(parameters, {**self._options, "name": before.name, "resume": "adapt", "updates": before.updates})
+        inner, local = self._opened(), self._local
+        if local is not None and (local.is_loaded or inner.updates == 0 or not self._options.get("resume")):
+            inner.load_state_dict(inner_state(dict(zip(self._all_names(), local.values)), local.updates, local.extras))
+        self._local = None
+
+    def _register(self, parameters: Sequence[torch.Tensor], options: Mapping[str, Any]) -> None:
+        names = list(map(canonical_name, self._all_names()))
+        frozen = copying({name for name, parameter in zip(names, parameters) if not parameter.requires_grad}, names)
+        trained = _Trained(self._module_of(parameters), parameters, self._schedule())
+        self._inner = ModelEMA(trained.module, **options_with(options, self._schedule(), frozen))
+        self._trained = trained
+
+    def _module_of(self, parameters: Sequence[torch.Tensor]) -> torch.nn.Module:
+        module = ParameterList()
+        register_all(module, dict(zip(self._all_names(), parameters)))
+        return module
+
+    def _all_names(self) -> list[str]:
+        if self._names is None:
+            self._names = _names_by_class(self.model_cls, self.model_config, self._shapes)
+        return self._names
+
+    def _checked(self, tensors: list[torch.Tensor], what: str) -> list[torch.Tensor]:
+        if len(tensors) != len(self._shapes):
+            raise ManifestError(f"got {len(tensors)} {what}, but the EMA has {len(self._shapes)}")
+        for index, (tensor, shape) in enumerate(zip(tensors, self._shapes)):
+            if tensor.shape != shape:
+                raise ManifestError(f"'{self._all_names()[index]}' has shape {list(tensor.shape)} in {what}, but {list(shape)} in the EMA")
+        return tensors
+
+
+class ParameterList(torch.nn.Module):
+    """A list of parameters as a module."""
+
+
+class _Local:
+    """The EMA while this process holds it."""
+
+    def __init__(self, values: Parameters, updates: int, extras: Mapping[str, Any] | None = None, *, is_loaded: bool = False) -> None:
+        self.values = [value.detach().to("cpu", copy=True) for value in values]
+        self.updates, self.extras, self.is_loaded = updates, extras, is_loaded
+
+
+class _Trained:
+    """The parameters that step() got last, and how they are averaged."""
+
+    def __init__(self, module: torch.nn.Module, parameters: Sequence[torch.Tensor], schedule: str) -> None:
+        self.module, self.parameters, self.settings = module, parameters, _settings(parameters, schedule)
+
+    def fits(self, parameters: Sequence[torch.Tensor], schedule: str) -> bool:
+        return self.settings == _settings(parameters, schedule) and all(map(operator.is_, parameters, self.parameters))
+
+
+def _settings(parameters: Sequence[torch.Tensor], schedule: str) -> tuple[str, list[bool]]:
+    return schedule, [parameter.requires_grad for parameter in parameters]
+
+
+def _list_of(parameters: Parameters | torch.nn.Module) -> list[torch.Tensor]:
+    return list(parameters.parameters() if isinstance(parameters, torch.nn.Module) else parameters)
+
+
+def _copy(values: Parameters, parameters: Parameters) -> None:
+    for value, parameter in zip(values, parameters):
+        parameter.data.copy_(value)
+
+
+def _is_optimized(parameters: Sequence[torch.Tensor], optimizer: Any) -> bool:
+    """Whether an optimizer trains these very parameters, and not those of another copy of the model."""
+    optimizers = optimizer if isinstance(optimizer, (list, tuple)) else [optimizer]
+    trained = {id(one) for each in optimizers for group in getattr(each, "param_groups", ()) for one in group["params"]}
+    return not trained.isdisjoint(map(id, parameters))
+
+
+def _names_in(module: torch.nn.Module | None, parameters: Sequence[torch.Tensor]) -> list[str] | None:
+    if module is None:
+        return None
+    known = {id(parameter): name for name, parameter in unwrap(module).named_parameters()}
+    if not known.keys() >= set(map(id, parameters)):
+        raise ValueError("module= does not have all of the parameters")
+    names = canonical_names(known.values())
+    return [names[known[id(parameter)]] for parameter in parameters]
+
+
+def _names_by_class(model_cls: Any, config: Any, shapes: Sequence[torch.Size]) -> list[str]:
+    """The names in a model of that class, if it has parameters of these shapes; else their positions."""
+    if model_cls is not None and config is not None and hasattr(torch.device, "__enter__"):
+        with torch.random.fork_rng(devices=[]), torch.device("meta"):
+            named = dict(model_cls.from_config(config).named_parameters())
+        if [parameter.shape for parameter in named.values()] == list(shapes):
+            return list(canonical_names(named).values())
+    return [f"param.{index}" for index in range(len(shapes))]

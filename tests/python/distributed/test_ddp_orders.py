@@ -1,0 +1,77 @@
+"""Under DistributedDataParallel the EMA may be made before or after wrapping, on all ranks or on rank 0, and updated either way.
+
+As a program this file is one rank.
+"""
+
+import itertools
+import sys
+
+import emad
+import emad.torch
+import pytest
+import torch
+
+MAKERS = {
+    "ModelEMA": lambda model, name: emad.torch.ModelEMA(model, schedule="constant:decay=0.5,form=fused", name=name),
+    "ModelEmaV3": lambda model, name: emad.torch.ModelEmaV3(model, decay=0.5, name=name),
+    "AveragedModel": lambda model, name: emad.torch.AveragedModel(model, avg_fn="constant:decay=0.5,form=fused", name=name),
+    "EMA": lambda model, name: emad.torch.EMA(model, schedule="constant:decay=0.5,form=fused", name=name),
+    "EMAModel": lambda model, name: emad.torch.EMAModel(model.parameters(), schedule="constant:decay=0.5,form=fused", name=name),
+    "ExponentialMovingAverage": lambda model, name: emad.torch.ExponentialMovingAverage(model.parameters(), 0.5, False, name=name),
+}
+UPDATERS = {
+    "AveragedModel": lambda ema, model: ema.update_parameters(model),
+    "EMA": lambda ema, model: ema.update(),
+    "EMAModel": lambda ema, model: ema.step(model.parameters()),
+    "ExponentialMovingAverage": lambda ema, model: ema.update(),
+}
+
+
+def train(prefix, kind, made_of, makers, updated_with):
+    rank, name = torch.distributed.get_rank(), f"{prefix}-{kind}-{made_of}-{makers}-{updated_with}"
+    takes_part = makers == "all" or rank == 0
+    torch.manual_seed(0)
+    inner = torch.nn.Linear(4, 4)
+    ema = MAKERS[kind](inner, name) if takes_part and made_of == "before" else None
+    models = {"wrapper": torch.nn.parallel.DistributedDataParallel(inner), "module": inner}
+    ema = MAKERS[kind](models[made_of], name) if takes_part and ema is None else ema
+    optimizer, expected = torch.optim.SGD(inner.parameters(), 0.1), inner.weight.detach().clone()
+    for step in range(3):
+        optimizer.zero_grad()
+        models["wrapper"](torch.full((2, 4), step + rank + 1.0)).square().mean().backward()
+        optimizer.step()
+        expected.lerp_(inner.weight.detach(), 0.5)
+        if takes_part:
+            UPDATERS.get(kind, lambda ema, model: ema.update(model))(ema, models[updated_with])
+    if takes_part:
+        ema.flush()
+        with emad.Client() as client, client.view(ema.name) as view:
+            assert view.updates == 3, name
+            torch.testing.assert_close(view.tensor("weight" if "weight" in view else "param.0"), expected, msg=name)
+    torch.distributed.barrier()
+    if takes_part:
+        ema.close()
+
+
+def each_its_own(prefix):
+    """Ranks that give different names train different models."""
+    rank = torch.distributed.get_rank()
+    model = torch.nn.Linear(4, 4)
+    torch.nn.init.constant_(model.weight, rank)
+    with emad.torch.ModelEMA(model, name=f"{prefix}-{rank}") as ema:
+        assert (ema.ema.weight == rank).all()
+
+
+def test_any_order_gives_one_ema(daemon, name):
+    from ranks import need_gloo, run_ranks  # not in the ranks, which do not have the tests' helpers
+
+    if need_gloo.args[0]:
+        pytest.skip(need_gloo.kwargs["reason"])
+    run_ranks(daemon, [__file__, name])
+
+
+if __name__ == "__main__":
+    torch.distributed.init_process_group("gloo")
+    for case in itertools.product(MAKERS, ("before", "wrapper", "module"), ("all", "rank0"), ("wrapper", "module")):
+        train(sys.argv[1], *case)
+    each_its_own(sys.argv[1])

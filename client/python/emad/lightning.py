@@ -9,21 +9,24 @@
 
 from __future__ import annotations
 
+import functools
 import os
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager
+from contextlib import ExitStack
 from typing import Any
 
 import torch
 
 from ._callbacks import training_goes_on
+from ._drop_ins.for_callbacks import CallbackEMA
 from ._drop_ins.given import name_of, number
+from ._errors import ManifestError
 from ._files.layouts import named
 from ._models.loading import with_values
 from ._models.modules import unwrap
+from ._models.validation import Validation, guarding_modes
 from ._ranks.boxes import is_dtensor
 from ._ranks.shard_values import fill_sharded
-from .torch import ModelEMA
 
 try:
     from lightning.pytorch import Callback
@@ -54,12 +57,12 @@ class EMACallback(Callback):
     """
 
     def __init__(self, name: str | None = None, decay: float = 0.9999, **arguments: Any) -> None:
-        self.ema: ModelEMA | None = None
+        self.ema: CallbackEMA | None = None
         """The average, while the Trainer fits."""
         self._arguments = {"resume": "never", **arguments, "name": name_of(name), "decay": number(decay, "decay")}
         self._restored: dict[str, Any] | None = None  # what ModelEMA.load_state_dict takes
-        self._shown: AbstractContextManager[Any] | None = None  # while the module has the averaged weights
-        self._restore: Callable[[], None] | None = None  # the module's own on_save_checkpoint
+        self._validation = Validation()
+        self._hooks: ExitStack | None = None  # undoes what the callback has attached to the module and the optimizers
         self._step = 0
         self._metrics: dict[str, Any] = {}  # the Trainer's, as they were before a validation
 
@@ -70,13 +73,18 @@ class EMACallback(Callback):
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         if self.ema is None:
             self._begin(trainer)
-        self._hear_of_weights(trainer, pl_module)
+        self._hooks = ExitStack()
+        self._hooks.callback(self._hear_of_weights(trainer, pl_module))
+        self._hooks.enter_context(guarding_modes(trainer.optimizers, self._validation, self._fence))
         self._step = trainer.global_step
 
     def on_train_batch_end(self, trainer: Any, pl_module: Any, *_: Any) -> None:
         if trainer.global_step != self._step and self.ema is not None:  # an optimizer may step once for several batches
             self._step = trainer.global_step
-            self.ema.update(trainer.strategy.model)
+            try:
+                self.ema.update(trainer.strategy.model)
+            except ManifestError:
+                self._following(trainer).update(trainer.strategy.model)
 
     def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
         self._metrics = dict(trainer.callback_metrics)
@@ -85,7 +93,7 @@ class EMACallback(Callback):
     def on_validation_end(self, trainer: Any, pl_module: Any) -> None:
         # A metric that the validation has not logged is the same object as before.
         scores = {name: value for name, value in trainer.callback_metrics.items() if value is not self._metrics.get(name)}
-        if self._shown is not None and scores:
+        if self._validation.is_running and scores:
             assert self.ema is not None
             self.ema.score(scores)
         self._hide()
@@ -96,8 +104,8 @@ class EMACallback(Callback):
     def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
         # Not in on_train_end(), when checkpoints are still to be saved.
         if self.ema is not None:
-            with training_goes_on("the module keeps the weights of the last step"):
-                self.ema.copy_to(trainer.strategy.model)
+            with training_goes_on("the module keeps the weights of the last step"), self._validation.keeping_own_buffers(trainer.strategy.model):
+                self._following(trainer).copy_to(trainer.strategy.model)
 
     def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
         self._close()
@@ -105,7 +113,7 @@ class EMACallback(Callback):
     def on_save_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
         if self.ema is None:
             return
-        if self._shown is not None:  # somebody saves in the midst of a validation
+        if self._validation.is_running:  # somebody saves in the midst of a validation
             self._hide()
             checkpoint["state_dict"] = trainer.strategy.lightning_module_state_dict()
             self.on_save_checkpoint(trainer, pl_module, checkpoint)
@@ -132,18 +140,27 @@ class EMACallback(Callback):
             fill_sharded(unwrap(trainer.strategy.model), named(current))
 
     def _begin(self, trainer: Any) -> None:
-        self.ema = ModelEMA(trainer.strategy.model, optimizer=trainer.optimizers, **self._arguments)
+        self.ema = CallbackEMA(trainer.strategy.model, optimizer=trainer.optimizers, **self._arguments)
         if self._restored is not None:
             self.ema.load_state_dict(self._restored)
             self._restored = None
 
-    def _hear_of_weights(self, trainer: Any, pl_module: Any) -> None:
+    def _following(self, trainer: Any) -> CallbackEMA:
+        assert self.ema is not None
+        self.ema = self.ema.following(trainer.strategy.model, trainer.optimizers)
+        return self.ema
+
+    def _fence(self) -> None:
+        if self.ema is not None:
+            self.ema.fence()
+
+    def _hear_of_weights(self, trainer: Any, pl_module: Any) -> Callable[[], None]:
         """Puts the average into checkpoints with the weights alone, of which Lightning tells the module, but not its callbacks."""
         attributes, own = vars(pl_module), pl_module.on_save_checkpoint
         before = attributes.get("on_save_checkpoint")
 
         def on_save_checkpoint(checkpoint: dict[str, Any]) -> None:
-            if "optimizer_states" not in checkpoint and self.ema is not None and self._shown is None:
+            if "optimizer_states" not in checkpoint and self.ema is not None and not self._validation.is_running:
                 with training_goes_on("this checkpoint has the current weights"):
                     checkpoint["state_dict"] = {**checkpoint["state_dict"], **self._average(trainer)}
             own(checkpoint)
@@ -154,8 +171,8 @@ class EMACallback(Callback):
             else:
                 attributes["on_save_checkpoint"] = before
 
-        attributes["on_save_checkpoint"] = on_save_checkpoint
-        self._restore = restore
+        attributes["on_save_checkpoint"] = _Hook(on_save_checkpoint, (before,) if before else (type(pl_module).on_save_checkpoint, pl_module))
+        return restore
 
     def _add_average(self, trainer: Any, checkpoint: dict[str, Any]) -> None:
         assert self.ema is not None
@@ -175,28 +192,41 @@ class EMACallback(Callback):
             with self.ema.average_parameters(trainer.strategy.model):
                 state = trainer.strategy.lightning_module_state_dict()
                 return {name: tensor.clone() for name, tensor in state.items()}
-        return self.ema.state_dict()["ema"] if trainer.is_global_zero else {}
+        ema = self._following(trainer)
+        state = ema.state_dict()["ema"] if trainer.is_global_zero else {}
+        return {**state, **self._validation.with_own_buffers(trainer.strategy.model, state)}
 
     def _show(self, trainer: Any) -> None:
         if self.ema is not None:
             with training_goes_on("this validation is one of the current weights"):
-                shown = self.ema.average_parameters(trainer.strategy.model)
-                shown.__enter__()
-                self._shown = shown
+                model = trainer.strategy.model
+                self._validation.begin(model, functools.partial(self._following(trainer).average_parameters, model))
 
     def _hide(self) -> None:
-        shown, self._shown = self._shown, None
-        if shown is not None:
-            shown.__exit__(None, None, None)
+        self._validation.end()
 
     def _close(self) -> None:
         self._hide()
-        if self._restore is not None:
-            self._restore()
-            self._restore = None
+        if self._hooks is not None:
+            self._hooks.close()
+            self._hooks = None
         if self.ema is not None:
             self.ema.close()
             self.ema = None
+
+
+class _Hook:
+    """Stands in for a method of the module. A pickle or a copy of the module gets that method instead."""
+
+    def __init__(self, function: Callable[..., None], original: tuple[Any, ...]) -> None:
+        """original: the arguments of a functools.partial that is the method."""
+        self._function, self._original = function, original
+
+    def __call__(self, *arguments: Any) -> None:
+        self._function(*arguments)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return functools.partial, self._original
 
 
 def _is_shard(tensor: Any) -> bool:

@@ -10,6 +10,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import shutil
 from collections.abc import Mapping
@@ -21,11 +22,13 @@ import torch
 
 from . import migrate
 from ._callbacks import training_goes_on
+from ._drop_ins.for_callbacks import CallbackEMA
 from ._drop_ins.given import name_of, number
+from ._errors import ManifestError
 from ._models.modules import Place, canonical_names, unwrap
+from ._models.validation import Validation, guarding_modes
 from ._ranks.shard_values import fill_sharded
 from ._warn import warn
-from .torch import ModelEMA
 
 try:
     from transformers import TrainerCallback
@@ -37,7 +40,7 @@ _FOLDER = "ema"  # in the folder of each checkpoint
 _WEIGHTS = "model.safetensors"
 
 
-class _TrainedEMA(ModelEMA):
+class _TrainedEMA(CallbackEMA):
     """Averages what is trained of a model that is frozen but for an adapter."""
 
     def _is_averaged(self, place: Place) -> bool:
@@ -64,7 +67,7 @@ class EMACallback(TrainerCallback):
     """
 
     def __init__(self, trainer: Any = None, name: str | None = None, decay: float = 0.9999, **arguments: Any) -> None:
-        self.ema: ModelEMA | None = None
+        self.ema: CallbackEMA | None = None
         """The average, while the Trainer trains."""
         if not hasattr(trainer, "add_callback"):
             raise TypeError(
@@ -73,7 +76,8 @@ class EMACallback(TrainerCallback):
         self._arguments = {"resume": "never", **arguments, "name": name_of(name), "decay": number(decay, "decay")}
         self._trainer = trainer
         self._resumed: str | bool | None = None
-        self._is_shown = False
+        self._validation = Validation()
+        self._hooks = ExitStack()  # undoes what the callback has attached to the optimizer
         self._saved: Path | None = None  # the latest checkpoint with its average
         # No event comes before an evaluation or a checkpoint, and none tells which checkpoint a training goes on from.
         self._train, self._evaluate, self._save_model = trainer.train, trainer.evaluate, trainer.save_model
@@ -99,8 +103,9 @@ class EMACallback(TrainerCallback):
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         self._close()  # the average of a training that an error has ended
-        kind = _TrainedEMA if self._has_adapter else ModelEMA
+        kind = _TrainedEMA if self._has_adapter else CallbackEMA
         self.ema = kind(self._trainer.model_wrapped, optimizer=self._trainer.optimizer, **self._arguments)
+        self._hooks.enter_context(guarding_modes([self._trainer.optimizer], self._validation, lambda: self._running().fence()))
         folder = get_last_checkpoint(args.output_dir) if self._resumed is True else self._resumed
         if not folder:
             return
@@ -113,14 +118,17 @@ class EMACallback(TrainerCallback):
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         assert self.ema is not None
-        self.ema.update(self._trainer.model_wrapped)
+        try:
+            self.ema.update(self._trainer.model_wrapped)
+        except ManifestError:
+            self._following().update(self._trainer.model_wrapped)
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         assert self.ema is not None
         self.ema.fence()  # the Trainer may load the best weights next
 
     def on_evaluate(self, args: Any, state: Any, control: Any, metrics: Any = None, **_: Any) -> None:
-        if self.ema is not None and self._is_shown and metrics:
+        if self.ema is not None and self._validation.is_running and metrics:
             self.ema.score({name: value for name, value in metrics.items() if _is_score(name, value)})
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
@@ -133,8 +141,8 @@ class EMACallback(TrainerCallback):
         best = args.load_best_model_at_end and state.best_model_checkpoint
         path = Path(best or "", _FOLDER, _WEIGHTS)
         if not best:
-            with training_goes_on("the model keeps the weights of the last step"):
-                self.ema.copy_to(self._trainer.model_wrapped)
+            with training_goes_on("the model keeps the weights of the last step"), self._validation.keeping_own_buffers(self._trainer.model):
+                self._following().copy_to(self._trainer.model_wrapped)
         elif path.exists():  # if not, there was a warning when the checkpoint was saved
             with torch.no_grad():
                 fill_sharded(unwrap(self._trainer.model), migrate.load(path).tensors)
@@ -153,7 +161,7 @@ class EMACallback(TrainerCallback):
     def _save_average(self, checkpoint: Path) -> None:
         assert self.ema is not None
         with training_goes_on("this checkpoint has no average"):
-            self.ema.flush()  # on all ranks
+            self._following().flush()  # on all ranks
             partial = checkpoint.with_name(f".{_FOLDER}")
             is_first = self._trainer.args.should_save
             if is_first:
@@ -180,18 +188,26 @@ class EMACallback(TrainerCallback):
         return hasattr(unwrap(self._trainer.model), "peft_config")
 
     def _evaluate_average(self, *arguments: Any, **options: Any) -> Any:
-        if self.ema is None or self._is_shown:  # evaluate() calls itself for each of several datasets
+        if self.ema is None or self._validation.is_running:  # evaluate() calls itself for each of several datasets
             return self._evaluate(*arguments, **options)
-        with ExitStack() as shown:
-            with training_goes_on("this evaluation is one of the current weights"):
-                shown.enter_context(self.ema.average_parameters(self._trainer.model_wrapped))
-            self._is_shown = True
-            try:
-                return self._evaluate(*arguments, **options)
-            finally:
-                self._is_shown = False
+        model = self._trainer.model_wrapped
+        with training_goes_on("this evaluation is one of the current weights"):
+            self._validation.begin(model, functools.partial(self._following().average_parameters, model))
+        try:
+            return self._evaluate(*arguments, **options)
+        finally:
+            self._validation.end()
+
+    def _running(self) -> CallbackEMA:
+        assert self.ema is not None
+        return self.ema
+
+    def _following(self) -> CallbackEMA:
+        self.ema = self._running().following(self._trainer.model_wrapped, self._trainer.optimizer)
+        return self.ema
 
     def _close(self) -> None:
+        self._hooks.close()
         if self.ema is not None:
             self.ema.close()
             self.ema = None

@@ -63,7 +63,10 @@ def each_its_own(prefix):
 
 
 def test_any_order_gives_one_ema(daemon, name):
-    from ranks import need_gloo, run_ranks  # not in the ranks, which do not have the tests' helpers
+    from ranks import (  # not in the ranks, which do not have the tests' helpers
+        need_gloo,
+        run_ranks,
+    )
 
     if need_gloo.args[0]:
         pytest.skip(need_gloo.kwargs["reason"])

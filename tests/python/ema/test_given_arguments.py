@@ -63,8 +63,12 @@ def test_a_third_argument_without_its_name_gives_a_warning(client: Any, name: st
 def test_decay_can_be_read_as_a_number_and_called_as_a_function(client: Any, name: str) -> None:
     with ModelEMA(MODEL, 0.9, tau=10, name=name, client=client) as ema:
         assert ema.decay == 0.9 and ema.decay(5) == 0.9 * (1 - math.exp(-5 / 10))
-    with ModelEMA(MODEL, schedule="swa", name=f"{name}/swa", client=client) as ema, pytest.raises(TypeError, match="emactl explain swa"):
+    with ModelEMA(MODEL, schedule="swa", name=f"{name}/swa", client=client) as ema, pytest.raises(AttributeError, match="swa"):
         ema.decay(5)
+    with ModelEMA(MODEL, schedule="constant:decay=0.5", name=f"{name}/constant", client=client) as ema:
+        assert ema.decay == 0.5
+        with pytest.raises(TypeError, match="emactl explain constant"):
+            ema.decay(5)
 
 
 @pytest.mark.parametrize("kind", [ModelEMA, AveragedModel])

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 
 from .._errors import ProfileError
-from .._models.modules import data_parallel_group, unwrap
+from .._models.modules import Place, data_parallel_group, unwrap
 from .averaged_model import AveragedModel
 from .given import number
 from .pushed import in_each_step
@@ -59,9 +59,8 @@ class ModelEmaV3(AveragedModel):
             f"timm:decay={decay!r},min_decay={min_decay!r},after={update_after_step},warmup={int(use_warmup)},"
             f"gamma={float(warmup_gamma)!r},power={float(warmup_power)!r},form=fused"
         )
-        buffers = {name.rpartition(".")[2] for name, _ in unwrap(model).named_buffers()} if exclude_buffers else ()
-        rules = "".join(f";copy=*{name}" for name in sorted(buffers))
-        self._with_steps, self._without_steps = schedule + rules, f"constant:decay={decay!r},form=fused{rules}"
+        self._with_steps, self._without_steps = schedule, f"constant:decay={decay!r},form=fused"
+        self._excludes_buffers = exclude_buffers
         super().__init__(model, device, self._with_steps, **options)
         self.register_buffer("n_averaged", self.n_averaged, persistent=False)  # the original's state has no such entry
         self._averages_buffers = True  # values that somebody puts into buffers alone count as the average, too
@@ -106,6 +105,9 @@ class ModelEmaV3(AveragedModel):
     def set(self, model: torch.nn.Module) -> None:
         """Makes the model's weights the average."""
         self.load_state_dict(unwrap(model).state_dict())
+
+    def _is_copied(self, place: Place) -> bool:
+        return self._excludes_buffers and place.is_buffer
 
     def _decide_buffers(self, _module: torch.nn.Module) -> None:
         """Nothing is to be decided: the schedule says what becomes of buffers."""

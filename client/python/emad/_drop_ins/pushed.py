@@ -339,7 +339,8 @@ class Pushed:
         """Reads the tensors from other places from now on. They must have the same names there."""
         self.fence()
         here = {canonical_name(place.name) for place in places.places}
-        registered = {canonical_name(source.name): i for i, source in enumerate(self._trainer._sources)}
+        known = self._places.places if self._follows else self._trainer._sources
+        registered = {canonical_name(source.name): i for i, source in enumerate(known)}
         for name in registered:
             if name not in here:
                 raise self._without(name)

@@ -72,6 +72,10 @@ class Registered(Pushed):
         """Rules behind the caller's own, such as those for tensors that no schedule may average."""
         return []
 
+    def _marked(self) -> list[str]:
+        """The tensors for rules with the pattern @marked."""
+        return []
+
     def _connect(
         self,
         places: Any,
@@ -245,6 +249,7 @@ class Registered(Pushed):
             resume=resume,
             unnamed=self._is_unnamed,
             device=is_on_device,
+            marked=self._marked(),
             **{"buffers": [place.name for place in places if place.is_buffer], **self._choices},
         )
         self._former_profiles = former_profiles

@@ -48,3 +48,9 @@ def with_rules(specification: str, rules: Iterable[str]) -> str:
 def _covers(pattern: str, other: str) -> bool:
     """Whether a pattern certainly matches all names that another one matches. The daemon's pattern_covers does the same."""
     return fnmatchcase(other, pattern) and not (re.search(r"[?\[]", pattern) and re.search(r"[*?]", other))
+
+
+def decay_of(specification: str) -> float | None:
+    """The value of a schedule's key `decay`, if the specification gives one."""
+    found = re.search(r"[:,]\s*(?:decay|beta|ema_decay)\s*=([^,]+)", specification.partition(";")[0])
+    return None if found is None else float(found[1])

@@ -1,0 +1,38 @@
+"""The EMA that the callbacks keep."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+
+from .._models.modules import Place
+from .._models.validation import shapes_of
+from .._warn import ModelWarning, warn
+from .model_ema import ModelEMA
+
+
+class CallbackEMA(ModelEMA):
+    """Has the latest integer buffers, as Lightning's WeightAveraging does, and can follow a model that changes."""
+
+    def __init__(self, model: torch.nn.Module, **options: Any) -> None:
+        super().__init__(model, **options)
+        self._options, self._registered = options, {} if self.is_sharded else shapes_of(model)
+
+    def following(self, model: torch.nn.Module, optimizer: Any) -> CallbackEMA:
+        """Returns this EMA, or its successor if the model has other tensors by now, as after pruning."""
+        shapes: Mapping[str, torch.Size] = {} if self.is_sharded else shapes_of(model)
+        changed = sorted({name for name, _ in shapes.items() ^ self._registered.items()})
+        if not changed:
+            return self
+        warn(
+            f"the model of '{self.name}' has changed in {len(changed)} tensors, such as '{changed[0]}'. Tensors that are new or have "
+            "another shape start from their current values; the others keep their EMA.",
+            ModelWarning,
+        )
+        self.close()
+        return type(self)(model, **{**self._options, "name": self.name, "optimizer": optimizer, "resume": "adapt", "updates": self.updates})
+
+    def _is_copied(self, place: Place) -> bool:
+        return place.is_buffer and not place.table[place.key].is_floating_point()

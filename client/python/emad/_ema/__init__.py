@@ -1,0 +1,1 @@
+"""The classes of emad.torch that keep their EMA in a ModelEMA."""

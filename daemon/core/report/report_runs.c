@@ -1,6 +1,8 @@
 /*
  * What the catalog says: the runs of a name, and the rows of `list` for models that are not in memory.
  */
+#include "daemon/core/report/report_runs.h"
+
 #include <errno.h>
 #include <inttypes.h>
 #include <stdio.h>
@@ -9,7 +11,6 @@
 
 #include "daemon/core/report/report.h"
 #include "daemon/core/report/report_json.h"
-#include "daemon/core/report/report_runs.h"
 #include "daemon/core/service/service_state.h"
 #include "daemon/core/store/checkpoint.h"
 

@@ -3,8 +3,9 @@
  */
 #pragma once
 
-#include <jansson.h>
 #include <stdbool.h>
+
+#include "daemon/core/report/report_json.h"
 
 struct service;
 

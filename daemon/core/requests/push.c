@@ -104,7 +104,8 @@ static int weight_check(struct call *call, const struct model *model, double wei
 }
 
 /* Reads which bits of an average a seed holds. They mean nothing without the seed before, which gave the other bits. */
-static int refinement_make(struct call *call, const struct model *model, struct enclosure *enclosure)
+static int refinement_make(struct call *call, const struct model *model, const struct enclosure *enclosure,
+                           struct refinement *ret_refinement)
 {
 	const uint64_t bytes = call->request->refine_bytes, offset = call->request->refine_offset;
 
@@ -113,7 +114,7 @@ static int refinement_make(struct call *call, const struct model *model, struct 
 		                  "refine_bytes needs a profile, must be 4 or 8, and must be larger than refine_offset");
 	if (!model_newest_facts(model, (uint32_t)geometry_profile(model->geometry, enclosure->profile)))
 		return reason_set(&call->reason, STATUS_ENOVERSION, "profile '%s' has no average to refine: seed it first", enclosure->profile);
-	enclosure->refinement = (struct refinement){ (uint8_t)bytes, (uint8_t)offset };
+	*ret_refinement = (struct refinement){ (uint8_t)bytes, (uint8_t)offset };
 	return 0;
 }
 
@@ -144,7 +145,7 @@ static int enclosure_make(struct call *call, const struct model *model, struct e
 		enclosure.updates = request->updates;
 	}
 	if (!code && request->present & REQUEST_HAS(refine_bytes))
-		code = refinement_make(call, model, &enclosure);
+		code = refinement_make(call, model, &enclosure, &enclosure.refinement);
 	if (request->present & REQUEST_HAS(weight))
 		*(enclosure.seeds ? &enclosure.calls : &enclosure.weight) = request->weight;
 	if (!code && request->present & REQUEST_HAS(metadata))

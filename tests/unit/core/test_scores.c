@@ -40,7 +40,7 @@ static size_t count(void)
 	return i;
 }
 
-START_TEST(the_best_score_is_that_of_a_version_on_disk)
+START_TEST(a_worse_version_on_disk_never_stands_in_for_the_best)
 {
 	struct score best;
 
@@ -49,8 +49,10 @@ START_TEST(the_best_score_is_that_of_a_version_on_disk)
 	put(3, "accuracy", (double)NAN);
 	ck_assert(scores_best(scores, "accuracy", &best));
 	ck_assert_uint_eq(best.step, 2);
-	ck_assert_int_eq(scores_note_kept(scores, 1), 0);
+	ck_assert_int_eq(scores_note_kept(scores, 1, 7), 0);
 	ck_assert(scores_best(scores, "accuracy", &best));
+	ck_assert_uint_eq(best.step, 2);
+	ck_assert(scores_best_kept(scores, "accuracy", &best));
 	ck_assert_uint_eq(best.step, 1);
 	ck_assert(!scores_best(scores, "speed", &best));
 	ck_assert(!scores_best(NULL, "accuracy", &best));
@@ -98,20 +100,39 @@ END_TEST
 
 START_TEST(versions_stay_while_they_are_the_best_or_among_the_latest)
 {
-	uint64_t dropped;
+	struct kept_version dropped;
 
 	for (uint64_t step = 1; step <= 6; step++) {
 		put(step, "accuracy", step == 1 ? 1 : 0.5);
-		ck_assert_int_eq(scores_note_kept(scores, step), 0);
+		ck_assert_int_eq(scores_note_kept(scores, step, 7), 0);
 	}
 	ck_assert(scores_drop(scores, &dropped));
-	ck_assert_uint_eq(dropped, 2);
+	ck_assert_uint_eq(dropped.step, 2);
+	ck_assert_uint_eq(dropped.writer, 7);
 	ck_assert(!scores_drop(scores, &dropped));
 	ck_assert(scores_drop_behind(scores, 5, &dropped));
-	ck_assert_uint_eq(dropped, 6);
+	ck_assert_uint_eq(dropped.step, 6);
 	ck_assert(!scores_drop_behind(scores, 5, &dropped));
 	ck_assert(scores_keep(scores, 1) && !scores_keep(scores, 2) && scores_keep(scores, 5));
 	ck_assert_uint_eq(count(), 5);
+}
+END_TEST
+
+START_TEST(a_few_former_best_versions_stay_for_a_resume)
+{
+	struct kept_version version;
+
+	/* Step 10 holds the record until step 100. From there on every score is one. */
+	for (uint64_t step = 10; step < 130; step += step == 10 ? 90 : 1) {
+		put(step, "accuracy", (double)step);
+		ck_assert_int_eq(scores_note_kept(scores, step, 7), 0);
+		while (scores_drop(scores, &version))
+			;
+		ck_assert(!scores_read_kept(scores, EVALUATED_COUNT_MAX + FORMER_BEST_COUNT_MAX, &version));
+	}
+	while (scores_drop_behind(scores, 50, &version))
+		;
+	ck_assert(scores_read_kept(scores, 0, &version) && version.step == 10 && version.is_best);
 }
 END_TEST
 
@@ -120,7 +141,8 @@ int main(void)
 	TCase *all = tcase_create("scores");
 
 	tcase_add_checked_fixture(all, setup, teardown);
-	tcase_add_test(all, the_best_score_is_that_of_a_version_on_disk);
+	tcase_add_test(all, a_worse_version_on_disk_never_stands_in_for_the_best);
+	tcase_add_test(all, a_few_former_best_versions_stay_for_a_resume);
 	tcase_add_test(all, too_many_scores_are_thinned_evenly);
 	tcase_add_test(all, a_score_name_in_use_makes_room_for_no_other);
 	tcase_add_test(all, versions_stay_while_they_are_the_best_or_among_the_latest);

@@ -1,6 +1,6 @@
 /*
  * Files on a real disk: whole or not there, whatever call fails; nothing outside of the state directory; and the loop
- * gets every order back.
+ * gets every job back.
  */
 #include "daemon/io/store/files.h"
 
@@ -30,7 +30,7 @@ static char state_dir[80];
 static uint8_t *image;
 static struct files *files;
 static sem_t woken;
-static struct file_order *written[16];
+static struct store_job *written[16];
 static int written_count;
 
 /* ---- the way there and back -------------------------------------------------------------------------------------- */
@@ -41,10 +41,11 @@ static void wake(void *context)
 	sem_post(&woken);
 }
 
-static void take(void *context, struct file_order *order)
+static void take(void *context, struct store_job *job)
 {
 	(void)context;
-	written[written_count++] = order;
+	inventory_finish(&job->directories);
+	written[written_count++] = job;
 }
 
 static void setup(void)
@@ -84,24 +85,31 @@ static void teardown(void)
 	sem_destroy(&fault.released);
 }
 
-static void item_init(struct file_item *item, const char *directory, bool starts)
+static void item_init(struct snapshot_file *item, const char *profile)
 {
-	memset(item, 0, sizeof *item);
-	snprintf(item->directory, sizeof item->directory, "%s", directory);
-	item->bytes = image;
-	item->byte_count = BYTES;
-	item->starts = starts;
-	item->interval = 10;
-	item->status = 4711;
+	*item = (struct snapshot_file){ .file = { .bytes = image, .byte_count = BYTES }, .interval = 10, .status = 4711 };
+	strcpy(item->file.profile, profile);
 }
 
-static void order_init(struct file_order *order, const char *directory, uint64_t step)
+static void kind_init(struct store_job *job, enum job_kind kind, const char *model, size_t model_bytes)
 {
-	memset(order, 0, sizeof *order);
-	order->step = step;
-	order->wall_us = 1790000000 * UINT64_C(1000000);
-	order->count = 1;
-	item_init(&order->items[0], directory, false);
+	memset(job, 0, sizeof *job);
+	job->kind = kind;
+	job->wall_us = 1790000000 * UINT64_C(1000000);
+	memcpy(job->name, model, model_bytes);
+	strcpy(job->base, job->name);
+	generation_directory_write(job->name, job->directory);
+}
+
+/* directory: "MODEL/PROFILE", below "snapshots" like all paths of these tests. */
+static void job_init(struct store_job *job, const char *directory, uint64_t step)
+{
+	const char *slash = strrchr(directory, '/');
+
+	kind_init(job, JOB_SNAPSHOT, directory, (size_t)(slash - directory));
+	job->snapshots.step = step;
+	job->snapshots.count = 1;
+	item_init(&job->snapshots.items[0], slash + 1);
 }
 
 static void await(int count)
@@ -112,26 +120,26 @@ static void await(int count)
 	}
 }
 
-static int order_do(struct file_order *order)
+static int job_run(struct store_job *job)
 {
 	int before = written_count;
 
-	files_write(files, order);
+	files_submit(files, job);
 	await(before + 1);
-	ck_assert_ptr_eq(written[before], order);
+	ck_assert_ptr_eq(written[before], job);
 	written_count = 0;
-	return order->items[0].status;
+	return job->snapshots.items[0].status;
 }
 
 static int write_step(const char *directory, uint64_t step)
 {
-	struct file_order order;
+	struct store_job job;
 
-	order_init(&order, directory, step);
-	return order_do(&order);
+	job_init(&job, directory, step);
+	return job_run(&job);
 }
 
-/* The names of a directory below the state directory, in order and divided by blanks; "-" when it is not there. */
+/* The names of a directory below "snapshots", in order and divided by blanks; "-" when it is not there. */
 static const char *names(const char *directory)
 {
 	static char text[2000];
@@ -139,7 +147,7 @@ static const char *names(const char *directory)
 	char path[300];
 	int count;
 
-	snprintf(path, sizeof path, "%s/%s", state_dir, directory);
+	snprintf(path, sizeof path, "%s/snapshots/%s", state_dir, directory);
 	count = scandir(path, &entries, NULL, alphasort);
 	text[0] = '\0';
 	if (count < 0)
@@ -166,7 +174,7 @@ static void file_check(const char *directory, uint64_t step)
 	FILE *file;
 
 	retention_name_write(step, name);
-	snprintf(path, sizeof path, "%s/%s/%s", state_dir, directory, name);
+	snprintf(path, sizeof path, "%s/snapshots/%s/%s", state_dir, directory, name);
 	file = fopen(path, "re");
 	ck_assert_msg(file != NULL, "%s", path);
 	ck_assert_uint_eq(fread(bytes, 1, sizeof bytes, file), BYTES);
@@ -179,7 +187,7 @@ static void file_plant(const char *directory, const char *name)
 	char path[400];
 	int fd;
 
-	snprintf(path, sizeof path, "%s/%s/%s", state_dir, directory, name);
+	snprintf(path, sizeof path, "%s/snapshots/%s/%s", state_dir, directory, name);
 	fd = open(path, O_WRONLY | O_CREAT | O_CLOEXEC, 0600);
 	ck_assert_int_ge(fd, 0);
 	close(fd);
@@ -189,7 +197,7 @@ static void link_plant(const char *target, const char *path)
 {
 	char whole[400];
 
-	snprintf(whole, sizeof whole, "%s/%s", state_dir, path);
+	snprintf(whole, sizeof whole, "%s/snapshots/%s", state_dir, path);
 	ck_assert_int_eq(symlink(target, whole), 0);
 }
 
@@ -197,7 +205,9 @@ static void directory_plant(const char *path)
 {
 	char whole[400];
 
-	snprintf(whole, sizeof whole, "%s%s%s", state_dir, *path ? "/" : "", path);
+	if (!*path)
+		ck_assert_int_eq(mkdir(state_dir, 0700), 0);
+	snprintf(whole, sizeof whole, "%s/snapshots/%s", state_dir, path);
 	ck_assert_int_eq(mkdir(whole, 0700), 0);
 }
 
@@ -205,13 +215,13 @@ static void directory_plant(const char *path)
 
 START_TEST(a_file_is_whole_and_its_directories_are_made)
 {
-	ck_assert_int_eq(write_step("snapshots/run42/net/ema", 16), 0);
-	ck_assert_str_eq(names("snapshots/run42/net/ema"), "16");
-	file_check("snapshots/run42/net/ema", 16);
+	ck_assert_int_eq(write_step("run42/net/ema", 16), 0);
+	ck_assert_str_eq(names("run42/net/ema"), "16");
+	file_check("run42/net/ema", 16);
 	/* Synchronised are the state directory and "checkpoints", four more directories, the file, and the directory that names it. */
 	ck_assert_int_eq(fault.fsync_count, 8);
-	ck_assert_int_eq(write_step("snapshots/run42/net/ema", 32), 0);
-	ck_assert_str_eq(names("snapshots/run42/net/ema"), "16 32");
+	ck_assert_int_eq(write_step("run42/net/ema", 32), 0);
+	ck_assert_str_eq(names("run42/net/ema"), "16 32");
 	/* The directories are synchronised again: the process that made them may have died before it did so. */
 	ck_assert_int_eq(fault.fsync_count, 15);
 }
@@ -240,35 +250,35 @@ START_TEST(writes_that_are_cut_short_or_interrupted_go_on)
 }
 END_TEST
 
-START_TEST(several_files_of_an_order_fail_each_for_itself)
+START_TEST(several_files_of_a_job_fail_each_for_itself)
 {
-	struct file_order order;
+	struct store_job job;
 
-	order_init(&order, "a/b", 16);
-	order.count = 3;
-	item_init(&order.items[1], "a/c", false);
-	item_init(&order.items[2], "a/d", false);
+	job_init(&job, "a/b", 16);
+	job.snapshots.count = 3;
+	item_init(&job.snapshots.items[1], "c");
+	item_init(&job.snapshots.items[2], "d");
 	fault.countdown = 2;
 	fault.only = "write";
 	fault.error = ENOSPC;
-	ck_assert_int_eq(order_do(&order), 0);
-	ck_assert_int_eq(order.items[1].status, -ENOSPC);
-	ck_assert_ptr_nonnull(strstr(order.items[1].reason.text, "No space left"));
-	ck_assert_int_eq(order.items[2].status, 0);
+	ck_assert_int_eq(job_run(&job), 0);
+	ck_assert_int_eq(job.snapshots.items[1].status, -ENOSPC);
+	ck_assert_ptr_nonnull(strstr(job.snapshots.items[1].reason.text, "No space left"));
+	ck_assert_int_eq(job.snapshots.items[2].status, 0);
 	ck_assert_str_eq(names("a/b"), "16");
 	ck_assert_str_eq(names("a/c"), "");
 	ck_assert_str_eq(names("a/d"), "16");
 }
 END_TEST
 
-/* Lets each call fail in turn: there is a whole file or none, no descriptor is lost, and the next order succeeds. */
+/* Lets each call fail in turn: there is a whole file or none, no descriptor is lost, and the next job succeeds. */
 static void fail_everywhere(int error, bool starts)
 {
 	char seen[CALL_COUNT][16] = { "" };
 	int seen_count = 0, failures = 0, descriptors = fd_count();
 
 	for (int n = 1;; n++) {
-		struct file_order order;
+		struct store_job job;
 		char directory[40];
 		bool known = false;
 		int status;
@@ -277,14 +287,14 @@ static void fail_everywhere(int error, bool starts)
 		ck_assert_int_eq(write_step(directory, 10), 0);
 		ck_assert_int_eq(write_step(directory, 20), 0);
 		file_plant(directory, ".00000000000000000015.safetensors.tmp");
-		order_init(&order, directory, 30);
-		order.items[0].starts = starts;
-		order.items[0].keep_count = 2;
+		job_init(&job, directory, 30);
+		job.snapshots.items[0].is_first = starts;
+		job.snapshots.items[0].keep_count = 2;
 		fault.countdown = n;
 		fault.error = error;
 		fault.failed_at = NULL;
 		fault.fsync_count = 0;
-		status = order_do(&order);
+		status = job_run(&job);
 		if (!fault.failed_at) {
 			ck_assert_int_eq(status, 0);
 			fault.countdown = 0;
@@ -300,7 +310,7 @@ static void fail_everywhere(int error, bool starts)
 			file_check(directory, 30);
 		} else {
 			ck_assert_int_eq(status, -error);
-			ck_assert_ptr_nonnull(strstr(order.items[0].reason.text, strerror(error)));
+			ck_assert_ptr_nonnull(strstr(job.snapshots.items[0].reason.text, strerror(error)));
 			ck_assert_ptr_null(strstr(names(directory), "30.safetensors"));
 			ck_assert_ptr_null(strstr(names(directory), " 30"));
 		}
@@ -361,12 +371,12 @@ END_TEST
 START_TEST(files_are_thinned)
 {
 	for (uint64_t step = 10; step <= 90; step += 10) {
-		struct file_order order;
+		struct store_job job;
 
-		order_init(&order, "a/b", step);
-		order.items[0].keep_count = 8;
-		ck_assert_int_eq(order_do(&order), 0);
-		ck_assert_str_eq(order.items[0].reason.text, "");
+		job_init(&job, "a/b", step);
+		job.snapshots.items[0].keep_count = 8;
+		ck_assert_int_eq(job_run(&job), 0);
+		ck_assert_str_eq(job.snapshots.items[0].reason.text, "");
 	}
 	ck_assert_str_eq(names("a/b"), "10 20 40 60 80 90");
 }
@@ -374,32 +384,32 @@ END_TEST
 
 START_TEST(a_file_that_cannot_be_thinned_is_told_beside_one_that_is_there)
 {
-	struct file_order order;
+	struct store_job job;
 
 	ck_assert_int_eq(write_step("a/b", 10), 0);
 	ck_assert_int_eq(write_step("a/b", 20), 0);
-	order_init(&order, "a/b", 30);
-	order.items[0].keep_count = 2;
+	job_init(&job, "a/b", 30);
+	job.snapshots.items[0].keep_count = 2;
 	fault.only = "unlinkat";
 	fault.countdown = 1;
 	fault.error = EIO;
-	ck_assert_int_eq(order_do(&order), 0);
-	ck_assert_ptr_nonnull(strstr(order.items[0].reason.text, "could not be removed"));
+	ck_assert_int_eq(job_run(&job), 0);
+	ck_assert_ptr_nonnull(strstr(job.snapshots.items[0].reason.text, "could not be removed"));
 	ck_assert_str_eq(names("a/b"), "10 20 30");
 }
 END_TEST
 
 START_TEST(another_average_starts_in_an_empty_directory)
 {
-	struct file_order order;
+	struct store_job job;
 
 	ck_assert_int_eq(write_step("run/net/ema", 10), 0);
 	ck_assert_int_eq(write_step("run/net/ema", 500), 0);
 	/* A model of the name "run/net/ema" would have its profiles here. */
 	ck_assert_int_eq(write_step("run/net/ema/long", 7), 0);
-	order_init(&order, "run/net/ema", 20);
-	order.items[0].starts = true;
-	ck_assert_int_eq(order_do(&order), 0);
+	job_init(&job, "run/net/ema", 20);
+	job.snapshots.items[0].is_first = true;
+	ck_assert_int_eq(job_run(&job), 0);
 	ck_assert_str_eq(names("run/net/ema"), "20 long");
 	ck_assert_str_eq(names("run/net/ema/long"), "7");
 	ck_assert_str_eq(names("run/net"), "ema ema.old-1790000000");
@@ -409,11 +419,11 @@ END_TEST
 
 START_TEST(an_empty_directory_is_not_moved_aside)
 {
-	struct file_order order;
+	struct store_job job;
 
-	order_init(&order, "run/net/ema", 20);
-	order.items[0].starts = true;
-	ck_assert_int_eq(order_do(&order), 0);
+	job_init(&job, "run/net/ema", 20);
+	job.snapshots.items[0].is_first = true;
+	ck_assert_int_eq(job_run(&job), 0);
 	ck_assert_str_eq(names("run/net"), "ema");
 }
 END_TEST
@@ -430,7 +440,7 @@ END_TEST
 
 START_TEST(a_thousand_files_are_listed_and_thinned)
 {
-	struct file_order order;
+	struct store_job job;
 	char name[RETENTION_NAME_BYTES];
 
 	ck_assert_int_eq(write_step("a/ema", 10), 0);
@@ -438,9 +448,9 @@ START_TEST(a_thousand_files_are_listed_and_thinned)
 		retention_name_write(step, name);
 		file_plant("a/ema", name);
 	}
-	order_init(&order, "a/ema", 10010);
-	order.items[0].keep_count = 4;
-	ck_assert_int_eq(order_do(&order), 0);
+	job_init(&job, "a/ema", 10010);
+	job.snapshots.items[0].keep_count = 4;
+	ck_assert_int_eq(job_run(&job), 0);
 	ck_assert_str_eq(names("a/ema"), "10 5120 10010");
 }
 END_TEST
@@ -453,14 +463,14 @@ START_TEST(no_link_leads_out_of_the_state_directory)
 
 	directory_plant("");
 	for (size_t i = 0; i < sizeof places / sizeof places[0]; i++) {
-		struct file_order order;
+		struct store_job job;
 		char path[200];
 
 		link_plant(root, places[i]);
-		order_init(&order, "a/b/c", 10);
-		ck_assert_int_eq(order_do(&order), -ENOTDIR);
-		ck_assert_ptr_nonnull(strstr(order.items[0].reason.text, "a link or a file"));
-		snprintf(path, sizeof path, "%s/%s", state_dir, places[i]);
+		job_init(&job, "a/b/c", 10);
+		ck_assert_int_eq(job_run(&job), -ENOTDIR);
+		ck_assert_ptr_nonnull(strstr(job.snapshots.items[0].reason.text, "a link or a file"));
+		snprintf(path, sizeof path, "%s/snapshots/%s", state_dir, places[i]);
 		ck_assert_int_eq(unlink(path), 0);
 		directory_plant(places[i]);
 	}
@@ -490,7 +500,7 @@ START_TEST(a_directory_of_somebody_else_is_refused)
 		return; /* giving a directory away needs root */
 	directory_plant("");
 	directory_plant("a");
-	snprintf(path, sizeof path, "%s/a", state_dir);
+	snprintf(path, sizeof path, "%s/snapshots/a", state_dir);
 	ck_assert_int_eq(chown(path, 65534, 65534), 0);
 	ck_assert_int_eq(write_step("a/b", 10), -EPERM);
 	ck_assert_str_eq(names("a"), "");
@@ -511,15 +521,15 @@ END_TEST
 
 START_TEST(two_daemons_do_not_write_into_one_state_directory)
 {
-	struct file_order order;
+	struct store_job job;
 	int fd;
 
 	directory_plant("");
 	fd = open(state_dir, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
 	ck_assert_int_eq(flock(fd, LOCK_EX), 0);
-	order_init(&order, "a/b", 10);
-	ck_assert_int_eq(order_do(&order), -EBUSY);
-	ck_assert_ptr_nonnull(strstr(order.items[0].reason.text, "another emad"));
+	job_init(&job, "a/b", 10);
+	ck_assert_int_eq(job_run(&job), -EBUSY);
+	ck_assert_ptr_nonnull(strstr(job.snapshots.items[0].reason.text, "another emad"));
 	close(fd);
 	ck_assert_int_eq(write_step("a/b", 10), 0);
 }
@@ -536,18 +546,18 @@ static int claim(void *context, struct reason *reason)
 	return reason_set(reason, guard.error, "used by another emad, pid 4711");
 }
 
-START_TEST(every_order_asks_whose_the_state_directory_is)
+START_TEST(every_job_asks_whose_the_state_directory_is)
 {
-	struct file_order order;
+	struct store_job job;
 
 	guard.error = guard.count = 0;
 	files_guard(files, claim, &guard);
 	ck_assert_int_eq(write_step("a/b", 10), 0);
 	ck_assert_int_gt(guard.count, 0);
 	guard.error = -EEXIST;
-	order_init(&order, "a/b", 20);
-	ck_assert_int_eq(order_do(&order), -EBUSY);
-	ck_assert_ptr_nonnull(strstr(order.items[0].reason.text, "pid 4711"));
+	job_init(&job, "a/b", 20);
+	ck_assert_int_eq(job_run(&job), -EBUSY);
+	ck_assert_ptr_nonnull(strstr(job.snapshots.items[0].reason.text, "pid 4711"));
 	ck_assert_str_eq(names("a/b"), "10");
 	/* If the disk has no room for a lock, the file is written all the same. */
 	guard.error = -ENOSPC;
@@ -561,19 +571,19 @@ END_TEST
 
 START_TEST(what_is_under_way_is_finished_and_nothing_new_begins)
 {
-	struct file_order first, second;
+	struct store_job first, second;
 
-	order_init(&first, "a/b", 10);
-	order_init(&second, "a/c", 10);
+	job_init(&first, "a/b", 10);
+	job_init(&second, "a/c", 10);
 	fault.hold = 1;
-	files_write(files, &first);
-	files_write(files, &second);
+	files_submit(files, &first);
+	files_submit(files, &second);
 	sem_wait(&fault.held);
 	files_drain(files);
 	sem_post(&fault.released);
 	await(2);
-	ck_assert_int_eq(first.items[0].status, 0);
-	ck_assert_int_eq(second.items[0].status, STATUS_ESHUTDOWN);
+	ck_assert_int_eq(first.snapshots.items[0].status, 0);
+	ck_assert_int_eq(second.snapshots.items[0].status, STATUS_ESHUTDOWN);
 	file_check("a/b", 10);
 	ck_assert_str_eq(names("a"), "b");
 }
@@ -586,20 +596,20 @@ static ssize_t held_write(int fd, const void *bytes, size_t count)
 	return files_system.write(fd, bytes, count);
 }
 
-/* Makes the order of a checkpoint that has only a manifest, which is enough here. */
-static void checkpoint_init(struct file_order *order, const char *model, uint64_t version)
+/* Makes the job of a checkpoint that has only a manifest, which is enough here. */
+static void checkpoint_init(struct store_job *job, const char *model, uint64_t version)
 {
-	memset(order, 0, sizeof *order);
-	order->work = FILE_CHECKPOINT;
-	strcpy(order->directory, model);
-	order->generation = (struct generation_name){ version, version };
-	order->average_id = 1 << 16;
-	order->starts = version == 1;
-	order->founds = true;
-	order->keep_count = 2;
-	order->text = malloc(256 + GENERATION_END_BYTES_MAX);
-	ck_assert_ptr_nonnull(order->text);
-	order->text_bytes = (size_t)snprintf(order->text, 256, "{\"format\":1,\"model\":\"%s\",\"version\":%d,\"step\":%d,"
+	struct job_save *save = &job->save;
+
+	kind_init(job, JOB_SAVE, model, strlen(model));
+	save->name = (struct generation_name){ version, version };
+	save->run.id = 1 << 16;
+	save->is_first = version == 1;
+	save->creates_root = true;
+	save->keep_count = 2;
+	save->manifest = malloc(256 + GENERATION_END_BYTES_MAX);
+	ck_assert_ptr_nonnull(save->manifest);
+	save->manifest_bytes = (size_t)snprintf(save->manifest, 256, "{\"format\":1,\"model\":\"%s\",\"version\":%d,\"step\":%d,"
 	                                     "\"updates\":1,\"published_us\":5,\"average_id\":65536,\"tensors\":[]", model,
 	                                     (int)version, (int)version);
 }
@@ -609,16 +619,17 @@ START_TEST(where_all_wait_several_models_are_written_at_once_and_each_in_its_ord
 {
 	static const char *const models[] = { "a", "b", "a", "c" };
 	struct files_calls slow = files_system;
-	struct file_order orders[4];
+	struct store_job jobs[4];
+	char path[200];
 
 	ck_assert(files_stop(files, UINT32_MAX));
 	slow.write = held_write;
 	ck_assert_int_eq(files_start(state_dir, &slow, wake, NULL, &files), 0);
 	files_drain(files);
 	for (int i = 0; i < 4; i++)
-		checkpoint_init(&orders[i], models[i], i == 2 ? 2 : 1);
+		checkpoint_init(&jobs[i], models[i], i == 2 ? 2 : 1);
 	for (int i = 0; i < 4; i++)
-		files_write(files, &orders[i]);
+		files_submit(files, &jobs[i]);
 	for (int i = 0; i < 3; i++)
 		sem_wait(&fault.held);
 	/* The second checkpoint of "a" waits for the first. */
@@ -627,12 +638,41 @@ START_TEST(where_all_wait_several_models_are_written_at_once_and_each_in_its_ord
 		sem_post(&fault.released);
 	await(4);
 	for (int i = 0; i < 4; i++) {
-		ck_assert_msg(orders[i].status == 0, "%s", orders[i].reason.text);
-		free(orders[i].text);
+		ck_assert_msg(jobs[i].status == 0, "%s", jobs[i].reason.text);
+		free(jobs[i].save.manifest);
 	}
-	ck_assert_str_eq(names("checkpoints"), "a b c");
+	ck_assert_int_eq(write_step("d/ema", 1), STATUS_ESHUTDOWN);
+	snprintf(path, sizeof path, "%s/snapshots", state_dir);
+	ck_assert_int_eq(mkdir(path, 0700), 0);
+	ck_assert_str_eq(names("../checkpoints"), "a b c");
 	ck_assert(files_stop(files, UINT32_MAX));
 	ck_assert_int_eq(files_start(state_dir, &faulty_files, wake, NULL, &files), 0);
+}
+END_TEST
+
+/* Only the first thread writes, and it hangs in a checkpoint of "a". */
+START_TEST(an_urgent_job_passes_other_names_but_never_its_own)
+{
+	struct store_job jobs[3];
+
+	checkpoint_init(&jobs[0], "a", 1);
+	checkpoint_init(&jobs[1], "b", 1);
+	kind_init(&jobs[2], JOB_MARK, "b", 1);
+	jobs[2].mark = (struct job_mark){ .step = 1, .keep = true };
+	fault.hold = 1;
+	files_submit(files, &jobs[0]);
+	sem_wait(&fault.held);
+	fault.hold = 0;
+	files_submit(files, &jobs[1]);
+	files_submit(files, &jobs[2]);
+	await(2);
+	ck_assert_ptr_eq(written[0], &jobs[1]);
+	ck_assert_ptr_eq(written[1], &jobs[2]);
+	ck_assert_int_eq(jobs[2].status, 0);
+	sem_post(&fault.released);
+	await(3);
+	free(jobs[0].save.manifest);
+	free(jobs[1].save.manifest);
 }
 END_TEST
 
@@ -644,15 +684,15 @@ static void *stop(void *context)
 
 START_TEST(a_file_that_cannot_be_finished_is_removed)
 {
-	struct file_order order;
+	struct store_job job;
 	pthread_t thread;
 	bool stopped = false;
 
 	ck_assert_int_eq(write_step("a/b", 10), 0);
-	order_init(&order, "a/b", 20);
+	job_init(&job, "a/b", 20);
 	fault.hold = 1;
 	fault.chunk_bytes_max = 1000;
-	files_write(files, &order);
+	files_submit(files, &job);
 	sem_wait(&fault.held);
 	ck_assert_int_eq(pthread_create(&thread, NULL, stop, &stopped), 0);
 	/* Lets writes through until the thread has seen that it is to stop. */
@@ -660,8 +700,8 @@ START_TEST(a_file_that_cannot_be_finished_is_removed)
 		sem_post(&fault.released);
 	ck_assert_int_eq(pthread_join(thread, NULL), 0);
 	ck_assert(stopped);
-	if (order.items[0].status != 0) {
-		ck_assert_int_eq(order.items[0].status, STATUS_ESHUTDOWN);
+	if (job.snapshots.items[0].status != 0) {
+		ck_assert_int_eq(job.snapshots.items[0].status, STATUS_ESHUTDOWN);
 		ck_assert_str_eq(names("a/b"), "10");
 	}
 	ck_assert_int_eq(files_start(state_dir, &faulty_files, wake, NULL, &files), 0);
@@ -670,12 +710,12 @@ END_TEST
 
 START_TEST(a_disk_that_hangs_does_not_hold_the_end)
 {
-	static struct file_order order;
+	static struct store_job job;
 	int writes;
 
-	order_init(&order, "a/b", 10);
+	job_init(&job, "a/b", 10);
 	fault.hold = 1;
-	files_write(files, &order);
+	files_submit(files, &job);
 	sem_wait(&fault.held);
 	ck_assert(!files_stop(files, 50));
 	/* The thread comes back later, when nobody waits for it any more. */
@@ -689,31 +729,31 @@ START_TEST(a_disk_that_hangs_does_not_hold_the_end)
 }
 END_TEST
 
-/* At this limit the file would take hours. The order and the thread must end at once. */
+/* At this limit the file would take hours. The job and the thread must end at once. */
 START_TEST(a_limit_does_not_hold_the_end)
 {
-	struct file_order order;
+	struct store_job job;
 
 	files_limit(files, 4096);
-	order_init(&order, "a/b", 10);
-	files_write(files, &order);
+	job_init(&job, "a/b", 10);
+	files_submit(files, &job);
 	while (fault.write_count < 2)
 		usleep(1000);
 	files_drain(files);
 	await(1);
-	ck_assert_int_eq(order.items[0].status, 0);
+	ck_assert_int_eq(job.snapshots.items[0].status, 0);
 	file_check("a/b", 10);
 
 	ck_assert(files_stop(files, UINT32_MAX));
 	ck_assert_int_eq(files_start(state_dir, &faulty_files, wake, NULL, &files), 0);
 	files_limit(files, 4096);
-	order_init(&order, "a/b", 20);
+	job_init(&job, "a/b", 20);
 	fault.write_count = 0;
-	files_write(files, &order);
+	files_submit(files, &job);
 	while (fault.write_count < 2)
 		usleep(1000);
 	ck_assert(files_stop(files, UINT32_MAX));
-	ck_assert_int_eq(order.items[0].status, STATUS_ESHUTDOWN);
+	ck_assert_int_eq(job.snapshots.items[0].status, STATUS_ESHUTDOWN);
 	ck_assert_str_eq(names("a/b"), "10");
 	ck_assert_int_eq(files_start(state_dir, &faulty_files, wake, NULL, &files), 0);
 }
@@ -727,7 +767,7 @@ int main(void)
 	tcase_add_test(tcase, a_file_is_whole_and_its_directories_are_made);
 	tcase_add_test(tcase, a_file_of_the_same_step_is_replaced);
 	tcase_add_test(tcase, writes_that_are_cut_short_or_interrupted_go_on);
-	tcase_add_test(tcase, several_files_of_an_order_fail_each_for_itself);
+	tcase_add_test(tcase, several_files_of_a_job_fail_each_for_itself);
 	tcase_add_loop_test(tcase, any_call_may_fail, 0, 6);
 	tcase_add_test(tcase, a_failed_synchronisation_leaves_nothing_and_is_not_repeated);
 	tcase_add_test(tcase, what_a_crash_left_goes_when_its_directory_is_written_to);
@@ -742,9 +782,10 @@ int main(void)
 	tcase_add_test(tcase, a_directory_of_somebody_else_is_refused);
 	tcase_add_test(tcase, the_state_directory_itself_may_be_a_link);
 	tcase_add_test(tcase, two_daemons_do_not_write_into_one_state_directory);
-	tcase_add_test(tcase, every_order_asks_whose_the_state_directory_is);
+	tcase_add_test(tcase, every_job_asks_whose_the_state_directory_is);
 	tcase_add_test(tcase, what_is_under_way_is_finished_and_nothing_new_begins);
 	tcase_add_test(tcase, where_all_wait_several_models_are_written_at_once_and_each_in_its_order);
+	tcase_add_test(tcase, an_urgent_job_passes_other_names_but_never_its_own);
 	tcase_add_test(tcase, a_file_that_cannot_be_finished_is_removed);
 	tcase_add_test(tcase, a_disk_that_hangs_does_not_hold_the_end);
 	tcase_add_test(tcase, a_limit_does_not_hold_the_end);

@@ -13,7 +13,6 @@
 #include <unistd.h>
 
 #include "daemon/core/catalog/average_id.h"
-#include "daemon/core/host.h"
 #include "proto/wire/layout.h"
 #include "tests/directory_remove.h"
 #include "tests/run_suite.h"
@@ -49,82 +48,81 @@ static void teardown(void)
 	ck_assert_int_eq(directory_remove(root), 0);
 }
 
-/* ---- orders ------------------------------------------------------------------------------------------------------ */
+/* ---- jobs -------------------------------------------------------------------------------------------------------- */
 
-static struct file_order *order_make(enum file_work work, uint64_t version)
+static struct store_job *job_make(enum job_kind kind, uint64_t version)
 {
-	struct file_order *order = calloc(1, sizeof *order);
+	const struct generation_name name = { 10 * version, version };
+	const struct store_file file = { .profile = "ema", .bytes = images[version % 3], .byte_count = BYTES,
+		                         .checksum = layout_checksum(images[version % 3], BYTES) };
+	struct store_job *job = store_job_create(kind, "run42/net", NULL);
 
-	ck_assert_ptr_nonnull(order);
-	order->work = work;
-	order->wall_us = 1790000000000000;
-	order->average_id = average_id;
-	strcpy(order->directory, "run42%net");
-	order->generation = (struct generation_name){ 10 * version, version };
-	order->keep_count = 2;
-	order->count = 1;
-	strcpy(order->items[0].profile, "ema");
-	order->items[0].byte_count = BYTES;
-	return order;
+	ck_assert_ptr_nonnull(job);
+	job->wall_us = 1790000000000000;
+	if (kind == JOB_SAVE)
+		job->save = (struct job_save){ .name = name, .run.id = average_id, .keep_count = 2, .file_count = 1, .files = { file } };
+	if (kind == JOB_FIND)
+		job->find = (struct job_find){ .name = name, .step_max = UINT64_MAX, .expects_root = true };
+	if (kind == JOB_READ)
+		job->read = (struct job_read){ .name = name, .run_id = average_id, .file_count = 1, .files = { file } };
+	if (kind == JOB_HISTORY)
+		job->history = (struct job_history){ .profile_count = 1, .profiles = { "ema" } };
+	if (kind == JOB_SNAPSHOT)
+		job->snapshots = (struct job_snapshots){ .count = 1, .items = { { .file = file } } };
+	return job;
 }
 
-static int order_do(struct file_order *order)
+static int job_run(struct store_job *job)
 {
 	int status;
 
-	files_order_do(&place, order);
-	status = order->status;
-	ck_assert(status == 0 || order->reason.text[0]);
-	free(order->text);
-	free(order->listing);
-	free(order);
+	files_job_run(&place, job);
+	status = job->status;
+	ck_assert(status == 0 || job->reason.text[0]);
+	store_job_destroy(job);
 	return status;
 }
 
-static struct file_order *write_order(uint64_t version, bool starts)
+static struct store_job *write_job(uint64_t version, bool starts)
 {
-	struct file_order *order;
+	struct store_job *job;
 
 	average_id += starts ? 1 << 16 : 0;
-	order = order_make(FILE_CHECKPOINT, version);
-	order->starts = starts;
-	order->founds = true;
-	order->items[0].bytes = images[version % 3];
-	order->text = malloc(256 + GENERATION_END_BYTES_MAX);
-	ck_assert_ptr_nonnull(order->text);
-	order->text_bytes = (size_t)snprintf(
-		order->text, 256,
+	job = job_make(JOB_SAVE, version);
+	job->save.is_first = starts;
+	job->save.creates_root = true;
+	job->save.manifest = malloc(256 + GENERATION_END_BYTES_MAX);
+	ck_assert_ptr_nonnull(job->save.manifest);
+	job->save.manifest_bytes = (size_t)snprintf(
+		job->save.manifest, 256,
 		"{\"format\":1,\"model\":\"run42/net\",\"version\":%lu,\"step\":%lu,\"updates\":%lu,\"published_us\":5,"
 		"\"average_id\":%lu,\"tensors\":[]", (unsigned long)version, (unsigned long)(10 * version),
 		(unsigned long)(100 * version), (unsigned long)average_id);
-	return order;
+	return job;
 }
 
 static void write_whole(uint64_t version)
 {
-	ck_assert_int_eq(order_do(write_order(version, version == 1)), 0);
+	ck_assert_int_eq(job_run(write_job(version, version == 1)), 0);
 }
 
 /* The newest version that is found and whose file is as it was written; 0: none; or a failure. */
 static int64_t look(void)
 {
-	struct file_order *order = order_make(FILE_SEEK, UINT64_MAX), *fill;
+	struct store_job *job = job_make(JOB_FIND, UINT64_MAX), *fill;
 	int64_t version;
 	int status;
 
-	order->step = UINT64_MAX;
-	files_order_do(&place, order);
-	status = order->status;
-	version = order->text ? (int64_t)order->generation.version : 0;
-	free(order->text);
-	free(order);
+	files_job_run(&place, job);
+	status = job->status;
+	version = job->find.manifest ? (int64_t)job->find.name.version : 0;
+	store_job_destroy(job);
 	if (status != 0 || version == 0)
 		return status;
-	fill = order_make(FILE_FILL, (uint64_t)version);
-	fill->items[0].target = target;
-	fill->items[0].checksum = layout_checksum(images[version % 3], BYTES);
+	fill = job_make(JOB_READ, (uint64_t)version);
+	fill->read.files[0].bytes = target;
 	memset(target, 0, sizeof target);
-	status = order_do(fill);
+	status = job_run(fill);
 	if (status != 0)
 		return status;
 	ck_assert_mem_eq(target, images[version % 3], BYTES);
@@ -140,54 +138,45 @@ static int64_t look_unharmed(void)
 /* The version that a rollback to a step finds below a bound; 0: none, with what there is in *ret_reason; or a failure. */
 static int64_t seek(uint64_t step, uint64_t bound, struct reason *ret_reason)
 {
-	struct file_order *order = order_make(FILE_SEEK, bound);
+	struct store_job *job = job_make(JOB_FIND, bound);
 	int64_t version;
 
-	order->model = 1;
-	order->step = step;
-	files_order_do(&place, order);
-	version = order->status ? order->status : order->text ? (int64_t)order->generation.version : 0;
-	*ret_reason = order->reason;
-	free(order->text);
-	free(order);
+	job->find.expects_root = false;
+	job->find.step_max = step;
+	files_job_run(&place, job);
+	version = job->status ? job->status : job->find.manifest ? (int64_t)job->find.name.version : 0;
+	*ret_reason = job->reason;
+	store_job_destroy(job);
 	return version;
 }
 
 static int mark(uint64_t step, bool marks, struct reason *ret_reason)
 {
-	struct file_order *order = order_make(FILE_MARK, 1);
+	struct store_job *job = job_make(JOB_MARK, 1);
 	int status;
 
-	order->step = step;
-	order->marks = marks;
-	files_order_do(&place, order);
-	status = order->status;
+	job->mark.step = step;
+	job->mark.keep = marks;
+	files_job_run(&place, job);
+	status = job->status;
 	if (ret_reason)
-		*ret_reason = order->reason;
-	ck_assert(status != 0 || order->generation.step == step);
-	free(order);
+		*ret_reason = job->reason;
+	ck_assert(status != 0 || job->mark.name.step == step);
+	store_job_destroy(job);
 	return status;
 }
 
-/* Lists what is on disk; free it with list_free. NULL on failure, for which there must be a sentence. */
-static struct file_order *list(void)
+/* Lists what is on disk; free it with store_job_destroy. NULL on failure, for which there must be a sentence. */
+static struct store_job *list(void)
 {
-	struct file_order *order = order_make(FILE_LIST, 1);
+	struct store_job *job = job_make(JOB_HISTORY, 1);
 
-	strcpy(order->items[0].directory, "snapshots/run42/net/ema");
-	files_order_do(&place, order);
-	if (order->status == 0)
-		return order;
-	ck_assert(order->reason.text[0]);
-	free(order->listing);
-	free(order);
+	files_job_run(&place, job);
+	if (job->status == 0)
+		return job;
+	ck_assert(job->reason.text[0]);
+	store_job_destroy(job);
 	return NULL;
-}
-
-static void list_free(struct file_order *order)
-{
-	free(order->listing);
-	free(order);
 }
 
 static void damage(const char *name)
@@ -197,33 +186,31 @@ static void damage(const char *name)
 	ck_assert_int_eq(system(command), 0);
 }
 
-/* Which facts the newest manifest has: 1 or 2, by facts_order; 0: those that it was first written with. */
+/* Which facts the newest manifest has: 1 or 2, by facts_job; 0: those that it was first written with. */
 static int facts_look(void)
 {
-	struct file_order *order = order_make(FILE_SEEK, UINT64_MAX);
+	struct store_job *job = job_make(JOB_FIND, UINT64_MAX);
 	int facts = 0;
 
 	fault.countdown = 0;
-	order->step = UINT64_MAX;
-	files_order_do(&place, order);
-	ck_assert_int_eq(order->status, 0);
-	ck_assert_ptr_nonnull(order->text);
-	if (strstr(order->text, "\"facts\":"))
-		facts = atoi(strstr(order->text, "\"facts\":") + 8);
-	free(order->text);
-	free(order);
+	files_job_run(&place, job);
+	ck_assert_int_eq(job->status, 0);
+	ck_assert_ptr_nonnull(job->find.manifest);
+	if (strstr(job->find.manifest, "\"facts\":"))
+		facts = atoi(strstr(job->find.manifest, "\"facts\":") + 8);
+	store_job_destroy(job);
 	return facts;
 }
 
-static struct file_order *facts_order(uint64_t version, int facts)
+static struct store_job *facts_job(uint64_t version, int facts)
 {
-	struct file_order *order = order_make(FILE_FACTS, version);
+	struct store_job *job = job_make(JOB_SAVE, version);
 
-	order->items[0].checksum = layout_checksum(images[version % 3], BYTES);
-	order->text = malloc(64 + GENERATION_END_BYTES_MAX);
-	ck_assert_ptr_nonnull(order->text);
-	order->text_bytes = (size_t)sprintf(order->text, "{\"format\":1,\"facts\":%d", facts);
-	return order;
+	job->save.as = SAVE_MANIFEST;
+	job->save.manifest = malloc(64 + GENERATION_END_BYTES_MAX);
+	ck_assert_ptr_nonnull(job->save.manifest);
+	job->save.manifest_bytes = (size_t)sprintf(job->save.manifest, "{\"format\":1,\"facts\":%d", facts);
+	return job;
 }
 
 /* ---- tests ------------------------------------------------------------------------------------------------------- */
@@ -238,7 +225,7 @@ static bool write_killed(uint64_t version, int n)
 	if (child == 0) {
 		fault.countdown = n;
 		fault.kills = true;
-		_exit(order_do(write_order(version, false)) == 0 ? 0 : 1);
+		_exit(job_run(write_job(version, false)) == 0 ? 0 : 1);
 	}
 	ck_assert_int_eq(waitpid(child, &state, 0), child);
 	ck_assert(WIFEXITED(state) && (WEXITSTATUS(state) == FAULTY_FILES_KILLED || WEXITSTATUS(state) == 0));
@@ -277,7 +264,7 @@ START_TEST(another_manifest_takes_the_place_of_the_one_that_is_there)
 	write_whole(1);
 	write_whole(2);
 	for (int facts = 1; facts <= 2; facts++) {
-		ck_assert_int_eq(order_do(facts_order(2, facts)), 0);
+		ck_assert_int_eq(job_run(facts_job(2, facts)), 0);
 		ck_assert_int_eq(facts_look(), facts);
 		ck_assert_int_eq(look_unharmed(), 2);
 	}
@@ -285,7 +272,7 @@ START_TEST(another_manifest_takes_the_place_of_the_one_that_is_there)
 	         " | wc -l) = 2", root);
 	ck_assert_int_eq(system(command), 0);
 	/* For a generation that has been removed no lone manifest is written. */
-	ck_assert_int_eq(order_do(facts_order(3, 1)), -ENOENT);
+	ck_assert_int_eq(job_run(facts_job(3, 1)), -ENOENT);
 	ck_assert_int_eq(look_unharmed(), 2);
 }
 END_TEST
@@ -300,10 +287,10 @@ START_TEST(whichever_call_fails_the_manifest_is_the_one_or_the_other)
 	for (int n = 1;; n++) {
 		int status, facts;
 
-		ck_assert_int_eq(order_do(facts_order(2, 1)), 0);
+		ck_assert_int_eq(job_run(facts_job(2, 1)), 0);
 		fault.countdown = n;
 		fault.failed_at = NULL;
-		status = order_do(facts_order(2, 2));
+		status = job_run(facts_job(2, 2));
 		if (!fault.failed_at) {
 			ck_assert_int_eq(status, 0);
 			break;
@@ -324,7 +311,7 @@ START_TEST(killed_before_any_call_the_manifest_is_the_one_or_the_other)
 
 	write_whole(1);
 	write_whole(2);
-	ck_assert_int_eq(order_do(facts_order(2, 1)), 0);
+	ck_assert_int_eq(job_run(facts_job(2, 1)), 0);
 	for (int n = 1; WEXITSTATUS(state) == FAULTY_FILES_KILLED; n++) {
 		pid_t child = fork();
 
@@ -332,7 +319,7 @@ START_TEST(killed_before_any_call_the_manifest_is_the_one_or_the_other)
 		if (child == 0) {
 			fault.countdown = n;
 			fault.kills = true;
-			_exit(order_do(facts_order(2, 2)) == 0 ? 0 : 1);
+			_exit(job_run(facts_job(2, 2)) == 0 ? 0 : 1);
 		}
 		ck_assert_int_eq(waitpid(child, &state, 0), child);
 		ck_assert(WIFEXITED(state) && WEXITSTATUS(state) != 1);
@@ -342,7 +329,7 @@ START_TEST(killed_before_any_call_the_manifest_is_the_one_or_the_other)
 	}
 	ck_assert(renamed);
 	/* A half-written manifest is in nobody's way. */
-	ck_assert_int_eq(order_do(facts_order(2, 1)), 0);
+	ck_assert_int_eq(job_run(facts_job(2, 1)), 0);
 	ck_assert_int_eq(facts_look(), 1);
 }
 END_TEST
@@ -351,7 +338,7 @@ START_TEST(another_average_of_the_same_name_moves_the_old_one_aside)
 {
 	write_whole(1);
 	write_whole(2);
-	ck_assert_int_eq(order_do(write_order(1, true)), 0);
+	ck_assert_int_eq(job_run(write_job(1, true)), 0);
 	ck_assert_int_eq(look_unharmed(), 1);
 	snprintf(command, sizeof command, "test -d '%s/checkpoints/run42%%net%%%%old-1790000000/"
 	         "00000000000000000020-00000000000000000002'", root);
@@ -359,7 +346,7 @@ START_TEST(another_average_of_the_same_name_moves_the_old_one_aside)
 }
 END_TEST
 
-/* Called when an order has opened the state directory. Puts another directory in its place. */
+/* Called when a job has opened the state directory. Puts another directory in its place. */
 static int mount_over(void *context, struct reason *reason)
 {
 	(void)context;
@@ -369,21 +356,19 @@ static int mount_over(void *context, struct reason *reason)
 	return 0;
 }
 
-START_TEST(an_average_is_archived_where_the_order_began_whatever_is_mounted_over_it)
+START_TEST(an_average_is_archived_where_the_job_began_whatever_is_mounted_over_it)
 {
 	struct files_place mounted = place;
-	struct file_order *order = order_make(FILE_ARCHIVE, 1);
+	struct store_job *job = job_make(JOB_SNAPSHOT, 1);
 
 	write_whole(1);
 	snprintf(command, sizeof command, "R=%s; mv $R $R.late && mkdir $R", root);
 	ck_assert_int_eq(system(command), 0);
 	mounted.claim = mount_over;
-	order->average_id = average_id + (1 << 16);
-	order->items[0].bytes = images[2];
-	strcpy(order->items[0].directory, "snapshots/run42/net/ema");
-	files_order_do(&mounted, order);
-	ck_assert_int_eq(order->items[0].status, 0);
-	free(order);
+	job->snapshots.run.id = average_id + (1 << 16);
+	files_job_run(&mounted, job);
+	ck_assert_int_eq(job->snapshots.items[0].status, 0);
+	store_job_destroy(job);
 	snprintf(command, sizeof command, "R=%s; test -d $R.hidden/snapshots && test ! -e $R/snapshots && rm -r $R.hidden", root);
 	ck_assert_int_eq(system(command), 0);
 	ck_assert_int_eq(look_unharmed(), 1);
@@ -393,31 +378,24 @@ END_TEST
 START_TEST(what_is_discarded_is_not_found)
 {
 	write_whole(1);
-	ck_assert_int_eq(order_do(order_make(FILE_DISCARD, 1)), 0);
+	ck_assert_int_eq(job_run(job_make(JOB_REMOVE, 1)), 0);
 	ck_assert_int_eq(look_unharmed(), 0);
-	ck_assert_int_eq(order_do(order_make(FILE_DISCARD, 1)), 0);
+	ck_assert_int_eq(job_run(job_make(JOB_REMOVE, 1)), 0);
 }
 END_TEST
 
-START_TEST(of_an_unnamed_model_only_marked_generations_are_left)
+START_TEST(a_removal_leaves_only_marked_generations)
 {
-	struct file_order *order;
-
 	write_whole(1);
 	write_whole(2);
-	order = order_make(FILE_DISCARD, 1);
-	order->unnamed = true;
-	ck_assert_int_eq(order_do(order), 0);
+	ck_assert_int_eq(job_run(job_make(JOB_REMOVE, 1)), 0);
 	snprintf(command, sizeof command, "test -z \"$(ls '%s/checkpoints')\"", root);
 	ck_assert_int_eq(system(command), 0);
-	/* Without a name of the user's, an average is also removed by the one that takes its place. */
 	write_whole(1);
 	write_whole(2);
 	ck_assert_int_eq(mark(10, true, NULL), 0);
-	order = write_order(1, true);
-	order->unnamed = true;
-	ck_assert_int_eq(order_do(order), 0);
-	ck_assert_int_eq(look_unharmed(), 1);
+	ck_assert_int_eq(job_run(job_make(JOB_REMOVE, 1)), 0);
+	ck_assert_int_eq(look_unharmed(), 0);
 	snprintf(command, sizeof command, "test \"$(ls '%s/checkpoints/run42%%net%%%%old-1790000000')\" = "
 	         "00000000000000000010-00000000000000000001", root);
 	ck_assert_int_eq(system(command), 0);
@@ -441,7 +419,7 @@ START_TEST(names_of_a_second_are_many)
 {
 	for (int i = 0; i < 300; i++) {
 		write_whole(1);
-		ck_assert_int_eq(order_do(order_make(FILE_DISCARD, 1)), 0);
+		ck_assert_int_eq(job_run(job_make(JOB_REMOVE, 1)), 0);
 	}
 	ck_assert_int_eq(look_unharmed(), 0);
 }
@@ -451,7 +429,7 @@ START_TEST(what_was_abandoned_leaves_nothing)
 {
 	write_whole(1);
 	atomic_store(&abandons, true);
-	ck_assert_int_eq(order_do(write_order(2, false)), STATUS_ESHUTDOWN);
+	ck_assert_int_eq(job_run(write_job(2, false)), STATUS_ESHUTDOWN);
 	atomic_store(&abandons, false);
 	ck_assert_int_eq(look_unharmed(), 1);
 }
@@ -493,7 +471,7 @@ END_TEST
 
 START_TEST(a_seek_sets_aside_what_is_damaged_and_says_why_beside_it)
 {
-	struct file_order *order;
+	struct store_job *job;
 	struct reason reason;
 
 	write_whole(1);
@@ -501,13 +479,13 @@ START_TEST(a_seek_sets_aside_what_is_damaged_and_says_why_beside_it)
 	damage("00000000000000000020-00000000000000000002/manifest.json");
 	ck_assert_int_eq(seek(25, UINT64_MAX / 10, &reason), STATUS_ECORRUPT);
 	ck_assert_int_eq(seek(25, UINT64_MAX / 10, &reason), 1);
-	order = list();
-	ck_assert_uint_eq(order->listing->generation_count, 2);
-	ck_assert_uint_eq(order->listing->generations[0].aside_s, 1790000000);
-	ck_assert(!order->listing->generations[0].whole);
-	ck_assert_ptr_nonnull(strstr(order->listing->generations[0].reason, "manifest.json is cut off or damaged"));
-	ck_assert(order->listing->generations[1].whole);
-	list_free(order);
+	job = list();
+	ck_assert_uint_eq(job->history.listing->generation_count, 2);
+	ck_assert_uint_eq(job->history.listing->generations[0].aside_s, 1790000000);
+	ck_assert(!job->history.listing->generations[0].whole);
+	ck_assert_ptr_nonnull(strstr(job->history.listing->generations[0].reason, "manifest.json is cut off or damaged"));
+	ck_assert(job->history.listing->generations[1].whole);
+	list_store_job_destroy(job);
 }
 END_TEST
 
@@ -535,10 +513,10 @@ START_TEST(the_first_after_each_multiple_of_steps_stays)
 {
 	/* Steps 10, 20 ... 120. */
 	for (uint64_t version = 1; version <= 12; version++) {
-		struct file_order *order = write_order(version, false);
+		struct store_job *job = write_job(version, false);
 
-		order->keep_steps = 40;
-		ck_assert_int_eq(order_do(order), 0);
+		job->save.keep_steps = 40;
+		ck_assert_int_eq(job_run(job), 0);
 	}
 	for (uint64_t version = 1; version <= 12; version++) {
 		snprintf(command, sizeof command, "test -d '%s/checkpoints/run42%%net/%020d-%020d'", root,
@@ -550,16 +528,16 @@ END_TEST
 
 START_TEST(the_one_before_the_newest_may_be_written_last)
 {
-	struct file_order *order;
+	struct store_job *job;
 
 	write_whole(1);
 	write_whole(3);
 	/* The second time stands for the next daemon, which does not know that the checkpoint is there. */
 	for (int times = 0; times < 2; times++) {
-		order = write_order(2, false);
-		order->is_former = true;
-		order->keep_count = 3;
-		ck_assert_int_eq(order_do(order), 0);
+		job = write_job(2, false);
+		job->save.is_former = true;
+		job->save.keep_count = 3;
+		ck_assert_int_eq(job_run(job), 0);
 	}
 	ck_assert_int_eq(look(), 3);
 	snprintf(command, sizeof command, "cd '%s/checkpoints/run42%%net' && test \"$(ls | wc -l)\" = 3 && test -d %020d-%020d && test -d %020d-%020d", root,
@@ -575,11 +553,11 @@ START_TEST(steps_that_training_passes_again_stay_as_well)
 	static const bool stays[] = { false, true, false, true, false, false, true, false, true, true, true };
 
 	for (uint64_t version = 1; version <= 11; version++) {
-		struct file_order *order = write_order(version, false);
+		struct store_job *job = write_job(version, false);
 
-		order->generation.step = steps[version - 1];
-		order->keep_steps = 40;
-		ck_assert_int_eq(order_do(order), 0);
+		job->save.name.step = steps[version - 1];
+		job->save.keep_steps = 40;
+		ck_assert_int_eq(job_run(job), 0);
 	}
 	for (uint64_t version = 1; version <= 11; version++) {
 		snprintf(command, sizeof command, "test -d '%s/checkpoints/run42%%net/%020d-%020d'", root,
@@ -591,11 +569,11 @@ END_TEST
 
 START_TEST(a_list_has_all_that_there_is_newest_first)
 {
-	struct file_order *order = list();
+	struct store_job *job = list();
 	const struct listed_generation *at;
 
-	ck_assert_uint_eq(order->listing->generation_count + order->listing->snapshot_count, 0);
-	list_free(order);
+	ck_assert_uint_eq(job->history.listing->generation_count + job->history.listing->snapshot_count, 0);
+	list_store_job_destroy(job);
 	write_whole(1);
 	ck_assert_int_eq(mark(10, true, NULL), 0);
 	write_whole(2);
@@ -606,9 +584,9 @@ START_TEST(a_list_has_all_that_there_is_newest_first)
 	ck_assert_int_eq(system(command), 0);
 	snprintf(command, sizeof command, "printf x >>\"$(ls -d '%s/checkpoints/run42%%net/'*30-*)/ema.safetensors\"", root);
 	ck_assert_int_eq(system(command), 0);
-	order = list();
-	ck_assert_uint_eq(order->listing->generation_count, 3);
-	at = order->listing->generations;
+	job = list();
+	ck_assert_uint_eq(job->history.listing->generation_count, 3);
+	at = job->history.listing->generations;
 	for (uint64_t i = 0; i < 3; i++) {
 		ck_assert_uint_eq(at[i].name.version, 3 - i);
 		ck_assert_uint_eq(at[i].name.step, 10 * (3 - i));
@@ -619,29 +597,29 @@ START_TEST(a_list_has_all_that_there_is_newest_first)
 		ck_assert(at[i].whole == (i > 0));
 	}
 	ck_assert_ptr_nonnull(strstr(at[0].reason, "70001 bytes, its manifest says 70000"));
-	ck_assert_uint_eq(order->listing->snapshot_count, 2);
-	ck_assert_uint_eq(order->listing->snapshots[0].step, 32);
-	ck_assert_uint_eq(order->listing->snapshots[1].step, 16);
-	ck_assert_uint_eq(order->listing->snapshots[1].bytes, 3);
-	list_free(order);
+	ck_assert_uint_eq(job->history.listing->snapshot_count, 2);
+	ck_assert_uint_eq(job->history.listing->snapshots[0].step, 32);
+	ck_assert_uint_eq(job->history.listing->snapshots[1].step, 16);
+	ck_assert_uint_eq(job->history.listing->snapshots[1].bytes, 3);
+	list_store_job_destroy(job);
 }
 END_TEST
 
 START_TEST(of_very_many_the_newest_are_listed_and_the_others_counted)
 {
-	struct file_order *order;
+	struct store_job *job;
 
 	write_whole(1);
 	snprintf(command, sizeof command,
 	         "cd '%s/checkpoints/run42%%net' && for i in $(seq 1000 1299); do mkdir $(printf %%020d-%%020d $i $i); done",
 	         root);
 	ck_assert_int_eq(system(command), 0);
-	order = list();
-	ck_assert_uint_eq(order->listing->generation_count, LISTING_GENERATION_COUNT_MAX);
-	ck_assert_uint_eq(order->listing->generations_left_out, 301 - LISTING_GENERATION_COUNT_MAX);
-	ck_assert_uint_eq(order->listing->generations[0].name.step, 1299);
-	ck_assert_ptr_nonnull(strstr(order->listing->generations[0].reason, "manifest.json is missing"));
-	list_free(order);
+	job = list();
+	ck_assert_uint_eq(job->history.listing->generation_count, LISTING_GENERATION_COUNT_MAX);
+	ck_assert_uint_eq(job->history.listing->generations_left_out, 301 - LISTING_GENERATION_COUNT_MAX);
+	ck_assert_uint_eq(job->history.listing->generations[0].name.step, 1299);
+	ck_assert_ptr_nonnull(strstr(job->history.listing->generations[0].reason, "manifest.json is missing"));
+	list_store_job_destroy(job);
 }
 END_TEST
 
@@ -653,18 +631,18 @@ START_TEST(whichever_call_fails_a_list_is_right_or_a_failure_and_a_mark_is_set_o
 	write_whole(1);
 	write_whole(2);
 	for (int n = 1;; n++) {
-		struct file_order *order;
+		struct store_job *job;
 
 		fault.countdown = n;
 		fault.failed_at = NULL;
-		order = list();
+		job = list();
 		fault.countdown = 0;
-		if (order) {
+		if (job) {
 			/* A generation that cannot be read is listed as damaged, with the reason. */
-			ck_assert_uint_eq(order->listing->generation_count, 2);
+			ck_assert_uint_eq(job->history.listing->generation_count, 2);
 			for (uint32_t i = 0; i < 2; i++)
-				ck_assert(order->listing->generations[i].whole || order->listing->generations[i].reason[0]);
-			list_free(order);
+				ck_assert(job->history.listing->generations[i].whole || job->history.listing->generations[i].reason[0]);
+			list_store_job_destroy(job);
 		}
 		if (!fault.failed_at)
 			break;
@@ -696,9 +674,9 @@ int main(void)
 	tcase_add_loop_test(tcase, whichever_call_fails_the_manifest_is_the_one_or_the_other, 0, 5);
 	tcase_add_test(tcase, killed_before_any_call_the_manifest_is_the_one_or_the_other);
 	tcase_add_test(tcase, another_average_of_the_same_name_moves_the_old_one_aside);
-	tcase_add_test(tcase, an_average_is_archived_where_the_order_began_whatever_is_mounted_over_it);
+	tcase_add_test(tcase, an_average_is_archived_where_the_job_began_whatever_is_mounted_over_it);
 	tcase_add_test(tcase, what_is_discarded_is_not_found);
-	tcase_add_test(tcase, of_an_unnamed_model_only_marked_generations_are_left);
+	tcase_add_test(tcase, a_removal_leaves_only_marked_generations);
 	tcase_add_test(tcase, what_goes_aside_in_the_same_second_takes_the_next_name);
 	tcase_add_test(tcase, names_of_a_second_are_many);
 	tcase_add_test(tcase, what_was_abandoned_leaves_nothing);

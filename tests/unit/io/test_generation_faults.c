@@ -33,7 +33,7 @@ static int put(uint64_t version, uint64_t serial, bool starts)
 	return generation_put(MODEL, &name, serial, starts);
 }
 
-static int take(enum file_work work, uint64_t version)
+static int take(enum job_kind work, uint64_t version)
 {
 	const struct generation_name name = name_of(version);
 
@@ -192,7 +192,7 @@ END_TEST
 START_TEST(whichever_call_of_setting_aside_fails_the_next_try_succeeds)
 {
 	for (int discards = 0; discards < 2; discards++) {
-		enum file_work work = discards ? FILE_DISCARD : FILE_BAD;
+		enum job_kind work = discards ? JOB_REMOVE : JOB_QUARANTINE;
 
 		for (uint64_t n = 1;; n++) {
 			int status;
@@ -247,15 +247,15 @@ START_TEST(what_goes_aside_in_the_same_second_gets_another_name)
 {
 	for (uint64_t serial = 3; serial < 6; serial++) {
 		ck_assert_int_eq(put(1, serial, true), 0);
-		ck_assert_int_eq(take(FILE_BAD, 1), 0);
+		ck_assert_int_eq(take(JOB_QUARANTINE, 1), 0);
 		ck_assert_int_eq(put(1, serial, false), 0);
-		ck_assert_int_eq(take(FILE_BAD, 1), 0);
+		ck_assert_int_eq(take(JOB_QUARANTINE, 1), 0);
 		ck_assert_int_eq(put(1, serial, false), 0);
 		whole_check(serial, serial, "nothing");
 	}
 	ck_assert(disk_has(disk, "/state/checkpoints", "run42%net%%old-1790000000"));
 	/* With the model also its averages that were set aside go. */
-	ck_assert_int_eq(take(FILE_DISCARD, 1), 0);
+	ck_assert_int_eq(take(JOB_REMOVE, 1), 0);
 	ck_assert(!disk_has(disk, "/state/checkpoints", "run42%net"));
 }
 END_TEST

@@ -67,7 +67,7 @@ static int step_do(const struct step *step, uint64_t serial, uint64_t newest_ser
 	case DISCARD:
 		break;
 	}
-	return generation_take(step->kind == BAD ? FILE_BAD : FILE_DISCARD, MODEL, &step->name);
+	return generation_take(step->kind == BAD ? JOB_QUARANTINE : JOB_REMOVE, MODEL, &step->name);
 }
 
 /* What is true after a step, of which serials are its number from 1 on. */

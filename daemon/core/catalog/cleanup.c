@@ -141,8 +141,10 @@ static void version_collect(struct service *service, const struct instant *now, 
 	if (keeper == KEEPER_FOR_NOW)
 		return;
 	version->is_dropped = false;
-	if (keeper == KEEPER_NONE)
-		submit(service, now, directory_job_create(version));
+	if (keeper == KEEPER_FOR_GOOD)
+		return;
+	service_event(service, EVENT_DEBUG, name, 0, "%s: deleting the version of step %" PRIu64 ": no run keeps it for a score", name, step);
+	submit(service, now, directory_job_create(version));
 }
 
 void cleanup_versions(struct service *service, const struct instant *now, const struct model *model)

@@ -46,7 +46,7 @@ static bool is_blank(const struct model *model)
 
 static void copied(struct service *service, const struct instant *now, struct model *model, struct store_job *job)
 {
-	model->scored.writing = false;
+	model->scored.writing = NULL;
 	if (job->status == 0) {
 		service->counters.checkpoints_written++;
 		model->scored.copied_version = job->save.name.version;
@@ -88,7 +88,7 @@ int replace_archive_copy(struct call *call, struct model *model)
 	if (!job)
 		return -ENOMEM;
 	job->done = copied;
-	model->scored.writing = true;
+	model->scored.writing = job;
 	return store_submit_for(call, job);
 }
 

@@ -195,10 +195,11 @@ static bool has_row(const struct service *service, const struct inventory *inven
 	const char *name = inventory->items[first]->model;
 	const struct model *model = service_find(service, name, strlen(name));
 
+	/* No daemon has made a directory without any file. */
 	for (size_t i = first; !model && i < end; i++) {
 		const struct stored_directory *at = inventory->items[i];
 
-		if (!catalog_is_version(service, at) && (at->state != STORED_EMPTY || at->bytes > 0))
+		if (!catalog_is_version(service, at) && (at->state == STORED_LISTED || at->bytes > 0 || loader_note_find(service, name)))
 			return true;
 	}
 	return false;

@@ -93,8 +93,8 @@ struct snapshots {
 /* ---- scored versions: daemon/core/store/scored.h ------------------------------------------------------------------ */
 
 struct scored {
-	bool writing;            /* a scored version, or an archived copy (catalog/replace.h) */
-	uint64_t copied_version; /* of the latest such copy */
+	const struct store_job *writing; /* a scored version, or an archived copy (catalog/replace.h); NULL: neither */
+	uint64_t copied_version;         /* of the latest such copy */
 };
 
 /* ---- going back: daemon/core/store/rollback.h --------------------------------------------------------------------- */

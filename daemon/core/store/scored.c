@@ -45,7 +45,7 @@ static void written(struct service *service, const struct instant *now, struct m
 	struct json_t *scores = facts_scores(&model->facts);
 	const uint64_t step = job->save.name.step;
 
-	model->scored.writing = false;
+	model->scored.writing = NULL;
 	if (job->status == 0) {
 		service->counters.checkpoints_written++;
 		loader_note_forget(service, job->name);
@@ -72,7 +72,7 @@ static int write_begin(struct call *call, struct model *model, uint32_t slot)
 	if (!job)
 		return -ENOMEM;
 	job->done = written;
-	model->scored.writing = true;
+	model->scored.writing = job;
 	return store_submit_for(call, job);
 }
 

@@ -15,8 +15,8 @@ enum {
 	OTHERS = S_IRWXG | S_IRWXO,
 };
 
-static const char *const TREES[] = { "checkpoints", "snapshots" };
-static const char *const OWN_NAMES[] = { ".", "..", "checkpoints", "snapshots", "emad.lock", "lost+found" };
+static const char *const TREES[] = { "checkpoints", "snapshots", "snapshot-labels" };
+static const char *const OWN_NAMES[] = { ".", "..", "checkpoints", "snapshots", "snapshot-labels", "emad.lock", "lost+found" };
 
 static bool is_own(const char *name)
 {

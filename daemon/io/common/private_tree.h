@@ -5,7 +5,7 @@
 #pragma once
 
 /*
- * Closes "checkpoints" and "snapshots" in the directory to others, with all that is in them, and the directory itself unless
+ * Closes the daemon's own trees in the directory to others, with all that is in them, and the directory itself unless
  * something else lies there, too, which may be meant for others. Leaves files of other users as they are, and follows no link.
  * A file system without permissions stays as it was mounted.
  */

@@ -12,6 +12,8 @@
 
 #include "daemon/core/store/retention.h"
 
+static const char LABELS[] = "snapshot-labels";
+
 enum { LABEL_BYTES = 64, TIME_TRIES_MAX = 9999 };
 
 static bool step_parse(const char *text, struct generation_name *ret_name)
@@ -34,16 +36,14 @@ static int synchronise(const struct snapshot_directory *directory)
 
 static void touch(const struct snapshot_directory *directory)
 {
-	struct store_job *job = directory->workspace->job;
-
-	store_job_touch_snapshots(job, job->name, directory->name);
+	store_job_touch_snapshots(directory->workspace->job, directory->workspace->model, directory->name);
 }
 
 /* ---- labels ------------------------------------------------------------------------------------------------------ */
 
 static void label_write(const struct run_identity *run, char ret_label[LABEL_BYTES])
 {
-	snprintf(ret_label, LABEL_BYTES, ".run-%016" PRIx64 "-%" PRIx64 "-%" PRIu64, run->id, run->parent, run->fork_step);
+	snprintf(ret_label, LABEL_BYTES, "%016" PRIx64 "-%" PRIx64 "-%" PRIu64, run->id, run->parent, run->fork_step);
 }
 
 static int label_take(void *context, const char *name)
@@ -51,9 +51,7 @@ static int label_take(void *context, const char *name)
 	struct run_identity run = { .id = 0 };
 	char label[LABEL_BYTES], *at;
 
-	if (strncmp(name, ".run-", 5) != 0)
-		return 0;
-	run.id = strtoull(name + 5, &at, 16);
+	run.id = strtoull(name, &at, 16);
 	run.parent = *at ? strtoull(at + 1, &at, 16) : 0;
 	run.fork_step = *at ? strtoull(at + 1, NULL, 10) : 0;
 	label_write(&run, label);
@@ -62,28 +60,96 @@ static int label_take(void *context, const char *name)
 	return 0;
 }
 
+/* The way to a label. */
+struct label_path {
+	char model[GENERATION_DIRECTORY_BYTES];
+	int fds[3]; /* "snapshot-labels", the model's directory, and the one with the label; -1: not open */
+};
+
+/* label_path_close must follow, also after a failure. */
+static int label_path_open(const struct snapshot_directory *directory, bool creates, struct reason *reason, struct label_path *path)
+{
+	const struct workspace *workspace = directory->workspace;
+	const char *const names[] = { LABELS, path->model, directory->name };
+	int code = 0;
+
+	*path = (struct label_path){ .fds = { -1, -1, -1 } };
+	generation_directory_write(workspace->model, path->model);
+	for (size_t i = 0; !code && i < 3; i++)
+		code = files_directory_open_in(workspace->place, i > 0 ? path->fds[i - 1] : workspace->cursor.root, names[i], creates,
+		                               &path->fds[i], reason);
+	return code;
+}
+
+static void label_path_close(const struct snapshot_directory *directory, const struct label_path *path)
+{
+	for (size_t i = 0; i < 3; i++)
+		if (path->fds[i] >= 0)
+			directory->workspace->place->calls->close(path->fds[i]);
+}
+
+static int label_read(struct snapshot_directory *directory)
+{
+	struct reason why = { "" };
+	struct label_path path;
+	int code = label_path_open(directory, false, &why, &path);
+
+	if (!code)
+		code = files_directory_list(directory->workspace->place, path.fds[2], LABELS, label_take, &directory->owner, &why);
+	label_path_close(directory, &path);
+	return code == 0 || code == -ENOENT ? 0 : reason_set(directory->reason, code, "%s", why.text);
+}
+
+/* Creates the label, or renames the one that is there. */
+static int label_set(const struct snapshot_directory *directory, int parent, const char *before, const char *label)
+{
+	const struct files_place *place = directory->workspace->place;
+	int fd;
+
+	if (directory->owner.id != 0) {
+		if (place->calls->renameat(parent, before, parent, label) != 0)
+			return failed(directory, "renaming the label", before);
+	} else {
+		fd = place->calls->openat(parent, label, O_WRONLY | O_CREAT | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC, 0600);
+		if (fd < 0)
+			return failed(directory, "making the label", label);
+		place->calls->close(fd);
+	}
+	return files_synchronise(place, parent) == 0 ? 0 : failed(directory, "synchronising the label", label);
+}
+
 int snapshot_directory_label(struct snapshot_directory *directory, const struct run_identity *owner)
 {
-	const struct files_calls *calls = directory->workspace->place->calls;
 	char before[LABEL_BYTES], label[LABEL_BYTES];
-	int fd;
+	struct label_path path;
+	int code;
 
 	label_write(&directory->owner, before);
 	label_write(owner, label);
 	if (owner->id == 0 || strcmp(before, label) == 0)
 		return 0;
 	touch(directory);
-	if (directory->owner.id != 0) {
-		if (calls->renameat(directory->fd, before, directory->fd, label) != 0)
-			return failed(directory, "renaming", before);
-	} else {
-		fd = calls->openat(directory->fd, label, O_WRONLY | O_CREAT | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC, 0600);
-		if (fd < 0)
-			return failed(directory, "making", label);
-		calls->close(fd);
+	code = label_path_open(directory, true, directory->reason, &path);
+	if (!code)
+		code = label_set(directory, path.fds[2], before, label);
+	if (!code)
+		directory->owner = *owner;
+	label_path_close(directory, &path);
+	return code;
+}
+
+/* A label that stays does no harm: the next run that writes to the directory replaces it. */
+static void label_delete(const struct snapshot_directory *directory)
+{
+	const struct workspace *workspace = directory->workspace;
+	struct label_path path;
+	struct reason ignored;
+
+	if (label_path_open(directory, false, &ignored, &path) == 0) {
+		(void)files_remove(workspace->place, path.fds[1], directory->name, &ignored);
+		(void)workspace->place->calls->unlinkat(path.fds[0], path.model, AT_REMOVEDIR);
 	}
-	directory->owner = *owner;
-	return synchronise(directory);
+	label_path_close(directory, &path);
 }
 
 /* ---- opening ----------------------------------------------------------------------------------------------------- */
@@ -98,7 +164,7 @@ int snapshot_directory_open(struct workspace *workspace, const char *name, bool 
 	snprintf(ret_directory->name, sizeof ret_directory->name, "%s", name);
 	code = files_directory_open_in(place, workspace->cursor.fd, name, creates, &ret_directory->fd, reason);
 	if (!code)
-		code = files_directory_list(place, ret_directory->fd, "snapshots", label_take, &ret_directory->owner, reason);
+		code = label_read(ret_directory);
 	return code ? code : files_names_list(place, ret_directory->fd, &steps_kind, false, &ret_directory->steps, reason);
 }
 
@@ -184,7 +250,7 @@ int snapshot_directory_delete(struct snapshot_directory *directory)
 {
 	const struct workspace *workspace = directory->workspace;
 	const struct files_calls *calls = workspace->place->calls;
-	char name[LABEL_BYTES];
+	char name[RETENTION_NAME_BYTES];
 	int code = snapshot_directory_clean(directory);
 
 	touch(directory);
@@ -197,8 +263,7 @@ int snapshot_directory_delete(struct snapshot_directory *directory)
 		code = synchronise(directory);
 	if (code)
 		return code;
-	label_write(&directory->owner, name);
-	(void)calls->unlinkat(directory->fd, name, 0);
+	label_delete(directory);
 	(void)calls->unlinkat(workspace->cursor.fd, directory->name, AT_REMOVEDIR);
 	return 0;
 }

@@ -1,5 +1,8 @@
 /*
- * One directory of snapshot= files, and its label: an empty file ".run-ID-PARENT-STEP" that says which run they belong to.
+ * One directory of snapshot= files, and its label, which says which run they belong to. The label is an empty file in a tree of its
+ * own, because people's scripts list the directory and expect only averages:
+ *
+ *     snapshots/run42/net/ema/    snapshot-labels/run42%net/ema/ID-PARENT-STEP
  *
  * Files are moved one by one, into a directory that has its label already. So each file has the right owner at every moment. Whole
  * directories are never renamed: "snapshots/run42/net" may be a profile of "run42", and hold the model "run42/net" as well.

@@ -35,6 +35,7 @@ int workspace_snapshots(struct workspace *workspace, const char *model, bool cre
 {
 	char path[MODEL_NAME_BYTES_MAX + 16];
 
+	snprintf(workspace->model, sizeof workspace->model, "%s", model);
 	snprintf(path, sizeof path, "snapshots/%s", model);
 	return files_directory_change(workspace->place, &workspace->cursor, path, creates, reason);
 }

@@ -10,6 +10,7 @@ struct workspace {
 	const struct files_place *place;
 	struct store_job *job;
 	struct files_directory cursor; /* holds the state directory open; workspace_snapshots moves it */
+	char model[MODEL_NAME_BYTES_MAX + 1]; /* whose directory below "snapshots" the cursor is at */
 	int all;                       /* "checkpoints"; -1: it does not exist */
 };
 

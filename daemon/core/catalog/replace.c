@@ -176,7 +176,7 @@ bool replace_awaits_seed(const struct model *model)
 {
 	const struct slot_header *newest = versions_newest(&model->versions);
 
-	return newest && facts_gave_up(&model->facts, newest->version, newest->step);
+	return newest && (model->update.unseeded != 0 || facts_gave_up(&model->facts, newest->version, newest->step));
 }
 
 bool replace_is_forking(const struct model *model)

@@ -40,7 +40,7 @@ int replace_archive_copy(struct call *call, struct model *model);
  */
 uint64_t replace_fork(struct service *service, struct model *model, uint64_t step);
 
-/* Whether the model's newest version is abandoned, because a trainer is about to seed the version that it resumes from. */
+/* Whether the newest version has abandoned values, because a trainer that resumes has not seeded all profiles yet. */
 bool replace_awaits_seed(const struct model *model);
 
 /* Whether a run has forked, and has no checkpoint under its new id yet. */

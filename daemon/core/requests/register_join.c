@@ -202,6 +202,7 @@ static void model_rewind(struct call *call, struct model *model, const struct wi
 	} else {
 		if (abandons) {
 			facts_go_back(&model->facts, model->update.version_next, start_step);
+			update_await_seeds(&model->update, model->geometry->profile_count);
 			archived_id = replace_fork(call->service, model, start_step);
 		}
 		average_continued(model, start_step);

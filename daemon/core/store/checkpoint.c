@@ -15,6 +15,7 @@
 #include "daemon/core/service/shutdown.h"
 #include "daemon/core/service/call_state.h"
 #include "daemon/core/store/save.h"
+#include "daemon/core/store/scored.h"
 
 enum { RETRY_MS_MIN = 1000, RETRY_MS_MAX = 300000 };
 
@@ -264,6 +265,7 @@ static int begin(struct service *service, const struct instant *now, struct mode
 		job->save.keep_count = keep_count(service, model);
 	for (uint32_t p = 0; job->save.as == SAVE_MANIFEST && p < job->save.file_count; p++)
 		job->save.files[p].checksum = checkpoint->files[p].checksum;
+	job->save.arranges = scored_is_displaced(service, model);
 	job->done = written;
 	checkpoint->writing = job;
 	checkpoint->asked_writing = checkpoint->asked;
@@ -294,6 +296,9 @@ void checkpoint_settle(struct service *service, const struct instant *now, struc
 	if (checkpoint->since_ms == 0 && versions_newest(&model->versions))
 		checkpoint->since_ms = now->monotonic_ms;
 	step_note(service, now, model);
+	/* Somebody wants a checkpoint of a run that has resumed, so no more seeds are coming. */
+	if (checkpoint->asked > checkpoint->answered)
+		update_await_seeds(&model->update, 0);
 	if (!checkpoint->writing && checkpoint->asked > checkpoint->answered && !has_news(service, model)) {
 		checkpoint->answered = checkpoint->asked;
 		checkpoint->answer = 0;

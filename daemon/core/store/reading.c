@@ -257,7 +257,8 @@ static bool archived_rename(const struct service *service, struct reading *readi
 	const struct stored_directory *directory = catalog_directory(service, reading->name);
 	struct generation *manifest = &reading->generation;
 
-	manifest->facts.average_id = average_id_of(manifest->facts.average_id, manifest->model);
+	if (directory && manifest->facts.average_id == 0)
+		manifest->facts.average_id = directory->summary.run.id;
 	manifest->facts.scored = true;
 	manifest->next_count = 0;
 	facts_ballot(&manifest->facts, 0, 0);

@@ -28,16 +28,42 @@ static bool is_trained(const struct service *service, const char *name)
 	return loaded && loaded->state != MODEL_LOADING ? !loaded->facts.scored : stored && !stored->scored;
 }
 
+/* The very version that a request names, if it is on disk. After a crash another run's may have displaced it. */
+static const struct run_summary *named_find(const struct service *service, const struct model *model, const struct request *request)
+{
+	const struct inventory *inventory = catalog_inventory(service, model->name);
+	char name[MODEL_NAME_BYTES_MAX + 1];
+
+	if (!(request->present & REQUEST_HAS(published_us)) || !version_name_write(model->name, request->step, name) ||
+	    is_trained(service, name))
+		return NULL;
+	for (size_t i = inventory_seek(inventory, name, 0), end = inventory_end(inventory, name); i < end; i++) {
+		const struct run_summary *stored = &inventory->items[i]->summary;
+
+		if (stored->scored && stored->run.origin == facts_origin(&model->facts) && stored->published_us == request->published_us)
+			return stored;
+	}
+	return NULL;
+}
+
 bool scored_is_there(const struct service *service, const struct model *model, const struct request *request)
 {
-	char name[MODEL_NAME_BYTES_MAX + 1];
-	const struct run_summary *stored;
+	return named_find(service, model, request) != NULL;
+}
 
-	if (!(request->present & REQUEST_HAS(published_us)) || !version_name_write(model->name, request->step, name))
-		return false;
-	stored = version_find(service, name);
-	return stored && !is_trained(service, name) && stored->run.origin == facts_origin(&model->facts) &&
-	       stored->published_us == request->published_us;
+bool scored_is_displaced(const struct service *service, const struct model *model)
+{
+	const struct inventory *inventory = catalog_inventory(service, model->name);
+	const struct run_identity run = run_identity_of(&model->facts);
+	struct kept_version kept;
+
+	for (size_t k = 0; scores_read_kept(model->facts.scores, k, &kept); k++) {
+		const size_t index = kept.is_best ? inventory_version(inventory, model->name, &run, &kept) : SIZE_MAX;
+
+		if (index != SIZE_MAX && !inventory->items[index]->is_in_place)
+			return true;
+	}
+	return false;
 }
 
 static void written(struct service *service, const struct instant *now, struct model *model, struct store_job *job)
@@ -98,7 +124,8 @@ int scored_write(struct call *call, struct model *model)
 	/* The version on disk is the right one, unless a trainer that began again at an earlier step has averaged this step anew. */
 	if (is_kept && (!is_in_memory || (stored && stored->published_us == model->versions.slots[slot]->published_us)))
 		return 0;
-	if (scored_is_there(call->service, model, call->request))
+	stored = named_find(call->service, model, call->request);
+	if (stored)
 		return is_kept ? 0 : scores_note_kept(facts_scores(&model->facts), step, stored->run.id);
 	if (is_trained(call->service, name))
 		return reason_set(&call->reason, STATUS_EEXISTS, "the version would be called '%s', and there is another model of that name",

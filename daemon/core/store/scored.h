@@ -26,6 +26,9 @@ int scored_write(struct call *call, struct model *model);
 /* Whether the very version that a request names is on disk. An earlier daemon may have died before it could note that. */
 bool scored_is_there(const struct service *service, const struct model *model, const struct request *request);
 
+/* Whether another run's version has the place of one of the model's best. Its next checkpoint exchanges them. */
+bool scored_is_displaced(const struct service *service, const struct model *model);
+
 /* Drops the versions that a model need not keep any longer. */
 void scored_settle(struct service *service, const struct instant *now, struct model *model);
 

@@ -222,7 +222,7 @@ void snapshots_published(struct service *service, const struct instant *now, str
 
 	profiles_sync(model);
 	/* A run that resumes has the files of that step already, and is seeded one profile at a time: the others are still abandoned. */
-	if (model->update.enclosure.seeds && model->facts.parent != 0 && newest->step == model->facts.fork_step)
+	if (model->facts.parent != 0 && newest->step == model->facts.fork_step)
 		return;
 	for (uint32_t p = 0; p < model->geometry->profile_count; p++)
 		if (retention_due(newest->step, step_previous, model->geometry->profiles[p].schedule.snapshot))

@@ -384,3 +384,16 @@ int files_arrange(struct workspace *workspace, enum arrangement what, const stru
 	stored_directory_finish(&current);
 	return code;
 }
+
+void files_arrange_all(const struct files_place *place, struct store_job *job)
+{
+	struct workspace workspace;
+	struct reason why = { "" };
+	int code = workspace_open(place, job, false, &why, &workspace);
+
+	if (!code)
+		code = files_arrange(&workspace, ARRANGE_ALL, NULL, &why);
+	if (code && !job->reason.text[0])
+		reason_set(&job->reason, 0, "its snapshot= files and best versions may not be in place: %.300s", why.text);
+	workspace_close(&workspace);
+}

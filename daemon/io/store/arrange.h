@@ -34,5 +34,8 @@ enum arrangement {
 /* Arranges the files of the run that is in the place of the job's model. runs: all of the name, if they are at hand, or NULL. */
 int files_arrange(struct workspace *workspace, enum arrangement what, const struct run_list *runs, struct reason *reason);
 
+/* ARRANGE_ALL at the end of a job that has succeeded. A failure is only a warning. */
+void files_arrange_all(const struct files_place *place, struct store_job *job);
+
 /* Whether a run has abandoned the step of a checkpoint. */
 bool files_is_abandoned(const struct run_summary *run, const struct generation_name *checkpoint);

@@ -91,6 +91,35 @@ static int contents_write(const struct files_place *place, int directory, struct
 	return code;
 }
 
+/* A checkpoint that is written again keeps its mark. The copy that it displaces has the mark until then. */
+static int mark_inherit(const struct files_place *place, int directory, const char *name, int inner, struct reason *reason)
+{
+	struct reason ignored;
+	int there, mark;
+
+	if (files_directory_open_in(place, directory, name, false, &there, &ignored) != 0)
+		return 0;
+	place->calls->close(there);
+	if (!files_is_marked(place, directory, name))
+		return 0;
+	mark = place->calls->openat(inner, FILES_MARK, O_WRONLY | O_CREAT | O_NOFOLLOW | O_CLOEXEC, 0600);
+	if (mark < 0)
+		return files_failed(place, reason, "making", FILES_MARK);
+	place->calls->close(mark);
+	return 0;
+}
+
+static void mark_remove(const struct files_place *place, int directory, const char *name)
+{
+	struct reason ignored;
+	int inner;
+
+	if (files_directory_open_in(place, directory, name, false, &inner, &ignored) != 0)
+		return;
+	(void)place->calls->unlinkat(inner, FILES_MARK, 0);
+	place->calls->close(inner);
+}
+
 /* Gives the generation its name, and sets aside one that has it. The name is never free, if the file system can exchange names. */
 static int generation_name(const struct files_place *place, int directory, const char *temporary, const char *name,
                            struct store_job *job)
@@ -101,8 +130,10 @@ static int generation_name(const struct files_place *place, int directory, const
 		return 0;
 	if (errno != ENOTEMPTY && errno != EEXIST)
 		return files_failed(place, &job->reason, "renaming", name);
-	if (calls->exchange(directory, temporary, name) == 0)
+	if (calls->exchange(directory, temporary, name) == 0) {
+		mark_remove(place, directory, temporary);
 		return checkpoint_displace(place, directory, temporary, name, job);
+	}
 	if (errno != EINVAL && errno != ENOSYS && errno != EOPNOTSUPP)
 		return files_failed(place, &job->reason, "exchanging", name);
 	if (checkpoint_displace(place, directory, name, name, job) != 0)
@@ -125,7 +156,9 @@ static int generation_write(const struct files_place *place, int directory, stru
 		return files_failed(place, &job->reason, "making", name);
 	code = files_directory_open_in(place, directory, temporary, false, &inner, &job->reason);
 	if (!code) {
-		code = contents_write(place, inner, job);
+		code = mark_inherit(place, directory, name, inner, &job->reason);
+		if (!code)
+			code = contents_write(place, inner, job);
 		calls->close(inner);
 	}
 	if (!code)
@@ -383,5 +416,9 @@ static int manifest_renew(const struct files_place *place, struct store_job *job
 
 int files_save(const struct files_place *place, struct store_job *job)
 {
-	return job->save.as == SAVE_MANIFEST ? manifest_renew(place, job) : checkpoint_write(place, job);
+	const int code = job->save.as == SAVE_MANIFEST ? manifest_renew(place, job) : checkpoint_write(place, job);
+
+	if (!code && job->save.arranges)
+		files_arrange_all(place, job);
+	return code;
 }

@@ -12,6 +12,7 @@
 #include "daemon/io/store/read.h"
 #include "daemon/io/store/snapshot_directory.h"
 #include "proto/util/array.h"
+#include "proto/wire/layout.h"
 
 static bool is_absent(int code)
 {
@@ -56,6 +57,14 @@ static int checkpoint_measure(void *context, const char *name)
 	return 0;
 }
 
+/* The first release wrote no ids, so all its runs of a name have the same one. Archived ones need their own, to be chosen. */
+static void id_derive(struct run_summary *summary)
+{
+	const uint64_t marks[] = { summary->published_us, summary->version, summary->step };
+
+	summary->run.id = summary->run.origin = layout_checksum(marks, sizeof marks) >> 1 | 1;
+}
+
 /* Summarizes the newest checkpoint that is not damaged. */
 static int summary_read(const struct files_place *place, int fd, struct stored_directory *directory, struct reason *reason)
 {
@@ -74,6 +83,8 @@ static int summary_read(const struct files_place *place, int fd, struct stored_d
 			continue;
 		}
 		code = run_summary_make(manifest, &directory->summary);
+		if (!code && manifest->facts.average_id == 0 && !directory->is_in_place)
+			id_derive(&directory->summary);
 		generation_finish(manifest);
 		if (!code)
 			directory->state = STORED_KNOWN;

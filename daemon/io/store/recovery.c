@@ -155,20 +155,6 @@ static bool is_replaced(const struct files_place *place, int model, const struct
 	return files_average_read(place, model, &read->name, &there, &ignored) == 0 && there != read->run_id;
 }
 
-/* A failure is only a warning: the run itself can be used. */
-static void arrange(const struct files_place *place, struct store_job *job)
-{
-	struct workspace workspace;
-	struct reason why = { "" };
-	int code = workspace_open(place, job, false, &why, &workspace);
-
-	if (!code)
-		code = files_arrange(&workspace, ARRANGE_ALL, NULL, &why);
-	if (code && !job->reason.text[0])
-		reason_set(&job->reason, 0, "its snapshot= files and best versions may not be in place: %.300s", why.text);
-	workspace_close(&workspace);
-}
-
 int files_checkpoint_read(const struct files_place *place, struct store_job *job)
 {
 	const struct job_read *read = &job->read;
@@ -192,7 +178,7 @@ int files_checkpoint_read(const struct files_place *place, struct store_job *job
 		quarantine(place, model.fd, &read->name, job);
 	files_directory_close(place, &model);
 	if (!code && read->arranges)
-		arrange(place, job);
+		files_arrange_all(place, job);
 	return code;
 }
 

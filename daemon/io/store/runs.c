@@ -160,12 +160,14 @@ static int common_checkpoints_move(struct survey *survey, const struct stored_di
 	return code;
 }
 
+/* An archived run goes before a current one with the same id. */
 static const struct stored_directory *restored_find(const struct run_list *runs, uint64_t id)
 {
-	for (size_t i = 0; i < runs->count; i++)
-		if (runs->items[i].directory->state == STORED_KNOWN && runs->items[i].directory->summary.run.id == id)
-			return runs->items[i].directory;
-	return NULL;
+	const struct stored_run *run = run_list_find_archived(runs, id);
+
+	if (!run && runs->count > 0 && runs->items[0].directory->summary.run.id == id)
+		run = runs->items;
+	return run ? run->directory : NULL;
 }
 
 int files_run_restore(const struct files_place *place, struct store_job *job)

@@ -279,6 +279,22 @@ static void seed_record(struct model *model, const struct slot_header *target)
 		(void)history_append(&model->histories.of[p], &entry);
 }
 
+void update_await_seeds(struct update *update, uint32_t profile_count)
+{
+	update->unseeded = (UINT32_C(1) << profile_count) - 1;
+}
+
+static void seeded_note(struct model *model)
+{
+	const struct enclosure *seed = &model->update.enclosure;
+
+	if (!seed->seeds)
+		model->update.unseeded = 0;
+	for (uint32_t p = 0; seed->seeds && p < model->geometry->profile_count; p++)
+		if (strcmp(model->geometry->profiles[p].name, seed->profile) == 0 || correction_needs(seed->profile, &model->geometry->profiles[p]))
+			model->update.unseeded &= ~(UINT32_C(1) << p);
+}
+
 static void decide(struct model *model, enum outcome outcome, uint64_t version, uint64_t calls,
                    const struct reason *reason)
 {
@@ -333,6 +349,7 @@ static enum update_result publish(struct model *model, const struct host *host, 
 
 	if (model->update.enclosure.seeds && !model->update.enclosure.refinement.bytes)
 		seed_record(model, target);
+	seeded_note(model);
 	accept(model, host, now, counters);
 	decide(model, outcome, version, calls, reason);
 	return UPDATE_PUBLISHED;

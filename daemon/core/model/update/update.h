@@ -43,6 +43,7 @@ struct update {
 
 	/* The update under way. */
 	bool applying;              /* there is one */
+	uint32_t unseeded;          /* bits by index: profiles that still have abandoned values, while a trainer seeds them in turn */
 	bool awaits_votes;          /* it is done but for the votes on it */
 	bool is_left;               /* the daemon ends, and the votes on the update have not come: no other update begins */
 	struct rank_next next;      /* the stages that it reads */
@@ -138,6 +139,9 @@ enum update_result update_count_votes(struct model *model, const struct host *ho
 
 /* Whether the daemon has averaged that step, and nothing but votes is missing. */
 bool update_awaits_votes(const struct model *model, uint64_t step);
+
+/* Notes that so many profiles are about to be seeded. A push that is no seed ends that. */
+void update_await_seeds(struct update *update, uint32_t profile_count);
 
 /* What a voter is called in messages: a single one is the process of rank 0, several have their numbers. */
 struct voter_name {

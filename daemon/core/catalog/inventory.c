@@ -171,6 +171,7 @@ int run_summary_make(const struct generation *manifest, struct run_summary *ret_
 		.owner = facts->owner,
 		.unnamed = facts->unnamed,
 		.scored = facts->scored,
+		.lacks_id = facts->average_id == 0,
 		.is_blank = manifest->step == 0 && !facts->scores && !facts->scored,
 		.world = manifest->world,
 		.tensor_count = manifest->manifest->tensor_count,

@@ -45,6 +45,7 @@ struct run_summary {
 	struct owner owner;
 	bool unnamed;
 	bool scored;   /* a version of another model, kept for its score */
+	bool lacks_id; /* the first release has written it, and its id is made up */
 	bool is_blank; /* it has had no update, and so holds only weights that came from elsewhere: it is never archived */
 	uint32_t world, tensor_count;
 	uint64_t parameter_count, payload_bytes;

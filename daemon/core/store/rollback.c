@@ -14,7 +14,6 @@
 #include "daemon/core/store/checkpoint.h"
 #include "daemon/core/store/rollback_slot.h"
 #include "daemon/core/store/scored.h"
-#include "daemon/core/catalog/average_id.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/model/memory/saved_state.h"
 #include "daemon/core/service/call_state.h"
@@ -129,8 +128,8 @@ static void found(struct service *service, const struct instant *now, struct mod
 	if (job->find.manifest)
 		job->status = generation_decode(job->find.manifest, job->find.manifest_bytes, &rollback->generation, &job->reason);
 	rollback->found = job->find.manifest && job->status == 0;
-	/* A file system with another run may have been mounted over the model's own. */
-	if (rollback->found && average_id_of(facts_origin(&manifest->facts), model->name) != facts_origin(&model->facts)) {
+	/* A file system with another run may have been mounted over the model's own. The first release wrote no ids. */
+	if (rollback->found && manifest->facts.average_id != 0 && facts_origin(&manifest->facts) != facts_origin(&model->facts)) {
 		rollback->found = false;
 		reason_set(&job->reason, 0, "another average");
 	}

@@ -133,8 +133,9 @@ int files_archive(struct workspace *workspace, const char *name, uint64_t run_id
 {
 	struct stored_directory directory;
 	const struct run_summary *summary = &directory.summary;
-	struct reason ignored;
+	struct reason ignored, why = { "" };
 	bool is_spent, remains = true;
+	int code;
 
 	(void)files_inspect_name(workspace, name, &directory, &ignored);
 	is_spent = directory.state == STORED_KNOWN ? summary->is_blank || summary->run.id == run_id
@@ -144,7 +145,29 @@ int files_archive(struct workspace *workspace, const char *name, uint64_t run_id
 		return 0;
 	if (is_spent)
 		(void)files_delete_checkpoints(workspace, name, &remains, &ignored);
-	return remains ? files_rename_archived(workspace, name, NULL, reason) : synchronise(workspace, workspace->all, name, reason);
+	code = remains ? files_rename_archived(workspace, name, NULL, &why) : synchronise(workspace, workspace->all, name, &why);
+	/* If it could not be inspected, it may not even exist. */
+	return code == 0 || code == -ENOENT ? 0 : reason_set(reason, code, "%s", why.text);
+}
+
+/* The id of a run that the first release has written depends on its place. Writes that id down before the run moves. */
+static int identify(struct workspace *workspace, const char *name, struct reason *reason)
+{
+	struct stored_directory directory;
+	const struct run_summary *run = &directory.summary;
+	struct reason ignored;
+	int fd, code;
+
+	(void)files_inspect_name(workspace, name, &directory, &ignored);
+	stored_directory_finish(&directory);
+	if (!run->lacks_id)
+		return 0;
+	code = files_directory_open_in(workspace->place, workspace->all, name, false, &fd, reason);
+	if (code)
+		return code;
+	code = files_generation_identify(workspace->place, fd, &(struct generation_name){ run->step, run->version }, run->run.id, reason);
+	workspace->place->calls->close(fd);
+	return code;
 }
 
 int files_put_in_place(struct workspace *workspace, const char *name, uint64_t run_id, struct reason *reason)
@@ -158,6 +181,9 @@ int files_put_in_place(struct workspace *workspace, const char *name, uint64_t r
 	generation_directory_write(directory.model, in_place);
 	store_job_touch(workspace->job, name);
 	store_job_touch(workspace->job, in_place);
+	code = identify(workspace, name, reason);
+	if (code || (code = identify(workspace, in_place, reason)) != 0)
+		return code;
 	if (place->calls->exchange(workspace->all, name, in_place) == 0) {
 		FAILPOINT("run-exchanged");
 		/* The exchange must be on disk before the former directory may be deleted. */

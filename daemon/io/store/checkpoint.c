@@ -18,8 +18,6 @@
 #include "daemon/io/store/read.h"
 #include "daemon/io/store/write.h"
 
-static const char MANIFEST_NEW[] = ".manifest.json.tmp";
-
 /* ---- checkpoints that are in the way ----------------------------------------------------------------------------- */
 
 static int checkpoint_displace(const struct files_place *place, int directory, const char *there, const char *name,
@@ -58,16 +56,21 @@ static int later_displace(const struct files_place *place, int directory, struct
 
 /* ---- one generation ---------------------------------------------------------------------------------------------- */
 
-static int manifest_write(const struct files_place *place, int directory, const char *name, struct store_job *job)
+/* Appends the files with their checksums. Returns the bytes of the whole. */
+static size_t manifest_end(struct job_save *save)
 {
-	struct files_content manifest = { FILES_MANIFEST, (const uint8_t *)job->save.manifest, 0, NULL, NULL };
 	struct generation_file files[PROFILE_COUNT_MAX];
 
-	for (uint32_t i = 0; i < job->save.file_count; i++)
-		files[i] = (struct generation_file){ job->save.files[i].profile, job->save.files[i].byte_count,
-		                                     job->save.files[i].checksum };
-	manifest.byte_count = generation_text_end(job->save.manifest, job->save.manifest_bytes, files, job->save.file_count);
-	return files_file_write(place, directory, name, &manifest, &job->reason);
+	for (uint32_t i = 0; i < save->file_count; i++)
+		files[i] = (struct generation_file){ save->files[i].profile, save->files[i].byte_count, save->files[i].checksum };
+	return generation_text_end(save->manifest, save->manifest_bytes, files, save->file_count);
+}
+
+static int manifest_write(const struct files_place *place, int directory, struct store_job *job)
+{
+	const struct files_content manifest = { FILES_MANIFEST, (const uint8_t *)job->save.manifest, manifest_end(&job->save), NULL, NULL };
+
+	return files_file_write(place, directory, FILES_MANIFEST, &manifest, &job->reason);
 }
 
 /* The files of all profiles, then the manifest with their checksums. */
@@ -85,7 +88,7 @@ static int contents_write(const struct files_place *place, int directory, struct
 		code = files_file_write(place, directory, name, &content, &job->reason);
 	}
 	if (!code)
-		code = manifest_write(place, directory, FILES_MANIFEST, job);
+		code = manifest_write(place, directory, job);
 	if (!code && files_synchronise(place, directory) != 0)
 		code = files_failed(place, &job->reason, "synchronising the directory of", FILES_MANIFEST);
 	return code;
@@ -375,28 +378,6 @@ static int checkpoint_open(const struct files_place *place, int model, struct st
 	return files_directory_open_in(place, model, name, false, ret_directory, &job->reason);
 }
 
-/*
- * Replaces a checkpoint's manifest in one step: at any moment there is the old one or the new one, and both are about the same
- * files.
- */
-static int manifest_replace(const struct files_place *place, int directory, struct store_job *job)
-{
-	const struct files_calls *calls = place->calls;
-	int code;
-
-	/* A crash may have left a new manifest half-written. */
-	if (calls->unlinkat(directory, MANIFEST_NEW, 0) != 0 && errno != ENOENT)
-		return files_failed(place, &job->reason, "removing what was left half-written,", MANIFEST_NEW);
-	code = manifest_write(place, directory, MANIFEST_NEW, job);
-	if (!code && calls->renameat(directory, MANIFEST_NEW, directory, FILES_MANIFEST) != 0)
-		code = files_failed(place, &job->reason, "renaming", FILES_MANIFEST);
-	if (code)
-		(void)calls->unlinkat(directory, MANIFEST_NEW, 0);
-	else if (files_synchronise(place, directory) != 0)
-		code = files_failed(place, &job->reason, "synchronising the directory of", FILES_MANIFEST);
-	return code;
-}
-
 static int manifest_renew(const struct files_place *place, struct store_job *job)
 {
 	struct files_directory model;
@@ -405,7 +386,7 @@ static int manifest_renew(const struct files_place *place, struct store_job *job
 	if (!code)
 		code = checkpoint_open(place, model.fd, job, &directory);
 	if (!code) {
-		code = manifest_replace(place, directory, job);
+		code = files_manifest_replace(place, directory, job->save.manifest, manifest_end(&job->save), &job->reason);
 		place->calls->close(directory);
 	}
 	if (!code)

@@ -15,6 +15,7 @@
 #include "daemon/core/store/generation_text.h"
 #include "daemon/core/store/job.h"
 #include "daemon/io/store/read.h"
+#include "daemon/io/store/write.h"
 #include "proto/util/array.h"
 #include "proto/util/name.h"
 
@@ -150,6 +151,68 @@ int files_generation_read(const struct files_place *place, int directory, const 
 	place->calls->close(inner);
 	if (!code)
 		code = generation_decode(text, bytes, ret_generation, reason);
+	free(text);
+	return code;
+}
+
+int files_manifest_replace(const struct files_place *place, int directory, const char *text, size_t bytes, struct reason *reason)
+{
+	static const char temporary[] = ".manifest.json.tmp";
+	const struct files_content content = { FILES_MANIFEST, (const uint8_t *)text, bytes, NULL, NULL };
+	const struct files_calls *calls = place->calls;
+	int code;
+
+	/* A crash may have left a new manifest half-written. */
+	if (calls->unlinkat(directory, temporary, 0) != 0 && errno != ENOENT)
+		return files_failed(place, reason, "removing what was left half-written,", temporary);
+	code = files_file_write(place, directory, temporary, &content, reason);
+	if (!code && calls->renameat(directory, temporary, directory, FILES_MANIFEST) != 0)
+		code = files_failed(place, reason, "renaming", FILES_MANIFEST);
+	if (code)
+		(void)calls->unlinkat(directory, temporary, 0);
+	else if (files_synchronise(place, directory) != 0)
+		code = files_failed(place, reason, "synchronising the directory of", FILES_MANIFEST);
+	return code;
+}
+
+/* The manifest with an id before its "files". NULL: out of memory, or it is not as emad writes it. */
+static char *identified_text(char *text, size_t *bytes, uint64_t id)
+{
+	struct generation_file files[PROFILE_COUNT_MAX];
+	struct generation_summary summary;
+	const char *end = NULL;
+	char *identified;
+
+	text[*bytes] = '\0';
+	for (const char *at = text; (at = strstr(at, ",\"files\":[")) != NULL; at++)
+		end = at;
+	if (!end || generation_summary_read(text, *bytes, &summary, NULL) != 0 || !(identified = malloc(*bytes + 64 + GENERATION_END_BYTES_MAX)))
+		return NULL;
+	for (uint32_t i = 0; i < summary.file_count; i++)
+		files[i] = (struct generation_file){ summary.files[i].profile, summary.files[i].bytes, summary.files[i].checksum };
+	*bytes = (size_t)sprintf(identified, "%.*s,\"average_id\":%" PRIu64, (int)(end - text), text, id);
+	*bytes = generation_text_end(identified, *bytes, files, summary.file_count);
+	return identified;
+}
+
+int files_generation_identify(const struct files_place *place, int directory, const struct generation_name *name, uint64_t id,
+                              struct reason *reason)
+{
+	char inner_name[GENERATION_NAME_BYTES], *text = NULL, *identified = NULL;
+	size_t bytes;
+	int inner, code;
+
+	generation_name_write(name, inner_name);
+	code = files_directory_open_in(place, directory, inner_name, false, &inner, reason);
+	if (code)
+		return code;
+	code = files_manifest_read(place, inner, &text, &bytes, reason);
+	if (!code && !(identified = identified_text(text, &bytes, id)))
+		code = reason_set(reason, -ENOMEM, "%s", status_text(-ENOMEM));
+	if (!code)
+		code = files_manifest_replace(place, inner, identified, bytes, reason);
+	place->calls->close(inner);
+	free(identified);
 	free(text);
 	return code;
 }

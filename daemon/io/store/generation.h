@@ -75,6 +75,13 @@ int files_average_read(const struct files_place *place, int directory, const str
 int files_generation_read(const struct files_place *place, int directory, const struct generation_name *name,
                           struct generation *ret_generation, struct reason *reason);
 
+/* Replaces the manifest in a checkpoint's directory in one step: at any moment there is the old one or the new one. */
+int files_manifest_replace(const struct files_place *place, int directory, const char *text, size_t bytes, struct reason *reason);
+
+/* Adds an id to a manifest that has none, in one step. */
+int files_generation_identify(const struct files_place *place, int directory, const struct generation_name *name, uint64_t id,
+                              struct reason *reason);
+
 /* Gives a name another one, with "-2", "-3", ... behind it where that is taken. Returns 0 or -1 with errno. */
 int files_name_aside(const struct files_place *place, int directory, const char *name, const char *aside);
 

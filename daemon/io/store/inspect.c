@@ -83,7 +83,7 @@ static int summary_read(const struct files_place *place, int fd, struct stored_d
 			continue;
 		}
 		code = run_summary_make(manifest, &directory->summary);
-		if (!code && manifest->facts.average_id == 0 && !directory->is_in_place)
+		if (!code && directory->summary.lacks_id && !directory->is_in_place)
 			id_derive(&directory->summary);
 		generation_finish(manifest);
 		if (!code)

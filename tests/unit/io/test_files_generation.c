@@ -485,7 +485,7 @@ START_TEST(a_seek_sets_aside_what_is_damaged_and_says_why_beside_it)
 	ck_assert(!job->history.listing->generations[0].whole);
 	ck_assert_ptr_nonnull(strstr(job->history.listing->generations[0].reason, "manifest.json is cut off or damaged"));
 	ck_assert(job->history.listing->generations[1].whole);
-	list_store_job_destroy(job);
+	store_job_destroy(job);
 }
 END_TEST
 
@@ -573,7 +573,7 @@ START_TEST(a_list_has_all_that_there_is_newest_first)
 	const struct listed_generation *at;
 
 	ck_assert_uint_eq(job->history.listing->generation_count + job->history.listing->snapshot_count, 0);
-	list_store_job_destroy(job);
+	store_job_destroy(job);
 	write_whole(1);
 	ck_assert_int_eq(mark(10, true, NULL), 0);
 	write_whole(2);
@@ -601,7 +601,7 @@ START_TEST(a_list_has_all_that_there_is_newest_first)
 	ck_assert_uint_eq(job->history.listing->snapshots[0].step, 32);
 	ck_assert_uint_eq(job->history.listing->snapshots[1].step, 16);
 	ck_assert_uint_eq(job->history.listing->snapshots[1].bytes, 3);
-	list_store_job_destroy(job);
+	store_job_destroy(job);
 }
 END_TEST
 
@@ -619,7 +619,7 @@ START_TEST(of_very_many_the_newest_are_listed_and_the_others_counted)
 	ck_assert_uint_eq(job->history.listing->generations_left_out, 301 - LISTING_GENERATION_COUNT_MAX);
 	ck_assert_uint_eq(job->history.listing->generations[0].name.step, 1299);
 	ck_assert_ptr_nonnull(strstr(job->history.listing->generations[0].reason, "manifest.json is missing"));
-	list_store_job_destroy(job);
+	store_job_destroy(job);
 }
 END_TEST
 
@@ -642,7 +642,7 @@ START_TEST(whichever_call_fails_a_list_is_right_or_a_failure_and_a_mark_is_set_o
 			ck_assert_uint_eq(job->history.listing->generation_count, 2);
 			for (uint32_t i = 0; i < 2; i++)
 				ck_assert(job->history.listing->generations[i].whole || job->history.listing->generations[i].reason[0]);
-			list_store_job_destroy(job);
+			store_job_destroy(job);
 		}
 		if (!fault.failed_at)
 			break;

@@ -14,20 +14,21 @@
 #include "daemon/core/store/checkpoint.h"
 #include "daemon/core/store/save.h"
 
-void notice_add(struct notice *notice, const char *format, ...)
+void notice_add(struct notice *notice, enum notice_kind kind, const char *format, ...)
 {
+	char *text = kind == NOTICE_LOST ? notice->warning : notice->report;
 	size_t used;
 	va_list arguments;
 
 	if (notice->epoch != 0)
 		*notice = (struct notice){ .epoch = 0 };
-	used = strlen(notice->text);
-	if (used + 16 > sizeof notice->text)
+	used = strlen(text);
+	if (used + 16 > sizeof notice->report)
 		return;
 	if (used > 0)
-		used = (size_t)(stpcpy(notice->text + used, "; ") - notice->text);
+		used = (size_t)(stpcpy(text + used, "; ") - text);
 	va_start(arguments, format);
-	(void)sentence_print(notice->text + used, sizeof notice->text - used, format, arguments);
+	(void)sentence_print(text + used, sizeof notice->report - used, format, arguments);
 	va_end(arguments);
 }
 
@@ -50,7 +51,8 @@ static void copied(struct service *service, const struct instant *now, struct mo
 	if (job->status == 0) {
 		service->counters.checkpoints_written++;
 		model->scored.copied_version = job->save.name.version;
-		notice_add(&model->notice, "the averages of step %" PRIu64 ", with all their profiles and tensors, are archived as run %016"
+		notice_add(&model->notice, NOTICE_ARCHIVED,
+		           "the averages of step %" PRIu64 ", with all their profiles and tensors, are archived as run %016"
 		           PRIx64 " ('emactl history' lists it)", job->save.name.step, job->save.run.id);
 		service_event(service, EVENT_NOTICE, model->name, 0, "%s: step %" PRIu64 " is archived as run %016" PRIx64, model->name,
 		              job->save.name.step, job->save.run.id);
@@ -77,7 +79,8 @@ int replace_archive_copy(struct call *call, struct model *model)
 		return 0;
 	if (!checkpoint_possible(call->service)) {
 		model->scored.copied_version = newest->version;
-		notice_add(&model->notice, "the averages of the profiles and tensors that are gone were deleted, not archived: the daemon "
+		notice_add(&model->notice, NOTICE_LOST,
+		           "the averages of the profiles and tensors that are gone were deleted, not archived: the daemon "
 		           "has no state directory");
 		return 0;
 	}
@@ -122,7 +125,8 @@ int replace_flush(struct call *call, struct model *model)
 
 static void archived_describe(struct notice *notice, uint64_t step, uint64_t id)
 {
-	notice_add(notice, "the previous run under this name (step %" PRIu64 ") is archived as run %016" PRIx64 ", and 'emactl rollback "
+	notice_add(notice, NOTICE_ARCHIVED,
+	           "the previous run under this name (step %" PRIu64 ") is archived as run %016" PRIx64 ", and 'emactl rollback "
 	           "--aside' restores it", step, id);
 }
 
@@ -137,7 +141,8 @@ void replace_describe(const struct service *service, const char *name, struct no
 	if (model && is_blank(model))
 		return;
 	if (model && !checkpoint_possible(service))
-		notice_add(ret_notice, "the previous run under this name (step %" PRIu64 ") was deleted, not archived: the daemon has no "
+		notice_add(ret_notice, NOTICE_LOST,
+		           "the previous run under this name (step %" PRIu64 ") was deleted, not archived: the daemon has no "
 		           "state directory", versions_newest(&model->versions)->step);
 	else if (model && model->checkpoint.owns)
 		archived_describe(ret_notice, model->checkpoint.step, model->facts.average_id);

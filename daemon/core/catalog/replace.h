@@ -19,11 +19,14 @@ struct service;
 
 /* What a registration has archived or deleted, for the trainer of rank 0. */
 struct notice {
-	char text[400]; /* "": nothing */
-	uint64_t epoch; /* of the registration that hears it; 0: the next */
+	char report[400];  /* what can be restored; "": nothing */
+	char warning[400]; /* what is lost */
+	uint64_t epoch;    /* of the registration that hears it; 0: the next */
 };
 
-void notice_add(struct notice *notice, const char *format, ...) __attribute__((format(printf, 2, 3)));
+enum notice_kind { NOTICE_ARCHIVED, NOTICE_LOST };
+
+void notice_add(struct notice *notice, enum notice_kind kind, const char *format, ...) __attribute__((format(printf, 3, 4)));
 
 /* Has all of a run written that is about to be replaced, and fences its trainers. 0, CALL_WAIT, or why it cannot be written. */
 int replace_flush(struct call *call, struct model *model);

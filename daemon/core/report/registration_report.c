@@ -205,7 +205,7 @@ static bool has_mistakes(const struct model *model)
 void registration_warning(const struct model *model, bool adapts, uint32_t rank, const char *doubt, char *text, size_t capacity)
 {
 	const char *const sentences[] = {
-		model->notice.epoch == model->segments.records[rank].epoch ? model->notice.text : "",
+		model->notice.epoch == model->segments.records[rank].epoch ? model->notice.warning : "",
 		adapts && model_newest_is_old(model) && !registration_goes_on(model->manifest, model->old_average.geometry->manifest)
 			? "the average has none of these tensors, and is reset" : "",
 		rank == 0 && has_mistakes(model) ? "some rules do not do what is meant" : "",

@@ -106,12 +106,13 @@ static void register_reply(struct call *call, struct model *model, const struct 
 	struct reply reply = { 0 };
 	char report[REPORT_BYTES_MAX], standing[STANDING_BYTES_MAX], warning[WARNING_BYTES_MAX];
 	const char *unreachable = call->service->facts.unreachable;
+	const char *archived = model->notice.epoch == model->segments.records[wish->rank].epoch ? model->notice.report : "";
 	size_t used;
 
-	registration_report(model, report, sizeof report);
+	registration_report(model, report, sizeof report - strlen(archived));
 	used = strlen(report);
 	(void)registration_standing(model, call->request, standing, sizeof standing);
-	snprintf(report + used, sizeof report - used, "%s%s", standing[0] ? "; " : "", standing);
+	snprintf(report + used, sizeof report - used, "%s%s%s%s", archived[0] ? "; " : "", archived, standing[0] ? "; " : "", standing);
 	/* A trainer that reconnects keeps its id. The run remembers only that one across further rollbacks. */
 	reply_set(&reply, average_id, average_named(call) && call->request->average_id == model->facts.trained_as
 	                                      ? model->facts.trained_as : model->facts.average_id);
@@ -174,14 +175,17 @@ static void abandonment_tell(const struct service *service, struct model *model,
 	size_t count = scores_list_best(model->facts.scores, best);
 
 	if (archived_id != 0)
-		notice_add(&model->notice, "steps %" PRIu64 " to %" PRIu64 " are abandoned, and archived as run %016" PRIx64 " ('emactl rollback "
+		notice_add(&model->notice, NOTICE_ARCHIVED,
+		           "steps %" PRIu64 " to %" PRIu64 " are abandoned, and archived as run %016" PRIx64 " ('emactl rollback "
 		           "--aside' restores them)", step + 1, last_step, archived_id);
 	else if (!checkpoint_possible(service))
-		notice_add(&model->notice, "steps %" PRIu64 " to %" PRIu64 " are abandoned, and not archived: the daemon has no state directory",
+		notice_add(&model->notice, NOTICE_LOST,
+		           "steps %" PRIu64 " to %" PRIu64 " are abandoned, and not archived: the daemon has no state directory",
 		           step + 1, last_step);
 	while (archived_id != 0 && count-- > 0)
 		if (!scores_best_kept(model->facts.scores, best[count].name, &kept) || kept.step != best[count].step)
-			notice_add(&model->notice, "the version with the best '%s' so far, step %" PRIu64 ", is not on disk any more",
+			notice_add(&model->notice, NOTICE_LOST,
+			           "the version with the best '%s' so far, step %" PRIu64 ", is not on disk any more",
 			           best[count].name, best[count].step);
 }
 

@@ -2,7 +2,6 @@
 
 import shutil
 import time
-import warnings
 
 import emad
 import numpy as np
@@ -39,13 +38,10 @@ def until(condition):
 
 
 def train(client, base, steps, scores=(), seed_at=None, profiles=PROFILES, **options):
-    """Pushes base + step at each step. Returns the warnings of the registration."""
+    """Pushes base + step at each step. Returns the report of the registration."""
     if seed_at is not None:
         options.update(start_step=seed_at, rewind="restore")
-    with warnings.catch_warnings(record=True) as told:
-        warnings.simplefilter("always")
-        trainer = client.trainer("m", weights(0), profiles=profiles, **options)
-    with trainer:
+    with client.trainer("m", weights(0), profiles=profiles, **options) as trainer:
         if seed_at is not None:
             trainer.seed("ema", weights(base + seed_at), seed_at, seed_at)
         for step in steps:
@@ -57,7 +53,7 @@ def train(client, base, steps, scores=(), seed_at=None, profiles=PROFILES, **opt
                     view.score(accuracy=base + step)
     until(lambda: not any(rank["present"] for rank in client.show("m")["ranks"]))
     client.checkpoint("m")
-    return [str(warning.message) for warning in told]
+    return trainer.report
 
 
 def restore(client, run=None):
@@ -87,7 +83,7 @@ def test_each_archived_run_comes_back_with_its_snapshots_and_its_best_version(pr
     ids = []
     for base in (100, 200, 300):
         told = train(client, base, range(1, 6), scores=[3], resume="never")
-        assert [ids[-1] in text for text in told] == [True] if ids else not told
+        assert not ids or ids[-1] in told
         ids.append(client.history("m")["run"]["id"])
     assert [row["id"] for row in client.history("m")["archived"]] == ids[1::-1]
     assert value(client, f"m@run-{ids[0]}", best="accuracy") == 103
@@ -121,8 +117,7 @@ def test_branches_of_a_run_share_what_lies_before_the_resume(process, client):
 def test_a_trainer_that_dies_before_it_has_seeded_abandons_nothing(client):
     train(client, 100, range(1, 6), scores=[5])
     first = client.history("m")["run"]
-    with pytest.warns(Warning):
-        client.trainer("m", weights(0), profiles=PROFILES, start_step=2, rewind="restore").close()
+    client.trainer("m", weights(0), profiles=PROFILES, start_step=2, rewind="restore").close()
     until(lambda: client.history("m")["run"] == first)
     assert (value(client), value(client, best="accuracy")) == (105, 105)
 
@@ -133,7 +128,7 @@ def test_a_profile_that_the_script_no_longer_names_is_archived(client):
     told = train(client, 100, range(4, 6), resume="adapt")
     history = client.history("m")
     (copy,) = history["archived"]
-    assert history["run"] == run and copy["kind"] == "run" and copy["id"] in told[0]
+    assert history["run"] == run and copy["kind"] == "run" and copy["id"] in told
     assert value(client, copy["model"], profile="slow") == slow
 
 

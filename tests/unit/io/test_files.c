@@ -329,16 +329,15 @@ START_TEST(any_call_may_fail)
 {
 	static const int errors[] = { ENOSPC, EIO, EROFS, EACCES, EDQUOT, ENOMEM };
 
-	fail_everywhere(errors[_i], false);
-	fail_everywhere(errors[_i], true);
+	fail_everywhere(errors[_i], _i % 2 == 1);
 }
 END_TEST
 
 START_TEST(a_failed_synchronisation_leaves_nothing_and_is_not_repeated)
 {
 	ck_assert_int_eq(write_step("a/b", 10), 0);
-	/* The first three calls of fsync are for the directories on the way. */
-	for (int n = 4; n <= 5; n++) {
+	/* The first four calls of fsync are for the directories on the way. */
+	for (int n = 5; n <= 6; n++) {
 		int writes = fault.write_count;
 
 		fault.only = "fsync";

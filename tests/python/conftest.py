@@ -492,3 +492,9 @@ def served(tmp_path_factory):
 @pytest.fixture(scope="module")
 def web(served):
     return Web(served)
+
+
+@pytest.fixture(autouse=True)
+def pace_warning(monkeypatch):
+    """Turns off the warning about slow steps, which a busy machine would bring in any test. Its own tests override this fixture."""
+    monkeypatch.setattr("emad._push.pace._SLOW_WINDOWS", float("inf"))

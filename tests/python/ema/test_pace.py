@@ -8,6 +8,11 @@ from emad._push.every import auto_decay
 from emad._push.pace import TRIAL_UPDATES, Cost, Pace, Trial, choose_every, error_of
 
 
+@pytest.fixture
+def pace_warning():
+    """Here the warning is on."""
+
+
 def cost_at(every, step, busy, copy):
     """Of a snapshot in a training whose copy and daemon need `busy` for one, and which always waits for `copy`."""
     return Cost(queue=max(0.0, busy - every * step), copy=copy)

@@ -171,9 +171,6 @@ class DevicePusher:
         cost, self._cost_told = Cost(*map(operator.sub, total, self._cost_told)), total
         return cost
 
-    def take_slowness(self) -> None:
-        return None
-
     def drain(self, timeout: float | None = None) -> None:
         """Waits until the daemon has been told of everything, or does not answer."""
         deadline = None if timeout is None else time.monotonic() + timeout

@@ -110,7 +110,8 @@ class ModelEMA(ModuleAverage):
     device_buffer: how many bytes of an accelerator's memory may be used, also as "2G". "auto": another copy of the
     weights where that is less than an eighth of what is free, else a small buffer through which they pass; the device then
     waits for that before the optimizer's next step. 0: none. The report tells what was chosen.
-    every: 4 copies every fourth update, which stands for all four: for weights whose copy takes longer than a step.
+    every: 4 copies every fourth update, which counts for all four. "auto" is 1 unless the weights are on a GPU and the copy or the
+    daemon holds up the training: then the 24th update chooses up to 16, which is logged and saved in state_dict().
     marked: the names of tensors that the pattern @marked matches in the rules of a schedule.
     in_place: has no effect; older scripts pass it.
     weights: tensors to average in the place of the model's own of these names, such as an optimizer's float32 masters of bfloat16
@@ -152,7 +153,7 @@ class ModelEMA(ModuleAverage):
         guards: Guards = None,
         wire: Any = None,
         device_buffer: Union[int, str] = "auto",
-        every: int = 1,
+        every: Union[int, str] = "auto",
         in_place: Union[bool, str] = "auto",
         weights: Union[Mapping[str, torch.Tensor], Callable[[], Mapping[str, torch.Tensor]], None] = None,
         group: Any = None,
@@ -170,7 +171,7 @@ class ModelEMA(ModuleAverage):
             self._tell_vain(instead)
         self._is_fused = schedule is None and rounds_fused(unwrap(model))
         self._more_profiles = dict(profiles or {})
-        if every > 1 and instead is not None:
+        if isinstance(every, int) and every > 1 and instead is not None:
             self._phase = _phase_of(instead, every)
         self._attributes: Dict[str, Any] = {}
         self._connect_module(
@@ -297,6 +298,8 @@ class ModelEMA(ModuleAverage):
         weighted by fractions, the latter is the sum of their weights.
         """
         averages = self._averages() if self.is_sharded else as_model_saves(self._places.module, self._averages())
+        if self._every.chosen is not None:
+            vars(averages).setdefault("_metadata", {}).setdefault("", {})["emad.every"] = self._every.chosen
         return {"ema": averages, "updates": self._updates if self._calls is None else (self._updates, self._calls)}
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
@@ -309,6 +312,7 @@ class ModelEMA(ModuleAverage):
             raise foreign_state("ModelEMA", "'ema' and 'updates'", state_dict)
         updates, calls = counts_of(state_dict["updates"])
         self._begin_at(self._start_of(state_dict["ema"]), updates, calls, is_kept=True)
+        self._every.load(getattr(state_dict["ema"], "_metadata", {}).get("", {}).get("emad.every"))
 
     def __getstate__(self) -> None:
         raise TypeError("a ModelEMA cannot be copied or pickled: use .state_dict(), or copy .ema")

@@ -20,7 +20,7 @@ import torch
 from .._arguments import Enclosure, enclosure_of
 from .._closing import close_with
 from .._device.accelerator import is_recording
-from .._device.pace import Slowness
+from .._device.host_memory import HostMemory
 from .._device.push import DevicePusher, device_of
 from .._errors import (
     ChangedError,
@@ -32,6 +32,7 @@ from .._errors import (
 )
 from .._models.compiled import uncompiled
 from .._models.modules import Place, canonical_name
+from .._push.every import Every, Stopwatch, auto_decay
 from .._ranks.copies import Copies
 from .._tensors import torch_dtype
 from .._warn import warn
@@ -87,7 +88,8 @@ class Pushed:
     """How many calls the schedule had in the version read last. None: as many as updates."""
     _extra_steps = 0
     """What updates with weights have counted beyond one for each update."""
-    _every = 1
+    _every: Every
+    _stopwatch: Stopwatch
     _phase = 0
     """Of every `every` updates one has its weights copied: that whose number has this remainder."""
     _weight, _is_weighted = 0.0, False
@@ -117,14 +119,26 @@ class Pushed:
         """Attributes as the daemon is to have them."""
         return attributes
 
+    @property
+    def every(self) -> int:
+        """One update in so many takes a snapshot. With every="auto" it is 1 until it has been chosen."""
+        return self._every.value
+
+    def _stages(self) -> HostMemory | None:
+        """Where a swap can keep the raw weights."""
+        if self._device is not None:
+            return self._device.memory
+        return None if self._follows or not hasattr(self._trainer, "_background") else HostMemory(self._trainer, torch.device("cpu"))
+
     def fence(self) -> None:
         """Waits until the weights of the last update have been copied; then they may be changed.
 
         An optimizer that was given to the constructor does this by itself.
         """
         if self._trainer._in_flight:
-            if not self._trainer._background.gives_up():
-                self._collect()
+            with self._stopwatch:
+                if not self._trainer._background.gives_up():
+                    self._collect()
         elif self._device is not None:
             self._device.fence()
 
@@ -134,9 +148,32 @@ class Pushed:
         self._count(weight)
         handle = self._trainer._open_handle()
         enclosure = enclosure_of(loss, metadata)
+        every = self._every.value
+        is_due = (self._updates - self._extra_steps - self._phase) // every != before // every
+        if is_due:  # otherwise the next snapshot stands for this update too
+            with self._stopwatch:
+                self._snapshot(handle, enclosure)
+        cost = self._stopwatch.take_cost()
+        if self._device is not None:
+            cost = self._device.take_cost()
+        if self._every.chosen is None and self._is_on_accelerator():
+            self._every.choose(self.name, cost, self._auto_decay, self._agree_on_every)
+        elif not self._warned:
+            self._every.watch(self.name, cost, is_due)
+
+    def _is_on_accelerator(self) -> bool:
+        return self._device is not None or (self._follows and device_of(self._tensors()[:1]) is not None)
+
+    def _auto_decay(self) -> float:
+        return auto_decay(f"{name}={text}" for name, text in self._profiles(self._updates).items())
+
+    def _agree_on_every(self, mine: int) -> int:
+        if self._copies is not None:
+            return self._copies.of_first("every", mine, self._client.timeout)
+        return max(self._tell_ranks(mine))
+
+    def _snapshot(self, handle: Any, enclosure: Enclosure | None) -> None:
         began = time.monotonic()
-        if (self._updates - self._extra_steps - self._phase) // self._every == before // self._every:
-            return  # the next snapshot stands for this update too
         if began < self._pause_until:
             return
         if self._is_weighted:
@@ -247,6 +284,7 @@ class Pushed:
             device_buffer=self._device_buffer,
             policy=self._choices.get("policy", "block"),
             timeout=self._client.timeout,
+            may_wait=self._is_asynchronous,
         )
         self._device_end = close_with(self, self._device.close)
         return True
@@ -260,9 +298,6 @@ class Pushed:
         """Learns what has become of earlier pushes from an accelerator."""
         if self._device is None:
             return
-        slowness = self._device.take_slowness()
-        if slowness is not None:
-            self._tell_slowness(slowness)
         outcome = self._device.take_outcome()
         if outcome is None:
             return
@@ -273,13 +308,6 @@ class Pushed:
             self._in_trouble(outcome.failure, 0.0)
         elif self._warned or self._metadata_unsent or outcome.restart_count != self._trainer._restart_count:
             self._in_health()
-
-    def _tell_slowness(self, slowness: Slowness) -> None:
-        warn(
-            f"'{self.name}': copying the weights to the host takes {slowness.copy_seconds * 1e3:.1f} ms of the "
-            f"{slowness.interval_seconds * 1e3:.1f} ms between two copies, so the training waits for it: "
-            f"every={self._every * 2} copies half as often"
-        )
 
     def _collect(self) -> None:
         """Waits for the end of an asynchronous copy. Afterwards the weights may change."""

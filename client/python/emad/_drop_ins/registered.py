@@ -23,6 +23,7 @@ from .._models.optimizers import (
     optimizers_of,
     steps_are_known,
 )
+from .._push.every import Every, Stopwatch
 from .._ranks.copies import Note, Writer
 from .._warn import warn
 from . import names
@@ -93,7 +94,7 @@ class Registered(Pushed):
         resume: str | None = None,
         choices: Mapping[str, Any] | None = None,
         device_buffer: int | str = "auto",
-        every: int = 1,
+        every: int | str = 1,
     ) -> None:
         """What every constructor does at its end. The arguments mean what ModelEMA's do."""
         self._thread = threading.get_ident()
@@ -109,9 +110,10 @@ class Registered(Pushed):
         # With any of these arguments the caller has said whether the average goes on.
         self._may_begin = resume is None and name is not None and not updates and self._choices.get("rewind", "refuse") == "refuse"
         self._places = places
-        self._every = whole_number(every, "every")
-        if self._every < 1:
-            raise ValueError(f"every is {every}; it must be at least 1, for every update")
+        given = None if every == "auto" else whole_number(every, "every")
+        if given is not None and given < 1:
+            raise ValueError(f"every is {every}; it must be at least 1, for every update, or 'auto'")
+        self._every, self._stopwatch = Every(given), Stopwatch()
         self._device_buffer = check_device_buffer(device_buffer)
         if self._client is None:
             self._open_client(client, url, timeout)
@@ -123,15 +125,15 @@ class Registered(Pushed):
                 self._take_names()
             self._optimizers = [weakref.ref(one) for one in optimizers]  # weakly, so that their state need not live as long as the average
             self._find(updates, resume, optimizers)
+            self._hooks = self._follow_steps(optimizers)
+            self._is_asynchronous = bool(self._hooks) and steps_are_known(optimizers)
             if not self._follows:
                 self._follow_device(self._tensors(), range(len(self._tables)))
-            self._hooks = self._follow_steps(optimizers)
         except BaseException:
             self._leave_device()
             if self._has_own_client:
                 self._client.close()
             raise
-        self._is_asynchronous = bool(self._hooks) and steps_are_known(optimizers)
 
     def _find(self, updates: int, resume: str, optimizers: list[Any]) -> None:
         """Registers. If the average is there already, its first weights may have to decide whether it goes on."""

@@ -83,7 +83,7 @@ class Validation:
                 now = place.found()
                 if now is not None and (now is not tensor or not torch.equal(now, value)):
                     self._written.add(canonical_name(place.name))
-                    written += [(place, now.detach().clone())] if now is tensor else []
+                    written.append((place, now.detach().clone()))
 
 
 def _buffers_of(model: torch.nn.Module) -> list[Place]:

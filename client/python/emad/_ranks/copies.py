@@ -141,6 +141,17 @@ class Copies:
         self.is_first, self.elsewhere = True, (note, writer)
         return None
 
+    def of_first(self, topic: str, mine: int, seconds: float) -> int:
+        """The number that the first process of all gives for a topic. The first one does not wait, for it may be the only one here."""
+        store, key = rendezvous.store(), _next(f"{self._key}/{topic}")
+        if store is None:
+            raise Error("these processes have no store in which the first one could tell the others")
+        if self.is_first and self.elsewhere is None:
+            store.set(key, str(mine))
+            return mine
+        store.wait([key], datetime.timedelta(seconds=max(seconds, _NOTE_SECONDS_MIN)))
+        return int(store.get(key))
+
     def _key_at(self, instance: int) -> str:
         """Of the notes for the processes that talk to one daemon."""
         return f"{self._key}/{instance}"

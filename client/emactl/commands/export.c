@@ -134,6 +134,22 @@ static int folder_copy(const struct emactl *emactl, struct emad_client *client, 
 	return 0;
 }
 
+/* Warns of entries of the model's state_dict that only the trainer has, such as the ranges of quantizers. */
+static void lacks_tell(const struct emactl *emactl, struct emad_view *view)
+{
+	const char *text = emad_view_metadata(view, "emad.attributes");
+	json_t *attributes = text ? json_loads(text, 0, NULL) : NULL;
+	const char *first;
+	int count;
+
+	if (json_unpack(attributes, "{s:{s:i, s:s}}", "emad.lacks", "count", &count, "first", &first) == 0)
+		output_note(emactl,
+		            "warning: the file will lack %d entries of the model's state_dict that are not averaged, such as '%s'; "
+		            "ema.save() in the training script writes them, too",
+		            count, first);
+	json_decref(attributes);
+}
+
 /* Checks that this daemon has the whole model. Waits for the version as the export would. */
 static int whole_check(const struct emactl *emactl, struct emad_client *client, const struct wanted *wanted)
 {
@@ -150,6 +166,8 @@ static int whole_check(const struct emactl *emactl, struct emad_client *client, 
 	if (code)
 		return file_progress_error(emactl, code);
 	status = model_or_file_check_whole(emactl, view, wanted->model, false);
+	if (!status && !emactl->values[EXPORT_LIKE])
+		lacks_tell(emactl, view);
 	emad_view_close(view);
 	return status;
 }

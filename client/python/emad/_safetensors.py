@@ -17,7 +17,10 @@ TIED = "emad.tied"
 SAVED_AS = "emad.saved_as"
 """The attribute that says how the tensors in the model's Hugging Face folder are made from the average's (_models/saved_as.py)."""
 
-OWN_ATTRIBUTES = frozenset((TIED, SAVED_AS))
+LACKS = "emad.lacks"
+"""The attribute that says which entries of the model's state_dict the daemon does not have: {"count": 3, "first": NAME}."""
+
+OWN_ATTRIBUTES = frozenset((TIED, SAVED_AS, LACKS))
 """The attributes that emad sets for its own readers."""
 
 

@@ -76,7 +76,7 @@ def unaveraged_kind(tensor: Any) -> str:
         return tensor.dtype.name if tensor.dtype.kind == "u" and tensor.dtype.name not in _NAMES else ""
     if not _is_torch(tensor) or hasattr(tensor, "to_local") or tensor.device.type == "meta" or tensor.is_complex():
         return ""
-    is_dense = tensor.layout is sys.modules["torch"].strided and (tensor.requires_grad or not is_opaque(tensor))
+    is_dense = tensor.layout is sys.modules["torch"].strided
     return "" if is_dense and not tensor.is_quantized and dtype_is_known(tensor.dtype) else kind_text(tensor)
 
 
@@ -93,8 +93,8 @@ def is_opaque(tensor: Any) -> bool:
 
 def opaque_error(name: str, tensor: Any) -> TypeError:
     return TypeError(
-        f"tensor '{name}' is a {type(tensor).__name__}, a tensor subclass without plain storage, and cannot be averaged: freeze it "
-        "with requires_grad_(False), so that it stays as the model has it, or train it as a plain tensor"
+        f"tensor '{name}' is a {type(tensor).__name__}, a tensor subclass without plain storage, and cannot be averaged: leave it "
+        "out, or train it as a plain tensor. The classes that take a module leave it out if it is frozen with requires_grad_(False)"
     )
 
 

@@ -16,7 +16,7 @@ from typing import Any
 import torch
 
 from .._errors import ManifestError
-from .._tensors import unaveraged_kind
+from .._tensors import is_opaque, unaveraged_kind
 from .modules import Place, Places, canonical_name
 
 _inside = threading.local()  # a model may hold its own EMA, whose state_dict() then comes back here
@@ -28,6 +28,13 @@ def check_shapes(places: Collection[Place], view: Mapping[str, Any], advice: str
         value, own = view.get(canonical_name(place.name)), place.table.get(place.key)
         if value is not None and own is not None and value.shape != own.shape:
             raise ManifestError(f"tensor '{place.name}' has shape {list(own.shape)} in the model, but {list(value.shape)} in its EMA: {advice}")
+
+
+def lacking(module: torch.nn.Module, left_out: Collection[Place]) -> dict[str, Any]:
+    """Returns the attribute ``emad.lacks`` for the tensors that are not averaged and for extra state; empty if there are none."""
+    with_extra = (path for path, layer in module.named_modules() if type(layer).get_extra_state is not torch.nn.Module.get_extra_state)
+    names = [*(place.state_name for place in left_out), *(f"{path}._extra_state".lstrip(".") for path in with_extra)]
+    return {"count": len(names), "first": names[0]} if names else {}
 
 
 def as_model_saves(module: torch.nn.Module, values: OrderedDict[str, Any]) -> OrderedDict[str, Any]:
@@ -79,4 +86,4 @@ def _holding(places: Collection[Place], values: Mapping[str, Any]) -> Iterator[N
 
 
 def is_dense(value: Any) -> bool:
-    return isinstance(value, torch.Tensor) and not unaveraged_kind(value.detach())
+    return isinstance(value, torch.Tensor) and not is_opaque(value) and not unaveraged_kind(value)

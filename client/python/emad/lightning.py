@@ -61,6 +61,7 @@ class EMACallback(Callback):
         """The average, while the Trainer fits."""
         self._arguments = {"resume": "never", **arguments, "name": name_of(name), "decay": number(decay, "decay")}
         self._restored: dict[str, Any] | None = None  # what ModelEMA.load_state_dict takes
+        self._restored_every: int | None = None
         self._validation = Validation()
         self._hooks: ExitStack | None = None  # undoes what the callback has attached to the module and the optimizers
         self._step = 0
@@ -126,6 +127,7 @@ class EMACallback(Callback):
         if trainer.state.fn != "fit" or "averaging_state" not in checkpoint:
             return
         self._restored = {"ema": {}, "updates": int(checkpoint["averaging_state"]["n_averaged"])}
+        self._restored_every = checkpoint.get("emad_every")
         if os.path.isdir(trainer.ckpt_path):
             self._restored["ema"] = _beside_weights(trainer.ckpt_path)
             return
@@ -143,7 +145,7 @@ class EMACallback(Callback):
         self.ema = CallbackEMA(trainer.strategy.model, optimizer=trainer.optimizers, **self._arguments)
         if self._restored is not None:
             self.ema.load_state_dict(self._restored)
-            self._restored = None
+            self.ema.auto_every, self._restored = self._restored_every, None
 
     def _following(self, trainer: Any) -> CallbackEMA:
         assert self.ema is not None
@@ -184,6 +186,8 @@ class EMACallback(Callback):
             checkpoint["state_dict"] = with_values(current, self._average(trainer))
             checkpoint["current_model_state"] = current
         checkpoint["averaging_state"] = {"n_averaged": torch.tensor(self.ema.updates)}
+        if self.ema.auto_every is not None:  # not in averaging_state, which Lightning's own callback loads strictly
+            checkpoint["emad_every"] = self.ema.auto_every
 
     def _average(self, trainer: Any) -> Mapping[str, torch.Tensor]:
         """What this process saves of the average: the first process has all."""

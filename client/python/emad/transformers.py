@@ -38,6 +38,7 @@ except ImportError as error:
 
 _FOLDER = "ema"  # in the folder of each checkpoint
 _WEIGHTS = "model.safetensors"
+_EVERY = "every.txt"  # what every="auto" has chosen
 
 
 class _TrainedEMA(CallbackEMA):
@@ -115,6 +116,8 @@ class EMACallback(TrainerCallback):
             return
         average = migrate.load(path)
         self.ema.load_state_dict({"ema": average.tensors, "updates": average.updates})
+        if path.with_name(_EVERY).exists():
+            self.ema.auto_every = int(path.with_name(_EVERY).read_text())
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         assert self.ema is not None
@@ -168,6 +171,8 @@ class EMACallback(TrainerCallback):
                 for earlier in (partial, checkpoint / _FOLDER):  # left by a process that was killed, or by another training
                     shutil.rmtree(earlier, ignore_errors=True)
                 self.save(partial)
+                if self._running().auto_every is not None:
+                    (partial / _EVERY).write_text(f"{self._running().auto_every}\n")
                 checkpoint.mkdir(parents=True, exist_ok=True)
                 partial.replace(checkpoint / _FOLDER)
             else:  # this process takes part in saving where none has the whole average

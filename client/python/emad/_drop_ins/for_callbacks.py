@@ -20,6 +20,15 @@ class CallbackEMA(ModelEMA):
         super().__init__(model, **options)
         self._options, self._registered = options, {} if self.is_sharded else shapes_of(model)
 
+    @property
+    def auto_every(self) -> int | None:
+        """What every="auto" has chosen, for a checkpoint. None: it has not chosen, or the user has given a value."""
+        return self._every.chosen if self._options.get("every", "auto") == "auto" else None
+
+    @auto_every.setter
+    def auto_every(self, chosen: int | None) -> None:
+        self._every.load(chosen)
+
     def following(self, model: torch.nn.Module, optimizer: Any) -> CallbackEMA:
         """Returns this EMA, or its successor if the model has other tensors by now, as after pruning."""
         shapes: Mapping[str, torch.Size] = {} if self.is_sharded else shapes_of(model)
@@ -32,7 +41,9 @@ class CallbackEMA(ModelEMA):
             ModelWarning,
         )
         self.close()
-        return type(self)(model, **{**self._options, "name": self.name, "optimizer": optimizer, "resume": "adapt", "updates": self.updates})
+        successor = type(self)(model, **{**self._options, "name": self.name, "optimizer": optimizer, "resume": "adapt", "updates": self.updates})
+        successor.auto_every = self.auto_every
+        return successor
 
     def _is_copied(self, place: Place) -> bool:
         return place.is_buffer and not place.table[place.key].is_floating_point()

@@ -1,0 +1,247 @@
+/*
+ * Archived runs: whichever call of a disk job is the last before a kill or a power cut, every run is still there, with its own best
+ * version and snapshot= files. And many stored runs hold up no request.
+ */
+#include <jansson.h>
+#include <stdio.h>
+#include <stdlib.h>
+
+#include "tests/run_suite.h"
+#include "tests/unit/one_checkpoint.h"
+#include "tests/unit/sweep.h"
+
+static const char NAME[] = "run42/net";
+
+static void boot(void)
+{
+	start();
+	host.holds_files = false;
+	ck_assert_int_eq(service_recover_checkpoints(host.service, &host.now), 0);
+	fake_host_settle(&host);
+}
+
+static void empty_setup(void)
+{
+	disk = disk_create();
+	disk_use(disk);
+	boot();
+}
+
+static struct request request_of(enum operation operation, const char *name)
+{
+	struct request request = { .operation = operation };
+
+	request_set(&request, model, text_of(name));
+	return request;
+}
+
+static void score(uint64_t step)
+{
+	struct request request = request_of(OP_SCORE, NAME);
+
+	request_set(&request, step, step);
+	request_set(&request, score, text_of("accuracy"));
+	request_set(&request, value, (double)step);
+	(void)fake_host_expect(&host, fake_host_ask(&host, 5000, &request, NULL, 0), 0);
+}
+
+/* A new run of four steps, whose average is base + step. Step 2 is scored. */
+static void train(const char *name, int base)
+{
+	fake_trainer_init(&trainer, &host, name, fake_manifest(0, 1));
+	trainer.profiles[0] = name == NAME ? "ema=constant:decay=0,snapshot=2" : "ema=constant:decay=0";
+	trainer.resume = "never";
+	fake_trainer_join(&trainer);
+	for (int step = 1; step <= 4; step++) {
+		fake_trainer_fill(&trainer, 0, (float)(base + step));
+		(void)fake_host_expect(&host, fake_trainer_push(&trainer, (uint64_t)step, 0, true), 0);
+		if (step == 2 && name == NAME)
+			score(2);
+	}
+	fake_host_gone(&host, trainer.peer);
+	fake_host_gone(&host, trainer.peer + 1000);
+}
+
+static json_t *answer_of(enum operation operation, const char *name)
+{
+	json_t *root = json_loads(fake_host_expect(&host, fake_query(&host, operation, name), 0)->body, 0, NULL);
+
+	ck_assert_ptr_nonnull(root);
+	return root;
+}
+
+static int average_of(const char *name)
+{
+	return (int)fake_average(&host, name, "ema");
+}
+
+/* The last value in a snapshot= file of the current run. */
+static int snapshot_of(uint64_t step)
+{
+	char path[100];
+	uint64_t bytes;
+	const uint8_t *file;
+	float value;
+
+	snprintf(path, sizeof path, "/state/snapshots/run42/net/ema/%020d.safetensors", (int)step);
+	file = disk_file(disk, path, &bytes);
+	if (!file)
+		return 0;
+	memcpy(&value, file + bytes - sizeof value, sizeof value);
+	return (int)value;
+}
+
+/* Checks that the runs of the bases 100 and 200 are both there at their last steps, and that each has its own files. */
+static void runs_check(void)
+{
+	json_t *history = answer_of(OP_HISTORY, NAME), *row;
+	const int current = average_of(NAME), base = current / 100 * 100;
+	bool has_ended[3] = { false };
+	size_t i;
+
+	has_ended[current / 100] = current % 100 == 4;
+	ck_assert_int_eq(average_of("run42/net@2"), base + 2);
+	ck_assert_int_eq(snapshot_of(2), base + 2);
+	ck_assert_int_eq(snapshot_of(4), current % 100 == 4 ? base + 4 : 0);
+	json_array_foreach(json_object_get(history, "archived"), i, row) {
+		const json_t *best = json_object_get(json_object_get(row, "best"), "accuracy");
+		const int last = average_of(json_string_value(json_object_get(row, "model")));
+
+		has_ended[last / 100] |= last % 100 == 4;
+		ck_assert_int_eq(average_of(json_string_value(json_object_get(best, "model"))), last / 100 * 100 + 2);
+	}
+	ck_assert(has_ended[1] && has_ended[2]);
+	json_decref(history);
+}
+
+/* _i: bit 0 chooses a restore or a rollback to step 2, bit 1 a power cut or a kill. */
+START_TEST(no_crash_loses_a_run_or_mixes_two)
+{
+	struct request request = request_of(OP_ROLLBACK, NAME);
+	struct disk *before;
+	uint64_t call_count = 0;
+
+	train(NAME, 100);
+	train(NAME, 200);
+	request_set(&request, step, 2);
+	request_set(&request, aside, _i % 2 == 0);
+	before = disk_copy(disk);
+	(void)sweep_seed();
+	for (uint64_t n = 0; n <= call_count; n++) {
+		uint64_t first_call;
+		bool is_done;
+
+		if (n > 0 && !sweep_takes(call_count))
+			continue;
+		fake_host_finish(&host);
+		disk_destroy(disk);
+		disk = disk_copy(before);
+		disk_use(disk);
+		boot();
+		json_decref(answer_of(OP_HISTORY, NAME));
+		first_call = disk_call_count(disk);
+		disk_power_set(disk, n);
+		is_done = fake_host_answer(&host, fake_host_ask(&host, 5000, &request, NULL, 0))->reply.status == 0;
+		if (n == 0)
+			call_count = disk_call_count(disk) - first_call;
+		fake_host_finish(&host);
+		if (_i / 2 == 0)
+			disk_lose(disk, NULL, NULL);
+		else
+			disk_process_ends(disk);
+		disk_power_set(disk, 0);
+		boot();
+		runs_check();
+		ck_assert(n > 0 || is_done);
+		if (is_done)
+			ck_assert_int_eq(average_of(NAME), _i % 2 == 0 ? 104 : 202);
+	}
+	ck_assert_uint_gt(call_count, 100);
+	disk_destroy(before);
+}
+END_TEST
+
+enum { MANY = 120 };
+
+static void many_store(void)
+{
+	for (int i = 0; i < MANY; i++) {
+		char name[20];
+
+		snprintf(name, sizeof name, "other%d", i);
+		train(name, 0);
+	}
+}
+
+START_TEST(a_long_list_lets_other_requests_in)
+{
+	uint64_t number;
+	json_t *list;
+
+	many_store();
+	number = fake_query(&host, OP_LIST, NULL);
+	ck_assert_ptr_null(fake_host_answer(&host, number));
+	(void)fake_host_expect(&host, fake_query(&host, OP_HELLO, NULL), 0);
+	fake_host_wait(&host, 10);
+	(void)fake_host_expect(&host, number, 0);
+	/* The rows are rendered once. */
+	list = answer_of(OP_LIST, NULL);
+	ck_assert_uint_eq(json_array_size(json_object_get(list, "models")), MANY);
+	json_decref(list);
+}
+END_TEST
+
+static uint64_t run_call_count(int base)
+{
+	const uint64_t first = disk_call_count(disk);
+
+	train(NAME, base);
+	fake_host_wait(&host, 10000);
+	(void)fake_host_expect(&host, fake_query(&host, OP_REMOVE, NAME), 0);
+	return disk_call_count(disk) - first;
+}
+
+START_TEST(other_runs_cost_a_run_only_the_listing_of_their_names_when_it_is_removed)
+{
+	uint64_t alone;
+
+	(void)run_call_count(100);
+	alone = run_call_count(100);
+	many_store();
+	/* All of them leave memory. */
+	fake_host_wait(&host, 100000);
+	ck_assert_uint_le(run_call_count(100), alone + 2 * MANY);
+}
+END_TEST
+
+START_TEST(a_removal_behind_a_queued_checkpoint_is_one_job)
+{
+	uint64_t number;
+
+	train("other", 0);
+	trainer_begin();
+	fake_trainer_join(&trainer);
+	push(1);
+	host.holds_files = true;
+	(void)fake_query(&host, OP_CHECKPOINT, NAME);
+	number = fake_query(&host, OP_REMOVE, NAME);
+	ck_assert_uint_eq(host.file_count, 2);
+	fake_host_write(&host);
+	disk_do(JOB_REMOVE);
+	(void)fake_host_expect(&host, number, 0);
+	ck_assert_uint_eq(host.file_count, 0);
+	ck_assert(!disk_has(disk, "/state/checkpoints", "run42"));
+}
+END_TEST
+
+int main(void)
+{
+	TCase *tcase = tcase_create("runs");
+
+	tcase_add_checked_fixture(tcase, empty_setup, teardown);
+	tcase_add_loop_test(tcase, no_crash_loses_a_run_or_mixes_two, 0, 4);
+	tcase_add_test(tcase, a_long_list_lets_other_requests_in);
+	tcase_add_test(tcase, other_runs_cost_a_run_only_the_listing_of_their_names_when_it_is_removed);
+	tcase_add_test(tcase, a_removal_behind_a_queued_checkpoint_is_one_job);
+	return run_suite(suite_of(tcase));
+}

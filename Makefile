@@ -256,7 +256,7 @@ integration_jobs := $(filter-out %/test_soak $(left_out_$(BUILD)),$(integration_
 replay_jobs := $(foreach n,$(fuzz_names),replay:$(B)/tests/fuzz/replay_$(n):tests/fuzz/corpus/$(n))
 crash_jobs := crash:$(B)/tests/integration/test_crash \
 	$(failpoint_names:%=crash:$(B)/tests/integration/test_crash:--failpoints:build/failpoints/emad:%)
-soak_jobs := crash:$(B)/tests/integration/test_soak
+soak_jobs := crash:$(B)/tests/integration/test_soak share:tests/python/storage/test_life_cycle.py
 systemd_jobs := $(patsubst %,systemd:%,$(shell grep -l '^import machine' tests/systemd/*.py))
 python_tests := $(filter-out tests/python/integrations/%,$(wildcard tests/python/*/test_*.py))
 marked = $(shell grep -l 'pytest\.mark\.$(1)\b' $(python_tests))
@@ -338,9 +338,9 @@ crash: ## kills the daemon CRASH_KILLS (500) times under load, and at every fail
 	$(call set_up)
 	+@$(inner) BUILD=failpoints all
 	$(call run,crash,EMAD_CRASH_KILLS=$(CRASH_KILLS))
-soak: ## a random fault every moment for SOAK_SECONDS (60), each followed by a comparison with a reference
+soak: ## a random fault every moment for SOAK_SECONDS (60), and random life cycles of runs, compared with references
 	$(call set_up)
-	$(call run,soak,EMAD_SOAK_SECONDS=$(SOAK_SECONDS))
+	$(call run_with_python,soak,EMAD_SOAK_SECONDS=$(SOAK_SECONDS))
 check-stop: ## ends the daemon under load a hundred times
 	$(call set_up)
 	$(call run,stop,EMAD_STOP_ROUNDS=100)

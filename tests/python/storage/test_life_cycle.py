@@ -1,0 +1,95 @@
+"""Random life cycles of runs at a real daemon lose nothing that nobody asked to delete. support/life_cycle.py has the operations.
+
+`make check` plays a few episodes; `make soak` plays new ones for SOAK_SECONDS. A failure prints the episode's number and its
+operations; EMAD_TEST_EPISODE=NUMBER plays that one again.
+"""
+
+import contextlib
+import os
+import shutil
+import time
+
+import emad
+import life_cycle_checks as checks
+import pytest
+from conftest import chance
+from life_cycle import NAMES, Episode
+from state_files import stored_weights
+
+EPISODES = 3
+OPERATIONS = 80
+
+
+def play(episode):
+    episode.play(OPERATIONS)
+    episode.finish()
+    checks.on_disk(episode)
+    episode.cut_power()
+    episode.daemon.start()
+    for name in NAMES:
+        if episode.names[name].current:
+            checks.recovered(episode, name)
+        checks.served(episode, name)
+    for name in NAMES:
+        with contextlib.suppress(emad.NoModelError):
+            episode.client.remove(name)
+        episode.names[name].delete(episode.names[name].runs)
+    assert episode.daemon.stop() == 0
+    checks.on_disk(episode)
+    checks.only_marks_on_disk(episode)
+
+
+def episode_numbers():
+    if "EMAD_TEST_EPISODE" in os.environ:
+        yield int(os.environ["EMAD_TEST_EPISODE"])
+        return
+    drawn, end = chance(), time.monotonic() + float(os.environ.get("EMAD_SOAK_SECONDS", "0"))
+    yield from (drawn.randrange(1 << 32) for _ in range(EPISODES))
+    while time.monotonic() < end:
+        yield drawn.randrange(1 << 32)
+
+
+def test_nothing_is_lost_that_nobody_asked_to_delete(tmp_path):
+    for number in episode_numbers():
+        with Episode(tmp_path / "episode", number) as episode:
+            play(episode)
+        shutil.rmtree(tmp_path / "episode")
+
+
+# ---- planted faults ----
+
+
+def do(episode, *operations):
+    episode.can_interrupt = False
+    for operation in operations:
+        assert episode.attempt(operation, "net"), operation
+
+
+@pytest.mark.parametrize("fault", ["newest", "best", "marked", "snapshot"])
+def test_a_file_that_was_deleted_is_missed(tmp_path, fault):
+    with Episode(tmp_path / "episode", 1) as episode:
+        do(episode, "start", "train", "score", "train", "mark", "train", "train", "checkpoint")
+        checks.wait_until(lambda: episode.client.history("net")["snapshots"], "a snapshot= file")
+        checks.served(episode, "net")
+        do(episode, "end_trainer", "start", "train")
+        episode.finish()
+        checks.on_disk(episode)
+        (archived,) = episode.names["net"].archived
+        version = next(version for why, version, _ in archived.owed() if why == fault)
+        for path, weights in stored_weights(episode.state).items():
+            if version.has("ema", weights):
+                path.unlink()
+        with pytest.raises(AssertionError, match="not on disk"):
+            checks.on_disk(episode)
+
+
+def test_a_daemon_that_deletes_an_archived_run_unasked_is_caught(tmp_path):
+    """It has a limit of which the reference does not know."""
+    with Episode(tmp_path / "episode", 1, hidden_settings="unnamed-max=1\n") as episode:
+        do(episode, *["start", "train", "checkpoint", "end_trainer"] * 4)
+        checks.wait_until(lambda: len(checks.archived_ids(episode)) < 3, "the limit to delete a run")
+        with pytest.raises(AssertionError, match="archived are"):
+            checks.listed(episode, "net")
+        assert episode.daemon.stop() == 0
+        with pytest.raises(AssertionError, match="not on disk"):
+            checks.on_disk(episode)

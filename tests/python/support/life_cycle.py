@@ -1,0 +1,491 @@
+"""Does to a real daemon, in a random order, what users and machines do to runs, and tells runs_reference.py the same.
+
+life_cycle_checks.py compares the two. The seed fixes the operations; how they overlap with the daemon's background work varies.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import random
+import re
+import shutil
+import subprocess
+import warnings
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+
+import emad
+import life_cycle_checks as checks
+import numpy as np
+from conftest import WAIT_SECONDS, DaemonProcess, strace_works
+from runs_reference import DECAYS, Name, Version
+from trainer_process import TrainerProcess
+
+# On disk the first name's directory of snapshot= files holds that of the second.
+NAMES = ("net", "net/head", "unnamed")
+# Each operation, and how often it is drawn among those that are possible.
+WEIGHTS = {
+    "start": 5, "resume": 3, "resume_from_state": 5, "resume_from_weights": 3, "change_profiles": 2, "train": 14, "score": 8,
+    "watch": 2, "finish_evaluation": 3, "checkpoint": 3, "mark": 2, "end_trainer": 8, "roll_back": 3, "bring_back": 5,
+    "remove_run": 2, "remove": 1, "restart_daemon": 1, "kill_daemon": 2, "fill_disk": 1, "free_disk": 3, "hit_limit": 1,
+}  # fmt: skip
+INTERRUPTIBLE = {"start", "resume_from_state", "roll_back", "bring_back", "remove_run", "remove"}
+RUN_ID = re.compile(r"\b[0-9a-f]{16}\b")
+FILE_CALLS = ("rename,renameat,renameat2", "unlink,unlinkat,rmdir", "mkdir,mkdirat", "link,linkat", "fsync,fdatasync")
+
+
+class Impossible(Exception):
+    """The operation does not apply to the present state."""
+
+
+def require(condition):
+    if not condition:
+        raise Impossible
+
+
+@dataclass
+class Evaluation:
+    """An evaluator that has a version from watch(score=True), and has not scored it yet."""
+
+    loop: object
+    view: emad.View
+    version: Version
+
+
+def specifications(profiles):
+    return {name: f"constant:decay={DECAYS[name]}" + (",snapshot=3" if name == "ema" else "") for name in profiles}
+
+
+@contextlib.contextmanager
+def heard():
+    """Collects the warnings that a script would see."""
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("ignore")
+        warnings.simplefilter("always", emad.EmadWarning)
+        yield caught
+
+
+class Episode:
+    def __init__(self, directory, seed, hidden_settings=""):
+        """hidden_settings: settings of the daemon that the reference does not know."""
+        self.random, self.seed, self.done = random.Random(seed), seed, []
+        self.names = {name: Name() for name in NAMES}
+        self.trainers, self.evaluations = {}, {}
+        self.lost = {}  # by name: the current run as it was before a crash; the user's own checkpoints still have its versions
+        self.is_full = self.is_interrupted = False
+        self.can_interrupt = strace_works()
+        directory.mkdir()
+        self.state, self.segments = directory / "state", directory / "segments"
+        self.state.mkdir()
+        mount = ["mount", "-t", "tmpfs", "-o", "size=16m,mode=700", "tmpfs", self.state]
+        self.can_fill = subprocess.run(mount, capture_output=True, check=False).returncode == 0
+        self.settings = (
+            f"[daemon]\nsegments-dir={self.segments}\n[limits]\nslots=6\nmodels-max={self.random.choice([3, 32])}\n"
+            f"[checkpoint]\ncheckpoint-updates={self.random.choice([0, 0, 2, 5])}\n{hidden_settings}"
+        )
+        self.daemon, self.client = DaemonProcess(directory, self.settings), None
+
+    def __enter__(self):
+        with contextlib.ExitStack() as failed:
+            failed.push(self)
+            self.daemon.start()
+            self.client = emad.Client(self.daemon.url)
+            failed.pop_all()
+        return self
+
+    def __exit__(self, kind, *_):
+        self.daemon.kill()
+        for trainer in self.trainers.values():
+            trainer.close()
+        if self.client:
+            self.client.close()
+        if kind:
+            print(f"episode {self.seed}:", *self.done, sep="\n  ")
+            print(*(path.relative_to(self.state) for path in sorted(self.state.rglob("*")) if path.is_file()), sep="\n")
+            print(self.daemon.log())
+        if self.can_fill:
+            subprocess.run(["umount", "--lazy", self.state], check=True)
+
+    def play(self, count):
+        """Does so many operations."""
+        name = NAMES[0]
+        for _ in range(count):
+            if self.random.random() < 0.15:
+                name = self.random.choice(NAMES)
+            while not self.attempt(self.random.choices(list(WEIGHTS), list(WEIGHTS.values()))[0], name):
+                pass
+            # A check loads the model and gives the disk time, so that some operations must follow each other without one.
+            if self.random.random() < 0.5 and not self.is_full:
+                checks.served(self, name)
+
+    def attempt(self, operation, name):
+        """Returns whether the operation was possible."""
+        is_quiet = not (self.trainers or self.evaluations or self.is_full)
+        self.is_interrupted = self.random.random() < 0.25 and operation in INTERRUPTIBLE and is_quiet and self.can_interrupt
+        self.done.append(f"{operation} {name}")
+        try:
+            getattr(self, operation)(name)
+        except Impossible:
+            self.done.pop()
+            return False
+        except emad.Error as error:
+            # A full disk may refuse anything, and then nothing has changed. It also keeps idle models from making room.
+            if not (self.is_full and (error.code == -errno.ENOSPC or isinstance(error, emad.LimitError))):
+                raise
+            self.note("refused")
+        return True
+
+    def note(self, *details):
+        self.done[-1] += "".join(f", {detail}" for detail in details)
+
+    def finish(self):
+        """Ends all work, and cuts the power when every run should be on disk."""
+        self.done.append("finish")
+        if self.is_full:
+            self.free_disk(None)
+        for name in list(self.evaluations):
+            self.finish_evaluation(name)
+        for name in list(self.trainers):
+            self.trainers.pop(name).close()
+        for name in NAMES:
+            checks.wait_written(self, name)
+        self.daemon.kill()
+
+    # ---- trainers ----
+
+    def weights(self):
+        return np.array([self.random.random() for _ in range(3)], np.float32)
+
+    def idle_run(self, name):
+        """The current run, which no trainer has."""
+        require(self.names[name].current and name not in self.trainers)
+        return self.names[name].current
+
+    def require_room(self, name):
+        """With models-max=3, one place must be left for reading."""
+        require(len({name, *self.trainers, *self.evaluations}) <= 2)
+
+    def register(self, name, weights, profiles, seed=None, **options):
+        """Opens a trainer, which may give its own saved EMA back. Returns whether the script was told of an archived run."""
+        self.require_room(name)
+        options.update(profiles=specifications(profiles), unnamed=name == "unnamed")
+
+        def open_trainer(client):
+            trainer = client.trainer(name, {"w": weights}, **options)
+            for profile in profiles if seed else ():
+                trainer.seed(profile, {"w": seed.values[profile]}, seed.updates, seed.step)
+            return trainer
+
+        if self.is_interrupted:
+            with heard(), contextlib.closing(TrainerProcess(self.daemon.url, WAIT_SECONDS)) as process:
+                self.interrupt(lambda: open_trainer(process), also_kill=process.close)
+        with heard() as warned, contextlib.ExitStack() as failed:
+            client = self.client
+            if self.random.random() < 0.06:
+                client = failed.enter_context(contextlib.closing(TrainerProcess(self.daemon.url, WAIT_SECONDS)))
+            self.trainers[name] = open_trainer(client)
+            failed.pop_all()
+        said = " ".join([self.trainers[name].report, *(str(warning.message) for warning in warned)])
+        return bool(RUN_ID.search(said)) or self.is_interrupted
+
+    def start(self, name):
+        require(name not in self.trainers)
+        weights, resume = self.weights(), self.random.choice(["never", "anew"])
+        profiles = self.random.choice([["ema"], ["ema", "slow"]])
+        is_told = self.register(name, weights, profiles, resume=resume)
+        self.lost.pop(name, None)
+        assert not self.names[name].start(weights, profiles) or is_told, "the script was not told that a run was archived"
+        if self.random.random() < 0.9:
+            self.train(name)
+
+    def resume(self, name):
+        run = self.idle_run(name)
+        self.register(name, self.weights(), run.profiles, resume=self.random.choice(["auto", "must"]), start_step=run.newest.step)
+
+    def resume_from_state(self, name):
+        """The script's own checkpoint has the EMA, of a step behind, at or ahead of the daemon's."""
+        run = self.idle_run(name)
+        lost = self.lost.get(name, run)
+        versions = lost.versions if run.newest in lost.versions else run.versions
+        choices = [version for version in versions if version.updates and list(version.values) == run.profiles]
+        require(choices)
+        saved = self.random.choice(choices[-8:])
+        self.note(f"step {saved.step}")
+        is_told = self.register(name, self.weights(), run.profiles, saved, rewind="restore", start_step=saved.step)
+        assert not self.names[name].go_back(saved.step) or is_told, "the script was not told that steps were abandoned"
+        self.names[name].current.versions = versions[: versions.index(saved) + 1]
+
+    def resume_from_weights(self, name):
+        """The script's own checkpoint has no EMA: the run goes back to the nearest version that the daemon has."""
+        self.require_room(name)
+        rewind = self.random.choice(["back", "aside"])
+
+        def register(step):
+            return self.register(name, self.weights(), self.names[name].current.profiles, rewind=rewind, start_step=step)
+
+        self.idle_run(name)
+        self.go_back(name, register)
+
+    def change_profiles(self, name):
+        run = self.idle_run(name)
+        require(run.newest.updates)
+        profiles = self.random.choice([one for one in (["ema"], ["ema", "slow"], ["ema", "fast"]) if one != run.profiles])
+        self.note(profiles)
+        is_told = self.register(name, self.weights(), profiles, resume="adapt", start_step=run.newest.step)
+        assert not self.names[name].change_profiles(profiles) or is_told, "the script was not told that a profile was archived"
+        self.train(name)
+
+    def train(self, name):
+        require(name in self.trainers)
+        run = self.names[name].current
+        for _ in range(self.random.randint(1, 4)):
+            weights = self.weights()
+            with heard():
+                assert self.trainers[name].push(run.newest.step + 1, {"w": weights}, wait=True).outcome == "applied"
+            run.versions.append(run.newest.after(weights, run.profiles))
+        self.note(f"to step {run.newest.step}")
+
+    def end_trainer(self, name):
+        require(name in self.trainers)
+        self.note("killed" if isinstance(self.trainers[name], TrainerProcess) else "closed")
+        self.trainers.pop(name).close()
+        checks.wait_detached(self, name)
+        if self.random.random() < 0.5 and not self.is_full:
+            checks.wait_written(self, name)
+
+    # ---- evaluators ----
+
+    def trained_run(self, name):
+        run = self.names[name].current
+        require(run and run.newest.updates)
+        self.require_room(name)
+        return run
+
+    def give_score(self, name, view, version):
+        run, value = self.names[name].current, self.random.random() + version.step / 20
+        self.note(f"{value:.3f} at step {version.step}")
+        with heard() as warned:
+            view.score(accuracy=value, lower=False)
+        if not run or version not in run.versions:
+            assert warned, "the evaluator was not told that its version is no longer the run's"
+            return
+        assert not warned or self.is_full, warned[0].message
+        run.scores[version.step] = value
+        if warned:
+            run.unkept.add(version.step)
+        if warned or run.best_step != version.step:
+            run.unwritten_scores.add(version.step)
+        else:
+            run.records.append(version.step)
+            if not self.is_full:
+                run.written_step = max(run.written_step, version.step)
+
+    def score(self, name):
+        run = self.trained_run(name)
+        require(run.newest.step not in run.scores and not run.is_remnant)
+        with self.client.view(name) as view:
+            self.give_score(name, view, run.newest)
+
+    def watch(self, name):
+        run = self.trained_run(name)
+        require(name not in self.evaluations and not run.is_remnant)
+        loop = self.client.watch(name, score=True, timeout=WAIT_SECONDS)
+        self.evaluations[name] = Evaluation(loop, next(loop), run.newest)
+
+    def finish_evaluation(self, name):
+        require(name in self.evaluations)
+        evaluation, run = self.evaluations.pop(name), self.names[name].current
+        with contextlib.closing(evaluation.loop):
+            # The daemon keeps only the latest four versions that were evaluated.
+            if not run or sum(step >= evaluation.version.step for step in run.scores) < 3 and evaluation.version.step not in run.scores:
+                self.give_score(name, evaluation.view, evaluation.version)
+
+    # ---- operators ----
+
+    def checkpoint(self, name):
+        run = self.trained_run(name)
+        assert self.client.checkpoint(name) == run.newest.step
+        run.written()
+
+    def mark(self, name):
+        self.checkpoint(name)
+        run = self.names[name].current
+        self.client.keep_checkpoint(name, run.newest.step)
+        run.marks.add(run.newest.step)
+
+    def go_back(self, name, ask):
+        """ask(step) takes the run to the newest version up to that step; it returns whether the user knows what happened."""
+        run = self.trained_run(name)
+        require(run.newest.step > 1)
+        step = self.random.randrange(max(1, run.newest.step - 8), run.newest.step)
+        require(all(list(version.values) == run.profiles for version in run.versions))
+        nearest = checks.nearest_listed(self, name, step)
+        self.note(f"step {step}", f"nearest {nearest}")
+        try:
+            is_told = ask(step)
+        except emad.NoVersionError:
+            assert nearest is None, "the version to go back to was listed, and is gone"
+            return
+        with self.client.view(name) as view:
+            self.note(f"took {view.step}")
+            assert (nearest or 0) <= view.step <= step
+            assert self.names[name].go_back(view.step) and is_told, "the script was not told that steps were abandoned"
+
+    def roll_back(self, name):
+        run = self.idle_run(name)
+
+        def roll_back(step):
+            try:
+                self.ask(lambda: self.client.rollback(name, step))
+            except emad.SystemCallError:
+                # On a full disk the later steps may be written, and the rolled back run not: the error says so.
+                if not self.is_full or checks.history_of(self, name)["step"] == run.newest.step:
+                    raise
+            return True
+
+        self.go_back(name, roll_back)
+        if self.names[name].current is not run and not self.is_full:
+            self.names[name].current.written()
+
+    def archived_run(self, name):
+        require(self.names[name].archived)
+        checks.listed(self, name)
+        run = self.random.choice(self.names[name].archived)
+        self.note(f"{run.id} of step {run.newest.step}")
+        return run
+
+    def bring_back(self, name):
+        require(name not in self.trainers)
+        self.require_room(name)
+        run = self.archived_run(name)
+        is_default = run is self.names[name].archived[0] and not self.is_interrupted
+        back = self.ask(lambda: self.client.rollback(name, aside=True, run=None if is_default else run.id))
+        assert back.step == run.newest.step
+        self.names[name].bring_back(run)
+        checks.follow_marks(self, name)
+
+    def require_own_marks(self, name, runs):
+        """A known gap: a marked checkpoint that outlives its branch is listed under the id of the branch that wrote it."""
+        require(not self.names[name].shares_marks(runs))
+
+    def remove_run(self, name):
+        run = self.archived_run(name)
+        self.require_own_marks(name, [run])
+        self.ask(lambda: self.client.remove(name, run=run.id), if_repeated=(emad.NoVersionError, emad.NoModelError))
+        self.names[name].delete([run])
+
+    def remove(self, name):
+        require(self.names[name].runs and name not in self.trainers)
+        self.require_own_marks(name, self.names[name].runs)
+        checks.listed(self, name)
+        self.ask(lambda: self.client.remove(name), if_repeated=emad.NoModelError)
+        self.names[name].delete(self.names[name].runs)
+
+    # ---- the machine ----
+
+    def ask(self, request, if_repeated=()):
+        """Makes a request, and repeats it if a power failure has made it fail. if_repeated: errors that say it was done already."""
+        if not self.is_interrupted:
+            return request()
+        answer = self.interrupt(request)
+        if not isinstance(answer.exception(), emad.Error):
+            return answer.result()
+        with contextlib.suppress(if_repeated):
+            return request()
+
+    def interrupt(self, request, also_kill=lambda: None):
+        """The host loses power at one of the system calls for a request, or after the answer. Returns the request's future."""
+        self.checkpoint_all()
+        calls, count = self.random.choice(FILE_CALLS), self.random.choice([1, 1, 2, 2, 3, 4, 6])
+        calls = ",".join(f"?{call}" for call in calls.split(","))  # not every architecture has them all
+        self.note(f"killed at call {count} of {calls}")
+        inject = ["-e", f"trace={calls}", "-e", f"inject={calls}:signal=KILL:when={count}", "-o", "/dev/null"]
+        with subprocess.Popen(["strace", "-f", "-p", str(self.daemon.process.pid), *inject], stderr=subprocess.PIPE) as strace:
+            strace.stderr.readline()
+            with ThreadPoolExecutor(1) as pool:
+                answer = pool.submit(request)
+                checks.wait_until(lambda: answer.done() or self.daemon.process.poll() is not None, "an answer or the kill")
+                self.cut_power()
+                also_kill()
+                self.daemon.start()
+        return answer
+
+    def all_written(self):
+        for run in filter(None, (name.current for name in self.names.values())):
+            run.written()
+
+    def checkpoint_all(self):
+        self.client.checkpoint()
+        self.all_written()
+
+    def shut_down(self):
+        assert self.daemon.stop() == 0
+        self.all_written()
+
+    def cut_power(self):
+        self.daemon.kill()
+        shutil.rmtree(self.segments)
+
+    def leave(self):
+        """Trainers and evaluators end with their host."""
+        for name in list(self.trainers):
+            self.trainers.pop(name).close()
+        for name in list(self.evaluations):
+            self.evaluations.pop(name).loop.close()
+
+    def restart_daemon(self, _):
+        """The daemon is killed, and the next one adopts its memory. Trainers stay, and attach to it with their next push."""
+        self.daemon.kill()
+        self.daemon.start()
+        for name in self.trainers:
+            self.train(name)
+
+    def kill_daemon(self, _):
+        """The host loses power, or shuts down."""
+        if self.random.random() < 0.3 and not self.is_full:
+            self.note("shutdown")
+            self.shut_down()
+        self.cut_power()
+        self.leave()
+        checks.on_disk(self)
+        self.daemon.start()
+        for name in NAMES:
+            if self.names[name].current:
+                self.lost[name] = self.names[name].current
+                checks.recovered(self, name)
+
+    def fill_disk(self, _):
+        require(self.can_fill and not self.is_full)
+        with contextlib.suppress(OSError), open(self.state / "filler", "wb", buffering=0) as filler:
+            while True:
+                filler.write(bytes(1 << 20))
+        self.is_full = True
+
+    def free_disk(self, _):
+        require(self.is_full)
+        (self.state / "filler").unlink()
+        self.is_full = False
+        self.checkpoint_all()  # the daemon would try again by itself, but after up to five minutes
+
+    def hit_limit(self, _):
+        """A daemon with a small unnamed-max runs until it has deleted something."""
+        require(not (self.trainers or self.evaluations or self.is_full))
+        for name in NAMES:
+            self.require_own_marks(name, self.names[name].runs)
+            checks.listed(self, name)
+        # A limit of bytes never takes the last run that it counts.
+        ids = {run.id for _, name, run in checks.deletable(self) if name != "unnamed"}
+        require(len(ids) > 1)
+        self.shut_down()
+        self.cut_power()
+        limit = self.random.randrange(1, len(ids) * min(path.stat().st_size for path in self.state.rglob("*.safetensors")))
+        self.note(f"{limit} bytes")
+        self.daemon.configuration.write_text(f"{self.settings}unnamed-max={limit}\n")
+        self.daemon.start()
+        checks.wait_until(lambda: ids - checks.archived_ids(self), "the limit to delete something")
+        assert self.daemon.stop() == 0
+        log = self.daemon.log()[self.daemon.log_begin :]
+        self.daemon.configuration.write_text(self.settings)
+        self.daemon.start()
+        checks.limit_followed_the_rules(self, log)

@@ -10,8 +10,9 @@
 from __future__ import annotations
 
 import functools
+import json
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
 from typing import Any
 
@@ -22,11 +23,14 @@ from ._drop_ins.for_callbacks import CallbackEMA
 from ._drop_ins.given import name_of, number
 from ._errors import ManifestError
 from ._files.layouts import named
+from ._metric_choice import MetricChoice
 from ._models.loading import with_values
 from ._models.modules import unwrap
 from ._models.validation import Validation, guarding_modes
 from ._ranks.boxes import is_dtensor
 from ._ranks.shard_values import fill_sharded
+from ._score_feed import STEP
+from ._scores import Lower
 
 try:
     from lightning.pytorch import Callback
@@ -37,13 +41,18 @@ except ImportError:
         raise ImportError("emad.lightning needs Lightning: run 'pip install lightning'") from error
 
 _BESIDE = "emad_average/"  # before the names of averages that lie beside the weights, in a checkpoint that is a folder
+_LOGGED = "emad_logged_scores"  # in a checkpoint
 
 
 class EMACallback(Callback):
     """Keeps a moving average of the module at the daemon while a Trainer fits it.
 
     name, decay and all others: as of emad.torch.ModelEMA, but for the model, the optimizer and updates.
+    metrics: the names of the only metrics to store as scores. None: all but counters and timings.
+    lower: whether lower is better, by name: {"val_crps": True}. Otherwise the mode of a ModelCheckpoint or EarlyStopping that
+    monitors the metric decides, or else its name.
 
+    Scores from other processes appear in the Trainer's loggers as "ema/NAME", with the evaluated step as "ema/step".
     Validation during fit() sees the averaged weights, and so does code that uses the module after it.
     What the module logs in a validation are scores of the average (see emad.View.score), by which the daemon keeps the best ones.
     Checkpoints have the average as "state_dict", which load_from_checkpoint() reads, and the weights to train on from as
@@ -56,7 +65,9 @@ class EMACallback(Callback):
     A checkpoint that is saved when fit() has ended has the average alone: ModelCheckpoint(save_last=True) has both.
     """
 
-    def __init__(self, name: str | None = None, decay: float = 0.9999, **arguments: Any) -> None:
+    def __init__(
+        self, name: str | None = None, decay: float = 0.9999, *, metrics: Iterable[str] | None = None, lower: Lower = None, **arguments: Any
+    ) -> None:
         self.ema: CallbackEMA | None = None
         """The average, while the Trainer fits."""
         self._arguments = {"resume": "never", **arguments, "name": name_of(name), "decay": number(decay, "decay")}
@@ -65,11 +76,14 @@ class EMACallback(Callback):
         self._validation = Validation()
         self._hooks: ExitStack | None = None  # undoes what the callback has attached to the module and the optimizers
         self._step = 0
+        self._choice = MetricChoice(metrics, lower)
+        self._logged: list[dict[str, float]] = []  # scores that were logged before the checkpoint that is resumed
         self._metrics: dict[str, Any] = {}  # the Trainer's, as they were before a validation
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         self._close()  # the average of a fit() that an error has ended
         self._restored = None
+        self._logged = []
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         if self.ema is None:
@@ -86,6 +100,11 @@ class EMACallback(Callback):
                 self.ema.update(trainer.strategy.model)
             except ManifestError:
                 self._following(trainer).update(trainer.strategy.model)
+            if trainer.log_every_n_steps and self.ema.updates % trainer.log_every_n_steps == 0:
+                self._log_scores(trainer)
+
+    def on_train_end(self, trainer: Any, pl_module: Any) -> None:
+        self._log_scores(trainer)
 
     def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
         self._metrics = dict(trainer.callback_metrics)
@@ -96,7 +115,14 @@ class EMACallback(Callback):
         scores = {name: value for name, value in trainer.callback_metrics.items() if value is not self._metrics.get(name)}
         if self._validation.is_running and scores:
             assert self.ema is not None
-            self.ema.score(scores)
+            monitored = {
+                callback.monitor: callback.mode == "min"
+                for callback in (*trainer.early_stopping_callbacks, *trainer.checkpoint_callbacks)
+                if getattr(callback, "monitor", None)
+            }
+            scores, lower = self._choice.choose(scores, monitored)
+            self._choice.check()
+            self.ema.score(scores, lower=lower)
         self._hide()
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
@@ -120,12 +146,15 @@ class EMACallback(Callback):
             self.on_save_checkpoint(trainer, pl_module, checkpoint)
             self._show(trainer)
             return
+        if logged := self.ema.score_feed.seen:
+            checkpoint[_LOGGED] = json.dumps(logged)  # as one string, which distributed checkpoints do not take apart
         with training_goes_on("this checkpoint has the current weights alone"):
             self._add_average(trainer, checkpoint)
 
     def on_load_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
         if trainer.state.fn != "fit" or "averaging_state" not in checkpoint:
             return
+        self._logged = json.loads(checkpoint.get(_LOGGED, "[]"))
         self._restored = {"ema": {}, "updates": int(checkpoint["averaging_state"]["n_averaged"])}
         self._restored_every = checkpoint.get("emad_every")
         if os.path.isdir(trainer.ckpt_path):
@@ -143,9 +172,16 @@ class EMACallback(Callback):
 
     def _begin(self, trainer: Any) -> None:
         self.ema = CallbackEMA(trainer.strategy.model, optimizer=trainer.optimizers, **self._arguments)
+        self.ema.score_feed.skip(self._logged)
         if self._restored is not None:
             self.ema.load_state_dict(self._restored)
             self.ema.auto_every, self._restored = self._restored_every, None
+
+    def _log_scores(self, trainer: Any) -> None:
+        if self.ema is not None and trainer.is_global_zero and trainer.loggers:
+            for row in self.ema.new_scores():
+                for logger in trainer.loggers:
+                    logger.log_metrics(dict(row), step=int(row[STEP]))
 
     def _following(self, trainer: Any) -> CallbackEMA:
         assert self.ema is not None

@@ -10,10 +10,11 @@
 
 from __future__ import annotations
 
+import copy
 import functools
 import os
 import shutil
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -25,9 +26,12 @@ from ._callbacks import training_goes_on
 from ._drop_ins.for_callbacks import CallbackEMA
 from ._drop_ins.given import name_of, number
 from ._errors import ManifestError
+from ._metric_choice import MetricChoice
 from ._models.modules import Place, canonical_names, unwrap
 from ._models.validation import Validation, guarding_modes
 from ._ranks.shard_values import fill_sharded
+from ._score_feed import STEP, Row, row_of
+from ._scores import Lower
 from ._warn import warn
 
 try:
@@ -56,7 +60,12 @@ class EMACallback(TrainerCallback):
 
     trainer: the Trainer that the callback is added to. From now on its evaluate() evaluates the averaged weights.
     name, decay and all others: as of emad.torch.ModelEMA, but for the model, the optimizer and updates.
+    metrics: the names of the only metrics to store as scores, with or without "eval_". None: all but counters and timings.
+    lower: whether lower is better, by name: {"crps": True}. Otherwise greater_is_better decides for metric_for_best_model, and
+    the name for the others.
 
+    Scores from other processes are logged as "ema/NAME", with the evaluated step as "ema/step". For TensorBoard and W&B the
+    Trainer puts "train/" in front.
     The metrics of each evaluation are scores of the average (see emad.View.score), by which the daemon keeps the best ones.
 
     Each checkpoint has the average in its folder "ema", from which from_pretrained() loads it. After train() the model holds
@@ -67,7 +76,16 @@ class EMACallback(TrainerCallback):
     begins anew.
     """
 
-    def __init__(self, trainer: Any = None, name: str | None = None, decay: float = 0.9999, **arguments: Any) -> None:
+    def __init__(
+        self,
+        trainer: Any = None,
+        name: str | None = None,
+        decay: float = 0.9999,
+        *,
+        metrics: Iterable[str] | None = None,
+        lower: Lower = None,
+        **arguments: Any,
+    ) -> None:
         self.ema: CallbackEMA | None = None
         """The average, while the Trainer trains."""
         if not hasattr(trainer, "add_callback"):
@@ -79,6 +97,8 @@ class EMACallback(TrainerCallback):
         self._resumed: str | bool | None = None
         self._validation = Validation()
         self._hooks = ExitStack()  # undoes what the callback has attached to the optimizer
+        self._choice = MetricChoice(metrics, lower, prefix="eval_")
+        self._unlogged: list[Row] = []
         self._saved: Path | None = None  # the latest checkpoint with its average
         # No event comes before an evaluation or a checkpoint, and none tells which checkpoint a training goes on from.
         self._train, self._evaluate, self._save_model = trainer.train, trainer.evaluate, trainer.save_model
@@ -100,13 +120,16 @@ class EMACallback(TrainerCallback):
         for part in parts:
             if part is not None:
                 part.save_pretrained(path)
-        self.ema.save(path / _WEIGHTS)
+        self.ema.save(path / _WEIGHTS, tied_once=True)
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         self._close()  # the average of a training that an error has ended
         kind = _TrainedEMA if self._has_adapter else CallbackEMA
         self.ema = kind(self._trainer.model_wrapped, optimizer=self._trainer.optimizer, **self._arguments)
         self._hooks.enter_context(guarding_modes([self._trainer.optimizer], self._validation, lambda: self._running().fence()))
+        self._unlogged = []
+        # After a resume the history has the evaluators' scores and the Trainer's own evaluations that were logged.
+        self.ema.score_feed.skip(line if STEP in line else row_of(line.get("step", 0), line) for line in state.log_history)
         folder = get_last_checkpoint(args.output_dir) if self._resumed is True else self._resumed
         if not folder:
             return
@@ -125,6 +148,10 @@ class EMACallback(TrainerCallback):
             self.ema.update(self._trainer.model_wrapped)
         except ManifestError:
             self._following().update(self._trainer.model_wrapped)
+        if state.is_world_process_zero and (control.should_log or control.should_evaluate):
+            self._unlogged += self.ema.new_scores()
+        if self._unlogged:  # one row per step, because TensorBoard shows one value per step
+            self._log(self._unlogged.pop(0), args, state, control)
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         assert self.ema is not None
@@ -132,7 +159,10 @@ class EMACallback(TrainerCallback):
 
     def on_evaluate(self, args: Any, state: Any, control: Any, metrics: Any = None, **_: Any) -> None:
         if self.ema is not None and self._validation.is_running and metrics:
-            self.ema.score({name: value for name, value in metrics.items() if _is_score(name, value)})
+            monitored = {args.metric_for_best_model: not args.greater_is_better} if args.metric_for_best_model else {}
+            numbers = {name: value for name, value in metrics.items() if isinstance(value, (int, float))}
+            scores, lower = self._choice.choose(numbers, monitored)
+            self.ema.score(scores, lower=lower)
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         folder = Path(args.output_dir, f"checkpoint-{state.global_step}")
@@ -141,6 +171,8 @@ class EMACallback(TrainerCallback):
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         assert self.ema is not None
+        for row in self._unlogged + (self.ema.new_scores() if state.is_world_process_zero else []):
+            self._log(row, args, state, control)
         best = args.load_best_model_at_end and state.best_model_checkpoint
         path = Path(best or "", _FOLDER, _WEIGHTS)
         if not best:
@@ -150,6 +182,11 @@ class EMACallback(TrainerCallback):
             with torch.no_grad():
                 fill_sharded(unwrap(self._trainer.model), migrate.load(path).tensors)
         self._close()
+
+    def _log(self, row: Row, args: Any, state: Any, control: Any) -> None:
+        """Not by Trainer.log(), which would cancel this step's own log, and in TRL would take its accumulated metrics."""
+        state.log_history.append({**row, "step": state.global_step})
+        self._trainer.callback_handler.on_log(args, state, copy.copy(control), dict(row))
 
     def _train_from(self, resume_from_checkpoint: Any = None, *arguments: Any, **options: Any) -> Any:
         self._resumed = resume_from_checkpoint
@@ -202,6 +239,7 @@ class EMACallback(TrainerCallback):
             return self._evaluate(*arguments, **options)
         finally:
             self._validation.end()
+            self._choice.check()
 
     def _running(self) -> CallbackEMA:
         assert self.ema is not None
@@ -216,8 +254,3 @@ class EMACallback(TrainerCallback):
         if self.ema is not None:
             self.ema.close()
             self.ema = None
-
-
-def _is_score(name: str, value: Any) -> bool:
-    """Whether a metric says how good the model is, and not how long the evaluation took or when it was."""
-    return isinstance(value, (int, float)) and name != "epoch" and not name.endswith(("_runtime", "_per_second", "_time"))

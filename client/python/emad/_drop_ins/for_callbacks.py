@@ -43,6 +43,7 @@ class CallbackEMA(ModelEMA):
         self.close()
         successor = type(self)(model, **{**self._options, "name": self.name, "optimizer": optimizer, "resume": "adapt", "updates": self.updates})
         successor.auto_every = self.auto_every
+        successor.score_feed.skip(self.score_feed.seen)
         return successor
 
     def _is_copied(self, place: Place) -> bool:

@@ -10,7 +10,7 @@ from typing import Any, Callable, Dict, Iterable, Mapping, Optional, Union
 
 import torch
 
-from .. import _library
+from .. import _library, _posthoc
 from .._arguments import Guards, check_in_place, whole_number
 from .._client import Client
 from .given import number
@@ -102,6 +102,8 @@ class ModelEMA(ModuleAverage):
     name: as emad.torch says. Without it the name is made of the class, the host and the process id, and the average is always new.
     schedule: another schedule than yolo's, for example "constant:decay=0.999".
     profile: the name of this average, and profiles: further averages to keep of the same weights, {"slow": "yolo:decay=0.99999"}.
+    posthoc: 1000 keeps two more EMAs and a snapshot of both every 1000 steps, from which `emactl tune` and Client.tune find the best EMA
+    length after the run. Aim at 20 or more snapshots per run. The first update reports the cost in memory and disk.
     rewind, policy, guards, wire: as in Client.trainer. Updates that were missed count as calls of the schedule all the same.
     precision: "model", "f32" or "f64": see emad.torch.
     group: the processes that hold the model together, where the model itself does not show it: the stages of a pipeline.
@@ -160,7 +162,9 @@ class ModelEMA(ModuleAverage):
         precision: Optional[str] = None,
         former_urls: Iterable[str] = (),
         marked: Iterable[str] = (),
+        posthoc: Optional[int] = None,
     ):
+        self._posthoc = _posthoc.check_interval(posthoc)
         self._given_marks = frozenset(marked)
         check_in_place(in_place)
         self._decay = number(decay, "decay")

@@ -10,6 +10,7 @@ from typing import Any, Callable
 
 import torch
 
+from .. import _posthoc
 from .._arguments import whole_number
 from .._client import Client
 from .._device.model import check_device_buffer
@@ -49,6 +50,10 @@ class Registered(Pushed):
     """The name of the average that is read."""
     _schedule: str | None = None
     """The schedule, as a specification. None: it follows from other arguments, such as decay."""
+
+    _posthoc: int | None = None
+    """The argument posthoc."""
+    _has_reported_posthoc = False
 
     _may_begin = False
     """Whether the training's first weights decide if the average of the name goes on with it."""
@@ -192,6 +197,10 @@ class Registered(Pushed):
         if self._kept is not None:
             names.go_on(self)
         self._push(loss, metadata, weight)
+        if self._posthoc is not None and not self._has_reported_posthoc:  # only now does the name surely have this run's profiles
+            self._has_reported_posthoc = True
+            if self._is_first:
+                _posthoc.report_cost(self._client, self.name, self._posthoc)
 
     def close(self) -> None:
         """Lets go of the model at the daemon, which keeps the average. Optimizers wait no longer."""
@@ -278,7 +287,8 @@ class Registered(Pushed):
         profiles, rules = self._specifications(updates), self._rules()
         if self._precision is not None:
             profiles[self.profile] = with_key(profiles[self.profile], f"precision={self._precision}")
-        return {name: with_rules(specification, rules) for name, specification in profiles.items()}
+        profiles = {name: with_rules(specification, rules) for name, specification in profiles.items()}
+        return {**profiles, **_posthoc.profiles(self._posthoc, profiles[self.profile])}
 
     def _made_in_first_step(self) -> FirstStep | None:
         """What the training's first step makes, in each process that registers."""

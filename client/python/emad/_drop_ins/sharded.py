@@ -248,10 +248,10 @@ class Sharded(Shown):
             if name in held:
                 state[held[name].name] = rows_of(held[name], parts)
 
-    def save(self, path: str | os.PathLike[str], profile: str | None = None, dtype: Any = None) -> Exported:
+    def save(self, path: str | os.PathLike[str], profile: str | None = None, dtype: Any = None, *, tied_once: bool = False) -> Exported:
         if self._plan is not None and self._plan.node_count > 1:
             return self._save_together(self._plan, path, profile or self.profile, dtype)
-        return super().save(path, profile, dtype)
+        return super().save(path, profile, dtype, tied_once=tied_once)
 
     def _save_together(self, plan: Plan, path: str | os.PathLike[str], profile: str, dtype: Any) -> Exported:
         """A collective: no node has all of the average."""

@@ -209,9 +209,9 @@ class Shown(Average):
             self._begin_anew(start, updates, seed=start if updates else None, calls=calls)
         self._mirror.forget()
 
-    def save(self, path: str | os.PathLike[str], profile: str | None = None, dtype: Any = None) -> Exported:
+    def save(self, path: str | os.PathLike[str], profile: str | None = None, dtype: Any = None, *, tied_once: bool = False) -> Exported:
         self._hear_mirror()
-        return super().save(path, profile, dtype)
+        return super().save(path, profile, dtype, tied_once=tied_once)
 
     def close(self) -> None:
         self._leave_latest()

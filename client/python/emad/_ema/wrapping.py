@@ -32,13 +32,17 @@ class Wrapping:
         """Waits until all updates are in the EMA. See ModelEMA.flush."""
         self._opened().flush(timeout)
 
-    def save(self, path: str | os.PathLike[str], profile: str | None = None, dtype: Any = None) -> Exported:
+    def save(self, path: str | os.PathLike[str], profile: str | None = None, dtype: Any = None, *, tied_once: bool = False) -> Exported:
         """Writes the EMA to a file. See ModelEMA.save."""
-        return self._opened().save(path, profile, dtype)
+        return self._opened().save(path, profile, dtype, tied_once=tied_once)
 
     def score(self, scores: Any = None, **options: Any) -> None:
         """Records the metrics of a validation of the EMA. See ModelEMA.score."""
         self._opened().score(scores, **options)
+
+    def new_scores(self) -> list[dict[str, float]]:
+        """Returns the scores that other processes have given since the last call. See ModelEMA.new_scores."""
+        return [] if self._inner is None else self._inner.new_scores()
 
     def fence(self) -> None:
         """Waits until the last update has copied the weights. Call it before anything but the optimizer changes them."""

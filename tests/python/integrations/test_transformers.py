@@ -91,12 +91,12 @@ def test_the_best_model_is_the_average_that_was_best(daemon: Any, name: str, tmp
     assert trainer.state.best_model_checkpoint.endswith(f"-{max(found, key=found.get)}")
     trainer.save_model(str(tmp_path / "best"))
     assert loss_of(tmp_path / "best") == pytest.approx(max(found.values()), rel=1e-4)
-    # The daemon has heard of each evaluation, and knows by the name that lower losses are better.
+    # The daemon has heard of each evaluation, and goes by greater_is_better where that applies, else by the name.
     with emad.Client(daemon.url) as client:
         scores = client.scores(name)
     assert scores.keys() == {"eval_a_loss", "eval_b_loss"}
     assert [row["value"] for row in scores["eval_b_loss"]["scores"]] == list(found.values())
-    assert scores["eval_b_loss"]["best"]["step"] == min(found, key=found.get)
+    assert scores["eval_b_loss"]["best"]["step"] == max(found, key=found.get) and scores["eval_a_loss"]["lower"]
 
 
 def test_each_checkpoint_has_its_average_wherever_and_whenever_the_process_ends(daemon: Any, name: str, tmp_path: Path) -> None:

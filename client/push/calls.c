@@ -17,7 +17,7 @@ enum {
 	SILENCE_PART = 10,     /* a daemon without an answer for 1/10 of the client's timeout is silent */
 };
 
-static int data_check(const struct emad_trainer *trainer, const void *const *data, struct reason *reason)
+int push_data_check(const struct emad_trainer *trainer, const void *const *data, struct reason *reason)
 {
 	const struct manifest *manifest = trainer->registration.manifest;
 
@@ -98,7 +98,7 @@ int emad_push(struct emad_trainer *trainer, uint64_t step, const void *const *da
 	if (code == 0 && (flags & ~(unsigned)EMAD_PUSH_WAIT))
 		code = reason_set(&reason, STATUS_EARGUMENT, "unknown flags %#x", flags);
 	if (code == 0)
-		code = data_check(trainer, data, &reason);
+		code = push_data_check(trainer, data, &reason);
 	if (code == 0) {
 		push.until_ms = wait_deadline(client_timeout(trainer->client, timeout_ms));
 		code = push_now(trainer, &push, ret_result, &reason);
@@ -124,7 +124,7 @@ int push_in_background(struct emad_trainer *trainer, const struct push *push, em
 
 static int push_begin(struct emad_trainer *trainer, struct push *push, struct reason *reason)
 {
-	int code = data_check(trainer, push->data, reason);
+	int code = push_data_check(trainer, push->data, reason);
 
 	if (code == 0 && !trainer->given.data)
 		code = given_init(&trainer->given, trainer->registration.manifest);
@@ -152,7 +152,7 @@ int emad_push_begin(struct emad_trainer *trainer, uint64_t step, const void *con
 /* Copies the values in the caller's thread, and leaves the rest to the library's. After a failure the next push carries the enclosure. */
 static int push_copy(struct emad_trainer *trainer, struct push *push, struct reason *reason)
 {
-	int code = data_check(trainer, push->data, reason);
+	int code = push_data_check(trainer, push->data, reason);
 
 	if (code == 0)
 		code = background_drain(&trainer->background, push->until_ms, reason);

@@ -5,6 +5,9 @@
 
 #include "client/push/push.h"
 
+/* STATUS_EARGUMENT if the values of a piece are missing. */
+int push_data_check(const struct emad_trainer *trainer, const void *const *data, struct reason *reason);
+
 /* Waits until nothing is under way in the background, then does the whole push. */
 int push_now(struct emad_trainer *trainer, struct push *push, struct emad_push_result *ret_result, struct reason *reason);
 

@@ -52,4 +52,8 @@ void enclosure_fill(const struct enclosure *enclosure, struct request *request)
 		request_set(request, profile, text_of(enclosure->seeds));
 		request_set(request, updates, enclosure->updates);
 	}
+	if (enclosure->refine_bytes) {
+		request_set(request, refine_bytes, enclosure->refine_bytes);
+		request_set(request, refine_offset, enclosure->refine_offset);
+	}
 }

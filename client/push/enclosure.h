@@ -16,6 +16,7 @@ struct enclosure {
 	bool has_loss;
 	double loss;
 	double weight; /* 0: none */
+	uint8_t refine_bytes, refine_offset; /* with seeds: see PROTOCOL.md; 0 bytes: a plain seed */
 };
 
 /* -ENOMEM. */

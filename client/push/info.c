@@ -10,6 +10,7 @@
 void info_claimed(struct info *info, const struct registration *registration, bool is_again)
 {
 	pthread_mutex_lock(&info->lock);
+	info->run = registration->average_id;
 	info->facts.resumed = registration->resumed;
 	info->facts.last_step = registration->last_step;
 	info->facts.updates = registration->updates;

@@ -11,6 +11,7 @@
 struct info {
 	pthread_mutex_t lock;
 	struct emad_trainer_info facts; /* guarded by lock */
+	uint64_t run;                   /* guarded by lock; the average_id of the latest claim */
 	char warning[256];              /* guarded by lock; the daemon's latest since the latest registration */
 };
 

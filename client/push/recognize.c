@@ -68,7 +68,7 @@ static enum emad_recognized result_of(struct text text)
 
 /* data: NULL to ask about the average that was set aside. */
 static int recognize(struct emad_trainer *trainer, const void *const *data, int timeout_ms,
-                     struct emad_recognition *ret_recognition, struct reason *reason)
+                     struct emad_recognition *ret_recognition, uint64_t *ret_run, struct reason *reason)
 {
 	const int64_t until_ms = wait_deadline(client_timeout(trainer->client, timeout_ms));
 	struct request request;
@@ -95,6 +95,8 @@ static int recognize(struct emad_trainer *trainer, const void *const *data, int 
 		.step = answer.reply.step,
 		.last_step = answer.reply.last_step,
 	};
+	if (ret_run)
+		*ret_run = answer.reply.average_id;
 	client_answer_finish(&answer);
 	return 0;
 }
@@ -108,11 +110,11 @@ int emad_recognize(struct emad_trainer *trainer, const void *const *data, int ti
 	if (code == 0 && (!data || !ret_recognition))
 		code = reason_set(&reason, STATUS_EARGUMENT, "%s is NULL", data ? "ret_recognition" : "data");
 	if (code == 0)
-		code = recognize(trainer, data, timeout_ms, ret_recognition, &reason);
+		code = recognize(trainer, data, timeout_ms, ret_recognition, NULL, &reason);
 	return error_report(code, &reason);
 }
 
-int emad_recognize_aside(struct emad_trainer *trainer, int timeout_ms, struct emad_recognition *ret_recognition)
+int emad_recognize_archived(struct emad_trainer *trainer, int timeout_ms, struct emad_recognition *ret_recognition, uint64_t *ret_run)
 {
 	struct reason reason = {.text = ""};
 	int code = trainer_check(trainer, &reason);
@@ -120,6 +122,11 @@ int emad_recognize_aside(struct emad_trainer *trainer, int timeout_ms, struct em
 	if (code == 0 && !ret_recognition)
 		code = reason_set(&reason, STATUS_EARGUMENT, "ret_recognition is NULL");
 	if (code == 0)
-		code = recognize(trainer, NULL, timeout_ms, ret_recognition, &reason);
+		code = recognize(trainer, NULL, timeout_ms, ret_recognition, ret_run, &reason);
 	return error_report(code, &reason);
+}
+
+int emad_recognize_aside(struct emad_trainer *trainer, int timeout_ms, struct emad_recognition *ret_recognition)
+{
+	return emad_recognize_archived(trainer, timeout_ms, ret_recognition, NULL);
 }

@@ -1,0 +1,56 @@
+"""The values of a seed, which may be wider than the registered weights: the EMA of a bfloat16 model is float32."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from ctypes import byref, c_void_p
+from typing import Any
+
+from .. import _abi, _library
+from .._tensors import (
+    DTYPES,
+    FLOATS,
+    Source,
+    describe,
+    numpy_dtype,
+    served_name,
+    served_number,
+    settle,
+    torch_dtype,
+)
+from .._warn import ResumeWarning, warn
+
+
+class Seed:
+    """Tensors as emad_seed() takes them."""
+
+    def __init__(self, registered: Sequence[Source], tensors: Sequence[Any], dtype: Any) -> None:
+        """dtype: in which narrower tensors are seeded. None: the widest that is given for any of them."""
+        given = [describe(source.name, tensor) for source, tensor in zip(registered, tensors)]
+        wider = {kind for (kind, _), source in zip(given, registered) if kind in ("F32", "F64") and _is_narrower(source.dtype, kind)}
+        wide = max(wider, default=None) if dtype is None else served_name(served_number(dtype))
+        self.dtype = served_number(wide)
+        self._sources = []
+        for source, tensor, (kind, shape) in zip(registered, tensors, given):
+            if wide is not None and kind in FLOATS and shape == source.shape and _is_narrower(source.dtype, wide):
+                tensor = tensor.detach().to("cpu", torch_dtype(wide)) if hasattr(tensor, "detach") else tensor.astype(numpy_dtype(wide))
+            else:
+                source.check(tensor)
+            self._sources.append(Source(source.name, tensor))
+            self._sources[-1].take(tensor)
+        settle(self._sources)
+
+    def push(self, handle: c_void_p, options: _abi.CSeedOptions, timeout: float | None) -> _abi.CPushResult:
+        """Seeds a profile, and waits for the outcome."""
+        pointers = (c_void_p * max(1, len(self._sources)))(*(source.address for source in self._sources))
+        result = _abi.CPushResult()
+        code = _library.load().emad_seed(handle, byref(options), pointers, _library.milliseconds(timeout), byref(result))
+        if code == _abi.EMAD_EVERSION and result.version:
+            warn("this daemon is too old to load an EMA in its own precision, so it is rounded to the model's dtype: upgrade it", ResumeWarning)
+        else:
+            _library.check(code)
+        return result
+
+
+def _is_narrower(dtype: str, other: str) -> bool:
+    return dtype in FLOATS and DTYPES[dtype][1] < DTYPES[other][1]

@@ -61,7 +61,7 @@ class Connection:
         self.url = url
         self.timeout = 10.0 if timeout is None else timeout
         self._library = _library.load()
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()  # a signal handler may open a view while this thread opens one
         self._opened: weakref.WeakSet[Closes] = weakref.WeakSet()
         self._is_closed = False
 

@@ -19,8 +19,8 @@ from typing import Any
 import torch
 
 from ._callbacks import training_goes_on
-from ._drop_ins.for_callbacks import CallbackEMA
-from ._drop_ins.given import name_of, number
+from ._ema.arguments import name_of, number
+from ._ema.for_callbacks import CallbackEMA
 from ._errors import ManifestError
 from ._files.layouts import named
 from ._metric_choice import MetricChoice

@@ -14,7 +14,7 @@ import copy
 import functools
 import os
 import shutil
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -23,11 +23,11 @@ import torch
 
 from . import migrate
 from ._callbacks import training_goes_on
-from ._drop_ins.for_callbacks import CallbackEMA
-from ._drop_ins.given import name_of, number
+from ._ema.arguments import name_of, number
+from ._ema.for_callbacks import CallbackEMA
 from ._errors import ManifestError
 from ._metric_choice import MetricChoice
-from ._models.modules import Place, canonical_names, unwrap
+from ._models.modules import unwrap
 from ._models.validation import Validation, guarding_modes
 from ._ranks.shard_values import fill_sharded
 from ._score_feed import STEP, Row, row_of
@@ -48,11 +48,7 @@ _EVERY = "every.txt"  # what every="auto" has chosen
 class _TrainedEMA(CallbackEMA):
     """Averages what is trained of a model that is frozen but for an adapter."""
 
-    def _is_averaged(self, place: Place) -> bool:
-        return super()._is_averaged(place) and not place.is_buffer and bool(place.raw().requires_grad)
-
-    def _start_of(self, state: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-        return self._start_from({canonical: state[name] for name, canonical in canonical_names(state).items()})
+    _trainable_only = True
 
 
 class EMACallback(TrainerCallback):

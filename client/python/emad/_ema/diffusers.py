@@ -15,11 +15,11 @@ from typing import Any
 
 import torch
 
-from .._drop_ins.model_ema import ModelEMA
 from .._errors import ManifestError, NoModelError
 from .._models.loading import foreign_state
 from .._models.modules import canonical_name, canonical_names, register_all, unwrap
 from .._models.selection import copying
+from .model_ema import ModelEMA
 from .wrapping import EXTRAS, Wrapping, extras_of, inner_state, options_with
 
 Parameters = Iterable[torch.Tensor]

@@ -8,11 +8,11 @@ from typing import Any
 
 import torch
 
-from .._drop_ins.model_ema import ModelEMA
 from .._models.loading import foreign_state
 from .._models.modules import Places, canonical_name, unwrap
 from .._models.selection import copying
 from .._tensors import as_real
+from .model_ema import ModelEMA
 from .wrapping import EXTRAS, Wrapping, extras_of, inner_state, options_with
 
 _FIXED = (

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from .._client import Exported
-from .._drop_ins.model_ema import ModelEMA
 from .._models.selection import Selection
+from .model_ema import ModelEMA
 
 EXTRAS = "emad"
 """The key in a state's ``_metadata`` for what the original's layout has no place for."""

@@ -43,3 +43,8 @@ def _disable(function: Any) -> Any:
     disable = torch.compiler.disable if hasattr(torch, "compiler") else torch._dynamo.disable
     has_reason = "reason" in inspect.signature(disable).parameters  # since PyTorch 2.7
     return disable(function, **({"reason": _REASON} if has_reason else {}))
+
+
+def in_each_step(update: Function) -> Function:
+    """Decorates the method by which a training hands over its weights, so that torch.compile leaves it out of its graphs."""
+    return uncompiled(update)

@@ -5,8 +5,8 @@ a note in the store by which the processes have found each other. The others rea
 
 On several hosts with a daemon each, the first process of each host averages for those there: all of them hold the same weights.
 
-Where it is still open whether an average goes on with the training (_drop_ins/beginning.py), the note says so. The first process
-decides that before its optimizer's first step, and leaves another note, which the others read with their first update.
+Where it is still open whether an average is resumed (_ema/decision.py), the note says so. The first process
+decides that with its first update, and leaves another note, which the others read with their first update.
 
 The store may be older than the job: torchrun keeps it while it starts the processes again. A note counts while its writer is registered.
 """
@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 
-from .._errors import ClosedError, Error, NoModelError, NoVersionError, TimeoutError
+from .._errors import Error, NoModelError, NoVersionError, TimeoutError
 from . import rendezvous
 from .meeting import telling
 
@@ -48,9 +48,13 @@ class Note(NamedTuple):
     """Its name."""
     updates: int
     """Where it begins."""
-    schedule: str | None
+    schedule: str
     is_open: bool
-    """Whether it goes on with this training is not decided: another note follows."""
+    """Whether it is resumed is not decided: another note follows."""
+    ids: Sequence[Sequence[str]]
+    """The run's ids and origins."""
+    is_registered: bool
+    """False: the run under the name has other tensors, and the first process has not replaced it yet."""
 
 
 class Writer(NamedTuple):
@@ -117,22 +121,28 @@ class Copies:
         first = torch.distributed.get_global_rank(group, 0)
         # A later average of the same name has notes of its own, because the two may be updated in any order.
         self._key = f"emad/{first}/{_count(f'{first}/{name}')}/{name}"
+        self._heard = self._key  # of the notes that this process reads
 
     def tell(self, client: Client, note: Note) -> None:
         """Says what the others have to know."""
         store = rendezvous.store()
         if store is not None:
-            writer = Writer(client.ping().instance, socket.gethostname(), _first_of(client, note.model) or -1)
+            writer = Writer(client.ping().instance, socket.gethostname(), note.is_registered and _first_of(client, note.model) or -1)
             for key in [self._key_at(writer.instance)] if self.elsewhere else [self._key, self._key_at(writer.instance)]:
                 store.set(_next(key), json.dumps([note, writer]))
 
-    def follow(self, client: Client) -> Follower | None:
-        """What stands for a trainer in the other processes. None: this one is the first on its host, whose daemon is another one."""
+    def next_note(self, client: Client) -> Note:
+        """Waits for the next note of the process that averages at this daemon."""
+        return self._read(client, self._heard)[0]
+
+    def first_note(self, client: Client) -> Note | None:
+        """What the process that averages at this daemon says. None: this one is the first on its host, whose daemon is another one."""
         local_rank, instance = os.environ.get("LOCAL_RANK", os.environ.get("SLURM_LOCALID")), client.ping().instance
         is_first_here = local_rank is None or int(local_rank) == 0
-        note, writer = self._read(client, self._key if is_first_here else self._key_at(instance))
+        self._heard = self._key if is_first_here else self._key_at(instance)
+        note, writer = self._read(client, self._heard)
         if writer.instance == instance:
-            return Follower(client, note)
+            return note
         if local_rank is None:
             raise NoModelError(
                 f"the average '{note.model}' is at the daemon of {writer.host}, and nothing says which process is the first one here "
@@ -184,7 +194,7 @@ def _await_note(client: Client, store: Any, key: str, seconds: float) -> tuple[N
             ) from error
         found = json.loads(store.get(key))
         note, writer = Note(*found[0]), Writer(*found[1])
-        if writer.is_there(client, note.model) or time.monotonic() >= deadline:
+        if not note.is_registered or writer.is_there(client, note.model) or time.monotonic() >= deadline:
             return note, writer
         time.sleep(_NOTE_LOOK_SECONDS)
 
@@ -199,64 +209,19 @@ def _count(key: str) -> int:
     return count
 
 
-class Follower:
-    """A trainer that pushes nothing: another process does. It knows how far that has to be."""
-
-    resumed, version = True, 1
-    report = "averaged by the first process of DistributedDataParallel"
-    _in_flight = False
-
-    def __init__(self, client: Client, note: Note):
-        self.model = note.model
-        self.last_step = note.updates
-        self.schedule = note.schedule
-        self.is_open = note.is_open
-        self._client = client
-        self._is_closed = False
-
-    def follow(self, step: int) -> None:
-        """The other process pushes this step."""
-        self.last_step = step
-
-    def flush(self, timeout: float | None = None) -> None:
-        """Waits until that step is averaged, or has been refused."""
-        seconds = self._client.timeout if timeout is None else timeout
-        deadline = time.monotonic() + seconds
-        while True:
-            try:
-                if self._is_there():
-                    return
-            except (NoModelError, NoVersionError):  # the other process begins anew
-                time.sleep(_BEGIN_SECONDS)
-            if time.monotonic() >= deadline:
-                raise TimeoutError(
-                    f"the first process has not pushed step {self.last_step} of '{self.model}' in {seconds:g} s"
-                )
-
-    def _is_there(self) -> bool:
+def await_step(client: Client, model: str, step: int, timeout: float | None) -> None:
+    """Waits until a step that another process pushes is averaged, or has been refused."""
+    seconds = client.timeout if timeout is None else timeout
+    deadline = time.monotonic() + seconds
+    while True:
         try:
-            self._client.view(self.model, min_step=self.last_step, timeout=_LOOK_SECONDS).close()
+            client.view(model, min_step=step, timeout=_LOOK_SECONDS, tensors=[], part=True).close()
+            return
         except TimeoutError:
-            return self._is_decided()
-        return True
-
-    def _is_decided(self) -> bool:
-        first = self._client.show(self.model)["ranks"][0]
-        waiting = [stage["step"] for stage in first["stages"] if stage["step"] is not None]
-        return first["step"] is not None and first["step"] >= self.last_step and not waiting
-
-    def seed(self, *_arguments: Any, **_options: Any) -> None:
-        """The first process does it."""
-
-    def set_attributes(self, _attributes: Any) -> None:
-        """The first process does it."""
-
-    def close(self) -> None:
-        self._is_closed = True
-
-    def _open_handle(self) -> None:
-        if self._is_closed:
-            raise ClosedError(f"the average of '{self.model}' is closed")
-
-    def _tell_restart(self) -> bool:
-        return False
+            first = client.show(model)["ranks"][0]
+            if first["step"] is not None and first["step"] >= step and all(stage["step"] is None for stage in first["stages"]):
+                return
+        except (NoModelError, NoVersionError):  # the other process is starting a new run
+            time.sleep(_BEGIN_SECONDS)
+        if time.monotonic() >= deadline:
+            raise TimeoutError(f"the first process has not pushed step {step} of '{model}' in {seconds:g} s")

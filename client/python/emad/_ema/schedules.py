@@ -1,12 +1,16 @@
-"""Schedules: what drop-ins write into the specification of their schedule, and the attributes that belong to it from then on."""
+"""Schedules: what the classes write into the specification of their schedule, and the attributes that belong to it from then on."""
 
 from __future__ import annotations
 
+import ctypes
 import re
 import shlex
 from collections.abc import Iterable
 from fnmatch import fnmatchcase
 from typing import Any
+
+from .. import _library
+from .._warn import UsageWarning, warn
 
 
 class Fixed:
@@ -54,3 +58,16 @@ def decay_of(specification: str) -> float | None:
     """The value of a schedule's key `decay`, if the specification gives one."""
     found = re.search(r"[:,]\s*(?:decay|beta|ema_decay)\s*=([^,]+)", specification.partition(";")[0])
     return None if found is None else float(found[1])
+
+
+def phase_of(specification: str | None, every: int) -> int:
+    """Which updates a schedule needs the weights of: the remainder of their numbers, divided by `every`."""
+    if specification is None or every == 1:
+        return 0
+    rhythm, rest = ctypes.c_uint64(), ctypes.c_uint64()
+    plain = _library.text(specification.partition(";")[0], "schedule")
+    _library.check(_library.load().emad_schedule_rhythm(plain, ctypes.byref(rhythm), ctypes.byref(rest)))
+    if rhythm.value > 1 and rhythm.value % every:
+        text = f"needs the weights of one update in {rhythm.value}, which every={every} does not always copy"
+        warn(f"the schedule '{specification}' {text}", UsageWarning)
+    return rest.value % every if rhythm.value > 1 else 0

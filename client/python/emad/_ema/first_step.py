@@ -6,27 +6,25 @@ The gradients come with that step, and what the optimizer keeps. Without the ref
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from .._client import Client
 from .._errors import OutOfMemoryError
 from .._models.optimizers import FirstStep, bytes_here
-from .._warn import warn
-
-if TYPE_CHECKING:
-    from .._trainer import Trainer
+from .._warn import PerformanceWarning, warn
+from .trainer import EngineTrainer
 
 _TIMES_MAX = 255  # that Client.trainer counts a tensor
 
 
-def open_trainer(average: Any, start: Mapping[str, Any], made: FirstStep | None, **options: Any) -> Trainer:
+def open_trainer(client: Client, name: str, start: Mapping[str, Any], made: FirstStep | None, **options: Any) -> EngineTrainer:
     """Registers an average, with the options of Client.trainer. made: None where nobody knows, or the memory is an accelerator's.
 
     What the first step is only likely to need is no reason for a refusal: then there is a warning.
     """
 
-    def register(**told: Any) -> Trainer:
-        opened: Trainer = average._client.trainer(average.name, start, **options, **told)
-        return opened
+    def register(**told: Any) -> EngineTrainer:
+        return EngineTrainer(client, name, start, **options, **told)
 
     if made is None:
         return register()
@@ -38,7 +36,7 @@ def open_trainer(average: Any, start: Mapping[str, Any], made: FirstStep | None,
     except OutOfMemoryError as error:
         doubt = str(error)
     opened = register(trained=in_sizes(made.sure, sizes))
-    warn(f"'{average.name}': the training may run out of memory in its first step. What its optimizer keeps is guessed: {doubt}")
+    warn(f"'{name}': the training may run out of memory in its first step. What its optimizer keeps is guessed: {doubt}", PerformanceWarning)
     return opened
 
 

@@ -1,0 +1,344 @@
+"""AveragedModel: the class of that name in torch.optim.swa_utils."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import weakref
+from collections import OrderedDict
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import torch
+from torch.nn.modules.module import _IncompatibleKeys
+from torch.optim import swa_utils
+
+from .. import _library
+from .._errors import RefusedError, ScheduleError
+from .._models.compiled import in_each_step, uncompiled
+from .._models.live import Table
+from .._models.loading import StateError, foreign_state, named_as_here
+from .._models.modules import canonical_names, unwrap
+from .._models.own_function import SCHEDULE, Original, OwnFunction, new_original
+from .._ranks.held import is_spread
+from . import state as states
+from .adapter import ModuleAverage
+from .arguments import device_of
+from .averaging_functions import IS_OLD_TORCH, function_of, schedule_of, swa
+from .engine import Engine, Setup
+from .module_source import ModuleSource, with_precision_of
+from .options import Options, options_of, takes_options
+from .schedules import Fixed, with_key
+from .session import Schedule
+from .shadow import ShadowStyle
+
+_MODULE = "module."
+
+
+@takes_options
+class AveragedModel(ModuleAverage, torch.nn.Module):
+    """Keeps an equally weighted or a moving average of a model, like torch's class of this name.
+
+    ::
+
+        averaged = emad.torch.AveragedModel(model, avg_fn=emad.torch.ema(0.999), optimizer=optimizer)
+        for batch in loader:
+            ...
+            optimizer.step()
+            averaged.update_parameters(model)
+        validate(averaged)
+
+    As in torch the first update copies the model. States load in both directions, and a copy or a pickle is of torch's class.
+
+    Args:
+        model: As for ``ModelEMA``.
+        device: Where ``.module`` is. By default it is where the model is.
+        avg_fn: ``ema(decay)``, ``swa()``, any other schedule, or what torch's ``get_ema_avg_fn`` and ``get_swa_avg_fn`` make. A function
+            of your own runs in ``update_parameters()``, at the cost that it has with torch's class. By default all weights count equally.
+        multi_avg_fn: The same, instead of ``avg_fn``.
+        use_buffers: Whether floating-point buffers are averaged. Otherwise they are the model's latest, as integers always are.
+
+    Raises:
+        TypeError: A function of your own is given for a sharded model.
+        emad.Error: As for ``ModelEMA``.
+    """
+
+    __module__ = "emad.torch"
+    n_averaged: torch.Tensor
+    avg_fn, multi_avg_fn, use_buffers = (Fixed() for _ in range(3))
+
+    def __init__(
+        self,
+        model: torch.nn.Module,
+        device: int | str | torch.device | None = None,
+        avg_fn: str | Callable[..., Any] | None = None,
+        multi_avg_fn: str | Callable[..., Any] | None = None,
+        use_buffers: bool = False,
+        **options: Any,
+    ) -> None:
+        torch.nn.Module.__init__(self)
+        given, device = options_of(self, options), device_of(device)
+        if avg_fn is not None and multi_avg_fn is not None:
+            raise ValueError("avg_fn and multi_avg_fn are both given; give one of them")
+        self.avg_fn, self.multi_avg_fn, self.use_buffers = avg_fn, multi_avg_fn, bool(use_buffers)
+        function = multi_avg_fn if avg_fn is None else avg_fn
+        schedule = given.own_schedule or schedule_of(function)
+        self._own: OwnFunction | None = None
+        if schedule is None:
+            if is_spread(unwrap(model)):
+                raise TypeError(
+                    f"the averaging function is {function!r}: the daemon, which averages a sharded model, cannot run it; give "
+                    "emad.torch.ema(decay), emad.torch.swa() or a schedule's specification ('emactl explain' lists them)"
+                )
+            self._own = OwnFunction(model, device, {"multi_avg_fn" if avg_fn is None else "avg_fn": function}, self.use_buffers)
+        self._own_generation = -1  # the engine's, when the function of the user's own last took over the EMA
+        self._loading: tuple[Mapping[str, Any], Mapping[str, Any] | None] | None = None  # the values and extras of a state
+        style = ShadowStyle(functools.partial(_prepared, weakref.ref(self), device), self.use_buffers, takes_passing=True)
+        source, setup = self._parts_of(model, given, Setup(Schedule(schedule or SCHEDULE), style, has_own_function=schedule is None))
+        source.holder = weakref.ref(self)
+        self._engine = Engine(source, given, setup)
+        self.register_buffer("n_averaged", torch.tensor(0, dtype=torch.long, device=device))
+        self._show_count()
+        self.register_load_state_dict_post_hook(_loaded)
+        self._modules.setdefault("module", None)  # until somebody asks for it
+        vars(self)["_modules"] = Table(self._modules.items(), self._engine.shadow.wake)
+
+    @in_each_step
+    def update_parameters(self, model: torch.nn.Module) -> None:
+        """Averages the model's current weights in. Call it after ``optimizer.step()``.
+
+        Args:
+            model: The model, with or without its wrappers.
+
+        Raises:
+            emad.ManifestError: The model no longer has the average's tensors.
+        """
+        if self._engine.pusher.is_recorded():
+            return
+        self._hear_count()
+        if self._own is None or self._engine.session.topology.follows:
+            self._engine.update(model)
+        else:
+            self._update_own(self._own, model)
+        self._show_count()
+
+    @property
+    def module(self) -> torch.nn.Module:
+        """A copy of the model without its wrappers that has the averaged values whenever it is called or read.
+
+        Converting it does not convert the average. Values that are written into it, as by ``update_bn``, become the average.
+        """
+        engine = self._engine
+        shadow = engine.shadow.mirror
+        with shadow.at_work():
+            # No other process updates this average, so without a new update the daemon is not asked for each batch.
+            if shadow.module is not None and engine.shadow.is_current and not engine.is_pending and not shadow.is_converted():
+                found = shadow.module
+            else:
+                found = engine.shadow_module()
+        shadow.is_read = True
+        return found
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name == "module":
+            self._engine.shadow.replace(value)
+        else:
+            super().__setattr__(name, value)
+
+    def forward(self, *arguments: Any, **options: Any) -> Any:
+        """Calls ``.module``."""
+        return _module_of(self)(*arguments, **options)
+
+    # Earlier releases have these two methods in this class. They read the table of children, which brings these up to date.
+    named_children = torch.nn.Module.named_children
+
+    def named_modules(self, *arguments: Any, **options: Any) -> Iterator[Any]:
+        """As torch's."""
+        found: Iterator[Any] = super().named_modules(*arguments, **options)
+        return found
+
+    def state_dict(self, *arguments: Any, **options: Any) -> Any:
+        """Returns torch's layout, with all that an exact resume needs. It may be called in a signal handler.
+
+        Returns:
+            "n_averaged", and the average in its own precision under names that begin with "module.".
+
+        Raises:
+            emad.Error: The average cannot be read.
+        """
+        engine, prefix = self._engine, options.get("prefix", arguments[1] if len(arguments) > 1 else "")
+        is_busy = engine.is_busy
+        if not is_busy:
+            self._hear_count()
+        shadow = engine.shadow.module() if is_busy else self.module
+        state = engine.state(with_values=is_busy or engine.session.options.precision == "f64" or _is_narrow(shadow))
+        layout = torch.nn.Module.state_dict(self, *arguments, **options)
+        keys = {canonical: prefix + _MODULE + name for name, canonical in canonical_names(_inside(layout, prefix)).items()}
+        for name, canonical in canonical_names(state.values).items():
+            own, value = layout.get(keys.get(canonical)), state.values[name]
+            if own is not None and own.shape == value.shape and (is_busy or own.element_size() < value.element_size()):
+                layout[keys[canonical]] = value
+        if not is_busy:
+            self._show_count()
+        elif prefix + "n_averaged" in layout:
+            layout[prefix + "n_averaged"] = torch.tensor((state.updates or 0) - engine.pusher.count.uncounted)
+        if self.is_sharded and state.others:
+            layout[prefix + states.KEY] = states.extras_of(state)
+        elif hasattr(layout, "_metadata"):
+            states.attach(layout, states.extras_of(state), _inside(layout, prefix).values(), prefix[:-1])
+        return layout
+
+    def load_state_dict(self, state_dict: Mapping[str, Any], strict: bool = True, assign: bool = False) -> Any:
+        """Resumes from a state of this class or of torch's, in the run that it is of.
+
+        Args:
+            state_dict: The state. The module's own ``load_state_dict()`` reads it, so older layouts of the model work as well.
+            strict: As torch's.
+            assign: As torch's.
+
+        Returns:
+            The missing and the unexpected keys.
+
+        Raises:
+            RuntimeError: The state does not fit the model.
+        """
+        weights = OrderedDict((name, value) for name, value in state_dict.items() if name not in ("n_averaged", states.KEY))
+        extras = states.stored(state_dict, state_dict, weights.values())
+        if self.is_sharded:
+            self._load(weights, state_dict.get("n_averaged"), extras)
+            return _IncompatibleKeys([], [])
+        _module_of(self)
+        here = torch.nn.Module.state_dict(self)
+        given = named_as_here(state_dict, here)
+        given.pop(states.KEY, None)
+        if strict and given and given.keys().isdisjoint(here):
+            raise foreign_state(type(self).__name__, "'module.*'", state_dict)
+        self._loading = _inside(given, ""), extras
+        try:
+            return torch.nn.Module.load_state_dict(self, given, strict, **({"assign": True} if assign else {}))
+        except RuntimeError as error:
+            raise StateError(str(error)) from None
+        finally:
+            self._loading = None
+
+    def __reduce_ex__(self, _protocol: Any) -> Any:
+        """A copy, and what is pickled, is torch's own class with the averaged module."""
+        _module_of(self)
+        made, own = new_original(), vars(self)
+        names = ("training", "_parameters", "_buffers", "_non_persistent_buffers_set", "_modules", "avg_fn", "multi_avg_fn", "use_buffers")
+        vars(made).update((name, own[name]) for name in names)
+        schedule = self.multi_avg_fn if self.avg_fn is None else self.avg_fn
+        if schedule is None or isinstance(schedule, str):
+            made.avg_fn, made.multi_avg_fn = function_of(schedule or swa()), None
+        if IS_OLD_TORCH and made.avg_fn is None:
+            del made.avg_fn  # that of the constructor cannot be pickled, and the constructor makes it again
+        if swa_utils.AveragedModel is not Original:
+            return new_original, (), vars(made)  # a program has put another class in the place of torch's
+        # With protocol 2 or later an object could only be pickled as one of its own class.
+        return (Original, (torch.nn.Module(),), vars(made)) if IS_OLD_TORCH else made.__reduce_ex__(1)
+
+    def __setstate__(self, state: Any) -> None:
+        """Reads a pickle of torch's class, in a program that has put this class in its place. The object becomes one of torch's class."""
+        self.__class__ = Original  # type: ignore[assignment]
+        Original.__setstate__(self, state)  # type: ignore[arg-type, no-untyped-call]
+
+    def _load_from_state_dict(self, state_dict: Any, prefix: str, local_metadata: Any, *others: Any) -> None:
+        """PyTorch calls this first when a module around this one loads a state."""
+        if self._loading is None:
+            values = _inside(state_dict, prefix)
+            self._loading = values, state_dict.pop(prefix + states.KEY, None) or states.attached(local_metadata, values.values())
+        super()._load_from_state_dict(state_dict, prefix, local_metadata, *others)  # type: ignore[no-untyped-call]
+
+    def _end_loading(self) -> None:
+        (given, extras), self._loading = self._loading or ({}, None), None
+        shadow = self._engine.shadow.mirror
+        with shadow.at_work():
+            loaded = {place.state_name: place.raw().detach() for place in shadow.places()}
+            names = {canonical: name for name, canonical in canonical_names(given).items()}
+            precise = {name: given[names[canonical]] for name, canonical in canonical_names(loaded).items() if canonical in names}
+            count = None if "n_averaged" in self._non_persistent_buffers_set else self.n_averaged
+            self._load(with_precision_of(precise, loaded), count, extras, is_loaded=True)
+
+    def _load(self, values: Mapping[str, Any], count: Any, extras: Mapping[str, Any] | None, is_loaded: bool = False) -> None:
+        state = states.with_extras(values, None, None, extras)
+        if count is not None and (state.header is None or state.header.count.updates - state.header.count.uncounted != int(count)):
+            state = states.with_extras(values, int(count), None, extras if state.header is None else None)
+        self._engine.load(state, is_loaded)
+        self._show_count()
+
+    def _parts_of(self, model: torch.nn.Module, options: Options, setup: Setup) -> tuple[ModuleSource, Setup]:
+        """Has buffers averaged or copied, as use_buffers says: by a key of the schedule if it has one for that, else by rules."""
+        schedule, copies_buffers = setup.schedule.specification, False
+        if self._own is None and ("use_buffers=" not in schedule or self.use_buffers):
+            try:
+                _library.schedule(with_key(schedule, "use_buffers=1").partition(";")[0])
+            except ScheduleError:
+                copies_buffers = not self.use_buffers
+                setup = dataclasses.replace(setup, schedule=Schedule(schedule, rules=("average=*",) * self.use_buffers))
+            else:
+                setup = dataclasses.replace(setup, schedule=Schedule(with_key(schedule, "use_buffers=1") if self.use_buffers else schedule))
+        return ModuleSource(model, type(self).__name__, options, is_copied=lambda place: copies_buffers and place.is_buffer), setup
+
+    def _update_own(self, own: OwnFunction, model: torch.nn.Module) -> None:
+        engine = self._engine
+        engine.fence()
+        spoiled = own.spoiled_by(model)
+        if spoiled:  # what the daemon would refuse must not get into the average here either
+            engine.pusher.fail(RefusedError(f"'{spoiled}' of the model holds NaN or infinity"))
+        elif engine.prepare(own.module):
+            count = engine.updates - engine.pusher.count.uncounted
+            if self._own_generation != engine.resumer.generation and count:
+                with engine.shadow.mirror.at_work():
+                    engine.shadow_module()
+                    own.take(engine.shadow.mirror.places())
+            self._own_generation = engine.resumer.generation
+            own.update(model, count)
+            engine.update(own.module)
+
+    def _show_count(self) -> None:
+        self.n_averaged.fill_(self._engine.updates - self._engine.pusher.count.uncounted)
+        self._counted = (self.n_averaged, self.n_averaged._version)
+
+    def _hear_count(self) -> None:
+        """If the script has set n_averaged, the average continues from that count. torchvision sets it to 0 during the warm-up."""
+        engine = self._engine
+        if self.n_averaged is self._counted[0] and self.n_averaged._version == self._counted[1]:
+            return
+        count = int(self.n_averaged)
+        try:
+            if engine.is_pending and count:
+                engine.set_updates(count)
+            elif count != engine.updates - engine.pusher.count.uncounted:
+                engine.restart_schedule(count, keeps_values=count > 0)  # with 0 the next update overwrites the average
+        except Exception as error:  # noqa: BLE001  # training continues
+            engine.pusher.fail(error)
+        self._counted = (self.n_averaged, self.n_averaged._version)
+
+
+@uncompiled
+def _module_of(averaged: AveragedModel) -> torch.nn.Module:
+    return averaged.module
+
+
+def _loaded(averaged: AveragedModel, _: Any) -> None:
+    """PyTorch calls this when load_state_dict() of this module has ended, or that of a module around it."""
+    AveragedModel._end_loading(averaged)
+
+
+def _prepared(averaged: weakref.ref[AveragedModel], device: Any, module: torch.nn.Module) -> torch.nn.Module:
+    if device is not None:
+        module.to(device)
+    owner = averaged()
+    if owner is not None:
+        vars(owner)["_modules"]["module"] = module
+    return module
+
+
+def _inside(state: Mapping[str, Any], prefix: str) -> dict[str, Any]:
+    """The entries of `.module` in a state."""
+    return {key[len(prefix + _MODULE) :]: value for key, value in state.items() if key.startswith(prefix + _MODULE)}
+
+
+def _is_narrow(module: torch.nn.Module) -> bool:
+    """Whether a module's tensors are too coarse for an average."""
+    return any(tensor.is_floating_point() and tensor.element_size() < 4 for tensor in (*module.parameters(), *module.buffers()))

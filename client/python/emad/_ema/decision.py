@@ -1,0 +1,338 @@
+"""Decides whether a run is resumed, rolled back or replaced. This is the only place that does, and it is pure.
+
+The EMA state in the user's checkpoint is the truth. It is restored into the run that it came from, which so keeps its scores. Without a
+state the model's weights decide: the daemon keeps a checksum of each recent snapshot. Constructors never replace a run, because most
+scripts load their checkpoint afterwards, and a run that emad can only guess at is archived before anything is averaged into it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from typing import Literal
+
+Resume = Literal["auto", "must", "adapt", "never", "anew"]
+Rewind = Literal["refuse", "continue", "back", "aside", "restore"]
+
+Occasion = Literal["construction", "peek", "use"]
+"""A peek is a read that may come before a load, as `ema.ema.load_state_dict()` and the template of a distributed checkpoint do."""
+
+Mismatch = Literal["none", "profiles", "layout", "tensors"]
+"""How the current run differs from the script. layout: it has the same tensors, in other dtypes or sharded in another way."""
+
+Optimizer = Literal["absent", "stateless", "fresh", "stepped"]
+"""stateless: it does not show whether it has made steps, like SGD without momentum."""
+
+CHECKSUM_STEPS = 4000
+"""The daemon has the checksums of at least so many snapshots."""
+
+
+class Match(Enum):
+    """Which of a run's snapshots the model's weights are."""
+
+    UNTRACKED = auto()  # the run has no checksums: it was imported, or an old release began it
+    NEWEST = auto()
+    EARLIER = auto()
+    INITIAL = auto()
+    NONE = auto()
+
+
+@dataclass(frozen=True)
+class Run:
+    """A run that the daemon has under the name, current or archived."""
+
+    step: int
+    match: Match = Match.NONE
+    match_step: int = 0
+    versions: frozenset[int] = frozenset()
+    """The steps to which it can be rolled back."""
+    is_created: bool = False
+    """This constructor has created it."""
+    lineage: Literal["same", "related", "other"] = "other"
+    """By the ids in a loaded state. related: the state is of steps that the run has abandoned, or the reverse."""
+    values: Literal["same", "rounded", "other"] = "other"
+    """Whether a loaded state has the run's newest values: in the state's own precision, or after a conversion to 16 bits."""
+
+
+@dataclass(frozen=True)
+class Loaded:
+    """An EMA state that the script has loaded."""
+
+    updates: int | None
+    """None: the state has no count, like timm's."""
+    step: int | None
+    """The update that its values belong to. With every=4 it may be before `updates`."""
+    has_header: bool = False
+    """It has all profiles in their own precision."""
+    has_ids: bool = False
+
+
+@dataclass(frozen=True)
+class Facts:
+    """All that the decision depends on. It is the same on all ranks."""
+
+    occasion: Occasion
+    current: Run
+    archived: tuple[Run, ...] = ()
+    mismatch: Mismatch = "none"
+    loaded: Loaded | None = None
+    resume: Resume | None = None
+    rewind: Rewind = "refuse"
+    updates: int = 0
+    """The option of that name."""
+    assigned: int | None = None
+    """A count that the script has assigned since, without values."""
+    every: int = 1
+    optimizer: Optimizer = "absent"
+    optimizer_steps: int | None = None
+    is_training: bool = True
+    """False: the script has no optimizer and has made no update, so it may only want to read the EMA."""
+    is_edited: bool = False
+    """The script has read the current run's EMA and changed some of its tensors, as update_bn() does."""
+    is_callback: bool = False
+    """A trainer framework will load a state if there is one, so a mismatch is never the user's mistake."""
+    is_sharded: bool = False
+    has_own_function: bool = False
+    """The daemon gets the result of the user's avg_fn instead of the weights, so it cannot recognize them."""
+    are_weights_rounded: bool = False
+    """The weights look as if a checkpoint had stored them in 16 bits."""
+    is_shard_lost: bool = False
+    is_archive_stuck: bool = False
+    """The archived run that these weights belong to could not be restored."""
+
+
+class Action(Enum):
+    """What to do. After ADAPT and BRING_BACK, and after ROLL_BACK for a loaded state, the facts are new, and decided on again."""
+
+    WAIT = auto()  # change nothing yet; reads get the current run
+    WAIT_NEW = auto()  # change nothing yet; reads get the model's weights, with which a new run would start
+    REFUSE = auto()
+    CONTINUE = auto()
+    ROLL_BACK = auto()
+    RESTORE = auto()
+    START_NEW = auto()
+    BRING_BACK = auto()
+    ADAPT = auto()
+
+
+class Reason(Enum):
+    """Why. reasons.py has a message for each that users need to know."""
+
+    UNDECIDED = auto()
+    ASKED = auto()
+    NO_RUN = auto()
+    NO_EMA_OF_STEPS = auto()
+    MISMATCH = auto()
+    SHARD_LOST = auto()
+    NEWEST_WEIGHTS = auto()
+    EARLIER_WEIGHTS = auto()
+    INITIAL_WEIGHTS = auto()
+    OTHER_WEIGHTS = auto()
+    FRESH_OPTIMIZER = auto()
+    UNTRACKED = auto()
+    RUN_IS_AHEAD = auto()
+    UNKNOWN_WEIGHTS = auto()
+    ARCHIVED_RUN = auto()
+    OWN_STATE = auto()
+    PROBABLY_OWN_STATE = auto()
+    OTHER_STATE = auto()
+
+
+@dataclass(frozen=True)
+class Decision:
+    """An action, and the reason for it."""
+
+    action: Action
+    reason: Reason
+    updates: int = 0
+    """The count from which training continues."""
+    step: int = 0
+    """ROLL_BACK: the step to go to."""
+    run: int = 0
+    """BRING_BACK: the index in Facts.archived."""
+
+    @property
+    def archives_first(self) -> bool:
+        """Whether the run continues on a guess, so that a copy of it is archived first."""
+        return self.reason is Reason.UNKNOWN_WEIGHTS
+
+
+def decide(facts: Facts) -> Decision:
+    """Returns what to do with the run under the name."""
+    if facts.occasion == "construction":
+        return _at_construction(facts)
+    if facts.loaded is not None:
+        return _for_state(facts, facts.loaded)
+    decision = _without_state(facts)
+    return _for_peek(facts, decision) if facts.occasion == "peek" else decision
+
+
+def _replaces(facts: Facts) -> bool:
+    return facts.resume in ("never", "anew")
+
+
+def _at_construction(facts: Facts) -> Decision:
+    if facts.mismatch == "none" or facts.is_shard_lost:
+        is_new = _replaces(facts) or facts.is_shard_lost
+        return Decision(Action.WAIT, Reason.UNDECIDED, facts.updates or (0 if is_new else facts.current.step))
+    if _replaces(facts):
+        return Decision(Action.START_NEW, Reason.ASKED, facts.updates)
+    if facts.resume is not None or facts.updates or facts.rewind != "refuse":
+        return Decision(Action.REFUSE, Reason.MISMATCH)
+    if facts.mismatch == "layout" and not facts.is_sharded:
+        return Decision(Action.ADAPT, Reason.MISMATCH)
+    if facts.mismatch == "profiles":
+        may_wait = facts.current.match is not Match.UNTRACKED
+    else:
+        may_wait = facts.optimizer in ("fresh", "stateless")
+    if may_wait or facts.is_callback:
+        return Decision(Action.WAIT, Reason.UNDECIDED, facts.current.step if facts.mismatch == "profiles" else 0)
+    return Decision(Action.REFUSE, Reason.MISMATCH)
+
+
+def _for_peek(facts: Facts, decision: Decision) -> Decision:
+    """Holds back whatever a state that is loaded next would have to undo."""
+    is_exact_rollback = decision.action is Action.ROLL_BACK and decision.step == decision.updates and not decision.archives_first
+    if is_exact_rollback or decision.action is Action.BRING_BACK or decision.reason is Reason.ASKED and facts.rewind != "refuse":
+        return decision
+    action = Action.WAIT_NEW if decision.action in (Action.START_NEW, Action.ADAPT) else Action.WAIT
+    return Decision(action, Reason.UNDECIDED, decision.updates)
+
+
+def _without_state(facts: Facts) -> Decision:
+    run, is_asked = facts.current, facts.resume is not None or facts.rewind != "refuse"
+    count = facts.updates if facts.assigned is None else facts.assigned
+    if _replaces(facts):
+        return Decision(Action.CONTINUE if run.is_created else Action.START_NEW, Reason.ASKED, count)
+    if facts.is_shard_lost:
+        return Decision(Action.START_NEW, Reason.SHARD_LOST, count)
+    if facts.mismatch == "layout" and facts.optimizer != "fresh":
+        return Decision(Action.ADAPT, Reason.MISMATCH)
+    if facts.mismatch in ("layout", "tensors"):
+        return Decision(Action.START_NEW, Reason.MISMATCH, count)
+    if facts.rewind != "refuse" and run.step:
+        return Decision(Action.ROLL_BACK, Reason.ASKED, facts.updates, step=facts.updates)
+    if not is_asked and facts.is_training and (run.step == 0 or run.match is Match.NONE):
+        for index, archived in enumerate(facts.archived):
+            if _is_resumed_by(archived, facts):
+                return Decision(Action.BRING_BACK, Reason.ARCHIVED_RUN, run=index)
+    if run.is_created or (run.step == 0 and run.match is Match.NEWEST):
+        return Decision(Action.CONTINUE, _reason_without_run(facts), count)
+    if is_asked or facts.is_edited or not facts.is_training:
+        return _continued(facts, Reason.ASKED, run.step)
+    return _by_weights(facts, count)
+
+
+def _reason_without_run(facts: Facts) -> Reason:
+    return Reason.NO_EMA_OF_STEPS if facts.optimizer == "stepped" else Reason.NO_RUN
+
+
+def _is_resumed_by(run: Run, facts: Facts) -> bool:
+    """Whether the weights say that training continues this run. With a fresh optimizer, earlier weights start a fine-tuning."""
+    return run.match is Match.NEWEST and run.match_step > 0 or run.match is Match.EARLIER and facts.optimizer != "fresh"
+
+
+def _continued(facts: Facts, reason: Reason, updates: int) -> Decision:
+    is_ahead = 0 < facts.updates < facts.current.step
+    return Decision(Action.CONTINUE, Reason.RUN_IS_AHEAD if is_ahead else reason, facts.updates or updates)
+
+
+def _by_weights(facts: Facts, count: int) -> Decision:
+    run = facts.current
+    if run.match is Match.UNTRACKED:
+        if facts.has_own_function and facts.optimizer == "fresh" and not count:
+            return Decision(Action.START_NEW, Reason.FRESH_OPTIMIZER)
+        return _continued(facts, Reason.UNTRACKED, run.step)
+    if run.step == 0:
+        return Decision(Action.START_NEW, _reason_without_run(facts), count)
+    if run.match is Match.NEWEST or (facts.updates and run.match is not Match.NONE):
+        return _continued(facts, Reason.NEWEST_WEIGHTS, run.match_step)
+    if run.match is Match.EARLIER and (facts.optimizer != "fresh" or count):
+        return Decision(Action.ROLL_BACK, Reason.EARLIER_WEIGHTS, run.match_step, step=_nearest(run, run.match_step))
+    if run.match is Match.NONE and (facts.optimizer == "stepped" or count or facts.is_archive_stuck):
+        return _guess(facts, count or facts.optimizer_steps)
+    reasons = {Match.NONE: Reason.OTHER_WEIGHTS, Match.INITIAL: Reason.INITIAL_WEIGHTS, Match.EARLIER: Reason.FRESH_OPTIMIZER}
+    return Decision(Action.START_NEW, reasons[run.match], count)
+
+
+def _guess(facts: Facts, steps: int | None) -> Decision:
+    """Training resumes from weights that the run does not know: they were converted, or are of a step that was not copied."""
+    run = facts.current
+    if steps is not None and steps < run.step:
+        return Decision(Action.ROLL_BACK, Reason.UNKNOWN_WEIGHTS, steps, step=_nearest(run, steps))
+    # A script that does not update at every step has an optimizer with more steps than updates.
+    is_count = steps is not None and (steps < run.step + facts.every or steps == facts.updates)
+    return Decision(Action.CONTINUE, Reason.UNKNOWN_WEIGHTS, steps if steps is not None and is_count else run.step)
+
+
+def _nearest(run: Run, step: int) -> int:
+    return min(sorted(run.versions | {run.step}), key=lambda other: abs(other - step))
+
+
+class _Evidence(int, Enum):
+    """How sure it is that a loaded state is of a run."""
+
+    NONE = 0
+    BEHIND = 1  # nothing speaks against it, but the run has not reached the state's step
+    POSSIBLE = 2
+    RELATED = 3
+    WEIGHTS = 4
+    VALUES = 5
+    ID = 6
+
+
+def _for_state(facts: Facts, loaded: Loaded) -> Decision:
+    run = facts.current
+    count = loaded.updates if loaded.updates is not None else facts.updates
+    if loaded.step == 0:
+        return Decision(Action.START_NEW, Reason.OTHER_STATE if run.step else Reason.NO_RUN, count)
+    is_usable = facts.mismatch != "tensors" and not facts.is_shard_lost
+    evidence = _evidence(run, facts, loaded) if is_usable else _Evidence.NONE
+    for index, archived in sorted(enumerate(facts.archived), key=lambda pair: -_evidence(pair[1], facts, loaded))[:1]:
+        if _evidence(archived, facts, loaded) > max(evidence, _Evidence.BEHIND):
+            return Decision(Action.BRING_BACK, Reason.ARCHIVED_RUN, run=index)
+    if is_usable and facts.mismatch == "layout" and (evidence or not loaded.has_ids):
+        return Decision(Action.ADAPT, Reason.MISMATCH)
+    if evidence is _Evidence.NONE:
+        return Decision(Action.START_NEW, Reason.OTHER_STATE if run.step else Reason.NO_RUN, count)
+    decision = Decision(Action.RESTORE, Reason.OWN_STATE if evidence > _Evidence.POSSIBLE else Reason.PROBABLY_OWN_STATE, count)
+    if loaded.updates is None:
+        decision = replace(decision, updates=_count_of(run, facts))
+    if loaded.has_header:
+        return decision
+    # The state may be rounded to the model's dtype, or lack profiles. If the daemon has the same version, it has all of it.
+    step = decision.updates if loaded.step is None else loaded.step
+    if run.values == "same" and (loaded.step is None or step == run.step):
+        return replace(decision, action=Action.CONTINUE)
+    if step < run.step and step in run.versions:
+        return replace(decision, action=Action.ROLL_BACK, step=step)
+    return decision
+
+
+def _evidence(run: Run, facts: Facts, loaded: Loaded) -> _Evidence:
+    if run.lineage == "same":
+        return _Evidence.ID
+    if run.step and run.values != "other":
+        return _Evidence.VALUES
+    if run.match in (Match.NEWEST, Match.EARLIER) and run.match_step and loaded.updates in (None, run.match_step):
+        return _Evidence.WEIGHTS
+    if run.lineage == "related":
+        return _Evidence.RELATED
+    if loaded.has_ids or run.step == 0:
+        return _Evidence.NONE
+    step = facts.optimizer_steps if loaded.step is None else loaded.step
+    if step is not None and run.step < step:
+        return _Evidence.BEHIND
+    is_copied = facts.every == 1 or (loaded.updates is not None and loaded.updates == loaded.step)
+    is_checked = is_copied and not facts.are_weights_rounded and run.step - (step or run.step) < CHECKSUM_STEPS
+    return _Evidence.NONE if is_checked and run.match is not Match.UNTRACKED else _Evidence.POSSIBLE
+
+
+def _count_of(run: Run, facts: Facts) -> int:
+    """The count for a state that has none."""
+    if run.match in (Match.NEWEST, Match.EARLIER):
+        return run.match_step
+    steps = facts.optimizer_steps
+    if steps is None or (run.values != "other" and not run.step <= steps < run.step + facts.every):
+        return run.step
+    return steps

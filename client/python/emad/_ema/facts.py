@@ -1,0 +1,152 @@
+"""Gathers what decision.py needs to know: from the daemon, the optimizers and the weights. All of it is collective."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, Literal
+
+import torch
+
+from .._errors import Error
+from .._models.optimizers import has_made_steps, is_new, steps_made
+from .decision import Match, Optimizer, Run
+from .session import Session
+from .source import Tensors, boxes_in
+from .state import Header
+from .topology import OTHERS_SECONDS
+from .trainer import Recognition
+
+# The nodes may differ in what they know of their shards. The last of these counts, because a frozen shard matches every step.
+_WEAKEST_LAST = (Match.UNTRACKED, Match.NEWEST, Match.EARLIER, Match.INITIAL, Match.NONE)
+
+Likeness = Literal["same", "rounded", "other"]
+
+
+@dataclass(frozen=True)
+class Runs:
+    """The runs under a name, as all ranks see them."""
+
+    current: Run = field(default_factory=lambda: Run(0))
+    archived: tuple[Run, ...] = ()
+    ids: Sequence[str | None] = ()
+    """Of the archived runs at this rank's daemon."""
+    is_archiving: bool = True
+    """Whether the daemon has a state directory."""
+
+
+def optimizer_facts(session: Session, optimizers: Sequence[Any]) -> tuple[Optimizer, int | None]:
+    """Whether the optimizers have made steps, and how many."""
+    kind: Optimizer = "absent"
+    if optimizers:
+        kind = "stepped" if any(map(has_made_steps, optimizers)) else "fresh" if any(map(is_new, optimizers)) else "stateless"
+    order = ("absent", "stateless", "fresh", "stepped")
+    return max(session.topology.gather((kind, steps_made(list(optimizers)))), key=lambda told: (order.index(told[0]), told[1] or 0))
+
+
+def are_rounded(weights: Tensors) -> bool:
+    """Whether float32 weights look as if a checkpoint had stored them in 16 bits."""
+    wide = [box.detach().flatten()[:64].cpu() for box in boxes_in(weights) if box.dtype is torch.float32][:16]
+    return bool(wide) and any(all(torch.equal(box.to(dtype).float(), box) for box in wide) for dtype in (torch.float16, torch.bfloat16))
+
+
+def survey(session: Session, weights: Tensors | None, header: Header | None, values: Tensors | None) -> Runs:
+    """Asks the daemon about the runs under the name.
+
+    weights: to be compared with the runs' snapshots; None if the daemon cannot know them. header, values: of a loaded state.
+    """
+    topology = session.topology
+    history = topology.together(session.history, "ask the daemon about the run")
+    found = Recognition(Match.UNTRACKED if weights is None else Match.NONE)
+    former = Recognition()
+    if weights is not None and session.trainer is not None:
+        found = _recognize(session, weights)
+        former = session.trainer.recognize_archived() if history.get("archived", True) else former
+    steps = {row["step"] for row in history.get("versions", ())}
+    steps |= {row["step"] for row in history.get("generations", ()) if row["state"] == "whole" and history["owned"]}
+    newest = max(history.get("versions", ()), key=lambda row: row["version"], default=None)
+    step = newest["step"] if newest is not None else session.trainer.last_step if session.trainer is not None else max(steps, default=0)
+    likeness: Likeness = "other"
+    if values is not None and session.trainer is not None and step:
+        likeness = topology.together(lambda: _compare(session, values), "read its part of the EMA")
+    current = Run(step, found.match, found.step, frozenset(steps), lineage=_lineage(history.get("run"), header), values=likeness)
+    rows = history.get("archived", [{"id": None, "step": former.last_step}] if former.match is not Match.NONE else [])
+    archived = [
+        Run(row["step"] or 0, *((former.match, former.step) if row["id"] == former.run else (Match.NONE, 0)), lineage=_lineage(row, header))
+        for row in rows
+    ]
+    # A state of steps that the current run shares with an abandoned branch has that branch's id.
+    if current.lineage == "related" and header is not None and _is_shared(current, rows, header):
+        current = replace(current, lineage="same")
+    told = topology.gather((current, archived))
+    return Runs(
+        _weakest(mine for mine, _ in told),
+        tuple(map(_weakest, zip(*(theirs for _, theirs in told)))),
+        [row["id"] for row in rows],
+        history.get("directory", "") is not None,
+    )
+
+
+def _recognize(session: Session, weights: Tensors) -> Recognition:
+    trainer, topology = session.registered(), session.topology
+    # A rank whose weights have not changed, like a frozen pipeline stage, would get the previous answer at once, and the others would
+    # wait for it in vain. So all ranks first name their weights without waiting.
+    if topology.world > 1:
+        with contextlib.suppress(Error):
+            trainer.recognize(weights, 0)
+    topology.gather(None)
+    seconds = OTHERS_SECONDS if topology.world > 1 else session.client.timeout
+    return topology.together(lambda: trainer.recognize(weights, seconds), "ask the daemon about its weights")
+
+
+def _lineage(row: Mapping[str, Any] | None, header: Header | None) -> Literal["same", "related", "other"]:
+    if row is None or header is None:
+        return "other"
+    return "same" if row.get("id") in header.runs else "related" if row.get("origin") in header.origins else "other"
+
+
+def _is_shared(current: Run, rows: Iterable[Mapping[str, Any]], header: Header) -> bool:
+    is_matched = current.match in (Match.NEWEST, Match.EARLIER) and current.match_step == header.count.updates
+    return is_matched or not any(row["id"] in header.runs and (row["step"] or 0) >= header.step for row in rows)
+
+
+def _compare(session: Session, values: Tensors) -> Likeness:
+    """How loaded values compare with the run's newest ones."""
+    source, plan = session.source, session.topology.plan
+    with contextlib.suppress(LookupError, ValueError), session.client.view(session.name, session.options.profile, part=True) as view:
+        ours, weights = source.seed_of_view(view.state_dict()), source.named()
+        names = [name for name in weights if plan is None or name not in plan.further]
+        triples = [
+            (kept, given.cpu(), weight.dtype)
+            for name in names
+            for kept, given, weight in zip(*(boxes_in({name: tensors[name]}) for tensors in (ours, values, weights)))
+            if weight.is_floating_point() and (any(weight.stride()) or weight.numel() <= 1)
+        ]
+
+        def are_equal(dtype: torch.dtype | None, is_rounded: bool = True) -> bool:
+            rounded = ((kept.to(dtype or own) if is_rounded else kept, given) for kept, given, own in triples)
+            return all(torch.equal(kept.double().cpu(), given.double()) for kept, given in rounded)
+
+        found: Likeness = "other"
+        if are_equal(None, is_rounded=False) or are_equal(None):
+            found = "same"
+        elif are_equal(torch.float16) or are_equal(torch.bfloat16):
+            found = "rounded"
+        triples.clear()  # closing a view copies the tensors that are still referred to
+        ours.clear()
+        return found
+    return "other"
+
+
+def _weakest(told: Iterable[Run]) -> Run:
+    """What holds for a run on all ranks."""
+    runs = list(told)
+    matched = max(runs, key=lambda run: (_WEAKEST_LAST.index(run.match), -run.match_step))
+    return replace(
+        matched,
+        step=min(run.step for run in runs),
+        versions=frozenset.intersection(*(run.versions for run in runs)),
+        lineage=max((run.lineage for run in runs), key=("same", "related", "other").index),
+        values=max((run.values for run in runs), key=("same", "rounded", "other").index),
+    )

@@ -1,0 +1,246 @@
+"""ModelEMA: the class of that name in YOLOv5 and YOLOv7."""
+
+from __future__ import annotations
+
+import functools
+import math
+import weakref
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import torch
+
+from .. import _library
+from .._arguments import whole_number
+from .._files.layouts import counts_of
+from .._models.compiled import in_each_step
+from .._models.loading import foreign_state
+from .._models.modules import plain_attribute, rounds_fused, unwrap
+from .._warn import UsageWarning, warn
+from . import state as states
+from .adapter import ModuleAverage
+from .arguments import number
+from .engine import Engine, Setup
+from .module_source import ModuleSource
+from .options import Options, options_of, takes_options
+from .schedules import Fixed, decay_of, fixed_error
+from .session import Schedule
+from .shadow import ShadowStyle
+
+
+class _Decay(float):
+    """A decay that is also the function which .decay is in the original."""
+
+    def __new__(cls, decay: float, *_: Any) -> _Decay:  # noqa: PYI034  # typing.Self needs Python 3.11
+        return super().__new__(cls, decay)
+
+    def __init__(self, _decay: float, tau: float, schedule: str | None) -> None:
+        self._tau, self._schedule = tau, schedule
+
+    def __call__(self, updates: float) -> float:
+        if self._schedule is not None:
+            raise TypeError(f"the decays are those of the schedule: `emactl explain {self._schedule}` lists them")
+        return float(self) * (1 - math.exp(-updates / self._tau))
+
+
+def _warns_of_third(construct: Any) -> Any:
+    """Warns of a third positional argument, which means one thing here and in YOLOv7, and another one elsewhere."""
+
+    @functools.wraps(construct)
+    def call(self: Any, *arguments: Any, **options: Any) -> None:
+        if len(arguments) > 2:
+            third = f"{number(arguments[2], 'updates'):.15g}"
+            text = f"in YOLOv5 and Ultralytics it is tau: write updates={third} or tau={third}"
+            warn(f"the third argument of ModelEMA is updates, as in YOLOv7; {text}", UsageWarning)
+        construct(self, *arguments, **options)
+
+    return call
+
+
+@takes_options
+class ModelEMA(ModuleAverage):
+    """Keeps an EMA of everything in a model's state_dict, like the class of this name in YOLOv5 and YOLOv7.
+
+    ::
+
+        ema = emad.torch.ModelEMA(model, optimizer=optimizer, name="run42/net")
+        for batch in loader:
+            ...
+            optimizer.step()
+            ema.update(model)
+        with ema.average_parameters(model):
+            validate(model)
+
+    The EMA starts as a copy of the state. The n-th update makes ``v*d + (1-d)*m`` of each floating-point value, with
+    ``d = decay * (1 - exp(-n / tau))``. Integers stay as they were at the start. Models of Ultralytics are averaged as by its own class.
+
+    Once training has begun, ``update()`` and ``optimizer.step()`` raise only for mistakes in their arguments. If the daemon fails there
+    is one warning, and averaging resumes when it can. Reading the EMA raises an ``emad.Error`` meanwhile.
+
+    Args:
+        model: It may be wrapped in DataParallel, DistributedDataParallel or torch.compile. Under DDP rank 0 averages and the others
+            read. Of a sharded model (FSDP, FSDP2, tensor parallel, ZeRO-3) each rank pushes its shard, and all read together.
+        decay: The largest decay.
+        updates: How many updates there have been already.
+        tau: The length of the warm-up, in updates.
+        optimizer: See below.
+        name: See below.
+
+    Raises:
+        emad.ManifestError: The run under this name has other tensors, and the optimizer is not fresh.
+        emad.ExistsError: Another job is using the name.
+        emad.Error: The daemon is unreachable, or refuses the registration.
+    """
+
+    __module__ = "emad.torch"
+    tau = Fixed()
+    enabled = True
+    """False: update() does nothing, as with Ultralytics' class."""
+
+    @_warns_of_third
+    def __init__(
+        self,
+        model: torch.nn.Module,
+        decay: float = 0.9999,
+        updates: int = 0,
+        tau: float = 2000,
+        optimizer: torch.optim.Optimizer | Iterable[torch.optim.Optimizer] | None = None,
+        name: str | None = None,
+        **options: Any,
+    ) -> None:
+        self._decay, self.tau = number(decay, "decay"), number(tau, "tau")
+        given = options_of(self, {**options, "updates": updates, "optimizer": optimizer, "name": name})
+        self._attributes: dict[str, Any] = {}
+        source = self._source_of(model, given)
+        source.holder = weakref.ref(self)
+        style = ShadowStyle(functools.partial(_prepared, self._attributes))
+        self._engine = Engine(source, given, self._setup_of(Setup(self._schedule_of(unwrap(model), given), style)))
+
+    @in_each_step
+    def update(self, model: torch.nn.Module, *, loss: float | None = None, metadata: Mapping[str, Any] | None = None, weight: float = 1) -> None:
+        """Averages the model's current weights in. Call it after ``optimizer.step()``.
+
+        Args:
+            model: The model, with or without its wrappers.
+            loss: For the guard ``loss_max``.
+            metadata: JSON values that stay with this version.
+            weight: How many updates it counts as, such as the tokens of the batch. All ranks must give the same.
+
+        Raises:
+            emad.ManifestError: The model no longer has the EMA's tensors.
+        """
+        if self.enabled:
+            self._engine.update(model, loss, metadata, weight)
+
+    @property
+    def decay(self) -> float:
+        """The largest decay of the schedule. ``ema.decay(n)`` is the decay of the n-th update, as with the original."""
+        own = self._engine.session.options.own_schedule
+        decay = self._decay if own is None else decay_of(own)
+        if decay is None:
+            raise AttributeError(f"the schedule '{own}' has no decay of its own: `emactl explain` lists the decay of each update")
+        return _Decay(decay, self.tau, own)
+
+    @decay.setter
+    def decay(self, decay: float) -> None:
+        raise fixed_error(self, "decay", f"yolo:decay={decay}" if isinstance(decay, (int, float)) else "SCHEDULE")
+
+    @property
+    def updates(self) -> int:
+        """The count of updates. YOLO's way to resume works: ``ema.ema.load_state_dict(...)``, then ``ema.updates = n``."""
+        return self._engine.updates
+
+    @updates.setter
+    def updates(self, updates: int) -> None:
+        self._engine.set_updates(whole_number(updates, "updates"))
+
+    @property
+    def ema(self) -> torch.nn.Module:
+        """A copy of the model without its wrappers that has the EMA's values, in eval mode.
+
+        It may be kept: it has the latest values whenever it is called or read, and what is written into it becomes the EMA. Of a sharded
+        model it has DTensors, and all ranks call it. With FSDP1 and ZeRO-3 use ``average_parameters()`` instead.
+        """
+        return self._engine.shadow_module()
+
+    @ema.setter
+    def ema(self, module: torch.nn.Module) -> None:
+        self._engine.shadow.replace(module)
+
+    def update_attr(self, model: torch.nn.Module, include: Iterable[str] = (), exclude: Iterable[str] = ("process_group", "reducer")) -> None:
+        """Copies plain attributes of the model (names, nc, stride, ...) to ``.ema``, and those that are JSON to the daemon.
+
+        Args:
+            model: The model, with or without its wrappers.
+            include: The only attributes to copy. By default all are, except those that start with "_".
+            exclude: Attributes not to copy.
+        """
+        included, excluded = set(include), {*exclude, "training"}
+        found = {**vars(unwrap(model)), **(vars(model) if included else {})}  # attributes are often set on the wrapper
+        found = {key: value for key, value in found.items() if (key in included or not included) and key[:1] != "_" and key not in excluded}
+        self._attributes.update(found)
+        if self._engine.shadow.mirror.module is not None:
+            for key, value in found.items():
+                setattr(self._engine.shadow.mirror.module, key, value)
+        plain = {key: plain_attribute(value) for key, value in found.items()}
+        self._engine.set_attributes({key: value for key, value in plain.items() if value is not None})
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns all that an exact resume needs. It may be called in a signal handler.
+
+        Returns:
+            "ema" has the values in their own precision, and "updates" the count. That is a pair, with how far the schedule has come,
+            where updates were weighted by fractions. "emad" has the further profiles, if there are any.
+
+        Raises:
+            emad.Error: The EMA cannot be read.
+        """
+        state = self._engine.state()
+        values = self._engine.session.source.as_saved(state.values)
+        layout = {"ema": values, "updates": state.updates if state.calls is None else (state.updates, state.calls)}
+        states.store(layout, values, state, values.values())
+        return layout
+
+    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
+        """Resumes from a state, in the run that it is of. That run keeps its scores up to the state's step.
+
+        Args:
+            state_dict: What ``state_dict()`` has returned, in this or an earlier release.
+
+        Raises:
+            emad.ManifestError: The state does not fit the model.
+        """
+        if not {"ema", "updates"} <= state_dict.keys():
+            raise foreign_state("ModelEMA", "'ema' and 'updates'", state_dict)
+        values = state_dict["ema"]
+        self._engine.load(states.with_extras(values, *counts_of(state_dict["updates"]), states.stored(state_dict, values, values.values())))
+
+    def __getstate__(self) -> Any:
+        raise TypeError("a ModelEMA cannot be copied or pickled: use .state_dict(), or copy .ema")
+
+    def _source_of(self, model: torch.nn.Module, options: Options) -> ModuleSource:
+        return ModuleSource(model, type(self).__name__, options, skips_teacher=True)
+
+    def _setup_of(self, setup: Setup) -> Setup:
+        return setup
+
+    def _schedule_of(self, module: torch.nn.Module, options: Options) -> Schedule:
+        own, yolo = options.own_schedule, f"yolo:decay={self._decay!r},tau={self.tau!r}"
+        if own is None:
+            # Earlier releases did not look at the model.
+            return Schedule(f"{yolo},form=fused", (yolo,), True) if rounds_fused(module) else Schedule(yolo, (), True)
+        pairs = _library.schedule(own.partition(";")[0]).partition(":")[2].split(",")
+        given = {"decay": (self._decay, 0.9999), "tau": (self.tau, 2000)}
+        texts = [f"{key}={value!r}".removesuffix(".0") for key, (value, default) in given.items() if value != default]
+        if ignored := [text for text in texts if text not in pairs]:
+            warn(f"beside schedule='{own}' there is no effect of {', '.join(ignored)}: write it into the schedule", UsageWarning)
+        return Schedule(own)
+
+
+def _prepared(attributes: Mapping[str, Any], module: torch.nn.Module) -> torch.nn.Module:
+    module.eval()
+    for parameter in module.parameters():
+        parameter.requires_grad_(False)
+    for key, value in attributes.items():
+        setattr(module, key, value)
+    return module

@@ -1,0 +1,148 @@
+"""ModelEmaV3: timm's class of that name."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any
+
+import torch
+
+from .._models.compiled import in_each_step
+from .._models.modules import unwrap
+from .arguments import number
+from .averaged_model import AveragedModel
+from .engine import Setup
+from .module_source import ModuleSource
+from .options import Options, takes_options
+from .schedules import Fixed
+from .session import Schedule
+from .shadow import ShadowStyle
+
+
+@takes_options
+class ModelEmaV3(AveragedModel):
+    """Keeps an EMA of a model, like timm's class of this name, whose place it can take in timm's train.py.
+
+    ::
+
+        model_ema = emad.torch.ModelEmaV3(model, decay=0.9998, use_warmup=True, name="run42/net")
+        ...
+        model_ema.update(model, step=num_updates)
+        validate(model_ema.module)
+
+    In a distributed job all ranks make one before the model is wrapped, and rank 0 averages. To resume, load a state, or load the
+    checkpoint into ``.module`` as with the original, and continue with the next step.
+
+    Args:
+        model: As for ``ModelEMA``.
+        decay: The largest decay.
+        min_decay: The smallest decay of the warm-up.
+        update_after_step: Until this step the EMA is a copy of the weights.
+        use_warmup: Whether the decay rises with the step.
+        warmup_gamma: The warm-up's scale, in steps.
+        warmup_power: The warm-up's exponent.
+        device: Where ``.module`` is.
+        dtype: That of ``.module``.
+        stochastic_rounding: Has no effect, because the EMA is kept in float32.
+        stochastic_rounding_seed: Has no effect.
+        foreach: Has no effect.
+        exclude_buffers: Whether buffers are the model's latest instead of averages.
+
+    Raises:
+        emad.Error: As for ``ModelEMA``.
+    """
+
+    __module__ = "emad.torch"
+    decay, min_decay, update_after_step, use_warmup, warmup_gamma, warmup_power, exclude_buffers = (Fixed() for _ in range(7))
+
+    def __init__(
+        self,
+        model: torch.nn.Module,
+        decay: float = 0.9999,
+        min_decay: float = 0.0,
+        update_after_step: int = 0,
+        use_warmup: bool = False,
+        warmup_gamma: float = 1.0,
+        warmup_power: float = 2 / 3,
+        device: Any = None,
+        dtype: Any = None,
+        stochastic_rounding: bool = True,
+        stochastic_rounding_seed: int = 0,
+        foreach: bool = True,
+        exclude_buffers: bool = False,
+        **options: Any,
+    ) -> None:
+        decay, min_decay = number(decay, "decay"), number(min_decay, "min_decay")
+        self._with_steps = (
+            f"timm:decay={decay!r},min_decay={min_decay!r},after={update_after_step},warmup={int(use_warmup)},"
+            f"gamma={float(warmup_gamma)!r},power={float(warmup_power)!r},form=fused"
+        )
+        self._without_steps = f"constant:decay={decay!r},form=fused"
+        self._is_counting = False
+        self.decay, self.min_decay, self.update_after_step = decay, min_decay, update_after_step
+        self.use_warmup, self.warmup_gamma, self.warmup_power = use_warmup, warmup_gamma, warmup_power
+        self.exclude_buffers, self.device, self.dtype, self.foreach = exclude_buffers, device, dtype, foreach
+        super().__init__(model, device, self._with_steps, **options)
+        self.register_buffer("n_averaged", self.n_averaged, persistent=False)  # the original's state has no such entry
+
+    def get_decay(self, step: int | None = None) -> float:
+        """Returns the decay at a step.
+
+        Args:
+            step: As for ``update()``.
+        """
+        if step is None:
+            return float(self.decay)
+        step = max(0, step - self.update_after_step - 1)
+        if step == 0:
+            return 0.0
+        if not self.use_warmup:
+            return float(self.decay)
+        return float(max(min(1 - (1 + step / self.warmup_gamma) ** -self.warmup_power, self.decay), self.min_decay))
+
+    @in_each_step
+    def update(self, model: torch.nn.Module, step: int | None = None) -> None:
+        """Averages the model's current weights in. Call it after ``optimizer.step()``.
+
+        Args:
+            model: The model, with or without its wrappers.
+            step: The count of steps with this one; 0 counts as 1. If it skips ahead to another decay, that update takes longer.
+                Without it the decay is constant from the first call on.
+
+        Raises:
+            emad.ManifestError: The model no longer has the EMA's tensors.
+        """
+        engine = self._engine
+        if engine.pusher.is_recorded():
+            return
+        done = engine.updates if step is None else max(step, 1) - 1
+        following = None if engine.session.specification == self._without_steps else engine.updates + 1
+        has_own_schedule = engine.session.options.own_schedule is not None
+        is_other = not has_own_schedule and self.get_decay(step) != self.get_decay(following)
+        try:
+            if is_other or (engine.is_pending and not has_own_schedule):
+                engine.set_schedule(self._without_steps if step is None else self._with_steps)
+            if (step is not None and not self._is_counting) or (is_other and not (engine.is_pending and step is None)):
+                engine.set_updates(done)
+                self._show_count()
+        except Exception as error:  # noqa: BLE001  # training continues, and the next update tries again
+            engine.pusher.fail(error)
+            return
+        self._is_counting = True
+        self.update_parameters(model)
+
+    def set(self, model: torch.nn.Module) -> None:
+        """Makes the model's weights the EMA.
+
+        Args:
+            model: The model, with or without its wrappers.
+        """
+        self.load_state_dict(unwrap(model).state_dict())
+
+    def _parts_of(self, model: torch.nn.Module, options: Options, setup: Setup) -> tuple[ModuleSource, Setup]:
+        prepare, dtype, excludes_buffers = setup.style.prepare, self.dtype, self.exclude_buffers
+        style = ShadowStyle(lambda module: prepare(module).to(dtype=dtype).eval())
+        # The job before may have called update() without steps.
+        schedule = setup.schedule if options.own_schedule else Schedule(self._with_steps, (self._without_steps,))
+        source = ModuleSource(model, type(self).__name__, options, is_copied=lambda place: excludes_buffers and place.is_buffer)
+        return source, dataclasses.replace(setup, schedule=schedule, style=style, is_always_replicated=True)

@@ -1,0 +1,254 @@
+"""The source of an EMA of a module: its parameters and persistent buffers."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections import OrderedDict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from typing import Any
+
+import torch
+
+from .._arguments import check_count
+from .._device import upload
+from .._device.host_memory import HostMemory
+from .._files.completing import completed_file, needs_completing
+from .._models.loading import loaded_by_copy, versions_of
+from .._models.masters import Masters
+from .._models.mirror import Mirror, copy_module
+from .._models.modules import (
+    Place,
+    Places,
+    canonical_name,
+    child,
+    is_frozen,
+    unwrap,
+)
+from .._models.saved_as import saved_as
+from .._models.saving import as_model_saves, check_shapes, lacking
+from .._models.selection import Selection, copying, power_iteration_vectors
+from .._models.swap import Swap
+from .._models.tied import as_attribute, further_names, names_alike, ties_of
+from .._safetensors import LACKS, SAVED_AS, TIED
+from .._tensors import kind_text
+from .._warn import ModelWarning, warn
+from .options import Options
+from .source import Read, Tensors, WeightSource, by_canonical_names
+
+_TEACHER = "teacher_model"
+
+
+class ModuleSource(WeightSource):
+    """A module that this process holds whole."""
+
+    module: torch.nn.Module
+
+    def __init__(
+        self,
+        model: torch.nn.Module,
+        owner: str,
+        options: Options,
+        *,
+        is_copied: Callable[[Place], bool] = lambda _: False,
+        trainable_only: bool = False,
+        skips_teacher: bool = False,
+    ) -> None:
+        """is_copied: a tensor is the model's latest instead of an average. skips_teacher: nor is a frozen `teacher_model` averaged."""
+        self.module = unwrap(model)
+        super().__init__(type(self.module).__name__, owner)
+        self.model = model
+        """With its wrappers."""
+        self.holder: Callable[[], object] = lambda: None
+        """Returns the adapter. The model may have it as an attribute, and it cannot be copied."""
+        self._masters = None if options.weights is None else Masters(options.weights)
+        self._is_copied, self._marked = is_copied, frozenset(options.marked)
+        self._trainable_only, self._skips_teacher = trainable_only, skips_teacher
+        self._has_teacher = False  # an earlier release has averaged the teacher into the run
+        self._known: Collection[str] = ()  # earlier releases registered tied weights under all their names
+        self.found: Places
+
+    def all_places(self, module: torch.nn.Module) -> Places:
+        """The places of all tensors that are averaged, tied ones under each of their names."""
+        places = Places(module, self._teacher_of(module))
+        places.leave_out(self.left_out)
+        if self._masters is not None:
+            self._masters.replace(places)
+        if self._trainable_only:
+            places.places = [place for place in places.places if not place.is_buffer and place.raw().requires_grad]
+        return places
+
+    def refresh_masters(self) -> None:
+        if self._masters is not None:
+            self._masters.refresh()
+
+    def adopt(self, names_at_daemon: Callable[[], Collection[str] | None]) -> None:
+        self._bind(self._places_of(self.module))
+        infinite = self.found.infinite()  # masks of minus infinity and the like have no average
+        if infinite or self.found.ties or self._teacher_of(self.module) is not None:
+            self._known = names_at_daemon() or ()
+            self._has_teacher = any(name.startswith(f"{_TEACHER}.") for name in self._known)
+            self.left_out = infinite - set(self._known)
+            self._bind(self._places_of(self.module))
+        self._known = {canonical_name(place.name) for place in self.places}
+        for name, parameter in self.module.named_parameters():
+            if parameter.numel() == 0:
+                advice = "if a library keeps its values elsewhere, they are not averaged"
+                warn(f"parameter '{name}' of '{self.name}' has no elements: {advice}", ModelWarning)
+                break
+
+    def reset(self) -> None:
+        self._known, self._has_teacher = (), False
+        self._bind(self._places_of(self.module))
+
+    def follow(self, target: Any) -> Callable[[], None] | None:
+        self.refresh_masters()
+        if target is self.model and self.found.seem_current():
+            return None
+        found = self._places_of(unwrap(target))
+        found.places = self._in_registered_order(found.places)
+        return functools.partial(self._bind, found, target)
+
+    def is_untied(self) -> bool:
+        return not all(tie.holds for tie in self.found.ties)
+
+    def untie(self, target: Any) -> Callable[[], None]:
+        undo = functools.partial(self._bind, self.found, self.model)
+        self._bind(self._places_of(unwrap(target)), target)
+        return undo
+
+    def attributes(self) -> dict[str, Any]:
+        ties = {canonical_name(tie.place.name): canonical_name(tie.known.name) for tie in self.found.ties}
+        found = {TIED: as_attribute(ties, [canonical_name(place.name) for place in self.places]), SAVED_AS: saved_as(self.module, self._whole_shapes())}
+        found[LACKS] = lacking(self.module, self.found.left_out)
+        return {key: value for key, value in found.items() if value}
+
+    def registration(self) -> dict[str, Any]:
+        marked = self.selection(self._whole_shapes()).marked
+        return {**super().registration(), "marked": [place.name for place in self.places if canonical_name(place.name) in marked]}
+
+    def rules(self) -> list[str]:
+        return self.selection(self._whole_shapes()).rules
+
+    def parameters(self) -> Iterable[Any]:
+        return self.module.parameters()
+
+    def report(self) -> str:
+        return left_out_report(self.found.left_out)
+
+    def seed_of_state(self, state: Tensors) -> dict[str, Any]:
+        given = by_canonical_names(state)
+        if self._trainable_only:
+            return self.seed_of(given)
+        return self.seed_of(with_precision_of(given, loaded_by_copy(self.module, state, self._not_copied())))
+
+    def state_of(self, read: Read, copy: Callable[[torch.Tensor], torch.Tensor]) -> OrderedDict[str, Any]:
+        state = super().state_of(read, copy)
+        if self.found.ties:
+            state.update((tie.place.state_name, state[tie.known.state_name]) for tie in self.found.ties if tie.known.state_name in state)
+            for place in Places(self.module).places:  # in the order of the model's own state_dict()
+                if place.state_name in state:
+                    state.move_to_end(place.state_name)
+        return as_module_state(state, self.module, self.found.left_out)
+
+    def as_saved(self, state: Any) -> Any:
+        return as_model_saves(self.module, state)
+
+    def completing(self, path: Any) -> contextlib.AbstractContextManager[Any]:
+        return completed_file(path, self.found) if needs_completing(self.found) else contextlib.nullcontext(path)
+
+    @contextlib.contextmanager
+    def swapped(self, target: Any, read: Read, stages: HostMemory | None) -> Iterator[None]:
+        places = Places(unwrap(target)).places
+        with Swap(stages) as swap:
+            read(lambda view: swap.put_places(self._values_at(places, view)))
+            yield
+
+    def copy_to(self, target: Any, read: Read) -> None:
+        places = Places(unwrap(target)).places
+        read(lambda view: upload.fill((p.table[p.key], value) for p, value in self._values_at(places, view) if value.is_floating_point()))
+
+    def fill_shadow(self, shadow: torch.nn.Module, places: Iterable[Place], view: Tensors) -> None:
+        upload.fill((place.table[place.key], value) for place, value in self._values_at(list(places), view))
+
+    def carry_into(self, mirror: Mirror, takes_passing: bool) -> None:
+        carry_left_out(self.found.left_out, mirror)
+        if takes_passing:
+            with torch.no_grad():
+                mirror.take_passing(self.found.passing)
+
+    def has_other_ties(self, mirror: Mirror) -> bool:
+        return self._masters is None and mirror.ties_others(self.places)
+
+    def selection(self, shapes: Mapping[str, Any]) -> Selection:
+        """The tensors that are copied instead of averaged. shapes: of all tensors, by their canonical names."""
+        vectors = set(map(id, power_iteration_vectors(self.module)))
+        chosen = {canonical_name(place.name) for place in Places(self.module).places if id(place.raw()) in vectors or self._is_copied(place)}
+        found = copying(chosen & shapes.keys(), shapes)
+        return found._replace(marked=found.marked | self._marked)
+
+    def _values_at(self, places: list[Place], view: Tensors) -> list[tuple[Place, torch.Tensor]]:
+        check_shapes(places, view, self.advice())
+        return [(place, view[canonical_name(place.name)]) for place in places if canonical_name(place.name) in view]
+
+    def _whole_shapes(self) -> dict[str, Any]:
+        return {canonical_name(place.name): place.raw().shape for place in (*self.places, *(tie.place for tie in self.found.ties))}
+
+    def new_shadow(self, read: Read, known: Mapping[int, Any], fence: Callable[[], None]) -> torch.nn.Module:
+        return copy_module(self.module, {**self._not_copied(), **known})
+
+    def _bind(self, found: Places, model: torch.nn.Module | None = None) -> None:
+        self.found, self.module = found, found.module
+        self.model = self.model if model is None else model
+        self._use(found.places)
+
+    def _places_of(self, module: torch.nn.Module) -> Places:
+        places = self.all_places(module)
+        names = further_names(names_alike(places.places), self._known)
+        places.ties = ties_of(places.places, names)
+        places.places = [place for place in places.places if canonical_name(place.name) not in names]
+        check_count(len(places.places))
+        return places
+
+    def _teacher_of(self, module: torch.nn.Module) -> torch.nn.Module | None:
+        teacher: torch.nn.Module | None = child(module, _TEACHER) if self._skips_teacher and not self._has_teacher else None
+        return teacher if teacher is not None and is_frozen(teacher) else None
+
+    def _not_copied(self) -> dict[int, Any]:
+        holder, teacher = self.holder(), self._teacher_of(self.module)
+        return {id(holder): holder, **({} if teacher is None else {id(teacher): None})}
+
+
+def with_precision_of(given: Tensors, loaded: Tensors) -> dict[str, Any]:
+    """Values that a module has loaded, each replaced by the given one if the module has only rounded that."""
+
+    def best(name: str, value: torch.Tensor) -> Any:
+        wider = given.get(name)
+        if not isinstance(wider, torch.Tensor) or wider.shape != value.shape or wider.element_size() <= value.element_size():
+            return value
+        return wider if wider.dtype.is_floating_point and torch.equal(wider.to(value.device, value.dtype), value) else value
+
+    return {name: best(name, value) for name, value in loaded.items()}
+
+
+def as_module_state(state: OrderedDict[str, Any], module: torch.nn.Module, left_out: Iterable[Place]) -> OrderedDict[str, Any]:
+    """Adds what the module needs to load the state: the tensors that are not averaged, and the versions of its layers."""
+    state.update((place.state_name, place.table[place.key].detach().clone()) for place in left_out)
+    vars(state)["_metadata"] = versions_of(module)
+    return state
+
+
+def left_out_report(left_out: Iterable[Place]) -> str:
+    names = [f"{place.name} ({kind_text(place.table[place.key])})" for place in left_out]
+    return f"; as the model has it, and not averaged: {', '.join(names)}" if names else ""
+
+
+def carry_left_out(left_out: Iterable[Place], mirror: Mirror) -> None:
+    """Copies the tensors that cannot be averaged from the model into the shadow model."""
+    own = {place.name: place.raw() for place in left_out}
+    with torch.no_grad():
+        for place in mirror.carried():
+            if place.name in own:
+                if place.raw().shape != own[place.name].shape:  # buffers of quantization grow with the first values that it sees
+                    place.raw().resize_(own[place.name].shape)
+                place.raw().copy_(own[place.name])

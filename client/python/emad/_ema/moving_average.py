@@ -1,0 +1,301 @@
+"""ExponentialMovingAverage: torch_ema's class of that name."""
+
+from __future__ import annotations
+
+import contextlib
+import weakref
+from collections import OrderedDict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, Optional
+
+import torch
+
+from .._arguments import whole_number
+from .._errors import ManifestError
+from .._models.compiled import in_each_step
+from .._models.live import Tensors
+from .._models.loading import foreign_state
+from .._models.modules import canonical_names, register_all, unwrap
+from .._ranks.boxes import is_dtensor
+from .._ranks.held import reshard
+from . import state as states
+from .adapter import Adapter
+from .arguments import number, refusal
+from .engine import Engine, Setup
+from .module_source import ModuleSource
+from .options import options_of, takes_options
+from .parameter_source import ParameterSource
+from .schedules import fixed_error
+from .session import Schedule
+
+Parameters = Optional[Iterable[torch.nn.Parameter]]
+
+
+@takes_options
+class ExponentialMovingAverage(Adapter):
+    """Keeps an EMA of parameters, like torch_ema's class of this name.
+
+    ::
+
+        ema = emad.torch.ExponentialMovingAverage(model.parameters(), decay=0.995, optimizer=optimizer)
+        for batch in loader:
+            ...
+            optimizer.step()
+            ema.update()
+        with ema.average_parameters():
+            validate(model)
+
+    Args:
+        parameters: Those to average. They are referred to weakly, unless they are sharded or ``weights=`` is given.
+        decay: The largest decay.
+        use_num_updates: Whether the decay of the n-th update is at most ``(1 + n) / (10 + n)``.
+        module: Whose parameters they are. The daemon then has them by their names instead of as param.0, param.1, ...
+
+    Raises:
+        emad.Error: As for ``ModelEMA``.
+    """
+
+    __module__ = "emad.torch"
+
+    def __init__(
+        self,
+        parameters: Iterable[torch.nn.Parameter],
+        decay: float,
+        use_num_updates: bool = True,
+        *,
+        module: torch.nn.Module | None = None,
+        **options: Any,
+    ) -> None:
+        self._decay, self._counts = _checked(decay), bool(use_num_updates)
+        self.collected_params: list[torch.Tensor] | None = None
+        given, chosen = options_of(self, options), _list_of(parameters)
+        self._names = _names_of(chosen, module)
+        kind = "parameters" if module is None else type(unwrap(module)).__name__
+        self._parameters = source = ParameterSource(chosen, self._names, kind, type(self).__name__, are_named=module is not None)
+        # Shards and master weights are known by a module's names, so such parameters get a module of their own.
+        is_held = given.group is not None or given.weights is not None or any(map(is_dtensor, chosen))
+        self._holder = self._holder_of(chosen) if is_held else None
+        self._module = weakref.ref(unwrap(module)) if is_held and module is not None else None
+        with source.holding(chosen):
+            held = source if self._holder is None else ModuleSource(self._holder, type(self).__name__, given)
+            self._engine = Engine(held, given, Setup(Schedule(given.own_schedule or self._schedule())))
+        release = weakref.WeakMethod(self._engine.pusher.release_dead)
+        source.on_death = lambda: (release() or (lambda: None))()
+
+    @property
+    def decay(self) -> float:
+        """The largest decay."""
+        return self._decay
+
+    @decay.setter
+    def decay(self, _decay: float) -> None:
+        raise fixed_error(self, "decay")
+
+    @property
+    def num_updates(self) -> int | None:
+        """The count of updates; None without ``use_num_updates``. The EMA continues from a count that is assigned."""
+        return self._engine.updates if self._counts else None
+
+    @num_updates.setter
+    def num_updates(self, count: int | None) -> None:
+        if count is None or not self._counts:
+            raise fixed_error(self, "num_updates")
+        self._engine.set_updates(whole_number(count, "num_updates"))
+
+    @property
+    def shadow_params(self) -> list[torch.Tensor]:
+        """The averages, in the order of the parameters. They are up to date whenever they are taken from the list."""
+        self._engine.shadow_module()
+        mirror = self._engine.shadow.mirror
+        with mirror.at_work():
+            shadows = {place.name: place.raw().detach() for place in mirror.places()}
+        return Tensors([shadows[name] for name in self._names], self._engine.shadow.wake)
+
+    @shadow_params.setter
+    def shadow_params(self, shadows: Iterable[torch.Tensor]) -> None:
+        self.shadow_params[:] = self._as_many(shadows, "shadows")
+
+    @in_each_step
+    def update(self, parameters: Parameters = None) -> None:
+        """Averages the parameters' current values in. Call it after ``optimizer.step()``.
+
+        Args:
+            parameters: By default those that the constructor got.
+
+        Raises:
+            ValueError: They are not as many as before, or no longer exist.
+        """
+        with self._parameters.holding(self._chosen(parameters)):
+            self._engine.update(self._holder)
+
+    def copy_to(self, parameters: Parameters = None) -> None:
+        """Copies the averages into the parameters.
+
+        Args:
+            parameters: By default those that the constructor got.
+        """
+        self._engine.copy_to(self._target(parameters))
+
+    def store(self, parameters: Parameters = None) -> None:
+        """Keeps a copy of the parameters for ``restore()``.
+
+        Args:
+            parameters: By default those that the constructor got.
+        """
+        self.collected_params = [parameter.detach().clone() for parameter in self._chosen(parameters)]
+
+    def restore(self, parameters: Parameters = None) -> None:
+        """Copies what ``store()`` has kept into the parameters.
+
+        Args:
+            parameters: By default those that the constructor got.
+
+        Raises:
+            RuntimeError: Nothing was stored.
+        """
+        if self.collected_params is None:
+            raise RuntimeError("there is nothing to restore: call store() before")
+        chosen = self._chosen(parameters)
+        self.fence()
+        self._reshard()
+        for stored, parameter in zip(self.collected_params, chosen):
+            parameter.data.copy_(stored)
+
+    @contextlib.contextmanager
+    def average_parameters(self, parameters: Parameters = None) -> Iterator[None]:
+        """Swaps the averages into the parameters for the with block. Their own values come back whatever happens.
+
+        Args:
+            parameters: By default those that the constructor got.
+
+        Returns:
+            A context manager.
+        """
+        with self._engine.swapped(self._target(parameters)):
+            try:
+                yield
+            finally:
+                self._reshard()
+
+    def to(self, device: Any = None, dtype: torch.dtype | None = None) -> None:
+        """Moves ``shadow_params``, and what ``store()`` has kept. The EMA itself stays in the daemon.
+
+        Args:
+            device: Where to.
+            dtype: For floating-point tensors.
+        """
+        self._engine.shadow.module().to(device=device, dtype=dtype)
+        if self.collected_params is not None:
+            self.collected_params = [one.to(device=device, dtype=dtype if one.is_floating_point() else None) for one in self.collected_params]
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns torch_ema's layout, with all that an exact resume needs. It may be called in a signal handler.
+
+        Returns:
+            "decay", "num_updates", "shadow_params" and "collected_params". "emad" has the further profiles, if there are any.
+        """
+        state = self._engine.state()
+        shadows = [state.values[name] for name in self._names]
+        count = state.updates if self._counts else None
+        layout = OrderedDict(decay=self._decay, num_updates=count, shadow_params=shadows, collected_params=self.collected_params)
+        states.store(layout, layout, state, shadows)
+        return layout
+
+    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
+        """Resumes from a state of this class or of torch_ema's, with its decay, in the run that it is of.
+
+        Args:
+            state_dict: The state.
+
+        Raises:
+            ValueError: The state does not fit the parameters.
+        """
+        if not state_dict.keys() >= {"decay", "num_updates", "shadow_params", "collected_params"}:
+            raise foreign_state("ExponentialMovingAverage", "'decay', 'num_updates' and 'shadow_params'", state_dict)
+        decay, count = _checked(state_dict["decay"]), state_dict["num_updates"]
+        shadows = self._as_many(state_dict["shadow_params"], "shadows in the state")
+        # Parameters that no longer exist are stood in for by the EMA.
+        chosen = [self.shadow_params[index] if one is None else one for index, one in enumerate(self._parameters.alive())]
+        for name, parameter, shadow in zip(self._names, chosen, shadows):
+            if shadow.shape != parameter.shape:
+                raise ManifestError(f"'{name}' has shape {list(shadow.shape)} in the state, but {list(parameter.shape)} here")
+        collected = state_dict["collected_params"]
+        if collected is not None:
+            stored = self._as_many(collected, "stored parameters in the state")
+            collected = [one.to(device=like.device, dtype=like.dtype, copy=True) for one, like in zip(stored, chosen)]
+        extras = states.stored(state_dict, state_dict, shadows)
+        if extras is not None:  # the state may have been saved with other names
+            extras = {**extras, "profiles": {key: self._renamed(values) for key, values in extras.get("profiles", {}).items()}}
+        self._decay, self._counts = decay, count is not None
+        if self._engine.session.options.own_schedule is None:
+            self._engine.set_schedule(self._schedule())
+        with self._parameters.holding(chosen):
+            self._engine.load(states.with_extras(dict(zip(self._names, shadows)), count, None, extras))
+        self.collected_params = collected
+
+    def _renamed(self, values: Mapping[str, Any]) -> Mapping[str, Any]:
+        return values if values.keys() <= set(self._names) else dict(zip(self._names, values.values()))
+
+    def _schedule(self) -> str:
+        return f"torch-ema:decay={self._decay!r}{'' if self._counts else ',use_num_updates=0'}"
+
+    def _holder_of(self, parameters: Sequence[torch.Tensor]) -> torch.nn.Module:
+        holder = torch.nn.Module()
+        register_all(holder, dict(zip(self._names, parameters)))
+        return holder
+
+    def _reshard(self) -> None:
+        """After a forward pass FSDP2 keeps gathered copies of some weights, which would outlive a swap."""
+        module = self._module() if self._module is not None else None
+        if module is not None:
+            reshard(module)
+
+    def _target(self, parameters: Parameters) -> Any:
+        self._reshard()
+        chosen = self._chosen(parameters)
+        return chosen if self._holder is None else self._holder_of(chosen)
+
+    def _chosen(self, given: Parameters) -> list[Any]:
+        if given is not None:
+            return self._as_many(given, "parameters")
+        alive = [parameter for parameter in self._parameters.alive() if parameter is not None]
+        if len(alive) < len(self._names):
+            gone = len(self._names) - len(alive)
+            raise ValueError(f"{gone} of the {len(self._names)} parameters do not exist any more: give the parameters, or keep the model")
+        return alive
+
+    def _as_many(self, given: Iterable[Any], what: str) -> list[Any]:
+        found = list(given)
+        if len(found) != len(self._names):
+            raise ValueError(f"there are {len(found)} {what}; the average is one of {len(self._names)}: {self._engine.session.source.advice()}")
+        return found
+
+
+def _checked(decay: Any) -> float:
+    found = number(decay, "decay")
+    if not 0 <= found <= 1:
+        raise ValueError(f"decay is {found}; it must be in 0..1")
+    return found
+
+
+def _names_of(parameters: Sequence[torch.nn.Parameter], module: torch.nn.Module | None) -> list[str]:
+    if module is None:
+        return [f"param.{index}" for index in range(len(parameters))]
+    known = {id(parameter): name for name, parameter in unwrap(module).named_parameters()}
+    for index, parameter in enumerate(parameters):
+        if id(parameter) not in known:
+            raise ValueError(f"parameter {index} of {len(parameters)} is none of the module's")
+    names = canonical_names(known.values())
+    return [names[known[id(parameter)]] for parameter in parameters]
+
+
+def _list_of(parameters: Any) -> list[torch.nn.Parameter]:
+    if isinstance(parameters, torch.nn.Module):
+        raise TypeError(f"parameters is a {type(parameters).__qualname__}; give model.parameters(), and the model as module=")
+    if isinstance(parameters, torch.Tensor) or not isinstance(parameters, Iterable):
+        raise refusal(parameters, "parameters", "model.parameters()")
+    found = list(parameters)
+    for index, parameter in enumerate(found):
+        if not isinstance(parameter, torch.Tensor):
+            raise TypeError(f"parameter {index} is a {type(parameter).__qualname__}; give model.parameters()")
+    return found

@@ -1,0 +1,119 @@
+"""A job does not take the name of another one that is still running.
+
+The other process is given time to end, because a restarted job may meet its own predecessor. Of two EMAs in one process the later one
+takes the name, as when a notebook's cell is run again. If the earlier one is updated all the same, it continues under a new name.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import socket
+import time
+import weakref
+from typing import Any, Protocol
+
+from .. import _library
+from .._client import Client
+from .._errors import Error, ExistsError, FencedError, NoModelError, error_from
+
+PATIENCE_SECONDS = 30.0
+_POLL_SECONDS = 0.2
+_PAUSES = 3  # a job may be silent for so many times its own longest pause
+
+_log = logging.getLogger("emad")
+
+
+class Holder(Protocol):
+    """An EMA of this process."""
+
+    def holds(self, name: str) -> bool:
+        """Whether it is open under this name."""
+
+    def epoch(self) -> int | None:
+        """Of its registration, if it has one."""
+
+    def displace(self) -> None:
+        """Keeps its values, because another EMA takes the name."""
+
+
+_holders: weakref.WeakSet[Holder] = weakref.WeakSet()
+
+
+def add(holder: Holder) -> None:
+    _holders.add(holder)
+
+
+def displace(name: str) -> None:
+    """Frees a name that EMAs of this process have."""
+    for holder in list(_holders):
+        if holder.holds(name):
+            holder.displace()
+
+
+def await_free(client: Client, name: str, rank: int, world: int) -> None:
+    """Raises ExistsError if another process keeps averaging under the name."""
+    users = first = _users(client, name, rank, world)
+    if users:
+        _log.warning("'%s' is in use: waiting up to %g s for the job that has it to end", name, PATIENCE_SECONDS)
+        _ask(client, name, users)
+    due = time.monotonic() + PATIENCE_SECONDS
+    while users and time.monotonic() < due:
+        time.sleep(_POLL_SECONDS)
+        users = _users(client, name, rank, world)
+    if users and not _are_lost(first, users):
+        raise error_from(
+            ExistsError.code, ExistsError.name,
+            f"'{name}' is in use: another training is running and averages under this name. Let it end, or give this one "
+            f"another name, for example name='{free_name(client, name)}'",
+        )  # fmt: skip
+
+
+def taken_error(name: str) -> Error:
+    return error_from(
+        FencedError.code, FencedError.name,
+        f"another average of this process has taken the name '{name}'. Give each a name of its own; this one gets one with its "
+        "next update, and can be read then",
+    )  # fmt: skip
+
+
+def free_name(client: Client, name: str) -> str:
+    """A name like this one that no run has."""
+    taken = {row["model"] for row in client.list()["models"]}
+    number = 2
+    while f"{name}-{number}" in taken:
+        number += 1
+    return f"{name}-{number}"
+
+
+def _ask(client: Client, name: str, users: list[dict[str, Any]]) -> None:
+    """Has the daemon tell those that use the name who waits for it."""
+    asker = _library.text(f"{os.getpid()} on {socket.gethostname()}", "asker")
+    patience_ms = _library.milliseconds(PATIENCE_SECONDS)
+    for row in users:
+        with contextlib.suppress(Error):  # an older daemon tells nobody
+            _library.check(_library.load().emad_name_ask(client._pointer(), _library.text(name, "model"), row["rank"], asker, patience_ms))
+
+
+def _users(client: Client, name: str, rank: int, world: int) -> list[dict[str, Any]]:
+    """What the daemon says of ranks that another process holds, and would lose to this one."""
+    # A run that has ended is not asked for by its name, because the daemon would load it from disk.
+    if not client.status()["models"] or not any(row["model"] == name and row["ranks_attached"] for row in client.list()["models"]):
+        return []
+    try:
+        rows: list[dict[str, Any]] = client.show(name)["ranks"]
+    except NoModelError:
+        return []
+    epochs = {holder.epoch() for holder in list(_holders) if holder.holds(name)}
+    # Other ranks of this job may have registered already, so only the own one counts.
+    asked = rows[rank : rank + 1] if len(rows) == world else rows
+    return [row for row in asked if row.get("present", row["attached"]) and row["epoch"] not in epochs]
+
+
+def _are_lost(before: list[dict[str, Any]], now: list[dict[str, Any]]) -> bool:
+    """Whether the hosts of these ranks no longer answer: their connections are open, but have been silent for far longer than ever."""
+    heard = {row["epoch"]: row.get("heard_us") for row in before}
+    return all(
+        row.get("remote") and row["heard_us"] == heard.get(row["epoch"]) and _PAUSES * row["pause_us"] < PATIENCE_SECONDS * 1e6 for row in now
+    )

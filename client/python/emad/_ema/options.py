@@ -1,0 +1,136 @@
+"""The keyword options that all classes of emad.torch and both callbacks take."""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import textwrap
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Literal, TypeVar, get_args
+
+import torch
+
+from .. import _posthoc
+from .._arguments import Guards, check_in_place, whole_number
+from .._client import Client
+from .._device.model import check_device_buffer
+from .arguments import name_of
+from .decision import Resume, Rewind
+
+Policy = Literal["block", "skip", "coalesce"]
+Weights = Mapping[str, torch.Tensor]
+Class = TypeVar("Class", bound=type)
+
+
+@dataclasses.dataclass(frozen=True)
+class Options:
+    """Keyword options.
+
+    Keyword Args:
+        optimizer: The optimizer, or a list of them, that changes the weights. With it an update returns at once: the weights are
+            copied during the next forward and backward pass, and ``optimizer.step()`` waits for that copy. If anything else changes
+            the weights, call ``fence()`` first. Without it an update returns when the weights have been copied.
+        name: The name under which other processes read the EMA, and a restarted job resumes it. Without it, a name is made of the
+            class, the host and the process id.
+        client: An ``emad.Client`` to use.
+        url: The daemon's address, if no client is given.
+        timeout: Seconds that a request to the daemon may take.
+        profile: The name of this EMA among several of the same model.
+        schedule: A schedule to use instead of the class's own, such as ``"constant:decay=0.999"``. ``emactl explain`` lists them.
+        profiles: Further EMAs of the same weights, such as ``{"slow": "yolo:decay=0.99999"}``.
+        precision: ``"model"`` rounds every operation to the weights' dtype, as the originals do. By default the EMA of bfloat16 and
+            float16 weights is kept in float32. ``"f64"`` is for decays very close to 1.
+        updates: How many updates there have been already.
+        resume: Overrides the decision whether the run under this name is resumed. ``"auto"`` resumes it if it exists, ``"must"``
+            raises if it does not, ``"adapt"`` resumes the tensors that it shares with the model, and ``"never"`` archives it.
+        rewind: What happens if the run is ahead of ``updates``. ``"back"`` rolls it back, and ``"continue"`` keeps its values.
+        every: Copy the weights at every k-th update only; each copy then counts as k updates. ``"auto"`` is 1 on the CPU,
+            and on a GPU as long as the copies keep up.
+        policy: If the daemon lags, ``"block"`` waits, ``"skip"`` skips the update, and ``"coalesce"`` drops an older one.
+        guards: What the weights must satisfy, as for ``Client.trainer``.
+        device_buffer: How many bytes of GPU memory may be used, also as ``"2G"``. ``report`` tells what ``"auto"`` chose.
+        weights: Tensors to average instead of the model's own of the same names, such as an optimizer's float32 master weights, or a
+            function that returns them at every update.
+        attributes: JSON values that readers find with the EMA.
+        wire: The dtype in which weights travel to a daemon on another host, as for ``Client.trainer``.
+        group: The process group that holds the model, where the model does not show it, as with pipeline parallelism.
+        former_urls: With ``resume="adapt"`` on fewer nodes than before, the daemons of the nodes that have left.
+        posthoc: Keep two more EMAs, and a snapshot of both every so many steps, from which ``emactl tune`` finds the best EMA length
+            after the run. Aim at 20 or more snapshots. The first update reports the cost in memory and disk.
+        marked: The names of the tensors that the pattern ``@marked`` matches in a schedule's rules.
+        in_place: Has no effect. Older scripts pass it.
+    """
+
+    optimizer: torch.optim.Optimizer | Iterable[torch.optim.Optimizer] | None = None
+    name: str | None = None
+    client: Client | None = None
+    url: str | None = None
+    timeout: float = 10.0
+    profile: str = "ema"
+    schedule: str | None = None
+    profiles: Mapping[str, str] | None = None
+    precision: Literal["model", "f32", "f64"] | None = None
+    updates: int = 0
+    resume: Resume | None = None
+    rewind: Rewind = "refuse"
+    every: int | Literal["auto"] = "auto"
+    policy: Policy = "block"
+    guards: Guards = None
+    device_buffer: int | str = "auto"
+    weights: Weights | Callable[[], Weights] | None = None
+    attributes: Mapping[str, Any] | None = None
+    wire: Any = None
+    group: Any = None
+    former_urls: Iterable[str] = ()
+    posthoc: int | None = None
+    marked: Iterable[str] = ()
+    in_place: bool | Literal["auto"] = "auto"
+
+    @property
+    def own_schedule(self) -> str | None:
+        """The schedule that the user has given for the main profile, by either option."""
+        return (self.profiles or {}).get(self.profile, self.schedule)
+
+
+def options_of(owner: object, given: Mapping[str, Any]) -> Options:
+    """Checks the keyword options that a class was given. Raises TypeError or ValueError."""
+    known = [field.name for field in dataclasses.fields(Options)]
+    for key in given:
+        if key not in known:
+            raise TypeError(f"{type(owner).__name__}() got an unexpected keyword argument '{key}'; its options are {', '.join(known)}")
+    options = Options(**given)
+    check_in_place(options.in_place)
+    for key, choices in (("resume", (None, *get_args(Resume))), ("rewind", get_args(Rewind)), ("policy", get_args(Policy))):
+        if getattr(options, key) not in choices:
+            raise ValueError(f"{key} is {getattr(options, key)!r}; it must be one of {', '.join(filter(None, choices))}")
+    if not isinstance(options.own_schedule, (str, type(None))):
+        raise TypeError(f"schedule is {options.own_schedule!r}; a text such as 'constant:decay=0.999' is accepted")
+    every: int | Literal["auto"] = "auto" if options.every == "auto" else whole_number(options.every, "every")
+    if every != "auto" and every < 1:
+        raise ValueError(f"every is {every}; it must be at least 1, for every update, or 'auto'")
+    return dataclasses.replace(
+        options,
+        name=name_of(options.name),
+        updates=whole_number(options.updates, "updates"),
+        every=every,
+        device_buffer=check_device_buffer(options.device_buffer),
+        posthoc=_posthoc.check_interval(options.posthoc),
+        marked=tuple(options.marked),
+        former_urls=tuple(options.former_urls),
+    )
+
+
+def takes_options(cls: Class) -> Class:
+    """Lists the options in the signature and the docstring of a class whose constructor takes them as ``**options``."""
+    constructor = vars(cls)["__init__"]
+    signature = inspect.signature(constructor)
+    *own, rest = signature.parameters.values()
+    added = [
+        inspect.Parameter(field.name, inspect.Parameter.KEYWORD_ONLY, default=field.default, annotation=field.type)
+        for field in dataclasses.fields(Options)
+        if field.name not in signature.parameters
+    ]
+    constructor.__signature__ = signature.replace(parameters=[*own, *added, rest])
+    if cls.__doc__ and Options.__doc__:  # python -OO drops docstrings
+        cls.__doc__ = inspect.cleandoc(cls.__doc__) + "\n\n" + textwrap.dedent(Options.__doc__.partition("\n\n")[2]).strip()
+    return cls

@@ -1,0 +1,116 @@
+"""The source of an EMA of a list of parameters, which it refers to weakly, as torch_ema does."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import weakref
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
+
+import torch
+
+from .._device import upload
+from .._device.host_memory import HostMemory
+from .._errors import ManifestError
+from .._models.modules import AsReal, Place, canonical_name, register_all
+from .._models.swap import Swap
+from .._tensors import as_real
+from .source import Read, Tensors, WeightSource
+
+
+class _Table(dict[int, Any]):
+    """The parameters by their indices: those of the running call, else those that the constructor got."""
+
+    def __init__(self, references: Sequence[Callable[[], Any]]) -> None:
+        super().__init__()
+        self._references = references
+
+    def __missing__(self, index: int) -> Any:
+        parameter = self._references[index]()
+        if parameter is None:
+            raise KeyError(index)
+        return parameter
+
+    def __contains__(self, index: Any) -> bool:
+        return super().__contains__(index) or self._references[index]() is not None
+
+
+class ParameterSource(WeightSource):
+    """Parameters without their module."""
+
+    def __init__(self, parameters: Sequence[torch.Tensor], names: Sequence[str], kind: str, owner: str, *, are_named: bool) -> None:
+        """are_named: the names are those in a module, and not just positions."""
+        super().__init__(kind, owner)
+        self.on_death: Callable[[], None] = lambda: None
+        """Called when a parameter has been garbage-collected."""
+        self._are_named = are_named
+        self._died: list[int] = []
+        source = weakref.ref(self)
+
+        def bury(index: int, is_at_end: Callable[[], bool] = sys.is_finalizing) -> None:
+            alive = source()
+            if alive is not None and not is_at_end():  # when the interpreter ends, modules have lost their names
+                alive.note_death(index)
+
+        self._references = [weakref.ref(one, lambda _, index=index: bury(index)) for index, one in enumerate(parameters)]  # type: ignore[misc]
+        self._table = _Table(self._references)
+        tables = [AsReal(self._table) if parameter.is_complex() else self._table for parameter in parameters]  # type: ignore[arg-type]
+        self._use([Place(name, table, index, False) for index, (name, table) in enumerate(zip(names, tables))])  # type: ignore[arg-type]
+
+    @contextlib.contextmanager
+    def holding(self, parameters: Sequence[torch.Tensor]) -> Iterator[None]:
+        """The places hold these parameters inside the with block."""
+        self._table.update(enumerate(parameters))
+        try:
+            yield
+        finally:
+            self._table.clear()
+            self.on_death()
+
+    def alive(self) -> list[torch.Tensor | None]:
+        """The parameters that the constructor got."""
+        return [reference() for reference in self._references]
+
+    def note_death(self, index: int) -> None:
+        self._died.append(index)
+        self.on_death()
+
+    def died(self) -> Sequence[int]:
+        if self._table or not self._died:
+            return ()
+        died, self._died = self._died, []
+        return died
+
+    def named(self, step: int | None = None) -> dict[str, Any]:
+        return {name: tensor.detach() for name, tensor in super().named().items()}
+
+    def check_adaptable(self, shapes: Mapping[str, tuple[int, ...]]) -> None:
+        if not self._are_named and shapes != {name: tuple(tensor.shape) for name, tensor in self.named().items()}:
+            raise ManifestError(f"the parameters of '{self.name}' were others, and without names nobody knows which have stayed: {self.advice()}")
+
+    def advice(self) -> str:
+        if self._are_named:
+            return f"{super().advice()}; give it module=, too"
+        return f"make a new {self.owner} with module=model, so that they have names, and copy the averages of those that remain into its shadow_params"
+
+    def seed_of_state(self, state: Tensors) -> dict[str, Any]:
+        return self.seed_of({canonical_name(name): value for name, value in state.items()})
+
+    @contextlib.contextmanager
+    def swapped(self, target: Any, read: Read, stages: HostMemory | None) -> Iterator[None]:
+        names = [canonical_name(place.name) for place in self.places]
+        with Swap(stages) as swap:
+            read(lambda view: swap.put((parameter, view[name]) for parameter, name in zip(target, names)))
+            yield
+
+    def copy_to(self, target: Any, read: Read) -> None:
+        names = [canonical_name(place.name) for place in self.places]
+        read(lambda view: upload.fill((as_real(parameter.data), view[name]) for parameter, name in zip(target, names)))
+
+    def new_shadow(self, read: Read, known: Mapping[int, Any], fence: Callable[[], None]) -> torch.nn.Module:
+        devices = {place.state_name: one.device for place, one in zip(self.places, self.alive()) if one is not None}
+        shadow = torch.nn.Module()
+        values = self.state_of(read, torch.clone).items()
+        register_all(shadow, {name: torch.nn.Parameter(value.to(devices.get(name, "cpu")), requires_grad=False) for name, value in values})
+        return shadow

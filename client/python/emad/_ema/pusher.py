@@ -1,0 +1,283 @@
+"""Counts updates and hands the weights over.
+
+What belongs to a training step raises only for mistakes in the caller's arguments. Whatever else fails is one warning.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+import torch
+
+from .._arguments import Enclosure, enclosure_of
+from .._closing import close_with
+from .._device.accelerator import is_recording
+from .._device.host_memory import HostMemory
+from .._device.push import DevicePusher, device_of
+from .._errors import ChangedError, LimitError, ManifestError
+from .._push.every import Every, Stopwatch, auto_decay
+from .._tensors import torch_dtype
+from .._warn import UsageWarning, warn
+from .schedules import phase_of
+from .session import Session
+from .state import Count
+from .trainer import EngineTrainer
+from .trouble import Trouble
+
+# An update whose weight is a whole number below this counts as so many steps. More could lead beyond 2^64 steps in all.
+_STEPS_MAX = 2.0**40
+
+_log = logging.getLogger("emad")
+
+
+class Pusher:
+    """Pushes a source's tensors through a session's registration, from the CPU or from a GPU."""
+
+    def __init__(self, session: Session) -> None:
+        self._session, self._source = session, session.source
+        options = session.options
+        self.count = Count(options.updates)
+        self.every = Every(None if options.every == "auto" else options.every)
+        self.trouble = Trouble()
+        self.is_asynchronous = False
+        """Whether weights may be copied after an update has returned, because the optimizer waits for that."""
+        self.pushed_step = 0
+        """The last step that was due. A DDP replica waits for rank 0 to push it."""
+        self.are_attributes_unsent = False
+        self._phase = phase_of(options.own_schedule, self.every.value)
+        self._stopwatch = Stopwatch()
+        self._device: DevicePusher | None = None
+        self._close_device: Callable[[], object] = lambda: None
+        self._accelerator: torch.device | None = None
+        self._is_recording_told = False
+
+    def step_of(self, updates: int) -> int:
+        """The update that the EMA is of after so many, if none was skipped."""
+        return max(0, updates - (updates - self._phase) % self.every.value)
+
+    def prepare(self) -> None:
+        """Sets up the copies from a GPU ahead of the first update."""
+        if self._session.trainer is not None and self._device is None:
+            tensors = self._source.tensors()
+            self._follow_device(tensors, range(len(tensors)))
+
+    def push(self, loss: float | None, metadata: Mapping[str, Any] | None, weight: float) -> None:
+        """Counts an update, and hands the weights over if it is due."""
+        before, count = self.count, _advanced(self.count, weight)
+        enclosure = enclosure_of(loss, metadata)
+        every = self.every.value
+        is_due = (count.updates - count.extra - self._phase) // every != (before.updates - before.extra - self._phase) // every
+        try:
+            if is_due and time.monotonic() >= self.trouble.pause_until:  # otherwise the next snapshot counts for this update too
+                if count.is_weighted:
+                    enclosure = enclosure or Enclosure()
+                    enclosure.weight = count.weight
+                count = Count(count.updates, count.extra, 0.0, False, count.uncounted)
+                self.pushed_step = count.updates
+                if not self._session.topology.follows:
+                    with self._stopwatch:
+                        self._snapshot(self._session.registered(), count.updates, enclosure)
+        finally:
+            self.count = count  # only now, so that a signal handler never sees a count whose weights are not on their way
+        self._measure(is_due)
+
+    def fence(self) -> None:
+        """Waits until the weights of the last update may change."""
+        trainer = self._session.trainer
+        if trainer is not None and trainer.is_copying:
+            with self._stopwatch:
+                if not trainer.abandons_copy():
+                    self._collect(trainer)
+        elif self._device is not None:
+            self._device.fence()
+
+    def hear_step(self) -> None:
+        """Called before an optimizer changes the weights."""
+        self.fence()
+        if self._device is not None:
+            self._device.hear_step()
+
+    def drain(self, timeout: float | None) -> None:
+        """Waits until the daemon has been told of all snapshots."""
+        self.fence()
+        trainer = self._session.trainer
+        if trainer is not None and trainer.is_copying:
+            self._collect(trainer)
+        if trainer is not None and self._device is not None:
+            self._device.drain(timeout)
+            self._hear_device(trainer, self._device)
+
+    def stages(self) -> HostMemory | None:
+        """Where a swap can keep the raw weights."""
+        if self._device is not None:
+            return self._device.memory
+        trainer = self._session.trainer
+        return None if trainer is None or trainer.is_closed else HostMemory(trainer, torch.device("cpu"))
+
+    def is_recorded(self) -> bool:
+        """Whether the GPU is capturing a graph, which can contain no update. The user is told once."""
+        if self._accelerator is None or not is_recording(self._accelerator):
+            return False
+        if not self._is_recording_told:
+            self._is_recording_told = True
+            text = "is not updated while a graph is recorded, nor when that is replayed: call update() after each replay"
+            warn(f"'{self._session.name}' {text}", UsageWarning)
+        return True
+
+    def release_dead(self) -> None:
+        """Frees the memory of parameters that were garbage-collected, unless it is being copied."""
+        trainer = self._session.trainer
+        if trainer is not None and not trainer.is_copying:
+            for index in self._source.died():
+                trainer.release(index)
+
+    def leave_device(self) -> None:
+        if self._device is not None:
+            self._close_device()
+            self._device = None
+
+    def fail(self, error: Exception, waited: float = 0.0, updates: int | None = None) -> None:
+        """Reports a failure that training outlives."""
+        self.trouble.begin(self._session.name, self.count.updates if updates is None else updates, error, waited)
+
+    def succeed(self) -> None:
+        """Notes that the daemon has taken something."""
+        trainer = self._session.trainer
+        if not (trainer is not None and trainer.tell_restart()) and self.trouble.is_told:
+            _log.info("'%s' is averaged again, from update %d on", self._session.name, self.count.updates)
+        self.trouble.end()
+        if self.are_attributes_unsent:
+            self.send_attributes()
+
+    def send_attributes(self) -> None:
+        """Raises LimitError if they are too large. After other failures they go with the next update that works."""
+        self.are_attributes_unsent = False
+        try:
+            if not self._session.topology.follows:
+                self._session.send_attributes()
+        except LimitError:
+            raise
+        except Exception as error:  # noqa: BLE001  # training continues
+            self.are_attributes_unsent = True
+            self.fail(error)
+
+    def _measure(self, is_due: bool) -> None:
+        session, cost = self._session, self._stopwatch.take_cost()
+        if self._device is not None:
+            cost = self._device.take_cost()
+        if self.every.chosen is None and (self._device is not None or (session.topology.follows and device_of(self._source.tensors()[:1]))):
+            self.every.choose(
+                session.name,
+                cost,
+                lambda: auto_decay(f"{name}={text}" for name, text in session.profiles().items()),
+                lambda mine: session.topology.agree_on_every(mine, session.client.timeout),
+            )
+        elif not self.trouble.is_told:
+            self.every.watch(session.name, cost, is_due)
+
+    def _snapshot(self, trainer: EngineTrainer, step: int, enclosure: Enclosure | None) -> None:
+        began = time.monotonic()
+        mistakes: tuple[type[Exception], ...] = (TypeError, ValueError)  # the caller's, who gives other tensors than were registered
+        try:
+            if self._device is None:
+                trainer.settle()
+            if trainer.is_copying:
+                self._collect(trainer)
+            tensors = self._source.snapshot(step)
+            if self._device is None and (moved := trainer.moved(tensors)):
+                self._convert(trainer, tensors, moved)
+                if not self._follow_device(tensors, moved):
+                    trainer.take(tensors, moved)
+            if self._device is None:
+                mistakes = ()
+                trainer.push_taken(step, tensors, enclosure, self.is_asynchronous)
+                return
+            self._hear_device(trainer, self._device)
+            try:
+                self._device.check(tensors)
+            except ManifestError:
+                self._convert(trainer, tensors, range(len(tensors)))
+                self._device.check(tensors)
+            mistakes = ()
+            self._device.push(step, tensors, enclosure, may_wait=self.is_asynchronous)
+        except Exception as error:
+            if isinstance(error, mistakes):
+                raise
+            self.fail(error, time.monotonic() - began, step)
+
+    def _convert(self, trainer: EngineTrainer, tensors: list[Any], indices: Iterable[int]) -> None:
+        """Converts tensors to the registered dtypes, because a model may be converted while it trains."""
+        for index in indices:
+            source, tensor = trainer.sources[index], tensors[index]
+            if tensor is None:
+                raise self._source.gone(source.name)
+            if tensor.shape != source.shape:
+                raise ManifestError(
+                    f"tensor '{source.name}' of '{self._session.name}' is now {list(tensor.shape)}, and was {list(source.shape)}: "
+                    + self._source.advice()
+                )
+            dtype = torch_dtype(source.dtype)
+            if tensor.dtype != dtype and tensor.is_floating_point() and dtype.is_floating_point:
+                tensors[index] = tensor.detach().to(dtype)
+
+    def _follow_device(self, tensors: list[Any], indices: Iterable[int]) -> bool:
+        """If one of these tensors is on a GPU, all are pushed from there from now on. Returns whether that is so."""
+        self._accelerator = device_of(tensors[index] for index in indices)
+        if self._accelerator is None:
+            return False
+        session = self._session
+        self._device = DevicePusher(
+            session.registered(),
+            tensors,
+            frozenset(index for index, place in enumerate(self._source.places) if place.is_buffer),
+            device_buffer=session.options.device_buffer,
+            policy="coalesce" if session.topology.has_other_nodes and session.options.policy == "skip" else session.options.policy,
+            timeout=session.client.timeout,
+            may_wait=self.is_asynchronous,
+        )
+        self._close_device = close_with(self, self._device.close)
+        return True
+
+    def _hear_device(self, trainer: EngineTrainer, device: DevicePusher) -> None:
+        """Learns what has become of earlier pushes from a GPU."""
+        outcome = device.take_outcome()
+        if outcome is None:
+            return
+        trainer.tell_warning()
+        if isinstance(outcome.failure, ChangedError):
+            self._copy_at_once(outcome.failure)
+        elif outcome.failure is not None:
+            self.fail(outcome.failure)
+        elif self.trouble.is_told or self.are_attributes_unsent or outcome.restart_count != trainer.restarts_told:
+            self.succeed()
+
+    def _collect(self, trainer: EngineTrainer) -> None:
+        """Waits for the end of a background copy."""
+        began = time.monotonic()
+        try:
+            trainer.fence()
+            self.succeed()
+        except ChangedError as error:
+            self._copy_at_once(error)
+        except Exception as error:  # noqa: BLE001  # training continues
+            self.fail(error, time.monotonic() - began)
+        self.release_dead()
+
+    def _copy_at_once(self, error: ChangedError) -> None:
+        """Something other than the optimizer changes the weights, and will again, so no copy can run in the background."""
+        self.is_asynchronous = False
+        warn(f"'{self._session.name}': {error}; from now on update() copies the weights before it returns", UsageWarning)
+
+
+def _advanced(count: Count, weight: float) -> Count:
+    """With a whole number as its weight an update counts as so many steps. Otherwise it is one, and the push has the weight."""
+    if not 0 <= weight < math.inf:
+        raise ValueError(f"an update counts as a finite number of updates, not {weight}")
+    is_whole = weight == int(weight) and weight < _STEPS_MAX
+    steps = int(weight) if is_whole else 1
+    extra = count.extra + max(steps - 1, 0)
+    return Count(count.updates + steps, extra, count.weight + float(weight), count.is_weighted or not is_whole, count.uncounted)

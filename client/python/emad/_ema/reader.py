@@ -1,0 +1,293 @@
+"""Waits for updates to be averaged, and reads, saves and scores the EMA."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, NamedTuple
+
+import torch
+
+from .._client import Exported, tell_overflow
+from .._errors import (
+    Error,
+    NoModelError,
+    NoVersionError,
+    RefusedError,
+    RevokedError,
+    TimeoutError,
+)
+from .._ranks import together
+from .._ranks.copies import await_step
+from .._tensors import served_name, served_number
+from .._warn import DaemonWarning, warn
+from . import names
+from .pusher import Pusher
+from .resumer import Incoming, Phase, Resumer
+from .session import Session
+from .source import Tensors, cpu_copy
+from .state import Header, State
+from .topology import OTHERS_SECONDS
+
+_ATTEMPTS = 8  # the daemon may revoke a view
+
+Consume = Callable[[Tensors], None]
+
+
+class Version(NamedTuple):
+    """What was read."""
+
+    number: int = 0
+    step: int = 0
+    updates: int = 0
+    calls: float = 0.0
+    has_cadence: bool = False
+
+
+class Reader:
+    """Reads the run of a session."""
+
+    def __init__(self, session: Session, pusher: Pusher, resumer: Resumer) -> None:
+        self._session, self._pusher, self._resumer = session, pusher, resumer
+        self.is_interrupting: Callable[[], bool] = lambda: False
+        """Whether a signal handler has interrupted the engine. The trainer must then not be called: it may be locked."""
+        self._refusal = ""  # the latest one that all nodes have been told of
+
+    def flush(self, timeout: float | None = None) -> None:
+        """Waits until all updates are in the EMA. Warns of those that were refused or lost."""
+        session = self._session
+        if self._resumer.phase is Phase.DISPLACED:
+            raise names.taken_error(session.name)
+        if self.is_interrupting():
+            accepted = session.client.show(session.name)["ranks"][session.topology.rank]["step"]
+            await_step(session.client, session.name, accepted or 0, timeout)
+            return
+        if session.trainer is None and not session.topology.follows:
+            return
+        self._pusher.drain(timeout)
+        try:
+            self._flush_with_others(timeout)
+        except TimeoutError:
+            raise
+        except Error as error:  # mostly of an earlier push, and raised once: so the second flush waits for the others
+            self._pusher.fail(error)
+            self._flush(timeout)
+        self._pusher.succeed()
+
+    def read(self, profile: str | None, consume: Consume, known: tuple[int, int] = (0, 0)) -> Version:
+        """Hands the newest values to `consume`, unless their version and step are the known ones."""
+        session = self._session
+        profile = profile or session.options.profile
+        step = self._settle(profile)
+        for attempt in range(_ATTEMPTS):
+            try:
+                return self._read(profile, step, consume, known)
+            except (RevokedError, NoModelError, NoVersionError) as error:
+                if attempt == _ATTEMPTS - 1 or not (session.topology.follows or isinstance(error, RevokedError)):
+                    raise
+                if session.topology.follows:
+                    self.flush()  # waits while rank 0 starts a new run
+        raise AssertionError("not reached")
+
+    def peek(self, profile: str | None, consume: Consume, known: tuple[int, int] = (0, 0)) -> Version:
+        """As read(), but it replaces nothing: a state may be loaded next."""
+        if not self._shows_weights(profile):
+            return self.read(profile, consume, known)
+        version = Version(-1 - self._resumer.generation)
+        if version[:2] != known:
+            with torch.no_grad():
+                consume(self._widened(self._session.source.as_view()))
+        return version
+
+    def state(self, with_values: bool = True) -> State:
+        """A copy of all profiles. with_values: of the main one, too."""
+        for _ in range(_ATTEMPTS):  # in a signal handler an update may be applied between two profiles
+            values, versions = self._profiles(with_values)
+            if len({version.step for version in versions.values()}) == 1 or self._resumer.phase is not Phase.OPEN:
+                break
+        main = self._session.options.profile
+        version, header = versions[main], self._header(versions)
+        calls = version.calls if version.number > 0 and (version.calls not in (0, version.step) or version.has_cadence) else None
+        is_decided = self._resumer.phase is Phase.OPEN or self._resumer.is_fresh
+        return State(values.pop(main), header.count.updates, calls, header if is_decided else None, values)
+
+    def incoming(self) -> Incoming:
+        """A copy of all profiles by the registered names, without a collective."""
+        session, profiles, versions = self._session, {}, {}
+        self.flush()
+        for name in self._profile_names():
+
+            def keep(view: Tensors, name: str = name) -> None:
+                profiles[name] = cpu_copy(session.source.seed_of_view(view))
+
+            versions[name] = self._read(name, None, keep, (0, 0))
+        return Incoming(profiles, self._pusher.count.updates, None, self._header(versions))
+
+    def save(self, path: str | os.PathLike[str], profile: str | None, dtype: Any, tied_once: bool) -> Exported:
+        session = self._session
+        profile = profile or session.options.profile
+        if session.topology.has_other_nodes:
+            return self._save_together(path, profile, dtype)
+        self.flush()
+        with session.source.completing(path) as file:
+            exported = session.client.export(session.name, profile, file, dtype=dtype, tied_once=tied_once)
+        return exported if file is path else exported._replace(bytes=os.path.getsize(path))
+
+    def score(self, scores: Mapping[str, Any], profile: str | None, lower: Any) -> int:
+        """Returns the step that was scored."""
+        session = self._session
+        self.flush()
+        with session.client.view(session.name, profile or session.options.profile, tensors=[], part=True) as view:
+            view.score(scores, lower=lower)
+            return view.step
+
+    def _shows_weights(self, profile: str | None) -> bool:
+        if self._resumer.phase is not Phase.PENDING or self.is_interrupting():
+            return False
+        session = self._session
+        if self._resumer.peek() or (session.trainer is None and not session.topology.follows):
+            return True
+        is_missing = session.mismatch == "profiles" and all(row["name"] != (profile or session.options.profile) for row in self._shown_profiles())
+        return self._resumer.phase is Phase.PENDING and is_missing
+
+    def _widened(self, weights: Tensors) -> Tensors:
+        """In the dtype of an EMA, so that a distributed checkpoint can be loaded into them without loss."""
+        dtype = torch.float64 if self._session.options.precision == "f64" else torch.float32
+        return {name: value.to(torch.promote_types(value.dtype, dtype)) if value.is_floating_point() else value for name, value in weights.items()}
+
+    def _profiles(self, with_values: bool) -> tuple[dict[str, Any], dict[str, Version]]:
+        values: dict[str, Any] = {}
+        versions: dict[str, Version] = {}
+        for name in self._profile_names():
+
+            def read(consume: Consume, name: str = name) -> None:
+                versions[name] = self.peek(name, consume)
+
+            if with_values or name != self._session.options.profile:
+                values[name] = self._session.source.state_of(read, lambda value: value.to("cpu", copy=True))
+            else:
+                values[name] = {}
+                read(lambda _: None)
+        return values, versions
+
+    def _profile_names(self) -> list[str]:
+        """The script's, and those that the daemon has besides: the parts of a corrected average, and what a command has added."""
+        own = list(self._session.profiles())
+        if self._resumer.phase is not Phase.OPEN and not self._resumer.is_fresh:
+            return own
+        self.flush()
+        kept = [row["name"] for row in self._shown_profiles() if row["has_version"]]
+        return list(dict.fromkeys([own[0], *kept]))
+
+    def _shown_profiles(self) -> list[dict[str, Any]]:
+        return list((self._session.show() or {}).get("profiles", ()))
+
+    def _header(self, versions: Mapping[str, Version]) -> Header:
+        pusher, main = self._pusher, self._session.options.profile
+        count, step = pusher.count, versions[main].step
+        if self.is_interrupting() and step and pusher.step_of(count.updates) != step:
+            # The interrupted update has been applied and not counted, or the last one has not reached the daemon.
+            count = count._replace(updates=step if step > count.updates else step + pusher.every.value - 1)
+        counters = {name: (version.updates, version.calls) for name, version in versions.items()}
+        return Header(count, step, pusher.every.chosen, main, counters, *self._resumer.ids)
+
+    def _read(self, profile: str, step: int | None, consume: Consume, known: tuple[int, int]) -> Version:
+        session = self._session
+        with session.client.view(session.name, profile, step=step, part=True) as view:
+            metadata = view.image_metadata
+            calls = float(metadata.get("emad.calls", 0))
+            version = Version(view.version, view.step, view.updates, calls, "cadence=" in metadata["emad.schedule"])
+            if version[:2] != known:
+                values: Tensors = view.state_dict()
+                if session.trainer is not None and view.version <= session.trainer.version:  # no update since the registration
+                    values = session.source.completed(values, lambda: self._dropped(profile))
+                with torch.no_grad():
+                    consume(values)
+                del values  # otherwise closing the view would copy the tensors that are still referred to
+                view.check()
+            return version
+
+    def _dropped(self, profile: str) -> Collection[str]:
+        return {row["name"] for row in self._session.client.show(self._session.name)["tensors"] if row["entries"].get(profile) == "drop"}
+
+    def _settle(self, profile: str) -> int | None:
+        """Waits until all updates are in the EMA. Returns the step that all nodes have; None: read the newest."""
+        session, plan = self._session, self._session.topology.plan
+        if plan is None or not session.topology.has_other_nodes:
+            self.flush()
+            return None
+        plan.await_all("the average", self._pusher.count.updates, OTHERS_SECONDS)
+        failure: Exception | None = None
+        before, refusal = self._refusal, ""
+        try:
+            self.flush()
+            self._refusal = refusal = session.registered().flush().refusal
+        except Exception as error:  # noqa: BLE001  # the other ranks wait, and must hear of it
+            failure = error
+        return together.choose_step(plan, session.client, session.name, profile, "" if refusal == before else refusal, failure)
+
+    def _flush(self, timeout: float | None) -> None:
+        session = self._session
+        if session.topology.follows:
+            await_step(session.client, session.name, self._pusher.pushed_step, timeout)
+            return
+        trainer = session.registered()
+        try:
+            try:
+                trainer.flush(timeout)
+            except NoModelError:  # the daemon had lost the run and has it again, of which the pusher warns
+                trainer.flush(timeout)
+        except RefusedError as error:
+            warn(f"'{session.name}': {error}; the EMA continues without it", DaemonWarning)
+
+    def _flush_with_others(self, timeout: float | None) -> None:
+        """Without a timeout it waits longer for a rank that has not come to the latest step, and may be writing a checkpoint."""
+        deadline = time.monotonic() + OTHERS_SECONDS
+        have_come = is_told = False
+        while True:
+            try:
+                self._flush(timeout)
+                return
+            except TimeoutError:
+                late = self._late_ranks()
+                # If the last rank has only just come to the step, the daemon gets its whole time once more.
+                if timeout is not None or late is None or (have_come and not late) or time.monotonic() >= deadline:
+                    raise
+                if late and not is_told:
+                    is_told = True
+                    ranks = ", ".join(f"rank {rank}" for rank in late)
+                    warn(f"'{self._session.name}' waits for {ranks}, up to {OTHERS_SECONDS:g} s", DaemonWarning)
+                have_come = not late
+
+    def _late_ranks(self) -> list[int] | None:
+        """The ranks that have not pushed the latest step yet. None: there is only one rank, or nobody knows."""
+        session, follows = self._session, self._session.topology.follows
+        try:
+            ranks = session.client.show(session.name)["ranks"]
+        except Error:
+            return None
+        if len(ranks) == 1 and not follows:
+            return None
+        steps = {row["rank"]: row["step"] or 0 for row in ranks if row["attached"]}
+        latest = self._pusher.pushed_step if follows else max(steps.values(), default=0)
+        return [rank for rank, step in steps.items() if step < latest]
+
+    def _save_together(self, path: str | os.PathLike[str], profile: str, dtype: Any) -> Exported:
+        """A collective: no node has all of the EMA."""
+        from .._ranks import nodes_save
+
+        session, plan = self._session, self._session.topology.plan
+        assert plan is not None
+        step = self._settle(profile)
+        with contextlib.ExitStack() as stack:
+
+            def views() -> Any:
+                opened = (session.client.view(session.name, profile, dtype=served, step=step, part=True) for served in (dtype, None))
+                return tuple(map(stack.enter_context, opened)) if plan.rank == 0 else None
+
+            exported = nodes_save.save(plan, session.topology.together(views, "read its part of the average"), path)
+        if plan.is_first:
+            tell_overflow(exported, session.name, served_name(served_number(dtype)), path)
+        return exported

@@ -1,0 +1,77 @@
+"""Tells the user what was decided: a line in the log, or a ResumeWarning if the result is not exact."""
+
+from __future__ import annotations
+
+import logging
+import shlex
+
+from .._warn import ResumeWarning, warn
+from .decision import Action, Decision, Facts, Reason
+
+_log = logging.getLogger("emad")
+
+EXACT = "For an exact resume, save ema.state_dict() in your checkpoint and restore it with ema.load_state_dict()"
+
+_NEW_RUN = {
+    Reason.MISMATCH: "the model has other tensors than the existing run; resume='adapt' keeps those that both have",
+    Reason.SHARD_LOST: "a shard of the existing run is missing",
+    Reason.INITIAL_WEIGHTS: "the weights are those with which the existing run started",
+    Reason.OTHER_WEIGHTS: "the weights do not match the existing run",
+    Reason.FRESH_OPTIMIZER: "the optimizer is fresh",
+}
+
+
+def tell(name: str, facts: Facts, decision: Decision, is_archived: bool) -> None:
+    """Reports a decision that has been carried out. is_archived: the daemon archives what a decision replaces."""
+    before, reason, updates = facts.current.step, decision.reason, decision.updates
+    previous = f"The run as it was at step {before} " + (
+        f"is archived; `emactl rollback {shlex.quote(name)} --aside` restores it"
+        if is_archived
+        else "is gone, because the daemon has no state directory"
+    )
+    is_exact = True
+    if reason is Reason.NO_EMA_OF_STEPS:
+        steps = "steps" if facts.optimizer_steps is None else f"{facts.optimizer_steps} steps"
+        is_exact = False
+        text = f"The optimizer has made {steps}, but the daemon has no EMA of them, so the average starts from the current weights. {EXACT}"
+    elif reason is Reason.UNKNOWN_WEIGHTS:
+        is_exact = False
+        text = f"The weights match no step of this run, but training seems to resume it. {_position(facts, decision)}. {previous}. {EXACT}"
+    elif reason is Reason.EARLIER_WEIGHTS:
+        is_exact = decision.step == updates
+        text = _position(facts, decision) + (f". {previous}" if decision.step != before else "") + ("" if is_exact else f". {EXACT}")
+    elif reason is Reason.RUN_IS_AHEAD:
+        is_exact = False
+        text = (
+            f"Training begins at step {updates}, but the EMA is at step {before} already, and skips updates until then. "
+            "rewind='back' rolls it back, rewind='continue' keeps its values, and resume='never' starts a new one"
+        )
+    elif reason is Reason.NEWEST_WEIGHTS:
+        text = f"Resuming the EMA at step {updates}"
+    elif reason is Reason.UNTRACKED or (reason is Reason.ASKED and facts.resume == "auto" and before and not facts.updates):
+        text = f"Resuming the EMA at step {updates}; resume='never' starts a new one"
+    elif reason is Reason.ARCHIVED_RUN:
+        text = "Restored the archived run that this checkpoint belongs to" + (f". The run of step {before} is archived instead" if before else "")
+    elif reason in (Reason.OWN_STATE, Reason.PROBABLY_OWN_STATE):
+        text = f"Resuming the EMA at step {updates} from the loaded state"
+        if reason is Reason.PROBABLY_OWN_STATE:
+            text += ". The state does not say which run it is of, so emad assumes this one, and keeps its scores up to that step"
+    elif reason is Reason.OTHER_STATE:
+        text = f"The loaded EMA (step {updates}) is of another run. {previous}, with its scores"
+    elif decision.action is Action.START_NEW and reason in _NEW_RUN:
+        is_exact = facts.optimizer != "stepped"
+        text = f"Starting a new EMA: {_NEW_RUN[reason]}. {previous}" + ("" if is_exact else f". {EXACT}")
+    else:
+        return
+    if is_exact:
+        _log.warning("'%s': %s", name, text, extra={"reason": reason.name.lower()})
+    else:
+        warn(f"'{name}': {text}", ResumeWarning)
+
+
+def _position(facts: Facts, decision: Decision) -> str:
+    step = decision.step if decision.action is Action.ROLL_BACK else facts.current.step
+    if step == decision.updates:
+        return f"Resuming the EMA at step {step}"
+    skipped = f", which skips updates until step {step}" if step > decision.updates else ""
+    return f"Resuming at step {decision.updates} with the nearest EMA, that of step {step}{skipped}"

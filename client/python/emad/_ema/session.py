@@ -1,0 +1,300 @@
+"""The session: owns the client, the name and the registration. It carries out what it is told, and decides nothing."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+import weakref
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import torch
+
+from .. import _posthoc
+from .._client import Client
+from .._device.push import device_of
+from .._errors import (
+    ArgumentError,
+    ClosedError,
+    Error,
+    ManifestError,
+    NoModelError,
+    NoProfileError,
+    ProfileError,
+)
+from .._models.modules import canonical_name
+from .._models.optimizers import made_in_first_step
+from .._ranks.node_boxes import MARK, box_of
+from .decision import Mismatch
+from .first_step import open_trainer
+from .options import Options
+from .schedules import with_key, with_rules
+from .source import Tensors, WeightSource, boxes_in, map_tensors
+from .topology import Topology, common_step
+from .trainer import EngineTrainer
+
+_POLL_SECONDS = 0.01
+
+
+@dataclass(frozen=True)
+class Schedule:
+    """The schedule of the main profile."""
+
+    specification: str
+    alternatives: tuple[str, ...] = ()
+    """A run that has one of these is resumed with it: an earlier release, or an earlier start of the script, has chosen it."""
+    takes_updates: bool = False
+    """The specification has a key `updates` for a run that starts late."""
+    rules: tuple[str, ...] = ()
+    """For all profiles, behind the user's own."""
+
+
+class Seed(NamedTuple):
+    """The state of one profile."""
+
+    values: Tensors
+    updates: int
+    calls: float | None = None
+
+
+class Session:
+    """An engine's connection to its run."""
+
+    def __init__(self, client: Client, name: str, source: WeightSource, topology: Topology, options: Options, schedule: Schedule) -> None:
+        self.client, self.name, self.source, self.topology, self.options = client, name, source, topology, options
+        source.name = name
+        self.schedule = schedule
+        self.specification = schedule.specification
+        """The schedule's own, or the alternative with which the run is resumed."""
+        self.is_unnamed = options.name is None
+        self.trainer: EngineTrainer | None = None
+        self.mismatch: Mismatch = "none"
+        self.refusal: Error | None = None
+        """What the daemon has said of the mismatch."""
+        self.attributes = dict(options.attributes or {})
+        self.optimizers: list[weakref.ref[Any]] = []
+        self.before_close: Callable[[], None] = lambda: None
+        """Called before a registration ends."""
+        self.is_closed = False
+        self._former_attributes: Mapping[str, Any] = {}  # of the existing run, which keeps them until the script gives others
+
+    def profiles(self, updates: int = 0) -> dict[str, str]:
+        """The script's profiles with all rules. updates: the count at which a run starts without a seed."""
+        options, main = self.options, self.specification
+        if self.schedule.takes_updates and updates:
+            main = with_key(main, f"updates={updates}")
+        profiles = {options.profile: main, **(options.profiles or {})}
+        if options.precision is not None:
+            profiles[options.profile] = with_key(profiles[options.profile], f"precision={options.precision}")
+        rules = [*self.source.rules(), *self.schedule.rules]
+        profiles = {name: with_rules(specification, rules) for name, specification in profiles.items()}
+        return {**profiles, **_posthoc.profiles(options.posthoc, profiles[options.profile])}
+
+    def registered(self) -> EngineTrainer:
+        """The trainer. Raises ClosedError if there is none."""
+        if self.trainer is None or self.is_closed:
+            raise ClosedError(f"the trainer of '{self.name}' is closed")
+        return self.trainer
+
+    def show(self) -> dict[str, Any] | None:
+        """What the daemon says of the current run; None if there is none."""
+        try:
+            shown = self.client.show(self.name)
+        except NoModelError:
+            return None
+        self._former_attributes = {key: value for key, value in shown["attributes"].items() if key != MARK}
+        return shown
+
+    def history(self) -> dict[str, Any]:
+        """What the daemon has under the name."""
+        with contextlib.suppress(NoModelError, PermissionError):
+            return self.client.history(self.name)
+        return {}
+
+    def join(self, resume: str, updates: int) -> None:
+        """A collective: registers for the run as it is, or creates one. If it does not fit the script, `mismatch` says why."""
+        self._close_trainer()
+        self.mismatch, self.refusal = "none", None
+        first_step = self._first_step()
+        self.topology.together(lambda: self._join(resume, updates, first_step), "register its part of the model")
+        order = ("none", "profiles", "layout", "tensors")
+        self.mismatch, text = max(self.topology.gather((self.mismatch, str(self.refusal))), key=lambda told: order.index(told[0]))
+        if self.mismatch in ("layout", "tensors"):
+            self.refusal = self.refusal or ManifestError(text)
+            self._close_trainer()
+        else:
+            self._align_nodes()
+
+    def register(self, start: Tensors, step: int, resume: str, rewind: str = "refuse", profiles: Mapping[str, str] | None = None) -> None:
+        """A collective: replaces the registration. start: the weights, in case the run has no version."""
+        first_step = self._first_step()
+        self.topology.together(lambda: self._register(start, step, resume, rewind, profiles, first_step), "register its part of the model")
+        self.topology.registered(self.registered(), self.client.timeout)
+
+    def adapt(self, keeps_profiles: bool = False) -> None:
+        """A collective: makes the run take the script's tensors and, unless it keeps its own, profiles."""
+        profiles = self._profiles_at_daemon() if keeps_profiles else None
+        self.register(self.source.named(), 0, "adapt", profiles=profiles)
+        self.mismatch = "none"
+
+    def start_new(self, start: Tensors, step: int, seeds: Mapping[str, Seed]) -> None:
+        """A collective: archives the run, and starts a new one with these values."""
+        self._former_attributes, self.specification = {}, self.schedule.specification
+        self.source.reset()
+        weights = self.source.named(step)
+        start = {name: _at_least_like(value, start.get(name, value), None) for name, value in weights.items()}
+        profiles = self.profiles(0 if seeds else step)
+        try:
+            self.register(start, step, "anew", profiles=profiles)
+        except ArgumentError:  # the first releases have no "anew"
+            self.register(start, step, "never", profiles=profiles)
+        self.mismatch = "none"
+        self.seed(seeds, step)
+
+    def seed(self, seeds: Mapping[str, Seed], step: int) -> None:
+        """A collective: makes these values the EMA of a step. Profiles that the run does not have are skipped."""
+        for profile, seed in seeds.items():
+            is_double = any(self.topology.gather(any(box.dtype is torch.float64 for box in boxes_in(self._without_steps(seed.values)))))
+            self.topology.together(lambda: self._seed(profile, seed, step, is_double), "load its part of the EMA")  # noqa: B023
+
+    def bring_back(self, run: str | None) -> None:
+        """A collective: exchanges the current run for an archived one. join() must follow, also after a failure."""
+        self._close_trainer()
+
+        def exchange() -> None:
+            if self.topology.rank == 0:
+                due = time.monotonic() + self.client.timeout
+                while any(row["present"] for row in (self.show() or {}).get("ranks", ())) and time.monotonic() < due:
+                    time.sleep(_POLL_SECONDS)  # the daemon exchanges no run that has a trainer
+                self.client.rollback(self.name, aside=True, run=run)
+            self._former_attributes = {}
+
+        self.topology.together(exchange, "restore the archived run")
+
+    def send_attributes(self) -> None:
+        self.registered().set_attributes({**self.attributes, **self.source.attributes()})
+
+    def close(self) -> None:
+        self._close_trainer(keeps=True)
+        self.is_closed = True
+        if self.options.client is None:
+            self.client.close()
+
+    def _seed(self, profile: str, seed: Seed, step: int, is_double: bool) -> None:
+        trainer, dtype = self.registered(), torch.float64 if is_double else torch.float32
+        weights = self.source.named(step)
+        values = {name: _at_least_like(weight, seed.values.get(name, weight), dtype) for name, weight in weights.items()}
+        with contextlib.suppress(NoProfileError):
+            trainer.seed(profile, values, updates=seed.updates, step=step, calls=seed.calls, dtype=dtype)
+
+    def _without_steps(self, values: Tensors) -> Tensors:
+        """Several nodes average a float64 tensor of their own, which says nothing of the precision of a state."""
+        plan = self.topology.plan
+        return values if plan is None else {name: value for name, value in values.items() if name not in plan.further}
+
+    def _join(self, resume: str, updates: int, first_step: Any) -> None:
+        weights = self.source.named()
+        for self.specification in (self.schedule.specification, *self.schedule.alternatives):
+            try:
+                self._register(weights, updates, resume, "refuse", self.profiles(updates), first_step)
+                self.refusal = None
+                return
+            except ManifestError as refusal:
+                shown = self.show()
+                if shown is None:
+                    raise
+                self.mismatch, self.refusal = "layout" if self._has_same_tensors(shown) else "tensors", refusal
+                break
+            except ProfileError as refusal:
+                if refusal.reason != "profiles":
+                    raise
+                self.refusal = self.refusal or refusal
+        else:
+            self.mismatch = "profiles"
+            self._register(weights, updates, resume, "refuse", self._profiles_at_daemon(), first_step)
+        self.specification = self.schedule.specification
+
+    def _has_same_tensors(self, shown: Mapping[str, Any]) -> bool:
+        return {row["name"]: tuple(row["shape"]) for row in shown["tensors"]} == {
+            canonical_name(name): shape for name, shape in self.source.shapes().items()
+        }
+
+    def _profiles_at_daemon(self) -> dict[str, str] | None:
+        shown = self.show()
+        return None if shown is None else dict(row["specification"].split("=", 1) for row in shown["profiles"])
+
+    def _align_nodes(self) -> None:
+        """Rolls nodes back that are ahead of others, because the job ended while a step was being published."""
+        while self.topology.has_other_nodes:
+            trainer = self.registered()
+            step = common_step(self.topology.gather(trainer.last_step if trainer.resumed and trainer.version else None))
+            if step is None:
+                break
+            first_step = self._first_step()
+            self.topology.together(lambda: self._go_back(step, first_step), "register its part of the model")  # noqa: B023
+        self.topology.registered(self.registered(), self.client.timeout)
+
+    def _go_back(self, step: int, first_step: Any) -> None:
+        with self.client.view(self.name, tensors=[], part=True) as newest:  # the other nodes' versions have its mark until the next step
+            attributes = {**self.attributes, **self.source.attributes(), MARK: newest.attributes.get(MARK)}
+        self.registered().set_attributes(attributes)
+        profiles = self._profiles_at_daemon() if self.mismatch == "profiles" else None
+        self._register(self.source.named(), step, "must", "back", profiles, first_step, attributes)
+        self.send_attributes()
+
+    def _first_step(self) -> Any:
+        optimizers = [optimizer for reference in self.optimizers if (optimizer := reference()) is not None]
+        return self.topology.first_step(made_in_first_step(optimizers, self.source.parameters()))
+
+    def _register(
+        self, start: Tensors, step: int, resume: str, rewind: str, profiles: Mapping[str, str] | None, first_step: Any,
+        attributes: Mapping[str, Any] | None = None,
+    ) -> None:  # fmt: skip
+        options, before = self.options, self.trainer
+        is_on_device = device_of(boxes_in(self.source.named(step))) is not None
+        self.before_close()
+        self.trainer = open_trainer(
+            self.client,
+            self.name,
+            start,
+            None if is_on_device else first_step,
+            profiles=profiles or self.profiles(),
+            attributes=attributes or {**(self.attributes or self._former_attributes), **self.source.attributes()} or None,
+            start_step=step,
+            resume=resume,
+            rewind=rewind,
+            unnamed=self.is_unnamed,
+            device=is_on_device,
+            wire=options.wire,
+            **self._choices(),
+            **self.source.registration(),
+        )
+        if before is not None:
+            before.close()
+
+    def _choices(self) -> dict[str, Any]:
+        policy, guards = self.options.policy, self.options.guards
+        if not self.topology.has_other_nodes:
+            return {"policy": policy, "guards": guards}
+        # The daemons decide separately and must come to the same steps, so a NaN at one node must not refuse a step.
+        return {"policy": "coalesce" if policy == "skip" else policy, "guards": "nonfinite=skip-tensor" if guards is None else guards}
+
+    def _close_trainer(self, keeps: bool = False) -> None:
+        if self.trainer is not None:
+            self.before_close()
+            self.trainer.close()
+            self.trainer = self.trainer if keeps else None
+
+
+def _at_least_like(weight: Any, value: Any, wide: torch.dtype | None) -> Any:
+    """Converts a value to the weight's dtype, unless that is a floating-point one that is narrower than `wide`."""
+    dtype = boxes_in({"": weight})[0].dtype
+    if wide is not None and dtype.is_floating_point and torch.finfo(dtype).bits < torch.finfo(wide).bits:
+        dtype = wide
+    return map_tensors(lambda box: box.detach().to(dtype), {"": value})[""]
+
+
+def names_in(rows: Iterable[Mapping[str, Any]]) -> set[str]:
+    """The names of the whole tensors in a daemon's list."""
+    return {box_of(row["name"], tuple(row["shape"])).tensor for row in rows}

@@ -1,0 +1,155 @@
+"""The shadow model: the EMA as a module that users may keep, read and write.
+
+The originals change their copy in place at every update. Here it is filled when somebody reads it, and values that are written into it
+are the EMA from then on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from .._errors import ManifestError
+from .._models.live import Wake
+from .._models.mirror import Mirror
+from .._models.modules import Place, Places, canonical_name
+from .arguments import refusal
+from .pusher import Pusher
+from .reader import Reader
+from .resumer import Phase, Resumer
+from .source import Tensors, WeightSource, cpu_copy
+
+
+@dataclass(frozen=True)
+class ShadowStyle:
+    """How an original treats its copy of the model."""
+
+    prepare: Callable[[torch.nn.Module], torch.nn.Module] = lambda module: module
+    keeps_buffers: bool = True
+    """Whether values that are written into buffers alone outlive the next update."""
+    takes_passing: bool = False
+    """Whether non-persistent buffers are the model's at each read."""
+
+
+class ShadowModel:
+    """Makes the copy when it is first asked for, and keeps it up to date."""
+
+    def __init__(self, source: WeightSource, pusher: Pusher, resumer: Resumer, reader: Reader, style: ShadowStyle) -> None:
+        self._source, self._pusher, self._resumer, self._reader, self._style = source, pusher, resumer, reader, style
+        self.mirror = Mirror()
+        self.wake: Wake = lambda: None
+        """Set by the engine: the copy calls it before it is read."""
+        self.fence: Callable[[], None] = pusher.fence
+        self.profile = ""
+        self._generation = -1
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the copy was filled after the last change of the EMA."""
+        return self.mirror.updates == self._pusher.count.updates and self._generation == self._resumer.generation
+
+    def module(self) -> torch.nn.Module:
+        """The copy, with whatever values it has."""
+        mirror, source = self.mirror, self._source
+        with mirror.at_work():
+            if mirror.module is None or mirror.is_other() or source.has_other_ties(mirror):
+                self.fence()
+                mirror.left_out = source.left_out
+                with torch.inference_mode(False):  # what is made in that mode could not be written to outside of it
+                    mirror.take(source.new_shadow(lambda consume: self._reader.peek(None, consume), {}, self.fence), self._style.prepare, self.wake)
+            assert mirror.module is not None
+            return mirror.module
+
+    def refresh(self) -> torch.nn.Module:
+        """The copy, brought up to date. If its layers were exchanged, as by fuse(), it stays like that until the next update."""
+        mirror, is_pending = self.mirror, self._resumer.phase is Phase.PENDING
+        with mirror.at_work():
+            if mirror.module is not None:
+                if (self.is_current and mirror.is_other()) or (is_pending and mirror.written()):
+                    mirror.is_read = True
+                    return mirror.module
+                if not self.is_current and not self._reader.is_interrupting():
+                    self._take_written(self._style.keeps_buffers)  # through tensors that somebody has kept
+            module = self.module()
+            mirror.look_again()
+
+            def fill(view: Tensors) -> None:
+                mirror.forget()  # if copying fails, the next read fills it again
+                self._source.fill_shadow(module, mirror.places(), view)
+
+            before = mirror.key if self._generation == self._resumer.generation else (0, 0)
+            key = self._reader.peek(None, fill, before)[:2]
+            self._source.carry_into(mirror, self._style.takes_passing)
+            if key != before:
+                mirror.remember()
+            mirror.key, mirror.updates, mirror.is_read = key, self._pusher.count.updates, True
+            self._generation = self._resumer.generation
+            return module
+
+    def sync(self, buffers: bool = True) -> None:
+        """Makes what was written into the copy the EMA. buffers: also if only buffers were written."""
+        if self.mirror.is_read and not self._reader.is_interrupting():
+            self._take_written(buffers)
+
+    def take_values(self) -> Tensors | None:
+        """The EMA with what was written into the copy, which no longer counts as written. None if nothing was."""
+        with self.mirror.at_work():
+            written = self.mirror.written()
+            return self._values(written) if written else None
+
+    def replace(self, module: Any) -> None:
+        """Takes the user's module as the copy. Its values are the EMA."""
+        if not isinstance(module, torch.nn.Module):
+            raise refusal(module, "the averaged module", "a torch.nn.Module")
+        if module is self.mirror.module:
+            return  # values that were written into it are taken with the next update
+        source = self._source
+        own = {canonical_name(place.name): place.raw() for place in Places(module).places}
+        for place in source.places:
+            name = canonical_name(place.name)
+            if name not in own or own[name].shape != place.raw().shape:
+                raise ManifestError(
+                    f"the module is no average of '{source.name}': it has {'another' if name in own else 'no'} '{name}'. Change the model "
+                    f"itself, and make a new {source.owner} of it with name={source.name!r} and resume='adapt'"
+                )
+        mirror = self.mirror = Mirror()
+        mirror.left_out = source.left_out
+        with mirror.at_work():
+            mirror.take(module, self._style.prepare, self.wake)
+            mirror.remember()
+            self._resumer.write({self.profile: cpu_copy(source.seed_of(own))}, is_partial=False)
+
+    def _take_written(self, buffers: bool) -> None:
+        mirror = self.mirror
+        with mirror.at_work():
+            mirror.is_read = False
+            written = mirror.written()
+            if all(place.is_buffer for place in written) and not (buffers and written):
+                return
+            is_partial = sum(not place.is_buffer for place in written) < sum(not place.is_buffer for place in mirror.places())
+            self._resumer.write({self.profile: self._values(written)}, is_partial)
+
+    def _values(self, written: list[Place]) -> Tensors:
+        """The daemon's values are kept wherever the copy has only rounded them, so that the EMA of a bfloat16 model stays float32."""
+        mirror, source = self.mirror, self._source
+        is_whole = self.is_current and not mirror.is_converted() and not mirror.is_other()
+        own = {canonical_name(place.name): place.table[place.key].detach() for place in (mirror.places() if is_whole else written)}
+        changed = {canonical_name(place.name) for place in written}
+        mirror.remember()
+        mirror.forget()
+        if all(canonical_name(place.name) in changed for place in mirror.places()):
+            return cpu_copy(source.seed_of(own))
+        kept = source.state_of(lambda consume: self._reader.peek(None, consume), torch.clone)
+        values = {canonical_name(place.name): kept[place.state_name] for place in mirror.places() if place.state_name in kept}
+        for name, value in own.items():
+            if name in changed or name not in values or not _is_rounded(values[name], value):
+                values[name] = value
+        return cpu_copy(source.seed_of(values))
+
+
+def _is_rounded(precise: torch.Tensor, value: torch.Tensor) -> bool:
+    precise, value = (getattr(tensor, "to_local", tensor.detach)() for tensor in (precise, value))
+    return precise.shape == value.shape and torch.equal(precise.to(value.device, value.dtype), value)

@@ -1,0 +1,170 @@
+"""The source of an EMA of a sharded module: the boxes of its tensors that this rank pushes."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any
+
+import torch
+
+from .._device.host_memory import HostMemory
+from .._models.mirror import Mirror
+from .._models.modules import Place, Places, canonical_names, is_extra, unwrap
+from .._models.saved_as import saved_as
+from .._models.saving import lacking
+from .._ranks.held import held_of
+from .._ranks.node_boxes import MARK, NodeBox
+from .._ranks.shard_values import averages, fill_sharded, overwriting, rows_of
+from .._ranks.sharded_copy import ShardedCopy
+from .._ranks.shards import Plan, ShardPlaces
+from .._safetensors import LACKS, SAVED_AS
+from .module_source import (
+    ModuleSource,
+    as_module_state,
+    carry_left_out,
+    left_out_report,
+)
+from .source import Read, Tensors, WeightSource
+
+
+class ShardedSource(WeightSource):
+    """A module that several processes hold together. What takes a `Read` must be called on all ranks."""
+
+    module: torch.nn.Module
+
+    def __init__(self, whole: ModuleSource, plan: Plan, await_all: Callable[[str], None]) -> None:
+        """await_all: waits until all ranks have come to the call that it names."""
+        super().__init__(whole.kind, whole.owner)
+        self._whole, self._plan, self._await_all = whole, plan, await_all
+        self._model = whole.model
+        self.found: ShardPlaces
+        self._bind(self._places_of(whole.module), whole.model)
+
+    def snapshot(self, step: int) -> list[Any]:
+        self._plan.begin_step(step)
+        return self.tensors()
+
+    def tensors(self) -> list[Any]:
+        with torch.no_grad():  # entered here once, and not for each local tensor
+            return super().tensors()
+
+    def named(self, step: int | None = None) -> dict[str, Any]:
+        self._plan.begin_step(step)
+        return self.found.tensors()
+
+    def as_view(self) -> dict[str, Any]:
+        with torch.no_grad():
+            return {
+                NodeBox(name, held.shape, box.offset, box.extent).name: box.in_own(held.own().detach())
+                for name, held in self.found.held.items()
+                for box in held.boxes
+            }
+
+    def seed_of(self, values: Tensors) -> dict[str, Any]:
+        found = self.found.values_of(dict(values))
+        return self._plan.start({name: boxes if isinstance(boxes, list) else [boxes] for name, boxes in found.items()})
+
+    def seed_of_view(self, view: Tensors) -> dict[str, Any]:
+        return self._plan.start(self.found.pushed_of(view))
+
+    def seed_of_state(self, state: Tensors) -> dict[str, Any]:
+        names = canonical_names(name for name in state if not is_extra(name))
+        return self.seed_of({canonical: state[name] for name, canonical in names.items()})
+
+    def state_of(self, read: Read, copy: Callable[[torch.Tensor], torch.Tensor]) -> OrderedDict[str, Any]:
+        held, plan = self.found.held, self._plan
+        if plan.has_scattered:
+            self._await_all("state_dict()")
+        scattered = plan.scattered({name: one.shape for name, one in held.items() if one.kind is None})
+        state: OrderedDict[str, Any] = OrderedDict()
+        own: dict[str, Any] = {}
+
+        def take(view: Tensors) -> None:
+            found, parts = averages(held, view, scattered)
+            state.update(found)
+            own.update(parts)
+
+        failure: Exception | None = None
+        try:
+            read(take)
+        except Exception as error:
+            if not scattered:
+                raise
+            failure = error  # the other ranks wait, and must hear of it
+        for name, parts in plan.gathered(scattered, own, failure):
+            if name in held:
+                state[held[name].name] = rows_of(held[name], parts)
+        return as_module_state(state, self.module, self.found.left_out)
+
+    def registration(self) -> dict[str, Any]:
+        marked = self._whole.selection(self.shapes()).marked
+        return {**self._plan.options(), "marked": [name for name in self._plan.tensors if name in marked]}
+
+    def shapes(self) -> dict[str, tuple[int, ...]]:
+        return {name: tuple(shape) for name, (shape, _, _) in self._plan.tensors.items()}
+
+    def carry_into(self, mirror: Mirror, takes_passing: bool) -> None:
+        carry_left_out(self.found.left_out, mirror)
+
+    def attributes(self) -> dict[str, Any]:
+        found = {**self._plan.attributes, SAVED_AS: saved_as(self.module, self.shapes()), LACKS: lacking(self.module, self.found.left_out)}
+        return {key: value for key, value in found.items() if value and (key != MARK or self._plan.node_count > 1)}
+
+    def rules(self) -> list[str]:
+        return self._whole.selection(self.shapes()).rules
+
+    def parameters(self) -> Iterable[Any]:
+        return self.module.parameters()
+
+    def reset(self) -> None:
+        self._plan.begin_anew()
+        self._bind(self._places_of(self.module), self._model)
+
+    def follow(self, target: Any) -> Callable[[], None] | None:
+        self._whole.refresh_masters()
+        if target is self._model and self.found.seem_current():
+            return None
+        found = self._places_of(unwrap(target))
+        found.places = self._in_registered_order(found.places)
+        return functools.partial(self._bind, found, target)
+
+    def is_untied(self) -> bool:
+        return not all(tie.holds for tie in self.found.ties)
+
+    def completed(self, view: Tensors, dropped: Callable[[], Any]) -> Tensors:
+        return view
+
+    def report(self) -> str:
+        return left_out_report(self.found.left_out)
+
+    @contextlib.contextmanager
+    def swapped(self, target: Any, read: Read, stages: HostMemory | None) -> Iterator[None]:
+        held = held_of(Places(unwrap(target)))
+        with overwriting(unwrap(target), stages) as overwritten:
+            read(lambda view: overwritten.put(held, view))
+            yield
+
+    def copy_to(self, target: Any, read: Read) -> None:
+        read(lambda view: fill_sharded(unwrap(target), {name: value for name, value in view.items() if value.is_floating_point()}))
+
+    def new_shadow(self, read: Read, known: Mapping[int, Any], fence: Callable[[], None]) -> torch.nn.Module:
+        held = self.found.held
+        if any(one.kind is None and not one.is_whole for one in held.values()):
+            raise TypeError(
+                f"'{self.name}' is spread over {self._plan.world} processes in flat parts, and such a module cannot be copied: "
+                "use average_parameters(model), or load the average into a model of your own with View.load_into(model)"
+            )
+        return ShardedCopy(self.module, held, fence)
+
+    def fill_shadow(self, shadow: torch.nn.Module, places: Iterable[Place], view: Tensors) -> None:
+        fill_sharded(shadow, view)
+
+    def _places_of(self, module: torch.nn.Module) -> ShardPlaces:
+        return ShardPlaces(self._plan, self._whole.all_places(module))
+
+    def _bind(self, found: ShardPlaces, model: torch.nn.Module) -> None:
+        self.found, self.module, self._model = found, found.module, model
+        self._use(found.places)

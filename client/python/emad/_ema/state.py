@@ -1,0 +1,139 @@
+"""What a checkpoint holds of an EMA, whatever layout an adapter gives it.
+
+The originals load these states strictly, and torch.distributed.checkpoint refuses a checkpoint that lacks a key of the template. So
+what the original's layout has no key for travels in `_metadata`, PyTorch's own place for that, and older checkpoints load as before.
+torch.distributed.checkpoint drops `_metadata`; layouts that allow it therefore get the key "emad" if there are further profiles.
+"""
+
+from __future__ import annotations
+
+import json
+import zlib
+from collections import OrderedDict
+from collections.abc import Iterable, Mapping, MutableMapping
+from dataclasses import asdict, dataclass, field, fields
+from typing import Any, NamedTuple
+
+import torch
+
+KEY = "emad"
+
+_SAMPLES = 4  # elements of each tensor in a fingerprint
+
+Values = Mapping[str, Any]
+
+
+class Count(NamedTuple):
+    """How far training has come. It is replaced as a whole, so that a signal handler never sees half an update."""
+
+    updates: int = 0
+    extra: int = 0
+    """What updates with whole weights have counted beyond one each."""
+    weight: float = 0.0
+    """The sum of the weights of the updates since the last copy."""
+    is_weighted: bool = False
+    """Whether one of these weights was not a whole number."""
+    uncounted: int = 0
+    """Updates that the schedule does not count, because the script has reset it."""
+
+
+@dataclass(frozen=True)
+class Header:
+    """All that a resume needs beside the values."""
+
+    count: Count
+    step: int
+    """The update that the values belong to."""
+    every: int | None
+    """None while every="auto" has not been chosen."""
+    profile: str
+    """The name of the main profile."""
+    counters: Mapping[str, tuple[int, float]]
+    """The updates and the calls of each profile's schedule."""
+    runs: tuple[str, ...] = ()
+    """The run's id at the daemon of each node."""
+    origins: tuple[str, ...] = ()
+    """The ids with which it began there. They outlive a resume that abandons steps."""
+
+    def to_json(self) -> str:
+        return json.dumps(asdict(self))
+
+    @staticmethod
+    def from_json(text: str) -> Header:
+        known = {one.name for one in fields(Header)}  # a later release may add members
+        found = {key: value for key, value in json.loads(text).items() if key in known}
+        found["count"] = Count(*found["count"][: len(Count._fields)])
+        return Header(**found)
+
+
+@dataclass(frozen=True)
+class State:
+    """An EMA outside the daemon."""
+
+    values: Values
+    """The main profile."""
+    updates: int | None = None
+    calls: float | None = None
+    """How far the schedule has come, if that is not the count of updates."""
+    header: Header | None = None
+    """None in the originals' states and those of earlier releases."""
+    others: Mapping[str, Values] = field(default_factory=dict)
+    """The further profiles."""
+
+
+def extras_of(state: State) -> dict[str, Any]:
+    """What the original's layout has no place for, in types that torch.load(weights_only=True) reads."""
+    return {
+        "updates": state.updates,
+        "header": "" if state.header is None else state.header.to_json(),
+        "profiles": {profile: dict(values) for profile, values in state.others.items()},
+    }
+
+
+def with_extras(values: Values, updates: int | None, calls: float | None, extras: Mapping[str, Any] | None) -> State:
+    """The state of these values and extras. Extras of another count are ignored: they are left over from a template."""
+    if not extras or updates not in (None, extras["updates"]):
+        return State(values, updates, calls)
+    header = Header.from_json(extras["header"]) if extras["header"] else None
+    return State(values, updates if header is None else header.count.updates, calls, header, extras.get("profiles", {}))
+
+
+def attach(state_dict: Any, extras: Mapping[str, Any], tensors: Iterable[Any], module: str = "") -> None:
+    """Puts extras into the `_metadata` of an OrderedDict, bound to the values of these tensors."""
+    metadata = vars(state_dict).setdefault("_metadata", OrderedDict())
+    metadata[module] = {**metadata.get(module, {}), KEY: {**extras, "fingerprint": _fingerprint(tensors)}}
+
+
+def attached(metadata: Mapping[str, Any], tensors: Iterable[Any]) -> Mapping[str, Any] | None:
+    """The extras in a module's metadata, unless the tensors have changed since, as those of a template that was loaded in place."""
+    extras = metadata.get(KEY)
+    return extras if extras is not None and extras["fingerprint"] == _fingerprint(tensors) else None
+
+
+def metadata_of(state_dict: Any) -> Mapping[str, Any]:
+    """The metadata of the outermost module in a state_dict."""
+    found: Mapping[str, Any] = getattr(state_dict, "_metadata", {}).get("", {})
+    return found
+
+
+def store(layout: MutableMapping[str, Any], carrier: Any, state: State, tensors: Iterable[Any]) -> None:
+    """Adds the extras to a layout whose readers ignore unknown keys. carrier: the OrderedDict whose `_metadata` is used."""
+    if state.others:
+        layout[KEY] = extras_of(state)
+    else:
+        attach(carrier, extras_of(state), tensors)
+
+
+def stored(layout: Mapping[str, Any], carrier: Any, tensors: Iterable[Any]) -> Mapping[str, Any] | None:
+    """The extras that store() has added."""
+    return layout[KEY] if KEY in layout else attached(metadata_of(carrier), tensors)
+
+
+def _fingerprint(tensors: Iterable[Any]) -> int:
+    total = 0
+    for tensor in tensors:
+        if isinstance(tensor, torch.Tensor) and tensor.is_floating_point() and tensor.layout is torch.strided:
+            local = getattr(tensor, "to_local", tensor.detach)().detach().flatten()
+            if local.device.type != "meta":
+                total += zlib.crc32(repr(local[:: max(1, len(local) // _SAMPLES)].tolist()).encode())
+    return total

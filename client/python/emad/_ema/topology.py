@@ -1,0 +1,142 @@
+"""Which processes hold the model: one, DDP replicas that share rank 0's EMA, or ranks with a shard each."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from typing import Any, TypeVar
+
+from .._client import Client
+from .._errors import ManifestError
+from .._models.optimizers import FirstStep
+from .._ranks import new_layout, together
+from .._ranks.copies import Copies
+from .._ranks.node_boxes import MARK
+from .._ranks.shards import Plan
+from .._trainer import Trainer
+from .module_source import ModuleSource
+
+T = TypeVar("T")
+
+OTHERS_SECONDS = 600.0
+"""How late another rank may be, about as in PyTorch's collectives."""
+
+
+class Topology:
+    """One process holds the model. The subclasses say what differs with several."""
+
+    plan: Plan | None = None
+    """Which rank has what of a sharded model."""
+    replicas: Copies | None = None
+    rank = 0
+    """Among the processes that push to this process' daemon."""
+    world = 1
+    has_other_nodes = False
+    """Whether other daemons have shards of this EMA."""
+
+    @property
+    def follows(self) -> bool:
+        """Whether another process pushes the weights, and this one only reads the EMA."""
+        return False
+
+    @property
+    def is_first(self) -> bool:
+        """Whether this is the first of all processes that make the EMA."""
+        return True
+
+    def gather(self, mine: T) -> list[T]:
+        """A collective: what each rank that holds a shard says."""
+        return [mine]
+
+    def together(self, work: Callable[[], T], what: str) -> T:
+        """A collective: does the work on each rank. If it fails on one, it fails on all."""
+        return work()
+
+    def agree_on_every(self, mine: int, timeout: float) -> int:
+        """A collective: the value of every="auto" for all processes."""
+        return max(self.gather(mine))
+
+    def first_step(self, mine: FirstStep) -> FirstStep:
+        """The memory that the first training step takes, as a registration reports it. A collective."""
+        return mine
+
+    def registered(self, trainer: Trainer, timeout: float) -> None:
+        """Called after each registration."""
+
+    def take_over(self, client: Client, name: str, resume: str, latest: int | None) -> bool:
+        """A collective: finds the run's shards on all nodes. Returns whether one is lost. ManifestError: they are laid out otherwise."""
+        return False
+
+
+class Replicated(Topology):
+    """Each process has all of the model. The first one at each daemon averages."""
+
+    replicas: Copies
+
+    def __init__(self, replicas: Copies, local_count: int) -> None:
+        self.replicas, self._local_count = replicas, local_count
+
+    @property
+    def follows(self) -> bool:
+        return not self.replicas.is_first
+
+    @property
+    def is_first(self) -> bool:
+        return self.replicas.is_first and self.replicas.elsewhere is None
+
+    def agree_on_every(self, mine: int, timeout: float) -> int:
+        return self.replicas.of_first("every", mine, timeout)
+
+    def first_step(self, mine: FirstStep) -> FirstStep:
+        return FirstStep(mine.sure * self._local_count, mine.likely * self._local_count)
+
+
+class Sharded(Topology):
+    """Each rank pushes its own shard to the daemon of its node."""
+
+    plan: Plan
+
+    def __init__(
+        self, source: ModuleSource, group: Any, name: str, daemon: Callable[[], tuple[int, Collection[str]]], former_urls: Collection[str]
+    ) -> None:
+        """A collective. name, daemon: as Plan takes them."""
+        self.plan = Plan(source.all_places(source.module), group, name, daemon)
+        self.rank, self.world, self.has_other_nodes = self.plan.rank, self.plan.world, self.plan.node_count > 1
+        self._former_urls = list(former_urls)
+
+    @property
+    def is_first(self) -> bool:
+        return self.plan.is_first
+
+    def gather(self, mine: T) -> list[T]:
+        return self.plan.tell_all(mine)
+
+    def together(self, work: Callable[[], T], what: str) -> T:
+        try:
+            result = work()
+        except Exception as error:
+            self.plan.hear_failures(error, what)
+            raise
+        self.plan.hear_failures(None, what)
+        return result
+
+    def first_step(self, mine: FirstStep) -> FirstStep:
+        """The daemon takes all ranks of its node to need the same. Stages of a pipeline do not, so each reports the mean."""
+        node = self.plan.attributes[MARK]["node"]
+        here = [other for its_node, other in self.gather((node, mine)) if its_node == node]
+        return FirstStep(*(sum(parts) // len(here) for parts in zip(*here)))
+
+    def registered(self, trainer: Trainer, timeout: float) -> None:
+        if self.has_other_nodes:  # the daemon forgets with each registration that it has a part only
+            self.together(lambda: together.begin(self.plan, trainer, timeout), "register its part of the model")
+
+    def take_over(self, client: Client, name: str, resume: str, latest: int | None) -> bool:
+        return new_layout.take_over(self.plan, client, name, resume, latest, self._former_urls) == "anew" != resume
+
+
+def common_step(steps: Collection[int | None]) -> int | None:
+    """The step that all nodes must go back to; None if they agree. steps: of each rank's run, None where it has just started."""
+    if len(set(steps)) == 1:
+        return None
+    if None in steps:
+        raise ManifestError("the nodes' averages do not belong together: only some nodes have one; resume='never' starts a new one on all")
+    return min(step for step in steps if step is not None)

@@ -1,0 +1,142 @@
+"""A Trainer with the low-level calls that the engine needs, and that are no part of the public class."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection, Mapping, Sequence
+from ctypes import byref, c_uint64
+from typing import Any, NamedTuple
+
+from .. import _abi, _library
+from .._abi import CRecognition
+from .._arguments import Enclosure
+from .._client import Client
+from .._device.push import device_of
+from .._errors import Error, RefusedError
+from .._library import milliseconds
+from .._tensors import Source
+from .._trainer import Trainer
+from .decision import Match
+
+_MATCHES = {
+    _abi.EMAD_RECOGNIZED_NOTHING: Match.UNTRACKED,
+    _abi.EMAD_RECOGNIZED_NO: Match.NONE,
+    _abi.EMAD_RECOGNIZED_FIRST: Match.INITIAL,
+    _abi.EMAD_RECOGNIZED_EARLIER: Match.EARLIER,
+    _abi.EMAD_RECOGNIZED_NEWEST: Match.NEWEST,
+}
+
+
+class Recognition(NamedTuple):
+    """Which snapshot of a run some weights are."""
+
+    match: Match = Match.NONE
+    step: int = 0
+    last_step: int = 0
+    """The run's newest step."""
+    run: str | None = None
+    """The id of an archived run. Older daemons have only one, and do not say it."""
+
+
+class EngineTrainer(Trainer):
+    """One registration of an engine."""
+
+    def __init__(self, client: Client, model: str, tensors: Mapping[str, Any], **options: Any) -> None:
+        super().__init__(client, model, tensors, **options)
+        client._remember(self)  # as Client.trainer does
+
+    @property
+    def sources(self) -> list[Source]:
+        """The registered names, dtypes and shapes."""
+        return self._sources
+
+    @property
+    def is_closed(self) -> bool:
+        return not self._handle
+
+    @property
+    def is_copying(self) -> bool:
+        """Whether a background copy may still be reading the weights."""
+        return self._background.in_flight
+
+    @property
+    def copied_addresses(self) -> Collection[int]:
+        """The addresses of the tensors that are being copied."""
+        return self._reading.places if self._background.in_flight else ()
+
+    @property
+    def restarts_told(self) -> int:
+        """How often the user has been told that the daemon lost the registration."""
+        return self._restart_count
+
+    @property
+    def run(self) -> str:
+        """The id of the run; "" with a daemon that has none."""
+        found = c_uint64()
+        with self._lock:
+            _library.check(self._library.emad_trainer_run(self._open_handle(), byref(found)))
+        return f"{found.value:016x}" if found.value else ""
+
+    def check_open(self) -> None:
+        """Raises ClosedError if the trainer is closed."""
+        self._open_handle()
+
+    def settle(self) -> None:
+        """Waits until the last push has ended. Raises BusyError or TimeoutError if the daemon lags."""
+        self._background.settle()
+
+    def abandons_copy(self) -> bool:
+        """Waits for the background copy, but not for a daemon that lags. Returns whether the snapshot is skipped for that."""
+        return self._background.gives_up()
+
+    def flush_quietly(self) -> None:
+        """Waits until all snapshots are decided, whether they are averaged or refused."""
+        with contextlib.suppress(RefusedError):
+            self.flush()
+
+    def moved(self, tensors: Sequence[Any]) -> list[int]:
+        """The indices of the tensors that are not where they were at the last push."""
+        return self._reading.moved(tensors)
+
+    def take(self, tensors: Sequence[Any], indices: Sequence[int]) -> None:
+        """Looks up the memory of some tensors for push_taken()."""
+        self._reading.take(tensors, indices, keeps=False)
+
+    def release(self, index: int) -> None:
+        """Lets go of a tensor's memory."""
+        self._reading.forget(index)
+
+    def push_taken(self, step: int, tensors: Sequence[Any], enclosure: Enclosure | None, may_wait: bool) -> None:
+        """Pushes tensors on the CPU. may_wait: they do not change before fence() has returned."""
+        with self._enclosing(self._open_handle(), enclosure):
+            self._background.push(step, tensors, may_wait=may_wait)
+
+    def tell_warning(self) -> None:
+        """Passes on a new warning of the daemon."""
+        self._tell_warning()
+
+    def tell_restart(self) -> bool:
+        """Passes on the daemon's warnings. Returns whether it has lost the registration since the last call."""
+        return self._tell_restart()
+
+    def recognize(self, tensors: Mapping[str, Any], seconds: float) -> Recognition:
+        """Compares weights with the run's snapshots. The daemon answers when all ranks have asked."""
+        found = CRecognition()
+        if device_of(tensors.values()) is not None:
+            tensors = {name: tensor.detach().cpu() for name, tensor in tensors.items()}
+        with self._lock:
+            handle = self._begin(tensors)
+            _library.check(self._library.emad_recognize(handle, self._reading.pointers, milliseconds(seconds), byref(found)))
+        return Recognition(_MATCHES[found.recognized], found.step, found.last_step)
+
+    def recognize_archived(self) -> Recognition:
+        """Compares the weights of the last recognize() with the snapshots of the archived runs."""
+        found, run = CRecognition(recognized=_abi.EMAD_RECOGNIZED_NO), c_uint64()
+        with contextlib.suppress(Error), self._lock:
+            _library.check(self._library.emad_recognize_archived(self._open_handle(), milliseconds(None), byref(found), byref(run)))
+        if found.recognized == _abi.EMAD_RECOGNIZED_NOTHING:
+            return Recognition()
+        return Recognition(_MATCHES[found.recognized], found.step, found.last_step, f"{run.value:016x}" if run.value else None)
+
+    def _tell_standing(self, start_step: int, resume: str) -> None:
+        """The engine tells the user about an existing run itself, once it has decided."""

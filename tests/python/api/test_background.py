@@ -50,7 +50,7 @@ class Training:
 
     def train_until_found(self):
         """Trains until the next daemon has registered the model again, and the training has heard of it."""
-        while self.ema._trainer._restart_count == 0:
+        while self.ema._engine.session.trainer.restarts_told == 0:
             self.train()
             self.ema.fence()
 
@@ -58,7 +58,7 @@ class Training:
         """Whether the average has the latest update."""
         self.ema.flush(WAIT_SECONDS)
         try:
-            with self.ema._client.view(self.ema.name, timeout=WAIT_SECONDS) as view:
+            with self.ema._engine.session.client.view(self.ema.name, timeout=WAIT_SECONDS) as view:
                 return view.step == self.ema.updates
         except emad.NoVersionError:  # the first snapshot took too long, and was left out
             return False
@@ -129,7 +129,7 @@ def test_every_drop_in_copies_behind_the_next_pass(daemon, name):
             optimizer.step()
             update(average, model)
         average.flush()
-        with average._client.view(average.name) as view:
+        with average._engine.session.client.view(average.name) as view:
             for key, master in masters.items():
                 assert torch.equal(view.tensor(key).to(master.dtype), master.detach()), (kind, key)
         average.close()
@@ -168,7 +168,7 @@ def test_what_was_changed_while_it_was_read_is_left_out(training):
         training.model[2].weight.add_(1)
     with pytest.warns(RuntimeWarning, match=r"'2.weight' was changed before .* from now on update\(\) copies"):
         training.ema.fence()
-    with emad.Client(training.ema._client.url) as client, client.view(training.ema.name) as view:
+    with emad.Client(training.ema._engine.session.client.url) as client, client.view(training.ema.name) as view:
         assert view.step == 2
     training.train()
     training.check()
@@ -275,7 +275,7 @@ def test_what_was_given_up_is_left_out_though_nothing_was_written_yet(daemon, na
     training = Training(name, daemon.url, timeout=WAIT_SECONDS)
     for _ in range(50):  # the library may have looked at the tensors before give_up()
         training.train()
-        training.ema._trainer._reading.writes.give_up()
+        training.ema._engine.session.trainer._reading.writes.give_up()
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
             if not training.is_averaged():
@@ -297,7 +297,7 @@ def test_a_registration_of_which_half_arrived_is_made_whole(own_daemon, name, tm
     way.swallows = b"push"
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
-        while training.ema._trainer.info().lost_count == 0:
+        while training.ema._engine.session.trainer.info().lost_count == 0:
             training.train()
             training.ema.fence()
         way.swallows = None

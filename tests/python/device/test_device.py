@@ -199,7 +199,7 @@ def test_training_survives_the_daemon(device, own_daemon, name):
                 train(ema)
             own_daemon.start(state="")
             deadline = time.monotonic() + WAIT_SECONDS
-            while ema._trainer.info().restart_count == 0 and time.monotonic() < deadline:
+            while ema._engine.session.trainer.info().restart_count == 0 and time.monotonic() < deadline:
                 train(ema)
             ema.flush(WAIT_SECONDS)
         gone, back = [str(warning.message) for warning in caught]
@@ -488,9 +488,9 @@ ema = emad.torch.ModelEMA(model, schedule="constant:decay=0", name=sys.argv[1])
 device.library.simulated_downloads_hold(True)
 ema.update(model)
 def interrupted():
-    del ema._device.drain
+    del ema._engine.pusher._device.drain
     raise KeyboardInterrupt
-ema._device.drain = interrupted
+ema._engine.pusher._device.drain = interrupted
 """
     done = run_python(program, name)
     assert (done.returncode, done.stdout, done.stderr) == (0, "ended\n", "")

@@ -41,7 +41,7 @@ def step(ema, model):
     """Updates the average, and waits until the next update can be pushed at once."""
     ema.update(model)
     ema.fence()
-    ema._trainer._background.settle()
+    ema._engine.session.trainer._background.settle()
 
 
 def test_whatever_is_replaced_is_averaged_at_the_next_update(client, name):
@@ -86,7 +86,7 @@ def test_an_update_counts_once_where_ctrl_c_comes_right_behind_its_push(client, 
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     schedule = "constant:decay=0"
     with ModelEMA(model, client=client, name=name, optimizer=optimizer, schedule=schedule) as ema:
-        library = ema._trainer._library
+        library = ema._engine.session.trainer._library
         with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
             patch.setattr(library, "emad_push_begin", interrupted(library.emad_push_begin))
             ema.update(model)

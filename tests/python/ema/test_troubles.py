@@ -81,7 +81,7 @@ class Training:
             for _ in range(count):
                 self.model(torch.ones(1, 3)).sum().backward()
                 self.optimizer.step()
-                self.ema._pause_until = 0.0  # as if the pause after a failure had passed
+                self.ema._engine.pusher.trouble.pause_until = 0.0  # as if the pause after a failure had passed
                 self.ema.update(self.model)
             self.ema.fence()
         return [str(warning.message) for warning in caught if "emad" in str(warning.message)]
@@ -104,7 +104,7 @@ def test_no_answer_stops_a_training(tcp_daemon, greets, asynchronous):
     trainings = [Training(tcp_daemon.tcp, f"code{-code}", asynchronous, timeout=0.2) for code in CODES]
     for training in trainings:
         training.steps()
-        while training.ema._warned:  # on a busy machine the daemon was late
+        while training.ema._engine.pusher.trouble.is_told:  # on a busy machine the daemon was late
             training.steps(1)
     tcp_daemon.kill()
     server = Answering(tcp_daemon.port, greets)
@@ -153,7 +153,7 @@ def test_a_daemon_that_never_answers_over_tls_holds_no_training_up(tmp_path, ema
     try:
         training = Training(url, "net", timeout=3)
         training.steps()
-        while training.ema._warned:  # on a busy machine the daemon was late
+        while training.ema._engine.pusher.trouble.is_told:  # on a busy machine the daemon was late
             training.steps(1)
         process.kill()
         with socket.create_server(("127.0.0.1", port)):
@@ -241,7 +241,7 @@ def test_no_failure_of_our_own_stops_a_training(client, name, monkeypatch, fault
     training = Training(client.url, name, asynchronous)
     with monkeypatch.context() as patch:
         for method in ("_push_now", "push_later"):
-            patch.setattr(training.ema._trainer._background, method, fails)
+            patch.setattr(training.ema._engine.session.trainer._background, method, fails)
         said = training.steps()
         assert len(said) == 1 and type(fault).__name__ in said[0]
     training.steps()

@@ -65,7 +65,7 @@ def test_a_killed_daemon_is_one_warning_and_averaging_resumes(own_daemon, name, 
             train(5)
             averaged = ema.ema
         ours = [str(warning.message) for warning in caught if "begins anew" in str(warning.message)]
-        assert len(ours) == ema._trainer.info().restart_count <= 1
+        assert len(ours) == ema._engine.session.trainer.info().restart_count <= 1
         with emad.Client(own_daemon.url) as client, client.view(name) as view:
             assert view.step == ema.updates
             assert torch.equal(view.tensor("head.weight"), averaged.head.weight)
@@ -120,12 +120,12 @@ def test_updates_that_were_missed_are_counted_by_the_next(own_daemon, name):
                     ema.update(model)
         finally:
             own_daemon.signal(signal.SIGCONT)
-        ema._pause_until = 0.0  # as if the pause after the failure had passed
-        ema._client.timeout = WAIT_SECONDS  # the next update must not come too late on a busy machine
+        ema._engine.pusher.trouble.pause_until = 0.0  # as if the pause after the failure had passed
+        ema._engine.session.client.timeout = WAIT_SECONDS  # the next update must not come too late on a busy machine
         ema.flush(timeout=WAIT_SECONDS)  # waits for the push under way
         ema.update(model)
         ema.flush(timeout=WAIT_SECONDS)
-        with ema._client.view(name) as view:
+        with ema._engine.session.client.view(name) as view:
             assert view.updates == view.step == ema.updates == 302
             # The weights were the same all along, so that nothing at all was missed.
             kept = math.prod(0.999 * (1 - math.exp(-call / 100)) for call in range(1, 303))
@@ -420,7 +420,7 @@ def test_an_average_is_there_after_a_loss_that_nobody_was_told_of(own_daemon, na
             model.weight.fill_(3)
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
-            while ema._trainer.info().restart_count == 0:
+            while ema._engine.session.trainer.info().restart_count == 0:
                 ema.update(model)
             # The new average begins with the newest snapshot of before, and early updates count much.
             assert torch.allclose(ema.ema.weight, model.weight, atol=0.01)

@@ -14,7 +14,7 @@ import json
 import os
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -42,6 +42,24 @@ except ImportError:
 
 _BESIDE = "emad_average/"  # before the names of averages that lie beside the weights, in a checkpoint that is a folder
 _LOGGED = "emad_logged_scores"  # in a checkpoint
+_EXTRAS = "emad"  # in a checkpoint; not in averaging_state, which Lightning's own callback loads strictly
+
+
+class _Restored(NamedTuple):
+    """The arguments of CallbackEMA.resume."""
+
+    values: Mapping[str, Any]
+    updates: int
+    extras: Mapping[str, Any] | None = None
+
+
+class _Finished(NamedTuple):
+    """Where the last fit() has ended. It has left the EMA in the module."""
+
+    global_step: int
+    updates: int
+    auto_every: int | None
+    logged: list[dict[str, float]]
 
 
 class EMACallback(Callback):
@@ -61,7 +79,8 @@ class EMACallback(Callback):
 
     With save_weights_only=True checkpoints have the average alone.
 
-    With ckpt_path= the average is that of the checkpoint, whatever the daemon has by this name. Without, it begins anew.
+    With ckpt_path= the EMA resumes exactly from the checkpoint, in all profiles, and keeps its scores up to that step. Another fit()
+    of the same Trainer continues the run. With a new Trainer and new weights the previous run is archived.
     A checkpoint that is saved when fit() has ended has the average alone: ModelCheckpoint(save_last=True) has both.
     """
 
@@ -70,9 +89,9 @@ class EMACallback(Callback):
     ) -> None:
         self.ema: CallbackEMA | None = None
         """The average, while the Trainer fits."""
-        self._arguments = {"resume": "never", **arguments, "name": name_of(name), "decay": number(decay, "decay")}
-        self._restored: dict[str, Any] | None = None  # what ModelEMA.load_state_dict takes
-        self._restored_every: int | None = None
+        self._arguments = {**arguments, "name": name_of(name), "decay": number(decay, "decay")}
+        self._restored: _Restored | None = None  # of the checkpoint, until the EMA exists
+        self._finished: _Finished | None = None
         self._validation = Validation()
         self._hooks: ExitStack | None = None  # undoes what the callback has attached to the module and the optimizers
         self._step = 0
@@ -94,14 +113,7 @@ class EMACallback(Callback):
         self._step = trainer.global_step
 
     def on_train_batch_end(self, trainer: Any, pl_module: Any, *_: Any) -> None:
-        if trainer.global_step != self._step and self.ema is not None:  # an optimizer may step once for several batches
-            self._step = trainer.global_step
-            try:
-                self.ema.update(trainer.strategy.model)
-            except ManifestError:
-                self._following(trainer).update(trainer.strategy.model)
-            if trainer.log_every_n_steps and self.ema.updates % trainer.log_every_n_steps == 0:
-                self._log_scores(trainer)
+        self._update(trainer)
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
         self._log_scores(trainer)
@@ -130,9 +142,12 @@ class EMACallback(Callback):
 
     def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
         # Not in on_train_end(), when checkpoints are still to be saved.
+        if self.ema is None and self._restored is not None:  # the checkpoint has left nothing to train
+            self._begin(trainer)
         if self.ema is not None:
             with training_goes_on("the module keeps the weights of the last step"), self._validation.keeping_own_buffers(trainer.strategy.model):
                 self._following(trainer).copy_to(trainer.strategy.model)
+                self._finished = _Finished(trainer.global_step, self.ema.updates, self.ema.auto_every, self.ema.score_feed.seen)
 
     def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
         self._close()
@@ -146,6 +161,7 @@ class EMACallback(Callback):
             self.on_save_checkpoint(trainer, pl_module, checkpoint)
             self._show(trainer)
             return
+        self._update(trainer)  # another callback may save after the optimizer's step, before this one hears of the batch's end
         if logged := self.ema.score_feed.seen:
             checkpoint[_LOGGED] = json.dumps(logged)  # as one string, which distributed checkpoints do not take apart
         with training_goes_on("this checkpoint has the current weights alone"):
@@ -155,16 +171,16 @@ class EMACallback(Callback):
         if trainer.state.fn != "fit" or "averaging_state" not in checkpoint:
             return
         self._logged = json.loads(checkpoint.get(_LOGGED, "[]"))
-        self._restored = {"ema": {}, "updates": int(checkpoint["averaging_state"]["n_averaged"])}
-        self._restored_every = checkpoint.get("emad_every")
+        restored = _Restored({}, int(checkpoint["averaging_state"]["n_averaged"]), checkpoint.get(_EXTRAS))
         if os.path.isdir(trainer.ckpt_path):
-            self._restored["ema"] = _beside_weights(trainer.ckpt_path)
+            self._restored = restored._replace(values=_beside_weights(trainer.ckpt_path))
             return
         current = checkpoint["current_model_state"]
         if "state_dict" in checkpoint:
-            self._restored["ema"] = checkpoint["state_dict"]
+            self._restored = restored._replace(values=checkpoint["state_dict"])
             pl_module.load_state_dict(current, strict=pl_module.strict_loading)
             return
+        self._restored = restored
         # Lightning has loaded "state_dict", the average, into the sharded module already. The new average begins with these values.
         self._begin(trainer)
         with torch.no_grad():
@@ -172,10 +188,27 @@ class EMACallback(Callback):
 
     def _begin(self, trainer: Any) -> None:
         self.ema = CallbackEMA(trainer.strategy.model, optimizer=trainer.optimizers, **self._arguments)
+        restored, finished, self._restored, self._finished = self._restored, self._finished, None, None
         self.ema.score_feed.skip(self._logged)
-        if self._restored is not None:
-            self.ema.load_state_dict(self._restored)
-            self.ema.auto_every, self._restored = self._restored_every, None
+        if restored is not None:
+            self.ema.resume(*restored)
+        elif finished is not None and finished.global_step == trainer.global_step > 0:
+            # The daemon recognizes its run by these values, and still has all profiles in their own precision.
+            self.ema.auto_every = finished.auto_every
+            self.ema.score_feed.skip(finished.logged)
+            self.ema.resume({} if self.ema.is_sharded else unwrap(trainer.strategy.model).state_dict(), finished.updates, None)
+
+    def _update(self, trainer: Any) -> None:
+        """Updates once for each step of the optimizer, which may take several batches."""
+        if self.ema is None or self._hooks is None or trainer.global_step == self._step:
+            return
+        self._step = trainer.global_step
+        try:
+            self.ema.update(trainer.strategy.model)
+        except ManifestError:
+            self._following(trainer).update(trainer.strategy.model)
+        if trainer.log_every_n_steps and self.ema.updates % trainer.log_every_n_steps == 0:
+            self._log_scores(trainer)
 
     def _log_scores(self, trainer: Any) -> None:
         if self.ema is not None and trainer.is_global_zero and trainer.loggers:
@@ -199,6 +232,7 @@ class EMACallback(Callback):
 
         def on_save_checkpoint(checkpoint: dict[str, Any]) -> None:
             if "optimizer_states" not in checkpoint and self.ema is not None and not self._validation.is_running:
+                self._update(trainer)
                 with training_goes_on("this checkpoint has the current weights"):
                     checkpoint["state_dict"] = {**checkpoint["state_dict"], **self._average(trainer)}
             own(checkpoint)
@@ -215,15 +249,18 @@ class EMACallback(Callback):
     def _add_average(self, trainer: Any, checkpoint: dict[str, Any]) -> None:
         assert self.ema is not None
         current = checkpoint["state_dict"]
-        if any(map(_is_shard, current.values())):
+        is_directory = any(map(_is_shard, current.values()))
+        # The EMA of a sharded model gets into a single file by way of the module, and so in the module's dtype.
+        is_rounded = self.ema.is_sharded and not is_directory and any(one.element_size() < 4 for one in trainer.strategy.model.parameters())
+        extras = self._following(trainer).extras(trainer.is_global_zero, with_values=is_rounded)
+        if is_directory:
             average = self.ema.state_dict()["ema"]
             checkpoint["state_dict"] = with_values(current, {_BESIDE + name: tensor for name, tensor in average.items()})
         else:
             checkpoint["state_dict"] = with_values(current, self._average(trainer))
             checkpoint["current_model_state"] = current
         checkpoint["averaging_state"] = {"n_averaged": torch.tensor(self.ema.updates)}
-        if self.ema.auto_every is not None:  # not in averaging_state, which Lightning's own callback loads strictly
-            checkpoint["emad_every"] = self.ema.auto_every
+        checkpoint[_EXTRAS] = extras
 
     def _average(self, trainer: Any) -> Mapping[str, torch.Tensor]:
         """What this process saves of the average: the first process has all."""

@@ -42,7 +42,7 @@ except ImportError as error:
 
 _FOLDER = "ema"  # in the folder of each checkpoint
 _WEIGHTS = "model.safetensors"
-_EVERY = "every.txt"  # what every="auto" has chosen
+_EXTRAS = "emad_state.pt"  # counts, the run's identity, and further profiles
 
 
 class _TrainedEMA(CallbackEMA):
@@ -68,8 +68,8 @@ class EMACallback(TrainerCallback):
     the average: that of the best checkpoint with load_best_model_at_end, else the last one. So save_model() saves it.
     Of a model with an adapter of PEFT the parameters that are trained are averaged, and PEFT loads that folder.
 
-    With resume_from_checkpoint= the average is that of the checkpoint, whatever the daemon has by this name. Without, it
-    begins anew.
+    With resume_from_checkpoint= the EMA resumes exactly from the checkpoint, in all profiles, and keeps its scores up to that
+    step. Without, a previous run under the name is archived.
     """
 
     def __init__(
@@ -88,7 +88,7 @@ class EMACallback(TrainerCallback):
             raise TypeError(
                 "EMACallback needs the Trainer, which must be there first: trainer.add_callback(EMACallback(trainer, name='run42/net'))"
             )
-        self._arguments = {"resume": "never", **arguments, "name": name_of(name), "decay": number(decay, "decay")}
+        self._arguments = {**arguments, "name": name_of(name), "decay": number(decay, "decay")}
         self._trainer = trainer
         self._resumed: str | bool | None = None
         self._validation = Validation()
@@ -134,9 +134,8 @@ class EMACallback(TrainerCallback):
             warn(f"{folder} has no average: it begins with the weights")
             return
         average = migrate.load(path)
-        self.ema.load_state_dict({"ema": average.tensors, "updates": average.updates})
-        if path.with_name(_EVERY).exists():
-            self.ema.auto_every = int(path.with_name(_EVERY).read_text())
+        extras = torch.load(path.with_name(_EXTRAS), weights_only=True) if path.with_name(_EXTRAS).exists() else None
+        self.ema.resume(average.tensors, extras["updates"] if extras else average.updates, extras)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         assert self.ema is not None
@@ -200,12 +199,12 @@ class EMACallback(TrainerCallback):
             self._following().flush()  # on all ranks
             partial = checkpoint.with_name(f".{_FOLDER}")
             is_first = self._trainer.args.should_save
+            extras = self._running().extras(is_first)
             if is_first:
                 for earlier in (partial, checkpoint / _FOLDER):  # left by a process that was killed, or by another training
                     shutil.rmtree(earlier, ignore_errors=True)
                 self.save(partial)
-                if self._running().auto_every is not None:
-                    (partial / _EVERY).write_text(f"{self._running().auto_every}\n")
+                torch.save(extras, partial / _EXTRAS)
                 checkpoint.mkdir(parents=True, exist_ok=True)
                 partial.replace(checkpoint / _FOLDER)
             else:  # this process takes part in saving where none has the whole average

@@ -27,7 +27,7 @@ def train(folder: Path, url: str, name: str, begin: int = 0, end: int = EPOCHS) 
     data = torch.utils.data.DataLoader(torch.utils.data.TensorDataset(images, (images.sum(1) > 0).long()), 4)
     model, optimizer, data = accelerator.prepare(model, optimizer, data)
     scheduler = accelerator.prepare(torch.optim.lr_scheduler.StepLR(optimizer, 3))
-    ema = emad.torch.ModelEMA(model, optimizer=optimizer, name=name, resume="never", url=url)
+    ema = emad.torch.ModelEMA(model, optimizer=optimizer, name=name, url=url)
     accelerator.register_for_checkpointing(ema)
     if begin:
         accelerator.load_state(str(folder / str(begin)))

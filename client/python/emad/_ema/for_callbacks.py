@@ -10,8 +10,10 @@ import torch
 
 from .._models.modules import Place
 from .._models.validation import shapes_of
+from .._ranks.boxes import is_dtensor
 from .._score_feed import ScoreFeed
 from .._warn import ModelWarning, warn
+from . import state as states
 from .engine import Setup
 from .model_ema import ModelEMA
 from .module_source import ModuleSource
@@ -34,12 +36,31 @@ class CallbackEMA(ModelEMA):
 
     @property
     def auto_every(self) -> int | None:
-        """What every="auto" has chosen, for a checkpoint. None: it has not chosen, or the user has given a value."""
+        """What every="auto" has chosen, for a successor. None: it has not chosen, or the user has given a value."""
         return self._engine.pusher.every.chosen if self._options.get("every", "auto") == "auto" else None
 
     @auto_every.setter
     def auto_every(self, chosen: int | None) -> None:
         self._engine.pusher.every.load(chosen)
+
+    def extras(self, is_saved: bool, with_values: bool = False) -> dict[str, Any]:
+        """What a checkpoint needs beside the main profile's values: counts, the run's identity, and the further profiles.
+
+        All ranks of a sharded model call it. is_saved: this rank writes the checkpoint; the others get nothing.
+        with_values: adds the main profile in its own precision, as "values".
+        """
+        if not (is_saved or self.is_sharded):
+            return {}
+        state = self._engine.state(with_values)
+        extras = states.extras_of(state)
+        extras["profiles"] = {name: _unsharded(values, is_saved) for name, values in extras["profiles"].items()}
+        if with_values:
+            extras["values"] = _unsharded(state.values, is_saved)
+        return extras if is_saved else {}
+
+    def resume(self, values: Mapping[str, Any], updates: int | None, extras: Mapping[str, Any] | None) -> None:
+        """Resumes from a checkpoint, in the run that it is of. Those of earlier releases and of other libraries have no extras."""
+        self._engine.load(states.with_extras((extras or {}).get("values", values), updates, None, extras))
 
     def following(self, model: torch.nn.Module, optimizer: Any) -> CallbackEMA:
         """Returns this EMA, or its successor if the model has other tensors by now, as after pruning."""
@@ -63,6 +84,12 @@ class CallbackEMA(ModelEMA):
 
     def _setup_of(self, setup: Setup) -> Setup:
         return dataclasses.replace(setup, is_callback=True)
+
+
+def _unsharded(values: Mapping[str, Any], is_kept: bool) -> dict[str, Any]:
+    """Gathers one tensor at a time, so that only the rank that saves needs memory for all of them."""
+    gathered = ((name, value.full_tensor().cpu() if is_dtensor(value) else value) for name, value in values.items())
+    return {name: value for name, value in gathered if is_kept}
 
 
 def _is_integer_buffer(place: Place) -> bool:

@@ -168,14 +168,14 @@ def test_each_drop_in_says_whether_the_average_goes_on(client, name, caplog, kin
     assert not caplog.records
     with make(model, name=name, client=client) as average:
         getattr(average, update)(*arguments)
-        assert average._updates == 4
+        assert average._engine.updates == 4
     own = kind == "AveragedModel with a function"  # then the function's result is pushed, not the weights
     assert [(record.levelname, record.getMessage()) for record in caplog.records] == [
         ("WARNING", f"'{name}' is there already: its average goes on, from step 3; resume='never' starts anew" if own else
                     f"'{name}': its average goes on from step 3, for training begins with the weights that it took last")
     ]  # fmt: skip
     with make(model, name=name, client=client, resume="never") as average:
-        assert average._updates == 0
+        assert average._engine.updates == 0
     assert len(caplog.records) == 1
 
 

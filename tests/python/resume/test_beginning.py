@@ -1,5 +1,6 @@
 """A training begins under a name that has an average: does that go on, has training gone back, or is it another one?"""
 
+import contextlib
 import copy
 import functools
 import logging
@@ -12,10 +13,10 @@ import emad.torch
 import pytest
 import torch
 from conftest import WAIT_SECONDS, DaemonProcess, stand_still
-from emad._drop_ins import names
+from emad._ema import first_step, names
 from emad._models import optimizers
 from ports import free_port
-from users_script import HALF, Script, bring_back, said, same, whole
+from users_script import HALF, Script, bring_back, reasons, said, same, whole
 
 TELLS_OF_STEPS = pytest.mark.skipif(optimizers._register is None, reason="this PyTorch does not tell which optimizer makes a step")
 
@@ -31,7 +32,7 @@ def test_an_average_goes_on_behind_the_snapshot_that_training_begins_with(client
     script = Script(client, name, seed=1, checkpoint=checkpoint, **options)
     script.train(9, 12)
     assert same(script.end(), whole(client, name))
-    assert "goes on from step 8" in said(caplog)
+    assert reasons(caplog) == ["newest_weights"]
 
 
 def test_an_average_goes_on_where_pytorch_does_not_tell_of_steps(client, name, monkeypatch):
@@ -72,17 +73,17 @@ def test_changed_buffers_do_not_begin_an_average_anew(client, name):
 
 
 @pytest.mark.parametrize("optimizer", [torch.optim.Adam, torch.optim.SGD])
-def test_a_training_that_went_back_has_the_average_of_an_uninterrupted_one(client, name, caplog, optimizer):
+def test_a_training_that_went_back_has_the_average_of_an_uninterrupted_one(client, name, optimizer):
     script = Script(client, name, optimizer=optimizer)
     checkpoint = script.train(1, 5)
     script.train(6, 8)
     script.end()
     script = Script(client, name, optimizer=optimizer, checkpoint=checkpoint)
-    script.train(6, 6)
+    with pytest.warns(emad.ResumeWarning):  # the daemon has no version of step 5
+        script.train(6, 6)
     assert script.ema.updates == 6
     script.train(7, 12)
     assert same(script.end(), whole(client, name, optimizer=optimizer))
-    assert "ema.load_state_dict()" in said(caplog)
 
 
 def test_a_training_killed_again_before_it_has_caught_up_has_the_average_of_an_uninterrupted_one(client, name):
@@ -111,7 +112,7 @@ def test_a_stored_model_that_is_tuned_with_a_new_optimizer_begins_anew(client, n
     alone = Script(client, f"{name}/alone", checkpoint=checkpoint)
     alone.train(1, 4)
     assert same(script.end(), alone.end())
-    assert "the optimizer is new" in said(caplog)
+    assert reasons(caplog)[-1] == "fresh_optimizer"
 
 
 @pytest.mark.parametrize("options", [{"updates": 5}, {"updates": 5, "rewind": "back"}])
@@ -123,31 +124,30 @@ def test_no_step_counts_twice_when_a_script_gives_the_updates_of_its_checkpoint(
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         script = Script(client, name, checkpoint=checkpoint, **options)
-    assert ("rewind" in options) != any("begins at step 5" in str(warning.message) for warning in caught)
-    script.train(6, 12)
+        script.train(6, 12)
+    assert ("rewind" in options) != any(warning.category is emad.ResumeWarning for warning in caught)
     assert same(script.end(), whole(client, name))
 
 
 @pytest.mark.parametrize("optimizer", [torch.optim.Adam, functools.partial(torch.optim.SGD, momentum=0.9)])
-def test_training_that_went_back_to_a_step_that_was_left_out_is_told_what_to_do(client, name, caplog, optimizer):
+def test_training_that_went_back_to_a_step_that_was_left_out_is_told_what_to_do(client, name, optimizer):
     options = {"every": 4, "optimizer": optimizer}
     script = Script(client, name, **options)
     checkpoint = script.train(1, 6)
     script.train(7, 9)
     script.end()
     script = Script(client, name, checkpoint=checkpoint, **options)
-    script.train(7, 12)
-    assert script.ema.updates == 14
+    with pytest.warns(emad.ResumeWarning):
+        script.train(7, 12)
+    assert script.ema.updates == (12 if optimizer is torch.optim.Adam else 14)  # SGD does not count its steps
     script.end()
-    step = 6 if optimizer is torch.optim.Adam else "STEP"  # SGD does not count its steps
-    assert f"count twice in the average: updates={step}, rewind='back' takes it back, too" in said(caplog)
     script = Script(client, name, checkpoint=checkpoint, updates=6, rewind="back", **options)
     script.train(7, 12)
     assert script.ema.updates == 12
     script.end()
 
 
-def test_the_steps_of_an_optimizer_do_not_tell_how_far_rarer_updates_were(client, name, caplog):
+def test_the_steps_of_an_optimizer_do_not_tell_how_far_rarer_updates_were(client, name):
     script = Script(client, name)
     script.train(1, 4)
     script.ema.enabled = False
@@ -156,10 +156,11 @@ def test_the_steps_of_an_optimizer_do_not_tell_how_far_rarer_updates_were(client
     script.train(7, 7)
     script.end()
     script = Script(client, name, checkpoint=checkpoint)
-    script.train(7, 7)
+    with pytest.warns(emad.ResumeWarning):
+        script.train(7, 7)
     assert script.ema.updates == 6
     script.end()
-    assert "from step 5: " in said(caplog) and "If training went back to an earlier step, the steps since then count twice" in said(caplog)
+    assert [row["step"] for row in client.history(name)["archived"]] == [5]
 
 
 # Another training begins under the name
@@ -173,9 +174,9 @@ def test_a_cell_that_is_run_again_begins_anew(client, name, caplog, gives, seed)
     script.train(1, 8)
     script.end()
     script = Script(client, name, seed=seed, gives=gives)
-    assert "from step 8; resume=never starts a new run; the weights with which training begins decide whether it does" in script.ema.report
+    assert "the weights with which training begins decide" in script.ema.report
     script.train(1, 12)
-    assert script.ema.updates == 12 and "resumes" not in script.ema.report
+    assert script.ema.updates == 12 and "decide" not in script.ema.report
     assert same(script.end(), whole(client, name, seed=seed))
     assert f"emactl rollback {name} --aside" in said(caplog) or "'" in name
     assert len(caplog.records) == 1
@@ -247,9 +248,9 @@ def test_an_average_of_a_function_of_one_s_own_goes_on_with_the_optimizer(client
     expected, _ = trained(f"{name}/whole", 0, 1, 8)
     _, checkpoint = trained(name, 0, 1, 5)
     assert same(trained(name, 1, 6, 8, checkpoint)[0], expected)
-    assert "its average goes on, from step 5" in said(caplog)
+    assert reasons(caplog) == ["untracked"]
     assert same(trained(name, 0, 1, 8)[0], expected)
-    assert "the optimizer is new" in said(caplog)
+    assert reasons(caplog)[-1] == "fresh_optimizer"
 
 
 @pytest.mark.parametrize("converts", [True, False])
@@ -267,11 +268,12 @@ def test_a_model_of_another_dtype_is_told_by_its_optimizer(client, name, caplog,
     with emad.torch.ModelEMA(model, name=name, client=client, optimizer=optimizer, schedule=HALF) as ema:
         model(torch.randn(8, 4).bfloat16()).square().mean().backward()
         optimizer.step()
-        ema.update(model)
+        with pytest.warns(emad.ResumeWarning) if converts else contextlib.nullcontext():
+            ema.update(model)
         assert ema.updates == (9 if converts else 1)
         expected = {key: ((average if converts else start)[key].float() + value.float()) / 2 for key, value in model.state_dict().items()}
         torch.testing.assert_close(dict(ema.state_dict()["ema"]), expected)
-    assert ("the optimizer has made steps before" if converts else "is set aside") in said(caplog)
+    assert reasons(caplog) == ([] if converts else ["other_weights"])
 
 
 def test_a_cell_that_is_run_again_with_another_width_begins_anew(client, name, caplog):
@@ -290,7 +292,7 @@ def test_a_cell_that_is_run_again_with_another_width_begins_anew(client, name, c
     with ema:
         ema.update(model)
         assert ema.updates == 1
-    assert "'weight' of the model is [3, 5], and [3, 4] in the average: that one is set aside" in said(caplog)
+    assert reasons(caplog) == ["mismatch"]
     bring_back(client, name)
     with client.view(name) as view:
         assert view.step == 8 and same(average, view.state_dict())
@@ -305,7 +307,7 @@ def test_a_cell_that_is_run_again_with_other_schedules_begins_anew(client, name,
     script = Script(client, name, optimizer=optimizer, **options)
     script.train(1, 12)
     assert same(script.end(), whole(client, name, optimizer=optimizer, **options))
-    assert len(caplog.records) == 1 and "a new training begins" in said(caplog)
+    assert len(caplog.records) == 1 and reasons(caplog) == ["initial_weights"]
     bring_back(client, name)
     with client.view(name) as view:
         assert view.step == 8 and same(average, view.state_dict())
@@ -317,7 +319,7 @@ def test_a_cell_that_is_run_again_with_another_layer_begins_anew(client, name, c
         with emad.torch.ModelEMA(model, name=name, client=client, optimizer=torch.optim.Adam(model.parameters())) as ema:
             ema.update(model)
             assert ema.updates == 1
-    assert "the model has a '1.weight', unlike the average" in said(caplog) and "the model has no '1.weight'" in said(caplog)
+    assert reasons(caplog) == ["mismatch"] * 2
 
 
 @pytest.mark.parametrize("options", [{}, {"loads_late": True}, {"gives": False}])
@@ -332,7 +334,7 @@ def test_a_training_that_goes_on_with_another_schedule_keeps_its_average(client,
     weights = script.train(9, 9)["model"]
     assert script.ema.updates == 9
     torch.testing.assert_close(script.end(), {key: 0.75 * average[key] + 0.25 * weights[key] for key in average})
-    assert "its average had other schedules, and goes on with those of the script" in said(caplog)
+    assert "other schedules" in said(caplog)
 
 
 def test_a_decay_that_is_changed_on_the_way_does_not_warm_up_again(client, name):
@@ -383,7 +385,7 @@ def test_the_former_average_takes_no_weights_while_there_is_no_room_for_the_new_
     script = Script(client, name)
     script.train(1, 8)
     average = script.end()
-    script, make, refused = Script(client, name, seed=1), client.trainer, []
+    script, make, refused = Script(client, name, seed=1), first_step.EngineTrainer, []
 
     def trainer(*arguments, **options):
         if len(refused) < 2:
@@ -391,13 +393,13 @@ def test_the_former_average_takes_no_weights_while_there_is_no_room_for_the_new_
             raise emad.OutOfMemoryError("9 bytes are needed and 3 are available")
         return make(*arguments, **options)
 
-    monkeypatch.setattr(client, "trainer", trainer)
+    monkeypatch.setattr(first_step, "EngineTrainer", trainer)
     with pytest.warns(RuntimeWarning, match="9 bytes are needed.*averaging resumes when it can"):
         script.train(1, 1)
     with client.view(name) as view:
         assert view.step == 8 and same(average, view.state_dict())
     script.train(2, 5)
-    assert refused == ["anew"] * 2 and script.ema.updates == 4
+    assert refused == ["anew"] * 2 and script.ema.updates == 5
     script.end()
     bring_back(client, name)
     with client.view(name) as view:
@@ -405,31 +407,6 @@ def test_the_former_average_takes_no_weights_while_there_is_no_room_for_the_new_
 
 
 # The script says how to go on, or emad cannot know
-
-
-def test_the_average_in_the_script_s_own_checkpoint_is_exact(client, name, tmp_path):
-    """The guide's first example. The training is killed at step 80, and its last checkpoint is of step 50."""
-
-    def trained(name, last):
-        script = Script(client, name, schedule=None, decay=0.99, tau=10)
-        model, opt, ema, path = script.model, script.optimizer, script.ema, tmp_path / "last.pt"
-        first = 1
-        if path.exists():
-            checkpoint = torch.load(path)
-            model.load_state_dict(checkpoint["model"])
-            opt.load_state_dict(checkpoint["opt"])
-            ema.load_state_dict(checkpoint["ema"])
-            first = checkpoint["step"] + 1
-        script.train(first, min(50, last))
-        if first == 1:
-            torch.save({"step": 50, "model": model.state_dict(), "opt": opt.state_dict(), "ema": ema.state_dict()}, path)
-        script.train(max(first, 51), last)
-        return script.end()
-
-    uninterrupted = trained(f"{name}/whole", 120)
-    (tmp_path / "last.pt").unlink()
-    trained(name, 80)
-    assert same(trained(name, 120), uninterrupted)
 
 
 def test_a_loaded_state_decides_how_the_average_goes_on(client, name, caplog):
@@ -442,18 +419,18 @@ def test_a_loaded_state_decides_how_the_average_goes_on(client, name, caplog):
     script.ema.load_state_dict(state)
     script.train(6, 12)
     assert same(script.end(), whole(client, name))
-    assert [record.getMessage() for record in caplog.records] == [f"'{name}': its average goes on from step 5, as the script has kept it"]
+    assert len(caplog.records) == 1 and reasons(caplog) == ["own_state"]
 
 
-def test_weights_that_were_stored_in_another_dtype_go_on(client, name, caplog):
+def test_weights_that_were_stored_in_another_dtype_go_on(client, name):
     script = Script(client, name)
     checkpoint = script.train(1, 5)
     script.end()
     checkpoint["model"] = {key: value.bfloat16() for key, value in checkpoint["model"].items()}
     script = Script(client, name, checkpoint=checkpoint)
-    script.train(6, 6)
+    with pytest.warns(emad.ResumeWarning):
+        script.train(6, 6)
     assert script.ema.updates == 6
-    assert "the optimizer has made steps before" in said(caplog)
 
 
 @pytest.mark.parametrize("resume", ["auto", "must", "adapt", "never"])
@@ -553,7 +530,7 @@ def test_of_two_averages_in_a_process_the_second_takes_the_name_and_the_first_an
     second.train(1, 3)
     with pytest.raises(emad.FencedError, match=f"has taken the name '{name}'. Give each a name of its own"):
         first.average()
-    with pytest.warns(RuntimeWarning, match=f"goes on as '{name}-2'"):
+    with pytest.warns(RuntimeWarning, match=f"continues as '{name}-2'"):
         first.train(6, 12)
     assert first.ema.name == f"{name}-2"
     assert same(first.end(), whole(client, name))
@@ -566,7 +543,7 @@ def test_two_averages_that_begin_together_take_nothing_from_an_earlier_training(
     script.end()
     first, second = Script(client, name, seed=1), Script(client, name, seed=2)
     second.train(1, 3)
-    with pytest.warns(RuntimeWarning, match=f"goes on as '{name}-2'"):
+    with pytest.warns(RuntimeWarning, match=f"continues as '{name}-2'"):
         weights = [first.train(step, step)["model"] for step in (1, 2, 3)]
     assert first.ema.updates == 3
     for key, value in first.end().items():
@@ -579,7 +556,7 @@ def test_two_averages_of_one_name_take_the_states_of_a_checkpoint(client, name):
     for script in trained:
         script.train(1, 3)
     both = [Script(client, name, seed=seed) for seed in (2, 3)]
-    with pytest.warns(RuntimeWarning, match=f"goes on as '{name}-2'"):
+    with pytest.warns(RuntimeWarning, match=f"continues as '{name}-2'"):
         both[0].ema.load_state_dict(trained[0].ema.state_dict())
     both[1].ema.load_state_dict(trained[1].ema.state_dict())
     for script, other in zip(both, trained):

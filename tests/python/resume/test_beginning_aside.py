@@ -9,7 +9,8 @@ import emad
 import pytest
 import torch
 from conftest import BUILD
-from users_script import HALF, Script, bring_back, said, same, whole
+from emad._ema import first_step
+from users_script import HALF, Script, bring_back, reasons, same, whole
 
 
 def test_a_training_that_ends_before_its_first_update_leaves_the_average_that_is_set_aside(client, name):
@@ -40,7 +41,7 @@ def test_an_average_comes_back_to_a_training_that_was_once_started_without_its_c
     script.train(9, 12)
     assert script.ema.updates == 12
     assert same(script.end(), whole(client, name, **kind))
-    assert "the average that was set aside is back, for it has taken these weights; the one of step 2 is set aside" in said(caplog)
+    assert reasons(caplog)[-2:] == ["archived_run", "newest_weights"]
 
 
 @pytest.mark.parametrize("schedules", [(HALF, HALF), (HALF, "constant:decay=0.75")])
@@ -113,12 +114,12 @@ def test_a_loaded_state_of_another_training_sets_the_average_aside_and_says_so(c
     script = Script(client, name, checkpoint=checkpoint)
     script.ema.load_state_dict(state)
     assert same(script.end(), state["ema"])
-    assert "that one, of step 5, with its scores, is set aside, and `emactl rollback" in said(caplog)
+    assert reasons(caplog) == ["other_state"]
     assert bring_back(client, name) == 5
 
 
 @pytest.mark.parametrize("optimizer", [torch.optim.Adam, torch.optim.SGD])
-def test_an_average_that_a_reader_keeps_from_coming_back_stays_aside_and_is_named(client, name, optimizer):
+def test_an_archived_run_comes_back_while_an_evaluator_reads(client, name, optimizer):
     script = Script(client, name, optimizer=optimizer)
     checkpoint = script.train(1, 8)
     script.end()
@@ -126,10 +127,10 @@ def test_an_average_that_a_reader_keeps_from_coming_back_stays_aside_and_is_name
     script.train(1, 2)
     script.end()
     script = Script(client, name, checkpoint=checkpoint, optimizer=optimizer)
-    with client.view(name), pytest.warns(RuntimeWarning, match="cannot be brought back now.*is in use.*type `emactl rollback .* --aside`"):
-        script.train(9, 9)
-    script.end()
-    assert bring_back(client, name) == 8
+    with client.view(name) as view:
+        script.train(9, 12)
+        assert view.step == 2
+    assert same(script.end(), whole(client, name, optimizer=optimizer))
 
 
 def test_training_goes_on_while_there_is_no_room_for_the_average_that_has_come_back(client, name, monkeypatch):
@@ -144,12 +145,12 @@ def test_training_goes_on_while_there_is_no_room_for_the_average_that_has_come_b
     def refuse(*_arguments, **_options):
         raise emad.OutOfMemoryError("9 bytes are needed and 3 are available")
 
-    monkeypatch.setattr(client, "trainer", refuse)
+    monkeypatch.setattr(first_step, "EngineTrainer", refuse)
     with pytest.warns(RuntimeWarning, match="9 bytes are needed.*averaging resumes when it can"):
         script.train(9, 10)
     monkeypatch.undo()
     script.train(11, 12)
-    assert script.ema.updates == 10
+    assert script.ema.updates == 12
     script.end()
 
 

@@ -10,22 +10,22 @@ import copy, sys, time
 import torch
 import torch.distributed as dist
 import emad.torch
-from emad._drop_ins.beginning import Beginning
+from emad._ema import facts
 
 if "shards" in sys.argv:
     from torch.distributed.fsdp import fully_shard
 
 dist.init_process_group("gloo")
 rank = dist.get_rank()
-decide = Beginning.decide
+decide = facts._recognize
 
 
 def decide_late(*arguments):
     time.sleep(rank * 0.1)  # the first rank must not begin anew before the others have asked
-    decide(*arguments)
+    return decide(*arguments)
 
 
-Beginning.decide = decide_late
+facts._recognize = decide_late
 
 
 def whole(tensor):
@@ -94,11 +94,11 @@ import sys, time, warnings
 import torch
 import torch.distributed as dist
 import emad.torch
-from emad._drop_ins import recognition
+from emad._ema.trainer import EngineTrainer
 
 warnings.filterwarnings("error", "emad")
 dist.init_process_group("gloo")
-rank, kept, recognize = dist.get_rank(), None, recognition.recognize
+rank, kept, recognize = dist.get_rank(), None, EngineTrainer.recognize
 
 
 def recognize_late(*arguments):
@@ -106,7 +106,7 @@ def recognize_late(*arguments):
     return recognize(*arguments)
 
 
-recognition.recognize = recognize_late
+EngineTrainer.recognize = recognize_late
 for seed, steps in ((1, 4), (2, 8)):
     torch.manual_seed(seed * rank)
     stage = torch.nn.ModuleDict({f"stage{rank}": torch.nn.Linear(4, 4)})

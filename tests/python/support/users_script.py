@@ -76,3 +76,8 @@ def bring_back(client, name):
         except emad.BusyError:
             if time.monotonic() >= due:
                 raise
+
+
+def reasons(caplog):
+    """The reason codes of the decisions that were logged."""
+    return [record.reason for record in caplog.records if hasattr(record, "reason")]

@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import functools
 import os
+import sys
 import threading
 import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping
@@ -289,8 +290,8 @@ class Engine:
                 self.pusher.fail(error)
         self.resumer.displace(state)
 
-    def __del__(self) -> None:
-        if hasattr(self, "shadow") and not program_ends():
+    def __del__(self, has_ended: Callable[[], bool] = sys.is_finalizing) -> None:  # the module loses its names when Python ends
+        if hasattr(self, "shadow") and not has_ended() and not program_ends():
             self._leave_shadow()
             _call_all(self._first_step_hooks)
 

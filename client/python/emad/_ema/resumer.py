@@ -241,6 +241,8 @@ class Resumer:
             state = replace(state, updates=supplied.assigned)
         if state is not None and state.header is not None:
             self._pusher.every.load(state.header.every)
+        if session.trainer is None and session.mismatch == "none" and not self._is_shard_lost:
+            self._rejoin()  # an earlier attempt has failed between two registrations
         may_bring_back, is_stuck = True, False
         while True:
             weights, runs = self._observe(state)
@@ -385,9 +387,12 @@ class Resumer:
             warn(f"'{session.name}': this checkpoint is of an archived run, which cannot be restored now: {error}. Try `{command}`", ResumeWarning)
             return False
         finally:
-            session.join("auto", 0)
-        self._is_created = self.is_fresh = False
+            self._rejoin()
         return True
+
+    def _rejoin(self) -> None:
+        self._is_created = self.is_fresh = False
+        self._session.join("auto", 0)
 
     def _reseed(self, profiles: Mapping[str, Tensors]) -> None:
         """Replaces the values of profiles, and keeps their counts."""

@@ -195,7 +195,8 @@ class Session:
 
     def _join(self, resume: str, updates: int, first_step: Any) -> None:
         weights = self.source.named()
-        for self.specification in (self.schedule.specification, *self.schedule.alternatives):
+        for specification in (self.schedule.specification, *self.schedule.alternatives):
+            self.specification = specification
             try:
                 self._register(weights, updates, resume, "refuse", self.profiles(updates), first_step)
                 self.refusal = None

@@ -1,0 +1,81 @@
+"""Every way of resuming gives the uninterrupted run, bit for bit, with its scores; or it says that it cannot.
+
+Each pair of values is tried in every run of the tests, and all combinations with the long ones. integrations/ has the callbacks.
+"""
+
+import importlib
+import importlib.util
+import tempfile
+
+import pytest
+import torch
+from conftest import IMPORT_PATH
+from ranks import need_gloo, run_ranks
+from resume_cases import ALL, Bench, pairwise
+
+PAIRWISE = pairwise(ALL)
+HAS_FSDP2 = importlib.util.find_spec("torch.distributed.checkpoint") is not None and hasattr(torch, "accelerator")
+
+PROGRAM = """
+import os, sys
+sys.path[:0] = sys.argv[1].split(os.pathsep)
+import torch, torch.distributed.checkpoint, torch.distributed.fsdp
+from resume_cases import ALL, Bench
+
+torch.distributed.init_process_group("gloo")
+bench = Bench(sys.argv[2])
+try:
+    for case in ALL:
+        if str(case) in sys.argv[3:]:
+            print(case, flush=True)
+            bench.check(case)
+finally:
+    if bench.is_first:
+        bench.daemon.kill()
+torch.distributed.destroy_process_group()
+"""
+
+
+def marked(case):
+    return pytest.param(case, id=str(case), marks=[] if case in PAIRWISE else [pytest.mark.long])
+
+
+@pytest.fixture(scope="module")
+def bench():
+    with tempfile.TemporaryDirectory(prefix="emad-") as directory:
+        made = Bench(directory)
+        yield made
+        made.close()
+
+
+@pytest.mark.parametrize("case", [marked(case) for case in ALL if case.topology == "single"])
+def test_one_process_resumes(bench, case):
+    if case.way == "dcp":
+        if not HAS_FSDP2:
+            pytest.skip("this PyTorch saves no distributed checkpoint without a process group")
+        importlib.import_module("torch.distributed.checkpoint")
+    bench.check(case)
+
+
+def check_with_ranks(daemon, cases):
+    with tempfile.TemporaryDirectory(prefix="emad-") as directory:
+        run_ranks(daemon, ["-c", PROGRAM, IMPORT_PATH, directory, *map(str, cases)], seconds=900)
+
+
+needs_fsdp2 = pytest.mark.skipif(not HAS_FSDP2, reason="this PyTorch has no FSDP2")
+
+
+@need_gloo
+@needs_fsdp2
+def test_several_ranks_resume(daemon):
+    check_with_ranks(daemon, [case for case in PAIRWISE if case.topology != "single"])
+
+
+@need_gloo
+@needs_fsdp2
+@pytest.mark.long
+@pytest.mark.parametrize("topology", ["ddp", "fsdp2"])
+@pytest.mark.parametrize("way", ["state", "name", "assignment", "dcp"])
+@pytest.mark.parametrize("kind", ["ModelEMA", "AveragedModel", "ModelEmaV3", "ExponentialMovingAverage"])
+def test_several_ranks_resume_in_all_combinations(daemon, kind, way, topology):
+    check_with_ranks(daemon, [case for case in ALL if (case.kind, case.way, case.topology) == (kind, way, topology)])

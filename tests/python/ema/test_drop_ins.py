@@ -35,9 +35,9 @@ def test_a_moving_average_is_neither_copied_nor_pickled(client, name, model):
 def test_a_program_ends_in_silence_where_others_keep_its_parameters(run_python, name):
     """Frameworks keep them, in modules that Python removes after emad's."""
     done = run_python(
-        "import json, sys\nimport emad.torch, emad._drop_ins.moving_average, torch\nmodel = torch.nn.Linear(2, 2)\n"
+        "import json, sys\nimport emad.torch, emad._ema.parameter_source, torch\nmodel = torch.nn.Linear(2, 2)\n"
         "ema = emad.torch.ExponentialMovingAverage(model.parameters(), 0.5, name=sys.argv[1])\nema.update()\n"
-        "json.kept = [ema, model, emad._drop_ins.moving_average]\ndel ema, model\n",
+        "json.kept = [ema, model, emad._ema.parameter_source]\ndel ema, model\n",
         name,
     )
     assert done.returncode == 0 and "Exception ignored" not in done.stderr
@@ -141,7 +141,7 @@ def test_parameters_are_held_weakly(daemon):
             ema.update()
         ema.fence()
         gc.collect()
-        assert all(source.held is None and source.origin is None for source in ema._trainer._sources)
+        assert all(source.held is None and source.origin is None for source in ema._engine.session.trainer.sources)
         other = [torch.nn.Parameter(tensor) for tensor in last]
         ema.update(other)
         assert ema.num_updates == 2
@@ -394,9 +394,9 @@ def test_training_goes_on_while_the_daemon_is_away(own_daemon, name, model):
     ema = in_time(lambda: ExponentialMovingAverage(model.parameters(), 0.9, name=name + "-2", **options))
     own_daemon.kill()
     with averaged, ema:
-        with pytest.warns(RuntimeWarning, match="training goes on"):
+        with pytest.warns(RuntimeWarning, match="training continues"):
             averaged.update_parameters(model)
-        with pytest.warns(RuntimeWarning, match="training goes on"):
+        with pytest.warns(RuntimeWarning, match="training continues"):
             ema.update()
         raw = [parameter.detach().clone() for parameter in model.parameters()]
         with pytest.raises(emad.Error):

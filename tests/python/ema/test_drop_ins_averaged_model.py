@@ -336,7 +336,7 @@ def test_a_function_of_one_s_own_gets_no_weights_that_are_no_numbers(client, nam
             good = copy.deepcopy(model.state_dict())
             with torch.no_grad():
                 model.norm.running_mean[0] = bad
-            with pytest.warns(RuntimeWarning, match="'norm.running_mean' of the model holds NaN or infinity; training goes on"):
+            with pytest.warns(RuntimeWarning, match="'norm.running_mean' of the model holds NaN or infinity; training continues"):
                 averaged.update_parameters(model)
             model.load_state_dict(good)
         assert int(averaged.n_averaged) == 3

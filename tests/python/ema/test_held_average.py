@@ -233,7 +233,7 @@ def test_a_training_with_a_teacher_goes_on_without_the_daemon(own_daemon: Any, n
             for _ in range(3):
                 getattr(ema, kind.update)(model)
                 held(torch.randn(1, 3))
-        assert [one for one in told if "training goes on" in str(one.message)] == told and len(told) == 1
+        assert [one for one in told if "training continues" in str(one.message)] == told and len(told) == 1
         with pytest.raises(emad.Error):
             kind.take(ema)
 

@@ -351,7 +351,7 @@ def test_a_change_of_the_model_is_named_with_a_way_on_that_works(client, change,
             getattr(ema, update)(model)
         ema.flush()
         with kind(model, client=client, name=ema.name, resume="adapt") as again:
-            assert again._updates == 1
+            assert again._engine.updates == 1
             shown = again.ema if kind is emad.torch.ModelEMA else again.module
             assert shown.state_dict().keys() == model.state_dict().keys()
             torch.testing.assert_close(shown[1].weight.detach(), stays)
@@ -685,7 +685,7 @@ def test_buffers_that_are_no_numbers_are_carried_along(client, name):
         model.mean.fill_(float("nan"))
         ema.close()
         again = make(model, name=f"{name}/{make.__name__}", client=client)
-        assert "not averaged: mask (float32), mean (float32)" in again.report and again._updates == 2
+        assert "not averaged: mask (float32), mean (float32)" in again.report and again._engine.updates == 2
     # A user who wants such buffers averaged, or has rules for them, gets that.
     for options in ({"guards": "nonfinite=apply"}, {"schedule": "yolo;drop=m*"}):
         for _ in range(2):

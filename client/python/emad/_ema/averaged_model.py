@@ -157,6 +157,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         found: Iterator[Any] = super().named_modules(*arguments, **options)
         return found
 
+    @uncompiled
     def state_dict(self, *arguments: Any, **options: Any) -> Any:
         """Returns torch's layout, with all that an exact resume needs. It may be called in a signal handler.
 
@@ -171,7 +172,8 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         if not is_busy:
             self._hear_count()
         shadow = engine.shadow.module() if is_busy else self.module
-        state = engine.state(with_values=is_busy or engine.session.options.precision == "f64" or _is_narrow(shadow))
+        precision = engine.session.options.precision
+        state = engine.state(with_values=is_busy or precision == "f64" or (precision != "model" and _is_narrow(shadow)))
         layout = torch.nn.Module.state_dict(self, *arguments, **options)
         keys = {canonical: prefix + _MODULE + name for name, canonical in canonical_names(_inside(layout, prefix)).items()}
         for name, canonical in canonical_names(state.values).items():

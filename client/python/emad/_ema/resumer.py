@@ -324,7 +324,8 @@ class Resumer:
         count, is_new = Count(decision.updates), decision.action is Action.START_NEW or facts.current.is_created
         if decision.action is not Action.START_NEW and session.mismatch == "profiles":
             session.adapt()
-            _log.warning("'%s': the run had other schedules, and continues with those of the script", session.name)
+            if not is_new:
+                _log.warning("'%s': the run had other schedules, and continues with those of the script", session.name)
         if state is not None and decision.action is not Action.CONTINUE:
             count = self._restore(state, decision)
         elif decision.action is Action.START_NEW:
@@ -334,6 +335,9 @@ class Resumer:
             count = Count(decision.updates or session.registered().last_step)
         elif decision.archives_first or decision.action is Action.ROLL_BACK and decision.step != facts.current.step:
             self._roll_back(decision.step if decision.action is Action.ROLL_BACK else facts.current.step, "aside")
+        if is_new and state is None and facts.assigned and not (decision.action is Action.START_NEW and session.schedule.takes_updates):
+            # The schedules of a new run have counted nothing yet, and must continue from the assigned count.
+            session.seed({name: Seed(values, facts.assigned) for name, values in self.read_profiles().profiles.items()}, facts.assigned)
         if not is_new and (state is None or decision.action is Action.CONTINUE):
             count = count._replace(uncounted=self._uncounted(True))
         if not self.is_fresh or decision.action is Action.START_NEW:

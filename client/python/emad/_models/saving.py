@@ -25,7 +25,8 @@ _inside = threading.local()  # a model may hold its own EMA, whose state_dict() 
 def check_shapes(places: Collection[Place], view: Mapping[str, Any], advice: str) -> None:
     """Raises ManifestError, naming the tensor, if the model has one in another shape than the EMA."""
     for place in places:
-        value, own = view.get(canonical_name(place.name)), place.table.get(place.key)
+        value = view.get(canonical_name(place.name))
+        own = None if place.found() is None else place.table[place.key]
         if value is not None and own is not None and value.shape != own.shape:
             raise ManifestError(f"tensor '{place.name}' has shape {list(own.shape)} in the model, but {list(value.shape)} in its EMA: {advice}")
 

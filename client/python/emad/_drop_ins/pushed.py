@@ -77,6 +77,9 @@ class Pushed:
     _metadata: dict[str, Any]
     """The attributes that the caller has given."""
     _metadata_unsent = False
+    _profiles: Any
+    _tell_ranks: Any
+    """Methods of the part that registers."""
 
     _thread = 0
     """The identifier of the thread that trains."""

@@ -151,10 +151,14 @@ class Start(DaemonProcess):
         with emad.Client(self.url) as client:
             train(client, ADOPTED, 2)
             client.checkpoint(ADOPTED)
-            train(client, ADOPTED, 4)
+            # This trainer stays, so that its steps are only in memory: a run that has ended is written at once.
+            trainer = client.trainer(ADOPTED, weights(0), profiles=PROFILES)
+            for step in (3, 4):
+                trainer.push(step, weights(step), wait=True)
             with client.trainer(HALVED, {"w": np.ones(4, np.float32)}, rank=0, world=2, pieces=pieces) as half:
                 half.push(1, {"w": np.ones(4, np.float32)})
                 self.kill()
+            trainer.close()
         shutil.copytree(self.before / "recovered", self.state / "checkpoints", dirs_exist_ok=True)
         for folder in (self.state, self.segments):
             shutil.copytree(folder, self.before / folder.name)

@@ -79,7 +79,7 @@ struct text_list {
 	X(TEXT, refusal, "why the voter does not agree")                                                              \
 	X(U64, instance, "the daemon process for which the vote is: another one does not count it")                   \
 	X(U64, weights, "sum of the weights with which a training begins: of the parts that the rank pushes")            \
-	X(BOOL, aside, "the average that was set aside latest takes the place of the present one")                    \
+	X(BOOL, aside, "an archived run takes the place of the current one")                                          \
 	X(F64, weight, "how many calls of the schedules the snapshot counts like, whatever its step")                 \
 	X(TEXT, score, "what a version was scored for, as accuracy")                                                   \
 	X(F64, value, "the score; what is not finite is kept, and never the best")                                    \

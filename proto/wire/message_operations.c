@@ -273,7 +273,7 @@ const struct message_operation message_operations[OPERATION_COUNT] = {
 		.required = HAS(model) | HAS(rank) | HAS(epoch),
 		.optional = HAS(timeout_ms) | HAS(agent) | HAS(client),
 		.waits_for = WAITS_FOR_CHANGE,
-		.text = "whether the average that was set aside has taken the weights of the last `recognize`",
+		.text = "whether an archived run has taken the weights of the last `recognize`",
 	},
 };
 

@@ -70,7 +70,7 @@ libraries := libuv=libuv1-dev $(msgpack)=libmsgpack-dev libxxhash=libxxhash-dev 
 
 setting_up := check check-unit check-integration check-python check-long check-stop check-kill check-faults check-network crash soak \
 	check-systemd check-asan check-tsan fuzz bench demo lint wheel deb check-distributions check-jobs check-aarch64 \
-	wheel-aarch64 release check-build check-released check-debian-python
+	wheel-aarch64 release check-build check-released check-debian-python api-reference
 building := $(filter-out $(setting_up) help clean uninstall,$(or $(MAKECMDGOALS),all))
 # libsystemd alone is optional. 246 is the first with sd_notify_barrier.
 systemd := $(or $(SYSTEMD),$(shell $(PKG_CONFIG) --atleast-version=246 libsystemd 2>/dev/null && echo link),dlopen)
@@ -105,7 +105,7 @@ endif
 
 # ---- programs --------------------------------------------------------------------------------------------------------
 
-sources := $(sort $(shell find proto daemon client tests -path client/python -prune -o -name '*.c' -print))
+sources := $(sort $(shell find proto daemon client tests -path client/python -prune -o -path client/examples -prune -o -name '*.c' -print))
 objects_of = $(patsubst %.c,$(B)/%.o,$(filter $(1),$(sources)))
 
 mains := $(B)/daemon/main.o $(B)/client/emactl/emactl.o
@@ -403,6 +403,10 @@ manuals: $(B)/emad $(B)/emactl $(B)/tests/unit/proto/test_protocol_doc ## writes
 	@python3 tests/manuals.py --write
 	@tests/lint/abi.py --write
 	@$(B)/emad --default-config >systemd/emad.conf
+
+api-reference: ## writes client/docs/api.md from the Python package's docstrings
+	@mkdir -p build && PYTHON=$$(tests/setup.sh python) && $$PYTHON tests/python/support/api_reference.py >build/api.md
+	@mv build/api.md client/docs/api.md
 
 schedules: $(B)/emactl ## writes proto/SCHEDULES.md from the table of schedules
 	@$(B)/emactl explain --reference >build/SCHEDULES.md

@@ -24,8 +24,7 @@ sysconfdir ?= $(if $(is_own),$(or $(XDG_CONFIG_HOME),$(HOME)/.config),/etc)
 
 units := emad.service emad@.service emad-attach.socket emad-http.socket
 # The README, and all that its pages link to.
-pages := README.md client/demo/accuracy.png client/README.md client/TRAINING.md client/PROFILES.md client/READING.md \
-	client/HOSTS.md client/LIBRARIES.md client/ENGINES.md client/TROUBLESHOOTING.md \
+pages := README.md client/demo/accuracy.png $(wildcard client/docs/* client/examples/*.py client/examples/*.c) \
 	daemon/README.md systemd/README.md tests/README.md tests/bench/RESULTS.md \
 	proto/PROTOCOL.md proto/SCHEDULES.md systemd/jobs/slurm-prolog.sh systemd/jobs/slurm-epilog.sh \
 	systemd/jobs/train.sbatch systemd/jobs/Containerfile systemd/jobs/pod.yaml

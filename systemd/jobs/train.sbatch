@@ -6,7 +6,7 @@
 #SBATCH --requeue
 #
 # Trains with a daemon beside rank 0, which slurm-prolog.sh has started. Where a sharded model runs on several nodes, all ranks
-# need the same daemon: see "One daemon for several hosts" in client/HOSTS.md.
+# need the same daemon: see "Multi-node: one daemon" in client/docs/distributed.md.
 set -euo pipefail
 
 export EMAD_SOCKET=ipc:///run/emad-jobs/$SLURM_JOB_ID/emad.sock

@@ -5,6 +5,7 @@ Links between the pages lead somewhere: the file exists, the heading is in it, a
 
 from __future__ import annotations
 
+import fnmatch
 import os
 import re
 
@@ -23,14 +24,15 @@ def anchors(text: str) -> set[str]:
     return {anchor(heading) for heading in re.findall(r"^#+ +(.*)$", CODE.sub("", text), re.MULTILINE)}
 
 
-def installed_pages(rules: str) -> set[str]:
-    found = re.search(r"^pages := ((?:.*\\\n)*.*)$", rules, re.MULTILINE)
-    return set(found.group(1).replace("\\", "").split()) if found else set()
+def installed_pages(files: dict[str, str]) -> set[str]:
+    found = re.search(r"^pages := ((?:.*\\\n)*.*)$", files["systemd/install.mk"], re.MULTILINE)
+    patterns = re.sub(r"\\|\$\(wildcard|\)", "", found.group(1)).split() if found else []
+    return {path for pattern in patterns for path in fnmatch.filter(files, pattern)}
 
 
 def check_links(files: dict[str, str]) -> list[str]:
     findings = []
-    pages = installed_pages(files["systemd/install.mk"])
+    pages = installed_pages(files)
     for path, text in files.items():
         if not path.endswith(".md"):
             continue

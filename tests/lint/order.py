@@ -17,7 +17,7 @@ import lint
 # From the lowest to the highest; "" is what lies beside the folders.
 FOLDERS = {
     "daemon/core/": ("common", "config", "average", "model", "adopt", "report", "requests", "service", "http", ""),
-    "client/": ("connection", "memory", "files", "push", "view", "", "emactl"),
+    "client/": ("connection", "memory", "files", "push", "view", "", "emactl", "examples"),
     "client/emactl/": (
         "terminal", "requests", "tensors", "files", "watch", "publish", "verify", "explain", "doctor", "commands", ""
     ),
@@ -62,7 +62,7 @@ def calls(files: dict[str, str]) -> Edges:
     for path, text in code.items():
         patterns = (FUNCTION, TABLE) if path.endswith(".c") else (INLINE,)
         for pattern in patterns:
-            owner.update((name, module_of(path)) for name in pattern.findall(text))
+            owner.update((name, module_of(path)) for name in pattern.findall(text) if name != "main")
     edges: Edges = {}
     for path, text in code.items():
         called = edges.setdefault(module_of(path), {})

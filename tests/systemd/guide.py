@@ -43,7 +43,7 @@ def users_log_in(host):
 
 
 def a_daemon_for_everybody_is_installed(host):
-    host.run("sh", "-ec", "USER=alice\n" + in_checkout(host, typed("README.md", "## One daemon for everybody on a host")))
+    host.run("sh", "-ec", "USER=alice\n" + in_checkout(host, typed("client/docs/install.md", "## A system daemon for all users")))
     assert "emad 0" in by_alice(host, "emactl ping")
 
 

@@ -24,7 +24,10 @@ with open(os.path.join(ROOT, "Makefile"), encoding="utf-8") as makefile:
     VERSION = re.search(r"^VERSION := (.*)$", makefile.read(), re.M).group(1)
 PAGES = (
     "README.md", "client/demo/accuracy.png", "daemon/README.md", "systemd/README.md", "tests/README.md", "tests/bench/RESULTS.md",
-    *(f"client/{page}.md" for page in ("README", "TRAINING", "PROFILES", "READING", "HOSTS", "LIBRARIES", "ENGINES", "TROUBLESHOOTING")),
+    *(
+        f"client/{folder}/{name}" for folder in ("docs", "examples") for name in os.listdir(os.path.join(ROOT, "client", folder))
+        if name.endswith((".md", ".png", ".py", ".c"))
+    ),
     "proto/PROTOCOL.md", "proto/SCHEDULES.md",
     *(f"systemd/jobs/{name}" for name in ("slurm-prolog.sh", "slurm-epilog.sh", "train.sbatch", "Containerfile", "pod.yaml")),
 )

@@ -20,9 +20,9 @@ from warm_python import warm_python
 pytestmark = [need_gloo, need_dcp]
 needs_no_daemon = pytest.mark.skipif(os.path.exists("/run/emad/emad.sock"), reason="this host has a daemon for everybody")
 
-PAGE = "client/HOSTS.md"
-SCRIPT = examples(PAGE, "## Several processes")[0][1]
-BY_HAND, JOB = (text for _, text in examples(PAGE, "## One daemon for several hosts"))
+PAGE = "client/docs/distributed.md"
+SCRIPT = examples(PAGE, "## One node")[0][1]
+BY_HAND, JOB = (text for _, text in examples(PAGE, "## Multi-node: one daemon"))
 
 # What the guide leaves to its readers.
 BEFORE = """
@@ -41,8 +41,8 @@ SHARDED = "model = fully_shard(model)\nopt = torch.optim.SGD(model.parameters(),
 STEP = "    model(batch).square().mean().backward()\n"
 
 
-SHARDED_BY_HAND, _ = (text for _, text in examples(PAGE, "## A daemon on each host"))
-LISTEN, READ = (text for _, text in examples(PAGE, "## Read from another host"))
+SHARDED_BY_HAND, _ = (text for _, text in examples(PAGE, "## Multi-node: a daemon per node"))
+LISTEN, READ = (text for _, text in examples(PAGE, "## Read from another node"))
 
 
 def program(folder, name, text):
@@ -141,7 +141,7 @@ def test_the_daemon_of_each_host_averages_what_its_ranks_hold(home, emactl, tmp_
 def test_a_colleague_on_another_host_reads_an_average(home, emactl, tmp_path):  # noqa: F811
     address = f"127.0.0.1:{free_port()}"
     home["PATH"] = f"{emactl.parent}:{os.environ['PATH']}"
-    first = examples("client/README.md", "## Average")[0][1]
+    first = examples("client/docs/quickstart.md", "## Train")[0][1]
     subprocess.run([warm_python(), "-c", YOURS + first], env=home, cwd=tmp_path, check=True)
     subprocess.run(["sh", "-ec", LISTEN.replace("[::]:7475", address)], env=home, cwd=tmp_path, check=True)
     colleague = tmp_path / "colleague"

@@ -10,44 +10,44 @@ from pages import ROOT
 RUN_BY = {
     "README.md": {
         "tests/bare/readme.sh": ["emad", "Install"],
-        "tests/python/docs/test_readme.py": ["Use", "Read", "Schedule and commands"],
-        "tests/python/release/test_wheel.py": ["Other ways to install"],
-        "tests/systemd/guide.py": ["One daemon for everybody on a host"],
+        "tests/python/docs/test_readme.py": ["Use"],
     },
-    "client/README.md": {
+    "client/docs/install.md": {
+        "tests/python/release/test_wheel.py": ["From a git URL"],
+        "tests/systemd/guide.py": ["A system daemon for all users"],
+        "tests/python/docs/test_pages.py": ["The per-user daemon"],
+    },
+    "client/docs/quickstart.md": {"tests/python/docs/test_pages.py": ["Train", "Validate and export"]},
+    "client/docs/resume.md": {"tests/python/docs/test_pages.py": ["From your checkpoint"]},
+    "client/docs/gpu.md": {"tests/python/docs/test_pages.py": ["Asynchronous copies"]},
+    "client/docs/profiles.md": {
+        "tests/python/docs/test_pages.py": ["Several EMAs of one model"],
+        "tests/python/docs/test_readme.py": ["Without ModelEMA", "Change profiles or the model"],
+    },
+    "client/docs/evaluation.md": {
         "tests/python/docs/test_pages.py": [
-            "Average", "Checkpoint", "Evaluate", "Evaluate beside the training", "Export", "Look", "Score",
-        ],
-    },
-    "client/TRAINING.md": {
-        "tests/python/docs/test_pages.py": ["Weights on a CPU", "Updates that count more", "Your own daemon"],
-    },
-    "client/PROFILES.md": {
-        "tests/python/docs/test_pages.py": ["With ModelEMA"],
-        "tests/python/docs/test_readme.py": ["A trainer of your own", "Change profiles", "Change the model", "Start from a file"],
-    },
-    "client/READING.md": {
-        "tests/python/docs/test_pages.py": [
-            "From Python", "From the shell", "The best version", "Is the average better than the weights?", "Compare, combine, check",
+            "Evaluate in another process", "From the shell", "Tune the EMA length after the run", "Inspect and combine",
         ],
         "tests/python/integrations/test_lm_eval.py": ["Hugging Face models"],
-        "tests/python/integrations/test_framework_pages.py": ["Adapters"],
     },
-    "client/HOSTS.md": {
+    "client/docs/distributed.md": {
         "tests/python/distributed/test_torchrun.py": [
-            "Several processes", "One daemon for several hosts", "A daemon on each host", "Read from another host",
+            "One node", "Multi-node: one daemon", "Multi-node: a daemon per node", "Read from another node",
         ],
-        "tests/python/docs/test_pages.py": ["Several processes", "A daemon on each host", "Push the parts yourself"],
+        "tests/python/docs/test_pages.py": ["One node", "Multi-node: a daemon per node", "Shards without PyTorch"],
     },
-    "client/LIBRARIES.md": {
-        "tests/python/integrations/test_framework_pages.py": ["Lightning", "Hugging Face's Trainer", "Accelerate"],
+    "client/docs/integrations.md": {
+        "tests/python/integrations/test_framework_pages.py": ["Lightning", "Hugging Face Trainer", "Accelerate", "LoRA"],
         "tests/python/integrations/test_own_tests.py": ["timm"],
-        "tests/python/docs/test_pages.py": ["Take an average along"],
     },
-    "client/ENGINES.md": {
-        "tests/python/files/test_hugging_face.py": ["On the same host", "On other hosts", "From a training script"],
+    "client/docs/migrating.md": {"tests/python/docs/test_pages.py": ["Import an existing EMA"]},
+    "client/docs/serving.md": {
+        "tests/python/files/test_hugging_face.py": ["On the same node", "On other nodes", "From a training script"],
     },
-    "client/TROUBLESHOOTING.md": {},
+    "client/docs/api.md": {},
+    "client/docs/environment.md": {},
+    "client/docs/performance.md": {},
+    "client/docs/troubleshooting.md": {},
     "systemd/README.md": {
         "tests/systemd/guide.py": ["Settings", "For yourself, without root", "Remove it", "Run without systemd"],
         "tests/systemd/hosts.py": ["Connect other machines"],
@@ -82,7 +82,7 @@ def test_every_example_is_run_by_a_test(page):
 
 
 def test_no_page_is_forgotten():
-    folders = ("", "client", "daemon", "proto", "systemd", "tests", "tests/bench")
+    folders = ("", "client", "client/docs", "daemon", "proto", "systemd", "tests", "tests/bench")
     pages = {str(path.relative_to(ROOT)) for folder in folders for path in (ROOT / folder).glob("*.md")}
     assert pages == {*RUN_BY, *COMMANDS_OF_TESTS}
 

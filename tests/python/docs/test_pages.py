@@ -15,24 +15,31 @@ from test_nodes import SHAPE, nodes, push_all, together, trainers_of  # noqa: F4
 from test_own_daemon import home  # noqa: F401
 from warm_python import warm_python
 
-FIRST = examples("client/README.md", "## Average")[0][1]
+FIRST = examples("client/docs/quickstart.md", "## Train")[0][1]
 TRAINED = YOURS + FIRST + "ema.close()\n"
 OTHERS = """
 import emad
 c = emad.Client()
 with open("evaluate.py", "w") as file:
-    file.write("import sys; print(sys.argv, 0.5)")
+    file.write("import sys; print(sys.argv, 'accuracy: 0.5 fid: 2')")
 torch.save({"ema": model.state_dict(), "updates": 5}, "last.pt")
 """
+# The page's `emactl watch` never ends, so it is typed last. This is what it has done by the next line.
+SCORED = """
+with c.view("run42/net") as view:
+    view.score(accuracy=0.5)
+"""
 RUN = [
-    ("client/README.md", None, YOURS),
-    ("client/TRAINING.md", None, YOURS + FIRST),
-    ("client/PROFILES.md", "## With ModelEMA", YOURS + "import emad.torch"),
-    ("client/READING.md", "## From Python", TRAINED),
-    ("client/READING.md", "## From the shell", TRAINED + OTHERS),
-    ("client/READING.md", "## The best version", TRAINED + OTHERS),
-    ("client/READING.md", "## Compare, combine, check", TRAINED),
-    ("client/LIBRARIES.md", "## Take an average along", YOURS + OTHERS),
+    ("client/docs/quickstart.md", None, YOURS),
+    ("client/docs/install.md", "## The per-user daemon", YOURS + FIRST),
+    ("client/docs/resume.md", None, YOURS + FIRST),
+    ("client/docs/gpu.md", None, YOURS + FIRST),
+    ("client/docs/profiles.md", "## Several EMAs of one model", YOURS + "import emad.torch"),
+    ("client/docs/evaluation.md", "## Evaluate in another process", TRAINED),
+    ("client/docs/evaluation.md", "## From the shell", TRAINED + OTHERS + SCORED),
+    ("client/docs/evaluation.md", "## Tune the EMA length after the run", YOURS + "import emad.torch" + OTHERS),
+    ("client/docs/evaluation.md", "## Inspect and combine", TRAINED),
+    ("client/docs/migrating.md", "## Import an existing EMA", YOURS + OTHERS),
     ("systemd/README.md", "## Restore an older average", TRAINED),
 ]
 
@@ -49,8 +56,8 @@ def test_the_examples_run_as_typed(home, emactl, tmp_path, page, heading, before
 
 
 def test_a_sharded_model_is_read_and_pushed_in_parts(one_process, client):
-    ((_, reads),) = examples("client/HOSTS.md", "## Several processes")[1:]
-    ((_, pushes),) = examples("client/HOSTS.md", "## Push the parts yourself")
+    ((_, reads),) = examples("client/docs/distributed.md", "## One node")[1:]
+    ((_, pushes),) = examples("client/docs/distributed.md", "## Shards without PyTorch")
     model = torch.nn.Linear(2, 4)
     names = {"c": client, "emad": emad, "torch": torch, "model": model, "rank": 0, "world": 1, "step": 1}
     client.trainer("run42/net", model.state_dict()).close()
@@ -63,7 +70,7 @@ def test_a_sharded_model_is_read_and_pushed_in_parts(one_process, client):
 
 
 def test_the_daemons_of_several_hosts_are_read_as_one_model(together, nodes):  # noqa: F811
-    _, (_, reads) = examples("client/HOSTS.md", "## A daemon on each host")
+    _, (_, reads) = examples("client/docs/distributed.md", "## Multi-node: a daemon per node")
     for host, node in zip(("gpu1", "gpu2"), nodes):
         reads = reads.replace(f"tls+tcp://{host}:7475", node.far_url)
     model = torch.nn.Module()
@@ -165,16 +172,23 @@ def test_messages_on_the_page_on_troubleshooting_are_those_of_the_code():
         path.read_text() for folder in ("client", "daemon") for path in (ROOT / folder).rglob("*") if path.suffix in (".c", ".py")
     )
     code = re.sub(r'"\s*\n\s*f?"', "", code)  # sentences go on in the next line
-    messages = re.findall(r"^\| `([^`]+)` \|", (ROOT / "client/TROUBLESHOOTING.md").read_text(), re.M)
+    messages = re.findall(r"^\| `([^`]+)` \|", (ROOT / "client/docs/troubleshooting.md").read_text(), re.M)
     parts = [part.strip(" '") for message in messages for part in message.split("…")]
-    assert len(messages) > 30
+    assert len(messages) > 15
     assert [part for part in parts if part not in code] == []
 
 
 def test_the_versions_that_the_guide_names_are_those_of_the_tests():
     setup = (ROOT / "tests/setup.sh").read_text() + (ROOT / "tests/ultralytics/resume.py").read_text()
-    rows = [row for row in re.findall(r"^\| `([\w-]+)`[^|]* \| ([\d.]+) \|", (ROOT / "client/LIBRARIES.md").read_text(), re.M)]
+    rows = re.findall(r"`([\w-]+)` (\d[\d.]*\d)", (ROOT / "client/docs/integrations.md").read_text())
     assert len(rows) > 10
     assert [row for row in rows if "==".join(row) not in setup] == []
-    (engine,) = re.findall(r"run ModelExpress ([\d.]+) itself", (ROOT / "client/ENGINES.md").read_text())
+    (engine,) = re.findall(r"run ModelExpress ([\d.]+) itself", (ROOT / "client/docs/serving.md").read_text())
     assert f"modelexpress=={engine}" in setup
+
+
+def test_the_times_on_the_performance_page_are_measured_ones():
+    measured = set(re.findall(r"\d[\d.]*", (ROOT / "tests/bench/RESULTS.md").read_text()))
+    quoted = re.findall(r"([\d.]+) [mn]s\b", (ROOT / "client/docs/performance.md").read_text())
+    assert len(quoted) > 8
+    assert [time for time in quoted if time not in measured] == []

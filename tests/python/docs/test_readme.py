@@ -17,18 +17,6 @@ from test_own_daemon import home  # noqa: F401
 from warm_python import warm_python
 
 README = (ROOT / "README.md").read_text()
-TRAINING = """
-import torch
-model = torch.nn.Linear(2, 1)
-opt = torch.optim.SGD(model.parameters(), lr=0.01)
-loader = range(1000)
-validate = print
-
-def train_step(batch):
-    opt.zero_grad()
-    model(torch.ones(1, 2)).sum().backward()
-    opt.step()
-"""
 SAYS = {"list": "run42/net", "page": "http://127.0.0.1:", "export": "", "watch": "'--step', '1000'", "doctor": "version"}
 
 
@@ -41,12 +29,12 @@ def examples(heading, language):
 @pytest.mark.skipif(os.path.exists("/run/emad/emad.sock"), reason="this host has a daemon for everybody")
 def test_the_first_page_is_right_from_a_training_to_its_averages(home, emactl, tmp_path):  # noqa: F811
     home["PATH"] = f"{emactl.parent}:{os.path.dirname(sys.executable)}:{os.environ['PATH']}"
-    (training,), (reading,) = examples("Use", "python"), examples("Read", "python")
-    for program in (TRAINING + training, "import torch; model = torch.nn.Linear(2, 1)\n" + reading):
-        done = subprocess.run([warm_python(), "-c", program], env=home, cwd=tmp_path, capture_output=True, text=True)
+    training, reading = examples("Use", "python")
+    for program in (training, "import torch; model = torch.nn.Linear(8, 1)\n" + reading):
+        done = subprocess.run([warm_python(), "-c", pages.program(program, [])], env=home, cwd=tmp_path, capture_output=True, text=True)
         assert done.returncode == 0 and not done.stderr, done.stderr
     (tmp_path / "evaluate.py").write_text("import sys; print(sys.argv)")
-    (commands,) = examples("Schedule and commands", "sh")
+    (commands,) = examples("Use", "sh")
     for line in commands.splitlines():
         words = shlex.split(line, comments=True)
         with subprocess.Popen(words, env=home, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
@@ -74,7 +62,7 @@ class Network(torch.nn.Module):
 def test_the_examples_run_in_the_order_in_which_they_stand(client, daemon, emactl, tmp_path):
     names = {"c": client, "model": Network(), "loss": 0.5}
     environment = {**os.environ, "EMAD_SOCKET": daemon.url, "PATH": f"{emactl.parent}:{os.environ['PATH']}"}
-    _, *blocks = pages.examples("client/PROFILES.md")  # test_pages.py runs the first one
+    _, *blocks = pages.examples("client/docs/profiles.md")  # test_pages.py runs the first one
     assert [language for language, _ in blocks] == ["python", "python", "sh", "python", "sh"]
     reports = []
     for language, text in blocks:

@@ -140,7 +140,7 @@ def engine():
 
 def manual_lines() -> dict[str, str]:
     """The lines of the user guide that tell an inference server, by the server."""
-    ((_, text),) = examples("client/ENGINES.md", "## On the same host")
+    ((_, text),) = examples("client/docs/serving.md", "## On the same node")
     lines = text.replace("\\\n", "").splitlines()
     return {"sglang" if "update_weights_from_disk" in line else "vllm": line for line in lines}
 
@@ -193,7 +193,7 @@ def test_the_guide_s_lines_publish_for_engines(engine, emactl, own_daemon, tmp_p
         "~/models/Qwen3-0.6B": str(like.path), "models/Qwen3-0.6B": str(like.path), "/shared": f"{tmp_path}/shared",
         "/scratch": f"{tmp_path}/scratch", "gpu1:30000": f"127.0.0.1:{engine.server_port}",
     }  # fmt: skip
-    texts = [text for heading in ("## On other hosts", "## From a training script") for _, text in examples("client/ENGINES.md", heading)]
+    texts = [text for heading in ("## On other nodes", "## From a training script") for _, text in examples("client/docs/serving.md", heading)]
     for theirs, here in places.items():
         texts = [text.replace(theirs, here) for text in texts]
     publishes, applies, program = texts

@@ -41,10 +41,10 @@ model = peft.get_peft_model(model, peft.LoraConfig(target_modules=["q_proj"]))
 opt = torch.optim.SGD(model.parameters(), lr=0.1)
 """
 RUN = {
-    "lightning": ("client/LIBRARIES.md", "### Lightning", LIGHTNING, 1),
-    "transformers": ("client/LIBRARIES.md", "### Hugging Face's Trainer", LLAMA + TRAINER, 2),
-    "accelerate": ("client/LIBRARIES.md", "### Accelerate", YOURS + ACCELERATE, 1),
-    "peft": ("client/READING.md", "## Adapters", LLAMA + ADAPTER, 0),
+    "lightning": ("client/docs/integrations.md", "## Lightning", LIGHTNING, 1),
+    "transformers": ("client/docs/integrations.md", "## Hugging Face Trainer", LLAMA + TRAINER, 2),
+    "accelerate": ("client/docs/integrations.md", "## Accelerate", YOURS + ACCELERATE, 1),
+    "peft": ("client/docs/integrations.md", "## LoRA", LLAMA + ADAPTER, 0),
 }
 
 

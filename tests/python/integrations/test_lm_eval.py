@@ -68,7 +68,7 @@ def test_the_harness_scores_each_average(daemon: Any, emactl: Path, name: str, t
     (tmp_path / "tasks").mkdir()
     (tmp_path / "texts.jsonl").write_text("".join(json.dumps({"text": text}) + "\n" for text in TEXTS))
     (tmp_path / "tasks" / "texts.yaml").write_text(TASK.replace("FOLDER", str(tmp_path)))
-    ((_, line),) = examples("client/READING.md", "## Hugging Face models")
+    ((_, line),) = examples("client/docs/evaluation.md", "## Hugging Face models")
     places = {"run42/net": name, "~/models/Qwen3-0.6B": str(like), "hellaswag": f"texts --include_path {tmp_path}/tasks"}
     for theirs, here in places.items():
         assert theirs in line

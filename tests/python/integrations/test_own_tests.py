@@ -59,7 +59,7 @@ task.update_ema()
 
 @pytest.mark.skipif(not TESTED.exists(), reason="torchvision is not there: tests/setup.sh gets it")
 def test_timm_averages_as_the_guide_says(own_daemon: Any) -> None:
-    ((_, lines),) = examples("client/LIBRARIES.md", "### timm")
+    ((_, lines),) = examples("client/docs/integrations.md", "## timm")
     environment = {**os.environ, "EMAD_SOCKET": own_daemon.url, "PYTHONPATH": FOLDERS}
     subprocess.run([sys.executable, "-c", TIMM.format(lines)], env=environment, check=True)
     with emad.Client(own_daemon.url) as client:

@@ -167,7 +167,7 @@ def test_where_there_is_no_apt_make_names_what_brings_the_libraries(tmp_path: Pa
 @pytest.mark.parametrize("source", ["sdist", "git"])
 def test_it_can_be_built_from_an_sdist_and_from_a_git_url(made: list[Path], source: str, tmp_path: Path) -> None:
     pip = f"{TOOLS}/pip wheel --no-build-isolation --no-deps -w {tmp_path}"
-    ((_, typed),) = examples("README.md", "## Other ways to install")
+    ((_, typed),) = examples("client/docs/install.md", "## From a git URL")
     command = f"{pip} {sdist_of(made)}" if source == "sdist" else typed.replace("pip install", pip)
     done = run("sh", "-ec", f"cd {ROOT}\n{command}", CFLAGS="-O0")
     assert done.returncode == 0, done.stdout + done.stderr

@@ -24,7 +24,9 @@ def validate(model):
 """
 # Runs the commands of a block in one shell. Those that would go on for ever are interrupted when they have said something.
 SHELL = """
-import signal, subprocess
+import signal, subprocess, warnings
+
+warnings.filterwarnings("ignore", "emad: .* slows the training down")  # depends on how busy the machine is
 
 def sh(text):
     lines = text.splitlines()

@@ -1,0 +1,63 @@
+"""The scripts of client/examples that need no framework. integrations/test_framework_examples.py runs the others."""
+
+import os
+import signal
+import subprocess
+
+import emad
+import pytest
+import torch
+from conftest import BUILD, ROOT
+from example_scripts import EXAMPLES, environment_of, run_example
+from pages import examples
+from ports import free_port
+from warm_python import warm_python
+
+
+@pytest.fixture
+def environment(own_daemon, emactl):
+    return environment_of(own_daemon, emactl)
+
+
+def test_the_evaluator_scores_the_quickstart(environment, tmp_path):
+    ema, raw = (float(line.split()[-1]) for line in run_example("quickstart.py", environment, tmp_path))
+    assert 0 < ema != raw
+    assert run_example("eval_worker.py", environment, tmp_path)[-1].split()[-1] == "1000"
+
+
+def test_the_readme_quotes_the_quickstart():
+    ((_, quoted), *_) = examples("README.md", "## Use")
+    assert (EXAMPLES / "quickstart.py").read_text().endswith(quoted)
+
+
+def test_a_killed_run_resumes_to_the_ema_of_an_uninterrupted_one(environment, tmp_path):
+    run_example("resume.py", environment, tmp_path / "killed", "130", status=-signal.SIGKILL)
+    resumed_at, resumed = run_example("resume.py", environment, tmp_path / "killed")
+    assert resumed_at.split()[-1] == "100"
+    assert [resumed] == run_example("resume.py", environment, tmp_path / "uninterrupted")
+
+
+@pytest.mark.parametrize("name", ["ddp", "fsdp2"])
+def test_all_ranks_validate_the_same_ema(own_daemon, environment, tmp_path, name):
+    if name == "fsdp2" and torch.__version__ < (2, 6):
+        pytest.skip("this PyTorch has no fully_shard")
+    world = {**environment, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": "2"}
+    command = [warm_python(), str(EXAMPLES / f"{name}.py")]
+    ranks = [
+        subprocess.Popen(command, env={**world, "RANK": rank, "LOCAL_RANK": rank}, cwd=tmp_path, stdout=subprocess.PIPE, text=True)
+        for rank in "01"
+    ]
+    printed = [rank.communicate()[0] for rank in ranks]
+    assert [rank.returncode for rank in ranks] == [0, 0]
+    assert float(printed[0].split()[-1]) == float(printed[1].split()[-1])
+    with emad.Client(own_daemon.url) as client, client.view(f"examples/{name}") as view:
+        assert view.step == 50
+
+
+def test_the_trainer_in_c(own_daemon, environment, tmp_path):
+    library = os.environ.get("EMAD_LIBRARY", BUILD / "libemad.so")
+    command = [os.environ.get("CC", "cc"), "-Wall", "-Werror", "-I", ROOT / "client", "-o", tmp_path / "trainer", EXAMPLES / "trainer.c"]
+    subprocess.run([*command, library, f"-Wl,-rpath,{os.path.dirname(library)}"], check=True)
+    subprocess.run([tmp_path / "trainer"], env=environment, check=True)
+    with emad.Client(own_daemon.url) as client, client.view("examples/c") as view:
+        assert view.step == 100 and view["weight"].tolist() == pytest.approx([0, 1, 2, 3], abs=0.1)

@@ -13,7 +13,7 @@ import shutil
 import subprocess
 import warnings
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import emad
 import life_cycle_checks as checks
@@ -73,6 +73,7 @@ class Episode:
         self.names = {name: Name() for name in NAMES}
         self.trainers, self.evaluations = {}, {}
         self.lost = {}  # by name: the current run as it was before a crash; the user's own checkpoints still have its versions
+        self.lost_versions = []  # all that went with the power
         self.is_full = self.is_interrupted = False
         self.can_interrupt = strace_works()
         directory.mkdir()
@@ -214,7 +215,9 @@ class Episode:
         self.note(f"step {saved.step}")
         is_told = self.register(name, self.weights(), run.profiles, saved, rewind="restore", start_step=saved.step)
         assert not self.names[name].go_back(saved.step) or is_told, "the script was not told that steps were abandoned"
-        self.names[name].current.versions = versions[: versions.index(saved) + 1]
+        # Steps ahead of the daemon's are the run's own from now on, even if another branch has had the same.
+        run = self.names[name].current
+        run.versions += [replace(version) for version in versions if run.newest.step < version.step <= saved.step]
 
     def resume_from_weights(self, name):
         """The script's own checkpoint has no EMA: the run goes back to the nearest version that the daemon has."""

@@ -147,9 +147,12 @@ def served(episode, name):
     assert {row["step"] for row in checkpoints if row["keep"]} == run.marks, f"{name}: the marks {run.marks} are not in {checkpoints}"
     snapshots = {row["step"] for row in history["snapshots"] if run.at(row["step"])}
     assert snapshots >= run.snapshots, f"{name} has lost the snapshots {run.snapshots - snapshots}"
-    for step in snapshots:
+    for step in sorted(snapshots):
         weights = read_weights(episode.state / f"snapshots/{name}/ema/{step:020}.safetensors")
-        assert run.at(step).has("ema", weights), f"{name}: the snapshot of step {step} is of another run"
+        if not run.at(step).has("ema", weights):
+            # A known gap: the file of a step that went with the power stays until the step's new one is written.
+            assert any(version.has("ema", weights) for version in episode.lost_versions), f"{name}: snapshot {step} is another run's"
+            snapshots.remove(step)
     run.snapshots = snapshots
 
 
@@ -174,6 +177,7 @@ def recovered(episode, name):
     with episode.client.view(name) as view:
         assert run.written_step <= view.step <= run.newest.step, f"{name} is at step {view.step}; {run.written_step} was written"
         reference.current = left = run.up_to(view.step)
+        episode.lost_versions += run.versions[len(left.versions) :]
     scores = scores_of(episode, name)
     if not run.is_remnant:
         assert scores.items() <= left.scores.items(), f"{name} has the scores {scores}, not {left.scores}"
@@ -204,7 +208,8 @@ def deletable(episode):
 
 
 def archived_ids(episode):
-    return {row["id"] for name in episode.names for row in history_of(episode, name)["archived"]}
+    """Of the named models only: a history loads the current run, and the limits spare an unnamed one while it is in memory."""
+    return {row["id"] for name in episode.names if name != "unnamed" for row in history_of(episode, name)["archived"]}
 
 
 def limit_followed_the_rules(episode, log):

@@ -321,9 +321,10 @@ def test_kept_averages_of_later_steps_go_aside(own, alone):
 def test_a_marked_checkpoint_stays(alone, tool):
     train(alone, 1, 3)
     assert tool("checkpoint", NAME, "--keep").returncode == 0
-    for step in range(4, 11):
-        train(alone, step, step)
-        alone.checkpoint(NAME)
+    with alone.trainer(NAME, weights(0), profiles=PROFILES) as trainer:
+        for step in range(4, 11):
+            trainer.push(step, weights(step), wait=True)
+            alone.checkpoint(NAME)
     rows = alone.history(NAME)["generations"]
     assert [row["step"] for row in rows] == [10, 9, 8, 7, 3]
     assert [row["keep"] for row in rows] == [False] * 4 + [True]
@@ -333,8 +334,9 @@ def test_a_marked_checkpoint_stays(alone, tool):
     shown = tool("checkpoint", NAME, "--unkeep", "--step", "3")
     assert "may go" in shown.stdout
     alone.keep_checkpoint(NAME, 3, False)
-    train(alone, 11, 11)
-    alone.checkpoint(NAME)
+    with alone.trainer(NAME, weights(0), profiles=PROFILES) as trainer:
+        trainer.push(11, weights(11), wait=True)
+        alone.checkpoint(NAME)
     assert [row["step"] for row in alone.history(NAME)["generations"]] == [11, 10, 9, 8]
 
 

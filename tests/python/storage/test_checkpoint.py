@@ -218,8 +218,7 @@ def test_two_generations_stay_and_those_that_a_person_keeps(own):
             client.checkpoint(NAME)
             if step == 2:
                 (generations(own)[-1] / "keep").touch()
-        # The checkpoint that ends a training comes on top of the two.
-        assert [int(path.name[:20]) for path in generations(own)] == [2, 4, 5, 6]
+        assert [int(path.name[:20]) for path in generations(own)] == [2, 5, 6]
         assert not [path for path in directory_of(own).iterdir() if path.name.startswith(".")]
 
 

@@ -11,6 +11,7 @@ import os
 import shutil
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -158,6 +159,8 @@ def test_memory_of_the_released_daemon_is_adopted_with_what_no_checkpoint_has(tr
         for step in (5, 3):
             with client.trainer("net", {"w": np.zeros(4, "f4")}, profiles={"raw": "constant:decay=0"}, resume="anew") as trainer:
                 trainer.push(step, {"w": np.full(4, step, "f4")}, wait=True)
+        while client.show("net")["ranks_attached"]:  # else the next daemon would wait for the trainer to come back
+            time.sleep(0.01)
         daemon_of.kill()
         daemon_of.start_of(trees["here"])
         assert read(HERE, daemon_of.url)[::2] == [3, 3.0]

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from fnmatch import fnmatchcase
 from typing import Any
 
 import torch
 
-from .._arguments import check_count
+from .._arguments import check_count, guards_text
 from .._device import upload
 from .._device.host_memory import HostMemory
 from .._files.completing import completed_file, needs_completing
@@ -64,6 +66,7 @@ class ModuleSource(WeightSource):
         self._masters = None if options.weights is None else Masters(options.weights)
         self._is_copied, self._marked = is_copied, frozenset(options.marked)
         self._trainable_only, self._skips_teacher = trainable_only, skips_teacher
+        self._options = dataclasses.replace(options, optimizer=None)  # its state need not live as long as the EMA
         self._has_teacher = False  # an earlier release has averaged the teacher into the run
         self._known: Collection[str] = ()  # earlier releases registered tied weights under all their names
         self.found: Places
@@ -84,7 +87,8 @@ class ModuleSource(WeightSource):
 
     def adopt(self, names_at_daemon: Callable[[], Collection[str] | None]) -> None:
         self._bind(self._places_of(self.module))
-        infinite = self.found.infinite()  # masks of minus infinity and the like have no average
+        # Masks of minus infinity and the like have no average.
+        infinite = frozenset(name for name in self.found.infinite() if not _is_provided_for(name, self._options))
         if infinite or self.found.ties or self._teacher_of(self.module) is not None:
             self._known = names_at_daemon() or ()
             self._has_teacher = any(name.startswith(f"{_TEACHER}.") for name in self._known)
@@ -217,6 +221,15 @@ class ModuleSource(WeightSource):
     def _not_copied(self) -> dict[int, Any]:
         holder, teacher = self.holder(), self._teacher_of(self.module)
         return {id(holder): holder, **({} if teacher is None else {id(teacher): None})}
+
+
+def _is_provided_for(name: str, options: Options) -> bool:
+    """Whether the daemon takes infinity in a tensor, because the user's guards allow that or the user's rules drop it."""
+    if b"nonfinite=apply" in (guards_text(options.guards) or b"").replace(b" ", b""):
+        return True
+    specifications = {options.profile: options.schedule or "", **(options.profiles or {})}.values()
+    rules = ([rule.partition("=")[::2] for rule in specification.split(";")[1:]] for specification in specifications)
+    return all(next((action.strip() for action, pattern in own if fnmatchcase(name, pattern.strip())), "") == "drop" for own in rules)
 
 
 def with_precision_of(given: Tensors, loaded: Tensors) -> dict[str, Any]:

@@ -42,7 +42,7 @@ class Net(pl.LightningModule):
         self.losses: list[float] = []
 
     def loss(self, batch: list[torch.Tensor]) -> torch.Tensor:
-        return nn.functional.cross_entropy(self.layers(batch[0]), batch[1])
+        return nn.functional.cross_entropy(self.layers(batch[0].to(next(self.parameters()).dtype)), batch[1])
 
     def training_step(self, batch: list[torch.Tensor], _index: int) -> torch.Tensor:
         return self.loss(batch)
@@ -107,21 +107,29 @@ STRATEGIES = {
     "fsdp": lambda: (Net(with_buffers=False), OnProcessors()),
     "fsdp_folders": lambda: (Net(with_buffers=False), OnProcessors(state_dict_type="sharded")),
     "fully_shard": lambda: (Sharded(with_buffers=False), ModelParallelStrategy(save_distributed_checkpoint=False)),
+    "fully_shard_bfloat16": lambda: (Sharded(with_buffers=False).bfloat16(), ModelParallelStrategy(save_distributed_checkpoint=False)),
     "fully_shard_folders": lambda: (Sharded(with_buffers=False), ModelParallelStrategy()),
 }
 
 
 def compare(kind: str, folder: Path) -> None:
-    """Two epochs, and the second one again from the first one's checkpoint: with the same losses, those of the average."""
-    found = []
+    """Two epochs, and the second one again from the first one's checkpoint: with the same losses, and the same bits in each profile."""
+    found, profiles = [], []
     for name, resume in (("whole", None), ("resumed", folder / "whole" / "epoch=0.ckpt")):
         torch.manual_seed(0)
         net, strategy = STRATEGIES[kind]()
-        callback = emad.lightning.EMACallback(f"{kind}/{name}", schedule=SCHEDULE)
+        callback = emad.lightning.EMACallback(f"{kind}/{name}", schedule=SCHEDULE, profiles={"slow": "constant:decay=0.99"})
         train(folder / name, callback, 2, net, resume, strategy=strategy, devices=2)
         found.append(net.losses)
+        profiles.append([values_of(f"{kind}/{name}", profile) for profile in ("ema", "slow")])
     assert found[1] == found[0][BATCHES:], found
+    assert profiles[0] == profiles[1], kind
     print(kind, *found[0], flush=True)
+
+
+def values_of(name: str, profile: str) -> dict[str, Any]:
+    with emad.Client() as client, client.view(name, profile) as view:
+        return {key: tensor.tolist() for key, tensor in view.state_dict().items()}
 
 
 if __name__ == "__main__":

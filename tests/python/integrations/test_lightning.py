@@ -117,7 +117,7 @@ def test_a_training_goes_on_without_its_daemon(own_daemon: Any, name: str, tmp_p
     with pytest.warns(RuntimeWarning) as warned:
         net = train(tmp_path, callback, 2, more=[Killer()])
     said = " ".join(str(one.message) for one in warned)
-    assert all(what in said for what in ("training goes on", "this validation", "this checkpoint", "the module keeps"))
+    assert all(what in said for what in ("training continues", "this validation", "this checkpoint", "the module keeps"))
     assert len(net.losses) == 2 * lightning_runs.BATCHES
     assert checkpoint(tmp_path, 1).keys() & {"state_dict", "averaging_state"} == {"state_dict"}
 

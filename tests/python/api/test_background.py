@@ -226,7 +226,7 @@ def test_training_outlives_the_daemon(own_daemon, name):
     training = Training(name, own_daemon.url, timeout=WAIT_SECONDS)
     training.train(2)
     own_daemon.kill()
-    with pytest.warns(RuntimeWarning, match="training goes on"):
+    with pytest.warns(RuntimeWarning, match="training continues"):
         training.train(3)
     own_daemon.start()
     with pytest.warns(RuntimeWarning, match="the daemon had lost"):
@@ -256,7 +256,7 @@ def test_a_daemon_that_stands_still_holds_up_no_training(own_daemon, name, tmp_p
         way.swallows = b"push"
     for training in trainings:
         began = time.monotonic()
-        with pytest.warns(RuntimeWarning, match="could not be averaged: .*; training goes on"):
+        with pytest.warns(RuntimeWarning, match="could not be averaged: .*; training continues"):
             training.train(50)
         assert time.monotonic() - began < seconds
     way.swallows = None

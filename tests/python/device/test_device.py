@@ -203,7 +203,7 @@ def test_training_survives_the_daemon(device, own_daemon, name):
                 train(ema)
             ema.flush(WAIT_SECONDS)
         gone, back = [str(warning.message) for warning in caught]
-        assert "training goes on" in gone
+        assert "training continues" in gone
         assert "had lost" in back
         train(ema)
         assert wrong_tensors(ema, training.state()) == []

@@ -114,7 +114,7 @@ def test_no_answer_stops_a_training(tcp_daemon, greets, asynchronous):
             said = training.steps()
             while not server.answered:  # on a busy machine the server was late
                 said += training.steps(1)
-            assert len(said) == 1 and "training goes on" in said[0], (code, said)
+            assert len(said) == 1 and "training continues" in said[0], (code, said)
             assert server.answered < 5000, f"code {code} is asked for without a pause"
             server.code = _errors.AwayError.code
             training.ema.close()
@@ -160,7 +160,7 @@ def test_a_daemon_that_never_answers_over_tls_holds_no_training_up(tmp_path, ema
             said = []
             while not said:  # a step may be sent before the client sees that the connection has ended
                 said = training.steps(1)
-            assert len(said) == 1 and "training goes on" in said[0]
+            assert len(said) == 1 and "training continues" in said[0]
             for seconds in ("0.2", "2", "20"):  # on a busy machine 0.2 s may be too few to connect
                 ping = [emactl, "ping", "--socket", url, "--timeout", seconds]
                 asked = subprocess.run(ping, check=False, capture_output=True, text=True, timeout=WAIT_SECONDS)
@@ -181,7 +181,7 @@ def test_whoever_has_lost_the_name_to_another_training_is_told_and_goes_on(daemo
     with emad.Client(daemon.url) as client, client.trainer(name, training.model.state_dict()):
         said = training.steps()
         # The sentence is the daemon's, or the library's if that knows already.
-        assert len(said) == 1 and re.search("stop the other|can push no more", said[0]) and "without this average" in said[0]
+        assert len(said) == 1 and re.search("stop the other|can push no more", said[0]) and "without this EMA" in said[0]
         with pytest.raises(emad.FencedError):
             training.ema.flush(WAIT_SECONDS)
     training.ema.close()

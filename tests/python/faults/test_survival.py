@@ -47,7 +47,7 @@ def test_a_killed_daemon_is_one_warning_and_averaging_resumes(own_daemon, name, 
             train(40)
             assert time.monotonic() - began < 20 + 10 * normal  # it would be 200 if each update waited
         ours = [str(warning.message) for warning in caught if "emad" in str(warning.message)]
-        assert len(ours) == 1 and "training goes on" in ours[0]
+        assert len(ours) == 1 and "training continues" in ours[0]
         with pytest.raises(emad.Error):
             ema.ema  # an average that cannot be had is not made up
 

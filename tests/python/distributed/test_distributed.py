@@ -75,22 +75,23 @@ for key, part, options in (("copies", model, {}), ("parts", parts, {"group": dis
     if rank == 0:
         store.wait([f"late/{key}"])
     else:
+        reader = late._engine.reader
 
-        def flush_briefly(timeout, late=late, flush=late._flush):
-            del late._flush
+        def flush_briefly(timeout, late=late, reader=reader, flush=reader._flush):
+            del reader._flush
             late._client.timeout = 0.1
             try:
                 flush(timeout)
             finally:
                 late._client.timeout = 240
 
-        def late_ranks(late=late, ask=late._late_ranks, key=key):
-            del late._late_ranks
+        def late_ranks(reader=reader, ask=reader._late_ranks, key=key):
+            del reader._late_ranks
             found = ask()
             store.set(f"late/{key}", "1")
             return found
 
-        late._flush, late._late_ranks = flush_briefly, late_ranks
+        reader._flush, reader._late_ranks = flush_briefly, late_ranks
     late.update(part)
     with warnings.catch_warnings(record=True) as told:
         warnings.simplefilter("always")

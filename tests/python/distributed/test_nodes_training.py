@@ -210,9 +210,9 @@ def test_the_first_weights_decide_for_all_nodes(tmp_path, name):
     """A second training under the same name."""
     with running_nodes(tmp_path) as nodes:
         for seed in "0", "1":
-            for lines in run_script(nodes, name, "--seed", seed):
+            for rank, lines in enumerate(run_script(nodes, name, "--seed", seed)):
                 assert lines[-1] == "6", lines
-                assert any("a new training begins" in line for line in lines) == (seed == "1"), lines
+                assert any("--aside" in line for line in lines) == (seed == "1" and rank == 0), lines
             with warnings.catch_warnings():
                 warnings.simplefilter("error")  # both parts are of the same steps
                 assert values_step(nodes, name) == 6  # the last one, too, though nobody has read it before the ranks ended
@@ -226,22 +226,20 @@ def test_nodes_whose_training_went_back_have_the_average_of_an_uninterrupted_one
         expected = run_script(nodes, f"{name}/whole", "--updates", "9", "--reads")
         run_script(nodes, name, "--reads")
         said = run_script(nodes, name, "--steps-before", str(step), "--updates", str(9 - step), "--reads")
-    for lines, expected_lines in zip(said, expected):
-        assert f"training goes on from its weights of step {step}" in lines[0] and lines[1:] == expected_lines, lines
+    assert f"at step {step}" in said[0][0] and ("ResumeWarning" in said[0][0]) == (step == 1), said[0]
+    assert [lines[-2:] for lines in said] == expected
 
 
 @pytest.mark.long
-def test_all_ranks_hear_how_an_average_comes_back_of_which_each_node_has_set_a_part_aside(tmp_path, name):
+def test_an_archived_run_is_restored_on_all_nodes_by_its_weights(tmp_path, name):
     with running_nodes(tmp_path) as nodes:
         run_script(nodes, name)
         run_script(nodes, name, "--seed", "1", "--updates", "2")
         for lines in run_script(nodes, name, "--steps-before", "6", "--updates", "1"):
-            assert any(f"type `emactl rollback {name} --aside` on each node" in line for line in lines), lines
-        for node in nodes:
-            with emad.Client(node.url, WAIT_SECONDS) as client:
-                assert client.rollback(name, aside=True).step == 6
-        for lines in run_script(nodes, name, "--steps-before", "6", "--updates", "1"):
             assert lines[-1] == "7", lines
+        run_script(nodes, f"{name}/whole", "--updates", "7")
+        with emad.Client([node.url for node in nodes], WAIT_SECONDS) as client, client.view(name) as view, client.view(f"{name}/whole") as whole:
+            assert view.step == 7 and (view["weight"] == whole["weight"]).all()
 
 
 @pytest.mark.long
@@ -250,9 +248,9 @@ def test_a_node_that_goes_back_knows_the_weights_with_which_training_goes_on(tmp
         run_script(nodes, name)
         with emad.Client(nodes[1].url) as client:
             assert client.rollback(name, 5).step == 5
-        for lines in run_script(nodes, name, "--steps-before", "5", "--updates", "1", "--reads"):
-            assert lines[-1] == "6", lines
-            assert any("goes on from step 5, for training begins with the weights that it took last" in line for line in lines), lines
+        said = run_script(nodes, name, "--steps-before", "5", "--updates", "1", "--reads")
+    assert [lines[-1] for lines in said] == ["6", "6"], said
+    assert "at step 5" in said[0][0] and "Warning" not in said[0][0], said
 
 
 @pytest.mark.long

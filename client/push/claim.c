@@ -25,6 +25,7 @@ static const char *const REWIND_NAMES[] = {
 	[EMAD_REWIND_BACK] = "back",
 	[EMAD_REWIND_ASIDE] = "aside",
 	[EMAD_REWIND_RESTORE] = "restore",
+	[EMAD_REWIND_ARCHIVE] = "archive",
 };
 
 /* ---- registering ------------------------------------------------------------------------------------------------- */

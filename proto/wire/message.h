@@ -51,7 +51,7 @@ struct text_list {
 	X(TEXT, resume, "auto, adapt, never, must or anew")                                                                 \
 	X(U64, start_step, "step of the first snapshot")                                                              \
 	X(U64, stride, "steps from one call of the schedules to the next; 1 where it is left out")                    \
-	X(TEXT, rewind, "what a start_step that is averaged already means: refuse, continue, back, aside or restore")   \
+	X(TEXT, rewind, "what a start_step that is averaged already means: refuse, continue, back, aside, restore or archive") \
 	X(TEXT, policy, "when the daemon lags: block, or coalesce")                                                   \
 	X(TEXT, guards, "what a snapshot must satisfy: nonfinite=refuse,loss_max=10,norm_jump=5")                     \
 	X(F64, loss, "the loss at this step")                                                                         \

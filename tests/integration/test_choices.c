@@ -316,7 +316,7 @@ START_TEST(choices_that_are_none_are_refused)
 	struct emad_trainer_options options = half_options;
 	struct emad_trainer *trainer = NULL;
 
-	options.rewind = (enum emad_rewind)(EMAD_REWIND_RESTORE + 1);
+	options.rewind = (enum emad_rewind)(EMAD_REWIND_ARCHIVE + 1);
 	FAILS(EMAD_EARGUMENT, emad_trainer_open(client, "none", tensors, 2, &options, &trainer));
 	options = half_options;
 	options.policy = (enum emad_policy)(EMAD_POLICY_COALESCE + 1);

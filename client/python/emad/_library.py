@@ -35,6 +35,7 @@ REWIND = {
     "back": _abi.EMAD_REWIND_BACK,
     "aside": _abi.EMAD_REWIND_ASIDE,
     "restore": _abi.EMAD_REWIND_RESTORE,
+    "archive": _abi.EMAD_REWIND_ARCHIVE,
 }
 POLICY = {"block": _abi.EMAD_POLICY_BLOCK, "skip": _abi.EMAD_POLICY_SKIP, "coalesce": _abi.EMAD_POLICY_COALESCE}
 OUTCOMES = (

@@ -137,8 +137,8 @@ static bool rewinds(const struct call *call, const struct model *model, const st
 	/* To restore the average of the newest step is no way back. */
 	const uint64_t last_step = wish->rewind == REWIND_RESTORE ? model->facts.step - 1 : model->facts.step;
 
-	return wish->rewind != REWIND_REFUSE && call->request->present & REQUEST_HAS(start_step) && model->facts.has_step &&
-	       call->request->start_step <= last_step;
+	return wish->rewind != REWIND_REFUSE && wish->rewind != REWIND_ARCHIVE && call->request->present & REQUEST_HAS(start_step) &&
+	       model->facts.has_step && call->request->start_step <= last_step;
 }
 
 /* Whether the trainer brings the values of an earlier step along, and the model has later ones. */
@@ -158,6 +158,8 @@ static bool goes_back(const struct wish *wish)
 /* Finds the version to go back to, if the trainer wants that: 0 when it is at hand, CALL_WAIT, STATUS_ENOVERSION. */
 static int rewind_reach(struct call *call, struct model *model, const struct wish *wish, struct rollback_target *ret_target)
 {
+	if (wish->rewind == REWIND_ARCHIVE)
+		return wish->rank == 0 && versions_newest(&model->versions) ? replace_archive_copy(call, model) : 0;
 	if (restores_earlier(call, model, wish))
 		return checkpoint_flush(call, model);
 	if (!rewinds(call, model, wish) || !goes_back(wish))

@@ -42,7 +42,7 @@ static int words_parse(const struct request *request, const struct defaults *def
                        struct reason *reason)
 {
 	static const char *const resumes[] = { "auto", "adapt", "never", "must", "anew" };
-	static const char *const rewinds[] = { "refuse", "continue", "back", "aside", "restore" };
+	static const char *const rewinds[] = { "refuse", "continue", "back", "aside", "restore", "archive" };
 	static const char *const policies[] = { "block", "coalesce" };
 	int resume = RESUME_AUTO, rewind = REWIND_REFUSE, code = 0;
 	int policy = defaults && defaults->coalesces ? 1 : 0;
@@ -50,7 +50,7 @@ static int words_parse(const struct request *request, const struct defaults *def
 	if (request->present & REQUEST_HAS(resume))
 		code = word_parse(request->resume, "resume", resumes, 5, &resume, reason);
 	if (!code && request->present & REQUEST_HAS(rewind))
-		code = word_parse(request->rewind, "rewind", rewinds, 5, &rewind, reason);
+		code = word_parse(request->rewind, "rewind", rewinds, 6, &rewind, reason);
 	if (!code && request->present & REQUEST_HAS(policy))
 		code = word_parse(request->policy, "policy", policies, 2, &policy, reason);
 	wish->resume = (enum resume)resume;

@@ -15,7 +15,7 @@ struct call;
 
 /* ANEW is the same as NEVER, and ASIDE the same as BACK. In earlier releases only these two archived anything. */
 enum resume { RESUME_AUTO, RESUME_ADAPT, RESUME_NEVER, RESUME_MUST, RESUME_ANEW };
-enum rewind { REWIND_REFUSE, REWIND_CONTINUE, REWIND_BACK, REWIND_ASIDE, REWIND_RESTORE };
+enum rewind { REWIND_REFUSE, REWIND_CONTINUE, REWIND_BACK, REWIND_ASIDE, REWIND_RESTORE, REWIND_ARCHIVE };
 
 /* What the request says, checked without a look at the model. */
 struct wish {

@@ -111,6 +111,8 @@ def test_a_drop_in_warns_once_and_begins_anew(own_daemon, name):
         ema.flush()
         ema._client.checkpoint(name)
     with emad.torch.ModelEMA(model, name=name, url=own_daemon.url, timeout=WAIT_SECONDS, resume="never") as ema:
+        ema.update(model)  # it replaces the run
+        ema.flush()
         with torch.no_grad():
             model.weight.fill_(7)
         crash(own_daemon)
@@ -170,10 +172,7 @@ def test_each_drop_in_says_whether_the_average_goes_on(client, name, caplog, kin
         getattr(average, update)(*arguments)
         assert average._engine.updates == 4
     own = kind == "AveragedModel with a function"  # then the function's result is pushed, not the weights
-    assert [(record.levelname, record.getMessage()) for record in caplog.records] == [
-        ("WARNING", f"'{name}' is there already: its average goes on, from step 3; resume='never' starts anew" if own else
-                    f"'{name}': its average goes on from step 3, for training begins with the weights that it took last")
-    ]  # fmt: skip
+    assert [(record.levelname, record.reason) for record in caplog.records] == [("WARNING", "untracked" if own else "newest_weights")]
     with make(model, name=name, client=client, resume="never") as average:
         assert average._engine.updates == 0
     assert len(caplog.records) == 1
@@ -187,8 +186,8 @@ def test_a_training_that_went_back_is_told_both_steps_and_the_choices(client, na
     with pytest.warns(RuntimeWarning, match=said) as caught:
         client.trainer(name, model.state_dict(), start_step=20).close()
     assert caught[0].filename == __file__
-    with pytest.warns(RuntimeWarning, match=said) as caught:
-        emad.torch.ModelEMA(model, name=name, client=client, updates=20).close()
+    with pytest.warns(emad.ResumeWarning, match="20.*40") as caught, emad.torch.ModelEMA(model, name=name, client=client, updates=20) as ema:
+        ema.update(model)
     assert caught[0].filename == __file__
 
 

@@ -13,13 +13,12 @@ from emad._ema import first_step
 from users_script import HALF, Script, bring_back, reasons, same, whole
 
 
-def test_a_training_that_ends_before_its_first_update_leaves_the_average_that_is_set_aside(client, name):
+def test_a_training_that_ends_before_its_first_update_leaves_the_run_as_it_is(client, name):
     script = Script(client, name)
     script.train(1, 5)
     average = script.end()
     for seed in (1, 2, 3):
         Script(client, name, seed=seed).end()
-    assert bring_back(client, name) == 5
     with client.view(name) as view:
         assert same(average, view.state_dict())
 

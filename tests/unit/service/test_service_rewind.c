@@ -329,7 +329,7 @@ START_TEST(words_that_are_not_known_are_refused)
 {
 	averaged(1);
 	says(fake_host_expect(&host, again(0, 12, "forward"), STATUS_EARGUMENT)->error,
-	     "rewind must be refuse, continue, back, aside or restore");
+	     "rewind must be refuse, continue, back, aside, restore or archive");
 }
 END_TEST
 

@@ -333,8 +333,13 @@ class Resumer:
         elif decision.action is Action.ROLL_BACK and decision.reason is Reason.ASKED:
             self._rewind_as_asked(facts, decision.step)
             count = Count(decision.updates or session.registered().last_step)
-        elif decision.archives_first or decision.action is Action.ROLL_BACK and decision.step != facts.current.step:
-            self._roll_back(decision.step if decision.action is Action.ROLL_BACK else facts.current.step, "aside")
+        elif decision.action is Action.ROLL_BACK and decision.step != facts.current.step:
+            self._roll_back(decision.step, "aside")
+        elif decision.archives_first:
+            try:
+                self._roll_back(facts.current.step, "archive")
+            except ArgumentError:  # older daemons cannot archive a copy
+                self._roll_back(facts.current.step, "aside")
         if is_new and state is None and facts.assigned and not (decision.action is Action.START_NEW and session.schedule.takes_updates):
             # The schedules of a new run have counted nothing yet, and must continue from the assigned count.
             session.seed({name: Seed(values, facts.assigned) for name, values in self.read_profiles().profiles.items()}, facts.assigned)

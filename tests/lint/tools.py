@@ -81,6 +81,11 @@ def pick_newer_source(files):
     return [path for path in pick_newer_python(files) if not path.startswith("tests/")]
 
 
+def pick_engine(files):
+    public = ("torch.py", "lightning.py", "transformers.py")
+    return [path for path in pick_python(files) if "/emad/_ema/" in path or path.removeprefix("client/python/emad/") in public]
+
+
 def pick_shell(files):
     return [path for path in files if is_shell(path, files[path])]
 
@@ -113,6 +118,10 @@ CHECKERS = (
     ("mypy", python_command("mypy", "--config-file", f"{lint.ROOT}/client/python/pyproject.toml", "--no-error-summary",
                             "--cache-dir", f"{lint.ROOT}/build/mypy"),
      pick_newer_source, {"planted.py": "def f(x):\n    return x\n"}),
+    # With PyTorch's real types it takes a minute, so `make check` leaves it to `make lint`.
+    *([("mypy --strict", python_command("mypy", "--config-file=", "--strict", "--follow-imports=silent", "--ignore-missing-imports",
+                                        "--no-error-summary", "--cache-dir", f"{lint.ROOT}/build/mypy-strict"),
+        pick_engine, {"a/emad/_ema/planted.py": "x: list = []\n"})] if os.environ.get("EMAD_TEST_ALL") == "1" else []),
     ("shellcheck", shellcheck_command(), pick_shell, {"planted.sh": "#!/bin/bash\nrm $1\n"}),
     ("cppcheck", cppcheck_command(), pick_c,
      {"planted.c": "int f(void)\n{\n\tint a[2];\n\ta[2] = 1;\n\treturn a[1];\n}\n"}),

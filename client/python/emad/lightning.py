@@ -62,7 +62,7 @@ class _Finished(NamedTuple):
     logged: list[dict[str, float]]
 
 
-class EMACallback(Callback):
+class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see the frameworks
     """Keeps a moving average of the module at the daemon while a Trainer fits it.
 
     name, decay and all others: as of emad.torch.ModelEMA, but for the model, the optimizer and updates.
@@ -312,9 +312,10 @@ def _is_shard(tensor: Any) -> bool:
 
 def _beside_weights(folder: str) -> dict[str, torch.Tensor]:
     """The average that was saved beside the weights, each tensor whole."""
-    from torch.distributed import checkpoint
+    from torch.distributed.checkpoint.filesystem import FileSystemReader
+    from torch.distributed.checkpoint.state_dict_loader import load
 
-    known = checkpoint.FileSystemReader(folder).read_metadata().state_dict_metadata
+    known: Mapping[str, Any] = FileSystemReader(folder).read_metadata().state_dict_metadata
     state = {key: torch.empty(one.size, dtype=one.properties.dtype) for key, one in known.items() if _BESIDE in key}
-    checkpoint.load(state, checkpoint_id=folder)
+    load(state, checkpoint_id=folder)
     return {key.partition(_BESIDE)[2]: tensor for key, tensor in state.items()}

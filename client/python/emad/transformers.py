@@ -51,7 +51,7 @@ class _TrainedEMA(CallbackEMA):
     _trainable_only = True
 
 
-class EMACallback(TrainerCallback):
+class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does not see the frameworks
     """Keeps a moving average of the model at the daemon while a Trainer trains it.
 
     trainer: the Trainer that the callback is added to. From now on its evaluate() evaluates the averaged weights.

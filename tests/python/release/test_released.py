@@ -243,3 +243,40 @@ def test_an_average_outlives_an_upgrade_and_its_return(trees, daemon_of, client,
         assert read(trees[client], daemon_of.url) == [step, step, sum(range(1, step + 1)) / step], daemon_of.log()
         assert daemon_of.stop() == 0
     trainer.end()
+
+
+EMA_JOB = """
+import sys, torch, emad.torch
+
+path, way, first, last = sys.argv[1], sys.argv[2], int(sys.argv[3]), int(sys.argv[4])
+if way == "dcp":
+    import torch.distributed.checkpoint as dcp
+model = torch.nn.Linear(2, 2)
+for parameter in model.parameters():
+    torch.nn.init.constant_(parameter, first)
+with emad.torch.ModelEMA(model, schedule="constant:decay=0.5", name=sys.argv[5], timeout=240) as ema:
+    if first and way == "dcp":
+        state = ema.state_dict()
+        dcp.load(state, checkpoint_id=path)
+        ema.load_state_dict(state)
+    elif first:
+        ema.load_state_dict(torch.load(path))
+    for step in range(first + 1, last + 1):
+        for parameter in model.parameters():
+            torch.nn.init.constant_(parameter, step)
+        ema.update(model)
+    if not first:
+        dcp.save(ema.state_dict(), checkpoint_id=path) if way == "dcp" else torch.save(ema.state_dict(), path)
+    print(ema.updates, ema.ema.weight[0, 0].item())
+"""
+
+
+@pytest.mark.parametrize(("saver", "loader", "way"), [("released", "here", "file"), ("released", "here", "dcp"), ("here", "released", "file")])
+def test_a_state_dict_loads_in_the_other_release(trees, daemon, name, tmp_path, saver, loader, way):
+    if not hasattr(pytest.importorskip("torch"), "accelerator") and way == "dcp":
+        pytest.skip("this PyTorch saves no distributed checkpoint without a process group")
+    for tree, first, last in ((saver, 0, 3), (loader, 3, 4)):
+        arguments = [sys.executable, "-c", EMA_JOB, str(tmp_path / "state"), way, str(first), str(last), name]
+        done = subprocess.run(arguments, env=trees[tree].environment(daemon.url), capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done.stderr
+    assert done.stdout.split() == ["4", "3.0625"]

@@ -90,6 +90,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
                     f"the averaging function is {function!r}: the daemon, which averages a sharded model, cannot run it; give "
                     "emad.torch.ema(decay), emad.torch.swa() or a schedule's specification ('emactl explain' lists them)"
                 )
+            assert callable(function)
             self._own = OwnFunction(model, device, {"multi_avg_fn" if avg_fn is None else "avg_fn": function}, self.use_buffers)
         self._own_generation = -1  # the engine's, when the function of the user's own last took over the EMA
         self._loading: tuple[Mapping[str, Any], Mapping[str, Any] | None] | None = None  # the values and extras of a state
@@ -99,7 +100,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         self._engine = Engine(source, given, setup)
         self.register_buffer("n_averaged", torch.tensor(0, dtype=torch.long, device=device))
         self._show_count()
-        self.register_load_state_dict_post_hook(_loaded)
+        self.register_load_state_dict_post_hook(_loaded)  # type: ignore[no-untyped-call]
         self._modules.setdefault("module", None)  # until somebody asks for it
         vars(self)["_modules"] = Table(self._modules.items(), self._engine.shadow.wake)
 
@@ -242,14 +243,14 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
     def __setstate__(self, state: Any) -> None:
         """Reads a pickle of torch's class, in a program that has put this class in its place. The object becomes one of torch's class."""
         self.__class__ = Original  # type: ignore[assignment]
-        Original.__setstate__(self, state)  # type: ignore[arg-type, no-untyped-call]
+        Original.__setstate__(self, state)  # type: ignore[no-untyped-call]
 
     def _load_from_state_dict(self, state_dict: Any, prefix: str, local_metadata: Any, *others: Any) -> None:
         """PyTorch calls this first when a module around this one loads a state."""
         if self._loading is None:
             values = _inside(state_dict, prefix)
             self._loading = values, state_dict.pop(prefix + states.KEY, None) or states.attached(local_metadata, values.values())
-        super()._load_from_state_dict(state_dict, prefix, local_metadata, *others)  # type: ignore[no-untyped-call]
+        super()._load_from_state_dict(state_dict, prefix, local_metadata, *others)
 
     def _end_loading(self) -> None:
         (given, extras), self._loading = self._loading or ({}, None), None

@@ -273,7 +273,7 @@ class EMA(Wrapping, torch.nn.Module):
         for name, version in getattr(inner["ema"], "_metadata", {}).items():
             getattr(state, "_metadata", {})[(prefix_of_ema + name).rstrip(".")] = version
 
-    def _load_from_state_dict(  # type: ignore[override]
+    def _load_from_state_dict(
         self, state: dict[str, Any], prefix: str, metadata: Mapping[str, Any], strict: bool, missing: list[str], *rest: Any
     ) -> None:
         start = f"{prefix}ema_model."
@@ -286,7 +286,7 @@ class EMA(Wrapping, torch.nn.Module):
             missing += [prefix + self._prefix() + name for name in own if canonical_name(name) not in given]
             self._show_count(self._inner.updates)
         self.fence()
-        super()._load_from_state_dict(state, prefix, metadata, strict, missing, *rest)  # type: ignore[no-untyped-call]
+        super()._load_from_state_dict(state, prefix, metadata, strict, missing, *rest)
         self._loaded = inner_state(values, int(self.step), metadata.get(EXTRAS)) if values else None
 
     def _finish_loading(self, _keys: Any) -> None:

@@ -307,12 +307,13 @@ class Engine:
         topology, source = session.topology, session.source
         if not topology.follows and not session.is_unnamed:
             topology.together(lambda: names.await_free(session.client, session.name, topology.rank, topology.world), "take the name")
-        shown = functools.lru_cache(None)(lambda: None if session.is_unnamed else session.show())
-        source.adopt(lambda: names_in(shown()["tensors"]) if shown() and session.options.resume != "never" else None)
-        if session.options.resume == "adapt" and shown():
-            source.check_adaptable({row["name"]: tuple(row["shape"]) for row in shown()["tensors"]})
+        # Asking loads the run from disk, so it is done only for a source that needs the answer.
+        rows = functools.lru_cache(None)(lambda: [] if session.is_unnamed else (session.show() or {}).get("tensors", []))
+        source.adopt(lambda: None if session.options.resume == "never" else names_in(rows()))
+        if session.options.resume == "adapt" and rows():
+            source.check_adaptable({row["name"]: tuple(row["shape"]) for row in rows()})
         if topology.plan is not None and source.attributes():
-            shown()  # the run keeps its attributes beside those of the plan
+            rows()  # the run keeps its attributes beside those of the plan
         self.resumer.open()
         self._hooks = call_before_steps(optimizers, functools.partial(_before_step, reference))
         self.pusher.is_asynchronous = bool(self._hooks) and steps_are_known(optimizers)
@@ -452,7 +453,7 @@ def _open_session(source: WeightSource, options: Options, setup: Setup) -> Sessi
     topology = Topology()
     try:
         if isinstance(source, ModuleSource) and (options.group is not None or is_spread(source.module)):
-            topology = sharded = Sharded(source, options.group, default_name(source.kind), daemon, options.former_urls)
+            topology = sharded = Sharded(source, options.group, default_name(source.kind), daemon, list(options.former_urls))
             source = ShardedSource(source, sharded.plan, lambda what: sharded.plan.await_all(what, 0, connect().timeout))
             name = options.name or sharded.plan.name
         else:

@@ -92,3 +92,16 @@ def test_counters_and_timings_are_told_from_metrics():
     metrics = ["eval_loss", "val_loss_epoch", "total_loss", "eval_mean_token_accuracy", "bits_per_token", "count_mae", "val_skill_epoch",
                "time_series_rmse", "val_crps", "fitness", "eval_rewards/margins"]  # fmt: skip
     assert [name for name in counters + metrics if is_counter(name)] == counters
+
+
+@pytest.mark.parametrize("kind", ["AveragedModel", "ModelEmaV3", "ExponentialMovingAverage"])
+def test_the_other_classes_take_posthoc_and_have_new_scores(client, model, name, tmp_path, kind):
+    is_list = kind == "ExponentialMovingAverage"
+    with getattr(emad.torch, kind)(*((model.parameters(), 0.9) if is_list else (model,)), name=name, client=client, posthoc=2) as ema:
+        for _ in range(4):
+            getattr(ema, "update_parameters" if kind == "AveragedModel" else "update")(*(() if is_list else (model,)))
+        score(client, ema, {"acc": 0.5})
+        assert ema.new_scores() == [{"ema/step": 4, "ema/acc": 0.5}]
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", emad.MetricWarning)
+        assert client.tune(name, len, lower=True, trials=3, directory=tmp_path).step == 4

@@ -3,6 +3,8 @@
 import torch
 from sklearn.datasets import load_digits
 
+BATCH = 8
+
 
 class Network(torch.nn.Module):
     """Two convolutions with batch normalisation, so that there are running statistics to average as well."""

@@ -6,7 +6,6 @@ import subprocess
 
 import emad
 import pytest
-import torch
 from conftest import BUILD, ROOT
 from example_scripts import EXAMPLES, environment_of, run_example
 from pages import examples
@@ -39,7 +38,7 @@ def test_a_killed_run_resumes_to_the_ema_of_an_uninterrupted_one(environment, tm
 
 @pytest.mark.parametrize("name", ["ddp", "fsdp2"])
 def test_all_ranks_validate_the_same_ema(own_daemon, environment, tmp_path, name):
-    if name == "fsdp2" and torch.__version__ < (2, 6):
+    if name == "fsdp2" and not hasattr(pytest.importorskip("torch.distributed.fsdp"), "fully_shard"):
         pytest.skip("this PyTorch has no fully_shard")
     world = {**environment, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": "2"}
     command = [warm_python(), str(EXAMPLES / f"{name}.py")]

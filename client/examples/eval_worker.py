@@ -10,7 +10,7 @@ with emad.Client() as client:
     for view in client.watch("run42/net", every=100, until_step=1000, timeout=600, score=True):
         model.load_state_dict(view.state_dict())
         loss = model(inputs).square().mean().item()
-        view.score(loss=loss)  # the best version stays on disk
+        view.score(loss=loss, lower=True)  # the best version stays on disk
         print(f"step {view.step}: loss {loss:.5f}")
     with client.view("run42/net", best="loss") as best:
         print("best step:", best.step)

@@ -291,6 +291,10 @@ struct stored_directory *inventory_put(struct inventory *inventory, struct store
 	if (index != SIZE_MAX)
 		inventory_remove(inventory, index);
 	index = inventory_seek(inventory, copy->model, copy->summary.run.id);
+	/* Among directories with one id the latest version comes first, so that a search by id finds the run and not a leftover of it. */
+	while (index < inventory->count && strcmp(items[index]->model, copy->model) == 0 &&
+	       items[index]->summary.run.id == copy->summary.run.id && items[index]->summary.version > copy->summary.version)
+		index++;
 	memmove(items + index + 1, items + index, (inventory->count++ - index) * sizeof *items);
 	return items[index] = copy;
 }

@@ -42,6 +42,14 @@ static int by_origin(const void *a, const void *b)
 	return order ? order : newest_first(a, b);
 }
 
+/* The runs must still be in the order of the inventory. */
+static void shadowed_mark(struct run_list *runs)
+{
+	for (size_t i = 1; i < runs->count; i++)
+		runs->items[i].is_shadowed = runs->items[i].directory->state == STORED_KNOWN && !runs->items[i].directory->is_in_place &&
+		                             summary_of(&runs->items[i])->run.id == summary_of(&runs->items[i - 1])->run.id;
+}
+
 static void kinds_set(struct run_list *runs, const struct run_identity *resident)
 {
 	qsort(runs->items, runs->count, sizeof *runs->items, by_origin);
@@ -202,6 +210,7 @@ int run_list_make(const struct inventory *inventory, const char *model, const st
 	for (size_t i = first; i < end; i++)
 		if (inventory->items[i]->kind == STORED_CHECKPOINTS && !run_list_own_version(inventory, inventory->items[i]))
 			runs.items[runs.count++].directory = inventory->items[i];
+	shadowed_mark(&runs);
 	kinds_set(&runs, resident);
 	longest_mark(&runs);
 	owners_set(inventory, model, &runs);
@@ -220,7 +229,7 @@ const struct stored_run *run_list_find_archived(const struct run_list *runs, uin
 {
 	for (const struct stored_run *run = runs->items; run < runs->items + runs->count; run++) {
 		/* A blank run that was replaced is deleted with the next checkpoint. */
-		if (run->kind == RUN_CURRENT || run->directory->state != STORED_KNOWN ||
+		if (run->kind == RUN_CURRENT || run->is_shadowed || run->directory->state != STORED_KNOWN ||
 		    (run->directory->is_in_place && summary_of(run)->is_blank))
 			continue;
 		if (id == 0 || summary_of(run)->run.id == id)

@@ -17,6 +17,11 @@ struct stored_run {
 	enum run_kind kind;
 	uint64_t bytes, marked_bytes; /* of all directories that it owns */
 	bool is_longest;              /* the archived run of its name that the default limits never delete */
+	/*
+	 * Another run has the same id and a later version. This one is what a deleted branch has left: marked checkpoints from before
+	 * its resume. It cannot be chosen, and is not listed, until the other one has gone.
+	 */
+	bool is_shadowed;
 };
 
 struct ownership {

@@ -25,7 +25,8 @@ static bool is_listed(const struct stored_run *run)
 {
 	const struct stored_directory *directory = run->directory;
 
-	return run->kind != RUN_CURRENT && directory->state == STORED_KNOWN && !(directory->is_in_place && directory->summary.is_blank);
+	return run->kind != RUN_CURRENT && !run->is_shadowed && directory->state == STORED_KNOWN &&
+	       !(directory->is_in_place && directory->summary.is_blank);
 }
 
 /* run_name: the run's read-only name; NULL: it has none. */

@@ -215,6 +215,9 @@ static void model_rewind(struct call *call, struct model *model, const struct wi
 	if (wish->rewind == REWIND_RESTORE) {
 		scored_rewind(call->service, call->now, model, start_step);
 		snapshots_rewind(call->service, call->now, model, start_step);
+	} else if (wish->rewind == REWIND_CONTINUE && start_step > 0) {
+		/* Here start_step is the next step, whose file would be overwritten. */
+		snapshots_rewind(call->service, call->now, model, start_step - 1);
 	}
 	if (abandons)
 		abandonment_tell(call->service, model, goes_back(wish) ? target->step : start_step, from, archived_id);

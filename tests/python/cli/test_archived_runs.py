@@ -116,6 +116,28 @@ def test_a_wrong_id_changes_nothing(run, client, name, ids, tmp_path):
     assert steps_of(client, f"{name}/other") == (6, [5])
 
 
+def test_a_mark_that_outlives_its_branch_does_not_take_the_id_of_the_run_that_wrote_it(client, name):
+    def push(steps, **options):
+        with client.trainer(name, {"w": np.zeros(1, "f4")}, profiles=PROFILES, **options) as trainer:
+            for step in steps:
+                trainer.push(step, {"w": np.full(1, step, "f4")}, wait=True)
+        return client.history(name)["run"]["id"]
+
+    push([1, 2])
+    client.keep_checkpoint(name, client.checkpoint(name))
+    first = push([3, 4, 5], start_step=2)
+    client.rollback(name, 2)
+    branch = push([3], start_step=2)
+    push([1], resume="never")
+    client.checkpoint(name)
+    client.remove(name, run=branch)
+    assert [(row["id"], row["step"]) for row in client.history(name)["archived"]] == [(first, 5)]
+    with client.view(name, run=first) as view:
+        assert view.step == 5
+    client.remove(name, run=first)
+    assert client.rollback(name, aside=True).step == 2
+
+
 def test_the_shell_completes_ids(run, name, ids):
     for command in ("rollback", "export", "remove"):
         lines = run("complete", command, name, "--run", "").stdout.splitlines()

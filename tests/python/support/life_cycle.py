@@ -369,7 +369,7 @@ class Episode:
         checks.follow_marks(self, name)
 
     def require_own_marks(self, name, runs):
-        """A known gap: a marked checkpoint that outlives its branch is listed under the id of the branch that wrote it."""
+        """The reference does not follow a marked checkpoint that outlives its branch: the daemon hides it behind the branch that wrote it."""
         require(not self.names[name].shares_marks(runs))
 
     def remove_run(self, name):

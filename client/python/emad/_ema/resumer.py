@@ -111,6 +111,9 @@ class Resumer:
                 raise
             session.mismatch = "tensors"  # a run that cannot be joined, such as a damaged one, can still be replaced
         self._decide_at_construction()
+        is_settled = options.resume in ("auto", "must", "adapt") and options.rewind == "refuse" and session.mismatch == "none"
+        if is_settled and session.topology.has_other_nodes and not self._is_shard_lost:
+            self.settle()  # this replaces nothing, and no node then waits for the others in its first update
 
     def before_step(self, optimizers: Sequence[Any]) -> None:
         """Keeps what the first optimizer step is about to change."""

@@ -82,7 +82,7 @@ static void help_all(void)
 	printf("usage: emactl [OPTIONS] COMMAND [ARGUMENTS]\n\n"
 	       "Inspects, evaluates and exports the EMA weights that the emad daemon keeps.\n\ncommands:\n");
 	for (size_t i = 0; i < sizeof(GROUPS) / sizeof(GROUPS[0]); i++) {
-		printf("%s %s\n", i > 0 ? "\n" : "", GROUPS[i].title);
+		printf(" %s\n", GROUPS[i].title); /* no blank line: scripts read the commands up to the first one */
 		for (const struct command *const *command = GROUPS[i].commands; *command; command++) {
 			snprintf(text, sizeof(text), "  %s %s", (*command)->name, (*command)->arguments);
 			help_row(text, COMMAND_INDENT, (*command)->summary);

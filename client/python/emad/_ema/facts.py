@@ -36,13 +36,14 @@ class Runs:
     """Whether the daemon has a state directory."""
 
 
-def optimizer_facts(session: Session, optimizers: Sequence[Any]) -> tuple[Optimizer, int | None]:
-    """Whether the optimizers have made steps, and how many."""
+def optimizer_facts(session: Session, optimizers: Sequence[Any], is_local: bool) -> tuple[Optimizer, int | None]:
+    """Whether the optimizers have made steps, and how many. is_local: ask no other rank, because nothing but a warning depends on it."""
     kind: Optimizer = "absent"
     if optimizers:
         kind = "stepped" if any(map(has_made_steps, optimizers)) else "fresh" if any(map(is_new, optimizers)) else "stateless"
     order = ("absent", "stateless", "fresh", "stepped")
-    return max(session.topology.gather((kind, steps_made(list(optimizers)))), key=lambda told: (order.index(told[0]), told[1] or 0))
+    mine = kind, steps_made(list(optimizers))
+    return max([mine] if is_local else session.topology.gather(mine), key=lambda told: (order.index(told[0]), told[1] or 0))
 
 
 def are_rounded(weights: Tensors) -> bool:

@@ -120,7 +120,7 @@ class Resumer:
         supplied = self._supplied
         if self.phase is Phase.PENDING and supplied.optimizer is None:
             supplied.is_training = True
-            supplied.optimizer = optimizer_facts(self._session, [*self._optimizers(), *optimizers])
+            supplied.optimizer = optimizer_facts(self._session, [*self._optimizers(), *optimizers], self.is_fresh and supplied.state is None)
             if not self.is_fresh:
                 supplied.weights = cpu_copy(self._present_weights())
 
@@ -294,7 +294,7 @@ class Resumer:
 
     def _facts(self, occasion: Occasion, runs: Runs, state: Incoming | None = None, weights: Tensors | None = None) -> Facts:
         session, options, supplied = self._session, self._session.options, self._supplied
-        optimizer, steps = supplied.optimizer or optimizer_facts(session, self._optimizers())
+        optimizer, steps = supplied.optimizer or optimizer_facts(session, self._optimizers(), self.is_fresh and state is None)
         loaded = None
         if state is not None:
             header, replicas = state.header, session.topology.replicas

@@ -1,10 +1,9 @@
 """rewind="continue" repeats steps, and must not overwrite the snapshot= files that they have."""
 
+import emad
 import numpy as np
 from life_cycle_checks import wait_until
 from state_files import stored_weights
-
-import emad
 
 
 def test_both_passes_keep_their_files(own_daemon):

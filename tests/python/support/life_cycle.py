@@ -82,7 +82,7 @@ class Episode:
         mount = ["mount", "-t", "tmpfs", "-o", "size=16m,mode=700", "tmpfs", self.state]
         self.can_fill = subprocess.run(mount, capture_output=True, check=False).returncode == 0
         self.settings = (
-            f"[daemon]\nsegments-dir={self.segments}\n[limits]\nslots=6\nmodels-max={self.random.choice([3, 32])}\n"
+            f"[daemon]\nsegments-dir={self.segments}\n[limits]\nslots=6\nmodels-max={self.random.choice([4, 32])}\n"
             f"[checkpoint]\ncheckpoint-updates={self.random.choice([0, 0, 2, 5])}\n{hidden_settings}"
         )
         self.daemon, self.client = DaemonProcess(directory, self.settings), None
@@ -164,7 +164,7 @@ class Episode:
         return self.names[name].current
 
     def require_room(self, name):
-        """With models-max=3, one place must be left for reading."""
+        """With models-max=4, places must be left for reading, and for a replaced run that an evaluator still holds."""
         require(len({name, *self.trainers, *self.evaluations}) <= 2)
 
     def register(self, name, weights, profiles, seed=None, **options):

@@ -101,6 +101,8 @@ class Name:
     current: Run | None = None
     archived: list[Run] = field(default_factory=list)
     """Newest first."""
+    pruned: set[object] = field(default_factory=set)
+    """Origins of which a branch was deleted. The daemon may not know any more what the other branches have in common."""
 
     @property
     def runs(self) -> list[Run]:
@@ -157,7 +159,8 @@ class Name:
         if self.archive(replaced) and replaced.origin is run.origin:
             common = {step for step in replaced.snapshots if replaced.at(step) is run.at(step)}
             replaced.snapshots -= common
-            run.snapshots |= common
+            if run.origin not in self.pruned:
+                run.snapshots |= common
 
     def shares_marks(self, runs: list[Run]) -> bool:
         """Whether one of these runs has a marked checkpoint of a step that another branch has, too."""
@@ -166,6 +169,7 @@ class Name:
 
     def delete(self, runs: list[Run]) -> None:
         """Marked checkpoints stay, as archived runs."""
+        self.pruned |= {run.origin for run in runs}
         kept = [run.only_marks() if run in runs else run for run in self.runs if run is not self.current or run in runs]
         self.current = None if self.current in runs else self.current
         self.archived = [run for run in kept if run]

@@ -1,6 +1,6 @@
 """Random life cycles of runs at a real daemon lose nothing that nobody asked to delete. support/life_cycle.py has the operations.
 
-`make check` plays a few episodes; `make soak` plays new ones for SOAK_SECONDS. A failure prints the episode's number and its
+`make check` plays a few fixed episodes; `make soak` also plays new ones for SOAK_SECONDS. A failure prints the episode's number and its
 operations; EMAD_TEST_EPISODE=NUMBER plays that one again.
 """
 
@@ -16,7 +16,8 @@ from conftest import chance
 from life_cycle import NAMES, Episode
 from state_files import stored_weights
 
-EPISODES = 3
+EPISODES = (1, 2, 3)
+SEARCH_SECONDS_MIN = 60  # a shorter soak belongs to each commit's checks, whose verdict must not depend on the machine's speed
 OPERATIONS = 80
 
 
@@ -43,9 +44,10 @@ def episode_numbers():
     if "EMAD_TEST_EPISODE" in os.environ:
         yield int(os.environ["EMAD_TEST_EPISODE"])
         return
-    drawn, end = chance(), time.monotonic() + float(os.environ.get("EMAD_SOAK_SECONDS", "0"))
-    yield from (drawn.randrange(1 << 32) for _ in range(EPISODES))
-    while time.monotonic() < end:
+    drawn, seconds = chance(), float(os.environ.get("EMAD_SOAK_SECONDS", "0"))
+    end = time.monotonic() + seconds
+    yield from EPISODES
+    while seconds >= SEARCH_SECONDS_MIN and time.monotonic() < end:
         yield drawn.randrange(1 << 32)
 
 

@@ -112,6 +112,23 @@ def test_a_checkpoint_finds_its_scores_after_false_starts_while_an_evaluator_rea
         assert view.step == 4
 
 
+def test_a_job_that_has_rolled_itself_back_resumes_the_steps_that_it_kept(client, name):
+    script = Script(client, name)
+    checkpoint, state = script.train(1, 2), copy.deepcopy(script.ema.state_dict())
+    script.train(3, 8)
+    script.ema.score(accuracy=0.1)
+    script.load(checkpoint)
+    script.ema.load_state_dict(state)
+    script.train(13, 14)
+    script.ema.score(accuracy=0.9)
+    state = copy.deepcopy(script.ema.state_dict())
+    script.end()
+    script = Script(client, name, seed=1)
+    script.ema.load_state_dict(state)
+    script.end()
+    assert [(row["step"], row["value"]) for row in client.scores(name)["accuracy"]["scores"]] == [(4, 0.9)]
+
+
 @pytest.mark.parametrize("options", [{}, {"resume": "never"}, {"schedule": "swa"}])
 def test_nothing_is_replaced_before_the_first_update(client, name, options):
     script = Script(client, name)

@@ -204,7 +204,8 @@ class Engine:
     @_entry
     def restart_schedule(self, count: int, keeps_values: bool) -> None:
         """Continues the schedule from another count, as torch's AveragedModel does when n_averaged is set."""
-        self._settle()
+        self.shadow.sync()
+        self.resumer.settle()
         profile = self.session.options.profile
         is_read = keeps_values and not self.session.topology.follows
         self.resumer.restart_schedule(self.reader.incoming().profiles[profile] if is_read else self.session.source.named(), count)
@@ -235,13 +236,13 @@ class Engine:
         if topology.plan is not None and topology.has_other_nodes:
             topology.plan.await_all("save()", self.updates, self.session.client.timeout)
             topology.together(self.shadow.sync, "read its part of the average")
-        self._settle()
+        self._settle_for_export()
         return self.reader.save(path, profile, dtype, tied_once)
 
     @_entry
     def score(self, scores: Mapping[str, Any], profile: str | None, lower: Any) -> None:
         with training_goes_on("this score is not kept"):
-            self._settle()
+            self._settle_for_export()
             profile = profile or self._swapped_profile
             step = self.reader.score(scores, profile, lower)
             self.score_feed.skip_own(step, scores, None if profile == self.session.options.profile else profile)
@@ -377,10 +378,14 @@ class Engine:
         if self.session.optimizers and not self.session.topology.follows and not self.resumer.is_fresh and not self.reader.is_interrupting():
             self.resumer.settle()
 
-    def _settle(self) -> None:
+    def _settle_for_export(self) -> None:
+        """Files and scores come from the daemon. One rank of a node may ask for them alone, and must then start no collective."""
+        topology, resumer = self.session.topology, self.resumer
         self.shadow.sync()
-        if not self.reader.is_interrupting() and not (self.is_pending and self.session.topology.follows):
-            self.resumer.settle()
+        is_alone = topology.follows or (topology.plan is not None and not topology.has_other_nodes)
+        may_decide = self.is_pending and not is_alone and not self.reader.is_interrupting()
+        if may_decide and (resumer.peek() or (self.session.optimizers and not resumer.is_fresh)):
+            resumer.settle()
 
     def _discard_writes(self) -> None:
         mirror = self.shadow.mirror

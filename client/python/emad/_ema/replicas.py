@@ -34,8 +34,10 @@ class Leader(Resumer):
             )
 
     def _resolve(self, occasion: Occasion) -> Decision:
+        state = self._supplied.state
+        is_awaited = not self.is_fresh or bool(self._supplied.assigned) or (state is not None and state.updates is not None)
         decision = super()._resolve(occasion)
-        if self.phase is Phase.OPEN:
+        if is_awaited and self.phase is Phase.OPEN:
             self._announce(is_open=False)
         return decision
 

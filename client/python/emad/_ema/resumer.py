@@ -350,7 +350,7 @@ class Resumer:
             count = count._replace(uncounted=self._uncounted(True))
         if not self.is_fresh or decision.action is Action.START_NEW:
             self._note_ids(is_new)
-        self._pusher.count, self.phase, self._is_shard_lost = count, Phase.OPEN, False
+        self._pusher.count, self.phase, self._is_shard_lost, self.is_fresh = count, Phase.OPEN, False, False
         self._pusher.prepare()
         self.generation += 1
 

@@ -52,7 +52,7 @@ int emad_profile_decay(const char *profile, uint64_t update, double *ret_decay)
 {
 	const struct schedule_call call = {.n = update, .step = update, .step_previous = update - 1};
 	struct reason reason = {.text = ""};
-	struct profile parsed;
+	struct profile parsed = {0};
 	int code;
 
 	if (!profile || !ret_decay)

@@ -334,11 +334,13 @@ static bool directory_take(struct service *service, const struct instant *now, c
                            struct stored_directory *directory)
 {
 	struct catalog_entry *entry = entry_get(service, directory->model);
-	const size_t index = entry ? inventory_find(&entry->inventory, directory) : SIZE_MAX;
-	const struct stored_directory *before = index == SIZE_MAX ? NULL : entry->inventory.items[index];
+	const struct stored_directory *before;
+	size_t index;
 
 	if (!entry)
 		return false;
+	index = inventory_find(&entry->inventory, directory);
+	before = index == SIZE_MAX ? NULL : entry->inventory.items[index];
 	entry_outdate(entry);
 	if (directory->state == STORED_GONE) {
 		if (before)

@@ -102,7 +102,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         self._show_count()
         self.register_load_state_dict_post_hook(_loaded)  # type: ignore[no-untyped-call]
         self._modules.setdefault("module", None)  # until somebody asks for it
-        vars(self)["_modules"] = Table(self._modules.items(), self._engine.shadow.wake)
+        self.__dict__["_modules"] = Table(self._modules.items(), self._engine.shadow.wake)
 
     @in_each_step
     def update_parameters(self, model: torch.nn.Module) -> None:

@@ -308,8 +308,12 @@ class Engine:
         topology, source = session.topology, session.source
         if not topology.follows and not session.is_unnamed:
             topology.together(lambda: names.await_free(session.client, session.name, topology.rank, topology.world), "take the name")
+
         # Asking loads the run from disk, so it is done only for a source that needs the answer.
-        rows = functools.lru_cache(None)(lambda: [] if session.is_unnamed else (session.show() or {}).get("tensors", []))
+        @functools.cache
+        def rows() -> list[dict[str, Any]]:
+            return [] if session.is_unnamed else list((session.show() or {}).get("tensors", []))
+
         source.adopt(lambda: None if session.options.resume == "never" else names_in(rows()))
         if session.options.resume == "adapt" and rows():
             source.check_adaptable({row["name"]: tuple(row["shape"]) for row in rows()})

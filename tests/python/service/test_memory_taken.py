@@ -120,7 +120,9 @@ def test_the_memory_that_an_optimizer_takes_in_its_first_step_is_known() -> None
 
 @pytest.mark.parametrize("count", [0, 1, 39, 40, 41, 12345, 10**6])
 def test_bytes_are_told_in_sizes_of_tensors(count: int) -> None:
-    first_step = pytest.importorskip("emad._drop_ins.first_step")
+    pytest.importorskip("torch")
+    from emad._ema import first_step
+
     sizes = {"b": 40, "w": 4000, "empty": 0}
     found = first_step.in_sizes(count, sizes)
     told = sum(sizes[name] * times for name, times in found.items())
@@ -149,7 +151,7 @@ else:  # the first process has most of the weights
 optimizer = torch.optim.Adam(trained.parameters())
 stages = {"group": distributed.group.WORLD} if kind == "stages" else {}
 with emad.torch.ModelEMA(trained, optimizer=optimizer, name=kind, timeout=240, **stages) as ema:
-    made = ema._made_in_first_step()
+    made = ema._engine.session._first_step()
     trained(torch.ones(4, next(trained.parameters()).shape[-1] if stages else 32)).sum().backward()
     optimizer.step()
     parameters = list(trained.parameters())

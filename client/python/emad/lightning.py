@@ -31,6 +31,7 @@ from ._ranks.boxes import is_dtensor
 from ._ranks.shard_values import fill_sharded
 from ._score_feed import STEP
 from ._scores import Lower
+from .torch import ModelEMA  # noqa: F401  # scripts that import only this module use emad.torch, too
 
 try:
     from lightning.pytorch import Callback

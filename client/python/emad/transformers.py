@@ -33,6 +33,7 @@ from ._ranks.shard_values import fill_sharded
 from ._score_feed import STEP, Row, row_of
 from ._scores import Lower
 from ._warn import warn
+from .torch import ModelEMA  # noqa: F401  # scripts that import only this module use emad.torch, too
 
 try:
     from transformers import TrainerCallback

@@ -95,17 +95,17 @@ def replicas_of(name: str | None, shapes: Mapping[str, Sequence[int]]) -> Any:
     digest = zlib.crc32(repr(sorted((tensor, tuple(shape)) for tensor, shape in shapes.items())).encode())
     made, number = f"emad/made/{digest:x}/{name}", _count("made")
     if torch.distributed.get_rank() == 0:
-        store.set(made, "1")
-        store.set(f"emad/made/{number}", "1")
+        store.add(made, 1)
+        store.add(f"emad/made/{number}", 1)
         return torch.distributed.group.WORLD
     deadline = time.monotonic() + _NOTE_SECONDS_MIN
-    # A RuntimeError: the store has ended with rank 0.
+    # Adding 0 reads a counter without waiting; PyTorch 1.13 has no Store.check(). A RuntimeError: the store has ended with rank 0.
     with telling("the EMA", lambda: "rank 0, to see whether it makes the same one"), contextlib.suppress(RuntimeError):
-        while not store.check([made]) and time.monotonic() < deadline:
-            if store.check([f"emad/made/{number}"]):  # rank 0 has made another EMA in its place, or one of its own before it
+        while not store.add(made, 0) and time.monotonic() < deadline:
+            if store.add(f"emad/made/{number}", 0):  # rank 0 has made another EMA in its place, or one of its own before it
                 deadline = min(deadline, time.monotonic() + _OTHER_SECONDS)
             time.sleep(_NOTE_LOOK_SECONDS)
-        if store.check([made]):
+        if store.add(made, 0):
             return torch.distributed.group.WORLD
     return None
 

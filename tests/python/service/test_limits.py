@@ -126,7 +126,7 @@ def test_the_daemon_and_the_tools_take_as_many_tensors_as_are_allowed(process, e
     process.start()
 
     def run(*arguments, status=0):
-        command = [emactl, *map(str, arguments)]
+        command = [emactl, "--timeout", str(WAIT_SECONDS), *map(str, arguments)]
         done = subprocess.run(command, env={**os.environ, "EMAD_SOCKET": process.url}, capture_output=True, text=True, check=False)
         assert done.returncode == status, done.stderr
         return json.loads(done.stdout)

@@ -15,12 +15,13 @@ from __future__ import annotations
 
 import contextlib
 import datetime
+import gc
 import json
 import os
 import socket
 import time
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
@@ -79,6 +80,21 @@ class Writer(NamedTuple):
 def _first_of(client: Client, model: str) -> int | None:
     first = client.show(model)["ranks"][0]
     return int(first["pid"]) if first.get("present", first["attached"]) else None  # an earlier daemon says less
+
+
+def is_replicated(parameters: Iterable[torch.Tensor]) -> bool:
+    """Returns whether a DistributedDataParallel keeps these parameters equal on all ranks.
+
+    A module does not refer to its wrapper, so the wrapper is searched for among the live objects.
+    """
+    own, world = set(map(id, parameters)), torch.distributed.get_world_size()
+    if world == 1 or not own:
+        return False
+    wrappers = (one for one in gc.get_objects() if issubclass(type(one), torch.nn.parallel.DistributedDataParallel))
+    groups = ((vars(wrapper).get("process_group"), wrapper) for wrapper in wrappers)  # None if its constructor has failed
+    return any(
+        group is not None and group.size() == world and own <= {id(parameter) for parameter in wrapper.parameters()} for group, wrapper in groups
+    )
 
 
 def replicas_of(name: str | None, shapes: Mapping[str, Sequence[int]]) -> Any:

@@ -86,8 +86,6 @@ static int tensor_check(const struct average_tensor *tensor, const struct weight
 	const struct safetensors_entry *as = tensor->as;
 	const int name_bytes = sentence_name_bytes(as->name);
 
-	if (from->kind == RECIPE_KEEP && !as->foreign)
-		return 0;
 	if (as->foreign || (from->dtype != as->dtype && !(dtype_is_float(from->dtype) && dtype_is_float(as->dtype))))
 		return reason_set(reason, STATUS_EARGUMENT,
 		                  "tensor '%.*s' is of dtype %s in %s, and of %s in the average: name a folder whose weights are not "
@@ -158,7 +156,7 @@ static int search_run(struct search *search, struct reason *reason)
 			struct average_tensor *tensor = &tensors->tensors[tensors->count++];
 			int code;
 
-			*tensor = (struct average_tensor){.as = as, .part = part, .element_count = safetensors_element_count(as)};
+			*tensor = (struct average_tensor){.as = as, .element_count = safetensors_element_count(as)};
 			code = tensor_match(search, tensor, first.text[0] ? &later : &first);
 			if (code == -ENOMEM)
 				return code;
@@ -347,17 +345,5 @@ int average_tensors_left_out(const struct average_tensors *folders, uint32_t fol
 	}
 	free(is_used);
 	*ret_left_out = left_out;
-	return 0;
-}
-
-int average_tensor_read(const struct average_tensor *tensor, const uint8_t *image, uint64_t first, uint64_t count, void *elements,
-                        uint64_t *overflow_count, struct reason *reason)
-{
-	const uint64_t element_bytes = dtype_bytes(tensor->as->dtype);
-	struct input_file input = tensor->part->input; /* closed between two reads, so a copy does as well */
-
-	if (tensor->from.kind == RECIPE_KEEP)
-		return input_file_read(&input, tensor->as->offset + first * element_bytes, elements, count * element_bytes, reason);
-	*overflow_count += recipe_read(&tensor->from, image, first, count, tensor->as->dtype, elements);
 	return 0;
 }

@@ -9,8 +9,7 @@
 
 struct average_tensor {
 	struct recipe from;                 /* owned */
-	const struct safetensors_entry *as; /* borrowed from the folder, like the next member */
-	const struct weights_part *part;
+	const struct safetensors_entry *as; /* borrowed from the folder */
 	uint64_t element_count;
 };
 
@@ -48,10 +47,3 @@ struct left_out {
 /* Counts the average's tensors that none of these folders gets. Tied ones, which `image` shows, do not count. -ENOMEM. */
 int average_tensors_left_out(const struct average_tensors *folders, uint32_t folder_count, const struct safetensors *average,
                              const uint8_t *image, struct left_out *ret_left_out);
-
-/*
- * Reads elements from `first` on in the folder's dtype, and adds those that were too large for it to *overflow_count. Fails only for
- * a tensor whose values stay the folder's own, as input_file_read does.
- */
-int average_tensor_read(const struct average_tensor *tensor, const uint8_t *image, uint64_t first, uint64_t count, void *elements,
-                        uint64_t *overflow_count, struct reason *reason);

@@ -117,12 +117,10 @@ static int tensor_write(struct job *job, uint32_t index, struct reason *reason)
 
 	for (uint64_t first = 0, count; first < tensor->element_count && !code; first += count) {
 		const uint64_t left = tensor->element_count - first;
-		uint64_t overflows = 0;
+		uint64_t overflows;
 
 		count = left < chunk_elements ? left : chunk_elements;
-		code = average_tensor_read(tensor, job->facts.image, first, count, job->chunk, &overflows, reason);
-		if (code)
-			return code;
+		overflows = recipe_read(&tensor->from, job->facts.image, first, count, tensor->as->dtype, job->chunk);
 		if (overflows > 0 && info->overflow_count == 0)
 			snprintf(info->overflow_tensor, sizeof(info->overflow_tensor), "%s", tensor->as->name);
 		info->overflow_count += overflows;

@@ -192,7 +192,7 @@ int saved_as_find(const json_t *saved_as, const char *prefix, const char *name, 
 {
 	const json_t *rules = json_object_get(saved_as, prefix), *rule;
 	struct subject subject = {.average = average, .prefix = prefix};
-	struct recipe recipe = {.kind = RECIPE_KEEP};
+	struct recipe recipe = {0};
 	int code;
 
 	if (!rules || strlen(name) > TENSOR_NAME_BYTES_MAX)
@@ -201,7 +201,7 @@ int saved_as_find(const json_t *saved_as, const char *prefix, const char *name, 
 	rule = rule_find(rules, name, &subject);
 	if (!rule)
 		return -ENOENT;
-	code = json_is_true(rule) ? 0 : recipe_make(rule, &subject, 0, &recipe);
+	code = recipe_make(rule, &subject, 0, &recipe);
 	if (code)
 		recipe_finish(&recipe);
 	else

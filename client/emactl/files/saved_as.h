@@ -11,7 +11,6 @@
  *     "layers.#0.weight"                             a tensor of the average; #0 is the first number in the folder's name
  *     ["view", RECIPE, OFFSET, STEP, SHAPE, STRIDES] as torch.as_strided, at OFFSET + STEP * the last number in the name
  *     ["cat", RECIPE, COUNT, RECIPE, COUNT, ...]     COUNT elements of each in turn, until all are used up
- *     true                                           not averaged: the folder's own values stay
  *     null                                           computed in a way that cannot be written here
  */
 #pragma once
@@ -19,7 +18,7 @@
 #include "client/emactl/requests/fields.h"
 #include "proto/format/safetensors.h"
 
-enum recipe_kind { RECIPE_TENSOR, RECIPE_VIEW, RECIPE_CAT, RECIPE_KEEP };
+enum recipe_kind { RECIPE_TENSOR, RECIPE_VIEW, RECIPE_CAT };
 
 /* A sequence of elements, all of which lie inside the average's tensors. */
 struct recipe {
@@ -52,6 +51,6 @@ void recipe_finish(struct recipe *recipe);
 /* Sets is_used, which has a flag for each entry of the average, for the tensors that a recipe reads. */
 void recipe_mark(const struct recipe *recipe, const struct safetensors *average, bool *is_used);
 
-/* Reads `count` elements from `first` on, converted to a dtype. Returns how many were too large for it. Not for RECIPE_KEEP. */
+/* Reads `count` elements from `first` on, converted to a dtype. Returns how many were too large for it. */
 uint64_t recipe_read(const struct recipe *recipe, const uint8_t *image, uint64_t first, uint64_t count, enum dtype dtype,
                      void *elements);

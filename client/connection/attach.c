@@ -24,8 +24,8 @@ static int attach_errno(const char *path, int error, struct reason *reason)
 	case EACCES:
 	case EPERM:
 		return reason_set(reason, -EACCES,
-		                  "uid %u may not connect to %s: join the socket's group, or set EMAD_SOCKET to a daemon "
-		                  "of your own",
+		                  "uid %u may not connect to %s: join the socket's group, or set EMAD_SOCKET to a per-user "
+		                  "daemon",
 		                  (unsigned)geteuid(), path);
 	case ENOENT:
 	case ECONNREFUSED:
@@ -44,12 +44,12 @@ int attach_open(const char *path, int64_t deadline_ms, int *ret_connection, stru
 	int fd, error;
 
 	if (strlen(path) >= sizeof(address.sun_path))
-		return reason_set(reason, STATUS_EARGUMENT, "the socket path %s has %zu bytes, %zu are possible", path,
+		return reason_set(reason, STATUS_EARGUMENT, "the socket path %s has %zu bytes, the limit is %zu: use a shorter one", path,
 		                  strlen(path), sizeof(address.sun_path) - 1);
 	strcpy(address.sun_path, path);
 	fd = socket(AF_UNIX, SOCK_SEQPACKET | SOCK_CLOEXEC | SOCK_NONBLOCK, 0);
 	if (fd < 0)
-		return reason_set(reason, -errno, "no socket for %s: %s", path, strerrordesc_np(errno));
+		return reason_set(reason, -errno, "cannot create a socket for %s: %s", path, strerrordesc_np(errno));
 	for (;;) {
 		if (connect(fd, (const struct sockaddr *)&address, sizeof(address)) == 0)
 			break;
@@ -64,7 +64,7 @@ int attach_open(const char *path, int64_t deadline_ms, int *ret_connection, stru
 		if (wait_left_ms(deadline_ms) == 0) {
 			close(fd);
 			return reason_set(reason, STATUS_ETIMEOUT,
-			                  "%s: too many connections wait for the daemon, and it took none in time", path);
+			                  "%s: too many connections wait for the daemon: run 'emactl doctor'", path);
 		}
 		poll(NULL, 0, CONNECT_RETRY_MS);
 	}
@@ -166,7 +166,7 @@ static int attach_receive(int connection, int64_t deadline_ms, struct attach_ans
 		if (errno == ECONNRESET)
 			return attach_gone(errno, reason);
 		if (errno != EINTR && errno != EAGAIN)
-			return reason_set(reason, -errno, "cannot hear the daemon: %s", strerrordesc_np(errno));
+			return reason_set(reason, -errno, "cannot read from the daemon: %s", strerrordesc_np(errno));
 	}
 	fd = attach_take_fd(&header);
 	if (count == 0 || (header.msg_flags & (MSG_TRUNC | MSG_CTRUNC))) {
@@ -176,7 +176,7 @@ static int attach_receive(int connection, int64_t deadline_ms, struct attach_ans
 			return attach_gone(0, reason);
 		if (header.msg_flags & MSG_CTRUNC)
 			return reason_set(reason, -EMFILE,
-			                  "the daemon's file descriptor could not be taken: raise the limit of open files "
+			                  "the daemon's file descriptor could not be received: raise the limit of open files "
 			                  "(ulimit -n), or close views");
 		return reason_set(reason, STATUS_EPROTOCOL, "the daemon's answer is longer than %d bytes",
 		                  ATTACH_REPLY_BYTES_MAX);

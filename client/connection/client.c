@@ -55,7 +55,7 @@ static int client_locate(struct emad_client *client, const char *url, const stru
 	directory_bytes = strrchr(path, '/') ? (size_t)(strrchr(path, '/') + 1 - path) : 0;
 	if (strlen(path) > path_bytes_max || directory_bytes + strlen(ATTACH_NAME) > path_bytes_max)
 		return reason_set(reason, STATUS_EARGUMENT,
-		                  "the socket path %s has %zu bytes, with %s beside it; %zu are possible", path, strlen(path),
+		                  "the socket path %s has %zu bytes, with %s beside it; the limit is %zu", path, strlen(path),
 		                  ATTACH_NAME, path_bytes_max);
 	client->socket_path = strdup(path);
 	if (asprintf(&client->attach_path, "%.*s%s", (int)directory_bytes, path, ATTACH_NAME) < 0)
@@ -132,7 +132,7 @@ static int client_open(const char *url, int timeout_ms, const struct emad_client
 	deadline_ms = client_deadline(client->timeout_ms);
 	while (client->id == 0) {
 		if (getrandom(&client->id, sizeof(client->id), 0) != sizeof(client->id) && errno != EINTR) {
-			code = reason_set(reason, -errno, "no random numbers: %s", strerrordesc_np(errno));
+			code = reason_set(reason, -errno, "cannot get random numbers: %s", strerrordesc_np(errno));
 			goto fail;
 		}
 	}

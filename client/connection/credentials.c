@@ -44,7 +44,7 @@ static int file_read(const char *variable, const char *path, char **ret_text, st
 	}
 	free(text);
 	if (!error && text)
-		return reason_set(reason, STATUS_EARGUMENT, "%s: %s has %zu bytes, and 1 to %d are possible", variable, path, used,
+		return reason_set(reason, STATUS_EARGUMENT, "%s: %s has %zu bytes, and must have 1 to %d", variable, path, used,
 		                  FILE_BYTES_MAX - 1);
 	return reason_set(reason, error ? -error : -ENOMEM, "%s: cannot read %s: %s", variable, path,
 	                  strerrordesc_np(error ? error : ENOMEM));
@@ -101,7 +101,7 @@ int credentials_init(struct credentials *credentials, const char *url, const str
 	code = file_take(options->tls_ca, "EMAD_TLS_CA", &credentials->authority, reason);
 	if (code == 0 && !credentials->authority)
 		code = reason_set(reason, STATUS_EARGUMENT,
-		                  "%s: set EMAD_TLS_CA to a file with the certificate of the authority that the daemon's is from",
+		                  "%s: set EMAD_TLS_CA to the CA certificate that signed the daemon's certificate",
 		                  url);
 	if (code == 0)
 		code = file_take(options->tls_certificate, "EMAD_TLS_CERTIFICATE", &credentials->certificate, reason);

@@ -225,7 +225,7 @@ static int daemon_spawn(const struct own_daemon *own, const char *log, int *ret_
 	program_find(program);
 	settings_find(settings);
 	if (pipe2(life, O_CLOEXEC) != 0)
-		return reason_set(reason, -errno, "no pipe to start the daemon with: %s", strerrordesc_np(errno));
+		return reason_set(reason, -errno, "cannot create a pipe to start the daemon: %s", strerrordesc_np(errno));
 	/* A daemon that was killed has left its socket behind. */
 	(void)unlink(own->socket_path);
 	page = page_listen(own);
@@ -240,8 +240,8 @@ static int daemon_spawn(const struct own_daemon *own, const char *log, int *ret_
 	close(life[0]);
 	if (code)
 		return reason_set(reason, code, "/bin/sh cannot be started: %s", strerrordesc_np(-code));
-	return reason_set(reason, STATUS_EAWAY, "there is no program '%s' to start a daemon with: install emad, or set EMAD_SOCKET to a "
-	                  "daemon that runs", program);
+	return reason_set(reason, STATUS_EAWAY, "there is no program '%s' to start a daemon with: install emad, or set EMAD_SOCKET to "
+	                  "a running daemon", program);
 }
 
 static bool has_ended(int life)
@@ -254,12 +254,12 @@ static bool has_ended(int life)
 /* Reports the last line of the daemon's log, without the program's name. On a full disk the daemon could write none. */
 static int tell_end(const char *log, struct reason *reason)
 {
-	char line[1024], last[1024] = "it says nothing";
+	char line[1024], last[1024] = "it printed no error";
 	struct statvfs room;
 	FILE *file;
 
 	if (statvfs(log, &room) == 0 && room.f_bavail == 0)
-		return reason_set(reason, -ENOSPC, "your daemon cannot start, because the disk of its log, %s, is full: make room", log);
+		return reason_set(reason, -ENOSPC, "the daemon cannot start: the disk of its log, %s, is full; free some space", log);
 	file = fopen(log, "re");
 	while (file && fgets(line, sizeof(line), file))
 		strcpy(last, line);
@@ -297,7 +297,7 @@ static int daemon_ensure(const struct own_daemon *own, bool stays, int64_t deadl
 		/* A daemon that was just started is not given up before its process shows: only then does the next call find it. */
 		if (wait_left_ms(deadline_ms) == 0 && (pid || life < 0)) {
 			code = reason_set(reason, STATUS_ETIMEOUT, "the daemon at %s is %s: its log is %s", own->socket_path,
-			                  code ? "still ending, and writes its averages to disk" : "still reading its averages from disk", log);
+			                  code ? "still writing its EMAs before it exits" : "still loading its EMAs from disk", log);
 			break;
 		}
 		poll(NULL, 0, LOOK_EVERY_MS);

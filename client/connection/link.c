@@ -53,7 +53,7 @@ static int link_threads_check(struct reason *reason)
 	if (code)
 		return reason_set(reason, code,
 		                  "of %" PRIu32 " threads that connections need only %" PRIu32
-		                  " can be made: %s: raise the limit on %stasks (ulimit -u, docker run --pids-limit)",
+		                  " can be created: %s: raise the limit on %stasks (ulimit -u, docker run --pids-limit)",
 		                  count, made_count, strerror(-code),
 		                  getrlimit(RLIMIT_AS, &memory) == 0 && memory.rlim_cur != RLIM_INFINITY
 		                          ? "memory (ulimit -v) or that on " : "");
@@ -197,13 +197,13 @@ int link_open(const struct link_options *options, struct link **ret_link, struct
 	pthread_mutex_init(&link->lock, NULL);
 	code = link_prepare(link);
 	if (code == NNG_ECRYPTO || code == NNG_EINVAL) {
-		code = reason_set(reason, STATUS_EARGUMENT, "%s: %s: see the files in EMAD_TLS_CA, EMAD_TLS_CERTIFICATE and EMAD_TLS_KEY",
+		code = reason_set(reason, STATUS_EARGUMENT, "%s: %s: check the files in EMAD_TLS_CA, EMAD_TLS_CERTIFICATE and EMAD_TLS_KEY",
 		                  link->address.url, nng_strerror(code));
 		link_close(link);
 		return code;
 	}
 	if (code) {
-		code = code == NNG_ENOTSUP ? reason_set(reason, STATUS_EARGUMENT, "%s is no address of a daemon: write ipc://PATH, "
+		code = code == NNG_ENOTSUP ? reason_set(reason, STATUS_EARGUMENT, "%s is not a daemon's address: use ipc://PATH, "
 		                                        "tcp://HOST:PORT or tls+tcp://HOST:PORT", link->address.url)
 		                           : link_fault(link, code, reason);
 		link_close(link);

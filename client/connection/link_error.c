@@ -52,8 +52,8 @@ static const char *credentials_doubt(const struct credentials *credentials)
 {
 	if (!credentials->authority)
 		return "";
-	return credentials->certificate ? ", and takes our certificate (EMAD_TLS_CERTIFICATE) and its key (EMAD_TLS_KEY)"
-	                             : ", and wants no certificate of ours (EMAD_TLS_CERTIFICATE)";
+	return credentials->certificate ? ", and accepts the client certificate (EMAD_TLS_CERTIFICATE) and its key (EMAD_TLS_KEY)"
+	                             : ", and requires no client certificate (EMAD_TLS_CERTIFICATE)";
 }
 
 /* Why there is no connection, and what to do about it. */
@@ -63,18 +63,18 @@ static int link_away(const struct link *link, struct reason *reason)
 
 	if (!link->options.socket_path)
 		return reason_set(reason, STATUS_EAWAY,
-		                  "no daemon answers at %s: see that emad runs there and listens at that address%s, or set "
+		                  "no daemon answers at %s: check that emad runs there and listens at that address%s, or set "
 		                  "EMAD_SOCKET",
 		                  link->address.url, credentials_doubt(link->options.credentials));
 	if (faccessat(AT_FDCWD, link->options.socket_path, W_OK, AT_EACCESS) < 0 && errno == EACCES)
 		return reason_set(reason, -EACCES,
 		                  "uid %u may not connect to %s: join the socket's group, or %s",
 		                  (unsigned)geteuid(), link->options.socket_path,
-		                  link->options.is_found ? "start a daemon of your own with 'emactl start'"
-		                                         : "set EMAD_SOCKET to a daemon of your own");
+		                  link->options.is_found ? "start a per-user daemon with 'emactl start'"
+		                                         : "set EMAD_SOCKET to a per-user daemon");
 	if (link->options.is_found)
 		return reason_set(reason, STATUS_EAWAY,
-		                  "no daemon answers at %s: 'emactl start' starts one of your own, with the averages that it had; or "
+		                  "no daemon answers at %s: 'emactl start' starts the per-user daemon with its saved EMAs; or "
 		                  "set EMAD_SOCKET to another", link->address.url);
 	return reason_set(reason, STATUS_EAWAY,
 	                  "no daemon answers at %s: start one with 'emad --runtime-dir %.*s' or 'systemctl start emad', "
@@ -87,32 +87,32 @@ static int link_late(const struct link *link, bool greeted, struct reason *reaso
 {
 	if (greeted)
 		return reason_set(reason, STATUS_ETIMEOUT,
-		                  "the daemon at %s takes connections but did not answer in time: it may be stopped, or "
-		                  "have too much to do%s", link->address.url,
+		                  "the daemon at %s accepts connections but did not answer in time: it may be stopped "
+		                  "or overloaded%s", link->address.url,
 		                  link->options.socket_path ? "" : ", or its host drops our packets (IPAddressAllow= of its unit)");
-	return reason_set(reason, STATUS_ETIMEOUT, "%s: %s before there was a connection: see that the address is right and "
-	                  "its name known, and that no firewall is in the way (at the daemon's host: IPAddressAllow= of its unit)", link->address.url,
+	return reason_set(reason, STATUS_ETIMEOUT, "%s: %s before there was a connection: check "
+	                  "the address, DNS and firewalls (at the daemon's host: IPAddressAllow= of its unit)", link->address.url,
 	                  nng_strerror(NNG_ETIMEDOUT));
 }
 
 int connection_fault(const struct link *link, int code, bool broke, struct reason *reason)
 {
 	if (code == NNG_EAGAIN)
-		return reason_set(reason, STATUS_ETIMEOUT, "%s: too many connections wait for the daemon, and it took none in time",
+		return reason_set(reason, STATUS_ETIMEOUT, "%s: too many connections wait for the daemon: run 'emactl doctor'",
 		                  link->address.url);
 	if (link_code(code) == STATUS_ETIMEOUT)
 		return link_late(link, broke, reason);
 	if (code == NNG_EPEERAUTH || code == NNG_ECRYPTO)
 		return reason_set(reason, -EACCES,
-		                  "%s: TLS came to nothing: %s (is the daemon's certificate valid, from an authority in EMAD_TLS_CA, and "
+		                  "%s: the TLS handshake failed: %s (is the daemon's certificate valid, from a CA in EMAD_TLS_CA, and "
 		                  "for this name, or that in EMAD_TLS_NAME%s?)",
 		                  link->address.url, nng_strerror(code),
-		                  link->options.credentials->certificate ? ", and ours (EMAD_TLS_CERTIFICATE) from an authority that it knows, "
-		                                                           "and that of our key (EMAD_TLS_KEY)" : "");
+		                  link->options.credentials->certificate ? ", and does the daemon trust EMAD_TLS_CERTIFICATE, and "
+		                                                           "does that match EMAD_TLS_KEY" : "");
 	if (code == NNG_EPROTO)
 		return reason_set(reason, STATUS_EPROTOCOL, "what answers at %s is not emad", link->address.url);
 	if (code == NNG_EADDRINVAL)
-		return reason_set(reason, STATUS_EAWAY, "no address is known for the name, or no such port, in %s: see DNS, /etc/hosts, "
+		return reason_set(reason, STATUS_EAWAY, "cannot resolve the host or port in %s: check DNS, /etc/hosts, "
 		                  "or EMAD_SOCKET", link->address.url);
 	if (link_code(code) == -ENOMEM || link_code(code) == -EMFILE)
 		return link_fault(link, code, reason);
@@ -122,7 +122,7 @@ int connection_fault(const struct link *link, int code, bool broke, struct reaso
 int exchange_fault(const struct link *link, int code, struct reason *reason)
 {
 	if (code == NNG_EPROTO)
-		return reason_set(reason, STATUS_EPROTOCOL, "%s: the answer is not one to this request", link->address.url);
+		return reason_set(reason, STATUS_EPROTOCOL, "%s: the answer does not match the request", link->address.url);
 	if (link_code(code) == STATUS_ETIMEOUT)
 		return reason_set(reason, STATUS_ETIMEOUT, "the daemon at %s is connected but did not answer in time",
 		                  link->address.url);

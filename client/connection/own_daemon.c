@@ -137,10 +137,10 @@ int own_daemon_find(struct own_daemon *ret_own, struct reason *reason)
 	else if (home)
 		count = snprintf(ret_own->state_dir, PATH_MAX, "%s/.local/state/emad", home);
 	else
-		return reason_set(reason, STATUS_EARGUMENT, "there is no HOME to keep averages in: set EMAD_STATE_DIR to a directory");
+		return reason_set(reason, STATUS_EARGUMENT, "HOME is not set, so EMAs cannot be stored: set EMAD_STATE_DIR to a directory");
 	if (count >= PATH_MAX)
 		return reason_set(reason, -ENAMETOOLONG,
-		                  "the path of the state directory has %d bytes, %d are possible: set EMAD_STATE_DIR to a shorter one",
+		                  "the path of the state directory has %d bytes, the limit is %d: set EMAD_STATE_DIR to a shorter one",
 		                  count, PATH_MAX - 1);
 	sockets_name(ret_own);
 	/*

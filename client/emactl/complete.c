@@ -266,7 +266,7 @@ static void place_print(const struct typed *typed, const char *prefix, const cha
 		schedules_print(typed, prefix);
 	else if (strcmp(place, "FILE") == 0 || strcmp(place, "PATH") == 0)
 		puts(":files");
-	else if (strcmp(place, "DIR") == 0 || strcmp(place, "FOLDER") == 0)
+	else if (strcmp(place, "DIR") == 0 || strcmp(place, "BASE") == 0 || strcmp(place, "LOCAL") == 0)
 		puts(":folders");
 	else if (strcmp(place, "DTYPE") == 0)
 		words_print(typed, prefix, DTYPES_SERVED);

@@ -46,12 +46,12 @@ static const char EXITS_TEXT[] =
 	"  65  bad data: a damaged file, a schedule that is not valid\n"
 	"  66  no such model, profile, version or file\n"
 	"  69  the daemon cannot be reached\n"
-	"  70  a fault inside emad\n"
+	"  70  an internal error\n"
 	"  71  not enough memory\n"
 	"  73  the output file cannot be created\n"
 	"  74  reading or writing failed\n"
-	"  75  try again: the time was up, or the daemon is busy\n"
-	"  76  the daemon answered something else than this program understands\n"
+	"  75  try again: timed out, or the daemon is busy\n"
+	"  76  protocol error: the daemon's answer is not understood\n"
 	"  77  permission denied\n";
 
 /* A name that does not fit into the first column gets a line of its own. */
@@ -93,8 +93,8 @@ static void help_all(void)
 	printf("\nenvironment:\n"
 	       "  EMAD_SOCKET             the daemon's socket, for example ipc:///run/emad/emad.sock\n"
 	       "  NO_COLOR                if set and not empty: no colours (pipes and files never have any)\n"
-	       "\nerrors go to standard error: 'emactl: SENTENCE', or with --json one line\n"
-	       "  {\"error\":{\"code\":-10007,\"name\":\"no-model\",\"message\":\"SENTENCE\"}}\n"
+	       "\nerrors go to standard error: 'emactl: MESSAGE', or with --json one line\n"
+	       "  {\"error\":{\"code\":-10007,\"name\":\"no-model\",\"message\":\"MESSAGE\"}}\n"
 	       "\nexit codes (those of sysexits.h):\n%s",
 	       EXITS_TEXT);
 }

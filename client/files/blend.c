@@ -77,13 +77,13 @@ static int entry_compare(const struct blender *blender, uint32_t input, const st
 
 	if (!found)
 		return reason_set(reason, STATUS_EMANIFEST,
-		                  "%s has no tensor '%.*s': only files with the same tensors add up", path,
+		                  "%s has no tensor '%.*s': only files with the same tensors can be averaged", path,
 		                  sentence_name_bytes(wanted->name), wanted->name);
 	if (found->dtype == wanted->dtype && found->foreign == wanted->foreign && found->dimension_count == wanted->dimension_count &&
 	    memcmp(found->extents, wanted->extents, wanted->dimension_count * sizeof(*wanted->extents)) == 0)
 		return 0;
 	return reason_set(reason, STATUS_EMANIFEST,
-	                  "%s has '%.*s' as %s %s, not %s %s: only files with the same tensors add up", path,
+	                  "%s has '%.*s' as %s %s, not %s %s: only files with the same tensors can be averaged", path,
 	                  sentence_name_bytes(wanted->name), wanted->name, safetensors_dtype_name(found),
 	                  sentence_shape(found->extents, found->dimension_count).text, safetensors_dtype_name(wanted),
 	                  sentence_shape(wanted->extents, wanted->dimension_count).text);
@@ -113,8 +113,8 @@ static int input_compare(struct blender *blender, uint32_t index, const struct s
 
 		if (!safetensors_find(wanted, name))
 			code = reason_set(reason, STATUS_EMANIFEST,
-			                  "%s has a tensor '%.*s', the newest file has none: only files with the same "
-			                  "tensors add up",
+			                  "%s has a tensor '%.*s', the newest file has none: only files with the same tensors "
+			                  "can be averaged",
 			                  input_file_name(blender->blend->inputs[index].path), sentence_name_bytes(name),
 			                  name);
 	}
@@ -323,8 +323,8 @@ static int chunk_blame(struct blender *blender, const struct run *run, uint64_t 
 			continue;
 		name = run_name(blender, run, begin + at);
 		return reason_set(reason, STATUS_ECORRUPT,
-		                  "%s: tensor '%.*s' holds NaN or infinity, so no sum of it is a number: leave the "
-		                  "file out",
+		                  "%s: tensor '%.*s' holds NaN or infinity, so it cannot be averaged: omit "
+		                  "the file",
 		                  input_file_name(blend->inputs[i].path), sentence_name_bytes(name), name);
 	}
 	at = nonfinite_find(run->to, blender->result, count);

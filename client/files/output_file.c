@@ -76,7 +76,7 @@ int output_file_write(const struct output_file *file, const void *bytes, size_t 
 int output_file_sync(const struct output_file *file, struct reason *reason)
 {
 	if (fsync(file->fd) < 0)
-		return file_errno(file, "bring the data to the disk", reason);
+		return file_errno(file, "sync the data", reason);
 	return 0;
 }
 
@@ -91,7 +91,7 @@ int output_file_commit(struct output_file *file, struct reason *reason)
 	if (renameat(file->directory, file->temporary, file->directory, file->name) < 0)
 		return file_errno(file, "rename the temporary file", reason);
 	if (fsync(file->directory) < 0)
-		return file_errno(file, "bring the directory to the disk", reason);
+		return file_errno(file, "sync the directory", reason);
 	return 0;
 }
 

@@ -120,7 +120,7 @@ int parts_add(struct parts *parts, const char *path, struct reason *reason)
 	int code;
 
 	if (parts->count == PART_COUNT_MAX)
-		return reason_set(reason, STATUS_ELIMIT, "there are more than %d files: leave some out",
+		return reason_set(reason, STATUS_ELIMIT, "there are more than %d files: omit some",
 		                  PART_COUNT_MAX);
 	if (parts->count == parts->capacity) {
 		const uint32_t capacity = parts->capacity ? 2 * parts->capacity : 16;

@@ -32,8 +32,8 @@ static int part_check(const struct part *part, const char *model, double *ret_ex
 
 	if (!part->schedule || !part->has_step)
 		return reason_set(reason, STATUS_EPROFILE,
-		                  "%s: it does not say of which schedule and step it is: only averages that emad has "
-		                  "written will do", name);
+		                  "%s: it does not record its schedule and step: use files that emad "
+		                  "has written", name);
 	code = posthoc_exponent(part->schedule, ret_exponent, &inner);
 	if (code)
 		return reason_set(reason, code, "%s: %s", name, inner.text);
@@ -103,7 +103,7 @@ static int parts_collect(struct parts *parts, const char *const *paths, size_t p
 	for (uint32_t i = 1; i < parts->count; i++) {
 		if (part_compare(&parts->items[i - 1], &parts->items[i]) == 0)
 			return reason_set(reason, STATUS_EARGUMENT,
-			                  "%s and %s are both of std %g and step %" PRIu64 ": leave one out",
+			                  "%s and %s are both of std %g and step %" PRIu64 ": omit one",
 			                  input_file_name(parts->items[i - 1].path), input_file_name(parts->items[i].path),
 			                  posthoc_std(parts->items[i].exponent), parts->items[i].step);
 	}
@@ -218,7 +218,7 @@ static int options_check(const char *const *paths, size_t path_count, const stru
 	}
 	if (!options || !(options->std >= POSTHOC_STD_MIN && options->std <= POSTHOC_STD_MAX))
 		return reason_set(reason, STATUS_EARGUMENT,
-		                  "the relative width std is %g; it must be from %g to %.6g, for example 0.15",
+		                  "the EMA length std is %g; it must be from %g to %.6g, for example 0.15",
 		                  options ? options->std : 0, POSTHOC_STD_MIN, POSTHOC_STD_MAX);
 	return sum_request_check(&request, reason);
 }

@@ -96,9 +96,9 @@ static int points_check(const struct posthoc_point *snapshots, uint32_t count, c
 		return reason_set(reason, STATUS_EARGUMENT, "there are no snapshots; at least 1 is needed");
 	if (count > POSTHOC_COUNT_MAX)
 		return reason_set(reason, STATUS_ELIMIT,
-		                  "there are %u snapshots, at most %d can be added up: leave some out", count,
+		                  "there are %u snapshots, at most %d can be combined: omit some", count,
 		                  POSTHOC_COUNT_MAX);
-	code = point_check(target, "the wanted average", reason);
+	code = point_check(target, "the requested EMA", reason);
 	for (uint32_t i = 0; i < count && code == 0; i++) {
 		snprintf(what, sizeof(what), "snapshot %u", i + 1);
 		code = point_check(&snapshots[i], what, reason);
@@ -140,7 +140,7 @@ static int pieces_make(struct system *system, const struct posthoc_point *snapsh
 		if (pieces[before - 1].end == pieces[i].end)
 			return reason_set(reason, STATUS_EARGUMENT,
 			                  "snapshots %u and %u are both of exponent %g and step %" PRIu64
-			                  ": leave one out",
+			                  ": omit one",
 			                  pieces[before - 1].snapshot + 1, pieces[i].snapshot + 1,
 			                  (double)pieces[i].exponent, pieces[i].end);
 		pieces[i].begin = pieces[before - 1].end;
@@ -441,8 +441,8 @@ int posthoc_exponent(const char *schedule, double *ret_exponent, struct reason *
 
 	if (!schedule_reduce(schedule, text))
 		return reason_set(reason, STATUS_ESCHEDULE,
-		                  "its schedule is '%.100s', and only averages of schedule power can be added up to "
-		                  "another",
+		                  "its schedule is '%.100s', and post-hoc EMA needs the schedule "
+		                  "power",
 		                  schedule);
 	code = schedule_parse(text, &parsed, reason);
 	if (code)

@@ -244,7 +244,7 @@ int background_begin(struct background *background, const struct background_push
 	pthread_mutex_lock(&background->lock);
 	code = failure_take(background, reason);
 	if (code == 0 && background->count == sizeof(background->pushes) / sizeof(background->pushes[0]))
-		code = reason_set(reason, STATUS_EBUSY, "%u pushes are under way", background->count);
+		code = reason_set(reason, STATUS_EBUSY, "%u pushes are in progress", background->count);
 	if (code == 0) {
 		background->pushes[background->count++] = *push;
 		background->is_awaited = false;
@@ -268,7 +268,7 @@ static int wait_and_take(struct background *background, bool until_copied, bool 
 	if (!background_wait(background, until_copied, deadline_ms))
 		code = reason_set(reason, STATUS_ETIMEOUT,
 		                  until_copied ? "the values of step %" PRIu64 " are still being copied: do not change them yet"
-		                               : "the push of step %" PRIu64 " is still under way", background->pushes[0].push.step);
+		                               : "the push of step %" PRIu64 " is still in progress", background->pushes[0].push.step);
 	else if (takes_failure)
 		code = failure_take(background, reason);
 	pthread_mutex_unlock(&background->lock);

@@ -42,7 +42,7 @@ int emad_enclose(struct emad_trainer *trainer, const struct emad_enclosure *encl
 	int code = trainer_check(trainer, &reason);
 
 	if (code == 0 && enclosure && enclosure->metadata && strlen(enclosure->metadata) > METADATA_BYTES_MAX)
-		code = reason_set(&reason, STATUS_ELIMIT, "the metadata have %zu bytes, %d are possible",
+		code = reason_set(&reason, STATUS_ELIMIT, "the metadata have %zu bytes, the limit is %d",
 		                  strlen(enclosure->metadata), METADATA_BYTES_MAX);
 	if (code == 0 && enclosure)
 		code = enclosure_create(enclosure, &next);
@@ -234,7 +234,7 @@ static int trainer_await(struct emad_trainer *trainer, int64_t deadline_ms, stru
 		trainer->is_silent = trainer->is_silent || (!client_answers(trainer->client, wait_deadline(silence_ms)) &&
 		                                            !client_answers(trainer->client, wait_deadline(GLANCE_MS)));
 		if (trainer->is_silent)
-			return reason_set(reason, STATUS_EBUSY, "the daemon does not answer, and the push before is still under way");
+			return reason_set(reason, STATUS_EBUSY, "the daemon does not answer, and the previous push is still in progress");
 		if (wait_left_ms(deadline_ms) == 0)
 			return code;
 	}

@@ -267,7 +267,7 @@ int claim_keep(struct registration *registration, int64_t deadline_ms, struct re
 	if (registration->claim == FENCED)
 		return reason_set(reason, STATUS_EFENCED,
 		                  "a newer registration of model '%s' rank %u has taken over from epoch %" PRIu64
-		                  ": this trainer can push no more",
+		                  ": this trainer can no longer push",
 		                  registration->model, registration->rank, registration->epoch);
 	if (claim_stands(registration))
 		return 0;

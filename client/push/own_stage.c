@@ -121,9 +121,9 @@ static int taken_check(struct emad_trainer *trainer, const struct emad_stages *g
 	if (!given)
 		return reason_set(reason, STATUS_EARGUMENT, "stages is NULL");
 	if (!given->memory || stage >= given->count || given->stage_bytes != trainer->fill.stage_bytes)
-		return reason_set(reason, STATUS_EARGUMENT, "stage %u is none of this trainer's", stage);
+		return reason_set(reason, STATUS_EARGUMENT, "stage %u does not belong to this trainer", stage);
 	if (!stages_took(&trainer->registration.stages, given->number, stage))
-		return reason_set(reason, STATUS_EARGUMENT, "stage %u is not taken: it may hold what is being averaged", stage);
+		return reason_set(reason, STATUS_EARGUMENT, "stage %u is not taken: the daemon may still be reading it", stage);
 	return 0;
 }
 

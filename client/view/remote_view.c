@@ -71,7 +71,7 @@ static int lease_begin(struct emad_client *client, const struct client_message *
 
 	while (reading.lease == 0)
 		if (getrandom(&reading.lease, sizeof(reading.lease), 0) != sizeof(reading.lease) && errno != EINTR)
-			return reason_set(reason, -errno, "no random numbers: %s", strerrordesc_np(errno));
+			return reason_set(reason, -errno, "cannot get random numbers: %s", strerrordesc_np(errno));
 	request.operation = OP_LEASE;
 	request_set(&request, lease, reading.lease);
 	code = client_ask_with(client, &request, question->body, question->body_bytes, deadline_ms, &answer, reason);

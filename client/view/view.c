@@ -109,7 +109,7 @@ static int facts_take(struct emad_view *view, const struct reply *reply, struct 
 	if (checksum != checksum_here || view->facts.version == 0 || profile_count > PROFILE_COUNT_MAX ||
 	    index >= profile_count)
 		return reason_set(reason, STATUS_ECORRUPT,
-		                  "the facts of a version of model '%s' are damaged: checksum %016" PRIx64 " stored, %016" PRIx64
+		                  "the metadata of a version of model '%s' are damaged: checksum %016" PRIx64 " stored, %016" PRIx64
 		                  " computed, profile %" PRIu64 " of %u",
 		                  view->model, checksum, checksum_here, index, profile_count);
 	return 0;

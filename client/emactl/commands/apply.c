@@ -16,7 +16,7 @@
 enum { APPLY_TO, APPLY_NUMBER };
 
 static const struct command_option APPLY_OPTIONS[] = {
-	[APPLY_TO] = {"to", 'T', "FOLDER", "the local directory; created if missing (required)"},
+	[APPLY_TO] = {"to", 'T', "LOCAL", "the local directory; created if missing (required)"},
 	[APPLY_NUMBER] = {"number", 'n', "N", "this version, also an older one (default: the newest)"},
 	{0},
 };
@@ -51,7 +51,7 @@ static int apply_run(struct emactl *emactl)
 	int code;
 
 	if (!emactl->values[APPLY_TO] || !*emactl->values[APPLY_TO])
-		return output_error(emactl, EMAD_EARGUMENT, "apply needs the directory to update: --to FOLDER");
+		return output_error(emactl, EMAD_EARGUMENT, "apply needs the directory to update: --to LOCAL");
 	if (emactl->values[APPLY_NUMBER]) {
 		const int status = arguments_number(emactl, "--number", emactl->values[APPLY_NUMBER], (const uint64_t[2]){1, INT64_MAX},
 		                                    &number);

@@ -13,8 +13,8 @@
 enum { CHECKPOINT_KEEP, CHECKPOINT_UNKEEP, CHECKPOINT_STEP };
 
 static const struct command_option CHECKPOINT_OPTIONS[] = {
-	[CHECKPOINT_KEEP] = {"keep", 'k', NULL, "mark the checkpoint, so that it stays"},
-	[CHECKPOINT_UNKEEP] = {"unkeep", 'u', NULL, "take the mark from the checkpoint of --step"},
+	[CHECKPOINT_KEEP] = {"keep", 'k', NULL, "mark the checkpoint, so that it is kept"},
+	[CHECKPOINT_UNKEEP] = {"unkeep", 'u', NULL, "unmark the checkpoint of --step"},
 	[CHECKPOINT_STEP] = {"step", 'S', "N", "with --keep, --unkeep: the checkpoint of that step; writes none"},
 	{0},
 };
@@ -31,8 +31,8 @@ static void checkpoint_print(const struct emactl *emactl, const char *model, uin
 		output_answer(emactl, json_object());
 	} else if (!emactl->is_quiet && model) {
 		table_write_safe(stdout, model);
-		printf(unkeeps ? "'s checkpoint of step %" PRIu64 " may go" : " is on disk as of step %" PRIu64, step);
-		printf("%s\n", keeps ? ", and that stays" : "");
+		printf(unkeeps ? "'s checkpoint of step %" PRIu64 " is no longer marked" : " is on disk as of step %" PRIu64, step);
+		printf("%s\n", keeps ? ", and is marked to be kept" : "");
 	} else if (!emactl->is_quiet) {
 		printf("all models are on disk\n");
 	}
@@ -107,7 +107,7 @@ const struct command COMMAND_CHECKPOINT = {
 		"when it starts again.\n"
 		"\nLarge models may need more time: set --timeout. You can safely ask again.\n"
 		"\nThe daemon removes all but the newest checkpoints (checkpoint-keep). --keep marks the one that is\n"
-		"written, or with --step an older one, so that it stays. --unkeep --step N takes the mark away. Both\n"
+		"written, or with --step an older one, so that it is kept. --unkeep --step N removes the mark. Both\n"
 		"need the daemon's admin permission. 'emactl history' shows the marks.\n"
 		"\nJSON: one object: model, step, and with --keep or --unkeep keep; without MODEL an empty one.\n",
 	.options = CHECKPOINT_OPTIONS,

@@ -53,7 +53,7 @@ const struct command COMMAND_PING = {
 		"\nJSON: one object: agent, instance (a number that changes with each start of the daemon), pid,\n"
 		"uptime_ms, round_trip_us.\n",
 	.examples = "  emactl ping\n"
-		    "  emactl ping --quiet || echo 'emad is away'\n"
+		    "  emactl ping --quiet || echo 'emad is unreachable'\n"
 		    "  emactl ping --timeout 60        # wait until it is there\n"
 		    "  emactl --socket tcp://node7:7777 ping --json\n",
 	.exits = "  0   the daemon answered\n" DAEMON_EXITS,
@@ -106,7 +106,7 @@ static const struct field USER_FACTS[] = {
 };
 
 static const struct field LEFT_FACTS[] = {
-	{"LEFT ON DISK", "model", FIELD_TEXT, TABLE_BAD},
+	{"NOT LOADED", "model", FIELD_TEXT, TABLE_BAD},
 	{"BECAUSE", "error", FIELD_TEXT, TABLE_PLAIN},
 };
 
@@ -218,9 +218,9 @@ const struct command COMMAND_STATUS = {
 		"\nJSON: the daemon's answer as one object: agent, pid, instance, uptime_ms, runtime_dir, state_dir,\n"
 		"segments_dir, http_listen, workers, kernel, connections, waiting, models, memory_bytes,\n"
 		"memory_bytes_max, counters; users, whose models these are: uid (null: none), owner_token (a token that\n"
-		"stands for no user), models, memory_bytes (of what their registrations have made); left_on_disk, models\n"
-		"that could not be loaded from disk: model, error; state_dir_error, why nobody knows which models are on\n"
-		"disk (null: it is known); checkpoint, null without a state directory: model, step and written_us of the\n"
+		"maps to no user), models, memory_bytes (what their registrations have allocated); left_on_disk, models\n"
+		"that could not be loaded from disk: model, error; state_dir_error, why the models on disk cannot be\n"
+		"listed (null: they can); checkpoint, null without a state directory: model, step and written_us of the\n"
 		"last one that this daemon wrote; writing, an array of model, bytes and written_bytes; failing (a\n"
 		"model), failures (in a row), error.\n",
 	.examples = "  emactl status\n"

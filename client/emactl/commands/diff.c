@@ -106,7 +106,7 @@ const struct command COMMAND_DIFF = {
 	.argument_count_max = 2,
 	.summary = "compare two EMAs or files, tensor by tensor",
 	.text = "Compares two EMAs, two safetensors files, or one with the other, tensor by tensor. An argument is a file\n"
-		"if it ends in .safetensors, begins with /, ./ or ../, or names a file that exists. If you leave out the\n"
+		"if it ends in .safetensors, begins with /, ./ or ../, or names a file that exists. If you omit the\n"
 		"profile of a model, emactl takes the first one. Two profiles of one model come from the same version.\n"
 		"\nPrints each tensor that differs, the most distant first:\n"
 		"  RELATIVE    the L2 norm of the difference, as a fraction of that of the first tensor\n"

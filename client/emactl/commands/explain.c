@@ -62,19 +62,19 @@ static void heading_common(struct table *table, const struct schedule *schedule)
 	if (schedule->precision != PRECISION_AUTO) {
 		table_cell(table, TABLE_HEAD, "precision");
 		table_cell(table, TABLE_PLAIN, "%s",
-			   schedule->precision == PRECISION_F64   ? "the average is kept in float64"
-			   : schedule->precision == PRECISION_F32 ? "the average is kept in float32"
+			   schedule->precision == PRECISION_F64   ? "the EMA is kept in float64"
+			   : schedule->precision == PRECISION_F32 ? "the EMA is kept in float32"
 								  : "each operation is rounded to the type of the weights");
 	}
 	if (schedule->begin > 0) {
 		table_cell(table, TABLE_HEAD, "begins");
 		table_cell(table, TABLE_PLAIN,
-			   "up to step %" PRIu64 " the average follows the weights; the first call behind it is n = 1",
+			   "up to step %" PRIu64 " the EMA copies the weights; the first call after it is n = 1",
 			   schedule->begin);
 	}
 	if (schedule->cadence > 1) {
 		table_cell(table, TABLE_HEAD, "counts");
-		table_cell(table, TABLE_PLAIN, "of %" PRIu64 " calls the last; the others leave the average as it is",
+		table_cell(table, TABLE_PLAIN, "of %" PRIu64 " calls the last; the others leave the EMA unchanged",
 			   schedule->cadence);
 	}
 	if (schedule->snapshot > 0) {
@@ -103,12 +103,12 @@ static int heading_print(const struct emactl *emactl, const struct profile *prof
 	heading_row(table, "schedule", code ? kind->name : text);
 	heading_row(table, "at call n", kind->formula);
 	table_cell(table, TABLE_HEAD, "form");
-	table_cell(table, TABLE_PLAIN, "%s: %s, with s the average, x the pushed value, d the decay",
+	table_cell(table, TABLE_PLAIN, "%s: %s, with s the EMA, x the pushed value, d the decay",
 		   schedule_form_name(schedule->form), explain_form(schedule->form));
 	if (schedule_start(schedule).action == ACTION_ZERO)
 		heading_row(table, "starts", "at zero");
 	else if (kind->starts_at_zero)
-		heading_row(table, "starts", "at zero, divided out: the decays below are those of the divided average");
+		heading_row(table, "starts", "at zero, with bias correction: the decays below are those of the corrected EMA");
 	table_cell(table, TABLE_HEAD, "buffers");
 	table_cell(table, TABLE_PLAIN, "floating point: %s; integer and bool entries: %s",
 		   explain_entry(schedule_entry_default(schedule, true, true)),
@@ -268,11 +268,11 @@ static void columns_explain(const struct emactl *emactl, const struct columns *c
 {
 	if (emactl->is_quiet)
 		return;
-	puts("\nACTION   copy: the average becomes the pushed value; lerp: they are blended; noop: the average stays\n"
-	     "DECAY    the weight of the old average in that call\n"
+	puts("\nACTION   copy: the EMA becomes the pushed value; lerp: they are blended; noop: the EMA stays\n"
+	     "DECAY    the weight of the old EMA in that call\n"
 	     "HORIZON  over about how many calls this decay averages: 1/(1-decay)");
 	if (columns->has_kept)
-		puts("KEPT     the share that the average from before the first of these calls still has: the product of all decays");
+		puts("KEPT     the share that the EMA from before the first of these calls still has: the product of all decays");
 }
 
 /* At 1, 10, 100, 200, 500, 1000 and so forth, the next call that does something is printed. */
@@ -313,7 +313,7 @@ static void calls_print(const struct emactl *emactl, const struct schedule *sche
 		}
 	}
 	if (!is_any && !emactl->is_quiet)
-		printf("The first %" PRIu64 " calls leave the average as it is: --start shows later ones.\n", last);
+		printf("The first %" PRIu64 " calls leave the EMA unchanged: --start shows later ones.\n", last);
 	columns_explain(emactl, &columns);
 }
 
@@ -416,7 +416,7 @@ static int explain_run(struct emactl *emactl)
 	if (status)
 		return status;
 	if (emactl->values[EXPLAIN_PLOT] && emactl->is_json)
-		return output_error(emactl, EMAD_EARGUMENT, "--plot draws for people: leave it out to get the decays as JSON");
+		return output_error(emactl, EMAD_EARGUMENT, "--plot cannot be combined with --json: omit it to get the decays as JSON");
 	if (scale && !(number_parse(scale, &factor) && factor > 0 && isfinite(factor)))
 		return output_error(
 			emactl, EMAD_EARGUMENT,

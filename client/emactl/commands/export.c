@@ -28,7 +28,7 @@ static const struct command_option EXPORT_OPTIONS[] = {
 	[EXPORT_OUTPUT] = {"output", 'o', "FILE", "the file to write; replaced if it exists (required)"},
 	[EXPORT_MIN_STEP] = {"min-step", 'm', "STEP", "wait (within --timeout) for this step or a later one"},
 	[EXPORT_DTYPE] = {"dtype", 'd', "DTYPE", "convert to f64, f32, f16, bf16, f8_e4m3 or f8_e5m2"},
-	[EXPORT_LIKE] = {"like", 'L', "FOLDER", "write a directory like this Hugging Face model instead of a file"},
+	[EXPORT_LIKE] = {"like", 'L', "BASE", "write a directory like this Hugging Face model instead of a file"},
 	[EXPORT_PART] = {"part", 0, NULL, "for a multi-node model: use only this daemon's shard"},
 	[EXPORT_BEST] = {"best", 'B', "SCORE", "the version with the best SCORE, as accuracy, instead of the newest"},
 	[EXPORT_RUN] = {"run", 'r', "RUN", "export the archived run with this id instead of the current one"},
@@ -256,12 +256,12 @@ const struct command COMMAND_EXPORT = {
 		"stay as they are. Write the dtype as safetensors or PyTorch (bfloat16) do. A value that is too large\n"
 		"for the dtype becomes infinite, or 448 in f8_e4m3, which has no infinity. A warning then says how\n"
 		"many values did, and names the first tensor.\n"
-		"\n--like FOLDER writes a complete Hugging Face directory instead, with the configuration, tokenizer and\n"
-		"other small files of FOLDER, its tensor names, dtypes and sharding. from_pretrained loads it as it is.\n"
-		"The new directory must not exist yet, or be empty. FOLDER may also hold an adapter that PEFT saved.\n"
+		"\n--like BASE writes a complete Hugging Face directory instead, with the configuration, tokenizer and\n"
+		"other small files of BASE, its tensor names, dtypes and sharding. from_pretrained loads it as it is.\n"
+		"The new directory must not exist yet, or be empty. BASE may also hold an adapter that PEFT saved.\n"
 		"It may be a diffusers pipeline, whose other components are copied. If transformers renamed or fused\n"
-		"tensors on loading, name the directory that the model came from: emad.torch has recorded the way back.\n"
-		"A tensor of FOLDER that the EMA cannot fill is named, and nothing is written.\n"
+		"tensors on loading, name the directory that the model came from: emad.torch has recorded the mapping.\n"
+		"A tensor of BASE that the EMA cannot fill is named, and nothing is written.\n"
 		"\n--best SCORE writes the version that evaluations found best ('emactl scores'), and, if you name no\n"
 		"profile, the EMA that earned it.\n"
 		"\n--run RUN writes the last version of an archived run, or with --best its best one. The run stays\n"

@@ -389,11 +389,11 @@ static int options_check(const struct emactl *emactl)
 	if (path && !emactl->values[GET_NPY])
 		return output_error(emactl, EMAD_EARGUMENT, "get writes a file only with --npy");
 	if (emactl->values[GET_STATS] && emactl->values[GET_NPY])
-		return output_error(emactl, EMAD_EARGUMENT, "get does one of --stats and --npy");
+		return output_error(emactl, EMAD_EARGUMENT, "choose either --stats or --npy");
 	if (emactl->values[GET_NPY] && !path && emactl->is_json)
-		return output_error(emactl, EMAD_EARGUMENT, "with --json a NumPy file needs a place of its own: -o FILE");
+		return output_error(emactl, EMAD_EARGUMENT, "with --json, --npy needs an output file: -o FILE");
 	if (emactl->values[GET_NPY] && !path && isatty(STDOUT_FILENO))
-		return output_error(emactl, EMAD_EARGUMENT, "a NumPy file is nothing for a terminal: -o FILE, or a pipe");
+		return output_error(emactl, EMAD_EARGUMENT, "not writing a NumPy file to a terminal: use -o FILE, or a pipe");
 	return 0;
 }
 

@@ -40,7 +40,7 @@ static int absence_check(const struct emactl *emactl, struct emad_client *client
 	if (code)
 		return output_library_error(emactl, code);
 	return output_error(emactl, EMAD_EEXISTS,
-	                    "model '%s' exists already; --replace replaces it with all its averages, and its trainer with it",
+	                    "model '%s' exists already; --replace replaces it with all its EMAs, and disconnects its trainer",
 	                    emactl->arguments[0]);
 }
 
@@ -95,7 +95,7 @@ static int seed_push(const struct emactl *emactl, struct emad_client *client, co
 	transfer_end(&transfer);
 	status = code ? output_library_error(emactl, code) : 0;
 	if (!code && ret_result->version == 0)
-		status = output_error(emactl, EMAD_EREFUSED, "%s: the daemon refused it: %s", import->source.path,
+		status = output_error(emactl, EMAD_EREFUSED, "%s: the daemon rejected it: %s", import->source.path,
 		                      ret_result->refusal);
 	/* Without this, a trainer would take the unfinished model for an average. */
 	if (status)
@@ -207,7 +207,7 @@ const struct command COMMAND_IMPORT = {
 		"code from a file. It finds the EMA in checkpoints of many programs, also if it is stored among the\n"
 		"weights; --strip takes either. Of other checkpoints it lists the parts, and --key takes one.\n"
 		"\nJSON: one object: model, file, profile (its specification), is_schedule_assumed (the file does not\n"
-		"say its schedule, and the usual one was taken), step, updates, version, tensors, payload_bytes, report.\n",
+		"record its schedule, and the default was used), step, updates, version, tensors, payload_bytes, report.\n",
 	.options = IMPORT_OPTIONS,
 	.examples = "  emactl import run43/net net-ema.safetensors\n"
 		    "  emactl import run43/net last.ckpt --profile ema=yolo:decay=0.999\n"

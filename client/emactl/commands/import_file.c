@@ -286,7 +286,7 @@ static void profile_choose_text(const struct emactl *emactl, struct import *impo
 		snprintf(import->profile, sizeof(import->profile), "ema=yolo");
 	import->is_schedule_assumed = !wanted && (!schedule || safetensors_metadata_get(contents, "emad.schedule_assumed"));
 	if (import->is_schedule_assumed)
-		output_note(emactl, "%s does not say its schedule: '%s' is taken; --profile names another", import->source.path,
+		output_note(emactl, "%s does not record its schedule: assuming '%s'; --profile sets another", import->source.path,
 		            schedule ? schedule : "yolo");
 }
 
@@ -302,7 +302,7 @@ static int count_choose(const struct emactl *emactl, const struct import *import
 	}
 	*ret_count = fallback;
 	if (!text && option == IMPORT_UPDATES)
-		output_note(emactl, "%s does not say how often it was updated: a warm-up restarts unless you pass --updates", import->source.path);
+		output_note(emactl, "%s has no update count: a warm-up restarts unless you pass --updates", import->source.path);
 	return text ? arguments_number(emactl, what, text, (const uint64_t[2]){0, UINT64_MAX - 1}, ret_count) : 0;
 }
 
@@ -330,8 +330,8 @@ static void beside_tell(const struct emactl *emactl, const struct import *import
 		return;
 	count = count_beside_weights(contents, &first);
 	if (count > 0)
-		output_note(emactl, "warning: names like '%s' (%u of %u) are those of averages, and all tensors were taken as one model: if "
-		            "they are averages, save the file again without them, or without their weights", first, count, contents->entry_count);
+		output_note(emactl, "warning: names like '%s' (%u of %u) look like EMA weights, and all tensors were imported as one "
+		            "model: if they are, save the file without them, or without their weights", first, count, contents->entry_count);
 }
 
 /* Warns if the file seems to hold the average beside the weights: both would be taken for one model. */
@@ -462,7 +462,7 @@ static int entry_read(struct import *import, const struct safetensors_entry *ent
 	if (scan.nan_count + scan.infinite_count > 0)
 		return reason_set(reason, STATUS_ECORRUPT,
 		                  "%s: tensor '%.200s' holds %" PRIu64 " NaN and %" PRIu64 " infinite values, which would spoil "
-		                  "every EMA that resumes from them; --profile 'ema=yolo;drop=NAME' leaves a tensor out",
+		                  "every EMA that resumes from them; --profile 'ema=yolo;drop=NAME' skips a tensor",
 		                  input_file_name(import->source.path), entry->name, scan.nan_count, scan.infinite_count);
 	return 0;
 }

@@ -61,7 +61,7 @@ static int merge_make(const struct emactl *emactl, const struct emad_merge_optio
 	if (sum->is_by_step)
 		output_note(emactl, "the files are taken in the order of their steps");
 	if (foreign_file_is_part(paths[0]) && report.file && !foreign_file_is_part(report.file))
-		output_note(emactl, "%s is one of several files of a model: merge the others, too, and call the results so", paths[0]);
+		output_note(emactl, "%s is one of several files of a model: merge the others, too, and keep their file names", paths[0]);
 	if (report.file) {
 		emad_sum_free(sum);
 		sum = NULL;

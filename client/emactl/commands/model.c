@@ -28,7 +28,7 @@ static const struct field LIST_FACTS[] = {
 	{"PARAMETERS", "parameters", FIELD_COUNT, TABLE_PLAIN},
 	{"MEMORY", "memory_bytes", FIELD_BYTES, TABLE_PLAIN},
 	{"DISK", "disk_bytes", FIELD_BYTES, TABLE_PLAIN},
-	{"SET ASIDE", "aside_bytes", FIELD_BYTES, TABLE_PLAIN},
+	{"ARCHIVED", "aside_bytes", FIELD_BYTES, TABLE_PLAIN},
 	{"RANKS", NULL, FIELD_RANKS, TABLE_WARN},
 	{"STEP", "step", FIELD_INTEGER, TABLE_PLAIN},
 	{"UPDATES", "updates", FIELD_INTEGER, TABLE_PLAIN},
@@ -82,7 +82,7 @@ static int list_print(const struct emactl *emactl, const json_t *answer)
 		return 0;
 	}
 	if (json_array_size(models) == 0) {
-		output_note(emactl, "The daemon holds no models yet; a trainer's registration makes one.");
+		output_note(emactl, "The daemon holds no models yet; they appear when training starts.");
 		return 0;
 	}
 	json_array_foreach(models, i, model)
@@ -113,7 +113,7 @@ const struct command COMMAND_LIST = {
 		"  PROFILES   its EMAs, by name; one that was added begins with the next push\n"
 		"  MEMORY     what the daemon has allocated for it; 0 B: it is only on disk\n"
 		"  DISK       its size on disk, including the best versions\n"
-		"  SET ASIDE  how much of that belongs to archived runs\n"
+		"  ARCHIVED   how much of that belongs to archived runs\n"
 		"  RANKS      trainer processes that are connected, out of those that hold shards of the model\n"
 		"  STEP       the trainer's step in the newest version; UPDATES and VERSION are the version's own counts\n"
 		"  LAG        snapshots that were accepted and are not averaged yet\n"
@@ -122,7 +122,7 @@ const struct command COMMAND_LIST = {
 		"  UPDATED    how long ago the newest version was published\n"
 		"With --quiet it prints only the names.\n"
 		"\nJSON: one object a line: model, profiles, profiles_without_version, tensors, parameters, payload_bytes,\n"
-		"memory_bytes, owner (uid; null: none), owner_token (a token that stands for no user), unnamed, world,\n"
+		"memory_bytes, owner (uid; null: none), owner_token (a token that maps to no user), unnamed, world,\n"
 		"ranks_attached, step, updates, version, lag, last_update_us (since 1970), leases, refused; state\n"
 		"(memory; disk; aside: only archived runs exist), error (why it cannot be read from disk), disk_bytes and\n"
 		"aside_bytes (null: the daemon keeps nothing on disk), aside_us (since 1970).\n",

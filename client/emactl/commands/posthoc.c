@@ -57,8 +57,8 @@ static void notes_print(const struct emactl *emactl, const struct emad_sum *sum)
 		output_note(emactl, "%zu snapshots after step %" PRIu64 " are skipped", sum->later_count, sum->step);
 	if (sum->error > POSTHOC_ERROR_NOTED)
 		output_note(emactl,
-		            "these snapshots do not make this average well (error %s %%): more of them are needed, or "
-		            "such of a second width",
+		            "these snapshots reconstruct this EMA poorly (error %s %%): take more of them, or add a "
+		            "profile with another std",
 		            format_real(100 * sum->error, ERROR_DIGITS).text);
 }
 
@@ -131,7 +131,7 @@ static int options_read(const struct emactl *emactl, struct emad_posthoc_options
 	int status;
 
 	if (!std)
-		return output_error(emactl, EMAD_EARGUMENT, "posthoc needs the wanted width: --std 0.15");
+		return output_error(emactl, EMAD_EARGUMENT, "posthoc needs the EMA length: --std 0.15");
 	if (!number_parse(std, &options->std))
 		return output_error(emactl, EMAD_EARGUMENT, "--std takes a number such as 0.15, not '%s'%s", std, quantity_hint(std));
 	if (!emactl->values[POSTHOC_DRY_RUN] && (!output || !*output))

@@ -60,7 +60,7 @@ static int profile_run(struct emactl *emactl)
 		                    nearest ? "'?" : "");
 	}
 	if (!sets && emactl->argument_count > 3)
-		return output_error(emactl, EMAD_EARGUMENT, "profile remove stops one profile at a time: '%s' is too much",
+		return output_error(emactl, EMAD_EARGUMENT, "profile remove takes one profile at a time: '%s' is one too many",
 		                    emactl->arguments[3]);
 	status = ask_connect(emactl, &client);
 	if (status)

@@ -31,7 +31,7 @@ enum {
 enum { WHOLE_EVERY = 10, KEEP = 10, TOKEN_BYTES = 4096, ERRNO_MAX = 4096, PAUSE_MS = 100, NOTIFY_MS = 600 * 1000, NOTIFY_MS_MAX = 24 * 3600 * 1000 };
 
 static const struct command_option PUBLISH_OPTIONS[] = {
-	[PUBLISH_LIKE] = {"like", 'L', "FOLDER", "the Hugging Face model that engines know (required)"},
+	[PUBLISH_LIKE] = {"like", 'L', "BASE", "the Hugging Face model that engines know (required)"},
 	[PUBLISH_TO] = {"to", 'T', "DIR", "where to write the versions; created if missing (required)"},
 	[PUBLISH_EVERY] = {"every", 'e', "STEPS", "take the first version at or after each multiple of STEPS (default: 1)"},
 	[PUBLISH_UNTIL] = {"until-step", 'u', "STEP", "exit after a version of this step or later"},
@@ -242,7 +242,7 @@ static int options_read(struct publish *publish, uint64_t *ret_every, uint64_t *
 	};
 
 	if (!values[PUBLISH_LIKE] || !values[PUBLISH_TO])
-		return output_error(emactl, EMAD_EARGUMENT, "publish needs a model to be like and a place: --like FOLDER --to DIR");
+		return output_error(emactl, EMAD_EARGUMENT, "publish needs a model directory and an output directory: --like BASE --to DIR");
 	for (size_t i = 0; i < sizeof(numbers) / sizeof(numbers[0]); i++) {
 		char name[32];
 		const char *text = values[numbers[i].option];
@@ -290,7 +290,7 @@ static int published_await(struct publish *publish, struct reason *reason)
 	while ((code = published_open(emactl->values[PUBLISH_TO], &publish->published, reason)) == -EBUSY &&
 	       wait_left_ms(deadline_ms) > 0) {
 		if (!is_told)
-			output_note(emactl, "%s; waiting for its end", reason->text);
+			output_note(emactl, "%s; waiting for it to exit", reason->text);
 		is_told = true;
 		nanosleep(&(struct timespec){.tv_nsec = PAUSE_MS * 1000000L}, NULL);
 	}
@@ -369,7 +369,7 @@ const struct command COMMAND_PUBLISH = {
 	.argument_count_max = 1,
 	.summary = "send new versions to inference engines, as deltas",
 	.text = "Writes each due version of an EMA to DIR/weight_v000001 and so on, for inference engines. ('emactl watch\n"
-		"--help' says when a version is due.) Some versions are complete Hugging Face directories like FOLDER.\n"
+		"--help' says when a version is due.) Some versions are complete Hugging Face directories like BASE.\n"
 		"Those between them hold only the differences from the version before. Applied in order, they give the\n"
 		"same bytes as 'emactl export --like'. SGLang and ModelExpress read them, and 'emactl apply' makes\n"
 		"complete directories of them. A version appears atomically.\n"
@@ -390,9 +390,9 @@ const struct command COMMAND_PUBLISH = {
 		"a directory as 'emactl apply' makes it. The daemon's page and metrics show which step each engine has\n"
 		"loaded, by its host and port.\n"
 		"\nAn engine has loaded a version when it says so. vLLM then restarts running requests, so that nothing is\n"
-		"answered from the old weights, and gets the step as the label of its weights. Two things are not told by\n"
-		"older engines: a vLLM that answers nothing to /reset_prefix_cache may have kept what it remembers of\n"
-		"prompts, if requests ran; an SGLang that does not go back to version 0 keeps the weights of an earlier\n"
+		"answered from the old weights, and gets the step as the label of its weights. Older engines leave two\n"
+		"things unreported: a vLLM with an empty reply to /reset_prefix_cache may have kept its prefix cache, if\n"
+		"requests were running; an SGLang that does not reset to version 0 keeps the weights of an earlier\n"
 		"run. Give each run a PATH of its own there.\n"
 		"\nJSON: one object a line, with event: \"published\" has model, step, version, number, is_complete,\n"
 		"file_bytes, elapsed_us; \"engine\" has url, step, number, is_loaded, error (a message, or null);\n"
@@ -403,7 +403,7 @@ const struct command COMMAND_PUBLISH = {
 		    "  emactl publish run42/net -L ~/models/Qwen3-0.6B -T /shared/run42 \\\n"
 		    "    -N 'http://gpu1:30000/pull_weights?local_checkpoint_dir=/scratch/run42' --token-file key\n",
 	.exits = "  0   --until-step was reached, or the reader of the output has gone\n"
-		 "  64  the command line is wrong, or FOLDER is of another model\n"
+		 "  64  the command line is wrong, or BASE is another model\n"
 		 "  66  no such model, profile or directory, or it was removed\n"
 		 "  69  the daemon could not be reached at the start\n"
 		 "  73  a version cannot be created\n"

@@ -51,7 +51,7 @@ static int remove_print(const struct emactl *emactl, const char *model, uint64_t
 	} else if (!emactl->is_quiet) {
 		table_write_safe(stdout, model);
 		printf(" removed: %s of memory", format_bytes(memory_bytes).text);
-		printf(" and %s of disk given back\n", format_bytes(disk_freed_bytes).text);
+		printf(" and %s of disk freed\n", format_bytes(disk_freed_bytes).text);
 	}
 	return 0;
 }
@@ -109,7 +109,7 @@ const struct command COMMAND_REMOVE = {
 	.summary = "delete a model, or one of its archived runs",
 	.text = "Deletes a model and all its EMAs, at once and without asking: its memory, its checkpoints, the EMAs that\n"
 		"snapshot= kept, its best versions, and all its archived runs. You cannot undo this: run 'emactl export'\n"
-		"first to keep an EMA. Checkpoints that are marked as kept stay on disk, set aside. Readers that have the\n"
+		"first to keep an EMA. Checkpoints that are marked as kept stay on disk, archived. Readers that have the\n"
 		"model open keep what they see. If a trainer still pushes to the model, the push fails.\n"
 		"\n--run deletes one archived run with all its files, and nothing else. 'emactl history' lists the ids.\n"
 		"\nJSON: one object: model, freed_bytes (of memory), freed_disk_bytes; with --run also run, the whole id.\n",

@@ -124,7 +124,7 @@ static void title_print(const struct emactl *emactl, const json_t *run)
 		printf(", run ");
 		table_write_safe(stdout, id);
 	}
-	printf("\nS: c newest, m in memory; d on disk, k on disk and marked to stay, x damaged, a set aside; s kept\n");
+	printf("\nS: c newest, m in memory; d on disk, k on disk and marked to stay, x damaged, a quarantined; s kept\n");
 }
 
 static int history_print(const struct emactl *emactl, json_t *answer)
@@ -137,12 +137,12 @@ static int history_print(const struct emactl *emactl, json_t *answer)
 	                  COUNT_OF(VERSION_FACTS));
 	if (!code)
 		code = rows_print(emactl,
-		                  json_is_false(json_object_get(answer, "owned")) ? "checkpoints of an average before this one"
+		                  json_is_false(json_object_get(answer, "owned")) ? "checkpoints of a previous run"
 		                                                                  : "checkpoints",
 		                  json_object_get(answer, "generations"), GENERATION_FACTS, COUNT_OF(GENERATION_FACTS));
 	left_out_print(answer, "generations_left_out");
 	if (!code)
-		code = rows_print(emactl, "averages kept on disk (snapshot=)", json_object_get(answer, "snapshots"),
+		code = rows_print(emactl, "EMA snapshots on disk (snapshot=)", json_object_get(answer, "snapshots"),
 		                  SNAPSHOT_FACTS, COUNT_OF(SNAPSHOT_FACTS));
 	left_out_print(answer, "snapshots_left_out");
 	if (!code)
@@ -176,16 +176,16 @@ const struct command COMMAND_HISTORY = {
 	.text = "Lists the versions that 'emactl rollback' can roll back to, and the changes of the profiles, newest\n"
 		"first:\n"
 		"  in memory    the versions in the slots, and who reads them\n"
-		"  checkpoints  those in the daemon's state directory. Whole (d, or k if marked to stay): the manifest is\n"
+		"  checkpoints  those in the daemon's state directory. Intact (d, or k if marked to stay): the manifest is\n"
 		"               right and the files have their sizes; 'emactl verify' reads all of them. Damaged (x) and\n"
-		"               set aside (a) ones come with the reason\n"
-		"  averages     kept on disk by snapshot=\n"
+		"               quarantined (a) ones come with the reason\n"
+		"  snapshots    EMAs kept on disk by snapshot=\n"
 		"  changes      made while the profiles ran: started, schedule, seeded, rewound, continued, rolled back\n"
 		"  archived     earlier runs under this name (run), and steps that a resume from an older checkpoint\n"
 		"               left behind (abandoned): the id, the last step, when it was written, the size of all its\n"
 		"               files, and its best scores. 'emactl rollback', 'export' and 'remove' take the id as --run\n"
 		"\nJSON: the daemon's answer as one object: model, step, version, directory (null: the daemon has\n"
-		"none), owned (false: the checkpoints are of an average before this one), versions, generations\n"
+		"none), owned (false: the checkpoints are of a previous run), versions, generations\n"
 		"(state is whole, damaged or aside), generations_left_out, snapshots, snapshots_left_out, changes,\n"
 		"run (id, origin; null: there is no current run), archived (id, origin, kind, step, updates, written_us,\n"
 		"archived_us, bytes, best, and model: the name under which it can be read).\n",
@@ -204,8 +204,8 @@ enum { ROLLBACK_STEP, ROLLBACK_ASIDE, ROLLBACK_RUN, ROLLBACK_DRY_RUN, ROLLBACK_L
 
 static const struct command_option ROLLBACK_OPTIONS[] = {
 	[ROLLBACK_STEP] = {"step", 'S', "N", "roll back to the newest version of step N or an earlier one"},
-	[ROLLBACK_ASIDE] = {"aside", 'a', NULL, "bring back the newest archived run, and archive the current one"},
-	[ROLLBACK_RUN] = {"run", 'r', "RUN", "as --aside, but bring back the archived run with this id"},
+	[ROLLBACK_ASIDE] = {"aside", 'a', NULL, "restore the newest archived run, and archive the current one"},
+	[ROLLBACK_RUN] = {"run", 'r', "RUN", "as --aside, but restore the archived run with this id"},
 	[ROLLBACK_DRY_RUN] = {"dry-run", 'n', NULL, "only say which version that is, and where"},
 	[ROLLBACK_LIST] = {"list", 'l', NULL, "list the versions, as 'emactl history' does"},
 	{0},
@@ -233,7 +233,7 @@ static void rollback_print(const struct emactl *emactl, const struct emad_rolled
 		return;
 	table_write_safe(stdout, emactl->arguments[0]);
 	if (emactl->values[ROLLBACK_ASIDE] || emactl->values[ROLLBACK_RUN])
-		printf(": the archived run is back, at step %" PRIu64 "; 'emactl history' lists the archived runs\n", back->step);
+		printf(": restored the archived run, at step %" PRIu64 "; 'emactl history' lists the archived runs\n", back->step);
 	else if (back->taken == back->version)
 		printf(" is at step %" PRIu64 " already (version %" PRIu64 "): nothing %s done\n", back->step, back->version,
 		       emactl->values[ROLLBACK_DRY_RUN] ? "would be" : "was");
@@ -273,7 +273,7 @@ static int rollback_run(struct emactl *emactl)
 	if (emactl->values[ROLLBACK_LIST])
 		return history_run(emactl);
 	if (!emactl->values[ROLLBACK_STEP] == !is_aside)
-		return output_error(emactl, EMAD_EARGUMENT, "rollback needs --step N or --aside or --run RUN; 'emactl history' shows what there is");
+		return output_error(emactl, EMAD_EARGUMENT, "rollback needs --step N or --aside or --run RUN; see 'emactl history'");
 	if (is_aside && emactl->values[ROLLBACK_DRY_RUN])
 		return output_error(emactl, EMAD_EARGUMENT, "--dry-run goes with --step only; 'emactl history' lists the archived runs, newest first");
 	if (!is_aside)
@@ -304,11 +304,11 @@ const struct command COMMAND_ROLLBACK = {
 		"  - Snapshots that waited to be averaged are dropped (their pushes say 'incomplete').\n"
 		"  - A trainer that restarts from its own checkpoint of step N continues normally with step N+1. A trainer\n"
 		"    that simply continues is averaged in again: its next push counts as all steps since N, like any gap.\n"
-		"  - Averages that snapshot= kept of later steps move aside, to PROFILE.old-TIME.\n"
+		"  - EMAs that snapshot= kept of later steps are moved to PROFILE.old-TIME.\n"
 		"  - The profiles' history has a line 'rolled back', and the daemon writes a checkpoint at once.\n"
 		"  - Open views stay readable.\n"
 		"\nA new run under the name archives the one that is there, and a resume from an older checkpoint archives\n"
-		"the later steps. --aside brings back the newest archived run with its scores, best versions and\n"
+		"the later steps. --aside restores the newest archived run with its scores, best versions and\n"
 		"snapshot= files, and archives the current one; a second --aside undoes that. --run chooses another run\n"
 		"by its id from 'emactl history'; the first 4 digits are enough if no other id has them. Stop the\n"
 		"training first.\n"

@@ -180,7 +180,7 @@ static int scores_print(const struct emactl *emactl, json_t *scores)
 	json_t *row;
 
 	if (wanted && !json_object_get(scores, wanted))
-		return output_error(emactl, EMAD_ENOVERSION, "'%s' has no score '%s'; 'emactl scores %s' shows what there is",
+		return output_error(emactl, EMAD_ENOVERSION, "'%s' has no score '%s'; 'emactl scores %s' lists the scores",
 		                    emactl->arguments[0], wanted, emactl->arguments[0]);
 	if (json_object_size(scores) == 0)
 		output_note(emactl, "This model has no scores yet: see 'emactl watch --score', or View.score in Python.");

@@ -18,7 +18,7 @@ enum { LOOK_EVERY_MS = 10 };
 enum { START_FOREGROUND };
 
 static const struct command_option START_OPTIONS[] = {
-	[START_FOREGROUND] = {"foreground", 'f', NULL, "be the daemon, for a service manager"},
+	[START_FOREGROUND] = {"foreground", 'f', NULL, "run the daemon in this process, for a service manager"},
 	{0},
 };
 
@@ -43,7 +43,7 @@ static void own_print(const struct emactl *emactl, const struct own_daemon *own,
 		output_answer(emactl, json_pack("{s:o, s:o, s:i}", "url", json_sprintf("ipc://%s", own->socket_path),
 		                                "state_dir", answer_text(own->state_dir), "pid", (int)pid));
 	} else if (!emactl->is_quiet) {
-		printf("%s ipc://%s, with its averages in ", sentence, own->socket_path);
+		printf("%s ipc://%s, with its EMAs in ", sentence, own->socket_path);
 		table_write_safe(stdout, own->state_dir);
 		putchar('\n');
 	}
@@ -65,7 +65,7 @@ static int start_run(struct emactl *emactl)
 		code = daemon_start(&own, true, wait_deadline(emactl->timeout_ms), &reason);
 	if (code)
 		return output_error(emactl, code, "%s", reason.text);
-	own_print(emactl, &own, own_daemon_pid(&own), "your daemon serves at");
+	own_print(emactl, &own, own_daemon_pid(&own), "the per-user daemon serves at");
 	return 0;
 }
 
@@ -133,7 +133,7 @@ static int stop_run(struct emactl *emactl)
 	(void)kill(pid, SIGTERM);
 	while (own_daemon_pid(&own) == pid) {
 		if (wait_left_ms(deadline_ms) == 0)
-			return output_error(emactl, EMAD_ETIMEOUT, "the daemon (pid %d) is still writing its averages to disk, and ends then",
+			return output_error(emactl, EMAD_ETIMEOUT, "the daemon (pid %d) is still writing its EMAs to disk, and then exits",
 			                    (int)pid);
 		poll(NULL, 0, LOOK_EVERY_MS);
 	}

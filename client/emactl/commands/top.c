@@ -166,7 +166,7 @@ static size_t help_lines(struct terminal_line *lines, char texts[][128])
 		const char *key, *text;
 	} KEYS[] = {
 		{"q", "ends"},          {"? h", "this page, and back"},       {"up down", "moves, also page up and page down"},
-		{"/", "filters by name; an empty one shows all"}, {"R", "turns the order around"},
+		{"/", "filters by name; an empty one shows all"}, {"R", "reverses the order"},
 	};
 	static const struct {
 		char key;
@@ -327,7 +327,7 @@ static void trouble_note(struct show *show, int code)
 {
 	show->trouble[0] = '\0';
 	if (code == EMAD_EAWAY || code == EMAD_ESHUTDOWN || code == EMAD_ETIMEOUT)
-		snprintf(show->trouble, sizeof(show->trouble), "away: the daemon does not answer; what was seen %s",
+		snprintf(show->trouble, sizeof(show->trouble), "unreachable: the daemon does not answer; last seen %s",
 		         format_age_us(fields_now_us(), show->top.taken_us).text);
 	else if (code)
 		snprintf(show->trouble, sizeof(show->trouble), "%s", emad_error());

@@ -42,7 +42,7 @@ static const struct command_option TUNE_OPTIONS[] = {
 	[TUNE_RANGE] = {"range", 0, "RANGE", "MIN:MAX of the lengths, within 0.001 and 0.2886 (default: 0.01:0.28)"},
 	[TUNE_STEP] = {"step", 'S', "STEP", "at this step; there must be a snapshot of it (default: the newest)"},
 	[TUNE_DTYPE] = {"dtype", 'd', "DTYPE", "f64, f32, f16, bf16, f8_e4m3 or f8_e5m2 (default: as in the snapshots)"},
-	[TUNE_LIKE] = {"like", 'L', "FOLDER", "write directories like this Hugging Face model, as {dir}"},
+	[TUNE_LIKE] = {"like", 'L', "BASE", "write directories like this Hugging Face model, as {dir}"},
 	[TUNE_DIR] = {"dir", 'C', "DIR", "where the candidate and the results so far are kept (default: .)"},
 	[TUNE_RESTART] = {"restart", 0, NULL, "ignore the results of an interrupted search"},
 	[TUNE_FROM] = {"from", 0, "DIR", "where the snapshots are (default: as the daemon says)"},
@@ -255,7 +255,7 @@ static int options_read(struct tune *tune)
 	if (!values[TUNE_EXEC] || tune->evaluation.metric_count != 1)
 		return output_error(emactl, EMAD_EARGUMENT, "tune needs one metric and a command: --score fid --exec 'python3 evaluate.py {file}'");
 	if (values[TUNE_LIKE] && values[TUNE_DTYPE])
-		return output_error(emactl, EMAD_EARGUMENT, "with --like the tensors get the dtypes of that model: leave --dtype out");
+		return output_error(emactl, EMAD_EARGUMENT, "with --like the tensors get the dtypes of that model: omit --dtype");
 	if (values[TUNE_TRIALS])
 		status = arguments_number(emactl, "--trials", values[TUNE_TRIALS], (const uint64_t[2]){TRIAL_COUNT_MIN, TRIAL_COUNT_MAX},
 		                          &trial_count);

@@ -74,7 +74,7 @@ const struct command COMMAND_VERIFY = {
 		"line for each checkpoint or EMA, with the reason if one is damaged. Those that the daemon has\n"
 		"quarantined are only listed. A daemon may run meanwhile: checkpoints that it removes are skipped.\n"
 		"\nIt checks all paths. The first failure decides the exit code.\n"
-		"\nJSON: one object a checkpoint or kept average: path, kind (checkpoint, average), is_good, aside,\n"
+		"\nJSON: one object a checkpoint or EMA snapshot: path, kind (checkpoint, average), is_good, aside,\n"
 		"reason, model, step, version (null where it is not known), bytes. One object a file: file, is_good,\n"
 		"reason (null when good), and as far as it could be read file_bytes, header_bytes, payload_bytes,\n"
 		"tensors, parameters, nan, infinite, dtypes, nonfinite_tensors and metadata (the strings in the\n"
@@ -84,7 +84,7 @@ const struct command COMMAND_VERIFY = {
 		    "  emactl verify /var/lib/emad\n"
 		    "  emactl verify --json net-ema.safetensors | jq -r '.metadata[\"emad.step\"]'\n",
 	.exits = "  0   every file is good\n"
-		 "  64  it is no regular file, or a directory in which nothing is emad's\n"
+		 "  64  it is not a regular file, or is a directory without files of emad\n"
 		 "  65  damaged; the message says what and where\n"
 		 "  66  no such file or directory\n"
 		 "  74  reading failed\n"

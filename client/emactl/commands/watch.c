@@ -38,7 +38,7 @@ static const struct command_option WATCH_OPTIONS[] = {
 	[WATCH_UNTIL] = {"until-step", 'u', "STEP", "exit after a version of this step or later"},
 	[WATCH_STOP] = {"stop-on-error", 0, NULL, "exit at the first evaluation that fails"},
 	[WATCH_DTYPE] = {"dtype", 'd', "DTYPE", "of the files: f64, f32, f16, bf16, f8_e4m3 or f8_e5m2"},
-	[WATCH_LIKE] = {"like", 'L', "FOLDER", "write directories like this Hugging Face model, as {dir}"},
+	[WATCH_LIKE] = {"like", 'L', "BASE", "write directories like this Hugging Face model, as {dir}"},
 	[WATCH_PART] = {"part", 0, NULL, "for a multi-node model: use only this daemon's shard"},
 	[WATCH_SCORE] = {"score", 0, "NAME", "read this metric from COMMAND's output; NAME=min or NAME=max; repeatable", true},
 	[WATCH_LOWER] = {"lower", 0, NULL, "lower is better for every --score without =min or =max"},
@@ -378,7 +378,7 @@ static int options_read(struct watch *watch, uint64_t *ret_every, uint64_t *ret_
 	if (!status && values[WATCH_DTYPE] && emad_dtype_parse(values[WATCH_DTYPE], &watch->dtype))
 		status = output_library_error(emactl, EMAD_EARGUMENT);
 	if (!status && values[WATCH_EXEC] && (stat(watch->directory, &facts) < 0 || !S_ISDIR(facts.st_mode)))
-		status = output_error(emactl, -ENOTDIR, "--dir: %s is no directory", watch->directory);
+		status = output_error(emactl, -ENOTDIR, "--dir: %s is not a directory", watch->directory);
 	return status;
 }
 
@@ -435,7 +435,7 @@ const struct command COMMAND_WATCH = {
 		"then. If a command fails, emactl reports and counts it, and continues. The files are called\n"
 		"MODEL.PROFILE.STEP.safetensors, with % for each /. --dir keeps the newest --keep files of that model and\n"
 		"profile.\n"
-		"\nWith --like FOLDER it writes complete Hugging Face directories instead, as 'emactl export --like' does.\n"
+		"\nWith --like BASE it writes complete Hugging Face directories instead, as 'emactl export --like' does.\n"
 		"{dir} and EMAD_DIR are the whole path of the directory, which is called MODEL.PROFILE.STEP.\n"
 		"\nWith --score NAME the value beside NAME in the command's output becomes a score of the version. It may be\n"
 		"JSON at any depth, a Python dict, 'NAME: 0.9', 'NAME=0.9', or a row or column of a table, on standard\n"

@@ -279,7 +279,7 @@ static void judge_nng(const struct doctor_facts *facts, struct doctor_findings *
 		doctor_find(findings, "NNG", DOCTOR_OK, "version %s", facts->nng);
 		return;
 	}
-	finding = doctor_find(findings, "NNG", DOCTOR_WARN, "version %s has never been tried: %d.%d is the oldest that was",
+	finding = doctor_find(findings, "NNG", DOCTOR_WARN, "version %s is untested: %d.%d is the oldest tested one",
 	               facts->nng, NNG_MAJOR, NNG_MINOR);
 	doctor_fix(finding, "sudo apt-get install libnng1");
 }

@@ -79,17 +79,17 @@ static void judge_place(const struct doctor_facts *facts, const struct doctor_pl
 	} else if (place->is_http && !facts->http_token.path[0]) {
 		finding = doctor_find(findings, name, DOCTOR_WARN,
 		                      "%s is not a loopback address, and there is no token: everybody who reaches it may read every "
-		                      "average", place->name);
+		                      "EMA", place->name);
 		doctor_fix(finding, "openssl rand -hex 32 | sudo install -m 640 -g emad /dev/stdin /etc/emad/http.token   "
 		           "# then http-token-file=/etc/emad/http.token under [http] in %s, and restart", doctor_settings(facts));
 	} else if (place->is_http) {
 		finding = doctor_find(findings, name, DOCTOR_WARN,
-		                      "%s is not a loopback address: the token and the averages can be read on the way to it",
+		                      "%s is not a loopback address: the token and the EMAs travel unencrypted",
 		                      place->name);
 		doctor_fix(finding, "set http-listen=127.0.0.1:%s under [http] in %s, with a proxy for https before it, "
 		           "then: %s", place->port, doctor_settings(facts), doctor_restart(facts));
 	} else if (!place->is_tls) {
-		finding = doctor_find(findings, name, DOCTOR_WARN, "%s is not encrypted: tokens and weights can be read on the way",
+		finding = doctor_find(findings, name, DOCTOR_WARN, "%s is not encrypted: tokens and weights can be read in transit",
 		                      place->name);
 		doctor_fix(finding, "set listen=tls+tcp:... with tls-certificate= and tls-key= under [network] in %s, then: %s",
 		           doctor_settings(facts), doctor_restart(facts));
@@ -117,19 +117,19 @@ static void judge_certificate(const struct doctor_facts *facts, struct doctor_fi
 		                      strerrordesc_np(facts->certificate.error));
 		renew(finding, path);
 	} else if (facts->certificate_end_s == 0) {
-		finding = doctor_find(findings, "certificate", DOCTOR_WARN, "when %s ends cannot be seen by %s", path, facts->user);
+		finding = doctor_find(findings, "certificate", DOCTOR_WARN, "the expiry date of %s cannot be read by %s", path, facts->user);
 		doctor_fix(finding, "sudo openssl x509 -noout -enddate -in %s", path);
 	} else if (left_s <= 0) {
 		finding = doctor_find(findings, "certificate", DOCTOR_FAIL,
-		                      "%s ended %s ago: clients cannot connect with TLS", path,
+		                      "%s expired %s ago: clients cannot connect with TLS", path,
 		                      format_duration_us((uint64_t)-left_s * 1000000).text);
 		renew(finding, path);
 	} else if (left_s < END_SOON_S) {
-		finding = doctor_find(findings, "certificate", DOCTOR_WARN, "%s ends in %s", path,
+		finding = doctor_find(findings, "certificate", DOCTOR_WARN, "%s expires in %s", path,
 		                      format_duration_us((uint64_t)left_s * 1000000).text);
 		renew(finding, path);
 	} else {
-		doctor_find(findings, "certificate", DOCTOR_OK, "%s is good for another %" PRId64 " days", path, left_s / 86400);
+		doctor_find(findings, "certificate", DOCTOR_OK, "%s is valid for another %" PRId64 " days", path, left_s / 86400);
 	}
 }
 
@@ -147,7 +147,7 @@ void doctor_judge_network(const struct doctor_facts *facts, struct doctor_findin
 		doctor_fix(finding, "emad --check-config   # lists all such lines");
 	}
 	if (facts->token_owner[0])
-		doctor_find(findings, "token owners", DOCTOR_OK, "token '%s' stands for no user of the daemon's host, and its models belong "
+		doctor_find(findings, "token owners", DOCTOR_OK, "token '%s' maps to no user of the daemon's host, and its models belong "
 		            "to it alone: a job with ranks there as well needs user=USER at the end of its line in token-file=",
 		            facts->token_owner);
 	if (!facts->has_settings)

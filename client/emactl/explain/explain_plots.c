@@ -155,13 +155,13 @@ int explain_plot(const struct schedule *schedule, FILE *stream)
 		return -ENOMEM;
 	fprintf(stream, "The decay at each call that does something:\n\n");
 	decay_plot(schedule, stream);
-	fprintf(stream, "\nWhat the average is made of after %s calls, the newest snapshot at the left:\n\n", grouped(WINDOW_CALLS).text);
+	fprintf(stream, "\nWhat the EMA is made of after %s calls, the newest snapshot at the left:\n\n", grouped(WINDOW_CALLS).text);
 	for (int i = 0; i <= WINDOW_CALLS; i++)
 		age += i * weights[i];
 	window_plot(weights, stream);
 	fprintf(stream, "\nmean age %s calls", grouped((int)(age + 0.5)).text);
 	if (weights[WINDOW_CALLS] >= 0.0005)
-		fprintf(stream, "; %.1f %% are still the start's", 100 * weights[WINDOW_CALLS]);
+		fprintf(stream, "; %.1f %% are still the initial weights", 100 * weights[WINDOW_CALLS]);
 	fputc('\n', stream);
 	free(weights);
 	return 0;

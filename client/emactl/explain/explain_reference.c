@@ -14,9 +14,9 @@
 
 static const char INTRODUCTION[] =
 	"# Schedules\n\n"
-	"An average follows the weights of a training by one rule: at each call,\n\n"
-	"    average = d * average + (1 - d) * weights\n\n"
-	"A *schedule* says what `d`, the *decay*, is at which call. The larger it is, the further back the average\n"
+	"An EMA follows a model's weights by one rule: at each call,\n\n"
+	"    ema = d * ema + (1 - d) * weights\n\n"
+	"A *schedule* says what `d`, the *decay*, is at which call. The larger it is, the further back the EMA\n"
 	"reaches: a constant decay averages over about `1/(1-d)` calls, so 0.99 over 100 and 0.9999 over 10,000.\n"
 	"All but `constant` do what a library that people train with does, down to the first calls.\n\n"
 	"`emactl explain SCHEDULE` shows the decays of any setting, and the range of each key; with `--plot` it draws\n"
@@ -27,17 +27,17 @@ static const char INTRODUCTION[] =
 	"yolo:decay=0.999,tau=500                            with keys\n"
 	"ema=yolo:decay=0.999;copy=*.running_*;drop=head.*   a profile: a name, a schedule, rules\n"
 	"```\n\n"
-	"Keys that you leave out have their defaults. They may also be called by the names that a library has for\n"
-	"them, which stand behind the key in the tables below.\n\n"
-	"**Which one?** The one your library has, when you move a training here: then nothing changes.\n"
+	"Keys that you omit have their defaults. They may also be called by the names that a library has for\n"
+	"them, which follow the key in the tables below.\n\n"
+	"**Which one?** The one your library has, when you migrate to emad: then nothing changes.\n"
 	"Otherwise: `constant` when you know over how many calls you want to average; `yolo` or\n"
 	"`timm:warmup=1` when the first weights are bad and should be forgotten soon; `power` when you do not\n"
-	"know how long the average should be, because two of them can be recombined into any length\n"
+	"know how long the EMA should be, because two of them can be recombined into any length\n"
 	"afterwards; `swa` for the plain mean.\n\n";
 
 static const char RULES[] =
 	"## Rules\n\n"
-	"A schedule treats parameters, buffers and integers as its library does. Rules behind the schedule\n"
+	"A schedule treats parameters, buffers and integers as its library does. Rules after the schedule\n"
 	"say otherwise for the tensors that a pattern matches. The first rule that matches a name decides.\n\n"
 	"| rule | what becomes of the tensor |\n"
 	"|---|---|\n"
@@ -48,23 +48,23 @@ static const char RULES[] =
 	"| `drop=PATTERN` | not held at all |\n\n"
 	"A pattern is compared with the whole canonical name (`model.0.conv.weight`, without what wrappers add).\n"
 	"`*` matches any characters, dots too, or none; `?` one byte, of which a character beyond ASCII has several;\n"
-	"`[a-z0]` one of these, and `[!a-z]` one that is none of these. In a shell a profile wants quotes:\n"
+	"`[a-z0]` one of these, and `[!a-z]` one that is none of these. In a shell a profile needs quotes:\n"
 	"`'ema=yolo;copy=*.running_*'`. The pattern `@marked` matches the tensors that the trainer has marked\n"
 	"(`marked=` of `Client.trainer`, `EMAD_TENSOR_MARKED`), however many they are and whatever their names.\n\n";
 
 static const char STARTS[] =
 	"## Starts\n\n"
-	"An average starts as a copy of the weights that were pushed first. The first update is call 1.\n\n"
+	"An EMA starts as a copy of the weights that were pushed first. The first update is call 1.\n\n"
 	"`optax` and `paddle` start at zero, as their libraries do. A mean that began at zero is too small by\n"
 	"the share that the zero still has, `D`, the product of all decays; with `debias=1` it is divided by\n"
-	"`1-D`, which makes it a weighted mean of the pushed weights alone. The daemon keeps the divided average,\n"
-	"so readers always see the right one. Its decay is `d(n) * (1-D(n-1)) / (1-D(n))`.\n\n";
+	"`1-D`, which makes it a weighted mean of the pushed weights alone. The daemon stores the corrected EMA,\n"
+	"which is what readers see. Its decay is `d(n) * (1-D(n-1)) / (1-D(n))`.\n\n";
 
 static const char GAPS[] =
 	"## Gaps\n\n"
-	"When `k` calls come as one, because pushes were skipped or put together, the average moves by all of\n"
+	"When `k` calls come as one, because pushes were skipped or coalesced, the EMA moves by all of\n"
 	"them at once: by the product of their `k` decays, each taken at its own call number, with the steps\n"
-	"spread evenly. That is exact when the weights stood still in between. For `power` and `edm`, whose formulas\n"
+	"spread evenly. That is exact if the weights did not change in between. For `power` and `edm`, whose formulas\n"
 	"span any distance between two steps, it is one call.\n\n";
 
 static const char WEIGHTS[] =
@@ -76,14 +76,14 @@ static const char WEIGHTS[] =
 	"| `swa`, `power:gamma=0` | the mean of the snapshots by their weights: `d = W/(W+w)`, `W` the sum of those before |\n"
 	"| `power`, `edm` | their formulas, with weights as distances in place of steps |\n"
 	"| all others | `d^w`; where `d` changes from call to call, each call counts by the part that the weight covers |\n\n"
-	"The snapshot that starts an average has no weight in it. Weights of any size are possible with `swa` and\n"
-	"`power`, because only their ratios matter. The others want weights of about 1: divide yours by the largest.\n"
-	"`emactl posthoc` looks at steps alone, so it is for averages without weights.\n\n";
+	"The snapshot that starts an EMA has no weight in it. Weights of any size are possible with `swa` and\n"
+	"`power`, because only their ratios matter. The others need weights of about 1: divide yours by the largest.\n"
+	"`emactl posthoc` looks at steps alone, so it is for unweighted EMAs.\n\n";
 
 static const char KINDS[] =
 	"## The schedules\n\n"
 	"`n` is the number of the call, counted from 1, and `step` the trainer's step, or its count of images,\n"
-	"whichever it pushes with. COPY: the average becomes the pushed weights. LERP d: it moves towards them by the\n"
+	"whichever it pushes with. COPY: the EMA becomes the pushed weights. LERP d: it moves towards them by the\n"
 	"rule above. NOOP: it stays as it is. Buffers are averaged, and integers and bools copied, where nothing else\n"
 	"is said.\n\n";
 
@@ -126,23 +126,23 @@ static void common_write(void)
 		printf("| `%s` | %s | %s | %s |\n", keys[i].name, explain_range(&keys[i]).text,
 		       keys[i].words ? "" : explain_default(&keys[i]).text, keys[i].text);
 	}
-	printf("\nAt a decay of 0.9999 an average in float32 stops within a relative 3e-4 of weights that stand\n"
-	       "still, because each further move would be less than half of its last bit. `precision=f64` is for\n"
+	printf("\nAt a decay of 0.9999 an EMA in float32 stalls within a relative 3e-4 of constant\n"
+	       "weights, because each further move would be less than half of its last bit. `precision=f64` is for\n"
 	       "decays as near to 1 as that.\n\n"
-	       "Averages of bfloat16 and float16 weights are kept in float32. PyTorch's classes keep them in the\n"
+	       "EMAs of bfloat16 and float16 weights are kept in float32. PyTorch's classes keep them in the\n"
 	       "type of the weights, where at a decay of 0.9999 each move is less than half of the last bit: such an\n"
-	       "average stands still. For their values to the bit, set `precision=model`. It rounds after each\n"
+	       "EMA stalls. To get their values bit for bit, set `precision=model`. It rounds after each\n"
 	       "operation as they do, and takes up to three times as long.\n\n"
-	       "The forms, with `s` the average and `x` the weights:\n\n"
+	       "The forms, with `s` the EMA and `x` the weights:\n\n"
 	       "| form | computes | |\n|---|---|---|\n");
 	for (enum schedule_form form = FORM_LERP; form <= FORM_LAST; form++)
 		printf("| `%s` | `%s` | %s |\n", schedule_form_name(form), explain_form(form),
-		       form == FORM_MUL_ADD ? "in float32 equal to the bit with the loop in PyTorch"
-		       : form == FORM_FUSED ? "in float32 equal to the bit with `torch.lerp` and `torch._foreach_lerp_` on the CPU"
+		       form == FORM_MUL_ADD ? "in float32 bit-exact with the loop in PyTorch"
+		       : form == FORM_FUSED ? "in float32 bit-exact with `torch.lerp` and `torch._foreach_lerp_` on the CPU"
 		       : form == FORM_DIVIDE ? "the mean of `n` values, as PyTorch's `AveragedModel` computes it on the CPU"
-		       : form == FORM_MUL_FUSED ? "in float32 equal to the bit with `s.mul_(d).add_(x, alpha=1-d)` on the CPU"
-		       : form == FORM_SUB_FUSED ? "in float32 equal to the bit with `s.sub_(s-x, alpha=1-d)` on the CPU"
-					    : "weights that stand still are kept to the bit");
+		       : form == FORM_MUL_FUSED ? "in float32 bit-exact with `s.mul_(d).add_(x, alpha=1-d)` on the CPU"
+		       : form == FORM_SUB_FUSED ? "in float32 bit-exact with `s.sub_(s-x, alpha=1-d)` on the CPU"
+					    : "constant weights are kept bit for bit");
 	putchar('\n');
 }
 
@@ -151,7 +151,7 @@ static void scaling_write(const struct schedule_kind *kinds, size_t count)
 	const char *separator = "";
 
 	printf("## Another batch size\n\n"
-	       "When the batch grows `K`-fold each call stands for `K` times the samples, and the same settings\n"
+	       "When the batch grows `K`-fold each call covers `K` times the samples, and the same settings\n"
 	       "reach `K` times as far back. `emactl explain SCHEDULE --scale-batch K` writes those that reach as\n"
 	       "far back in samples as before (`K` may be below 1). For `K` = 8 it makes %s of a `decay` of 0.9999, and\n"
 	       "%s of a `tau` of 2000.\n\n",

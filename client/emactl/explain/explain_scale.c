@@ -20,7 +20,7 @@ static const char *scale_reason(const struct schedule_kind *kind, const struct s
 	case SCALE_NONE:
 		break;
 	case SCALE_DECAY:
-		return "weight of the old average: K small steps in one are value^K";
+		return "weight of the old EMA: K small steps in one are value^K";
 	case SCALE_WEIGHT:
 		return "weight of the new value: K small steps in one are 1-(1-value)^K";
 	case SCALE_LENGTH:
@@ -34,7 +34,7 @@ static const char *scale_reason(const struct schedule_kind *kind, const struct s
 		return "stays: a choice";
 	if (key->is_integer)
 		return key->minimum > 0 ? "stays: what happens every so often is scaled instead"
-					: "stays: no part of the average";
+					: "stays: not part of the EMA";
 	return "stays: it is no length and no weight";
 }
 
@@ -193,7 +193,7 @@ int explain_scale(const struct emactl *emactl, const struct profile *profile, do
 		   format_real(factor, 12).text);
 	if (strcmp(before, after) == 0) {
 		table_cell(table, TABLE_HEAD, "%s", "");
-		table_cell(table, TABLE_PLAIN, "nothing changes: the average reaches as far back in samples as it is");
+		table_cell(table, TABLE_PLAIN, "nothing changes: the EMA reaches as far back in samples as it is");
 	}
 	code = table_print(table, stdout, emactl->is_colour);
 	table_destroy(table);

@@ -88,12 +88,12 @@ static int tensor_check(const struct average_tensor *tensor, const struct weight
 
 	if (as->foreign || (from->dtype != as->dtype && !(dtype_is_float(from->dtype) && dtype_is_float(as->dtype))))
 		return reason_set(reason, STATUS_EARGUMENT,
-		                  "tensor '%.*s' is of dtype %s in %s, and of %s in the average: name a folder whose weights are not "
+		                  "tensor '%.*s' is of dtype %s in %s, and of %s in the EMA: pass a directory whose weights are not "
 		                  "quantized",
 		                  name_bytes, as->name, safetensors_dtype_name(as), input_file_name(folder->path),
 		                  dtype_name(from->dtype));
 	if (!has_shape(from, as))
-		return reason_set(reason, STATUS_EARGUMENT, "tensor '%.*s' has the shape %s in %s, and %s in the average", name_bytes,
+		return reason_set(reason, STATUS_EARGUMENT, "tensor '%.*s' has the shape %s in %s, and %s in the EMA", name_bytes,
 		                  as->name, sentence_shape(as->extents, as->dimension_count).text, input_file_name(folder->path),
 		                  sentence_shape(from->extents, from->dimension_count).text);
 	return 0;
@@ -108,8 +108,8 @@ static int tensor_match(struct search *search, struct average_tensor *tensor, st
 
 	if (code == -ENOTSUP)
 		return reason_set(reason, STATUS_EARGUMENT,
-		                  "tensor '%.*s' of %s is computed from the model's tensors in a way that emactl cannot repeat: load the "
-		                  "average into the model, and call save_pretrained",
+		                  "tensor '%.*s' of %s is computed from the model's tensors in a way that emactl cannot repeat: load "
+		                  "the EMA into the model, and call save_pretrained",
 		                  sentence_name_bytes(saved), saved, folder);
 	if (code != -ENOENT)
 		return code ? code : tensor_check(tensor, search->folder, reason);
@@ -118,7 +118,7 @@ static int tensor_match(struct search *search, struct average_tensor *tensor, st
 	if (code)
 		return code;
 	if (!entry)
-		return reason_set(reason, STATUS_EARGUMENT, "%s has a tensor '%.*s', which the average lacks: name a folder of the same model",
+		return reason_set(reason, STATUS_EARGUMENT, "%s has a tensor '%.*s', which the EMA lacks: pass the same model's directory",
 		                  folder, sentence_name_bytes(name), name);
 	tensor->from = recipe_of_tensor(entry);
 	return tensor_check(tensor, search->folder, reason);
@@ -165,7 +165,7 @@ static int search_run(struct search *search, struct reason *reason)
 	}
 	if (tensors->found_count == tensors->count)
 		return 0;
-	return reason_set(reason, STATUS_EARGUMENT, "%s (%u of the folder's %u tensors cannot be written)", first.text,
+	return reason_set(reason, STATUS_EARGUMENT, "%s (%u of the directory's %u tensors cannot be written)", first.text,
 	                  tensors->count - tensors->found_count, tensors->count);
 }
 
@@ -270,7 +270,7 @@ static int twins_resolve(const struct weights_folder *pipeline, struct average_t
 					continue;
 				if (!names_decide)
 					return reason_set(reason, STATUS_EARGUMENT,
-					                  "the average fits both %s and %s: give --like the one that was trained",
+					                  "the EMA fits both %s and %s: give --like the one that was trained",
 					                  input_file_name(pipeline->components[a]->path),
 					                  input_file_name(pipeline->components[b]->path));
 				if (tensors[a].is_named && !tensors[b].is_named)
@@ -284,7 +284,7 @@ static int twins_resolve(const struct weights_folder *pipeline, struct average_t
 int average_tensors_match_pipeline(const struct safetensors *average, const struct weights_folder *pipeline,
                                    struct average_tensors *ret_tensors, struct reason *reason)
 {
-	struct reason nearest = {"none has all of its tensors in safetensors files and in the average"};
+	struct reason nearest = {"none has all of its tensors in safetensors files and in the EMA"};
 	uint32_t found_max = 0;
 	bool fits = false;
 
@@ -304,7 +304,7 @@ int average_tensors_match_pipeline(const struct safetensors *average, const stru
 		}
 	}
 	if (!fits)
-		return reason_set(reason, STATUS_EARGUMENT, "the average fits no component of the pipeline: %s", nearest.text);
+		return reason_set(reason, STATUS_EARGUMENT, "the EMA fits no component of the pipeline: %s", nearest.text);
 	return twins_resolve(pipeline, ret_tensors, reason);
 }
 

@@ -281,7 +281,7 @@ static int component_write(struct job *job, uint32_t index, struct reason *reaso
 	inner.tensors = job->components[index];
 	inner.folder.fd = mkdirat(job->folder.fd, name, 0777) < 0 ? -1 : openat(job->folder.fd, name, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
 	if (inner.folder.fd < 0)
-		return reason_set(reason, -errno, "cannot create the folder %s: %s", name, strerrordesc_np(errno));
+		return reason_set(reason, -errno, "cannot create the directory %s: %s", name, strerrordesc_np(errno));
 	if (inner.tensors.count > 0) {
 		code = folder_fill(&inner, reason);
 	} else {
@@ -289,7 +289,7 @@ static int component_write(struct job *job, uint32_t index, struct reason *reaso
 		code = code ? code : new_folder_copy(&inner.folder, path, reason);
 	}
 	if (!code && fsync(inner.folder.fd) < 0)
-		code = reason_set(reason, -errno, "cannot write the folder %s: %s", name, strerrordesc_np(errno));
+		code = reason_set(reason, -errno, "cannot write the directory %s: %s", name, strerrordesc_np(errno));
 	close(inner.folder.fd);
 	job->done_bytes = inner.done_bytes;
 	job->result = inner.result;

@@ -137,7 +137,7 @@ int foreign_file_end(struct foreign_file *file)
 		}
 	}
 	if (file->sentence[0] == '\0')
-		strcpy(file->sentence, "python3 was ended while it read the file");
+		strcpy(file->sentence, "python3 was killed while it read the file");
 	return EMAD_ECORRUPT;
 }
 

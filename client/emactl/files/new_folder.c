@@ -117,7 +117,7 @@ static int parent_sync(const char *path, struct reason *reason)
 
 	if (asprintf(&parent, "%.*s.", parent_bytes(path), path) > 0) {
 		fd = open(parent, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
-		code = fd < 0 || fsync(fd) < 0 ? path_errno(path, "bring to the disk", reason) : 0;
+		code = fd < 0 || fsync(fd) < 0 ? path_errno(path, "sync", reason) : 0;
 	}
 	if (fd >= 0)
 		close(fd);
@@ -130,7 +130,7 @@ int new_folder_commit(struct new_folder *folder, struct reason *reason)
 	int code = 0;
 
 	if (fsync(folder->fd) < 0)
-		return path_errno(folder->path, "bring to the disk", reason);
+		return path_errno(folder->path, "sync", reason);
 	if (folder->replaces && access(folder->path, F_OK) == 0) {
 		if (renameat2(AT_FDCWD, folder->temporary, AT_FDCWD, folder->path, RENAME_EXCHANGE) < 0)
 			return path_errno(folder->path, "atomically exchange (a local file system can) the new directory and", reason);

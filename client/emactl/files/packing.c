@@ -58,7 +58,7 @@ int packer_add(struct packer *packer, const void *bytes, size_t byte_count, bool
 
 		left = ZSTD_compressStream2(packer->zstd, &out, &in, is_last ? ZSTD_e_end : ZSTD_e_continue);
 		if (ZSTD_isError(left))
-			return reason_set(reason, -ENOMEM, "cannot pack a tensor: %s", ZSTD_getErrorName(left));
+			return reason_set(reason, -ENOMEM, "cannot compress a tensor: %s", ZSTD_getErrorName(left));
 		code = packer->take(packer->context, packer->packed, out.pos, reason);
 	} while (!code && (in.pos < in.size || (is_last && left > 0)));
 	return code;
@@ -112,9 +112,9 @@ int unpacker_read(struct unpacker *unpacker, void *bytes, size_t byte_count, str
 		}
 		result = ZSTD_decompressStream(unpacker->zstd, &out, &unpacker->in);
 		if (ZSTD_isError(result))
-			return reason_set(reason, STATUS_ECORRUPT, "its packed bytes are damaged: %s", ZSTD_getErrorName(result));
+			return reason_set(reason, STATUS_ECORRUPT, "its compressed bytes are damaged: %s", ZSTD_getErrorName(result));
 		if (out.pos < out.size && (result == 0 || (unpacker->in.size == 0 && out.pos == before)))
-			return reason_set(reason, STATUS_ECORRUPT, "its packed bytes end too early");
+			return reason_set(reason, STATUS_ECORRUPT, "its compressed bytes end too early");
 	}
 	return 0;
 }

@@ -121,7 +121,7 @@ int weights_file_end(struct weights_file *file, const struct safetensors_metadat
 	if (!code && ftruncate(file->fd, (off_t)(file->room_bytes + file->begin)) < 0)
 		code = file_errno(file, "write", reason);
 	if (!code && fsync(file->fd) < 0)
-		code = file_errno(file, "bring to the disk", reason);
+		code = file_errno(file, "sync", reason);
 	return code;
 }
 

@@ -123,7 +123,7 @@ static int parts_by_name(struct weights_folder *folder, struct dirent *const *en
 	}
 	if (!code && folder->part_count == 0)
 		code = reason_set(reason, -ENOENT,
-		                  "%s has no safetensors file: name a folder as save_pretrained writes it",
+		                  "%s has no safetensors file: pass a directory that save_pretrained wrote",
 		                  input_file_name(folder->path));
 	return code;
 }
@@ -156,7 +156,7 @@ static int folder_fill(struct weights_folder *folder, struct reason *reason)
 	int code = 0;
 
 	if (entry_count < 0)
-		return reason_set(reason, -errno, "cannot look through %s: %s", input_file_name(folder->path), strerrordesc_np(errno));
+		return reason_set(reason, -errno, "cannot list %s: %s", input_file_name(folder->path), strerrordesc_np(errno));
 	for (int i = 0; i < entry_count && !code; i++) {
 		const char *name = entries[i]->d_name;
 
@@ -223,7 +223,7 @@ static int pipeline_fill(struct weights_folder *pipeline, struct reason *reason)
 	int code;
 
 	if (entry_count < 0)
-		return reason_set(reason, -errno, "cannot look through %s: %s", input_file_name(pipeline->path), strerrordesc_np(errno));
+		return reason_set(reason, -errno, "cannot list %s: %s", input_file_name(pipeline->path), strerrordesc_np(errno));
 	pipeline->components = calloc((size_t)entry_count + 1, sizeof(*pipeline->components));
 	code = pipeline->components ? 0 : -ENOMEM;
 	for (int i = 0; i < entry_count; i++) {

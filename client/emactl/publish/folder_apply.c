@@ -80,7 +80,7 @@ static int difference_check(const struct weights_folder *folder, uint64_t number
 	if (strcmp(fact(folder, "delta_encoding"), "xor") != 0 || strcmp(fact(folder, "compression_format"), "zstd") != 0 ||
 	    !checksum_parse(fact(folder, "checksum_format"), &kind))
 		return reason_set(reason, STATUS_ECORRUPT,
-		                  "%s is encoded as '%.20s', packed as '%.20s' and has checksums as '%.20s': apply reads xor, zstd, and "
+		                  "%s is encoded as '%.20s', compressed as '%.20s' and has checksums as '%.20s': apply reads xor, zstd, and "
 		                  "xxh3-128 or adler32",
 		                  folder->path, fact(folder, "delta_encoding"), fact(folder, "compression_format"),
 		                  fact(folder, "checksum_format"));

@@ -33,7 +33,7 @@ int best_find(const struct emactl *emactl, struct emad_client *client, const cha
 		status = output_error(emactl, EMAD_ENOVERSION, "the version of '%s' with the best %s is not on disk; 'emactl scores' has its step",
 		                      model, name);
 	} else {
-		status = output_error(emactl, EMAD_ENOVERSION, "'%s' has no best %s; 'emactl scores %s' shows what there is", model, name, model);
+		status = output_error(emactl, EMAD_ENOVERSION, "'%s' has no best %s; 'emactl scores %s' lists them all", model, name, model);
 	}
 	json_decref(answer);
 	return status;

@@ -53,7 +53,7 @@ static int show_ask(const struct emactl *emactl, struct snapshots *snapshots)
 int snapshots_find(const struct emactl *emactl, const char *from, bool are_files, struct snapshots *snapshots)
 {
 	if (are_files && from)
-		return output_error(emactl, EMAD_EARGUMENT, "with --files the arguments say where the snapshots are: leave --from out");
+		return output_error(emactl, EMAD_EARGUMENT, "with --files the arguments say where the snapshots are: omit --from");
 	if (are_files) {
 		snapshots->paths = (const char *const *)emactl->arguments;
 		snapshots->path_count = emactl->argument_count;

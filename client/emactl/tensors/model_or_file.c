@@ -46,7 +46,7 @@ static int text_check(const struct emactl *emactl, const char *text)
 	const size_t bytes = colon ? (size_t)(colon - text) : strlen(text);
 
 	if (colon && !colon[1])
-		return output_error(emactl, EMAD_EARGUMENT, "'%s': a profile is missing behind the colon", text);
+		return output_error(emactl, EMAD_EARGUMENT, "'%s': a profile is missing after the colon", text);
 	if (bytes <= MODEL_NAME_BYTES_MAX)
 		return 0;
 	return output_error(emactl, EMAD_ENAME, "a model's name has at most %d bytes, '%.*s...' has %zu", MODEL_NAME_BYTES_MAX,
@@ -160,7 +160,7 @@ int model_or_file_check_whole(const struct emactl *emactl, struct emad_view *vie
 
 	return will_part_do || count == 1 ? 0 : output_error(emactl, EMAD_EMANIFEST,
 	                                    "this daemon has only a shard of '%s', that of node %d of %d: in Python emad.Client([URL, URL]) with "
-	                                    "the addresses of all their daemons reads the whole model, and --part gives this shard", model, node, count);
+	                                    "the addresses of all their daemons reads all shards, and --part this one", model, node, count);
 }
 
 void model_or_file_close(struct model_or_file *operand)
@@ -233,5 +233,5 @@ void model_or_file_print(const struct model_or_file *operand)
 	table_write_safe(stdout, profile_name(operand));
 	printf(", version %" PRIu64 ", step %" PRIu64, operand->info.version, operand->info.step);
 	if (count > 1)
-		printf(", the part of node %d of %d", node, count);
+		printf(", the shard of node %d of %d", node, count);
 }

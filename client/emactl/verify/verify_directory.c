@@ -80,7 +80,7 @@ static bool path_join(char *path, const char *directory, const char *name)
 
 static void finding_print(struct walk *walk, const struct finding *at)
 {
-	const char *state = at->aside ? "aside" : at->code ? "damaged" : "whole";
+	const char *state = at->aside ? "quarantined" : at->code ? "damaged" : "intact";
 
 	table_cell(walk->table, at->aside ? TABLE_WARN : at->code ? TABLE_BAD : TABLE_GOOD, "%s", state);
 	table_cell(walk->table, TABLE_PLAIN, "%s", at->path);
@@ -159,7 +159,7 @@ static int manifest_read(const char *directory, struct generation_summary *ret_s
 		return reason_set(reason, errno == ENOENT ? STATUS_ECORRUPT : -errno, "manifest.json: %s", strerror(errno));
 	/* Opening a pipe would block. */
 	if (!S_ISREG(facts.st_mode) || (uint64_t)facts.st_size > GENERATION_TEXT_BYTES_MAX)
-		return reason_set(reason, STATUS_ECORRUPT, "manifest.json is no file, or has more than %" PRIu64 " bytes",
+		return reason_set(reason, STATUS_ECORRUPT, "manifest.json is not a file, or has more than %" PRIu64 " bytes",
 		                  GENERATION_TEXT_BYTES_MAX);
 	file = fopen(path, "re");
 	if (!file)
@@ -266,7 +266,7 @@ static void checkpoint_verify(struct walk *walk, const char *path, const struct 
 		return;
 	}
 	if (aside && !at.code)
-		at.code = reason_set(&at.reason, STATUS_ECORRUPT, "the daemon set it aside; it reads well now");
+		at.code = reason_set(&at.reason, STATUS_ECORRUPT, "the daemon quarantined it; it is readable now");
 	finding_take(walk, &at);
 }
 
@@ -389,7 +389,7 @@ static int walk_finish(struct walk *walk, const char *path)
 
 	if (!walk->code && walk->found_count == 0)
 		walk->code = reason_set(&walk->reason, STATUS_EARGUMENT,
-		                        "%.200s: no checkpoint is in it, and no kept average: give a checkpoint, a model's "
+		                        "%.200s: it has no checkpoint and no EMA snapshot: give a checkpoint, a model's "
 		                        "directory below 'checkpoints', or the daemon's state directory", path);
 	if (walk->code && emactl->is_json)
 		output_answer(emactl, nothing_answer(path, walk->reason.text));
@@ -411,7 +411,7 @@ static int walk_finish(struct walk *walk, const char *path)
 		table_write_safe(stdout, path);
 		printf(": good");
 		if (walk->aside_count > 0)
-			printf(", but for %" PRIu64 " that the daemon has quarantined", walk->aside_count);
+			printf(", except for %" PRIu64 " that the daemon has quarantined", walk->aside_count);
 		putchar('\n');
 	}
 	return 0;

@@ -59,7 +59,7 @@ int file_rotation_trim(const char *directory, const char *model, const char *pro
 
 	entry_count = scandir(directory, &entries, NULL, alphasort);
 	if (entry_count < 0)
-		return reason_set(reason, -errno, "cannot look through %s: %s", directory, status_text(-errno));
+		return reason_set(reason, -errno, "cannot list %s: %s", directory, status_text(-errno));
 	for (int i = 0; i < entry_count; i++)
 		left += name_fits(entries[i]->d_name, prefix, prefix_bytes, suffix);
 	for (int i = 0; i < entry_count; i++) {

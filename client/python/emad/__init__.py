@@ -1,7 +1,7 @@
-"""Moving averages of model weights, kept by the emad daemon.
+"""Exponential moving averages (EMAs) of model weights, kept by the emad daemon.
 
-A trainer pushes snapshots of its weights; the daemon keeps their exponential moving averages in shared memory; anybody
-on the host opens a consistent version of an average as a view and reads it in place::
+A trainer pushes snapshots of its weights; the daemon keeps their EMAs in shared memory; any process on the
+host can open a consistent version as a view, and read it zero-copy::
 
     client = emad.Client()
     trainer = client.trainer("run42/net", model.state_dict(), profiles={"ema": "yolo:decay=0.999"})
@@ -10,8 +10,8 @@ on the host opens a consistent version of an average as a view and reads it in p
         weights = view.state_dict()
 
 `emad.torch` has drop-ins for the usual classes (ModelEMA, AveragedModel, ExponentialMovingAverage), `emad.migrate`
-takes over what other libraries have stored. Every failure is an exception derived from `emad.Error`, but for values of
-a wrong Python type, which are a TypeError or a ValueError as everywhere.
+imports the EMAs that other libraries have saved. Every failure is an exception derived from `emad.Error`, except that
+invalid Python values raise the usual TypeError or ValueError.
 
 Neither NumPy nor PyTorch is imported by this package; arrays and tensors are recognised when they are given, and views
 import what they are asked for.

@@ -32,11 +32,11 @@ class Daemon(NamedTuple):
     uptime: float
     """Seconds."""
     round_trip: float
-    """Seconds that the question took."""
+    """Seconds that the request took."""
 
 
 class ImagePart(NamedTuple):
-    """Bytes of an image, and which version they are of."""
+    """A byte range of a version's safetensors image, and the version that it belongs to."""
 
     data: bytes
     version: int

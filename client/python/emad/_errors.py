@@ -1,7 +1,7 @@
 """Exceptions: one class for every code of the library, all derived from Error.
 
 Each also derives from the built-in exception that a caller who knows nothing of emad would catch: ConnectionError when
-the daemon is away, TimeoutError when a deadline passed, ValueError for a name or a schedule that is not valid.
+the daemon is unreachable, TimeoutError when a deadline passed, ValueError for a name or a schedule that is not valid.
 """
 
 from __future__ import annotations
@@ -13,16 +13,16 @@ from typing import Optional
 
 
 class Error(Exception):
-    """A failure of emad. str() is the library's sentence."""
+    """Base class of all errors of emad. str() is the error message."""
 
     code: int = -10023
-    """0 is never; -errno, or a code of emad.h."""
+    """A negative errno, or a code of emad.h."""
 
     name: str = "internal"
     """The code's name, "no-model" or "ENOENT"."""
 
     reason: str = ""
-    """What differs, if a registration was refused that resume="adapt" would accept: "tensors", "profiles" or "world"."""
+    """What differs, if a registration was rejected that resume="adapt" would accept: "tensors", "profiles" or "world"."""
 
 
 class ProtocolError(Error):
@@ -80,7 +80,7 @@ class ExistsError(Error):
 
 
 class FencedError(Error):
-    """A newer registration has taken over."""
+    """Another trainer has registered under this name, so this one can no longer push."""
 
     code, name = -10010, "fenced"
 
@@ -98,19 +98,19 @@ class TimeoutError(Error, builtins.TimeoutError):
 
 
 class BusyError(Error):
-    """No room until earlier work is done."""
+    """The daemon is busy with earlier work; try again."""
 
     code, name = -10013, "busy"
 
 
 class RevokedError(Error):
-    """The view was revoked by the daemon: what was read from it must be thrown away."""
+    """The view was revoked by the daemon: what was read from it must be discarded."""
 
     code, name = -10014, "revoked"
 
 
 class ForkedError(Error, RuntimeError):
-    """The handle belongs to the parent process."""
+    """The handle belongs to the parent process; open a new Client in the child."""
 
     code, name = -10015, "forked"
 
@@ -152,19 +152,19 @@ class ProfileError(Error, ValueError):
 
 
 class RefusedError(Error):
-    """A snapshot was refused."""
+    """A guard has rejected a snapshot."""
 
     code, name = -10022, "refused"
     result: Optional[tuple] = None
-    """The FlushResult where a flush says so, the PushResult where a seed does."""
+    """The FlushResult if flush() raised it, the PushResult if seed() did."""
 
 
 class ChangedError(RefusedError):
-    """Tensors were changed before their values had been copied: that snapshot is left out."""
+    """Tensors were changed before their values had been copied: that snapshot is skipped."""
 
 
 class InternalError(Error):
-    """A fault inside emad."""
+    """An internal error of emad."""
 
     code, name = -10023, "internal"
 
@@ -174,7 +174,7 @@ class ClosedError(ArgumentError):
 
 
 class SystemCallError(Error, OSError):
-    """The operating system refused; errno says what."""
+    """A system call failed; errno has the cause."""
 
     def __str__(self) -> str:
         return self.args[0] if self.args else ""

@@ -85,7 +85,7 @@ def _leave(library: ctypes.CDLL) -> None:
     while code == _abi.EMAD_ETIMEOUT and time.monotonic() < deadline:
         code = library.emad_daemon_leave(milliseconds(SLICE_SECONDS))
     if code:
-        print(f"emad: the averages are not on disk yet: {library.emad_error().decode(errors='replace')}", file=sys.stderr)
+        print(f"emad: the EMAs are not on disk yet: {library.emad_error().decode(errors='replace')}", file=sys.stderr)
 
 
 def version() -> str:

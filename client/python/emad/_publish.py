@@ -11,6 +11,8 @@ import warnings
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from ._warn import EmadWarning
+
 if TYPE_CHECKING:
     from collections.abc import Iterable
     from types import TracebackType
@@ -21,10 +23,10 @@ if TYPE_CHECKING:
 
 
 class Publisher:
-    """What `publish` returns. It goes on until close(), the end of a `with` block, or the end of the program.
+    """Returned by `publish`. It runs until close(), the end of a `with` block, or the end of the program.
 
     number, step: of the newest version that was published, or None.
-    engines: for each URL that was told, the step that it has loaded.
+    engines: for each URL that was notified, the step that it has loaded.
     """
 
     def __init__(self, command: list[str]) -> None:
@@ -50,8 +52,8 @@ class Publisher:
             elif event["event"] == "failed":
                 if not is_failing:
                     warnings.warn(
-                        f"emad: the average of step {event['step']} is not published: {event['error']}; the next one is tried",
-                        RuntimeWarning, stacklevel=1,
+                        f"emad: the EMA of step {event['step']} was not published: {event['error']}; the next one is tried",
+                        EmadWarning, stacklevel=1,
                     )  # fmt: skip
                 is_failing = True
             elif event["is_loaded"]:
@@ -60,24 +62,24 @@ class Publisher:
             elif event["url"] not in behind:
                 behind.add(event["url"])
                 warnings.warn(
-                    f"emad: an inference engine has not loaded the average of step {event['step']}: {event['error']}; it is "
-                    "asked again", RuntimeWarning, stacklevel=1,
+                    f"emad: an inference engine has not loaded the EMA of step {event['step']}: {event['error']}; it is "
+                    "notified again", EmadWarning, stacklevel=1,
                 )  # fmt: skip
         complaint = self._process.stderr.read()
         if self._process.wait() and not self._is_closed:
             try:
                 complaint = json.loads(complaint.splitlines()[-1])["error"]["message"]
             except (ValueError, LookupError, TypeError):
-                complaint = complaint.strip() or f"emactl ended with {self._process.returncode}"
-            warnings.warn(f"emad: averages are no longer published: {complaint}", RuntimeWarning, stacklevel=1)
+                complaint = complaint.strip() or f"emactl exited with status {self._process.returncode}"
+            warnings.warn(f"emad: publishing has stopped: {complaint}", EmadWarning, stacklevel=1)
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Waits until the version of until_step is published and engines were told. Whether it came to that in time."""
+        """Waits until the version of until_step is published and engines were notified. Returns False on timeout or failure."""
         self._thread.join(timeout)
         return not self._thread.is_alive() and self._process.returncode == 0
 
     def close(self) -> None:
-        """Ends it. What was published stays."""
+        """Stops publishing. Published versions stay."""
         self._is_closed = True
         self._process.terminate()
         self._thread.join()
@@ -116,12 +118,12 @@ def publish(
     token_file: PathLike | None = None,
     url: str | None = None,
 ) -> Publisher:
-    """Hands each due version of an average to inference engines, as `emactl publish` does, while training goes on.
+    """Sends new versions of an EMA to inference engines during training, as `emactl publish` does.
 
-    model: "run42/net", or "run42/net:slow" for one of its profiles; it may begin later.
-    like: a Hugging Face folder of the same model. to: the folder that engines read.
+    model: "run42/net", or "run42/net:slow" for one of its profiles; it need not exist yet.
+    like: a Hugging Face directory of the same model. to: the directory that engines read.
     url: the daemon's, as for Client. The other arguments are those options of `emactl publish`.
-    Of several ranks one calls it. It runs in a process of its own. If it fails, a warning says why, and training goes on.
+    Call it on rank 0. It runs in a separate process. If it fails, a warning says why, and training continues.
     """
     command = [_emactl(), "publish", model, "--json", f"--like={os.fspath(like)}", f"--to={os.fspath(to)}", f"--every={every}"]
     options = {

@@ -16,13 +16,13 @@ Progress = Callable[[int, int], Any]
 
 
 class Part(NamedTuple):
-    """One file of a sum."""
+    """One input file of `posthoc` or `merge`."""
 
     path: str
     profile: str
     """As the file says, or ""."""
     std: float
-    """Relative width of its average; 0 where that was not asked for."""
+    """The length of its EMA, as a fraction of the run; 0 from merge."""
     step: int
     """As the file says, or 0."""
     weight: float
@@ -30,18 +30,18 @@ class Part(NamedTuple):
 
 
 class Sum(NamedTuple):
-    """What was added up."""
+    """The result of `posthoc` or `merge`."""
 
     parts: List[Part]
     """Oldest first."""
     step: int
     """The step of the result."""
     later: int
-    """posthoc: how many snapshots of later steps were left out."""
+    """posthoc: how many snapshots of later steps were skipped."""
     by_step: bool
     """merge: the files were put in the order of their steps."""
     error: float
-    """posthoc: how far the sum is from the wanted average, as a part of it; merge: 0."""
+    """posthoc: how far the sum is from the requested EMA, as a fraction of it; merge: 0."""
     bytes: int
     """The size of the new file; 0 when none was written."""
 
@@ -57,17 +57,17 @@ def posthoc(
     dtype: Optional[str] = None,
     progress: Optional[Progress] = None,
 ) -> Sum:
-    """Makes the average of another width from stored averages of schedule `power`.
+    """Post-hoc EMA: reconstructs an EMA of any length from snapshots of schedule `power`.
 
     paths: snapshots that the daemon kept, or exported files, or the directory of a model's snapshots.
-    output: the safetensors file to write, whole or not at all; called .pt, .pth, .ckpt or .bin one of torch.save. None: only
-    finds the weights.
-    std: relative width of the wanted average, from 0.001 to 0.2886, for example 0.15.
+    output: the safetensors file to write atomically; a .pt, .pth, .ckpt or .bin file is written by torch.save. None: only
+    computes the weights.
+    std: the EMA length as a fraction of the run, from 0.001 to 0.2886, for example 0.15.
     step: of the result, one that a snapshot has; None: the newest.
-    model: files of other models in a directory are left out; None: files of several models are refused.
+    model: files of other models in a directory are skipped; None: files of several models are an error.
     profile: the name in the new file; None: "posthoc".
     dtype: of its floating-point tensors: "F32", "bfloat16", ...; None: as in the files.
-    progress: called now and then with the bytes read and the bytes in all; what it raises stops the writing.
+    progress: called periodically with the bytes read and the bytes in all; what it raises stops the writing.
 
     Karras et al., "Analyzing and Improving the Training Dynamics of Diffusion Models", section 3.
     """
@@ -92,7 +92,7 @@ def merge(
     dtype: Optional[str] = None,
     progress: Optional[Progress] = None,
 ) -> Sum:
-    """Merges checkpoints of a constant learning rate into what a decayed one would have left.
+    """Merges checkpoints of a run with a constant learning rate, as if the learning rate had decayed over them.
 
     paths: safetensors files with the same tensors, oldest first; where all of them have an emad.step they are put in
     that order. shape: of the decay: "linear" (which comes out as the mean), "minus-sqrt", "uniform" (the mean).

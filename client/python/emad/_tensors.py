@@ -32,17 +32,17 @@ _PLAIN = {short: long for long, short in _NAMES.items()}
 FLOATS = frozenset(("F64", "F32", "F16", "BF16", "F8_E4M3", "F8_E5M2"))
 _BY_NUMBER = {number: short for short, (number, _) in DTYPES.items()}
 
-_ADAPT = "register anew with resume='adapt' to go on"
+_ADAPT = "create a new trainer with resume='adapt' to continue"
 _NOWHERE = ctypes.create_string_buffer(8)  # stands for the memory of empty tensors
 
 
 class Piece(NamedTuple):
-    """Where the box that a rank holds lies in the whole tensor."""
+    """The position of a rank's shard in the unsharded tensor."""
 
     shape: Tuple[int, ...]
-    """The shape of the whole tensor."""
+    """The shape of the unsharded tensor."""
     offset: Tuple[int, ...]
-    """Where the box begins, per dimension; its extent is the shape of the array that is pushed."""
+    """Where the shard begins, per dimension; its extent is the shape of the array that is pushed."""
 
 
 def torch_dtype(short: str) -> Any:
@@ -94,7 +94,7 @@ def is_opaque(tensor: Any) -> bool:
 def opaque_error(name: str, tensor: Any) -> TypeError:
     return TypeError(
         f"tensor '{name}' is a {type(tensor).__name__}, a tensor subclass without plain storage, and cannot be averaged: leave it "
-        "out, or train it as a plain tensor. The classes that take a module leave it out if it is frozen with requires_grad_(False)"
+        "out, or train it as a plain tensor. The classes that take a module skip it if it is frozen with requires_grad_(False)"
     )
 
 

@@ -82,12 +82,12 @@ class _Held:
 class View(Mapping):
     """A version of a profile: a read-only mapping of tensor names to NumPy arrays. Made by Client.view.
 
-    The daemon leaves the memory as it is until the view is closed, or until it needs it back after its guaranteed time.
-    check() tells: call it after the last read. Leaving a with block calls it once more unless you have done so
+    The daemon leaves the memory as it is until the view is closed, or reclaims it after the guaranteed time (lease-min=).
+    check() detects that: call it after the last read. Leaving a with block calls it once more unless you have done so
     yourself. Arrays and tensors that are still used when the view is closed are copied then, and keep their values.
 
-    dtype: the safetensors name of the dtype that was asked for, or None. Tensors that are kept in another one are then
-    converted whenever they are taken, into private copies, which are checked already; integers stay as they are.
+    dtype: the safetensors name of the dtype that was asked for, or None. Tensors that are stored in another one
+    are then converted on each access, into private copies, which are checked already; integers stay as they are.
     """
 
     __hash__ = object.__hash__
@@ -132,7 +132,7 @@ class View(Mapping):
         self._image = self._held.image = memoryview(mapping)[before:]
 
     def check(self) -> None:
-        """Raises RevokedError when the daemon has taken the memory back: what was read must be thrown away."""
+        """Raises RevokedError when the daemon has reclaimed the memory: what was read must be discarded."""
         with self._lock:
             try:
                 _library.check(self._library.emad_view_check(self._open_handle()))
@@ -206,7 +206,7 @@ class View(Mapping):
     def state_dict(self, device: Any = None) -> "OrderedDict[str, Any]":
         """All tensors as torch tensors over the shared memory: nothing is copied but what has to be converted.
 
-        device: copies of them there, for an accelerator by way of page-locked memory and all at once.
+        device: return copies on this device; to a GPU they go through pinned memory.
         """
         state = OrderedDict((name, self.tensor(name)) for name in self)
         if device is None:
@@ -220,7 +220,7 @@ class View(Mapping):
         return copies
 
     def load_into(self, module: Any, strict: bool = True) -> None:
-        """Copies the averages into a torch module, in place; into a sharded one each process its own part.
+        """Copies the EMA into a torch module, in place; with a sharded module, each rank copies its shard.
 
         strict: ManifestError where the module or the view has a tensor that the other one does not have.
         """
@@ -265,7 +265,7 @@ class View(Mapping):
 
     @property
     def attributes(self) -> Dict[str, Any]:
-        """The attributes that travel with the model."""
+        """The attributes that are stored with the model."""
         return {name: value for name, value in self._json("emad.attributes", {}).items() if name not in OWN_ATTRIBUTES}
 
     @property
@@ -373,8 +373,8 @@ class View(Mapping):
         mark = self._json("emad.attributes", {}).get(MARK, {})
         if mark.get("nodes", 1) > 1:
             raise ManifestError(
-                f"this is a part of the average '{self.model}', that of node {mark['node']} of {mark['nodes']}: emad.Client([...]) with "
-                "the addresses of all their daemons reads the whole, and part=True gives the part"
+                f"this is one shard of the EMA '{self.model}', that of node {mark['node']} of {mark['nodes']}: emad.Client([...]) with "
+                "the addresses of all their daemons reads all shards, and part=True this one"
             )
         self._may_be_part = True
 
@@ -468,7 +468,10 @@ def _elements_array(elements: Optional[List[Tuple[str, int, int]]]) -> Tuple[Any
 def _close(library: CDLL, handle: c_void_p, _client: object, held: _Held) -> None:
     # The mapping is not closed: arrays and tensors may lie over it, and the last of them unmaps it.
     if held.keep() and library.emad_view_check(handle) == EMAD_EREVOKED:
-        warn(f"tensors of '{held.model}' are used after their view, and the daemon had taken their memory back: their values are wrong")
+        warn(
+            f"tensors of '{held.model}' are used after their view, and the daemon has reclaimed their memory: their values are wrong. "
+            "Copy them sooner, or raise lease-min="
+        )
     library.emad_view_close(handle)
 
 

@@ -19,7 +19,7 @@ class DaemonWarning(EmadWarning):
 
 
 class PerformanceWarning(EmadWarning):
-    """emad slows the training down, or takes more memory than it needs to."""
+    """emad slows training down, or takes more memory than it needs to."""
 
 
 class UsageWarning(EmadWarning):

@@ -82,7 +82,7 @@ def _in_profile(view_of: Callable[..., View], view: View, profile: str, options:
             if _published(found) == _published(view):
                 return found
             found.close()
-            reason = "training went back, and has averaged this step anew"
+            reason = "training was rolled back, and has repeated this step"
         except (NoVersionError, NoModelError) as error:
             reason = str(error)
         except (AwayError, ShutdownError, BusyError, RevokedError):

@@ -49,7 +49,7 @@ def test_doctor_judges_addresses_tokens_and_certificates_of_a_running_daemon(ema
     for name in ("HTTP", "HTTP token", "tokens", "TLS key"):
         assert checks[name]["verdict"] == "ok", checks[name]
     assert checks["network"]["verdict"] == "warn" and "not encrypted" in checks["network"]["text"]
-    assert checks["certificate"]["verdict"] == "warn" and "ends in" in checks["certificate"]["text"]
+    assert checks["certificate"]["verdict"] == "warn" and "expires in" in checks["certificate"]["text"]
     assert str(certificate) in checks["certificate"]["fix"]
 
     token.chmod(0o644)

@@ -512,7 +512,7 @@ def test_a_training_script_publishes_beside_itself(training, run, run_python, da
         assert publisher.step == 2 and versions(to)[-1] == f"weight_v{publisher.number:06}"
     with emad.publish(name, like.path, to, url=daemon.url):
         pass
-    with pytest.warns(RuntimeWarning, match="no longer published: .*nothing"):
+    with pytest.warns(emad.EmadWarning, match="stopped: .*nothing"):
         assert not emad.publish(f"{name}:nothing", like.path, to, url=daemon.url).wait(WAIT_SECONDS)
     with socket.socket() as nobody:
         nobody.bind(("127.0.0.1", 0))
@@ -524,7 +524,7 @@ def test_a_training_script_publishes_beside_itself(training, run, run_python, da
                 while not heard and time.monotonic() < deadline:
                     time.sleep(0.01)
 
-        with pytest.warns(RuntimeWarning, match="has not loaded the average of step 2: .*refused; it is asked again") as heard:
+        with pytest.warns(emad.EmadWarning, match="engine .* step 2: .*refused") as heard:
             publish_until(heard)
     # If the script is killed, its publisher ends as well.
     program = f"""

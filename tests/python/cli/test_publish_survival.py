@@ -64,7 +64,7 @@ def test_a_folder_that_is_away_for_a_while_ends_nothing(client, daemon, name, li
                 assert time.monotonic() < deadline
                 time.sleep(0.01)
             away.rename(to)
-        assert "the average of step 2 is not published: " in str(warned[0].message)
+        assert "step 2 was not published" in str(warned[0].message)
         training.push(3)
         wait(publisher, 3)
         assert publisher.number == 2

@@ -247,7 +247,7 @@ def test_it_says_that_the_daemon_is_away_and_finds_it_again(terminal, own_daemon
     shown = terminal(url=own_daemon.url)
     shown.wait("0 models")
     own_daemon.kill()
-    shown.wait("away: the daemon does not answer")
+    shown.wait("the daemon does not answer")
     own_daemon.start()
     with emad.Client(own_daemon.url) as client:
         client.trainer("back/again", {"w": numpy.zeros(3, numpy.float32)}).close()

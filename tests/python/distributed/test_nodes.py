@@ -192,7 +192,7 @@ def test_what_is_missing_or_does_not_belong_together_is_named(together, nodes, n
 def test_what_a_single_daemon_has_is_called_a_part_everywhere(together, nodes, run, name):
     push_all(trainers_of(together, name), 1)
     url = nodes[1].url
-    assert f"{name}:ema, version 2, step 1, the part of node 1 of 2" in run("diff", name, name, url=url).stdout
+    assert f"{name}:ema, version 2, step 1, the shard of node 1 of 2" in run("diff", name, name, url=url).stdout
     assert f"the nearest is '{NAMES[1]}'" in run("get", name, "w", url=url).stderr
 
 

@@ -308,7 +308,7 @@ def test_a_client_without_room_for_its_threads_says_so(theirs, emactl):
         )
         if "no daemon answers" in asked.stderr:
             break
-        assert asked.returncode == 75 and "be made: " in asked.stderr, (tasks, asked)
+        assert asked.returncode == 75 and "ulimit -u" in asked.stderr, (tasks, asked)
     else:
         pytest.fail("it never got as far as the socket")
 

@@ -125,10 +125,10 @@ def test_import_reads_what_the_package_reads(run, client, name, tmp_path):
     assert found == {"w": [2.5] * 3, "n": 4} and answer["is_schedule_assumed"]
     torch.save({"ema": {"shadow": average, "num_updates": 55, "decay": 0.5}}, tmp_path / "own.pt")
     assert imported(tmp_path / "own.pt")[0]["updates"] == 55
-    assert "does not say how often it was updated: a warm-up restarts" in run("import", name, index, "--replace").stderr
+    assert "pass --updates" in run("import", name, index, "--replace").stderr
     torch.save({"ema": average, "updates": 7}, tmp_path / "yolo.pt")  # YOLO's checkpoints tell no schedule
     said = run("import", name, tmp_path / "yolo.pt", "--replace").stderr
-    assert "yolo.pt does not say its schedule: 'yolo:decay=0.9999,tau=2000' is taken; --profile names another" in said and "how often" not in said
+    assert "'yolo:decay=0.9999,tau=2000'; --profile" in said and "pass --updates" not in said
     assert "exists already; --replace" in run("import", name, parts[1], status=65).stderr
 
 
@@ -197,9 +197,9 @@ def test_a_few_averages_beside_weights_are_named(run, name, tmp_path):
         safetensors_numpy.save_file({key: value.numpy() for key, value in state.items()}, tmp_path / "few.safetensors")
         for file in ("few.pt", "few.safetensors"):
             done = run("import", name, tmp_path / file, "--updates", 5, "--replace")
-            assert f"names like '{average}' (1 of 13) are those of averages, and all tensors were taken as one model" in done.stderr
+            assert f"names like '{average}' (1 of 13)" in done.stderr
     torch.save({**layers, "layer3.ema_size": torch.zeros(1)}, tmp_path / "few.pt")
-    assert "were taken" not in run("import", name, tmp_path / "few.pt", "--updates", 5, "--replace").stderr
+    assert "names like" not in run("import", name, tmp_path / "few.pt", "--updates", 5, "--replace").stderr
 
 
 @pytest.mark.long

@@ -260,7 +260,7 @@ def test_a_daemon_s_certificate_must_be_right(tmp_path, token_files):
     secure = Secure(tmp_path, token_files)
     with running(tmp_path / "run", secure.settings) as daemon:
         for number, wrong in enumerate(({"tls_ca": secure.other.certificate}, {"tls_name": "elsewhere"}), 1):
-            with pytest.raises(emad.SystemCallError, match="TLS came to nothing.*EMAD_TLS_CA, and for this name"):
+            with pytest.raises(emad.SystemCallError, match="TLS handshake.*EMAD_TLS_CA, and for this name"):
                 secure.client(**wrong)
             daemon.logged("came to nothing: Cryptographic error (it gave up because of our certificate", number)
             works(secure.client(), f"net{number}")
@@ -272,7 +272,7 @@ def test_a_daemon_s_certificate_may_not_have_expired(tmp_path, token_files):
     secure = Secure(tmp_path, token_files)
     secure.authority.sign("daemon", days=0)
     with running(tmp_path / "run", secure.settings) as daemon:
-        with pytest.raises(emad.SystemCallError, match="TLS came to nothing.*is the daemon's certificate valid"):
+        with pytest.raises(emad.SystemCallError, match="TLS handshake.*is the daemon's certificate valid"):
             secure.client()
         daemon.logged("it gave up because of our certificate")
         # The same listener works when it has a valid certificate.
@@ -339,7 +339,7 @@ def test_certificates_and_tokens_are_read_again(tmp_path, token_files):
             assert before.list() == {"models": []}
             with pytest.raises(emad.SystemCallError, match="'trainer' may not push"):
                 before.trainer("net", values(5, 0), profiles=HALF)
-        with pytest.raises(emad.SystemCallError, match="TLS came to nothing"):
+        with pytest.raises(emad.SystemCallError, match="TLS handshake"):
             secure.client()
         with pytest.raises(emad.SystemCallError, match="does not know this token"):
             secure.client(tls_ca=secure.other.certificate, token_file=token_files["operator"])
@@ -458,12 +458,12 @@ def test_emactl_works_over_the_network(plain):
 @pytest.mark.parametrize("url", ["tcp://no..name:7474", "tls+tcp://no..name:7474"])
 def test_a_name_that_has_no_address_is_said_to_have_none(tmp_path, url):
     authority = Authority(tmp_path / "authority").certificate if url.startswith("tls") else None
-    with pytest.raises(emad.AwayError, match=f"no address is known for the name, or no such port, in {re.escape(url)}"):
+    with pytest.raises(emad.AwayError, match=f"cannot resolve .* {re.escape(url)}"):
         emad.Client(url, 1, tls_ca=authority)
 
 
 def test_a_port_at_which_nobody_listens_is_said_to_be_silent():
-    with pytest.raises(emad.AwayError, match="no daemon answers at .*: see that emad runs there and listens"):
+    with pytest.raises(emad.AwayError, match="no daemon answers at .* emad runs there"):
         emad.Client(f"tcp://127.0.0.1:{free_port()}", 1)
 
 

@@ -140,7 +140,7 @@ def test_what_is_too_large_for_f16_is_refused_as_any_infinite_value(daemon, prox
 def test_other_dtypes_are_refused_with_those_that_there_are(daemon, proxy, wrong):
     for url in (proxy.url, daemon.url):
         with emad.Client(url) as client:
-            with pytest.raises(emad.ArgumentError, match="snapshots do not travel as") as error:
+            with pytest.raises(emad.ArgumentError, match="cannot be sent as") as error:
                 client.trainer("wrong", {"w": np.ones(9, np.float32)}, wire=wrong)
             assert "all are f32, float32, float, f16, float16, half, bf16, bfloat16" in str(error.value)
             with pytest.raises(TypeError, match="wire is 16"):

@@ -332,7 +332,7 @@ def test_a_marked_checkpoint_stays(alone, tool):
     with pytest.raises(emad.NoVersionError, match="no checkpoint of step 4: on disk is steps 10, 9, 8, 7, 3"):
         alone.keep_checkpoint(NAME, 4, False)
     shown = tool("checkpoint", NAME, "--unkeep", "--step", "3")
-    assert "may go" in shown.stdout
+    assert "no longer marked" in shown.stdout
     alone.keep_checkpoint(NAME, 3, False)
     with alone.trainer(NAME, weights(0), profiles=PROFILES) as trainer:
         trainer.push(11, weights(11), wait=True)

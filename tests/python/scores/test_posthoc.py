@@ -267,9 +267,9 @@ def pair(tmp_path):
         ({"b": np.array([1, np.inf], np.float32)}, emad.CorruptError, ["c.safetensors", "'b'", "infinity"]),
         ({"step": 200}, emad.ArgumentError, ["b.safetensors", "c.safetensors", "std 0.05", "step 200", "leave one"]),
         ({"step": 0}, emad.ProfileError, ["step 0"]),
-        ({"without": ["emad.step"]}, emad.ProfileError, ["does not say"]),
-        ({"without": ["emad.schedule"]}, emad.ProfileError, ["does not say"]),
-        ({"extra": {"emad.step": "12x"}}, emad.ProfileError, ["does not say"]),
+        ({"without": ["emad.step"]}, emad.ProfileError, ["schedule and step"]),
+        ({"without": ["emad.schedule"]}, emad.ProfileError, ["schedule and step"]),
+        ({"extra": {"emad.step": "12x"}}, emad.ProfileError, ["schedule and step"]),
         ({"extra": {"emad.schedule": "yolo"}}, emad.ScheduleError, ["c.safetensors", "'yolo'", "power"]),
         ({"extra": {"emad.schedule": "power:std=7"}}, emad.ScheduleError, ["std"]),
         ({"extra": {"emad.model": "other"}}, emad.ProfileError, ["'other'", "'run/net'"]),
@@ -481,7 +481,7 @@ def test_the_tool_takes_the_models_own_directory_and_writes_nothing_when_asked(r
 
 def test_the_tool_says_when_an_average_is_beyond_the_snapshots(run, training):
     result = run("posthoc", "--files", path_of(training.folder, "wide", 256), "--std", 0.02, "-n")
-    assert result.returncode == 0 and "do not make this average well" in result.stderr
+    assert result.returncode == 0 and "poorly (error" in result.stderr
     assert run("posthoc", "--files", path_of(training.folder, "wide", 256), "--std", 0.02, "-n", "-q").stderr == ""
 
 

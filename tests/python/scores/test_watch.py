@@ -137,7 +137,7 @@ def test_watching_what_is_not_there_is_refused_at_once(watch, trainer, name):
     assert "--timeout SECONDS this command may be started before the training" in errors
     assert watch(f"{name}:nosuch").end()[0] == NO_INPUT
     code, _, errors = watch(name, "--exec", "true", "--dir", "/nonexistent").end()
-    assert code == NO_INPUT and "/nonexistent is no directory" in errors
+    assert code == NO_INPUT and "/nonexistent is not a directory" in errors
 
 
 def test_a_model_that_is_removed_ends_it(watch, trainer, name):

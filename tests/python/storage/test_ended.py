@@ -154,10 +154,10 @@ def test_emactl_shows_what_is_on_disk_and_gives_it_back(process, emactl):
         run(client, "other")
     assert process.stop() == 0
     process.start()
-    assert "SET ASIDE" in ask("list")
+    assert "ARCHIVED" in ask("list")
     net, other = sorted((json.loads(line) for line in ask("list", "--json").splitlines()), key=lambda row: row["model"])
     # Three archived runs and the current one, of a little more than 1 MiB each.
     assert 3 << 20 < net["aside_bytes"] < 4 << 20 < net["disk_bytes"] < 5 << 20 and other["aside_bytes"] == 0
     assert json.loads(ask("remove", "net", "--json"))["freed_disk_bytes"] == net["disk_bytes"]
-    assert "of disk given back" in ask("remove", "other")
+    assert "of disk freed" in ask("remove", "other")
     assert ask("list", "--quiet") == "" and list((process.directory / "state" / "checkpoints").iterdir()) == []

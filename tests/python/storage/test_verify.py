@@ -150,8 +150,8 @@ def test_what_was_set_aside_is_told_and_no_failure(state, verify):
     damaged.rename(f"{damaged}.bad-1790000000")
     done = verify(state)
     assert done.returncode == 0
-    assert done.stdout.splitlines()[-1].endswith("good, but for 1 that the daemon has quarantined")
-    assert any(line.startswith("aside") and "its checksum is" in line for line in done.stdout.splitlines())
+    assert done.stdout.splitlines()[-1].endswith("good, except for 1 that the daemon has quarantined")
+    assert any(line.startswith("quarantined") and "its checksum is" in line for line in done.stdout.splitlines())
 
 
 def test_a_damaged_kept_average_is_found(state, verify):
@@ -165,7 +165,7 @@ def test_a_damaged_kept_average_is_found(state, verify):
 def test_what_is_no_directory_of_emad_s_is_refused(tmp_path, verify):
     (tmp_path / "empty").mkdir()
     done = verify(tmp_path / "empty")
-    assert done.returncode == 64 and "no checkpoint is in it" in done.stderr
+    assert done.returncode == 64 and "no checkpoint" in done.stderr
     assert verify(tmp_path / "none").returncode == 66
     (tmp_path / "fifo").mkdir()
     os.mkfifo(tmp_path / "fifo" / "manifest.json")

@@ -260,7 +260,7 @@ START_TEST(what_other_hosts_reach_wants_a_token_and_encryption)
 	place->is_http = true;
 	complains("HTTP", DOCTOR_WARN, "not a loopback address, and there is no token", "http-token-file=");
 	strcpy(facts.http_token.path, "/etc/emad/http.token");
-	complains("HTTP", DOCTOR_WARN, "the token and the averages can be read on the way", "http-listen=127.0.0.1:9464");
+	complains("HTTP", DOCTOR_WARN, "unencrypted", "http-listen=127.0.0.1:9464");
 	place = only_place("tcp://10.0.0.5:7474", "7474");
 	complains("network", DOCTOR_WARN, "tcp://10.0.0.5:7474 is not encrypted", "listen=tls+tcp:");
 	place->is_tls = true;
@@ -299,13 +299,13 @@ START_TEST(a_certificate_ends_one_day)
 	facts.has_settings = true;
 	strcpy(facts.certificate.path, "/etc/emad/daemon.crt");
 	facts.certificate_end_s = facts.wall_s + 100 * 86400;
-	ck_assert_ptr_nonnull(strstr(finding("certificate")->text, "good for another 100 days"));
+	ck_assert_ptr_nonnull(strstr(finding("certificate")->text, "100 days"));
 	facts.certificate_end_s = facts.wall_s + 29 * 86400;
-	complains("certificate", DOCTOR_WARN, "/etc/emad/daemon.crt ends in 29", "-out /etc/emad/daemon.crt");
+	complains("certificate", DOCTOR_WARN, "/etc/emad/daemon.crt expires in 29", "-out /etc/emad/daemon.crt");
 	facts.certificate_end_s = facts.wall_s;
 	complains("certificate", DOCTOR_FAIL, "clients cannot connect with TLS", "systemctl reload emad");
 	facts.certificate_end_s = 0;
-	complains("certificate", DOCTOR_WARN, "cannot be seen by alice", "openssl x509 -noout -enddate");
+	complains("certificate", DOCTOR_WARN, "cannot be read by alice", "openssl x509 -noout -enddate");
 }
 END_TEST
 

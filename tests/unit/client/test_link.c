@@ -42,7 +42,7 @@ int getaddrinfo(const char *host, const char *service, const struct addrinfo *hi
 	return real(host, service, hints, results);
 }
 
-/* Opens a port that takes connections, and where nobody answers. */
+/* Opens a port that accepts connections, and where nobody answers. */
 static int listen_somewhere(char *url, size_t capacity)
 {
 	struct sockaddr_in address = {.sin_family = AF_INET, .sin_addr.s_addr = htonl(INADDR_LOOPBACK)};
@@ -80,8 +80,8 @@ START_TEST(goes_on_after_deadlines_that_pass_while_a_name_is_looked_up)
 	/* On a busy machine the connection may take longer. */
 	do
 		ck_assert_int_eq(link_wait(link, wait_now_ms() + patience_ms, &reason), STATUS_ETIMEOUT);
-	while (!strstr(reason.text, "takes connections") && (patience_ms *= 10) < WAIT_MAX_MS);
-	ck_assert_msg(strstr(reason.text, "takes connections but did not answer in time"), "%s", reason.text);
+	while (!strstr(reason.text, "accepts connections") && (patience_ms *= 10) < WAIT_MAX_MS);
+	ck_assert_msg(strstr(reason.text, "accepts connections but did not answer in time"), "%s", reason.text);
 	ck_assert_uint_gt(atomic_load(&lookups), before);
 	ck_assert_uint_gt(late, ATTEMPT_COUNT / 2);
 	link_close(link);

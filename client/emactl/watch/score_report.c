@@ -41,8 +41,9 @@ int score_report(const struct version_wait *versions, const struct evaluation *e
                  const char *profile_name)
 {
 	json_t *answer = evaluation->metric_count > 0 ? scores_ask(versions) : NULL;
-	struct emad_score best = {0};
+	struct emad_score repeated = {0}; /* the last best score, else the last that is kept */
 	struct emad_scored written = {0};
+	bool has_best = false;
 	int status = 0;
 
 	for (const struct metric *metric = evaluation->metrics; metric < evaluation->metrics + evaluation->metric_count; metric++) {
@@ -66,15 +67,18 @@ int score_report(const struct version_wait *versions, const struct evaluation *e
 		} else if (scored.warning[0]) {
 			evaluation_warn(evaluation, "%s", scored.warning);
 		} else if (scored.is_best) {
-			best = score;
+			repeated = score;
+			has_best = true;
 			output_note(versions->emactl, "%s of step %" PRIu64 " is the best so far: %s %s", profile_name, score.step, score.name,
 			            format_real(score.value, 6).text);
+		} else if (!has_best) {
+			repeated = score;
 		}
 	}
 	/* Only this request waits until the scores are on disk, so that several cost one checkpoint. */
-	best.is_followed = false;
-	if (best.name && score_send(versions, &best, &written))
-		evaluation_warn(evaluation, "the scores of step %" PRIu64 " may not be on disk: %s", best.step, emad_error());
+	repeated.is_followed = false;
+	if (repeated.name && score_send(versions, &repeated, &written))
+		evaluation_warn(evaluation, "the scores of step %" PRIu64 " may not be on disk: %s", repeated.step, emad_error());
 	else if (written.warning[0])
 		evaluation_warn(evaluation, "%s", written.warning);
 	json_decref(answer);

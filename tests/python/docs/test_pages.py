@@ -167,17 +167,6 @@ def test_schedules_are_written_as_their_page_says(emactl):
         subprocess.run([emactl, "explain", line.split()[0]], check=True, capture_output=True)
 
 
-def test_messages_on_the_page_on_troubleshooting_are_those_of_the_code():
-    code = "\n".join(
-        path.read_text() for folder in ("client", "daemon") for path in (ROOT / folder).rglob("*") if path.suffix in (".c", ".py")
-    )
-    code = re.sub(r'"\s*\n\s*f?"', "", code)  # sentences go on in the next line
-    messages = re.findall(r"^\| `([^`]+)` \|", (ROOT / "client/docs/troubleshooting.md").read_text(), re.M)
-    parts = [part.strip(" '") for message in messages for part in message.split("…")]
-    assert len(messages) > 15
-    assert [part for part in parts if part not in code] == []
-
-
 def test_the_versions_that_the_guide_names_are_those_of_the_tests():
     setup = (ROOT / "tests/setup.sh").read_text() + (ROOT / "tests/ultralytics/resume.py").read_text()
     rows = re.findall(r"`([\w-]+)` (\d[\d.]*\d)", (ROOT / "client/docs/integrations.md").read_text())

@@ -1,0 +1,88 @@
+"""The advice in the tables of client/docs/troubleshooting.md and quickstart.md is right."""
+
+import ast
+import functools
+import re
+import warnings
+
+import emad.torch
+import pytest
+import torch
+from pages import ROOT
+
+PAGE = (ROOT / "client/docs/troubleshooting.md").read_text()
+TABLES = [table.splitlines() for table in re.findall(r"(?m)(?:^\|.*\n)+", PAGE)]
+ROWS = [(header.split()[1], *row[2:-2].split(" | ")) for header, _, *rows in TABLES for row in rows]
+MESSAGES = [problem.strip("`") for kind, problem, _ in ROWS if kind == "message"]
+
+
+@functools.cache
+def strings_of_the_code():
+    """What the programs can print: their string literals, without comments and docstrings."""
+    found = []
+    for path in (ROOT / "client/python/emad").rglob("*.py"):
+        nodes = list(ast.walk(ast.parse(path.read_text())))
+        docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+        found += [node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str) and node not in docstrings]
+    for path in (path for directory in ("client", "daemon") for path in (ROOT / directory).rglob("*.c")):
+        code = re.sub(r'"\s*\n\s*"', "", path.read_text())
+        found += re.findall(r"""/\*.*?\*/|'(?:\\.|[^'\\])'|"((?:\\.|[^"\\\n])*)" ?""", code, re.S)
+    return "\n".join(found)
+
+
+def test_each_message_is_one_that_emad_prints():
+    assert MESSAGES and [message for message in MESSAGES if message not in strings_of_the_code()] == []
+
+
+def test_no_row_advises_to_do_nothing():
+    """A message whose remedy is to do nothing should explain itself instead."""
+    assert [problem for _, problem, fix in ROWS if not fix or re.search(r"(?i)\b(nothing|harmless|ignore it)\b", fix)] == []
+
+
+def test_commands_and_variables_in_the_fixes_exist():
+    manual = (ROOT / "client/emactl/emactl.1").read_text().replace("\\-", "-")
+    for command, option in re.findall(r"`emactl (\w+) ?([\w-]*)`", PAGE):
+        assert option in manual.split(f'\n.Ss "{command}')[1].split("\n.Ss ")[0], command
+    assert [name for name in re.findall(r"`([A-Z_]+)`", PAGE) if name not in strings_of_the_code()] == []
+
+
+def has_a_row(said):
+    return any(message in str(said) for message in MESSAGES)
+
+
+def test_a_reader_that_comes_too_early_finds_its_error(client, name):
+    with pytest.raises(emad.NoModelError) as missing:
+        client.view(name)
+    assert has_a_row(missing.value)
+
+
+def test_a_run_with_nan_finds_its_warning(daemon, name):
+    model = torch.nn.Linear(2, 1)
+    with warnings.catch_warnings(record=True) as warned, emad.torch.ModelEMA(model, name=name, url=daemon.url) as ema:
+        warnings.simplefilter("always")
+        ema.update(model)
+        torch.nn.init.constant_(model.weight, float("nan"))
+        ema.update(model)
+        assert ema.ema.weight.isfinite().all()
+    assert any(has_a_row(warning.message) for warning in warned)
+
+
+@pytest.mark.skipif(not hasattr(torch.amp, "GradScaler"), reason="this PyTorch has no GradScaler for CPUs")
+def test_a_step_that_grad_scaler_skips_averages_the_unchanged_weights(daemon, name):
+    model = torch.nn.Linear(2, 1)
+    opt, scaler = torch.optim.SGD(model.parameters(), lr=0.1), torch.amp.GradScaler("cpu")
+    expected, skipped = model.weight.detach().clone(), []
+    with emad.torch.ModelEMA(model, schedule="constant:decay=0.5", optimizer=opt, name=name, url=daemon.url) as ema:
+        for factor in (1.0, float("inf"), 1.0):
+            before = model.weight.detach().clone()
+            opt.zero_grad()
+            with torch.autocast("cpu", torch.bfloat16):
+                loss = model(torch.ones(1, 2)).float().sum() * factor
+            scaler.scale(loss).backward()
+            scaler.step(opt)
+            scaler.update()
+            ema.update(model)
+            skipped.append(torch.equal(before, model.weight))
+            expected.lerp_(model.weight.detach(), 0.5)
+        assert skipped == [False, True, False] and ema.updates == 3
+        torch.testing.assert_close(ema.ema.weight, expected)

@@ -31,16 +31,10 @@ class Case(NamedTuple):
         return "-".join(map(str, self))
 
     @property
-    def is_possible(self):
-        if self.kind in ("EMA", "EMAModel"):  # they are wrappers of ModelEMA with a layout of their own
-            return self.way in ("state", "name") and self.topology == "single"
-        return True
-
-    @property
     def is_complete(self):
         """Whether the checkpoint has the whole EMA. torch.distributed.checkpoint drops the metadata of a module's state."""
         if self.way == "dcp":
-            return self.profiles == 1 or self.kind not in ("AveragedModel", "ModelEmaV3") or self.topology == "fsdp2"
+            return self.profiles == 1 or self.kind not in ("AveragedModel", "ModelEmaV3", "EMA") or self.topology == "fsdp2"
         if self.way == "assignment":
             return self.profiles == 1 and (self.dtype == "float32" or (self.kind == "ExponentialMovingAverage" and self.topology != "fsdp2"))
         return self.way == "state"
@@ -55,7 +49,7 @@ AXES = Case(
     ("kept", "restarted", "killed", "absent"),
     ("single", "ddp", "fsdp2"),
 )
-ALL = [case for case in itertools.starmap(Case, itertools.product(*AXES)) if case.is_possible]
+ALL = list(itertools.starmap(Case, itertools.product(*AXES)))
 
 
 def pairwise(cases):
@@ -126,10 +120,10 @@ class Job:
             saved["ema"] = through_file(self.ema.state_dict())
         elif way == "dcp":
             torch.distributed.checkpoint.save({"ema": self.ema.state_dict()}, checkpoint_id=directory / "dcp")
-        elif way == "assignment" and kind == "ExponentialMovingAverage":
+        elif way == "assignment" and kind in ("ExponentialMovingAverage", "EMAModel"):
             saved["ema"] = [tensor.clone() for tensor in self.ema.shadow_params]
         elif way == "assignment":
-            saved["ema"] = copy.deepcopy((self.ema.ema if kind == "ModelEMA" else self.ema.module).state_dict())
+            saved["ema"] = copy.deepcopy(getattr(self.ema, {"ModelEMA": "ema", "EMA": "ema_model"}.get(kind, "module")).state_dict())
         return saved
 
     def load(self, saved, directory):
@@ -144,6 +138,12 @@ class Job:
             self.ema.load_state_dict(template["ema"])
         elif way == "assignment" and kind == "ExponentialMovingAverage":
             self.ema.shadow_params, self.ema.num_updates = saved["ema"], SAVED
+        elif way == "assignment" and kind == "EMAModel":
+            self.ema.shadow_params, self.ema.optimization_step = saved["ema"], SAVED
+        elif way == "assignment" and kind == "EMA":
+            self.ema.ema_model.load_state_dict(saved["ema"])
+            self.ema.step.fill_(SAVED)
+            self.ema.initted.fill_(True)
         elif way == "assignment" and kind == "ModelEMA":
             self.ema.ema.load_state_dict(saved["ema"])
             self.ema.updates = SAVED

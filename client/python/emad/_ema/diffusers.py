@@ -6,6 +6,7 @@ keeps its values in this process, as the original does, until the first step() s
 
 from __future__ import annotations
 
+import dataclasses
 import operator
 import os
 from collections import OrderedDict
@@ -15,12 +16,20 @@ from typing import Any
 
 import torch
 
+from .._arguments import whole_number
 from .._errors import ManifestError, NoModelError
+from .._models.compiled import in_each_step
 from .._models.loading import foreign_state
 from .._models.modules import canonical_name, canonical_names, register_all, unwrap
+from .._models.optimizers import optimizers_of
 from .._models.selection import copying
-from .model_ema import ModelEMA
-from .wrapping import EXTRAS, Wrapping, extras_of, inner_state, options_with
+from . import state as states
+from .engine import Engine
+from .module_source import ModuleSource
+from .options import Options, options_of, takes_options
+from .schedules import warmup_decay
+from .shadow import ShadowStyle
+from .wrapping import LateAdapter, start_engine, unwrapped_extras, with_schedule
 
 Parameters = Iterable[torch.Tensor]
 
@@ -32,8 +41,9 @@ _SCALARS: dict[str, Any] = {
 }  # fmt: skip
 
 
-class EMAModel(Wrapping):
-    """Replaces diffusers' ``EMAModel``. In float32 the values are equal to the bit; states and folders load in both directions.
+@takes_options
+class EMAModel(LateAdapter):
+    """Replaces diffusers' ``EMAModel``. In float32 the values are bit-exact on a CPU; states and directories load in both directions.
 
     ::
 
@@ -48,9 +58,14 @@ class EMAModel(Wrapping):
         foreach: Rounds as the original does with this flag. The speed is the same.
         model_cls, model_config: For ``save_pretrained``. They also give the tensors their names at the daemon.
         module: The model, to name the tensors where ``model_cls`` is not given. Otherwise they are param.0, param.1, ...
-        **options: emad's keyword options, such as ``name`` and ``optimizer`` (see ModelEMA), and the original's deprecated
-            ``max_value``, ``min_value`` and ``device``. With ``optimizer`` or ``resume``, a run can be resumed by its name alone.
+        **options: The keyword options below, and the original's deprecated ``max_value``, ``min_value`` and ``device``. With
+            ``optimizer`` or ``resume``, a run can be resumed by its name alone.
+
+    Raises:
+        emad.Error: As for ``ModelEMA``, here or in the first ``step()``.
     """
+
+    __module__ = "emad.torch"
 
     def __init__(
         self,
@@ -77,30 +92,43 @@ class EMAModel(Wrapping):
         self.cur_decay_value: float | None = None
         self.temp_stored_params: list[torch.Tensor] | None = None
         given = _list_of(parameters)
-        self._options = options
+        self._options = options_of(self, options)
         self._names = _names_in(module, given)
         self._shapes = [parameter.shape for parameter in given]
         self._trained: _Trained | None = None
         self._local: _Local | None = None
-        if _is_optimized(given, options.get("optimizer")):
-            self._register(given, options)
+        if _is_optimized(given, self._options.optimizer):
+            self._register(given, self._options)
         else:
-            self._local = _Local(given, options.get("updates", 0))
+            self._local = _Local(given, self._options.updates)
 
     @classmethod
     def from_pretrained(cls, path: str | os.PathLike[str], model_cls: Any, foreach: bool = False, **options: Any) -> EMAModel:
-        """Reads a folder that this class or the original has saved. The daemon is not needed before the first step()."""
+        """Reads a directory that this class or the original has saved. The daemon is not needed before the first ``step()``.
+
+        Args:
+            path: The directory.
+            model_cls: The model's class.
+            foreach: As for the constructor.
+            **options: As for the constructor.
+
+        Returns:
+            An EMA with the saved values, schedule and count.
+        """
         model = model_cls.from_pretrained(path)
         ema = cls(model.parameters(), model_cls=model_cls, model_config=model.config, foreach=foreach, **options)
-        state: Any = OrderedDict((key, value) for key, value in model_cls.load_config(path).items() if key in _SCALARS)
+        state = {key: value for key, value in model_cls.load_config(path).items() if key in _SCALARS}
         state["shadow_params"] = list(model.parameters())
         if Path(path, _EXTRAS_FILE).exists():
-            state._metadata = {EXTRAS: torch.load(Path(path, _EXTRAS_FILE), map_location="cpu", weights_only=True)}
+            state[states.KEY] = torch.load(Path(path, _EXTRAS_FILE), map_location="cpu", weights_only=True)
         ema.load_state_dict(state)
         return ema
 
     def save_pretrained(self, path: str | os.PathLike[str]) -> None:
-        """Writes the EMA as a model folder whose configuration has the schedule and the count.
+        """Writes the EMA as a model directory whose configuration has the schedule and the count.
+
+        Args:
+            path: The directory.
 
         Raises:
             ValueError: ``model_cls`` or ``model_config`` was not given.
@@ -109,22 +137,22 @@ class EMAModel(Wrapping):
             if getattr(self, key) is None:
                 raise ValueError(f"`save_pretrained` can only be used if `{key}` was defined at __init__.")
         model, state = self.model_cls.from_config(self.model_config), self.state_dict()
-        _copy(state.pop("shadow_params"), model.parameters())
-        model.register_to_config(**state)
+        _copy(state["shadow_params"], model.parameters())
+        model.register_to_config(**{key: state[key] for key in _SCALARS})
         model.save_pretrained(path)
         Path(path, _EXTRAS_FILE).unlink(missing_ok=True)
-        if hasattr(state, "_metadata"):
-            torch.save(state._metadata[EXTRAS], Path(path, _EXTRAS_FILE))
+        if extras := _extras_of(state):
+            torch.save(extras, Path(path, _EXTRAS_FILE))
 
     @property
     def optimization_step(self) -> int:
-        """How often step() was called. It may be assigned."""
-        return self._opened().updates if self._local is None else self._local.updates
+        """How often ``step()`` was called. It may be assigned."""
+        return self._engine.updates if self._local is None else self._local.updates
 
     @optimization_step.setter
     def optimization_step(self, count: int) -> None:
         if self._local is None:
-            self._opened().updates = count
+            self._engine.set_updates(whole_number(count, "optimization_step"))
         else:
             self._local.updates, self._local.is_loaded = count, True
 
@@ -133,48 +161,74 @@ class EMAModel(Wrapping):
         """The EMA, in the order of the parameters. What is written into these tensors becomes the EMA."""
         if self._local is not None:
             return self._local.values
-        tensors = self._opened().ema.state_dict(keep_vars=True)
+        tensors = self._engine.shadow_module().state_dict(keep_vars=True)
         return [tensors[name].detach() for name in self._all_names()]
 
     @shadow_params.setter
     def shadow_params(self, values: Parameters) -> None:
-        self.load_state_dict({"shadow_params": list(values)})
+        given = self._checked(list(values), "shadow_params")
+        if self._local is None:
+            self._engine.load(states.State(dict(zip(self._all_names(), given))))
+        else:
+            self._local = _Local(given, self._local.updates, is_loaded=True)
 
     def get_decay(self, optimization_step: int) -> float:
-        """Returns the decay of a step."""
+        """Returns the decay of a step.
+
+        Args:
+            optimization_step: The count of steps with this one.
+        """
         step = max(0, optimization_step - self.update_after_step - 1)
         if step == 0:
             return 0.0
-        value: float = 1 - (1 + step / self.inv_gamma) ** -self.power if self.use_ema_warmup else (1 + step) / (10 + step)
+        value = warmup_decay(step, self.inv_gamma, self.power) if self.use_ema_warmup else (1 + step) / (10 + step)
         return max(min(value, self.decay), self.min_decay)
 
+    @in_each_step
     def step(self, parameters: Parameters | torch.nn.Module) -> None:
-        """Averages the parameters' current values. Call it after ``optimizer.step()``.
+        """Averages the parameters' current values in. Call it after ``optimizer.step()``.
+
+        Args:
+            parameters: Those that are trained.
 
         Raises:
-            ManifestError: They are not as many as those of the EMA, or have other shapes.
+            emad.ManifestError: They are not as many as those of the EMA, or have other shapes.
         """
         given = _list_of(parameters)
-        if self._trained is None or not self._trained.fits(given, self._schedule()):
+        if self._local is not None or self._trained is None or not self._trained.fits(given, self._schedule()):
             self._follow(self._checked(given, "parameters"))
         assert self._trained is not None
-        self._opened().update(self._trained.module)
+        self._engine.update(self._trained.module)
         self.cur_decay_value = self.get_decay(self.optimization_step)
 
     def copy_to(self, parameters: Parameters) -> None:
-        """Writes the EMA into these parameters."""
+        """Copies the EMA into parameters.
+
+        Args:
+            parameters: Those of the model, or of a copy of it.
+
+        Raises:
+            emad.Error: The EMA cannot be read.
+        """
         given = self._checked(list(parameters), "parameters")
         if self._local is None:
-            self._opened().copy_to(self._module_of(given))
+            self._engine.copy_to(self._module_of(given))
         else:
             _copy(self._local.values, given)
 
     def store(self, parameters: Parameters) -> None:
-        """Keeps a copy of the parameters on the CPU for restore()."""
+        """Keeps a copy of parameters on the CPU for ``restore()``.
+
+        Args:
+            parameters: Those of the model.
+        """
         self.temp_stored_params = [parameter.detach().to("cpu", copy=True) for parameter in parameters]
 
     def restore(self, parameters: Parameters) -> None:
-        """Writes what store() has kept into the parameters.
+        """Copies what ``store()`` has kept into parameters.
+
+        Args:
+            parameters: Those of the model.
 
         Raises:
             RuntimeError: Nothing is stored.
@@ -192,24 +246,29 @@ class EMAModel(Wrapping):
         """Does nothing: emad pins the memory that it copies through."""
 
     def state_dict(self) -> Any:
-        """Returns the original's state: seven scalars, and ``shadow_params`` as a list of tensors on the CPU."""
-        state: Any = OrderedDict((key, getattr(self, key)) for key in _SCALARS)
-        extras: Mapping[str, Any] | None
-        if self._local is None:
-            inner = self._opened().state_dict()
-            state["shadow_params"], extras = [inner["ema"][name] for name in self._all_names()], extras_of(inner)
-        else:
-            state["shadow_params"], extras = self._local.values, self._local.extras
-        if extras is not None:
-            state._metadata = {EXTRAS: extras}
-        return state
+        """Returns the original's layout, with all that an exact resume needs.
+
+        Returns:
+            Seven scalars, and "shadow_params" as a list of tensors on the CPU. "emad" has the further profiles, if there are any.
+
+        Raises:
+            emad.Error: The EMA cannot be read.
+        """
+        state = self._engine.state() if self._local is None else self._local.state(self._all_names())
+        layout: Any = OrderedDict((key, getattr(self, key)) for key in _SCALARS)
+        layout.update(optimization_step=state.updates, shadow_params=[state.values[name] for name in self._all_names()])
+        states.store(layout, layout, state, layout["shadow_params"])
+        return layout
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
-        """Resumes from a state of this class or of the original. What it does not have stays as it is.
+        """Resumes from a state of this class or of the original, in the run that it is of.
+
+        Args:
+            state_dict: The state. What it does not have stays as it is.
 
         Raises:
             ValueError: A scalar is invalid.
-            ManifestError: The state is of another class, or its tensors do not fit.
+            emad.ManifestError: The state is of another class, or its tensors do not fit.
         """
         if "num_updates" in state_dict or (state_dict and not state_dict.keys() & {*_SCALARS, "shadow_params"}):
             raise foreign_state("EMAModel", "'optimization_step' and 'shadow_params'", state_dict)
@@ -220,16 +279,19 @@ class EMAModel(Wrapping):
         values = state_dict.get("shadow_params")
         if values is not None and not (isinstance(values, list) and all(isinstance(value, torch.Tensor) for value in values)):
             raise ValueError("shadow_params must be a list of tensors")
-        values = self.state_dict()["shadow_params"] if values is None else self._checked(values, "shadow_params")
-        self._local = _Local(values, scalars.pop("optimization_step"), getattr(state_dict, "_metadata", {}).get(EXTRAS), is_loaded=True)
+        state = self.state_dict() if values is None else state_dict
+        local = _Local(self._checked(state["shadow_params"], "shadow_params"), scalars.pop("optimization_step"), _extras_of(state), is_loaded=True)
         vars(self).update(scalars)
-        if self._trained is not None:
-            self._follow(self._trained.parameters)
+        if self._trained is None:
+            self._local = local
+            return
+        self._engine.set_schedule(str(self._scheduled(self._options, self._trained).schedule))
+        self._trained.schedule = self._schedule()
+        self._engine.load(local.state(self._all_names()))
+        self._local = None
 
-    def _opened(self) -> ModelEMA:
-        if self._inner is None:
-            raise NoModelError("an EMAModel registers with the daemon at its first step(); call this after that")
-        return self._inner
+    def _start(self) -> Engine:
+        raise NoModelError("an EMAModel registers with the daemon at its first step(); call this after that")
 
     def _schedule(self) -> str:
         return (
@@ -241,24 +303,27 @@ class EMAModel(Wrapping):
         """Takes other parameters, another schedule or other frozen ones, and gives the daemon the values that are still here."""
         if self._trained is None:
             self._register(parameters, self._options)
-        elif self._trained.settings == _settings(parameters, self._schedule()):
+        elif self._trained.averages_alike(parameters, self._schedule()):
             self._trained = _Trained(self._module_of(parameters), parameters, self._schedule())
         else:
-            before = self._opened()
-            before.flush()
-            before.close()
-            self._register(parameters, {**self._options, "name": before.name, "resume": "adapt", "updates": before.updates})
-        inner, local = self._opened(), self._local
-        if local is not None and (local.is_loaded or inner.updates == 0 or not self._options.get("resume")):
-            inner.load_state_dict(inner_state(dict(zip(self._all_names(), local.values)), local.updates, local.extras))
+            self.flush()
+            self.close()
+            self._register(parameters, dataclasses.replace(self._options, name=self.name, resume="adapt", updates=self._engine.updates))
+        local = self._local
+        if local is not None and (local.is_loaded or self._engine.updates == 0 or not self._options.resume):
+            self._engine.load(local.state(self._all_names()))
         self._local = None
 
-    def _register(self, parameters: Sequence[torch.Tensor], options: Mapping[str, Any]) -> None:
-        names = list(map(canonical_name, self._all_names()))
-        frozen = copying({name for name, parameter in zip(names, parameters) if not parameter.requires_grad}, names)
+    def _register(self, parameters: Sequence[torch.Tensor], options: Options) -> None:
         trained = _Trained(self._module_of(parameters), parameters, self._schedule())
-        self._inner = ModelEMA(trained.module, **options_with(options, self._schedule(), frozen))
-        self._trained = trained
+        options = self._scheduled(options, trained)
+        style = ShadowStyle(lambda module: module.requires_grad_(False))
+        self._started, self._trained = start_engine(ModuleSource(trained.module, type(self).__name__, options), options, style), trained
+
+    def _scheduled(self, options: Options, trained: _Trained) -> Options:
+        names = list(map(canonical_name, self._all_names()))
+        frozen = {name for name, is_trained in zip(names, trained.are_trained) if not is_trained}
+        return with_schedule(options, self._schedule(), copying(frozen, names))
 
     def _module_of(self, parameters: Sequence[torch.Tensor]) -> torch.nn.Module:
         module = ParameterList()
@@ -290,19 +355,30 @@ class _Local:
         self.values = [value.detach().to("cpu", copy=True) for value in values]
         self.updates, self.extras, self.is_loaded = updates, extras, is_loaded
 
+    def state(self, names: Sequence[str]) -> states.State:
+        state = states.with_extras(dict(zip(names, self.values)), self.updates, None, unwrapped_extras(self.extras))
+        # The state may have been saved with other names, but has the same order.
+        others = {key: values if values.keys() <= set(names) else dict(zip(names, values.values())) for key, values in state.others.items()}
+        return dataclasses.replace(state, others=others)
+
 
 class _Trained:
     """The parameters that step() got last, and how they are averaged."""
 
     def __init__(self, module: torch.nn.Module, parameters: Sequence[torch.Tensor], schedule: str) -> None:
-        self.module, self.parameters, self.settings = module, parameters, _settings(parameters, schedule)
+        self.module, self.schedule = module, schedule
+        self._parameters, self.are_trained = parameters, [parameter.requires_grad for parameter in parameters]
+
+    def averages_alike(self, parameters: Sequence[torch.Tensor], schedule: str) -> bool:
+        return schedule == self.schedule and self.are_trained == [parameter.requires_grad for parameter in parameters]
 
     def fits(self, parameters: Sequence[torch.Tensor], schedule: str) -> bool:
-        return self.settings == _settings(parameters, schedule) and all(map(operator.is_, parameters, self.parameters))
+        return self.averages_alike(parameters, schedule) and all(map(operator.is_, parameters, self._parameters))
 
 
-def _settings(parameters: Sequence[torch.Tensor], schedule: str) -> tuple[str, list[bool]]:
-    return schedule, [parameter.requires_grad for parameter in parameters]
+def _extras_of(state_dict: Mapping[str, Any]) -> Mapping[str, Any] | None:
+    earlier: Mapping[str, Any] | None = getattr(state_dict, "_metadata", {}).get(states.KEY)
+    return states.stored(state_dict, state_dict, state_dict["shadow_params"]) or earlier
 
 
 def _list_of(parameters: Parameters | torch.nn.Module) -> list[torch.Tensor]:
@@ -316,8 +392,7 @@ def _copy(values: Parameters, parameters: Parameters) -> None:
 
 def _is_optimized(parameters: Sequence[torch.Tensor], optimizer: Any) -> bool:
     """Whether an optimizer trains these very parameters, and not those of another copy of the model."""
-    optimizers = optimizer if isinstance(optimizer, (list, tuple)) else [optimizer]
-    trained = {id(one) for each in optimizers for group in getattr(each, "param_groups", ()) for one in group["params"]}
+    trained = {id(one) for each in optimizers_of(optimizer) for group in getattr(each, "param_groups", ()) for one in group["params"]}
     return not trained.isdisjoint(map(id, parameters))
 
 

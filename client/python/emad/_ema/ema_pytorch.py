@@ -2,18 +2,27 @@
 
 from __future__ import annotations
 
+import dataclasses
+import weakref
+from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 import torch
 
+from .._models.compiled import in_each_step
 from .._models.loading import foreign_state
 from .._models.modules import Places, canonical_name, unwrap
 from .._models.selection import copying
+from .._models.validation import Validation
 from .._tensors import as_real
-from .model_ema import ModelEMA
-from .wrapping import EXTRAS, Wrapping, extras_of, inner_state, options_with
+from . import state as states
+from .engine import Engine
+from .module_source import ModuleSource
+from .options import options_of, takes_options
+from .shadow import ShadowStyle
+from .wrapping import LateAdapter, start_engine, unwrapped_extras, with_schedule
 
 _FIXED = (
     "beta", "update_after_step", "update_every", "inv_gamma", "power", "min_value",
@@ -21,8 +30,9 @@ _FIXED = (
 )  # fmt: skip
 
 
-class EMA(Wrapping, torch.nn.Module):
-    """Replaces ``ema_pytorch.EMA``. In float32 the values are equal to the bit, and states load in both directions.
+@takes_options
+class EMA(LateAdapter, torch.nn.Module):
+    """Replaces ``ema_pytorch.EMA``. In float32 the values are bit-exact on a CPU, and states load in both directions.
 
     ::
 
@@ -45,12 +55,13 @@ class EMA(Wrapping, torch.nn.Module):
         update_model_with_ema_every, update_model_with_ema_beta: Move the model to the EMA periodically, as in the original.
         forward_method_names: Methods of ``ema_model`` that this module offers, too.
         lazy_init_ema: Register at the first update, for models with lazy modules.
-        **options: emad's keyword options, such as ``name`` and ``optimizer``. See ModelEMA.
 
     Raises:
         TypeError: The model is no ``torch.nn.Module``.
+        emad.Error: As for ``ModelEMA``.
     """
 
+    __module__ = "emad.torch"
     initted: torch.Tensor
     step: torch.Tensor
 
@@ -89,34 +100,40 @@ class EMA(Wrapping, torch.nn.Module):
         self.online_model: Any = model if include_online_model else [model]
         self.register_buffer("initted", torch.tensor(False))
         self.register_buffer("step", torch.tensor(0))
-        self._options = options
+        # No other schedule needs the weights between two of the original's updates.
+        every = {} if options.get("profiles") or options.get("schedule") else {"every": int(update_every)}
+        self._options = options_of(self, {**every, **options})
         self._held: dict[str, torch.Tensor] = {}  # pushed instead of the tensors that are ignored, or copied at some updates only
         self._shadow = _Shadow(model.training)
-        self._loaded: dict[str, Any] | None = None  # from _load_from_state_dict() until the model has been loaded, too
-        self._counted = (self.step, self.step._version)
+        self._loaded: states.State | None = None  # from _load_from_state_dict() until the model has been loaded, too
+        self._counted = (self.step, self.step._version, 0)
         self._register_state_dict_hook(EMA._add_to_state)  # type: ignore[no-untyped-call]
         self.register_load_state_dict_post_hook(EMA._finish_loading)  # type: ignore[no-untyped-call]
         if not lazy_init_ema:
             self.init_ema(ema_model if ema_model is None or isinstance(ema_model, torch.nn.Module) else ema_model())
 
     def init_ema(self, ema_model: torch.nn.Module | None = None) -> None:
-        """Registers the EMA. The constructor does that, unless ``lazy_init_ema`` is set."""
+        """Registers the EMA. The constructor does that, unless ``lazy_init_ema`` is set.
+
+        Args:
+            ema_model: The module that is to hold the EMA. By default, a copy of the model.
+        """
         schedule = (
             f"ema-pytorch:decay={float(self.beta)!r},after={int(self.update_after_step)},every={int(self.update_every)},"
             f"gamma={float(self.inv_gamma)!r},power={float(self.power)!r},min={1 if self.is_frozen else float(self.min_value)!r},exact=1"
         )
-        names = {canonical_name(place.name) for place in Places(unwrap(self.model)).places}
         self._hold(ignored=True)
+        names = {canonical_name(place.name) for place in Places(unwrap(self.model)).places}
         copied = copying({canonical_name(name) for name, _ in self._unaveraged(ignored=False)}, names)
-        options = options_with(self._options, schedule, copied)
-        if not {"profiles", "schedule"} & self._options.keys():  # no other schedule needs the weights in between
-            options.setdefault("every", int(self.update_every))
-        if self._held:
-            given = options.get("weights") or {}
-            options["weights"] = lambda: {**(given() if callable(given) else given), **self._held}
-        self._inner = ModelEMA(self.model, **options)
+        options, held = with_schedule(self._options, schedule, copied), self._held
+        if held:
+            given = options.weights or {}
+            options = dataclasses.replace(options, weights=lambda: {**(given() if callable(given) else given), **held})
+        source = ModuleSource(self.model, type(self).__name__, options)
+        source.holder = weakref.ref(self)
+        self._started = start_engine(source, options, ShadowStyle(self._shadow.prepare))
         if ema_model is not None:
-            self._shadow.replace(self._inner, ema_model)
+            self.ema_model = ema_model
 
     @property
     def model(self) -> torch.nn.Module:
@@ -127,30 +144,48 @@ class EMA(Wrapping, torch.nn.Module):
     @property
     def ema_model(self) -> Any:
         """The module with the EMA's weights. Values that are written into it become the EMA. None before a lazy start."""
-        return None if self._inner is None else self._shadow.get(self._inner)
+        return None if self._started is None else self._shadow.get(self._started)
 
+    @ema_model.setter
+    def ema_model(self, module: torch.nn.Module) -> None:
+        self._shadow.replace(self._engine, module)
+
+    @in_each_step
     def update(self) -> None:
-        """Counts a training step, and averages the model's weights if it is the turn of this one."""
-        inner = self._opened()
+        """Counts a training step, and averages the model's weights in if it is this step's turn.
+
+        Raises:
+            emad.ManifestError: The model no longer has the EMA's tensors.
+        """
+        engine = self._engine
         is_reset = False
         if self.step is not self._counted[0] or self.step._version != self._counted[1]:  # moved, loaded, or set by the script
-            if int(self.step) != inner.updates and self.step._version != self._counted[1] and self.step is self._counted[0]:
-                inner.updates = int(self.step)
-            is_reset = inner.updates > 0 and not bool(self.initted)
-        step = inner.updates
+            if int(self.step) != self._counted[2]:
+                engine.set_updates(int(self.step))
+            is_reset = int(self.step) > 0 and not bool(self.initted)
+        if engine.is_pending:  # the run may be resumed by its name, at another count
+            engine.prepare(self.model)
+        step = engine.updates
         fires = step % self.update_every == 0
         copies = step == 0 or is_reset or (fires and step <= self.update_after_step)
         if copies or (fires and not self.is_frozen):
             self._hold(ignored=copies)
-        inner.update(self.model)
+        engine.update(self.model)
         if is_reset:
             self.copy_params_from_model_to_ema()
-        self._show_count(inner.updates)
+        self._show_count(engine.updates)
         if not copies and self.update_model_with_ema_every and step % self.update_model_with_ema_every == 0:
             self.update_model_with_ema()
 
     def add_to_optimizer_post_step_hook(self, optimizer: torch.optim.Optimizer) -> Any:
-        """Calls update() after each step of the optimizer, and returns the hook's handle."""
+        """Calls update() after each step of an optimizer.
+
+        Args:
+            optimizer: The optimizer.
+
+        Returns:
+            The hook's handle.
+        """
         return optimizer.register_step_post_hook(lambda *_: self.update())
 
     def get_current_decay(self) -> float:
@@ -160,12 +195,20 @@ class EMA(Wrapping, torch.nn.Module):
         return 0.0 if epoch.item() <= 0 else float(value.clamp(min=self.min_value, max=self.beta))
 
     def average_parameters(self, profile: str | None = None) -> AbstractContextManager[torch.nn.Module]:
-        """Gives the model the EMA's weights inside a with block, so that no ``ema_model`` is needed."""
-        return self._opened().average_parameters(self.model, profile)
+        """Swaps the EMA into the model for the with block, so that no ``ema_model`` is needed.
+
+        Args:
+            profile: Another profile than the main one.
+
+        Returns:
+            A context manager that yields the model.
+        """
+        return _swapped(self._engine, self.model, profile)
 
     def copy_params_from_ema_to_model(self) -> None:
-        """Writes the EMA's floating-point tensors into the model."""
-        self._opened().copy_to(self.model)
+        """Copies the EMA's floating-point tensors into the model. Integer buffers stay, as with the original."""
+        with Validation().keeping_own_buffers(self.model):
+            self._engine.copy_to(self.model)
 
     @torch.no_grad()
     def copy_params_from_model_to_ema(self) -> None:
@@ -176,7 +219,11 @@ class EMA(Wrapping, torch.nn.Module):
 
     @torch.no_grad()
     def update_model_with_ema(self, decay: float | None = None) -> None:
-        """Moves the model towards the EMA, keeping the share ``decay`` of its own weights."""
+        """Moves the model towards the EMA.
+
+        Args:
+            decay: The share of its own weights that the model keeps. By default ``update_model_with_ema_beta``.
+        """
         decay = self.update_model_with_ema_beta if decay is None else decay
         if decay == 0:
             self.copy_params_from_ema_to_model()
@@ -217,23 +264,21 @@ class EMA(Wrapping, torch.nn.Module):
         return super().__getattr__(name)
 
     def __setattr__(self, name: str, value: Any) -> None:
-        if name in _FIXED and self._inner is not None:
+        if name in _FIXED and self._started is not None:
             raise AttributeError(f"{name} belongs to the schedule of '{self.name}': change it with `emactl profile set`")
         if name == "ema_model":
-            self._shadow.replace(self._opened(), value)
+            object.__setattr__(self, name, value)  # torch.nn.Module would make it a child
         else:
             super().__setattr__(name, value)
 
-    def _opened(self) -> ModelEMA:
-        if self._inner is None:
-            self.init_ema()
-        assert self._inner is not None
-        return self._inner
+    def _start(self) -> Engine:
+        self.init_ema()
+        return self._engine
 
     def _show_count(self, count: int) -> None:
         self.step.fill_(count)
         self.initted.fill_(count > 0)
-        self._counted = (self.step, self.step._version)
+        self._counted = (self.step, self.step._version, count)
 
     def _is_ignored(self, name: str) -> bool:
         return name in self.ignore_names or name.startswith(tuple(self.ignore_startswith_names))
@@ -254,7 +299,7 @@ class EMA(Wrapping, torch.nn.Module):
         self._held.update((name, as_real(tensor).detach().clone()) for name, tensor in self._unaveraged(ignored))
 
     def _pairs(self) -> Iterator[tuple[str, torch.Tensor, torch.Tensor]]:
-        self._opened()
+        self._engine.fence()
         return ((name, own, average) for (name, own), (_, average) in zip(_floats(self.model), _floats(self.ema_model)))
 
     def _prefix(self) -> str:
@@ -262,39 +307,48 @@ class EMA(Wrapping, torch.nn.Module):
         inner = unwrap(self.model)
         return "ema_model." + next(f"{path}." if path else "" for path, module in self.model.named_modules() if module is inner)
 
-    def _add_to_state(self, state: dict[str, Any], prefix: str, metadata: dict[str, Any]) -> None:
-        if self._inner is None:
+    def _add_to_state(self, layout: dict[str, Any], prefix: str, metadata: dict[str, Any]) -> None:
+        if self._started is None:
             return
-        inner, prefix_of_ema = self._inner.state_dict(), prefix + self._prefix()
-        if self._inner.updates != int(self.step) and self.step._version == self._counted[1]:  # the run was resumed by its name
-            self._show_count(self._inner.updates)
-        state.update((prefix_of_ema + name, value) for name, value in inner["ema"].items())
-        metadata[EXTRAS] = extras_of(inner)
-        for name, version in getattr(inner["ema"], "_metadata", {}).items():
-            getattr(state, "_metadata", {})[(prefix_of_ema + name).rstrip(".")] = version
+        state, prefix_of_ema = self._engine.state(), prefix + self._prefix()
+        values = self._engine.session.source.as_saved(state.values)
+        if self._engine.updates != int(self.step) == self._counted[2]:  # the run was resumed by its name
+            self._show_count(self._engine.updates)
+        layout.update((prefix_of_ema + name, value) for name, value in values.items())
+        for name, version in getattr(values, "_metadata", {}).items():
+            getattr(layout, "_metadata", {})[(prefix_of_ema + name).rstrip(".")] = version
+        if self._engine.session.topology.plan is not None and state.others:  # distributed checkpoints drop the metadata
+            layout[prefix + states.KEY] = states.extras_of(state)
+        elif hasattr(layout, "_metadata"):
+            states.attach(layout, states.extras_of(state), values.values(), prefix[:-1])
 
     def _load_from_state_dict(
         self, state: dict[str, Any], prefix: str, metadata: Mapping[str, Any], strict: bool, missing: list[str], *rest: Any
     ) -> None:
         start = f"{prefix}ema_model."
-        values = {key[len(start) :]: state.pop(key) for key in list(state) if key.startswith(start)}
+        values = OrderedDict((key[len(start) :], state.pop(key)) for key in list(state) if key.startswith(start))
         if not prefix and not values and state and not any(key in ("step", "initted") or key.startswith("online_model.") for key in state):
             raise foreign_state("EMA", "'initted', 'step' and 'ema_model.*'", state)
-        if self._inner is not None:
+        if self._started is not None:
             given = set(map(canonical_name, values))
             own = unwrap(self.model).state_dict()
             missing += [prefix + self._prefix() + name for name in own if canonical_name(name) not in given]
-            self._show_count(self._inner.updates)
+            # A template that was loaded in place, as by torch.distributed.checkpoint, has this module's own buffers.
+            state.update((prefix + key, state[prefix + key].clone()) for key in ("step", "initted") if prefix + key in state)
+            self._show_count(self._engine.updates)
+        extras = state.pop(prefix + states.KEY, None) or metadata.get(states.KEY)
+        extras = states.attached(metadata, values.values()) if extras and "fingerprint" in extras else unwrapped_extras(extras)
         self.fence()
         super()._load_from_state_dict(state, prefix, metadata, strict, missing, *rest)
-        self._loaded = inner_state(values, int(self.step), metadata.get(EXTRAS)) if values else None
+        self._loaded = states.with_extras(values, int(self.step), None, extras) if values else None
 
     def _finish_loading(self, _keys: Any) -> None:
         loaded, self._loaded = self._loaded, None
         if loaded is None:
             return
-        values = {canonical_name(name): value for name, value in loaded["ema"].items()}
-        self._opened().load_state_dict(loaded)
+        values = {canonical_name(name): value for name, value in loaded.values.items()}
+        self._engine.load(loaded)
+        self._counted = (self.step, -1, int(self.step))  # the next update looks at `initted`
         for name, held in self._held.items():
             self._held[name] = as_real(values.get(canonical_name(name), held)).detach().to(held, copy=True)
 
@@ -306,13 +360,16 @@ class _Shadow:
         self._module: torch.nn.Module | None = None
         self._changes: dict[object, Callable[[torch.nn.Module], Any]] = {"mode": lambda module: module.train(training)}
 
-    def get(self, inner: ModelEMA) -> torch.nn.Module:
-        if self._module is None:
-            self._module = inner.ema
-            for change in self._changes.values():
-                change(self._module)
-            self._changes.clear()
-            return inner.ema
+    def prepare(self, module: torch.nn.Module) -> torch.nn.Module:
+        """The engine calls this with each copy that it takes."""
+        for change in self._changes.values():
+            change(module)
+        self._changes.clear()
+        return module.requires_grad_(False)
+
+    def get(self, engine: Engine) -> torch.nn.Module:
+        if self._module is None or engine.is_pending:
+            self._module = engine.shadow_module()
         return self._module
 
     def change(self, change: Callable[[torch.nn.Module], Any], kind: object) -> None:
@@ -322,11 +379,16 @@ class _Shadow:
         else:
             change(self._module)
 
-    def replace(self, inner: ModelEMA, module: torch.nn.Module) -> None:
-        modes = [(layer, layer.training) for layer in module.modules()]
-        inner.ema = self._module = module
-        for layer, training in modes:
-            layer.training = training
+    def replace(self, engine: Engine, module: torch.nn.Module) -> None:
+        self._changes.clear()
+        engine.shadow.replace(module)
+        self._module = module
+
+
+@contextmanager
+def _swapped(engine: Engine, model: torch.nn.Module, profile: str | None) -> Iterator[torch.nn.Module]:
+    with engine.swapped(model, profile):
+        yield model
 
 
 def _floats(module: torch.nn.Module) -> Iterator[tuple[str, torch.Tensor]]:

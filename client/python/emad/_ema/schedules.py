@@ -60,6 +60,11 @@ def decay_of(specification: str) -> float | None:
     return None if found is None else float(found[1])
 
 
+def warmup_decay(step: float, gamma: float, power: float) -> float:
+    """The decay during the warm-up of diffusers and timm, before it is clamped."""
+    return float(1 - (1 + step / gamma) ** -power)
+
+
 def phase_of(specification: str | None, every: int) -> int:
     """Which updates a schedule needs the weights of: the remainder of their numbers, divided by `every`."""
     if specification is None or every == 1:

@@ -1,89 +1,72 @@
-"""What the classes share that keep their EMA in a ModelEMA: emad's own methods, and states in another layout."""
+"""What EMA and EMAModel share: an engine that may start after the constructor, and states of the release in which they wrapped ModelEMA."""
 
 from __future__ import annotations
 
-import os
-from collections import OrderedDict
+import dataclasses
 from collections.abc import Mapping
 from typing import Any
 
-from .._client import Exported
 from .._models.selection import Selection
-from .model_ema import ModelEMA
+from .._score_feed import Row
+from . import state as states
+from .adapter import Adapter
+from .engine import Engine, Setup
+from .module_source import ModuleSource
+from .options import Options
+from .session import Schedule
+from .shadow import ShadowStyle
 
-EXTRAS = "emad"
-"""The key in a state's ``_metadata`` for what the original's layout has no place for."""
 
+class LateAdapter(Adapter):
+    """An adapter that has no engine until its original would know which tensors it averages."""
 
-class Wrapping:
-    """Forwards the methods that the originals do not have to a ModelEMA."""
+    _started: Engine | None = None
 
     @property
-    def name(self) -> str:
-        """The name under which other processes read the EMA."""
-        return self._opened().name
-
-    @property
-    def report(self) -> str:
-        """What is averaged and what is copied."""
-        return self._opened().report
-
-    def flush(self, timeout: float | None = None) -> None:
-        """Waits until all updates are in the EMA. See ModelEMA.flush."""
-        self._opened().flush(timeout)
-
-    def save(self, path: str | os.PathLike[str], profile: str | None = None, dtype: Any = None, *, tied_once: bool = False) -> Exported:
-        """Writes the EMA to a file. See ModelEMA.save."""
-        return self._opened().save(path, profile, dtype, tied_once=tied_once)
-
-    def score(self, scores: Any = None, **options: Any) -> None:
-        """Records the metrics of a validation of the EMA. See ModelEMA.score."""
-        self._opened().score(scores, **options)
-
-    def new_scores(self) -> list[dict[str, float]]:
-        """Returns the scores that other processes have given since the last call. See ModelEMA.new_scores."""
-        return [] if self._inner is None else self._inner.new_scores()
+    def _engine(self) -> Engine:  # type: ignore[override]
+        return self._started or self._start()
 
     def fence(self) -> None:
-        """Waits until the last update has copied the weights. Call it before anything but the optimizer changes them."""
-        if self._inner is not None:
-            self._inner.fence()
+        """Waits until the weights of the last update have been copied, so that they may change."""
+        if self._started is not None:
+            super().fence()
+
+    def new_scores(self) -> list[Row]:
+        """Returns the scores that other processes have given since the last call, as ``ModelEMA.new_scores`` does."""
+        return [] if self._started is None else super().new_scores()
 
     def close(self) -> None:
-        """Ends the registration. The daemon keeps the EMA."""
-        if self._inner is not None:
-            self._inner.close()
+        """Ends the registration and frees its memory. The daemon keeps the EMA."""
+        if self._started is not None:
+            super().close()
 
-    def __enter__(self) -> Any:
-        return self
+    def __getstate__(self) -> Any:
+        return vars(self) if self._started is None else super().__getstate__()
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
+    def __repr__(self) -> str:
+        return f"<emad.torch.{type(self).__name__}: not registered yet>" if self._started is None else super().__repr__()
 
-    _inner: ModelEMA | None = None
-
-    def _opened(self) -> ModelEMA:
+    def _start(self) -> Engine:
+        """Starts the engine because a method needs it, or raises."""
         raise NotImplementedError
 
 
-def options_with(options: Mapping[str, Any], schedule: str, copied: Selection) -> dict[str, Any]:
-    """The user's options with a schedule that copies some tensors, and averages all other floating-point ones as the originals do."""
-    own = ";".join([options.get("schedule") or schedule, *copied.rules, "average=*"])
-    return {**options, "schedule": own, **({"marked": copied.marked} if copied.marked else {})}
+def with_schedule(options: Options, original: str, copied: Selection) -> Options:
+    """The options with the user's schedule or the original's. Both originals average every floating-point tensor that they do not copy."""
+    schedule = ";".join([options.own_schedule or original, *copied.rules, "average=*"])
+    profiles = {name: one for name, one in (options.profiles or {}).items() if name != options.profile}
+    return dataclasses.replace(options, schedule=schedule, profiles=profiles, marked=(*options.marked, *copied.marked))
 
 
-def extras_of(state: Mapping[str, Any]) -> dict[str, Any]:
-    """All of a ModelEMA's state but the values."""
-    return {"entries": {key: value for key, value in state.items() if key != "ema"}, "metadata": getattr(state["ema"], "_metadata", None)}
+def start_engine(source: ModuleSource, options: Options, style: ShadowStyle) -> Engine:
+    """options: what with_schedule() has returned."""
+    assert options.schedule is not None
+    return Engine(source, options, Setup(Schedule(options.schedule), style))
 
 
-def inner_state(values: Mapping[str, Any], updates: int, extras: Mapping[str, Any] | None) -> dict[str, Any]:
-    """The state for a ModelEMA. Extras of another count are ignored, because the script has changed the count since."""
-    ema: Any = OrderedDict(values)
-    entries = extras["entries"] if extras else {}
-    counts = entries.get("updates")
-    if extras is None or (counts[0] if isinstance(counts, (tuple, list)) else counts) != updates:
-        return {"ema": ema, "updates": updates}
-    if extras["metadata"] is not None:
-        ema._metadata = extras["metadata"]
-    return {**entries, "ema": ema}
+def unwrapped_extras(extras: Mapping[str, Any] | None) -> Mapping[str, Any] | None:
+    """The extras of a state. An earlier release has stored a ModelEMA's whole state, but for the values, in their place."""
+    if extras is None or "entries" not in extras:
+        return extras
+    found: Mapping[str, Any] | None = extras["entries"].get(states.KEY) or (extras["metadata"] or {}).get("", {}).get(states.KEY)
+    return found

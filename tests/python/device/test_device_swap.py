@@ -18,6 +18,7 @@ from devices import (
 )
 from emad._device import pieces
 from emad._device.host_memory import HostMemory
+from emad._ema.trainer import EngineTrainer
 from emad._models.swap import Swap
 
 client, device = devices.client, devices.device
@@ -54,8 +55,8 @@ def test_raw_values_come_back_bit_for_bit_after_an_exception(place, client, name
     monkeypatch.setattr(pieces, "PIECE_BYTES", 256)
     tensors = awkward_tensors(place)
     raw, addresses = list(map(bits, tensors)), [tensor.data_ptr() for tensor in tensors]
-    with client.trainer(name, {"w": torch.zeros(stage_bytes // 4 + 1)}) as trainer:
-        stages = HostMemory(trainer, torch.device("cpu")) if stage_bytes else None
+    with EngineTrainer(client, name, {"w": torch.zeros(stage_bytes // 4 + 1)}) as trainer:
+        stages = HostMemory(trainer.stages(), torch.device("cpu")) if stage_bytes else None
         with pytest.raises(KeyboardInterrupt), Swap(stages) as swap:
             for value in (0, 1):  # as when the first read is repeated
                 swap.put((tensor, torch.full(tensor.shape, value)) for tensor in tensors)
@@ -67,8 +68,8 @@ def test_raw_values_come_back_bit_for_bit_after_an_exception(place, client, name
 
 def test_the_stage_holds_the_raw_values_until_a_push_needs_it(client, name):
     weights = torch.arange(100.0)
-    with client.trainer(name, {"w": weights}) as trainer:
-        stages = HostMemory(trainer, torch.device("cpu"))
+    with EngineTrainer(client, name, {"w": weights}) as trainer:
+        stages = HostMemory(trainer.stages(), torch.device("cpu"))
         stage = stages.take(WAIT_SECONDS)
         stages.give_back(stage)
         with Swap(stages) as swap:

@@ -10,15 +10,13 @@ import logging
 import os
 import weakref
 from collections.abc import Callable
-from ctypes import byref, c_ubyte, c_uint32
+from ctypes import byref, c_ubyte
 
 import torch
 
-from .. import _library
 from .._abi import CStages
 from .._errors import BusyError, RevokedError
-from .._library import milliseconds
-from .._trainer import Trainer
+from .._push.stages import Stages
 from .accelerator import free_cached_pinned, page_lock, page_unlock, pinned_bytes
 
 _log = logging.getLogger("emad")
@@ -27,12 +25,11 @@ _log = logging.getLogger("emad")
 class _Mapping:
     """The stages of a trainer, mapped for this module alone until the last HostCopy in them is gone."""
 
-    def __init__(self, trainer: Trainer, device: torch.device):
-        self.stages = CStages()
-        _library.check(trainer._library.emad_stages_map(trainer._open_handle(), byref(self.stages)))
+    def __init__(self, stages: Stages, device: torch.device):
+        self.stages = stages.map()
         self._device = device
         self._locked: dict[int, int] = {}  # stages whose pages are locked, and their addresses
-        unmap = weakref.finalize(self, _unmap, trainer._library, self.stages, self._locked, device, os.getpid())
+        unmap = weakref.finalize(self, _unmap, stages.library, self.stages, self._locked, device, os.getpid())
         unmap.atexit = False  # a device may be copying still, and the end of the process unmaps them as well
 
     def address(self, stage: int) -> int:
@@ -87,24 +84,20 @@ class HostCopy:
 class HostMemory:
     """Takes stages of a trainer, for a device to fill. If that device is the CPU, they are not pinned."""
 
-    def __init__(self, trainer: Trainer, device: torch.device):
-        self._trainer = trainer
+    def __init__(self, stages: Stages, device: torch.device):
+        self._stages = stages
         self._device = device
         self._mapping: _Mapping | None = None
         self._pinned: dict[int, torch.Tensor] | None = None  # PyTorch's memory for each stage, where the driver locks none of theirs
 
     def take(self, timeout: float) -> HostCopy | None:
         """Takes a stage; None: none is free yet. timeout: for the daemon, which is asked when nothing is under way to it; 0: it is not."""
-        trainer, stage = self._trainer, c_uint32()
         while True:
             if self._mapping is None:
-                self._mapping = _Mapping(trainer, self._device)
-            stages = byref(self._mapping.stages)
+                self._mapping = _Mapping(self._stages, self._device)
             try:
-                _library.check(
-                    trainer._library.emad_stage_take(trainer._open_handle(), stages, milliseconds(timeout), byref(stage))
-                )
-                return HostCopy(self._mapping, stage.value, self._pinned_for(self._mapping, stage.value))
+                stage = self._stages.take(self._mapping.stages, timeout)
+                return HostCopy(self._mapping, stage, self._pinned_for(self._mapping, stage))
             except BusyError:
                 return None
             except RevokedError:  # the daemon had lost these stages, and there are new ones
@@ -112,17 +105,16 @@ class HostMemory:
 
     def give_back(self, copy: HostCopy) -> None:
         """Returns a stage that was taken in vain."""
-        trainer = self._trainer
-        _library.check(trainer._library.emad_stage_return(trainer._open_handle(), byref(copy.stages), copy.stage))
+        self._stages.give_back(copy.stages, copy.stage)
 
     def borrow(self, vacate: Callable[[], None]) -> HostCopy | None:
         """Takes a free stage for other data than a snapshot; None: there is none.
 
         vacate: called before the trainer pushes or closes. It must move the data elsewhere and call end_loan().
         """
-        with self._trainer._lock:
-            loan = self._trainer._background.loan
-            if loan.vacate is not None or not self._trainer._handle or not self._trainer.payload_bytes:
+        with self._stages.lock:
+            loan = self._stages.loan
+            if loan.vacate is not None or not self._stages.is_open or not self._stages.byte_count:
                 return None
             copy = self.take(0)
             if copy is not None:
@@ -130,14 +122,14 @@ class HostMemory:
             return copy
 
     def end_loan(self, copy: HostCopy) -> None:
-        with self._trainer._lock:
-            self._trainer._background.loan.vacate = None
-            if self._trainer._handle:
+        with self._stages.lock:
+            self._stages.loan.vacate = None
+            if self._stages.is_open:
                 self.give_back(copy)
 
     def close(self) -> None:
         """Frees the pinned memory. No copy may be under way."""
-        self._trainer._background.loan.recall()
+        self._stages.loan.recall()
         mapping, self._mapping = self._mapping, None
         if mapping is not None:
             mapping.unlock()
@@ -152,7 +144,7 @@ class HostMemory:
             self._pinned = {}
             _log.warning(
                 "'%s': %s does not lock the pages of shared memory: snapshots are copied twice, by way of pinned memory",
-                self._trainer.model,
+                self._stages.model,
                 self._device.type,
             )
         if stage not in self._pinned:

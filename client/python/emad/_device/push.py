@@ -7,26 +7,27 @@ import operator
 import os
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
-from ctypes import byref
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 
-from .. import _abi, _library
+from .. import _abi
 from .._arguments import Enclosure
 from .._closing import program_ends
 from .._errors import BusyError, Error, RefusedError, TimeoutError
-from .._library import SLICE_SECONDS, milliseconds
+from .._library import SLICE_SECONDS
 from .._push import fences
-from .._push.background import begin_push, patience_seconds
+from .._push.background import patience_seconds
 from .._push.layout import layout_of
 from .._push.pace import Cost
 from .._tensors import torch_dtype
-from .._trainer import Trainer
 from .accelerator import current_stream, has_streams
 from .filling import Filling, Push
 from .host_memory import HostCopy, HostMemory
 from .model import Snapshot, Snapshots
+
+if TYPE_CHECKING:
+    from .._ema.trainer import EngineTrainer
 
 _PAUSE_SECONDS = 0.0005  # between two looks for a stage
 
@@ -48,7 +49,7 @@ class DevicePusher:
 
     def __init__(
         self,
-        trainer: Trainer,
+        trainer: EngineTrainer,
         tensors: Sequence[Any],
         buffers: Collection[int],
         *,
@@ -58,33 +59,33 @@ class DevicePusher:
         may_wait: bool = False,
     ):
         """buffers: the indices of tensors that a forward pass may change. may_wait: as push() will be told."""
-        self._trainer = trainer
+        self._trainer, self._stages = trainer, trainer.stages()
         self._device_buffer = device_buffer
         self._may_wait = may_wait
         self._skips = policy == "skip"
         self._timeout = timeout
         self._process = os.getpid()
-        self._layout = layout_of(trainer._sources)
+        self._layout = layout_of(trainer.sources)
         self._buffers = buffers
         self._snapshots: Snapshots | None = None
         self._latest: Snapshot | None = None
         self._hears_steps = False  # since the latest push the optimizer has said that it changes the weights
         self._checked: Sequence[Any] = []  # the tensors that fitted last: a tuple of them, or the ids of a list's
-        self._dtypes = [torch_dtype(source.dtype) for source in trainer._sources]
-        for index in range(len(trainer._sources)):
-            trainer._reading.forget(index)  # the memory that was needed to push the start
+        self._dtypes = [torch_dtype(source.dtype) for source in trainer.sources]
+        for index in range(len(trainer.sources)):
+            trainer.release(index)  # the memory that was needed to push the start
         self._watch: list[Callable[[], None]] = []  # ends the calls by optimizers that emad was not given
         self.check(tensors)
         device = device_of(tensors)
         assert device is not None
         self._device = device
-        self.memory = HostMemory(trainer, device)
+        self.memory = HostMemory(self._stages, device)
         """The stages, which a swap may borrow."""
-        self._stalls = 0 if trainer._has_one_stage else _STALLS_MAX
+        self._stalls = 0 if self._stages.has_one else _STALLS_MAX
         self._cost = Cost()  # of the host, in all
         self._cost_told = Cost()
         self._filling = Filling(device)
-        trainer._alive.append(self._filling)
+        trainer.keep_alive(self._filling)
         self._failure: Exception | None = None  # of an earlier push: the library told it when the latest began
         self._has_broken_off = False
         self._begun = 0  # the number of the latest push
@@ -107,8 +108,7 @@ class DevicePusher:
         may_wait: whoever changes a weight that is no buffer calls fence() before. This is only relied on if hear_step() has been
         called since the push before. BusyError: the daemon lags.
         """
-        trainer = self._trainer
-        with trainer._lock:
+        with self._stages.lock:
             if may_wait != self._may_wait:
                 self._may_wait = may_wait
                 self._follow(tensors)
@@ -130,7 +130,7 @@ class DevicePusher:
                 self._snapshots.start(snapshot, tensors, copy.memory)
                 if not may_wait:
                     self.fence()
-                with trainer._enclosing(trainer._open_handle(), enclosure):
+                with self._trainer.enclosing(enclosure):
                     self._begin(number)
             except BaseException:
                 self._has_broken_off = True  # after Ctrl-C nobody knows whether the library has got the push
@@ -154,7 +154,7 @@ class DevicePusher:
         ended = self._filling.ended
         failure, self._failure = self._failure, None
         try:
-            _library.check(self._call("emad_fence", 0))
+            self._stages.check()
         except Error as error:
             failure = failure or self._known(error)
         if failure is not None:
@@ -163,7 +163,7 @@ class DevicePusher:
             return None
         else:
             self._told = ended
-        return Outcome(failure, int(self._trainer._facts().restart_count))
+        return Outcome(failure, self._trainer.restart_count)
 
     def take_cost(self) -> Cost:
         """How long pushes have kept the device idle since the last call."""
@@ -174,7 +174,7 @@ class DevicePusher:
     def drain(self, timeout: float | None = None) -> None:
         """Waits until the daemon has been told of everything, or does not answer."""
         deadline = None if timeout is None else time.monotonic() + timeout
-        while self._call("emad_settle", milliseconds(SLICE_SECONDS)) == _abi.EMAD_ETIMEOUT:
+        while self._stages.settle(SLICE_SECONDS) == _abi.EMAD_ETIMEOUT:
             if deadline is not None and time.monotonic() >= deadline:
                 raise TimeoutError(f"the latest weights have not been handed over in {timeout:g} s")
         self._abandon()
@@ -197,19 +197,13 @@ class DevicePusher:
             if push is not None:
                 push.snapshot.synchronize()
         self._snapshots, self._latest, self._checked = None, None, []
-        if self._call("emad_settle", 0) == 0:
+        if self._stages.settle(0) == 0:
             self._filling.latest = None
         self.memory.close()
 
-    def _call(self, name: str, timeout_ms: int) -> int:
-        trainer = self._trainer
-        with trainer._lock:
-            code: int = getattr(trainer._library, name)(trainer._handle, timeout_ms)
-            return code
-
     def _abandon(self) -> None:
         """Frees the stages of pushes that an exception or Ctrl-C has stopped before the library got them."""
-        if self._has_broken_off and self._call("emad_settle", 0) == 0:  # then its thread has taken all pushes that it got
+        if self._has_broken_off and self._stages.settle(0) == 0:  # then its thread has taken all pushes that it got
             while self._filling.pushes:
                 _, push = self._filling.pushes.popitem()
                 push.snapshot.synchronize()
@@ -219,10 +213,9 @@ class DevicePusher:
 
     def _begin(self, number: int) -> None:
         """Leaves the push to the library's thread."""
-        trainer, filling = self._trainer, self._filling
-        push = filling.pushes[number]
-        arguments = trainer._open_handle(), push.step, byref(push.copy.stages), push.copy.stage, filling.callback, number
-        self._failure = self._known(begin_push(lambda: int(trainer._library.emad_stage_push_begin(*arguments)))) or self._failure
+        push = self._filling.pushes[number]
+        earlier = self._stages.push(push.step, push.copy.stages, push.copy.stage, self._filling.callback, number)
+        self._failure = self._known(earlier) or self._failure
 
     def _known(self, failure: Error | None) -> Exception | None:
         """If the thread has left out a snapshot, its own reason in the place of the library's."""
@@ -233,7 +226,7 @@ class DevicePusher:
 
     def _follow(self, tensors: Sequence[torch.Tensor]) -> None:
         """Goes on with other tensors: sharded models make new ones each time, and the model may have been moved."""
-        sources = self._trainer._sources
+        sources = self._trainer.sources
         for source, dtype, tensor in zip(sources, self._dtypes, tensors):
             found = getattr(tensor, "dtype", None)
             # The copy converts, so that model.half() needs no converted weights on the device.
@@ -247,9 +240,9 @@ class DevicePusher:
         self.fence()
         before = self._snapshots = None  # its buffers make room for the new ones
         self._snapshots = Snapshots(sources, tensors, self._layout, self._buffers, self._device_buffer, is_fenced=self._may_wait)
-        self._trainer._tell_memory(self._snapshots.report)
+        self._trainer.report_memory(self._snapshots.report)
         if self._snapshots.reads_later and not self._watch:
-            self._watch = self._trainer._fence_before_steps(self)
+            self._watch = self._trainer.fence_before_steps(self)
 
     @property
     def addresses(self) -> Collection[int]:
@@ -259,7 +252,7 @@ class DevicePusher:
 
     def _copy_free(self) -> HostCopy | None:
         """A stage to copy to; None: there is none, and the policy is to skip."""
-        self._trainer._background.loan.recall()
+        self._stages.loan.recall()
         self._abandon()
         copy, idle = self.memory.take(0), 0.0
         if copy is None:

@@ -61,8 +61,8 @@ class Setup:
     """All processes make the EMA before they wrap the model, also without a name."""
 
 
-def _entry(method: Method) -> Method:
-    """Marks the engine as busy, so that a call from a signal handler knows what it has interrupted. torch.compile does not trace it."""
+def _marking_busy(method: Method) -> Method:
+    """Marks the engine as busy, so that a call from a signal handler knows what it has interrupted."""
 
     @functools.wraps(method)
     def call(self: Engine, *arguments: Any, **options: Any) -> Any:
@@ -71,10 +71,15 @@ def _entry(method: Method) -> Method:
             self.callers.append(thread)
             return method(self, *arguments, **options)
         finally:
-            with contextlib.suppress(ValueError):  # Ctrl-C came before the append
+            if thread in self.callers:  # Ctrl-C may have come before the append
                 self.callers.remove(thread)
 
-    return uncompiled(call)  # type: ignore[return-value]
+    return call  # type: ignore[return-value]
+
+
+def _entry(method: Method) -> Method:
+    """Also keeps torch.compile from tracing the method."""
+    return uncompiled(_marking_busy(method))
 
 
 class Engine:
@@ -134,9 +139,9 @@ class Engine:
         text = "the existing run has other tensors" if session.trainer is None else session.trainer.report
         return text + ("; the weights with which training begins decide whether it does" if is_open else "") + session.source.report()
 
-    @_entry
+    @_marking_busy
     def update(self, target: Any, loss: float | None = None, metadata: Mapping[str, Any] | None = None, weight: float = 1) -> None:
-        """Hands the target's weights over. It does nothing while a GPU captures a graph."""
+        """Hands the target's weights over. It does nothing while a GPU captures a graph. The adapter's method is `in_each_step`."""
         self._thread = threading.get_ident()
         if not self.pusher.is_recorded() and self._prepare(target):
             self.pusher.push(loss, metadata, weight)
@@ -151,7 +156,7 @@ class Engine:
         return self._prepare(target)
 
     def fence(self) -> None:
-        if not self.is_busy:
+        if threading.get_ident() not in self.callers:
             self._fence()
 
     @_entry
@@ -367,7 +372,7 @@ class Engine:
             seed = source.seed_of({canonical_name(place.name): values.get(place.state_name) for place in source.places})
             session.seed({profile: Seed(seed, updates, None if calls == updates else calls)}, state.header.step)
 
-    @_entry
+    @_marking_busy
     def _fence(self) -> None:
         self.pusher.fence()
 

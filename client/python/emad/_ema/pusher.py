@@ -22,6 +22,7 @@ from .._errors import ChangedError, LimitError, ManifestError
 from .._push.every import Every, Stopwatch, auto_decay
 from .._tensors import torch_dtype
 from .._warn import UsageWarning, warn
+from .parameter_source import ParameterSource
 from .schedules import phase_of
 from .session import Session
 from .state import Count
@@ -49,6 +50,7 @@ class Pusher:
         """The last step that was due. A DDP replica waits for rank 0 to push it."""
         self.are_attributes_unsent = False
         self._phase = phase_of(options.own_schedule, self.every.value)
+        self._may_keep = not isinstance(session.source, ParameterSource)  # which holds its parameters weakly
         self._stopwatch = Stopwatch()
         self._device: DevicePusher | None = None
         self._close_device: Callable[[], object] = lambda: None
@@ -68,7 +70,7 @@ class Pusher:
     def push(self, loss: float | None, metadata: Mapping[str, Any] | None, weight: float) -> None:
         """Counts an update, and hands the weights over if it is due."""
         before, count = self.count, _advanced(self.count, weight)
-        enclosure = enclosure_of(loss, metadata)
+        enclosure = None if loss is None and metadata is None else enclosure_of(loss, metadata)
         every = self.every.value
         is_due = (count.updates - count.extra - self._phase) // every != (before.updates - before.extra - self._phase) // every
         try:
@@ -116,7 +118,7 @@ class Pusher:
         if self._device is not None:
             return self._device.memory
         trainer = self._session.trainer
-        return None if trainer is None or trainer.is_closed else HostMemory(trainer, torch.device("cpu"))
+        return None if trainer is None or trainer.is_closed else HostMemory(trainer.stages(), torch.device("cpu"))
 
     def is_recorded(self) -> bool:
         """Whether the GPU is capturing a graph, which can contain no update. The user is told once."""
@@ -166,9 +168,7 @@ class Pusher:
             self.fail(error)
 
     def _measure(self, is_due: bool) -> None:
-        session, cost = self._session, self._stopwatch.take_cost()
-        if self._device is not None:
-            cost = self._device.take_cost()
+        session, cost = self._session, (self._device or self._stopwatch).take_cost()
         if self.every.chosen is None and (self._device is not None or (session.topology.follows and device_of(self._source.tensors()[:1]))):
             self.every.choose(
                 session.name,
@@ -188,7 +188,7 @@ class Pusher:
             if trainer.is_copying:
                 self._collect(trainer)
             tensors = self._source.snapshot(step)
-            if self._device is None and (moved := trainer.moved(tensors)):
+            if self._device is None and (moved := trainer.moved(tensors, self._may_keep)):
                 self._convert(trainer, tensors, moved)
                 if not self._follow_device(tensors, moved):
                     trainer.take(tensors, moved)

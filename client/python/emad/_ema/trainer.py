@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from ctypes import byref, c_uint64
 from typing import Any, NamedTuple
 
@@ -14,6 +14,8 @@ from .._client import Client
 from .._device.push import device_of
 from .._errors import Error, RefusedError
 from .._library import milliseconds
+from .._push.fences import Copier
+from .._push.stages import Stages
 from .._tensors import Source
 from .._trainer import Trainer
 from .decision import Match
@@ -77,6 +79,31 @@ class EngineTrainer(Trainer):
             _library.check(self._library.emad_trainer_run(self._open_handle(), byref(found)))
         return f"{found.value:016x}" if found.value else ""
 
+    @property
+    def restart_count(self) -> int:
+        """How often the daemon has lost the registration."""
+        return int(self._facts().restart_count)
+
+    def stages(self) -> Stages:
+        """The stages, for a caller that fills them itself."""
+        return Stages(self.model, self._library, self._handle, self._lock, self._background.loan, self._has_one_stage, self.payload_bytes)
+
+    def keep_alive(self, thing: object) -> None:
+        """Keeps something that the library's thread uses until the trainer is closed."""
+        self._alive.append(thing)
+
+    def enclosing(self, enclosure: Enclosure | None) -> contextlib.AbstractContextManager[None]:
+        """The push inside the with block carries this beside its values."""
+        return self._enclosing(self._open_handle(), enclosure)
+
+    def report_memory(self, text: str) -> None:
+        """Adds to the report how much GPU memory is used."""
+        self._tell_memory(text)
+
+    def fence_before_steps(self, copier: Copier) -> list[Callable[[], None]]:
+        """Makes every optimizer that has one of the weights wait for their copy. Returns what ends that."""
+        return self._fence_before_steps(copier)
+
     def check_open(self) -> None:
         """Raises ClosedError if the trainer is closed."""
         self._open_handle()
@@ -94,9 +121,9 @@ class EngineTrainer(Trainer):
         with contextlib.suppress(RefusedError):
             self.flush()
 
-    def moved(self, tensors: Sequence[Any]) -> list[int]:
-        """The indices of the tensors that are not where they were at the last push."""
-        return self._reading.moved(tensors)
+    def moved(self, tensors: Sequence[Any], may_keep: bool) -> list[int]:
+        """The indices of the tensors that are not where they were at the last push. may_keep: they may stay alive until the next."""
+        return self._reading.moved(tensors, may_keep)
 
     def take(self, tensors: Sequence[Any], indices: Sequence[int]) -> None:
         """Looks up the memory of some tensors for push_taken()."""
@@ -108,8 +135,12 @@ class EngineTrainer(Trainer):
 
     def push_taken(self, step: int, tensors: Sequence[Any], enclosure: Enclosure | None, may_wait: bool) -> None:
         """Pushes tensors on the CPU. may_wait: they do not change before fence() has returned."""
-        with self._enclosing(self._open_handle(), enclosure):
-            self._background.push(step, tensors, may_wait=may_wait)
+        handle = self._open_handle()
+        if enclosure is None:
+            self._background.push(step, tensors, may_wait)
+            return
+        with self._enclosing(handle, enclosure):
+            self._background.push(step, tensors, may_wait)
 
     def tell_warning(self) -> None:
         """Passes on a new warning of the daemon."""

@@ -71,19 +71,20 @@ class Stopwatch:
     """What update() and the fence cost a training on the CPU, as a context manager around them."""
 
     def __init__(self) -> None:
-        self._cost = Cost()
+        self._seconds = self._work_seconds = 0.0
         self._began = (0.0, 0.0)
 
     def __enter__(self) -> None:
         self._began = time.monotonic(), time.thread_time()
 
     def __exit__(self, *_: object) -> None:
-        work = time.thread_time() - self._began[1]
-        self._cost = self._cost.plus(Cost(queue=max(0.0, time.monotonic() - self._began[0] - work), work=work))
+        self._work_seconds += time.thread_time() - self._began[1]
+        self._seconds += time.monotonic() - self._began[0]
 
     def take_cost(self) -> Cost:
         """Since the last call."""
-        cost, self._cost = self._cost, Cost()
+        cost = Cost(max(0.0, self._seconds - self._work_seconds), 0.0, self._work_seconds)
+        self._seconds = self._work_seconds = 0.0
         return cost
 
 

@@ -1,0 +1,70 @@
+"""Stages: the library's calls for a trainer whose snapshots a GPU, or a swap, writes into shared memory itself."""
+
+from __future__ import annotations
+
+import ctypes
+from ctypes import byref, c_uint32, c_void_p
+from dataclasses import dataclass
+from typing import Any
+
+from .. import _library
+from .._abi import CStages
+from .._errors import ClosedError, Error
+from .._library import milliseconds
+from .background import Loan, begin_push
+
+
+@dataclass(frozen=True)
+class Stages:
+    """The stages of one registration. Closing the trainer clears the handle that both share."""
+
+    model: str
+    library: ctypes.CDLL
+    handle: c_void_p
+    lock: Any
+    """The trainer's. It is reentrant."""
+    loan: Loan
+    has_one: bool
+    """Whether the daemon allocates a second stage only when it is asked for one."""
+    byte_count: int
+    """Of one snapshot."""
+
+    @property
+    def is_open(self) -> bool:
+        return bool(self.handle)
+
+    def map(self) -> CStages:
+        """Maps the stages. The caller unmaps them, which it may do after the trainer is closed."""
+        mapped = CStages()
+        _library.check(self.library.emad_stages_map(self._open_handle(), byref(mapped)))
+        return mapped
+
+    def take(self, mapped: CStages, timeout: float) -> int:
+        """Returns a free stage. BusyError: there is none yet. RevokedError: the daemon has new stages, which must be mapped."""
+        stage = c_uint32()
+        _library.check(self.library.emad_stage_take(self._open_handle(), byref(mapped), milliseconds(timeout), byref(stage)))
+        return stage.value
+
+    def give_back(self, mapped: CStages, stage: int) -> None:
+        """Returns a stage without pushing it."""
+        _library.check(self.library.emad_stage_return(self._open_handle(), byref(mapped), stage))
+
+    def push(self, step: int, mapped: CStages, stage: int, fill: Any, context: int) -> Error | None:
+        """Has the library's thread call fill(context) and push the stage. Returns the failure of an earlier push."""
+        handle = self._open_handle()
+        return begin_push(lambda: int(self.library.emad_stage_push_begin(handle, step, byref(mapped), stage, fill, context)))
+
+    def check(self) -> None:
+        """Raises the failure of a push that has ended, without waiting."""
+        with self.lock:
+            _library.check(self.library.emad_fence(self.handle, 0))
+
+    def settle(self, timeout: float) -> int:
+        """Waits until all pushes have ended. Returns the library's code."""
+        with self.lock:
+            return int(self.library.emad_settle(self.handle, milliseconds(timeout)))
+
+    def _open_handle(self) -> c_void_p:
+        if not self.handle:
+            raise ClosedError(f"the trainer of '{self.model}' is closed")
+        return self.handle

@@ -128,6 +128,22 @@ def test_a_resume_keeps_the_choice_and_is_exact(device, client, name, needs_thre
         assert devices.differences(ema.state_dict()["ema"], wanted) == []
 
 
+def test_a_state_without_metadata_from_between_two_snapshots_keeps_the_scores(device, client, name, needs_three):
+    """As after torch.distributed.checkpoint: the new job does not know that every="auto" had chosen 4."""
+    model, other = (torch.nn.Linear(4, 4).to(DEVICE) for _ in range(2))
+    with emad.torch.ModelEMA(model, name=name, client=client) as ema:
+        train(ema, model, 28)
+        ema.score(accuracy=0.9)
+        train(ema, model, 2)
+        state = ema.state_dict()
+        other.load_state_dict(model.state_dict())
+        train(ema, model, 30)
+    with emad.torch.ModelEMA(other, name=name, client=client) as ema:
+        ema.load_state_dict({"ema": dict(state["ema"]), "updates": state["updates"]})
+        assert devices.differences(ema.state_dict()["ema"], state["ema"]) == []
+    assert client.scores(name)["accuracy"]["best"]["step"] == 28
+
+
 @simulated_only
 @pytest.mark.long
 def test_a_large_model_gets_a_second_stage_only_if_one_keeps_the_device_idle(device, own_daemon, name, monkeypatch):

@@ -63,6 +63,8 @@ TABLE = [
     (Facts("use", UNKNOWN, loaded=BARE), Action.START_NEW, Reason.OTHER_STATE, 5, 0),
     (Facts("use", Run(9000), loaded=BARE), Action.RESTORE, Reason.PROBABLY_OWN_STATE, 5, 0),
     (Facts("use", Run(8), loaded=Loaded(6, 4), every=4), Action.RESTORE, Reason.PROBABLY_OWN_STATE, 6, 0),
+    (Facts("use", Run(8, has_gaps=True), loaded=BARE), Action.RESTORE, Reason.PROBABLY_OWN_STATE, 5, 0),
+    (Facts("use", Run(8, has_gaps=True), loaded=Loaded(4, 4), every=4), Action.START_NEW, Reason.OTHER_STATE, 4, 0),
     (Facts("use", UNKNOWN, loaded=BARE, are_weights_rounded=True), Action.RESTORE, Reason.PROBABLY_OWN_STATE, 5, 0),
 ]
 

@@ -52,6 +52,8 @@ class Run:
     """By the ids in a loaded state. related: the state is of steps that the run has abandoned, or the reverse."""
     values: Literal["same", "rounded", "other"] = "other"
     """Whether a loaded state has the run's newest values: in the state's own precision, or after a conversion to 16 bits."""
+    has_gaps: bool = False
+    """It has fewer versions than steps, so the daemon has not seen the weights of every step."""
 
 
 @dataclass(frozen=True)
@@ -65,6 +67,8 @@ class Loaded:
     has_header: bool = False
     """It has all profiles in their own precision."""
     has_ids: bool = False
+    is_narrow: bool = False
+    """Its values on this rank have 16 bits, and the EMA has more. Only the message depends on it."""
 
 
 @dataclass(frozen=True)
@@ -323,7 +327,8 @@ def _evidence(run: Run, facts: Facts, loaded: Loaded) -> _Evidence:
     step = facts.optimizer_steps if loaded.step is None else loaded.step
     if step is not None and run.step < step:
         return _Evidence.BEHIND
-    is_copied = facts.every == 1 or (loaded.updates is not None and loaded.updates == loaded.step)
+    # Gaps that the script's every= does not explain come from every="auto", from a policy that skips, or from an outage.
+    is_copied = not run.has_gaps if facts.every == 1 else loaded.updates is not None and loaded.updates == loaded.step
     is_checked = is_copied and not facts.are_weights_rounded and run.step - (step or run.step) < CHECKSUM_STEPS
     return _Evidence.NONE if is_checked and run.match is not Match.UNTRACKED else _Evidence.POSSIBLE
 

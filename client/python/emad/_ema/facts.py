@@ -52,6 +52,11 @@ def are_rounded(weights: Tensors) -> bool:
     return bool(wide) and any(all(torch.equal(box.to(dtype).float(), box) for box in wide) for dtype in (torch.float16, torch.bfloat16))
 
 
+def are_narrow(values: Tensors) -> bool:
+    """Whether some of the values are 16-bit floating-point numbers."""
+    return any(box.is_floating_point() and box.element_size() < 4 for box in boxes_in(values))
+
+
 def survey(session: Session, weights: Tensors | None, header: Header | None, values: Tensors | None) -> Runs:
     """Asks the daemon about the runs under the name.
 
@@ -72,6 +77,7 @@ def survey(session: Session, weights: Tensors | None, header: Header | None, val
     if values is not None and session.trainer is not None and step:
         likeness = topology.together(lambda: _compare(session, values), "read its part of the EMA")
     current = Run(step, found.match, found.step, frozenset(steps), lineage=_lineage(history.get("run"), header), values=likeness)
+    current = replace(current, has_gaps=newest is not None and newest["version"] < step)
     rows = history.get("archived", [{"id": None, "step": former.last_step}] if former.match is not Match.NONE else [])
     archived = [
         Run(row["step"] or 0, *((former.match, former.step) if row["id"] == former.run else (Match.NONE, 0)), lineage=_lineage(row, header))
@@ -150,4 +156,5 @@ def _weakest(told: Iterable[Run]) -> Run:
         versions=frozenset.intersection(*(run.versions for run in runs)),
         lineage=max((run.lineage for run in runs), key=("same", "related", "other").index),
         values=max((run.values for run in runs), key=("same", "rounded", "other").index),
+        has_gaps=any(run.has_gaps for run in runs),
     )

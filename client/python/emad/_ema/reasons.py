@@ -62,6 +62,11 @@ def tell(name: str, facts: Facts, decision: Decision, is_archived: bool) -> None
         is_exact = facts.optimizer != "stepped"
         text = f"Starting a new EMA: {_NEW_RUN[reason]}. {previous}" + ("" if is_exact else f". {EXACT}")
     else:
+        text = ""
+    if facts.loaded is not None and facts.loaded.is_narrow and updates and decision.action in (Action.RESTORE, Action.START_NEW):
+        # Not a warning: the originals keep a 16-bit model's EMA in 16 bits, and their states lose nothing here.
+        text += f"{'. ' if text else ''}The loaded values have 16 bits, so a float32 EMA that was saved in them is rounded. {EXACT}"
+    if not text:
         return
     if is_exact:
         _log.warning("'%s': %s", name, text, extra={"reason": reason.name.lower()})

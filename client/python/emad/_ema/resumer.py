@@ -27,7 +27,7 @@ from .decision import (
     Run,
     decide,
 )
-from .facts import Runs, are_rounded, optimizer_facts, survey
+from .facts import Runs, are_narrow, are_rounded, optimizer_facts, survey
 from .pusher import Pusher
 from .session import Seed, Session
 from .source import Tensors, boxes_in, cpu_copy
@@ -299,7 +299,9 @@ class Resumer:
         if state is not None:
             header, replicas = state.header, session.topology.replicas
             has_ids = header is not None and bool(header.runs) and not (replicas is not None and replicas.elsewhere)
-            loaded = Loaded(state.updates, self._step_of(state, state.updates), header is not None or state.is_own, has_ids)
+            has_header = header is not None or state.is_own
+            is_narrow = not has_header and options.precision != "model" and are_narrow(state.profiles[options.profile])
+            loaded = Loaded(state.updates, self._step_of(state, state.updates), has_header, has_ids, is_narrow)
         return Facts(
             occasion,
             runs.current,
@@ -422,7 +424,7 @@ class Resumer:
         free = session.topology.together(lambda: names.free_name(session.client, before), "find a free name")
         session.name = self._source.name = session.topology.gather(free)[0]
         if session.topology.is_first:
-            warn(f"another average of this process has taken the name '{before}': this one continues as '{session.name}'", UsageWarning)
+            warn(f"another EMA in this process has taken the name '{before}', so this one continues as '{session.name}'", UsageWarning)
         facts = Facts("use", Run(0))
         self.is_fresh, session.mismatch = False, "none"
         self._carry_out(facts, Decision(Action.START_NEW, Reason.NO_RUN, (state and state.updates) or 0), state, self._source.named())

@@ -2,9 +2,18 @@
 
 from __future__ import annotations
 
+import functools
+import itertools
+import shutil
+import sys
+import tempfile
 import warnings
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+
+if __name__ == "__main__":
+    sys.path[:0] = sys.argv.pop(1).split(":")
 
 import emad
 import pytest
@@ -15,22 +24,34 @@ pytest.importorskip("transformers")
 
 import emad.lightning
 import emad.transformers
+from conftest import IMPORT_PATH, WAIT_SECONDS
 from lightning import pytorch as pl
 from lightning.pytorch.callbacks import ModelCheckpoint
-from lightning_runs import Net
+from lightning.pytorch.strategies import ModelParallelStrategy
+from lightning_runs import Net, Sharded
+from ranks import run_ranks
+from resume_cases import Bench, Case, barrier, pairwise
 from test_transformers import CONFIG, texts
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments
 
 STEPS, SAVED = 12, 6  # with every=4 the checkpoint is between two copies
 SLOW = {"slow": "constant:decay=0.99"}
-# Each pair of values occurs: dtype, further profiles, every, and whether the daemon still has the run.
-PAIRWISE = [
-    (torch.float32, {}, 1, True),
-    (torch.float32, SLOW, 4, False),
-    (torch.bfloat16, {}, 4, False),
-    (torch.bfloat16, SLOW, 1, False),
-    (torch.bfloat16, SLOW, 4, True),
+AXES = Case(
+    ("lightning", "trainer"),
+    ("float32", "bfloat16"),
+    (1, 2),
+    (1, 4),
+    ("state", "dcp"),  # the frameworks resume from their checkpoints only
+    ("kept", "restarted", "killed", "absent"),
+    ("single", "ddp", "fsdp2"),
+)
+# Hugging Face's Trainer shards on GPUs only, and Lightning saves a distributed checkpoint of sharded models only.
+ALL = [
+    case
+    for case in itertools.starmap(Case, itertools.product(*AXES))
+    if (case.kind == "lightning" if case.topology == "fsdp2" else case.way == "state")
 ]
+PAIRWISE = pairwise(ALL)
 
 
 class Scored(Net):
@@ -40,10 +61,14 @@ class Scored(Net):
         self.log("val_loss", float(self.global_step), batch_size=1)
 
 
-def lightning_trainer(*callbacks: Any, epochs: int) -> pl.Trainer:
+class ScoredShards(Scored, Sharded):
+    pass
+
+
+def lightning_trainer(*callbacks: Any, epochs: int, **options: Any) -> pl.Trainer:
     saves = any(isinstance(callback, ModelCheckpoint) for callback in callbacks)
     quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False, "num_sanity_val_steps": 0}
-    return pl.Trainer(max_epochs=epochs, callbacks=list(callbacks), enable_checkpointing=saves, **quiet)
+    return pl.Trainer(max_epochs=epochs, callbacks=list(callbacks), enable_checkpointing=saves, **quiet, **options)
 
 
 def fit(trainer: pl.Trainer, net: Net, checkpoint: Path | None = None) -> Net:
@@ -54,17 +79,22 @@ def fit(trainer: pl.Trainer, net: Net, checkpoint: Path | None = None) -> Net:
     return net
 
 
-def with_lightning(folder: Path, dtype: torch.dtype, resumed: Path | None, **options: Any) -> Path:
+def with_lightning(folder: Path, dtype: torch.dtype, resumed: Path | None, topology: str = "single", way: str = "state", **options: Any) -> Path:
     saver = ModelCheckpoint(folder, "{step}", save_top_k=-1, save_on_train_epoch_end=False)
-    fit(lightning_trainer(emad.lightning.EMACallback(**options), saver, epochs=STEPS // SAVED), Scored().to(dtype), resumed)
+    net, ranks = Scored(), {}
+    if topology != "single":
+        ranks = {"strategy": "ddp", "accelerator": "cpu", "devices": 2, "use_distributed_sampler": False}
+    if topology == "fsdp2":
+        net, ranks["strategy"] = ScoredShards(with_buffers=False), ModelParallelStrategy(save_distributed_checkpoint=way == "dcp")
+    fit(lightning_trainer(emad.lightning.EMACallback(**options), saver, epochs=STEPS // SAVED, **ranks), net.to(dtype), resumed)
     return folder / f"step={SAVED}.ckpt"
 
 
-def with_trainer(folder: Path, dtype: torch.dtype, resumed: Path | None, **options: Any) -> Path:
+def with_trainer(folder: Path, dtype: torch.dtype, resumed: Path | None, topology: str = "single", way: str = "state", **options: Any) -> Path:
     model = LlamaForCausalLM(LlamaConfig(**CONFIG, tie_word_embeddings=True)).to(dtype)
     arguments = TrainingArguments(
         str(folder), max_steps=STEPS, per_device_train_batch_size=4, learning_rate=0.1, eval_strategy="steps", eval_steps=SAVED,
-        save_steps=SAVED, report_to=[], use_cpu=True, disable_tqdm=True,
+        save_steps=SAVED, report_to=[], use_cpu=True, disable_tqdm=True, ddp_backend="gloo" if topology == "ddp" else None,
     )  # fmt: skip
     trainer = Trainer(model, arguments, train_dataset=texts(0), eval_dataset=texts(1)[:2])
     trainer.add_callback(emad.transformers.EMACallback(trainer, **options))
@@ -82,22 +112,69 @@ def outcome(client: emad.Client, name: str) -> dict[str, Any]:
     return found
 
 
-@pytest.mark.parametrize("train", [with_lightning, with_trainer])
-@pytest.mark.parametrize(("dtype", "profiles", "every", "is_kept"), PAIRWISE)
-def test_a_resume_is_exact(client: emad.Client, name: str, tmp_path: Path, train: Any, dtype: Any, profiles: Any, every: int, is_kept: bool) -> None:
-    options = {"name": name, "client": client, "schedule": "yolo:decay=0.9,tau=5", "profiles": profiles, "every": every}
-    checkpoint = train(tmp_path / "whole", dtype, None, **options)
-    expected, ((metric, scores),) = outcome(client, name), client.scores(name).items()
-    if not is_kept:
-        client.remove(name)
-    with warnings.catch_warnings():
-        warnings.simplefilter("error", emad.ResumeWarning)
-        train(tmp_path / "resumed", dtype, checkpoint, **options)
-    assert outcome(client, name) == expected
-    assert client.scores(name)[metric]["scores"] == scores["scores"][0 if is_kept else 1 :]
-    if is_kept:
-        with client.view(name, best=metric) as view:
-            assert view.step == scores["best"]["step"]
+class CallbackBench(Bench):
+    """Trains to the end, and again from the checkpoint in the middle."""
+
+    def check(self, case: Case) -> None:
+        name, folder, dtype = str(case), self.directory / str(case), getattr(torch, case.dtype)
+        train = functools.partial(with_lightning if case.kind == "lightning" else with_trainer, topology=case.topology, way=case.way)
+        options = {"name": name, "url": self.url, "timeout": WAIT_SECONDS, "schedule": "yolo:decay=0.9,tau=5", "every": case.every}
+        options["profiles"] = SLOW if case.profiles == 2 else {}
+        checkpoint = train(folder / "whole", dtype, None, **options)
+        barrier()
+        if self.is_first:
+            expected = self._outcome(name)
+            self._replace_daemon(case)
+        barrier()
+        with warnings.catch_warnings():
+            warnings.simplefilter("error", emad.ResumeWarning)
+            train(folder / "resumed", dtype, checkpoint, **options)
+        barrier()
+        if self.is_first:
+            profiles, scores, best = self._outcome(name)
+            assert profiles == expected[0], case
+            assert scores == expected[1][case.daemon == "absent" :], case
+            assert best == expected[2] or case.daemon == "absent", case
+        barrier()
+
+    def _replace_daemon(self, case: Case) -> None:
+        if case.daemon == "kept":
+            return
+        if case.daemon == "killed":
+            self.daemon.kill()
+        else:
+            assert self.daemon.stop() == 0
+        if case.daemon == "absent":
+            shutil.rmtree(self.directory / "state")
+        self.daemon.start()
+
+    def _outcome(self, name: str) -> tuple[Any, ...]:
+        with emad.Client(self.url, WAIT_SECONDS) as client:
+            ((metric, scores),) = client.scores(name).items()
+            with client.view(name, best=metric) as view:
+                best = view.step, {key: tensor.tolist() for key, tensor in view.state_dict().items()}
+            return outcome(client, name), [(row["step"], row["value"]) for row in scores["scores"]], best
+
+
+@pytest.fixture(scope="module")
+def bench() -> Iterator[CallbackBench]:
+    with tempfile.TemporaryDirectory(prefix="emad-") as directory:
+        made = CallbackBench(directory)
+        yield made
+        made.close()
+
+
+@pytest.mark.parametrize(
+    "case", [pytest.param(case, id=str(case), marks=[] if case in PAIRWISE else [pytest.mark.long]) for case in ALL if case.topology == "single"]
+)
+def test_one_process_resumes(bench: CallbackBench, case: Case) -> None:
+    bench.check(case)
+
+
+@pytest.mark.parametrize("cases", [pytest.param(PAIRWISE, id="pairwise"), pytest.param(ALL, id="all", marks=pytest.mark.long)])
+def test_several_ranks_resume(daemon: Any, cases: list[Case]) -> None:
+    with tempfile.TemporaryDirectory(prefix="emad-") as directory:
+        run_ranks(daemon, [__file__, IMPORT_PATH, directory, *(str(case) for case in cases if case.topology != "single")], seconds=900)
 
 
 @pytest.mark.parametrize("train", [with_lightning, with_trainer])
@@ -152,3 +229,21 @@ def test_a_checkpoint_between_the_optimizers_step_and_the_batchs_end_has_that_st
     early, late = (torch.load(tmp_path / file, weights_only=True) for file in ("early", "late"))
     assert early["averaging_state"]["n_averaged"] == 3 and client.show(name)["updates"] == SAVED
     torch.testing.assert_close(early["state_dict"], late["state_dict"], rtol=0, atol=0)
+
+
+def main(directory: str, *names: str) -> None:
+    """One of the ranks that run_ranks() has started."""
+    torch.distributed.init_process_group("gloo")
+    made = CallbackBench(directory)
+    try:
+        for case in ALL:
+            if str(case) in names:
+                print(case, flush=True)
+                made.check(case)
+    finally:
+        if made.is_first:
+            made.daemon.kill()
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

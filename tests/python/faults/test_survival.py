@@ -64,7 +64,7 @@ def test_a_killed_daemon_is_one_warning_and_averaging_resumes(own_daemon, name, 
                     continue
             train(5)
             averaged = ema.ema
-        ours = [str(warning.message) for warning in caught if "begins anew" in str(warning.message)]
+        ours = [str(warning.message) for warning in caught if warning.category is emad.ResumeWarning]
         assert len(ours) == ema._engine.session.trainer.info().restart_count <= 1
         with emad.Client(own_daemon.url) as client, client.view(name) as view:
             assert view.step == ema.updates
@@ -424,7 +424,7 @@ def test_an_average_is_there_after_a_loss_that_nobody_was_told_of(own_daemon, na
                 ema.update(model)
             # The new average begins with the newest snapshot of before, and early updates count much.
             assert torch.allclose(ema.ema.weight, model.weight, atol=0.01)
-        assert sum("begins anew" in str(warning.message) for warning in caught) == 1
+        assert sum(warning.category is emad.ResumeWarning for warning in caught) == 1
 
 
 def test_after_a_loss_the_daemon_still_keeps_one_version_more_of_a_part(own_daemon, name):
@@ -433,7 +433,7 @@ def test_after_a_loss_the_daemon_still_keeps_one_version_more_of_a_part(own_daem
         _library.check(trainer._library.emad_voters(trainer._open_handle(), 7, 0, -1))
         trainer.push(1, {"w": torch.ones(3)}, wait=True)
         lose(own_daemon)
-        with pytest.warns(RuntimeWarning, match="begins anew"):
+        with pytest.warns(emad.ResumeWarning):
             for step in (2, 3, 4):
                 trainer.push(step, {"w": torch.ones(3)}, wait=True)
         assert [version["step"] for version in client.history(name)["versions"]] == [4, 3, 2]

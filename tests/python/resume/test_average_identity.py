@@ -46,7 +46,7 @@ def test_a_new_training_does_not_join_the_average_of_yesterday(own_daemon, reach
         trainer.push(1, weights(1), wait=True)
         for step in (2, 3):
             crash(own_daemon)
-            with pytest.warns(RuntimeWarning, match="had lost .*begins anew") as caught:
+            with pytest.warns(emad.ResumeWarning) as caught:
                 assert trainer.push(step, weights(1), wait=True).outcome == "applied"  # the step before has begun the average anew
             assert len(caught) == 1
             assert caught[0].filename == __file__
@@ -64,7 +64,7 @@ def test_the_same_average_goes_on_from_its_checkpoint(own_daemon, reached, yeste
     with reached.trainer(name, weights(0), profiles=HALF, start_step=40) as trainer:
         trainer.push(41, weights(0), wait=True)
         crash(own_daemon)
-        with pytest.warns(RuntimeWarning, match="goes on from step 40, which was on disk"):
+        with pytest.warns(emad.DaemonWarning, match="step 40"):
             assert trainer.push(42, weights(100), wait=True).outcome == "applied"
         assert value_of(reached, name) == (42, 75)  # step 41 was pushed again
 
@@ -73,7 +73,7 @@ def test_training_that_went_back_goes_on_from_a_later_checkpoint(own_daemon, rea
     with reached.trainer(name, weights(0), profiles=HALF, start_step=20, rewind="continue") as trainer:
         trainer.push(21, weights(100), wait=True)
         crash(own_daemon)
-        with pytest.warns(RuntimeWarning, match="goes on from step"):
+        with pytest.warns(emad.DaemonWarning, match="step 21"):
             assert trainer.push(22, weights(0), wait=True).outcome == "applied"
         assert value_of(reached, name) == (22, 50)
 
@@ -82,7 +82,7 @@ def test_adapted_tensors_go_on_from_a_checkpoint_of_the_earlier_ones(own_daemon,
     wider = {**weights(100), "v": np.zeros(2)}
     with reached.trainer(name, wider, profiles=HALF, resume="adapt") as trainer:
         crash(own_daemon)
-        with pytest.warns(RuntimeWarning, match="goes on from step 40"):
+        with pytest.warns(emad.DaemonWarning, match="step 40"):
             assert trainer.push(41, {**wider, **weights(0)}, wait=True).outcome == "applied"
         assert value_of(reached, name) == (41, 50)
 
@@ -121,7 +121,7 @@ def test_a_drop_in_warns_once_and_begins_anew(own_daemon, name):
             ema.update(model)
             ema.update(model)
             assert torch.allclose(ema.ema.weight, model.weight)
-        told = [str(warning.message) for warning in caught if "begins anew" in str(warning.message)]
+        told = [str(warning.message) for warning in caught if warning.category is emad.ResumeWarning]
         assert len(told) == 1
 
 
@@ -134,9 +134,7 @@ def test_a_training_from_scratch_is_told_whose_average_it_continues(client, name
     assert not caplog.records
     with client.trainer(name, weights(1), profiles=HALF) as trainer:
         assert "from step 40; resume=never starts a new run" in trainer.report
-    assert [record.getMessage() for record in caplog.records] == [
-        f"'{name}' is there already: its average goes on, from step 40; resume='never' starts anew"
-    ]
+    assert [record.args for record in caplog.records] == [(name, 40)]
     for choice in ({"start_step": 40}, {"resume": "must"}, {"resume": "never"}):
         client.trainer(name, weights(1), profiles=HALF, **choice).close()
     assert len(caplog.records) == 1
@@ -182,8 +180,7 @@ def test_a_training_that_went_back_is_told_both_steps_and_the_choices(client, na
     model = torch.nn.Linear(4, 2)
     with client.trainer(name, {key: value.detach() for key, value in model.state_dict().items()}) as trainer:
         trainer.push(40, model.state_dict(), wait=True)
-    said = "begins at step 20, .* is of step 40 already: rewind='back' .*rewind='continue' .*resume='never'"
-    with pytest.warns(RuntimeWarning, match=said) as caught:
+    with pytest.warns(emad.ResumeWarning, match="20.*40.*rewind='back'.*rewind='continue'.*resume='never'") as caught:
         client.trainer(name, model.state_dict(), start_step=20).close()
     assert caught[0].filename == __file__
     with pytest.warns(emad.ResumeWarning, match="20.*40") as caught, emad.torch.ModelEMA(model, name=name, client=client, updates=20) as ema:

@@ -67,7 +67,7 @@ with warnings.catch_warnings(record=True) as caught:
     first.update(2)
 told = [str(warning.message) for warning in caught if issubclass(warning.category, RuntimeWarning)]
 assert (first.ema.name, second.ema.name) == (f"{name}-2", name)
-assert told == [f"emad: another average of this process has taken the name '{name}': this one continues as '{name}-2'"] * (dist.get_rank() == 0), told
+assert [f"'{name}-2'" in text for text in told] == [True] * (dist.get_rank() == 0), told
 assert [first.average(), second.average()] == expected
 
 first, second = (Training(name, seed) for seed in (2, 3))  # the average of this name is of a training before

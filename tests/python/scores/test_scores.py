@@ -262,7 +262,7 @@ def test_a_watched_version_outlives_a_daemon_that_is_killed_before_it_is_scored(
     own_daemon.kill()
     own_daemon.start()
     if goes_on:
-        with pytest.warns(RuntimeWarning, match="goes on from step 1"):
+        with pytest.warns(emad.DaemonWarning, match="step 1"):
             push(trainer, 12)
     view.score(accuracy=0.9)
     assert raw_value(reached, name, "accuracy") == (2, 2)
@@ -342,7 +342,7 @@ def test_a_new_training_begins_without_scores(own_daemon, reached, trainer, name
         assert reached.scores(name) == {}
         own_daemon.kill()
         own_daemon.start()
-        with pytest.warns(RuntimeWarning, match="begins anew"):
+        with pytest.warns(emad.ResumeWarning):
             push(other, 12)
         with pytest.warns(RuntimeWarning, match="accuracy=1 is not kept: .*--aside"):
             view.score(accuracy=1)

@@ -376,7 +376,7 @@ def test_what_is_mounted_over_a_beginning_stays_and_can_be_gone_on_from(tmp_path
                     client.checkpoint(NAME)
                 process.kill()
                 process.start(absence.path)
-                with nullcontext() if written else pytest.warns(RuntimeWarning, match="begins anew"):
+                with nullcontext() if written else pytest.warns(emad.ResumeWarning):
                     trainer.push(12, weights(12), wait=True)
                 with pytest.raises(emad.ExistsError, match=undecided):
                     client.checkpoint(NAME)

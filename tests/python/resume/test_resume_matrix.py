@@ -11,7 +11,7 @@ import pytest
 import torch
 from conftest import IMPORT_PATH
 from ranks import need_gloo, run_ranks
-from resume_cases import ALL, Bench, pairwise
+from resume_cases import ALL, AXES, Bench, pairwise
 
 PAIRWISE = pairwise(ALL)
 HAS_FSDP2 = importlib.util.find_spec("torch.distributed.checkpoint") is not None and hasattr(torch, "accelerator")
@@ -76,6 +76,6 @@ def test_several_ranks_resume(daemon):
 @pytest.mark.long
 @pytest.mark.parametrize("topology", ["ddp", "fsdp2"])
 @pytest.mark.parametrize("way", ["state", "name", "assignment", "dcp"])
-@pytest.mark.parametrize("kind", ["ModelEMA", "AveragedModel", "ModelEmaV3", "ExponentialMovingAverage"])
+@pytest.mark.parametrize("kind", AXES.kind)
 def test_several_ranks_resume_in_all_combinations(daemon, kind, way, topology):
     check_with_ranks(daemon, [case for case in ALL if (case.kind, case.way, case.topology) == (kind, way, topology)])

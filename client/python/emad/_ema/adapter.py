@@ -157,7 +157,7 @@ class ModuleAverage(Adapter):
             yield model
 
     def copy_to(self, model: torch.nn.Module) -> None:
-        """Copies the EMA into a model for good. Integer buffers stay as they are.
+        """Copies the EMA into a model permanently. The model then has what ``.ema`` has, also in integer buffers and extra state.
 
         Args:
             model: The model, with or without its wrappers.

@@ -28,7 +28,7 @@ from .._models.optimizers import (
     optimizers_of,
     steps_are_known,
 )
-from .._ranks.copies import Copies, replicas_of
+from .._ranks.copies import Copies, is_replicated, replicas_of
 from .._ranks.held import is_spread
 from .._score_feed import Row, ScoreFeed
 from .._warn import DaemonWarning, UsageWarning, warn
@@ -485,10 +485,12 @@ def _open_session(source: WeightSource, options: Options, setup: Setup) -> Sessi
 def _replica_group(source: WeightSource, options: Options, setup: Setup) -> Any:
     if not (torch.distributed.is_available() and torch.distributed.is_initialized()):
         return None
+    # Without a name, ranks share an EMA only if a wrapper proves that they have the same weights, and the schedule is the same.
+    key = options.name or (setup.schedule.specification if is_replicated(source.parameters()) else None)
     if not isinstance(source, ModuleSource):
-        return replicas_of(options.name, source.shapes())
+        return replicas_of(key, source.shapes())
     group = data_parallel_group(source.model) or (torch.distributed.group.WORLD if setup.is_always_replicated else None)
-    return group or replicas_of(options.name, {canonical_name(p.name): p.raw().shape for p in source.all_places(source.module).places})
+    return group or replicas_of(key, {canonical_name(p.name): p.raw().shape for p in source.all_places(source.module).places})
 
 
 def _resumer_of(session: Session, pusher: Pusher, setup: Setup) -> Resumer:

@@ -14,7 +14,7 @@ from .averaged_model import AveragedModel
 from .engine import Setup
 from .module_source import ModuleSource
 from .options import Options, takes_options
-from .schedules import Fixed
+from .schedules import Fixed, warmup_decay
 from .session import Schedule
 from .shadow import ShadowStyle
 
@@ -98,7 +98,7 @@ class ModelEmaV3(AveragedModel):
             return 0.0
         if not self.use_warmup:
             return float(self.decay)
-        return float(max(min(1 - (1 + step / self.warmup_gamma) ** -self.warmup_power, self.decay), self.min_decay))
+        return float(max(min(warmup_decay(step, self.warmup_gamma, self.warmup_power), self.decay), self.min_decay))
 
     @in_each_step
     def update(self, model: torch.nn.Module, step: int | None = None) -> None:

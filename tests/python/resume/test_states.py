@@ -9,6 +9,7 @@ import emad
 import emad.torch
 import pytest
 import torch
+from ranks import need_gloo, run_ranks
 from resume_cases import through_file
 from users_script import Script, reasons, same
 
@@ -189,6 +190,57 @@ def test_a_state_can_be_taken_in_a_signal_handler_at_any_line(client, name, give
     for state in saved:
         torch.testing.assert_close(dict(state["ema"]), dict(expected[state["updates"]]), rtol=0, atol=1e-6)
     torch.testing.assert_close(script.end(), expected[-1], rtol=0, atol=1e-6)
+
+
+PREEMPTED = """
+import signal, sys, warnings
+import torch, torch.distributed as dist, torch.distributed.fsdp
+import emad.torch
+
+warnings.simplefilter("error", emad.EmadWarning)
+dist.init_process_group("gloo")
+name, layout, ahead = sys.argv[1], sys.argv[2], int(sys.argv[3])
+model = torch.nn.Linear(4, 4)
+model = torch.distributed.fsdp.fully_shard(model) if layout == "fsdp2" else torch.nn.parallel.DistributedDataParallel(model)
+ema = emad.torch.ModelEMA(model, name=name, schedule="constant:decay=0.5", profiles={"slow": "constant:decay=0.9"}, timeout=240)
+
+
+def update():
+    with torch.no_grad():
+        for parameter in model.parameters():
+            parameter.add_(1)
+    ema.update(model)
+
+
+def local(state):
+    return state["updates"], [getattr(value, "to_local", value.detach)().tolist() for value in state["ema"].values()]
+
+
+update()
+expected, saved = local(ema.state_dict()), []
+dist.barrier()
+if dist.get_rank() == ahead:
+    update()
+signal.signal(signal.SIGTERM, lambda *_: saved.append(local(ema.state_dict())))
+signal.raise_signal(signal.SIGTERM)
+assert saved == [expected], (saved, expected)
+dist.barrier()
+"""
+
+
+@need_gloo
+@pytest.mark.skipif(not hasattr(torch, "accelerator"), reason="this PyTorch has no FSDP2")
+@pytest.mark.parametrize(("layout", "ahead"), [("fsdp2", 0), ("ddp", 1)])
+def test_a_signal_handler_does_not_wait_for_a_rank_that_the_signal_has_stopped(daemon, name, layout, ahead):
+    run_ranks(daemon, ["-c", PREEMPTED, name, layout, str(ahead)])
+
+
+@pytest.mark.parametrize(("dtype", "is_told"), [(torch.float32, False), (torch.bfloat16, True)])
+def test_the_log_says_when_an_ema_resumes_from_16_bits(client, name, caplog, dtype, is_told):
+    model = torch.nn.Linear(4, 4).to(dtype)
+    with emad.torch.ModelEMA(model, name=name, client=client) as ema:
+        ema.load_state_dict({"ema": model.state_dict(), "updates": 5})
+    assert any("16 bits" in record.getMessage() for record in caplog.records) == is_told
 
 
 @pytest.mark.parametrize("kind", ["AveragedModel", "ModelEmaV3", "ExponentialMovingAverage"])

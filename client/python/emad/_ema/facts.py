@@ -52,9 +52,13 @@ def are_rounded(weights: Tensors) -> bool:
     return bool(wide) and any(all(torch.equal(box.to(dtype).float(), box) for box in wide) for dtype in (torch.float16, torch.bfloat16))
 
 
-def are_narrow(values: Tensors) -> bool:
-    """Whether some of the values are 16-bit floating-point numbers."""
-    return any(box.is_floating_point() and box.element_size() < 4 for box in boxes_in(values))
+def has_16_bits(state: Tensors, weights: Tensors) -> bool:
+    """Whether a state was saved in 16 bits. Loading may have widened that of a 16-bit model since."""
+
+    def are_narrow(tensors: Tensors) -> bool:
+        return any(box.is_floating_point() and box.element_size() < 4 for box in boxes_in(tensors))
+
+    return are_narrow(state) or (are_narrow(weights) and are_rounded(state))
 
 
 def survey(session: Session, weights: Tensors | None, header: Header | None, values: Tensors | None) -> Runs:

@@ -27,11 +27,14 @@ from . import names
 from .pusher import Pusher
 from .resumer import Incoming, Phase, Resumer
 from .session import Session
+from .signals import in_signal_handler
 from .source import Tensors, cpu_copy
 from .state import Header, State
 from .topology import OTHERS_SECONDS
 
 _ATTEMPTS = 8  # the daemon may revoke a view
+_LATE_SECONDS = 3.0  # how long a signal handler waits for other ranks to push this rank's latest step
+_POLL_SECONDS = 0.01
 
 Consume = Callable[[Tensors], None]
 
@@ -54,15 +57,15 @@ class Reader:
         self.is_interrupting: Callable[[], bool] = lambda: False
         """Whether a signal handler has interrupted the engine. The trainer must then not be called: it may be locked."""
         self._refusal = ""  # the latest one that all nodes have been told of
+        self._abandoned_step = -1  # which other ranks had not pushed when a signal handler had waited for them
 
     def flush(self, timeout: float | None = None) -> None:
         """Waits until all updates are in the EMA. Warns of those that were refused or lost."""
         session = self._session
         if self._resumer.phase is Phase.DISPLACED:
             raise names.taken_error(session.name)
-        if self.is_interrupting():
-            accepted = session.client.show(session.name)["ranks"][session.topology.rank]["step"]
-            await_step(session.client, session.name, accepted or 0, timeout)
+        if self._is_in_handler():
+            self._flush_in_handler(timeout)
             return
         if session.trainer is None and not session.topology.follows:
             return
@@ -187,8 +190,8 @@ class Reader:
     def _header(self, versions: Mapping[str, Version]) -> Header:
         pusher, main = self._pusher, self._session.options.profile
         count, step = pusher.count, versions[main].step
-        if self.is_interrupting() and step and pusher.step_of(count.updates) != step:
-            # The interrupted update has been applied and not counted, or the last one has not reached the daemon.
+        if self._is_in_handler() and step and pusher.step_of(count.updates) != step:
+            # The interrupted update has been applied and not counted, or the last one has not reached the daemon from all ranks.
             count = count._replace(updates=step if step > count.updates else step + pusher.every.value - 1)
         counters = {name: (version.updates, version.calls) for name, version in versions.items()}
         return Header(count, step, pusher.every.chosen, main, counters, *self._resumer.ids)
@@ -227,6 +230,28 @@ class Reader:
         except Exception as error:  # noqa: BLE001  # the other ranks wait, and must hear of it
             failure = error
         return together.choose_step(plan, session.client, session.name, profile, "" if refusal == before else refusal, failure)
+
+    def _is_in_handler(self) -> bool:
+        """Whether a signal may have stopped an update, here or on another rank of this node."""
+        topology = self._session.topology
+        has_peers = topology.follows or (topology.world > 1 and not topology.has_other_nodes)
+        return self.is_interrupting() or (has_peers and self._resumer.phase is Phase.OPEN and in_signal_handler())
+
+    def _flush_in_handler(self, timeout: float | None) -> None:
+        """Waits for the newest step that all ranks have pushed. A rank that the signal has stopped earlier will push no further one."""
+        session = self._session
+        if not self.is_interrupting():
+            self._pusher.drain(timeout)
+        deadline = time.monotonic() + _LATE_SECONDS
+        while True:
+            steps = [row["step"] or 0 for row in session.client.show(session.name)["ranks"]]
+            own = self._pusher.pushed_step if session.topology.follows else steps[session.topology.rank]
+            if min(steps) >= own or own == self._abandoned_step:
+                break
+            if time.monotonic() >= deadline:
+                self._abandoned_step = own
+            time.sleep(_POLL_SECONDS)
+        await_step(session.client, session.name, min(steps), timeout)
 
     def _flush(self, timeout: float | None) -> None:
         session = self._session

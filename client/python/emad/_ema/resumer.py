@@ -27,7 +27,7 @@ from .decision import (
     Run,
     decide,
 )
-from .facts import Runs, are_narrow, are_rounded, optimizer_facts, survey
+from .facts import Runs, are_rounded, has_16_bits, optimizer_facts, survey
 from .pusher import Pusher
 from .session import Seed, Session
 from .source import Tensors, boxes_in, cpu_copy
@@ -300,7 +300,7 @@ class Resumer:
             header, replicas = state.header, session.topology.replicas
             has_ids = header is not None and bool(header.runs) and not (replicas is not None and replicas.elsewhere)
             has_header = header is not None or state.is_own
-            is_narrow = not has_header and options.precision != "model" and are_narrow(state.profiles[options.profile])
+            is_narrow = not has_header and options.precision != "model" and has_16_bits(state.profiles[options.profile], weights or {})
             loaded = Loaded(state.updates, self._step_of(state, state.updates), has_header, has_ids, is_narrow)
         return Facts(
             occasion,

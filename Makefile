@@ -280,6 +280,7 @@ stop_jobs := integration:$(B)/tests/integration/test_stop
 python_files := $(if $(USES),$(shell grep -l '$(USES)' $(python_tests)),$(python_tests))
 python_jobs := $(call shares,$(python_files))
 integrations_jobs := $(patsubst %,share:%,$(wildcard tests/python/integrations/test_*.py))
+long_integrations_jobs := $(patsubst %,share:%:-m:long,$(shell grep -l 'pytest\.mark\.long\b' tests/python/integrations/test_*.py))
 lint_jobs := $(patsubst %,lint:%,$(filter-out %/lint.py,$(wildcard tests/lint/*.py)))
 unit_needs := $(unit_programs)
 integration_needs := $(integration_programs)
@@ -350,6 +351,7 @@ check-kill: ## kills the daemon at every system call of a checkpoint and of a re
 check-long: ## the longest tests of the Python package, of which `make check` takes a sample
 	$(call set_up,,web network)
 	$(call run_with_python,long)
+	+@PYTHON=$$(tests/setup.sh frameworks) && export PYTHON && $(inner) tests-run SUITES=long_integrations
 check-faults: ## every allocation of a start fails, every bit of a checkpoint turns, and long walks through deaths
 	$(call set_up)
 	+@$(inner) BUILD=asan build/asan/tests/integration/emad_scarce

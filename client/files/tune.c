@@ -11,6 +11,7 @@
 #include "client/files/posthoc_weights.h"
 #include "client/files/tune_journal.h"
 #include "client/files/tune_search.h"
+#include "proto/format/json_read.h"
 #include "proto/util/name.h"
 #include "proto/util/number.h"
 #include "proto/wire/layout.h"
@@ -74,6 +75,47 @@ static int search_init(struct tune_search *search, const struct emad_tune_option
 		                  "0.2886",
 		                  search->std_min, search->std_max, POSTHOC_STD_MIN);
 	return 0;
+}
+
+/* Moves the reader to the value of a member of the object that comes next. False: there is none. */
+static bool member_find(struct json_read *reader, const char *key)
+{
+	struct reason ignored;
+	char word[16];
+
+	if (!json_read_take(reader, '{'))
+		return false;
+	while (json_read_word(reader, word, sizeof(word), &ignored) == 0 && json_read_take(reader, ':')) {
+		if (strcmp(word, key) == 0)
+			return true;
+		if (json_read_skip(reader, &ignored) || !json_read_take(reader, ','))
+			break;
+	}
+	return false;
+}
+
+/* Rejects the snapshot of a node that averages only a shard, because no evaluation could load the candidates. */
+static int shard_check(const char *path, struct reason *reason)
+{
+	struct safetensors *contents = NULL;
+	struct input_file file;
+	int code = input_file_begin_reading(path, &file, &contents, reason);
+	const char *attributes = code ? NULL : safetensors_metadata_get(contents, "emad.attributes");
+
+	if (attributes) {
+		struct json_read reader = {.begin = attributes, .at = attributes, .end = attributes + strlen(attributes)};
+		struct reason ignored;
+		uint64_t node_count;
+
+		if (member_find(&reader, "emad.nodes") && member_find(&reader, "nodes") &&
+		    json_read_number(&reader, &node_count, &ignored) == 0 && node_count > 1)
+			code = reason_set(reason, STATUS_EMANIFEST,
+			                  "these snapshots have only one of the model's %" PRIu64 " shards: tune does not support a model "
+			                  "that is sharded over several daemons", node_count);
+	}
+	input_file_close(&file);
+	safetensors_destroy(contents);
+	return code;
 }
 
 static uint64_t search_hash(const struct emad_tune *tune, const char *evaluation)
@@ -164,7 +206,9 @@ static int tune_init(struct emad_tune *tune, const char *const *paths, size_t pa
 		return error_report(-ENOMEM, &reason);
 	for (size_t i = 0; i < tune->snapshots->part_count; i++)
 		tune->paths[i] = tune->snapshots->parts[i].path;
-	code = directory_open(tune, options, &reason);
+	code = shard_check(tune->paths[tune->snapshots->part_count - 1], &reason);
+	if (code == 0)
+		code = directory_open(tune, options, &reason);
 	if (code)
 		return error_report(code, &reason);
 	candidates_remove(tune);

@@ -384,7 +384,7 @@ const struct command COMMAND_TUNE = {
 	.exits = "  0   a best length was found\n"
 		 "  1   every evaluation failed\n"
 		 "  64  the command line is wrong\n"
-		 "  65  a snapshot is damaged, or does not fit the others\n"
+		 "  65  a snapshot is damaged, does not fit the others, or has only one node's shard\n"
 		 "  66  no such model, file or step, or no snapshots\n"
 		 "  69  the daemon is unreachable; --from DIR and --files do without it\n"
 		 "  73  a file cannot be created\n"

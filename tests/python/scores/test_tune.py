@@ -228,3 +228,14 @@ def test_a_search_right_after_the_run_waits_for_the_last_snapshot(run, tmp_path)
             assert (json.loads(done.stdout)["step"], json.loads(done.stdout)["snapshots"]) == (3 * EVERY, 6)
     finally:
         slow.kill()
+
+
+@pytest.mark.parametrize(("nodes", "status"), [(1, 0), (2, 65)])
+def test_the_snapshots_of_one_shard_are_rejected(run, tmp_path, nodes, status):
+    attributes = json.dumps({"a_long_name_of_the_user": {"nodes": 5}, "emad.nodes": {"id": "a", "node": 0, "nodes": nodes}})
+    for step in (10, 20):
+        metadata = {"emad.model": MODEL, "emad.schedule": "power", "emad.step": str(step), "emad.attributes": attributes}
+        safetensors_numpy.save_file({"w": np.ones(2)}, tmp_path / f"{step}.safetensors", metadata)
+    done = run("tune", "--files", tmp_path, "--score", "quality=max", "-x", PEAK, "-n", 3, cwd=tmp_path)
+    assert done.returncode == status, done.stderr
+    assert not list(tmp_path.glob("emad-tune-*"))

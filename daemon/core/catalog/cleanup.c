@@ -143,7 +143,7 @@ static void version_collect(struct service *service, const struct instant *now, 
 	version->is_dropped = false;
 	if (keeper == KEEPER_FOR_GOOD)
 		return;
-	service_event(service, EVENT_DEBUG, name, 0, "%s: deleting the version of step %" PRIu64 ": no run keeps it for a score", name, step);
+	service_event(service, EVENT_NOTICE, name, 0, "%s: deleting the version of step %" PRIu64 ": no run keeps it for a score", name, step);
 	submit(service, now, directory_job_create(version));
 }
 
@@ -182,23 +182,30 @@ struct candidates {
 	uint64_t count, capacity;
 };
 
-static int candidate_add(struct candidates *candidates, struct retained item)
-{
-	struct retained *items = array_grow(candidates->items, candidates->count, &candidates->capacity, sizeof *items);
-
-	if (!items)
-		return -ENOMEM;
-	candidates->items = items;
-	items[candidates->count++] = item;
-	return 0;
-}
-
 static uint64_t changed_us(const struct stored_directory *directory)
 {
 	if (directory->archived_s > 0)
 		return directory->archived_s * 1000000;
 	return directory->kind == STORED_CHECKPOINTS && directory->state == STORED_KNOWN ? directory->summary.published_us
 	                                                                                : directory->written_us;
+}
+
+static int candidate_add(struct candidates *candidates, const struct stored_directory *directory, enum retention_class class,
+                         uint64_t bytes)
+{
+	struct retained *items = array_grow(candidates->items, candidates->count, &candidates->capacity, sizeof *items);
+
+	if (!items)
+		return -ENOMEM;
+	candidates->items = items;
+	items[candidates->count++] = (struct retained){
+		.key = directory,
+		.class = class,
+		.bytes = bytes,
+		.updates = directory->summary.updates,
+		.changed_us = changed_us(directory),
+	};
+	return 0;
 }
 
 static enum retention_class class_of(const struct stored_run *run)
@@ -221,13 +228,12 @@ static int model_weigh(struct service *service, const struct instant *now, const
 		return code;
 	for (const struct stored_run *run = runs.items; !code && run < runs.items + runs.count; run++)
 		if (!(is_used && run->directory->is_in_place) && run->directory->state != STORED_LISTED && run->bytes > run->marked_bytes)
-			code = candidate_add(candidates, (struct retained){ run->directory, class_of(run), run->bytes - run->marked_bytes,
-			                                                    run->directory->summary.updates, changed_us(run->directory), RETENTION_STAYS });
+			code = candidate_add(candidates, run->directory, class_of(run), run->bytes - run->marked_bytes);
 	for (size_t i = inventory_seek(inventory, name, 0), end = inventory_end(inventory, name); !code && i < end; i++) {
 		const struct stored_directory *at = inventory->items[i];
 
 		if (at->kind == STORED_SNAPSHOTS && !runs.owners[i].run && !is_used && at->bytes > 0)
-			code = candidate_add(candidates, (struct retained){ at, RETAINED_PROTECTED, at->bytes, 0, changed_us(at), RETENTION_STAYS });
+			code = candidate_add(candidates, at, RETAINED_PROTECTED, at->bytes);
 	}
 	leftover_versions_collect(service, now, inventory, &runs);
 	run_list_finish(&runs);
@@ -266,6 +272,13 @@ static void candidate_delete(struct service *service, const struct instant *now,
 
 void cleanup_apply_limits(struct service *service, const struct instant *now)
 {
+	const struct retention_limits limits = {
+		.unnamed_bytes_max = service->settings.unnamed_bytes_max,
+		.unnamed_age_ms = service->settings.unnamed_age_ms,
+		.ended_bytes_max = service->settings.ended_bytes_max,
+		.ended_age_ms = service->settings.ended_age_ms,
+		.wall_us = now->wall_us,
+	};
 	struct candidates candidates = { .items = NULL };
 	uint32_t deletion_count = 0;
 	int code = 0;
@@ -283,7 +296,7 @@ void cleanup_apply_limits(struct service *service, const struct instant *now)
 				code = model_weigh(service, now, inventory->items[i]->model, &candidates);
 	}
 	if (!code)
-		retention_choose_runs(candidates.items, candidates.count, &service->settings, now->wall_us);
+		retention_decide(candidates.items, candidates.count, &limits);
 	for (size_t i = 0; !code && i < candidates.count; i++)
 		if (candidates.items[i].verdict != RETENTION_STAYS && deletion_count++ < DELETION_COUNT_MAX)
 			candidate_delete(service, now, &candidates.items[i]);

@@ -1,6 +1,6 @@
 /*
- * Deletes what need not stay on disk: the runs that retention_choose_runs names, and versions that no run keeps any more. Each
- * deletion of a run is logged with its reason. Marked checkpoints always stay.
+ * Deletes what need not stay on disk: the runs that retention_decide names, and versions that no run keeps any more. Each
+ * deletion is logged with its reason. Marked checkpoints always stay.
  *
  * Loop thread only.
  */

@@ -371,6 +371,7 @@ static void written(struct service *service, const struct instant *now, struct m
 	FAILPOINT("checkpoint-unnoted");
 	model->checkpoint.writing = NULL;
 	result_take(service, now, model, job);
+	store_log_thinned(service, job, NULL, &job->save.thinned);
 	/* A trainer that starts the model again is to find the other run. */
 	if (job->status == STATUS_EEXISTS && !loader_note_find(service, model->name))
 		(void)loader_note_error(service, model->name, LOAD_CONFLICT, job->reason.text);

@@ -4,6 +4,8 @@
 #include "daemon/core/store/job.h"
 
 #include <errno.h>
+#include <inttypes.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
@@ -107,6 +109,24 @@ int store_result(struct call *call, const struct store_job **ret_job)
 const char *store_job_message(const struct store_job *job)
 {
 	return job->reason.text[0] ? job->reason.text : status_text(job->status);
+}
+
+void store_log_thinned(const struct service *service, const struct store_job *job, const char *profile, const struct thinned *thinned)
+{
+	enum { STEP_COUNT_MAX = sizeof thinned->steps / sizeof thinned->steps[0] };
+	const char *plural = thinned->count > 1 ? "s" : "";
+	char steps[(STEP_COUNT_MAX + 2) * 24];
+	size_t used = 0;
+
+	if (thinned->count == 0)
+		return;
+	for (uint64_t i = 0; i < thinned->count && i < STEP_COUNT_MAX; i++)
+		used += (size_t)snprintf(steps + used, sizeof steps - used, "%s%" PRIu64, i > 0 ? ", " : "", thinned->steps[i]);
+	if (thinned->count > STEP_COUNT_MAX)
+		snprintf(steps + used, sizeof steps - used, " and %" PRIu64 " more", thinned->count - STEP_COUNT_MAX);
+	service_event(service, EVENT_NOTICE, job->name, 0, "%s%s%s: deleted the %s%s of step%s %s (%s=)", job->name, profile ? "/" : "",
+	              profile ? profile : "", profile ? "snapshot= file" : "checkpoint", plural, plural, steps,
+	              retention_verdict_name(thinned->verdict));
 }
 
 void store_complete(struct service *service, const struct instant *now, struct store_job *job)

@@ -17,6 +17,7 @@
 #include "daemon/core/catalog/inventory.h"
 #include "daemon/core/model/update/seen.h"
 #include "daemon/core/store/listing.h"
+#include "daemon/core/store/retention.h"
 #include "proto/wire/status.h"
 
 struct call;
@@ -30,6 +31,13 @@ struct store_file {
 	uint8_t *bytes; /* the slot's contents are pinned until the job completes */
 	uint64_t byte_count;
 	uint64_t checksum; /* a result when the file is written */
+};
+
+/* What a job has deleted because retention_decide said so. */
+struct thinned {
+	uint64_t count;
+	uint64_t steps[8]; /* of the first ones */
+	enum retention_verdict verdict;
 };
 
 /* ---- arguments and results, by kind ------------------------------------------------------------------------------ */
@@ -60,6 +68,9 @@ struct job_save {
 	bool creates_root;   /* the state directory has held nothing yet, and may have to be created */
 	uint64_t keep_count; /* how many of the newest checkpoints stay */
 	uint64_t keep_steps; /* the first checkpoint at or after each multiple of this stays too; 0: none */
+	bool is_interim;     /* it is written only to store a score, and does not count among those */
+	uint64_t interim_version; /* of an earlier such checkpoint, which this one replaces; 0: none */
+	struct thinned thinned;   /* result */
 	char *manifest;      /* owned; without its end, but with room for it */
 	size_t manifest_bytes;
 	uint32_t file_count;
@@ -105,7 +116,8 @@ struct job_history {
 struct snapshot_file {
 	struct store_file file;
 	bool is_first;                 /* the profile has no file yet: those in its directory are another average's */
-	uint64_t interval, keep_count; /* see retention_thin */
+	uint64_t interval, keep_count; /* see retention_decide */
+	struct thinned thinned;        /* result */
 	uint64_t newest_step;          /* result of JOB_REWIND: of the files that stay, or NO_STEP */
 	int status;                    /* result; with 0 the message is a warning */
 	struct reason reason;
@@ -201,6 +213,14 @@ struct store_job {
 	struct store_job *next;
 };
 
+static inline void thinned_add(struct thinned *thinned, const struct retained *item)
+{
+	if (thinned->count < sizeof thinned->steps / sizeof thinned->steps[0])
+		thinned->steps[thinned->count] = item->step;
+	thinned->count++;
+	thinned->verdict = item->verdict;
+}
+
 /* ---- job.c: loop thread only ------------------------------------------------------------------------------------- */
 
 /* A job for the directory of a name. model: the model that the job is about, or NULL. NULL: out of memory. */
@@ -229,6 +249,9 @@ int store_result(struct call *call, const struct store_job **ret_job);
 
 /* The job's message, or the text of its status. */
 const char *store_job_message(const struct store_job *job);
+
+/* Logs what a job has deleted, and why. profile: of snapshot= files; NULL: they were checkpoints. */
+void store_log_thinned(const struct service *service, const struct store_job *job, const char *profile, const struct thinned *thinned);
 
 /* Takes a job back from the host. */
 void store_complete(struct service *service, const struct instant *now, struct store_job *job);

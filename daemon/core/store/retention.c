@@ -38,58 +38,52 @@ bool retention_name_parse(const char *name, uint64_t *ret_step)
 }
 
 /* Marks what goes at a stride of so many intervals; returns how many stay. */
-static size_t mark(const uint64_t *steps, size_t step_count, uint64_t interval, uint64_t stride, bool *ret_goes)
+static size_t stride_apply(struct retained *files, size_t count, uint64_t interval, uint64_t stride)
 {
 	size_t stay_count = 0;
 
-	for (size_t i = 0; i < step_count; i++) {
-		bool is_end = i == 0 || i + 1 == step_count;
+	for (size_t i = 0; i < count; i++) {
+		const bool stays = i == 0 || i + 1 == count || files[i].step / interval % stride == 0;
 
-		ret_goes[i] = !is_end && steps[i] / interval % stride != 0;
-		stay_count += !ret_goes[i];
+		files[i].verdict = stays ? RETENTION_STAYS : RETENTION_SNAPSHOT_KEEP;
+		stay_count += stays;
 	}
 	return stay_count;
 }
 
-size_t retention_thin(const uint64_t *steps, size_t step_count, uint64_t interval, uint64_t keep_count,
-                      bool *ret_goes)
+static void snapshots_decide(struct retained *files, size_t count, const struct retention_limits *limits)
 {
-	size_t stay_count = step_count;
+	const uint64_t keep_count = limits->snapshot_keep_count, interval = limits->snapshot_interval ? limits->snapshot_interval : 1;
+	size_t stay_count = count;
 
-	memset(ret_goes, 0, step_count * sizeof *ret_goes);
-	if (keep_count == 0 || step_count <= keep_count)
-		return 0;
-	if (keep_count == 1) {
-		memset(ret_goes, true, (step_count - 1) * sizeof *ret_goes);
-		return step_count - 1;
-	}
-	if (interval == 0)
-		interval = 1;
+	if (keep_count == 0)
+		return;
 	/* Behind the last step's place nothing but the two ends, and a file before the first multiple, is left. */
 	for (uint64_t stride = 2; stay_count > keep_count && stride != 0; stride *= 2)
-		stay_count = mark(steps, step_count, interval, stride, ret_goes);
+		stay_count = stride_apply(files, count, interval, stride);
 	/* A gap can leave several files in place 0: those between the ends go. */
-	for (size_t i = 1; stay_count > keep_count && i + 1 < step_count; i++) {
-		stay_count -= !ret_goes[i];
-		ret_goes[i] = true;
+	for (size_t i = keep_count == 1 ? 0 : 1; stay_count > keep_count && i + 1 < count; i++) {
+		stay_count -= files[i].verdict == RETENTION_STAYS;
+		files[i].verdict = RETENTION_SNAPSHOT_KEEP;
 	}
-	return step_count - stay_count;
 }
 
-void retention_choose_checkpoints(const struct generation_name *names, size_t count, uint64_t keep_count, uint64_t keep_steps,
-                                  enum checkpoint_fate *ret_fates)
+static void checkpoints_decide(struct retained *checkpoints, size_t count, const struct retention_limits *limits)
 {
-	for (size_t i = 0; i < count; i++) {
-		const uint64_t step = names[i].step, step_previous = i > 0 ? names[i - 1].step : 0;
-		/* After a run went back, multiples count from its first checkpoint since. */
-		const bool went_back = step < step_previous;
+	const uint64_t keep_steps = limits->checkpoint_keep_steps;
+	uint64_t counted = 0;
 
-		if (count - i <= keep_count || i + 1 == count || (!went_back && retention_due(step, step_previous, keep_steps)))
-			ret_fates[i] = CHECKPOINT_STAYS;
-		else if (went_back && names[i + 1].step >= step && retention_due(names[i + 1].step, step, keep_steps))
-			ret_fates[i] = CHECKPOINT_GOES_AFTER_MARKING_NEXT;
-		else
-			ret_fates[i] = CHECKPOINT_GOES;
+	for (size_t i = count; i-- > 0;) {
+		struct retained *at = &checkpoints[i];
+		const uint64_t step_previous = i > 0 ? checkpoints[i - 1].step : 0;
+		/* After a run went back, multiples count from its first checkpoint since. */
+		const bool went_back = at->step < step_previous;
+		const bool is_recent = !at->is_interim && (counted++ < limits->checkpoint_keep_count || limits->checkpoint_keep_count == 0);
+
+		if (is_recent || i + 1 == count || at->is_pinned || (!went_back && retention_due(at->step, step_previous, keep_steps)))
+			continue;
+		at->verdict = RETENTION_CHECKPOINT_KEEP;
+		at->marks_next = went_back && at[1].step >= at->step && retention_due(at[1].step, at->step, keep_steps);
 	}
 }
 
@@ -99,6 +93,10 @@ static int retained_compare(const void *a, const void *b)
 
 	if (left->class != right->class)
 		return left->class < right->class ? -1 : 1;
+	if (left->class >= RETAINED_CHECKPOINT && left->version != right->version)
+		return left->version < right->version ? -1 : 1;
+	if (left->class >= RETAINED_CHECKPOINT)
+		return (left->step > right->step) - (left->step < right->step);
 	if (left->class == RETAINED_ARCHIVED && left->updates != right->updates)
 		return left->updates < right->updates ? -1 : 1;
 	return (left->changed_us > right->changed_us) - (left->changed_us < right->changed_us);
@@ -130,26 +128,31 @@ static void limit_apply(struct retained *runs, size_t count, struct limit limit,
 	}
 }
 
-void retention_choose_runs(struct retained *runs, size_t count, const struct settings *settings, uint64_t wall_us)
+void retention_decide(struct retained *items, size_t count, const struct retention_limits *limits)
 {
-	const struct limit unnamed = { settings->unnamed_bytes_max, settings->unnamed_age_ms, RETENTION_UNNAMED_MAX, RETENTION_UNNAMED_AGE };
-	const struct limit ended = { settings->ended_bytes_max, settings->ended_age_ms, RETENTION_ENDED_MAX, RETENTION_ENDED_AGE };
-	size_t unprotected_count = 0;
+	const struct limit unnamed = { limits->unnamed_bytes_max, limits->unnamed_age_ms, RETENTION_UNNAMED_MAX, RETENTION_UNNAMED_AGE };
+	const struct limit ended = { limits->ended_bytes_max, limits->ended_age_ms, RETENTION_ENDED_MAX, RETENTION_ENDED_AGE };
+	size_t unprotected_count = 0, run_count = 0, checkpoint_count = 0;
 
 	if (count == 0)
 		return;
-	qsort(runs, count, sizeof *runs, retained_compare);
+	qsort(items, count, sizeof *items, retained_compare);
 	for (size_t i = 0; i < count; i++) {
-		runs[i].verdict = RETENTION_STAYS;
-		unprotected_count += runs[i].class != RETAINED_PROTECTED;
+		items[i].verdict = RETENTION_STAYS;
+		items[i].marks_next = false;
+		unprotected_count += items[i].class < RETAINED_PROTECTED;
+		run_count += items[i].class <= RETAINED_PROTECTED;
+		checkpoint_count += items[i].class == RETAINED_CHECKPOINT;
 	}
-	limit_apply(runs, unprotected_count, unnamed, wall_us);
-	limit_apply(runs, count, ended, wall_us);
+	limit_apply(items, unprotected_count, unnamed, limits->wall_us);
+	limit_apply(items, run_count, ended, limits->wall_us);
+	checkpoints_decide(items + run_count, checkpoint_count, limits);
+	snapshots_decide(items + run_count + checkpoint_count, count - run_count - checkpoint_count, limits);
 }
 
 const char *retention_verdict_name(enum retention_verdict verdict)
 {
-	static const char *const names[] = { "", "unnamed-max", "unnamed-age", "ended-max", "ended-age" };
+	static const char *const names[] = { "", "unnamed-max", "unnamed-age", "ended-max", "ended-age", "checkpoint-keep", "keep" };
 
 	return names[verdict];
 }

@@ -304,8 +304,12 @@ static void written(struct service *service, const struct instant *now, struct m
 	struct snapshots *snapshots = &model->snapshots;
 	uint64_t written_count = service->counters.snapshots_written;
 
-	for (uint32_t i = 0; i < job->snapshots.count; i++)
-		item_take(service, model, job->snapshots.step, &job->snapshots.items[i]);
+	for (uint32_t i = 0; i < job->snapshots.count; i++) {
+		const struct snapshot_file *item = &job->snapshots.items[i];
+
+		item_take(service, model, job->snapshots.step, item);
+		store_log_thinned(service, job, item->file.profile, &item->thinned);
+	}
 	snapshots->writing = false;
 	if (snapshots->skipped_count > 0 && service->counters.snapshots_written > written_count) {
 		event(service, EVENT_WARNING, model, job->snapshots.step, NULL,

@@ -182,34 +182,56 @@ static int generation_write(const struct files_place *place, int directory, stru
 
 /* ---- the next one, or the first ---------------------------------------------------------------------------------- */
 
-/* Deletes what retention_choose_checkpoints says. A failure is only a warning: the new checkpoint is there. */
+static int checkpoint_retire(const struct files_place *place, int directory, const struct retained *checkpoint, struct reason *reason)
+{
+	const int code = checkpoint->marks_next ? files_generation_mark(place, directory, checkpoint[1].key, true, reason) : 0;
+
+	return code ? code : files_generation_remove(place, directory, checkpoint->key, reason);
+}
+
+/* Deletes what retention_decide says. A failure is only a warning: the new checkpoint is there. */
 static void checkpoints_thin(const struct files_place *place, int directory, struct store_job *job)
 {
+	struct job_save *save = &job->save;
+	const struct retention_limits limits = { .checkpoint_keep_count = save->keep_count, .checkpoint_keep_steps = save->keep_steps };
 	struct files_names names = { NULL, 0, 0 };
-	enum checkpoint_fate *fates = NULL;
+	struct retained *items = NULL;
 	char name[GENERATION_NAME_BYTES];
 	struct reason why = { "" };
 	int code = files_names_list(place, directory, &files_generations, false, &names, &why);
+	size_t count;
 
-	if (!code && !(fates = calloc(names.count + 1, sizeof *fates)))
+	if (!code && !(items = calloc(names.count + 1, sizeof *items)))
 		code = reason_set(&why, -ENOMEM, "%s", status_text(-ENOMEM));
-	if (!code)
-		retention_choose_checkpoints(names.items, names.count, job->save.keep_count, job->save.keep_steps, fates);
-	for (size_t i = 0; fates && i < names.count; i++) {
-		int failure = 0;
+	for (count = 0; items && count < names.count; count++) {
+		const struct generation_name *at = &names.items[count];
+		const bool is_new = generation_compare(at, &save->name) == 0;
 
-		generation_name_write(&names.items[i], name);
-		if (fates[i] == CHECKPOINT_STAYS || generation_compare(&names.items[i], &job->save.name) == 0 ||
-		    files_is_marked(place, directory, name))
+		generation_name_write(at, name);
+		items[count] = (struct retained){
+			.key = at,
+			.class = RETAINED_CHECKPOINT,
+			.step = at->step,
+			.version = at->version,
+			.is_pinned = is_new || files_is_marked(place, directory, name),
+			.is_interim = is_new ? save->is_interim : at->version == save->interim_version,
+		};
+	}
+	retention_decide(items, count, &limits);
+	for (size_t i = 0; i < count; i++) {
+		int failure;
+
+		if (items[i].verdict == RETENTION_STAYS)
 			continue;
-		if (fates[i] == CHECKPOINT_GOES_AFTER_MARKING_NEXT)
-			failure = files_generation_mark(place, directory, &names.items[i + 1], true, &why);
-		if (failure || (failure = files_generation_remove(place, directory, &names.items[i], &why)) != 0)
+		failure = checkpoint_retire(place, directory, &items[i], &why);
+		if (failure)
 			code = failure;
+		else
+			thinned_add(&save->thinned, &items[i]);
 	}
 	if (code)
 		reason_set(&job->reason, 0, "an earlier checkpoint could not be removed: %.300s", why.text);
-	free(fates);
+	free(items);
 	free(names.items);
 }
 

@@ -39,26 +39,30 @@ static int claim(struct snapshot_directory *directory, const struct job_snapshot
 }
 
 /* A failure is only a warning: the new file is there. */
-static void thin(const struct snapshot_directory *directory, uint64_t step, const struct snapshot_file *item)
+static void thin(const struct snapshot_directory *directory, uint64_t step, struct snapshot_file *item)
 {
-	size_t count = directory->steps.count;
-	uint64_t *steps = calloc(count + 1, sizeof *steps);
-	bool *goes = calloc(count + 1, sizeof *goes);
+	const struct retention_limits limits = { .snapshot_keep_count = item->keep_count, .snapshot_interval = item->interval };
+	struct retained *files = calloc(directory->steps.count + 1, sizeof *files);
 	char name[RETENTION_NAME_BYTES];
+	size_t count = 0;
 
-	for (size_t i = 0; steps && i < count; i++)
-		steps[i] = directory->steps.items[i].step;
-	if (steps && (count == 0 || steps[count - 1] != step))
-		steps[count++] = step;
-	if (steps && goes)
-		(void)retention_thin(steps, count, item->interval, item->keep_count, goes);
-	for (size_t i = 0; steps && goes && i < count; i++) {
-		retention_name_write(steps[i], name);
-		if (goes[i] && directory->workspace->place->calls->unlinkat(directory->fd, name, 0) != 0 && errno != ENOENT)
+	if (!files)
+		return;
+	for (size_t i = 0; i < directory->steps.count; i++)
+		if (directory->steps.items[i].step != step)
+			files[count++] = (struct retained){ .class = RETAINED_SNAPSHOT, .step = directory->steps.items[i].step };
+	files[count++] = (struct retained){ .class = RETAINED_SNAPSHOT, .step = step };
+	retention_decide(files, count, &limits);
+	for (size_t i = 0; i < count; i++) {
+		if (files[i].verdict == RETENTION_STAYS)
+			continue;
+		retention_name_write(files[i].step, name);
+		if (directory->workspace->place->calls->unlinkat(directory->fd, name, 0) == 0)
+			thinned_add(&item->thinned, &files[i]);
+		else if (errno != ENOENT)
 			(void)failed(directory, "an earlier file could not be removed,", name);
 	}
-	free(steps);
-	free(goes);
+	free(files);
 }
 
 static int file_write(const struct snapshot_directory *directory, uint64_t step, const struct store_file *file)

@@ -9,6 +9,23 @@
 
 enum { STEPS_MAX = 24 };
 
+/* Decides on the snapshot= files of these steps. Returns how many go. */
+static size_t thin(const uint64_t *steps, size_t count, uint64_t interval, uint64_t keep_count, bool *ret_goes)
+{
+	struct retained files[64];
+	size_t gone = 0;
+
+	ck_assert_uint_le(count, 64);
+	for (size_t i = 0; i < count; i++)
+		files[i] = (struct retained){ .class = RETAINED_SNAPSHOT, .step = steps[i] };
+	retention_decide(files, count, &(struct retention_limits){ .snapshot_keep_count = keep_count, .snapshot_interval = interval });
+	for (size_t i = 0; i < count; i++) {
+		ret_goes[i] = files[i].verdict == RETENTION_SNAPSHOT_KEEP;
+		gone += ret_goes[i];
+	}
+	return gone;
+}
+
 START_TEST(a_file_is_due_when_a_multiple_is_passed)
 {
 	static const struct {
@@ -113,7 +130,7 @@ START_TEST(what_is_too_much_goes_evenly)
 			count++;
 		while (rows[i].left[left_count] > 0)
 			left_count++;
-		gone = retention_thin(rows[i].steps, count, rows[i].interval, rows[i].keep, goes);
+		gone = thin(rows[i].steps, count, rows[i].interval, rows[i].keep, goes);
 		ck_assert_uint_eq(gone, count - left_count);
 		for (size_t s = 0; s < count; s++) {
 			if (goes[s])
@@ -131,7 +148,7 @@ START_TEST(there_may_be_no_file_at_all)
 {
 	bool goes;
 
-	ck_assert_uint_eq(retention_thin(NULL, 0, 16, 8, &goes), 0);
+	ck_assert_uint_eq(thin(NULL, 0, 16, 8, &goes), 0);
 }
 END_TEST
 
@@ -149,7 +166,7 @@ START_TEST(whatever_is_kept_spans_the_training)
 			bool goes[40];
 
 			steps[count++] = step;
-			(void)retention_thin(steps, count, 16, keep, goes);
+			(void)thin(steps, count, 16, keep, goes);
 			for (size_t i = 0; i < count; i++)
 				if (!goes[i])
 					steps[left++] = steps[i];
@@ -168,6 +185,32 @@ START_TEST(whatever_is_kept_spans_the_training)
 }
 END_TEST
 
+/* Checkpoints of steps 10, 20 ... of which two are kept: '.' is a plain one, 'm' is marked, 'i' is interim; 'x' goes. */
+START_TEST(interim_checkpoints_displace_no_others)
+{
+	static const struct {
+		const char *kinds, *verdicts;
+		uint64_t keep_steps;
+	} rows[] = {
+		{ "....", "xx..", 0 }, { "m...", ".x..", 0 }, { "..i", "...", 0 }, { "..ii", "..x.", 0 }, { "..i.", "x.x.", 0 }, { "..ii", "....", 30 },
+	};
+
+	for (size_t r = 0; r < sizeof rows / sizeof rows[0]; r++) {
+		const size_t count = strlen(rows[r].kinds);
+		struct retained items[4];
+		char got[5] = "";
+
+		for (size_t i = 0; i < count; i++)
+			items[i] = (struct retained){ .class = RETAINED_CHECKPOINT, .step = 10 * (i + 1), .version = i + 1,
+				                      .is_pinned = rows[r].kinds[i] == 'm', .is_interim = rows[r].kinds[i] == 'i' };
+		retention_decide(items, count, &(struct retention_limits){ .checkpoint_keep_count = 2, .checkpoint_keep_steps = rows[r].keep_steps });
+		for (size_t i = 0; i < count; i++)
+			got[i] = items[i].verdict == RETENTION_CHECKPOINT_KEEP ? 'x' : '.';
+		ck_assert_str_eq(got, rows[r].verdicts);
+	}
+}
+END_TEST
+
 int main(void)
 {
 	TCase *tcase = tcase_create("retention");
@@ -177,6 +220,7 @@ int main(void)
 	tcase_add_test(tcase, other_names_are_not_files_of_ours);
 	tcase_add_test(tcase, what_is_too_much_goes_evenly);
 	tcase_add_test(tcase, there_may_be_no_file_at_all);
+	tcase_add_test(tcase, interim_checkpoints_displace_no_others);
 	tcase_add_test(tcase, whatever_is_kept_spans_the_training);
 	return run_suite(suite_of(tcase));
 }

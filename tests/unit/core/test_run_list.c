@@ -152,7 +152,7 @@ END_TEST
 /* ---- limits ------------------------------------------------------------------------------------------------------ */
 
 /* Six runs of ten bytes each, 6 to 1 hours old. wanted: the verdict of each as a digit. */
-static void verdicts_expect(struct settings settings, const char *wanted)
+static void verdicts_expect(struct retention_limits limits, const char *wanted)
 {
 	static const enum retention_class classes[] = { RETAINED_PROTECTED, RETAINED_ARCHIVED, RETAINED_ARCHIVED,
 		                                        RETAINED_ABANDONED, RETAINED_UNNAMED,  RETAINED_UNNAMED };
@@ -161,8 +161,10 @@ static void verdicts_expect(struct settings settings, const char *wanted)
 	char got[COUNT + 1] = "";
 
 	for (uint64_t i = 0; i < COUNT; i++)
-		items[i] = (struct retained){ &got[i], classes[i], 10, 100 - i, NOW_US - (COUNT - i) * HOUR_MS * 1000, RETENTION_STAYS };
-	retention_choose_runs(items, COUNT, &settings, NOW_US);
+		items[i] = (struct retained){ .key = &got[i], .class = classes[i], .bytes = 10, .updates = 100 - i,
+			                      .changed_us = NOW_US - (COUNT - i) * HOUR_MS * 1000 };
+	limits.wall_us = NOW_US;
+	retention_decide(items, COUNT, &limits);
 	for (size_t i = 0; i < COUNT; i++)
 		got[(const char *)items[i].key - got] = (char)('0' + items[i].verdict);
 	ck_assert_str_eq(got, wanted);
@@ -170,22 +172,22 @@ static void verdicts_expect(struct settings settings, const char *wanted)
 
 START_TEST(the_default_limits_take_unnamed_runs_then_abandoned_steps_then_the_shortest)
 {
-	verdicts_expect((struct settings){ 0 }, "000000");
-	verdicts_expect((struct settings){ .unnamed_bytes_max = 50 }, "000000");
-	verdicts_expect((struct settings){ .unnamed_bytes_max = 49 }, "000010");
-	verdicts_expect((struct settings){ .unnamed_bytes_max = 20 }, "000111");
-	verdicts_expect((struct settings){ .unnamed_bytes_max = 10 }, "001111");
-	verdicts_expect((struct settings){ .unnamed_bytes_max = 1 }, "001111");
-	verdicts_expect((struct settings){ .unnamed_age_ms = 5 * HOUR_MS / 2 }, "022200");
+	verdicts_expect((struct retention_limits){ 0 }, "000000");
+	verdicts_expect((struct retention_limits){ .unnamed_bytes_max = 50 }, "000000");
+	verdicts_expect((struct retention_limits){ .unnamed_bytes_max = 49 }, "000010");
+	verdicts_expect((struct retention_limits){ .unnamed_bytes_max = 20 }, "000111");
+	verdicts_expect((struct retention_limits){ .unnamed_bytes_max = 10 }, "001111");
+	verdicts_expect((struct retention_limits){ .unnamed_bytes_max = 1 }, "001111");
+	verdicts_expect((struct retention_limits){ .unnamed_age_ms = 5 * HOUR_MS / 2 }, "022200");
 }
 END_TEST
 
 START_TEST(only_the_ended_limits_take_protected_runs_and_those_last)
 {
-	verdicts_expect((struct settings){ .ended_bytes_max = 20 }, "003333");
-	verdicts_expect((struct settings){ .ended_bytes_max = 1 }, "033333");
-	verdicts_expect((struct settings){ .ended_age_ms = 9 * HOUR_MS / 2 }, "440000");
-	verdicts_expect((struct settings){ .unnamed_bytes_max = 40, .ended_bytes_max = 40 }, "000013");
+	verdicts_expect((struct retention_limits){ .ended_bytes_max = 20 }, "003333");
+	verdicts_expect((struct retention_limits){ .ended_bytes_max = 1 }, "033333");
+	verdicts_expect((struct retention_limits){ .ended_age_ms = 9 * HOUR_MS / 2 }, "440000");
+	verdicts_expect((struct retention_limits){ .unnamed_bytes_max = 40, .ended_bytes_max = 40 }, "000013");
 }
 END_TEST
 

@@ -391,6 +391,8 @@ static int adopt(struct service *service, const struct instant *now, const struc
 		code = model_make(adoption, service->settings.grows, reason);
 	if (!code)
 		code = old_average_fit(adoption);
+	if (!code)
+		code = catalog_reserve(service, adoption->model->name);
 	if (code)
 		return code;
 	FAILPOINT("adopt-found");

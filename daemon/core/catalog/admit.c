@@ -31,9 +31,13 @@ int service_admit(struct service *service, struct model *model, struct model *ot
 	/* A daemon of the trainer's own user shares its container's memory: the trainer's first step must fit as well. */
 	if (!inherits && model->state != MODEL_LOADING && model->facts.owner.uid == service->facts.uid)
 		order.first_step_bytes = first_step_bytes(model, replaced);
-	code = service_order(service, &order);
-	if (code)
+	code = catalog_reserve(service, model->name);
+	if (!code)
+		code = service_order(service, &order);
+	if (code) {
+		catalog_prune(service);
 		return code;
+	}
 	/* Another registration was about to go on from the replaced model; it goes on from the new model instead. */
 	if (replaced && replaced->successor)
 		service_remove(service, replaced->successor);

@@ -76,12 +76,43 @@ void catalog_outdate(struct service *service, const char *name)
 		entry_outdate(entry);
 }
 
+int catalog_reserve(struct service *service, const char *name)
+{
+	return entry_get(service, name) ? 0 : -ENOMEM;
+}
+
+void catalog_add_model(struct service *service, struct model *model)
+{
+	struct catalog_entry *entry = catalog_find(service, model->name);
+
+	model->name_next = entry->models;
+	entry->models = model;
+	entry_outdate(entry);
+}
+
+static bool is_vacant(const struct catalog_entry *entry)
+{
+	return !entry->models && entry->inventory.count == 0 && !entry->is_queued && !entry->is_inspecting;
+}
+
+void catalog_drop_model(struct service *service, struct model *model)
+{
+	struct catalog_entry *entry = catalog_find(service, model->name);
+	struct model **link = &entry->models;
+
+	while (*link != model)
+		link = &(*link)->name_next;
+	*link = model->name_next;
+	if (is_vacant(entry))
+		catalog_prune(service);
+}
+
 void catalog_prune(struct service *service)
 {
 	for (struct catalog_entry **link = &service->catalog.entries; *link;) {
 		struct catalog_entry *entry = *link, **in_bucket;
 
-		if (entry->inventory.count > 0 || entry->is_queued || entry->is_inspecting) {
+		if (!is_vacant(entry)) {
 			link = &entry->next;
 			continue;
 		}
@@ -316,7 +347,8 @@ int catalog_take_scan(struct service *service, const struct instant *now, const 
 	for (size_t i = 0; !code && i < job->scan.count; i++)
 		code = name_add(service, job->scan.names[i]) ? 0 : -ENOMEM;
 	for (struct catalog_entry *entry = catalog->entries; entry; entry = entry->next)
-		inspection_want(catalog, now, entry);
+		if (entry->inventory.count > 0)
+			inspection_want(catalog, now, entry);
 	return code;
 }
 
@@ -360,16 +392,13 @@ static bool directory_take(struct service *service, const struct instant *now, c
 /* Unloads the versions and archived runs of the job's base whose names mean something else by now. Readers keep their views. */
 static void stale_models_unload(struct service *service, const struct store_job *job)
 {
-	char base[MODEL_NAME_BYTES_MAX + 1];
+	const struct catalog_entry *entry = catalog_find(service, job->base);
 
-	for (struct model *model = service->models; model; model = model->next) {
+	for (struct model *model = entry ? entry->models : NULL; model; model = model->name_next) {
 		const struct slot_header *newest = versions_newest(&model->versions);
 		const struct stored_directory *directory;
 
 		if (!model->facts.scored || !model_is_available(model) || !newest)
-			continue;
-		base_name_write(model->name, base);
-		if (strcmp(base, job->base) != 0)
 			continue;
 		directory = catalog_directory(service, model->name);
 		if (!directory || (directory->state == STORED_KNOWN &&

@@ -21,6 +21,7 @@ enum { CATALOG_BUCKET_COUNT = 8192 };
 struct catalog_entry {
 	struct catalog_entry *next, *bucket_next, *queue_next;
 	char name[MODEL_NAME_BYTES_MAX + 1];
+	struct model *models; /* in memory, by `name_next`: the current run, its loaded versions, and those that come or go */
 	struct inventory inventory;
 	bool is_due, is_queued, is_inspecting;
 	char *list_rows; /* owned; what `list` says of its models that are not in memory; NULL: out of date */
@@ -67,6 +68,11 @@ void catalog_names(const struct service *service, char *text, size_t capacity);
 
 /* ---- changes ----------------------------------------------------------------------------------------------------- */
 
+/* Makes an entry for a name, so that catalog_add_model cannot fail. -ENOMEM. */
+int catalog_reserve(struct service *service, const char *name);
+void catalog_add_model(struct service *service, struct model *model);
+void catalog_drop_model(struct service *service, struct model *model);
+
 /* Takes the names that a scan has found. -ENOMEM. */
 int catalog_take_scan(struct service *service, const struct instant *now, const struct store_job *job);
 
@@ -86,7 +92,7 @@ void catalog_outdate(struct service *service, const char *name);
 void catalog_wake(struct service *service);
 void catalog_wake_later(struct service *service, const struct instant *now);
 
-/* Frees the entries that have no directory. */
+/* Frees the entries that have no model and no directory. */
 void catalog_prune(struct service *service);
 
 uint64_t catalog_due_ms(const struct service *service);

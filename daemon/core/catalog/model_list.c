@@ -17,11 +17,6 @@ void service_epochs_pass(struct service *service, uint64_t epoch)
 		service->epoch_first = service->epoch_next = epoch + EPOCHS_BETWEEN + 1;
 }
 
-static struct model **name_place(const struct service *service, const char *name, size_t name_bytes)
-{
-	return (struct model **)&service->by_name[layout_checksum(name, name_bytes) % MODEL_TABLE_SIZE];
-}
-
 static struct model **id_place(const struct service *service, uint64_t id)
 {
 	return (struct model **)&service->by_id[id % MODEL_TABLE_SIZE];
@@ -29,9 +24,14 @@ static struct model **id_place(const struct service *service, uint64_t id)
 
 struct model *service_find(const struct service *service, const char *name, size_t name_bytes)
 {
-	for (struct model *model = *name_place(service, name, name_bytes); model; model = model->name_next)
-		if (model_has_name(model) && strlen(model->name) == name_bytes &&
-		    memcmp(model->name, name, name_bytes) == 0)
+	char text[MODEL_NAME_BYTES_MAX + 1];
+	const struct catalog_entry *entry;
+
+	if (text_copy((struct text){ .bytes = name, .count = name_bytes }, text, sizeof text) != 0 || strlen(text) != name_bytes)
+		return NULL;
+	entry = catalog_find(service, text);
+	for (struct model *model = entry ? entry->models : NULL; model; model = model->name_next)
+		if (model_has_name(model) && strcmp(model->name, text) == 0)
 			return model;
 	return NULL;
 }
@@ -77,12 +77,9 @@ void service_include(struct service *service, struct model *model, struct model 
 		predecessor->successor = model;
 		model_set_state(model, MODEL_ADAPTING);
 	}
-	catalog_outdate(service, model->name);
 	model->next = service->models;
 	service->models = model;
-	place = name_place(service, model->name, strlen(model->name));
-	model->name_next = *place;
-	*place = model;
+	catalog_add_model(service, model);
 	place = id_place(service, model->id);
 	model->id_next = *place;
 	*place = model;
@@ -96,9 +93,7 @@ void service_unlink(struct service *service, struct model *model)
 	while (*link != model)
 		link = &(*link)->next;
 	*link = model->next;
-	for (link = name_place(service, model->name, strlen(model->name)); *link != model;)
-		link = &(*link)->name_next;
-	*link = model->name_next;
+	catalog_drop_model(service, model);
 	for (link = id_place(service, model->id); *link != model;)
 		link = &(*link)->id_next;
 	*link = model->id_next;

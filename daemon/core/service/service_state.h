@@ -50,7 +50,7 @@ struct service {
 	struct metrics_times update_times;
 	struct unpacked *unpacked; /* owned */
 	struct model *models;      /* owned; newest first */
-	struct model *by_name[MODEL_TABLE_SIZE], *by_id[MODEL_TABLE_SIZE]; /* hash tables of them; each place has a list */
+	struct model *by_id[MODEL_TABLE_SIZE]; /* a hash table of them, with a list in each place; the catalog finds them by name */
 	struct peer_place peers[PEER_TABLE_SIZE]; /* by the peer's number; a peer is left out if another has its place */
 	struct model *due_first;   /* the first model in the heap of due.h */
 	uint64_t asked_model;      /* id of the model that the latest request was about */
@@ -99,7 +99,7 @@ struct model *service_find(const struct service *service, const char *name, size
 
 /*
  * service_include puts a model into the service's list, service_unlink takes one out and destroys it. predecessor: the model whose newest
- * version this one waits to inherit; NULL for none.
+ * version this one waits to inherit; NULL for none. catalog_reserve must have succeeded for its name.
  */
 void service_include(struct service *service, struct model *model, struct model *predecessor);
 void service_unlink(struct service *service, struct model *model);

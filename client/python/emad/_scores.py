@@ -132,7 +132,8 @@ def _unknown(version: Version, names: list[str]) -> list[str]:
 def _send(version: Version, values: Mapping[str, float], lower: Mapping[str, bool | None]) -> set[str]:
     """Returns the names whose scores are kept."""
     kept: set[str] = set()
-    best: dict[str, Any] | None = None
+    repeated: dict[str, Any] | None = None
+    is_best = False
     failure: LimitError | None = None
     for name, value in values.items():
         order = EMAD_SCORE_BY_NAME if lower[name] is None else EMAD_SCORE_LOWER if lower[name] else EMAD_SCORE_HIGHER
@@ -151,13 +152,14 @@ def _send(version: Version, values: Mapping[str, float], lower: Mapping[str, boo
         kept.add(name)
         if found.warning:
             warn(f"'{version.model}': {name}={value:g} is the best so far, but {found.warning.decode()}", MetricWarning)
-        elif found.is_best:
-            best = members
-    if best:
+        elif found.is_best or not is_best:
+            repeated, is_best = members, bool(found.is_best)
+    if repeated:
         with contextlib.suppress(NoVersionError, NoModelError):  # training was rolled back between the two requests
-            warning = _ask(version, **best).warning  # this request alone waits until the scores are on disk
+            warning = _ask(version, **repeated).warning  # this request alone waits until the scores are on disk
             if warning:
-                warn(f"'{version.model}': {best['name'].decode()}={best['value']:g} is the best so far, but {warning.decode()}", MetricWarning)
+                state = "the best so far" if is_best else "recorded"
+                warn(f"'{version.model}': {repeated['name'].decode()}={repeated['value']:g} is {state}, but {warning.decode()}", MetricWarning)
     if failure:
         warn(f"not all scores of '{version.model}' are kept: {failure}", MetricWarning)
     return kept

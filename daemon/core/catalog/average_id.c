@@ -109,6 +109,21 @@ static bool is_replaced(const struct model *model, const struct request *request
 	return epoch < model->facts.trained_since;
 }
 
+/* Whether the sender's run was archived while the sender was away, and not because a crash interrupted a rename. */
+static bool is_archived(const struct call *call, const struct model *model)
+{
+	const struct inventory *inventory = catalog_inventory(call->service, model->name);
+	const size_t index = inventory_seek(inventory, model->name, call->request->average_id);
+
+	for (size_t i = index, end = inventory_end(inventory, model->name); i < end; i++) {
+		const struct stored_directory *at = inventory->items[i];
+
+		if (at->kind == STORED_CHECKPOINTS && at->summary.run.id == call->request->average_id)
+			return at->archived_s > 0;
+	}
+	return false;
+}
+
 int average_check(struct call *call, const struct model *model, bool *ret_gives_way)
 {
 	*ret_gives_way = false;
@@ -124,6 +139,10 @@ int average_check(struct call *call, const struct model *model, bool *ret_gives_
 		return reason_set(&call->reason, STATUS_EFENCED,
 		                  "model '%s' is another average now, started while the daemon did not know this trainer: it can "
 		                  "push no more; resume=never takes the name back", model->name);
+	if (is_archived(call, model))
+		return reason_set(&call->reason, STATUS_EFENCED,
+		                  "this trainer's run was archived while it was disconnected, and '%s' is another run now: it can push no "
+		                  "more; 'emactl rollback --aside' restores its run", model->name);
 	*ret_gives_way = true;
 	return 0;
 }

@@ -32,8 +32,7 @@ void notice_add(struct notice *notice, enum notice_kind kind, const char *format
 	va_end(arguments);
 }
 
-/* Whether the model has had no update. See struct run_summary. */
-static bool is_blank(const struct model *model)
+bool replace_is_blank(const struct model *model)
 {
 	const struct slot_header *newest = versions_newest(&model->versions);
 
@@ -69,7 +68,7 @@ int replace_archive_copy(struct call *call, struct model *model)
 	struct store_job *job;
 	int code = store_result(call, &result);
 
-	if (code || is_blank(model) || replace_awaits_seed(model) || newest->version == model->scored.copied_version)
+	if (code || replace_is_blank(model) || replace_awaits_seed(model) || newest->version == model->scored.copied_version)
 		return code;
 	if (result && result->status != 0)
 		return reason_set(&call->reason, result->status, "nothing was changed, because step %" PRIu64 " of '%s' cannot be archived "
@@ -107,7 +106,7 @@ int replace_flush(struct call *call, struct model *model)
 {
 	int code;
 
-	if (!checkpoint_possible(call->service) || (is_blank(model) && (model_has_trainer(model) || !model_is_updating(model))))
+	if (!checkpoint_possible(call->service) || (replace_is_blank(model) && (model_has_trainer(model) || !model_is_updating(model))))
 		return 0;
 	code = is_in_conflict(model) ? STATUS_EEXISTS : checkpoint_flush(call, model);
 	if (code == STATUS_EEXISTS)
@@ -138,7 +137,7 @@ void replace_describe(const struct service *service, const char *name, struct no
 	*ret_notice = (struct notice){ .epoch = 0 };
 	if (model && is_in_conflict(model) && model->notice.epoch == 0)
 		*ret_notice = model->notice;
-	if (model && is_blank(model))
+	if (model && replace_is_blank(model))
 		return;
 	if (model && !checkpoint_possible(service))
 		notice_add(ret_notice, NOTICE_LOST,
@@ -165,7 +164,7 @@ uint64_t replace_fork(struct service *service, struct model *model, uint64_t ste
 		facts->average_id = average_id_new(&service->host, average_id_digest(facts->parent));
 		facts->fork_step = step;
 		checkpoint->owns = checkpoint->suspects = false;
-		checkpoint->version = checkpoint->former_version = 0;
+		checkpoint->version = checkpoint->former_version = checkpoint->interim_version = 0;
 		checkpoint->file_count = 0;
 	} else if (!replace_is_forking(model)) {
 		return 0;

@@ -2,7 +2,7 @@
  * The ways in which a registration or a rollback takes something away from a run. Each has the run written first, and fails if that
  * fails.
  *
- *     a new run replaces it            replace_flush; its directory is archived with the new run's first checkpoint
+ *     a new run replaces it            replace_flush; its directory is archived with the checkpoint of the new run's first update
  *     it goes back to an earlier step  checkpoint_flush, replace_fork; the later steps are archived with its next checkpoint
  *     it loses profiles or tensors     replace_archive_copy; the run itself keeps its id
  *
@@ -27,6 +27,9 @@ struct notice {
 enum notice_kind { NOTICE_ARCHIVED, NOTICE_LOST };
 
 void notice_add(struct notice *notice, enum notice_kind kind, const char *format, ...) __attribute__((format(printf, 3, 4)));
+
+/* Whether the model has had no update. See struct run_summary. */
+bool replace_is_blank(const struct model *model);
 
 /* Has all of a run written that is about to be replaced, and fences its trainers. 0, CALL_WAIT, or why it cannot be written. */
 int replace_flush(struct call *call, struct model *model);

@@ -169,6 +169,17 @@ bool model_has_trainer(const struct model *model)
 	return false;
 }
 
+bool model_has_known_trainer(const struct model *model)
+{
+	for (uint32_t r = 0; r < model->world; r++) {
+		const struct trainer *trainer = &model->ranks[r].trainer;
+
+		if ((trainer->attached_peer != 0 && trainer->attached_peer != PEER_AWAITED) || trainer->registered_peer != 0)
+			return true;
+	}
+	return false;
+}
+
 bool model_is_updating(const struct model *model)
 {
 	const struct update *update = &model->update;

@@ -70,7 +70,7 @@ struct model {
 
 	/* The model's place in the lists of the service. */
 	struct model *next;        /* in the service's list */
-	struct model *name_next, *id_next; /* in its tables */
+	struct model *name_next, *id_next; /* in its catalog entry, and in the table of ids */
 	struct due due;
 	struct model *predecessor; /* the model whose newest version this one waits to inherit, hidden until then */
 	struct model *successor;   /* the model that waits to inherit from this one */
@@ -138,6 +138,9 @@ bool model_has_memory(const struct model *model);
 
 /* Whether any rank's trainer is connected, or expected to reconnect. */
 bool model_has_trainer(const struct model *model);
+
+/* The same, but not counting trainers of an earlier daemon that have not come back. They may have ended. */
+bool model_has_known_trainer(const struct model *model);
 
 /* Whether an update is under way or due. Snapshots of a model with several ranks do not count: their step may never be complete. */
 bool model_is_updating(const struct model *model);

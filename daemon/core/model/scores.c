@@ -339,7 +339,7 @@ int scores_note_kept(struct json_t *scores, uint64_t step, uint64_t writer)
 	return json_array_append_new(kept, json_integer((json_int_t)step)) == 0 ? 0 : -ENOMEM;
 }
 
-static bool has_best(const json_t *scores, uint64_t step)
+bool scores_have_best(const struct json_t *scores, uint64_t step)
 {
 	struct score at;
 
@@ -359,7 +359,7 @@ bool scores_read_kept(const struct json_t *scores, size_t index, struct kept_ver
 	*ret_version = (struct kept_version){
 		.step = step,
 		.writer = (uint64_t)json_integer_value(json_object_get(json_object_get(scores, "writers"), key_of(step).text)),
-		.is_best = has_best(scores, step),
+		.is_best = scores_have_best(scores, step),
 	};
 	return true;
 }
@@ -435,16 +435,33 @@ bool scores_drop(struct json_t *scores, struct kept_version *ret_version)
 	return true;
 }
 
-bool scores_drop_behind(struct json_t *scores, uint64_t step, struct kept_version *ret_version)
+static void rows_drop(json_t *scores, uint64_t step_min, uint64_t step_max)
 {
 	struct score at;
 
 	for (size_t i = 0; scores_read(scores, i, &at);) {
-		if (at.step > step)
+		if (at.step >= step_min && at.step <= step_max)
 			json_array_remove(rows_of(scores), i);
 		else
 			i++;
 	}
+}
+
+bool scores_drop_step(struct json_t *scores, uint64_t step, struct kept_version *ret_version)
+{
+	const size_t index = kept_index(scores, step);
+
+	if (!scores_read_kept(scores, index, ret_version))
+		return false;
+	rows_drop(scores, step, step);
+	kept_remove(scores, index, step);
+	return true;
+}
+
+bool scores_drop_behind(struct json_t *scores, uint64_t step, struct kept_version *ret_version)
+{
+	if (step < UINT64_MAX)
+		rows_drop(scores, step + 1, UINT64_MAX);
 	for (size_t i = 0; scores_read_kept(scores, i, ret_version); i++) {
 		if (ret_version->step > step) {
 			kept_remove(scores, i, ret_version->step);

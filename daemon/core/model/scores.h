@@ -70,6 +70,9 @@ bool scores_read_kept(const struct json_t *scores, size_t index, struct kept_ver
 /* Whether the version of a step is on disk for its scores. */
 bool scores_keep(const struct json_t *scores, uint64_t step);
 
+/* Whether a step has the best score of some name, or the best among the versions that are kept. */
+bool scores_have_best(const struct json_t *scores, uint64_t step);
+
 /* Whether a new score is better than those of all versions that are kept. */
 bool scores_want(const struct json_t *scores, const struct score *score);
 
@@ -88,6 +91,9 @@ int scores_name_writers(struct json_t *scores, uint64_t writer);
 
 /* Forgets one version that need not stay on disk any longer. To be called until it returns false. */
 bool scores_drop(struct json_t *scores, struct kept_version *ret_version);
+
+/* Forgets the version of a step, and its scores. False: it is not kept. */
+bool scores_drop_step(struct json_t *scores, uint64_t step, struct kept_version *ret_version);
 
 /*
  * For an average that goes back to a step: removes the scores of later steps, and forgets one later version that is on disk. To be

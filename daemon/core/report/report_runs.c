@@ -64,6 +64,26 @@ static uint64_t resumed_step(const struct run_list *runs, const struct model *mo
 	return identity->parent ? identity->fork_step : NO_STEP;
 }
 
+/* The directories of snapshot= files that a run owns. run NULL: those of no run, which hold steps that were lost or repeated. */
+static json_t *snapshot_rows(bool *whole, const struct service *service, const char *name, const struct run_list *runs,
+                             const struct stored_run *run)
+{
+	const struct inventory *inventory = catalog_inventory(service, name);
+	json_t *rows = json_array();
+
+	for (size_t i = inventory_seek(inventory, name, 0), end = inventory_end(inventory, name); runs->owners && i < end; i++) {
+		const struct stored_directory *at = inventory->items[i];
+
+		if (at->kind != STORED_SNAPSHOTS || at->state != STORED_KNOWN || runs->owners[i].run != run || (!run && at->is_in_place))
+			continue;
+		report_append(whole, rows,
+		              json_pack("{s:s, s:o, s:o, s:o}", "profile", at->summary.profiles[0], "step", report_number(at->summary.step),
+		                        "bytes", report_number(at->bytes), "directory",
+		                        json_text_string("%s/snapshots/%s/%s", service->facts.state_dir, name, at->name)));
+	}
+	return rows;
+}
+
 static json_t *archived_row(bool *whole, const struct service *service, const struct run_list *runs, const struct stored_run *run)
 {
 	const struct stored_directory *directory = run->directory;
@@ -86,6 +106,7 @@ static json_t *archived_row(bool *whole, const struct service *service, const st
 	report_put(whole, row, "archived_us", report_number(directory->archived_s ? directory->archived_s * 1000000 : directory->written_us));
 	report_put(whole, row, "bytes", report_number(run->bytes));
 	report_put(whole, row, "best", best_members(whole, catalog_inventory(service, directory->model), directory, has_name ? name : NULL));
+	report_put(whole, row, "snapshot_directories", snapshot_rows(whole, service, directory->model, runs, run));
 	return row;
 }
 
@@ -106,6 +127,7 @@ void report_runs_members(bool *whole, const struct service *service, const char 
 	for (size_t i = 0; i < runs.count; i++)
 		if (is_listed(&runs.items[i]))
 			report_append(whole, rows, archived_row(whole, service, &runs, &runs.items[i]));
+	report_put(whole, root, "abandoned_snapshots", snapshot_rows(whole, service, name, &runs, NULL));
 	run_list_finish(&runs);
 	report_put(whole, root, "run", current.id ? json_pack("{s:o, s:o}", "id", id_value(current.id), "origin", id_value(current.origin))
 	                                          : json_null());

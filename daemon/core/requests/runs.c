@@ -195,7 +195,7 @@ static int current_unload(struct call *call, struct model *model)
 	call->waits = model;
 	if (!model_is_available(model) || model->successor)
 		return CALL_WAIT;
-	if (model_has_trainer(model))
+	if (model_has_known_trainer(model))
 		return reason_set(&call->reason, STATUS_EBUSY, "model '%s' is in use by a trainer: end its training first", model->name);
 	code = replace_flush(call, model);
 	if (!code)

@@ -76,26 +76,55 @@ static int version_keep(struct call *call, struct model *model)
 }
 
 /*
- * Waits until the model's checkpoint has the score, too: after a crash the daemon would not know else which version is the best.
- * A client that waits repeats its request, and one checkpoint is enough for all of them.
+ * As version_keep, for a step that was averaged again since its version was kept. A step has one version on disk, and its scores are
+ * that version's. A best one stays unless the new one is better and can be written; else the score is refused. score: NULL for none.
  */
-static int wait_for_disk(struct call *call, struct model *model)
+static int repeated_keep(struct call *call, struct model *model, const struct score *score, bool *ret_is_refused)
+{
+	const uint64_t step = call->request->step;
+	const bool is_best = scores_have_best(model->facts.scores, step);
+
+	*ret_is_refused = is_best;
+	if (!is_best)
+		scored_forget(call->service, model, step);
+	if (score ? scores_want(model->facts.scores, score) : !is_best)
+		return version_keep(call, model);
+	if (score && is_best)
+		return reason_set(&call->reason, STATUS_ENOVERSION, "step %" PRIu64 " of '%s' was repeated, and its earlier version stays: "
+		                  "that one has a best score, and this one is not better", step, model->name);
+	return 0;
+}
+
+/*
+ * Waits until the model's checkpoint has the score, too. A client that waits repeats its request, and one checkpoint is enough for
+ * all of them. is_interim: see checkpoint.h.
+ */
+static int wait_for_disk(struct call *call, struct model *model, bool is_interim)
 {
 	struct service *service = call->service;
-	const struct checkpoint *checkpoint = &model->checkpoint;
+	struct checkpoint *checkpoint = &model->checkpoint;
 	const uint64_t revision = model->saved_state.revision;
 	const bool is_coming = (checkpoint->writing && checkpoint->facts_writing == revision) ||
 	                       checkpoint->asked > (checkpoint->writing ? checkpoint->asked_writing : checkpoint->answered);
 
 	/* If the checkpoint cannot be written, the reply warns of that, and the daemon tries again. Nobody waits for it. */
-	if (checkpoint->facts == revision || checkpoint->failure_count > 0 || checkpoint_lacks_version(model))
+	if (checkpoint->facts == revision || checkpoint->failure_count > 0 || checkpoint_lacks_version(model) ||
+	    replace_awaits_seed(model))
 		return 0;
 	if (!is_coming) {
 		on_disk_ask(model, ++service->asks);
+		if (is_interim)
+			checkpoint->interim_ask = checkpoint->asked;
 		checkpoint_settle(service, call->now, model);
 	}
 	call->waits = model;
 	return checkpoint->writing || checkpoint->asked > checkpoint->answered ? CALL_WAIT : 0;
+}
+
+/* Whether the answer promises that the score is on disk. */
+static bool is_durable(const struct call *call)
+{
+	return checkpoint_possible(call->service) && (!(call->request->present & REQUEST_HAS(wait)) || call->request->wait);
 }
 
 static int score_take(struct call *call, struct model *model, const struct score *score, bool *ret_is_best)
@@ -115,9 +144,17 @@ static int score_take(struct call *call, struct model *model, const struct score
 	}
 	*ret_is_best = scores_best(scores, score->name, &best) && best.step == score->step &&
 	               strcmp(best.profile, score->profile) == 0;
-	if (call->request->present & REQUEST_HAS(wait) && !call->request->wait)
-		return 0;
-	return *ret_is_best && scores_keep(scores, score->step) ? wait_for_disk(call, model) : 0;
+	return is_durable(call) ? wait_for_disk(call, model, !*ret_is_best) : 0;
+}
+
+static void unwritten_warn(const struct call *call, const struct model *model, bool is_best, struct reason *ret_warning)
+{
+	if (model->checkpoint.facts == model->saved_state.revision)
+		return;
+	if (model->checkpoint.failure_count > 0 && (is_best || is_durable(call)))
+		reason_set(ret_warning, 0, "the score is not on disk yet, and the daemon tries again: %s", model->checkpoint.error.text);
+	else if (is_durable(call))
+		reason_set(ret_warning, 0, "the score is not on disk yet: it is written with the first checkpoint after the next update");
 }
 
 int score_handle(struct call *call)
@@ -128,7 +165,7 @@ int score_handle(struct call *call)
 	struct reason why = { "" };
 	struct score score;
 	struct model *model;
-	bool is_best = false;
+	bool is_best = false, is_refused = false;
 	int code = call_model(call, &model);
 
 	if (!code && !call->expired && !catalog_knows(call->service, call->now, model->name))
@@ -139,12 +176,14 @@ int score_handle(struct call *call)
 		code = score_make(call, model, name, &score);
 	if (code)
 		return code;
-	if (!has_score || scores_want(model->facts.scores, &score))
+	if (scored_is_repeated(call->service, model, call->request))
+		code = repeated_keep(call, model, has_score ? &score : NULL, &is_refused);
+	else if (!has_score || scores_want(model->facts.scores, &score))
 		code = version_keep(call, model);
 	/* After a crash a run without a checkpoint gives its name back to the one before it, and this version would be of no run. */
 	if (!code && !has_score && !model->checkpoint.owns)
-		code = wait_for_disk(call, model);
-	if (code == CALL_WAIT || (code && !has_score))
+		code = wait_for_disk(call, model, false);
+	if (code == CALL_WAIT || (code && (!has_score || is_refused)))
 		return code;
 	/* A version that cannot be kept still gets its score. */
 	if (code)
@@ -152,8 +191,8 @@ int score_handle(struct call *call)
 	code = has_score ? score_take(call, model, &score, &is_best) : 0;
 	if (code)
 		return code;
-	if (is_best && !why.text[0] && model->checkpoint.failure_count > 0 && model->checkpoint.facts != model->saved_state.revision)
-		reason_set(&why, 0, "the score is not on disk yet, and the daemon tries again: %s", model->checkpoint.error.text);
+	if (has_score && !why.text[0])
+		unwritten_warn(call, model, is_best, &why);
 	reply_set(&reply, step, call->request->step);
 	reply_set(&reply, best, is_best);
 	if (why.text[0])

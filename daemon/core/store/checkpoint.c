@@ -8,6 +8,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "daemon/core/catalog/average_id.h"
 #include "daemon/core/store/common_steps.h"
 #include "daemon/core/failpoint.h"
 #include "daemon/core/model/model.h"
@@ -17,7 +18,7 @@
 #include "daemon/core/store/save.h"
 #include "daemon/core/store/scored.h"
 
-enum { RETRY_MS_MIN = 1000, RETRY_MS_MAX = 300000 };
+enum { RETRY_MS_MIN = 1000, RETRY_MS_MAX = 300000, UNATTENDED_MS = 10000 };
 
 bool checkpoint_possible(const struct service *service)
 {
@@ -155,12 +156,13 @@ static uint64_t settings_due_ms(const struct service *service, const struct mode
 {
 	const struct checkpoint *checkpoint = &model->checkpoint;
 	const struct settings *settings = &service->settings;
+	const uint64_t counted_version = checkpoint->interim_version ? checkpoint->counted_version : checkpoint->version;
 	uint64_t due_ms;
 
 	if (model_is_averaged_together(model) && !has_ended(service, model))
 		return common_steps_due_ms(&checkpoint->steps, settings->checkpoint_interval_ms);
 	if (settings->checkpoint_updates > 0 &&
-	    versions_newest(&model->versions)->version - checkpoint->version >= settings->checkpoint_updates)
+	    versions_newest(&model->versions)->version - counted_version >= settings->checkpoint_updates)
 		return 0;
 	if (settings->checkpoint_interval_ms == 0 ||
 	    __builtin_add_overflow(checkpoint->since_ms, settings->checkpoint_interval_ms, &due_ms))
@@ -175,21 +177,48 @@ static bool is_resuming(const struct model *model)
 	                                     versions_newest(&model->versions)->step == model->facts.fork_step);
 }
 
-uint64_t checkpoint_due_ms(const struct service *service, const struct model *model)
+/* Whether a new run has had an update, and the run that it has archived is still in its place. A crash would make that current again. */
+static bool is_replacing(const struct service *service, const struct model *model)
+{
+	const struct stored_directory *there;
+
+	if (model->checkpoint.owns || average_id_given_up(model->facts.average_id) == GIVEN_UP_NONE || replace_is_blank(model))
+		return false;
+	there = catalog_directory(service, model->name);
+	return there && there->state == STORED_KNOWN && !there->summary.is_blank &&
+	       average_id_replaces(model->facts.average_id, there->summary.run.id);
+}
+
+/* When a checkpoint is due because the trainers have not come back after a restart: they may have ended while no daemon ran. */
+static uint64_t unattended_due_ms(const struct model *model)
+{
+	return model_has_trainer(model) && !model_has_known_trainer(model) && !model_is_averaged_together(model)
+	               ? model->checkpoint.since_ms + UNATTENDED_MS
+	               : UINT64_MAX;
+}
+
+/* When a checkpoint is due if nobody asks for one. */
+static uint64_t unasked_due_ms(const struct service *service, const struct model *model)
 {
 	const struct checkpoint *checkpoint = &model->checkpoint;
+	uint64_t due_ms, unattended_ms;
 
-	if (!is_able(service, model))
-		return UINT64_MAX;
-	if (checkpoint->asked > checkpoint->answered)
-		return 0;
 	if (service->stopping)
 		return checkpoint->gives_up ? UINT64_MAX : 0;
 	if (checkpoint->failure_count > 0)
 		return checkpoint->retry_ms;
-	if (checkpoint->is_former || is_finished(model) || is_resuming(model))
+	if (checkpoint->is_former || is_finished(model) || is_resuming(model) || is_replacing(service, model))
 		return 0;
-	return settings_due_ms(service, model);
+	due_ms = settings_due_ms(service, model);
+	unattended_ms = unattended_due_ms(model);
+	return due_ms < unattended_ms ? due_ms : unattended_ms;
+}
+
+uint64_t checkpoint_due_ms(const struct service *service, const struct model *model)
+{
+	if (!is_able(service, model))
+		return UINT64_MAX;
+	return model->checkpoint.asked > model->checkpoint.answered ? 0 : unasked_due_ms(service, model);
 }
 
 bool checkpoint_owed(const struct service *service, const struct model *model)
@@ -261,8 +290,12 @@ static int begin(struct service *service, const struct instant *now, struct mode
 	job->save.is_former = job->save.name.version < checkpoint->version;
 	job->save.keep_steps = defaults && defaults->checkpoint_keep_steps ? defaults->checkpoint_keep_steps
 	                                                                   : settings->checkpoint_keep_steps;
-	if (job->save.as == SAVE_CHECKPOINT)
+	if (job->save.as == SAVE_CHECKPOINT) {
 		job->save.keep_count = keep_count(service, model);
+		job->save.is_interim = checkpoint->asked == checkpoint->interim_ask && checkpoint->owns && !model_is_averaged_together(model) &&
+		                       unasked_due_ms(service, model) > now->monotonic_ms;
+		job->save.interim_version = is_flushing(model) ? 0 : checkpoint->interim_version;
+	}
 	for (uint32_t p = 0; job->save.as == SAVE_MANIFEST && p < job->save.file_count; p++)
 		job->save.files[p].checksum = checkpoint->files[p].checksum;
 	job->save.arranges = scored_is_displaced(service, model);
@@ -296,6 +329,9 @@ void checkpoint_settle(struct service *service, const struct instant *now, struc
 	if (checkpoint->since_ms == 0 && versions_newest(&model->versions))
 		checkpoint->since_ms = now->monotonic_ms;
 	step_note(service, now, model);
+	/* The interim checkpoint is the very one that somebody wants, or the last of its run. */
+	if (checkpoint->interim_version != 0 && !is_newer(model) && (checkpoint->asked != checkpoint->interim_ask || is_finished(model)))
+		checkpoint->interim_version = 0;
 	/* Somebody wants a checkpoint of a run that has resumed, so no more seeds are coming. */
 	if (checkpoint->asked > checkpoint->answered)
 		update_await_seeds(&model->update, 0);
@@ -342,6 +378,10 @@ static void result_take(struct service *service, const struct instant *now, stru
 		failed(service, now, model, job->status, store_job_message(job));
 		return;
 	}
+	if (job->save.is_interim && checkpoint->interim_version == 0)
+		checkpoint->counted_version = checkpoint->version;
+	if (job->save.as == SAVE_CHECKPOINT)
+		checkpoint->interim_version = job->save.is_interim ? job->save.name.version : 0;
 	if (job->save.is_former) {
 		checkpoint->former_version = job->save.name.version;
 	} else {
@@ -354,7 +394,8 @@ static void result_take(struct service *service, const struct instant *now, stru
 	}
 	checkpoint->owns = true;
 	checkpoint->wall_us = now->wall_us;
-	checkpoint->since_ms = now->monotonic_ms;
+	if (checkpoint->interim_version == 0)
+		checkpoint->since_ms = now->monotonic_ms;
 	if (job->save.as == SAVE_CHECKPOINT)
 		common_steps_written(&checkpoint->steps);
 	checkpoint->failure_count = 0;
@@ -444,7 +485,7 @@ struct checkpoint_news checkpoint_news(const struct service *service)
 		if (!model_has_name(model))
 			continue;
 		if (checkpoint->wall_us > 0 &&
-		    (!news.latest || checkpoint->since_ms > news.latest->checkpoint.since_ms))
+		    (!news.latest || checkpoint->wall_us > news.latest->checkpoint.wall_us))
 			news.latest = model;
 		if (checkpoint->failure_count > 0 &&
 		    (!news.failing || checkpoint->failure_count > news.failing->checkpoint.failure_count))

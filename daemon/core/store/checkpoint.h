@@ -7,6 +7,9 @@
  *
  * The end is that of the daemon, or of the run: its last trainer has closed or died.
  *
+ * A checkpoint that only stores a score which is not a best one is an interim one. It postpones no other and displaces none, and the
+ * next one replaces it. Otherwise evaluations of a run that has diverged would soon push out the checkpoints to roll back to.
+ *
  * Attributes, guards and the stride of a model may change without a new version. A checkpoint then writes only the manifest of the
  * generation on disk anew, and its averages stay.
  *

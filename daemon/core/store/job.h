@@ -64,6 +64,7 @@ struct job_save {
 	bool is_first;       /* the run has no checkpoint under this id yet */
 	bool is_former;      /* a later checkpoint of the run exists, and stays */
 	bool has_rewound;    /* some checkpoints may be of abandoned steps */
+	bool is_repeated;    /* of a version: it replaces that of an earlier pass over its step */
 	bool arranges;       /* a best version of the run is not in its place */
 	bool creates_root;   /* the state directory has held nothing yet, and may have to be created */
 	uint64_t keep_count; /* how many of the newest checkpoints stay */

@@ -94,6 +94,7 @@ void on_disk_take_files(struct model *model, const struct generation *generation
 {
 	struct checkpoint *checkpoint = &model->checkpoint;
 
+	model->snapshots.may_have_later = true;
 	checkpoint->file_count = generation->profile_count;
 	for (uint32_t p = 0; p < generation->profile_count; p++) {
 		strcpy(checkpoint->files[p].profile, generation->profiles[p].profile.name);
@@ -107,6 +108,7 @@ void on_disk_inherit(struct model *successor, const struct model *predecessor)
 	struct checkpoint *checkpoint = &successor->checkpoint;
 
 	memcpy(successor->snapshots.profiles, predecessor->snapshots.profiles, sizeof successor->snapshots.profiles);
+	successor->snapshots.may_have_later = predecessor->snapshots.may_have_later;
 	successor->notice = predecessor->notice;
 	successor->scored.copied_version = predecessor->scored.copied_version;
 	checkpoint->owns = before->owns;

@@ -62,6 +62,9 @@ struct checkpoint {
 	int answer;
 	bool gives_up; /* the last checkpoint, at the daemon's end, could not be written */
 	uint64_t flush_ask; /* the last of those numbers that is for a flush */
+	uint64_t interim_ask;     /* the last that is only for a score */
+	uint64_t interim_version; /* of the newest checkpoint if it is an interim one (checkpoint.h); else 0 */
+	uint64_t counted_version; /* of the checkpoint before that one, from which checkpoint-updates counts */
 	bool is_removing;   /* its files are being deleted: nothing is written any more */
 };
 
@@ -85,6 +88,7 @@ struct snapshots_waiting {
 
 struct snapshots {
 	bool writing;
+	bool may_have_later; /* the model was loaded from a checkpoint, and has had no update since: there may be files of lost steps */
 	struct snapshots_waiting waiting;
 	uint64_t skipped_count; /* versions that were not archived since one was */
 	struct snapshot_profile profiles[PROFILE_COUNT_MAX];

@@ -46,9 +46,60 @@ static const struct run_summary *named_find(const struct service *service, const
 	return NULL;
 }
 
+/* The slot that holds the version of a step, or -1. */
+static int32_t slot_of(const struct model *model, uint64_t step)
+{
+	const int32_t slot = versions_kept(&model->versions, step, &model->facts);
+
+	return slot >= 0 && model->versions.slots[slot]->step == step ? slot : -1;
+}
+
 bool scored_is_there(const struct service *service, const struct model *model, const struct request *request)
 {
 	return named_find(service, model, request) != NULL;
+}
+
+/* The version that the run keeps for a step, or NULL. */
+static const struct run_summary *kept_find(const struct service *service, const struct model *model, uint64_t step)
+{
+	const struct inventory *inventory = catalog_inventory(service, model->name);
+	const struct run_identity run = run_identity_of(&model->facts);
+	struct kept_version kept;
+
+	for (size_t k = 0; scores_read_kept(model->facts.scores, k, &kept); k++) {
+		const size_t index = kept.step == step ? inventory_version(inventory, model->name, &run, &kept) : SIZE_MAX;
+
+		if (index != SIZE_MAX)
+			return &inventory->items[index]->summary;
+	}
+	return NULL;
+}
+
+bool scored_is_repeated(const struct service *service, const struct model *model, const struct request *request)
+{
+	const struct run_summary *kept = kept_find(service, model, request->step);
+	const int32_t slot = slot_of(model, request->step);
+	const bool is_named = request->present & REQUEST_HAS(published_us);
+
+	if (!kept || (is_named && request->published_us == kept->published_us))
+		return false;
+	/* A rollback or a resume publishes the same weights again, with as many updates. */
+	if (slot >= 0)
+		return model->versions.slots[slot]->updates != kept->updates &&
+		       !facts_are_back_at(&model->facts, model->versions.slots[slot]->version);
+	return is_named && !(request->present & REQUEST_HAS(version) && facts_are_back_at(&model->facts, request->version));
+}
+
+void scored_forget(struct service *service, struct model *model, uint64_t step)
+{
+	struct kept_version version;
+
+	if (!scores_drop_step(model->facts.scores, step, &version))
+		return;
+	cleanup_drop_version(service, model, &version);
+	saved_state_change(model);
+	service_event(service, EVENT_NOTICE, model->name, 0, "%s: step %" PRIu64 " was repeated: its new version and scores replace the "
+	              "earlier ones", model->name, step);
 }
 
 bool scored_is_displaced(const struct service *service, const struct model *model)
@@ -75,6 +126,8 @@ static void written(struct service *service, const struct instant *now, struct m
 	if (job->status == 0) {
 		service->counters.checkpoints_written++;
 		loader_note_forget(service, job->name);
+		if (job->save.is_repeated)
+			scored_forget(service, model, step);
 		/* The run may have gone back meanwhile. */
 		if (!facts_gave_up(&model->facts, job->save.name.version, step))
 			job->status = scores ? scores_note_kept(scores, step, job->save.run.id) : -ENOMEM;
@@ -97,6 +150,7 @@ static int write_begin(struct call *call, struct model *model, uint32_t slot)
 	job = save_job_create(call->service, model, slot, SAVE_VERSION);
 	if (!job)
 		return -ENOMEM;
+	job->save.is_repeated = scored_is_repeated(call->service, model, call->request);
 	job->done = written;
 	model->scored.writing = job;
 	return store_submit_for(call, job);
@@ -105,9 +159,9 @@ static int write_begin(struct call *call, struct model *model, uint32_t slot)
 int scored_write(struct call *call, struct model *model)
 {
 	const uint64_t step = call->request->step;
-	const int32_t slot = versions_kept(&model->versions, step, &model->facts);
-	const bool is_in_memory = slot >= 0 && model->versions.slots[slot]->step == step;
-	const bool is_kept = scores_keep(model->facts.scores, step);
+	const int32_t slot = slot_of(model, step);
+	const bool is_in_memory = slot >= 0;
+	const bool is_kept = scores_keep(model->facts.scores, step) && !scored_is_repeated(call->service, model, call->request);
 	const struct store_job *job = NULL;
 	const struct run_summary *stored;
 	char name[MODEL_NAME_BYTES_MAX + 1];

@@ -26,6 +26,12 @@ int scored_write(struct call *call, struct model *model);
 /* Whether the very version that a request names is on disk. An earlier daemon may have died before it could note that. */
 bool scored_is_there(const struct service *service, const struct model *model, const struct request *request);
 
+/* Whether the version that is kept for a request's step is of an earlier pass over that step (rewind=continue). */
+bool scored_is_repeated(const struct service *service, const struct model *model, const struct request *request);
+
+/* Drops the version that is kept for a step, and its scores. */
+void scored_forget(struct service *service, struct model *model, uint64_t step);
+
 /* Whether another run's version has the place of one of the model's best. Its next checkpoint exchanges them. */
 bool scored_is_displaced(const struct service *service, const struct model *model);
 

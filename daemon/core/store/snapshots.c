@@ -218,15 +218,18 @@ static void begin(struct service *service, const struct instant *now, struct mod
 void snapshots_published(struct service *service, const struct instant *now, struct model *model, uint64_t step_previous)
 {
 	const struct slot_header *newest = versions_newest(&model->versions);
+	/* A run that resumes has the files of that step already, and is seeded one profile at a time: the others are still abandoned. */
+	const bool is_seed = model->facts.parent != 0 && newest->step == model->facts.fork_step;
 	uint32_t profiles = 0;
 
 	profiles_sync(model);
-	/* A run that resumes has the files of that step already, and is seeded one profile at a time: the others are still abandoned. */
-	if (model->facts.parent != 0 && newest->step == model->facts.fork_step)
-		return;
-	for (uint32_t p = 0; p < model->geometry->profile_count; p++)
+	for (uint32_t p = 0; !is_seed && p < model->geometry->profile_count; p++)
 		if (retention_due(newest->step, step_previous, model->geometry->profiles[p].schedule.snapshot))
 			profiles |= 1U << p;
+	/* Only now is it known which of the steps that a crash took are computed again. Their files are not this run's any more. */
+	if (model->snapshots.may_have_later && has_directory(service))
+		snapshots_rewind(service, now, model, profiles != 0 && newest->step > 0 ? newest->step - 1 : newest->step);
+	model->snapshots.may_have_later = false;
 	begin(service, now, model, profiles);
 }
 
@@ -355,7 +358,7 @@ void snapshots_rewind(struct service *service, const struct instant *now, struct
 	for (uint32_t i = 0; job && i < PROFILE_COUNT_MAX; i++) {
 		const struct snapshot_profile *kept = &snapshots->profiles[i];
 
-		if (kept->profile[0] && ((kept->has_step && kept->step > step) || snapshots->writing))
+		if (kept->profile[0] && ((kept->has_step && kept->step > step) || snapshots->writing || snapshots->may_have_later))
 			strcpy(job->snapshots.items[job->snapshots.count++].file.profile, kept->profile);
 	}
 	if (!job || job->snapshots.count == 0) {

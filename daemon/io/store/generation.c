@@ -114,20 +114,30 @@ void files_names_tell(const struct files_names *names, struct reason *reason)
 
 /* ---- whose they are ---------------------------------------------------------------------------------------------- */
 
+/* The text of a checkpoint's manifest, to be freed. */
+static int manifest_load(const struct files_place *place, int directory, const struct generation_name *checkpoint, char **ret_text,
+                         size_t *ret_bytes, struct reason *reason)
+{
+	char name[GENERATION_NAME_BYTES];
+	int inner, code;
+
+	generation_name_write(checkpoint, name);
+	code = files_directory_open_in(place, directory, name, false, &inner, reason);
+	if (code)
+		return code;
+	code = files_manifest_read(place, inner, ret_text, ret_bytes, reason);
+	place->calls->close(inner);
+	return code;
+}
+
 int files_average_read(const struct files_place *place, int directory, const struct generation_name *generation,
                        uint64_t *ret_average_id, struct reason *reason)
 {
 	struct generation_summary summary = { .average_id = 0 };
-	char name[GENERATION_NAME_BYTES], *text = NULL;
-	size_t bytes;
-	int inner, code;
+	char *text = NULL;
+	size_t bytes = 0;
+	int code = manifest_load(place, directory, generation, &text, &bytes, reason);
 
-	generation_name_write(generation, name);
-	code = files_directory_open_in(place, directory, name, false, &inner, reason);
-	if (code)
-		return code;
-	code = files_manifest_read(place, inner, &text, &bytes, reason);
-	place->calls->close(inner);
 	if (!code)
 		code = generation_summary_read(text, bytes, &summary, reason);
 	if (!code)
@@ -137,20 +147,14 @@ int files_average_read(const struct files_place *place, int directory, const str
 }
 
 int files_generation_read(const struct files_place *place, int directory, const struct generation_name *name,
-                          struct generation *ret_generation, struct reason *reason)
+                          struct generation *ret_manifest, struct reason *reason)
 {
-	char inner_name[GENERATION_NAME_BYTES], *text = NULL;
-	size_t bytes;
-	int inner, code;
+	char *text = NULL;
+	size_t bytes = 0;
+	int code = manifest_load(place, directory, name, &text, &bytes, reason);
 
-	generation_name_write(name, inner_name);
-	code = files_directory_open_in(place, directory, inner_name, false, &inner, reason);
-	if (code)
-		return code;
-	code = files_manifest_read(place, inner, &text, &bytes, reason);
-	place->calls->close(inner);
 	if (!code)
-		code = generation_decode(text, bytes, ret_generation, reason);
+		code = generation_decode(text, bytes, ret_manifest, reason);
 	free(text);
 	return code;
 }

@@ -60,23 +60,20 @@ class Training:
         self.process = process
         self.acknowledged = None
 
-    def push(self, step, **choices):
-        with emad.Client(self.process.url) as client:
-            with client.trainer(NAME, weights(0), profiles=PROFILES, **choices) as trainer:
-                trainer.push(step, weights(step), wait=True)
+    def write(self, step):
+        """Pushes a step and has it written. The trainer stays meanwhile, because the last checkpoint of a run displaces none."""
+        with emad.Client(self.process.url) as client, client.trainer(NAME, weights(0), profiles=PROFILES) as trainer:
+            trainer.push(step, weights(step), wait=True)
+            assert client.checkpoint(NAME) == step
 
     def advance(self):
         """Makes the next update, and its checkpoint."""
-        self.push(self.acknowledged.step + 1)
-        with emad.Client(self.process.url) as client:
-            assert client.checkpoint(NAME) == self.acknowledged.step + 1
+        self.write(self.acknowledged.step + 1)
         self.acknowledged = self.acknowledged.next()
 
     def begin(self, count):
         self.process.start()
-        self.push(1)
-        with emad.Client(self.process.url) as client:
-            client.checkpoint(NAME)
+        self.write(1)
         self.acknowledged = Average.begun(1)
         for _ in range(count - 1):
             self.advance()
@@ -165,37 +162,41 @@ def test_killed_at_a_call_of_a_checkpoint_the_acknowledged_one_is_there(training
 
     @contextlib.contextmanager
     def update():
-        """Makes an update, and yields the average with it. The trainer stays meanwhile: its end would have the update written."""
+        """Yields an average that is not on disk yet. The end of its trainer, or a new run's first update, would have it written."""
         step = training.acknowledged.step + 1
         with emad.Client(process.url) as client:
             with client.trainer(NAME, weights(0), profiles=PROFILES, resume="never" if starts else "auto") as trainer:
-                trainer.push(step, weights(step), wait=True)
-                yield Average.begun(step) if starts else training.acknowledged.next()
+                if not starts:
+                    trainer.push(step, weights(step), wait=True)
+                yield Average(0, weights(0)) if starts else training.acknowledged.next()
 
     with update() as after:
         tracer = Tracer(process, "-o", str(tmp_path / "trace"))
         assert checkpoint_is_answered(process, emactl)
         tracer.end()
     training.acknowledged = after
+    training.advance()
     calls = calls_of(tmp_path / "trace")
     assert {"openat", "write", "fsync", "close", "mkdirat", "renameat", "unlinkat" if not starts else "renameat2"} <= {name for _, name in calls}
     assert len(calls) > 40
     for name, n in [*chosen(calls), ("write", 1000)]:
         what = f"{name} {n}"
         before = training.acknowledged
+        # If a kill has left the directory, the daemon does not make it again, and looks for it once instead of twice.
+        is_left = (tmp_path / "state" / "checkpoints" / "run42%net%%new").exists()
+        spared = is_left and name in ("mkdirat", "openat") and n == [call[1] for call in calls].count(name)
         with update() as after:
             tracer = Tracer(process, "-o", "/dev/null", "-e", f"trace={name}", "-e", f"inject={name}:signal=SIGKILL:when={n}")
             answered = checkpoint_is_answered(process, emactl)
             tracer.end()
             process.kill()
-        # How often the last calls of each kind are made depends on what earlier kills have left.
-        is_late = n > [call[1] for call in calls].count(name) // 2
-        assert not answered or is_late, what
+        # The very last call wakes the loop, which may answer before.
+        assert not answered or n == 1000 or (name, n) == (calls[-1][1], calls.count(calls[-1])) or spared, what
         process.start()
         training.check([after] if answered else [before, after], what)
         training.advance()
         left = [entry for entry in os.listdir(tmp_path / "state" / "checkpoints" / "run42%net")]
-        assert len(left) in (2, 3) or starts, (what, left)
+        assert len(left) == 2 or starts, (what, left)
         assert not [entry for entry in left if entry.startswith(".") or "bad" in entry], (what, left)
 
 

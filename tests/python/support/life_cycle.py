@@ -73,7 +73,6 @@ class Episode:
         self.names = {name: Name() for name in NAMES}
         self.trainers, self.evaluations = {}, {}
         self.lost = {}  # by name: the current run as it was before a crash; the user's own checkpoints still have its versions
-        self.lost_versions = []  # all that went with the power
         self.is_full = self.is_interrupted = False
         self.can_interrupt = strace_works()
         directory.mkdir()
@@ -277,12 +276,11 @@ class Episode:
         run.scores[version.step] = value
         if warned:
             run.unkept.add(version.step)
-        if warned or run.best_step != version.step:
             run.unwritten_scores.add(version.step)
-        else:
+            return
+        if run.best_step == version.step:
             run.records.append(version.step)
-            if not self.is_full:
-                run.written_step = max(run.written_step, version.step)
+        run.written_step = max(run.written_step, version.step)
 
     def score(self, name):
         run = self.trained_run(name)
@@ -472,23 +470,25 @@ class Episode:
         self.checkpoint_all()  # the daemon would try again by itself, but after up to five minutes
 
     def hit_limit(self, _):
-        """A daemon with a small unnamed-max runs until it has deleted something."""
+        """A daemon with a small limit runs until it has deleted something."""
         require(not (self.trainers or self.evaluations or self.is_full))
         for name in NAMES:
             self.require_own_marks(name, self.names[name].runs)
             checks.listed(self, name)
-        # A limit of bytes never takes the last run that it counts.
+        setting = self.random.choice(["unnamed-max", "unnamed-max", "unnamed-age", "ended-max", "ended-age"])
         ids = {run.id for _, name, run in checks.deletable(self) if name != "unnamed"}
+        # A limit of bytes never takes the last run that it counts.
         require(len(ids) > 1)
         self.shut_down()
         self.cut_power()
-        limit = self.random.randrange(1, len(ids) * min(path.stat().st_size for path in self.state.rglob("*.safetensors")))
-        self.note(f"{limit} bytes")
-        self.daemon.configuration.write_text(f"{self.settings}unnamed-max={limit}\n")
+        size = min(path.stat().st_size for path in self.state.rglob("*.safetensors"))
+        limit = self.random.randrange(1, len(ids) * size) if setting.endswith("max") else "1ms"
+        self.note(f"{setting}={limit}")
+        self.daemon.configuration.write_text(f"{self.settings}{setting}={limit}\n")
         self.daemon.start()
-        checks.wait_until(lambda: ids - checks.archived_ids(self), "the limit to delete something")
+        checks.wait_deleted(self, setting)
         assert self.daemon.stop() == 0
         log = self.daemon.log()[self.daemon.log_begin :]
         self.daemon.configuration.write_text(self.settings)
         self.daemon.start()
-        checks.limit_followed_the_rules(self, log)
+        checks.limit_followed_the_rules(self, setting, log)

@@ -149,10 +149,7 @@ def served(episode, name):
     assert snapshots >= run.snapshots, f"{name} has lost the snapshots {run.snapshots - snapshots}"
     for step in sorted(snapshots):
         weights = read_weights(episode.state / f"snapshots/{name}/ema/{step:020}.safetensors")
-        if not run.at(step).has("ema", weights):
-            # A known gap: the file of a step that went with the power stays until the step's new one is written.
-            assert any(version.has("ema", weights) for version in episode.lost_versions), f"{name}: snapshot {step} is another run's"
-            snapshots.remove(step)
+        assert run.at(step).has("ema", weights), f"{name}: the snapshot of step {step} is of another run"
     run.snapshots = snapshots
 
 
@@ -177,7 +174,6 @@ def recovered(episode, name):
     with episode.client.view(name) as view:
         assert run.written_step <= view.step <= run.newest.step, f"{name} is at step {view.step}; {run.written_step} was written"
         reference.current = left = run.up_to(view.step)
-        episode.lost_versions += run.versions[len(left.versions) :]
     scores = scores_of(episode, name)
     if not run.is_remnant:
         assert scores.items() <= left.scores.items(), f"{name} has the scores {scores}, not {left.scores}"
@@ -212,22 +208,32 @@ def archived_ids(episode):
     return {row["id"] for name in episode.names if name != "unnamed" for row in history_of(episode, name)["archived"]}
 
 
-def limit_followed_the_rules(episode, log):
+def wait_deleted(episode, setting):
+    """`list` has the daemon inspect all names, and loads none: the limits spare what is in memory."""
+    episode.client.list()
+    episode.daemon.said(rf"deleting .*\({setting}=\)")
+
+
+def limit_followed_the_rules(episode, setting, log):
     """Rule 1: only what may go has gone, in the right order, and the log names it."""
-    before, gone = list(deletable(episode)), []
+    before, gone, has_taken_protected = list(deletable(episode)), [], False
     for name, reference in episode.names.items():
         history = history_of(episode, name)
         rows = {row["id"]: row for row in filter(None, [history["run"], *history["archived"]])}
         missing = [run for run in reference.runs if run.id not in rows]
         trimmed = [run for run in reference.runs if run.marks and run.id in log]
-        assert name == "unnamed" or reference.current not in missing + trimmed, f"a limit has taken the current run of {name}"
-        assert name == "unnamed" or not reference.longest_archived() or set(reference.longest_archived()) - set(missing + trimmed)
+        longest = set(reference.longest_archived())
+        if name != "unnamed" and (reference.current in missing + trimmed or (longest and longest <= set(missing + trimmed))):
+            assert setting.startswith("ended"), f"{setting} has taken the current or the longest archived run of {name}"
+            has_taken_protected = True
         for run in missing:
             assert not run.marks, f"a limit has taken a marked checkpoint of {name}"
             assert run.id in log or not run.newest.updates, f"the log does not say that run {run.id} of {name} was deleted"
         reference.delete(missing + trimmed)
         gone += missing
-    last = max((priority for priority, _, run in before if run in gone), default=(0, 0))
+    if setting.endswith("age"):
+        return  # the time of archiving has whole seconds, and may lie ahead to keep the order: some runs may not be old enough yet
+    last = (3, 0) if has_taken_protected else max((priority for priority, _, run in before if run in gone), default=(0, 0))
     spared = [(name, run.id) for priority, name, run in before if priority < last and run not in gone]
     assert not spared, f"{spared} should have gone first"
 

@@ -42,7 +42,7 @@ class Run:
     """The newest step that is known to be on disk."""
     scores: dict[int, float] = field(default_factory=dict)
     unwritten_scores: set[int] = field(default_factory=set)
-    """Steps of scores that were not the best when they came, and that no checkpoint has followed. A crash may take them."""
+    """Steps of scores for which the script was warned that they are not on disk, and that no checkpoint has followed."""
     unkept: set[int] = field(default_factory=set)
     """Steps of scores for which the script was warned that their version is not on disk."""
     records: list[int] = field(default_factory=list)

@@ -22,6 +22,7 @@ static struct fake_trainer trainers[4];
 static uint32_t trainer_count;
 static struct disk *disk;
 static bool writes_no_id; /* manifests lack the average's id, as those of earlier versions */
+static bool is_full;      /* no checkpoint can be written */
 
 /* Cuts a member out of a manifest whose end is not written yet. */
 static void member_cut(struct job_save *save, const char *member)
@@ -37,7 +38,10 @@ static void file_do(struct store_job *job)
 {
 	if (writes_no_id && job->kind == JOB_SAVE && job->save.as == SAVE_CHECKPOINT)
 		member_cut(&job->save, "\"average_id\"");
-	disk_job_run(job);
+	if (is_full && job->kind == JOB_SAVE)
+		job->status = -ENOSPC;
+	else
+		disk_job_run(job);
 }
 
 static void setup(void)
@@ -50,7 +54,7 @@ static void setup(void)
 	host.settings.slot_count = 4;
 	fake_host_start(&host);
 	trainer_count = 0;
-	writes_no_id = false;
+	writes_no_id = is_full = false;
 }
 
 static void teardown(void)
@@ -163,6 +167,7 @@ START_TEST(an_average_that_was_lost_starts_anew_beside_that_of_yesterday)
 	join(trainer);
 	id = trainer->average_id;
 	ck_assert_uint_ne(id, old->average_id);
+	is_full = true;
 	ck_assert_str_eq(push(trainer, 1, 1), "started");
 	/* The daemon crashes several times before there is a checkpoint. */
 	for (uint64_t step = 2; step < 5; step++) {
@@ -176,12 +181,28 @@ START_TEST(an_average_that_was_lost_starts_anew_beside_that_of_yesterday)
 		ck_assert_float_eq(fake_average(&host, "net", NULL), 1);
 		ck_assert(disk_has(disk, DIRECTORY, "00000000000000000009-"));
 	}
+	is_full = false;
 	checkpoint();
 	ck_assert(disk_has(disk, ALL, "net%%old-"));
 	ck_assert(disk_has(disk, DIRECTORY, "00000000000000000004-"));
 	crash();
 	ck_assert(join_again(trainer, 4)->reply.resumed);
 	ck_assert_str_eq(push(trainer, 5, 1), "applied");
+}
+END_TEST
+
+START_TEST(a_replaced_run_is_archived_on_disk_with_the_first_update_of_the_new_one)
+{
+	struct fake_trainer *trainer;
+
+	yesterday();
+	trainer = trainer_make(fake_manifest(0, 1), 0, 1);
+	trainer->resume = "never";
+	join(trainer);
+	push(trainer, 1, 1);
+	ck_assert(disk_has(disk, ALL, "net%%old-"));
+	crash();
+	ck_assert_float_eq(fake_average(&host, "net", NULL), 1);
 }
 END_TEST
 
@@ -260,7 +281,9 @@ START_TEST(the_newer_trainer_goes_on_whichever_comes_back_first)
 	join(newer);
 	id = newer->average_id;
 	ck_assert_int_eq(id != old->average_id, is_other);
+	is_full = !was_written;
 	push(newer, 10, 0);
+	is_full = false;
 	if (was_written)
 		checkpoint();
 	for (int crashes = 0; crashes < 2; crashes++) {
@@ -757,6 +780,7 @@ int main(void)
 
 	tcase_add_checked_fixture(tcase, setup, teardown);
 	tcase_add_test(tcase, an_average_that_was_lost_starts_anew_beside_that_of_yesterday);
+	tcase_add_test(tcase, a_replaced_run_is_archived_on_disk_with_the_first_update_of_the_new_one);
 	tcase_add_test(tcase, the_log_names_the_checkpoint_that_was_not_taken);
 	tcase_add_loop_test(tcase, all_ranks_start_the_same_average_anew, 0, 2);
 	tcase_add_test(tcase, who_names_no_average_goes_on_with_what_there_is);

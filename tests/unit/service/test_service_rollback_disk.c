@@ -258,6 +258,8 @@ START_TEST(checkpoints_of_an_average_before_are_not_gone_back_to)
 	trainer.resume = "never";
 	host.holds_files = false;
 	fake_trainer_join(&trainer);
+	/* The new run's first checkpoint is still on its way. */
+	host.holds_files = true;
 	push(10, 10);
 	push(11, 10);
 	says(fake_host_expect(&host, rollback(5), STATUS_ENOVERSION)->error, "the oldest of its 3 slots holds step 10; in memory: 10 11");

@@ -1,0 +1,144 @@
+"""What the daemon has answered survives a power failure, and belongs to the version that it is said of."""
+
+import contextlib
+import shutil
+from pathlib import Path
+
+import emad
+import numpy as np
+import pytest
+from conftest import WAIT_SECONDS, DaemonProcess
+from life_cycle_checks import wait_until
+from state_files import stored_weights
+from trainer_process import TrainerProcess
+
+RAW = {"ema": "constant:decay=0"}  # the average is the last push
+
+
+@pytest.fixture
+def process(tmp_path):
+    made = DaemonProcess(tmp_path, f"[daemon]\nsegments-dir={tmp_path / 'segments'}\n")
+    made.start()
+    yield made
+    made.kill()
+
+
+@pytest.fixture
+def client(process):
+    with emad.Client(process.url, timeout=WAIT_SECONDS) as made:
+        yield made
+
+
+def cut_power(process):
+    process.kill()
+    shutil.rmtree(process.directory / "segments")
+    process.start()
+
+
+def weights(value):
+    return {"w": np.full(1, value, np.float32)}
+
+
+def value_of(client, **options):
+    with client.view("m", **options) as view:
+        return int(view["w"][0])
+
+
+def score(client, value):
+    with client.view("m") as view:
+        view.score(accuracy=value)
+
+
+def scores_of(client):
+    return {row["step"]: row["value"] for row in client.scores("m")["accuracy"]["scores"]}
+
+
+def checkpoints_of(client):
+    return sorted(row["step"] for row in client.history("m")["generations"])
+
+
+def test_worse_scores_are_on_disk_and_displace_no_checkpoint(process, client):
+    with client.trainer("m", weights(0), profiles=RAW) as trainer:
+        for step, value in enumerate([1, 9, 5, 4, 3], 1):
+            trainer.push(step, weights(step), wait=True)
+            score(client, value)
+        assert checkpoints_of(client) == [1, 2, 5]
+        cut_power(process)
+        assert scores_of(client) == {1: 1, 2: 9, 3: 5, 4: 4, 5: 3}
+
+
+def test_a_checkpoint_for_a_score_counts_once_somebody_asks_for_it(client):
+    with client.trainer("m", weights(0), profiles=RAW) as trainer:
+        for step, value in enumerate([9, 5, 4], 1):
+            trainer.push(step, weights(step), wait=True)
+            score(client, value)
+            if step == 2:
+                client.checkpoint("m")
+        assert checkpoints_of(client) == [1, 2, 3]
+
+
+def test_the_log_says_what_was_thinned_and_why(process, client):
+    with client.trainer("m", weights(0), profiles={"ema": "constant:decay=0,snapshot=1,keep=2"}) as trainer:
+        for step in (1, 2, 3):
+            trainer.push(step, weights(step), wait=True)
+            client.checkpoint("m")
+    process.logged("m: deleted the checkpoint of step 1 (checkpoint-keep=)")
+    process.logged("m/ema: deleted the snapshot= file of step 2 (keep=)")
+
+
+def test_the_best_score_of_a_repeated_step_has_its_own_version(client):
+    def train(base, **options):
+        trainer = client.trainer("m", weights(0), profiles=RAW, **options)
+        trainer.push(2, weights(base + 2), wait=True)
+        return trainer
+
+    with train(100):
+        score(client, 5)
+    with train(200, rewind="continue", start_step=1):
+        loop = client.watch("m", score=True, timeout=WAIT_SECONDS)
+        with pytest.warns(emad.EmadWarning, match="was repeated"):
+            next(loop).score(accuracy=4)
+        loop.close()
+        assert (scores_of(client), value_of(client, best="accuracy")) == ({2: 5}, 102)
+    with train(300, rewind="continue", start_step=1):
+        score(client, 6)
+        assert (scores_of(client), value_of(client, best="accuracy")) == ({2: 6}, 302)
+
+
+def test_the_files_of_lost_steps_are_kept_apart_and_listed(process, client):
+    profiles = {"ema": "constant:decay=0,snapshot=2"}
+    with contextlib.closing(TrainerProcess(process.url, WAIT_SECONDS)) as lost:
+        trainer = lost.trainer("m", weights(0), profiles=profiles)
+        trainer.push(1, weights(101), wait=True)
+        client.checkpoint("m")
+        trainer.push(2, weights(102), wait=True)
+        wait_until(lambda: client.history("m")["snapshots"], "the file")
+        process.kill()
+    cut_power(process)
+    with client.trainer("m", weights(0), profiles=profiles) as trainer:
+        trainer.push(2, weights(202), wait=True)
+        wait_until(lambda: client.status()["counters"]["snapshots_written"], "the file")
+    (row,) = client.history("m")["abandoned_snapshots"]
+    assert (row["profile"], row["step"]) == ("ema", 2)
+    assert list(stored_weights(Path(row["directory"])).values()) == [(102,)]
+    assert list(stored_weights(process.directory / "state/snapshots/m/ema").values()) == [(202,)]
+
+
+@pytest.mark.parametrize("is_alive", [False, True])
+def test_a_run_is_restored_although_a_trainer_has_not_come_back_after_a_restart(process, client, is_alive):
+    with client.trainer("m", weights(0), profiles=RAW) as trainer:
+        trainer.push(1, weights(101), wait=True)
+    trainer = (client if is_alive else TrainerProcess(process.url, WAIT_SECONDS)).trainer("m", weights(0), profiles=RAW, resume="never")
+    trainer.push(1, weights(201), wait=True)
+    trainer.push(2, weights(202), wait=True)
+    process.kill()
+    if not is_alive:
+        trainer.close()
+    process.start()
+    assert client.rollback("m", aside=True).step == 1
+    if is_alive:
+        with pytest.raises(emad.FencedError, match="archived"):
+            trainer.push(3, weights(203), wait=True)
+        trainer.close()
+    assert value_of(client) == 101
+    assert value_of(client, run=client.history("m")["archived"][0]["id"]) == 202

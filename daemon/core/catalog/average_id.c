@@ -153,10 +153,10 @@ void average_continued(struct model *model, uint64_t step)
 
 	snprintf(from, sizeof from, "step %" PRIu64, model->facts.step);
 	for (uint32_t p = 0; p < model->geometry->profile_count; p++) {
-		const struct slot_profile *facts = model_newest_facts(model, p);
+		const struct slot_profile *newest = model_newest_facts(model, p);
 		struct history_entry entry = {
 			.step = step,
-			.updates = facts ? facts->updates : 0,
+			.updates = newest ? newest->updates : 0,
 			.change = "continued",
 			.from = from,
 		};

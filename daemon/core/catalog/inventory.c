@@ -116,9 +116,9 @@ bool stored_name_parse(const char *name, struct stored_directory *ret_directory)
 
 /* ---- summaries --------------------------------------------------------------------------------------------------- */
 
-struct run_identity run_identity_of(const struct model_facts *facts)
+struct run_identity run_identity_of(const struct model_facts *metadata)
 {
-	return (struct run_identity){ facts->average_id, facts_origin(facts), facts->parent, facts->fork_step };
+	return (struct run_identity){ metadata->average_id, facts_origin(metadata), metadata->parent, metadata->fork_step };
 }
 
 static void run_summary_finish(struct run_summary *summary)
@@ -161,27 +161,27 @@ static int scores_summarize(const struct json_t *scores, struct run_summary *sum
 
 int run_summary_make(const struct generation *manifest, struct run_summary *ret_summary)
 {
-	const struct model_facts *facts = &manifest->facts;
+	const struct model_facts *metadata = &manifest->facts;
 	struct run_summary summary = {
-		.run = run_identity_of(facts),
+		.run = run_identity_of(metadata),
 		.step = manifest->step,
 		.version = manifest->version,
 		.updates = manifest->updates,
 		.published_us = manifest->published_us,
-		.owner = facts->owner,
-		.unnamed = facts->unnamed,
-		.scored = facts->scored,
-		.lacks_id = facts->average_id == 0,
-		.is_blank = manifest->step == 0 && !facts->scores && !facts->scored,
+		.owner = metadata->owner,
+		.unnamed = metadata->unnamed,
+		.scored = metadata->scored,
+		.lacks_id = metadata->average_id == 0,
+		.is_blank = manifest->step == 0 && !metadata->scores && !metadata->scored,
 		.world = manifest->world,
 		.tensor_count = manifest->manifest->tensor_count,
 		.profile_count = manifest->profile_count,
-		.rewound_count = facts->rewound_count,
+		.rewound_count = metadata->rewound_count,
 	};
 
 	summary.run.id = average_id_of(summary.run.id, manifest->model);
 	summary.run.origin = average_id_of(summary.run.origin, manifest->model);
-	memcpy(summary.rewound, facts->rewound, sizeof summary.rewound);
+	memcpy(summary.rewound, metadata->rewound, sizeof summary.rewound);
 	for (uint32_t t = 0; t < summary.tensor_count; t++) {
 		const struct tensor *tensor = &manifest->manifest->tensors[t];
 
@@ -195,7 +195,7 @@ int run_summary_make(const struct generation *manifest, struct run_summary *ret_
 		strcpy(summary.profiles[p], profile->profile.name);
 		summary.snapshot_steps[p] = profile->has_snapshot ? profile->snapshot_step : NO_STEP;
 	}
-	if (scores_summarize(facts->scores, &summary) != 0) {
+	if (scores_summarize(metadata->scores, &summary) != 0) {
 		run_summary_finish(&summary);
 		return -ENOMEM;
 	}

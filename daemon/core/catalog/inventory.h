@@ -114,7 +114,7 @@ void base_name_write(const char *name, char ret_base[MODEL_NAME_BYTES_MAX + 1]);
 
 /* ---- directories ------------------------------------------------------------------------------------------------- */
 
-struct run_identity run_identity_of(const struct model_facts *facts);
+struct run_identity run_identity_of(const struct model_facts *metadata);
 
 /* Fills in what the name of a directory below "checkpoints" says. False: no daemon makes such a name. */
 bool stored_name_parse(const char *name, struct stored_directory *ret_directory);

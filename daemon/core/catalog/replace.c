@@ -153,27 +153,27 @@ void replace_describe(const struct service *service, const char *name, struct no
 
 uint64_t replace_fork(struct service *service, struct model *model, uint64_t step)
 {
-	struct model_facts *facts = &model->facts;
+	struct model_facts *metadata = &model->facts;
 	struct checkpoint *checkpoint = &model->checkpoint;
 
 	if (checkpoint->owns) {
-		if (facts->trained_as == 0)
-			facts->trained_as = facts->average_id;
-		facts->origin = facts_origin(facts);
-		facts->parent = facts->average_id;
-		facts->average_id = average_id_new(&service->host, average_id_digest(facts->parent));
-		facts->fork_step = step;
+		if (metadata->trained_as == 0)
+			metadata->trained_as = metadata->average_id;
+		metadata->origin = facts_origin(metadata);
+		metadata->parent = metadata->average_id;
+		metadata->average_id = average_id_new(&service->host, average_id_digest(metadata->parent));
+		metadata->fork_step = step;
 		checkpoint->owns = checkpoint->suspects = false;
 		checkpoint->version = checkpoint->former_version = checkpoint->interim_version = 0;
 		checkpoint->file_count = 0;
 	} else if (!replace_is_forking(model)) {
 		return 0;
-	} else if (step < facts->fork_step) {
-		facts->fork_step = step;
+	} else if (step < metadata->fork_step) {
+		metadata->fork_step = step;
 	}
 	catalog_outdate(service, model->name);
 	saved_state_change(model);
-	return facts->parent;
+	return metadata->parent;
 }
 
 bool replace_awaits_seed(const struct model *model)

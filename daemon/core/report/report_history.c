@@ -62,7 +62,7 @@ static json_t *version_rows(bool *whole, const struct model *model)
 
 /* ---- disk -------------------------------------------------------------------------------------------------------- */
 
-static json_t *generation_row(bool *whole, const struct listed_generation *at)
+static json_t *generation_row(bool *whole, const struct listed_checkpoint *at)
 {
 	const char *state = at->aside_s > 0 ? "aside" : at->whole ? "whole" : "damaged";
 	json_t *row = json_object();
@@ -84,8 +84,8 @@ static void disk_members(bool *whole, const struct store_job *job, json_t *root)
 	json_t *generations = json_array(), *snapshots = json_array();
 	const struct listing *listing = job ? job->history.listing : NULL;
 
-	for (uint32_t i = 0; listing && i < listing->generation_count; i++)
-		report_append(whole, generations, generation_row(whole, &listing->generations[i]));
+	for (uint32_t i = 0; listing && i < listing->checkpoint_count; i++)
+		report_append(whole, generations, generation_row(whole, &listing->checkpoints[i]));
 	for (uint32_t i = 0; listing && i < listing->snapshot_count; i++) {
 		const struct listed_snapshot *at = &listing->snapshots[i];
 		json_t *row = json_object();
@@ -97,7 +97,7 @@ static void disk_members(bool *whole, const struct store_job *job, json_t *root)
 		report_append(whole, snapshots, row);
 	}
 	report_put(whole, root, "generations", generations);
-	report_put(whole, root, "generations_left_out", report_number(listing ? listing->generations_left_out : 0));
+	report_put(whole, root, "generations_left_out", report_number(listing ? listing->checkpoints_left_out : 0));
 	report_put(whole, root, "snapshots", snapshots);
 	report_put(whole, root, "snapshots_left_out", report_number(listing ? listing->snapshots_left_out : 0));
 }

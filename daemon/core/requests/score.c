@@ -104,11 +104,11 @@ static int wait_for_disk(struct call *call, struct model *model, bool is_interim
 	struct service *service = call->service;
 	struct checkpoint *checkpoint = &model->checkpoint;
 	const uint64_t revision = model->saved_state.revision;
-	const bool is_coming = (checkpoint->writing && checkpoint->facts_writing == revision) ||
+	const bool is_coming = (checkpoint->writing && checkpoint->revision_writing == revision) ||
 	                       checkpoint->asked > (checkpoint->writing ? checkpoint->asked_writing : checkpoint->answered);
 
 	/* If the checkpoint cannot be written, the reply warns of that, and the daemon tries again. Nobody waits for it. */
-	if (checkpoint->facts == revision || checkpoint->failure_count > 0 || checkpoint_lacks_version(model) ||
+	if (checkpoint->revision == revision || checkpoint->failure_count > 0 || checkpoint_lacks_version(model) ||
 	    replace_awaits_seed(model))
 		return 0;
 	if (!is_coming) {
@@ -149,7 +149,7 @@ static int score_take(struct call *call, struct model *model, const struct score
 
 static void unwritten_warn(const struct call *call, const struct model *model, bool is_best, struct reason *ret_warning)
 {
-	if (model->checkpoint.facts == model->saved_state.revision)
+	if (model->checkpoint.revision == model->saved_state.revision)
 		return;
 	if (model->checkpoint.failure_count > 0 && (is_best || is_durable(call)))
 		reason_set(ret_warning, 0, "the score is not on disk yet, and the daemon tries again: %s", model->checkpoint.error.text);

@@ -38,7 +38,7 @@ static bool is_newer(const struct model *model)
 
 	return newest && (newest->version > checkpoint->version ||
 	                  (newest->version == checkpoint->version && checkpoint->file_count == 0 &&
-	                   model->saved_state.revision != checkpoint->facts));
+	                   model->saved_state.revision != checkpoint->revision));
 }
 
 /* Whether the files on disk are those that a manifest of now would be about. */
@@ -58,12 +58,12 @@ static bool is_flushing(const struct model *model)
 }
 
 /* The newest version is on disk, and more has been said of the model since. */
-static bool has_new_facts(const struct service *service, const struct model *model)
+static bool has_new_metadata(const struct service *service, const struct model *model)
 {
 	const struct slot_header *newest = versions_newest(&model->versions);
 	const struct checkpoint *checkpoint = &model->checkpoint;
 
-	return newest && newest->version == checkpoint->version && model->saved_state.revision != checkpoint->facts &&
+	return newest && newest->version == checkpoint->version && model->saved_state.revision != checkpoint->revision &&
 	       (service->stopping || is_flushing(model) || !model_newest_is_old(model)) &&
 	       files_fit(checkpoint, model_newest_geometry(model));
 }
@@ -116,7 +116,7 @@ static int32_t former_due(const struct service *service, const struct model *mod
 static bool has_news(const struct service *service, const struct model *model)
 {
 	return !replace_awaits_seed(model) && !run_name_is_read_only(model->name) &&
-	       (is_newer(model) || has_new_facts(service, model) || former_due(service, model) >= 0);
+	       (is_newer(model) || has_new_metadata(service, model) || former_due(service, model) >= 0);
 }
 
 /*
@@ -136,7 +136,7 @@ static bool is_promised(const struct model *model)
 bool checkpoint_lacks_version(const struct model *model)
 {
 	return model_newest_is_old(model) && !is_promised(model) &&
-	       (is_newer(model) || model->saved_state.revision != model->checkpoint.facts);
+	       (is_newer(model) || model->saved_state.revision != model->checkpoint.revision);
 }
 
 /* Whether a checkpoint could begin now. */
@@ -234,7 +234,7 @@ bool checkpoint_is_behind(const struct service *service, const struct model *mod
 
 /* ---- jobs -------------------------------------------------------------------------------------------------------- */
 
-/* How many generations stay behind the one that is about to be written, and with it. */
+/* How many checkpoints stay behind the one that is about to be written, and with it. */
 static uint64_t keep_count(const struct service *service, struct model *model)
 {
 	const struct settings *settings = &service->settings;
@@ -302,7 +302,7 @@ static int begin(struct service *service, const struct instant *now, struct mode
 	job->done = written;
 	checkpoint->writing = job;
 	checkpoint->asked_writing = checkpoint->asked;
-	checkpoint->facts_writing = model->saved_state.revision;
+	checkpoint->revision_writing = model->saved_state.revision;
 	store_submit(service, now, job);
 	return 0;
 }
@@ -386,7 +386,7 @@ static void result_take(struct service *service, const struct instant *now, stru
 		checkpoint->former_version = job->save.name.version;
 	} else {
 		files_record(checkpoint, job);
-		checkpoint->facts = checkpoint->facts_writing;
+		checkpoint->revision = checkpoint->revision_writing;
 		if (checkpoint->version < job->save.name.version)
 			checkpoint->former_version = checkpoint->version;
 		checkpoint->version = job->save.name.version;
@@ -428,7 +428,7 @@ static bool has_newest(const struct model *model)
 	const struct slot_header *newest = versions_newest(&model->versions);
 	const struct checkpoint *checkpoint = &model->checkpoint;
 
-	return newest && checkpoint->owns && newest->version == checkpoint->version && model->saved_state.revision == checkpoint->facts;
+	return newest && checkpoint->owns && newest->version == checkpoint->version && model->saved_state.revision == checkpoint->revision;
 }
 
 bool checkpoint_is_complete(const struct model *model)

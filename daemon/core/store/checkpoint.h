@@ -11,7 +11,7 @@
  * next one replaces it. Otherwise evaluations of a run that has diverged would soon push out the checkpoints to roll back to.
  *
  * Attributes, guards and the stride of a model may change without a new version. A checkpoint then writes only the manifest of the
- * generation on disk anew, and its averages stay.
+ * checkpoint on disk anew, and its averages stay.
  *
  * The newest version is written while updates go on in the other slots; a model with two slots waits for the disk. Of a
  * model, one version at a time is on its way to disk, as a checkpoint or as a file of snapshot= (snapshots.h).

@@ -10,12 +10,12 @@
 #include "proto/wire/limits.h"
 
 enum {
-	LISTING_GENERATION_COUNT_MAX = 256,
+	LISTING_CHECKPOINT_COUNT_MAX = 256,
 	LISTING_SNAPSHOT_COUNT_MAX = 4096, /* of all profiles together */
 	LISTING_REASON_BYTES = 240,
 };
 
-struct listed_generation {
+struct listed_checkpoint {
 	struct generation_name name;
 	uint64_t updates;   /* 0 where the manifest cannot be read */
 	uint64_t wall_us;   /* when its manifest was written; 0: not known */
@@ -35,8 +35,8 @@ struct listed_snapshot {
 };
 
 struct listing {
-	uint32_t generation_count, snapshot_count;
-	uint64_t generations_left_out, snapshots_left_out;
-	struct listed_generation generations[LISTING_GENERATION_COUNT_MAX];
+	uint32_t checkpoint_count, snapshot_count;
+	uint64_t checkpoints_left_out, snapshots_left_out;
+	struct listed_checkpoint checkpoints[LISTING_CHECKPOINT_COUNT_MAX];
 	struct listed_snapshot snapshots[LISTING_SNAPSHOT_COUNT_MAX];
 };

@@ -19,7 +19,7 @@ struct store_job;
 
 /* ---- checkpoint: daemon/core/store/checkpoint.h ------------------------------------------------------------------- */
 
-/* A file of the newest generation on disk. */
+/* A file of the newest checkpoint on disk. */
 struct checkpoint_file {
 	char profile[PROFILE_NAME_BYTES_MAX + 1];
 	uint64_t checksum;
@@ -50,7 +50,7 @@ struct checkpoint {
 	uint64_t former_version; /* of the checkpoint before, if this daemon has written it; 0: not known */
 	uint32_t file_count; /* of the newest checkpoint; 0: not known */
 	struct checkpoint_file files[PROFILE_COUNT_MAX];
-	uint64_t facts, facts_writing; /* the model's revision (saved_state.h) that is on disk, or on its way there */
+	uint64_t revision, revision_writing; /* the model's revision (saved_state.h) that is on disk, or on its way there */
 	uint64_t wall_us;  /* when the newest was written; 0: before this daemon started */
 	uint64_t since_ms; /* from when the interval counts; 0: no version yet */
 	struct common_steps steps;

@@ -110,7 +110,7 @@ bool reading_is_shortage(int code)
 	return code == -ENOMEM || code == -EMFILE || code == -ENFILE;
 }
 
-/* "checkpoints/run42%net/0000...-0000...", or its directory where no generation is known. */
+/* "checkpoints/run42%net/0000...-0000...", or its directory where no checkpoint is known. */
 struct place_text {
 	char text[STORED_NAME_BYTES + GENERATION_NAME_BYTES + 16];
 };
@@ -126,7 +126,7 @@ static struct place_text place_of(const struct reading *reading)
 	return place;
 }
 
-/* An older generation would need as much. */
+/* An older checkpoint would need as much. */
 static bool is_for_room(enum load_error cause)
 {
 	return cause == LOAD_NO_ROOM || cause == LOAD_NO_MEMORY;
@@ -151,7 +151,7 @@ static bool note(struct service *service, const struct reading *reading, enum lo
 	return known != NULL;
 }
 
-/* Leaves a generation on disk that is not damaged, and cannot be taken now. */
+/* Leaves a checkpoint on disk that is not damaged, and cannot be taken now. */
 static void leave(struct service *service, const struct instant *now, struct reading *reading, enum load_error cause, int code,
                   const char *why)
 {
@@ -171,7 +171,7 @@ static void leave(struct service *service, const struct instant *now, struct rea
 
 /* ---- the model --------------------------------------------------------------------------------------------------- */
 
-/* Has the host set aside a generation that is damaged in a way that only the core sees. */
+/* Has the host set aside a checkpoint that is damaged in a way that only the core sees. */
 static void quarantine(struct service *service, const struct instant *now, struct reading *reading, const char *why)
 {
 	struct store_job *job = job_create(service, reading, JOB_QUARANTINE);
@@ -220,7 +220,7 @@ static int model_make(struct service *service, struct generation *generation, st
 	return 0;
 }
 
-/* Compares the generation with a model of its name that outlived its daemon in memory, or began before it could be read. */
+/* Compares the checkpoint with a model of its name that outlived its daemon in memory, or began before it could be read. */
 static void met(struct service *service, struct reading *reading, struct model *model)
 {
 	const struct generation *generation = &reading->generation;
@@ -280,7 +280,7 @@ static void manifest_take(struct service *service, const struct instant *now, st
 		return;
 	}
 	if (!code && !is_in_its_directory(reading))
-		quarantine(service, now, reading, "its manifest.json is that of another generation");
+		quarantine(service, now, reading, "its manifest.json is that of another checkpoint");
 	else if (!code && run_name_is_read_only(reading->name) && !archived_rename(service, reading))
 		reading->is_over = true;
 	else if (!code && model)
@@ -392,7 +392,7 @@ static void filled(struct service *service, const struct instant *now, struct re
 		              job->reason.text);
 		seek_older(service, now, reading);
 	} else {
-		/* The generation before may be readable. */
+		/* The checkpoint before may be readable. */
 		leave(service, now, reading, code == STATUS_EVERSION ? LOAD_FOREIGN : LOAD_UNREADABLE, code, job->reason.text);
 	}
 }

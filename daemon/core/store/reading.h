@@ -3,9 +3,9 @@
  *
  *     the newest manifest -> model -> memory -> its averages are read into slot 0 -> published as what it was
  *          ^    | damaged: aside |                     | damaged: aside
- *          +----+----------------+---------------------+   (then the generation before it)
+ *          +----+----------------+---------------------+   (then the checkpoint before it)
  *
- * The newest generation that is whole wins. What cannot be taken now stays on disk, is named in the log, and its name stays
+ * The newest checkpoint that is whole wins. What cannot be taken now stays on disk, is named in the log, and its name stays
  * taken (catalog/loader.h).
  *
  * Loop thread only; what takes time is done by the host.

@@ -134,7 +134,7 @@ static void found(struct service *service, const struct instant *now, struct mod
 		reason_set(&job->reason, 0, "another average");
 	}
 	if (rollback->found && !generation_is_in_place(manifest, job->directory, &job->find.name))
-		job->status = reason_set(&job->reason, STATUS_ECORRUPT, "its manifest.json is that of another generation");
+		job->status = reason_set(&job->reason, STATUS_ECORRUPT, "its manifest.json is that of another checkpoint");
 	rollback->reason = job->reason;
 	job_ended(service, now, model, job);
 }

@@ -61,11 +61,11 @@ int files_delete_checkpoints(struct workspace *workspace, const char *name, bool
 	if (code)
 		return code == -ENOENT ? 0 : reason_set(reason, code, "%s", why.text);
 	(void)files_directory_list(place, removal.fd, name, displaced_remove, &removal, &why);
-	code = files_names_list(place, removal.fd, &files_generations, true, &names, reason);
+	code = files_names_list(place, removal.fd, &files_checkpoints, true, &names, reason);
 	for (size_t i = 0; !code && i < names.count; i++) {
 		generation_name_write(&names.items[i], checkpoint);
 		if (!files_is_marked(place, removal.fd, checkpoint))
-			code = files_generation_remove(place, removal.fd, &names.items[i], reason);
+			code = files_checkpoint_remove(place, removal.fd, &names.items[i], reason);
 	}
 	free(names.items);
 	if (!code)
@@ -165,7 +165,7 @@ static int identify(struct workspace *workspace, const char *name, struct reason
 	code = files_directory_open_in(workspace->place, workspace->all, name, false, &fd, reason);
 	if (code)
 		return code;
-	code = files_generation_identify(workspace->place, fd, &(struct generation_name){ run->step, run->version }, run->run.id, reason);
+	code = files_checkpoint_identify(workspace->place, fd, &(struct generation_name){ run->step, run->version }, run->run.id, reason);
 	workspace->place->calls->close(fd);
 	return code;
 }
@@ -211,14 +211,14 @@ static int abandoned_list(const struct files_place *place, int fd, const struct 
                           struct reason *reason)
 {
 	size_t count = 0;
-	int code = files_names_list(place, fd, &files_generations, false, names, reason);
+	int code = files_names_list(place, fd, &files_checkpoints, false, names, reason);
 
 	for (size_t i = 0; !code && i < names->count; i++) {
 		uint64_t id = run->run.id;
 		struct reason why = { "" };
 
 		if (files_is_abandoned(run, &names->items[i]))
-			code = files_average_read(place, fd, &names->items[i], &id, &why);
+			code = files_run_id_read(place, fd, &names->items[i], &id, &why);
 		if (code)
 			code = code == STATUS_ECORRUPT ? 0 : reason_set(reason, code, "%s", why.text);
 		if (id != run->run.id)

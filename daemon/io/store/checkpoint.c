@@ -13,7 +13,7 @@
 #include "daemon/core/failpoint.h"
 #include "daemon/core/store/retention.h"
 #include "daemon/io/store/arrange.h"
-#include "daemon/io/store/generation.h"
+#include "daemon/io/store/checkpoint_directory.h"
 #include "daemon/io/store/inspect.h"
 #include "daemon/io/store/read.h"
 #include "daemon/io/store/write.h"
@@ -32,8 +32,8 @@ static int checkpoint_displace(const struct files_place *place, int directory, c
 }
 
 /*
- * Sets aside generations of later versions than the one that is to be written. The daemon could not read them at its start, or took them
- * for failed, and went on from an earlier one. The next daemon would take them for the newest. A generation of the very same name stays
+ * Sets aside checkpoints of later versions than the one that is to be written. The daemon could not read them at its start, or took them
+ * for failed, and went on from an earlier one. The next daemon would take them for the newest. A checkpoint of the very same name stays
  * until the new one takes its place: an earlier daemon may have died before it could note it.
  */
 static int later_displace(const struct files_place *place, int directory, struct store_job *job, struct files_names *names)
@@ -54,7 +54,7 @@ static int later_displace(const struct files_place *place, int directory, struct
 	return 0;
 }
 
-/* ---- one generation ---------------------------------------------------------------------------------------------- */
+/* ---- one checkpoint ---------------------------------------------------------------------------------------------- */
 
 /* Appends the files with their checksums. Returns the bytes of the whole. */
 static size_t manifest_end(struct job_save *save)
@@ -123,8 +123,8 @@ static void mark_remove(const struct files_place *place, int directory, const ch
 	place->calls->close(inner);
 }
 
-/* Gives the generation its name, and sets aside one that has it. The name is never free, if the file system can exchange names. */
-static int generation_name(const struct files_place *place, int directory, const char *temporary, const char *name,
+/* Gives the checkpoint its name, and sets aside one that has it. The name is never free, if the file system can exchange names. */
+static int checkpoint_publish(const struct files_place *place, int directory, const char *temporary, const char *name,
                            struct store_job *job)
 {
 	const struct files_calls *calls = place->calls;
@@ -146,7 +146,7 @@ static int generation_name(const struct files_place *place, int directory, const
 	return 0;
 }
 
-static int generation_write(const struct files_place *place, int directory, struct store_job *job)
+static int checkpoint_create(const struct files_place *place, int directory, struct store_job *job)
 {
 	const struct files_calls *calls = place->calls;
 	char name[GENERATION_NAME_BYTES], temporary[FILES_TEMPORARY_NAME_BYTES];
@@ -165,7 +165,7 @@ static int generation_write(const struct files_place *place, int directory, stru
 		calls->close(inner);
 	}
 	if (!code)
-		code = generation_name(place, directory, temporary, name, job);
+		code = checkpoint_publish(place, directory, temporary, name, job);
 	if (code) {
 		/* If this fails, the directory is removed when the model is next written. */
 		(void)files_remove(place, directory, temporary, &ignored);
@@ -176,7 +176,7 @@ static int generation_write(const struct files_place *place, int directory, stru
 		return 0;
 	/* Nobody knows whether the checkpoint's name would outlive a power cut, so the checkpoint is removed. */
 	code = files_failed(place, &job->reason, "synchronising the directory of", name);
-	(void)files_generation_remove(place, directory, &job->save.name, &ignored);
+	(void)files_checkpoint_remove(place, directory, &job->save.name, &ignored);
 	return code;
 }
 
@@ -184,9 +184,9 @@ static int generation_write(const struct files_place *place, int directory, stru
 
 static int checkpoint_retire(const struct files_place *place, int directory, const struct retained *checkpoint, struct reason *reason)
 {
-	const int code = checkpoint->marks_next ? files_generation_mark(place, directory, checkpoint[1].key, true, reason) : 0;
+	const int code = checkpoint->marks_next ? files_checkpoint_mark(place, directory, checkpoint[1].key, true, reason) : 0;
 
-	return code ? code : files_generation_remove(place, directory, checkpoint->key, reason);
+	return code ? code : files_checkpoint_remove(place, directory, checkpoint->key, reason);
 }
 
 /* Deletes what retention_decide says. A failure is only a warning: the new checkpoint is there. */
@@ -198,7 +198,7 @@ static void checkpoints_thin(const struct files_place *place, int directory, str
 	struct retained *items = NULL;
 	char name[GENERATION_NAME_BYTES];
 	struct reason why = { "" };
-	int code = files_names_list(place, directory, &files_generations, false, &names, &why);
+	int code = files_names_list(place, directory, &files_checkpoints, false, &names, &why);
 	size_t count;
 
 	if (!code && !(items = calloc(names.count + 1, sizeof *items)))
@@ -251,7 +251,7 @@ static int run_continue(const struct files_place *place, int directory, struct s
 	if (job->save.is_former && is_there(names, &job->save.name))
 		return 0;
 	code = later_displace(place, directory, job, names);
-	return code ? code : generation_write(place, directory, job);
+	return code ? code : checkpoint_create(place, directory, job);
 }
 
 /* Writes a directory with one checkpoint, and only then gives it its name: what it replaces stays in place until it is complete. */
@@ -269,7 +269,7 @@ static int directory_write(struct workspace *workspace)
 		code = files_directory_open_in(place, workspace->all, staging, true, &directory, &job->reason);
 	if (code)
 		return code;
-	code = generation_write(place, directory, job);
+	code = checkpoint_create(place, directory, job);
 	place->calls->close(directory);
 	if (code) {
 		/* If the directory is not empty it stays, and the next try finds it. */
@@ -352,7 +352,7 @@ static int in_place_write(struct workspace *workspace)
 
 	if (code)
 		return code;
-	code = files_names_list(place, directory, &files_generations, true, &names, &job->reason);
+	code = files_names_list(place, directory, &files_checkpoints, true, &names, &job->reason);
 	if (!code && save->as == SAVE_CHECKPOINT)
 		code = files_owner_check(place, directory, &names, save->run.id, save->is_first, &there, &job->reason);
 	if (code == STATUS_EEXISTS && !save->is_first && holds_ancestor(workspace)) {
@@ -394,7 +394,7 @@ static int checkpoint_open(const struct files_place *place, int model, struct st
 	struct reason ignored;
 	uint64_t there;
 
-	if (files_average_read(place, model, &job->save.name, &there, &ignored) == 0 && there != job->save.run.id)
+	if (files_run_id_read(place, model, &job->save.name, &there, &ignored) == 0 && there != job->save.run.id)
 		return reason_set(&job->reason, -ENOENT, "another average has taken the place of this one's checkpoint");
 	generation_name_write(&job->save.name, name);
 	return files_directory_open_in(place, model, name, false, ret_directory, &job->reason);

@@ -70,14 +70,14 @@ static int summary_read(const struct files_place *place, int fd, struct stored_d
 {
 	struct files_names names = { NULL, 0, 0 };
 	struct generation *manifest = malloc(sizeof *manifest);
-	int code = manifest ? files_names_list(place, fd, &files_generations, false, &names, reason) : -ENOMEM;
+	int code = manifest ? files_names_list(place, fd, &files_checkpoints, false, &names, reason) : -ENOMEM;
 
 	if (!code && names.count == 0)
 		directory->state = STORED_EMPTY;
 	for (size_t i = names.count; !code && i-- > 0 && directory->state != STORED_KNOWN;) {
 		struct reason why = { "" };
 
-		code = files_generation_read(place, fd, &names.items[i], manifest, &why);
+		code = files_checkpoint_decode(place, fd, &names.items[i], manifest, &why);
 		if (code) {
 			code = code == STATUS_ECORRUPT || code == STATUS_EVERSION || is_absent(code) ? 0 : reason_set(reason, code, "%s", why.text);
 			continue;

@@ -10,17 +10,17 @@
 #include <string.h>
 
 #include "daemon/core/store/retention.h"
-#include "daemon/io/store/generation.h"
+#include "daemon/io/store/checkpoint_directory.h"
 #include "daemon/io/store/read.h"
 #include "daemon/io/store/workspace.h"
 
 static const char REASON[] = "reason.txt";
 
-/* ---- generations ------------------------------------------------------------------------------------------------- */
+/* ---- checkpoints ------------------------------------------------------------------------------------------------- */
 
-/* Whether a generation's files are there, with the sizes that its manifest says. */
+/* Whether a checkpoint's files are there, with the sizes that its manifest says. */
 static bool sizes_look(const struct files_place *place, int directory, const struct generation_summary *summary,
-                       struct listed_generation *at)
+                       struct listed_checkpoint *at)
 {
 	bool whole = true;
 
@@ -41,7 +41,7 @@ static bool sizes_look(const struct files_place *place, int directory, const str
 	return whole;
 }
 
-static void contents_look(const struct files_place *place, int directory, struct listed_generation *at)
+static void contents_look(const struct files_place *place, int directory, struct listed_checkpoint *at)
 {
 	struct generation_summary summary;
 	struct reason reason = { "" };
@@ -65,8 +65,8 @@ static void contents_look(const struct files_place *place, int directory, struct
 	at->whole = sizes_look(place, directory, &summary, at);
 }
 
-/* Reads why a generation was set aside, if that was written down. */
-static void reason_look(const struct files_place *place, int directory, struct listed_generation *at)
+/* Reads why a checkpoint was set aside, if that was written down. */
+static void reason_look(const struct files_place *place, int directory, struct listed_checkpoint *at)
 {
 	struct reason reason;
 	uint64_t bytes;
@@ -85,7 +85,7 @@ static void reason_look(const struct files_place *place, int directory, struct l
 	sentence_set(at->reason, sizeof at->reason, "%s", reason.text);
 }
 
-static void generation_look(const struct files_place *place, int model, struct listed_generation *at)
+static void checkpoint_inspect(const struct files_place *place, int model, struct listed_checkpoint *at)
 {
 	char name[GENERATION_NAME_BYTES], path[GENERATION_NAME_BYTES + 32];
 	struct reason reason;
@@ -109,64 +109,64 @@ static void generation_look(const struct files_place *place, int model, struct l
 	place->calls->close(directory);
 }
 
-/* Sorts newer generations before older ones, and one that was set aside behind the one that took its place. */
-static int generations_compare(const void *a, const void *b)
+/* Sorts newer checkpoints before older ones, and one that was set aside behind the one that took its place. */
+static int checkpoints_compare(const void *a, const void *b)
 {
-	const struct listed_generation *left = a, *right = b;
+	const struct listed_checkpoint *left = a, *right = b;
 	int order = generation_compare(&right->name, &left->name);
 
 	return order ? order : (left->aside_s > right->aside_s) - (left->aside_s < right->aside_s);
 }
 
-/* Adds a generation to the listing. If the listing is full, the oldest gives way. */
-static void generation_add(struct listing *listing, const struct listed_generation *one)
+/* Adds a checkpoint to the listing. If the listing is full, the oldest gives way. */
+static void checkpoint_add(struct listing *listing, const struct listed_checkpoint *one)
 {
 	uint32_t oldest = 0;
 
-	if (listing->generation_count < LISTING_GENERATION_COUNT_MAX) {
-		listing->generations[listing->generation_count++] = *one;
+	if (listing->checkpoint_count < LISTING_CHECKPOINT_COUNT_MAX) {
+		listing->checkpoints[listing->checkpoint_count++] = *one;
 		return;
 	}
-	listing->generations_left_out++;
-	for (uint32_t i = 1; i < listing->generation_count; i++)
-		if (generations_compare(&listing->generations[i], &listing->generations[oldest]) > 0)
+	listing->checkpoints_left_out++;
+	for (uint32_t i = 1; i < listing->checkpoint_count; i++)
+		if (checkpoints_compare(&listing->checkpoints[i], &listing->checkpoints[oldest]) > 0)
 			oldest = i;
-	if (generations_compare(one, &listing->generations[oldest]) < 0)
-		listing->generations[oldest] = *one;
+	if (checkpoints_compare(one, &listing->checkpoints[oldest]) < 0)
+		listing->checkpoints[oldest] = *one;
 }
 
-static int generation_take(void *context, const char *name)
+static int checkpoint_take(void *context, const char *name)
 {
-	struct listed_generation one = { .whole = false };
+	struct listed_checkpoint one = { .whole = false };
 
 	if (generation_name_parse(name, &one.name) || generation_aside_parse(name, &one.name, &one.aside_s))
-		generation_add(context, &one);
+		checkpoint_add(context, &one);
 	return 0;
 }
 
-static int generations_list(const struct files_place *place, struct store_job *job)
+static int checkpoints_list(const struct files_place *place, struct store_job *job)
 {
 	struct listing *listing = job->history.listing;
 	struct files_directory model;
 	int code = files_model_open(place, job->directory, &model, &job->reason);
 
 	if (!code)
-		code = files_directory_list(place, model.fd, job->directory, generation_take, listing, &job->reason);
-	qsort(listing->generations, listing->generation_count, sizeof listing->generations[0], generations_compare);
-	for (uint32_t i = 0; i < listing->generation_count && !code; i++)
-		generation_look(place, model.fd, &listing->generations[i]);
+		code = files_directory_list(place, model.fd, job->directory, checkpoint_take, listing, &job->reason);
+	qsort(listing->checkpoints, listing->checkpoint_count, sizeof listing->checkpoints[0], checkpoints_compare);
+	for (uint32_t i = 0; i < listing->checkpoint_count && !code; i++)
+		checkpoint_inspect(place, model.fd, &listing->checkpoints[i]);
 	files_directory_close(place, &model);
 	return code == -ENOENT ? 0 : code;
 }
 
 int files_verify(const struct files_place *place, struct store_job *job)
 {
-	struct listed_generation at = { .name = job->checkpoint };
+	struct listed_checkpoint at = { .name = job->checkpoint };
 	struct files_directory model;
 	int code = files_model_open(place, job->directory, &model, &job->reason);
 
 	if (!code)
-		generation_look(place, model.fd, &at);
+		checkpoint_inspect(place, model.fd, &at);
 	files_directory_close(place, &model);
 	return code || at.whole ? code : reason_set(&job->reason, -ENOENT, "%s", at.reason);
 }
@@ -239,7 +239,7 @@ int files_history(const struct files_place *place, struct store_job *job)
 	job->history.listing = calloc(1, sizeof *job->history.listing);
 	if (!job->history.listing)
 		return -ENOMEM;
-	code = generations_list(place, job);
+	code = checkpoints_list(place, job);
 	for (uint32_t i = 0; i < job->history.profile_count && !code; i++)
 		code = snapshots_list(place, job, i);
 	qsort(job->history.listing->snapshots, job->history.listing->snapshot_count, sizeof job->history.listing->snapshots[0],
@@ -257,7 +257,7 @@ int files_mark(const struct files_place *place, struct store_job *job)
 	int code = files_model_open(place, job->directory, &model, &job->reason);
 
 	if (!code)
-		code = files_names_list(place, model.fd, &files_generations, false, &names, &job->reason);
+		code = files_names_list(place, model.fd, &files_checkpoints, false, &names, &job->reason);
 	for (size_t i = 0; i < names.count && !code; i++)
 		if (names.items[i].step == job->mark.step)
 			found = &names.items[i];
@@ -267,7 +267,7 @@ int files_mark(const struct files_place *place, struct store_job *job)
 	}
 	if (!code) {
 		job->mark.name = *found;
-		code = files_generation_mark(place, model.fd, found, job->mark.keep, &job->reason);
+		code = files_checkpoint_mark(place, model.fd, found, job->mark.keep, &job->reason);
 		store_job_touch(job, job->directory);
 	}
 	files_directory_close(place, &model);

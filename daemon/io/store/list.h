@@ -1,5 +1,5 @@
 /*
- * What lies on disk of a model, and the marks of generations that stay, for the thread of files.c. Reads, but for the
+ * What lies on disk of a model, and the marks of checkpoints that stay, for the thread of files.c. Reads, but for the
  * marks, and looks at sizes and at manifests, not at the averages themselves.
  */
 #pragma once

@@ -10,14 +10,14 @@
 #include <string.h>
 
 #include "daemon/io/store/arrange.h"
-#include "daemon/io/store/generation.h"
+#include "daemon/io/store/checkpoint_directory.h"
 #include "daemon/io/store/read.h"
 #include "daemon/io/store/write.h"
 #include "proto/wire/layout.h"
 
 /* ---- aside ------------------------------------------------------------------------------------------------------- */
 
-/* Writes why a generation is set aside beside its files, for the administrator who looks there later. The log says it, too. */
+/* Writes why a checkpoint is set aside beside its files, for the administrator who looks there later. The log says it, too. */
 static void reason_write(const struct files_place *place, int model, const char *name, const char *why)
 {
 	char text[sizeof ((struct reason *)NULL)->text + 1];
@@ -49,7 +49,7 @@ static void quarantine(const struct files_place *place, int model, const struct 
 
 /* ---- finding ----------------------------------------------------------------------------------------------------- */
 
-/* The newest generation of a step or an earlier one, older than a bound; false: none. */
+/* The newest checkpoint of a step or an earlier one, older than a bound; false: none. */
 static bool newest_until(const struct files_names *names, uint64_t step, struct generation_name *bound)
 {
 	for (size_t i = names->count; i-- > 0;) {
@@ -61,8 +61,8 @@ static bool newest_until(const struct files_names *names, uint64_t step, struct 
 	return false;
 }
 
-/* Reads the manifest of the job's generation. If the manifest is damaged, the generation goes aside. */
-static int generation_look(const struct files_place *place, int model, struct store_job *job)
+/* Reads the manifest of the job's checkpoint. If the manifest is damaged, the checkpoint goes aside. */
+static int checkpoint_inspect(const struct files_place *place, int model, struct store_job *job)
 {
 	char name[GENERATION_NAME_BYTES];
 	int directory, code;
@@ -97,12 +97,12 @@ int files_checkpoint_find(const struct files_place *place, struct store_job *job
 	int code = files_model_open(place, job->directory, &model, &job->reason);
 
 	if (!code)
-		code = files_names_list(place, model.fd, &files_generations, false, &names, &job->reason);
+		code = files_names_list(place, model.fd, &files_checkpoints, false, &names, &job->reason);
 	if (code == -ENOENT || (!code && !newest_until(&names, job->find.step_max, &job->find.name))) {
 		files_names_tell(&names, &job->reason);
 		code = code && job->find.expects_root ? place_check(place, &job->reason) : 0;
 	} else if (!code) {
-		code = generation_look(place, model.fd, job);
+		code = checkpoint_inspect(place, model.fd, job);
 	}
 	files_directory_close(place, &model);
 	free(names.items);
@@ -136,7 +136,7 @@ static int item_fill(const struct files_place *place, int directory, const struc
 }
 
 /*
- * Synchronises the names in a generation and beside it, because it counts as written from now on. The daemon that wrote it may have died
+ * Synchronises the names in a checkpoint and beside it, because it counts as written from now on. The daemon that wrote it may have died
  * before it did so. files_scan has synchronised the model's own name.
  */
 static void names_settle(const struct files_place *place, int model, int directory, struct store_job *job)
@@ -152,7 +152,7 @@ static bool is_replaced(const struct files_place *place, int model, const struct
 	struct reason ignored;
 	uint64_t there;
 
-	return files_average_read(place, model, &read->name, &there, &ignored) == 0 && there != read->run_id;
+	return files_run_id_read(place, model, &read->name, &there, &ignored) == 0 && there != read->run_id;
 }
 
 int files_checkpoint_read(const struct files_place *place, struct store_job *job)

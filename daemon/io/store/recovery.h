@@ -1,7 +1,7 @@
 /*
- * Finding generations and reading them.
+ * Finding checkpoints and reading them.
  *
- * A generation is only set aside if it was read and is wrong. If it cannot be read (EIO, EACCES, EMFILE, no memory), it may be as good as
+ * A checkpoint is only set aside if it was read and is wrong. If it cannot be read (EIO, EACCES, EMFILE, no memory), it may be as good as
  * ever: it stays, and the daemon tries the one before.
  */
 #pragma once

@@ -57,7 +57,7 @@ static int run_recognize(const struct workspace *workspace, const struct stored_
 	int fd, code = manifest ? files_directory_open_in(workspace->place, workspace->all, directory->name, false, &fd, reason) : -ENOMEM;
 
 	if (!code) {
-		code = files_generation_read(workspace->place, fd, &newest, manifest, reason);
+		code = files_checkpoint_decode(workspace->place, fd, &newest, manifest, reason);
 		workspace->place->calls->close(fd);
 	}
 	if (!code) {
@@ -139,7 +139,7 @@ static int common_checkpoints_move(struct survey *survey, const struct stored_di
 	if (!code)
 		code = files_directory_open_in(place, survey->workspace.all, to->name, false, &target, reason);
 	if (!code)
-		code = files_names_list(place, source, &files_generations, false, &names, reason);
+		code = files_names_list(place, source, &files_checkpoints, false, &names, reason);
 	for (size_t i = 0; !code && i < names.count; i++) {
 		const struct generation_name *at = &names.items[i];
 

@@ -9,7 +9,7 @@
  */
 #pragma once
 
-#include "daemon/io/store/generation.h"
+#include "daemon/io/store/checkpoint_directory.h"
 #include "daemon/io/store/workspace.h"
 
 struct snapshot_directory {

@@ -480,11 +480,11 @@ START_TEST(a_seek_sets_aside_what_is_damaged_and_says_why_beside_it)
 	ck_assert_int_eq(seek(25, UINT64_MAX / 10, &reason), STATUS_ECORRUPT);
 	ck_assert_int_eq(seek(25, UINT64_MAX / 10, &reason), 1);
 	job = list();
-	ck_assert_uint_eq(job->history.listing->generation_count, 2);
-	ck_assert_uint_eq(job->history.listing->generations[0].aside_s, 1790000000);
-	ck_assert(!job->history.listing->generations[0].whole);
-	ck_assert_ptr_nonnull(strstr(job->history.listing->generations[0].reason, "manifest.json is cut off or damaged"));
-	ck_assert(job->history.listing->generations[1].whole);
+	ck_assert_uint_eq(job->history.listing->checkpoint_count, 2);
+	ck_assert_uint_eq(job->history.listing->checkpoints[0].aside_s, 1790000000);
+	ck_assert(!job->history.listing->checkpoints[0].whole);
+	ck_assert_ptr_nonnull(strstr(job->history.listing->checkpoints[0].reason, "manifest.json is cut off or damaged"));
+	ck_assert(job->history.listing->checkpoints[1].whole);
 	store_job_destroy(job);
 }
 END_TEST
@@ -570,9 +570,9 @@ END_TEST
 START_TEST(a_list_has_all_that_there_is_newest_first)
 {
 	struct store_job *job = list();
-	const struct listed_generation *at;
+	const struct listed_checkpoint *at;
 
-	ck_assert_uint_eq(job->history.listing->generation_count + job->history.listing->snapshot_count, 0);
+	ck_assert_uint_eq(job->history.listing->checkpoint_count + job->history.listing->snapshot_count, 0);
 	store_job_destroy(job);
 	write_whole(1);
 	ck_assert_int_eq(mark(10, true, NULL), 0);
@@ -585,8 +585,8 @@ START_TEST(a_list_has_all_that_there_is_newest_first)
 	snprintf(command, sizeof command, "printf x >>\"$(ls -d '%s/checkpoints/run42%%net/'*30-*)/ema.safetensors\"", root);
 	ck_assert_int_eq(system(command), 0);
 	job = list();
-	ck_assert_uint_eq(job->history.listing->generation_count, 3);
-	at = job->history.listing->generations;
+	ck_assert_uint_eq(job->history.listing->checkpoint_count, 3);
+	at = job->history.listing->checkpoints;
 	for (uint64_t i = 0; i < 3; i++) {
 		ck_assert_uint_eq(at[i].name.version, 3 - i);
 		ck_assert_uint_eq(at[i].name.step, 10 * (3 - i));
@@ -615,10 +615,10 @@ START_TEST(of_very_many_the_newest_are_listed_and_the_others_counted)
 	         root);
 	ck_assert_int_eq(system(command), 0);
 	job = list();
-	ck_assert_uint_eq(job->history.listing->generation_count, LISTING_GENERATION_COUNT_MAX);
-	ck_assert_uint_eq(job->history.listing->generations_left_out, 301 - LISTING_GENERATION_COUNT_MAX);
-	ck_assert_uint_eq(job->history.listing->generations[0].name.step, 1299);
-	ck_assert_ptr_nonnull(strstr(job->history.listing->generations[0].reason, "manifest.json is missing"));
+	ck_assert_uint_eq(job->history.listing->checkpoint_count, LISTING_CHECKPOINT_COUNT_MAX);
+	ck_assert_uint_eq(job->history.listing->checkpoints_left_out, 301 - LISTING_CHECKPOINT_COUNT_MAX);
+	ck_assert_uint_eq(job->history.listing->checkpoints[0].name.step, 1299);
+	ck_assert_ptr_nonnull(strstr(job->history.listing->checkpoints[0].reason, "manifest.json is missing"));
 	store_job_destroy(job);
 }
 END_TEST
@@ -639,9 +639,9 @@ START_TEST(whichever_call_fails_a_list_is_right_or_a_failure_and_a_mark_is_set_o
 		fault.countdown = 0;
 		if (job) {
 			/* A generation that cannot be read is listed as damaged, with the reason. */
-			ck_assert_uint_eq(job->history.listing->generation_count, 2);
+			ck_assert_uint_eq(job->history.listing->checkpoint_count, 2);
 			for (uint32_t i = 0; i < 2; i++)
-				ck_assert(job->history.listing->generations[i].whole || job->history.listing->generations[i].reason[0]);
+				ck_assert(job->history.listing->checkpoints[i].whole || job->history.listing->checkpoints[i].reason[0]);
 			store_job_destroy(job);
 		}
 		if (!fault.failed_at)

@@ -213,7 +213,7 @@ int saved_state_write(struct model *model)
 	state->old_average = model->old_average.memory.base ? model->old_average.memory.segment : 0;
 	state->checkpoint_version = model->checkpoint.owns ? model->checkpoint.version : 0;
 	state->checkpoint_step = model->checkpoint.step;
-	state->checkpoint_lags = model->saved_state.revision != model->checkpoint.facts;
+	state->checkpoint_lags = model->saved_state.revision != model->checkpoint.revision;
 	for (uint32_t i = 0; i < SLOT_COUNT_MAX; i++)
 		state->slots[i] = i < model->slot_count ? model->segments.slots[i].segment : 0;
 	memcpy(state->text, text, state->text_bytes);

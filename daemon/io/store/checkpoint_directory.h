@@ -1,8 +1,8 @@
 /*
- * The generations of a model on disk: which there are, whose they are, and how they get out of the way. See
+ * The checkpoints of a model on disk: which there are, whose they are, and how they get out of the way. See
  * proto/format/generation.h for what one is; checkpoint.c writes them, recovery.c reads them.
  *
- * A generation is written, and removed, under another name, ".NAME.tmp": under its own name it is whole, or not there. What a crash has
+ * A checkpoint is written, and removed, under another name, ".NAME.tmp": under its own name it is whole, or not there. What a crash has
  * left of one is removed when the model is next written.
  */
 #pragma once
@@ -19,7 +19,7 @@ enum {
 	FILES_ASIDE_NAME_BYTES = GENERATION_DIRECTORY_BYTES + 32,
 };
 
-/* The file in a generation's directory with which somebody has marked it as staying. */
+/* The file in a checkpoint's directory with which somebody has marked it as staying. */
 extern const char FILES_MARK[];
 
 struct generation;
@@ -38,7 +38,7 @@ struct files_kind {
 	const char *path; /* in sentences */
 	bool (*parse)(const char *text, struct generation_name *ret_name);
 };
-extern const struct files_kind files_generations;
+extern const struct files_kind files_checkpoints;
 
 /* Lists the names of a kind in a directory. cleans: removes what was left half-written, as ".NAME.tmp". */
 int files_names_list(const struct files_place *place, int directory, const struct files_kind *kind, bool cleans,
@@ -48,13 +48,13 @@ int files_names_list(const struct files_place *place, int directory, const struc
 void files_names_tell(const struct files_names *names, struct reason *reason);
 
 /* ".NAME.tmp" */
-void files_temporary_name(const struct generation_name *generation, char ret_name[FILES_TEMPORARY_NAME_BYTES]);
+void files_temporary_name(const struct generation_name *checkpoint, char ret_name[FILES_TEMPORARY_NAME_BYTES]);
 
-/* Whether a generation is marked. One that cannot be looked into counts as marked. */
+/* Whether a checkpoint is marked. One that cannot be looked into counts as marked. */
 bool files_is_marked(const struct files_place *place, int parent, const char *name);
 
-/* Marks a generation, or takes its mark away; it may be so already. */
-int files_generation_mark(const struct files_place *place, int parent, const struct generation_name *generation, bool marks,
+/* Marks a checkpoint, or takes its mark away; it may be so already. */
+int files_checkpoint_mark(const struct files_place *place, int parent, const struct generation_name *checkpoint, bool marks,
                           struct reason *reason);
 
 /*
@@ -67,24 +67,24 @@ int files_owner_check(const struct files_place *place, int directory, const stru
 /* The same for the job's directory. all: "checkpoints", or -1. */
 int files_run_check(const struct files_place *place, int all, struct store_job *job, uint64_t run_id, bool is_first);
 
-/* The average of one generation, as its manifest says. */
-int files_average_read(const struct files_place *place, int directory, const struct generation_name *generation,
+/* The average of one checkpoint, as its manifest says. */
+int files_run_id_read(const struct files_place *place, int directory, const struct generation_name *checkpoint,
                        uint64_t *ret_average_id, struct reason *reason);
 
 /* Reads and decodes a checkpoint's manifest, to be freed by generation_finish. */
-int files_generation_read(const struct files_place *place, int directory, const struct generation_name *name,
-                          struct generation *ret_generation, struct reason *reason);
+int files_checkpoint_decode(const struct files_place *place, int directory, const struct generation_name *name,
+                          struct generation *ret_manifest, struct reason *reason);
 
 /* Replaces the manifest in a checkpoint's directory in one step: at any moment there is the old one or the new one. */
 int files_manifest_replace(const struct files_place *place, int directory, const char *text, size_t bytes, struct reason *reason);
 
 /* Adds an id to a manifest that has none, in one step. */
-int files_generation_identify(const struct files_place *place, int directory, const struct generation_name *name, uint64_t id,
+int files_checkpoint_identify(const struct files_place *place, int directory, const struct generation_name *name, uint64_t id,
                               struct reason *reason);
 
 /* Gives a name another one, with "-2", "-3", ... behind it where that is taken. Returns 0 or -1 with errno. */
 int files_name_aside(const struct files_place *place, int directory, const char *name, const char *aside);
 
-/* Removes a generation for good, under another name first: half of one must not pass for the whole. */
-int files_generation_remove(const struct files_place *place, int directory, const struct generation_name *generation,
+/* Removes a checkpoint for good, under another name first: half of one must not pass for the whole. */
+int files_checkpoint_remove(const struct files_place *place, int directory, const struct generation_name *checkpoint,
                             struct reason *reason);

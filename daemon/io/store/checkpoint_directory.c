@@ -1,7 +1,7 @@
 /*
- * Lists a model's checkpoints, and removes them. See generation.h.
+ * Lists a model's checkpoints, and removes them. See checkpoint_directory.h.
  */
-#include "daemon/io/store/generation.h"
+#include "daemon/io/store/checkpoint_directory.h"
 
 #include <errno.h>
 #include <fcntl.h>
@@ -20,7 +20,7 @@
 #include "proto/util/name.h"
 
 const char FILES_MARK[] = "keep";
-const struct files_kind files_generations = { "checkpoints", generation_name_parse };
+const struct files_kind files_checkpoints = { "checkpoints", generation_name_parse };
 
 enum {
 	STEPS_TOLD_MAX = 12,
@@ -37,11 +37,11 @@ int files_model_open(const struct files_place *place, const char *name, struct f
 
 /* ---- names ------------------------------------------------------------------------------------------------------- */
 
-void files_temporary_name(const struct generation_name *generation, char ret_name[FILES_TEMPORARY_NAME_BYTES])
+void files_temporary_name(const struct generation_name *checkpoint, char ret_name[FILES_TEMPORARY_NAME_BYTES])
 {
 	char name[GENERATION_NAME_BYTES];
 
-	generation_name_write(generation, name);
+	generation_name_write(checkpoint, name);
 	snprintf(ret_name, FILES_TEMPORARY_NAME_BYTES, ".%s.tmp", name);
 }
 
@@ -130,13 +130,13 @@ static int manifest_load(const struct files_place *place, int directory, const s
 	return code;
 }
 
-int files_average_read(const struct files_place *place, int directory, const struct generation_name *generation,
+int files_run_id_read(const struct files_place *place, int directory, const struct generation_name *checkpoint,
                        uint64_t *ret_average_id, struct reason *reason)
 {
 	struct generation_summary summary = { .average_id = 0 };
 	char *text = NULL;
 	size_t bytes = 0;
-	int code = manifest_load(place, directory, generation, &text, &bytes, reason);
+	int code = manifest_load(place, directory, checkpoint, &text, &bytes, reason);
 
 	if (!code)
 		code = generation_summary_read(text, bytes, &summary, reason);
@@ -146,7 +146,7 @@ int files_average_read(const struct files_place *place, int directory, const str
 	return code;
 }
 
-int files_generation_read(const struct files_place *place, int directory, const struct generation_name *name,
+int files_checkpoint_decode(const struct files_place *place, int directory, const struct generation_name *name,
                           struct generation *ret_manifest, struct reason *reason)
 {
 	char *text = NULL;
@@ -199,7 +199,7 @@ static char *identified_text(char *text, size_t *bytes, uint64_t id)
 	return identified;
 }
 
-int files_generation_identify(const struct files_place *place, int directory, const struct generation_name *name, uint64_t id,
+int files_checkpoint_identify(const struct files_place *place, int directory, const struct generation_name *name, uint64_t id,
                               struct reason *reason)
 {
 	char inner_name[GENERATION_NAME_BYTES], *text = NULL, *identified = NULL;
@@ -230,7 +230,7 @@ int files_owner_check(const struct files_place *place, int directory, const stru
 
 	*ret_owner = 0;
 	for (size_t i = names->count; i-- > 0 && code == STATUS_ECORRUPT;)
-		code = files_average_read(place, directory, &names->items[i], ret_owner, &why);
+		code = files_run_id_read(place, directory, &names->items[i], ret_owner, &why);
 	if (names->count == 0 || (code && !is_first) || *ret_owner == run_id || (is_first && average_id_replaces(run_id, *ret_owner)))
 		return 0;
 	if (code && code != STATUS_ECORRUPT)
@@ -248,7 +248,7 @@ int files_run_check(const struct files_place *place, int all, struct store_job *
 	/* Files that cannot be opened or listed do not count as another run's. */
 	if (all < 0 || files_directory_open_in(place, all, job->directory, false, &model, &ignored) != 0)
 		return 0;
-	if (files_names_list(place, model, &files_generations, false, &names, &ignored) == 0)
+	if (files_names_list(place, model, &files_checkpoints, false, &names, &ignored) == 0)
 		code = files_owner_check(place, model, &names, run_id, is_first, &owner, &job->reason);
 	place->calls->close(model);
 	free(names.items);
@@ -273,14 +273,14 @@ bool files_is_marked(const struct files_place *place, int parent, const char *na
 	return marked;
 }
 
-int files_generation_mark(const struct files_place *place, int parent, const struct generation_name *generation, bool marks,
+int files_checkpoint_mark(const struct files_place *place, int parent, const struct generation_name *checkpoint, bool marks,
                           struct reason *reason)
 {
 	const int flags = O_WRONLY | O_CREAT | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC;
 	char name[GENERATION_NAME_BYTES];
 	int directory, mark, code;
 
-	generation_name_write(generation, name);
+	generation_name_write(checkpoint, name);
 	code = files_directory_open_in(place, parent, name, false, &directory, reason);
 	if (code)
 		return code;
@@ -312,13 +312,13 @@ int files_name_aside(const struct files_place *place, int directory, const char 
 	return 0;
 }
 
-int files_generation_remove(const struct files_place *place, int directory, const struct generation_name *generation,
+int files_checkpoint_remove(const struct files_place *place, int directory, const struct generation_name *checkpoint,
                             struct reason *reason)
 {
 	char name[GENERATION_NAME_BYTES], temporary[FILES_TEMPORARY_NAME_BYTES];
 
-	generation_name_write(generation, name);
-	files_temporary_name(generation, temporary);
+	generation_name_write(checkpoint, name);
+	files_temporary_name(checkpoint, temporary);
 	if (place->calls->renameat(directory, name, directory, temporary) != 0)
 		return files_failed(place, reason, "removing", name);
 	return files_remove(place, directory, temporary, reason);

@@ -47,6 +47,13 @@ static const struct field SNAPSHOT_FACTS[] = {
 	{"SIZE", "bytes", FIELD_BYTES, TABLE_PLAIN},
 };
 
+static const struct field ABANDONED_FACTS[] = {
+	{"STEP", "step", FIELD_INTEGER, TABLE_PLAIN},
+	{"PROFILE", "profile", FIELD_TEXT, TABLE_PLAIN},
+	{"SIZE", "bytes", FIELD_BYTES, TABLE_PLAIN},
+	{"DIRECTORY", "directory", FIELD_TEXT, TABLE_PLAIN},
+};
+
 static const struct field CHANGE_FACTS[] = {
 	{"PROFILE", "profile", FIELD_TEXT, TABLE_PLAIN},
 	{"STEP", "step", FIELD_INTEGER, TABLE_PLAIN},
@@ -146,6 +153,9 @@ static int history_print(const struct emactl *emactl, json_t *answer)
 		                  SNAPSHOT_FACTS, COUNT_OF(SNAPSHOT_FACTS));
 	left_out_print(answer, "snapshots_left_out");
 	if (!code)
+		code = rows_print(emactl, "EMA snapshots of abandoned steps", json_object_get(answer, "abandoned_snapshots"),
+		                  ABANDONED_FACTS, COUNT_OF(ABANDONED_FACTS));
+	if (!code)
 		code = rows_print(emactl, "changes", json_object_get(answer, "changes"), CHANGE_FACTS,
 		                  COUNT_OF(CHANGE_FACTS));
 	if (!code)
@@ -187,8 +197,9 @@ const struct command COMMAND_HISTORY = {
 		"\nJSON: the daemon's answer as one object: model, step, version, directory (null: the daemon has\n"
 		"none), owned (false: the checkpoints are of a previous run), versions, generations\n"
 		"(state is whole, damaged or aside), generations_left_out, snapshots, snapshots_left_out, changes,\n"
+		"abandoned_snapshots (of steps that were lost or rolled back: profile, step, bytes, directory),\n"
 		"run (id, origin; null: there is no current run), archived (id, origin, kind, step, updates, written_us,\n"
-		"archived_us, bytes, best, and model: the name under which it can be read).\n",
+		"archived_us, bytes, best, snapshot_directories, and model: the name under which it can be read).\n",
 	.examples = "  emactl history run42/net\n"
 		    "  emactl history run42/net --json | jq -r '.generations[] | select(.state == \"whole\") | .step'\n"
 		    "  emactl history run42/net --json | jq -r '.archived[].id'\n",

@@ -5,15 +5,21 @@ from __future__ import annotations
 import contextlib
 import logging
 import re
+from collections.abc import Mapping
+from typing import Any
 
 from ._arguments import whole_number
 from ._connection import Connection
 from ._errors import Error
+from ._ranks.node_boxes import MARK
+from ._warn import UsageWarning, warn
 
 _log = logging.getLogger("emad")
 
 LENGTHS = {"posthoc-short": 0.05, "posthoc-long": 0.1}
 """The profiles and their std, as in EDM2 (Karras et al., 2024)."""
+
+NO_NODES = "tune does not support an EMA that is sharded over several nodes. Compare a few decays with profiles= instead"
 
 
 def check_interval(posthoc: int | None) -> int | None:
@@ -34,10 +40,17 @@ def profiles(interval: int | None, main_schedule: str) -> dict[str, str]:
     return {name: f"power:std={std},snapshot={interval}{rules};average=*" for name, std in LENGTHS.items()}
 
 
+def is_shard(shown: Mapping[str, Any]) -> bool:
+    """Whether the daemons of several nodes keep a run together. shown: what one of them says of it."""
+    return bool(shown.get("attributes", {}).get(MARK, {}).get("nodes", 1) > 1)
+
+
 def report_cost(client: Connection, model: str, interval: int) -> None:
     """Tells the user what the profiles take of the daemon's memory and disk."""
     with contextlib.suppress(Error):  # updates report the daemon's trouble
         shown = client.show(model)
+        if is_shard(shown):
+            warn(f"'{model}': posthoc= keeps snapshots of each node's shard, but {NO_NODES}", UsageWarning)
         size = sum(profile["image_bytes"] for profile in shown["profiles"] if profile["name"] in LENGTHS)
         _log.warning(
             "%(model)s: posthoc= takes %(memory)s more CPU memory (%(peak)s while a snapshot is written), and %(disk)s of disk every "

@@ -16,10 +16,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from . import _library, _scores
+from . import _library, _posthoc, _scores
 from ._abi import EMAD_SCORE_BY_NAME, CTrial, CTuneInfo, CTuneOptions
 from ._connection import Connection
-from ._errors import ArgumentError, NoVersionError
+from ._errors import ArgumentError, ManifestError, NoVersionError
 from ._files.torch_files import map_safetensors, written_as_called
 from ._warn import MetricWarning, warn
 
@@ -107,6 +107,8 @@ class Objective:
 def find_snapshots(client: Connection, model: str, snapshots: str | os.PathLike[str] | None) -> tuple[Path, Mapping[str, Any]]:
     """The directory of a run's snapshots, and its scores if the daemon had to be asked."""
     shown: dict[str, Any] = client.show(model) if snapshots is None else {"snapshot_dir": snapshots}
+    if _posthoc.is_shard(shown):
+        raise ManifestError(f"'{model}': {_posthoc.NO_NODES}")
     # Right after a run its last snapshot, the one that users want, is still on its way to the disk.
     step = shown.get("step")
     while shown.get("snapshot_pending") and shown["step"] == step:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from ctypes import byref, c_char_p, c_uint64, c_void_p
 from typing import Any, Callable, Dict, Iterable, Iterator, List, Mapping, NamedTuple, Optional, Sequence, Tuple, Union
@@ -22,10 +23,11 @@ from ._errors import ArgumentError, NoModelError, NoVersionError
 from ._files.torch_files import written_as_called
 from ._library import milliseconds
 from ._pieces import Pieces
+from ._safetensors import LACKS
 from ._tensors import served_name, served_number
 from ._trainer import Trainer
 from ._view import View, open_view
-from ._warn import warn
+from ._warn import ModelWarning, warn
 
 
 class Exported(NamedTuple):
@@ -368,9 +370,11 @@ class Client(Connection):
         """
         if run is not None:
             model = _runs.find_version(self.history(model, timeout), run, None).model
+        lacks = None
         if not part and not self.nodes:
             with self.view(model, profile, min_step, timeout, tensors=[]) as view:
-                iter(view)  # ManifestError: this daemon has only a part
+                iter(view)  # ManifestError: this daemon has only a shard
+                lacks = json.loads(view.image_metadata.get("emad.attributes") or "{}").get(LACKS)
         raised: List[BaseException] = []
         served = served_number(dtype)
         callback = _library.progress_callback(progress, raised)
@@ -399,6 +403,7 @@ class Client(Connection):
             info.overflow_tensor.decode() or None,
         )
         tell_overflow(exported, model, served_name(served), path)
+        tell_lacking(lacks, path, "ema.save() in the training script writes them, too")
         return exported
 
     def remove(self, model: str, timeout: Optional[float] = None, *, run: Optional[str] = None) -> int:
@@ -521,11 +526,12 @@ class Client(Connection):
         Raises:
             NoVersionError: There is no snapshot (of that step), or every evaluation has failed.
             ArgumentError: An argument is out of range, or evaluate returned a dict without `score`.
+            ManifestError: The EMA is sharded over several nodes.
             OSError: A snapshot cannot be read, or a file cannot be written.
         """
         if count_number(trials, "trials") not in range(3, 101) or min(std_range) <= 0:
             raise ArgumentError(f"tune() takes 3 to 100 trials and positive lengths, not {trials} and {std_range}")
-        found, known = _tune.find_snapshots(self, model, snapshots)
+        found, known = _tune.find_snapshots(self.nodes[0] if self.nodes else self, model, snapshots)
         objective = _tune.Objective(evaluate, score, files)
         served = served_name(served_number(dtype))
         options = CTuneOptions(
@@ -662,6 +668,13 @@ class Client(Connection):
                 "view(...).state_dict() gives. For all else ask one of .nodes"
             )
         return super()._pointer()
+
+
+def tell_lacking(lacks: Optional[Mapping[str, Any]], path: Union[str, "os.PathLike[str]"], advice: str) -> None:
+    """Warns of entries of the model's state_dict that a file does not have. lacks: the attribute emad.lacks."""
+    if lacks:
+        text = f"lacks {lacks['count']} entries of the model's state_dict that are not averaged, such as '{lacks['first']}'"
+        warn(f"{os.fspath(path)!r} {text}; {advice}", ModelWarning)
 
 
 def tell_overflow(exported: Exported, model: str, dtype: Optional[str], path: Union[str, "os.PathLike[str]"]) -> None:

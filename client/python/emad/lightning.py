@@ -21,11 +21,10 @@ import torch
 from ._callbacks import training_goes_on
 from ._ema.arguments import name_of, number
 from ._ema.for_callbacks import CallbackEMA
-from ._errors import ManifestError
 from ._files.layouts import named
 from ._metric_choice import MetricChoice
 from ._models.loading import with_values
-from ._models.modules import unwrap
+from ._models.modules import is_extra, unwrap
 from ._models.validation import Validation, guarding_modes
 from ._ranks.boxes import is_dtensor
 from ._ranks.shard_values import fill_sharded
@@ -204,10 +203,7 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
         if self.ema is None or self._hooks is None or trainer.global_step == self._step:
             return
         self._step = trainer.global_step
-        try:
-            self.ema.update(trainer.strategy.model)
-        except ManifestError:
-            self._following(trainer).update(trainer.strategy.model)
+        self._following(trainer).update(trainer.strategy.model)
         if trainer.log_every_n_steps and self.ema.updates % trainer.log_every_n_steps == 0:
             self._log_scores(trainer)
 
@@ -256,7 +252,7 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
         extras = self._following(trainer).extras(trainer.is_global_zero, with_values=is_rounded)
         if is_directory:
             average = self.ema.state_dict()["ema"]
-            checkpoint["state_dict"] = with_values(current, {_BESIDE + name: tensor for name, tensor in average.items()})
+            checkpoint["state_dict"] = with_values(current, {_BESIDE + name: tensor for name, tensor in average.items() if not is_extra(name)})
         else:
             checkpoint["state_dict"] = with_values(current, self._average(trainer))
             checkpoint["current_model_state"] = current

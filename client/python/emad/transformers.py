@@ -25,7 +25,6 @@ from . import migrate
 from ._callbacks import training_goes_on
 from ._ema.arguments import name_of, number
 from ._ema.for_callbacks import CallbackEMA
-from ._errors import ManifestError
 from ._metric_choice import MetricChoice
 from ._models.modules import unwrap
 from ._models.validation import Validation, guarding_modes
@@ -50,6 +49,18 @@ class _TrainedEMA(CallbackEMA):
     """Averages what is trained of a model that is frozen but for an adapter."""
 
     _trainable_only = True
+
+
+class _Tag(str):
+    """The name of a metric that stays as it is in the Trainer's loggers.
+
+    Those for TensorBoard, W&B and others put "train/" before every name that is not of an evaluation, and have no option against that.
+    """
+
+    __slots__ = ()
+
+    def __radd__(self, prefix: str) -> str:
+        return str(self) if prefix == "train/" else prefix + str(self)
 
 
 class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does not see the frameworks
@@ -139,13 +150,9 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
         self.ema.resume(average.tensors, extras["updates"] if extras else average.updates, extras)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        assert self.ema is not None
-        try:
-            self.ema.update(self._trainer.model_wrapped)
-        except ManifestError:
-            self._following().update(self._trainer.model_wrapped)
+        self._following().update(self._trainer.model_wrapped)
         if state.is_world_process_zero and (control.should_log or control.should_evaluate):
-            self._unlogged += self.ema.new_scores()
+            self._unlogged += self._running().new_scores()
         if self._unlogged:  # one row per step, because TensorBoard shows one value per step
             self._log(self._unlogged.pop(0), args, state, control)
 
@@ -182,7 +189,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
     def _log(self, row: Row, args: Any, state: Any, control: Any) -> None:
         """Not by Trainer.log(), which would cancel this step's own log, and in TRL would take its accumulated metrics."""
         state.log_history.append({**row, "step": state.global_step})
-        self._trainer.callback_handler.on_log(args, state, copy.copy(control), dict(row))
+        self._trainer.callback_handler.on_log(args, state, copy.copy(control), {_Tag(name): value for name, value in row.items()})
 
     def _train_from(self, resume_from_checkpoint: Any = None, *arguments: Any, **options: Any) -> Any:
         self._resumed = resume_from_checkpoint
@@ -212,7 +219,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
                 if self._has_adapter and self.ema.is_sharded:
                     self._save_adapter(partial)
                 if self.ema.is_saved_together:
-                    self.ema.save(partial / _WEIGHTS)
+                    self.ema.save(partial / _WEIGHTS, tied_once=True)
         self._saved = checkpoint
 
     def _save_adapter(self, folder: Path) -> None:

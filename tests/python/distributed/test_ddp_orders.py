@@ -62,6 +62,19 @@ def each_its_own(prefix):
         assert (ema.ema.weight == rank).all()
 
 
+def without_a_name(kind):
+    """The ranks share an EMA if a wrapper shows that they train the same weights, and only then."""
+    inner, unwrapped = torch.nn.Linear(4, 4), torch.nn.Linear(4, 4)
+    wrapper = torch.nn.parallel.DistributedDataParallel(inner)
+    for model, count in ((wrapper.module, 1), (unwrapped, 1 if kind == "ModelEmaV3" else 2)):
+        with MAKERS[kind](model, None) as ema:
+            UPDATERS.get(kind, lambda ema, model: ema.update(model))(ema, model)
+            ema.flush()
+            names = [None, None]
+            torch.distributed.all_gather_object(names, ema.name)
+            assert len(set(names)) == count, (kind, names)
+
+
 def test_any_order_gives_one_ema(daemon, name):
     from ranks import (  # not in the ranks, which do not have the tests' helpers
         need_gloo,
@@ -78,3 +91,5 @@ if __name__ == "__main__":
     for case in itertools.product(MAKERS, ("before", "wrapper", "module"), ("all", "rank0"), ("wrapper", "module")):
         train(sys.argv[1], *case)
     each_its_own(sys.argv[1])
+    for kind in MAKERS:
+        without_a_name(kind)

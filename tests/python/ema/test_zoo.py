@@ -1,6 +1,7 @@
 """Each class against its original, over the zoo and through every way of reading, bit for bit."""
 
 import copy
+import re
 import warnings
 
 import emad
@@ -134,16 +135,16 @@ CASES = {
 def expected_of(case, original, model):
     """The original's tensors by the names of a state_dict. Quantizers keep the model's ranges, which the originals may spoil."""
     state = dict(case.module(original, model).state_dict())
-    state.update((key, value) for key, value in model.state_dict().items() if "fake_quant" in key or "activation_post_process" in key)
+    state.update((key, value) for key, value in model.state_dict().items() if re.search("fake_quant|activation_post_process|_val$", key))
     return state
 
 
-def assert_agrees(way, state, expected, integers=True):
+def assert_agrees(way, state, expected):
     assert state.keys() == expected.keys(), way
     for key, value in expected.items():
         if not isinstance(value, torch.Tensor):
             assert state[key] == value, f"{way}: {key}"
-        elif (integers or value.is_floating_point()) and not key.endswith("_extra_state"):
+        elif not key.endswith("_extra_state"):
             assert torch.equal(state[key], value), f"{way}: {key}"
 
 
@@ -152,8 +153,8 @@ def assert_agrees(way, state, expected, integers=True):
 def test_every_way_of_reading_gives_the_original_s_values(client, name, tmp_path, case, kind):
     model = zoo.build(kind)
     original = case.make(case.original(), model)
-    if case.name == "ModelEMA" and kind in ("extra-state", "tied"):  # YOLO's loop fails at the one, and averages the other twice
-        original.ema.state_dict = lambda: dict(original.ema.named_parameters())
+    if case.name == "ModelEMA" and kind in ("extra-state", "tied", "shared-layer"):  # YOLO's loop fails at the one, and averages the others twice
+        original.ema.state_dict = lambda: dict([*original.ema.named_parameters(), *original.ema.named_buffers()])
     ema = case.make(getattr(emad.torch, case.name), model, name=name, client=client)
     for step in zoo.steps(model, 8):
         case.update(original, model, step)
@@ -178,6 +179,26 @@ def test_every_way_of_reading_gives_the_original_s_values(client, name, tmp_path
             assert_agrees("average_parameters", model.state_dict(), expected)
     assert_agrees("the raw weights", model.state_dict(), raw)
     ema.load_state_dict(ema.state_dict())
+    if case.has_buffers and case.name != "EMA":
+        other = zoo.build(kind, seed=1)
+        case.copy_to(ema, other)
+        assert_agrees("copy_to another model", other.state_dict(), expected)
     case.copy_to(ema, model)
-    assert_agrees("copy_to", model.state_dict(), expected, integers=False)
+    if case.name == "EMA":  # the original's method leaves integers as they are
+        expected.update((key, value) for key, value in raw.items() if isinstance(value, torch.Tensor) and not value.is_floating_point())
+    assert_agrees("copy_to", model.state_dict(), expected)
     ema.close()
+
+
+@pytest.mark.parametrize("case", [case for case in CASES.values() if case.has_buffers], ids=lambda case: case.name)
+def test_extra_state_is_the_model_s_latest(client, name, tmp_path, case):
+    model, other = zoo.build("extra-state"), zoo.build("extra-state")
+    with case.make(getattr(emad.torch, case.name), model, name=name, client=client) as ema:
+        for step in zoo.steps(model, 3):
+            model[0].extra = {"format": step}
+            case.update(ema, model, step)
+            case.copy_to(ema, other if case.name != "EMA" else model)
+            assert case.module(ema, model)[0].extra == case.state(ema)["0._extra_state"] == {"format": step}
+        assert case.name == "EMA" or other[0].extra == {"format": 3}
+        with pytest.warns(emad.ModelWarning, match=r"lacks 2 entries .* '0\._extra_state'"):
+            client.export(name, None, tmp_path / "ema.pt")

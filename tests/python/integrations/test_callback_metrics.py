@@ -148,7 +148,6 @@ def test_an_evaluators_scores_reach_the_trainers_tensorboard(
         trainer.add_callback(Evaluate())
         trainer.train(resume)
         logs.append(scalars(tmp_path / f"logs{steps}"))
-    # The Trainer puts "train/" before every name that is not of an evaluation.
     found = [{tag: [value for _, value in rows] for tag, rows in log.items() if "ema/" in tag} for log in logs]
-    assert found == [{"train/ema/acc,none": [step / 100 for step in steps], "train/ema/step": steps} for steps in ([1, 2], [6])]
+    assert found == [{"ema/acc,none": [step / 100 for step in steps], "ema/step": steps} for steps in ([1, 2], [6])]
     assert [step for step, loss in logs[0]["train/loss"] if math.isfinite(loss)] == [1, 2, 3, 4]

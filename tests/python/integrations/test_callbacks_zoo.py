@@ -117,8 +117,8 @@ def train(net, optimizer, folder, name):
     return name and library("safetensors.torch").load_file(folder / f"checkpoint-{STEPS}/ema/model.safetensors")
 
 
-# The Trainer itself cannot save tied tensors or extra state of a plain module as safetensors.
-RUNS = [(run, kind, sgd) for run in (fit, train) for kind in zoo.ZOO if run is fit or kind not in ("tied", "extra-state")]
+# The Trainer itself cannot save tied or strided tensors or extra state of a plain module as safetensors.
+RUNS = [(run, kind, sgd) for run in (fit, train) for kind in zoo.ZOO if run is fit or kind not in ("tied", "shared-layer", "orthogonal", "extra-state")]
 RUNS += [(run, "batch-norm", schedule_free) for run in (fit, train)]
 
 
@@ -161,16 +161,30 @@ def test_the_module_can_be_pickled_during_fit(tmp_path, name):
     assert len(sizes) == 2
 
 
-def test_a_model_that_is_pruned_during_fit_is_followed(tmp_path, name, client):
-    class Prune(lightning.Callback):
-        def on_train_epoch_end(self, trainer, module):
-            if trainer.current_epoch == 0:
-                prune.l1_unstructured(module.net.body[0], "weight", 0.5)
-                module.net.record.step = lambda: None
+CHANGES = {
+    "pruned": lambda layer: prune.l1_unstructured(layer, "weight", 0.5),
+    "resized": lambda layer: layer.register_buffer("classes", torch.ones(5)),
+}
 
+
+@pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
+@pytest.mark.parametrize("run", [fit, train])
+def test_a_model_that_changes_during_fit_is_followed(tmp_path, name, client, run, change):
     net = Net("batch-norm")
-    with pytest.warns(emad.ModelWarning, match=r"body\.0\.weight"):
-        saved = fit(net, sgd, tmp_path, name, Prune())
-    assert saved.keys() == net.state_dict().keys()
+    net.body[0].register_buffer("classes", torch.zeros(3))
+    net.record.has_ema = lambda _: True
+    steps, expected = [], net.body[2].weight.detach().clone()
+
+    def step():
+        expected.lerp_(net.body[2].weight.detach(), 0.5)
+        steps.append(None)
+        if len(steps) == 3:
+            change(net.body[0])
+
+    net.record.step = step
+    with pytest.warns(emad.ModelWarning, match=r"body\.0\."):
+        saved = run(net, sgd, tmp_path, name)
+    assert {key: value.shape for key, value in saved.items()} == {key: value.shape for key, value in net.state_dict().items()}
+    assert torch.equal(saved["body.2.weight"], expected), "what has not changed keeps its EMA"
     with client.view(name) as view:
-        assert view.step == STEPS and "net.body.0.weight_orig" in view
+        assert view.step == STEPS

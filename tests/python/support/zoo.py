@@ -101,6 +101,68 @@ def parametrized():
     return nn.Sequential(layer, linear())
 
 
+class Observed(nn.Module):
+    """Notes the range of its inputs while it trains, as for quantization after the training."""
+
+    def __init__(self):
+        super().__init__()
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            self.observer = pytest.importorskip("torch.ao.quantization.observer").MinMaxObserver()
+
+    def forward(self, x):
+        return self.observer(x) if self.training else x
+
+
+def weight_norm():
+    return nn.Sequential(getattr(nn.utils.parametrizations, "weight_norm", nn.utils.weight_norm)(linear()), linear())
+
+
+def meta_initialized():
+    model = nn.Sequential(nn.Linear(8, 8, device="meta"), nn.LayerNorm(8, device="meta")).to_empty(device="cpu")
+    for layer in model:
+        layer.reset_parameters()
+    return model
+
+
+def with_compiled_layer():
+    return nn.Sequential(linear(), torch.compile(linear(), backend="eager") if hasattr(torch, "compile") else linear())
+
+
+def shared_layer():
+    layer = nn.Sequential(linear(), nn.BatchNorm1d(8))
+    return nn.Sequential(layer, nn.Tanh(), layer)
+
+
+class LowRank(nn.Module):
+    """LoRA as a parametrization of a frozen weight."""
+
+    def __init__(self):
+        super().__init__()
+        self.down, self.up = nn.Parameter(torch.randn(2, 8) / 8), nn.Parameter(torch.zeros(8, 2))
+
+    def forward(self, weight):
+        return weight + self.up @ self.down
+
+
+def low_rank():
+    return nn.Sequential(nn.utils.parametrize.register_parametrization(linear().requires_grad_(False), "weight", LowRank()), nn.Tanh())
+
+
+class Shuffled(nn.Module):
+    """Has a child that is called like a wrapper's, random integers, a mask, and a buffer that is not saved."""
+
+    def __init__(self):
+        super().__init__()
+        self.module, self.weight = linear(), nn.Parameter(torch.ones(8))
+        self.register_buffer("order", torch.randperm(8))
+        self.register_buffer("mask", torch.rand(8) < 0.7)
+        self.register_buffer("cache", torch.ones(8), persistent=False)
+
+    def forward(self, x):
+        return self.module(x)[:, self.order] * self.weight * self.mask * self.cache
+
+
 ZOO = {
     "batch-norm": lambda: nn.Sequential(linear(), nn.BatchNorm1d(8), linear()),
     "buffer-called-weight": lambda: nn.Sequential(Buffered(["weight", "bias"]), linear()),
@@ -113,6 +175,14 @@ ZOO = {
     "extra-state": lambda: nn.Sequential(WithExtraState({"format": 2}), WithExtraState(torch.arange(3.0))),
     "parametrized": parametrized,
     "initialized-from-data": lambda: nn.Sequential(InitializedFromData(), linear()),
+    "observed": lambda: nn.Sequential(linear(), Observed(), linear()),
+    "weight-norm": weight_norm,
+    "orthogonal": lambda: nn.Sequential(nn.utils.parametrizations.orthogonal(linear()), linear()),
+    "meta-initialized": meta_initialized,
+    "compiled-layer": with_compiled_layer,
+    "shared-layer": shared_layer,
+    "low-rank": low_rank,
+    "shuffled": lambda: nn.Sequential(Shuffled(), linear()),
 }
 
 

@@ -370,6 +370,8 @@ class _Shadow:
     def get(self, engine: Engine) -> torch.nn.Module:
         if self._module is None or engine.is_pending:
             self._module = engine.shadow_module()
+        else:
+            engine.shadow.wake()
         return self._module
 
     def change(self, change: Callable[[torch.nn.Module], Any], kind: object) -> None:

@@ -8,9 +8,9 @@ from typing import Any
 
 import torch
 
-from .._models.modules import Place
-from .._models.validation import shapes_of
+from .._models.modules import Place, Places, unwrap
 from .._ranks.boxes import is_dtensor
+from .._ranks.held import held_of
 from .._score_feed import ScoreFeed
 from .._warn import ModelWarning, warn
 from . import state as states
@@ -27,7 +27,7 @@ class CallbackEMA(ModelEMA):
 
     def __init__(self, model: torch.nn.Module, **options: Any) -> None:
         super().__init__(model, **options)
-        self._options, self._registered = options, {} if self.is_sharded else shapes_of(model)
+        self._options, self._registered = options, _Tensors(model, self._trainable_only)
 
     @property
     def score_feed(self) -> ScoreFeed:
@@ -63,9 +63,11 @@ class CallbackEMA(ModelEMA):
         self._engine.load(states.with_extras((extras or {}).get("values", values), updates, None, extras))
 
     def following(self, model: torch.nn.Module, optimizer: Any) -> CallbackEMA:
-        """Returns this EMA, or its successor if the model has other tensors by now, as after pruning."""
-        shapes: Mapping[str, torch.Size] = {} if self.is_sharded else shapes_of(model)
-        changed = sorted({name for name, _ in shapes.items() ^ self._registered.items()})
+        """Returns this EMA, or its successor if the model has other tensors by now, as after pruning.
+
+        All ranks call it before each update, so that they notice a change at the same step: making the successor is a collective.
+        """
+        changed = self._registered.changed_in(model)
         if not changed:
             return self
         warn(
@@ -84,6 +86,31 @@ class CallbackEMA(ModelEMA):
 
     def _setup_of(self, setup: Setup) -> Setup:
         return dataclasses.replace(setup, is_callback=True)
+
+
+class _Tensors:
+    """The names and shapes of the tensors that are averaged."""
+
+    def __init__(self, model: torch.nn.Module, trainable_only: bool) -> None:
+        self._trainable_only = trainable_only
+        self._shapes = self._walk(model)
+
+    def changed_in(self, model: torch.nn.Module) -> list[str]:
+        """The tensors that are new, gone or of another shape. The model is walked only if a quick look finds a difference."""
+        if self._places.module is unwrap(model) and self._places.are_current() and self._looks() == self._seen:
+            return []
+        return sorted({name for name, _ in self._walk(model).items() ^ self._shapes.items()})
+
+    def _walk(self, model: torch.nn.Module) -> dict[str, tuple[int, ...]]:
+        self._places, averaged = Places(unwrap(model)), Places(unwrap(model))
+        if self._trainable_only:
+            averaged.places = [place for place in averaged.places if not place.is_buffer and place.raw().requires_grad]
+        shapes = {name: held.shape for name, held in held_of(averaged).items()}
+        self._seen = self._looks()
+        return shapes
+
+    def _looks(self) -> list[Any]:
+        return [None if tensor is None else (tensor.shape, tensor.requires_grad) for tensor in map(Place.found, self._places.places)]
 
 
 def _unsharded(values: Mapping[str, Any], is_kept: bool) -> dict[str, Any]:

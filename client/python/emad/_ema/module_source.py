@@ -28,7 +28,7 @@ from .._models.modules import (
     unwrap,
 )
 from .._models.saved_as import saved_as
-from .._models.saving import as_model_saves, check_shapes, lacking
+from .._models.saving import as_model_saves, carry_unaveraged, check_shapes, lacking
 from .._models.selection import Selection, copying, power_iteration_vectors
 from .._models.swap import Swap
 from .._models.tied import as_attribute, further_names, names_alike, ties_of
@@ -158,8 +158,8 @@ class ModuleSource(WeightSource):
     def as_saved(self, state: Any) -> Any:
         return as_model_saves(self.module, state)
 
-    def completing(self, path: Any) -> contextlib.AbstractContextManager[Any]:
-        return completed_file(path, self.found) if needs_completing(self.found) else contextlib.nullcontext(path)
+    def completing(self, path: Any, tied_once: bool) -> contextlib.AbstractContextManager[Any]:
+        return completed_file(path, self.found, tied_once) if needs_completing(self.found) else contextlib.nullcontext(path)
 
     @contextlib.contextmanager
     def swapped(self, target: Any, read: Read, stages: HostMemory | None) -> Iterator[None]:
@@ -169,14 +169,16 @@ class ModuleSource(WeightSource):
             yield
 
     def copy_to(self, target: Any, read: Read) -> None:
-        places = Places(unwrap(target)).places
-        read(lambda view: upload.fill((p.table[p.key], value) for p, value in self._values_at(places, view) if value.is_floating_point()))
+        found = Places(unwrap(target))
+        read(lambda view: self.fill_shadow(found.module, found.places, view))
+        carry_unaveraged(self.module, self.found.left_out, found.module, [*found.places, *found.left_out])
 
     def fill_shadow(self, shadow: torch.nn.Module, places: Iterable[Place], view: Tensors) -> None:
         upload.fill((place.table[place.key], value) for place, value in self._values_at(list(places), view))
 
     def carry_into(self, mirror: Mirror, takes_passing: bool) -> None:
-        carry_left_out(self.found.left_out, mirror)
+        assert mirror.module is not None
+        carry_unaveraged(self.module, self.found.left_out, mirror.module, mirror.carried())
         if takes_passing:
             with torch.no_grad():
                 mirror.take_passing(self.found.passing)
@@ -254,14 +256,3 @@ def as_module_state(state: OrderedDict[str, Any], module: torch.nn.Module, left_
 def left_out_report(left_out: Iterable[Place]) -> str:
     names = [f"{place.name} ({kind_text(place.table[place.key])})" for place in left_out]
     return f"; as the model has it, and not averaged: {', '.join(names)}" if names else ""
-
-
-def carry_left_out(left_out: Iterable[Place], mirror: Mirror) -> None:
-    """Copies the tensors that cannot be averaged from the model into the shadow model."""
-    own = {place.name: place.raw() for place in left_out}
-    with torch.no_grad():
-        for place in mirror.carried():
-            if place.name in own:
-                if place.raw().shape != own[place.name].shape:  # buffers of quantization grow with the first values that it sees
-                    place.raw().resize_(own[place.name].shape)
-                place.raw().copy_(own[place.name])

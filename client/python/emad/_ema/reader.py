@@ -132,10 +132,11 @@ class Reader:
         session = self._session
         profile = profile or session.options.profile
         if session.topology.has_other_nodes:
-            return self._save_together(path, profile, dtype)
+            return self._save_together(path, profile, dtype, tied_once)
         self.flush()
-        with session.source.completing(path) as file:
-            exported = session.client.export(session.name, profile, file, dtype=dtype, tied_once=tied_once)
+        with session.source.completing(path, tied_once) as file:
+            # This daemon has all of the EMA. With part=True the client does not warn of what the source is about to add.
+            exported = session.client.export(session.name, profile, file, dtype=dtype, part=True, tied_once=tied_once)
         return exported if file is path else exported._replace(bytes=os.path.getsize(path))
 
     def score(self, scores: Mapping[str, Any], profile: str | None, lower: Any) -> int:
@@ -299,7 +300,7 @@ class Reader:
         latest = self._pusher.pushed_step if follows else max(steps.values(), default=0)
         return [rank for rank, step in steps.items() if step < latest]
 
-    def _save_together(self, path: str | os.PathLike[str], profile: str, dtype: Any) -> Exported:
+    def _save_together(self, path: str | os.PathLike[str], profile: str, dtype: Any, tied_once: bool) -> Exported:
         """A collective: no node has all of the EMA."""
         from .._ranks import nodes_save
 
@@ -312,7 +313,14 @@ class Reader:
                 opened = (session.client.view(session.name, profile, dtype=served, step=step, part=True) for served in (dtype, None))
                 return tuple(map(stack.enter_context, opened)) if plan.rank == 0 else None
 
-            exported = nodes_save.save(plan, session.topology.together(views, "read its part of the average"), path)
+            def target() -> Any:
+                return completion.enter_context(session.source.completing(path, tied_once)) if plan.is_first else path
+
+            with contextlib.ExitStack() as completion:
+                opened, file = session.topology.together(lambda: (views(), target()), "read its shard of the EMA")
+                exported = nodes_save.save(plan, opened, file, tied_once)
+                session.topology.together(completion.close, "save the EMA")
+        exported = exported._replace(bytes=plan.tell_all(plan.is_first and os.path.getsize(path))[0])
         if plan.is_first:
             tell_overflow(exported, session.name, served_name(served_number(dtype)), path)
         return exported

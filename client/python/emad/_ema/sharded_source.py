@@ -6,16 +6,19 @@ import contextlib
 import functools
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from copy import deepcopy
 from typing import Any
 
 import torch
 
+from .._client import tell_lacking
 from .._device.host_memory import HostMemory
-from .._models.mirror import Mirror
-from .._models.modules import Place, Places, canonical_names, is_extra, unwrap
+from .._errors import ManifestError
+from .._files.completing import completed_file, needs_completing
+from .._models.modules import Place, Places, canonical_name, canonical_names, is_extra, unwrap
 from .._models.saved_as import saved_as
-from .._models.saving import lacking
-from .._ranks.held import held_of
+from .._models.saving import as_model_saves, carry_unaveraged, has_own_way, lacking, saved_names, with_extra_state
+from .._ranks.held import held_of, reshard
 from .._ranks.node_boxes import MARK, NodeBox
 from .._ranks.shard_values import averages, fill_sharded, overwriting, rows_of
 from .._ranks.sharded_copy import ShardedCopy
@@ -24,7 +27,6 @@ from .._safetensors import LACKS, SAVED_AS
 from .module_source import (
     ModuleSource,
     as_module_state,
-    carry_left_out,
     left_out_report,
 )
 from .source import Read, Tensors, WeightSource
@@ -71,8 +73,25 @@ class ShardedSource(WeightSource):
         return self._plan.start(self.found.pushed_of(view))
 
     def seed_of_state(self, state: Tensors) -> dict[str, Any]:
-        names = canonical_names(name for name in state if not is_extra(name))
-        return self.seed_of({canonical: state[name] for name, canonical in names.items()})
+        names: dict[str, str | None] = dict(canonical_names(state))
+        if self._saves_by_itself():
+            names.update((key, name) for key, name in saved_names(self.module).items() if key in state and names[key] not in self.found.held)
+        left_out = {canonical_name(place.name) for place in self.found.left_out}
+        return self.seed_of({name: state[key] for key, name in names.items() if name and name not in left_out and not is_extra(key)})
+
+    def as_saved(self, state: Any) -> Any:
+        if self._saves_by_itself():
+            return as_model_saves(self.module, state)
+        state.update((key, deepcopy(layer.get_extra_state())) for key, layer in with_extra_state(self.module).items())
+        return state
+
+    def completing(self, path: Any, tied_once: bool) -> contextlib.AbstractContextManager[Any]:
+        if self._plan.is_whole_module and not self._plan.has_ranges:
+            reshard(self.module)
+            found = self._whole.all_places(self.module)
+            return completed_file(path, found, tied_once) if needs_completing(found) else contextlib.nullcontext(path)
+        tell_lacking(lacking(self.module, self.found.left_out), path, "ema.state_dict() has them")
+        return contextlib.nullcontext(path)
 
     def state_of(self, read: Read, copy: Callable[[torch.Tensor], torch.Tensor]) -> OrderedDict[str, Any]:
         held, plan = self.found.held, self._plan
@@ -106,9 +125,6 @@ class ShardedSource(WeightSource):
     def shapes(self) -> dict[str, tuple[int, ...]]:
         return {name: tuple(shape) for name, (shape, _, _) in self._plan.tensors.items()}
 
-    def carry_into(self, mirror: Mirror, takes_passing: bool) -> None:
-        carry_left_out(self.found.left_out, mirror)
-
     def attributes(self) -> dict[str, Any]:
         found = {**self._plan.attributes, SAVED_AS: saved_as(self.module, self.shapes()), LACKS: lacking(self.module, self.found.left_out)}
         return {key: value for key, value in found.items() if value and (key != MARK or self._plan.node_count > 1)}
@@ -120,7 +136,7 @@ class ShardedSource(WeightSource):
         return self.module.parameters()
 
     def reset(self) -> None:
-        self._plan.begin_anew()
+        self._plan.reset()
         self._bind(self._places_of(self.module), self._model)
 
     def follow(self, target: Any) -> Callable[[], None] | None:
@@ -128,6 +144,8 @@ class ShardedSource(WeightSource):
         if target is self._model and self.found.seem_current():
             return None
         found = self._places_of(unwrap(target))
+        for name in sorted(found.held.keys() - self.found.held.keys()):  # the plan has no place for it, so it would be skipped in silence
+            raise ManifestError(f"tensor '{name}' of the model was not there when '{self.name}' began: {self.advice()}")
         found.places = self._in_registered_order(found.places)
         return functools.partial(self._bind, found, target)
 
@@ -148,7 +166,9 @@ class ShardedSource(WeightSource):
             yield
 
     def copy_to(self, target: Any, read: Read) -> None:
-        read(lambda view: fill_sharded(unwrap(target), {name: value for name, value in view.items() if value.is_floating_point()}))
+        read(lambda view: fill_sharded(unwrap(target), view))
+        found = Places(unwrap(target))
+        carry_unaveraged(self.module, self.found.left_out, found.module, [*found.places, *found.left_out])
 
     def new_shadow(self, read: Read, known: Mapping[int, Any], fence: Callable[[], None]) -> torch.nn.Module:
         held = self.found.held
@@ -157,10 +177,17 @@ class ShardedSource(WeightSource):
                 f"'{self.name}' is spread over {self._plan.world} processes in flat parts, and such a module cannot be copied: "
                 "use average_parameters(model), or load the average into a model of your own with View.load_into(model)"
             )
-        return ShardedCopy(self.module, held, fence)
+        return ShardedCopy(self.module, held, self.found.left_out, fence)
 
     def fill_shadow(self, shadow: torch.nn.Module, places: Iterable[Place], view: Tensors) -> None:
         fill_sharded(shadow, view)
+
+    def _saves_by_itself(self) -> bool:
+        """Whether the module's own state_dict() is needed, and can be called without the other ranks."""
+        if self._plan.has_ranges or not has_own_way(self.module):
+            return False
+        reshard(self.module)
+        return True
 
     def _places_of(self, module: torch.nn.Module) -> ShardPlaces:
         return ShardPlaces(self._plan, self._whole.all_places(module))

@@ -145,7 +145,7 @@ class WeightSource(abc.ABC):
     def gone(self, name: str) -> ManifestError:
         return ManifestError(f"tensor '{name}' of '{self.name}' is no longer in the model: {self.advice()}")
 
-    def completing(self, path: Any) -> AbstractContextManager[Any]:
+    def completing(self, path: Any, tied_once: bool) -> AbstractContextManager[Any]:
         """Yields where to export the EMA, so that the file at `path` then has all that the model needs to load it."""
         return nullcontext(path)
 

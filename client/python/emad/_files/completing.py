@@ -27,10 +27,10 @@ def needs_completing(found: Places) -> bool:
 
 
 @contextlib.contextmanager
-def completed_file(path: str | os.PathLike[str], found: Places) -> Iterator[Path]:
+def completed_file(path: str | os.PathLike[str], found: Places, tied_once: bool) -> Iterator[Path]:
     """Yields where to export the EMA as safetensors. From that, a file which the model loads is written to the path.
 
-    Warns with ModelWarning of entries that a safetensors file cannot hold.
+    Warns with ModelWarning of entries that a safetensors file cannot hold. tied_once: it has tied weights under their first name only.
     """
     target = Path(path)
     exported, partial = (target.with_name(f"{target.name}.{os.getpid()}.{kind}") for kind in ("safetensors", "partial"))
@@ -47,7 +47,7 @@ def completed_file(path: str | os.PathLike[str], found: Places) -> Iterator[Path
                 setattr(state, METADATA, metadata)
                 torch.save(state, file)
             else:
-                _write(file, state, metadata, target)
+                _write(file, _without_ties(state) if tied_once else state, metadata, target)
             file.flush()
             os.fsync(file.fileno())
         os.replace(partial, target)
@@ -65,6 +65,14 @@ def _values_of(found: Places, tensors: Mapping[str, torch.Tensor]) -> OrderedDic
             values[place.state_name] = torch.view_as_complex(value) if is_complex else value
     values.update((place.state_name, place.raw().detach()) for place in found.left_out)
     return values
+
+
+def _without_ties(state: Mapping[str, Any]) -> dict[str, Any]:
+    first: dict[Any, str] = {}
+    return {
+        name: one for name, one in state.items()
+        if not (is_dense(one) and one.numel()) or first.setdefault((one.data_ptr(), one.shape, one.stride()), name) == name
+    }  # fmt: skip
 
 
 def _write(file: Any, state: Mapping[str, Any], metadata: Mapping[str, str], target: Path) -> None:

@@ -10,7 +10,7 @@ import contextlib
 import copy
 import threading
 from collections import OrderedDict
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -19,6 +19,7 @@ from .._errors import ManifestError
 from .._tensors import is_opaque, unaveraged_kind
 from .modules import Place, Places, canonical_name
 
+_HIDDEN_PARTS = ("", "_checkpoint_wrapped_module", "_fsdp_wrapped_module")  # these wrappers take themselves out of the keys
 _inside = threading.local()  # a model may hold its own EMA, whose state_dict() then comes back here
 
 
@@ -33,16 +34,50 @@ def check_shapes(places: Collection[Place], view: Mapping[str, Any], advice: str
 
 def lacking(module: torch.nn.Module, left_out: Collection[Place]) -> dict[str, Any]:
     """Returns the attribute ``emad.lacks`` for the tensors that are not averaged and for extra state; empty if there are none."""
-    with_extra = (path for path, layer in module.named_modules() if type(layer).get_extra_state is not torch.nn.Module.get_extra_state)
-    names = [*(place.state_name for place in left_out), *(f"{path}._extra_state".lstrip(".") for path in with_extra)]
+    names = [*(place.state_name for place in left_out), *with_extra_state(module)]
     return {"count": len(names), "first": names[0]} if names else {}
+
+
+def with_extra_state(module: torch.nn.Module) -> dict[str, torch.nn.Module]:
+    """Returns the layers that have extra state, by the key of that in a state_dict without wrappers."""
+    layers = ((path, layer) for path, layer in module.named_modules() if type(layer).get_extra_state is not torch.nn.Module.get_extra_state)
+    return {".".join(part for part in (*path.split("."), "_extra_state") if part not in _HIDDEN_PARTS): layer for path, layer in layers}
+
+
+def carry_unaveraged(source: torch.nn.Module, left_out: Iterable[Place], target: torch.nn.Module, places: Iterable[Place]) -> None:
+    """Gives a copy of a model what the EMA does not have: the model's extra state, and its tensors that cannot be averaged.
+
+    Args:
+        source: The model.
+        left_out: The places of these tensors in it.
+        target: The copy.
+        places: Places in the copy, among them those of the same names.
+    """
+    own = {canonical_name(place.name): place.raw() for place in left_out}
+    with torch.no_grad():
+        for place in places:
+            value = own.get(canonical_name(place.name))
+            if value is not None and value is not place.raw():
+                if place.raw().shape != value.shape:  # buffers of quantization grow with the first values that it sees
+                    place.raw().resize_(value.shape)
+                place.raw().copy_(value)
+    layers = with_extra_state(source)
+    for key, layer in with_extra_state(target).items() if layers else ():
+        if layers.get(key, layer) is not layer and type(layer).set_extra_state is not torch.nn.Module.set_extra_state:
+            layer.set_extra_state(copy.deepcopy(layers[key].get_extra_state()))
+
+
+def saved_names(module: torch.nn.Module) -> dict[str, str | None]:
+    """Returns for each key of a module's state_dict the canonical name of its tensor; None for what is no parameter or buffer."""
+    names = {id(place.raw()): canonical_name(place.name) for place in reversed(Places(module).places)}
+    return {key: names.get(id(value)) for key, value in module.state_dict(keep_vars=True).items()}
 
 
 def as_model_saves(module: torch.nn.Module, values: OrderedDict[str, Any]) -> OrderedDict[str, Any]:
     """Returns the state_dict that a module would have with these tensors.
 
     Args:
-        module: A module that this process holds whole. It is the same afterwards.
+        module: A module with plain tensors or DTensors. It is the same afterwards.
         values: Tensors by ``Place.state_name``. They are not copied. Tensors without a value are left out.
     """
     if not has_own_way(module) or getattr(_inside, "is_set", False):
@@ -51,12 +86,12 @@ def as_model_saves(module: torch.nn.Module, values: OrderedDict[str, Any]) -> Or
     places = [*found.places, *found.left_out]
     with _holding(places, values):
         state = module.state_dict()
-    given = {value.data_ptr() for value in values.values() if is_dense(value)}
+    given = {_address(value) for value in values.values() if is_dense(value)}
     made = copy.copy(state) if isinstance(state, OrderedDict) else OrderedDict(state)
     for name, value in state.items():
         if not isinstance(value, torch.Tensor):
             made[name] = copy.deepcopy(value)
-        elif not (is_dense(value) and value.data_ptr() in given):
+        elif not (is_dense(value) and _address(value) in given):
             made[name] = value.detach().clone()
     return made
 
@@ -84,6 +119,10 @@ def _holding(places: Collection[Place], values: Mapping[str, Any]) -> Iterator[N
         for place, tensor in own:
             place.keep(tensor)
         _inside.is_set = False
+
+
+def _address(tensor: torch.Tensor) -> int:
+    return int(getattr(tensor, "to_local", tensor.detach)().data_ptr())
 
 
 def is_dense(value: Any) -> bool:

@@ -15,11 +15,6 @@ from .modules import Place, Places, canonical_name, unwrap
 Swap = Callable[[], AbstractContextManager[Any]]
 
 
-def shapes_of(model: torch.nn.Module) -> dict[str, torch.Size]:
-    """Returns the model's tensors that can be averaged, to see whether it has changed."""
-    return {canonical_name(place.name): place.raw().shape for place in Places(unwrap(model)).places}
-
-
 class Validation:
     """Swaps the EMA into a model and out again, for the callbacks.
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
@@ -14,7 +15,8 @@ import torch
 from .._client import Exported
 from .._errors import ArgumentError
 from .._files.torch_files import written_as_called
-from .._safetensors import header_bytes
+from .._models.tied import as_attribute
+from .._safetensors import TIED, header_bytes
 from .._tensors import DTYPES
 from .node_boxes import MARK, STEPS, NodeBox, batches, box_of, put_together
 
@@ -47,12 +49,14 @@ class _Tensor(NamedTuple):
         return int(torch.Size(self.shape).numel()) * int(DTYPES[self.dtype][1])
 
 
-def save(plan: Plan, views: tuple[View, View] | None, path: str | os.PathLike[str]) -> Exported:
+def save(plan: Plan, views: tuple[View, View] | None, path: str | os.PathLike[str], tied_once: bool) -> Exported:
     """A collective. views: of the first process of each node, as the file is to be and as the average is kept."""
     images: dict[int, _Image] = {rank: image for rank, image in enumerate(plan.tell_all(views and _image_of(views[0]))) if image}
     first = images[0]
     tensors = _tensors_of(images)
-    file = _File(path, first.metadata, tensors) if plan.is_first else None
+    if tied_once:
+        tensors = [tensor for tensor in tensors if tensor.name not in plan.tied]
+    file = _File(path, _with_ties(first.metadata, plan.tied, {tensor.name for tensor in tensors}), tensors) if plan.is_first else None
     failure: Exception | None = None
     overflows: list[tuple[str, int]] = []
     for batch in batches(tensors, lambda tensor: tensor.bytes):
@@ -96,6 +100,13 @@ def _image_of(view: View) -> _Image:
     if view.dtype is not None:
         metadata["emad.dtype"] = view.dtype
     return _Image(view.step, view.updates, metadata, tensors)
+
+
+def _with_ties(metadata: dict[str, str], tied: Mapping[str, str], names: Collection[str]) -> dict[str, str]:
+    """A daemon names the ties between its shards. The file has complete tensors."""
+    attributes = {key: value for key, value in json.loads(metadata["emad.attributes"]).items() if key != TIED}
+    attributes.update({TIED: as_attribute(tied, set(names) - tied.keys())} if tied else {})
+    return {**metadata, "emad.attributes": json.dumps(attributes, separators=(",", ":"), ensure_ascii=False)}
 
 
 def _tensors_of(images: dict[int, _Image]) -> list[_Tensor]:

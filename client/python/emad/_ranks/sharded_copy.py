@@ -6,19 +6,21 @@ parts that it has of the model's. To compute, it puts them in the place of the m
 
 from __future__ import annotations
 
+import copy
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import torch
 
-from .._models.modules import Places, register_all
+from .._models.modules import Place, Places, register_all
+from .._models.saving import with_extra_state
 from .held import Held, held_of
 from .shard_values import overwriting
 
 
 class ShardedCopy(torch.nn.Module):
-    def __init__(self, model: torch.nn.Module, held: Mapping[str, Held], fence: Callable[[], None]):
+    def __init__(self, model: torch.nn.Module, held: Mapping[str, Held], left_out: Iterable[Place], fence: Callable[[], None]):
         """The caller fills in the values. fence: a method that returns when nobody reads the model's weights any more."""
         super().__init__()
         # In a tuple: the model must not become a child.
@@ -31,6 +33,10 @@ class ShardedCopy(torch.nn.Module):
                 made[id(tensor)] = _like(one, tensor)
             tensors[one.name] = made[id(tensor)]
         register_all(self, tensors)
+        # What is not averaged stays the model's, with which this copy computes. It only appears in the state.
+        self._left_out = list(left_out)
+        self._register_state_dict_hook(ShardedCopy._add_unaveraged)  # type: ignore[no-untyped-call]
+        self._register_load_state_dict_pre_hook(ShardedCopy._drop_unaveraged, with_module=True)  # type: ignore[no-untyped-call]
 
     def forward(self, *arguments: Any, **options: Any) -> Any:
         """Computes with the model's modules and this copy's weights. All processes must call it."""
@@ -45,6 +51,14 @@ class ShardedCopy(torch.nn.Module):
         finally:
             for module, mode in modes:
                 module.training = mode
+
+    def _add_unaveraged(self, state: dict[str, Any], prefix: str, _metadata: Any) -> None:
+        state.update((prefix + place.state_name, place.raw().detach()) for place in self._left_out)
+        state.update((prefix + key, copy.deepcopy(layer.get_extra_state())) for key, layer in with_extra_state(self._lender[0]).items())
+
+    def _drop_unaveraged(self, state: dict[str, Any], prefix: str, *_: Any) -> None:
+        for key in (*(place.state_name for place in self._left_out), *with_extra_state(self._lender[0])):
+            state.pop(prefix + key, None)
 
 
 def _like(held: Held, tensor: torch.Tensor) -> torch.Tensor:

@@ -123,8 +123,9 @@ class Plan:
             for told in every:
                 told.tensors[STEPS] = _told(one)
         all_tied = _tied_in(every, ())
-        self._tied = _tied_in(every, {name for told in every for name in told.known})
-        for tied in self._tied:
+        self.tied = _tied_in(every, {name for told in every for name in told.known})
+        """The further names of tied weights, each with the name that the daemons have."""
+        for tied in self.tied:
             for told in every:
                 told.tensors.pop(tied, None)
         here = [told for told in every if told.daemon == instance]
@@ -134,26 +135,30 @@ class Plan:
         self.boxes = _boxes_at(here, whole, len(nodes) > 1)
         """What the daemon's tensors are of the whole ones, by its names."""
         self.tensors = {key: (box.extent, *whole[box.tensor][1:]) for key, box in self.boxes.items()}
-        self._own = _owned(here, self.boxes, whole, self.rank)
+        self.own = _owned(here, self.boxes, whole, self.rank)
+        """Offset and extent of the boxes that this rank pushes, by the daemon's names."""
         # Names under which the daemon has tied weights once more.
         self._twice = {name: first for name, first in all_tied.items() if {name, first} <= whole.keys()}
         self._name_tied()
 
         self._group, self._all, self.number = group, len(every), rank
         self._meeting = Meeting(every[0].mark, rank, [f"rank {one} at {self.node_of(one)}" for one in range(len(every))])
-        self._has_ranges = any(told.has_ranges for told in every)
+        self.has_ranges = any(told.has_ranges for told in every)
+        """Whether tensors are in flat parameters, as with FSDP1 and ZeRO-3."""
+        self.is_whole_module = every[rank].tensors.keys() == whole.keys()
+        """Whether this rank's module has every tensor of the model. A stage of a pipeline does not."""
 
     def _name_tied(self) -> None:
-        if self._tied:
-            boxes = [(name, key, box) for name, first in self._tied.items() for key, box in self.boxes.items() if box.tensor == first]
+        if self.tied:
+            boxes = [(name, key, box) for name, first in self.tied.items() for key, box in self.boxes.items() if box.tensor == first]
             self.attributes[TIED] = as_attribute({box._replace(tensor=name).name: key for name, key, box in boxes}, self.boxes)
 
-    def begin_anew(self) -> None:
+    def reset(self) -> None:
         """A new average has tied weights once, though the former one may have them under several names."""
-        self._tied.update(self._twice)
+        self.tied.update(self._twice)
         for key in [key for key, box in self.boxes.items() if box.tensor in self._twice]:
             del self.boxes[key], self.tensors[key]
-            self._own.pop(key, None)
+            self.own.pop(key, None)
         self._twice = {}
         self._name_tied()
 
@@ -240,7 +245,7 @@ class Plan:
     @property
     def has_scattered(self) -> bool:
         """Whether several nodes have flat parameters."""
-        return self.node_count > 1 and self._has_ranges
+        return self.node_count > 1 and self.has_ranges
 
     def scattered(self, shapes: Mapping[str, tuple[int, ...]]) -> list[str]:
         """Those tensors that not all nodes have as a whole. A collective where several nodes have flat parameters."""
@@ -271,7 +276,7 @@ class Plan:
         pieces: dict[str, Any] = {}
         for name, (shape, _, _) in self.tensors.items():
             begin = self.boxes[name].offset
-            boxes = [Piece(shape, tuple(map(sub, offset, begin))) for offset, _ in self._own.get(name, [])]
+            boxes = [Piece(shape, tuple(map(sub, offset, begin))) for offset, _ in self.own.get(name, [])]
             pieces[name] = boxes[0] if len(boxes) == 1 else boxes
         buffers = [name for name, (_, _, is_buffer) in self.tensors.items() if is_buffer]
         return {"rank": self.rank, "world": self.world, "pieces": pieces, "buffers": buffers}
@@ -280,7 +285,7 @@ class Plan:
         """Of the boxes that this process holds, those that it pushes."""
         keys = {(box.offset, box.extent): box for box in held.boxes}
         try:
-            return [keys[key] for key in self._own.get(name, [])]
+            return [keys[key] for key in self.own.get(name, [])]
         except KeyError:
             raise ManifestError(f"tensor '{name}' is spread in another way than when it was registered") from None
 
@@ -303,9 +308,9 @@ class ShardPlaces:
         self._plan = plan
         self._whole = whole
         self.left_out = whole.left_out
-        self.ties = ties_of(whole.places, plan._tied)
+        self.ties = ties_of(whole.places, plan.tied)
         averaged = {**self.held, **plan.further}
-        missing = [plan.boxes[name].tensor for name in plan._own if plan.boxes[name].tensor not in averaged]
+        missing = [plan.boxes[name].tensor for name in plan.own if plan.boxes[name].tensor not in averaged]
         if missing:
             raise ManifestError(f"tensor '{missing[0]}' is no longer in the model")
         self.places: list[Place] = []

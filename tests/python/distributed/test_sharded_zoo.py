@@ -1,0 +1,122 @@
+"""The zoo under FSDP2, on one node and on two: all ways of reading agree, and a model that changes is followed.
+
+As a program this file is one rank.
+"""
+
+import copy
+import os
+import sys
+import warnings
+from pathlib import Path
+
+import emad
+import emad.torch
+import pytest
+import torch
+from emad._ema.for_callbacks import CallbackEMA
+from emad._files.torch_files import map_safetensors
+
+ONE_NODE, TWO_NODES = ["batch-norm", "checkpoint-wrapper", "renaming-wrapper", "observed"], ["tied", "extra-state"]
+SCHEDULE = "constant:decay=0.5,form=fused"
+
+
+def unsharded(state):
+    return {key: value.full_tensor() if hasattr(value, "full_tensor") else copy.deepcopy(value) for key, value in state.items()}
+
+
+def assert_same(way, state, expected):
+    assert state.keys() == expected.keys(), way
+    for key, value in expected.items():
+        assert torch.equal(state[key], value) if isinstance(value, torch.Tensor) else state[key] == value, (way, key)
+
+
+def read_in_every_way(kind, name, directory, url):
+    model, plain = torch.distributed.fsdp.fully_shard(zoo.build(kind)), zoo.build(kind)
+    with emad.torch.ModelEMA(model, schedule=SCHEDULE, name=name, url=url) as ema, emad.torch.ModelEMA(plain, schedule=SCHEDULE) as reference:
+        for _ in zoo.steps(model, 3):
+            ema.update(model)
+            plain.load_state_dict(unsharded(model.state_dict()))
+            reference.update(plain)
+        expected = reference.state_dict()["ema"]
+        assert_same((kind, "state_dict"), unsharded(ema.state_dict()["ema"]), expected)
+        if kind != "renaming-wrapper":  # a sharded copy has none of the model's own modules
+            assert_same((kind, "the module"), unsharded(ema.ema.state_dict()), expected)
+            ema.ema.load_state_dict(ema.ema.state_dict())
+        ema.load_state_dict(ema.state_dict())
+        if ema.is_saved_together or torch.distributed.get_rank() == 0:
+            ema.save(directory / "ema.pt")
+            if kind == "tied":
+                ema.save(directory / "ema.safetensors", tied_once=True)
+        torch.distributed.barrier()
+        assert_same((kind, "a file"), torch.load(directory / "ema.pt", weights_only=True), expected)
+        if kind == "tied":
+            assert_same((kind, "tied once"), map_safetensors(directory / "ema.safetensors")[0], expected)
+            assert b'"2.weight":{' not in (directory / "ema.safetensors").read_bytes()
+        ema.copy_to(model)
+        assert_same((kind, "copy_to"), unsharded(model.state_dict()), expected)
+        torch.distributed.barrier()
+
+
+def follow_a_change(wrap, name, url):
+    """As the callbacks do it."""
+    inner = zoo.build("batch-norm")
+    model = wrap(inner)
+    ema, expected = CallbackEMA(model, schedule=SCHEDULE, name=name, url=url), unsharded(inner.state_dict())
+    for step in zoo.steps(model, 4):
+        if step == 3:
+            inner[0].register_buffer("mask", torch.ones(3))
+            expected["0.mask"] = torch.ones(3)
+        with warnings.catch_warnings(record=True) as heard:
+            warnings.simplefilter("always")
+            ema = ema.following(model, None)
+        assert [one.category for one in heard] == [emad.ModelWarning] * (step == 3)
+        ema.update(model)
+        expected = {key: expected[key].lerp(now, 0.5) if now.is_floating_point() else now for key, now in unsharded(inner.state_dict()).items()}
+    assert_same("changed", unsharded(ema.state_dict()["ema"]), expected)
+    assert ema.updates == 4
+    if ema.is_sharded:
+        inner[2].register_buffer("mask", torch.ones(3))
+        with pytest.raises(emad.ManifestError, match=r"2\.mask"):
+            ema.update(model)
+    torch.distributed.barrier()
+    ema.close()
+
+
+def refuse_to_tune(name):
+    model = torch.distributed.fsdp.fully_shard(zoo.build("frozen"))
+    with warnings.catch_warnings(record=True) as heard, emad.torch.ModelEMA(model, name=name, posthoc=1) as ema:
+        warnings.simplefilter("always")
+        for _ in zoo.steps(model, 2):
+            ema.update(model)
+        ema.flush()
+    assert [one.category for one in heard] == [emad.UsageWarning] * (torch.distributed.get_rank() == 0)
+    for url in (None, os.environ["EMAD_NODES"].split()):
+        with emad.Client(url) as client, pytest.raises(emad.ManifestError, match="several nodes"):
+            client.tune(name, lambda _: 0, lower=True)
+
+
+def test_sharded_models_are_read_and_followed(tmp_path, name):
+    from conftest import IMPORT_PATH  # the ranks do not have all of the tests' helpers
+    from nodes import running_nodes
+    from ranks import need_gloo, run_ranks
+
+    if need_gloo.args[0] or not hasattr(torch, "accelerator"):
+        pytest.skip("this PyTorch has no gloo, or no FSDP2")
+    with running_nodes(tmp_path) as nodes:
+        run_ranks(None, [__file__, IMPORT_PATH, name, tmp_path, nodes[0].url], nodes=nodes)
+
+
+if __name__ == "__main__":
+    sys.path[:0] = sys.argv[1].split(os.pathsep)
+    import torch.distributed.fsdp
+    import zoo
+
+    torch.distributed.init_process_group("gloo")
+    for prefix, address, kinds in ((f"{sys.argv[2]}/one", sys.argv[4], ONE_NODE), (f"{sys.argv[2]}/two", None, TWO_NODES)):
+        for one in kinds:
+            read_in_every_way(one, f"{prefix}/{one}", Path(sys.argv[3]), address)
+        follow_a_change(torch.distributed.fsdp.fully_shard, f"{prefix}/changed", address)
+    os.environ["LOCAL_RANK"] = os.environ["RANK"]
+    follow_a_change(torch.nn.parallel.DistributedDataParallel, f"{sys.argv[2]}/replicated", sys.argv[4])
+    refuse_to_tune(f"{sys.argv[2]}/tuned")
+    torch.distributed.destroy_process_group()

@@ -29,7 +29,7 @@ static int version_check(struct call *call, const struct model *model)
 		return reason_set(&call->reason, STATUS_ENOVERSION, "'%s' was rolled back since, and step %" PRIu64 " that was read was "
 		                  "abandoned: score a newer version", model->name, request->step);
 	if (scored_is_there(call->service, model, request))
-		return 0;
+		return scored_branch_check(call, model);
 	if (!newest || request->step > newest->step)
 		return reason_set(&call->reason, STATUS_ENOVERSION, "'%s' has no version of step %" PRIu64 ": it is at step %" PRIu64,
 		                  model->name, request->step, newest ? newest->step : 0);

@@ -26,6 +26,9 @@ int scored_write(struct call *call, struct model *model);
 /* Whether the very version that a request names is on disk. An earlier daemon may have died before it could note that. */
 bool scored_is_there(const struct service *service, const struct model *model, const struct request *request);
 
+/* Refuses a version on disk whose step only another branch of the run has, as after a restore. STATUS_ENOVERSION, -ENOMEM. */
+int scored_branch_check(struct call *call, const struct model *model);
+
 /* Whether the version that is kept for a request's step is of an earlier pass over that step (rewind=continue). */
 bool scored_is_repeated(const struct service *service, const struct model *model, const struct request *request);
 

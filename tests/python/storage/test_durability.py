@@ -142,3 +142,20 @@ def test_a_run_is_restored_although_a_trainer_has_not_come_back_after_a_restart(
         trainer.close()
     assert value_of(client) == 101
     assert value_of(client, run=client.history("m")["archived"][0]["id"]) == 202
+
+
+def test_a_late_score_does_not_go_to_the_branch_that_was_restored_meanwhile(client):
+    with client.trainer("m", weights(0), profiles=RAW) as trainer:
+        for step in (1, 2, 3):
+            trainer.push(step, weights(100 + step), wait=True)
+    with client.trainer("m", weights(0), profiles=RAW, rewind="restore", start_step=1) as trainer:
+        trainer.seed("ema", weights(101), 1, 1)
+        trainer.push(2, weights(202), wait=True)
+        loop = client.watch("m", score=True, timeout=WAIT_SECONDS)
+        view = next(loop)
+    wait_until(lambda: not any(rank["present"] for rank in client.show("m")["ranks"]), "the trainer to be gone")
+    client.rollback("m", aside=True)
+    with pytest.warns(emad.EmadWarning, match="not the current run"):
+        view.score(accuracy=1)
+    loop.close()
+    assert not client.scores("m")

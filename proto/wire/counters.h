@@ -24,19 +24,19 @@
 	X(pushes_incomplete, "snapshots dropped because another rank left their step out")                            \
 	X(pushes_loss, "pushes refused because of their loss")                                                        \
 	X(pushes_jump, "snapshots refused because a tensor's norm jumped")                                            \
-	X(pushes_coalesced, "snapshots that gave way to a newer one because the daemon lagged")                       \
+	X(pushes_coalesced, "snapshots that were superseded by a newer one because the daemon lagged")                       \
 	X(calls_skipped, "calls of the schedules for which no snapshot came: the next one stood for them too")        \
 	X(tensors_skipped, "tensors that kept their old average because their values were not finite")                \
-	X(rewinds, "times that a trainer went back to an older step")                                                 \
+	X(rewinds, "times that a model was rolled back to an older step")                                                 \
 	X(versions_published, "versions published")                                                                   \
 	X(snapshots_written, "averages written to disk")                                                              \
 	X(snapshots_failed, "averages that could not be written to disk")                                             \
 	X(snapshots_skipped, "averages not written to disk because an earlier one was still being written")           \
 	X(checkpoints_written, "checkpoints written to disk")                                                         \
 	X(checkpoints_failed, "checkpoints that could not be written to disk")                                        \
-	X(checkpoints_bad, "checkpoints on disk that were damaged and set aside")                                     \
+	X(checkpoints_bad, "checkpoints on disk that were damaged and quarantined")                                     \
 	X(models_recovered, "models that were recovered from a checkpoint at the start")                              \
-	X(models_adopted, "models that went on in the memory of an earlier daemon at the start")                      \
+	X(models_adopted, "models that were resumed from the shared memory of an earlier daemon")                      \
 	X(models_abandoned, "models whose memory of an earlier daemon could not be taken over")                       \
 	X(snapshots_adopted, "snapshots that an earlier daemon had acknowledged and not averaged yet")                \
 	X(views_opened, "views opened")                                                                               \

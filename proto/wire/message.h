@@ -71,7 +71,7 @@ struct text_list {
 	X(TEXT, token, "what the operator has given the client to be known by")                                       \
 	X(U64, average_id, "identity of the average that the sender has registered for before, or has read")              \
 	X(U64, average_step, "newest step of that average as the sender knows it")                                    \
-	X(U64, average_epoch, "epoch of that registration: of two trainers the newer one goes on")                     \
+	X(U64, average_epoch, "epoch of that registration: of two trainers the newer one continues")                     \
 	X(TEXT, engine, "host and port of an inference engine, as gpu1:30000")                                        \
 	X(U64, voters, "how many must agree to a step before its version is published; 0: nobody is asked")           \
 	X(U64, ballot, "random number that those have drawn together who vote")                                       \
@@ -125,7 +125,7 @@ struct text_list {
 	X(U64, header_bytes, "bytes of the image's header in front of the spaces that fill it up")                    \
 	X(U64, profile_index, "0-based index of the profile in the slot's header")                                    \
 	X(U64, freed_bytes, "memory given back")                                                                      \
-	X(U64, taken, "version that the average goes back to")                                                        \
+	X(U64, taken, "version that the average is rolled back to")                                                        \
 	X(TEXT, source, "where that version is: memory or disk")                                                      \
 	X(TEXT, report, "tensors that a registration averages, copies, freezes and drops; those that are new or gone")           \
 	X(TEXT, warning, "what is probably a mistake in a registration, who else asks for the name of a trainer that pushes, or why a " \
@@ -279,7 +279,7 @@ int message_split(const uint8_t *bytes, size_t count, const uint8_t **ret_header
 	X(STALE, "stale", "its step is older than the newest one; it was not looked at")                              \
 	X(NONFINITE, "nonfinite", "refused: it holds NaN or infinity; `refusal` names the tensors")                   \
 	X(INCOMPLETE, "incomplete",                                                                                   \
-	  "dropped: another rank left this step out or has gone, or the average went back before")                   \
+	  "dropped: another rank left this step out or has gone, or the average was rolled back before")                   \
 	X(LOSS, "loss", "refused: its `loss`, or that of another rank, is above `loss_max`, or NaN")                  \
 	X(JUMP, "norm-jump", "refused: the norm of a tensor has changed by more than `norm_jump`")                    \
 	X(COALESCED, "coalesced", "it gave way to a newer one, which stands for its call as well")                    \

@@ -201,7 +201,7 @@ START_TEST(after_an_upgrade_to_another_layout_the_checkpoint_is_what_is_left)
 	harness_start(&harness);
 	snprintf(text, sizeof(text), ": the segment's layout_version is %d, %d expected", LAYOUT_BEFORE, LAYOUT_VERSION);
 	expect_said_once(text);
-	ck_assert_int_eq(log_count("run/a: goes on in its memory"), 0);
+	ck_assert_int_eq(log_count("run/a: resumed from shared memory"), 0);
 	expect_said_once("on disk: 1 model, read when somebody asks for it");
 	trains("run/a", 6);
 	expect_said_once("run/a: recovered from ");

@@ -362,7 +362,7 @@ static void adopted(struct service *service, const struct adoption *adoption)
 	service->counters.models_adopted++;
 	service->counters.snapshots_adopted += adoption->found.snapshot_count;
 	service->counters.pushes_incomplete += adoption->found.lost_count;
-	service_event_about(service, &about, "%s: goes on in its memory: step %" PRIu64 ", version %" PRIu64 ", %" PRIu64
+	service_event_about(service, &about, "%s: resumed from shared memory: step %" PRIu64 ", version %" PRIu64 ", %" PRIu64
 	                    " updates; %" PRIu32 " acknowledged snapshots are averaged now", model->name,
 	                    newest ? newest->step : 0, newest ? newest->version : 0, newest ? newest->updates : 0,
 	                    adoption->found.snapshot_count);
@@ -420,7 +420,7 @@ static void failed(struct service *service, const char *name, int code, const st
 		return;
 	}
 	service->counters.models_abandoned++;
-	service_event(service, EVENT_ERROR, name, code, "%s: cannot go on in its memory, which is given back: %s", name,
+	service_event(service, EVENT_ERROR, name, code, "%s: cannot be resumed from shared memory, which is released: %s", name,
 	              reason->text[0] ? reason->text : status_text(code));
 }
 

@@ -204,9 +204,9 @@ static void record_mend(struct service *service, struct model *model, uint32_t r
 	if (damage.claim)
 		damage_tell(service, model, rank, "it is damaged who holds it: whoever does must register again");
 	if (damage.refused)
-		damage_tell(service, model, rank, "the count of refused snapshots is damaged: it begins anew");
+		damage_tell(service, model, rank, "the count of refused snapshots is damaged: it is reset");
 	if (damage.coalesced)
-		damage_tell(service, model, rank, "the count of coalesced snapshots is damaged: it begins anew");
+		damage_tell(service, model, rank, "the count of coalesced snapshots is damaged: it is reset");
 	if (damage.answers != 0)
 		damage_tell(service, model, rank, "an answer is damaged and forgotten: if its push is repeated, it is decided "
 		            "again");
@@ -238,7 +238,7 @@ static int rank_take(struct service *service, const struct leftovers *leftovers,
 	if (record->stage_segment == 0 || code) {
 		if (code)
 			service_event(service, EVENT_WARNING, model->name, code, "%s: the stages of rank %" PRIu32
-			              " are given up, and its trainer must register again: %s", model->name, rank, reason.text);
+			              " are discarded, and its trainer must register again: %s", model->name, rank, reason.text);
 		snapshots_lose(service, model, rank, reason.text, found);
 		/* Which pieces the rank has is not known: the trainer that held it is told to register again. */
 		rank_claim(record, 0, 0, 0);

@@ -43,7 +43,7 @@ bool average_id_replaces(uint64_t id, uint64_t other)
 int average_undecided(uint64_t step, struct reason *reason)
 {
 	return reason_set(reason, STATUS_EEXISTS, "another average of step %" PRIu64 " has come into its place since this one began, "
-	                  "perhaps with a file system that was mounted late, and stays: to go on from that one, 'emactl remove' this "
+	                  "perhaps with a file system that was mounted late, and stays: to resume that one, 'emactl remove' this "
 	                  "one and start the training again; to replace it, start with resume=never", step);
 }
 
@@ -132,7 +132,7 @@ int average_check(struct call *call, const struct model *model, bool *ret_gives_
 	if (is_replaced(model, call->request))
 		return reason_set(&call->reason, STATUS_EFENCED,
 		                  "a newer trainer has registered model '%s' since this one did: this one can push no more; if it "
-		                  "should go on, start it again and stop the other", model->name);
+		                  "should continue, restart it and stop the other", model->name);
 	if (is_named_by(model, call->request))
 		return 0;
 	if (average_has_trainers(model) && !is_newer_than_all(call->service, model, call->request->average_epoch))
@@ -177,6 +177,6 @@ void average_follow(struct call *call, struct model *model)
 	average_continued(model, request->average_step);
 	facts_step(&model->facts, request->average_step);
 	service_event(call->service, EVENT_NOTICE, model->name, 0,
-	              "%s: its checkpoint is of step %" PRIu64 ", from before training went back: the average goes on from step %"
+	              "%s: its checkpoint is of step %" PRIu64 ", from before a rollback: the average resumes at step %"
 	              PRIu64, model->name, step, model->facts.step);
 }

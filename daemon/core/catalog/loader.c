@@ -133,7 +133,7 @@ static void round_end(struct service *service, const struct instant *now)
 	}
 	if (loader->scan_error.text[0] && loader->failure_count == 0)
 		service_event(service, EVENT_ERROR, NULL, STATUS_EBUSY, "which models are on disk cannot be read: %.300s; it is tried "
-		              "again, and no model begins anew meanwhile", loader->scan_error.text);
+		              "again, and no new run starts meanwhile", loader->scan_error.text);
 	for (struct load_note *note = loader->notes; note; note = note->next)
 		if (note->is_wanted)
 			give_up(service, note);
@@ -373,7 +373,7 @@ int loader_check(const struct service *service, const char *name, struct reason 
 
 	if (!unloaded.exists)
 		return !why[0] ? 0 : reason_set(reason, STATUS_EBUSY, "model '%s' may be on disk, and that cannot be read: %.300s; the "
-		                                "daemon tries again, and nobody begins it anew meanwhile", name, why);
+		                                "daemon tries again, and no new run replaces it meanwhile", name, why);
 	switch (unloaded.error) {
 	case LOAD_NO_ROOM:
 		return reason_set(reason, STATUS_ELIMIT, "model '%s' is on disk, and there is no room for it: %s", name, why);
@@ -389,7 +389,7 @@ int loader_check(const struct service *service, const char *name, struct reason 
 		break;
 	}
 	return reason_set(reason, STATUS_EBUSY, "model '%s' is on disk, and cannot be read: %.300s; the daemon tries again, and "
-	                  "nobody begins it anew meanwhile", name, why);
+	                  "no new run replaces it meanwhile", name, why);
 }
 
 bool loader_is_interested(const struct service *service, const char *name)

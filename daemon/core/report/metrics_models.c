@@ -179,7 +179,7 @@ static const struct model_metric model_metrics[] = {
 	{ GAUGE, "emad_model_ranks", "", "ranks that push the model", ranks },
 	{ GAUGE, "emad_model_ranks_attached", "", "ranks whose trainer is connected", ranks_attached },
 	{ COUNTER, "emad_model_refused", "", "snapshots of the model that were refused", refused },
-	{ COUNTER, "emad_model_coalesced", "", "snapshots of the model that gave way to a newer one", coalesced },
+	{ COUNTER, "emad_model_coalesced", "", "snapshots of the model that were superseded by a newer one", coalesced },
 	{ GAUGE, "emad_model_leases", "", "versions that readers, downloads and the daemon itself hold, each by itself",
 	  leases },
 	{ GAUGE, "emad_model_checkpoint_step", "", "step of the newest checkpoint on disk", checkpoint_step },

@@ -179,7 +179,7 @@ static void quarantine(struct service *service, const struct instant *now, struc
 	if (!job)
 		return;
 	service->counters.checkpoints_bad++;
-	service_event(service, EVENT_ERROR, NULL, STATUS_ECORRUPT, "%s is set aside: %s",
+	service_event(service, EVENT_ERROR, NULL, STATUS_ECORRUPT, "%s is quarantined: %s",
 	              place_of(reading).text, why);
 	job->checkpoint = reading->bound;
 	reason_set(&job->reason, 0, "%s", why);
@@ -388,7 +388,7 @@ static void filled(struct service *service, const struct instant *now, struct re
 	service_remove(service, model);
 	if (code == STATUS_ECORRUPT) {
 		service->counters.checkpoints_bad++;
-		service_event(service, EVENT_ERROR, NULL, code, "%s was set aside: %s", place_of(reading).text,
+		service_event(service, EVENT_ERROR, NULL, code, "%s was quarantined: %s", place_of(reading).text,
 		              job->reason.text);
 		seek_older(service, now, reading);
 	} else {
@@ -424,7 +424,7 @@ static void found(struct service *service, const struct instant *now, struct rea
 	reading->bound = job->find.name;
 	if (job->status == STATUS_ECORRUPT) {
 		service->counters.checkpoints_bad++;
-		service_event(service, EVENT_ERROR, NULL, job->status, "%s is set aside: %s", place_of(reading).text, job->reason.text);
+		service_event(service, EVENT_ERROR, NULL, job->status, "%s is quarantined: %s", place_of(reading).text, job->reason.text);
 		seek_older(service, now, reading);
 	} else if (job->status != 0) {
 		find_failed(service, now, reading, job, is_stuck);

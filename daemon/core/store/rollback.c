@@ -107,7 +107,7 @@ static void job_ended(struct service *service, const struct instant *now, struct
 		end(service, model);
 	} else if (job->status == STATUS_ECORRUPT || (job->kind == JOB_READ && job->status == -ENOENT)) {
 		service_event(service, EVENT_ERROR, model->name, STATUS_ECORRUPT,
-		              "%s: the checkpoint of step %" PRIu64 ", version %" PRIu64 " cannot be gone back to: %s", model->name,
+		              "%s: the checkpoint of step %" PRIu64 ", version %" PRIu64 " cannot be restored: %s", model->name,
 		              rollback->bound.step, rollback->bound.version, job->reason.text);
 		find(service, now, model);
 	} else if (job->status != 0) {
@@ -215,7 +215,7 @@ static void hint_write(const struct call *call, const struct model *model, char 
 	size_t used;
 
 	if (call->request->operation == OP_REGISTER) {
-		snprintf(hint, hint_bytes, "; rewind=continue goes on from step %" PRIu64, newest ? newest->step : 0);
+		snprintf(hint, hint_bytes, "; rewind=continue resumes at step %" PRIu64, newest ? newest->step : 0);
 		return;
 	}
 	used = (size_t)snprintf(hint, hint_bytes, "; in memory:");

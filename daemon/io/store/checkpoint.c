@@ -27,7 +27,7 @@ static int checkpoint_displace(const struct files_place *place, int directory, c
 
 	snprintf(aside, sizeof aside, "%s.old-%" PRIu64, name, job->wall_us / 1000000);
 	if (files_name_aside(place, directory, there, aside) != 0)
-		return files_failed(place, &job->reason, "moving an earlier checkpoint aside into", aside);
+		return files_failed(place, &job->reason, "renaming an earlier checkpoint to", aside);
 	return 0;
 }
 

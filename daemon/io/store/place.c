@@ -122,5 +122,5 @@ int files_failed(const struct files_place *place, struct reason *reason, const c
 int files_gone(const struct files_place *place, struct reason *reason)
 {
 	return reason_set(reason, -ENOENT, "'checkpoints' is gone from the state directory '%.200s': mount it again, or make it "
-	                  "anew, empty, to go on without what was in it", place->state_dir);
+	                  "again, empty, to continue without its contents", place->state_dir);
 }

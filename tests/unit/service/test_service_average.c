@@ -270,6 +270,16 @@ START_TEST(a_name_that_has_a_new_trainer_is_not_taken_back)
 }
 END_TEST
 
+START_TEST(a_run_is_written_if_its_trainer_does_not_come_back_after_a_restart)
+{
+	push(yesterday(), 10, 1);
+	ck_assert_int_eq(fake_host_crash(&host), 0);
+	ck_assert(!disk_has(disk, DIRECTORY, "00000000000000000010-"));
+	fake_host_wait(&host, 10000);
+	ck_assert(disk_has(disk, DIRECTORY, "00000000000000000010-"));
+}
+END_TEST
+
 /* A trainer hung, and another one has taken its place. After a crash the old one may come back first. */
 START_TEST(the_newer_trainer_goes_on_whichever_comes_back_first)
 {
@@ -780,6 +790,7 @@ int main(void)
 
 	tcase_add_checked_fixture(tcase, setup, teardown);
 	tcase_add_test(tcase, an_average_that_was_lost_starts_anew_beside_that_of_yesterday);
+	tcase_add_test(tcase, a_run_is_written_if_its_trainer_does_not_come_back_after_a_restart);
 	tcase_add_test(tcase, a_replaced_run_is_archived_on_disk_with_the_first_update_of_the_new_one);
 	tcase_add_test(tcase, the_log_names_the_checkpoint_that_was_not_taken);
 	tcase_add_loop_test(tcase, all_ranks_start_the_same_average_anew, 0, 2);

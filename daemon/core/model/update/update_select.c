@@ -33,7 +33,7 @@ static void drop_incomplete(struct model *model, const struct rank_next *next, s
 	uint64_t step = model->segments.records[next->rank].stages[stage].step;
 
 	reason_set(&model->ranks[next->rank].trainer.refusal, STATUS_EREFUSED,
-	           "step %" PRIu64 " of rank %" PRIu32 " was dropped: another rank has gone on to step %" PRIu64
+	           "step %" PRIu64 " of rank %" PRIu32 " was dropped: another rank has advanced to step %" PRIu64
 	           " without it",
 	           step, next->rank, next->step);
 	drop(model, next->rank, stage, counters);

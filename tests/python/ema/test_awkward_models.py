@@ -135,3 +135,15 @@ def test_emactl_says_what_its_file_lacks(run, client, name, tmp_path, kind, lack
     with emad.torch.ModelEMA(zoo.build(kind), name=name, client=client):
         done = run("export", name, "-o", tmp_path / "ema.safetensors")
     assert done.returncode == 0 and (lacking in done.stderr if lacking else not done.stderr)
+
+
+def test_expanded_integers_do_not_keep_the_ema_out_of_the_model(client, name):
+    model = torch.nn.Linear(2, 2)
+    model.register_buffer("position_ids", torch.arange(4).expand(2, -1))
+    with emad.torch.ModelEMA(model, name=name, client=client, schedule="constant:decay=0.5") as ema:
+        model.weight.data += 2
+        ema.update(model)
+        with ema.average_parameters(model):
+            assert torch.equal(model.weight, ema.ema.weight)
+        ema.copy_to(model)
+        assert torch.equal(model.weight, ema.ema.weight)

@@ -57,6 +57,26 @@ def test_values_are_equal_and_states_load_both_ways(client, name, settings):
             assert_same(trained(None, 7, 1, resumed).state_dict(), theirs.state_dict())
 
 
+def test_a_scripted_model_is_averaged(client, name):
+    model = torch.jit.script(zoo.build("batch-norm"))
+    theirs = peers.ema_pytorch_class()(model, **EARLY)
+    with emad.torch.EMA(model, client=client, name=name, **EARLY) as ours:
+        for _ in zoo.steps(model, 7):
+            ours.update()
+            theirs.update()
+        assert_same(ours.ema_model.state_dict(), theirs.ema_model.state_dict())
+
+
+def test_a_state_with_the_nested_extras_of_an_earlier_release_has_all_profiles(client, name):
+    options = {"client": client, "profiles": {"slow": "constant:decay=0.99"}, **EARLY}
+    with trained(emad.torch.EMA, 5, name=name, **options) as saved, emad.torch.EMA(zoo.build("batch-norm"), **options) as resumed:
+        state = saved.state_dict()
+        extras = {key: value for key, value in state._metadata[""]["emad"].items() if key != "fingerprint"}
+        state._metadata[""]["emad"] = {"entries": {"updates": 5, "emad": extras}, "metadata": None}
+        resumed.load_state_dict(state)
+        assert_same(resumed.state_dict()._metadata[""]["emad"]["profiles"]["slow"], extras["profiles"]["slow"])
+
+
 def test_any_number_of_names_is_copied(client, name):
     settings = {**EARLY, "model_kind": "many-buffers", "param_or_buffer_names_no_ema": {f"0.{a}{b}" for a in "abcdef" for b in "uwz"}}
     with trained(emad.torch.EMA, 10, client=client, name=name, **settings) as ours:

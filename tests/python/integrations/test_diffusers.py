@@ -50,6 +50,16 @@ def test_made_from_a_second_copy_and_changed_on_the_way(client, name, settings):
             assert ours.cur_decay_value == theirs.cur_decay_value
 
 
+def test_shadow_params_may_be_kept(client, name):
+    model = zoo.build("frozen")
+    theirs = peers.diffusers_class()(model.parameters())
+    with emad.torch.EMAModel(model.parameters(), client=client, name=name) as ours:
+        train(model, 2, ours, theirs)
+        kept = ours.shadow_params
+        train(model, 2, ours, theirs)
+        assert all(map(torch.equal, kept, theirs.shadow_params))
+
+
 def test_states_load_both_ways_and_others_are_refused(client, name):
     model = zoo.build("tied")
     theirs, later = (peers.diffusers_class()(model.parameters(), decay=decay) for decay in (0.5, 0.9))

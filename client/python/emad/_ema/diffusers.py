@@ -19,6 +19,7 @@ import torch
 from .._arguments import whole_number
 from .._errors import ManifestError, NoModelError
 from .._models.compiled import in_each_step
+from .._models.live import Tensors
 from .._models.loading import foreign_state
 from .._models.modules import canonical_name, canonical_names, register_all, unwrap
 from .._models.optimizers import optimizers_of
@@ -158,11 +159,11 @@ class EMAModel(LateAdapter):
 
     @property
     def shadow_params(self) -> list[torch.Tensor]:
-        """The EMA, in the order of the parameters. What is written into these tensors becomes the EMA."""
+        """The EMA, in the order of the parameters. After the first step the list may be kept; what is written into it becomes the EMA."""
         if self._local is not None:
             return self._local.values
         tensors = self._engine.shadow_module().state_dict(keep_vars=True)
-        return [tensors[name].detach() for name in self._all_names()]
+        return Tensors([tensors[name].detach() for name in self._all_names()], self._engine.shadow.wake)
 
     @shadow_params.setter
     def shadow_params(self, values: Parameters) -> None:

@@ -365,7 +365,9 @@ class _Shadow:
         for change in self._changes.values():
             change(module)
         self._changes.clear()
-        return module.requires_grad_(False)
+        for parameter in module.parameters():  # a scripted module has no requires_grad_()
+            parameter.requires_grad_(False)
+        return module
 
     def get(self, engine: Engine) -> torch.nn.Module:
         if self._module is None or engine.is_pending:

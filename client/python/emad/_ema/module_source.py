@@ -24,6 +24,7 @@ from .._models.modules import (
     Places,
     canonical_name,
     child,
+    is_fixed,
     is_frozen,
     unwrap,
 )
@@ -195,7 +196,8 @@ class ModuleSource(WeightSource):
 
     def _values_at(self, places: list[Place], view: Tensors) -> list[tuple[Place, torch.Tensor]]:
         check_shapes(places, view, self.advice())
-        return [(place, view[canonical_name(place.name)]) for place in places if canonical_name(place.name) in view]
+        found = ((place, view.get(canonical_name(place.name))) for place in places)
+        return [(place, value) for place, value in found if value is not None and not is_fixed(place.table[place.key])]
 
     def _whole_shapes(self) -> dict[str, Any]:
         return {canonical_name(place.name): place.raw().shape for place in (*self.places, *(tie.place for tie in self.found.ties))}

@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from .modules import Place, Places, canonical_name, unwrap
+from .modules import Place, Places, canonical_name, is_fixed, unwrap
 
 Swap = Callable[[], AbstractContextManager[Any]]
 
@@ -82,7 +82,8 @@ class Validation:
 
 
 def _buffers_of(model: torch.nn.Module) -> list[Place]:
-    return [place for place in Places(unwrap(model)).places if place.is_buffer and not hasattr(place.raw(), "to_local")]
+    buffers = (place for place in Places(unwrap(model)).places if place.is_buffer)
+    return [place for place in buffers if not hasattr(place.raw(), "to_local") and not is_fixed(place.table[place.key])]
 
 
 def _write(values: Iterable[tuple[Place, torch.Tensor]]) -> None:

@@ -11,7 +11,7 @@ import torch
 from .._device import upload
 from .._device.host_memory import HostMemory
 from .._errors import ManifestError
-from .._models.modules import Places, unwrap
+from .._models.modules import Places, is_fixed, unwrap
 from .._models.swap import Swap
 from . import rendezvous
 from .boxes import Box, boxes_of, is_dtensor, local_of
@@ -62,14 +62,14 @@ def fill_sharded(module: torch.nn.Module, state: Mapping[str, torch.Tensor]) -> 
 
 
 def _fill(held: Mapping[str, Held], parts: Mapping[str, Parts]) -> None:
-    found = ((one, parts[name]) for name, one in held.items() if name in parts and one.boxes)
+    found = ((one, parts[name]) for name, one in held.items() if name in parts and one.boxes and not is_fixed(one.own()))
     upload.fill(pair for one, given in found for pair in _pairs(one, one.own().detach(), given))
 
 
 def _pairs(held: Held, own: torch.Tensor, parts: Parts) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
     shape = parts[0][0].shape
     if shape != held.shape:
-        raise ManifestError(f"tensor '{held.name}' has shape {list(held.shape)}, but its average {list(shape)}")
+        raise ManifestError(f"tensor '{held.name}' has shape {list(held.shape)}, but its EMA {list(shape)}")
     for box in held.boxes:
         for place, values in values_in(box.offset, box.extent, parts):
             yield box.in_own(own)[place], values

@@ -11,8 +11,8 @@ from ._warn import warn
 
 @contextlib.contextmanager
 def training_goes_on(otherwise: str) -> Iterator[None]:
-    """For what needs the average in the midst of a training. Where it cannot be had, a warning says what happens otherwise."""
+    """Turns a failure to read the EMA during training into a warning, which says what happens instead."""
     try:
         yield
-    except (Error, TypeError) as error:  # a TypeError: of what cannot be done with an average of several nodes
+    except (Error, TypeError) as error:  # a TypeError: an EMA on several nodes does not support this
         warn(f"{error}; {otherwise}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import socket
 from ctypes import byref, c_char_p, c_uint64, c_void_p
 from typing import Any, Callable, Dict, Iterable, Iterator, List, Mapping, NamedTuple, Optional, Sequence, Tuple, Union
 
@@ -45,7 +46,7 @@ class Exported(NamedTuple):
 
 
 class RolledBack(NamedTuple):
-    """Which version an average went back to."""
+    """The version that an EMA was rolled back to."""
 
     version: int
     """Its new number, which makes it the newest version."""
@@ -62,20 +63,23 @@ class RolledBack(NamedTuple):
 class Client(Connection):
     """A connection to the daemon, for any number of trainers and views, from any number of threads.
 
-    url: "ipc:///run/emad/emad.sock", a path, or HOST:PORT. None: the environment's EMAD_SOCKET, else the system's daemon, else
-    this user's own, which is started if need be. All processes of the user share that one, and it ends with the last of them.
-    A list of urls: the daemons of several nodes that average a model together. view() and watch() read the model as one; for all else
-    ask the client of one daemon, in .nodes.
-    timeout: seconds that any call may take unless it is given its own; a daemon that does not answer is given up a
-    second after that.
-    token_file, tls_...: for a daemon on another host ("tcp://HOST:PORT", "tls+tcp://HOST:PORT"): the client's token, the
-    authority that the daemon's certificate is from, the client's own certificate and its key, all files; and the name in
-    the daemon's certificate where it is not the url's. None: the environment's EMAD_TOKEN_FILE, EMAD_TLS_CA,
-    EMAD_TLS_CERTIFICATE, EMAD_TLS_KEY and EMAD_TLS_NAME.
+    It reconnects by itself after the daemon was unreachable. A child that was forked while its parent used emad gets a ForkedError,
+    also from a client of its own: it must exec first, as multiprocessing does with "spawn" and "forkserver".
 
-    The connection comes back by itself after the daemon was away. A child that was forked while its parent used emad
-    gets a ForkedError, from a client of its own too: it must exec first, as multiprocessing does with "spawn" and
-    "forkserver".
+    Args:
+        url: "ipc:///run/emad/emad.sock", a path, or HOST:PORT. By default EMAD_SOCKET, else the system's daemon, else the per-user
+            daemon, which is started if needed and ends with the user's last process. A list names the daemons of several nodes that
+            average a model together: view() and watch() read the model as one, and for all else use a client in .nodes.
+        timeout: Seconds that a call may take unless it is given its own. A daemon that does not answer gets one second more.
+        token_file: The client's token, for a daemon on another host ("tcp://HOST:PORT", "tls+tcp://HOST:PORT"). By default
+            EMAD_TOKEN_FILE.
+        tls_ca: The file of the authority that issued the daemon's certificate. By default EMAD_TLS_CA.
+        tls_certificate: The file of the client's certificate. By default EMAD_TLS_CERTIFICATE.
+        tls_key: The file of its key. By default EMAD_TLS_KEY.
+        tls_name: The name in the daemon's certificate, if it is not the url's. By default EMAD_TLS_NAME.
+
+    Raises:
+        emad.Error: The url or a file is invalid, or the per-user daemon cannot be started.
     """
 
     def __init__(
@@ -130,53 +134,61 @@ class Client(Connection):
     ) -> Trainer:
         """Registers a model, or this rank of it.
 
-        tensors: names and NumPy arrays, torch tensors, or anything with __array__ or __dlpack__ (JAX). A model of that name with the same names, dtypes and shapes
-        is continued (Trainer.resumed, Trainer.last_step); otherwise these values are the start of its averages, at
-        start_step (None: 0). resume="never" replaces a model of that name. resume="anew" does so too, but sets the old average aside
-        whole, and rollback(aside=True) brings it back. resume="must" raises NoModelError when there is no such model.
-        resume="adapt" continues it whatever the tensors, profiles and world are: tensors of the same name and shape
-        go on from their average, new ones start with the next push, and Trainer.report says what was new and what is
-        gone. Tensors that have no average (unsigned integers of more than 8 bits, sparse and quantized ones) are left out; the
-        report names them.
-        profiles: {"ema": "yolo:decay=0.999"}, up to 16; None: {"ema": "yolo"}; {}: those that the daemon's settings have
-        for the model. Rules may follow for tensors that are to be treated otherwise than the schedule's library does,
-        the first that matches wins:
-        {"ema": "yolo;copy=*.running_*;average@0.99=lora_*;drop=head.*"}. The same as a list: ["ema=yolo;drop=head.*"].
-        rewind: what it means that the model is averaged beyond start_step, because training went back to an older
-        checkpoint. "refuse": there is a warning, and pushes are stale until training is ahead again; "continue": the
-        average stays as it is and goes on; "back": it goes back to the newest version up to start_step that the daemon
-        still has in memory or on disk (NoVersionError says what there is). Without start_step the step of the first push
-        counts. "aside": as "back", with a start_step, and the present average is set aside whole. "restore": the caller has kept the
-        average of start_step, and gives it back with Trainer.seed; the present one is set aside whole.
-        policy: what a push does while the daemon has no room for another snapshot: "block" waits, for the push's timeout at most;
-        "skip" returns at once with the outcome "skipped"; "coalesce" gives up an older snapshot. The next snapshot that
-        is applied also counts for those that were left out.
-        stride: steps from one call of the schedules to the next. A trainer that pushes every 10th step passes 10, one
-        that counts images the batch size; a distance of k strides between two pushes counts as k calls. None: what the
-        daemon's settings say for the model, else 1.
-        guards: what a snapshot must satisfy, "nonfinite=skip-tensor,loss_max=10,norm_jump=5" or the same as a mapping.
-        nonfinite: refuse (the default), skip-tensor (those tensors keep their average) or apply; loss_max: the largest loss
-        that a push may carry; norm_jump: the largest relative change of a tensor's L2 norm from one snapshot to the next.
-        attributes: what can be written as JSON; it travels with the averages.
-        buffers: the names of tensors that are state but are not trained (running means, counters); schedules treat
-        them as their library of origin does.
-        marked: the names of the tensors that the pattern @marked matches, for a rule such as "copy=@marked".
-        rank, world, pieces: a model that is spread over several processes; pieces says for each tensor of which this
-        rank holds a part where that part lies. If it holds several parts of a tensor, pieces and tensors both have a list of them.
-        An empty list: this rank holds nothing of the tensor, and the one in tensors only says its dtype and whole shape.
-        timeout: seconds; None: the client's, but at least a minute, because much memory takes its time.
-        wire: "bf16", "f16" or "f32", or such a torch or NumPy dtype: over tcp:// and tls+tcp:// floating-point values that
-        are wider travel in this dtype, each rounded once, with half of the bytes for float32; the average is that of the
-        rounded values. Other tensors, and a seed, travel as they are. Has no effect where memory is shared.
-        unnamed: the program has made the name up, and nobody will look for it. When no trainer has the model any more and
-        nobody reads it, the daemon removes it, with its checkpoints, where another model needs the room.
-        device: an accelerator writes the snapshots, as for the classes of emad.torch; it gets room for two of them at once.
-        trained: for each tensor, how many more of its size the first training step makes: with Adam 3, the gradient and two that
-        the optimizer keeps. OutOfMemoryError if the container has no room for these as well.
+        A model of that name with the same tensor names, dtypes and shapes is resumed (Trainer.resumed, Trainer.last_step). Otherwise
+        its EMAs start from these values.
 
-        ManifestError and ProfileError name the first difference to the model that is there; ScheduleError, NameError,
-        LimitError, ArgumentError (guards); OutOfMemoryError says what is needed and what there is; RefusedError: the
-        start is not finite; NoModelError, AwayError, TimeoutError.
+        Args:
+            model: The model's name.
+            tensors: Names and NumPy arrays, torch tensors, or anything with __array__ or __dlpack__ (JAX). Those that cannot be averaged
+                (unsigned integers of more than 8 bits, sparse and quantized ones) are skipped, and Trainer.report names them.
+            profiles: Up to 16, as {"ema": "yolo:decay=0.999"} or ["ema=yolo"]. By default {"ema": "yolo"}; {} takes those of the daemon's
+                settings. Rules may follow for tensors that are to be treated otherwise than by the schedule's library, and the first
+                match wins: {"ema": "yolo;copy=*.running_*;average@0.99=lora_*;drop=head.*"}.
+            attributes: JSON values that readers find with the EMA.
+            start_step: The step of these values. By default 0.
+            resume: "never" replaces a model of that name. "anew" does so too, but archives its run, which rollback(aside=True) restores.
+                "must" raises if there is no such model. "adapt" resumes it whatever its tensors, profiles and world are: tensors of the
+                same name and shape keep their EMA, new ones start with the next push, and Trainer.report lists the changes.
+            rewind: What happens if the EMA is ahead of start_step, or without that of the first push, because training has resumed from
+                an older checkpoint. "refuse" warns, and pushes are stale until training is ahead again. "continue" keeps the values.
+                "back" rolls back to the newest version up to that step that the daemon has in memory or on disk. "aside" does so too,
+                needs start_step, and archives the present state. "restore" archives it, and the caller supplies the EMA of start_step
+                with Trainer.seed.
+            policy: What a push does while the daemon has no room for another snapshot. "block" waits, at most for the push's timeout.
+                "skip" returns at once with the outcome "skipped". "coalesce" drops an older snapshot. The next snapshot that is applied
+                also counts for the skipped ones.
+            stride: Steps from one call of the schedules to the next: 10 for a trainer that pushes every 10th step, the batch size for one
+                that counts images. A distance of k strides counts as k calls. By default that of the daemon's settings, else 1.
+            guards: What a snapshot must satisfy, as "nonfinite=skip-tensor,loss_max=10,norm_jump=5" or as a mapping. nonfinite is refuse
+                (the default), skip-tensor (those tensors keep their EMA) or apply. loss_max is the largest loss that a push may carry.
+                norm_jump is the largest relative change of a tensor's L2 norm from one snapshot to the next.
+            rank: This process among those that hold shards of the model.
+            world: How many these are.
+            pieces: For each tensor of which this rank holds a shard, where that shard is. For several shards of a tensor, pieces and
+                tensors both have a list. With an empty list this rank holds nothing, and the tensor only gives its dtype and full shape.
+            buffers: The names of tensors that are not trained, such as running means. Schedules treat them as their libraries do.
+            timeout: Seconds to wait. By default the client's, but at least a minute, because allocating much memory is slow.
+            wire: "bf16", "f16" or "f32", or such a torch or NumPy dtype. Over tcp:// and tls+tcp:// wider floating-point values are sent
+                in this dtype, each rounded once, and the EMA is that of the rounded values. Other tensors and seeds are sent as they
+                are. It has no effect where memory is shared.
+            unnamed: The program has made the name up. Once the model has no trainer and no reader, the daemon removes it with its
+                checkpoints if another model needs the room.
+            device: A GPU writes the snapshots, as for the classes of emad.torch. It gets room for two at once.
+            trained: For each tensor, how many more of its size the first training step allocates: 3 with Adam, for the gradient and two
+                moments. The container must have room for these, too.
+            marked: The names of the tensors that the pattern @marked matches, for a rule such as "copy=@marked".
+
+        Returns:
+            The trainer, which pushes snapshots.
+
+        Raises:
+            ManifestError, ProfileError: The existing model differs. The message names the first difference.
+            ScheduleError, NameError, LimitError, ArgumentError: An argument is invalid.
+            OutOfMemoryError: The message says how much is needed and how much there is.
+            RefusedError: The values are not finite.
+            NoModelError: resume="must" finds no model.
+            NoVersionError: There is no version to roll back to. The message says which there are.
+            AwayError, TimeoutError: The daemon is unreachable, or does not answer.
         """
         opened = Trainer(
             self,
@@ -219,29 +231,37 @@ class Client(Connection):
         best: Optional[str] = None,
         run: Optional[str] = None,
     ) -> View:
-        """Opens the newest version of a profile (None: the model's first) for reading in place; over tcp, copies it.
+        """Opens the newest version of a profile for reading in place. Over tcp it is copied.
 
-        min_step: waits for a version of that step or later, for timeout seconds at most.
-        dtype: torch.bfloat16, "bf16", a NumPy dtype: floating-point tensors that are kept in another one are served as
-        converted copies, each value rounded once. None: all as they are kept. Over tcp the daemon converts what gets
-        shorter by it, so that fewer bytes travel.
-        tensors: the only tensors that the view is to have: a name or a pattern (head.*, with ? and [a-z] as well), or
-        several. Over tcp nothing else travels but, for patterns, the image's header. Where one of them fits no tensor,
-        an emad.SystemCallError says the nearest name.
-        step: the version of this step alone, as long as it is in memory (the newest one is, and those that somebody reads), or on disk
-        for its score. So you read another profile of a version that watch() has given you.
-        module: the torch module that View.load_into() will fill. Where it is sharded, over tcp only those values travel that
-        this process holds of it; the rest of the view's tensors is 0.
-        group: the processes of torch.distributed that all open the same version now; torch.distributed.group.WORLD: all
-        processes. Without it each process opens the newest version, which may differ between them while training goes on.
-        best: the version with the best score of this name instead of the newest: see View.score. profile None: the profile
-        that earned this score.
-        run: read the archived run with this id (see history) instead of the current one: its last version, or with best its best.
-        part: an average that lies at the daemons of several nodes is read by a client of them all. True: the part that this
-        daemon has is enough; otherwise reading its tensors raises ManifestError.
+        A client of several daemons opens the newest step that all of them have, and waits for one at most for the timeout.
 
-        A client of several daemons opens the newest step that all of them have, and waits for one for timeout seconds at most.
-        Failures name the daemon that is away, has lost its part, or began anew without the others (ManifestError).
+        Args:
+            model: The model's name.
+            profile: By default the model's first, or with best the one that earned the score.
+            min_step: Wait for a version of this step or a later one.
+            timeout: Seconds to wait. By default the client's.
+            dtype: torch.bfloat16, "bf16" or a NumPy dtype. Floating-point tensors that are kept in another one are served as converted
+                copies, each value rounded once. Over tcp the daemon converts those that get smaller, so that fewer bytes are sent.
+            tensors: The only tensors that the view is to have: a name or a pattern (head.*, also with ? and [a-z]), or several. Over tcp
+                nothing else is sent, except for the image's header with patterns.
+            step: Exactly this step, while it is in memory (as the newest version is, and those that somebody reads) or on disk for its
+                score. Use it to read another profile of a version from watch().
+            module: The torch module that View.load_into() will fill. If it is sharded, over tcp only this process' shards are sent, and
+                the other values are 0.
+            group: The ranks of torch.distributed that all open the same version now, such as torch.distributed.group.WORLD. Without it
+                each rank opens the newest version, which may differ between them during training.
+            part: Accept this daemon's shard of an EMA that several nodes keep. Otherwise reading its tensors raises ManifestError.
+            best: Open the version with the best score of this name instead. See View.score.
+            run: Read the archived run with this id (see history) instead of the current one: its last version, or with best its best.
+
+        Returns:
+            The view. Close it, or use it in a with block.
+
+        Raises:
+            NoModelError, NoProfileError, NoVersionError: There is no such model, profile or version.
+            SystemCallError: An entry of tensors matches nothing. The message has the nearest name.
+            ManifestError: One of several daemons has lost its shard, or has started a new run without the others.
+            AwayError, TimeoutError: A daemon is unreachable, or the time has passed.
         """
 
         def kept(name: str, profile: Optional[str]) -> View:
@@ -323,18 +343,29 @@ class Client(Connection):
             for view in client.watch("run42/net", every=1000):
                 evaluate(view.state_dict(), view.step)
 
-        every: a version is due when its step has reached a multiple of this number that was not taken yet; at the start
-        the newest version too, if it is of such a step. If several become due while the loop is busy, the newest is next.
-        until_step: the loop ends when a version of this step or later was taken.
-        timeout: seconds that a version may take to come (TimeoutError); the training need not have begun. None: for ever.
-        score: each version is on the daemon's disk before you get it, and stays there until View.score() says how good it is, however
-        long that takes. The latest four stay.
-        profile: with score=True also several, as ["ema", "raw"]: you get each version in one after the other.
-        dtype, tensors and part: as for view. A view is closed when the next is asked for. The daemon waits for no reader
-        and may need the view's memory before: check() it after a long evaluation, or keep a copy.
+        A view is closed when the next is asked for. The daemon waits for no reader and may need the view's memory earlier, so check() it
+        after a long evaluation, or keep a copy. The loop outlives restarts of the daemon.
 
-        The loop outlives restarts of the daemon. NoModelError and NoProfileError at the start, or when the model or the profile was
-        removed; with a timeout NoModelError when that has passed.
+        Args:
+            model: The model's name.
+            profile: By default the model's first. With score=True also several, as ["ema", "raw"]: each version comes once in each.
+            every: A version is due when its step has reached a new multiple of this number; at the start also the newest version, if it
+                is of such a step. If several become due while the loop is busy, the newest is next.
+            until_step: End after a version of this step or a later one.
+            timeout: Seconds to wait for each version, also before training has begun. By default there is no limit.
+            dtype: As for view.
+            tensors: As for view.
+            part: As for view.
+            score: Each version is on the daemon's disk before you get it, and stays there until View.score() rates it, however long that
+                takes. The latest four stay.
+
+        Returns:
+            An iterator of views.
+
+        Raises:
+            NoModelError, NoProfileError: The model or the profile is missing at the start, or was removed. With a timeout a missing model
+                is waited for.
+            TimeoutError: No version has come in time.
         """
         every = count_number(every, "every")
         if every < 1:
@@ -359,14 +390,29 @@ class Client(Connection):
         run: Optional[str] = None,
         tied_once: bool = False,
     ) -> Exported:
-        """Writes a profile to a safetensors file. On any failure the file is as it was.
+        """Writes a profile to a safetensors file, atomically.
 
-        path: called .pt, .pth, .ckpt or .bin it becomes a file of torch.save, with the state_dict that torch.load() gives.
-        progress: called now and then with the bytes written and the bytes in all; what it raises stops the export.
-        dtype: torch.bfloat16, "bf16", a NumPy dtype: all floating-point tensors are converted to it, each value rounded
-        once. A RuntimeWarning tells of values that are too large for it; see Exported.overflow_count.
-        part, run: as for view.
-        tied_once: tied weights are written under their first name only, as save_pretrained() does.
+        A ModelWarning names entries of the model's state_dict that the daemon does not have, such as extra state.
+
+        Args:
+            model: The model's name.
+            profile: None is the model's first.
+            path: With the suffix .pt, .pth, .ckpt or .bin the file is a state_dict for torch.load() instead.
+            min_step: Wait for a version of this step or a later one.
+            timeout: Seconds to wait. By default the client's.
+            progress: Called now and then with the bytes written and the total. An exception from it stops the export.
+            dtype: torch.bfloat16, "bf16" or a NumPy dtype for all floating-point tensors, each value rounded once. A RuntimeWarning
+                reports values that are too large for it; see Exported.overflow_count.
+            part: As for view.
+            run: As for view.
+            tied_once: Write tied weights under their first name only, as save_pretrained() does.
+
+        Returns:
+            The step and the size of what was written.
+
+        Raises:
+            emad.Error: The EMA cannot be read, as for view.
+            OSError: The file cannot be written.
         """
         if run is not None:
             model = _runs.find_version(self.history(model, timeout), run, None).model
@@ -435,10 +481,20 @@ class Client(Connection):
         return freed.value
 
     def checkpoint(self, model: Optional[str] = None, timeout: Optional[float] = None) -> int:
-        """Writes the newest version of a model, or of all, to the daemon's disk; returns the step that is there.
+        """Writes the newest version of a model to the daemon's disk. Training and reading continue meanwhile.
 
-        Training and reading go on meanwhile. Without a model it returns 0 when all are on disk. ArgumentError when the
-        daemon has no state directory; NoVersionError, NoModelError, TimeoutError; OSError when it cannot be written.
+        Args:
+            model: The model's name. By default all models are written.
+            timeout: Seconds to wait. By default the client's.
+
+        Returns:
+            The step that is on disk; 0 without a model.
+
+        Raises:
+            ArgumentError: The daemon has no state directory.
+            NoModelError, NoVersionError: There is no such model, or it has no version yet.
+            TimeoutError: The time has passed.
+            OSError: The checkpoint cannot be written.
         """
         step = c_uint64()
         name = None if model is None else _library.text(model, "model")
@@ -446,9 +502,17 @@ class Client(Connection):
         return step.value
 
     def keep_checkpoint(self, model: str, step: int, keep: bool = True, timeout: Optional[float] = None) -> None:
-        """Marks the checkpoint of that step as one that stays when older ones are removed, or takes the mark away.
+        """Marks a checkpoint as one that stays when older ones are removed.
 
-        NoVersionError says of which steps there are checkpoints; ArgumentError when the daemon has no state directory.
+        Args:
+            model: The model's name.
+            step: The checkpoint's step.
+            keep: False removes the mark.
+            timeout: Seconds to wait. By default the client's.
+
+        Raises:
+            NoVersionError: There is no checkpoint of that step. The message says which there are.
+            ArgumentError: The daemon has no state directory.
         """
         _library.check(
             self._library.emad_checkpoint_keep(
@@ -457,20 +521,36 @@ class Client(Connection):
         )
 
     def history(self, model: str, timeout: Optional[float] = None) -> Dict[str, Any]:
-        """What there is of a model, newest first: "versions" in memory, "generations" on disk (state is "whole",
-        "damaged" or "aside"), "snapshots" (averages kept under their steps), "changes" of the profiles.
+        """Lists what the daemon has of a model, newest first.
 
-        "run" has the "id" of the current run. "archived" lists earlier runs, and steps that a resume abandoned, with "id", "kind"
-        ("run" or "abandoned"), "step", "updates", "written_us", "bytes" and the "best" scores. view, export, rollback and remove take
-        such an id as run=.
+        Args:
+            model: The model's name.
+            timeout: Seconds to wait. By default the client's.
+
+        Returns:
+            "versions" in memory, "generations" on disk (state is "whole", "damaged" or "aside"), "snapshots" (EMAs kept under their
+            steps), and "changes" of the profiles. "run" has the "id" of the current run. "archived" lists earlier runs, and steps that a
+            resume abandoned, with "id", "kind" ("run" or "abandoned"), "step", "updates", "written_us", "bytes" and the "best" scores.
+            view, export, rollback and remove take such an id as run=.
+
+        Raises:
+            NoModelError: There is no such model.
         """
         return self._json(self._library.emad_history_json, (_library.text(model, "model"),), timeout)
 
     def scores(self, model: str, timeout: Optional[float] = None) -> Dict[str, Any]:
-        """What evaluations have said of a model (View.score), by names.
+        """Returns the metrics that evaluations have stored with View.score.
 
-        Each has "lower" (whether lower values are better), "scores" in the order of their "step", with "profile" and "value" (None: not
-        finite), and "best": the same of the best score, with "model", the name of its version on disk (None: it is not there).
+        Args:
+            model: The model's name.
+            timeout: Seconds to wait. By default the client's.
+
+        Returns:
+            For each metric's name: "lower" (whether lower values are better), "scores" in the order of their "step", with "profile" and
+            "value" (None if it is not finite), and "best", which also has "model", the name of its version on disk or None.
+
+        Raises:
+            NoModelError: There is no such model.
         """
         return _scores.read(self, model, timeout)
 
@@ -558,21 +638,31 @@ class Client(Connection):
         run: Optional[str] = None,
         timeout: Optional[float] = None,
     ) -> RolledBack:
-        """Takes the average back to the newest version of that step or an earlier one, in memory or on disk.
+        """Rolls the EMA back to the newest version up to a step, in memory or on disk.
 
-        It becomes a new version of all profiles at once. Snapshots that waited are dropped ("incomplete"). A trainer
-        that begins again after that step is averaged as ever; so is one that simply goes on, and its next push counts for
-        all steps since. Asking again changes nothing.
-        before_change: only to a version from before the latest change of tensors, ranks or profiles. Where several nodes average
-        the model, that version is in memory until the second step after the change.
-        dry_run: only says which version it would be.
-        aside: instead of a step: brings back the newest archived run, with its scores and best versions. The current run is
-        archived in exchange, so that asking again undoes this. No trainer may have the model.
-        run: as aside, but brings back the archived run with this id (see history). Asking again changes nothing. VersionError if
-        the daemon is too old to choose a run.
+        That becomes a new version of all profiles at once, and snapshots that were waiting are dropped ("incomplete"). A trainer may
+        resume from that step. If it simply continues, its next push counts for all steps since. Repeating the call changes nothing.
 
-        NoVersionError, which says what there is; ManifestError when the checkpoint is of other tensors; NoModelError,
-        TimeoutError; PermissionError: it needs the daemon's admin permission.
+        Args:
+            model: The model's name.
+            step: The latest step to accept.
+            before_change: Accept only a version from before the latest change of tensors, ranks or profiles. With several nodes that
+                version is in memory until the second step after the change.
+            dry_run: Only say which version it would be.
+            aside: Instead of a step: restore the newest archived run, with its scores and best versions. The current run is archived in
+                exchange, so that repeating the call undoes it. The model must have no trainer.
+            run: As aside, but for the archived run with this id (see history). Repeating the call changes nothing.
+            timeout: Seconds to wait. By default the client's.
+
+        Returns:
+            The version that is now the newest.
+
+        Raises:
+            NoModelError, NoVersionError: There is no such model or version. The message says which versions there are.
+            ManifestError: The checkpoint has other tensors.
+            VersionError: The daemon is too old to choose a run.
+            PermissionError: The client lacks the daemon's admin permission.
+            TimeoutError: The time has passed.
         """
         if (step is None) != (aside or run is not None):
             raise TypeError("rollback() takes a step, or aside=True, or a run")
@@ -598,13 +688,21 @@ class Client(Connection):
     def set_profiles(self, model: str, profiles: Profiles, timeout: Optional[float] = None) -> str:
         """Adds profiles to a model, or changes those of the same names, from its next update on.
 
-        profiles: {"slow": "yolo:decay=0.99999;drop=head.*"}, or a list of "name=schedule;rules". A new one starts from
-        the next snapshot; a known one goes on from its average and its counts. Training and reading go on meanwhile.
-        From then on registrations take the profiles as they are, unless they say resume="adapt".
-        Returns what each profile averages, copies, freezes and drops by which rules.
+        A new profile starts from the next snapshot, and a known one keeps its values and counts. Training and reading continue meanwhile.
+        Later registrations take the profiles as they are, unless they say resume="adapt".
 
-        ScheduleError, NameError, ProfileError, NoModelError, LimitError (more than 16), OutOfMemoryError (need and
-        have), TimeoutError.
+        Args:
+            model: The model's name.
+            profiles: {"slow": "yolo:decay=0.99999;drop=head.*"}, or a list of "name=schedule;rules".
+            timeout: Seconds to wait. By default the client's.
+
+        Returns:
+            What each profile averages, copies, freezes and drops, and by which rules.
+
+        Raises:
+            ScheduleError, NameError, ProfileError: A profile is invalid.
+            LimitError, OutOfMemoryError: There would be more than 16, or they do not fit into memory.
+            NoModelError, TimeoutError: There is no such model, or the time has passed.
         """
         specifications = specifications_of(profiles)
         array = (c_char_p * max(1, len(specifications)))(*specifications)
@@ -622,9 +720,20 @@ class Client(Connection):
         return _library.take_string(self._library, report)
 
     def remove_profile(self, model: str, name: str, timeout: Optional[float] = None) -> str:
-        """Stops one profile from the next update on; returns the report on those that are left.
+        """Stops one profile from the next update on.
 
-        NoProfileError; ProfileError when it is the only one; NoModelError, TimeoutError.
+        Args:
+            model: The model's name.
+            name: The profile's name.
+            timeout: Seconds to wait. By default the client's.
+
+        Returns:
+            The report on the remaining profiles.
+
+        Raises:
+            NoModelError, NoProfileError: There is no such model or profile.
+            ProfileError: It is the only profile.
+            TimeoutError: The time has passed.
         """
         report = c_void_p()
         _library.check(
@@ -668,6 +777,12 @@ class Client(Connection):
                 "view(...).state_dict() gives. For all else ask one of .nodes"
             )
         return super()._pointer()
+
+
+def announce_waiting(client: Client, model: str, rank: int, patience: float) -> None:
+    """Has the daemon tell the trainer of a rank that this process waits for the model's name, for so many seconds."""
+    name, asker = _library.text(model, "model"), _library.text(f"{os.getpid()} on {socket.gethostname()}", "asker")
+    _library.check(_library.load().emad_name_ask(client._pointer(), name, rank, asker, milliseconds(patience)))
 
 
 def tell_lacking(lacks: Optional[Mapping[str, Any]], path: Union[str, "os.PathLike[str]"], advice: str) -> None:

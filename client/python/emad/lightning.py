@@ -1,10 +1,10 @@
-"""EMACallback: Lightning trains as ever, validates with the average, and has both in its checkpoints.
+"""EMACallback: Lightning trains as usual, validates with the EMA, and has both in its checkpoints.
 
 ::
 
     average = emad.lightning.EMACallback(name="run42/net", decay=0.9999)
     trainer = lightning.Trainer(callbacks=[average, ModelCheckpoint("checkpoints", save_last=True)])
-    trainer.fit(module, ckpt_path="last")    # goes on exactly where that checkpoint was, also with the average
+    trainer.fit(module, ckpt_path="last")    # resumes the EMA exactly, too
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ except ImportError:
     except ImportError as error:
         raise ImportError("emad.lightning needs Lightning: run 'pip install lightning'") from error
 
-_BESIDE = "emad_average/"  # before the names of averages that lie beside the weights, in a checkpoint that is a folder
+_BESIDE = "emad_average/"  # before the names of the EMA's tensors in a distributed checkpoint
 _LOGGED = "emad_logged_scores"  # in a checkpoint
 _EXTRAS = "emad"  # in a checkpoint; not in averaging_state, which Lightning's own callback loads strictly
 
@@ -63,32 +63,34 @@ class _Finished(NamedTuple):
 
 
 class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see the frameworks
-    """Keeps a moving average of the module at the daemon while a Trainer fits it.
+    """Keeps an EMA of the module while a Trainer fits it.
 
-    name, decay and all others: as of emad.torch.ModelEMA, but for the model, the optimizer and updates.
-    metrics: the names of the only metrics to store as scores. None: all but counters and timings.
-    lower: whether lower is better, by name: {"val_crps": True}. Otherwise the mode of a ModelCheckpoint or EarlyStopping that
-    monitors the metric decides, or else its name.
+    Validation during ``fit()`` sees the EMA weights, and so does code that uses the module afterwards. What the module logs in a
+    validation is stored as scores (see ``emad.View.score``), and the daemon keeps the best versions. Scores from other processes appear
+    in the Trainer's loggers as "ema/NAME", with the evaluated step as "ema/step".
 
-    Scores from other processes appear in the Trainer's loggers as "ema/NAME", with the evaluated step as "ema/step".
-    Validation during fit() sees the averaged weights, and so does code that uses the module after it.
-    What the module logs in a validation are scores of the average (see emad.View.score), by which the daemon keeps the best ones.
-    Checkpoints have the average as "state_dict", which load_from_checkpoint() reads, and the weights to train on from as
-    "current_model_state": the layout of Lightning's own WeightAveraging, whose checkpoints are continued as well. Checkpoints
-    that are folders, with each process' shards, have the weights as Lightning keeps them, and the average beside.
+    Checkpoints have the layout of Lightning's ``WeightAveraging``, whose checkpoints can be resumed, too: the EMA is "state_dict",
+    which ``load_from_checkpoint()`` reads, and the raw weights are "current_model_state". Distributed checkpoints have the weights as
+    Lightning keeps them, and the EMA beside them. With ``save_weights_only=True``, or after ``fit()`` has ended, a checkpoint has only
+    the EMA; ``ModelCheckpoint(save_last=True)`` saves both.
 
-    With save_weights_only=True checkpoints have the average alone.
+    With ``ckpt_path=`` the EMA resumes exactly from the checkpoint, in all profiles, and keeps its scores up to that step. Another
+    ``fit()`` of the same Trainer continues the run. With a new Trainer and new weights the previous run is archived.
 
-    With ckpt_path= the EMA resumes exactly from the checkpoint, in all profiles, and keeps its scores up to that step. Another fit()
-    of the same Trainer continues the run. With a new Trainer and new weights the previous run is archived.
-    A checkpoint that is saved when fit() has ended has the average alone: ModelCheckpoint(save_last=True) has both.
+    Args:
+        name: As for ``emad.torch.ModelEMA``.
+        decay: The largest decay.
+        metrics: The names of the only metrics to store as scores. By default all but counters and timings are.
+        lower: Whether lower is better, by name: ``{"val_crps": True}``. Otherwise the mode of a ModelCheckpoint or EarlyStopping that
+            monitors the metric decides, or else its name.
+        **arguments: Those of ``emad.torch.ModelEMA``, except for the model, ``optimizer`` and ``updates``.
     """
 
     def __init__(
         self, name: str | None = None, decay: float = 0.9999, *, metrics: Iterable[str] | None = None, lower: Lower = None, **arguments: Any
     ) -> None:
         self.ema: CallbackEMA | None = None
-        """The average, while the Trainer fits."""
+        """The EMA, while the Trainer fits."""
         self._arguments = {**arguments, "name": name_of(name), "decay": number(decay, "decay")}
         self._restored: _Restored | None = None  # of the checkpoint, until the EMA exists
         self._finished: _Finished | None = None
@@ -100,7 +102,7 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
         self._metrics: dict[str, Any] = {}  # the Trainer's, as they were before a validation
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
-        self._close()  # the average of a fit() that an error has ended
+        self._close()  # the EMA of a fit() that an error has ended
         self._restored = None
         self._logged = []
 
@@ -164,7 +166,7 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
         self._update(trainer)  # another callback may save after the optimizer's step, before this one hears of the batch's end
         if logged := self.ema.score_feed.seen:
             checkpoint[_LOGGED] = json.dumps(logged)  # as one string, which distributed checkpoints do not take apart
-        with training_goes_on("this checkpoint has the current weights alone"):
+        with training_goes_on("this checkpoint has only the raw weights"):
             self._add_average(trainer, checkpoint)
 
     def on_load_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
@@ -181,7 +183,7 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
             pl_module.load_state_dict(current, strict=pl_module.strict_loading)
             return
         self._restored = restored
-        # Lightning has loaded "state_dict", the average, into the sharded module already. The new average begins with these values.
+        # Lightning has loaded "state_dict", the EMA, into the sharded module already. The new EMA starts with these values.
         self._begin(trainer)
         with torch.no_grad():
             fill_sharded(unwrap(trainer.strategy.model), named(current))
@@ -223,14 +225,14 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
             self.ema.fence()
 
     def _hear_of_weights(self, trainer: Any, pl_module: Any) -> Callable[[], None]:
-        """Puts the average into checkpoints with the weights alone, of which Lightning tells the module, but not its callbacks."""
+        """Puts the EMA into checkpoints with the weights alone, of which Lightning tells the module, but not its callbacks."""
         attributes, own = vars(pl_module), pl_module.on_save_checkpoint
         before = attributes.get("on_save_checkpoint")
 
         def on_save_checkpoint(checkpoint: dict[str, Any]) -> None:
             if "optimizer_states" not in checkpoint and self.ema is not None and not self._validation.is_running:
                 self._update(trainer)
-                with training_goes_on("this checkpoint has the current weights"):
+                with training_goes_on("this checkpoint has the raw weights"):
                     checkpoint["state_dict"] = {**checkpoint["state_dict"], **self._average(trainer)}
             own(checkpoint)
 
@@ -260,7 +262,7 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
         checkpoint[_EXTRAS] = extras
 
     def _average(self, trainer: Any) -> Mapping[str, torch.Tensor]:
-        """What this process saves of the average: the first process has all."""
+        """What this rank saves of the EMA: rank 0 has all of it."""
         assert self.ema is not None
         if self.ema.is_sharded:
             with self.ema.average_parameters(trainer.strategy.model):
@@ -272,7 +274,7 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
 
     def _show(self, trainer: Any) -> None:
         if self.ema is not None:
-            with training_goes_on("this validation is one of the current weights"):
+            with training_goes_on("this validation uses the raw weights"):
                 model = trainer.strategy.model
                 self._validation.begin(model, functools.partial(self._following(trainer).average_parameters, model))
 
@@ -308,7 +310,7 @@ def _is_shard(tensor: Any) -> bool:
 
 
 def _beside_weights(folder: str) -> dict[str, torch.Tensor]:
-    """The average that was saved beside the weights, each tensor whole."""
+    """The EMA that was saved beside the weights, unsharded."""
     from torch.distributed.checkpoint.filesystem import FileSystemReader
     from torch.distributed.checkpoint.state_dict_loader import load
 

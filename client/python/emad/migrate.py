@@ -1,9 +1,9 @@
-"""Takes over averages from other libraries, and gives them back.
+"""Imports EMAs from other libraries, and exports them to these.
 
 ::
 
     loaded = emad.migrate.load("last.pt")                # <emad.migrate.Loaded yolo: tensors 349, updates 81234, ...>
-    emad.migrate.start(client, "run42/net", loaded)      # the daemon's average goes on from it
+    emad.migrate.start(client, "run42/net", loaded)      # the daemon resumes it
 
     with client.view("run42/net") as view:
         reference.load_state_dict(emad.migrate.export(view, "averaged-model"))
@@ -73,19 +73,28 @@ def load(
     strip: str = "",
     mmap: bool = False,
 ) -> Loaded:
-    """Reads the average out of a file, a folder, or the state that a library's state_dict() gave.
+    """Reads the EMA from a file, a directory, or the state that a library's state_dict() has returned.
 
-    kind: how it is stored; "auto" finds it out by the keys. ArgumentError names the keys and the known kinds.
-    module: the model. The states of torch_ema and diffusers hold lists of parameters, in the order of
-    module.parameters(); without it they are called param.0, param.1, ...
-    trust: may the file run code? Without it nothing of it is run, and no class is imported: of pickled modules, as in the
-    checkpoints of YOLO, the tensors are read from where torch keeps them. That is not enough for scripted modules, and for
-    classes that make their weights of something else.
-    key: the part of a checkpoint to take, "ema.module"; "": the one that is an average. The ArgumentError lists the parts.
-    strip: a prefix: take the tensors whose names begin with it, and cut it off. With a module it is found out.
-    mmap: read each tensor when it is used, as torch.load() does; the file must stay as it is until then.
-    Of a file that is one of several, and of a folder or its index.json, all files are read.
-    The tensors are not copied and stay as they are stored; whole files are loaded to the CPU.
+    For one of several shard files, a directory or its index.json, all files are read. Tensors are loaded to the CPU as they are stored;
+    those of a state are not copied.
+
+    Args:
+        path_or_object: The path, the state, or an object with a state_dict() method.
+        kind: How it is stored. "auto" finds that out by the keys.
+        module: The model. The states of torch_ema and diffusers are lists in the order of module.parameters(); without the model
+            their tensors are called param.0, param.1, ...
+        trust: Whether the file may run code. Otherwise no class is imported, and the tensors of pickled modules, as in YOLO's
+            checkpoints, are read from where torch keeps them. That is not enough for scripted modules, or for classes that compute
+            their weights.
+        key: The entry of a checkpoint to take, such as "ema.module". By default the one that is an EMA.
+        strip: Take the tensors whose names have this prefix, and remove it. With a module it is found out.
+        mmap: Read each tensor when it is used, as torch.load() does. The file must not change until then.
+
+    Returns:
+        The tensors, with the count of updates and the schedule where the state has them.
+
+    Raises:
+        ArgumentError: No EMA was found. The message lists the keys, the entries and the known kinds.
     """
     wanted = _Wanted(kind, _layout(kind, ("auto", "safetensors")), module, trust, key, strip, mmap)
     if isinstance(path_or_object, (str, os.PathLike)):
@@ -121,13 +130,21 @@ def export(
     updates: Optional[int] = None,
     schedule: Optional[str] = None,
 ) -> Any:
-    """The state that another library's load_state_dict() takes; of kind "yolo" a checkpoint's part.
+    """Converts an EMA to the state that another library's load_state_dict() takes.
 
-    source: an open view, whose values are copied, what load() gave, or names and tensors.
-    module: the model. It gives the states their names, to torch_ema and diffusers their order, to what the average does
-    not hold (buffers) its values, and to ema_pytorch the online model.
-    updates, schedule: where the source does not tell them, or to change them. torch_ema and diffusers store the values
-    of their schedules, so that an average with another schedule needs one of theirs here.
+    Args:
+        source: An open view, whose values are copied, what load() has returned, or names and tensors.
+        kind: The library's layout.
+        module: The model. It gives the states their names, torch_ema and diffusers their order, ema_pytorch the online model, and
+            buffers that the EMA does not have their values.
+        updates: The count of updates, if the source has none, or to change it.
+        schedule: The same for the schedule. torch_ema and diffusers store theirs, so an EMA with another schedule needs one of theirs.
+
+    Returns:
+        The state; for "yolo" the entries of a checkpoint.
+
+    Raises:
+        ArgumentError: The kind is unknown, or needs an argument that is missing.
     """
     layout = _layout(kind)
     assert layout is not None
@@ -146,9 +163,15 @@ def save(
     updates: Optional[int] = None,
     schedule: Optional[str] = None,
 ) -> None:
-    """Writes what export() makes with torch.save; of kind "safetensors" a file as emad itself writes them.
+    """Writes what export() returns with torch.save. The kind "safetensors" gives a file as emad itself writes them.
 
-    path: a file's name, or a binary file that is open for writing.
+    Args:
+        source, kind, module, updates, schedule: As for export().
+        path: A file's name, or a binary file that is open for writing.
+
+    Raises:
+        ArgumentError: As for export().
+        OSError: The file cannot be written.
     """
     if _layout(kind, ("safetensors",)) is not None:
         torch.save(export(source, kind, module=module, updates=updates, schedule=schedule), path)
@@ -186,15 +209,25 @@ def start(
     resume: str = "never",
     attributes: Optional[Mapping[str, Any]] = None,
 ) -> int:
-    """Starts a model at the daemon whose average is the loaded one, for a training to continue.
+    """Starts a run at the daemon from a loaded EMA, for a training script to resume.
 
-    Returns the step at which it stands; the training's pushes must name later ones, as those of the drop-ins do.
+    Args:
+        client: The connection to the daemon.
+        model: The run's name.
+        loaded: What load() has returned.
+        profile: The EMA's name and schedule, such as "ema=yolo:decay=0.9999". By default "ema" with the loaded schedule; if that is
+            only assumed (Loaded.is_schedule_assumed), a warning is logged.
+        step: The trainer's step of the EMA. By default the loaded one, else the count of updates, as the classes of emad.torch count.
+        updates: How often the EMA has been updated, if the state does not say.
+        resume: As for Client.trainer. "never" replaces a model of that name.
+        attributes: JSON values that readers find with the EMA.
 
-    profile: "ema=yolo:decay=0.9999", the average's name and schedule; None: "ema" with the loaded schedule. Where that is an
-    assumption (Loaded.is_schedule_assumed), a warning is logged.
-    step: the trainer's step of the average; None: the loaded one, else the count of updates, as the drop-ins count.
-    updates: how often the average has been updated, where the state does not tell.
-    resume="never" replaces a model of that name.
+    Returns:
+        The EMA's step. Pushes must name later ones, as those of emad.torch do.
+
+    Raises:
+        ArgumentError: The count of updates or the schedule is unknown.
+        emad.Error: As for Client.trainer.
     """
     count = loaded.updates if updates is None else updates
     if count is None:
@@ -241,7 +274,7 @@ def _check_finite(tensors: Mapping[str, torch.Tensor], profile: str) -> None:
         action = next((action for action, _, pattern in patterns if fnmatchcase(name, pattern)), "")
         if action != "drop" and not is_finite(tensor):
             raise ArgumentError(
-                f"tensor '{name}' holds NaN or infinity, which would spoil every average that goes on from it. If it is a mask, which "
+                f"tensor '{name}' holds NaN or infinity, which would spoil every EMA that continues from it. If it is a mask, which "
                 f"the model has anyway, leave it out: profile= (--profile) '{schedule};drop={name}'"
             )
 
@@ -297,7 +330,7 @@ def _load_state(state: Any, wanted: _Wanted) -> Loaded:
 def _load_path(path: Path, wanted: _Wanted) -> Loaded:
     if path.is_dir():
         if wanted.layout is not None and wanted.layout.kind != "diffusers":
-            raise ArgumentError(f"'{path}' is a folder, which is never of the kind {wanted.kind}")
+            raise ArgumentError(f"'{path}' is a directory, which is never of the kind {wanted.kind}")
         return _load_folder(path, wanted.strip)
     files = weight_files.whole(path)
     if files != [path]:
@@ -384,7 +417,7 @@ def _load_folder(path: Path, strip: str) -> Loaded:
     except FileNotFoundError:
         configuration = {}
     except (OSError, ValueError) as error:
-        raise ArgumentError(f"'{path}' is not a folder of EMAModel.save_pretrained(): {error}") from error
+        raise ArgumentError(f"'{path}' is not a directory of EMAModel.save_pretrained(): {error}") from error
     if "optimization_step" not in configuration:
         raise ArgumentError(
             f"'{path}' has no config.json with 'optimization_step': no average was saved there. To take the weights all the "
@@ -426,7 +459,7 @@ def _load_trusted(path: Path, options: Dict[str, Any]) -> Any:
         return torch.load(path, map_location="cpu", weights_only=False, **options)
     except (ModuleNotFoundError, AttributeError) as error:
         raise ArgumentError(
-            f"'{path}' holds objects of classes that cannot be imported ({error}): put the training's source folder "
+            f"'{path}' holds objects of classes that cannot be imported ({error}): put the training's source directory "
             "on PYTHONPATH, or do without trust=True (--trust)"
         ) from error
     except (pickle.UnpicklingError, RuntimeError, EOFError, LookupError, ValueError) as error:  # an empty file, a text
@@ -472,11 +505,11 @@ def _parser() -> argparse.ArgumentParser:
   safetensors     of any origin; emad's own files tell count and schedule too
 {kinds}
 In a checkpoint that holds one of these beside other things it is found by what trainings call it (model_ema, ema, G_ema);
---key takes another part. Of a model in several files all are read, whichever is named, or their folder.
+--key takes another part. Of a model in several files all are read, whichever is named, or their directory.
 
 examples:
   python3 -m emad.migrate last.pt                            # what is in it?
-  python3 -m emad.migrate last.pt --model run42/net          # the daemon goes on from it
+  python3 -m emad.migrate last.pt --model run42/net          # the daemon resumes it
   python3 -m emad.migrate swa.pt --model run42/net --profile ema=averaged-model:decay=0.999
   python3 -m emad.migrate net-ema.safetensors --to timm -o net-ema.pt
 
@@ -484,16 +517,16 @@ Then let the training say name="run42/net", resume="adapt" (emad.torch.ModelEMA 
 average, also where its weights are of another dtype than FILE's.
 'emactl explain' lists the schedules that --profile and --schedule may name. EMAD_SOCKET says where the daemon is.
 
-exit status: 0 done, 1 it failed (the sentence says why), 2 the command line is wrong""",
+exit status: 0 done, 1 it failed (the message says why), 2 the command line is wrong""",
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("file", metavar="FILE", help="a file, or a folder of files")
+    parser.add_argument("file", metavar="FILE", help="a file, or a directory of files")
     parser.add_argument("--kind", default="auto", help="how FILE is stored (auto)")
     parser.add_argument("--key", metavar="PATH", default="", help="the part of a checkpoint to take, as ema.module")
     parser.add_argument("--strip", metavar="PREFIX", default="", help="take the tensors called so, without PREFIX")
     parser.add_argument("--trust", action="store_true", help="FILE may run code, which scripted modules need")
     parser.add_argument("--model", metavar="NAME", help="start this model at the daemon; one of that name is replaced")
-    parser.add_argument("--profile", metavar="NAME=SCHEDULE", help="its average, where FILE does not tell the schedule")
+    parser.add_argument("--profile", metavar="NAME=SCHEDULE", help="its profile, where FILE does not tell the schedule")
     parser.add_argument("--updates", metavar="N", type=_count, help="how often it was updated, where FILE does not tell")
     parser.add_argument("--step", metavar="N", type=_count, help="the trainer's step (that of FILE, else --updates)")
     parser.add_argument("--socket", metavar="URL", help="where the daemon is, instead of EMAD_SOCKET")

@@ -1,10 +1,10 @@
-"""EMACallback: Hugging Face's Trainer trains as ever, evaluates the average, and saves it beside each checkpoint.
+"""EMACallback: Hugging Face's Trainer trains as usual, evaluates the EMA, and saves it beside each checkpoint.
 
 ::
 
     trainer = Trainer(model, arguments, train_dataset=..., eval_dataset=...)
     trainer.add_callback(emad.transformers.EMACallback(trainer, name="run42/net", decay=0.9999))
-    trainer.train()    # resume_from_checkpoint=True goes on exactly where the last one was, also with the average
+    trainer.train()    # resume_from_checkpoint=True resumes the EMA exactly, too
     trainer.save_model("averaged")
 """
 
@@ -40,7 +40,7 @@ try:
 except ImportError as error:
     raise ImportError("emad.transformers needs Hugging Face's Trainer: run 'pip install \"transformers[torch]\"'") from error
 
-_FOLDER = "ema"  # in the folder of each checkpoint
+_FOLDER = "ema"  # in the directory of each checkpoint
 _WEIGHTS = "model.safetensors"
 _EXTRAS = "emad_state.pt"  # counts, the run's identity, and further profiles
 
@@ -64,24 +64,29 @@ class _Tag(str):
 
 
 class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does not see the frameworks
-    """Keeps a moving average of the model at the daemon while a Trainer trains it.
+    """Keeps an EMA of the model while a Trainer trains it.
 
-    trainer: the Trainer that the callback is added to. From now on its evaluate() evaluates the averaged weights.
-    name, decay and all others: as of emad.torch.ModelEMA, but for the model, the optimizer and updates.
-    metrics: the names of the only metrics to store as scores, with or without "eval_". None: all but counters and timings.
-    lower: whether lower is better, by name: {"crps": True}. Otherwise greater_is_better decides for metric_for_best_model, and
-    the name for the others.
+    The metrics of each evaluation are stored as scores (see ``emad.View.score``), and the daemon keeps the best versions. Scores from
+    other processes appear in the Trainer's loggers as "ema/NAME", with the evaluated step as "ema/step".
 
-    Scores from other processes are logged as "ema/NAME", with the evaluated step as "ema/step". For TensorBoard and W&B the
-    Trainer puts "train/" in front.
-    The metrics of each evaluation are scores of the average (see emad.View.score), by which the daemon keeps the best ones.
+    Each checkpoint has the EMA in its directory "ema", which ``from_pretrained()`` loads. After ``train()`` the model holds the EMA, so
+    ``save_model()`` saves it: that of the best checkpoint with ``load_best_model_at_end``, else the last one. Of a model with a PEFT
+    adapter the trained parameters are averaged, and PEFT loads that directory.
 
-    Each checkpoint has the average in its folder "ema", from which from_pretrained() loads it. After train() the model holds
-    the average: that of the best checkpoint with load_best_model_at_end, else the last one. So save_model() saves it.
-    Of a model with an adapter of PEFT the parameters that are trained are averaged, and PEFT loads that folder.
+    With ``resume_from_checkpoint=`` the EMA resumes exactly from the checkpoint, in all profiles, and keeps its scores up to that step.
+    Without it, a previous run under the name is archived.
 
-    With resume_from_checkpoint= the EMA resumes exactly from the checkpoint, in all profiles, and keeps its scores up to that
-    step. Without, a previous run under the name is archived.
+    Args:
+        trainer: The Trainer that the callback is added to. From now on its ``evaluate()`` evaluates the EMA weights.
+        name: As for ``emad.torch.ModelEMA``.
+        decay: The largest decay.
+        metrics: The names of the only metrics to store as scores, with or without "eval_". By default all but counters and timings are.
+        lower: Whether lower is better, by name: ``{"crps": True}``. Otherwise ``greater_is_better`` decides for
+            ``metric_for_best_model``, and the name for the others.
+        **arguments: Those of ``emad.torch.ModelEMA``, except for the model, ``optimizer`` and ``updates``.
+
+    Raises:
+        TypeError: The Trainer was not given.
     """
 
     def __init__(
@@ -95,7 +100,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
         **arguments: Any,
     ) -> None:
         self.ema: CallbackEMA | None = None
-        """The average, while the Trainer trains."""
+        """The EMA, while the Trainer trains."""
         if not hasattr(trainer, "add_callback"):
             raise TypeError(
                 "EMACallback needs the Trainer, which must be there first: trainer.add_callback(EMACallback(trainer, name='run42/net'))"
@@ -107,17 +112,25 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
         self._hooks = ExitStack()  # undoes what the callback has attached to the optimizer
         self._choice = MetricChoice(metrics, lower, prefix="eval_")
         self._unlogged: list[Row] = []
-        self._saved: Path | None = None  # the latest checkpoint with its average
-        # No event comes before an evaluation or a checkpoint, and none tells which checkpoint a training goes on from.
+        self._saved: Path | None = None  # the latest checkpoint with its EMA
+        # No event comes before an evaluation or a checkpoint, and none tells which checkpoint a run resumes from.
         self._train, self._evaluate, self._save_model = trainer.train, trainer.evaluate, trainer.save_model
         trainer.train = self._train_from
         trainer.evaluate = self._evaluate_average
         trainer.save_model = self._save_both
 
     def save(self, folder: str | os.PathLike[str]) -> None:
-        """Saves the average as it is now, for from_pretrained(). While the Trainer trains."""
+        """Saves the EMA as it is now, for ``from_pretrained()``.
+
+        Args:
+            folder: The directory.
+
+        Raises:
+            RuntimeError: The Trainer is not training.
+            emad.Error: The EMA cannot be read.
+        """
         if self.ema is None:
-            raise RuntimeError("the Trainer does not train: its model holds the average, trainer.save_model() saves it")
+            raise RuntimeError("the Trainer is not training: its model holds the EMA, and trainer.save_model() saves it")
         path = Path(folder)
         path.mkdir(parents=True, exist_ok=True)
         model = unwrap(self._trainer.model)
@@ -131,7 +144,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
         self.ema.save(path / _WEIGHTS, tied_once=True)
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        self._close()  # the average of a training that an error has ended
+        self._close()  # the EMA of a run that an error has ended
         kind = _TrainedEMA if self._has_adapter else CallbackEMA
         self.ema = kind(self._trainer.model_wrapped, optimizer=self._trainer.optimizer, **self._arguments)
         self._hooks.enter_context(guarding_modes([self._trainer.optimizer], self._validation, lambda: self._running().fence()))
@@ -143,7 +156,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
             return
         path = Path(folder, _FOLDER, _WEIGHTS)
         if not path.exists():
-            warn(f"{folder} has no average: it begins with the weights")
+            warn(f"{folder} has no EMA, so a new one starts from the weights")
             return
         average = migrate.load(path)
         extras = torch.load(path.with_name(_EXTRAS), weights_only=True) if path.with_name(_EXTRAS).exists() else None
@@ -196,14 +209,14 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
         return self._train(resume_from_checkpoint, *arguments, **options)
 
     def _save_both(self, output_dir: str | None = None, *arguments: Any, **options: Any) -> Any:
-        """Saves the average before the model: if the process is killed meanwhile, each checkpoint that is there has its average."""
+        """Saves the EMA before the model: if the process is killed meanwhile, each checkpoint that is there has its EMA."""
         if output_dir is not None and options.get("_internal_call") and self.ema is not None:
             self._save_average(Path(output_dir))
         return self._save_model(output_dir, *arguments, **options)
 
     def _save_average(self, checkpoint: Path) -> None:
         assert self.ema is not None
-        with training_goes_on("this checkpoint has no average"):
+        with training_goes_on("this checkpoint has no EMA"):
             self._following().flush()  # on all ranks
             partial = checkpoint.with_name(f".{_FOLDER}")
             is_first = self._trainer.args.should_save
@@ -215,7 +228,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
                 torch.save(extras, partial / _EXTRAS)
                 checkpoint.mkdir(parents=True, exist_ok=True)
                 partial.replace(checkpoint / _FOLDER)
-            else:  # this process takes part in saving where none has the whole average
+            else:  # this process takes part in saving where no node has all of the EMA
                 if self._has_adapter and self.ema.is_sharded:
                     self._save_adapter(partial)
                 if self.ema.is_saved_together:
@@ -236,7 +249,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
         if self.ema is None or self._validation.is_running:  # evaluate() calls itself for each of several datasets
             return self._evaluate(*arguments, **options)
         model = self._trainer.model_wrapped
-        with training_goes_on("this evaluation is one of the current weights"):
+        with training_goes_on("this evaluation uses the raw weights"):
             self._validation.begin(model, functools.partial(self._following().average_parameters, model))
         try:
             return self._evaluate(*arguments, **options)

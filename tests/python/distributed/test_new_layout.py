@@ -163,7 +163,7 @@ def test_the_newest_whole_average_is_found():
 @pytest.mark.long
 def test_other_layouts_need_a_word(tmp_path, name):
     with running_nodes(tmp_path) as (a, b), told_ranks() as begin:
-        for places, expected in (([a, a, b, b], ""), ([a, b, b], "resume='adapt' goes on with it")):
+        for places, expected in (([a, a, b, b], ""), ([a, b, b], "resume='adapt' resumes it")):
             ranks = begin(places, name, ContinuedTraining)
             assert all(expected in text and bool(text) == bool(expected) for text, _ in do_all(ranks, "failure"))
             for rank in ranks:

@@ -8,14 +8,11 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import os
-import socket
 import time
 import weakref
 from typing import Any, Protocol
 
-from .. import _library
-from .._client import Client
+from .._client import Client, announce_waiting
 from .._errors import Error, ExistsError, FencedError, NoModelError, error_from
 
 PATIENCE_SECONDS = 30.0
@@ -65,7 +62,7 @@ def await_free(client: Client, name: str, rank: int, world: int) -> None:
     if users and not _are_lost(first, users):
         raise error_from(
             ExistsError.code, ExistsError.name,
-            f"'{name}' is in use: another training is running and averages under this name. Let it end, or give this one "
+            f"'{name}' is in use: another job is running and averages under this name. Let it end, or give this one "
             f"another name, for example name='{free_name(client, name)}'",
         )  # fmt: skip
 
@@ -73,7 +70,7 @@ def await_free(client: Client, name: str, rank: int, world: int) -> None:
 def taken_error(name: str) -> Error:
     return error_from(
         FencedError.code, FencedError.name,
-        f"another average of this process has taken the name '{name}'. Give each a name of its own; this one gets one with its "
+        f"another EMA of this process has taken the name '{name}'. Give each a name of its own; this one gets one with its "
         "next update, and can be read then",
     )  # fmt: skip
 
@@ -89,11 +86,9 @@ def free_name(client: Client, name: str) -> str:
 
 def _ask(client: Client, name: str, users: list[dict[str, Any]]) -> None:
     """Has the daemon tell those that use the name who waits for it."""
-    asker = _library.text(f"{os.getpid()} on {socket.gethostname()}", "asker")
-    patience_ms = _library.milliseconds(PATIENCE_SECONDS)
     for row in users:
         with contextlib.suppress(Error):  # an older daemon tells nobody
-            _library.check(_library.load().emad_name_ask(client._pointer(), _library.text(name, "model"), row["rank"], asker, patience_ms))
+            announce_waiting(client, name, row["rank"], PATIENCE_SECONDS)
 
 
 def _users(client: Client, name: str, rank: int, world: int) -> list[dict[str, Any]]:

@@ -15,9 +15,23 @@ from .._client import tell_lacking
 from .._device.host_memory import HostMemory
 from .._errors import ManifestError
 from .._files.completing import completed_file, needs_completing
-from .._models.modules import Place, Places, canonical_name, canonical_names, is_extra, unwrap
+from .._models.modules import (
+    Place,
+    Places,
+    canonical_name,
+    canonical_names,
+    is_extra,
+    unwrap,
+)
 from .._models.saved_as import saved_as
-from .._models.saving import as_model_saves, carry_unaveraged, has_own_way, lacking, saved_names, with_extra_state
+from .._models.saving import (
+    as_model_saves,
+    carry_unaveraged,
+    has_own_way,
+    lacking,
+    saved_names,
+    with_extra_state,
+)
 from .._ranks.held import held_of, reshard
 from .._ranks.node_boxes import MARK, NodeBox
 from .._ranks.shard_values import averages, fill_sharded, overwriting, rows_of

@@ -214,7 +214,7 @@ def _mmcv_read(state: Mapping[str, Any]) -> Loaded | None:
             "it holds each weight twice, as 'conv.weight' and 'ema_conv_weight', and nothing in it tells which are the averages. mmcv "
             "has exchanged them in the checkpoints of whole epochs: there key='state_dict' (--key) takes the averages, elsewhere "
             "key='state_dict.ema_'"
-            + ("" if "state_dict" in state else "; for that, save the tensors anew as torch.save({'state_dict': tensors}, FILE)")
+            + ("" if "state_dict" in state else "; for that, save the tensors again as torch.save({'state_dict': tensors}, FILE)")
         )
     meta = state.get("meta")
     step = _first_count(meta, ("iter",)) if isinstance(meta, Mapping) else None

@@ -368,7 +368,7 @@ LAYOUTS = (
     ),
     Layout(
         "diffusers",
-        "EMAModel.state_dict() ('optimization_step', 'shadow_params'), or a folder of its save_pretrained()",
+        "EMAModel.state_dict() ('optimization_step', 'shadow_params'), or a directory of its save_pretrained()",
         lambda state: {"optimization_step", "shadow_params"} <= state.keys(),
         _diffusers_read,
         _diffusers_write,

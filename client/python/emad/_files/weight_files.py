@@ -66,7 +66,7 @@ def _check_index(path: Path, weight_map: Mapping[str, str], files: list[Path]) -
         if absent:
             raise ArgumentError(
                 f"'{path}' says that '{absent[0]}' is in {file.name}, which lacks {len(absent)} of {len(listed)} tensors: fetch both "
-                f"anew, or name '{file}' to take what is there"
+                f"again, or name '{file}' to take what is there"
             )
 
 

@@ -37,7 +37,7 @@ class Mirror:
         self.key: tuple[int, int] = (0, 0)
         """Version and step of the average that the copy holds."""
         self.updates = -1
-        """The count of updates when the copy was last brought up to date; -1: it has to be filled anew."""
+        """The count of updates when the copy was last brought up to date; -1: it has to be filled again."""
         self.is_read = False
         """Whether somebody has got the copy since emad last looked for values that were written into it."""
         self.is_at_work = False
@@ -77,7 +77,7 @@ class Mirror:
         return self.module
 
     def forget(self) -> None:
-        """The copy does not hold the average any more, and has to be filled anew."""
+        """The copy does not hold the average any more, and has to be filled again."""
         self.key, self.updates = (0, 0), -1
 
     def places(self) -> list[Place]:
@@ -130,7 +130,7 @@ class Mirror:
         return any(tied.setdefault(here, there) != there for here, there in pairs)
 
     def look_again(self) -> None:
-        """Has the copy filled anew if it was converted to another dtype and back, for its values have become less precise."""
+        """Has the copy filled again if it was converted to another dtype and back, for its values have become less precise."""
         for place in self.places():
             # A buffer that forward() has made in inference mode could not be written to outside of that mode.
             if place.is_buffer and place.raw().is_inference():

@@ -40,7 +40,7 @@ def names_alike(places: Iterable[Place]) -> list[list[str]]:
 def further_names(alike: Iterable[Sequence[str]], known: Collection[str]) -> dict[str, str]:
     """Names that an average does without, each with the one that it has.
 
-    known: the names that the average has already. One that was begun with tied weights under all their names goes on so.
+    known: the names that the average has already. One that was begun with tied weights under all their names keeps them.
     """
     found: dict[str, str] = {}
     told: set[tuple[str, str]] = set()  # what the attribute has to name, as a rule

@@ -187,8 +187,8 @@ class Copies:
         store, key, seconds = rendezvous.store(), _next(key), max(client.timeout, _NOTE_SECONDS_MIN)
         if store is None:
             raise Error(
-                "these processes have no store in which the first one could say what its average is called: make it in the first "
-                "one alone, and read it elsewhere with Client.view"
+                "these processes have no store in which rank 0 could say what its EMA is called: make it on rank 0 "
+                "alone, and read it elsewhere with Client.view"
             )
         with telling("the average", lambda: "the first process of DistributedDataParallel, which has to make it, too"):
             return _await_note(client, store, key, seconds)

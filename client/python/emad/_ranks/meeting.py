@@ -88,8 +88,8 @@ class Meeting:
                 yield
         except RuntimeError as error:
             raise RuntimeError(
-                f"the average needs all ranks, and PyTorch has given up waiting for {_named(lambda: self._missing_at(call))}. Start the "
-                "training again when the hosts reach each other, or on others: the average goes on. torchrun does it by itself with "
+                f"the EMA needs all ranks, and PyTorch has given up waiting for {_named(lambda: self._missing_at(call))}. Start the "
+                "training again when the hosts reach each other, or on others: the EMA is resumed. torchrun does it by itself with "
                 f"--max-restarts. How long PyTorch waits is the timeout of init_process_group. It says: {error}"
             ) from error
 

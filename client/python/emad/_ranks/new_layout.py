@@ -1,4 +1,4 @@
-"""A new layout: a training goes on over other nodes, or with its model spread over them in another way.
+"""A new layout: a run resumes on other nodes, or with its model spread over them in another way.
 
 Each daemon has what its ranks held before. Ahead of the registrations, the first process of each node reads that, the processes exchange
 what other nodes need, and each of these gives its daemon the boxes that its ranks hold now, with all that the average stood at.
@@ -50,7 +50,7 @@ from .node_boxes import (
 )
 from .standing import Standing, tell_differences
 from .whole import (
-    GO_ON_FROM_STATE,
+    RESUME_FROM_STATE,
     Average,
     Node,
     Profile,
@@ -72,16 +72,16 @@ def take_over(
     """A collective where the model lies at several daemons, or did. latest: the average is to be of no later step.
 
     former_urls: further daemons that may have parts of it. Returns how the registrations resume: where a part is lost, a new average
-    begins, for the training can go on without the former one.
+    begins, because training can continue without the previous one.
     """
     try:
         _look_for(plan, client, model, resume, latest, former_urls)
     except LostError as error:
         if resume == "must":
-            way = f"name the daemons that had it in former_urls, or begin anew with resume='never'; {GO_ON_FROM_STATE}"
+            way = f"name the daemons that had it in former_urls, or start a new EMA with resume='never'; {RESUME_FROM_STATE}"
             raise ManifestError(f"{error}: {way}") from None
         warn(
-            f"{error}. A new average begins, and the parts of the former one are set aside. To go on with that, bring them back by "
+            f"{error}. A new EMA starts, and the shards of the previous one are archived. To resume that, restore them with "
             f"`emactl rollback {shlex.quote(model)} --aside` at each daemon, and start again with the missing one in former_urls"
         )
         return "anew"
@@ -134,7 +134,7 @@ def _take_over(
     if not missing_at(nodes, whole):
         if whole:
             _look_for_common_step(plan, clients, model, whole)
-            plan.go_on(next(iter(whole.values())).mark.get("id"))
+            plan.keep_id(next(iter(whole.values())).mark.get("id"))
         return
     if whole is None:
         try:
@@ -149,7 +149,7 @@ def _take_over(
             number, name = lacking[0]
             raise ManifestError(
                 f"the average '{model}' was spread over the nodes in another way: {plan.node_of(number)} lacks {name}, which its ranks hold "
-                "now; resume='adapt' goes on with it, resume='never' starts anew"
+                "now; resume='adapt' resumes it, resume='never' starts a new one"
             )
         steps = {average.step for average in sources.values()}
         step = min(steps if latest is None else steps | {latest})
@@ -166,7 +166,7 @@ def _take_over(
             failure = error
         nodes = _told(plan, own, failure)
     tell_differences(model, [Standing(plan.node_of(rank), one.step, one.updates, one.steps) for rank, one in sources.items()])
-    plan.go_on(next(iter(sources.values())).mark.get("id"))
+    plan.keep_id(next(iter(sources.values())).mark.get("id"))
     _Move(plan, clients, model, nodes, sources).carry_out()
 
 
@@ -336,7 +336,7 @@ class _Rank(Trainer):
         self._note(self.info())
 
     def _tell_warning(self, more: str = "") -> None:
-        pass  # no tensor goes on by its name, and the averages are pushed next
+        pass  # no tensor is resumed by its name, and the averages are pushed next
 
 
 class _Carrier:
@@ -361,7 +361,7 @@ class _Carrier:
             "attributes": attributes,
             "resume": "adapt" if is_source else "never",
             "start_step": source.step,
-            "guards": "nonfinite=apply",  # whatever there is goes on
+            "guards": "nonfinite=apply",  # the values are kept as they are
             "world": 2,
             "buffers": [name for name in held if plan.tensors[name][2]],
         }

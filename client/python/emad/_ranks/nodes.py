@@ -135,7 +135,7 @@ def _left(deadline: float) -> float:
 
 
 def _newest(nodes: _Nodes, parts: _Parts, wish: Wish, first: int, deadline: float) -> list[View]:
-    """Opens each daemon's newest version. If the training goes on, these are of the step `first` or of later ones."""
+    """Opens each daemon's newest version. During training these are of the step `first` or of later ones."""
 
     def look(index: int, client: Connection, step: int, timeout: float) -> View:
         return open_one(client, wish.model, wish.profile, step, timeout, tensors=parts.witness(index))
@@ -193,7 +193,7 @@ def _open(
     )
     if any(view.version != head.version for view, head in zip(views, heads)):
         _close(views)
-        raise RevokedError(f"step {step} of '{wish.model}' was averaged anew meanwhile")
+        raise RevokedError(f"step {step} of '{wish.model}' was replaced meanwhile")
     steps = newest if step < max(newest, default=0) else [step] * len(heads)  # daemons that were behind may have caught up
     urls = [str(client.url) for client in nodes.clients]
     updates, witnesses = [view.updates for view in heads], [_steps_in(view) for view in heads]
@@ -209,8 +209,8 @@ def _check_together(clients: Sequence[Connection], views: Sequence[View]) -> Non
             raise RevokedError(f"{client.url} is taking over '{view.model}' in another layout")
         if mark != marks[0]:
             raise ManifestError(
-                f"{client.url} has another average '{view.model}' than {clients[0].url}: one of them began anew without the "
-                "other; make the average anew on all nodes"
+                f"{client.url} has a different run of '{view.model}' than {clients[0].url}: one of them started a new run without the "
+                "other; start a new one on all nodes with resume='never'"
             )
 
 

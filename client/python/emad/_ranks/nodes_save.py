@@ -72,7 +72,7 @@ def save(plan: Plan, views: tuple[View, View] | None, path: str | os.PathLike[st
             try:
                 for tensor in batch:
                     file.write(tensor, [part for told in every for part in told[tensor.name]])
-            except OSError as error:  # the others go on sending until the end
+            except OSError as error:  # the others keep sending until the end
                 failure = error
     try:
         for view in views or ():

@@ -1,4 +1,4 @@
-"""One version for several processes, while training goes on: the first one chooses a step, and all open that one."""
+"""One version for several processes, during training: rank 0 chooses a step, and all open that one."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def open_view(view_of: Callable[..., View], group: Any, wish: dict[str, Any], ti
             if one.is_over or (choice.is_last and one.version == (0, 0)):
                 raise failure or Error(f"rank {rank} could not open step {choice.step}: {one.error}")
         if choice.is_last:
-            raise RevokedError(f"step {choice.step} was averaged anew meanwhile")
+            raise RevokedError(f"step {choice.step} was replaced meanwhile")
 
 
 class _Chooser:

@@ -191,7 +191,7 @@ class Plan:
             torch.distributed.all_to_all_single(got, values.to(device), sizes, counts.tolist(), group=self._group)
         return [pickle.loads(part.numpy().tobytes()) for part in got.cpu().split(sizes) if len(part)]
 
-    def go_on(self, average: str | None) -> None:
+    def keep_id(self, average: str | None) -> None:
         """The parts stay those of the same average, so that those of before fit the new ones."""
         if average is not None:
             self.attributes[MARK]["id"] = average
@@ -216,27 +216,6 @@ class Plan:
             raise error
         for rank, (text, is_lost) in ((rank, told) for rank, told in enumerate(every) if told is not None):
             raise LostError(text) if is_lost else Error(f"rank {rank} could not {what} at {self.node_of(rank)}: {text}")
-
-    def agree(self, error: Exception | None, step: int | None) -> int | None:
-        """A collective behind the registrations: nobody pushes before all have registered, and all hear who could not.
-
-        step: from which the average goes on at this process' daemon; None: it begins. Returns that to which all must go back,
-        for not every node has come further; None: all stand at the same.
-        """
-        self.hear_failures(error, "register its part of the model")
-        steps = self.tell_all(step) if self.node_count > 1 else [step]
-        known = [one for one in steps if one is not None]
-        if len(set(steps)) == 1:
-            return None
-        if len(known) == len(steps):
-            return min(known)
-        for rank, other in enumerate(steps):
-            if other != steps[0]:
-                raise ManifestError(
-                    f"the nodes' averages do not belong together: that of rank 0 {_standing(steps[0])}, that of rank {rank} "
-                    f"{_standing(other)}; resume='never' begins anew on all nodes"
-                )
-        raise AssertionError("not reached")
 
     def named_by_any(self, names: list[str]) -> list[str]:
         """A collective: what the processes name, in the same order everywhere."""
@@ -379,15 +358,6 @@ class ShardPlaces:
                     found[name] = [value_of(self.held[tensor], whole, box).clone() for _, box in self._members[name]]
         return found
 
-    def start_of(self, values: Mapping[str, Any]) -> dict[str, Any]:
-        """Values as a start to register: in the dtypes of the model."""
-        start = {}
-        for name, value in values.items():
-            parts = value if isinstance(value, list) else [value]
-            dtype = self._plan.tensors[name][1]
-            start[name] = [part.to(dtype=dtype, device="cpu", copy=True).contiguous() for part in parts]
-        return self._plan.start(start)
-
 
 class _Table:
     """Stands for a module's table, where a place is one box of what the process holds."""
@@ -415,10 +385,6 @@ class _Table:
             return self[key]
         except KeyError:
             return default
-
-
-def _standing(step: int | None) -> str:
-    return "begins" if step is None else f"goes on from step {step}"
 
 
 def _told(held: Held) -> tuple[tuple[int, ...], torch.dtype, bool, list[tuple[Any, Any]]]:

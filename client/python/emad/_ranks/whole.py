@@ -10,7 +10,7 @@ from .node_boxes import UNFINISHED, LostError, NodeBox, Shape, box_of, gap_in
 if TYPE_CHECKING:
     from .shards import Plan
 
-GO_ON_FROM_STATE = """a saved state_dict() goes on, with these lines on all ranks:
+RESUME_FROM_STATE = """a saved state_dict() is resumed with these lines on all ranks:
     ema = ModelEMA(..., resume="never")
     state = ema.state_dict()
     torch.distributed.checkpoint.load(state, checkpoint_id=...)

@@ -7,7 +7,8 @@ import operator
 import os
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from contextlib import AbstractContextManager
+from typing import Any, NamedTuple, Protocol
 
 import torch
 
@@ -20,20 +21,33 @@ from .._push import fences
 from .._push.background import patience_seconds
 from .._push.layout import layout_of
 from .._push.pace import Cost
-from .._tensors import torch_dtype
+from .._push.stages import Stages
+from .._tensors import Source, torch_dtype
 from .accelerator import current_stream, has_streams
 from .filling import Filling, Push
 from .host_memory import HostCopy, HostMemory
 from .model import Snapshot, Snapshots
-
-if TYPE_CHECKING:
-    from .._ema.trainer import EngineTrainer
 
 _PAUSE_SECONDS = 0.0005  # between two looks for a stage
 
 # A second stage takes as much host memory as the weights, for good. So the daemon is asked for one only after the device has been idle
 # for want of a stage in this many pushes in a row. By then the start is over, and every="auto" has been chosen.
 _STALLS_MAX = 28
+
+
+class Registration(Protocol):
+    """What pushes from a GPU need of a trainer. EngineTrainer describes each."""
+
+    @property
+    def sources(self) -> list[Source]: ...
+    @property
+    def restart_count(self) -> int: ...
+    def stages(self) -> Stages: ...
+    def release(self, index: int) -> None: ...
+    def keep_alive(self, thing: object) -> None: ...
+    def enclosing(self, enclosure: Enclosure | None) -> AbstractContextManager[None]: ...
+    def report_memory(self, text: str) -> None: ...
+    def fence_before_steps(self, copier: fences.Copier) -> list[Callable[[], None]]: ...
 
 
 class Outcome(NamedTuple):
@@ -49,7 +63,7 @@ class DevicePusher:
 
     def __init__(
         self,
-        trainer: EngineTrainer,
+        trainer: Registration,
         tensors: Sequence[Any],
         buffers: Collection[int],
         *,

@@ -53,6 +53,7 @@ def pytest_configure(config):
 
 # Where several processes share the files out, these come first, so that none of them is still running alone at the end.
 LONGEST_FILES = (
+    "test_resume_matrix.py",
     "test_wheel.py", "test_nodes_network.py", "test_new_layout.py", "test_host_faults.py", "test_troubles.py", "test_survival.py",
     "test_nodes_training.py", "test_shards.py", "test_killed_ranks.py", "test_page.py", "test_emactl.py", "test_network.py",
     "test_kill_sweep.py", "test_bad_network.py", "test_http.py", "test_top.py", "test_publish.py",

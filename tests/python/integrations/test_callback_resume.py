@@ -171,10 +171,19 @@ def test_one_process_resumes(bench: CallbackBench, case: Case) -> None:
     bench.check(case)
 
 
-@pytest.mark.parametrize("cases", [pytest.param(PAIRWISE, id="pairwise"), pytest.param(ALL, id="all", marks=pytest.mark.long)])
-def test_several_ranks_resume(daemon: Any, cases: list[Case]) -> None:
+def check_with_ranks(daemon: Any, cases: list[Case]) -> None:
     with tempfile.TemporaryDirectory(prefix="emad-") as directory:
         run_ranks(daemon, [__file__, IMPORT_PATH, directory, *(str(case) for case in cases if case.topology != "single")], seconds=900)
+
+
+def test_several_ranks_resume(daemon: Any) -> None:
+    check_with_ranks(daemon, PAIRWISE)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("kind", "way", "topology"), sorted({(case.kind, case.way, case.topology) for case in ALL if case.topology != "single"}))
+def test_several_ranks_resume_in_all_combinations(daemon: Any, kind: str, way: str, topology: str) -> None:
+    check_with_ranks(daemon, [case for case in ALL if (case.kind, case.way, case.topology) == (kind, way, topology)])
 
 
 @pytest.mark.parametrize("train", [with_lightning, with_trainer])

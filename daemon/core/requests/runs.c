@@ -369,7 +369,13 @@ int remove_handle(struct call *call)
 	struct model *model;
 	int code = name_take(call, name);
 
-	if (code || (code = store_result(call, &job)) != 0 || (code = job_failure(call, job)) != 0)
+	if (code || (code = store_result(call, &job)) != 0)
+		return code;
+	/* A job of the current run came first, and has moved the archived run's files. The catalog knows by now where they are. */
+	if (job && job->kind == JOB_DELETE && job->status == STATUS_EBUSY && !call->expired)
+		job = NULL;
+	code = job_failure(call, job);
+	if (code)
 		return code;
 	if (!job)
 		return call->request->present & REQUEST_HAS(run) ? run_remove(call, name) : name_remove(call, name);

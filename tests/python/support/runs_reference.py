@@ -84,6 +84,7 @@ class Run:
         if not self.marks:
             return None
         left = self.up_to(max(self.marks))
+        left.profiles = list(left.newest.values)
         return replace(left, id=None, written_step=left.newest.step, scores={}, snapshots=set(), is_remnant=True)
 
     def owed(self) -> list[tuple[str, Version, list[str]]]:

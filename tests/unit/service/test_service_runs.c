@@ -234,6 +234,31 @@ START_TEST(a_removal_behind_a_queued_checkpoint_is_one_job)
 }
 END_TEST
 
+START_TEST(an_archived_run_is_removed_although_a_queued_job_moves_its_files)
+{
+	struct request request = request_of(OP_REMOVE, NAME);
+	uint64_t number;
+
+	train(NAME, 100);
+	request_set(&request, run, service_find(host.service, NAME, strlen(NAME))->facts.average_id);
+	trainer.resume = "never";
+	fake_trainer_join(&trainer);
+	/* A failed first checkpoint leaves the replaced run's snapshot= files in place. */
+	host.holds_files = true;
+	(void)fake_host_expect(&host, fake_trainer_push(&trainer, 1, 0, true), 0);
+	host.file_status = -ENOSPC;
+	fake_host_write(&host);
+	host.file_status = 0;
+	(void)fake_host_expect(&host, fake_trainer_push(&trainer, 2, 0, true), 0);
+	number = fake_host_ask(&host, 5000, &request, NULL, 0);
+	ck_assert_uint_eq(host.file_count, 2);
+	host.holds_files = false;
+	fake_host_settle(&host);
+	(void)fake_host_expect(&host, number, 0);
+	ck_assert(!disk_has(disk, "/state/snapshots/run42/net", "ema.old-"));
+}
+END_TEST
+
 int main(void)
 {
 	TCase *tcase = tcase_create("runs");
@@ -243,5 +268,6 @@ int main(void)
 	tcase_add_test(tcase, a_long_list_lets_other_requests_in);
 	tcase_add_test(tcase, other_runs_cost_a_run_only_the_listing_of_their_names_when_it_is_removed);
 	tcase_add_test(tcase, a_removal_behind_a_queued_checkpoint_is_one_job);
+	tcase_add_test(tcase, an_archived_run_is_removed_although_a_queued_job_moves_its_files);
 	return run_suite(suite_of(tcase));
 }

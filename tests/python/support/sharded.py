@@ -473,7 +473,7 @@ def spread_in_another_way():
             try:
                 emad.torch.ModelEMA(model, **options)
             except emad.ManifestError as error:
-                assert "resume='adapt' goes on with it" in str(error), error
+                assert "resume='adapt' resumes it" in str(error), error
             else:
                 assert make is hybrid, "the average was lost"  # with replicas each node has the whole average already
         whole_model = net()

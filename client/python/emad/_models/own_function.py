@@ -51,7 +51,7 @@ class OwnFunction:
         if here != there:
             name = next(iter(set(here).symmetric_difference(there)), there[0])
             raise ManifestError(
-                f"parameter '{name}' is not in both the model and its average: a new AveragedModel with resume='adapt' resumes it"
+                f"parameter '{name}' is not in both the model and its EMA: a new AveragedModel with resume='adapt' resumes it"
             )
         with torch.no_grad():
             self._average.n_averaged.fill_(count)

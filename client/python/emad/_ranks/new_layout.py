@@ -115,7 +115,7 @@ def _former(url: str, timeout: float) -> Client:
         return Client(url, timeout)
     except AwayError as error:
         host = urlsplit(url).hostname or "its host"
-        text = f"{error}. If it was your own daemon, `emactl start` on {host} starts it again, with its averages"
+        text = f"{error}. If it was your own daemon, `emactl start` on {host} restarts it with its EMAs"
         raise error_from(error.code, error.name, text, error.reason) from None
 
 

@@ -52,9 +52,30 @@ def read_in_every_way(kind, name, directory, url):
         if kind == "tied":
             assert_same((kind, "tied once"), map_safetensors(directory / "ema.safetensors")[0], expected)
             assert b'"2.weight":{' not in (directory / "ema.safetensors").read_bytes()
+        counters = {key: value for key, value in unsharded(model.state_dict()).items() if torch.is_tensor(value) and not value.is_floating_point()}
         ema.copy_to(model)
-        assert_same((kind, "copy_to"), unsharded(model.state_dict()), expected)
+        assert_same((kind, "copy_to"), unsharded(model.state_dict()), {**expected, **counters})
         torch.distributed.barrier()
+
+
+def load_a_checkpoint_without_extra_state(kind, name, directory, url):
+    """Earlier releases saved none of a sharded model."""
+    model = torch.distributed.fsdp.fully_shard(zoo.build("extra-state"))
+    options = {"schedule": SCHEDULE, "optimizer": torch.optim.SGD(model.parameters(), 0.1), "url": url}
+    with kind(model, name=name, **options) as ema:
+        for _ in zoo.steps(model, 2):
+            (ema.update if kind is emad.torch.ModelEMA else ema.update_parameters)(model)
+        state = ema.state_dict()
+        values = state.get("ema", state)
+        extra = {key: values.pop(key) for key in list(values) if key.endswith("_extra_state")}
+        assert extra
+        torch.distributed.checkpoint.save(state, checkpoint_id=directory / kind.__name__)
+    with kind(model, name=f"{name}-resumed", **options) as ema:
+        template = ema.state_dict()
+        torch.distributed.checkpoint.load(template, checkpoint_id=directory / kind.__name__)
+        ema.load_state_dict(template)
+        state = ema.state_dict()
+        assert_same(kind, unsharded(state.get("ema", state)), {**unsharded(values), **extra})
 
 
 def follow_a_change(wrap, name, url):
@@ -108,6 +129,7 @@ def test_sharded_models_are_read_and_followed(tmp_path, name):
 
 if __name__ == "__main__":
     sys.path[:0] = sys.argv[1].split(os.pathsep)
+    import torch.distributed.checkpoint
     import torch.distributed.fsdp
     import zoo
 
@@ -116,6 +138,8 @@ if __name__ == "__main__":
         for one in kinds:
             read_in_every_way(one, f"{prefix}/{one}", Path(sys.argv[3]), address)
         follow_a_change(torch.distributed.fsdp.fully_shard, f"{prefix}/changed", address)
+    for one in (emad.torch.ModelEMA, emad.torch.AveragedModel):
+        load_a_checkpoint_without_extra_state(one, f"{sys.argv[2]}/{one.__name__}", Path(sys.argv[3]), sys.argv[4])
     os.environ["LOCAL_RANK"] = os.environ["RANK"]
     follow_a_change(torch.nn.parallel.DistributedDataParallel, f"{sys.argv[2]}/replicated", sys.argv[4])
     refuse_to_tune(f"{sys.argv[2]}/tuned")

@@ -181,7 +181,7 @@ def test_the_model_takes_the_average_over(client, name, model):
         averaged, raw = raw_state(ema.ema), raw_state(model)
         ema.copy_to(model)
         for key, value in model.state_dict().items():
-            assert torch.equal(value, averaged[key]), key
+            assert torch.equal(value, (averaged if value.is_floating_point() else raw)[key]), key
         assert not torch.equal(raw["head.weight"], model.head.weight)
         train_step(model, optimizer, generator)
         ema.update(model)

@@ -184,8 +184,7 @@ def test_every_way_of_reading_gives_the_original_s_values(client, name, tmp_path
         case.copy_to(ema, other)
         assert_agrees("copy_to another model", other.state_dict(), expected)
     case.copy_to(ema, model)
-    if case.name == "EMA":  # the original's method leaves integers as they are
-        expected.update((key, value) for key, value in raw.items() if isinstance(value, torch.Tensor) and not value.is_floating_point())
+    expected.update((key, value) for key, value in raw.items() if isinstance(value, torch.Tensor) and not value.is_floating_point())  # counters stay
     assert_agrees("copy_to", model.state_dict(), expected)
     ema.close()
 

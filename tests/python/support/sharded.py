@@ -418,7 +418,7 @@ def checkpointed():
             assert ema.updates == 1
             assert_equal(whole(ema.state_dict()["ema"]), expected)
         ema.copy_to(model)
-        assert_equal(whole_of(model), {**whole_of(model), **expected})
+        assert_equal(whole_of(model), {**whole_of(model), **floating(expected)})
         ema.update(model)
         ema.ema.load_state_dict(sharded_state["ema"])  # scripts of YOLO resume by these two lines
         ema.updates = 5

@@ -157,7 +157,9 @@ class ModuleAverage(Adapter):
             yield model
 
     def copy_to(self, model: torch.nn.Module) -> None:
-        """Copies the EMA into a model permanently. The model then has what ``.ema`` has, also in integer buffers and extra state.
+        """Copies the EMA into a model permanently.
+
+        The model that trains keeps its integer buffers, such as counters. Another one gets all that ``.ema`` has.
 
         Args:
             model: The model, with or without its wrappers.

@@ -176,6 +176,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         precision = engine.session.options.precision
         state = engine.state(with_values=is_busy or precision == "f64" or (precision != "model" and _is_narrow(shadow)))
         layout = torch.nn.Module.state_dict(self, *arguments, **options)
+        engine.fit_template(layout, prefix + _MODULE)
         keys = {canonical: prefix + _MODULE + name for name, canonical in canonical_names(_inside(layout, prefix)).items()}
         for name, canonical in canonical_names(state.values).items():
             own, value = layout.get(keys.get(canonical)), state.values[name]

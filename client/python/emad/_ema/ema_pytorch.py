@@ -311,7 +311,7 @@ class EMA(LateAdapter, torch.nn.Module):
         if self._started is None:
             return
         state, prefix_of_ema = self._engine.state(), prefix + self._prefix()
-        values = self._engine.session.source.as_saved(state.values)
+        values = self._engine.as_saved(state)
         if self._engine.updates != int(self.step) == self._counted[2]:  # the run was resumed by its name
             self._show_count(self._engine.updates)
         layout.update((prefix_of_ema + name, value) for name, value in values.items())

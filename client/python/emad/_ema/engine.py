@@ -9,7 +9,7 @@ import os
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, MutableMapping
 from typing import Any, TypeVar
 
 import torch
@@ -20,7 +20,7 @@ from .._client import Client, Exported
 from .._closing import program_ends
 from .._errors import ClosedError, LimitError, NoModelError
 from .._models.compiled import is_compiling, uncompiled
-from .._models.modules import canonical_name, data_parallel_group, default_name
+from .._models.modules import canonical_name, data_parallel_group, default_name, is_extra
 from .._models.optimizers import (
     call_before_steps,
     call_before_steps_of_any,
@@ -168,6 +168,22 @@ class Engine:
         """A copy of all profiles with all that a resume needs."""
         self.shadow.sync()
         return self.reader.state(with_values)
+
+    def as_saved(self, state: State) -> Any:
+        """The main profile of a state, as the model's own state_dict() would have it."""
+        values = self.session.source.as_saved(state.values)
+        self.fit_template(values)
+        return values
+
+    def fit_template(self, values: MutableMapping[str, Any], prefix: str = "") -> None:
+        """Drops the layers' extra state from a state that a sharded training takes before its first update.
+
+        That is the template for loading a distributed checkpoint, which must have each of its keys. Checkpoints of earlier releases
+        have no extra state, and loading does not need it, because it is the model's.
+        """
+        if self.is_pending and self.session.optimizers and self.session.topology.plan is not None:
+            for key in [key for key in values if key.startswith(prefix) and is_extra(key)]:
+                del values[key]
 
     @_entry
     def load(self, state: State, is_loaded: bool = False) -> None:

@@ -196,7 +196,7 @@ class ModelEMA(ModuleAverage):
             emad.Error: The EMA cannot be read.
         """
         state = self._engine.state()
-        values = self._engine.session.source.as_saved(state.values)
+        values = self._engine.as_saved(state)
         layout = {"ema": values, "updates": state.updates if state.calls is None else (state.updates, state.calls)}
         states.store(layout, values, state, values.values())
         return layout

@@ -171,7 +171,7 @@ class ModuleSource(WeightSource):
 
     def copy_to(self, target: Any, read: Read) -> None:
         found = Places(unwrap(target))
-        read(lambda view: self.fill_shadow(found.module, found.places, view))
+        read(lambda view: self.fill_shadow(found.module, found.places, without_counters(view) if found.module is self.module else view))
         carry_unaveraged(self.module, self.found.left_out, found.module, [*found.places, *found.left_out])
 
     def fill_shadow(self, shadow: torch.nn.Module, places: Iterable[Place], view: Tensors) -> None:
@@ -234,6 +234,11 @@ def _is_provided_for(name: str, options: Options) -> bool:
     specifications = {options.profile: options.schedule or "", **(options.profiles or {})}.values()
     rules = ([rule.partition("=")[::2] for rule in specification.split(";")[1:]] for specification in specifications)
     return all(next((action.strip() for action, pattern in own if fnmatchcase(name, pattern.strip())), "") == "drop" for own in rules)
+
+
+def without_counters(view: Tensors) -> dict[str, Any]:
+    """What copy_to() gives the model that trains. It keeps its counters and flags, because an EMA may have those of its start."""
+    return {name: value for name, value in view.items() if value.is_floating_point()}
 
 
 def with_precision_of(given: Tensors, loaded: Tensors) -> dict[str, Any]:

@@ -42,6 +42,7 @@ from .module_source import (
     ModuleSource,
     as_module_state,
     left_out_report,
+    without_counters,
 )
 from .source import Read, Tensors, WeightSource
 
@@ -180,8 +181,9 @@ class ShardedSource(WeightSource):
             yield
 
     def copy_to(self, target: Any, read: Read) -> None:
-        read(lambda view: fill_sharded(unwrap(target), view))
-        found = Places(unwrap(target))
+        module = unwrap(target)
+        read(lambda view: fill_sharded(module, without_counters(view) if module is self.module else view))
+        found = Places(module)
         carry_unaveraged(self.module, self.found.left_out, found.module, [*found.places, *found.left_out])
 
     def new_shadow(self, read: Read, known: Mapping[int, Any], fence: Callable[[], None]) -> torch.nn.Module:

@@ -29,6 +29,7 @@ struct generation;
 enum { STORED_NAME_BYTES = GENERATION_DIRECTORY_BYTES + 40 };
 
 #define NO_STEP UINT64_MAX
+#define NO_RUN UINT64_MAX /* the id in the label of snapshot= files that belong to no run */
 
 struct run_identity {
 	uint64_t id;        /* average_id.h; 0: not known */

@@ -23,6 +23,8 @@ static int failed(const struct snapshot_directory *directory, const char *what, 
 static int claim(struct snapshot_directory *directory, const struct job_snapshots *job, const struct snapshot_file *item)
 {
 	const struct run_identity parent = { .id = job->run.parent };
+	/* Without a label, the files of lost or repeated steps would pass for those that an earlier release wrote for an archived run. */
+	const struct run_identity nobody = { .id = NO_RUN };
 	struct run_identity owner = directory->owner;
 	uint64_t common;
 	int code = snapshot_directory_clean(directory);
@@ -34,7 +36,8 @@ static int claim(struct snapshot_directory *directory, const struct job_snapshot
 	if (!code && owner.id != 0 && owner.id != job->run.id)
 		code = snapshot_directory_split(directory, common, &owner);
 	if (!code)
-		code = snapshot_directory_split(directory, item->is_first ? NO_STEP : job->step, NULL);
+		code = snapshot_directory_split(directory, item->is_first ? NO_STEP : job->step,
+		                                item->is_first && owner.id == 0 ? NULL : &nobody);
 	return code ? code : snapshot_directory_label(directory, &job->run);
 }
 

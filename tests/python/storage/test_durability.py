@@ -159,3 +159,20 @@ def test_a_late_score_does_not_go_to_the_branch_that_was_restored_meanwhile(clie
         view.score(accuracy=1)
     loop.close()
     assert not client.scores("m")
+
+
+def test_the_file_of_a_repeated_step_does_not_overwrite_that_of_a_restored_run(process, client):
+    def train(base, steps, **options):
+        with client.trainer("m", weights(0), profiles={"ema": "constant:decay=0,snapshot=2"}, **options) as trainer:
+            written = client.status()["counters"]["snapshots_written"]
+            for step in steps:
+                trainer.push(step, weights(base + step), wait=True)
+            wait_until(lambda: client.status()["counters"]["snapshots_written"] > written, "the file")
+        wait_until(lambda: not any(rank["present"] for rank in client.show("m")["ranks"]), "the trainer to be gone")
+
+    train(100, [1, 2])
+    train(200, [1, 2], resume="never")
+    train(300, [2], rewind="continue", start_step=1)
+    client.rollback("m", aside=True)
+    assert list(stored_weights(process.directory / "state/snapshots/m/ema").values()) == [(102,)]
+    assert sorted(stored_weights(process.directory / "state/snapshots").values()) == [(102,), (202,), (302,)]

@@ -310,6 +310,8 @@ class Episode:
         run.written()
 
     def mark(self, name):
+        # The reference knows marks by their steps, and a step may have several checkpoints.
+        require(self.trained_run(name).newest.step not in self.names[name].current.marks)
         self.checkpoint(name)
         run = self.names[name].current
         self.client.keep_checkpoint(name, run.newest.step)

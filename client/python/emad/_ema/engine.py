@@ -20,7 +20,12 @@ from .._client import Client, Exported
 from .._closing import program_ends
 from .._errors import ClosedError, LimitError, NoModelError
 from .._models.compiled import is_compiling, uncompiled
-from .._models.modules import canonical_name, data_parallel_group, default_name, is_extra
+from .._models.modules import (
+    canonical_name,
+    data_parallel_group,
+    default_name,
+    is_extra,
+)
 from .._models.optimizers import (
     call_before_steps,
     call_before_steps_of_any,

@@ -80,7 +80,7 @@ class Adapter:
     def score(self, scores: Any = None, *, profile: str | None = None, lower: Lower = None, **named: Any) -> None:
         """Stores validation metrics of the EMA as it is now, as in ``ema.score(accuracy=0.93)``.
 
-        If one is the best so far, the call returns when that version is on disk. If the daemon fails, there is a warning.
+        The call returns when the scores are on disk, with their version. If the daemon fails, there is a warning.
 
         Args:
             scores: Metrics by name.

@@ -42,6 +42,7 @@ def run_ranks(daemon, arguments, world=2, nodes=(), seconds=WAIT_SECONDS):
     environment = {
         **os.environ, "EMAD_NODES": far_urls, "PYTHONPATH": str(PACKAGE), "MASTER_ADDR": "127.0.0.1",
         "MASTER_PORT": str(free_port()), "WORLD_SIZE": str(world), "OMP_NUM_THREADS": "1",
+        "GLOO_SOCKET_IFNAME": "lo",  # otherwise gloo prints a warning where the host name does not resolve
     }  # fmt: skip
     processes = [
         subprocess.Popen(

@@ -3,6 +3,7 @@
 As a program this file is one rank.
 """
 
+import copy
 import itertools
 import sys
 
@@ -75,6 +76,30 @@ def without_a_name(kind):
             assert len(set(names)) == count, (kind, names)
 
 
+def loaded_by_rank_0_first(prefix, kind, is_new_job):
+    """Rank 0 has rolled the run back before rank 1 begins to load."""
+    name, model = f"{prefix}-{kind}-{is_new_job}", torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+    ema, states = MAKERS[kind](model, name), []
+    for _ in range(3):
+        UPDATERS.get(kind, lambda ema, model: ema.update(model))(ema, model)
+        states.append(copy.deepcopy(ema.state_dict()))
+        torch.distributed.barrier()
+    if is_new_job:
+        ema.close()
+        torch.distributed.barrier()
+        ema = MAKERS[kind](model, name)
+    for rank in range(2):
+        torch.distributed.barrier()
+        if rank == torch.distributed.get_rank():
+            ema.load_state_dict(states[0])
+    UPDATERS.get(kind, lambda ema, model: ema.update(model))(ema, model)
+    ema.flush()
+    with emad.Client() as client:
+        assert client.show(name)["updates"] == 2, name
+    torch.distributed.barrier()
+    ema.close()
+
+
 def test_any_order_gives_one_ema(daemon, name):
     from ranks import (  # not in the ranks, which do not have the tests' helpers
         need_gloo,
@@ -93,3 +118,5 @@ if __name__ == "__main__":
     each_its_own(sys.argv[1])
     for kind in MAKERS:
         without_a_name(kind)
+        for is_new_job in (True, False):
+            loaded_by_rank_0_first(sys.argv[1], kind, is_new_job)

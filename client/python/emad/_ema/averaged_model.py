@@ -211,6 +211,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         if self.is_sharded:
             self._load(weights, state_dict.get("n_averaged"), extras)
             return _IncompatibleKeys([], [])
+        self._engine.expect_load()
         _module_of(self)
         here = torch.nn.Module.state_dict(self)
         given = named_as_here(state_dict, here)
@@ -249,6 +250,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
     def _load_from_state_dict(self, state_dict: Any, prefix: str, local_metadata: Any, *others: Any) -> None:
         """PyTorch calls this first when a module around this one loads a state."""
         if self._loading is None:
+            self._engine.expect_load()
             values = _inside(state_dict, prefix)
             self._loading = values, state_dict.pop(prefix + states.KEY, None) or states.attached(local_metadata, values.values())
         super()._load_from_state_dict(state_dict, prefix, local_metadata, *others)

@@ -114,6 +114,7 @@ class Follower(Resumer):
         session, self._note = self._session, note
         session.name = session.source.name = note.model
         session.specification = note.schedule
-        self._pusher.count, self._pusher.pushed_step = Count(note.updates), self._pusher.step_of(note.updates)
+        # While it is open, the leader may roll the run back at any time, and a read must not wait for the step that it had.
+        self._pusher.count, self._pusher.pushed_step = Count(note.updates), 0 if note.is_open else self._pusher.step_of(note.updates)
         self.ids = tuple(note.ids[0]), tuple(note.ids[1])
         self.generation += 1

@@ -10,6 +10,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "daemon/core/catalog/average_id.h"
 #include "daemon/core/failpoint.h"
 #include "daemon/io/store/inspect.h"
 #include "daemon/io/store/snapshot_directory.h"
@@ -252,6 +253,18 @@ static int abandoned_stage(struct workspace *workspace, int fd, const struct fil
 	return code ? code : synchronise(workspace, fd, staging, reason);
 }
 
+/*
+ * Whether a crash has kept the staged run from taking this run's place. It then stays staged: its trainer may come back, and would be
+ * fenced if its run was archived.
+ */
+static bool was_replacing(const struct stored_directory *staged, const struct run_summary *run)
+{
+	const struct run_summary *other = &staged->summary;
+
+	return staged->state == STORED_KNOWN && !other->is_blank && other->run.origin != run->run.origin &&
+	       average_id_replaces(other->run.id, run->run.id);
+}
+
 static int checkpoints_arrange(struct workspace *workspace, const struct run_summary *run, struct reason *reason)
 {
 	const struct files_place *place = workspace->place;
@@ -263,19 +276,21 @@ static int checkpoints_arrange(struct workspace *workspace, const struct run_sum
 	files_staging_name(workspace->job->directory, staging);
 	code = files_inspect_name(workspace, staging, &staged, reason);
 	stored_directory_finish(&staged);
-	/* What a crash has left there is completed if it is a part of these abandoned steps, and else archived by itself. */
-	if (!code && staged.summary.run.id != run->run.parent)
-		code = files_archive(workspace, staging, run->run.id, reason);
 	if (!code)
 		code = files_directory_open_in(place, workspace->all, workspace->job->directory, false, &fd, reason);
 	if (code)
 		return code;
 	code = abandoned_list(place, fd, run, &names, reason);
+	/* What a crash has left there is completed if it is a part of these abandoned steps, and else archived by itself. */
+	if (!code && names.count > 0 && staged.summary.run.id != run->run.parent)
+		code = files_archive(workspace, staging, run->run.id, reason);
 	if (!code && names.count > 0)
 		code = abandoned_stage(workspace, fd, &names, staging, reason);
 	place->calls->close(fd);
 	free(names.items);
-	return code ? code : files_archive(workspace, staging, run->run.id, reason);
+	if (code || (names.count == 0 && was_replacing(&staged, run)))
+		return code;
+	return files_archive(workspace, staging, run->run.id, reason);
 }
 
 /* ---- snapshot= files --------------------------------------------------------------------------------------------- */

@@ -12,12 +12,15 @@ import select
 import shutil
 import signal
 import subprocess
+import warnings
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
 
 import emad
 from conftest import WAIT_SECONDS, DaemonProcess, sampled, strace_works
+from life_cycle_checks import wait_until
 
 NAME = "run42/net"
 DECAY = 0.9
@@ -198,6 +201,54 @@ def test_killed_at_a_call_of_a_checkpoint_the_acknowledged_one_is_there(training
         left = [entry for entry in os.listdir(tmp_path / "state" / "checkpoints" / "run42%net")]
         assert len(left) == 2 or starts, (what, left)
         assert not [entry for entry in left if entry.startswith(".") or "bad" in entry], (what, left)
+
+
+TAKEOVERS = {
+    "a new run": {"resume": "never"},
+    "an earlier step": {"resume": "must", "rewind": "aside", "start_step": 2},
+}
+
+
+@pytest.mark.parametrize("way", TAKEOVERS)
+def test_killed_at_a_call_of_a_takeover_the_trainer_goes_on_and_the_former_run_is_archived(training, tmp_path, emactl, way):
+    process, state = training.process, tmp_path / "state"
+    training.begin(3)
+    process.stop()
+    shutil.move(state, tmp_path / "pristine")
+
+    def take_over(*arguments):
+        """The first update of the new trainer is written under strace. Then the daemon loses its memory."""
+        process.kill()
+        shutil.rmtree(state, ignore_errors=True)
+        shutil.copytree(tmp_path / "pristine", state)
+        process.start()
+        with emad.Client(process.url, timeout=WAIT_SECONDS) as client, warnings.catch_warnings(), ThreadPoolExecutor(1) as thread:
+            warnings.simplefilter("ignore", emad.EmadWarning)
+            with client.trainer(NAME, weights(0), profiles=PROFILES, **TAKEOVERS[way]) as trainer:
+                tracer = Tracer(process, *arguments)
+                # The daemon may die before it answers, and then the push waits for the next one.
+                push = thread.submit(trainer.push, 3, weights(13), wait=True)
+                wait_until(lambda: push.done() or process.process.poll() is not None, "the push or the kill")
+                if process.process.poll() is None:
+                    checkpoint_is_answered(process, emactl)
+                tracer.end()
+                process.kill()
+                process.start()
+                push.result()
+                trainer.push(4, weights(14), wait=True)
+                assert client.checkpoint(NAME) == 4, arguments
+            archived = [row["id"] for row in client.history(NAME)["archived"] if row["step"] == 3]
+            assert len(archived) == 1, arguments
+            with client.view(NAME, "ema", run=archived[0]) as view:
+                for key, value in training.acknowledged.values.items():
+                    np.testing.assert_allclose(np.array(view[key], np.float64), value, rtol=1e-5, atol=1e-6, err_msg=str(arguments))
+
+    take_over("-o", str(tmp_path / "trace"))
+    calls = calls_of(tmp_path / "trace")
+    assert "renameat" in {name for _, name in calls}
+    # Before the exchange a new run is complete on disk, but not in its place.
+    for name, n in [*chosen(calls), ("renameat2", 1)]:
+        take_over("-o", "/dev/null", "-e", f"trace={name}", "-e", f"inject={name}:signal=SIGKILL:when={n}")
 
 
 def test_killed_at_a_call_of_a_recovery_the_next_one_finds_the_same(training, tmp_path):

@@ -340,7 +340,7 @@ def test_a_new_training_begins_without_scores(own_daemon, reached, trainer, name
         with pytest.warns(RuntimeWarning, match="accuracy=1 is not kept: .*--aside"):
             view.score(accuracy=1)
         assert reached.scores(name) == {}
-        reached.checkpoint(name)  # otherwise chance decides whether the kill comes before, during or after the new run's first write
+        reached.checkpoint(name)  # test_kill_sweep.py kills before and during the new run's first write
         own_daemon.kill()
         own_daemon.start()
         with pytest.warns(emad.DaemonWarning):

@@ -6,18 +6,15 @@ import time
 import emad
 import numpy as np
 import pytest
-from conftest import WAIT_SECONDS, DaemonProcess
+from conftest import WAIT_SECONDS
 from safetensors.numpy import load_file
 
 PROFILES = {"ema": "constant:decay=0,snapshot=2"}  # the average is the last push
 
 
 @pytest.fixture
-def process(tmp_path):
-    made = DaemonProcess(tmp_path)
-    made.start()
-    yield made
-    made.kill()
+def process(own_daemon):
+    return own_daemon
 
 
 @pytest.fixture

@@ -126,12 +126,13 @@ def test_a_wheel_lists_each_library_in_it_and_has_its_licence(made: list[Path]) 
 @pytest.mark.parametrize("system", ["darwin", "win32"])
 def test_other_systems_are_told_how_they_read_averages(system: str, web: Web, tmp_path: Path) -> None:
     pytest.importorskip("setuptools", "77")
-    # These modules look at sys.platform when they are loaded, so they are loaded before it changes.
+    # These modules look at sys.platform when they are loaded, so they are loaded before it changes. Since Python 3.12 shutil.which()
+    # calls Windows itself, so it is replaced by one that finds no program.
     build = f"""if True:
-        import ctypes.util, sys, sysconfig
+        import ctypes.util, shutil, sys, sysconfig
         sysconfig.get_config_vars()
         from setuptools import build_meta
-        sys.platform = "{system}"
+        sys.platform, shutil.which = "{system}", lambda *_, **__: None
         build_meta.build_wheel({str(tmp_path)!r})
     """
     done = subprocess.run(

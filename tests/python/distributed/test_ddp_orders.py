@@ -26,6 +26,7 @@ UPDATERS = {
     "EMAModel": lambda ema, model: ema.step(model.parameters()),
     "ExponentialMovingAverage": lambda ema, model: ema.update(),
 }
+SHADOWS = {"ModelEMA": "ema", "ModelEmaV3": "module", "AveragedModel": "module", "EMA": "ema_model"}
 
 
 def train(prefix, kind, made_of, makers, updated_with):
@@ -76,9 +77,25 @@ def without_a_name(kind):
             assert len(set(names)) == count, (kind, names)
 
 
-def loaded_by_rank_0_first(prefix, kind, is_new_job):
+def load(ema, kind, state):
+    ema.load_state_dict(state)
+
+
+def read_and_load(ema, kind, state):
+    if kind in SHADOWS:
+        getattr(ema, SHADOWS[kind]).state_dict()
+    ema.state_dict()
+    ema.load_state_dict(state)
+
+
+def load_as_yolo(ema, kind, state):
+    ema.ema.load_state_dict({name: torch.ones_like(value) for name, value in ema.ema.state_dict().items()})
+    ema.updates = 1
+
+
+def loaded_by_rank_0_first(prefix, kind, is_new_job, way):
     """Rank 0 has rolled the run back before rank 1 begins to load."""
-    name, model = f"{prefix}-{kind}-{is_new_job}", torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+    name, model = f"{prefix}-{kind}-{is_new_job}-{way.__name__}", torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
     ema, states = MAKERS[kind](model, name), []
     for _ in range(3):
         UPDATERS.get(kind, lambda ema, model: ema.update(model))(ema, model)
@@ -91,7 +108,7 @@ def loaded_by_rank_0_first(prefix, kind, is_new_job):
     for rank in range(2):
         torch.distributed.barrier()
         if rank == torch.distributed.get_rank():
-            ema.load_state_dict(states[0])
+            way(ema, kind, states[0])
     UPDATERS.get(kind, lambda ema, model: ema.update(model))(ema, model)
     ema.flush()
     with emad.Client() as client:
@@ -119,4 +136,5 @@ if __name__ == "__main__":
     for kind in MAKERS:
         without_a_name(kind)
         for is_new_job in (True, False):
-            loaded_by_rank_0_first(sys.argv[1], kind, is_new_job)
+            for way in (load_as_yolo, load, read_and_load) if kind == "ModelEMA" else (load, read_and_load):
+                loaded_by_rank_0_first(sys.argv[1], kind, is_new_job, way)

@@ -100,7 +100,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         self._engine = Engine(source, given, setup)
         self.register_buffer("n_averaged", torch.tensor(0, dtype=torch.long, device=device))
         self._show_count()
-        self.register_load_state_dict_post_hook(_loaded)  # type: ignore[no-untyped-call]
+        self.register_load_state_dict_post_hook(AveragedModel._end_loading)  # type: ignore[no-untyped-call]
         self._modules.setdefault("module", None)  # until somebody asks for it
         self.__dict__["_modules"] = Table(self._modules.items(), self._engine.shadow.wake)
 
@@ -211,7 +211,6 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         if self.is_sharded:
             self._load(weights, state_dict.get("n_averaged"), extras)
             return _IncompatibleKeys([], [])
-        self._engine.expect_load()
         _module_of(self)
         here = torch.nn.Module.state_dict(self)
         given = named_as_here(state_dict, here)
@@ -250,12 +249,12 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
     def _load_from_state_dict(self, state_dict: Any, prefix: str, local_metadata: Any, *others: Any) -> None:
         """PyTorch calls this first when a module around this one loads a state."""
         if self._loading is None:
-            self._engine.expect_load()
             values = _inside(state_dict, prefix)
             self._loading = values, state_dict.pop(prefix + states.KEY, None) or states.attached(local_metadata, values.values())
         super()._load_from_state_dict(state_dict, prefix, local_metadata, *others)
 
-    def _end_loading(self) -> None:
+    def _end_loading(self, _: Any) -> None:
+        """PyTorch calls this when load_state_dict() of this module has ended, or that of a module around it."""
         (given, extras), self._loading = self._loading or ({}, None), None
         shadow = self._engine.shadow.mirror
         with shadow.at_work():
@@ -324,11 +323,6 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
 @uncompiled
 def _module_of(averaged: AveragedModel) -> torch.nn.Module:
     return averaged.module
-
-
-def _loaded(averaged: AveragedModel, _: Any) -> None:
-    """PyTorch calls this when load_state_dict() of this module has ended, or that of a module around it."""
-    AveragedModel._end_loading(averaged)
 
 
 def _prepared(averaged: weakref.ref[AveragedModel], device: Any, module: torch.nn.Module) -> torch.nn.Module:

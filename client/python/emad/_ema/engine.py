@@ -190,11 +190,6 @@ class Engine:
             for key in [key for key in values if key.startswith(prefix) and is_extra(key)]:
                 del values[key]
 
-    def expect_load(self) -> None:
-        """Keeps a DDP replica from waiting for its latest step, which rank 0 may have rolled back already by loading the same state."""
-        if self.session.topology.follows:
-            self.pusher.pushed_step = 0
-
     @_entry
     def load(self, state: State, is_loaded: bool = False) -> None:
         """Takes a loaded state. is_loaded: a copy of the model has loaded the main profile already, so that it has the model's names."""

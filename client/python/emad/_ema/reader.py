@@ -252,12 +252,20 @@ class Reader:
             if time.monotonic() >= deadline:
                 self._abandoned_step = own
             time.sleep(_POLL_SECONDS)
-        await_step(session.client, session.name, min(steps), timeout)
+        await_step(session.client, session.name, min(steps), timeout, self._is_rolled_back)
+
+    def _is_rolled_back(self) -> bool:
+        """Whether rank 0 has gone back from this DDP replica's latest step, as it does when it is the first to load a state."""
+        topology = self._session.topology
+        if not topology.follows or topology.replicas is None or not topology.replicas.has_rolled_back(self._session.client):
+            return False
+        self._pusher.pushed_step = 0  # so that further reads do not wait at all
+        return True
 
     def _flush(self, timeout: float | None) -> None:
         session = self._session
         if session.topology.follows:
-            await_step(session.client, session.name, self._pusher.pushed_step, timeout)
+            await_step(session.client, session.name, self._pusher.pushed_step, timeout, self._is_rolled_back)
             return
         trainer = session.registered()
         try:

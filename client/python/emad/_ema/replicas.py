@@ -21,6 +21,7 @@ class Leader(Resumer):
     def __init__(self, session: Session, pusher: Pusher, replicas: Copies, **facts: bool) -> None:
         super().__init__(session, pusher, **facts)
         self._replicas = replicas
+        self._announced = 0  # the count in the latest note
 
     def open(self) -> None:
         super().open()
@@ -36,18 +37,19 @@ class Leader(Resumer):
     def _resolve(self, occasion: Occasion) -> Decision:
         state = self._supplied.state
         is_awaited = not self.is_fresh or bool(self._supplied.assigned) or (state is not None and state.updates is not None)
+        before = max(self._pusher.count.updates, self._announced)  # an assignment may have lowered the count already
         decision = super()._resolve(occasion)
         if is_awaited and self.phase is Phase.OPEN:
-            self._announce(is_open=False)
+            self._announce(is_open=False, is_rollback=self._pusher.count.updates < before)
         return decision
 
     def _take_new_name(self) -> None:
         super()._take_new_name()
         self._announce(is_open=False)
 
-    def _announce(self, is_open: bool) -> None:
-        session = self._session
-        note = Note(session.name, self._pusher.count.updates, session.specification, is_open, self.ids, session.trainer is not None)
+    def _announce(self, is_open: bool, is_rollback: bool = False) -> None:
+        session, self._announced = self._session, self._pusher.count.updates
+        note = Note(session.name, self._announced, session.specification, is_open, self.ids, session.trainer is not None, is_rollback)
         self._replicas.tell(session.client, note)
 
 

@@ -21,7 +21,7 @@ import os
 import socket
 import time
 import zlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
@@ -56,6 +56,8 @@ class Note(NamedTuple):
     """The run's ids and origins."""
     is_registered: bool
     """False: the run under the name has other tensors, and the first process has not replaced it yet."""
+    is_rollback: bool
+    """Whether the run had more updates before. The others must not wait for those steps."""
 
 
 class Writer(NamedTuple):
@@ -145,11 +147,24 @@ class Copies:
         if store is not None:
             writer = Writer(client.ping().instance, socket.gethostname(), note.is_registered and _first_of(client, note.model) or -1)
             for key in [self._key_at(writer.instance)] if self.elsewhere else [self._key, self._key_at(writer.instance)]:
-                store.set(_next(key), json.dumps([note, writer]))
+                numbered = _next(key)
+                store.set(numbered, json.dumps([note, writer]))
+                store.add(f"{numbered}/written", 1)  # unlike the note, a counter can be read without waiting
 
     def next_note(self, client: Client) -> Note:
         """Waits for the next note of the process that averages at this daemon."""
         return self._read(client, self._heard)[0]
+
+    def has_rolled_back(self, client: Client) -> bool:
+        """Whether a note that this process has not read yet reports a rollback. It does not wait, and leaves the notes unread."""
+        store, number = rendezvous.store(), _counts.get(self._heard, 0) + 1
+        with contextlib.suppress(RuntimeError):  # the store has ended with rank 0
+            while store is not None and store.add(f"{self._heard}/{number}/written", 0):
+                note, writer = _note_at(store, f"{self._heard}/{number}")
+                if note.is_rollback and writer.is_there(client, note.model):
+                    return True
+                number += 1
+        return False
 
     def first_note(self, client: Client) -> Note | None:
         """What the process that averages at this daemon says. None: this one is the first on its host, whose daemon is another one."""
@@ -208,11 +223,15 @@ def _await_note(client: Client, store: Any, key: str, seconds: float) -> tuple[N
             raise TimeoutError(
                 f"the first process of DistributedDataParallel has made no such average in {seconds:g} s; it averages for all"
             ) from error
-        found = json.loads(store.get(key))
-        note, writer = Note(*found[0]), Writer(*found[1])
+        note, writer = _note_at(store, key)
         if not note.is_registered or writer.is_there(client, note.model) or time.monotonic() >= deadline:
             return note, writer
         time.sleep(_NOTE_LOOK_SECONDS)
+
+
+def _note_at(store: Any, key: str) -> tuple[Note, Writer]:
+    note, writer = json.loads(store.get(key))
+    return Note(*note), Writer(*writer)
 
 
 def _next(key: str) -> str:
@@ -225,8 +244,8 @@ def _count(key: str) -> int:
     return count
 
 
-def await_step(client: Client, model: str, step: int, timeout: float | None) -> None:
-    """Waits until a step that another process pushes is averaged, or has been refused."""
+def await_step(client: Client, model: str, step: int, timeout: float | None, is_rolled_back: Callable[[], bool]) -> None:
+    """Waits until a step that another process pushes is averaged, has been refused, or has been rolled back."""
     seconds = client.timeout if timeout is None else timeout
     deadline = time.monotonic() + seconds
     while True:
@@ -239,5 +258,7 @@ def await_step(client: Client, model: str, step: int, timeout: float | None) -> 
                 return
         except (NoModelError, NoVersionError):  # the other process is starting a new run
             time.sleep(_BEGIN_SECONDS)
+        if is_rolled_back():
+            return
         if time.monotonic() >= deadline:
             raise TimeoutError(f"the first process has not pushed step {step} of '{model}' in {seconds:g} s")

@@ -81,6 +81,10 @@ def pick_newer_source(files):
     return [path for path in pick_newer_python(files) if not path.startswith("tests/")]
 
 
+def pick_package(files):
+    return [path for path in pick_python(files) if path.startswith("client/python/emad/")]
+
+
 def pick_engine(files):
     public = ("torch.py", "lightning.py", "transformers.py")
     return [path for path in pick_python(files) if "/emad/_ema/" in path or path.removeprefix("client/python/emad/") in public]
@@ -109,12 +113,22 @@ def fill_units(files, folder):
     return paths
 
 
+# Underscore names that are not the package's: those of PyTorch and Python that have no public equivalent, and marks on functions.
+FOREIGN_NAMES = [
+    "_apply", "_buffers", "_dynamo", "_emad_uncompiled", "_foreach_copy_", "_forward_pre_hooks", "_get_default_store", "_getframe", "_inner",
+    "_metadata", "_modules", "_non_persistent_buffers_set", "_param_infos", "_parameters", "_shapes", "_shard_param_infos",
+    "_shared_param_infos", "_state_dict_hooks", "_torchdynamo_orig_callable", "_utils", "_version",
+]
+
 CHECKERS = (
     # pyflakes' rules, for all files; pyflakes itself takes fifty times as long.
     ("pyflakes", python_command("ruff", "check", "-q", "--isolated", "--select", "F") or python_command("pyflakes"), pick_python,
      {"planted.py": "import os\n"}),
     ("ruff", python_command("ruff", "check", "-q", "--config", f"{lint.ROOT}/.ruff.toml"), pick_newer_python,
      {"planted.py": "import os\n"}),
+    ("private members", python_command("ruff", "check", "-q", "--isolated", "--select", "SLF001",
+                                       "--config", f"lint.flake8-self.extend-ignore-names = {FOREIGN_NAMES}"),
+     pick_package, {"client/python/emad/planted.py": "def f(client):\n    return client._link\n"}),
     ("mypy", python_command("mypy", "--config-file", f"{lint.ROOT}/client/python/pyproject.toml", "--no-error-summary",
                             "--cache-dir", f"{lint.ROOT}/build/mypy"),
      pick_newer_source, {"planted.py": "def f(x):\n    return x\n"}),

@@ -19,7 +19,7 @@ from ._abi import (
     CTuneOptions,
 )
 from ._arguments import Guards, Profiles, count_number, specifications_of, step_number
-from ._connection import Connection
+from ._connection import Connection, link_of
 from ._errors import ArgumentError, NoModelError, NoVersionError
 from ._files.torch_files import written_as_called
 from ._library import milliseconds
@@ -213,7 +213,7 @@ class Client(Connection):
             trained=trained,
             marked=marked,
         )
-        self._remember(opened)
+        self._link.remember(opened)
         return opened
 
     def view(
@@ -314,16 +314,14 @@ class Client(Connection):
             from ._ranks import nodes
 
             together = nodes.open_view(self.nodes, nodes.Wish(model, profile, min_step, step, dtype, texts, module), wait)
-            self._remember(together)
+            self._link.remember(together)
             return together
         elements = None
         if module is not None:
             from ._ranks.held import elements_of
 
             elements = elements_of(module)
-        view = open_view(self, model, profile, min_step, timeout, dtype, texts, step, elements)
-        view._may_be_part = part
-        return view
+        return open_view(self, model, profile, min_step, timeout, dtype, texts, step, elements, part)
 
     def watch(
         self,
@@ -429,7 +427,7 @@ class Client(Connection):
         write = self._library.emad_export_tied_once if tied_once else self._library.emad_export
         with written_as_called(path) as file:
             code = write(
-                self._pointer(),
+                self._link.pointer(),
                 _library.text(model, "model"),
                 None if profile is None else _library.text(profile, "profile"),
                 os.fsencode(file),
@@ -470,12 +468,12 @@ class Client(Connection):
         """
         if run is not None:
             names = _library.text(model, "model"), _library.text(run, "run")
-            _library.check(self._library.emad_remove_run(self._pointer(), *names, milliseconds(timeout)))
+            _library.check(self._library.emad_remove_run(self._link.pointer(), *names, milliseconds(timeout)))
             return 0
         freed = c_uint64()
         _library.check(
             self._library.emad_remove(
-                self._pointer(), _library.text(model, "model"), milliseconds(timeout), byref(freed)
+                self._link.pointer(), _library.text(model, "model"), milliseconds(timeout), byref(freed)
             )
         )
         return freed.value
@@ -498,7 +496,7 @@ class Client(Connection):
         """
         step = c_uint64()
         name = None if model is None else _library.text(model, "model")
-        _library.check(self._library.emad_checkpoint(self._pointer(), name, milliseconds(timeout), byref(step)))
+        _library.check(self._library.emad_checkpoint(self._link.pointer(), name, milliseconds(timeout), byref(step)))
         return step.value
 
     def keep_checkpoint(self, model: str, step: int, keep: bool = True, timeout: Optional[float] = None) -> None:
@@ -516,7 +514,7 @@ class Client(Connection):
         """
         _library.check(
             self._library.emad_checkpoint_keep(
-                self._pointer(), _library.text(model, "model"), step_number(step), int(keep), milliseconds(timeout)
+                self._link.pointer(), _library.text(model, "model"), step_number(step), int(keep), milliseconds(timeout)
             )
         )
 
@@ -536,7 +534,7 @@ class Client(Connection):
         Raises:
             NoModelError: There is no such model.
         """
-        return self._json(self._library.emad_history_json, (_library.text(model, "model"),), timeout)
+        return self._link.json(self._library.emad_history_json, (_library.text(model, "model"),), timeout)
 
     def scores(self, model: str, timeout: Optional[float] = None) -> Dict[str, Any]:
         """Returns the metrics that evaluations have stored with View.score.
@@ -670,11 +668,11 @@ class Client(Connection):
         if run is None:
             choices = {EMAD_ROLLBACK_DRY_RUN: dry_run, EMAD_ROLLBACK_BEFORE_CHANGE: before_change, EMAD_ROLLBACK_ASIDE: aside}
             flags = sum(flag for flag, is_chosen in choices.items() if is_chosen)
-            code = self._library.emad_rollback(self._pointer(), name, step_number(step or 0), flags, milliseconds(timeout), byref(found))
+            code = self._library.emad_rollback(self._link.pointer(), name, step_number(step or 0), flags, milliseconds(timeout), byref(found))
         elif dry_run or before_change:
             raise ArgumentError("dry_run and before_change go with a step, not with a run")
         else:
-            code = self._library.emad_rollback_run(self._pointer(), name, _library.text(run, "run"), milliseconds(timeout), byref(found))
+            code = self._library.emad_rollback_run(self._link.pointer(), name, _library.text(run, "run"), milliseconds(timeout), byref(found))
         _library.check(code)
         return RolledBack(
             found.version,
@@ -709,7 +707,7 @@ class Client(Connection):
         report = c_void_p()
         _library.check(
             self._library.emad_profile_set(
-                self._pointer(),
+                self._link.pointer(),
                 _library.text(model, "model"),
                 array,
                 len(specifications),
@@ -738,7 +736,7 @@ class Client(Connection):
         report = c_void_p()
         _library.check(
             self._library.emad_profile_remove(
-                self._pointer(),
+                self._link.pointer(),
                 _library.text(model, "model"),
                 _library.text(name, "a profile's name"),
                 milliseconds(timeout),
@@ -749,14 +747,9 @@ class Client(Connection):
 
     def close(self) -> None:
         """Closes the connection with its trainers and views. No other thread may be using them."""
-        with self._lock:
-            self._is_closed = True
-            for opened in list(self._opened):
-                opened.close()
-            for node in self.nodes:
-                node.close()
-            if not self.nodes:
-                self._handle.close()
+        self._link.close()
+        for node in self.nodes:
+            node.close()
 
     def __enter__(self) -> "Client":
         return self
@@ -768,21 +761,13 @@ class Client(Connection):
         raise TypeError(f"{self!r} cannot be copied or pickled: make one of the same url in the other process")
 
     def __repr__(self) -> str:
-        return f"<emad.Client {self.url or 'default'}{': closed' if self._is_closed else ''}>"
-
-    def _pointer(self) -> c_void_p:
-        if self.nodes and not self._is_closed:
-            raise ArgumentError(
-                f"this client reads what {len(self.nodes)} daemons average together, by view() and watch(). For a file, torch.save() what "
-                "view(...).state_dict() gives. For all else ask one of .nodes"
-            )
-        return super()._pointer()
+        return f"<emad.Client {self.url or 'default'}{': closed' if self._link.is_closed else ''}>"
 
 
 def announce_waiting(client: Client, model: str, rank: int, patience: float) -> None:
     """Has the daemon tell the trainer of a rank that this process waits for the model's name, for so many seconds."""
     name, asker = _library.text(model, "model"), _library.text(f"{os.getpid()} on {socket.gethostname()}", "asker")
-    _library.check(_library.load().emad_name_ask(client._pointer(), name, rank, asker, milliseconds(patience)))
+    _library.check(_library.load().emad_name_ask(link_of(client).pointer(), name, rank, asker, milliseconds(patience)))
 
 
 def tell_lacking(lacks: Optional[Mapping[str, Any]], path: Union[str, "os.PathLike[str]"], advice: str) -> None:

@@ -15,7 +15,7 @@ from . import _library
 from ._abi import CClientOptions, CDaemon, CRange, CViewInfo
 from ._arguments import count_number, step_number
 from ._closing import Closes, close_unless_program_ends
-from ._errors import ClosedError
+from ._errors import ArgumentError, ClosedError
 from ._library import in_slices, milliseconds
 
 START_SECONDS = 60.0
@@ -54,6 +54,52 @@ class Handle:
         self.close = close_unless_program_ends(self, library.emad_client_close, pointer)
 
 
+class Link:
+    """What a client shares with its trainers, views and scores: the library's client, and what has to be closed before that."""
+
+    handle: Handle
+    """Set when the client connects. A client of several daemons has none."""
+
+    def __init__(self, node_count: int):
+        """node_count: how many daemons the client reads together, through a client of each; 0 if it has a single url."""
+        self.is_closed = False
+        self._node_count = node_count
+        self._lock = threading.RLock()  # a signal handler may open a view while this thread opens one
+        self._opened: weakref.WeakSet[Closes] = weakref.WeakSet()
+
+    def pointer(self) -> c_void_p:
+        if self.is_closed:
+            raise ClosedError("the client is closed")
+        if self._node_count:
+            raise ArgumentError(
+                f"this client reads what {self._node_count} daemons average together, by view() and watch(). For a file, torch.save() what "
+                "view(...).state_dict() gives. For all else ask one of .nodes"
+            )
+        return self.handle.pointer
+
+    def remember(self, opened: Closes) -> None:
+        """Has a trainer or a view closed together with the connection."""
+        with self._lock:
+            if self.is_closed:
+                opened.close()
+                raise ClosedError("the client was closed meanwhile")
+            self._opened.add(opened)
+
+    def json(self, function: Any, arguments: tuple[Any, ...], timeout: float | None) -> Any:
+        """Calls a function of the library that answers with JSON."""
+        pointer = c_void_p()
+        _library.check(function(self.pointer(), *arguments, milliseconds(timeout), byref(pointer)))
+        return json.loads(_library.take_string(_library.load(), pointer))
+
+    def close(self) -> None:
+        with self._lock:
+            self.is_closed = True
+            for opened in list(self._opened):
+                opened.close()
+            if not self._node_count:
+                self.handle.close()
+
+
 class Connection:
     """The base of Client."""
 
@@ -61,9 +107,7 @@ class Connection:
         self.url = url
         self.timeout = 10.0 if timeout is None else timeout
         self._library = _library.load()
-        self._lock = threading.RLock()  # a signal handler may open a view while this thread opens one
-        self._opened: weakref.WeakSet[Closes] = weakref.WeakSet()
-        self._is_closed = False
+        self._link = Link(len(url) if isinstance(url, (list, tuple)) else 0)
 
     def _connect(self, url: str | None, files: Sequence[str | os.PathLike[str] | None]) -> None:
         """files: the members of struct emad_client_options."""
@@ -72,7 +116,7 @@ class Connection:
         options = CClientOptions(*(None if file is None else os.fsencode(file) for file in files))
         text, pointer = None if url is None else _library.text(url, "url"), c_void_p()
         _library.check(self._library.emad_client_open_with(text, milliseconds(self.timeout), byref(options), byref(pointer)))
-        self._handle = Handle(self._library, pointer)
+        self._link.handle = Handle(self._library, pointer)
 
     def read_image(
         self,
@@ -96,7 +140,7 @@ class Connection:
         def reading(slice_ms: int) -> int:
             part.timeout_ms = slice_ms
             code: int = self._library.emad_image_read(
-                self._pointer(),
+                self._link.pointer(),
                 _library.text(model, "model"),
                 None if profile is None else _library.text(profile, "profile"),
                 byref(part),
@@ -113,7 +157,7 @@ class Connection:
     def ping(self, timeout: float | None = None) -> Daemon:
         """Asks the daemon who it is."""
         found = CDaemon()
-        _library.check(self._library.emad_hello(self._pointer(), milliseconds(timeout), byref(found)))
+        _library.check(self._library.emad_hello(self._link.pointer(), milliseconds(timeout), byref(found)))
         return Daemon(
             found.agent.decode(errors="replace"),
             found.instance,
@@ -124,35 +168,22 @@ class Connection:
 
     def status(self, timeout: float | None = None) -> dict[str, Any]:
         """Facts about the daemon."""
-        return dict(self._json(self._library.emad_status_json, (), timeout))
+        return dict(self._link.json(self._library.emad_status_json, (), timeout))
 
     def list(self, timeout: float | None = None) -> Any:
         """Facts about all models."""
-        return self._json(self._library.emad_list_json, (), timeout)
+        return self._link.json(self._library.emad_list_json, (), timeout)
 
     def show(self, model: str, timeout: float | None = None) -> dict[str, Any]:
         """Facts about one model: its profiles, ranks, versions and tensors."""
-        return dict(self._json(self._library.emad_show_json, (_library.text(model, "model"),), timeout))
+        return dict(self._link.json(self._library.emad_show_json, (_library.text(model, "model"),), timeout))
 
     @property
     def is_remote(self) -> bool:
         """Whether the daemon may be on another host."""
         return "tcp://" in str(self.url or os.environ.get("EMAD_SOCKET"))
 
-    def _pointer(self) -> c_void_p:
-        if self._is_closed:
-            raise ClosedError("the client is closed")
-        return self._handle.pointer
 
-    def _remember(self, opened: Closes) -> None:
-        """Has a trainer or a view closed together with the connection."""
-        with self._lock:
-            if self._is_closed:
-                opened.close()
-                raise ClosedError("the client was closed meanwhile")
-            self._opened.add(opened)
-
-    def _json(self, function: Any, arguments: tuple[Any, ...], timeout: float | None) -> Any:
-        pointer = c_void_p()
-        _library.check(function(self._pointer(), *arguments, milliseconds(timeout), byref(pointer)))
-        return json.loads(_library.take_string(self._library, pointer))
+def link_of(client: Connection) -> Link:
+    """A client's link. It is a function because the constructors of Trainer and View take a Client, whose attributes are public API."""
+    return client._link  # noqa: SLF001

@@ -17,7 +17,7 @@ from ._abi import (
     CScore,
     CScored,
 )
-from ._connection import Connection
+from ._connection import Connection, link_of
 from ._errors import AwayError, LimitError, NoModelError, NoVersionError, ShutdownError
 from ._errors import NameError as InvalidNameError
 from ._warn import MetricWarning, warn
@@ -44,10 +44,10 @@ class Version(NamedTuple):
     """As emad_view_score() names the version."""
 
 
-def named(client: Connection, view: c_void_p) -> CScore:
+def named(view: c_void_p) -> CScore:
     """Names the version of an open view."""
     score = CScore()
-    _library.check(client._library.emad_view_score(view, byref(score)))
+    _library.check(_library.load().emad_view_score(view, byref(score)))
     return score
 
 
@@ -86,7 +86,7 @@ def announce(names: Sequence[str], remedy: str) -> None:
 
 def read(client: Connection, model: str, timeout: float | None = None) -> dict[str, Any]:
     """A run's scores by their names, as Client.scores returns them."""
-    return dict(client._json(client._library.emad_scores_json, (_library.text(model, "model"),), timeout).get("scores", {}))
+    return dict(link_of(client).json(_library.load().emad_scores_json, (_library.text(model, "model"),), timeout).get("scores", {}))
 
 
 def keep(version: Version) -> None:
@@ -175,7 +175,7 @@ def _ask(version: Version, **members: Any) -> CScored:
     model = _library.text(version.model, "model")
 
     def asking(slice_ms: int) -> int:
-        code: int = client._library.emad_score(client._pointer(), model, byref(score), slice_ms, byref(found))
+        code: int = _library.load().emad_score(link_of(client).pointer(), model, byref(score), slice_ms, byref(found))
         return code
 
     _retried(lambda: _library.in_slices(asking, max(client.timeout, WRITE_SECONDS), _library.check))

@@ -31,7 +31,7 @@ from . import _library, _scores
 from ._abi import EMAD_EREVOKED, CElements, CViewInfo, CViewOptions, CViewTensor
 from ._arguments import step_number
 from ._closing import close_unless_program_ends
-from ._connection import Connection
+from ._connection import Connection, link_of
 from ._errors import ClosedError, CorruptError, ManifestError, RevokedError
 from ._library import in_slices, milliseconds
 from ._ranks.node_boxes import MARK, NodeBox, box_of
@@ -49,6 +49,17 @@ class _Entry(NamedTuple):
     shape: Tuple[int, ...]
     offset: int
     count: int
+
+
+class Stored(NamedTuple):
+    """A tensor in the image of one daemon, for readers that may have neither NumPy nor PyTorch."""
+
+    shape: Tuple[int, ...]
+    dtype: str
+    served_dtype: str
+    """The dtype in which the view gives it."""
+    data: memoryview
+    """Valid while the view is open."""
 
 
 class _Held:
@@ -104,7 +115,7 @@ class View(Mapping):
         self._library = _library.load()
         self._lock = threading.Lock()
         self._held = _Held(model)
-        self._finalizer = close_unless_program_ends(self, _close, self._library, handle, client._handle, self._held)
+        self._finalizer = close_unless_program_ends(self, _close, self._library, handle, link_of(client).handle, self._held)
         self._handle: Optional[c_void_p] = handle
         self._checked = False
         self._entries: Optional[Dict[str, _Entry]] = None
@@ -113,7 +124,7 @@ class View(Mapping):
         self._strings: Optional[Dict[str, str]] = None
         info = CViewInfo()
         _library.check(self._library.emad_view_facts(handle, byref(info)))
-        self._scored = _scores.named(client, handle)
+        self._scored = _scores.named(handle)
         self.version: int = info.version
         self.step: int = info.step
         self.updates: int = info.updates
@@ -226,7 +237,7 @@ class View(Mapping):
         """
         from ._ranks.shard_values import load
 
-        load(self, module, strict)
+        load(self, self._values, module, strict)
         self.check()
 
     def score(self, scores: Any = None, *, lower: _scores.Lower = None, **named: Any) -> None:
@@ -248,11 +259,6 @@ class View(Mapping):
             AwayError: The daemon has been unreachable for a minute.
         """
         _scores.give(self._versions(), {**(scores or {}), **named}, lower)
-
-    def _keep(self) -> None:
-        """Has the version stay on disk until it is scored."""
-        for version in self._versions():
-            _scores.keep(version)
 
     def _versions(self) -> List[_scores.Version]:
         """Names the version at each daemon that the view is from, so that scores can be given there."""
@@ -342,6 +348,11 @@ class View(Mapping):
             return self._image[entry.offset : entry.offset + byte_count]
         return self._held.part(entry.offset, byte_count)
 
+    def _stored(self, name: str) -> Stored:
+        entry = self._entry(name)
+        data = self._image[entry.offset : entry.offset + entry.count * DTYPES[entry.dtype][1]]
+        return Stored(entry.shape, entry.dtype, self._served_dtype(entry), data)
+
     def _served_dtype(self, entry: _Entry) -> str:
         return self.dtype if self.dtype is not None and entry.dtype in FLOATS else entry.dtype
 
@@ -413,6 +424,19 @@ class View(Mapping):
         return found
 
 
+# The package's other modules use these functions, because a method of View would be public API.
+
+
+def versions_of(view: View) -> List[_scores.Version]:
+    """Names a view's version at each daemon that it is from."""
+    return view._versions()  # noqa: SLF001
+
+
+def stored_in(view: View, name: str) -> Stored:
+    """A tensor of a single daemon's view, which is neither converted nor copied."""
+    return view._stored(name)  # noqa: SLF001
+
+
 def open_view(
     client: Connection,
     model: str,
@@ -423,19 +447,20 @@ def open_view(
     tensors: Optional[List[str]] = None,
     step: Optional[int] = None,
     elements: Optional[List[Tuple[str, int, int]]] = None,
+    part: bool = True,
 ) -> View:
     """Opens a view at a single daemon. The arguments are those of Client.view.
 
     elements: the only ones that are read; of each tensor where they begin, in its order, and how many.
     """
-    library, served = client._library, served_number(dtype)
+    library, served = _library.load(), served_number(dtype)
     options = CViewOptions(step_number(min_step or 0), milliseconds(timeout), served)
     if tensors is not None:
         options.tensors = (c_char_p * max(1, len(tensors)))(*(_library.text(text, "a tensor") for text in tensors))
         options.tensor_count = len(tensors)
     handle = c_void_p()
     arguments = (
-        client._pointer(),
+        link_of(client).pointer(),
         _library.text(model, "model"),
         None if profile is None else _library.text(profile, "profile"),
         None if step is None else byref(c_uint64(step_number(step))),
@@ -453,7 +478,8 @@ def open_view(
     else:
         _library.check(opening(milliseconds(timeout)))
     view = View(client, model, profile, handle, served, tensors is not None)
-    client._remember(view)
+    view._may_be_part = part  # noqa: SLF001  # this is the factory of View, whose constructor is public API
+    link_of(client).remember(view)
     return view
 
 

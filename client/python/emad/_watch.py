@@ -11,12 +11,13 @@ import time
 from ctypes import byref
 from typing import Any, Callable, Dict, Iterator, List, Optional, Sequence, Tuple, Union
 
+from . import _library, _scores
 from ._abi import CDue
 from ._connection import Connection
 from ._errors import AwayError, BusyError, NoModelError, NoProfileError, NoVersionError, RevokedError, ShutdownError
 from ._errors import TimeoutError as EmadTimeoutError
 from ._scores import RESTART_SECONDS
-from ._view import View
+from ._view import View, versions_of
 from ._warn import warn
 
 SLICE_SECONDS = 10.0
@@ -41,7 +42,7 @@ def follow(
     is_scored: each version is written to disk before it is yielded. Then there may be several profiles: it is yielded in each.
     """
     first, *others = [profile] if profile is None or isinstance(profile, str) else profile
-    library = daemons[0]._library
+    library = _library.load()
     instance: Optional[List[int]] = _instances(daemons)
     newest, due = 0, CDue()
     try:
@@ -96,13 +97,14 @@ def _in_profile(view_of: Callable[..., View], view: View, profile: str, options:
 
 def _published(view: View) -> List[int]:
     """When a version was published: a step that is averaged again has another time."""
-    return [version.named.published_us for version in view._versions()]
+    return [version.named.published_us for version in versions_of(view)]
 
 
 def _keep(view: View) -> bool:
     """Has the version written to disk. False: a daemon needed its memory before, or is away. A newer version comes."""
     try:
-        view._keep()
+        for version in versions_of(view):
+            _scores.keep(version)
     except (NoVersionError, NoModelError, AwayError, ShutdownError):
         view.close()
         return False
@@ -155,7 +157,7 @@ def _look(daemons: Sequence[Connection], model: str, due: CDue) -> None:
     rows = [_row(daemon, model) for daemon in daemons]
     steps = [row["step"] for row in rows if row is not None and row["step"] is not None]
     if len(steps) == len(rows):
-        daemons[0]._library.emad_due_see(byref(due), min(steps))
+        _library.load().emad_due_see(byref(due), min(steps))
 
 
 def _row(daemon: Connection, model: str) -> Optional[Dict[str, Any]]:

@@ -107,7 +107,7 @@ def test_a_thousand_models_need_no_settings(process):
 def test_too_many_tensors_are_refused_before_any_is_described(client, name, monkeypatch):
     count = 250_001
     with pytest.raises(emad.LimitError) as from_library:  # the library looks at the number before it reads the list
-        emad._library.check(client._library.emad_trainer_open(client._pointer(), name.encode(), (CTensor * 1)(), count, None, byref(c_void_p())))
+        emad._library.check(client._library.emad_trainer_open(client._link.pointer(), name.encode(), (CTensor * 1)(), count, None, byref(c_void_p())))
     monkeypatch.setattr("emad._arguments.Source", None)
     with pytest.raises(emad.LimitError) as caught:
         client.trainer(name, dict.fromkeys(map(str, range(count)), WEIGHTS["w"]))

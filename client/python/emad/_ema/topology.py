@@ -12,8 +12,8 @@ from .._ranks import new_layout, together
 from .._ranks.copies import Copies
 from .._ranks.node_boxes import MARK
 from .._ranks.shards import Plan
-from .._trainer import Trainer
 from .module_source import ModuleSource
+from .trainer import EngineTrainer
 
 T = TypeVar("T")
 
@@ -59,7 +59,7 @@ class Topology:
         """The memory that the first training step takes, as a registration reports it. A collective."""
         return mine
 
-    def registered(self, trainer: Trainer, timeout: float) -> None:
+    def registered(self, trainer: EngineTrainer, timeout: float) -> None:
         """Called after each registration."""
 
     def take_over(self, client: Client, name: str, resume: str, latest: int | None) -> bool:
@@ -125,7 +125,7 @@ class Sharded(Topology):
         here = [other for its_node, other in self.gather((node, mine)) if its_node == node]
         return FirstStep(*(sum(parts) // len(here) for parts in zip(*here)))
 
-    def registered(self, trainer: Trainer, timeout: float) -> None:
+    def registered(self, trainer: EngineTrainer, timeout: float) -> None:
         if self.has_other_nodes:  # the daemon forgets with each registration that it has a part only
             self.together(lambda: together.begin(self.plan, trainer, timeout), "register its part of the model")
 

@@ -45,7 +45,7 @@ class EngineTrainer(Trainer):
 
     def __init__(self, client: Client, model: str, tensors: Mapping[str, Any], **options: Any) -> None:
         super().__init__(client, model, tensors, **options)
-        client._remember(self)  # as Client.trainer does
+        self._link.remember(self)  # as Client.trainer does
 
     @property
     def sources(self) -> list[Source]:
@@ -103,6 +103,14 @@ class EngineTrainer(Trainer):
     def fence_before_steps(self, copier: Copier) -> list[Callable[[], None]]:
         """Makes every optimizer that has one of the weights wait for their copy. Returns what ends that."""
         return self._fence_before_steps(copier)
+
+    def join_ballot(self, ballot: int) -> None:
+        """Tells the daemon that other nodes have parts of this EMA."""
+        self._join_ballot(ballot)
+
+    def waits_for(self) -> str:
+        """What the daemon is waiting for before it can publish a version; "" if nothing."""
+        return str(self._client.show(self.model)["waits_for"] or "")
 
     def check_open(self) -> None:
         """Raises ClosedError if the trainer is closed."""

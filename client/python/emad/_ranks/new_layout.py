@@ -22,7 +22,7 @@ from urllib.parse import urlsplit
 import torch
 
 from .. import _abi, _library
-from .._arguments import enclosure_of
+from .._arguments import Enclosure, enclosure_of
 from .._client import Client
 from .._errors import (
     AwayError,
@@ -33,7 +33,8 @@ from .._errors import (
     RefusedError,
     error_from,
 )
-from .._trainer import Trainer
+from .._trainer import PushResult, Trainer
+from .._view import stored_in
 from .._warn import warn
 from .meeting import telling
 from .node_boxes import (
@@ -219,7 +220,7 @@ def _average_of(client: Client, model: str) -> Average | None:
                 rules = "".join(f";{rule}" for rule in facts.get("emad.rules", "").split(";") if rule)
                 calls = facts.get("emad.calls")
                 profiles[name] = Profile(facts["emad.schedule"] + rules, view.updates, None if calls is None else float(calls))
-                tensors.update((key, view._entry(key).shape) for key in view)
+                tensors.update((key, stored_in(view, key).shape) for key in view)
                 attributes, metadata, step, updates = view.attributes, view.metadata, view.step, view.updates
                 steps = view.tensor(STEPS).tolist() if STEPS in view else []
     except (NoModelError, NoVersionError):
@@ -332,6 +333,15 @@ def _shared(part: NodeBox, values: torch.Tensor, wanted: NodeBox) -> list[tuple[
 class _Rank(Trainer):
     """Pushes averages alone, and no snapshot to start with."""
 
+    def join_ballot(self, ballot: int) -> None:
+        self._join_ballot(ballot)
+
+    def push_average(self, step: int, values: Mapping[str, torch.Tensor], enclosure: Enclosure | None, wait: bool) -> PushResult:
+        """enclosure: names the profile, and has its counts."""
+        handle = self._begin(values)
+        with self._enclosing(handle, enclosure), telling("the average", lambda: "the daemon of this host to take over its part"):
+            return self._push(handle, step, _abi.EMAD_PUSH_WAIT if wait else 0, _APPLY_SECONDS)
+
     def _start(self, *_arguments: Any) -> None:
         self._note(self.info())
 
@@ -371,7 +381,7 @@ class _Carrier:
                 raise Error(f"'{model}' has gone on to step {self._ranks[0].last_step} meanwhile: end its earlier ranks, and start again")
             self._ranks.append(_Rank(client, model, absent, rank=1, pieces={name: [] for name in held}, **options))
             # With this call the daemon keeps the version before the newest one, to which all go back if another daemon fails.
-            _library.check(self._ranks[0]._library.emad_voters(self._ranks[0]._open_handle(), plan.ballot, 0, -1))
+            self._ranks[0].join_ballot(plan.ballot)
             stages = len(client.show(model)["ranks"][0]["stages"])
         except BaseException:
             self.close()
@@ -401,10 +411,8 @@ class _Carrier:
         metadata = source.metadata if is_last else {UNFINISHED: True}
         facts = source.profiles[profile]
         name = _library.text(profile, "profile")
-        handle = trainer._begin(values)
         enclosure = enclosure_of(None, metadata or None, name, facts.updates, facts.calls or None)
-        with trainer._enclosing(handle, enclosure), telling("the average", lambda: "the daemon of this host to take over its part"):
-            result = trainer._push(handle, source.step, _abi.EMAD_PUSH_WAIT if rank == 1 else 0, _APPLY_SECONDS)
+        result = trainer.push_average(source.step, values, enclosure, wait=rank == 1)
         if result.outcome not in ("accepted", "applied", "started"):
             raise RefusedError(f"the average '{profile}' was not taken over ({result.outcome}): {result.refusal}")
 

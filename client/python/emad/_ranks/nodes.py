@@ -23,7 +23,7 @@ from .._connection import Connection
 from .._errors import Error, ManifestError, NoVersionError, RevokedError, error_from
 from .._errors import TimeoutError as EmadTimeoutError
 from .._safetensors import SIZE_BYTES, add_tied, header_of, header_size
-from .._view import View
+from .._view import View, stored_in
 from .._view import open_view as open_one
 from .node_boxes import (
     MARK,
@@ -203,7 +203,7 @@ def _open(
 
 def _check_together(clients: Sequence[Connection], views: Sequence[View]) -> None:
     """Raises ManifestError unless all views are of one average."""
-    marks = [view._json("emad.attributes", {}).get(MARK, {}).get("id") for view in views]
+    marks = [json.loads(view.image_metadata.get("emad.attributes") or "{}").get(MARK, {}).get("id") for view in views]
     for client, view, mark in zip(clients, views, marks):
         if UNFINISHED in view.metadata:
             raise RevokedError(f"{client.url} is taking over '{view.model}' in another layout")
@@ -224,8 +224,8 @@ def _steps_in(view: View) -> tuple[float, ...]:
     """The tensor that shows of which steps a daemon has averaged weights (node_boxes.STEPS). Empty if a program pushes without it."""
     if STEPS not in view:
         return ()
-    entry = view._entry(STEPS)
-    return struct.unpack_from(f"<{entry.count}{'d' if entry.dtype == 'F64' else 'f'}", view._image, entry.offset)
+    stored = stored_in(view, STEPS)
+    return tuple(value for (value,) in struct.iter_unpack("<d" if stored.dtype == "F64" else "<f", stored.data))
 
 
 class _Parts:

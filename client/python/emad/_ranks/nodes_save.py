@@ -18,10 +18,10 @@ from .._files.torch_files import written_as_called
 from .._models.tied import as_attribute
 from .._safetensors import TIED, header_bytes
 from .._tensors import DTYPES
+from .._view import View, stored_in
 from .node_boxes import MARK, STEPS, NodeBox, batches, box_of, put_together
 
 if TYPE_CHECKING:
-    from .._view import View
     from .shards import Plan
 
 _E4M3_MAX = 464.0  # larger values do not round to 448, the largest that this dtype has, but are cut off to it
@@ -92,7 +92,8 @@ def save(plan: Plan, views: tuple[View, View] | None, path: str | os.PathLike[st
 
 
 def _image_of(view: View) -> _Image:
-    tensors = {name: (view._entry(name).shape, view._served_dtype(view._entry(name))) for name in view if name != STEPS}
+    stored = {name: stored_in(view, name) for name in view if name != STEPS}
+    tensors = {name: (one.shape, one.served_dtype) for name, one in stored.items()}
     metadata = view.image_metadata
     attributes = json.loads(metadata.get("emad.attributes") or "{}")
     attributes.pop(MARK, None)

@@ -7,7 +7,7 @@ from typing import Any
 
 from .._errors import ClosedError
 from .._scores import Version
-from .._view import View
+from .._view import View, versions_of
 from .node_boxes import MARK, NodeBox, put_together
 
 
@@ -73,7 +73,7 @@ class NodesView(View):
         return [(box, self._opened()[node].tensor(key)) for node, key, box in self._boxes_of(name)]
 
     def _versions(self) -> list[Version]:
-        return [version._replace(model=self.model) for view in self._views for version in view._versions()]
+        return [version._replace(model=self.model) for view in self._views for version in versions_of(view)]
 
     @property
     def image_metadata(self) -> dict[str, str]:
@@ -93,8 +93,11 @@ class NodesView(View):
         state = f"{len(self)} tensors of {len(self._views)} nodes" if self._is_open else "closed"
         return f"<emad.View {self.model!r} {self.profile or ''} step {self.step}: {state}>"
 
+    def _texts(self) -> dict[str, str]:
+        return self.image_metadata
+
     def _json(self, key: str, absent: Any) -> Any:
-        found = self._opened()[0]._json(key, absent)
+        found = super()._json(key, absent)
         return {name: value for name, value in found.items() if name != MARK} if isinstance(found, dict) else found
 
     def _opened(self) -> Sequence[View]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -45,15 +45,15 @@ def overwriting(module: torch.nn.Module, stages: HostMemory | None = None, *, on
             reshard(module)  # a forward pass has gathered whole tensors of the averages, which must go
 
 
-def load(view: Any, module: torch.nn.Module, strict: bool) -> None:
-    """Copies a view's averages into the parts of the module that this process holds."""
+def load(view: Collection[str], parts_in: Callable[[str], Parts], module: torch.nn.Module, strict: bool) -> None:
+    """Copies a view's averages into the parts of the module that this process holds. parts_in: reads a tensor of the view."""
     held = held_of(Places(unwrap(module)))
     unknown = held.keys() ^ set(view)
     if strict and unknown:
         name = min(unknown)
         here, there = ("module", "view") if name in held else ("view", "module")
         raise ManifestError(f"tensor '{name}' is in the {here}, but not in the {there}; strict=False leaves it out")
-    _fill(held, {name: view._values(name) for name in held if name in view})
+    _fill(held, {name: parts_in(name) for name in held if name in view})
 
 
 def fill_sharded(module: torch.nn.Module, state: Mapping[str, torch.Tensor]) -> None:

@@ -4,9 +4,8 @@ processes tell each other which steps their daemons have.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
-from .. import _library
 from .._errors import Error, NoVersionError
 from .meeting import telling
 from .node_boxes import STEPS
@@ -14,20 +13,31 @@ from .standing import Standing, tell_differences
 
 if TYPE_CHECKING:
     from .._client import Client
-    from .._trainer import Trainer
     from .shards import Plan
 
 _START_SECONDS = 60.0  # how long a daemon may take to publish the first version
 
 
-def begin(plan: Plan, trainer: Trainer, timeout: float) -> None:
+class Registration(Protocol):
+    """What begin() needs of a rank's trainer."""
+
+    last_step: int
+
+    def flush(self, timeout: float | None = None) -> object: ...
+
+    def waits_for(self) -> str: ...
+
+    def join_ballot(self, ballot: int) -> None: ...
+
+
+def begin(plan: Plan, trainer: Registration, timeout: float) -> None:
     """All ranks say that this average is a part: the daemon then keeps the version before the newest one, to which the others may
     have to go back. RefusedError: the start was refused.
     """
-    with telling("the average", lambda: trainer._client.show(trainer.model)["waits_for"] or "the daemon of this host"):
+    with telling("the average", lambda: trainer.waits_for() or "the daemon of this host"):
         trainer.flush(max(timeout, _START_SECONDS))
     plan.begin_step(trainer.last_step)  # a node that went back may still stand at a later step, and take the first weights for others
-    _library.check(trainer._library.emad_voters(trainer._open_handle(), plan.ballot, 0, -1))
+    trainer.join_ballot(plan.ballot)
 
 
 def choose_step(plan: Plan, client: Client, model: str, profile: str, refusal: str, failure: Exception | None) -> int:

@@ -8,7 +8,10 @@
 #include <jansson.h>
 #include <math.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
+
+#include "daemon/core/store/retention.h"
 
 struct json_t *scores_create(void)
 {
@@ -415,21 +418,27 @@ static double worth_of(const json_t *scores, uint64_t step)
 
 bool scores_drop(struct json_t *scores, struct kept_version *ret_version)
 {
-	size_t chosen = SIZE_MAX, former_count = 0;
-	double least = INFINITY;
+	const size_t count = json_array_size(kept_of(scores));
+	struct retained *items = calloc(count + 1, sizeof *items);
 	struct kept_version version;
+	size_t chosen = SIZE_MAX;
 
-	for (size_t i = 0; i + EVALUATED_COUNT_MAX < json_array_size(kept_of(scores)) && scores_read_kept(scores, i, &version); i++) {
-		const double worth = version.is_best ? (double)INFINITY : worth_of(scores, version.step);
-
-		former_count += !version.is_best;
-		if (worth < least) {
-			least = worth;
-			chosen = i;
-			*ret_version = version;
-		}
-	}
-	if (chosen == SIZE_MAX || (least > 0 && former_count <= FORMER_BEST_COUNT_MAX))
+	/* Without memory all stay until the next score. */
+	if (!items)
+		return false;
+	for (size_t i = 0; scores_read_kept(scores, i, &version); i++)
+		items[i] = (struct retained){
+			.class = RETAINED_SCORED,
+			.step = version.step,
+			.worth = worth_of(scores, version.step),
+			.is_pinned = version.is_best || i + EVALUATED_COUNT_MAX >= count,
+		};
+	retention_decide(items, count, &(struct retention_limits){ .former_best_count = FORMER_BEST_COUNT_MAX });
+	for (size_t i = 0; i < count && chosen == SIZE_MAX; i++)
+		if (items[i].verdict != RETENTION_STAYS)
+			chosen = kept_index(scores, items[i].step);
+	free(items);
+	if (!scores_read_kept(scores, chosen, ret_version))
 		return false;
 	kept_remove(scores, chosen, ret_version->step);
 	return true;

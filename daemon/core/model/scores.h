@@ -89,7 +89,7 @@ int scores_note_kept(struct json_t *scores, uint64_t step, uint64_t writer);
 /* Records a writer for the kept versions that have none. -ENOMEM. */
 int scores_name_writers(struct json_t *scores, uint64_t writer);
 
-/* Forgets one version that need not stay on disk any longer. To be called until it returns false. */
+/* Forgets one version that retention_decide lets go. To be called until it returns false. */
 bool scores_drop(struct json_t *scores, struct kept_version *ret_version);
 
 /* Forgets the version of a step, and its scores. False: it is not kept. */

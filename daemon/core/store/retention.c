@@ -87,12 +87,24 @@ static void checkpoints_decide(struct retained *checkpoints, size_t count, const
 	}
 }
 
+static void scored_decide(struct retained *versions, size_t count, const struct retention_limits *limits)
+{
+	uint64_t counted = 0;
+
+	for (size_t i = count; i-- > 0;)
+		if (!versions[i].is_pinned &&
+		    (versions[i].worth <= 0 || (++counted > limits->former_best_count && limits->former_best_count > 0)))
+			versions[i].verdict = RETENTION_NOT_BEST;
+}
+
 static int retained_compare(const void *a, const void *b)
 {
 	const struct retained *left = a, *right = b;
 
 	if (left->class != right->class)
 		return left->class < right->class ? -1 : 1;
+	if (left->class == RETAINED_SCORED && left->worth != right->worth)
+		return left->worth < right->worth ? -1 : 1;
 	if (left->class >= RETAINED_CHECKPOINT && left->version != right->version)
 		return left->version < right->version ? -1 : 1;
 	if (left->class >= RETAINED_CHECKPOINT)
@@ -132,7 +144,7 @@ void retention_decide(struct retained *items, size_t count, const struct retenti
 {
 	const struct limit unnamed = { limits->unnamed_bytes_max, limits->unnamed_age_ms, RETENTION_UNNAMED_MAX, RETENTION_UNNAMED_AGE };
 	const struct limit ended = { limits->ended_bytes_max, limits->ended_age_ms, RETENTION_ENDED_MAX, RETENTION_ENDED_AGE };
-	size_t unprotected_count = 0, run_count = 0, checkpoint_count = 0;
+	size_t unprotected_count = 0, run_count = 0, checkpoint_count = 0, snapshot_count = 0, scored_count = 0;
 
 	if (count == 0)
 		return;
@@ -143,16 +155,20 @@ void retention_decide(struct retained *items, size_t count, const struct retenti
 		unprotected_count += items[i].class < RETAINED_PROTECTED;
 		run_count += items[i].class <= RETAINED_PROTECTED;
 		checkpoint_count += items[i].class == RETAINED_CHECKPOINT;
+		snapshot_count += items[i].class == RETAINED_SNAPSHOT;
+		scored_count += items[i].class == RETAINED_SCORED;
 	}
 	limit_apply(items, unprotected_count, unnamed, limits->wall_us);
 	limit_apply(items, run_count, ended, limits->wall_us);
 	checkpoints_decide(items + run_count, checkpoint_count, limits);
-	snapshots_decide(items + run_count + checkpoint_count, count - run_count - checkpoint_count, limits);
+	snapshots_decide(items + run_count + checkpoint_count, snapshot_count, limits);
+	scored_decide(items + count - scored_count, scored_count, limits);
 }
 
 const char *retention_verdict_name(enum retention_verdict verdict)
 {
-	static const char *const names[] = { "", "unnamed-max", "unnamed-age", "ended-max", "ended-age", "checkpoint-keep", "keep" };
+	static const char *const names[] = { "", "unnamed-max", "unnamed-age", "ended-max", "ended-age", "checkpoint-keep", "keep",
+	                                     "not the best" };
 
 	return names[verdict];
 }

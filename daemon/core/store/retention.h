@@ -30,6 +30,7 @@ enum retention_class {
 	RETAINED_PROTECTED, /* a current run, or the longest archived run of its name: only ended-max and ended-age take it */
 	RETAINED_CHECKPOINT,
 	RETAINED_SNAPSHOT,
+	RETAINED_SCORED, /* a version that is on disk for its scores */
 };
 
 enum retention_verdict {
@@ -40,17 +41,19 @@ enum retention_verdict {
 	RETENTION_ENDED_AGE,
 	RETENTION_CHECKPOINT_KEEP,
 	RETENTION_SNAPSHOT_KEEP,
+	RETENTION_NOT_BEST,
 };
 
-/* A run that is not in use, a checkpoint, or a snapshot= file. */
+/* A run that is not in use, a checkpoint, a snapshot= file, or a scored version. */
 struct retained {
 	const void *key; /* the caller's */
 	enum retention_class class;
 	uint64_t bytes;         /* of a run: that deleting it would free */
 	uint64_t updates;       /* of a run */
 	uint64_t changed_us;    /* of a run: when it was last updated, or archived */
-	uint64_t step, version; /* of a checkpoint; a snapshot= file has only a step */
-	bool is_pinned;         /* a checkpoint that is marked, or has just been written */
+	uint64_t step, version; /* of a checkpoint; a snapshot= file and a scored version have only a step */
+	double worth;           /* of a scored version: how likely a resume from an earlier step makes it the best again */
+	bool is_pinned;         /* a checkpoint that is marked or has just been written; a version that is the best or being evaluated */
 	bool is_interim;        /* a checkpoint that was written only to store a score: any later one replaces it */
 
 	enum retention_verdict verdict;
@@ -63,18 +66,20 @@ struct retention_limits {
 	uint64_t wall_us; /* now, for the ages */
 	uint64_t checkpoint_keep_count, checkpoint_keep_steps;
 	uint64_t snapshot_keep_count, snapshot_interval;
+	uint64_t former_best_count;
 };
 
 /*
- * Sorts the items, runs into the order in which they would go and the rest oldest first, and sets each verdict.
+ * Sorts the items, runs and scored versions into the order in which they would go and the rest oldest first, and sets each verdict.
  *
  *     runs             Archived ones with fewer updates go first, and otherwise older ones. A limit of bytes never takes the last run
  *                      that it counts.
  *     checkpoints      They must be of one run. The newest stay, and the first at or after each multiple of checkpoint_keep_steps.
  *     snapshot= files  They must be of one profile. The interval doubles until few enough of its multiples are left. The oldest and
  *                      the newest stay; if only one may, the newest.
+ *     scored versions  They must be of one run. Besides the pinned ones, those of most worth stay, if they have any.
  */
 void retention_decide(struct retained *items, size_t count, const struct retention_limits *limits);
 
-/* The name of the setting. */
+/* The name of the setting, or the reason where there is none. */
 const char *retention_verdict_name(enum retention_verdict verdict);

@@ -211,6 +211,28 @@ START_TEST(interim_checkpoints_displace_no_others)
 }
 END_TEST
 
+/* Scored versions of which two former best ones are kept: a digit is the worth, 'p' is pinned; 'x' goes. */
+START_TEST(scored_versions_stay_by_their_worth)
+{
+	static const char *const rows[][2] = { { "0p0", "x.x" }, { "12p", "..." }, { "3p12", "..x." }, { "1110", "x..x" }, { "pppp", "...." } };
+
+	for (size_t r = 0; r < sizeof rows / sizeof rows[0]; r++) {
+		const char *kinds = rows[r][0];
+		const size_t count = strlen(kinds);
+		struct retained items[4];
+		char got[5] = "";
+
+		for (size_t i = 0; i < count; i++)
+			items[i] = (struct retained){ .class = RETAINED_SCORED, .step = i, .is_pinned = kinds[i] == 'p',
+				                      .worth = kinds[i] == 'p' ? 0 : kinds[i] - '0' };
+		retention_decide(items, count, &(struct retention_limits){ .former_best_count = 2 });
+		for (size_t i = 0; i < count; i++)
+			got[items[i].step] = items[i].verdict == RETENTION_NOT_BEST ? 'x' : '.';
+		ck_assert_str_eq(got, rows[r][1]);
+	}
+}
+END_TEST
+
 int main(void)
 {
 	TCase *tcase = tcase_create("retention");
@@ -221,6 +243,7 @@ int main(void)
 	tcase_add_test(tcase, what_is_too_much_goes_evenly);
 	tcase_add_test(tcase, there_may_be_no_file_at_all);
 	tcase_add_test(tcase, interim_checkpoints_displace_no_others);
+	tcase_add_test(tcase, scored_versions_stay_by_their_worth);
 	tcase_add_test(tcase, whatever_is_kept_spans_the_training);
 	return run_suite(suite_of(tcase));
 }

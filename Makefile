@@ -9,6 +9,7 @@
 #   PREFIX DESTDIR sysconfdir       where `make install` puts things
 #   PYTHON                          interpreter with PyTorch, instead of one that tests/setup.sh prepares
 #   USES=torch                      leaves the files out of `make check-python` that do not use it
+#   EMAD_TEST_WITHOUT=lint,long     leaves these out of `make check`: lint, unit, integration, replay, python, the sample of long tests
 #   V=1                             shows the commands
 
 VERSION := 0.1.0
@@ -273,9 +274,10 @@ faults_jobs := $(patsubst %,faults:%,$(filter $(faults_longest),$(faults_program
 	$(patsubst %,faults:%,$(filter-out $(faults_longest),$(faults_programs)))
 faults_needs := $(faults_programs) $(scarce_programs)
 network_jobs := $(patsubst %,python:%,$(call marked,network))
+released_files := $(wildcard tests/python/*/test_released*.py)
 # Files that have a target of their own run there.
-long_jobs := $(call shares,$(filter-out $(call marked,kill) $(call marked,network),$(call marked,long)) -m long)
-released_jobs := $(call shares,$(wildcard tests/python/*/test_released*.py) -m long)
+long_jobs := $(call shares,$(filter-out $(call marked,kill) $(call marked,network) $(released_files),$(call marked,long)) -m long)
+released_jobs := $(call shares,$(released_files) -m long)
 stop_jobs := integration:$(B)/tests/integration/test_stop
 python_files := $(if $(USES),$(shell grep -l '$(USES)' $(python_tests)),$(python_tests))
 python_jobs := $(call shares,$(python_files))
@@ -312,9 +314,9 @@ run_with_python = +@PYTHON=$$(tests/setup.sh python) && export PYTHON && $(2) $(
 
 check: ## installs missing packages, builds, and runs the tests and lints, and a sample of those that take long
 	$(call set_up,lint,web network)
-	$(call run_with_python,python lint integration unit replay)
+	$(call run_with_python,$(filter-out $(subst $(comma), ,$(EMAD_TEST_WITHOUT)),python lint integration unit replay))
 check-build: ## installs missing packages and builds what the tests of the running daemon share, but runs nothing
-	$(call set_up,lint,web network systemd)
+	$(call set_up,lint,network systemd)
 	$(call run_with_python,python crash soak stop,,tests-build)
 check-unit: ## the unit tests
 	$(call set_up)
@@ -377,7 +379,7 @@ fuzz: ## fuzzes every parser for FUZZ_SECONDS (60) each, from FUZZ_SEED or by ch
 demo: ## trains a small model with a daemon beside it
 	+@PYTHON=$$(tests/setup.sh demo) && export PYTHON && $(inner) demo-run
 bench: ## measures, into build/bench/; QUICK=1 only tries whether everything runs
-	$(call set_up)
+	$(call set_up,,bench)
 	$(call run_with_python,,,bench-run)
 check-gpu: $(products) ## the device tests and their benchmark on a CUDA GPU; PYTHON= is the one that you train with
 	@$(test_environment) PYTHON=$(or $(PYTHON),python3) tests/check_gpu.sh

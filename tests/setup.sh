@@ -3,7 +3,7 @@
 # Makes a Debian machine ready, installing only what is missing, so that running it again costs a moment.
 #
 #   tests/setup.sh build ...    Debian packages by purpose: build, check, lint, web, network, fuzz, systemd, wheel,
-#                               python-debian, python-demo, deb, distributions, aarch64
+#                               python-debian, python-demo, bench, deb, distributions, aarch64
 #   tests/setup.sh list PURPOSE prints their names instead
 #   tests/setup.sh python       an interpreter with PyTorch for tests and bench; prints its path
 #   tests/setup.sh demo         all that the demo needs, with any PyTorch that is there; prints the interpreter's path
@@ -68,6 +68,7 @@ packages() {
 	build) echo gcc libc6-dev make pkg-config libnng-dev; sed -n '/^libraries/,/[^\\]$/p' Makefile | grep -o '=[a-z0-9-]\+' | tr -d '=' ;;
 	check) echo python3 python3-venv python3-yaml check g++ strace libfaketime util-linux ;;
 	web) echo prometheus chromium wrk curl jq ;;
+	bench) echo wrk ;;
 	network) echo iproute2 nftables openssl ;;
 	lint) echo python3 python3-pyflakes shellcheck cppcheck git mandoc ;;
 	fuzz) echo clang libclang-rt-dev llvm ;;
@@ -185,9 +186,10 @@ pypi_is_reachable() {
 	return $status
 }
 
-# Compiles the installed modules on all processors. pip would use one, and is told not to compile.
+# Compiles the installed modules on all processors. pip would use one, and is told not to compile. Nobody imports the packages' own
+# tests, which are a quarter of it all.
 compile_modules() {
-	"$1" -m compileall -qq -j 0 "$("$1" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')" >&2 || true
+	"$1" -m compileall -qq -j 0 -x '/site-packages/.*/tests?/' "$("$1" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')" >&2 || true
 }
 
 venv_create() {

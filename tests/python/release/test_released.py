@@ -20,6 +20,7 @@ import emad
 import numpy as np
 import pytest
 from conftest import BUILD, CLAIMS, PACKAGE, ROOT, WAIT_SECONDS, DaemonProcess
+from warm_python import warm_python
 
 pytestmark = pytest.mark.long
 
@@ -48,13 +49,14 @@ def released(request: pytest.FixtureRequest) -> Tree:
         fcntl.flock(turn, fcntl.LOCK_EX)
         if not (tree / "complete").exists():
             if CLAIMS and request.config.option.markexpr != "long":
-                pytest.skip("`make check-long` builds the released commit, which takes a minute")
+                pytest.skip("`make check-released` builds the released commit, which takes a minute")
             shutil.rmtree(tree, ignore_errors=True)
             tree.mkdir()
             archive = subprocess.run([*git, "archive", commit, "Makefile", "proto", "daemon", "client", "systemd"], capture_output=True, check=True)
             subprocess.run(["tar", "-x", "-C", tree], input=archive.stdout, check=True)
             kept = {name: value for name, value in os.environ.items() if name not in ("MAKEFLAGS", "MAKELEVEL", "MFLAGS", "BUILD")}
-            subprocess.run(["make", "-s", "-C", tree, f"-j{os.cpu_count()}", "all"], env=kept, check=True, stdout=sys.stderr)
+            # Optimizing takes longer than all these tests, and changes neither the formats nor the results.
+            subprocess.run(["make", "-s", "-C", tree, f"-j{os.cpu_count()}", "CFLAGS=-O0", "all"], env=kept, check=True, stdout=sys.stderr)
             (tree / "complete").touch()
     return Tree(tree / "client/python", tree / "build/release")
 
@@ -187,7 +189,7 @@ print(ema.updates, {name: value.tolist() for name, value in ema.state_dict().ite
     said = []
     for tree, end in ((trees[client], trees[server]), (trees[client], trees[client])):
         daemon_of.start_of(end)
-        done = subprocess.run([sys.executable, "-c", program], env=tree.environment(daemon_of.url), capture_output=True, text=True, check=False)
+        done = subprocess.run([warm_python(), "-c", program], env=tree.environment(daemon_of.url), capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stderr
         said.append(done.stdout)
         assert daemon_of.stop() == 0
@@ -217,7 +219,7 @@ with emad.Client().view("net") as view:
     said = []
     for begin, release in enumerate((first, {"released": "here", "here": "released"}[first], first)):
         done = subprocess.run(
-            [sys.executable, "-c", program, str(begin)], env=trees[release].environment(daemon_of.url), capture_output=True, text=True, check=False
+            [warm_python(), "-c", program, str(begin)], env=trees[release].environment(daemon_of.url), capture_output=True, text=True, check=False
         )
         assert done.returncode == 0, done.stderr
         said += done.stdout.splitlines()
@@ -276,7 +278,7 @@ def test_a_state_dict_loads_in_the_other_release(trees, daemon, name, tmp_path, 
     if not hasattr(pytest.importorskip("torch"), "accelerator") and way == "dcp":
         pytest.skip("this PyTorch saves no distributed checkpoint without a process group")
     for tree, first, last in ((saver, 0, 3), (loader, 3, 4)):
-        arguments = [sys.executable, "-c", EMA_JOB, str(tmp_path / "state"), way, str(first), str(last), name]
+        arguments = [warm_python(), "-c", EMA_JOB, str(tmp_path / "state"), way, str(first), str(last), name]
         done = subprocess.run(arguments, env=trees[tree].environment(daemon.url), capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stderr
     assert done.stdout.split() == ["4", "3.0625"]

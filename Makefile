@@ -281,7 +281,11 @@ released_jobs := $(call shares,$(released_files) -m long)
 stop_jobs := integration:$(B)/tests/integration/test_stop
 python_files := $(if $(USES),$(shell grep -l '$(USES)' $(python_tests)),$(python_tests))
 python_jobs := $(call shares,$(python_files))
-integrations_jobs := $(patsubst %,share:%,$(wildcard tests/python/integrations/test_*.py))
+# Importing Lightning and Transformers takes longer than the tests of most files, so these files run in one process.
+together := $(patsubst %,tests/python/integrations/test_%.py,callback_metrics callbacks_zoo diffusers every_in_checkpoints export_like \
+	framework_examples framework_originals framework_pages lightning peft transformers trl)
+integrations_jobs := share:$(subst $(space),:,$(together)) \
+	$(patsubst %,share:%,$(filter-out $(together),$(wildcard tests/python/integrations/test_*.py)))
 long_integrations_jobs := $(patsubst %,share:%:-m:long,$(shell grep -l 'pytest\.mark\.long\b' tests/python/integrations/test_*.py))
 lint_jobs := $(patsubst %,lint:%,$(filter-out %/lint.py,$(wildcard tests/lint/*.py)))
 unit_needs := $(unit_programs)

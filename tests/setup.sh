@@ -186,10 +186,11 @@ pypi_is_reachable() {
 	return $status
 }
 
-# Compiles the installed modules on all processors. pip would use one, and is told not to compile. Nobody imports the packages' own
-# tests, which are a quarter of it all.
+# Compiles the installed modules on all processors. pip would use one, and is told not to compile. Left out are large folders of which
+# little or nothing is imported: the packages' own tests, and the hundreds of models of Transformers and Diffusers.
 compile_modules() {
-	"$1" -m compileall -qq -j 0 -x '/site-packages/.*/tests?/' "$("$1" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')" >&2 || true
+	local unused='/site-packages/(.*/tests?/|transformers/models/(?!auto/)|diffusers/pipelines/.*/)'
+	"$1" -m compileall -qq -j 0 -x "$unused" "$("$1" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')" >&2 || true
 }
 
 venv_create() {

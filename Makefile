@@ -9,7 +9,8 @@
 #   PREFIX DESTDIR sysconfdir       where `make install` puts things
 #   PYTHON                          interpreter with PyTorch, instead of one that tests/setup.sh prepares
 #   USES=torch                      leaves the files out of `make check-python` that do not use it
-#   EMAD_TEST_WITHOUT=lint,long     leaves these out of `make check`: lint, unit, integration, replay, python, the sample of long tests
+#   EMAD_TEST_WITHOUT=lint,long     leaves tests out: suites of `make check` (lint, unit, integration, replay, python), the sample of
+#                                   long tests, those in a browser, the slowest programs (long, browser, slowest)
 #   V=1                             shows the commands
 
 VERSION := 0.1.0
@@ -192,7 +193,10 @@ $(if $(filter clean,$(MAKECMDGOALS)),$(eval .NOTPARALLEL:)) # `make clean all`: 
 
 programs_of = $(patsubst %.c,$(B)/%,$(filter $(1),$(sources)))
 with = $(foreach w,$(2),$(if $(findstring $(1),$(w)),$(w)))
-unit_programs := $(call with,/test_,$(call programs_of,tests/unit/%))
+omitted := $(subst $(comma), ,$(EMAD_TEST_WITHOUT))
+slowest := $(addprefix %/test_,generation_faults power_cut service_kill service_recovery demo.py lm_eval.py own_tests.py)
+unless_slow = $(filter-out $(if $(filter slowest,$(omitted)),$(slowest)),$(1))
+unit_programs := $(call unless_slow,$(call with,/test_,$(call programs_of,tests/unit/%)))
 integration_programs := $(call with,/test_,$(call programs_of,tests/integration/%))
 bench_programs := $(call programs_of,tests/bench/%)
 fuzz_programs := $(call programs_of,tests/fuzz/fuzz_%)
@@ -285,7 +289,7 @@ python_jobs := $(call shares,$(python_files))
 together := $(patsubst %,tests/python/integrations/test_%.py,callback_metrics callbacks_zoo diffusers every_in_checkpoints export_like \
 	framework_examples framework_originals framework_pages lightning peft transformers trl)
 integrations_jobs := share:$(subst $(space),:,$(together)) \
-	$(patsubst %,share:%,$(filter-out $(together),$(wildcard tests/python/integrations/test_*.py)))
+	$(patsubst %,share:%,$(call unless_slow,$(filter-out $(together),$(wildcard tests/python/integrations/test_*.py))))
 long_integrations_jobs := $(patsubst %,share:%:-m:long,$(shell grep -l 'pytest\.mark\.long\b' tests/python/integrations/test_*.py))
 lint_jobs := $(patsubst %,lint:%,$(filter-out %/lint.py,$(wildcard tests/lint/*.py)))
 unit_needs := $(unit_programs)
@@ -317,8 +321,8 @@ run = +@$(2) $(inner) tests-run SUITES='$(1)'
 run_with_python = +@PYTHON=$$(tests/setup.sh python) && export PYTHON && $(2) $(inner) $(or $(3),tests-run) SUITES='$(1)'
 
 check: ## installs missing packages, builds, and runs the tests and lints, and a sample of those that take long
-	$(call set_up,lint,web network)
-	$(call run_with_python,$(filter-out $(subst $(comma), ,$(EMAD_TEST_WITHOUT)),python lint integration unit replay))
+	$(call set_up,lint,web network $(filter-out $(omitted),browser))
+	$(call run_with_python,$(filter-out $(omitted),python lint integration unit replay))
 check-build: ## installs missing packages and builds what the tests of the running daemon share, but runs nothing
 	$(call set_up,lint,network systemd)
 	$(call run_with_python,python crash soak stop,,tests-build)
@@ -329,7 +333,7 @@ check-integration: ## the tests with real processes
 	$(call set_up)
 	$(call run,integration)
 check-python: ## the tests of the Python package
-	$(call set_up,,web network)
+	$(call set_up,,web network browser)
 	$(call run_with_python,python)
 check-debian-python: ## the tests that use PyTorch, and the demo, with Debian's older PyTorch
 	@tests/setup.sh python-debian
@@ -338,9 +342,9 @@ check-debian-python: ## the tests that use PyTorch, and the demo, with Debian's 
 check-released: ## this tree together with the last release, which it builds
 	$(call set_up)
 	$(call run_with_python,released)
-check-integrations: ## the Python package with Lightning, Hugging Face's Trainer and Accelerate, which it installs
+check-integrations: ## the Python package with Lightning, Hugging Face's Trainer and Accelerate, which it installs; no long tests
 	$(call set_up)
-	+@PYTHON=$$(tests/setup.sh frameworks) && export PYTHON && $(inner) tests-run SUITES=integrations
+	+@PYTHON=$$(tests/setup.sh frameworks) && export PYTHON && $(inner) tests-run SUITES=integrations EMAD_TEST_WITHOUT=long,$(EMAD_TEST_WITHOUT)
 crash: ## kills the daemon CRASH_KILLS (500) times under load, and at every failpoint, and compares with a reference
 	$(call set_up)
 	+@$(inner) BUILD=failpoints all
@@ -355,7 +359,7 @@ check-kill: ## kills the daemon at every system call of a checkpoint and of a re
 	$(call set_up)
 	$(call run_with_python,kill,EMAD_TEST_ALL=1)
 check-long: ## the longest tests of the Python package, of which `make check` takes a sample
-	$(call set_up,,web network)
+	$(call set_up,,web network browser)
 	$(call run_with_python,long)
 	+@PYTHON=$$(tests/setup.sh frameworks) && export PYTHON && $(inner) tests-run SUITES=long_integrations
 check-faults: ## every allocation of a start fails, every bit of a checkpoint turns, and long walks through deaths

@@ -2,8 +2,8 @@
 #
 # Makes a Debian machine ready, installing only what is missing, so that running it again costs a moment.
 #
-#   tests/setup.sh build ...    Debian packages by purpose: build, check, lint, web, network, fuzz, systemd, wheel,
-#                               python-debian, python-demo, bench, deb, distributions, aarch64
+#   tests/setup.sh build ...    Debian packages by purpose: build, check, lint, web, browser, network, fuzz, systemd,
+#                               wheel, python-debian, python-demo, bench, deb, distributions, aarch64
 #   tests/setup.sh list PURPOSE prints their names instead
 #   tests/setup.sh python       an interpreter with PyTorch for tests and bench; prints its path
 #   tests/setup.sh demo         all that the demo needs, with any PyTorch that is there; prints the interpreter's path
@@ -67,7 +67,8 @@ packages() {
 	case $1 in
 	build) echo gcc libc6-dev make pkg-config libnng-dev; sed -n '/^libraries/,/[^\\]$/p' Makefile | grep -o '=[a-z0-9-]\+' | tr -d '=' ;;
 	check) echo python3 python3-venv python3-yaml check g++ strace libfaketime util-linux ;;
-	web) echo prometheus chromium wrk curl jq ;;
+	web) echo prometheus wrk curl jq ;;
+	browser) echo chromium ;;
 	bench) echo wrk ;;
 	network) echo iproute2 nftables openssl ;;
 	lint) echo python3 python3-pyflakes shellcheck cppcheck git mandoc ;;

@@ -90,7 +90,8 @@ if ! [ -e "$root/etc/debian_version" ]; then
 	mkdir -p "$root"
 	tar -xf "$archive" -C "$root"
 	cp /etc/resolv.conf "$root/etc/"
-	echo '127.0.0.1 localhost' >"$root/etc/hosts"
+	# As Debian's installer writes it. torchrun waits for ever if the host's own name does not resolve.
+	printf '127.0.0.1 localhost\n127.0.1.1 %s\n' "$(uname -n)" >"$root/etc/hosts"
 	cp /etc/ssl/certs/ca-certificates.crt "$root/etc/ssl/certs/"
 	echo force-unsafe-io >"$root/etc/dpkg/dpkg.cfg.d/bare" # the system is gone before a power cut would harm it
 	mkdir -p "$root/etc/xdg/pip"

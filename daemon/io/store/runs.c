@@ -173,6 +173,7 @@ static const struct stored_directory *restored_find(const struct run_list *runs,
 int files_run_restore(const struct files_place *place, struct store_job *job)
 {
 	const struct stored_directory *target, *current;
+	char staging[STORED_NAME_BYTES];
 	struct survey survey;
 	int code = survey_begin(place, job, &survey);
 
@@ -187,6 +188,10 @@ int files_run_restore(const struct files_place *place, struct store_job *job)
 	}
 	if (!code && target != current && current && current->state == STORED_KNOWN)
 		code = common_checkpoints_move(&survey, current, target);
+	/* A run that a crash has left staged must not count as newer than the one that is archived now. */
+	files_staging_name(job->directory, staging);
+	if (!code && target != current && strcmp(target->name, staging) != 0)
+		code = files_archive(&survey.workspace, staging, 0, &job->reason);
 	if (!code && target != current)
 		code = files_put_in_place(&survey.workspace, target->name, 0, &job->reason);
 	FAILPOINT("run-restored");

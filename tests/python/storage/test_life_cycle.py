@@ -58,13 +58,31 @@ def test_nothing_is_lost_that_nobody_asked_to_delete(tmp_path):
         shutil.rmtree(tmp_path / "episode")
 
 
-# ---- planted faults ----
-
-
 def do(episode, *operations):
     episode.can_interrupt = False
     for operation in operations:
         assert episode.attempt(operation, "net"), operation
+
+
+def test_a_run_that_a_power_failure_has_left_staged_is_listed_in_its_order(tmp_path):
+    with Episode(tmp_path / "episode", 1) as episode:
+        do(episode, *["start", "train", "end_trainer"] * 3)
+        episode.shut_down()
+        episode.cut_power()
+        reference, checkpoints = episode.names["net"], episode.state / "checkpoints"
+        (checkpoints / "net").rename(checkpoints / "net%%new")
+        max(checkpoints.glob("net%%old-*")).rename(checkpoints / "net")
+        reference.current.written_step = -1
+        episode.daemon.start()
+        checks.recovered(episode, "net")
+        _, first = reference.archived
+        episode.client.rollback("net", aside=True, run=first.id)
+        reference.bring_back(first)
+        checks.served(episode, "net")
+        play(episode)
+
+
+# ---- planted faults ----
 
 
 @pytest.mark.parametrize("fault", ["newest", "best", "marked", "snapshot"])

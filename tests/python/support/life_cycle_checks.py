@@ -153,6 +153,15 @@ def served(episode, name):
     run.snapshots = snapshots
 
 
+def is_replaced_run_served(episode, name):
+    """Whether the daemon serves the weights of the run that the current one has replaced."""
+    current, *others = episode.names[name].runs
+    if not others or others[0].origin is current.origin or others[0].newest in current.versions:
+        return False
+    with episode.client.view(name, "ema") as view:
+        return others[0].newest.has("ema", view["w"])
+
+
 def recovered(episode, name):
     """After a power failure the run is at one of its own versions, and not behind what was answered as written (rule 6)."""
     reference = episode.names[name]
@@ -170,6 +179,11 @@ def recovered(episode, name):
             reference.current = None
             return
         reference.undo()
+        run = reference.current
+    elif run.written_step < 0 and is_replaced_run_served(episode, name):
+        # The new run's first checkpoint was complete, but had not taken the other's place yet. It is listed as archived.
+        reference.undo()
+        reference.archive(run.up_to(history["archived"][0]["step"]))
         run = reference.current
     with episode.client.view(name) as view:
         assert run.written_step <= view.step <= run.newest.step, f"{name} is at step {view.step}; {run.written_step} was written"

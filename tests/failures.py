@@ -128,6 +128,7 @@ def ci_of(folder, commit="00000000"):
         case "$*" in
         check) {sys.executable} {TESTS}/run.py {jobs} && exit 0; echo 'make: *** [Makefile:1: tests-run] Error 1'; exit 2 ;;
         lint) {NOISE} echo 'the daemon did not become ready'; echo 'make: *** [Makefile:2: demo] Error 1'; exit 2 ;;
+        check-long) echo '6 passed, 0 failed'; echo '1 passed, 0 failed' ;;
         *=30) echo '4 passed, 0 failed'; echo 'no room on the disk'; exit 1 ;;
         *) echo '1 passed, 0 failed' ;;
         esac
@@ -151,7 +152,7 @@ def the_whole_run_ends_with_what_failed(folder):
     status, lines = ci_of(folder)("full")
     ran, left_out = stages_of(lines)
     assert status == 1 and len(ran) > 15 and not left_out
-    assert lines[-1] == f"{5 + 4 + len(ran) - 3} passed, 3 failed", lines[-1]
+    assert lines[-1] == f"{5 + 4 + 6 + len(ran) - 3} passed, 3 failed", lines[-1]
     told = lines[lines.index("What failed:") :]
     assert len(told) < END_LINES
     assert [line.split()[1] for line in told if line.startswith("====")] == ["lint:", "readme-check:", "soak:"]

@@ -227,7 +227,7 @@ static int model_weigh(struct service *service, const struct instant *now, const
 	if (code)
 		return code;
 	for (const struct stored_run *run = runs.items; !code && run < runs.items + runs.count; run++)
-		if (!(is_used && run->directory->is_in_place) && run->directory->state != STORED_LISTED && run->bytes > run->marked_bytes)
+		if (!(is_used && run->directory->archived_s == 0) && run->directory->state != STORED_LISTED && run->bytes > run->marked_bytes)
 			code = candidate_add(candidates, run->directory, class_of(run), run->bytes - run->marked_bytes);
 	for (size_t i = inventory_seek(inventory, name, 0), end = inventory_end(inventory, name); !code && i < end; i++) {
 		const struct stored_directory *at = inventory->items[i];

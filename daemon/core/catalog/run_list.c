@@ -43,11 +43,16 @@ static int by_origin(const void *a, const void *b)
 }
 
 /* The runs must still be in the order of the inventory. */
-static void shadowed_mark(struct run_list *runs)
+static void shadowed_mark(struct run_list *runs, const struct run_identity *resident)
 {
-	for (size_t i = 1; i < runs->count; i++)
-		runs->items[i].is_shadowed = runs->items[i].directory->state == STORED_KNOWN && !runs->items[i].directory->is_in_place &&
-		                             summary_of(&runs->items[i])->run.id == summary_of(&runs->items[i - 1])->run.id;
+	for (size_t i = 0; i < runs->count; i++) {
+		const struct stored_directory *at = runs->items[i].directory;
+		/* A crash has left its first checkpoint staged, and the run goes on in memory. */
+		const bool is_resident = resident && at->archived_s == 0 && at->summary.run.id == resident->id;
+
+		runs->items[i].is_shadowed = at->state == STORED_KNOWN && !at->is_in_place &&
+		                             (is_resident || (i > 0 && at->summary.run.id == summary_of(&runs->items[i - 1])->run.id));
+	}
 }
 
 static void kinds_set(struct run_list *runs, const struct run_identity *resident)
@@ -210,7 +215,7 @@ int run_list_make(const struct inventory *inventory, const char *model, const st
 	for (size_t i = first; i < end; i++)
 		if (inventory->items[i]->kind == STORED_CHECKPOINTS && !run_list_own_version(inventory, inventory->items[i]))
 			runs.items[runs.count++].directory = inventory->items[i];
-	shadowed_mark(&runs);
+	shadowed_mark(&runs, resident);
 	kinds_set(&runs, resident);
 	longest_mark(&runs);
 	owners_set(inventory, model, &runs);

@@ -19,7 +19,8 @@ struct stored_run {
 	bool is_longest;              /* the archived run of its name that the default limits never delete */
 	/*
 	 * Another run has the same id and a later version. This one is what a deleted branch has left: marked checkpoints from before
-	 * its resume. It cannot be chosen, and is not listed, until the other one has gone.
+	 * its resume. Or it is the staged first checkpoint of the run in memory. It cannot be chosen, and is not listed, until the other
+	 * one has gone.
 	 */
 	bool is_shadowed;
 };

@@ -108,6 +108,20 @@ START_TEST(a_replaced_run_counts_as_archived_while_it_is_still_in_place)
 }
 END_TEST
 
+START_TEST(the_staged_checkpoint_of_the_run_in_memory_is_no_archived_run)
+{
+	const struct run_identity resident = fresh(GIVEN_UP_ANY);
+
+	(void)put("m", fresh(5), 9, 1);
+	(void)put("m%%new", resident, 1, 1);
+	list(&resident);
+	ck_assert_ptr_nonnull(run_list_find_archived(&runs, 5));
+	ck_assert_ptr_null(run_list_find_archived(&runs, resident.id));
+	list(NULL);
+	ck_assert_ptr_nonnull(run_list_find_archived(&runs, resident.id));
+}
+END_TEST
+
 START_TEST(abandoned_steps_are_protected_only_while_they_reach_furthest)
 {
 	struct stored_directory *current = put("m", (struct run_identity){ 2, 1, 1, 20 }, 30, 1);
@@ -199,6 +213,7 @@ int main(void)
 	tcase_add_test(tcase, runs_are_listed_newest_first_also_within_one_second);
 	tcase_add_test(tcase, a_version_belongs_to_the_newest_run_that_keeps_it_wherever_it_lies);
 	tcase_add_test(tcase, a_replaced_run_counts_as_archived_while_it_is_still_in_place);
+	tcase_add_test(tcase, the_staged_checkpoint_of_the_run_in_memory_is_no_archived_run);
 	tcase_add_test(tcase, abandoned_steps_are_protected_only_while_they_reach_furthest);
 	tcase_add_test(tcase, branches_share_the_steps_before_their_earliest_fork);
 	tcase_add_loop_test(tcase, versions_and_archived_runs_have_the_base_of_their_model, 0, 4);

@@ -422,8 +422,9 @@ START_TEST(a_host_comes_back_with_what_was_on_disk_and_no_less)
 	while (ledger_taken(stand.crew.trainers[0], 1) <= stored)
 		process_sleep_ms(1);
 	inspector_finish(&stand.inspector);
-	crew_finish(&stand.crew);
+	/* The daemon dies first, or it would write the run whose trainers have gone. */
 	harness_kill(&stand.harness);
+	crew_finish(&stand.crew);
 	stand_forget(&stand);
 	harness_start(&stand.harness);
 

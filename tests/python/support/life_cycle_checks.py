@@ -172,7 +172,9 @@ def recovered(episode, name):
         for profile in episode.client.show(name)["profiles"]:
             with episode.client.view(name, profile["name"]) as view:
                 values[profile["name"]] = view["w"].copy()
-        reference.current = run = Run([Version(0, 0, values)], list(values))
+        # One that has gone back to step 0 is still a branch of its run.
+        origin = run.origin if history["run"]["origin"] != history["run"]["id"] else object()
+        reference.current = run = Run([Version(0, 0, values)], list(values), origin)
     elif history["run"] is None or len(history["archived"]) < len(reference.archived):
         assert not run.newest.updates or run.written_step < 0, f"{name} is lost"
         if history["run"] is None:

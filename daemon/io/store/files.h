@@ -61,6 +61,7 @@ void files_job_run(const struct files_place *place, struct store_job *job);
 
 /*
  * Ends the thread, which removes a half-written file. False if the disk has not let go of the thread after timeout_ms: then leave the
- * thread, and what it reads, alone until the process ends. NULL is allowed.
+ * thread, and what it reads, alone until the process ends. Jobs that files_poll has not returned are still the caller's to free.
+ * NULL is allowed.
  */
 bool files_stop(struct files *files, uint32_t timeout_ms);

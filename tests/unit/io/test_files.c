@@ -8,7 +8,6 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <inttypes.h>
-#include <pthread.h>
 #include <semaphore.h>
 #include <stdatomic.h>
 #include <stdio.h>
@@ -675,56 +674,42 @@ START_TEST(an_urgent_job_passes_other_names_but_never_its_own)
 }
 END_TEST
 
-static void *stop(void *context)
+/* Tells the thread to stop while it is inside a write, then lets it go on and waits for its end. The job does not come back. */
+static void stop_in_write(struct store_job *job)
 {
-	*(bool *)context = files_stop(files, UINT32_MAX);
-	return NULL;
+	fault.hold = 1;
+	files_submit(files, job);
+	sem_wait(&fault.held);
+	ck_assert(!files_stop(files, 50));
+	fault.hold = 0;
+	sem_post(&fault.released);
+	ck_assert(files_stop(files, UINT32_MAX));
+	inventory_finish(&job->directories);
+	ck_assert_int_eq(files_start(state_dir, &faulty_files, wake, NULL, &files), 0);
 }
 
 START_TEST(a_file_that_cannot_be_finished_is_removed)
 {
 	struct store_job job;
-	pthread_t thread;
-	bool stopped = false;
 
 	ck_assert_int_eq(write_step("a/b", 10), 0);
 	job_init(&job, "a/b", 20);
-	fault.hold = 1;
 	fault.chunk_bytes_max = 1000;
-	files_submit(files, &job);
-	sem_wait(&fault.held);
-	ck_assert_int_eq(pthread_create(&thread, NULL, stop, &stopped), 0);
-	/* Lets writes through until the thread has seen that it is to stop. */
-	for (int i = 0; i < BYTES / 1000; i++)
-		sem_post(&fault.released);
-	ck_assert_int_eq(pthread_join(thread, NULL), 0);
-	ck_assert(stopped);
-	if (job.snapshots.items[0].status != 0) {
-		ck_assert_int_eq(job.snapshots.items[0].status, STATUS_ESHUTDOWN);
-		ck_assert_str_eq(names("a/b"), "10");
-	}
-	ck_assert_int_eq(files_start(state_dir, &faulty_files, wake, NULL, &files), 0);
+	stop_in_write(&job);
+	ck_assert_int_eq(job.snapshots.items[0].status, STATUS_ESHUTDOWN);
+	ck_assert_str_eq(names("a/b"), "10");
 }
 END_TEST
 
 START_TEST(a_disk_that_hangs_does_not_hold_the_end)
 {
-	static struct store_job job;
-	int writes;
+	struct store_job job;
 
 	job_init(&job, "a/b", 10);
-	fault.hold = 1;
-	files_submit(files, &job);
-	sem_wait(&fault.held);
-	ck_assert(!files_stop(files, 50));
-	/* The thread comes back later, when nobody waits for it any more. */
-	writes = fault.write_count;
-	sem_post(&fault.released);
-	ck_assert_int_eq(writes, 1);
-	fault.hold = 0;
-	ck_assert(files_stop(files, UINT32_MAX));
+	stop_in_write(&job);
+	ck_assert_int_eq(fault.write_count, 1);
+	/* The thread came back when nobody waited for it any more. */
 	ck_assert_int_eq(sem_trywait(&woken), -1);
-	ck_assert_int_eq(files_start(state_dir, &faulty_files, wake, NULL, &files), 0);
 }
 END_TEST
 
@@ -752,6 +737,7 @@ START_TEST(a_limit_does_not_hold_the_end)
 	while (fault.write_count < 2)
 		usleep(1000);
 	ck_assert(files_stop(files, UINT32_MAX));
+	inventory_finish(&job.directories);
 	ck_assert_int_eq(job.snapshots.items[0].status, STATUS_ESHUTDOWN);
 	ck_assert_str_eq(names("a/b"), "10");
 	ck_assert_int_eq(files_start(state_dir, &faulty_files, wake, NULL, &files), 0);

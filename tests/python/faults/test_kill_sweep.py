@@ -61,11 +61,12 @@ class Training:
 
     def __init__(self, process):
         self.process = process
+        self.profiles = PROFILES
         self.acknowledged = None
 
     def write(self, step):
         """Pushes a step and has it written. The trainer stays meanwhile, because the last checkpoint of a run displaces none."""
-        with emad.Client(self.process.url) as client, client.trainer(NAME, weights(0), profiles=PROFILES) as trainer:
+        with emad.Client(self.process.url) as client, client.trainer(NAME, weights(0), profiles=self.profiles) as trainer:
             trainer.push(step, weights(step), wait=True)
             assert client.checkpoint(NAME) == step
 
@@ -203,52 +204,99 @@ def test_killed_at_a_call_of_a_checkpoint_the_acknowledged_one_is_there(training
         assert not [entry for entry in left if entry.startswith(".") or "bad" in entry], (what, left)
 
 
+SLOW = {"slow": "constant:decay=0.99"}
 TAKEOVERS = {
-    "a new run": {"resume": "never"},
-    "an earlier step": {"resume": "must", "rewind": "aside", "start_step": 2},
+    "a new run": {"profiles": PROFILES | SLOW, "resume": "never"},
+    "an earlier step": {"profiles": PROFILES | SLOW, "resume": "must", "rewind": "aside", "start_step": 2},
+    "a dropped profile": {"profiles": SLOW, "resume": "adapt", "start_step": 3},
 }
+# Before the exchange a new run is complete on disk, but not in its place.
+EXCHANGE = ("renameat2", 1)
 
 
-@pytest.mark.parametrize("way", TAKEOVERS)
-def test_killed_at_a_call_of_a_takeover_the_trainer_goes_on_and_the_former_run_is_archived(training, tmp_path, emactl, way):
-    process, state = training.process, tmp_path / "state"
-    training.begin(3)
-    process.stop()
-    shutil.move(state, tmp_path / "pristine")
+def kill_at(name, n):
+    return "-o", "/dev/null", "-e", f"trace={name}", "-e", f"inject={name}:signal=SIGKILL:when={n}"
 
-    def take_over(*arguments):
-        """The first update of the new trainer is written under strace. Then the daemon loses its memory."""
+
+class Takeover:
+    """A finished run of three steps, and trainers that take its name, each from the same state directory."""
+
+    def __init__(self, training, emactl, keeps_memory):
+        self.process, self.emactl = training.process, emactl
+        self.state, self.pristine, self.segments = (self.process.directory / name for name in ("state", "pristine", "segments"))
+        if keeps_memory:
+            self.process.configuration.write_text(f"[daemon]\nsegments-dir={self.segments}\n")
+        training.profiles = PROFILES | SLOW
+        training.begin(3)
+        self.process.stop()
+        shutil.move(self.state, self.pristine)
+
+    @contextlib.contextmanager
+    def interrupted(self, way, *arguments):
+        """The new trainer's first update is written under strace. Yields the client and the trainer once the daemon has restarted."""
+        process = self.process
         process.kill()
-        shutil.rmtree(state, ignore_errors=True)
-        shutil.copytree(tmp_path / "pristine", state)
+        shutil.rmtree(self.state, ignore_errors=True)
+        shutil.rmtree(self.segments, ignore_errors=True)
+        shutil.copytree(self.pristine, self.state)
         process.start()
         with emad.Client(process.url, timeout=WAIT_SECONDS) as client, warnings.catch_warnings(), ThreadPoolExecutor(1) as thread:
             warnings.simplefilter("ignore", emad.EmadWarning)
-            with client.trainer(NAME, weights(0), profiles=PROFILES, **TAKEOVERS[way]) as trainer:
+            with client.trainer(NAME, weights(0), **TAKEOVERS[way]) as trainer:
                 tracer = Tracer(process, *arguments)
                 # The daemon may die before it answers, and then the push waits for the next one.
-                push = thread.submit(trainer.push, 3, weights(13), wait=True)
+                push = thread.submit(trainer.push, 4, weights(14), wait=True)
                 wait_until(lambda: push.done() or process.process.poll() is not None, "the push or the kill")
                 if process.process.poll() is None:
-                    checkpoint_is_answered(process, emactl)
+                    checkpoint_is_answered(process, self.emactl)
                 tracer.end()
                 process.kill()
                 process.start()
                 push.result()
-                trainer.push(4, weights(14), wait=True)
-                assert client.checkpoint(NAME) == 4, arguments
-            archived = [row["id"] for row in client.history(NAME)["archived"] if row["step"] == 3]
-            assert len(archived) == 1, arguments
-            with client.view(NAME, "ema", run=archived[0]) as view:
+                yield client, trainer
+
+
+@pytest.mark.parametrize("keeps_memory", [False, True], ids=["memory lost", "memory kept"])
+@pytest.mark.parametrize("way", TAKEOVERS)
+def test_killed_at_a_call_of_a_takeover_the_trainer_goes_on_and_the_former_run_is_archived(training, tmp_path, emactl, way, keeps_memory):
+    takeover = Takeover(training, emactl, keeps_memory)
+
+    def take_over(*arguments):
+        with takeover.interrupted(way, *arguments) as (client, trainer):
+            trainer.push(5, weights(15), wait=True)
+            assert client.checkpoint(NAME) == 5, arguments
+            archived = client.history(NAME)["archived"]
+            former = [row["id"] for row in archived if row["step"] == 3]
+            assert len(former) == 1, (arguments, archived)
+            assert len(archived) == 1 or not keeps_memory, (arguments, archived)
+            with client.view(NAME, "ema", run=former[0]) as view:
                 for key, value in training.acknowledged.values.items():
                     np.testing.assert_allclose(np.array(view[key], np.float64), value, rtol=1e-5, atol=1e-6, err_msg=str(arguments))
 
     take_over("-o", str(tmp_path / "trace"))
     calls = calls_of(tmp_path / "trace")
     assert "renameat" in {name for _, name in calls}
-    # Before the exchange a new run is complete on disk, but not in its place.
-    for name, n in [*chosen(calls), ("renameat2", 1)]:
-        take_over("-o", "/dev/null", "-e", f"trace={name}", "-e", f"inject={name}:signal=SIGKILL:when={n}")
+    for name, n in [*chosen(calls), EXCHANGE]:
+        take_over(*kill_at(name, n))
+
+
+def test_no_limit_takes_the_staged_checkpoint_of_a_run_that_goes_on_in_memory(training, emactl):
+    takeover = Takeover(training, emactl, keeps_memory=True)
+    with takeover.interrupted("a new run", *kill_at(*EXCHANGE)) as (client, _):
+        staged = list(takeover.state.glob("checkpoints/run42%net%%new/*"))
+        assert staged
+        # The archived run of another name shows when the limit has been applied.
+        for _ in range(2):
+            with client.trainer("other", weights(0), profiles=PROFILES, resume="never") as other:
+                other.push(1, weights(1), wait=True)
+                client.checkpoint("other")
+        assert client.history("other")["archived"]
+        with open(training.process.configuration, "a") as settings:
+            settings.write("[checkpoint]\nended-age=1ms\n")
+        training.process.signal(signal.SIGHUP)
+        wait_until(lambda: not client.history("other")["archived"], "the limit")
+        client.history(NAME)  # queues behind any deletion under this name
+        assert all(path.exists() for path in staged)
 
 
 def test_killed_at_a_call_of_a_recovery_the_next_one_finds_the_same(training, tmp_path):

@@ -381,7 +381,8 @@ static bool directory_take(struct service *service, const struct instant *now, c
 	}
 	if (directory->state == STORED_LISTED && job->kind == JOB_INSPECT)
 		return true;
-	if (directory->state == STORED_LISTED)
+	/* A read error may pass. Without a second look it would hide a run until the next scan. */
+	if (directory->state == STORED_LISTED || (directory->state == STORED_UNREADABLE && job->kind != JOB_INSPECT))
 		inspection_want(&service->catalog, now, entry);
 	else if (!directory->is_in_place && !stored_is_version(directory) && job->kind != JOB_INSPECT)
 		cleanup_schedule(service, now);

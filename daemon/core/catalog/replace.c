@@ -106,8 +106,11 @@ int replace_flush(struct call *call, struct model *model)
 {
 	int code;
 
-	if (!checkpoint_possible(call->service) || (replace_is_blank(model) && (model_has_trainer(model) || !model_is_updating(model))))
+	if (!checkpoint_possible(call->service))
 		return 0;
+	/* Nothing needs writing. But until a write has ended, nobody knows which run it leaves in place. */
+	if (replace_is_blank(model) && (model_has_trainer(model) || !model_is_updating(model)))
+		return model->checkpoint.writing ? CALL_WAIT : 0;
 	code = is_in_conflict(model) ? STATUS_EEXISTS : checkpoint_flush(call, model);
 	if (code == STATUS_EEXISTS)
 		return replace_archive_copy(call, model);

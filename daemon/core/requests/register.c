@@ -19,16 +19,18 @@
 #include "daemon/core/store/job.h"
 #include "daemon/core/store/snapshots.h"
 
-/* Says which run on disk a new one replaces. other: the model in memory that it replaces, or NULL. */
+/* Says which run on disk a new one replaces. other: the model in memory that it replaces, after replace_flush, or NULL. */
 static uint16_t given_up(const struct service *service, const char *name, const struct model *other)
 {
 	const struct unloaded unloaded = loader_unloaded(service, name);
+	const struct stored_directory *there = catalog_directory(service, name);
 
 	if (unloaded.exists)
 		return unloaded.run_id ? average_id_digest(unloaded.run_id) : GIVEN_UP_ANY;
 	if (!other)
 		return service->loader.has_scanned && !service->loader.scan_error.text[0] ? GIVEN_UP_NONE : GIVEN_UP_ANY;
-	if (other->checkpoint.owns || other->checkpoint.writing)
+	/* A first checkpoint may have taken its place, and failed after that. */
+	if (other->checkpoint.owns || (there && there->summary.run.id == other->facts.average_id))
 		return average_id_digest(other->facts.average_id);
 	/* The replaced run was never written. The files there are still those of the run before it. */
 	return average_id_given_up(other->facts.average_id);

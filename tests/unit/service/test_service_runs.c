@@ -2,6 +2,7 @@
  * Archived runs: whichever call of a disk job is the last before a kill or a power cut, every run is still there, with its own best
  * version and snapshot= files. And many stored runs hold up no request.
  */
+#include <errno.h>
 #include <jansson.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -161,6 +162,72 @@ START_TEST(no_crash_loses_a_run_or_mixes_two)
 }
 END_TEST
 
+static bool is_archived(int average)
+{
+	json_t *history = answer_of(OP_HISTORY, NAME), *row;
+	bool is_found = false;
+	size_t i;
+
+	json_array_foreach(json_object_get(history, "archived"), i, row)
+		is_found |= average_of(json_string_value(json_object_get(row, "model"))) == average;
+	json_decref(history);
+	return is_found;
+}
+
+/*
+ * A false start is written when its trainer goes, and one call of that write fails. The next run must replace whichever run is in
+ * place then. _i: bit 0 registers it during the write or after it, bit 1 gives the false start an update.
+ */
+START_TEST(a_new_run_is_written_whatever_became_of_the_write_before_it)
+{
+	const struct fake_push initial = { .profile = "ema", .waits = true }, update = { .step = 1, .waits = true };
+	uint64_t call_count = 0;
+
+	(void)sweep_seed();
+	for (uint64_t n = 0; n <= call_count; n++) {
+		struct fake_trainer next;
+		uint64_t first_call, number = 0;
+
+		if (n > 0 && !sweep_takes(call_count))
+			continue;
+		fake_host_finish(&host);
+		disk_destroy(disk);
+		empty_setup();
+		train(NAME, 100);
+		fake_trainer_init(&trainer, &host, NAME, fake_manifest(0, 1));
+		trainer.resume = "never";
+		fake_trainer_join(&trainer);
+		host.holds_files = true;
+		(void)fake_host_expect(&host, fake_trainer_push_with(&trainer, _i / 2 == 0 ? &initial : &update), 0);
+		fake_host_gone(&host, trainer.peer);
+		fake_host_gone(&host, trainer.peer + 1000);
+		ck_assert_uint_eq(host.file_count, 1);
+		fake_trainer_init(&next, &host, NAME, fake_manifest(0, 1));
+		next.resume = "never";
+		if (_i % 2 == 0)
+			number = fake_trainer_register(&next);
+		first_call = disk_call_count(disk);
+		disk_faults_set(disk, &(struct disk_faults){ .countdown = n, .error = EIO });
+		fake_host_write(&host);
+		disk_faults_set(disk, &(struct disk_faults){ .countdown = 0 });
+		if (n == 0)
+			call_count = disk_call_count(disk) - first_call;
+		host.holds_files = false;
+		fake_host_settle(&host);
+		if (_i % 2 == 0) {
+			fake_trainer_registered(&next, number);
+			fake_trainer_attached(&next, fake_trainer_attach(&next));
+		} else {
+			fake_trainer_join(&next);
+		}
+		(void)fake_host_expect(&host, fake_trainer_push(&next, 1, 0, true), 0);
+		(void)fake_host_expect(&host, fake_query(&host, OP_CHECKPOINT, NAME), 0);
+		ck_assert_msg(is_archived(104), "call %d", (int)n);
+	}
+	ck_assert_uint_gt(call_count, 50);
+}
+END_TEST
+
 enum { MANY = 120 };
 
 static void many_store(void)
@@ -265,6 +332,7 @@ int main(void)
 
 	tcase_add_checked_fixture(tcase, empty_setup, teardown);
 	tcase_add_loop_test(tcase, no_crash_loses_a_run_or_mixes_two, 0, 4);
+	tcase_add_loop_test(tcase, a_new_run_is_written_whatever_became_of_the_write_before_it, 0, 4);
 	tcase_add_test(tcase, a_long_list_lets_other_requests_in);
 	tcase_add_test(tcase, other_runs_cost_a_run_only_the_listing_of_their_names_when_it_is_removed);
 	tcase_add_test(tcase, a_removal_behind_a_queued_checkpoint_is_one_job);

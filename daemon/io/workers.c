@@ -80,7 +80,7 @@ static uint64_t block_cost(const struct apply *apply)
 	case PASS_DECAYS:
 		return DECAYS_COST;
 	case PASS_COPY:
-		return (uint64_t)apply->plan->block_parts * (1 + 2);
+		return PLAN_BLOCK_PARTS * (1 + 2); /* a model without trainers has no plan */
 	}
 	return apply->plan->block_parts * (1 + 2 * (uint64_t)apply->plan->geometry->profile_count);
 }

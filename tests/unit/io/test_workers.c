@@ -194,6 +194,27 @@ START_TEST(updates_one_after_the_other_are_handed_back_each)
 }
 END_TEST
 
+/* A model whose trainers have gone has no plan after a restart, and can still be rolled back. */
+START_TEST(a_copy_needs_no_plan)
+{
+	enum { BYTES = 5000000 };
+	uint64_t state = 7;
+	struct job job = { .shadow = memory_make(BYTES, &state), .target = memory_make(BYTES, NULL) };
+	struct workers *workers;
+	int count = 0;
+
+	job.apply.owner = &job;
+	apply_copy(&job.apply, job.shadow, job.target, BYTES);
+	ck_assert_int_eq(workers_start(2, wake, NULL, &workers), 0);
+	workers_submit(workers, &job.apply);
+	await(workers, &count, 1);
+	workers_stop(workers);
+	ck_assert_int_eq(memcmp(job.target, job.shadow, BYTES), 0);
+	free(job.shadow);
+	free(job.target);
+}
+END_TEST
+
 START_TEST(an_update_without_elements_is_done_at_once)
 {
 	static const struct tensor_row row = { "w", DTYPE_F32, false, SHAPE(3, 0) };
@@ -620,6 +641,7 @@ int main(void)
 	tcase_add_checked_fixture(tcase, setup, teardown);
 	tcase_add_loop_test(tcase, any_number_of_threads_makes_the_same_bits, 1, 6);
 	tcase_add_test(tcase, updates_one_after_the_other_are_handed_back_each);
+	tcase_add_test(tcase, a_copy_needs_no_plan);
 	tcase_add_test(tcase, an_update_without_elements_is_done_at_once);
 	tcase_add_test(tcase, decays_are_worked_out_by_all_workers);
 	tcase_add_test(tcase, stopping_does_not_wait_for_what_is_queued);

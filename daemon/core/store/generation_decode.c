@@ -372,6 +372,7 @@ static int facts_decode(struct source *source, struct generation *generation, st
 	generation->facts.has_step = boolean_get(source, "has_step");
 	generation->facts.step = number_get(source, "model_step");
 	rewound_get(source, generation);
+	generation->lost_from = later_number_get(source, "lost_from");
 	/* A model that nobody has scored has none. */
 	generation->facts.scores = json_incref(json_object_get(source->object, "scores"));
 	generation->facts.stride = number_get(source, "stride");

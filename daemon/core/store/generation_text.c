@@ -145,6 +145,8 @@ char *generation_facts_encode(const struct generation *generation)
 	put(whole, root, "model_step", number(generation->facts.step));
 	if (generation->facts.rewound_count > 0)
 		put(whole, root, "turns", rewound_value(&generation->facts));
+	if (generation->lost_from > 0 && generation->lost_from <= INT64_MAX)
+		put(whole, root, "lost_from", number(generation->lost_from));
 	put(whole, root, "stride", number(generation->facts.stride));
 	put(whole, root, "policy", json_string(generation->facts.coalesces ? "coalesce" : "block"));
 	put(whole, root, "managed", json_boolean(generation->facts.managed));

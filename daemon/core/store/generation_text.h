@@ -54,6 +54,7 @@ struct generation {
 	struct model_facts facts; /* average_id is 0 where an earlier emad has written it */
 	uint32_t holder_count;
 	struct generation_holder *holders; /* of a saved state alone; NULL: nobody has written them down */
+	uint64_t lost_from;                /* of a saved state alone: see struct snapshots */
 	struct manifest *manifest; /* the tensors; without pieces where decoded */
 	double *value_squares;     /* one for each tensor, 0: not known; NULL: all are unknown */
 	struct seen_record *seen;  /* of a checkpoint: the snapshots that the average has seen; NULL: not known */

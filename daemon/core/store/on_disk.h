@@ -89,6 +89,7 @@ struct snapshots_waiting {
 struct snapshots {
 	bool writing;
 	bool may_have_later; /* the model was loaded from a checkpoint, and has had no update since: there may be files of lost steps */
+	uint64_t lost_from;  /* the first such step, until their files have been moved, also by another daemon; 0: none */
 	struct snapshots_waiting waiting;
 	uint64_t skipped_count; /* versions that were not archived since one was */
 	struct snapshot_profile profiles[PROFILE_COUNT_MAX];
@@ -164,6 +165,9 @@ void on_disk_lose(struct model *model);
 
 /* Notes the newest snapshot= file of a profile, as an earlier daemon has written it down. */
 void on_disk_take_snapshot(struct model *model, uint32_t profile, const char *name, uint64_t step);
+
+/* Notes from which step on snapshot= files may be of lost steps, as an earlier daemon has written it down. */
+void on_disk_take_lost(struct model *model, uint64_t lost_from);
 
 /* Notes the newest checkpoint on disk, and its files. version 0: there is none. */
 void on_disk_take_checkpoint(struct model *model, uint64_t version, uint64_t step, uint64_t now_ms);

@@ -215,6 +215,85 @@ static void begin(struct service *service, const struct instant *now, struct mod
 	      "%s: step %" PRIu64 " is not kept on disk: %s", model->name, newest->step, status_text(code));
 }
 
+/* ---- going back -------------------------------------------------------------------------------------------------- */
+
+static void rewound(struct service *service, const struct instant *now, struct model *model, struct store_job *job)
+{
+	(void)now;
+	for (uint32_t i = 0; model && i < job->snapshots.count; i++) {
+		const struct snapshot_file *item = &job->snapshots.items[i];
+		struct snapshot_profile *kept = find(model, item->file.profile);
+
+		if (item->status != 0)
+			event(service, EVENT_ERROR, model, job->snapshots.step, status_name(item->status),
+			      "%s/%s: averages of steps behind %" PRIu64 " are still among those that are kept: %s", model->name,
+			      item->file.profile, job->snapshots.step, item->reason.text);
+		else if (kept && kept->has_step && item->newest_step != NO_STEP)
+			kept->step = item->newest_step;
+	}
+	if (model)
+		saved_state_note(model);
+}
+
+/* NULL: there is nothing to move. */
+static struct store_job *rewind_job_create(struct service *service, struct model *model, uint64_t step)
+{
+	struct snapshots *snapshots = &model->snapshots;
+	struct store_job *job;
+
+	if (snapshots->waiting.version != 0 && model->versions.slots[snapshots->waiting.slot]->step > step) {
+		skip(service, model, snapshots->waiting.profiles);
+		waiting_clear(model);
+	}
+	/* Without memory for the job, the files are moved when the next one is written. */
+	job = job_create(JOB_REWIND, model, step);
+	for (uint32_t i = 0; job && i < PROFILE_COUNT_MAX; i++) {
+		const struct snapshot_profile *kept = &snapshots->profiles[i];
+
+		if (kept->profile[0] && ((kept->has_step && kept->step > step) || snapshots->writing || snapshots->lost_from > 0))
+			strcpy(job->snapshots.items[job->snapshots.count++].file.profile, kept->profile);
+	}
+	if (job && job->snapshots.count > 0)
+		return job;
+	store_job_destroy(job);
+	return NULL;
+}
+
+void snapshots_rewind(struct service *service, const struct instant *now, struct model *model, uint64_t step)
+{
+	struct store_job *job = rewind_job_create(service, model, step);
+
+	if (!job)
+		return;
+	job->done = rewound;
+	store_submit(service, now, job);
+}
+
+static void lost_moved(struct service *service, const struct instant *now, struct model *model, struct store_job *job)
+{
+	if (model)
+		model->snapshots.lost_from = 0;
+	rewound(service, now, model, job);
+}
+
+/* Moves the files after a step aside. The job may wait long for the disk, so the saved state tells the next daemon of it. */
+static void lost_move(struct service *service, const struct instant *now, struct model *model, uint64_t step)
+{
+	struct store_job *job;
+
+	profiles_sync(model);
+	job = has_directory(service) ? rewind_job_create(service, model, step) : NULL;
+	model->snapshots.may_have_later = false;
+	model->snapshots.lost_from = job ? step + 1 : 0;
+	saved_state_note(model);
+	if (!job)
+		return;
+	job->done = lost_moved;
+	store_submit(service, now, job);
+}
+
+/* ---- new versions ------------------------------------------------------------------------------------------------ */
+
 void snapshots_published(struct service *service, const struct instant *now, struct model *model, uint64_t step_previous)
 {
 	const struct slot_header *newest = versions_newest(&model->versions);
@@ -227,9 +306,8 @@ void snapshots_published(struct service *service, const struct instant *now, str
 		if (retention_due(newest->step, step_previous, model->geometry->profiles[p].schedule.snapshot))
 			profiles |= 1U << p;
 	/* Only now is it known which of the steps that a crash took are computed again. Their files are not this run's any more. */
-	if (model->snapshots.may_have_later && has_directory(service))
-		snapshots_rewind(service, now, model, profiles != 0 && newest->step > 0 ? newest->step - 1 : newest->step);
-	model->snapshots.may_have_later = false;
+	if (model->snapshots.may_have_later)
+		lost_move(service, now, model, profiles != 0 && newest->step > 0 ? newest->step - 1 : newest->step);
 	begin(service, now, model, profiles);
 }
 
@@ -238,6 +316,10 @@ void snapshots_adopted(struct service *service, const struct instant *now, struc
 	const struct slot_header *newest = versions_newest(&model->versions);
 	uint32_t profiles = 0;
 
+	if (model->snapshots.lost_from > 0 && newest && newest->version == model->checkpoint.version)
+		model->snapshots.may_have_later = true;
+	else if (model->snapshots.lost_from > 0)
+		lost_move(service, now, model, model->snapshots.lost_from - 1);
 	for (uint32_t p = 0; p < model->geometry->profile_count; p++) {
 		const struct profile *profile = &model->geometry->profiles[p];
 		const struct snapshot_profile *kept = on_disk_snapshots(model, profile->name);
@@ -322,49 +404,4 @@ static void written(struct service *service, const struct instant *now, struct m
 	}
 	saved_state_note(model);
 	snapshots_resume(service, now, model);
-}
-
-/* ---- going back -------------------------------------------------------------------------------------------------- */
-
-static void rewound(struct service *service, const struct instant *now, struct model *model, struct store_job *job)
-{
-	(void)now;
-	for (uint32_t i = 0; model && i < job->snapshots.count; i++) {
-		const struct snapshot_file *item = &job->snapshots.items[i];
-		struct snapshot_profile *kept = find(model, item->file.profile);
-
-		if (item->status != 0)
-			event(service, EVENT_ERROR, model, job->snapshots.step, status_name(item->status),
-			      "%s/%s: averages of steps behind %" PRIu64 " are still among those that are kept: %s", model->name,
-			      item->file.profile, job->snapshots.step, item->reason.text);
-		else if (kept && kept->has_step && item->newest_step != NO_STEP)
-			kept->step = item->newest_step;
-	}
-	if (model)
-		saved_state_note(model);
-}
-
-void snapshots_rewind(struct service *service, const struct instant *now, struct model *model, uint64_t step)
-{
-	struct snapshots *snapshots = &model->snapshots;
-	struct store_job *job;
-
-	if (snapshots->waiting.version != 0 && model->versions.slots[snapshots->waiting.slot]->step > step) {
-		skip(service, model, snapshots->waiting.profiles);
-		waiting_clear(model);
-	}
-	/* Without memory for the job, the files are moved when the next one is written. */
-	job = job_create(JOB_REWIND, model, step);
-	for (uint32_t i = 0; job && i < PROFILE_COUNT_MAX; i++) {
-		const struct snapshot_profile *kept = &snapshots->profiles[i];
-
-		if (kept->profile[0] && ((kept->has_step && kept->step > step) || snapshots->writing || snapshots->may_have_later))
-			strcpy(job->snapshots.items[job->snapshots.count++].file.profile, kept->profile);
-	}
-	if (!job || job->snapshots.count == 0) {
-		store_job_destroy(job);
-		return;
-	}
-	job->done = rewound;
-	store_submit(service, now, job);
 }

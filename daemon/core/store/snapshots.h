@@ -34,8 +34,8 @@ int snapshots_check(const struct service *service, const struct model *model, co
 void snapshots_published(struct service *service, const struct instant *now, struct model *model, uint64_t step_previous);
 
 /*
- * The model has come from an earlier daemon, which may have died before it wrote an average that was due: this one writes it. The log
- * says so if this daemon has no state directory.
+ * The model has come from an earlier daemon, which may have died before it wrote an average that was due, or moved the files of lost
+ * steps: this one does that. The log says so if this daemon has no state directory.
  */
 void snapshots_adopted(struct service *service, const struct instant *now, struct model *model);
 

@@ -228,6 +228,40 @@ START_TEST(a_new_run_is_written_whatever_became_of_the_write_before_it)
 }
 END_TEST
 
+static void snapshotting_trainer_join(void)
+{
+	fake_trainer_init(&trainer, &host, NAME, fake_manifest(0, 1));
+	trainer.profiles[0] = "ema=constant:decay=0,snapshot=2";
+	fake_trainer_join(&trainer);
+}
+
+/* _i: the daemon that has loaded the checkpoint is killed before its first update, or while the files wait to be moved. */
+START_TEST(the_snapshot_files_of_lost_steps_go_aside_although_the_daemon_is_killed)
+{
+	snapshotting_trainer_join();
+	push_until(1, 2);
+	(void)fake_host_expect(&host, fake_query(&host, OP_CHECKPOINT, NAME), 0);
+	push_until(3, 4);
+	fake_host_finish(&host);
+	boot();
+	snapshotting_trainer_join();
+	host.holds_files = true;
+	if (_i == 1)
+		push(3);
+	ck_assert_int_eq(snapshot_of(4), 4);
+	ck_assert_int_eq(fake_host_crash(&host), 0);
+	host.holds_files = false;
+	fake_host_settle(&host);
+	if (_i == 0) {
+		ck_assert_int_eq(snapshot_of(4), 4);
+		snapshotting_trainer_join();
+		push(3);
+	}
+	ck_assert_int_eq(snapshot_of(2), 2);
+	ck_assert_int_eq(snapshot_of(4), 0);
+}
+END_TEST
+
 enum { MANY = 120 };
 
 static void many_store(void)
@@ -333,6 +367,7 @@ int main(void)
 	tcase_add_checked_fixture(tcase, empty_setup, teardown);
 	tcase_add_loop_test(tcase, no_crash_loses_a_run_or_mixes_two, 0, 4);
 	tcase_add_loop_test(tcase, a_new_run_is_written_whatever_became_of_the_write_before_it, 0, 4);
+	tcase_add_loop_test(tcase, the_snapshot_files_of_lost_steps_go_aside_although_the_daemon_is_killed, 0, 2);
 	tcase_add_test(tcase, a_long_list_lets_other_requests_in);
 	tcase_add_test(tcase, other_runs_cost_a_run_only_the_listing_of_their_names_when_it_is_removed);
 	tcase_add_test(tcase, a_removal_behind_a_queued_checkpoint_is_one_job);

@@ -101,6 +101,7 @@ void saved_state_restore(struct model *model, struct generation *generation)
 		if (at->has_snapshot)
 			on_disk_take_snapshot(model, p, at->profile.name, at->snapshot_step);
 	}
+	on_disk_take_lost(model, generation->lost_from);
 	histories_take(&model->histories, &histories);
 }
 
@@ -139,6 +140,7 @@ static char *text_make(const struct model *model)
 		return NULL;
 	generation_fill(model, model->geometry, NULL, generation);
 	generation->agent = "";
+	generation->lost_from = model->snapshots.lost_from;
 	/* The text is about the newest version. If a later one is published, its slot says its step. */
 	generation->version = newest ? newest->version : 0;
 	if (holders_fill(model, generation) == 0)

@@ -59,29 +59,6 @@ bool scored_is_there(const struct service *service, const struct model *model, c
 	return named_find(service, model, request) != NULL;
 }
 
-int scored_branch_check(struct call *call, const struct model *model)
-{
-	const struct run_summary *stored = named_find(call->service, model, call->request);
-	const struct slot_header *newest = versions_newest(&model->versions);
-	const struct stored_run *writer;
-	struct run_list runs;
-	uint64_t common;
-	int code;
-
-	if (!stored || stored->run.id == model->facts.average_id)
-		return 0;
-	code = catalog_runs(call->service, model->name, &runs);
-	if (code)
-		return code;
-	writer = run_list_find_archived(&runs, stored->run.id);
-	common = run_list_common_step(&runs, run_identity_of(&model->facts), writer ? writer->directory->summary.run : stored->run);
-	run_list_finish(&runs);
-	if (newest && stored->step <= newest->step && stored->step <= common)
-		return 0;
-	return reason_set(&call->reason, STATUS_ENOVERSION, "step %" PRIu64 " was read from run %016" PRIx64 ", which is not the current run "
-	                  "of '%s' any more: score a newer version", stored->step, stored->run.id, model->name);
-}
-
 /* The version that the run keeps for a step, or NULL. */
 static const struct run_summary *kept_find(const struct service *service, const struct model *model, uint64_t step)
 {
@@ -96,6 +73,30 @@ static const struct run_summary *kept_find(const struct service *service, const 
 			return &inventory->items[index]->summary;
 	}
 	return NULL;
+}
+
+int scored_branch_check(struct call *call, const struct model *model)
+{
+	const struct run_summary *stored = named_find(call->service, model, call->request);
+	const struct slot_header *newest = versions_newest(&model->versions);
+	const struct stored_run *writer;
+	struct run_list runs;
+	uint64_t common;
+	int code;
+
+	if (!stored || stored->run.id == model->facts.average_id || stored == kept_find(call->service, model, stored->step))
+		return 0;
+	code = catalog_runs(call->service, model->name, &runs);
+	if (code)
+		return code;
+	writer = run_list_find_archived(&runs, stored->run.id);
+	common = run_list_common_step(&runs, run_identity_of(&model->facts), writer ? writer->directory->summary.run : stored->run);
+	run_list_finish(&runs);
+	/* If a branch that linked the two was deleted, nobody knows what they have in common. */
+	if (newest && stored->step <= newest->step && common != NO_STEP && stored->step <= common)
+		return 0;
+	return reason_set(&call->reason, STATUS_ENOVERSION, "step %" PRIu64 " was read from run %016" PRIx64 ", which is not the current run "
+	                  "of '%s' any more: score a newer version", stored->step, stored->run.id, model->name);
 }
 
 bool scored_is_repeated(const struct service *service, const struct model *model, const struct request *request)

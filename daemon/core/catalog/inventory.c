@@ -172,7 +172,7 @@ int run_summary_make(const struct generation *manifest, struct run_summary *ret_
 		.unnamed = metadata->unnamed,
 		.scored = metadata->scored,
 		.lacks_id = metadata->average_id == 0,
-		.is_blank = manifest->step == 0 && !metadata->scores && !metadata->scored,
+		.is_blank = manifest->step == 0 && scores_are_empty(metadata->scores) && !metadata->scored,
 		.world = manifest->world,
 		.tensor_count = manifest->manifest->tensor_count,
 		.profile_count = manifest->profile_count,

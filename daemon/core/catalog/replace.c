@@ -39,7 +39,7 @@ bool replace_is_blank(const struct model *model)
 	for (uint32_t p = 0; newest && p < model_newest_geometry(model)->profile_count; p++)
 		if (newest->profiles[p].updates > 0)
 			return false;
-	return !newest || (newest->step == 0 && !model->facts.scores);
+	return !newest || (newest->step == 0 && scores_are_empty(model->facts.scores));
 }
 
 /* ---- a copy ------------------------------------------------------------------------------------------------------ */

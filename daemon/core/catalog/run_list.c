@@ -64,8 +64,10 @@ static void kinds_set(struct run_list *runs, const struct run_identity *resident
 		const bool is_known = run->directory->state == STORED_KNOWN;
 		const bool is_replaced = resident && is_known && resident->id != identity->id &&
 		                         average_id_replaces(resident->id, identity->id);
-		const bool is_continued = (i > 0 && summary_of(run - 1)->run.origin == identity->origin) ||
-		                          (resident && resident->origin == identity->origin);
+		/* A branch that went back to step 0 and was then replaced is about to be deleted. */
+		const bool has_newer = i > 0 && summary_of(run - 1)->run.origin == identity->origin &&
+		                       !(run[-1].kind == RUN_ARCHIVED && summary_of(run - 1)->is_blank);
+		const bool is_continued = has_newer || (resident && resident->origin == identity->origin);
 
 		run->kind = run->directory->is_in_place && !is_replaced ? RUN_CURRENT
 		            : is_known && is_continued                  ? RUN_ABANDONED

@@ -35,6 +35,11 @@ static json_t *kept_of(const json_t *scores)
 	return json_object_get(scores, "kept");
 }
 
+bool scores_are_empty(const struct json_t *scores)
+{
+	return json_array_size(rows_of(scores)) == 0 && json_array_size(kept_of(scores)) == 0;
+}
+
 bool scores_read(const struct json_t *scores, size_t index, struct score *ret_score)
 {
 	const json_t *row = json_array_get(rows_of(scores), index), *value = json_array_get(row, 3);

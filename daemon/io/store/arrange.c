@@ -11,6 +11,7 @@
 #include <string.h>
 
 #include "daemon/core/catalog/average_id.h"
+#include "daemon/core/catalog/run_list.h"
 #include "daemon/core/failpoint.h"
 #include "daemon/io/store/inspect.h"
 #include "daemon/io/store/snapshot_directory.h"
@@ -303,18 +304,39 @@ static bool has_snapshots(const struct run_summary *run, const char *profile)
 	return false;
 }
 
+/* As run_list_common_step. The name's other runs are only read if one of them may be the link between these two. */
+static int common_step_find(struct workspace *workspace, struct run_identity one, struct run_identity other, uint64_t *ret_step,
+                            struct reason *reason)
+{
+	struct run_list runs = { .items = NULL };
+	struct inventory found;
+	int code;
+
+	*ret_step = run_list_common_step(NULL, one, other);
+	if (*ret_step != NO_STEP || (one.parent == 0 && other.parent == 0))
+		return 0;
+	code = files_inspect_model(workspace, &found, reason);
+	if (!code && run_list_make(&found, workspace->job->name, NULL, &runs) != 0)
+		code = reason_set(reason, -ENOMEM, "%s", status_text(-ENOMEM));
+	*ret_step = run_list_common_step(&runs, one, other);
+	run_list_finish(&runs);
+	inventory_finish(&found);
+	return code;
+}
+
 /* Leaves only the files in a profile's directory that the run has written, or has in common with their owner. */
-static int foreign_move(struct snapshot_directory *directory, const struct run_summary *run, const struct run_list *runs)
+static int foreign_move(struct snapshot_directory *directory, const struct run_summary *run)
 {
 	const struct run_identity owner = directory->owner;
+	uint64_t common = NO_STEP;
 	int code = 0;
 
 	if (owner.id == run->run.id || (owner.id == 0 && directory->steps.count == 0))
 		return 0;
 	if (owner.id != 0)
-		code = snapshot_directory_split(directory, run_list_common_step(runs, run->run, owner), &owner);
-	else if (!has_snapshots(run, directory->name))
-		code = snapshot_directory_split(directory, NO_STEP, NULL);
+		code = common_step_find(directory->workspace, run->run, owner, &common, directory->reason);
+	if (!code && (owner.id != 0 || !has_snapshots(run, directory->name)))
+		code = snapshot_directory_split(directory, common, owner.id != 0 ? &owner : NULL);
 	if (code)
 		return code;
 	return directory->steps.count > 0 ? snapshot_directory_label(directory, &run->run) : snapshot_directory_delete(directory);
@@ -336,14 +358,13 @@ static int own_return(struct snapshot_directory *directory, const struct run_sum
 	return code;
 }
 
-static int snapshots_arrange(struct workspace *workspace, enum arrangement what, const struct run_summary *run,
-                             const struct run_list *runs, struct reason *reason)
+static int snapshots_arrange(struct workspace *workspace, enum arrangement what, const struct run_summary *run, struct reason *reason)
 {
 	struct inventory found = { .items = NULL };
 	int code = files_list_snapshots(workspace, workspace->job->name, &found, reason);
 
 	/* The first pass clears the places, the second fills them. */
-	for (uint32_t pass = 0; pass < (what == ARRANGE_ALL ? 2 : 1); pass++) {
+	for (uint32_t pass = 0; pass < (what >= ARRANGE_ALL ? 2 : 1); pass++) {
 		for (size_t i = 0; !code && i < found.count; i++) {
 			const struct stored_directory *at = found.items[i];
 			struct snapshot_directory directory;
@@ -358,7 +379,7 @@ static int snapshots_arrange(struct workspace *workspace, enum arrangement what,
 			else if (code)
 				*reason = ignored;
 			else
-				code = pass == 0 ? foreign_move(&directory, run, runs) : own_return(&directory, run, at->summary.profiles[0]);
+				code = pass == 0 ? foreign_move(&directory, run) : own_return(&directory, run, at->summary.profiles[0]);
 			snapshot_directory_close(&directory);
 		}
 	}
@@ -407,7 +428,7 @@ static int versions_arrange(struct workspace *workspace, const struct run_summar
 	return code;
 }
 
-int files_arrange(struct workspace *workspace, enum arrangement what, const struct run_list *runs, struct reason *reason)
+int files_arrange(struct workspace *workspace, enum arrangement what, struct reason *reason)
 {
 	struct stored_directory current;
 	const struct run_summary *run = &current.summary;
@@ -419,8 +440,8 @@ int files_arrange(struct workspace *workspace, enum arrangement what, const stru
 	}
 	code = checkpoints_arrange(workspace, run, reason);
 	if (!code && what >= ARRANGE_SNAPSHOTS)
-		code = snapshots_arrange(workspace, what, run, runs, reason);
-	if (!code && what == ARRANGE_ALL && (runs || !versions_are_in_place(workspace, run)))
+		code = snapshots_arrange(workspace, what, run, reason);
+	if (!code && (what == ARRANGE_RESTORED || (what == ARRANGE_ALL && !versions_are_in_place(workspace, run))))
 		code = versions_arrange(workspace, run, reason);
 	stored_directory_finish(&current);
 	return code;
@@ -433,7 +454,7 @@ void files_arrange_all(const struct files_place *place, struct store_job *job)
 	int code = workspace_open(place, job, false, &why, &workspace);
 
 	if (!code)
-		code = files_arrange(&workspace, ARRANGE_ALL, NULL, &why);
+		code = files_arrange(&workspace, ARRANGE_ALL, &why);
 	if (code && !job->reason.text[0])
 		reason_set(&job->reason, 0, "its snapshot= files and best versions may not be in place: %.300s", why.text);
 	workspace_close(&workspace);

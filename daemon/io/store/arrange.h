@@ -4,7 +4,6 @@
  */
 #pragma once
 
-#include "daemon/core/catalog/run_list.h"
 #include "daemon/io/store/workspace.h"
 
 /* "MODEL%%new": where a directory is put together before it gets its name. */
@@ -28,11 +27,12 @@ int files_delete_checkpoints(struct workspace *workspace, const char *name, bool
 enum arrangement {
 	ARRANGE_CHECKPOINTS, /* archive the checkpoints of steps that the run has abandoned */
 	ARRANGE_SNAPSHOTS,   /* also move the snapshot= files of other runs out of its directories */
-	ARRANGE_ALL,         /* also bring its own snapshot= files and versions back */
+	ARRANGE_ALL,         /* also bring its own snapshot= files back, and its versions if a best one is out of place */
+	ARRANGE_RESTORED,    /* also bring its versions back in any case, which costs a listing of all names */
 };
 
-/* Arranges the files of the run that is in the place of the job's model. runs: all of the name, if they are at hand, or NULL. */
-int files_arrange(struct workspace *workspace, enum arrangement what, const struct run_list *runs, struct reason *reason);
+/* Arranges the files of the run that is in the place of the job's model. */
+int files_arrange(struct workspace *workspace, enum arrangement what, struct reason *reason);
 
 /* ARRANGE_ALL at the end of a job that has succeeded. A failure is only a warning. */
 void files_arrange_all(const struct files_place *place, struct store_job *job);

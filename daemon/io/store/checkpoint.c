@@ -316,7 +316,7 @@ static void run_tidy(struct workspace *workspace, int directory, bool thins)
 	struct reason why = { "" };
 
 	if ((job->save.is_first || job->save.has_rewound) &&
-	    files_arrange(workspace, job->save.is_first ? ARRANGE_SNAPSHOTS : ARRANGE_CHECKPOINTS, NULL, &why) != 0)
+	    files_arrange(workspace, job->save.is_first ? ARRANGE_SNAPSHOTS : ARRANGE_CHECKPOINTS, &why) != 0)
 		reason_set(&job->reason, 0, "the files of an earlier run could not be archived: %.300s", why.text);
 	else if (thins)
 		checkpoints_thin(workspace->place, directory, job);

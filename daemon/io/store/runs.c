@@ -9,6 +9,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "daemon/core/catalog/run_list.h"
 #include "daemon/core/failpoint.h"
 #include "daemon/core/store/generation_text.h"
 #include "daemon/io/store/arrange.h"
@@ -170,10 +171,28 @@ static const struct stored_directory *restored_find(const struct run_list *runs,
 	return run ? run->directory : NULL;
 }
 
+/*
+ * The exchange leaves the current run under the target's name, where a crash may leave it. So that name must be the newest one of all
+ * archived runs first, also newer than that of a run which a crash has left staged.
+ */
+static int exchange(struct workspace *workspace, const struct stored_directory *target)
+{
+	struct store_job *job = workspace->job;
+	char name[STORED_NAME_BYTES];
+	int code = 0;
+
+	files_staging_name(job->directory, name);
+	if (strcmp(target->name, name) != 0) {
+		code = files_archive(workspace, name, 0, &job->reason);
+		if (!code)
+			code = files_rename_archived(workspace, target->name, name, &job->reason);
+	}
+	return code ? code : files_put_in_place(workspace, name, 0, &job->reason);
+}
+
 int files_run_restore(const struct files_place *place, struct store_job *job)
 {
 	const struct stored_directory *target, *current;
-	char staging[STORED_NAME_BYTES];
 	struct survey survey;
 	int code = survey_begin(place, job, &survey);
 
@@ -188,16 +207,12 @@ int files_run_restore(const struct files_place *place, struct store_job *job)
 	}
 	if (!code && target != current && current && current->state == STORED_KNOWN)
 		code = common_checkpoints_move(&survey, current, target);
-	/* A run that a crash has left staged must not count as newer than the one that is archived now. */
-	files_staging_name(job->directory, staging);
-	if (!code && target != current && strcmp(target->name, staging) != 0)
-		code = files_archive(&survey.workspace, staging, 0, &job->reason);
 	if (!code && target != current)
-		code = files_put_in_place(&survey.workspace, target->name, 0, &job->reason);
+		code = exchange(&survey.workspace, target);
 	FAILPOINT("run-restored");
 	/* The run is current by now. If its other files cannot follow, that is a warning, and loading the run tries again. */
 	if (!code)
-		(void)files_arrange(&survey.workspace, ARRANGE_ALL, &survey.runs, &job->reason);
+		(void)files_arrange(&survey.workspace, ARRANGE_RESTORED, &job->reason);
 	survey_end(&survey);
 	return code;
 }
@@ -231,11 +246,17 @@ static uint32_t deletion_pass(const struct stored_directory *directory)
 }
 
 /* Goes on after a failure, and returns the first. */
-static int inventory_delete(struct workspace *workspace, const struct inventory *inventory)
+static int inventory_delete(struct workspace *workspace, struct inventory *inventory)
 {
+	struct stored_directory *current = inventory_in_place(inventory, workspace->job->name);
 	struct reason *reason = &workspace->job->reason;
 	int first = 0;
 
+	/* The name is free after this one rename, so neither a crash nor a mark brings the run back at an older checkpoint. */
+	if (current && (workspace->job->kind == JOB_REMOVE || !stored_is_version(current)))
+		first = files_rename_archived(workspace, workspace->job->directory, current->name, reason);
+	if (first)
+		return first;
 	for (uint32_t pass = 0; pass < 3; pass++) {
 		for (size_t i = 0; i < inventory->count; i++) {
 			const struct stored_directory *at = inventory->items[i];
@@ -261,7 +282,6 @@ static int inventory_delete(struct workspace *workspace, const struct inventory 
 
 int files_name_remove(const struct files_place *place, struct store_job *job)
 {
-	struct stored_directory *current;
 	struct survey survey;
 	int code = survey_begin(place, job, &survey);
 
@@ -276,10 +296,6 @@ int files_name_remove(const struct files_place *place, struct store_job *job)
 			inventory_remove(&survey.inventory, i);
 	}
 	job->remove.has_found = survey.inventory.count > 0;
-	/* The name is free after this one rename, so no crash brings the run back at an older checkpoint. */
-	current = inventory_in_place(&survey.inventory, job->name);
-	if (!code && current)
-		code = files_rename_archived(&survey.workspace, job->directory, current->name, &job->reason);
 	if (!code && job->remove.has_found)
 		code = inventory_delete(&survey.workspace, &survey.inventory);
 	survey_end(&survey);

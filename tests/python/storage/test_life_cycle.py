@@ -58,6 +58,23 @@ def test_nothing_is_lost_that_nobody_asked_to_delete(tmp_path):
         shutil.rmtree(tmp_path / "episode")
 
 
+# Episodes that reach a rare state. If the operations or their weights change, these numbers reach others.
+RARE_EPISODES = {
+    "a limit takes a current run with a mark": 4227127761,
+    "a limit leaves a mark of an earlier id": 2378492047,
+    "a power failure after the exchange of a restore": 2208794705,
+    "a power failure while a distant branch is restored": 2369493758,
+    "a score from a branch whose link was removed": 960031329,
+    "a branch at step 0 is replaced": 2821901372,
+}
+
+
+@pytest.mark.parametrize("state", RARE_EPISODES)
+def test_nothing_is_lost_in_a_rare_state(tmp_path, state):
+    with Episode(tmp_path / "episode", RARE_EPISODES[state]) as episode:
+        play(episode)
+
+
 def do(episode, *operations):
     episode.can_interrupt = False
     for operation in operations:

@@ -298,6 +298,8 @@ class Episode:
         require(name in self.evaluations)
         evaluation, run = self.evaluations.pop(name), self.names[name].current
         with contextlib.closing(evaluation.loop):
+            if run and run.is_remnant:
+                return  # the reference does not know which scores a marked checkpoint has
             # The daemon keeps only the latest four versions that were evaluated.
             if not run or sum(step >= evaluation.version.step for step in run.scores) < 3 and evaluation.version.step not in run.scores:
                 self.give_score(name, evaluation.view, evaluation.version)

@@ -236,8 +236,8 @@ def limit_followed_the_rules(episode, setting, log):
     for name, reference in episode.names.items():
         history = history_of(episode, name)
         rows = {row["id"]: row for row in filter(None, [history["run"], *history["archived"]])}
-        missing = [run for run in reference.runs if run.id not in rows]
         trimmed = [run for run in reference.runs if run.marks and run.id in log]
+        missing = [run for run in reference.runs if run.id not in rows and run not in trimmed]
         longest = set(reference.longest_archived())
         if name != "unnamed" and (reference.current in missing + trimmed or (longest and longest <= set(missing + trimmed))):
             assert setting.startswith("ended"), f"{setting} has taken the current or the longest archived run of {name}"
@@ -246,6 +246,7 @@ def limit_followed_the_rules(episode, setting, log):
             assert not run.marks, f"a limit has taken a marked checkpoint of {name}"
             assert run.id in log or not run.newest.updates, f"the log does not say that run {run.id} of {name} was deleted"
         reference.delete(missing + trimmed)
+        listed(episode, name)
         gone += missing
     if setting.endswith("age"):
         return  # the time of archiving has whole seconds, and may lie ahead to keep the order: some runs may not be old enough yet

@@ -51,6 +51,7 @@ class Evaluation:
     loop: object
     view: emad.View
     version: Version
+    origin: object
 
 
 def specifications(profiles):
@@ -232,6 +233,8 @@ class Episode:
     def change_profiles(self, name):
         run = self.idle_run(name)
         require(run.newest.updates)
+        # Abandoned steps that a full disk keeps in place may be archived before or after a dropped profile.
+        require(not (self.is_full and run.written_step < 0 and any(other.origin is run.origin for other in self.names[name].archived)))
         profiles = self.random.choice([one for one in (["ema"], ["ema", "slow"], ["ema", "fast"]) if one != run.profiles])
         self.note(profiles)
         is_told = self.register(name, self.weights(), profiles, resume="adapt", start_step=run.newest.step)
@@ -264,12 +267,12 @@ class Episode:
         self.require_room(name)
         return run
 
-    def give_score(self, name, view, version):
+    def give_score(self, name, view, version, origin):
         run, value = self.names[name].current, self.random.random() + version.step / 20
         self.note(f"{value:.3f} at step {version.step}")
         with heard() as warned:
             view.score(accuracy=value, lower=False)
-        if not run or version not in run.versions:
+        if not run or run.origin is not origin or version not in run.versions:
             assert warned, "the evaluator was not told that its version is no longer the run's"
             return
         assert not warned or self.is_full, warned[0].message
@@ -286,13 +289,13 @@ class Episode:
         run = self.trained_run(name)
         require(run.newest.step not in run.scores and not run.is_remnant)
         with self.client.view(name) as view:
-            self.give_score(name, view, run.newest)
+            self.give_score(name, view, run.newest, run.origin)
 
     def watch(self, name):
         run = self.trained_run(name)
         require(name not in self.evaluations and not run.is_remnant)
         loop = self.client.watch(name, score=True, timeout=WAIT_SECONDS)
-        self.evaluations[name] = Evaluation(loop, next(loop), run.newest)
+        self.evaluations[name] = Evaluation(loop, next(loop), run.newest, run.origin)
 
     def finish_evaluation(self, name):
         require(name in self.evaluations)
@@ -302,7 +305,7 @@ class Episode:
                 return  # the reference does not know which scores a marked checkpoint has
             # The daemon keeps only the latest four versions that were evaluated.
             if not run or sum(step >= evaluation.version.step for step in run.scores) < 3 and evaluation.version.step not in run.scores:
-                self.give_score(name, evaluation.view, evaluation.version)
+                self.give_score(name, evaluation.view, evaluation.version, evaluation.origin)
 
     # ---- operators ----
 

@@ -303,6 +303,8 @@ class Episode:
         with contextlib.closing(evaluation.loop):
             if run and run.is_remnant:
                 return  # the reference does not know which scores a marked checkpoint has
+            if run and run.origin is evaluation.origin and evaluation.version in self.names[name].deleted:
+                return  # the version went with its branch, and nothing tells the daemon any more which branch that was
             # The daemon keeps only the latest four versions that were evaluated.
             if not run or sum(step >= evaluation.version.step for step in run.scores) < 3 and evaluation.version.step not in run.scores:
                 self.give_score(name, evaluation.view, evaluation.version, evaluation.origin)

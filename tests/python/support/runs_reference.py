@@ -104,6 +104,8 @@ class Name:
     """Newest first."""
     pruned: set[object] = field(default_factory=set)
     """Origins of which a branch was deleted. The daemon may not know any more what the other branches have in common."""
+    deleted: set[Version] = field(default_factory=set)
+    """The versions of deleted runs. Another branch may have them, too."""
 
     @property
     def runs(self) -> list[Run]:
@@ -171,6 +173,7 @@ class Name:
     def delete(self, runs: list[Run]) -> None:
         """Marked checkpoints stay, as archived runs."""
         self.pruned |= {run.origin for run in runs}
+        self.deleted |= {version for run in runs for version in run.versions}
         kept = [run.only_marks() if run in runs else run for run in self.runs if run is not self.current or run in runs]
         self.current = None if self.current in runs else self.current
         self.archived = [run for run in kept if run]

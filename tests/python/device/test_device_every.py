@@ -155,6 +155,7 @@ def test_a_large_model_gets_a_second_stage_only_if_one_keeps_the_device_idle(dev
     deadline = time.monotonic() + WAIT_SECONDS
     with emad.Client(own_daemon.url, timeout=WAIT_SECONDS) as client, emad.torch.ModelEMA(model, name=name, client=client, every=1) as ema:
         ema.update(model)
+        ema.flush(WAIT_SECONDS)
         one = device.page_lock_count()  # each stage that has been used is pinned
         for _ in range(3):
             for _ in range(3):  # the later two have to wait

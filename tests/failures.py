@@ -112,10 +112,12 @@ def the_end_of_each_output_is_shown_again(folder):
 def a_failure_of_pytest_is_told_by_its_name(folder):
     if not importlib.util.find_spec("pytest"):
         return "pytest is not installed"
-    status, lines = run(["python:" + write(os.path.join(folder, "test_sums.py"), PYTEST)], folder)
+    noise = "import warnings\nfor number in range(100):\n    warnings.warn(f'number {number}')\n"
+    status, lines = run(["python:" + write(os.path.join(folder, "test_sums.py"), noise + PYTEST)], folder)
     assert status == 1 and lines[-1] == "1 passed, 1 failed", lines[-1]
     says(lines[-5:], "failed: python ", "1 passed, 1 failed, exit status 1 after")
     says(lines[-5:], "! FAILED test_sums.py::test_does_not - AssertionError: they are 4")
+    says(lines[-15:], "| E ")
     return None
 
 

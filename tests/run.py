@@ -50,6 +50,8 @@ CHECK_SUMMARY = re.compile(r"^\d+%: Checks: (\d+), Failures: (\d+), Errors: (\d+
 PLAIN_SUMMARY = re.compile(r"^(\d+) passed, (\d+) failed(?:, (\d+) skipped)?$", re.M)
 REPLAY_SUMMARY = re.compile(r"^(\d+) inputs replayed$", re.M)
 PYTEST_SUMMARY = re.compile(r"^=*\s*((?:\d+ \w+(?:, )?)+) in [\d.]+s.*$", re.M)
+# They follow the failures, and would push them out of the last lines.
+PYTEST_WARNINGS = re.compile(r"^=+ warnings summary =+$.*?^-- Docs: [^\n]*\n", re.M | re.S)
 
 # Lines that say why a program failed: of Check, pytest, the sanitizers, assert(), an exception of Python's, and the place in a test
 # where a Python program that hung was aborted.
@@ -248,7 +250,7 @@ def report_again(results):
     """.ci/run looks for these lines."""
     for job, _, _, output, _ in results:
         print("---- the end of", *job.split(":")[:2])
-        print("".join(f"     | {line}\n" for line in output.splitlines()[-LAST_LINES:]), end="")
+        print("".join(f"     | {line}\n" for line in PYTEST_WARNINGS.sub("", output).splitlines()[-LAST_LINES:]), end="")
     for job, counts, (seconds, _), output, verdict in results:
         print(f"failed: {' '.join(job.split(':')[:2])}: {counts}, {verdict or 'exit status 0'} after {seconds:.1f} s")
         print("".join(f"      ! {reason}\n" for reason in reasons(output)), end="", flush=True)

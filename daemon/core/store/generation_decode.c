@@ -139,6 +139,7 @@ static int profile_decode(const json_t *row, struct generation_profile *at, stru
 	};
 	at->has_snapshot = json_is_integer(snapshot);
 	at->snapshot_step = (uint64_t)json_integer_value(snapshot);
+	at->snapshot_begun = later_number_get(&source, "snapshot_begun");
 	code = copy_get(&source, "history", &at->history);
 	if (code)
 		return code;

@@ -96,6 +96,8 @@ static json_t *profile_row(bool *whole, const struct generation_profile *at)
 	put(whole, row, "value_norm", real(facts->value_norm));
 	put(whole, row, "history", at->history ? json_string(at->history) : json_null());
 	put(whole, row, "snapshot_step", at->has_snapshot ? number(at->snapshot_step) : json_null());
+	if (at->snapshot_begun > 0)
+		put(whole, row, "snapshot_begun", number(at->snapshot_begun));
 	return row;
 }
 

@@ -117,6 +117,7 @@ struct job_history {
 struct snapshot_file {
 	struct store_file file;
 	bool is_first;                 /* the profile has no file yet: those in its directory are another average's */
+	uint64_t begun_step;           /* unless they begin with this step: then an earlier daemon has written one; 0: it has not */
 	uint64_t interval, keep_count; /* see retention_decide */
 	struct thinned thinned;        /* result */
 	uint64_t newest_step;          /* result of JOB_REWIND: of the files that stay, or NO_STEP */

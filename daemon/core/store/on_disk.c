@@ -60,13 +60,14 @@ void on_disk_lose(struct model *model)
 	model->checkpoint.file_count = 0;
 }
 
-void on_disk_take_snapshot(struct model *model, uint32_t profile, const char *name, uint64_t step)
+void on_disk_take_snapshot(struct model *model, uint32_t profile, const struct generation_profile *saved)
 {
 	struct snapshot_profile *archived = &model->snapshots.profiles[profile];
 
-	strcpy(archived->profile, name);
-	archived->has_step = true;
-	archived->step = step;
+	strcpy(archived->profile, saved->profile.name);
+	archived->has_step = saved->has_snapshot;
+	archived->step = saved->snapshot_step;
+	archived->begun_step = saved->snapshot_begun;
 }
 
 void on_disk_take_lost(struct model *model, uint64_t lost_from)

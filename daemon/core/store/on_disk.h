@@ -75,6 +75,7 @@ struct snapshot_profile {
 	char profile[PROFILE_NAME_BYTES_MAX + 1]; /* "": not in use */
 	bool has_step;       /* the directory holds files of this very average */
 	uint64_t step;       /* of the newest file */
+	uint64_t begun_step; /* without has_step: of the first file, which a daemon may have written just before it died; 0: none */
 	struct reason error; /* why the latest file was given up; "": it was written */
 };
 
@@ -163,8 +164,8 @@ void on_disk_ask(struct model *model, uint64_t ask);
 /* Notes that the model's newest checkpoint is not on disk any more. */
 void on_disk_lose(struct model *model);
 
-/* Notes the newest snapshot= file of a profile, as an earlier daemon has written it down. */
-void on_disk_take_snapshot(struct model *model, uint32_t profile, const char *name, uint64_t step);
+/* Notes the snapshot= files of a profile, as an earlier daemon has written them down. */
+void on_disk_take_snapshot(struct model *model, uint32_t profile, const struct generation_profile *saved);
 
 /* Notes from which step on snapshot= files may be of lost steps, as an earlier daemon has written it down. */
 void on_disk_take_lost(struct model *model, uint64_t lost_from);

@@ -165,15 +165,21 @@ static int write_begin(struct service *service, const struct instant *now, struc
 	}
 	for (uint32_t p = 0; p < model->geometry->profile_count; p++) {
 		const struct profile *profile = &model->geometry->profiles[p];
-		const struct snapshot_profile *kept = on_disk_snapshots(model, profile->name);
+		struct snapshot_profile *kept = find(model, profile->name);
 
-		if (profiles & 1U << p)
-			job->snapshots.items[job->snapshots.count++] = (struct snapshot_file){
-				.file = store_file_of(model, slot, p),
-				.is_first = !kept || !kept->has_step,
-				.interval = profile->schedule.snapshot,
-				.keep_count = profile->schedule.keep,
-			};
+		if (!(profiles & 1U << p))
+			continue;
+		job->snapshots.items[job->snapshots.count++] = (struct snapshot_file){
+			.file = store_file_of(model, slot, p),
+			.is_first = !kept || !kept->has_step,
+			.begun_step = kept ? kept->begun_step : 0,
+			.interval = profile->schedule.snapshot,
+			.keep_count = profile->schedule.keep,
+		};
+		if (kept && !kept->has_step) {
+			kept->begun_step = job->snapshots.step;
+			saved_state_note(model);
+		}
 	}
 	job->done = written;
 	model->snapshots.writing = true;

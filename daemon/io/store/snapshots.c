@@ -26,18 +26,20 @@ static int claim(struct snapshot_directory *directory, const struct job_snapshot
 	/* Without a label, the files of lost or repeated steps would pass for those that an earlier release wrote for an archived run. */
 	const struct run_identity nobody = { .id = NO_RUN };
 	struct run_identity owner = directory->owner;
+	const bool is_begun = item->begun_step > 0 && owner.id == job->run.id && directory->steps.count > 0 &&
+	                      directory->steps.items[0].step == item->begun_step;
+	const bool is_first = item->is_first && !is_begun;
 	uint64_t common;
 	int code = snapshot_directory_clean(directory);
 
 	/* Files without a label were written before the run forked. */
-	if (owner.id == 0 && !item->is_first && job->is_first)
+	if (owner.id == 0 && !is_first && job->is_first)
 		owner = parent;
-	common = item->is_first ? NO_STEP : run_list_common_step(NULL, job->run, owner);
+	common = is_first ? NO_STEP : run_list_common_step(NULL, job->run, owner);
 	if (!code && owner.id != 0 && owner.id != job->run.id)
 		code = snapshot_directory_split(directory, common, &owner);
 	if (!code)
-		code = snapshot_directory_split(directory, item->is_first ? NO_STEP : job->step,
-		                                item->is_first && owner.id == 0 ? NULL : &nobody);
+		code = snapshot_directory_split(directory, is_first ? NO_STEP : job->step, is_first && owner.id == 0 ? NULL : &nobody);
 	return code ? code : snapshot_directory_label(directory, &job->run);
 }
 

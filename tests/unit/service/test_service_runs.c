@@ -262,6 +262,21 @@ START_TEST(the_snapshot_files_of_lost_steps_go_aside_although_the_daemon_is_kill
 }
 END_TEST
 
+START_TEST(a_first_snapshot_file_stays_although_the_daemon_dies_before_it_hears_of_it)
+{
+	snapshotting_trainer_join();
+	host.holds_files = true;
+	push_until(1, 3);
+	disk_job_run(queued(JOB_SNAPSHOT));
+	ck_assert_int_eq(fake_host_crash(&host), 0);
+	host.holds_files = false;
+	snapshotting_trainer_join();
+	push(4);
+	ck_assert_int_eq(snapshot_of(2), 2);
+	ck_assert_int_eq(snapshot_of(4), 4);
+}
+END_TEST
+
 enum { MANY = 120 };
 
 static void many_store(void)
@@ -368,6 +383,7 @@ int main(void)
 	tcase_add_loop_test(tcase, no_crash_loses_a_run_or_mixes_two, 0, 4);
 	tcase_add_loop_test(tcase, a_new_run_is_written_whatever_became_of_the_write_before_it, 0, 4);
 	tcase_add_loop_test(tcase, the_snapshot_files_of_lost_steps_go_aside_although_the_daemon_is_killed, 0, 2);
+	tcase_add_test(tcase, a_first_snapshot_file_stays_although_the_daemon_dies_before_it_hears_of_it);
 	tcase_add_test(tcase, a_long_list_lets_other_requests_in);
 	tcase_add_test(tcase, other_runs_cost_a_run_only_the_listing_of_their_names_when_it_is_removed);
 	tcase_add_test(tcase, a_removal_behind_a_queued_checkpoint_is_one_job);

@@ -98,8 +98,8 @@ void saved_state_restore(struct model *model, struct generation *generation)
 
 		histories.of[p] = at->history;
 		at->history = NULL;
-		if (at->has_snapshot)
-			on_disk_take_snapshot(model, p, at->profile.name, at->snapshot_step);
+		if (at->has_snapshot || at->snapshot_begun > 0)
+			on_disk_take_snapshot(model, p, at);
 	}
 	on_disk_take_lost(model, generation->lost_from);
 	histories_take(&model->histories, &histories);
@@ -141,6 +141,11 @@ static char *text_make(const struct model *model)
 	generation_fill(model, model->geometry, NULL, generation);
 	generation->agent = "";
 	generation->lost_from = model->snapshots.lost_from;
+	for (uint32_t p = 0; p < generation->profile_count; p++) {
+		const struct snapshot_profile *kept = on_disk_snapshots(model, generation->profiles[p].profile.name);
+
+		generation->profiles[p].snapshot_begun = kept && !kept->has_step ? kept->begun_step : 0;
+	}
 	/* The text is about the newest version. If a later one is published, its slot says its step. */
 	generation->version = newest ? newest->version : 0;
 	if (holders_fill(model, generation) == 0)

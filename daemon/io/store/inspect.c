@@ -253,6 +253,14 @@ static int snapshots_add(struct workspace *workspace, struct reason *reason)
 	return code;
 }
 
+static bool has_checkpoints(const struct inventory *directories)
+{
+	for (size_t i = 0; i < directories->count; i++)
+		if (directories->items[i]->kind == STORED_CHECKPOINTS)
+			return true;
+	return false;
+}
+
 int files_inspect_touched(const struct files_place *place, struct store_job *job, struct reason *reason)
 {
 	struct workspace workspace;
@@ -261,8 +269,11 @@ int files_inspect_touched(const struct files_place *place, struct store_job *job
 	if (job->directories.count == 0)
 		return 0;
 	code = workspace_open(place, job, false, reason, &workspace);
-	/* Its file system may only be unmounted, so the directories do not count as deleted. */
-	if (!code && workspace.all < 0)
+	/*
+	 * The file system of "checkpoints" may only be unmounted, so its directories do not count as deleted. snapshot= files do not need
+	 * it: they may precede the first checkpoint of all.
+	 */
+	if (!code && workspace.all < 0 && has_checkpoints(&job->directories))
 		code = files_gone(place, reason);
 	if (!code) {
 		const int listed = job->kind == JOB_INSPECT ? snapshots_add(&workspace, reason) : 0;

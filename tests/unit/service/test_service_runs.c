@@ -277,6 +277,18 @@ START_TEST(a_first_snapshot_file_stays_although_the_daemon_dies_before_it_hears_
 }
 END_TEST
 
+START_TEST(a_snapshot_file_before_the_first_checkpoint_of_all_causes_no_warning)
+{
+	ck_assert_int_eq(disk_calls.mkdir("/state", 0700), 0); /* empty, as systemd makes it */
+	snapshotting_trainer_join();
+	push_until(1, 3);
+	json_decref(answer_of(OP_HISTORY, NAME));
+	ck_assert_int_eq(snapshot_of(2), 2);
+	ck_assert(!disk_has(disk, "/state", "checkpoints"));
+	ck_assert_uint_eq(host.complaint_count, 0);
+}
+END_TEST
+
 enum { MANY = 120 };
 
 static void many_store(void)
@@ -384,6 +396,7 @@ int main(void)
 	tcase_add_loop_test(tcase, a_new_run_is_written_whatever_became_of_the_write_before_it, 0, 4);
 	tcase_add_loop_test(tcase, the_snapshot_files_of_lost_steps_go_aside_although_the_daemon_is_killed, 0, 2);
 	tcase_add_test(tcase, a_first_snapshot_file_stays_although_the_daemon_dies_before_it_hears_of_it);
+	tcase_add_test(tcase, a_snapshot_file_before_the_first_checkpoint_of_all_causes_no_warning);
 	tcase_add_test(tcase, a_long_list_lets_other_requests_in);
 	tcase_add_test(tcase, other_runs_cost_a_run_only_the_listing_of_their_names_when_it_is_removed);
 	tcase_add_test(tcase, a_removal_behind_a_queued_checkpoint_is_one_job);

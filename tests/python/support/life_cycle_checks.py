@@ -195,7 +195,10 @@ def recovered(episode, name):
         assert scores.items() <= left.scores.items(), f"{name} has the scores {scores}, not {left.scores}"
         assert run.scores.keys() - scores.keys() <= run.unwritten_scores, f"{name} has the scores {scores}, not {run.scores}"
         left.scores = scores
-    left.profiles = list(left.newest.values)
+    # A checkpoint that was written between a change of profiles and the next update names the new ones.
+    following = next((list(version.values) for version in run.versions if version.step > left.newest.step), run.profiles)
+    left.profiles = [profile["name"] for profile in episode.client.show(name)["profiles"]]
+    assert left.profiles in (list(left.newest.values), following), f"{name} has the profiles {left.profiles}"
     left.written()
     served(episode, name)
 

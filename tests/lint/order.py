@@ -31,7 +31,7 @@ STATE = tuple("daemon/core/" + part for part in (
 # Any file may include it: it declares what the core as a whole offers.
 ENTRY_POINTS = "daemon/core/service/service.h"
 PACKAGE = "client/python/emad/"
-PACKAGE_FOLDERS = ("_push", "_device", "_models", "_files", "_ranks", "_ema", "_drop_ins")
+PACKAGE_FOLDERS = ("_push", "_device", "_models", "_files", "_ranks", "_ema", "_adapters", "_drop_ins")
 # What everybody may use; nothing there calls anybody.
 BOTTOM = ("daemon/core/host", "daemon/core/peer", "daemon/core/failpoint")
 # Folders whose modules must not call each other in a circle.

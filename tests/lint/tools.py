@@ -87,7 +87,7 @@ def pick_package(files):
 
 def pick_engine(files):
     public = ("torch.py", "lightning.py", "transformers.py")
-    return [path for path in pick_python(files) if "/emad/_ema/" in path or path.removeprefix("client/python/emad/") in public]
+    return [path for path in pick_python(files) if "/emad/_ema/" in path or "/emad/_adapters/" in path or path.removeprefix("client/python/emad/") in public]
 
 
 def pick_shell(files):

@@ -18,9 +18,9 @@ from typing import Any, NamedTuple
 
 import torch
 
+from ._adapters.for_callbacks import CallbackEMA
 from ._callbacks import training_goes_on
 from ._ema.arguments import name_of, number
-from ._ema.for_callbacks import CallbackEMA
 from ._files.layouts import named
 from ._metric_choice import MetricChoice
 from ._models.loading import with_values

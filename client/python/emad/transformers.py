@@ -22,9 +22,9 @@ from typing import Any
 import torch
 
 from . import migrate
+from ._adapters.for_callbacks import CallbackEMA
 from ._callbacks import training_goes_on
 from ._ema.arguments import name_of, number
-from ._ema.for_callbacks import CallbackEMA
 from ._metric_choice import MetricChoice
 from ._models.modules import unwrap
 from ._models.validation import Validation, guarding_modes

@@ -13,7 +13,7 @@ import emad
 import emad.torch
 import pytest
 import torch
-from emad._ema.for_callbacks import CallbackEMA
+from emad._adapters.for_callbacks import CallbackEMA
 from emad._files.torch_files import map_safetensors
 
 ONE_NODE, TWO_NODES = ["batch-norm", "checkpoint-wrapper", "renaming-wrapper", "observed"], ["tied", "extra-state"]

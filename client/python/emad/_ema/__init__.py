@@ -1,7 +1,5 @@
-"""The engine under the classes of emad.torch. Each class is an adapter: it has its original's interface, and an Engine.
+"""The engine under the classes of emad.torch (../_adapters/).
 
-    model_ema, averaged_model, model_ema_v3, moving_average    the adapters; adapter.py has the methods that they share
-    diffusers, ema_pytorch, for_callbacks                      adapters that build on ModelEMA
     engine      wires the parts below, each of which uses only those that follow it
     shadow      the EMA as a module that users may keep, read and write
     reader      waits for updates, and reads, saves and scores the EMA
@@ -14,3 +12,8 @@
 
 options.py defines the keyword options of all classes and callbacks, and state.py what a checkpoint holds.
 """
+
+import os
+
+# Pickles of an earlier release name modules that were in this package.
+__path__.append(os.path.join(os.path.dirname(__path__[0]), "_drop_ins"))

@@ -10,9 +10,9 @@ from typing import Any, TypeVar
 import torch
 
 from .._client import Client, Exported
+from .._ema.engine import Engine
 from .._score_feed import Row
 from .._scores import Lower
-from .engine import Engine
 
 Self = TypeVar("Self", bound="Adapter")
 

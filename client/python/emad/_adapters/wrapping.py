@@ -6,15 +6,15 @@ import dataclasses
 from collections.abc import Mapping
 from typing import Any
 
+from .._ema import state as states
+from .._ema.engine import Engine, Setup
+from .._ema.module_source import ModuleSource
+from .._ema.options import Options
+from .._ema.session import Schedule
+from .._ema.shadow import ShadowStyle
 from .._models.selection import Selection
 from .._score_feed import Row
-from . import state as states
 from .adapter import Adapter
-from .engine import Engine, Setup
-from .module_source import ModuleSource
-from .options import Options
-from .session import Schedule
-from .shadow import ShadowStyle
 
 
 class LateAdapter(Adapter):

@@ -17,6 +17,12 @@ from typing import Any
 import torch
 
 from .._arguments import whole_number
+from .._ema import state as states
+from .._ema.engine import Engine
+from .._ema.module_source import ModuleSource
+from .._ema.options import Options, options_of, takes_options
+from .._ema.schedules import warmup_decay
+from .._ema.shadow import ShadowStyle
 from .._errors import ManifestError, NoModelError
 from .._models.compiled import in_each_step
 from .._models.live import Tensors
@@ -24,12 +30,6 @@ from .._models.loading import foreign_state
 from .._models.modules import canonical_name, canonical_names, register_all, unwrap
 from .._models.optimizers import optimizers_of
 from .._models.selection import copying
-from . import state as states
-from .engine import Engine
-from .module_source import ModuleSource
-from .options import Options, options_of, takes_options
-from .schedules import warmup_decay
-from .shadow import ShadowStyle
 from .wrapping import LateAdapter, start_engine, unwrapped_extras, with_schedule
 
 Parameters = Iterable[torch.Tensor]

@@ -14,6 +14,14 @@ from torch.nn.modules.module import _IncompatibleKeys
 from torch.optim import swa_utils
 
 from .. import _library
+from .._ema import state as states
+from .._ema.arguments import device_of
+from .._ema.engine import Engine, Setup
+from .._ema.module_source import ModuleSource, with_precision_of
+from .._ema.options import Options, options_of, takes_options
+from .._ema.schedules import Fixed, with_key
+from .._ema.session import Schedule
+from .._ema.shadow import ShadowStyle
 from .._errors import RefusedError, ScheduleError
 from .._models.compiled import in_each_step, uncompiled
 from .._models.live import Table
@@ -21,16 +29,8 @@ from .._models.loading import StateError, foreign_state, named_as_here
 from .._models.modules import canonical_names, unwrap
 from .._models.own_function import SCHEDULE, Original, OwnFunction, new_original
 from .._ranks.held import is_spread
-from . import state as states
 from .adapter import ModuleAverage
-from .arguments import device_of
 from .averaging_functions import IS_OLD_TORCH, function_of, schedule_of, swa
-from .engine import Engine, Setup
-from .module_source import ModuleSource, with_precision_of
-from .options import Options, options_of, takes_options
-from .schedules import Fixed, with_key
-from .session import Schedule
-from .shadow import ShadowStyle
 
 _MODULE = "module."
 

@@ -12,20 +12,20 @@ import torch
 
 from .. import _library
 from .._arguments import whole_number
+from .._ema import state as states
+from .._ema.arguments import number
+from .._ema.engine import Engine, Setup
+from .._ema.module_source import ModuleSource
+from .._ema.options import Options, options_of, takes_options
+from .._ema.schedules import Fixed, decay_of, fixed_error
+from .._ema.session import Schedule
+from .._ema.shadow import ShadowStyle
 from .._files.layouts import counts_of
 from .._models.compiled import in_each_step
 from .._models.loading import foreign_state
 from .._models.modules import plain_attribute, rounds_fused, unwrap
 from .._warn import UsageWarning, warn
-from . import state as states
 from .adapter import ModuleAverage
-from .arguments import number
-from .engine import Engine, Setup
-from .module_source import ModuleSource
-from .options import Options, options_of, takes_options
-from .schedules import Fixed, decay_of, fixed_error
-from .session import Schedule
-from .shadow import ShadowStyle
 
 
 class _Decay(float):

@@ -8,16 +8,16 @@ from typing import Any
 
 import torch
 
+from .._ema import state as states
+from .._ema.engine import Setup
+from .._ema.module_source import ModuleSource
+from .._ema.options import Options
 from .._models.modules import Place, Places, unwrap
 from .._ranks.boxes import is_dtensor
 from .._ranks.held import held_of
 from .._score_feed import ScoreFeed
 from .._warn import ModelWarning, warn
-from . import state as states
-from .engine import Setup
 from .model_ema import ModelEMA
-from .module_source import ModuleSource
-from .options import Options
 
 
 class CallbackEMA(ModelEMA):

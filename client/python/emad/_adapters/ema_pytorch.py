@@ -11,17 +11,17 @@ from typing import Any
 
 import torch
 
+from .._ema import state as states
+from .._ema.engine import Engine
+from .._ema.module_source import ModuleSource
+from .._ema.options import options_of, takes_options
+from .._ema.shadow import ShadowStyle
 from .._models.compiled import in_each_step
 from .._models.loading import foreign_state
 from .._models.modules import Places, canonical_name, unwrap
 from .._models.selection import copying
 from .._models.validation import Validation
 from .._tensors import as_real
-from . import state as states
-from .engine import Engine
-from .module_source import ModuleSource
-from .options import options_of, takes_options
-from .shadow import ShadowStyle
 from .wrapping import LateAdapter, start_engine, unwrapped_extras, with_schedule
 
 _FIXED = (

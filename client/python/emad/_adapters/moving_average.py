@@ -11,6 +11,14 @@ from typing import Any, Optional
 import torch
 
 from .._arguments import whole_number
+from .._ema import state as states
+from .._ema.arguments import number, refusal
+from .._ema.engine import Engine, Setup
+from .._ema.module_source import ModuleSource
+from .._ema.options import options_of, takes_options
+from .._ema.parameter_source import ParameterSource
+from .._ema.schedules import fixed_error
+from .._ema.session import Schedule
 from .._errors import ManifestError
 from .._models.compiled import in_each_step
 from .._models.live import Tensors
@@ -18,15 +26,7 @@ from .._models.loading import foreign_state
 from .._models.modules import canonical_names, register_all, unwrap
 from .._ranks.boxes import is_dtensor
 from .._ranks.held import reshard
-from . import state as states
 from .adapter import Adapter
-from .arguments import number, refusal
-from .engine import Engine, Setup
-from .module_source import ModuleSource
-from .options import options_of, takes_options
-from .parameter_source import ParameterSource
-from .schedules import fixed_error
-from .session import Schedule
 
 Parameters = Optional[Iterable[torch.nn.Parameter]]
 

@@ -7,16 +7,16 @@ from typing import Any
 
 import torch
 
+from .._ema.arguments import number
+from .._ema.engine import Setup
+from .._ema.module_source import ModuleSource
+from .._ema.options import Options, takes_options
+from .._ema.schedules import Fixed, warmup_decay
+from .._ema.session import Schedule
+from .._ema.shadow import ShadowStyle
 from .._models.compiled import in_each_step
 from .._models.modules import unwrap
-from .arguments import number
 from .averaged_model import AveragedModel
-from .engine import Setup
-from .module_source import ModuleSource
-from .options import Options, takes_options
-from .schedules import Fixed, warmup_decay
-from .session import Schedule
-from .shadow import ShadowStyle
 
 
 @takes_options

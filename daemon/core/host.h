@@ -13,6 +13,7 @@
 
 #include "daemon/core/average/apply.h"
 #include "daemon/core/common/event.h"
+#include "daemon/core/common/work.h"
 #include "daemon/core/peer.h"
 #include "proto/wire/limits.h"
 #include "proto/wire/message.h"
@@ -32,13 +33,19 @@ struct memory {
 	int fd_read_only; /* -1: nobody else reads the segment */
 };
 
+enum order_kind {
+	ORDER_MODEL,         /* the head and the slots of a new model */
+	ORDER_STAGES,        /* the stages of one rank */
+	ORDER_PROFILE_SLOTS, /* slots for other profiles, for a model that has slots */
+	ORDER_ROLLBACK_SLOT, /* a slot for a checkpoint that has other profiles than the model */
+	ORDER_FILL,          /* memory[0] exists, and the part that this order calls its hole gets memory */
+};
+
 /* Memory that the core wants. Owned by the core; lent to the host until service_memory_made. */
 struct segment_order {
+	enum order_kind kind;
 	uint64_t model; /* the model's id */
-	uint64_t epoch; /* of the registration that a stage is for; 0: head and slots */
-	bool for_profile_change;    /* slots of a new geometry, for a model that has slots */
-	bool for_rollback;  /* a slot for a version from disk that has other profiles than the model */
-	bool fills;     /* memory[0] exists, and the part that this order calls its hole gets memory */
+	uint64_t epoch; /* of the registration that the stages are for */
 	uint32_t rank;
 	uint32_t count;
 	struct memory memory[SLOT_COUNT_MAX + 1]; /* the core gives bytes and segment, the host makes the rest */
@@ -47,7 +54,8 @@ struct segment_order {
 	uint64_t first_step_bytes; /* what the trainer needs besides, in the same control group, for its first step */
 	uint64_t lacking_bytes;                   /* with STATUS_EMEMORY: how much more memory would have been enough */
 	struct reason reason;                     /* with status 0: why the next daemon will not find the segments */
-	struct segment_order *next; /* the host's */
+	struct segment_order *next; /* while it waits for evictions */
+	struct work work;           /* the host's */
 	size_t pieces_bytes;        /* of a stage: its rank's pieces, for the next daemon */
 	uint8_t pieces[];
 };
@@ -74,6 +82,21 @@ struct process_facts {
 	uint64_t resident_bytes, virtual_bytes;
 	uint64_t open_file_count, open_file_count_max;
 	uint64_t thread_count;
+};
+
+/* What the daemon says about itself. Borrowed for the service's life. */
+struct service_facts {
+	const char *agent; /* "emad 0.1.0" */
+	const char *runtime_dir;
+	const char *state_dir; /* NULL or "": nothing is kept on disk */
+	const char *segments_dir; /* where segments are files, whose size cannot be sealed; NULL or "": they are sealed */
+	const char *http_listen;  /* where HTTP is served in fact, with blanks between the addresses and paths */
+	const char *unreachable;  /* why other hosts do not reach this daemon where they should; NULL or "": they do */
+	int64_t uid;              /* the daemon's own */
+	uint64_t pid;
+	uint64_t worker_count;
+	uint64_t started_ms; /* monotonic */
+	uint64_t started_us; /* since 1970; it does not change, so that a program that watches it sees restarts alone */
 };
 
 struct host {

@@ -38,14 +38,14 @@ ONE_FILE_EACH = (
 )
 
 JANSSON_FILES = ("client/emactl/terminal/answer.h", "daemon/core/common/attributes.c", "daemon/core/config/config_text.c",
-                 "daemon/core/store/generation_text.c", "daemon/core/store/generation_decode.c", "daemon/core/model/history.c", "daemon/core/model/scores.c", "daemon/core/common/json_text.c",
+                 "daemon/core/model/generation_text.c", "daemon/core/model/generation_decode.c", "daemon/core/model/history.c", "daemon/core/model/scores.c", "daemon/core/common/json_text.c",
                  "daemon/core/report/report_json.h")
 
 PURE = ("proto/", "daemon/core/")
 # Of arpa/inet.h nothing but the reading of addresses: inet_pton asks nobody.
 PURE_HEADERS = set(
     "arpa/inet.h arm_neon.h assert.h ctype.h emmintrin.h errno.h float.h immintrin.h inttypes.h jansson.h limits.h math.h "
-    "msgpack.h msgpack/unpack_define.h msgpack/unpack_template.h stdalign.h stdarg.h stdatomic.h stdbool.h stddef.h stdint.h stdio.h stdlib.h string.h xxhash.h".split()
+    "msgpack.h msgpack/unpack_define.h msgpack/unpack_template.h stdalign.h stdarg.h stdatomic.h stdbool.h stddef.h stdint.h stdio.h stdlib.h string.h sys/queue.h xxhash.h".split()
 )
 # fprintf is allowed: without the functions listed here it can only write to a stream of memory.
 IMPURE = re.compile(

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """
 Proves that calls and includes go one way: which folder of the daemon's core, of the library and of the Python package may
-call which, and that no files of C and no modules of the Python package call each other in a circle, except within STATE. A module is a source with
-its header.
+call which, and that no files of C and no modules of the Python package call each other in a circle.
+A module is a source with its header.
 """
 
 from __future__ import annotations
@@ -16,20 +16,15 @@ import lint
 
 # From the lowest to the highest; "" is what lies beside the folders.
 FOLDERS = {
-    "daemon/core/": ("common", "config", "average", "model", "adopt", "report", "requests", "service", "http", ""),
+    "daemon/core/": (
+        "common", "config", "average", "model", "state", "catalog", "store", "lifecycle", "adopt", "report", "requests",
+        "service", "http", "",
+    ),
     "client/": ("connection", "memory", "files", "push", "view", "", "emactl", "examples"),
     "client/emactl/": (
         "terminal", "requests", "tensors", "files", "watch", "publish", "verify", "explain", "doctor", "commands", ""
     ),
 }
-# These count as daemon/core/model/. `struct model` and `struct service` embed each other's parts, so their folders are
-# subjects within one layer, whose modules may call each other.
-STATE = tuple("daemon/core/" + part for part in (
-    "model/", "catalog/", "store/", "service/service_state", "service/service_events", "service/call_state", "service/due",
-    "service/shutdown",
-))
-# Any file may include it: it declares what the core as a whole offers.
-ENTRY_POINTS = "daemon/core/service/service.h"
 PACKAGE = "client/python/emad/"
 PACKAGE_FOLDERS = ("_push", "_device", "_models", "_files", "_ranks", "_ema", "_adapters", "_drop_ins")
 # What everybody may use; nothing there calls anybody.
@@ -75,8 +70,6 @@ def calls(files: dict[str, str]) -> Edges:
 
 def folder_of(module: str, root: str) -> str:
     """The folder right below root that the module lies in; "" for root itself."""
-    if module.startswith(STATE):
-        return "model"
     folder, slash, _ = module.removeprefix(root).partition("/")
     return folder if slash else ""
 
@@ -102,7 +95,7 @@ def check_includes(files: dict[str, str]) -> list[str]:
     for root, folders in FOLDERS.items():
         for path in (path for path in files if path.startswith(root) and path.endswith((".c", ".h"))):
             above = set(folders[folders.index(folder_of(path, root)) + 1 :]) - {""}
-            included = (other for other in INCLUDE.findall(files[path]) if other.startswith(root) and other != ENTRY_POINTS)
+            included = (other for other in INCLUDE.findall(files[path]) if other.startswith(root))
             findings += [f"{path}: includes {other}, which is above" for other in included if folder_of(other, root) in above]
     return findings
 
@@ -153,7 +146,7 @@ def check_circles(files: dict[str, str]) -> list[str]:
         inner = GROUPS[:number]
         part = {path: text for path, text in files.items() if path.startswith(group) and not path.startswith(inner)}
         edges = calls(part)
-        findings += [circle_text(edges, circle) for circle in circles(edges) if not all(m.startswith(STATE) for m in circle)]
+        findings += [circle_text(edges, circle) for circle in circles(edges)]
     return findings
 
 

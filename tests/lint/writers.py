@@ -27,8 +27,8 @@ PARTS = {
     "votes": ("model/update/votes",),
     "update": ("model/update/update",),
     "old_average": ("model/profile_change",),
-    "due": ("service/due",),
-    "eviction": ("catalog/eviction",),
+    "due": ("state/due",),
+    "eviction": ("lifecycle/eviction",),
 }
 # Variables of these names have the same structs, but hold what is read from disk or written there, not the model's state.
 COPIES = ("generation",)

@@ -8,7 +8,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "daemon/core/catalog/average_id.h"
+#include "daemon/core/model/average_id.h"
 #include "daemon/io/store/files.h"
 #include "proto/wire/layout.h"
 #include "tests/unit/disk_model.h"

@@ -323,7 +323,7 @@ void fake_host_make(struct fake_host *host)
 	host->first_step_bytes = order->first_step_bytes;
 	order->lacking_bytes = 0;
 	for (uint32_t i = 0; i < order->count; i++)
-		order->lacking_bytes += order->fills ? order->memory[i].hole_bytes
+		order->lacking_bytes += order->kind == ORDER_FILL ? order->memory[i].hole_bytes
 		                                     : order->memory[i].bytes - order->memory[i].hole_bytes;
 	if (host->memory_room > 0 && host->segment_bytes + order->lacking_bytes > host->memory_room) {
 		order->lacking_bytes -= host->memory_room - host->segment_bytes;
@@ -331,7 +331,7 @@ void fake_host_make(struct fake_host *host)
 	}
 	if (order->status)
 		reason_set(&order->reason, order->status, "9 bytes are needed and 3 are available");
-	else if (order->fills)
+	else if (order->kind == ORDER_FILL)
 		fake_memory_fill(host, &order->memory[0]);
 	else
 		fake_memory_make(host, order);

@@ -3,6 +3,7 @@
  */
 #pragma once
 
+#include "daemon/core/catalog/limits.h"
 #include "tests/unit/one_service.h"
 #include "tests/unit/push.h"
 #include "tests/unit/random_model.h"

@@ -3,12 +3,13 @@
  */
 #pragma once
 
+#include "daemon/core/catalog/catalog.h"
 #include "tests/unit/fake_clients.h"
 
 #include <check.h>
 #include <string.h>
 
-#include "daemon/core/service/service_state.h"
+#include "daemon/core/state/service_state.h"
 
 static struct fake_host host;
 

@@ -3,6 +3,7 @@
  */
 #include "tests/unit/service_walk.h"
 
+#include "daemon/core/catalog/catalog.h"
 #include "daemon/core/model/ranks/seal.h"
 #include "daemon/core/requests/call.h"
 #include "tests/unit/random_model.h"

@@ -12,7 +12,7 @@
 #include "daemon/core/model/memory/segments.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/model/ranks/seal.h"
-#include "daemon/core/service/service_state.h"
+#include "daemon/core/state/service_state.h"
 
 /* ---- stages ------------------------------------------------------------------------------------------------------ */
 

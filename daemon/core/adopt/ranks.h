@@ -11,7 +11,7 @@
 
 #include "daemon/core/adopt/leftovers.h"
 #include "daemon/core/model/model.h"
-#include "daemon/core/service/service.h"
+#include "daemon/core/state/service_state.h"
 
 /* Snapshots that were acknowledged: to be averaged now, or lost. */
 struct ranks_found {

@@ -9,16 +9,12 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "daemon/core/catalog/cleanup.h"
-#include "daemon/core/service/service_state.h"
-#include "daemon/core/store/job.h"
+#include "daemon/core/state/service_state.h"
 #include "proto/util/sentence.h"
 
 enum {
 	INSPECT_DELAY_MS = 5000, /* after a scan, so that the daemon first serves those who have waited for its start */
-	SCAN_INTERVAL_MS = 3600000,
-	PATIENCE_MS = 1000,
-	INSPECTING_COUNT_MAX = 4,
+	CLEANUP_DELAY_MS = 5000,
 };
 
 /* ---- entries ----------------------------------------------------------------------------------------------------- */
@@ -34,15 +30,29 @@ struct catalog_entry *catalog_find(const struct service *service, const char *na
 	struct catalog_entry *entry;
 
 	base_name_write(name, base);
-	for (entry = service->catalog.buckets[bucket_of(base)]; entry && strcmp(entry->name, base) != 0;)
+	for (entry = service->catalog->buckets[bucket_of(base)]; entry && strcmp(entry->name, base) != 0;)
 		entry = entry->bucket_next;
 	return entry;
+}
+
+struct model *service_find(const struct service *service, const char *name, size_t name_bytes)
+{
+	char text[MODEL_NAME_BYTES_MAX + 1];
+	const struct catalog_entry *entry;
+
+	if (text_copy((struct text){ .bytes = name, .count = name_bytes }, text, sizeof text) != 0 || strlen(text) != name_bytes)
+		return NULL;
+	entry = catalog_find(service, text);
+	for (struct model *model = entry ? entry->models : NULL; model; model = model->name_next)
+		if (model_has_name(model) && strcmp(model->name, text) == 0)
+			return model;
+	return NULL;
 }
 
 /* Finds or creates an entry. NULL: out of memory. */
 static struct catalog_entry *entry_get(struct service *service, const char *name)
 {
-	struct catalog *catalog = &service->catalog;
+	struct catalog *catalog = service->catalog;
 	struct catalog_entry *entry = catalog_find(service, name);
 
 	if (entry || !(entry = calloc(1, sizeof *entry)))
@@ -109,14 +119,14 @@ void catalog_drop_model(struct service *service, struct model *model)
 
 void catalog_prune(struct service *service)
 {
-	for (struct catalog_entry **link = &service->catalog.entries; *link;) {
+	for (struct catalog_entry **link = &service->catalog->entries; *link;) {
 		struct catalog_entry *entry = *link, **in_bucket;
 
 		if (!is_vacant(entry)) {
 			link = &entry->next;
 			continue;
 		}
-		for (in_bucket = &service->catalog.buckets[bucket_of(entry->name)]; *in_bucket != entry;)
+		for (in_bucket = &service->catalog->buckets[bucket_of(entry->name)]; *in_bucket != entry;)
 			in_bucket = &(*in_bucket)->bucket_next;
 		*in_bucket = entry->bucket_next;
 		*link = entry->next;
@@ -126,10 +136,10 @@ void catalog_prune(struct service *service)
 
 void catalog_finish(struct service *service)
 {
-	while (service->catalog.entries) {
-		struct catalog_entry *entry = service->catalog.entries;
+	while (service->catalog->entries) {
+		struct catalog_entry *entry = service->catalog->entries;
 
-		service->catalog.entries = entry->next;
+		service->catalog->entries = entry->next;
 		entry_free(entry);
 	}
 }
@@ -205,7 +215,7 @@ void catalog_names(const struct service *service, char *text, size_t capacity)
 	size_t used = 0;
 
 	text[0] = '\0';
-	for (const struct catalog_entry *entry = service->catalog.entries; entry; entry = entry->next) {
+	for (const struct catalog_entry *entry = service->catalog->entries; entry; entry = entry->next) {
 		for (size_t i = 0; i < entry->inventory.count; i++) {
 			const struct stored_directory *at = entry->inventory.items[i];
 			const char *quote = sentence_name_quote(at->model);
@@ -237,93 +247,6 @@ static void inspection_want(struct catalog *catalog, const struct instant *now, 
 	catalog->queue = entry;
 }
 
-static void queue_advance(struct service *service, const struct instant *now);
-
-static void inspected(struct service *service, const struct instant *now, struct model *model, struct store_job *job)
-{
-	struct catalog *catalog = &service->catalog;
-
-	(void)model;
-	catalog_find(service, job->name)->is_inspecting = false;
-	catalog->inspecting_count--;
-	catalog->is_stalled = false;
-	if (catalog->patience_ms != 0)
-		catalog->patience_ms = now->monotonic_ms + PATIENCE_MS;
-	if (job->status != 0 && job->status != STATUS_ESHUTDOWN)
-		service_event(service, EVENT_WARNING, job->name, job->status, "%s: its files cannot be inspected: %s", job->name,
-		              store_job_message(job));
-	queue_advance(service, now);
-}
-
-/* Without memory the entry stays as it is until the next scan. */
-static void inspect(struct service *service, const struct instant *now, struct catalog_entry *entry)
-{
-	struct store_job *job = store_job_create(JOB_INSPECT, entry->name, NULL);
-
-	entry->is_due = false;
-	for (size_t i = 0; job && i < entry->inventory.count; i++) {
-		struct stored_directory name = *entry->inventory.items[i];
-
-		name.state = STORED_LISTED;
-		name.summary = (struct run_summary){ .kept = NULL };
-		if (!inventory_put(&job->directories, &name)) {
-			store_job_destroy(job);
-			job = NULL;
-		}
-	}
-	if (!job)
-		return;
-	job->done = inspected;
-	entry->is_inspecting = true;
-	service->catalog.inspecting_count++;
-	store_submit(service, now, job);
-}
-
-static void queue_advance(struct service *service, const struct instant *now)
-{
-	struct catalog *catalog = &service->catalog;
-
-	while (catalog->inspect_ms == 0 && catalog->queue && catalog->inspecting_count < INSPECTING_COUNT_MAX && !service->stopping) {
-		struct catalog_entry *entry = catalog->queue;
-
-		/* A directory has appeared since its running inspection was submitted. */
-		if (entry->is_due && entry->is_inspecting)
-			return;
-		catalog->queue = entry->queue_next;
-		entry->is_queued = false;
-		if (entry->is_due)
-			inspect(service, now, entry);
-	}
-	if (catalog->queue || catalog->inspecting_count > 0)
-		return;
-	catalog->patience_ms = 0;
-	catalog->cleanup_ms = now->monotonic_ms;
-}
-
-bool catalog_knows(struct service *service, const struct instant *now, const char *name)
-{
-	struct catalog_entry *entry = catalog_find(service, name);
-
-	if (entry && entry->is_due && !entry->is_inspecting && !service->stopping)
-		inspect(service, now, entry);
-	return !(entry && entry->is_inspecting) && !store_is_moving(service, name);
-}
-
-bool catalog_knows_all(struct service *service, const struct instant *now)
-{
-	struct catalog *catalog = &service->catalog;
-
-	if (catalog->queue) {
-		catalog->inspect_ms = 0;
-		queue_advance(service, now);
-	}
-	if (catalog->inspecting_count == 0 || catalog->is_stalled)
-		return true;
-	if (catalog->patience_ms == 0)
-		catalog->patience_ms = now->monotonic_ms + PATIENCE_MS;
-	return false;
-}
-
 /* ---- changes ----------------------------------------------------------------------------------------------------- */
 
 /* Adds a directory of which only the name is known. NULL: out of memory. */
@@ -338,32 +261,23 @@ static struct catalog_entry *name_add(struct service *service, const char *name)
 	return inventory_put(&entry->inventory, &directory) ? entry : NULL;
 }
 
-int catalog_take_scan(struct service *service, const struct instant *now, const struct store_job *job)
+int catalog_take_scan(struct service *service, const struct instant *now, char *const *names, size_t count)
 {
-	struct catalog *catalog = &service->catalog;
+	struct catalog *catalog = service->catalog;
 	int code = 0;
 
-	catalog->scan_ms = now->monotonic_ms + SCAN_INTERVAL_MS;
-	for (size_t i = 0; !code && i < job->scan.count; i++)
-		code = name_add(service, job->scan.names[i]) ? 0 : -ENOMEM;
+	catalog->scan_ms = now->monotonic_ms + CATALOG_SCAN_INTERVAL_MS;
+	for (size_t i = 0; !code && i < count; i++)
+		code = name_add(service, names[i]) ? 0 : -ENOMEM;
 	for (struct catalog_entry *entry = catalog->entries; entry; entry = entry->next)
 		if (entry->inventory.count > 0)
 			inspection_want(catalog, now, entry);
 	return code;
 }
 
-static void rescanned(struct service *service, const struct instant *now, struct model *model, struct store_job *job)
-{
-	(void)model;
-	if (job->status != 0)
-		service_event(service, EVENT_WARNING, NULL, job->status, "the state directory cannot be scanned: %s", store_job_message(job));
-	else
-		(void)catalog_take_scan(service, now, job);
-}
-
 /* False: out of memory. */
-static bool directory_take(struct service *service, const struct instant *now, const struct store_job *job,
-                           struct stored_directory *directory)
+static bool directory_take(struct service *service, const struct instant *now, struct stored_directory *directory,
+                           bool is_inspection)
 {
 	struct catalog_entry *entry = entry_get(service, directory->model);
 	const struct stored_directory *before;
@@ -379,45 +293,24 @@ static bool directory_take(struct service *service, const struct instant *now, c
 			inventory_remove(&entry->inventory, index);
 		return true;
 	}
-	if (directory->state == STORED_LISTED && job->kind == JOB_INSPECT)
+	if (directory->state == STORED_LISTED && is_inspection)
 		return true;
 	/* A read error may pass. Without a second look it would hide a run until the next scan. */
-	if (directory->state == STORED_LISTED || (directory->state == STORED_UNREADABLE && job->kind != JOB_INSPECT))
-		inspection_want(&service->catalog, now, entry);
-	else if (!directory->is_in_place && !stored_is_version(directory) && job->kind != JOB_INSPECT)
+	if (directory->state == STORED_LISTED || (directory->state == STORED_UNREADABLE && !is_inspection))
+		inspection_want(service->catalog, now, entry);
+	else if (!directory->is_in_place && !stored_is_version(directory) && !is_inspection)
 		cleanup_schedule(service, now);
-	directory->is_dropped = before && before->is_dropped && job->kind == JOB_INSPECT;
+	directory->is_dropped = before && before->is_dropped && is_inspection;
 	return inventory_put(&entry->inventory, directory) != NULL;
 }
 
-/* Unloads the versions and archived runs of the job's base whose names mean something else by now. Readers keep their views. */
-static void stale_models_unload(struct service *service, const struct store_job *job)
+void catalog_update(struct service *service, const struct instant *now, struct inventory *directories,
+                    bool is_inspection, bool is_complete)
 {
-	const struct catalog_entry *entry = catalog_find(service, job->base);
-
-	for (struct model *model = entry ? entry->models : NULL; model; model = model->name_next) {
-		const struct slot_header *newest = versions_newest(&model->versions);
-		const struct stored_directory *directory;
-
-		if (!model->facts.scored || !model_is_available(model) || !newest)
-			continue;
-		directory = catalog_directory(service, model->name);
-		if (!directory || (directory->state == STORED_KNOWN &&
-		                   (directory->summary.run.id != model->facts.average_id || directory->summary.version != newest->version)))
-			service_remove(service, model);
-	}
-}
-
-void catalog_update(struct service *service, const struct instant *now, struct store_job *job)
-{
-	bool is_complete = !job->is_incomplete;
-
-	for (size_t i = 0; i < job->directories.count; i++)
-		is_complete = directory_take(service, now, job, job->directories.items[i]) && is_complete;
+	for (size_t i = 0; i < directories->count; i++)
+		is_complete = directory_take(service, now, directories->items[i], is_inspection) && is_complete;
 	if (!is_complete)
-		service->catalog.scan_ms = now->monotonic_ms + INSPECT_DELAY_MS;
-	if (job->directories.count > 0)
-		stale_models_unload(service, job);
+		service->catalog->scan_ms = now->monotonic_ms + INSPECT_DELAY_MS;
 }
 
 int catalog_note_saved(struct service *service, const struct model *model)
@@ -441,63 +334,16 @@ void catalog_note_empty(struct service *service, const char *name)
 
 void catalog_wake(struct service *service)
 {
-	service->catalog.wakes = true;
+	service->catalog->wakes = true;
 }
 
 void catalog_wake_later(struct service *service, const struct instant *now)
 {
-	service->catalog.wake_ms = now->monotonic_ms + 1;
+	service->catalog->wake_ms = now->monotonic_ms + 1;
 }
 
-static bool is_due(uint64_t due_ms, const struct instant *now)
+void cleanup_schedule(struct service *service, const struct instant *now)
 {
-	return due_ms != 0 && due_ms <= now->monotonic_ms;
-}
-
-uint64_t catalog_due_ms(const struct service *service)
-{
-	const struct catalog *catalog = &service->catalog;
-	const uint64_t times[] = { catalog->inspect_ms, catalog->patience_ms, catalog->scan_ms, catalog->cleanup_ms, catalog->wake_ms };
-	uint64_t due_ms = UINT64_MAX;
-
-	for (size_t i = 0; !service->stopping && i < sizeof times / sizeof times[0]; i++)
-		if (times[i] != 0 && times[i] < due_ms)
-			due_ms = times[i];
-	return due_ms;
-}
-
-void catalog_tick(struct service *service, const struct instant *now)
-{
-	struct catalog *catalog = &service->catalog;
-
-	if (service->stopping)
-		return;
-	if (is_due(catalog->wake_ms, now)) {
-		catalog->wake_ms = 0;
-		catalog_wake(service);
-	}
-	if (is_due(catalog->patience_ms, now)) {
-		catalog->patience_ms = 0;
-		catalog->is_stalled = true;
-		catalog_wake(service);
-	}
-	if (is_due(catalog->scan_ms, now)) {
-		struct store_job *job = store_job_create(JOB_SCAN, "", NULL);
-
-		catalog->scan_ms = now->monotonic_ms + SCAN_INTERVAL_MS;
-		if (job) {
-			job->done = rescanned;
-			store_submit(service, now, job);
-		}
-	}
-	if (is_due(catalog->inspect_ms, now)) {
-		catalog->inspect_ms = 0;
-		queue_advance(service, now);
-	}
-	if (is_due(catalog->cleanup_ms, now)) {
-		catalog->cleanup_ms = 0;
-		/* The limits need the sizes of all runs. The last inspection schedules them again. */
-		if (!catalog->queue && catalog->inspecting_count == 0)
-			cleanup_apply_limits(service, now);
-	}
+	if (service->catalog->cleanup_ms == 0 && service->catalog->has_scanned)
+		service->catalog->cleanup_ms = now->monotonic_ms + CLEANUP_DELAY_MS;
 }

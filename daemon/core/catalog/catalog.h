@@ -14,9 +14,8 @@
 struct instant;
 struct model;
 struct service;
-struct store_job;
 
-enum { CATALOG_BUCKET_COUNT = 8192 };
+enum { CATALOG_BUCKET_COUNT = 8192, CATALOG_SCAN_INTERVAL_MS = 3600000 };
 
 struct catalog_entry {
 	struct catalog_entry *next, *bucket_next, *queue_next;
@@ -31,6 +30,8 @@ struct catalog {
 	struct catalog_entry *entries; /* owned; newest first */
 	struct catalog_entry *buckets[CATALOG_BUCKET_COUNT];
 	struct catalog_entry *queue; /* to be inspected */
+	struct load_note *notes;     /* owned */
+	bool has_scanned;            /* the start is over; never without a state directory */
 	uint32_t inspecting_count;
 	uint64_t inspect_ms;  /* when the queue is begun; 0: it has been */
 	uint64_t patience_ms; /* until when `list` waits for the next inspection; 0: it does not wait */
@@ -45,6 +46,9 @@ struct catalog {
 
 struct catalog_entry *catalog_find(const struct service *service, const char *name);
 
+/* The model of that name, also while its memory is being made, or NULL. */
+struct model *service_find(const struct service *service, const char *name, size_t name_bytes);
+
 /* The inventory of a name's base; empty if it has no entry. */
 const struct inventory *catalog_inventory(const struct service *service, const char *name);
 
@@ -57,12 +61,6 @@ int catalog_runs(const struct service *service, const char *name, struct run_lis
 /* Whether a directory holds a version of a model that exists, in memory or on disk. Lists show only that model. */
 bool catalog_is_version(const struct service *service, const struct stored_directory *directory);
 
-/* Whether the catalog is up to date on a name. If not, requests that wait for the disk are handled again when it is. */
-bool catalog_knows(struct service *service, const struct instant *now, const char *name);
-
-/* The same for all names. It also says yes once the disk has been silent for a second. */
-bool catalog_knows_all(struct service *service, const struct instant *now);
-
 /* The models that are only on disk, for people: "m1, m2, m3 and 871 more". "": there are none. */
 void catalog_names(const struct service *service, char *text, size_t capacity);
 
@@ -74,10 +72,11 @@ void catalog_add_model(struct service *service, struct model *model);
 void catalog_drop_model(struct service *service, struct model *model);
 
 /* Takes the names that a scan has found. -ENOMEM. */
-int catalog_take_scan(struct service *service, const struct instant *now, const struct store_job *job);
+int catalog_take_scan(struct service *service, const struct instant *now, char *const *names, size_t count);
 
-/* Takes the directories that a complete job has changed. */
-void catalog_update(struct service *service, const struct instant *now, struct store_job *job);
+/* Takes the directories that a complete job has changed. Unless these are all of them, a scan follows soon. */
+void catalog_update(struct service *service, const struct instant *now, struct inventory *directories,
+                    bool is_inspection, bool is_complete);
 
 /* Makes sure that a model which is about to leave memory is found on disk. -ENOMEM. */
 int catalog_note_saved(struct service *service, const struct model *model);
@@ -92,9 +91,10 @@ void catalog_outdate(struct service *service, const char *name);
 void catalog_wake(struct service *service);
 void catalog_wake_later(struct service *service, const struct instant *now);
 
+/* Has the limits applied in a few seconds, because a run was archived or has left memory. */
+void cleanup_schedule(struct service *service, const struct instant *now);
+
 /* Frees the entries that have no model and no directory. */
 void catalog_prune(struct service *service);
 
-uint64_t catalog_due_ms(const struct service *service);
-void catalog_tick(struct service *service, const struct instant *now);
 void catalog_finish(struct service *service);

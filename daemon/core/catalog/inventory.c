@@ -9,8 +9,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "daemon/core/catalog/average_id.h"
-#include "daemon/core/store/generation_text.h"
+#include "daemon/core/model/average_id.h"
+#include "daemon/core/model/generation_text.h"
 #include "proto/util/array.h"
 
 static const char RUN_MARK[] = "@run-";

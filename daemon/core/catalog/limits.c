@@ -5,10 +5,11 @@
 
 #include <inttypes.h>
 #include <stdlib.h>
+#include <string.h>
 
 #include "daemon/core/model/model.h"
 #include "daemon/core/model/owner.h"
-#include "daemon/core/service/service_state.h"
+#include "daemon/core/state/service_state.h"
 
 uint64_t service_memory_bytes(const struct service *service)
 {
@@ -237,4 +238,41 @@ void limits_warn(const struct service *service)
 		              ": they stay, and new ones are refused until 'emactl remove' has made room",
 		              settings->segment_count_max, segments);
 	owners_warn(service);
+}
+
+static int sum_compare(const void *a, const void *b)
+{
+	const struct owner_sum *first = a, *second = b;
+
+	return first->owner.uid != second->owner.uid ? (first->owner.uid > second->owner.uid ? 1 : -1)
+	                                             : strcmp(first->owner.token, second->owner.token);
+}
+
+struct owner_sum *owner_sums(const struct service *service, uint32_t *ret_count)
+{
+	struct owner_sum *sums;
+	uint32_t count = 0, used = 0;
+
+	*ret_count = 0;
+	for (const struct model *model = service->models; model; model = model->next)
+		count += 2;
+	sums = count > 0 ? calloc(count, sizeof *sums) : NULL;
+	if (!sums)
+		return NULL;
+	count = 0;
+	for (const struct model *model = service->models; model; model = model->next) {
+		sums[count++] = (struct owner_sum){ model->facts.owner, model_is_listed(model), 0 };
+		sums[count++] = (struct owner_sum){ *owner_of_memory(model), 0, model_bytes_held(model) };
+	}
+	qsort(sums, count, sizeof *sums, sum_compare);
+	for (uint32_t i = 0; i < count; i++) {
+		if (used == 0 || !owner_equal(&sums[used - 1].owner, &sums[i].owner)) {
+			sums[used++] = sums[i];
+			continue;
+		}
+		sums[used - 1].model_count += sums[i].model_count;
+		sums[used - 1].memory_bytes += sums[i].memory_bytes;
+	}
+	*ret_count = used;
+	return sums;
 }

@@ -10,6 +10,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 
+#include "daemon/core/model/owner.h"
 #include "proto/wire/status.h"
 
 struct model;
@@ -38,3 +39,19 @@ int limits_check_growth(const struct service *service, const struct model *model
 
 /* Logs each limit that is exceeded, as it can be after a restart or a reload. The models stay. */
 void limits_warn(const struct service *service);
+
+/* Bytes of all models' segments, also those on their way. */
+uint64_t service_memory_bytes(const struct service *service);
+
+/* What the models of one owner come to. */
+struct owner_sum {
+	struct owner owner;
+	uint64_t model_count;
+	uint64_t memory_bytes; /* that the owner's registrations have made */
+};
+
+/*
+ * The owners of all models, in ascending order, to be freed with free(); NULL without memory, and where there are no
+ * models.
+ */
+struct owner_sum *owner_sums(const struct service *service, uint32_t *ret_count);

@@ -1,69 +1,18 @@
 /*
- * Which models there are: how they come into the service, are found in it, and leave it.
+ * See model_list.h.
  */
-#include "daemon/core/model/model.h"
-#include "daemon/core/service/service_state.h"
+#include "daemon/core/catalog/model_list.h"
 
 #include <assert.h>
-#include <string.h>
 
+#include "daemon/core/catalog/catalog.h"
 #include "daemon/core/failpoint.h"
+#include "daemon/core/state/due.h"
+#include "daemon/core/state/service_state.h"
 
-enum { EPOCHS_BETWEEN = 1 << 20 };
-
-void service_epochs_pass(struct service *service, uint64_t epoch)
+static struct model **id_place(struct service *service, uint64_t id)
 {
-	if (epoch < INT64_MAX && service->epoch_next <= epoch + EPOCHS_BETWEEN)
-		service->epoch_first = service->epoch_next = epoch + EPOCHS_BETWEEN + 1;
-}
-
-static struct model **id_place(const struct service *service, uint64_t id)
-{
-	return (struct model **)&service->by_id[id % MODEL_TABLE_SIZE];
-}
-
-struct model *service_find(const struct service *service, const char *name, size_t name_bytes)
-{
-	char text[MODEL_NAME_BYTES_MAX + 1];
-	const struct catalog_entry *entry;
-
-	if (text_copy((struct text){ .bytes = name, .count = name_bytes }, text, sizeof text) != 0 || strlen(text) != name_bytes)
-		return NULL;
-	entry = catalog_find(service, text);
-	for (struct model *model = entry ? entry->models : NULL; model; model = model->name_next)
-		if (model_has_name(model) && strcmp(model->name, text) == 0)
-			return model;
-	return NULL;
-}
-
-struct model *service_model(const struct service *service, uint64_t id)
-{
-	for (struct model *model = *id_place(service, id); model; model = model->id_next)
-		if (model->id == id)
-			return model;
-	return NULL;
-}
-
-void service_peer_asks(struct service *service, uint64_t peer, uint64_t model)
-{
-	struct peer_place *place = &service->peers[peer % PEER_TABLE_SIZE];
-
-	if (place->peer == 0)
-		*place = (struct peer_place){ .peer = peer, .model = model };
-	else if (place->peer == peer && model != 0 && place->model != model)
-		place->model = place->model == 0 ? model : UINT64_MAX;
-}
-
-bool service_peer_forget(struct service *service, uint64_t peer, struct model **ret_model)
-{
-	struct peer_place *place = &service->peers[peer % PEER_TABLE_SIZE];
-	const struct peer_place known = *place;
-
-	if (known.peer != peer)
-		return false;
-	*place = (struct peer_place){ .peer = 0 };
-	*ret_model = service_model(service, known.model);
-	return known.model != UINT64_MAX;
+	return &service->by_id[id % MODEL_TABLE_SIZE];
 }
 
 void service_include(struct service *service, struct model *model, struct model *predecessor)
@@ -123,33 +72,19 @@ void service_remove(struct service *service, struct model *model)
 	service_mark_changed(service, model);
 }
 
-void service_mark_changed(struct service *service, struct model *model)
+void service_unload_stale(struct service *service, const char *base)
 {
-	if (model->changed)
-		return;
-	model->changed = true;
-	model->changed_next = NULL;
-	*service->changed_end = model;
-	service->changed_end = &model->changed_next;
-}
+	const struct catalog_entry *entry = catalog_find(service, base);
 
-struct model *service_next_changed(struct service *service)
-{
-	struct model *model = service->changed;
+	for (struct model *model = entry ? entry->models : NULL; model; model = model->name_next) {
+		const struct slot_header *newest = versions_newest(&model->versions);
+		const struct stored_directory *directory;
 
-	if (!model)
-		return NULL;
-	service->changed = model->changed_next;
-	if (!service->changed)
-		service->changed_end = &service->changed;
-	model->changed = false;
-	return model;
-}
-
-bool service_awaited(const struct service *service, uint64_t awaited)
-{
-	for (const struct waiting_request *waiting = service->waiting; waiting; waiting = waiting->next)
-		if (waiting->awaited == awaited)
-			return true;
-	return false;
+		if (!model->facts.scored || !model_is_available(model) || !newest)
+			continue;
+		directory = catalog_directory(service, model->name);
+		if (!directory || (directory->state == STORED_KNOWN &&
+		                   (directory->summary.run.id != model->facts.average_id || directory->summary.version != newest->version)))
+			service_remove(service, model);
+	}
 }

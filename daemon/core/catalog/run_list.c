@@ -7,7 +7,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "daemon/core/catalog/average_id.h"
+#include "daemon/core/model/average_id.h"
 
 static int number_compare(uint64_t a, uint64_t b)
 {

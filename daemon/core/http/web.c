@@ -18,6 +18,9 @@
 #include "daemon/core/report/metrics.h"
 #include "daemon/core/report/report.h"
 #include "daemon/core/requests/call.h"
+#include "daemon/core/service/service.h"
+#include "daemon/core/service/service_inner.h"
+#include "daemon/core/store/catalog_scan.h"
 #include "proto/util/name.h"
 
 static void header(struct web_answer *answer, const char *name, const char *format, ...)

@@ -17,8 +17,6 @@
 #include <stdint.h>
 
 #include "daemon/core/average/geometry.h"
-#include "daemon/core/catalog/eviction.h"
-#include "daemon/core/catalog/replace.h"
 #include "daemon/core/config/settings.h"
 #include "daemon/core/host.h"
 #include "daemon/core/model/engines.h"
@@ -28,6 +26,8 @@
 #include "daemon/core/model/memory/saved_state.h"
 #include "daemon/core/model/memory/segments.h"
 #include "daemon/core/model/memory/versions.h"
+#include "daemon/core/model/notice.h"
+#include "daemon/core/model/on_disk.h"
 #include "daemon/core/model/profile_change.h"
 #include "daemon/core/model/ranks/enclosure.h"
 #include "daemon/core/model/ranks/trainer.h"
@@ -36,8 +36,6 @@
 #include "daemon/core/model/state.h"
 #include "daemon/core/model/update/update.h"
 #include "daemon/core/model/update/votes.h"
-#include "daemon/core/service/due.h"
-#include "daemon/core/store/on_disk.h"
 #include "proto/schedule/profile.h"
 #include "proto/tensor/manifest.h"
 #include "proto/wire/layout.h"
@@ -49,6 +47,21 @@ struct rank {
 	struct trainer trainer;
 	struct upload upload[STAGE_COUNT_MAX];
 	struct enclosure enclosures[STAGE_COUNT_MAX];
+};
+
+/* How long a model has been idle, and how far its eviction has come (lifecycle/eviction.h). */
+struct eviction {
+	uint64_t used_ms;  /* when the model became idle, or when a request last asked for it */
+	uint64_t due_ms;   /* when it is evicted; 0: not scheduled */
+	bool is_verifying; /* a job is checking that its checkpoint exists */
+	bool is_aborted;   /* a trainer got no memory for its stages before the first update */
+};
+
+/* A model's place in the heap of timers (state/due.h). */
+struct due {
+	uint64_t ms; /* monotonic; 0: the model is not in the heap */
+	struct model *child, *next;
+	struct model *previous; /* the sibling before it; of a first child the parent */
 };
 
 struct model {
@@ -133,9 +146,6 @@ void model_memory_drop(struct model *model, const struct host *host);
 /* Makes a successor an ordinary model, because it has inherited its predecessor's average or the predecessor is removed. */
 void model_detach(struct model *successor);
 
-/* Whether the head segment is there, with the records of the ranks. */
-bool model_has_memory(const struct model *model);
-
 /* Whether any rank's trainer is connected, or expected to reconnect. */
 bool model_has_trainer(const struct model *model);
 
@@ -144,6 +154,15 @@ bool model_has_known_trainer(const struct model *model);
 
 /* Whether an update is under way or due. Snapshots of a model with several ranks do not count: their step may never be complete. */
 bool model_is_updating(const struct model *model);
+
+/* Whether the model has had no update. See struct run_summary. */
+bool model_is_blank(const struct model *model);
+
+/* Whether the newest version has abandoned values, because a trainer that resumes has not seeded all profiles yet. */
+bool model_awaits_seed(const struct model *model);
+
+/* Whether a run has forked, and has no checkpoint under its new id yet. */
+bool model_is_forking(const struct model *model);
 
 /* Notes how a model's tensors differ from those of the model that it goes on from. -ENOMEM. */
 int model_note_changes(struct model *model, const char *changes);

@@ -19,7 +19,7 @@
 #include "proto/wire/status.h"
 
 struct model;
-struct service;
+struct settings;
 
 enum { OWNER_UNKNOWN = -1, OWNER_TEXT_BYTES = 48 };
 
@@ -28,26 +28,13 @@ struct owner {
 	char token[PEER_NAME_BYTES_MAX + 1]; /* name of a token that stands for no user; "": there is none */
 };
 
-struct owner owner_of_peer(const struct service *service, const struct peer *peer);
+struct owner owner_of_peer(const struct settings *settings, const struct peer *peer);
 
 /* For whom a model's memory counts: while slots for other profiles are being made, for the owner who wants them. */
 const struct owner *owner_of_memory(const struct model *model);
 
 bool owner_is_known(const struct owner *owner);
 bool owner_equal(const struct owner *a, const struct owner *b);
-
-/* What the models of one owner come to. */
-struct owner_sum {
-	struct owner owner;
-	uint64_t model_count;
-	uint64_t memory_bytes; /* that the owner's registrations have made */
-};
-
-/*
- * The owners of all models, in ascending order, to be freed with free(); NULL without memory, and where there are no
- * models.
- */
-struct owner_sum *owner_sums(const struct service *service, uint32_t *ret_count);
 
 /* "uid 1000", "token 'trainer'" */
 void owner_text(const struct owner *owner, char text[OWNER_TEXT_BYTES]);

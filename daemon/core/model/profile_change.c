@@ -127,7 +127,7 @@ static void profile_change_order(const struct model *model, struct segment_order
 {
 	memset(order, 0, sizeof *order);
 	order->model = model->id;
-	order->for_profile_change = true;
+	order->kind = ORDER_PROFILE_SLOTS;
 	order->count = model->slot_count;
 	memcpy(order->memory, model->profile_change.slots, model->slot_count * sizeof order->memory[0]);
 	snprintf(order->label, sizeof order->label, "emad:%.50s", model->name);

@@ -11,7 +11,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "daemon/core/store/retention.h"
+#include "daemon/core/common/retention.h"
 
 struct json_t *scores_create(void)
 {

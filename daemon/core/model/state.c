@@ -37,6 +37,11 @@ void model_set_state(struct model *model, enum model_state state)
 	assert(model_has_memory(model) || !(model_is_available(model) || state == MODEL_INHERITING));
 }
 
+bool model_has_memory(const struct model *model)
+{
+	return model->segments.head != NULL;
+}
+
 bool model_is_available(const struct model *model)
 {
 	return model->state == MODEL_SERVING || model->state == MODEL_IDLE || model->state == MODEL_EVICTING;

@@ -34,6 +34,9 @@ enum model_state {
 /* The only function that changes a model's state. Asserts that the diagram has the transition. */
 void model_set_state(struct model *model, enum model_state state);
 
+/* Whether the head segment is there, with the records of the ranks. */
+bool model_has_memory(const struct model *model);
+
 /* Whether requests can use the model: SERVING, IDLE or EVICTING. */
 bool model_is_available(const struct model *model);
 

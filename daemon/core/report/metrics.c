@@ -9,9 +9,12 @@
 #include <string.h>
 
 #include "daemon/core/average/kernel.h"
+#include "daemon/core/catalog/catalog.h"
+#include "daemon/core/catalog/limits.h"
+#include "daemon/core/lifecycle/loader.h"
 #include "daemon/core/model/owner.h"
 #include "daemon/core/report/metrics_models.h"
-#include "daemon/core/service/service_state.h"
+#include "daemon/core/state/service_state.h"
 #include "proto/util/name.h"
 
 static const struct {
@@ -77,7 +80,7 @@ static void daemon_write(struct exposition *page, const struct service *service)
 	exposition_gauge(page, "emad_start_time_seconds", "seconds", "when the daemon started, since 1970",
 	                 (double)service->facts.started_us / 1e6);
 	exposition_gauge(page, "emad_recovering", "", "1 while models are being recovered at the start",
-	                 service->loader.is_running && !service->loader.has_scanned);
+	                 service->loader->is_running && !service->catalog->has_scanned);
 	exposition_gauge(page, "emad_workers", "", "threads that average", (double)service->facts.worker_count);
 	exposition_gauge(page, "emad_models", "", "models that are there", (double)metrics_models_count(service));
 	exposition_gauge(page, "emad_models_limit", "", "models that may be there (models-max)",

@@ -7,7 +7,7 @@
 #include "daemon/core/model/model.h"
 #include "daemon/core/model/ranks/seal.h"
 #include "daemon/core/report/report_scores.h"
-#include "daemon/core/service/service_state.h"
+#include "daemon/core/state/service_state.h"
 #include "daemon/core/store/checkpoint.h"
 
 struct model_metric {

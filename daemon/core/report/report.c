@@ -6,10 +6,12 @@
 
 #include <stdlib.h>
 
-#include "daemon/core/store/checkpoint.h"
-#include "daemon/core/model/model.h"
-#include "daemon/core/service/service_state.h"
 #include "daemon/core/catalog/catalog.h"
+#include "daemon/core/catalog/limits.h"
+#include "daemon/core/lifecycle/loader.h"
+#include "daemon/core/model/model.h"
+#include "daemon/core/state/service_state.h"
+#include "daemon/core/store/checkpoint.h"
 #include "daemon/core/store/job.h"
 
 static json_t *limits_json(bool *whole, const struct settings *settings)
@@ -103,7 +105,7 @@ static json_t *left_rows(bool *whole, const struct service *service)
 {
 	json_t *rows = json_array();
 
-	for (const struct load_note *note = service->loader.notes; note; note = note->next)
+	for (const struct load_note *note = service->catalog->notes; note; note = note->next)
 		if (note->error != LOAD_OK)
 			report_append(whole, rows, json_pack("{s:s, s:s}", "model", note->name, "error", note->why.text));
 	return rows;
@@ -140,7 +142,7 @@ char *report_status(const struct service *service, const struct instant *now)
 	report_put(whole, root, "checkpoint", checkpoint_summary(whole, service));
 	report_put(whole, root, "left_on_disk", left_rows(whole, service));
 	report_put(whole, root, "state_dir_error",
-	           service->loader.scan_error.text[0] ? json_text_string("%s", service->loader.scan_error.text) : json_null());
+	           service->loader->scan_error.text[0] ? json_text_string("%s", service->loader->scan_error.text) : json_null());
 	report_put(whole, root, "limits", limits_json(whole, &service->settings));
 	report_put(whole, root, "counters", counters);
 	return report_dump(root, is_whole);

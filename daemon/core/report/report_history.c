@@ -6,7 +6,7 @@
 #include "daemon/core/report/report_json.h"
 
 #include "daemon/core/report/report_runs.h"
-#include "daemon/core/service/service_state.h"
+#include "daemon/core/state/service_state.h"
 #include "daemon/core/store/job.h"
 
 /* ---- memory ------------------------------------------------------------------------------------------------------ */

@@ -16,9 +16,9 @@
 #include "daemon/core/model/memory/segments.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/model/ranks/seal.h"
-#include "daemon/core/service/service_state.h"
-#include "daemon/core/store/snapshots.h"
+#include "daemon/core/state/service_state.h"
 #include "daemon/core/store/checkpoint.h"
+#include "daemon/core/store/snapshots.h"
 
 enum { MOVER_COUNT_MAX = 10 };
 

@@ -9,9 +9,11 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "daemon/core/catalog/catalog.h"
+#include "daemon/core/catalog/load_note.h"
 #include "daemon/core/report/report.h"
 #include "daemon/core/report/report_json.h"
-#include "daemon/core/service/service_state.h"
+#include "daemon/core/state/service_state.h"
 #include "daemon/core/store/checkpoint.h"
 
 /* ---- runs -------------------------------------------------------------------------------------------------------- */
@@ -184,7 +186,7 @@ static json_t *stored_row(bool *whole, const struct service *service, const char
 	static const char *const nothing[] = { "memory_bytes", "ranks_attached", "lag", "leases", "refused" };
 	static const struct run_summary none = { .owner.uid = OWNER_UNKNOWN };
 	const struct stored_directory *directory = inventory_in_place(catalog_inventory(service, name), name);
-	const struct load_note *note = loader_note_find(service, name);
+	const struct load_note *note = load_note_find(service, name);
 	const bool is_known = directory && directory->state == STORED_KNOWN;
 	const struct run_summary *stored = is_known ? &directory->summary : &none;
 	json_t *row = json_object(), *profiles = json_array();
@@ -222,7 +224,7 @@ static bool has_row(const struct service *service, const struct inventory *inven
 	for (size_t i = first; !model && i < end; i++) {
 		const struct stored_directory *at = inventory->items[i];
 
-		if (!catalog_is_version(service, at) && (at->state == STORED_LISTED || at->bytes > 0 || loader_note_find(service, name)))
+		if (!catalog_is_version(service, at) && (at->state == STORED_LISTED || at->bytes > 0 || load_note_find(service, name)))
 			return true;
 	}
 	return false;
@@ -256,7 +258,7 @@ static char *entry_rows(const struct service *service, const struct inventory *i
 
 int report_list_prepare(struct service *service, size_t count_max)
 {
-	for (struct catalog_entry *entry = service->catalog.entries; entry; entry = entry->next) {
+	for (struct catalog_entry *entry = service->catalog->entries; entry; entry = entry->next) {
 		if (entry->list_rows)
 			continue;
 		if (count_max-- == 0)
@@ -276,14 +278,14 @@ char *report_list_join(struct service *service, const char *resident_rows)
 
 	if (report_list_prepare(service, SIZE_MAX) != 0)
 		return NULL;
-	for (const struct catalog_entry *entry = service->catalog.entries; entry; entry = entry->next)
+	for (const struct catalog_entry *entry = service->catalog->entries; entry; entry = entry->next)
 		bytes += strlen(entry->list_rows);
 	text = malloc(bytes);
 	if (!text)
 		return NULL;
 	/* The array goes on where its closing bracket stood. */
 	at = stpcpy(stpcpy(text, head), resident_rows) - 1;
-	for (const struct catalog_entry *entry = service->catalog.entries; entry; entry = entry->next)
+	for (const struct catalog_entry *entry = service->catalog->entries; entry; entry = entry->next)
 		at = stpcpy(at, entry->list_rows + (at[-1] == '[' && entry->list_rows[0]));
 	strcpy(at, "]}");
 	return text;

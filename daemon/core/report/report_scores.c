@@ -5,10 +5,11 @@
 
 #include <string.h>
 
+#include "daemon/core/catalog/inventory.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/model/scores.h"
 #include "daemon/core/report/exposition.h"
-#include "daemon/core/service/service_state.h"
+#include "daemon/core/state/service_state.h"
 
 static json_t *score_row(const struct model *model, const struct score *score)
 {

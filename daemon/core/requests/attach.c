@@ -4,6 +4,8 @@
 #include <errno.h>
 #include <inttypes.h>
 
+#include "daemon/core/lifecycle/admit.h"
+#include "daemon/core/lifecycle/growth_orders.h"
 #include "daemon/core/model/memory/growth.h"
 #include "daemon/core/model/memory/segments.h"
 #include "daemon/core/model/model.h"

@@ -7,10 +7,12 @@
 #include <stdio.h>
 #include <string.h>
 
-#include "daemon/core/catalog/average_id.h"
-#include "daemon/core/catalog/eviction.h"
-#include "daemon/core/catalog/loader.h"
+#include "daemon/core/catalog/catalog.h"
+#include "daemon/core/lifecycle/eviction.h"
+#include "daemon/core/lifecycle/loader.h"
+#include "daemon/core/model/average_id.h"
 #include "daemon/core/model/model.h"
+#include "daemon/core/requests/register_again.h"
 #include "daemon/core/requests/rights.h"
 #include "proto/util/sentence.h"
 

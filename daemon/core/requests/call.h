@@ -3,7 +3,7 @@
  */
 #pragma once
 
-#include "daemon/core/service/call_state.h"
+#include "daemon/core/state/call_state.h"
 #include "proto/util/name.h"
 
 /* The handlers, one for each operation: 0 when the request has been answered, CALL_WAIT, or why it fails. */

@@ -8,11 +8,11 @@
 #include <inttypes.h>
 #include <stdio.h>
 
+#include "daemon/core/lifecycle/rollback.h"
 #include "daemon/core/model/memory/segments.h"
 #include "daemon/core/model/update/update.h"
 #include "daemon/core/store/checkpoint.h"
 #include "daemon/core/store/job.h"
-#include "daemon/core/store/rollback.h"
 
 /* Whether the request of that number has its answer; else call->waits is set. */
 static bool is_answered(struct call *call, struct model *model, uint64_t ask)
@@ -168,7 +168,7 @@ static int rollback_reply(struct call *call, struct rollback_outcome outcome)
 static int rollback_confirm(struct call *call, struct model *model)
 {
 	call->waits = model;
-	if (!replace_is_forking(model))
+	if (!model_is_forking(model))
 		return rollback_reply(call, model->rolled_back);
 	if (model->checkpoint.failure_count == 0)
 		return CALL_WAIT;

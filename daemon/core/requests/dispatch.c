@@ -7,6 +7,7 @@
 
 #include <string.h>
 
+#include "daemon/core/catalog/inventory.h"
 #include "daemon/core/requests/rights.h"
 
 static int (*const handlers[OPERATION_COUNT])(struct call *) = {
@@ -84,7 +85,7 @@ static int request_check(struct call *call)
 	return code ? code : shutdown_check(call);
 }
 
-bool service_refuse(struct service *service, const struct exchange *exchange, const uint8_t *header, size_t header_bytes)
+bool dispatch_refuse(struct service *service, const struct exchange *exchange, const uint8_t *header, size_t header_bytes)
 {
 	struct request request;
 	struct call call = { .service = service, .exchange = exchange, .request = &request };

@@ -7,3 +7,6 @@
 
 /* Handles a request: CALL_WAIT with call->waits, or 0 when it has been answered in whatever way. */
 int dispatch_request(struct call *call, const uint8_t *header, size_t header_bytes);
+
+/* See service_refuse. */
+bool dispatch_refuse(struct service *service, const struct exchange *exchange, const uint8_t *header, size_t header_bytes);

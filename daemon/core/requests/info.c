@@ -5,11 +5,13 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "daemon/core/catalog/catalog.h"
 #include "daemon/core/config/tokens.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/report/report.h"
 #include "daemon/core/report/report_scores.h"
 #include "daemon/core/requests/call.h"
+#include "daemon/core/store/catalog_scan.h"
 
 /* A peer that shows a token is known by the token's name from now on, as long as the connection stands. */
 static int token_take(struct call *call)

@@ -9,7 +9,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "daemon/core/catalog/eviction.h"
+#include "daemon/core/lifecycle/admit.h"
+#include "daemon/core/lifecycle/eviction.h"
 #include "daemon/core/model/memory/saved_state.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/model/profile_change.h"
@@ -52,7 +53,7 @@ int profiles_want(struct call *call, struct model *model, const struct profile *
 	/* The client that asked may be gone when the profiles are adopted. */
 	if (!code && !is_busy && model->profile_change.geometry) {
 		bool manages = call->request->operation != OP_REGISTER;
-		struct owner memory_owner = wants_order && !manages ? owner_of_peer(call->service, &call->exchange->peer)
+		struct owner memory_owner = wants_order && !manages ? owner_of_peer(&call->service->settings, &call->exchange->peer)
 		                                                    : model->facts.memory_owner;
 
 		model->profile_change.manages = manages;

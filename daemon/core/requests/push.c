@@ -5,6 +5,7 @@
 #include <math.h>
 
 #include "daemon/core/common/attributes.h"
+#include "daemon/core/lifecycle/growth_orders.h"
 #include "daemon/core/model/memory/growth.h"
 #include "daemon/core/model/memory/saved_state.h"
 #include "daemon/core/model/model.h"
@@ -13,7 +14,7 @@
 #include "daemon/core/requests/call.h"
 #include "daemon/core/requests/remote_push.h"
 #include "daemon/core/requests/rights.h"
-#include "daemon/core/service/shutdown.h"
+#include "daemon/core/state/shutdown.h"
 
 static void count_answer(struct counters *counters, const struct answer *answer)
 {

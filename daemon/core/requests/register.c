@@ -8,14 +8,20 @@
 #include <inttypes.h>
 #include <string.h>
 
-#include "daemon/core/catalog/average_id.h"
-#include "daemon/core/catalog/loader.h"
+#include "daemon/core/catalog/catalog.h"
+#include "daemon/core/catalog/load_note.h"
+#include "daemon/core/lifecycle/admit.h"
+#include "daemon/core/lifecycle/loader.h"
+#include "daemon/core/lifecycle/replace.h"
+#include "daemon/core/model/average_id.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/report/registration_report.h"
 #include "daemon/core/requests/call.h"
+#include "daemon/core/requests/register_again.h"
 #include "daemon/core/requests/register_join.h"
 #include "daemon/core/requests/register_wish.h"
 #include "daemon/core/requests/rights.h"
+#include "daemon/core/store/catalog_scan.h"
 #include "daemon/core/store/job.h"
 #include "daemon/core/store/snapshots.h"
 
@@ -28,7 +34,7 @@ static uint16_t given_up(const struct service *service, const char *name, const 
 	if (unloaded.exists)
 		return unloaded.run_id ? average_id_digest(unloaded.run_id) : GIVEN_UP_ANY;
 	if (!other)
-		return service->loader.has_scanned && !service->loader.scan_error.text[0] ? GIVEN_UP_NONE : GIVEN_UP_ANY;
+		return service->catalog->has_scanned && !service->loader->scan_error.text[0] ? GIVEN_UP_NONE : GIVEN_UP_ANY;
 	/* A first checkpoint may have taken its place, and failed after that. */
 	if (other->checkpoint.owns || (there && there->summary.run.id == other->facts.average_id))
 		return average_id_digest(other->facts.average_id);
@@ -60,7 +66,7 @@ static int model_start(struct call *call, struct wish *wish, struct model *other
 	code = model_create(&counts, wish->name, manifest, wish->profiles, wish->profile_count, &model, &call->reason);
 	if (code)
 		return code;
-	asker = owner_of_peer(call->service, &call->exchange->peer);
+	asker = owner_of_peer(&call->service->settings, &call->exchange->peer);
 	average_id = inherits              ? other->facts.average_id
 	             : average_named(call) ? call->request->average_id
 	                                   : average_id_new(&call->service->host,
@@ -223,7 +229,7 @@ static int average_replace(struct call *call, struct wish *wish, struct model *m
 	              wish->name, step, is_decided ? " until this one's first checkpoint, and is then archived" : "");
 	if (!is_decided) {
 		(void)average_undecided(step, &why);
-		note = loader_note_error(call->service, wish->name, LOAD_CONFLICT, why.text);
+		note = load_note_error(call->service, wish->name, LOAD_CONFLICT, why.text);
 	}
 	/* Without memory for the note, the next checkpoint finds the conflict. */
 	if (note) {
@@ -283,7 +289,7 @@ static int name_grant(struct call *call, struct wish *wish)
 	if (!code)
 		code = model_start(call, wish, NULL, false);
 	if (code == CALL_WAIT && unloaded.exists && average_id_replaces(call->waits->facts.average_id, unloaded.run_id))
-		loader_note_forget(call->service, wish->name);
+		load_note_forget(call->service, wish->name);
 	return code;
 }
 

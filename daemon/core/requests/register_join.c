@@ -8,19 +8,22 @@
 #include <stdio.h>
 #include <string.h>
 
-#include "daemon/core/catalog/average_id.h"
 #include "daemon/core/failpoint.h"
+#include "daemon/core/lifecycle/replace.h"
+#include "daemon/core/lifecycle/rollback.h"
+#include "daemon/core/model/average_id.h"
 #include "daemon/core/model/memory/saved_state.h"
 #include "daemon/core/model/memory/segments.h"
 #include "daemon/core/model/model.h"
+#include "daemon/core/model/scores.h"
 #include "daemon/core/report/registration_report.h"
 #include "daemon/core/requests/call.h"
+#include "daemon/core/requests/register_again.h"
 #include "daemon/core/requests/register_wish.h"
 #include "daemon/core/requests/rights.h"
 #include "daemon/core/store/checkpoint.h"
-#include "daemon/core/store/snapshots.h"
-#include "daemon/core/store/rollback.h"
 #include "daemon/core/store/scored.h"
+#include "daemon/core/store/snapshots.h"
 
 bool register_is_repeated(const struct call *call, const struct model *model, const struct wish *wish)
 {
@@ -59,7 +62,7 @@ static void registration_take(struct call *call, struct model *model, struct wis
 		.pid = call->exchange->peer.pid,
 	};
 	struct service *service = call->service;
-	struct owner holder = owner_of_peer(service, &call->exchange->peer);
+	struct owner holder = owner_of_peer(&service->settings, &call->exchange->peer);
 	const uint64_t lost_epoch = average_named(call) ? call->request->average_epoch : 0;
 	char standing[STANDING_BYTES_MAX] = "";
 
@@ -297,7 +300,7 @@ static int parts_fit(struct call *call, struct model *model, const struct wish *
 static int register_confirm(struct call *call, struct model *model, const struct wish *wish)
 {
 	call->waits = model;
-	if (goes_back(wish) && replace_is_forking(model) && !replace_awaits_seed(model) && model->checkpoint.failure_count == 0 &&
+	if (goes_back(wish) && model_is_forking(model) && !model_awaits_seed(model) && model->checkpoint.failure_count == 0 &&
 	    !call->expired && !call->service->stopping)
 		return CALL_WAIT;
 	register_reply(call, model, wish);

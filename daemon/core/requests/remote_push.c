@@ -119,8 +119,8 @@ static int landing_find(struct call *call, uint64_t body_bytes, struct landing *
 	return 0;
 }
 
-uint8_t *service_body_place(struct service *service, const struct instant *now, const struct exchange *exchange,
-                            const uint8_t *header, size_t header_bytes, uint64_t body_bytes)
+uint8_t *remote_body_place(struct service *service, const struct instant *now, const struct exchange *exchange,
+                           const uint8_t *header, size_t header_bytes, uint64_t body_bytes)
 {
 	struct call call = { .service = service, .now = now, .exchange = exchange };
 	struct landing landing;

@@ -14,6 +14,10 @@
 #include "daemon/core/requests/call.h"
 #include "proto/wire/runs.h"
 
+/* See service_body_place. */
+uint8_t *remote_body_place(struct service *service, const struct instant *now, const struct exchange *exchange,
+                           const uint8_t *header, size_t header_bytes, uint64_t body_bytes);
+
 /* 0 if all chunks of a pushed snapshot have come. Else this sends the answer, and returns CALL_ANSWERED. */
 enum { CALL_ANSWERED = 2 };
 int remote_arrived(struct call *call, struct model *model, uint32_t rank);

@@ -7,6 +7,7 @@
 #include <inttypes.h>
 #include <stdio.h>
 
+#include "daemon/core/catalog/catalog.h"
 #include "daemon/core/config/access.h"
 #include "daemon/core/model/model.h"
 
@@ -47,14 +48,14 @@ int rights_check(struct call *call)
 
 static bool owns(const struct call *call, const struct owner *owner)
 {
-	struct owner peer = owner_of_peer(call->service, &call->exchange->peer);
+	struct owner peer = owner_of_peer(&call->service->settings, &call->exchange->peer);
 
 	return owner_equal(&peer, owner);
 }
 
 int rights_check_discard(struct call *call, const char *name, const struct owner *owner, const char *what)
 {
-	const struct owner peer = owner_of_peer(call->service, &call->exchange->peer);
+	const struct owner peer = owner_of_peer(&call->service->settings, &call->exchange->peer);
 	char whose[OWNER_TEXT_BYTES], who[OWNER_TEXT_BYTES];
 
 	if (!is_refused(&call->exchange->peer, ACCESS_ADMIN))

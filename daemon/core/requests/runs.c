@@ -7,12 +7,18 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "daemon/core/catalog/cleanup.h"
+#include "daemon/core/catalog/catalog.h"
+#include "daemon/core/catalog/load_note.h"
+#include "daemon/core/catalog/model_list.h"
 #include "daemon/core/failpoint.h"
+#include "daemon/core/lifecycle/loader.h"
+#include "daemon/core/lifecycle/replace.h"
 #include "daemon/core/report/report.h"
 #include "daemon/core/requests/call.h"
 #include "daemon/core/requests/rights.h"
+#include "daemon/core/store/catalog_scan.h"
 #include "daemon/core/store/checkpoint.h"
+#include "daemon/core/store/cleanup.h"
 #include "daemon/core/store/job.h"
 
 static int name_take(struct call *call, char ret_name[MODEL_NAME_BYTES_MAX + 1])
@@ -148,7 +154,7 @@ static void restored(struct service *service, const struct instant *now, struct 
 	cleanup_schedule(service, now);
 	if (job->status != 0)
 		return;
-	loader_note_forget(service, job->name);
+	load_note_forget(service, job->name);
 	service_event(service, job->reason.text[0] ? EVENT_WARNING : EVENT_NOTICE, job->name, 0, "%s: run %016" PRIx64 " is restored, at step %"
 	              PRIu64 "%s%s", job->name, job->restore.run_id, job->restore.step, job->reason.text[0] ? ", but " : "", job->reason.text);
 }
@@ -274,12 +280,12 @@ static void removed(struct service *service, const struct instant *now, struct m
 	cleanup_schedule(service, now);
 	if (job->status == STATUS_EEXISTS) {
 		/* Removing the model is how somebody chooses the other run that has its name on disk. */
-		(void)loader_note_error(service, job->name, LOAD_CONFLICT, job->reason.text);
+		(void)load_note_error(service, job->name, LOAD_CONFLICT, job->reason.text);
 		job->status = 0;
 	} else if (job->status != 0) {
 		service_event(service, EVENT_ERROR, job->name, job->status, "%s: its files stay on disk: %s", job->name, store_job_message(job));
 	} else {
-		loader_note_forget(service, job->name);
+		load_note_forget(service, job->name);
 		if (job->reason.text[0])
 			service_event(service, EVENT_NOTICE, job->name, 0, "%s", job->reason.text);
 		if (job->remove.has_found && !model)
@@ -347,9 +353,9 @@ static int run_remove(struct call *call, const char *name)
 	run = run_asked(call) ? run_list_find_archived(&runs, run_asked(call)) : NULL;
 	if (!run) {
 		code = no_such_run(call, name);
-	} else if (run->directory->is_in_place && (replace_is_forking(model) || model->checkpoint.writing)) {
+	} else if (run->directory->is_in_place && (model_is_forking(model) || model->checkpoint.writing)) {
 		/* The directory also has the current run's earlier steps, or is about to be renamed. */
-		code = replace_awaits_seed(model) ? 0 : checkpoint_flush(call, model);
+		code = model_awaits_seed(model) ? 0 : checkpoint_flush(call, model);
 		if (!code)
 			code = reason_set(&call->reason, STATUS_EBUSY, "'%s' is being resumed from that run: try again", name);
 	} else {

@@ -11,6 +11,7 @@
 #include "daemon/core/catalog/catalog.h"
 #include "daemon/core/model/memory/saved_state.h"
 #include "daemon/core/model/scores.h"
+#include "daemon/core/store/catalog_scan.h"
 #include "daemon/core/store/checkpoint.h"
 #include "daemon/core/store/scored.h"
 
@@ -109,7 +110,7 @@ static int wait_for_disk(struct call *call, struct model *model, bool is_interim
 
 	/* If the checkpoint cannot be written, the reply warns of that, and the daemon tries again. Nobody waits for it. */
 	if (checkpoint->revision == revision || checkpoint->failure_count > 0 || checkpoint_lacks_version(model) ||
-	    replace_awaits_seed(model))
+	    model_awaits_seed(model))
 		return 0;
 	if (!is_coming) {
 		on_disk_ask(model, ++service->asks);

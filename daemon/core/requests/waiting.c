@@ -7,6 +7,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "daemon/core/catalog/model_list.h"
 #include "daemon/core/config/access.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/requests/call.h"
@@ -223,8 +224,8 @@ void waiting_fail(struct service *service, uint64_t model, const struct segment_
 	struct waiting_request **link = &service->waiting;
 
 	while (*link) {
-		if ((*link)->model != model || (order->epoch != 0 && (*link)->attach_epoch != order->epoch) ||
-		    (order->for_profile_change && !(*link)->wants_profiles)) {
+		if ((*link)->model != model || (order->kind == ORDER_STAGES && (*link)->attach_epoch != order->epoch) ||
+		    (order->kind == ORDER_PROFILE_SLOTS && !(*link)->wants_profiles)) {
 			link = &(*link)->next;
 			continue;
 		}

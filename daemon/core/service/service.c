@@ -10,17 +10,21 @@
 #include <stdlib.h>
 
 #include "daemon/core/adopt/from_memory.h"
-#include "daemon/core/catalog/cleanup.h"
-#include "daemon/core/catalog/loader.h"
+#include "daemon/core/catalog/catalog.h"
 #include "daemon/core/catalog/limits.h"
+#include "daemon/core/lifecycle/loader.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/requests/call.h"
 #include "daemon/core/requests/dispatch.h"
 #include "daemon/core/requests/remote_lease.h"
 #include "daemon/core/requests/remote_push.h"
 #include "daemon/core/requests/waiting.h"
-#include "daemon/core/service/shutdown.h"
+#include "daemon/core/service/service_inner.h"
+#include "daemon/core/state/due.h"
+#include "daemon/core/state/shutdown.h"
+#include "daemon/core/store/catalog_scan.h"
 #include "daemon/core/store/checkpoint.h"
+#include "daemon/core/store/cleanup.h"
 #include "daemon/core/store/job.h"
 
 int service_create(const struct host *host, const struct settings *settings, const struct service_facts *facts,
@@ -30,7 +34,11 @@ int service_create(const struct host *host, const struct settings *settings, con
 
 	if (!service)
 		return -ENOMEM;
-	if (unpacked_create(&service->unpacked) != 0) {
+	service->catalog = calloc(1, sizeof *service->catalog);
+	service->loader = calloc(1, sizeof *service->loader);
+	if (!service->catalog || !service->loader || unpacked_create(&service->unpacked) != 0) {
+		free(service->catalog);
+		free(service->loader);
 		free(service);
 		return -ENOMEM;
 	}
@@ -69,6 +77,8 @@ void service_destroy(struct service *service)
 	store_finish(service);
 	unpacked_destroy(service->unpacked);
 	shares_finish(&service->shares);
+	free(service->catalog);
+	free(service->loader);
 	free(service);
 }
 
@@ -103,6 +113,17 @@ void service_request(struct service *service, const struct instant *now, const s
 		}
 	}
 	service_process_changes(service, now);
+}
+
+uint8_t *service_body_place(struct service *service, const struct instant *now, const struct exchange *exchange,
+                            const uint8_t *header, size_t header_bytes, uint64_t body_bytes)
+{
+	return remote_body_place(service, now, exchange, header, header_bytes, body_bytes);
+}
+
+bool service_refuse(struct service *service, const struct exchange *exchange, const uint8_t *header, size_t header_bytes)
+{
+	return dispatch_refuse(service, exchange, header, header_bytes);
 }
 
 /* Ends the peer's leases on the model, and its trainers there. */
@@ -292,10 +313,10 @@ int service_recover_checkpoints(struct service *service, const struct instant *n
 
 bool service_recovering(const struct service *service)
 {
-	return service->loader.is_running && !service->loader.has_scanned;
+	return service->loader->is_running && !service->catalog->has_scanned;
 }
 
 int service_recovery_error(const struct service *service)
 {
-	return service->loader.error;
+	return service->loader->error;
 }

@@ -20,21 +20,6 @@
 
 struct service;
 
-/* What the daemon says about itself. Borrowed for the service's life. */
-struct service_facts {
-	const char *agent; /* "emad 0.1.0" */
-	const char *runtime_dir;
-	const char *state_dir; /* NULL or "": nothing is kept on disk */
-	const char *segments_dir; /* where segments are files, whose size cannot be sealed; NULL or "": they are sealed */
-	const char *http_listen;  /* where HTTP is served in fact, with blanks between the addresses and paths */
-	const char *unreachable;  /* why other hosts do not reach this daemon where they should; NULL or "": they do */
-	int64_t uid;              /* the daemon's own */
-	uint64_t pid;
-	uint64_t worker_count;
-	uint64_t started_ms; /* monotonic */
-	uint64_t started_us; /* since 1970; it does not change, so that a program that watches it sees restarts alone */
-};
-
 /* The settings are copied, what they point to is borrowed until service_reconfigure. */
 int service_create(const struct host *host, const struct settings *settings, const struct service_facts *facts,
                    struct service **ret_service);

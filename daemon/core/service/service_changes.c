@@ -1,21 +1,27 @@
 /*
  * Goes over the models that have changed, one after the other, until nothing is left to do. See service_state.h.
  */
+#include "daemon/core/catalog/catalog.h"
+#include "daemon/core/catalog/model_list.h"
 #include "daemon/core/model/memory/growth.h"
-#include "daemon/core/catalog/cleanup.h"
+#include "daemon/core/store/cleanup.h"
 #include "daemon/core/model/model.h"
-#include "daemon/core/service/service_state.h"
+#include "daemon/core/state/service_state.h"
 
-#include "daemon/core/catalog/eviction.h"
-#include "daemon/core/catalog/loader.h"
+#include "daemon/core/lifecycle/eviction.h"
+#include "daemon/core/lifecycle/growth_orders.h"
+#include "daemon/core/lifecycle/loader.h"
+#include "daemon/core/lifecycle/replace.h"
+#include "daemon/core/lifecycle/rollback.h"
 #include "daemon/core/model/memory/saved_state.h"
 #include "daemon/core/model/memory/segments.h"
 #include "daemon/core/model/profile_change.h"
 #include "daemon/core/model/ranks/rank.h"
 #include "daemon/core/requests/waiting.h"
-#include "daemon/core/service/shutdown.h"
+#include "daemon/core/service/service_inner.h"
+#include "daemon/core/state/due.h"
+#include "daemon/core/state/shutdown.h"
 #include "daemon/core/store/checkpoint.h"
-#include "daemon/core/store/rollback.h"
 
 /*
  * Lets a successor that has its memory take over from its predecessor. First it fences the predecessor's trainers, so that no
@@ -23,7 +29,7 @@
  */
 static void inherit(struct service *service, struct model *successor)
 {
-	struct segment_order failure = { .status = 0 };
+	struct segment_order failure = { .kind = ORDER_MODEL };
 	struct model *predecessor = successor->predecessor;
 
 	if (successor->state != MODEL_INHERITING)
@@ -56,7 +62,7 @@ static void inherit(struct service *service, struct model *successor)
 /* Replaces a model's profiles between two updates, when the slots of the new ones have been made. */
 static void profiles_complete(struct service *service, struct model *model)
 {
-	struct segment_order failure = { .for_profile_change = true };
+	struct segment_order failure = { .kind = ORDER_PROFILE_SLOTS };
 	bool adopted;
 
 	failure.status = profile_change_complete(model, &service->host, &adopted, &failure.reason);
@@ -116,8 +122,8 @@ static void changes_process(struct service *service, const struct instant *now)
 {
 	struct model *model;
 
-	if (service->catalog.wakes) {
-		service->catalog.wakes = false;
+	if (service->catalog->wakes) {
+		service->catalog->wakes = false;
 		waiting_retry(service, now, 0);
 	}
 	note(service, service->asked_model);

@@ -1,69 +1,96 @@
 /*
  * Takes back orders for memory from the host, which has made it or says why not.
  */
+#include "daemon/core/catalog/model_list.h"
+#include "daemon/core/lifecycle/admit.h"
 #include "daemon/core/model/memory/growth.h"
 #include "daemon/core/model/model.h"
-#include "daemon/core/service/service_state.h"
+#include "daemon/core/state/service_state.h"
 
 #include <stdlib.h>
 
-#include "daemon/core/catalog/eviction.h"
-#include "daemon/core/catalog/loader.h"
+#include "daemon/core/lifecycle/eviction.h"
+#include "daemon/core/lifecycle/growth_orders.h"
+#include "daemon/core/lifecycle/loader.h"
+#include "daemon/core/lifecycle/rollback.h"
 #include "daemon/core/model/memory/segments.h"
 #include "daemon/core/model/profile_change.h"
 #include "daemon/core/requests/waiting.h"
-#include "daemon/core/store/rollback.h"
+#include "daemon/core/service/service_inner.h"
 
 static void order_discard(struct service *service, struct segment_order *order)
 {
 	/* An order that fills a hole has no segment of its own: its memory goes with the segment of the hole. */
-	for (uint32_t i = 0; order->status == 0 && !order->fills && i < order->count; i++)
+	for (uint32_t i = 0; order->status == 0 && order->kind != ORDER_FILL && i < order->count; i++)
 		service->host.memory_drop(service->host.context, &order->memory[i]);
+}
+
+/* Whether the model that has ordered the memory still needs it. */
+static bool is_wanted(const struct model *model, const struct segment_order *order)
+{
+	if (!model || model->state == MODEL_DRAINING)
+		return false;
+	if (order->kind == ORDER_STAGES)
+		return model->segments.records[order->rank].epoch == order->epoch;
+	return order->kind != ORDER_FILL || growth_is_wanted(model, order);
+}
+
+/* If an order has failed, logs that and fails the requests that wait for its memory. */
+static bool has_failed(struct service *service, const struct model *model, const struct segment_order *order)
+{
+	if (order->status == 0)
+		return false;
+	service_event(service, EVENT_ERROR, model->name, order->status, "%s'%s': %s",
+	              order->status == STATUS_EMEMORY ? "no memory for " : "nothing can be kept of ", model->name,
+	              order->reason.text);
+	waiting_fail(service, model->id, order);
+	return true;
+}
+
+static void order_deliver(struct service *service, struct model *model, struct segment_order *order)
+{
+	switch (order->kind) {
+	case ORDER_MODEL:
+		if (has_failed(service, model, order))
+			service_remove(service, model);
+		else
+			segments_adopt(model, order);
+		break;
+	case ORDER_STAGES:
+		segments_stage_answered(&model->ranks[order->rank], order->status);
+		if (has_failed(service, model, order))
+			eviction_abort_start(service, model, order->rank);
+		else
+			segments_adopt_stage(model, order);
+		break;
+	case ORDER_PROFILE_SLOTS:
+		(void)has_failed(service, model, order);
+		profile_change_made(model, order, &service->host);
+		break;
+	case ORDER_ROLLBACK_SLOT:
+		rollback_made(service, model, order);
+		break;
+	case ORDER_FILL:
+		growth_made(service, model, order);
+		break;
+	}
+	service_mark_changed(service, model);
 }
 
 void service_order_end(struct service *service, const struct instant *now, struct segment_order *order)
 {
 	struct model *model = service_model(service, order->model);
-	bool is_stage = order->epoch != 0 && !order->fills;
-	bool is_whole = model && !is_stage && !order->fills;
-	bool is_wanted = model && model->state != MODEL_DRAINING && (!is_stage || model->segments.records[order->rank].epoch == order->epoch) &&
-	                 (!order->fills || growth_is_wanted(model, order));
-	bool made = order->status == 0;
 
-	if (is_wanted && order->status == STATUS_EMEMORY && eviction_free_bytes(service, model, order->lacking_bytes)) {
+	if (!is_wanted(model, order)) {
+		order_discard(service, order);
+	} else if (order->status == STATUS_EMEMORY && eviction_free_bytes(service, model, order->lacking_bytes)) {
 		service_order_take(service, order);
 		return;
-	}
-	if (is_wanted && is_stage)
-		segments_stage_answered(&model->ranks[order->rank], order->status);
-	if (!is_wanted) {
-		order_discard(service, order);
-	} else if (order->fills) {
-		growth_made(service, model, order);
-	} else if (order->for_rollback) {
-		rollback_made(service, model, order);
-	} else if (order->status != 0) {
-		service_event(service, EVENT_ERROR, model->name, order->status, "%s'%s': %s",
-		              order->status == STATUS_EMEMORY ? "no memory for " : "nothing can be kept of ", model->name,
-		              order->reason.text);
-		waiting_fail(service, model->id, order);
-		if (order->for_profile_change)
-			profile_change_made(model, order, &service->host);
-		else if (is_stage)
-			eviction_abort_start(service, model, order->rank);
-		else
-			service_remove(service, model);
 	} else {
-		if (order->for_profile_change)
-			profile_change_made(model, order, &service->host);
-		else if (is_stage)
-			segments_adopt_stage(model, order);
-		else
-			segments_adopt(model, order);
-		service_mark_changed(service, model);
+		order_deliver(service, model, order);
 	}
-	if (is_whole)
-		loader_memory_made(service, now, model, made ? NULL : &order->reason);
+	if (model && order->kind == ORDER_MODEL)
+		loader_memory_made(service, now, model, order->status == 0 ? NULL : &order->reason);
 	free(order);
 }
 

@@ -1,18 +1,20 @@
 /*
  * Begins a model's next update, ends it when the workers are through, and logs what became of it.
  */
+#include "daemon/core/lifecycle/growth_orders.h"
 #include "daemon/core/model/memory/growth.h"
 #include "daemon/core/model/model.h"
-#include "daemon/core/service/service_state.h"
+#include "daemon/core/state/service_state.h"
 
 #include <inttypes.h>
 #include <stdio.h>
 #include <string.h>
 
+#include "daemon/core/lifecycle/rollback.h"
 #include "daemon/core/model/update/update.h"
 #include "daemon/core/report/metrics.h"
+#include "daemon/core/service/service_inner.h"
 #include "daemon/core/store/snapshots.h"
-#include "daemon/core/store/rollback.h"
 
 static void revocation_tell(const struct service *service, const struct model *model, uint64_t count)
 {

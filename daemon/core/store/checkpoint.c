@@ -8,13 +8,15 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "daemon/core/catalog/average_id.h"
-#include "daemon/core/store/common_steps.h"
+#include "daemon/core/catalog/catalog.h"
+#include "daemon/core/catalog/load_note.h"
 #include "daemon/core/failpoint.h"
-#include "daemon/core/model/model.h"
+#include "daemon/core/model/average_id.h"
 #include "daemon/core/model/memory/saved_state.h"
-#include "daemon/core/service/shutdown.h"
-#include "daemon/core/service/call_state.h"
+#include "daemon/core/model/model.h"
+#include "daemon/core/state/call_state.h"
+#include "daemon/core/state/shutdown.h"
+#include "daemon/core/store/common_steps.h"
 #include "daemon/core/store/save.h"
 #include "daemon/core/store/scored.h"
 
@@ -115,7 +117,7 @@ static int32_t former_due(const struct service *service, const struct model *mod
 
 static bool has_news(const struct service *service, const struct model *model)
 {
-	return !replace_awaits_seed(model) && !run_name_is_read_only(model->name) &&
+	return !model_awaits_seed(model) && !run_name_is_read_only(model->name) &&
 	       (is_newer(model) || has_new_metadata(service, model) || former_due(service, model) >= 0);
 }
 
@@ -127,7 +129,7 @@ static bool is_promised(const struct model *model)
 {
 	const struct checkpoint *checkpoint = &model->checkpoint;
 
-	if (is_flushing(model) || replace_is_forking(model))
+	if (is_flushing(model) || model_is_forking(model))
 		return true;
 	return (checkpoint->asked > checkpoint->answered || checkpoint->failure_count > 0 || is_finished(model)) &&
 	       model->old_average.geometry->manifest == model->manifest;
@@ -173,7 +175,7 @@ static uint64_t settings_due_ms(const struct service *service, const struct mode
 /* Whether the newest version is where a run has resumed. Until that is on disk, a crash would bring the abandoned steps back. */
 static bool is_resuming(const struct model *model)
 {
-	return replace_is_forking(model) || (model->facts.parent != 0 && is_newer(model) &&
+	return model_is_forking(model) || (model->facts.parent != 0 && is_newer(model) &&
 	                                     versions_newest(&model->versions)->step == model->facts.fork_step);
 }
 
@@ -182,7 +184,7 @@ static bool is_replacing(const struct service *service, const struct model *mode
 {
 	const struct stored_directory *there;
 
-	if (model->checkpoint.owns || average_id_given_up(model->facts.average_id) == GIVEN_UP_NONE || replace_is_blank(model))
+	if (model->checkpoint.owns || average_id_given_up(model->facts.average_id) == GIVEN_UP_NONE || model_is_blank(model))
 		return false;
 	there = catalog_directory(service, model->name);
 	return there && there->state == STORED_KNOWN && !there->summary.is_blank &&
@@ -414,10 +416,10 @@ static void written(struct service *service, const struct instant *now, struct m
 	result_take(service, now, model, job);
 	store_log_thinned(service, job, NULL, &job->save.thinned);
 	/* A trainer that starts the model again is to find the other run. */
-	if (job->status == STATUS_EEXISTS && !loader_note_find(service, model->name))
-		(void)loader_note_error(service, model->name, LOAD_CONFLICT, job->reason.text);
+	if (job->status == STATUS_EEXISTS && !load_note_find(service, model->name))
+		(void)load_note_error(service, model->name, LOAD_CONFLICT, job->reason.text);
 	else if (job->status == 0)
-		loader_note_forget(service, model->name);
+		load_note_forget(service, model->name);
 	save_ended(service, now, model);
 }
 
@@ -457,7 +459,7 @@ int checkpoint_flush(struct call *call, struct model *model)
 	call->waits = model;
 	if (!checkpoint_possible(call->service))
 		return 0;
-	if (!newest || is_saved || replace_awaits_seed(model))
+	if (!newest || is_saved || model_awaits_seed(model))
 		return is_updating || on_disk_busy(model) ? CALL_WAIT : 0;
 	if (checkpoint->answered >= ticket && checkpoint->answer != 0)
 		return reason_set(&call->reason, checkpoint->answer, "nothing was changed, because step %" PRIu64 " of '%s' cannot be "

@@ -3,7 +3,7 @@
  */
 #include "daemon/core/store/common_steps.h"
 
-#include "daemon/core/store/retention.h"
+#include "daemon/core/common/retention.h"
 
 enum { KEEP_MORE_MAX = 4 }; /* the disk must not fill up where somebody asks for a checkpoint every minute */
 

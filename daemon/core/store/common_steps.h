@@ -19,7 +19,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 
-#include "daemon/core/store/on_disk.h"
+#include "daemon/core/model/on_disk.h"
 
 /* The model's first version is there, and nothing of it is on disk. */
 void common_steps_begin(struct common_steps *steps, uint64_t now_ms);

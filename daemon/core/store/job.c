@@ -10,8 +10,9 @@
 #include <string.h>
 
 #include "daemon/core/catalog/catalog.h"
+#include "daemon/core/catalog/model_list.h"
 #include "daemon/core/model/model.h"
-#include "daemon/core/service/call_state.h"
+#include "daemon/core/state/call_state.h"
 
 struct store_job *store_job_create(enum job_kind kind, const char *name, const struct model *model)
 {
@@ -142,7 +143,9 @@ void store_complete(struct service *service, const struct instant *now, struct s
 		service_mark_changed(service, model);
 	if (!job->pins)
 		catalog_wake(service);
-	catalog_update(service, now, job);
+	catalog_update(service, now, &job->directories, job->kind == JOB_INSPECT, !job->is_incomplete);
+	if (job->directories.count > 0)
+		service_unload_stale(service, job->base);
 	if (job->done)
 		job->done(service, now, model, job);
 }

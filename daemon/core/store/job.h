@@ -15,9 +15,9 @@
 #include <stdint.h>
 
 #include "daemon/core/catalog/inventory.h"
+#include "daemon/core/common/retention.h"
 #include "daemon/core/model/update/seen.h"
 #include "daemon/core/store/listing.h"
-#include "daemon/core/store/retention.h"
 #include "proto/wire/status.h"
 
 struct call;

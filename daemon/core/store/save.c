@@ -6,10 +6,10 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "daemon/core/catalog/average_id.h"
-#include "daemon/core/catalog/cleanup.h"
+#include "daemon/core/model/average_id.h"
 #include "daemon/core/model/update/version_notes.h"
-#include "daemon/core/service/service_state.h"
+#include "daemon/core/state/service_state.h"
+#include "daemon/core/store/cleanup.h"
 #include "daemon/core/store/snapshots.h"
 
 /* A version is a model of its own. What is known of the whole run stays with the run. */

@@ -7,8 +7,10 @@
 #include <inttypes.h>
 #include <string.h>
 
-#include "daemon/core/catalog/cleanup.h"
-#include "daemon/core/service/call_state.h"
+#include "daemon/core/catalog/catalog.h"
+#include "daemon/core/catalog/load_note.h"
+#include "daemon/core/state/call_state.h"
+#include "daemon/core/store/cleanup.h"
 #include "daemon/core/store/save.h"
 
 /* What is on disk under a version's name, or NULL. */
@@ -149,7 +151,7 @@ static void written(struct service *service, const struct instant *now, struct m
 	model->scored.writing = NULL;
 	if (job->status == 0) {
 		service->counters.checkpoints_written++;
-		loader_note_forget(service, job->name);
+		load_note_forget(service, job->name);
 		if (job->save.is_repeated)
 			scored_forget(service, model, step);
 		/* The run may have gone back meanwhile. */

@@ -2,7 +2,7 @@
  * Scored versions: versions of a run that stay on disk for their scores, whatever becomes of its checkpoints. scores.h says which.
  * On disk each is a model of its own, "run42/net@1000", which is loaded when somebody asks for it.
  *
- *     asked for -> written (its slot is pinned) -> kept -> dropped -> deleted, once no manifest needs it (catalog/cleanup.h)
+ *     asked for -> written (its slot is pinned) -> kept -> dropped -> deleted, once no manifest needs it (store/cleanup.h)
  *
  * Loop thread only.
  */

@@ -10,11 +10,11 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "daemon/core/common/retention.h"
 #include "daemon/core/model/memory/saved_state.h"
 #include "daemon/core/model/model.h"
-#include "daemon/core/service/service_state.h"
+#include "daemon/core/state/service_state.h"
 #include "daemon/core/store/job.h"
-#include "daemon/core/store/retention.h"
 
 /* Of three slots one has the newest version, one is written by updates, and one is on its way to disk. In a fourth a version can wait. */
 enum { SLOT_COUNT_MIN = 3, SLOT_COUNT_WAITING = 4 };

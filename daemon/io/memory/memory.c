@@ -73,7 +73,7 @@ static uint64_t order_bytes(const struct segment_order *order)
 	uint64_t bytes = 0;
 
 	for (uint32_t i = 0; i < order->count; i++)
-		bytes += order->fills ? order->memory[i].hole_bytes : order->memory[i].bytes - order->memory[i].hole_bytes;
+		bytes += order->kind == ORDER_FILL ? order->memory[i].hole_bytes : order->memory[i].bytes - order->memory[i].hole_bytes;
 	return bytes;
 }
 
@@ -156,7 +156,7 @@ static void order_fulfil(const struct memory_maker *maker, struct segment_order 
 
 	order->reason.text[0] = '\0';
 	order->status = room_check(maker, order);
-	if (order->status == 0 && !order->fills) {
+	if (order->status == 0 && order->kind != ORDER_FILL) {
 		order->status = segments_make(maker, order);
 	} else if (order->status == 0) {
 		code = memory_segment_fill(part);
@@ -192,7 +192,7 @@ static struct segment_order *queue_take(struct queue *queue)
 
 static void order_give_back(const struct memory_maker *maker, struct segment_order *order)
 {
-	for (uint32_t i = 0; order->status == 0 && !order->fills && i < order->count; i++)
+	for (uint32_t i = 0; order->status == 0 && order->kind != ORDER_FILL && i < order->count; i++)
 		segment_give_back(maker, &order->memory[i]);
 	free(order);
 }
@@ -268,7 +268,7 @@ static void order_tend(struct memory_maker *maker, const struct segment_order *o
 		const struct memory *memory = &order->memory[i];
 		uint64_t hole_end = memory->hole_offset + memory->hole_bytes;
 
-		if (order->fills) {
+		if (order->kind == ORDER_FILL) {
 			part_tend(maker, memory, memory->hole_offset, hole_end);
 		} else {
 			part_tend(maker, memory, 0, memory->hole_offset);

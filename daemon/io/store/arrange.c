@@ -10,9 +10,9 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "daemon/core/catalog/average_id.h"
 #include "daemon/core/catalog/run_list.h"
 #include "daemon/core/failpoint.h"
+#include "daemon/core/model/average_id.h"
 #include "daemon/io/store/inspect.h"
 #include "daemon/io/store/snapshot_directory.h"
 

@@ -10,8 +10,8 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "daemon/core/common/retention.h"
 #include "daemon/core/failpoint.h"
-#include "daemon/core/store/retention.h"
 #include "daemon/io/store/arrange.h"
 #include "daemon/io/store/checkpoint_directory.h"
 #include "daemon/io/store/inspect.h"

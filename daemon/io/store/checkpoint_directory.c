@@ -11,8 +11,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "daemon/core/catalog/average_id.h"
-#include "daemon/core/store/generation_text.h"
+#include "daemon/core/model/average_id.h"
+#include "daemon/core/model/generation_text.h"
 #include "daemon/core/store/job.h"
 #include "daemon/io/store/read.h"
 #include "daemon/io/store/write.h"

@@ -7,8 +7,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "daemon/core/store/generation_text.h"
-#include "daemon/core/store/retention.h"
+#include "daemon/core/common/retention.h"
+#include "daemon/core/model/generation_text.h"
 #include "daemon/io/store/read.h"
 #include "daemon/io/store/snapshot_directory.h"
 #include "proto/util/array.h"

@@ -9,7 +9,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "daemon/core/store/retention.h"
+#include "daemon/core/common/retention.h"
 #include "daemon/io/store/checkpoint_directory.h"
 #include "daemon/io/store/read.h"
 #include "daemon/io/store/workspace.h"

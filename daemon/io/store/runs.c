@@ -11,7 +11,7 @@
 
 #include "daemon/core/catalog/run_list.h"
 #include "daemon/core/failpoint.h"
-#include "daemon/core/store/generation_text.h"
+#include "daemon/core/model/generation_text.h"
 #include "daemon/io/store/arrange.h"
 #include "daemon/io/store/inspect.h"
 #include "daemon/io/store/snapshot_directory.h"

@@ -10,7 +10,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "daemon/core/store/retention.h"
+#include "daemon/core/common/retention.h"
 
 static const char LABELS[] = "snapshot-labels";
 

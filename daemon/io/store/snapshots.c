@@ -8,7 +8,7 @@
 #include <stdlib.h>
 
 #include "daemon/core/catalog/run_list.h"
-#include "daemon/core/store/retention.h"
+#include "daemon/core/common/retention.h"
 #include "daemon/io/store/snapshot_directory.h"
 #include "daemon/io/store/write.h"
 

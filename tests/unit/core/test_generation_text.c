@@ -1,7 +1,7 @@
 /*
  * What a manifest.json says comes back as it was, and nothing else is believed.
  */
-#include "daemon/core/store/generation_text.h"
+#include "daemon/core/model/generation_text.h"
 #include "tests/run_suite.h"
 
 #include <check.h>

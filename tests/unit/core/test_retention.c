@@ -1,7 +1,7 @@
 /*
  * Which averages are kept on disk: by tables, and by whole trainings.
  */
-#include "daemon/core/store/retention.h"
+#include "daemon/core/common/retention.h"
 #include "tests/run_suite.h"
 
 #include <check.h>

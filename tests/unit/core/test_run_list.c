@@ -7,8 +7,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "daemon/core/catalog/average_id.h"
-#include "daemon/core/store/retention.h"
+#include "daemon/core/model/average_id.h"
+#include "daemon/core/common/retention.h"
 #include "tests/run_suite.h"
 
 static const uint64_t HOUR_MS = 3600000, NOW_US = UINT64_C(1700000000000000);

@@ -5,7 +5,7 @@
 
 #include "daemon/core/model/recent.h"
 #include "daemon/core/report/metrics.h"
-#include "daemon/core/service/service_state.h"
+#include "daemon/core/state/service_state.h"
 #include "tests/run_suite.h"
 #include "tests/unit/failing_heap.h"
 #include "tests/unit/one_service.h"

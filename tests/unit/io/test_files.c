@@ -16,7 +16,7 @@
 #include <sys/file.h>
 #include <unistd.h>
 
-#include "daemon/core/store/retention.h"
+#include "daemon/core/common/retention.h"
 #include "proto/format/generation.h"
 #include "tests/directory_remove.h"
 #include "tests/run_suite.h"

@@ -12,7 +12,7 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
-#include "daemon/core/catalog/average_id.h"
+#include "daemon/core/model/average_id.h"
 #include "proto/wire/layout.h"
 #include "tests/directory_remove.h"
 #include "tests/run_suite.h"

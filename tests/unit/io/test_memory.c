@@ -161,7 +161,7 @@ START_TEST(a_hole_takes_memory_from_when_it_is_filled_until_it_is_given_back)
 	memset(memory->base, 1, offset);
 	memset(memory->base + offset + bytes, 1, all - offset - bytes);
 	/* The first half, then the other one. */
-	fill->fills = true;
+	fill->kind = ORDER_FILL;
 	fill->memory[0] = *memory;
 	fill->memory[0].hole_bytes = bytes / 2;
 	memory_make(maker, fill);
@@ -190,7 +190,7 @@ START_TEST(a_hole_that_is_too_large_to_be_filled_stays_one)
 	memory_make(maker, order);
 	await(1);
 	ck_assert_msg(order->status == 0, "%s", order->reason.text);
-	fill->fills = true;
+	fill->kind = ORDER_FILL;
 	fill->memory[0] = *memory;
 	memory_make(maker, fill);
 	await(2);

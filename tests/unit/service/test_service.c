@@ -1,7 +1,7 @@
 /*
  * The service through a host of its own: what is pushed is averaged and served.
  */
-#include "daemon/core/service/service_state.h"
+#include "daemon/core/state/service_state.h"
 #include "tests/unit/one_model.h"
 
 #include "proto/format/safetensors.h"

@@ -2,6 +2,7 @@
  * Registrations that go on from an average of other tensors or another world: what both have goes on, what is new
  * starts, readers keep what they read, and when anything fails the model is there as before.
  */
+#include "daemon/core/catalog/limits.h"
 #include "tests/unit/one_service.h"
 #include "tests/unit/random_model.h"
 

@@ -2,6 +2,7 @@
  * Which average a trainer goes on with that registers again, because the daemon came back without its memory: what the
  * trainer remembers against what there is on disk.
  */
+#include "daemon/core/catalog/load_note.h"
 #include "tests/unit/one_service.h"
 #include "tests/unit/random_model.h"
 
@@ -11,7 +12,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "daemon/core/catalog/loader.h"
+#include "daemon/core/lifecycle/loader.h"
 #include "tests/run_suite.h"
 #include "tests/unit/disk_generations.h"
 #include "tests/unit/disk_model.h"
@@ -348,7 +349,7 @@ static void yesterday_stays(void)
 
 	says(fake_host_expect(&host, fake_query(&host, OP_CHECKPOINT, "net"), STATUS_EEXISTS)->error,
 	     "another average of step 9 has come into its place");
-	left = loader_note_find(host.service, "net");
+	left = load_note_find(host.service, "net");
 	ck_assert_ptr_nonnull(left);
 	says(left->why.text, "to replace it, start with resume=never");
 	ck_assert(disk_has(disk, DIRECTORY, "00000000000000000009-"));
@@ -414,7 +415,7 @@ START_TEST(an_average_that_comes_late_stays_over_restarts_until_somebody_has_dec
 	}
 	checkpoint();
 	ck_assert(disk_has(disk, ALL, "net%%old-") == is_replaced);
-	ck_assert_ptr_null(loader_note_find(host.service, "net"));
+	ck_assert_ptr_null(load_note_find(host.service, "net"));
 	disk_destroy(empty);
 }
 END_TEST

@@ -2,6 +2,7 @@
  * Nodes that average a model together may die one after the other: behind a change of its tensors, profiles or ranks each can go
  * back to what it had before, as long as another one may not have come so far.
  */
+#include "daemon/core/catalog/limits.h"
 #include "tests/unit/one_service.h"
 #include "tests/unit/random_model.h"
 

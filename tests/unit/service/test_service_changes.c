@@ -3,6 +3,7 @@
  * every element of every profile of every version is compared with a model of plain numbers, and what is read between a
  * change and the next version is what there was.
  */
+#include "daemon/core/catalog/limits.h"
 #include "tests/unit/apply_bench.h"
 #include "tests/unit/fake_clients.h"
 #include "tests/unit/random_model.h"

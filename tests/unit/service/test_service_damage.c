@@ -4,6 +4,7 @@
  * says what it has lost, or gives the memory back and says why; and it never reads what is not there (the segments are
  * from the heap, byte by byte, for the sanitizer to watch).
  */
+#include "daemon/core/catalog/catalog.h"
 #include "tests/unit/one_service.h"
 #include "tests/unit/memory_left.h"
 #include "tests/unit/random_model.h"

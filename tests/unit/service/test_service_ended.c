@@ -2,6 +2,8 @@
  * Models whose training has ended live on disk alone, and come back when somebody asks for them. Without a disk those that nobody has
  * named give way where another one needs the room, and nothing else does.
  */
+#include "daemon/core/catalog/catalog.h"
+#include "daemon/core/catalog/limits.h"
 #include "tests/unit/one_service.h"
 
 #include <check.h>

@@ -1,6 +1,8 @@
 /*
  * A model takes the memory that it needs: two slots and one stage, and more of them when something asks for them.
  */
+#include "daemon/core/catalog/catalog.h"
+#include "daemon/core/catalog/limits.h"
 #include "tests/unit/one_service.h"
 
 #include <check.h>

@@ -2,6 +2,7 @@
  * Guards in the service: bad values in every float type at every place, values that overflow on the way, losses and
  * norms; what each policy makes of them, and what it says.
  */
+#include "daemon/core/catalog/catalog.h"
 #include "tests/unit/one_service.h"
 #include "tests/unit/random_model.h"
 

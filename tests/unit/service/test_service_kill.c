@@ -8,6 +8,7 @@
  *
  * EMAD_KILL_TARGET: the function in which all are killed.
  */
+#include "daemon/core/catalog/model_list.h"
 #include "tests/unit/kill_faults.h"
 #include "tests/unit/random_model.h"
 #include "tests/unit/service_walk.h"

@@ -1,6 +1,7 @@
 /*
  * What one user's models may take of memory and how many they may be, over changes of everything else.
  */
+#include "daemon/core/catalog/limits.h"
 #include "tests/unit/one_service.h"
 
 #include <check.h>

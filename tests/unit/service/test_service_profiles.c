@@ -1,6 +1,7 @@
 /*
  * Profiles that are added, changed and removed while a model is trained and read.
  */
+#include "daemon/core/catalog/limits.h"
 #include "tests/unit/one_service.h"
 #include "tests/unit/push.h"
 

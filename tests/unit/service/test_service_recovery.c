@@ -3,6 +3,7 @@
  * off, every allocation fails. What is damaged is set aside and the one before is served; what is not, never.
  * (test_generation_faults.c turns every bit, without the service.)
  */
+#include "daemon/core/catalog/catalog.h"
 #include "tests/unit/failing_heap.h"
 #include "tests/unit/one_service.h"
 #include "tests/unit/sweep.h"

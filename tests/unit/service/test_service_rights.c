@@ -2,6 +2,7 @@
  * Who may do what on whose models: every operation, asked for by every kind of peer, against the table of the operations
  * (which test_protocol_doc compares with PROTOCOL.md). An operation that is added is tried here without being named.
  */
+#include "daemon/core/catalog/catalog.h"
 #include "tests/unit/one_service.h"
 
 #include <check.h>

@@ -1,6 +1,7 @@
 /*
  * Going back to a checkpoint: what comes back with it, what is passed over, and what happens while the disk is read.
  */
+#include "daemon/core/catalog/limits.h"
 #include "tests/unit/failing_heap.h"
 #include "tests/unit/one_rollback.h"
 

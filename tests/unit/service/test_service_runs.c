@@ -7,6 +7,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 
+#include "daemon/core/catalog/catalog.h"
 #include "tests/run_suite.h"
 #include "tests/unit/one_checkpoint.h"
 #include "tests/unit/sweep.h"

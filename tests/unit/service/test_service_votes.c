@@ -1,6 +1,7 @@
 /*
  * Votes: a version is published when all voters agree to its step, or not at all.
  */
+#include "daemon/core/catalog/catalog.h"
 #include "tests/unit/one_service.h"
 #include "tests/run_suite.h"
 
@@ -8,7 +9,7 @@
 #include <string.h>
 
 #include "daemon/core/model/model.h"
-#include "daemon/core/service/service_state.h"
+#include "daemon/core/state/service_state.h"
 
 enum { BALLOT = 77, VOTERS = 2, OTHERS = 900 /* the peer of those who vote */ };
 

@@ -16,11 +16,6 @@
 #include <stdbool.h>
 #include <stdint.h>
 
-#include "daemon/core/host.h"
-
-struct model;
-struct service;
-
 enum { GROWTH_SPARE_MS = 30 * 60 * 1000 };
 
 /* Whether a model wants one more slot, or a rank one more stage, and what has come of that. */
@@ -59,19 +54,3 @@ void growth_pushed(struct stage_growth *growth);
 
 /* The rank has no stages any more. */
 void growth_stages_forget(struct stage_growth *growth);
-
-/* Orders the slot that an update or a rollback wants. Returns whether a slot is on its way. */
-bool growth_slot_order(struct service *service, struct model *model);
-
-/* A rank should have `count` stages at once. Returns how many of them there is room for. */
-uint32_t growth_stages_admit(struct service *service, struct model *model, uint32_t rank, uint32_t count);
-
-/* Orders a further stage for a trainer that finds none free, unless it has to wait for a moment alone. False: it gets none. */
-bool growth_stage_order(struct service *service, struct model *model, uint32_t rank);
-
-/* growth_is_wanted: whether the model still has the segment that an order fills. growth_made takes over what was filled. */
-bool growth_is_wanted(const struct model *model, const struct segment_order *order);
-void growth_made(struct service *service, struct model *model, const struct segment_order *order);
-
-/* Gives back a slot that no update has needed for GROWTH_SPARE_MS. */
-void growth_sweep(const struct service *service, const struct instant *now, struct model *model);

@@ -8,8 +8,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "daemon/core/catalog/average_id.h"
 #include "daemon/core/failpoint.h"
+#include "daemon/core/model/average_id.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/model/update/seen.h"
 

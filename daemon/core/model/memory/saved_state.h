@@ -12,7 +12,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 
-#include "daemon/core/store/generation_text.h"
+#include "daemon/core/model/generation_text.h"
 
 struct model;
 

@@ -79,6 +79,7 @@ void segments_drop(struct model *model, const struct host *host)
 void segments_order(const struct model *model, struct segment_order *order)
 {
 	memset(order, 0, sizeof *order);
+	order->kind = ORDER_MODEL;
 	order->model = model->id;
 	order->count = 1 + model->slot_count;
 	order->memory[0].bytes = layout_head_bytes(model->world, model->stage_count);
@@ -100,7 +101,7 @@ int segments_order_stage(struct model *model, uint32_t rank, uint32_t first_coun
 		return code;
 	order = malloc(sizeof *order + pieces_bytes);
 	if (order) {
-		*order = (struct segment_order){ .count = 1, .pieces_bytes = pieces_bytes };
+		*order = (struct segment_order){ .kind = ORDER_STAGES, .count = 1, .pieces_bytes = pieces_bytes };
 		memcpy(order->pieces, pieces, pieces_bytes);
 	}
 	free(pieces);

@@ -1,0 +1,90 @@
+/*
+ * See admit.h.
+ */
+#include "daemon/core/lifecycle/admit.h"
+
+#include <errno.h>
+#include <stdlib.h>
+
+#include "daemon/core/catalog/catalog.h"
+#include "daemon/core/catalog/model_list.h"
+#include "daemon/core/lifecycle/eviction.h"
+#include "daemon/core/model/memory/segments.h"
+#include "daemon/core/model/model.h"
+#include "daemon/core/state/service_state.h"
+
+/* What the first step takes: a stage, and the trainer's own memory. The replaced model's memory is free by then. */
+static uint64_t first_step_bytes(const struct model *model, const struct model *replaced)
+{
+	const uint64_t bytes = model->payload_bytes + model->first_step_bytes, freed = replaced ? segments_bytes(replaced) : 0;
+
+	return bytes > freed ? bytes - freed : 0;
+}
+
+int service_admit(struct service *service, struct model *model, struct model *other, bool inherits,
+                  struct reason *reason)
+{
+	struct model *replaced = inherits ? NULL : other;
+	struct segment_order order;
+	int code = eviction_admit(service, model, other, !inherits, reason);
+
+	if (code)
+		return code;
+	model->id = service->model_id_next; /* which advances when the model is included */
+	segments_order(model, &order);
+	/* A daemon of the trainer's own user shares its container's memory: the trainer's first step must fit as well. */
+	if (!inherits && model->state != MODEL_LOADING && model->facts.owner.uid == service->facts.uid)
+		order.first_step_bytes = first_step_bytes(model, replaced);
+	code = catalog_reserve(service, model->name);
+	if (!code)
+		code = service_order(service, &order);
+	if (code) {
+		catalog_prune(service);
+		return code;
+	}
+	/* Another registration was about to go on from the replaced model; it goes on from the new model instead. */
+	if (replaced && replaced->successor)
+		service_remove(service, replaced->successor);
+	if (replaced) {
+		const struct event about = {
+			.severity = EVENT_NOTICE,
+			.kind = EVENT_MODEL_REMOVED,
+			.model = model->name,
+			.step = replaced->facts.has_step ? replaced->facts.step : UINT64_MAX,
+			.pid = -1,
+		};
+
+		service_event_about(service, &about, "%s: replaced by a new registration", model->name);
+		service_remove(service, replaced);
+	}
+	service_include(service, model, inherits ? other : NULL);
+	return 0;
+}
+
+int service_order(struct service *service, const struct segment_order *order)
+{
+	struct segment_order *copy = malloc(sizeof *copy);
+
+	if (!copy)
+		return -ENOMEM;
+	*copy = *order;
+	service_order_take(service, copy);
+	return 0;
+}
+
+void service_order_take(struct service *service, struct segment_order *order)
+{
+	for (uint32_t i = 0; order->kind != ORDER_FILL && i < order->count; i++) {
+		const bool is_head = order->kind == ORDER_MODEL && i == 0;
+		const enum segment_kind kind = order->kind == ORDER_STAGES ? SEGMENT_STAGE : is_head ? SEGMENT_HEAD : SEGMENT_SLOT;
+
+		order->memory[i].segment = segment_identity(service->host.random(service->host.context), kind);
+	}
+	if (!service->room_comes) {
+		service->host.memory_make(service->host.context, order);
+		return;
+	}
+	service->room_comes = false;
+	order->next = service->orders_late;
+	service->orders_late = order;
+}

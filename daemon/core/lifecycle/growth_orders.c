@@ -1,0 +1,209 @@
+/*
+ * Fills holes with memory when a model needs it, and gives it back. See growth_orders.h.
+ */
+#include "daemon/core/lifecycle/growth_orders.h"
+
+#include <inttypes.h>
+
+#include "daemon/core/lifecycle/admit.h"
+#include "daemon/core/lifecycle/eviction.h"
+#include "daemon/core/model/memory/segments.h"
+#include "daemon/core/model/model.h"
+#include "daemon/core/state/service_state.h"
+
+/* Orders memory for the first bytes of a hole. They count in the limits at once. */
+static int part_order(struct service *service, struct model *model, struct memory *memory, uint64_t bytes,
+                      struct segment_order *order, struct reason *reason)
+{
+	int code;
+
+	order->model = model->id;
+	order->kind = ORDER_FILL;
+	order->count = 1;
+	order->memory[0] = *memory;
+	order->memory[0].hole_bytes = bytes;
+	memory->hole_offset += bytes;
+	memory->hole_bytes -= bytes;
+	code = service->stopping ? reason_set(reason, STATUS_ESHUTDOWN, "the daemon is shutting down")
+	                          : eviction_make_room(service, model, reason);
+	if (!code)
+		code = service_order(service, order);
+	if (!code)
+		return 0;
+	memory->hole_offset -= bytes;
+	memory->hole_bytes += bytes;
+	return code;
+}
+
+/* The model's segment that an order fills in part; NULL: the model has it no more. */
+static struct memory *part_memory(const struct model *model, const struct segment_order *order)
+{
+	uint64_t segment = order->memory[0].segment;
+	struct memory *stages = &model->ranks[order->rank].stages.memory;
+
+	if (segment_identity_kind(segment) == SEGMENT_STAGE)
+		return stages->segment == segment ? stages : NULL;
+	for (uint32_t i = 0; i < model->slot_count; i++)
+		if (model->segments.slots[i].segment == segment)
+			return (struct memory *)&model->segments.slots[i];
+	return NULL;
+}
+
+bool growth_is_wanted(const struct model *model, const struct segment_order *order)
+{
+	return part_memory(model, order) != NULL;
+}
+
+/* ---- slots ------------------------------------------------------------------------------------------------------- */
+
+static void slot_refused(const struct service *service, struct model *model, int code, const struct reason *reason)
+{
+	model->growth.wish = GROWTH_REFUSED;
+	if (!model->growth.told && code != STATUS_ESHUTDOWN)
+		service_event(service, EVENT_WARNING, model->name, code, "%s: %s, because it gets no further slot: %s", model->name,
+		              versions_whole_count(&model->versions) == HOLES_SLOT_COUNT && model->versions.former >= 0
+		                      ? "if all its trainers end at once, the nodes may have no step in common"
+		                      : "updates wait for readers of the average",
+		              reason->text[0] ? reason->text : status_text(code));
+	model->growth.told = true;
+}
+
+bool growth_slot_order(struct service *service, struct model *model)
+{
+	struct segment_order order = { .epoch = 0 };
+	struct reason reason = { "" };
+	struct memory *slot;
+	int code;
+
+	if (model->growth.wish != GROWTH_WANTED)
+		return model->growth.wish == GROWTH_ORDERED;
+	model->growth.wish = GROWTH_ORDERED;
+	slot = &model->segments.slots[__builtin_ctz(model->versions.hollow)];
+	code = part_order(service, model, slot, slot->hole_bytes, &order, &reason);
+	if (!code)
+		return true;
+	slot_refused(service, model, code, &reason);
+	service_mark_changed(service, model);
+	return false;
+}
+
+static void slot_made(struct service *service, struct model *model, const struct memory *slot,
+                      const struct segment_order *order)
+{
+	if (order->status != 0) {
+		slot_refused(service, model, order->status, &order->reason);
+		return;
+	}
+	versions_fill(&model->versions, (uint32_t)(slot - model->segments.slots));
+	model->growth.wish = GROWTH_NONE;
+	model->growth.told = false;
+}
+
+void growth_sweep(const struct service *service, const struct instant *now, struct model *model)
+{
+	int32_t slot;
+
+	versions_keep_former(&model->versions, model_former_slot(model));
+	slot = versions_spare(&model->versions);
+	if (!service->settings.grows || !model_is_available(model) || versions_whole_count(&model->versions) <= HOLES_SLOT_COUNT || slot < 0) {
+		model->growth.spare_due_ms = 0;
+		return;
+	}
+	if (model->growth.spare_due_ms == 0)
+		model->growth.spare_due_ms = now->monotonic_ms + GROWTH_SPARE_MS;
+	if (model->growth.spare_due_ms > now->monotonic_ms)
+		return;
+	model->growth.spare_due_ms = 0;
+	versions_hollow(&model->versions, (uint32_t)slot);
+	holes_slot(model->geometry, &model->segments.slots[slot]);
+	service->host.memory_hollow(service->host.context, &model->segments.slots[slot]);
+}
+
+/* ---- stages ------------------------------------------------------------------------------------------------------ */
+
+static void stage_refused(const struct service *service, const struct model *model, uint32_t rank, uint64_t bytes,
+                          int code, const struct reason *reason)
+{
+	struct rank *at = &model->ranks[rank];
+
+	at->growth.more_bytes -= bytes;
+	at->growth.wish = GROWTH_REFUSED;
+	if (!at->growth.told && code != STATUS_ESHUTDOWN)
+		service_event(service, EVENT_WARNING, model->name, code,
+		              "%s: rank %" PRIu32 " waits until its last snapshot is averaged, because it gets no further stage: %s",
+		              model->name, rank, reason->text[0] ? reason->text : status_text(code));
+	at->growth.told = true;
+}
+
+uint32_t growth_stages_admit(struct service *service, struct model *model, uint32_t rank, uint32_t count)
+{
+	struct rank *at = &model->ranks[rank];
+	struct reason reason = { "" };
+	int code;
+
+	if (!model->grows || count == 1)
+		return count;
+	at->growth.more_bytes = (count - 1) * layout_page_round(at->stages.pieces->stage_bytes);
+	code = eviction_make_room(service, model, &reason);
+	if (code)
+		stage_refused(service, model, rank, at->growth.more_bytes, code, &reason);
+	return code ? 1 : count;
+}
+
+/* Whether a trainer without a free stage gets a further one: if it waits at every push, or for more than the update under way. */
+static bool stage_is_worth_it(const struct model *model, const struct rank *rank)
+{
+	if (model->growth.wish == GROWTH_ORDERED)
+		return false;
+	return !model->update.applying || rank->growth.wait_count > 1;
+}
+
+bool growth_stage_order(struct service *service, struct model *model, uint32_t rank)
+{
+	struct rank *at = &model->ranks[rank];
+	struct segment_order order = { .epoch = model->segments.records[rank].epoch, .rank = rank };
+	uint64_t stride = layout_page_round(at->stages.pieces->stage_bytes);
+	struct reason reason = { "" };
+	int code;
+
+	if (at->growth.wish == GROWTH_ORDERED)
+		return true;
+	if (at->stages.memory.hole_bytes == 0 || at->growth.wish == GROWTH_REFUSED)
+		return false;
+	if (!stage_is_worth_it(model, at))
+		return true;
+	at->growth.more_bytes += stride;
+	code = part_order(service, model, &at->stages.memory, stride, &order, &reason);
+	at->growth.wish = GROWTH_ORDERED;
+	if (code)
+		stage_refused(service, model, rank, stride, code, &reason);
+	return !code;
+}
+
+static void stage_made(struct service *service, struct model *model, const struct segment_order *order)
+{
+	struct rank *rank = &model->ranks[order->rank];
+
+	if (order->status != 0) {
+		stage_refused(service, model, order->rank, order->memory[0].hole_bytes, order->status, &order->reason);
+		return;
+	}
+	rank->growth.wish = GROWTH_NONE;
+	rank->growth.told = false;
+	segments_stage_add(model, order->rank);
+}
+
+void growth_made(struct service *service, struct model *model, const struct segment_order *order)
+{
+	struct memory *memory = part_memory(model, order);
+
+	if (order->status != 0) {
+		memory->hole_offset = order->memory[0].hole_offset;
+		memory->hole_bytes += order->memory[0].hole_bytes;
+	}
+	if (segment_identity_kind(memory->segment) == SEGMENT_STAGE)
+		stage_made(service, model, order);
+	else
+		slot_made(service, model, memory, order);
+	service_mark_changed(service, model);
+}

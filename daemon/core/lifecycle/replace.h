@@ -1,0 +1,37 @@
+/*
+ * The ways in which a registration or a rollback takes something away from a run. Each has the run written first, and fails if that
+ * fails.
+ *
+ *     a new run replaces it            replace_flush; its directory is archived with the checkpoint of the new run's first update
+ *     it goes back to an earlier step  checkpoint_flush, replace_fork; the later steps are archived with its next checkpoint
+ *     it loses profiles or tensors     replace_archive_copy; the run itself keeps its id
+ *
+ * Loop thread only.
+ */
+#pragma once
+
+#include <stdbool.h>
+#include <stdint.h>
+
+struct call;
+struct model;
+struct notice;
+struct service;
+
+/* Has all of a run written that is about to be replaced, and fences its trainers. 0, CALL_WAIT, or why it cannot be written. */
+int replace_flush(struct call *call, struct model *model);
+
+/* Says what becomes of the run that has a name now, in memory or on disk, if a new one replaces it. */
+void replace_describe(const struct service *service, const char *name, struct notice *ret_notice);
+
+/* Writes the newest version as an archived run. 0, CALL_WAIT, or why it cannot be written. */
+int replace_archive_copy(struct call *call, struct model *model);
+
+/*
+ * Gives a run that abandons the steps after `step` a new id. Its checkpoints and scores of those steps stay on disk under the old one.
+ * Returns that, or 0 if nothing is archived. The run must have been flushed.
+ */
+uint64_t replace_fork(struct service *service, struct model *model, uint64_t step);
+
+/* Unloads a model whose trainers have left without seeding it. The run that it was is still on disk, and current again. */
+void replace_sweep(struct service *service, struct model *model);

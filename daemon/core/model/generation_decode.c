@@ -1,0 +1,470 @@
+/*
+ * Reads the JSON that generation_text.c writes, with jansson, and believes nothing of it. See generation_text.h.
+ */
+#include "daemon/core/model/generation_text.h"
+
+#include <errno.h>
+#include <inttypes.h>
+#include <jansson.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "daemon/core/common/json_text.h"
+#include "daemon/core/model/update/seen.h"
+#include "proto/util/name.h"
+
+/* The object that is read, and what was wrong with it first. */
+struct source {
+	const json_t *object;
+	const char *wrong; /* NULL: nothing so far */
+};
+
+static const json_t *member(struct source *source, const char *name)
+{
+	const json_t *value = json_object_get(source->object, name);
+
+	if (!value && !source->wrong)
+		source->wrong = name;
+	return value;
+}
+
+static uint64_t number_get(struct source *source, const char *name)
+{
+	const json_t *value = member(source, name);
+
+	if (!json_is_integer(value) && !source->wrong)
+		source->wrong = name;
+	return (uint64_t)json_integer_value(value);
+}
+
+/* Reads a number that earlier emads did not write: then it is 0. */
+static uint64_t later_number_get(struct source *source, const char *name)
+{
+	return json_object_get(source->object, name) ? number_get(source, name) : 0;
+}
+
+static bool boolean_get(struct source *source, const char *name)
+{
+	const json_t *value = member(source, name);
+
+	if (!json_is_boolean(value) && !source->wrong)
+		source->wrong = name;
+	return json_is_true(value);
+}
+
+/* Reads a string. If the member is none, notes that it is wrong, and returns "". */
+static const char *string_get(struct source *source, const char *name)
+{
+	const json_t *value = member(source, name);
+
+	if (!json_is_string(value) && !source->wrong)
+		source->wrong = name;
+	return json_is_string(value) ? json_string_value(value) : "";
+}
+
+static double real_get(struct source *source, const char *name)
+{
+	const char *text = string_get(source, name);
+	char *end;
+	double value = strtod(text, &end);
+
+	if ((end == text || *end) && !source->wrong)
+		source->wrong = name;
+	return value;
+}
+
+static uint64_t checksum_get(struct source *source, const char *name)
+{
+	const char *text = string_get(source, name);
+	char *end;
+	uint64_t value = strtoull(text, &end, 16);
+
+	if ((strlen(text) != 16 || *end) && !source->wrong)
+		source->wrong = name;
+	return value;
+}
+
+static int corrupt(struct reason *reason, const char *what)
+{
+	return reason_set(reason, STATUS_ECORRUPT, "its manifest.json is damaged: '%s' is missing or not valid", what);
+}
+
+static int copy_get(struct source *source, const char *name, char **ret_text)
+{
+	*ret_text = NULL;
+	if (json_is_null(member(source, name)))
+		return 0;
+	*ret_text = strdup(string_get(source, name));
+	return *ret_text ? 0 : -ENOMEM;
+}
+
+/* Parses JSON. Wrong text is STATUS_ECORRUPT, without a sentence: the daemon gives an average up for that, not for -ENOMEM. */
+static int json_parse(const char *text, size_t bytes, json_t **ret_root)
+{
+	int code = json_text_parse(text, bytes, ret_root, NULL);
+
+	return code == STATUS_EARGUMENT ? STATUS_ECORRUPT : code;
+}
+
+/* Checks a string that must hold JSON itself: an object, or an array. STATUS_ECORRUPT with a sentence, -ENOMEM. */
+static int inner_check(const char *text, size_t bytes_max, bool wants_array, const char *what, struct reason *reason)
+{
+	json_t *root = NULL;
+	int code = strlen(text) <= bytes_max ? json_parse(text, strlen(text), &root) : STATUS_ECORRUPT;
+
+	if (!code && !(wants_array ? json_is_array(root) : json_is_object(root)))
+		code = STATUS_ECORRUPT;
+	json_decref(root);
+	return code == STATUS_ECORRUPT ? corrupt(reason, what) : code;
+}
+
+static int profile_decode(const json_t *row, struct generation_profile *at, struct reason *reason)
+{
+	struct source source = { row, NULL };
+	const char *specification = string_get(&source, "specification");
+	const json_t *snapshot = member(&source, "snapshot_step");
+	uint64_t action = number_get(&source, "action");
+	int code;
+
+	at->facts = (struct slot_profile){
+		.updates = number_get(&source, "updates"),
+		.calls = number_get(&source, "calls"),
+		.fired = (uint32_t)later_number_get(&source, "fired"),
+		.decay_rest = real_get(&source, "decay_rest"),
+		.decay = real_get(&source, "decay"),
+		.action = (uint32_t)action,
+		.nonfinite = number_get(&source, "nonfinite"),
+		.drift = real_get(&source, "drift"),
+		.value_norm = real_get(&source, "value_norm"),
+	};
+	at->has_snapshot = json_is_integer(snapshot);
+	at->snapshot_step = (uint64_t)json_integer_value(snapshot);
+	at->snapshot_begun = later_number_get(&source, "snapshot_begun");
+	code = copy_get(&source, "history", &at->history);
+	if (code)
+		return code;
+	code = at->history ? inner_check(at->history, HISTORY_BYTES_MAX, true, "history", reason) : 0;
+	if (code)
+		return code;
+	if (action > ACTION_ZERO || !(at->facts.decay_rest >= 0) || !(at->facts.decay_rest <= 1))
+		return corrupt(reason, action > ACTION_ZERO ? "action" : "decay_rest");
+	if (source.wrong)
+		return corrupt(reason, source.wrong);
+	code = profile_parse(specification, strlen(specification), &at->profile, reason);
+	return !code || code == -ENOMEM ? code : STATUS_ECORRUPT;
+}
+
+static int files_decode(struct source *source, struct generation *generation, struct reason *reason)
+{
+	const json_t *rows = member(source, "files");
+
+	if (json_array_size(rows) != generation->profile_count)
+		return corrupt(reason, "files");
+	for (uint32_t p = 0; p < generation->profile_count; p++) {
+		struct generation_profile *at = &generation->profiles[p];
+		struct source row = { json_array_get(rows, p), NULL };
+
+		at->file_bytes = number_get(&row, "bytes");
+		at->file_checksum = checksum_get(&row, "xxh3");
+		if (row.wrong || strcmp(string_get(&row, "profile"), at->profile.name) != 0)
+			return corrupt(reason, row.wrong ? row.wrong : "files");
+	}
+	return 0;
+}
+
+static int profiles_decode(struct source *source, struct generation *generation, struct reason *reason)
+{
+	const json_t *rows = member(source, "profiles");
+	size_t count = json_array_size(rows);
+	int code = 0;
+
+	if (count < 1 || count > PROFILE_COUNT_MAX)
+		return corrupt(reason, "profiles");
+	for (size_t p = 0; p < count && !code; p++) {
+		generation->profile_count = (uint32_t)p + 1;
+		code = profile_decode(json_array_get(rows, p), &generation->profiles[p], reason);
+		for (size_t q = 0; q < p && !code; q++)
+			if (strcmp(generation->profiles[p].profile.name, generation->profiles[q].profile.name) == 0)
+				code = corrupt(reason, "profiles");
+	}
+	return code;
+}
+
+static int next_profiles_decode(struct source *source, struct generation *generation, struct reason *reason)
+{
+	const json_t *rows = json_object_get(source->object, "next_profiles");
+	size_t count = json_array_size(rows);
+	int code = 0;
+
+	if (!rows)
+		return 0;
+	if (count < 1 || count > PROFILE_COUNT_MAX)
+		return corrupt(reason, "next_profiles");
+	generation->next_profiles = calloc(count, sizeof *generation->next_profiles);
+	if (!generation->next_profiles)
+		return -ENOMEM;
+	for (size_t p = 0; p < count && !code; p++) {
+		const json_t *specification = json_array_get(rows, p);
+
+		if (!json_is_string(specification))
+			return corrupt(reason, "next_profiles");
+		code = profile_parse(json_string_value(specification), json_string_length(specification),
+		                     &generation->next_profiles[p], reason);
+		for (size_t q = 0; q < p && !code; q++)
+			if (strcmp(generation->next_profiles[p].name, generation->next_profiles[q].name) == 0)
+				return corrupt(reason, "next_profiles");
+	}
+	generation->next_count = (uint32_t)count;
+	return !code || code == -ENOMEM ? code : STATUS_ECORRUPT;
+}
+
+/* Reads the sums of snapshots. A manifest that an earlier emad has written has none. */
+static int seen_decode(struct source *source, struct generation *generation, struct reason *reason)
+{
+	const json_t *text = json_object_get(source->object, "seen");
+
+	if (!text)
+		return 0;
+	generation->seen = calloc(1, sizeof *generation->seen);
+	if (!generation->seen)
+		return -ENOMEM;
+	return json_is_string(text) && seen_parse(json_string_value(text), generation->seen) ? 0 : corrupt(reason, "seen");
+}
+
+static int tensor_decode(const json_t *row, struct manifest *manifest, struct reason *reason)
+{
+	const json_t *name = json_array_get(row, 0), *extents = json_array_get(row, 2), *kind = json_array_get(row, 3);
+	const json_t *flag = json_is_object(kind) ? json_object_get(kind, "buffer") : kind;
+	const char *dtype_text = json_string_value(json_array_get(row, 1));
+	size_t dimension_count = json_array_size(extents);
+	uint64_t shape[DIMENSION_COUNT_MAX];
+	enum dtype dtype;
+	int code;
+
+	if (!json_is_string(name) || !json_is_array(extents) || !json_is_boolean(flag) || !dtype_text ||
+	    !dtype_parse(dtype_text, &dtype) || dimension_count > DIMENSION_COUNT_MAX)
+		return corrupt(reason, "tensors");
+	for (size_t d = 0; d < dimension_count; d++) {
+		const json_t *extent = json_array_get(extents, d);
+
+		if (!json_is_integer(extent) || json_integer_value(extent) < 0)
+			return corrupt(reason, "tensors");
+		shape[d] = (uint64_t)json_integer_value(extent);
+	}
+	code = manifest_add_tensor(manifest, json_string_value(name), json_string_length(name), dtype,
+	                           json_is_true(flag), shape, (uint32_t)dimension_count, reason);
+	if (!code)
+		manifest->tensors[manifest->tensor_count - 1].is_marked = json_is_true(json_object_get(kind, "marked"));
+	return code;
+}
+
+/* Reads the sum of squares, the fifth value in a tensor's row, which may be missing. */
+static int squares_decode(const json_t *row, double *ret_squares, struct reason *reason)
+{
+	const json_t *value = json_array_get(row, 4);
+	const char *text = json_string_value(value);
+	char *end = NULL;
+	double squares = text ? strtod(text, &end) : 0;
+
+	if (value && (!text || end == text || *end || !(squares >= 0)))
+		return corrupt(reason, "tensors");
+	*ret_squares = squares;
+	return 0;
+}
+
+static int tensors_decode(struct source *source, struct generation *generation, struct reason *reason)
+{
+	const json_t *rows = member(source, "tensors");
+	int code = manifest_create(&generation->manifest);
+
+	generation->value_squares = calloc(json_array_size(rows) + 1, sizeof *generation->value_squares);
+	if (!code && !generation->value_squares)
+		code = -ENOMEM;
+	for (size_t t = 0; !code && t < json_array_size(rows); t++) {
+		code = tensor_decode(json_array_get(rows, t), generation->manifest, reason);
+		if (!code)
+			code = squares_decode(json_array_get(rows, t), &generation->value_squares[t], reason);
+	}
+	if (!code)
+		code = manifest_finish(generation->manifest, reason);
+	return !code || code == -ENOMEM ? code : STATUS_ECORRUPT;
+}
+
+/* Reads an owner: nobody where none is written down, as in manifests of earlier emads. */
+static struct owner owner_get(struct source *source, const char *name, const json_t *value)
+{
+	struct owner owner = { .uid = OWNER_UNKNOWN };
+	json_int_t uid = json_integer_value(value);
+
+	if (!value || json_is_null(value))
+		return owner;
+	if (json_is_integer(value) && uid >= 0 && uid <= UINT32_MAX)
+		owner.uid = uid;
+	else if (json_is_string(value) && json_string_length(value) <= PEER_NAME_BYTES_MAX)
+		strcpy(owner.token, json_string_value(value));
+	else if (!source->wrong)
+		source->wrong = name;
+	return owner;
+}
+
+static int owners_get(struct source *source, struct generation *generation)
+{
+	const json_t *owner = json_object_get(source->object, "owner"), *token = json_object_get(source->object, "owner_token");
+	const json_t *memory_owner = json_object_get(source->object, "memory_owner");
+	const json_t *holders = json_object_get(source->object, "holders");
+	size_t count = json_array_size(holders);
+
+	if ((json_is_string(owner) || (token && !json_is_string(token))) && !source->wrong)
+		source->wrong = "owner";
+	generation->facts.owner = owner_get(source, "owner", token && json_is_null(owner) ? token : owner);
+	generation->facts.memory_owner = memory_owner ? owner_get(source, "memory_owner", memory_owner) : generation->facts.owner;
+	if (!holders)
+		return 0;
+	generation->holders = calloc(count + 1, sizeof *generation->holders);
+	if (!generation->holders)
+		return -ENOMEM;
+	generation->holder_count = (uint32_t)count;
+	for (size_t i = 0; i < count; i++) {
+		const json_t *row = json_array_get(holders, i);
+
+		generation->holders[i] = (struct generation_holder){
+			.rank = (uint32_t)json_integer_value(json_array_get(row, 0)),
+			.epoch = (uint64_t)json_integer_value(json_array_get(row, 1)),
+			.owner = owner_get(source, "holders", json_array_get(row, 2)),
+		};
+	}
+	return 0;
+}
+
+/* Reads to which steps the average went back. Nothing is written if it never did. */
+static void rewound_get(struct source *source, struct generation *generation)
+{
+	const json_t *turns = json_object_get(source->object, "turns");
+	size_t count = json_array_size(turns);
+
+	if (turns && (count < 1 || count > REWOUND_COUNT_MAX) && !source->wrong)
+		source->wrong = "turns";
+	for (size_t i = 0; i < count && !source->wrong; i++) {
+		const json_t *row = json_array_get(turns, i), *version = json_array_get(row, 0), *step = json_array_get(row, 1);
+
+		if (!json_is_integer(version) || !json_is_integer(step))
+			source->wrong = "turns";
+		generation->facts.rewound[i] = (struct rewound){
+			.version = (uint64_t)json_integer_value(version),
+			.step = (uint64_t)json_integer_value(step),
+		};
+		generation->facts.rewound_count = (uint32_t)i + 1;
+	}
+}
+
+static int facts_decode(struct source *source, struct generation *generation, struct reason *reason)
+{
+	const char *model = string_get(source, "model"), *guards = string_get(source, "guards");
+	uint64_t world = number_get(source, "world");
+	int code;
+
+	generation->world = (uint32_t)world;
+	generation->epoch = number_get(source, "epoch");
+	generation->version = number_get(source, "version");
+	generation->step = number_get(source, "step");
+	generation->updates = number_get(source, "updates");
+	generation->calls = number_get(source, "calls");
+	generation->published_us = number_get(source, "published_us");
+	generation->facts.has_step = boolean_get(source, "has_step");
+	generation->facts.step = number_get(source, "model_step");
+	rewound_get(source, generation);
+	generation->lost_from = later_number_get(source, "lost_from");
+	/* A model that nobody has scored has none. */
+	generation->facts.scores = json_incref(json_object_get(source->object, "scores"));
+	generation->facts.stride = number_get(source, "stride");
+	generation->facts.managed = boolean_get(source, "managed");
+	generation->facts.average_id = later_number_get(source, "average_id");
+#define FLAG_GET boolean_get
+#define COUNT_GET (uint32_t)number_get
+#define NUMBER_GET number_get
+#define X(type, name)                                                                                                 \
+	if (json_object_get(source->object, #name))                                                                   \
+		generation->facts.name = type##_GET(source, #name);
+	NAMED_FACTS(X)
+#undef X
+	generation->facts.coalesces = strcmp(string_get(source, "policy"), "coalesce") == 0;
+	code = owners_get(source, generation);
+	if (!code)
+		code = copy_get(source, "attributes", &generation->facts.attributes);
+	if (!code)
+		code = copy_get(source, "metadata", &generation->facts.metadata);
+	if (code)
+		return code;
+	if (model_name_check(model, strlen(model), NULL) != 0)
+		return corrupt(reason, "model");
+	strcpy(generation->model, model);
+	if (world < 1 || world > WORLD_MAX)
+		return corrupt(reason, "world");
+	if (generation->facts.stride == 0)
+		return corrupt(reason, "stride");
+	code = guards_parse((struct text){ guards, strlen(guards) }, &generation->facts.guards, NULL);
+	if (code)
+		return code == -ENOMEM ? code : corrupt(reason, "guards");
+	if (!generation->facts.attributes)
+		return corrupt(reason, "attributes");
+	code = inner_check(generation->facts.attributes, ATTRIBUTES_BYTES_MAX, false, "attributes", reason);
+	if (!code && generation->facts.metadata)
+		code = inner_check(generation->facts.metadata, METADATA_BYTES_MAX, false, "metadata", reason);
+	return code;
+}
+
+/* Decodes a model's facts, or (has_files) a whole generation with tensors and files. */
+static int text_decode(const char *text, size_t text_bytes, bool has_files, struct generation *ret_generation,
+                       struct reason *reason)
+{
+	struct generation generation = { .manifest = NULL };
+	struct source source = { NULL, NULL };
+	json_t *root = NULL;
+	int code = json_parse(text, text_bytes, &root);
+
+	source.object = root;
+	if (code == STATUS_ECORRUPT || (!code && !json_is_object(root)))
+		code = corrupt(reason, "{");
+	if (!code && number_get(&source, "format") != GENERATION_FORMAT)
+		code = reason_set(reason, STATUS_EVERSION,
+		                  "its format is %" PRIu64 ", this daemon reads format %d: start the emad that wrote it",
+		                  number_get(&source, "format"), GENERATION_FORMAT);
+	if (!code)
+		code = facts_decode(&source, &generation, reason);
+	if (!code)
+		code = profiles_decode(&source, &generation, reason);
+	if (!code)
+		code = next_profiles_decode(&source, &generation, reason);
+	if (!code)
+		code = seen_decode(&source, &generation, reason);
+	if (!code && has_files && generation.version == 0)
+		code = corrupt(reason, "version");
+	if (!code && has_files)
+		code = files_decode(&source, &generation, reason);
+	if (!code && has_files)
+		code = tensors_decode(&source, &generation, reason);
+	if (!code && source.wrong)
+		code = corrupt(reason, source.wrong);
+	json_decref(root);
+	if (code) {
+		generation_finish(&generation);
+		return code;
+	}
+	*ret_generation = generation;
+	return 0;
+}
+
+int generation_decode(const char *text, size_t text_bytes, struct generation *ret_generation, struct reason *reason)
+{
+	if (!generation_text_check(text, text_bytes))
+		return reason_set(reason, STATUS_ECORRUPT,
+		                  "its manifest.json is cut off or damaged: the checksum at its end is not that of the %zu "
+		                  "bytes before", text_bytes);
+	return text_decode(text, text_bytes, true, ret_generation, reason);
+}
+
+int generation_facts_decode(const char *text, size_t text_bytes, struct generation *ret_generation,
+                            struct reason *reason)
+{
+	return text_decode(text, text_bytes, false, ret_generation, reason);
+}

@@ -1,0 +1,183 @@
+/*
+ * What a model knows of its files: its checkpoint, its snapshot= files, the versions that are kept for their scores, and the version
+ * that it is going back to. The code that has them written and read is in daemon/core/store/.
+ *
+ * Loop thread only.
+ */
+#pragma once
+
+#include <stdbool.h>
+#include <stdint.h>
+
+#include "daemon/core/average/geometry.h"
+#include "daemon/core/host.h"
+#include "daemon/core/model/generation_text.h"
+#include "proto/wire/limits.h"
+
+struct model;
+struct store_job;
+
+/* ---- checkpoint: daemon/core/store/checkpoint.h ------------------------------------------------------------------- */
+
+/* A file of the newest checkpoint on disk. */
+struct checkpoint_file {
+	char profile[PROFILE_NAME_BYTES_MAX + 1];
+	uint64_t checksum;
+};
+
+/* The steps of a model that several daemons average, see daemon/core/store/common_steps.h. */
+struct common_steps {
+	uint64_t step;          /* the newest step */
+	uint64_t since_ms;      /* when that step came; 0: none has come to this daemon */
+	uint64_t lead_ms;       /* how long before that step no other was as round */
+	uint64_t round_ms[64];  /* by n: when the latest multiple of 2^n came; 0: before this daemon started */
+	uint64_t due_ms;        /* when a step was last due */
+	uint64_t busy_ms;       /* when another daemon may last have begun a checkpoint */
+	bool is_due;            /* the newest step is to be written */
+	bool is_common;         /* all daemons write the newest step */
+	bool writes_common;     /* all daemons write the step that is being written */
+	uint64_t written_count; /* checkpoints, by this daemon */
+	uint64_t common[2];     /* which of these checkpoints, counted from 1, were the last two common ones; 0: none */
+};
+
+struct checkpoint {
+	const struct store_job *writing; /* NULL: none is being written */
+	bool is_former; /* the latest checkpoint is of the version before the newest; the newest follows at once */
+	bool owns;         /* the model's directory holds checkpoints of this very average */
+	bool suspects;     /* it may hold some that nobody has noted: the daemon before could have died too early */
+	uint64_t version;  /* of the newest checkpoint on disk; 0: none */
+	uint64_t step;
+	uint64_t former_version; /* of the checkpoint before, if this daemon has written it; 0: not known */
+	uint32_t file_count; /* of the newest checkpoint; 0: not known */
+	struct checkpoint_file files[PROFILE_COUNT_MAX];
+	uint64_t revision, revision_writing; /* the model's revision (saved_state.h) that is on disk, or on its way there */
+	uint64_t wall_us;  /* when the newest was written; 0: before this daemon started */
+	uint64_t since_ms; /* from when the interval counts; 0: no version yet */
+	struct common_steps steps;
+	uint32_t failure_count; /* since a checkpoint was written */
+	uint64_t retry_ms;
+	struct reason error; /* why the latest checkpoint failed; "": it was written */
+	/* Numbers of requests: the last that asked for a checkpoint, the last that the running one is for, the last with an answer. */
+	uint64_t asked, asked_writing, answered;
+	int answer;
+	bool gives_up; /* the last checkpoint, at the daemon's end, could not be written */
+	uint64_t flush_ask; /* the last of those numbers that is for a flush */
+	uint64_t interim_ask;     /* the last that is only for a score */
+	uint64_t interim_version; /* of the newest checkpoint if it is an interim one (checkpoint.h); else 0 */
+	uint64_t counted_version; /* of the checkpoint before that one, from which checkpoint-updates counts */
+	bool is_removing;   /* its files are being deleted: nothing is written any more */
+};
+
+/* ---- snapshot= files: daemon/core/store/snapshots.h --------------------------------------------------------------- */
+
+/* What is known of the files of one profile. */
+struct snapshot_profile {
+	char profile[PROFILE_NAME_BYTES_MAX + 1]; /* "": not in use */
+	bool has_step;       /* the directory holds files of this very average */
+	uint64_t step;       /* of the newest file */
+	uint64_t begun_step; /* without has_step: of the first file, which a daemon may have written just before it died; 0: none */
+	struct reason error; /* why the latest file was given up; "": it was written */
+};
+
+/* A version that waits until the one before is on disk. */
+struct snapshots_waiting {
+	uint64_t version;  /* 0: none waits */
+	uint32_t slot;
+	bool pinned;
+	uint32_t profiles; /* profiles that are due: bits by index in the geometry, which stays as long as the slot holds the version */
+};
+
+struct snapshots {
+	bool writing;
+	bool may_have_later; /* the model was loaded from a checkpoint, and has had no update since: there may be files of lost steps */
+	uint64_t lost_from;  /* the first such step, until their files have been moved, also by another daemon; 0: none */
+	struct snapshots_waiting waiting;
+	uint64_t skipped_count; /* versions that were not archived since one was */
+	struct snapshot_profile profiles[PROFILE_COUNT_MAX];
+};
+
+/* ---- scored versions: daemon/core/store/scored.h ------------------------------------------------------------------ */
+
+struct scored {
+	const struct store_job *writing; /* a scored version, or an archived copy (lifecycle/replace.h); NULL: neither */
+	uint64_t copied_version;         /* of the latest such copy */
+};
+
+/* ---- going back: daemon/core/lifecycle/rollback.h --------------------------------------------------------------------- */
+
+enum rollback_state {
+	ROLLBACK_IDLE,
+	ROLLBACK_SEEKING, /* the host looks for the version */
+	ROLLBACK_SOUGHT,
+	ROLLBACK_MAKING, /* the host makes memory for it */
+	ROLLBACK_FILLING,
+	ROLLBACK_COPYING, /* the workers make a copy of the version: its readers keep it as it is */
+	ROLLBACK_FILLED,
+	ROLLBACK_FAILED,
+};
+
+struct rollback {
+	enum rollback_state state;
+	uint64_t asker;           /* number of the request that wants to go back */
+	bool holds;               /* no update begins */
+	uint64_t step_max;        /* of the version that is wanted */
+	struct generation_name bound; /* the checkpoint that was tried last */
+	struct reason reason;     /* why it has failed, or which steps are on disk */
+	bool found;
+	struct generation generation; /* if one was found */
+	uint32_t slot;                /* FILLING, COPYING, FILLED: the slot that is being written */
+	int32_t source;               /* COPYING, FILLED: 1 + the slot that is copied; 0: the version is from disk */
+	struct geometry *geometry;    /* owned; of the version found, if it has other profiles than the model; else NULL */
+	struct memory memory;         /* owned; a slot of that geometry; `bytes` is set as soon as it is ordered */
+	struct placement *sources;    /* owned; where in that slot the model's geometry finds its averages */
+	int error;                    /* FAILED: what the disk failed with, or the memory */
+};
+
+/* What a rollback has done, while its request waits until that is on disk. */
+struct rollback_outcome {
+	uint64_t ticket;
+	uint64_t version, step, updates; /* of the version that it went back to */
+	uint64_t new_version, last_step;
+	bool is_from_disk;
+};
+
+/*
+ * Whether a slot is being written to disk, or filled from there: then the slots can be neither given back nor rewound.
+ */
+bool on_disk_busy(const struct model *model);
+
+/* Whether the old average is being written to disk. Until that is done, no update may take its place. */
+bool on_disk_writes_old(const struct model *model);
+
+/* Whether a job may begin to write a slot. The old average must wait for an update under way, which frees it when it is published. */
+bool on_disk_can_write(const struct model *model, uint32_t slot);
+
+/* Whether a slot is being filled from disk for a rollback. */
+bool on_disk_fills(const struct model *model);
+
+/* What is known of the snapshot= files of a profile; NULL: nothing. */
+const struct snapshot_profile *on_disk_snapshots(const struct model *model, const char *profile);
+
+/* Notes that a request of that number, or the daemon itself, wants the newest version on disk. */
+void on_disk_ask(struct model *model, uint64_t ask);
+
+/* Notes that the model's newest checkpoint is not on disk any more. */
+void on_disk_lose(struct model *model);
+
+/* Notes the snapshot= files of a profile, as an earlier daemon has written them down. */
+void on_disk_take_snapshot(struct model *model, uint32_t profile, const struct generation_profile *saved);
+
+/* Notes from which step on snapshot= files may be of lost steps, as an earlier daemon has written it down. */
+void on_disk_take_lost(struct model *model, uint64_t lost_from);
+
+/* Notes the newest checkpoint on disk, and its files. version 0: there is none. */
+void on_disk_take_checkpoint(struct model *model, uint64_t version, uint64_t step, uint64_t now_ms);
+void on_disk_take_files(struct model *model, const struct generation *generation);
+
+/* Hands what is known of a predecessor's files on to its successor. */
+void on_disk_inherit(struct model *successor, const struct model *predecessor);
+
+/* Gives back the slot that a version of other profiles was to be read into. */
+void on_disk_slot_drop(struct rollback *rollback, const struct host *host);
+
+void on_disk_finish(struct model *model, const struct host *host);

@@ -1,0 +1,108 @@
+/*
+ * The state that all parts of the core share. A part that changes a model does not call the model's other users: it marks the model as
+ * changed, and service/service_changes.c has each of them look at it. Files outside daemon/core/ include service/service.h instead.
+ */
+#pragma once
+
+#include "daemon/core/common/shares.h"
+#include "daemon/core/host.h"
+#include "daemon/core/model/model.h"
+#include "proto/wire/counters.h"
+#include "proto/wire/message.h"
+
+/* A request that waits. */
+struct waiting_request {
+	struct waiting_request *next;
+	uint64_t model; /* id of the model that it waits for; 0: it waits for what is on disk */
+	bool wants_profiles;   /* it waits for slots for other profiles, or may */
+	uint64_t attach_epoch; /* of the registration whose stages it waits for; 0: for something else */
+	uint64_t deadline_ms;
+	uint64_t awaited; /* as in struct call */
+	enum operation operation;
+	struct exchange exchange;
+	struct share share; /* what it takes of the room for waiting requests */
+	size_t capacity, header_bytes, body_bytes;
+	uint8_t bytes[]; /* header, then body */
+};
+
+enum { METRICS_BUCKET_COUNT = 12, MODEL_TABLE_SIZE = 4096, PEER_TABLE_SIZE = 16384 };
+
+/* How long updates took: counted by upper bounds, the last without one. */
+struct metrics_times {
+	uint64_t counts[METRICS_BUCKET_COUNT + 1];
+	uint64_t sum_us;
+};
+
+/* Which model a connection has asked for: when the connection ends, the daemon need not search the other models. */
+struct peer_place {
+	uint64_t peer;
+	uint64_t model; /* id; 0: none yet; UINT64_MAX: several */
+};
+
+struct service {
+	struct host host;
+	struct settings settings;
+	struct service_facts facts;
+	struct counters counters;
+	struct shares shares;
+	struct metrics_times update_times;
+	struct unpacked *unpacked; /* owned */
+	struct model *models;      /* owned; newest first */
+	struct model *by_id[MODEL_TABLE_SIZE]; /* a hash table of them, with a list in each place; the catalog finds them by name */
+	struct peer_place peers[PEER_TABLE_SIZE]; /* by the peer's number; a peer is left out if another has its place */
+	struct model *due_first;   /* the first model in the heap of due.h */
+	uint64_t asked_model;      /* id of the model that the latest request was about */
+	struct model *changed;     /* to be looked at before the entry point returns, in this order */
+	struct model **changed_end;
+	struct waiting_request *waiting;     /* owned; oldest first */
+	struct waiting_request **waiting_end;
+	struct waiting_request *waiting_spare; /* owned; so that waiting for pushes in turn allocates nothing */
+	uint64_t waiting_due_ms; /* the earliest deadline of a waiting request, or earlier; service_tick makes it exact */
+	uint64_t instance; /* random */
+	uint64_t model_id_next;
+	uint64_t epoch_next;
+	uint64_t epoch_first; /* of this daemon; earlier ones may have handed out more epochs than is known */
+	uint64_t awaited_due_ms; /* until when trainers and readers of an earlier daemon may come back; 0: none is awaited */
+	uint64_t asks;        /* requests that wait for the disk, numbered from 1 */
+	bool room_comes; /* the next order for memory has to wait until idle models are evicted (eviction.h) */
+	struct segment_order *orders_late; /* owned; the orders that wait for that */
+	struct store_job *jobs; /* owned; those that the host has, and complete ones whose requests still wait */
+	struct catalog *catalog; /* owned */
+	struct loader *loader;   /* owned */
+	struct remote_lease *remote_leases; /* owned */
+	uint64_t remote_leases_due_ms; /* when to look whether a lease has ended */
+	uint64_t away_due_ms; /* when the next remote trainer that is not heard of is given up, or earlier; 0: never */
+	uint64_t remote_lease_next; /* number of the next lease */
+	bool stopping;
+	bool lingers; /* while stopping: steps that some ranks have pushed may still be completed */
+	uint64_t linger_due_ms;
+};
+
+/* The model with that id, or NULL. */
+struct model *service_model(const struct service *service, uint64_t id);
+
+/* Notes that a peer has asked for something of a model. */
+void service_peer_asks(struct service *service, uint64_t peer, uint64_t model);
+
+/* Forgets a peer that has gone. Returns whether it had asked for one model at most; *ret_model is that model, or NULL. */
+bool service_peer_forget(struct service *service, uint64_t peer, struct model **ret_model);
+
+/* An earlier daemon has handed out that epoch, and perhaps later ones: this daemon goes on far above it. */
+void service_epochs_pass(struct service *service, uint64_t epoch);
+
+/* Something changed in the model: look at it again before the entry point returns. */
+void service_mark_changed(struct service *service, struct model *model);
+
+/* Takes the next changed model out of the list, or returns NULL. A model that changes again comes after all others. */
+struct model *service_next_changed(struct service *service);
+
+/* Whether a request waits that has that number in `awaited`. */
+bool service_awaited(const struct service *service, uint64_t awaited);
+
+/* Tells the host of an event that has no kind of its own. model: NULL: it is about none. code: an error's, or 0. */
+void service_event(const struct service *service, enum event_severity severity, const char *model, int code,
+                   const char *format, ...) __attribute__((format(printf, 5, 6)));
+
+/* Tells of an event with all that is known: about's text and origin are filled in here. */
+void service_event_about(const struct service *service, const struct event *about, const char *format, ...)
+	__attribute__((format(printf, 3, 4)));

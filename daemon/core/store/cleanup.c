@@ -1,0 +1,302 @@
+/*
+ * See cleanup.h.
+ */
+#include "daemon/core/store/cleanup.h"
+
+#include <errno.h>
+#include <inttypes.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "daemon/core/catalog/catalog.h"
+#include "daemon/core/catalog/load_note.h"
+#include "daemon/core/common/retention.h"
+#include "daemon/core/state/service_state.h"
+#include "daemon/core/store/job.h"
+#include "proto/util/array.h"
+
+enum { DELETION_COUNT_MAX = 32 /* at once */ };
+
+/* An evaluator may still be about to score a version that was written before a crash. */
+static const uint64_t GRACE_US = UINT64_C(86400000000);
+
+/* ---- jobs -------------------------------------------------------------------------------------------------------- */
+
+static bool job_add(struct store_job *job, const struct stored_directory *directory)
+{
+	struct stored_directory copy = *directory;
+
+	copy.summary = (struct run_summary){
+		.run = directory->summary.run,
+		.version = directory->summary.version,
+		.scored = directory->summary.scored,
+	};
+	return inventory_put(&job->directories, &copy) != NULL;
+}
+
+static struct store_job *directory_job_create(const struct stored_directory *directory)
+{
+	struct store_job *job = store_job_create(JOB_DELETE, directory->model, NULL);
+
+	if (!job || job_add(job, directory))
+		return job;
+	store_job_destroy(job);
+	return NULL;
+}
+
+struct store_job *cleanup_job_create(const struct inventory *inventory, const struct run_list *runs, const struct stored_run *run)
+{
+	struct store_job *job = directory_job_create(run->directory);
+
+	for (size_t i = 0; job && i < inventory->count; i++) {
+		if (runs->owners[i].run != run || runs->owners[i].keeper_count > 1 || job_add(job, inventory->items[i]))
+			continue;
+		store_job_destroy(job);
+		return NULL;
+	}
+	return job;
+}
+
+static void deleted(struct service *service, const struct instant *now, struct model *model, struct store_job *job)
+{
+	(void)model;
+	if (job->status == STATUS_EBUSY)
+		cleanup_schedule(service, now);
+	else if (job->status != 0)
+		service_event(service, EVENT_ERROR, job->name, job->status, "%s: files cannot be deleted: %s", job->name,
+		              store_job_message(job));
+}
+
+/* Without memory for the job, the next scan leads to another try. */
+static void submit(struct service *service, const struct instant *now, struct store_job *job)
+{
+	if (!job)
+		return;
+	job->done = deleted;
+	store_submit(service, now, job);
+}
+
+/* ---- versions ---------------------------------------------------------------------------------------------------- */
+
+void cleanup_drop_version(struct service *service, const struct model *model, const struct kept_version *version)
+{
+	const struct inventory *inventory = catalog_inventory(service, model->name);
+	const struct run_identity run = run_identity_of(&model->facts);
+	const size_t index = inventory_version(inventory, model->name, &run, version);
+
+	if (index != SIZE_MAX)
+		inventory->items[index]->is_dropped = true;
+}
+
+enum keeper { KEEPER_NONE, KEEPER_FOR_NOW, KEEPER_FOR_GOOD };
+
+/* Who needs the version with that index, which is of that model and step. */
+static enum keeper keeper_of(const struct service *service, const struct inventory *inventory, size_t index, const char *name,
+                             uint64_t step)
+{
+	const struct stored_directory *version = inventory->items[index];
+	const struct model *model = service_find(service, name, strlen(name));
+	const struct model *loaded = service_find(service, version->model, strlen(version->model));
+	const size_t end = inventory_end(inventory, name);
+	enum keeper keeper = loaded && loaded->versions.lease_count > 0 ? KEEPER_FOR_NOW : KEEPER_NONE;
+	struct kept_version kept;
+
+	if (model && (!model_is_available(model) || model->scored.writing))
+		return KEEPER_FOR_NOW;
+	for (size_t k = 0; model && scores_read_kept(model->facts.scores, k, &kept); k++) {
+		const struct run_identity run = run_identity_of(&model->facts);
+
+		if (kept.step == step && inventory_version(inventory, name, &run, &kept) == index)
+			return KEEPER_FOR_GOOD;
+	}
+	for (size_t i = inventory_seek(inventory, name, 0); i < end; i++) {
+		const struct run_summary *run = &inventory->items[i]->summary;
+
+		for (size_t k = 0; k < run->kept_count; k++) {
+			if (run->kept[k].step != step || inventory_version(inventory, name, &run->run, &run->kept[k]) != index)
+				continue;
+			if (!model || run->run.id != model->facts.average_id)
+				return KEEPER_FOR_GOOD;
+			if (run->kept[k].is_best)
+				keeper = KEEPER_FOR_NOW;
+		}
+	}
+	return version->marked_bytes > 0 ? KEEPER_FOR_GOOD : keeper;
+}
+
+static void version_collect(struct service *service, const struct instant *now, const struct inventory *inventory, size_t index)
+{
+	struct stored_directory *version = inventory->items[index];
+	char name[MODEL_NAME_BYTES_MAX + 1];
+	enum keeper keeper;
+	uint64_t step;
+
+	if (!stored_is_version(version) || !version_name_parse(version->model, name, &step))
+		return;
+	keeper = keeper_of(service, inventory, index, name, step);
+	if (keeper == KEEPER_FOR_NOW)
+		return;
+	version->is_dropped = false;
+	if (keeper == KEEPER_FOR_GOOD)
+		return;
+	service_event(service, EVENT_NOTICE, name, 0, "%s: deleting the version of step %" PRIu64 ": no run keeps it for a score", name, step);
+	submit(service, now, directory_job_create(version));
+}
+
+void cleanup_versions(struct service *service, const struct instant *now, const struct model *model)
+{
+	const struct inventory *inventory = catalog_inventory(service, model->name);
+
+	for (size_t i = 0; i < inventory->count; i++)
+		if (inventory->items[i]->is_dropped)
+			version_collect(service, now, inventory, i);
+}
+
+/* Collects what a crash, or a reader, has kept from being deleted at once. */
+static void leftover_versions_collect(struct service *service, const struct instant *now, const struct inventory *inventory,
+                                      const struct run_list *runs)
+{
+	/* A run that cannot be read may keep any of them. */
+	for (size_t r = 0; r < runs->count; r++)
+		if (runs->items[r].directory->state != STORED_KNOWN && runs->items[r].directory->state != STORED_EMPTY)
+			return;
+	for (size_t i = 0; runs->count > 0 && i < inventory->count; i++) {
+		const struct stored_directory *at = inventory->items[i];
+		char name[MODEL_NAME_BYTES_MAX + 1];
+		uint64_t step;
+
+		if (stored_is_version(at) && version_name_parse(at->model, name, &step) && strcmp(name, runs->items[0].directory->model) == 0 &&
+		    (at->is_dropped || (runs->owners[i].keeper_count == 0 && at->summary.published_us + GRACE_US <= now->wall_us)))
+			version_collect(service, now, inventory, i);
+	}
+}
+
+/* ---- limits ------------------------------------------------------------------------------------------------------ */
+
+struct candidates {
+	struct retained *items; /* `key` is the run's directory of checkpoints, or one of snapshot= files without a run */
+	uint64_t count, capacity;
+};
+
+static uint64_t changed_us(const struct stored_directory *directory)
+{
+	if (directory->archived_s > 0)
+		return directory->archived_s * 1000000;
+	return directory->kind == STORED_CHECKPOINTS && directory->state == STORED_KNOWN ? directory->summary.published_us
+	                                                                                : directory->written_us;
+}
+
+static int candidate_add(struct candidates *candidates, const struct stored_directory *directory, enum retention_class class,
+                         uint64_t bytes)
+{
+	struct retained *items = array_grow(candidates->items, candidates->count, &candidates->capacity, sizeof *items);
+
+	if (!items)
+		return -ENOMEM;
+	candidates->items = items;
+	items[candidates->count++] = (struct retained){
+		.key = directory,
+		.class = class,
+		.bytes = bytes,
+		.updates = directory->summary.updates,
+		.changed_us = changed_us(directory),
+	};
+	return 0;
+}
+
+static enum retention_class class_of(const struct stored_run *run)
+{
+	if (run->directory->state == STORED_KNOWN && run->directory->summary.unnamed)
+		return RETAINED_UNNAMED;
+	if (run->kind == RUN_CURRENT || run->is_longest || run->directory->state == STORED_UNREADABLE)
+		return RETAINED_PROTECTED;
+	return run->kind == RUN_ABANDONED ? RETAINED_ABANDONED : RETAINED_ARCHIVED;
+}
+
+static int model_weigh(struct service *service, const struct instant *now, const char *name, struct candidates *candidates)
+{
+	const struct inventory *inventory = catalog_inventory(service, name);
+	const bool is_used = service_find(service, name, strlen(name)) || load_note_is_open(service, name);
+	struct run_list runs;
+	int code = catalog_runs(service, name, &runs);
+
+	if (code)
+		return code;
+	for (const struct stored_run *run = runs.items; !code && run < runs.items + runs.count; run++)
+		if (!(is_used && run->directory->archived_s == 0) && run->directory->state != STORED_LISTED && run->bytes > run->marked_bytes)
+			code = candidate_add(candidates, run->directory, class_of(run), run->bytes - run->marked_bytes);
+	for (size_t i = inventory_seek(inventory, name, 0), end = inventory_end(inventory, name); !code && i < end; i++) {
+		const struct stored_directory *at = inventory->items[i];
+
+		if (at->kind == STORED_SNAPSHOTS && !runs.owners[i].run && !is_used && at->bytes > 0)
+			code = candidate_add(candidates, at, RETAINED_PROTECTED, at->bytes);
+	}
+	leftover_versions_collect(service, now, inventory, &runs);
+	run_list_finish(&runs);
+	return code;
+}
+
+static void candidate_delete(struct service *service, const struct instant *now, const struct retained *item)
+{
+	static const char *const kinds[] = { [RUN_CURRENT] = "its run", [RUN_ARCHIVED] = "archived run", [RUN_ABANDONED] = "abandoned run" };
+	const struct stored_directory *directory = item->key;
+	const struct event about = {
+		.severity = EVENT_NOTICE,
+		.model = directory->model,
+		.step = directory->state == STORED_KNOWN ? directory->summary.step : UINT64_MAX,
+		.pid = -1,
+	};
+	const struct stored_run *run = NULL;
+	struct store_job *job;
+	struct run_list runs;
+
+	if (catalog_runs(service, directory->model, &runs) != 0)
+		return;
+	for (size_t i = 0; i < runs.count; i++)
+		if (runs.items[i].directory == directory)
+			run = &runs.items[i];
+	job = run ? cleanup_job_create(catalog_inventory(service, directory->model), &runs, run) : directory_job_create(directory);
+	if (job)
+		service_event_about(service, &about, "%s: deleting %s %016" PRIx64 " (step %" PRIu64 "), %" PRIu64 " MiB that have not changed "
+		                    "for %" PRIu64 " h (%s=)", directory->model, run ? kinds[run->kind] : "the snapshot= files of run",
+		                    directory->summary.run.id, directory->summary.step, item->bytes >> 20,
+		                    now->wall_us > item->changed_us ? (now->wall_us - item->changed_us) / 3600000000 : 0,
+		                    retention_verdict_name(item->verdict));
+	submit(service, now, job);
+	run_list_finish(&runs);
+}
+
+void cleanup_apply_limits(struct service *service, const struct instant *now)
+{
+	const struct retention_limits limits = {
+		.unnamed_bytes_max = service->settings.unnamed_bytes_max,
+		.unnamed_age_ms = service->settings.unnamed_age_ms,
+		.ended_bytes_max = service->settings.ended_bytes_max,
+		.ended_age_ms = service->settings.ended_age_ms,
+		.wall_us = now->wall_us,
+	};
+	struct candidates candidates = { .items = NULL };
+	uint32_t deletion_count = 0;
+	int code = 0;
+
+	if (store_is_moving(service, NULL)) {
+		cleanup_schedule(service, now);
+		return;
+	}
+	catalog_prune(service);
+	for (const struct catalog_entry *entry = service->catalog->entries; entry && !code; entry = entry->next) {
+		const struct inventory *inventory = &entry->inventory;
+
+		for (size_t i = 0; !code && i < inventory->count; i = inventory_end(inventory, inventory->items[i]->model))
+			if (!catalog_is_version(service, inventory->items[i]))
+				code = model_weigh(service, now, inventory->items[i]->model, &candidates);
+	}
+	if (!code)
+		retention_decide(candidates.items, candidates.count, &limits);
+	for (size_t i = 0; !code && i < candidates.count; i++)
+		if (candidates.items[i].verdict != RETENTION_STAYS && deletion_count++ < DELETION_COUNT_MAX)
+			candidate_delete(service, now, &candidates.items[i]);
+	if (code || deletion_count > DELETION_COUNT_MAX)
+		cleanup_schedule(service, now);
+	free(candidates.items);
+}

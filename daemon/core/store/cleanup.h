@@ -1,0 +1,26 @@
+/*
+ * Deletes what need not stay on disk: the runs that retention_decide names, and versions that no run keeps any more. Each
+ * deletion is logged with its reason. Marked checkpoints always stay.
+ *
+ * Loop thread only.
+ */
+#pragma once
+
+#include "daemon/core/catalog/run_list.h"
+
+struct instant;
+struct model;
+struct service;
+struct store_job;
+
+void cleanup_apply_limits(struct service *service, const struct instant *now);
+
+/* A JOB_DELETE for all that a run owns and shares with no other. NULL: out of memory. */
+struct store_job *cleanup_job_create(const struct inventory *inventory, const struct run_list *runs, const struct stored_run *run);
+
+/*
+ * Notes that a model has ceased to keep a version. It is deleted by cleanup_versions, once no manifest on disk needs it: a daemon
+ * that starts from the model's last checkpoint must find that checkpoint's best versions.
+ */
+void cleanup_drop_version(struct service *service, const struct model *model, const struct kept_version *version);
+void cleanup_versions(struct service *service, const struct instant *now, const struct model *model);

@@ -20,6 +20,7 @@ import torch
 
 from ._adapters.for_callbacks import CallbackEMA
 from ._callbacks import training_goes_on
+from ._device.pieces import to_cpu
 from ._ema.arguments import name_of, number
 from ._files.layouts import named
 from ._metric_choice import MetricChoice
@@ -267,7 +268,7 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
         if self.ema.is_sharded:
             with self.ema.average_parameters(trainer.strategy.model):
                 state = trainer.strategy.lightning_module_state_dict()
-                return {name: tensor.clone() for name, tensor in state.items()}
+                return {name: tensor.clone() if hasattr(tensor, "local_shards") else to_cpu(tensor, copy=True) for name, tensor in state.items()}
         ema = self._following(trainer)
         state = ema.state_dict()["ema"] if trainer.is_global_zero else {}
         return {**state, **self._validation.with_own_buffers(trainer.strategy.model, state)}

@@ -26,7 +26,7 @@ from .._errors import RefusedError, ScheduleError
 from .._models.compiled import in_each_step, uncompiled
 from .._models.live import Table
 from .._models.loading import StateError, foreign_state, named_as_here
-from .._models.modules import canonical_names, unwrap
+from .._models.modules import Places, canonical_names, unwrap
 from .._models.own_function import SCHEDULE, Original, OwnFunction, new_original
 from .._ranks.held import is_spread
 from .adapter import ModuleAverage
@@ -94,7 +94,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
             self._own = OwnFunction(model, device, {"multi_avg_fn" if avg_fn is None else "avg_fn": function}, self.use_buffers)
         self._own_generation = -1  # the engine's, when the function of the user's own last took over the EMA
         self._loading: tuple[Mapping[str, Any], Mapping[str, Any] | None] | None = None  # the values and extras of a state
-        style = ShadowStyle(functools.partial(_prepared, weakref.ref(self), device), self.use_buffers, takes_passing=True)
+        style = ShadowStyle(functools.partial(_prepared, weakref.ref(self), device), self.use_buffers, takes_passing=True, device=device)
         source, setup = self._parts_of(model, given, Setup(Schedule(schedule or SCHEDULE), style, has_own_function=schedule is None))
         source.holder = weakref.ref(self)
         self._engine = Engine(source, given, setup)
@@ -102,7 +102,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         self._show_count()
         self.register_load_state_dict_post_hook(AveragedModel._end_loading)  # type: ignore[no-untyped-call]
         self._modules.setdefault("module", None)  # until somebody asks for it
-        self.__dict__["_modules"] = Table(self._modules.items(), self._engine.shadow.wake)
+        self.__dict__["_modules"] = self._children = Table(self._modules.items(), self._engine.shadow.wake)
 
     @in_each_step
     def update_parameters(self, model: torch.nn.Module) -> None:
@@ -172,10 +172,16 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         is_busy = engine.is_busy
         if not is_busy:
             self._hear_count()
-        shadow = engine.shadow.module() if is_busy else self.module
+        temporary = engine.temporary_shadow()
+        shadow = temporary if temporary is not None else engine.shadow.module() if is_busy else self.module
         precision = engine.session.options.precision
         state = engine.state(with_values=is_busy or precision == "f64" or (precision != "model" and _is_narrow(shadow)))
-        layout = torch.nn.Module.state_dict(self, *arguments, **options)
+        children = self._modules
+        try:
+            self._adopt(temporary)
+            layout = torch.nn.Module.state_dict(self, *arguments, **options)
+        finally:
+            vars(self)["_modules"] = children
         engine.fit_template(layout, prefix + _MODULE)
         keys = {canonical: prefix + _MODULE + name for name, canonical in canonical_names(_inside(layout, prefix)).items()}
         for name, canonical in canonical_names(state.values).items():
@@ -211,19 +217,21 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         if self.is_sharded:
             self._load(weights, state_dict.get("n_averaged"), extras)
             return _IncompatibleKeys([], [])
-        _module_of(self)
-        here = torch.nn.Module.state_dict(self)
-        given = named_as_here(state_dict, here)
-        given.pop(states.KEY, None)
-        if strict and given and given.keys().isdisjoint(here):
-            raise foreign_state(type(self).__name__, "'module.*'", state_dict)
-        self._loading = _inside(given, ""), extras
         try:
-            return torch.nn.Module.load_state_dict(self, given, strict, **({"assign": True} if assign else {}))
-        except RuntimeError as error:
-            raise StateError(str(error)) from None
+            if not self._adopt(self._engine.temporary_shadow()):
+                _module_of(self)
+            here = torch.nn.Module.state_dict(self)
+            given = named_as_here(state_dict, here)
+            given.pop(states.KEY, None)
+            if strict and given and given.keys().isdisjoint(here):
+                raise foreign_state(type(self).__name__, "'module.*'", state_dict)
+            self._loading = _inside(given, ""), extras
+            try:
+                return torch.nn.Module.load_state_dict(self, given, strict, **({"assign": True} if assign else {}))
+            except RuntimeError as error:
+                raise StateError(str(error)) from None
         finally:
-            self._loading = None
+            self._loading, vars(self)["_modules"] = None, self._children
 
     def __reduce_ex__(self, _protocol: Any) -> Any:
         """A copy, and what is pickled, is torch's own class with the averaged module."""
@@ -249,6 +257,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
     def _load_from_state_dict(self, state_dict: Any, prefix: str, local_metadata: Any, *others: Any) -> None:
         """PyTorch calls this first when a module around this one loads a state."""
         if self._loading is None:
+            self._adopt(self._engine.temporary_shadow())
             values = _inside(state_dict, prefix)
             self._loading = values, state_dict.pop(prefix + states.KEY, None) or states.attached(local_metadata, values.values())
         super()._load_from_state_dict(state_dict, prefix, local_metadata, *others)
@@ -256,13 +265,21 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
     def _end_loading(self, _: Any) -> None:
         """PyTorch calls this when load_state_dict() of this module has ended, or that of a module around it."""
         (given, extras), self._loading = self._loading or ({}, None), None
+        children, vars(self)["_modules"] = self._modules, self._children
         shadow = self._engine.shadow.mirror
         with shadow.at_work():
-            loaded = {place.state_name: place.raw().detach() for place in shadow.places()}
+            places = shadow.places() if children is self._children else Places(children["module"]).places
+            loaded = {place.state_name: place.raw().detach() for place in places}
             names = {canonical: name for name, canonical in canonical_names(given).items()}
             precise = {name: given[names[canonical]] for name, canonical in canonical_names(loaded).items() if canonical in names}
             count = None if "n_averaged" in self._non_persistent_buffers_set else self.n_averaged
             self._load(with_precision_of(precise, loaded), count, extras, is_loaded=True)
+
+    def _adopt(self, temporary: torch.nn.Module | None) -> bool:
+        """Makes a temporary copy the child that PyTorch saves or loads, so that `.module` need not be made. The caller undoes that."""
+        if temporary is not None:
+            vars(self)["_modules"] = {**dict(dict.items(self._children)), "module": temporary}
+        return temporary is not None
 
     def _load(self, values: Mapping[str, Any], count: Any, extras: Mapping[str, Any] | None, is_loaded: bool = False) -> None:
         state = states.with_extras(values, None, None, extras)

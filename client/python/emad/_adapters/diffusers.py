@@ -17,6 +17,8 @@ from typing import Any
 import torch
 
 from .._arguments import whole_number
+from .._device import upload
+from .._device.pieces import to_cpu
 from .._ema import state as states
 from .._ema.engine import Engine
 from .._ema.module_source import ModuleSource
@@ -223,7 +225,7 @@ class EMAModel(LateAdapter):
         Args:
             parameters: Those of the model.
         """
-        self.temp_stored_params = [parameter.detach().to("cpu", copy=True) for parameter in parameters]
+        self.temp_stored_params = [to_cpu(parameter, copy=True) for parameter in parameters]
 
     def restore(self, parameters: Parameters) -> None:
         """Copies what ``store()`` has kept into parameters.
@@ -353,7 +355,7 @@ class _Local:
     """The EMA while this process holds it."""
 
     def __init__(self, values: Parameters, updates: int, extras: Mapping[str, Any] | None = None, *, is_loaded: bool = False) -> None:
-        self.values = [value.detach().to("cpu", copy=True) for value in values]
+        self.values = [to_cpu(value, copy=True) for value in values]
         self.updates, self.extras, self.is_loaded = updates, extras, is_loaded
 
     def state(self, names: Sequence[str]) -> states.State:
@@ -387,8 +389,7 @@ def _list_of(parameters: Parameters | torch.nn.Module) -> list[torch.Tensor]:
 
 
 def _copy(values: Parameters, parameters: Parameters) -> None:
-    for value, parameter in zip(values, parameters):
-        parameter.data.copy_(value)
+    upload.fill((parameter.data, value) for value, parameter in zip(values, parameters))
 
 
 def _is_optimized(parameters: Sequence[torch.Tensor], optimizer: Any) -> bool:

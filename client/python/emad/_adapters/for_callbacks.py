@@ -15,6 +15,7 @@ from .._ema.options import Options
 from .._models.modules import Place, Places, unwrap
 from .._ranks.boxes import is_dtensor
 from .._ranks.held import held_of
+from .._ranks.shard_values import whole_of
 from .._score_feed import ScoreFeed
 from .._warn import ModelWarning, warn
 from .model_ema import ModelEMA
@@ -115,7 +116,7 @@ class _Tensors:
 
 def _unsharded(values: Mapping[str, Any], is_kept: bool) -> dict[str, Any]:
     """Gathers one tensor at a time, so that only the rank that saves needs memory for all of them."""
-    gathered = ((name, value.full_tensor().cpu() if is_dtensor(value) else value) for name, value in values.items())
+    gathered = ((name, whole_of(value).cpu() if is_dtensor(value) else value) for name, value in values.items())
     return {name: value for name, value in gathered if is_kept}
 
 

@@ -11,8 +11,10 @@ from typing import Any, Optional
 import torch
 
 from .._arguments import whole_number
+from .._device import upload
+from .._device.pieces import to_cpu
 from .._ema import state as states
-from .._ema.arguments import number, refusal
+from .._ema.arguments import device_of, number, refusal
 from .._ema.engine import Engine, Setup
 from .._ema.module_source import ModuleSource
 from .._ema.options import options_of, takes_options
@@ -137,12 +139,12 @@ class ExponentialMovingAverage(Adapter):
         self._engine.copy_to(self._target(parameters))
 
     def store(self, parameters: Parameters = None) -> None:
-        """Keeps a copy of the parameters for ``restore()``.
+        """Keeps a copy of the parameters on the CPU for ``restore()``.
 
         Args:
             parameters: By default those that the constructor got.
         """
-        self.collected_params = [parameter.detach().clone() for parameter in self._chosen(parameters)]
+        self.collected_params = [to_cpu(parameter, copy=True) for parameter in self._chosen(parameters)]
 
     def restore(self, parameters: Parameters = None) -> None:
         """Copies what ``store()`` has kept into the parameters.
@@ -158,8 +160,7 @@ class ExponentialMovingAverage(Adapter):
         chosen = self._chosen(parameters)
         self.fence()
         self._reshard()
-        for stored, parameter in zip(self.collected_params, chosen):
-            parameter.data.copy_(stored)
+        upload.fill((parameter.data, stored) for stored, parameter in zip(self.collected_params, chosen))
 
     @contextlib.contextmanager
     def average_parameters(self, parameters: Parameters = None) -> Iterator[None]:
@@ -178,15 +179,15 @@ class ExponentialMovingAverage(Adapter):
                 self._reshard()
 
     def to(self, device: Any = None, dtype: torch.dtype | None = None) -> None:
-        """Moves ``shadow_params``, and what ``store()`` has kept. The EMA itself stays in the daemon.
+        """Moves or converts ``shadow_params``, and converts what ``store()`` has kept. The EMA itself stays in the daemon.
 
         Args:
             device: Where to.
             dtype: For floating-point tensors.
         """
-        self._engine.shadow.module().to(device=device, dtype=dtype)
+        self._engine.shadow.convert(device_of(device), dtype)
         if self.collected_params is not None:
-            self.collected_params = [one.to(device=device, dtype=dtype if one.is_floating_point() else None) for one in self.collected_params]
+            self.collected_params = [one.to(dtype=dtype if one.is_floating_point() else None) for one in self.collected_params]
 
     def state_dict(self) -> dict[str, Any]:
         """Returns torch_ema's layout, with all that an exact resume needs. It may be called in a signal handler.
@@ -222,7 +223,7 @@ class ExponentialMovingAverage(Adapter):
         collected = state_dict["collected_params"]
         if collected is not None:
             stored = self._as_many(collected, "stored parameters in the state")
-            collected = [one.to(device=like.device, dtype=like.dtype, copy=True) for one, like in zip(stored, chosen)]
+            collected = [to_cpu(one, like.dtype, copy=True) for one, like in zip(stored, chosen)]
         extras = states.stored(state_dict, state_dict, shadows)
         if extras is not None:  # the state may have been saved with other names
             extras = {**extras, "profiles": {key: self._renamed(values) for key, values in extras.get("profiles", {}).items()}}

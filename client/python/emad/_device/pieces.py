@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
-from typing import Union
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Union
 
 import torch
 
@@ -29,3 +29,26 @@ def in_pieces(target: torch.Tensor, value: torch.Tensor) -> Iterator[tuple[torch
     """Matching views of two tensors of one shape."""
     for index in split(value.shape, max(target.element_size(), value.element_size())):
         yield (target[index], value[index]) if index else (target, value)
+
+
+def to_cpu(tensor: torch.Tensor, dtype: torch.dtype | None = None, *, copy: bool = False) -> torch.Tensor:
+    """As ``tensor.detach().to("cpu", dtype, copy=copy)``, but it takes at most one piece of GPU memory, whatever the strides are."""
+    tensor = tensor.detach()
+    if tensor.device.type == "cpu" or type(tensor) is not torch.Tensor or tensor.layout is not torch.strided or tensor.is_quantized:
+        return tensor.to(device="cpu", dtype=dtype, copy=copy)
+    made = torch.empty_like(tensor, device="cpu")
+    # A tensor with gaps between its elements is gathered on the GPU first.
+    for target, value in [(made, tensor)] if made.stride() == tensor.stride() else in_pieces(made, tensor):
+        target.copy_(value)
+    return made.to(dtype=dtype)
+
+
+def all_to_cpu(tensors: Mapping[str, Any]) -> dict[str, Any]:
+    """The values that Client.trainer takes, on the CPU. Of a sharded tensor a rank may have a list of boxes."""
+
+    def move(value: Any) -> Any:
+        if isinstance(value, (list, tuple)):
+            return list(map(move, value))
+        return to_cpu(value) if isinstance(value, torch.Tensor) and value.device.type != "cpu" else value
+
+    return {name: move(value) for name, value in tensors.items()}

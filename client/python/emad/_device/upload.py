@@ -18,12 +18,19 @@ def fill(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
     by_device: dict[torch.device, list[tuple[torch.Tensor, torch.Tensor]]] = {}
     with torch.no_grad():
         for target, value in pairs:
-            if has_streams(target.device) and value.device.type == "cpu" and value.numel():
+            target, value = _shards(target, value)
+            if has_streams(target.device) and value.device.type == "cpu" and value.numel() and not hasattr(target, "to_local"):
                 by_device.setdefault(target.device, []).extend(pieces.in_pieces(target, value.expand(target.shape)))
             else:
                 target.copy_(value)
         for device, members in by_device.items():
             _fill_device(device, members)
+
+
+def _shards(target: Any, value: Any) -> tuple[torch.Tensor, torch.Tensor]:
+    """Of two DTensors that are sharded alike, what this rank has. Other tensors stay as they are."""
+    is_alike = hasattr(target, "to_local") and hasattr(value, "to_local") and target.placements == value.placements
+    return (target.to_local(), value.to_local()) if is_alike else (target, value)
 
 
 def _bytes_of(value: torch.Tensor) -> int:

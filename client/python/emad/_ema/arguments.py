@@ -30,10 +30,8 @@ def name_of(value: Any) -> str | None:
 
 
 def device_of(value: Any) -> Any:
-    if value is None or isinstance(value, (int, torch.device)) and not isinstance(value, bool):
-        return value
     try:
-        return torch.device(value)
+        return None if value is None else torch.device(value)
     except (TypeError, RuntimeError):
         raise refusal(value, "device", "one such as 'cpu'") from None
 

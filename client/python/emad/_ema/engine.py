@@ -241,6 +241,10 @@ class Engine:
         """The shadow model, brought up to date."""
         return self.shadow.refresh()
 
+    @_entry
+    def temporary_shadow(self) -> torch.nn.Module | None:
+        return self.shadow.temporary()
+
     @contextlib.contextmanager
     def swapped(self, target: Any, profile: str | None = None) -> Iterator[None]:
         """The target has the EMA's values inside the with block."""

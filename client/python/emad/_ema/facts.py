@@ -9,6 +9,7 @@ from typing import Any, Literal
 
 import torch
 
+from .._device.pieces import split, to_cpu
 from .._errors import Error
 from .._models.optimizers import has_made_steps, is_new, steps_made
 from .decision import Match, Optimizer, Run
@@ -48,7 +49,7 @@ def optimizer_facts(session: Session, optimizers: Sequence[Any], is_local: bool)
 
 def are_rounded(weights: Tensors) -> bool:
     """Whether float32 weights look as if a checkpoint had stored them in 16 bits."""
-    wide = [box.detach().flatten()[:64].cpu() for box in boxes_in(weights) if box.dtype is torch.float32][:16]
+    wide = [box.detach()[next(split(box.shape, 4))].flatten()[:64].cpu() for box in boxes_in(weights) if box.dtype is torch.float32][:16]
     return bool(wide) and any(all(torch.equal(box.to(dtype).float(), box) for box in wide) for dtype in (torch.float16, torch.bfloat16))
 
 
@@ -129,7 +130,7 @@ def _compare(session: Session, values: Tensors) -> Likeness:
         ours, weights = source.seed_of_view(view.state_dict()), source.named()
         names = [name for name in weights if plan is None or name not in plan.further]
         triples = [
-            (kept, given.cpu(), weight.dtype)
+            (kept, to_cpu(given), weight.dtype)
             for name in names
             for kept, given, weight in zip(*(boxes_in({name: tensors[name]}) for tensors in (ours, values, weights)))
             if weight.is_floating_point() and (any(weight.stride()) or weight.numel() <= 1)

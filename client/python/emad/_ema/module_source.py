@@ -15,10 +15,11 @@ import torch
 from .._arguments import check_count, guards_text
 from .._device import upload
 from .._device.host_memory import HostMemory
+from .._device.pieces import to_cpu
 from .._files.completing import completed_file, needs_completing
 from .._models.loading import loaded_by_copy, versions_of
 from .._models.masters import Masters
-from .._models.mirror import Mirror, copy_module
+from .._models.mirror import Mirror, copy_module, moved_tensors
 from .._models.modules import (
     Place,
     Places,
@@ -202,8 +203,8 @@ class ModuleSource(WeightSource):
     def _whole_shapes(self) -> dict[str, Any]:
         return {canonical_name(place.name): place.raw().shape for place in (*self.places, *(tie.place for tie in self.found.ties))}
 
-    def new_shadow(self, read: Read, known: Mapping[int, Any], fence: Callable[[], None]) -> torch.nn.Module:
-        return copy_module(self.module, {**self._not_copied(), **known})
+    def new_shadow(self, read: Read, device: torch.device | None, fence: Callable[[], None]) -> torch.nn.Module:
+        return copy_module(self.module, {**self._not_copied(), **({} if device is None else moved_tensors(self.module, device))})
 
     def _bind(self, found: Places, model: torch.nn.Module | None = None) -> None:
         self.found, self.module = found, found.module
@@ -248,14 +249,14 @@ def with_precision_of(given: Tensors, loaded: Tensors) -> dict[str, Any]:
         wider = given.get(name)
         if not isinstance(wider, torch.Tensor) or wider.shape != value.shape or wider.element_size() <= value.element_size():
             return value
-        return wider if wider.dtype.is_floating_point and torch.equal(wider.to(value.device, value.dtype), value) else value
+        return wider if wider.dtype.is_floating_point and torch.equal(to_cpu(wider, value.dtype), to_cpu(value)) else value
 
     return {name: best(name, value) for name, value in loaded.items()}
 
 
 def as_module_state(state: OrderedDict[str, Any], module: torch.nn.Module, left_out: Iterable[Place]) -> OrderedDict[str, Any]:
     """Adds what the module needs to load the state: the tensors that are not averaged, and the versions of its layers."""
-    state.update((place.state_name, place.table[place.key].detach().clone()) for place in left_out)
+    state.update((place.state_name, to_cpu(place.table[place.key], copy=True)) for place in left_out)
     vars(state)["_metadata"] = versions_of(module)
     return state
 

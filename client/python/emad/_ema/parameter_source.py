@@ -108,9 +108,9 @@ class ParameterSource(WeightSource):
         names = [canonical_name(place.name) for place in self.places]
         read(lambda view: upload.fill((as_real(parameter.data), view[name]) for parameter, name in zip(target, names)))
 
-    def new_shadow(self, read: Read, known: Mapping[int, Any], fence: Callable[[], None]) -> torch.nn.Module:
+    def new_shadow(self, read: Read, device: torch.device | None, fence: Callable[[], None]) -> torch.nn.Module:
         devices = {place.state_name: one.device for place, one in zip(self.places, self.alive()) if one is not None}
         shadow = torch.nn.Module()
         values = self.state_of(read, torch.clone).items()
-        register_all(shadow, {name: torch.nn.Parameter(value.to(devices.get(name, "cpu")), requires_grad=False) for name, value in values})
+        register_all(shadow, {name: torch.nn.Parameter(value.to(device or devices.get(name, "cpu")), requires_grad=False) for name, value in values})
         return shadow

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import torch
 
 from .._client import Exported, tell_overflow
+from .._device.pieces import to_cpu
 from .._errors import (
     Error,
     NoModelError,
@@ -159,7 +160,8 @@ class Reader:
     def _widened(self, weights: Tensors) -> Tensors:
         """In the dtype of an EMA, so that a distributed checkpoint can be loaded into them without loss."""
         dtype = torch.float64 if self._session.options.precision == "f64" else torch.float32
-        return {name: value.to(torch.promote_types(value.dtype, dtype)) if value.is_floating_point() else value for name, value in weights.items()}
+        narrow = (name for name, value in weights.items() if value.is_floating_point() and value.element_size() * 8 < torch.finfo(dtype).bits)
+        return {**weights, **{name: to_cpu(weights[name], dtype) for name in narrow}}
 
     def _profiles(self, with_values: bool) -> tuple[dict[str, Any], dict[str, Version]]:
         values: dict[str, Any] = {}
@@ -170,7 +172,7 @@ class Reader:
                 versions[name] = self.peek(name, consume)
 
             if with_values or name != self._session.options.profile:
-                values[name] = self._session.source.state_of(read, lambda value: value.to("cpu", copy=True))
+                values[name] = self._session.source.state_of(read, lambda value: to_cpu(value, copy=True))
             else:
                 values[name] = {}
                 read(lambda _: None)

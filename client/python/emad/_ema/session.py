@@ -13,6 +13,7 @@ import torch
 
 from .. import _posthoc
 from .._client import Client
+from .._device.pieces import to_cpu
 from .._device.push import device_of
 from .._errors import (
     ArgumentError,
@@ -289,11 +290,11 @@ class Session:
 
 
 def _at_least_like(weight: Any, value: Any, wide: torch.dtype | None) -> Any:
-    """Converts a value to the weight's dtype, unless that is a floating-point one that is narrower than `wide`."""
+    """A value on the CPU, in the weight's dtype, unless that is a floating-point one that is narrower than `wide`."""
     dtype = boxes_in({"": weight})[0].dtype
     if wide is not None and dtype.is_floating_point and torch.finfo(dtype).bits < torch.finfo(wide).bits:
         dtype = wide
-    return map_tensors(lambda box: box.detach().to(dtype), {"": value})[""]
+    return map_tensors(lambda box: to_cpu(box, dtype), {"": value})[""]
 
 
 def names_in(rows: Iterable[Mapping[str, Any]]) -> set[str]:

@@ -12,6 +12,8 @@ from typing import Any
 
 import torch
 
+from .._device.pieces import to_cpu
+from .._device.push import device_of
 from .._errors import ManifestError
 from .._models.live import Wake
 from .._models.mirror import Mirror
@@ -32,6 +34,8 @@ class ShadowStyle:
     """Whether values that are written into buffers alone outlive the next update."""
     takes_passing: bool = False
     """Whether non-persistent buffers are the model's at each read."""
+    device: torch.device | None = None
+    """Where the copy is. None: where the model is."""
 
 
 class ShadowModel:
@@ -45,6 +49,7 @@ class ShadowModel:
         self.fence: Callable[[], None] = pusher.fence
         self.profile = ""
         self._generation = -1
+        self._device, self._dtype = style.device, None
 
     @property
     def is_current(self) -> bool:
@@ -59,9 +64,30 @@ class ShadowModel:
                 self.fence()
                 mirror.left_out = source.left_out
                 with torch.inference_mode(False):  # what is made in that mode could not be written to outside of it
-                    mirror.take(source.new_shadow(lambda consume: self._reader.peek(None, consume), {}, self.fence), self._style.prepare, self.wake)
+                    mirror.take(source.new_shadow(self._read, self._device, self.fence), self._style.prepare, self.wake)
+                    if self._dtype is not None:
+                        self.convert(None, self._dtype)
             assert mirror.module is not None
             return mirror.module
+
+    def convert(self, device: torch.device | None, dtype: Any) -> None:
+        """Moves or converts the copy, now or when it is made."""
+        if self.mirror.module is None:
+            self._device, self._dtype = device or self._device, dtype or self._dtype
+        else:
+            self.mirror.module.to(device=device, dtype=dtype)
+
+    def temporary(self) -> torch.nn.Module | None:
+        """A copy on the CPU for saving or loading a state of weights that are on a GPU. None: the lasting copy serves for that."""
+        source = self._source
+        if self.mirror.module is not None or device_of(source.parameters()) is None:
+            return None
+        with torch.inference_mode(False):
+            module = source.new_shadow(self._read, torch.device("cpu"), self.fence)
+        found = Places(module)
+        found.leave_out(source.left_out)
+        self._read(lambda view: source.fill_shadow(module, found.places, view))
+        return module
 
     def refresh(self) -> torch.nn.Module:
         """The copy, brought up to date. If its layers were exchanged, as by fuse(), it stays like that until the next update."""
@@ -122,6 +148,9 @@ class ShadowModel:
             mirror.remember()
             self._resumer.write({self.profile: cpu_copy(source.seed_of(own))}, is_partial=False)
 
+    def _read(self, consume: Callable[[Tensors], None]) -> None:
+        self._reader.peek(None, consume)
+
     def _take_written(self, buffers: bool) -> None:
         mirror = self.mirror
         with mirror.at_work():
@@ -142,7 +171,7 @@ class ShadowModel:
         mirror.forget()
         if all(canonical_name(place.name) in changed for place in mirror.places()):
             return cpu_copy(source.seed_of(own))
-        kept = source.state_of(lambda consume: self._reader.peek(None, consume), torch.clone)
+        kept = source.state_of(self._read, lambda value: to_cpu(value, copy=True))
         values = {canonical_name(place.name): kept[place.state_name] for place in mirror.places() if place.state_name in kept}
         for name, value in own.items():
             if name in changed or name not in values or not _is_rounded(values[name], value):
@@ -152,4 +181,4 @@ class ShadowModel:
 
 def _is_rounded(precise: torch.Tensor, value: torch.Tensor) -> bool:
     precise, value = (getattr(tensor, "to_local", tensor.detach)() for tensor in (precise, value))
-    return precise.shape == value.shape and torch.equal(precise.to(value.device, value.dtype), value)
+    return precise.shape == value.shape and torch.equal(to_cpu(precise, value.dtype), to_cpu(value))

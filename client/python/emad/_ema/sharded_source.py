@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from copy import deepcopy
 from typing import Any
 
@@ -186,14 +186,14 @@ class ShardedSource(WeightSource):
         found = Places(module)
         carry_unaveraged(self.module, self.found.left_out, found.module, [*found.places, *found.left_out])
 
-    def new_shadow(self, read: Read, known: Mapping[int, Any], fence: Callable[[], None]) -> torch.nn.Module:
+    def new_shadow(self, read: Read, device: torch.device | None, fence: Callable[[], None]) -> torch.nn.Module:
         held = self.found.held
         if any(one.kind is None and not one.is_whole for one in held.values()):
             raise TypeError(
                 f"'{self.name}' is spread over {self._plan.world} processes in flat parts, and such a module cannot be copied: "
                 "use average_parameters(model), or load the average into a model of your own with View.load_into(model)"
             )
-        return ShardedCopy(self.module, held, self.found.left_out, fence)
+        return ShardedCopy(self.module, held, self.found.left_out, fence, device)
 
     def fill_shadow(self, shadow: torch.nn.Module, places: Iterable[Place], view: Tensors) -> None:
         fill_sharded(shadow, view)

@@ -13,6 +13,7 @@ import torch
 
 from .._device import upload
 from .._device.host_memory import HostMemory
+from .._device.pieces import to_cpu
 from .._errors import ManifestError
 from .._models.mirror import Mirror
 from .._models.modules import AsReal, Place, canonical_name, canonical_names
@@ -177,8 +178,8 @@ class WeightSource(abc.ABC):
         """Writes the EMA into the target for good."""
 
     @abc.abstractmethod
-    def new_shadow(self, read: Read, known: Mapping[int, Any], fence: Callable[[], None]) -> torch.nn.Module:
-        """A module with the EMA's tensors, whose values are filled in later. known: replacements for objects in it, by their ids."""
+    def new_shadow(self, read: Read, device: torch.device | None, fence: Callable[[], None]) -> torch.nn.Module:
+        """A module with the EMA's tensors, whose values are filled in later. device: where they are; None: beside the weights."""
 
     def fill_shadow(self, shadow: torch.nn.Module, places: Iterable[Place], view: Tensors) -> None:
         """Copies the EMA into a module that new_shadow() has made."""
@@ -220,7 +221,7 @@ def boxes_in(tensors: Tensors) -> list[torch.Tensor]:
 
 def cpu_copy(tensors: Tensors) -> dict[str, Any]:
     """A copy of them on the CPU."""
-    return map_tensors(lambda tensor: tensor.detach().to("cpu", copy=True), tensors)
+    return map_tensors(lambda tensor: to_cpu(tensor, copy=True), tensors)
 
 
 def by_canonical_names(state: Tensors) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from .. import _abi, _library
 from .._abi import CRecognition
 from .._arguments import Enclosure
 from .._client import Client
-from .._device.push import device_of
+from .._device.pieces import all_to_cpu
 from .._errors import Error, RefusedError
 from .._library import milliseconds
 from .._push.fences import Copier
@@ -161,10 +161,8 @@ class EngineTrainer(Trainer):
     def recognize(self, tensors: Mapping[str, Any], seconds: float) -> Recognition:
         """Compares weights with the run's snapshots. The daemon answers when all ranks have asked."""
         found = CRecognition()
-        if device_of(tensors.values()) is not None:
-            tensors = {name: tensor.detach().cpu() for name, tensor in tensors.items()}
         with self._lock:
-            handle = self._begin(tensors)
+            handle = self._begin(all_to_cpu(tensors))
             _library.check(self._library.emad_recognize(handle, self._reading.pointers, milliseconds(seconds), byref(found)))
         return Recognition(_MATCHES[found.recognized], found.step, found.last_step)
 

@@ -18,6 +18,7 @@ from typing import Any
 
 import torch
 
+from .._device.pieces import to_cpu
 from .._tensors import is_opaque
 from .live import Wake, enliven
 from .modules import Place, Places
@@ -187,6 +188,16 @@ def copy_module(module: torch.nn.Module, known: dict[int, Any]) -> torch.nn.Modu
         if tensor.layout is torch.strided and 0 in tensor.stride() and not is_opaque(tensor):
             tensor.data = tensor.detach().clone()  # the elements of an expanded tensor share memory, and cannot be written to
     return made
+
+
+def moved_tensors(module: torch.nn.Module, device: torch.device) -> dict[int, Any]:
+    """Copies on a device of the module's tensors that are elsewhere, for copy_module(), which would copy them where they are."""
+    moved: dict[int, Any] = {}
+    for tensor in itertools.chain(module.parameters(), module.buffers()):
+        if tensor.device != device and type(tensor) in (torch.Tensor, torch.nn.Parameter):
+            value = to_cpu(tensor, copy=True) if device.type == "cpu" else tensor.detach().to(device, copy=True)
+            moved[id(tensor)] = torch.nn.Parameter(value, tensor.requires_grad) if isinstance(tensor, torch.nn.Parameter) else value
+    return moved
 
 
 def _copy_module(module: torch.nn.Module, known: dict[int, Any]) -> torch.nn.Module:

@@ -109,16 +109,11 @@ def _part(held: Held, box: Box, parts: Parts) -> tuple[NodeBox, torch.Tensor]:
 
 
 def _sharded(held: Held, parts: Parts) -> torch.Tensor:
-    from torch.distributed.tensor import DTensor
-
-    like = held.kind
-    own = torch.empty(local_of(like).shape, dtype=parts[0][1].dtype, device="cpu")
-    for target, values in _pairs(held, own, parts):
+    # DTensor.from_local() would move the shard to the mesh's GPU.
+    made = torch.empty_like(held.kind.detach(), dtype=parts[0][1].dtype, device="cpu")
+    for target, values in _pairs(held, local_of(made), parts):
         target.copy_(values)
-    made = DTensor.from_local(
-        own, like.device_mesh, like.placements, run_check=False, shape=like.shape, stride=like.stride()
-    )
-    return made.cpu()
+    return made
 
 
 def rows_of(held: Held, parts: Parts) -> torch.Tensor:

@@ -20,7 +20,9 @@ from .shard_values import overwriting
 
 
 class ShardedCopy(torch.nn.Module):
-    def __init__(self, model: torch.nn.Module, held: Mapping[str, Held], left_out: Iterable[Place], fence: Callable[[], None]):
+    def __init__(
+        self, model: torch.nn.Module, held: Mapping[str, Held], left_out: Iterable[Place], fence: Callable[[], None], device: torch.device | None
+    ):
         """The caller fills in the values. fence: a method that returns when nobody reads the model's weights any more."""
         super().__init__()
         # In a tuple: the model must not become a child.
@@ -30,7 +32,7 @@ class ShardedCopy(torch.nn.Module):
         for one in held.values():
             tensor = one.own() if one.kind is None else one.kind
             if id(tensor) not in made:
-                made[id(tensor)] = _like(one, tensor)
+                made[id(tensor)] = _like(one, tensor, device)
             tensors[one.name] = made[id(tensor)]
         register_all(self, tensors)
         # What is not averaged stays the model's, with which this copy computes. It only appears in the state.
@@ -61,7 +63,7 @@ class ShardedCopy(torch.nn.Module):
             state.pop(prefix + key, None)
 
 
-def _like(held: Held, tensor: torch.Tensor) -> torch.Tensor:
-    made = torch.empty_like(tensor.detach())
+def _like(held: Held, tensor: torch.Tensor, device: torch.device | None) -> torch.Tensor:
+    made = torch.empty_like(tensor.detach(), device=device)
     made = torch.view_as_complex(made) if held.is_complex else made
     return made if held.is_buffer else torch.nn.Parameter(made, requires_grad=False)

@@ -245,8 +245,13 @@ class Source:
             if not isinstance(self.stage, torch.Tensor):
                 with torch.inference_mode(False):  # what is made in that mode could not be written to outside of it
                     self.stage = _pinned_like(tensor) if is_pinned else torch.empty(self.shape, dtype=tensor.dtype, device="cpu")
-            # Without pinned memory non_blocking is ignored; with it settle() waits once for all tensors.
-            self.stage.copy_(tensor, non_blocking=is_pinned)
+            if is_pinned:  # settle() waits once for all tensors
+                from ._device.pieces import in_pieces  # the GPU gathers a piece that is not contiguous in memory of its own
+
+                for target, value in in_pieces(self.stage, tensor):
+                    target.copy_(value, non_blocking=True)
+            else:
+                self.stage.copy_(tensor)
             self.held = self.stage
         self.address = self.held.data_ptr()
 
@@ -269,6 +274,18 @@ def settle(sources: "list[Source]") -> None:
         from ._device.accelerator import current_stream
 
         current_stream(device).synchronize()
+
+
+def free_pinned(sources: "list[Source]") -> None:
+    """Returns the pinned memory of the sources that were copied from accelerators to the system."""
+    pinned = [source for source in sources if source.is_torch and source.seen is not None and _copies_itself(source.seen)]
+    devices = {source.seen.device for source in pinned}
+    for source in pinned:
+        source.forget()
+    for device in devices:
+        from ._device.accelerator import free_cached_pinned
+
+        free_cached_pinned(device)
 
 
 def _pinned_like(tensor: Any) -> Any:

@@ -1,6 +1,7 @@
 """Accelerators as PyTorch offers them: streams, events, free memory, and host memory that they may copy to.
 
-torch.accelerator has them for every kind of device; before torch 2.7 only torch.cuda has them all.
+CUDA is used through torch.cuda, and other devices through torch.accelerator (PyTorch 2.7). Freeing one of torch.accelerator's events
+would create a CUDA context on the thread's current device, which need not be the model's.
 """
 
 from __future__ import annotations
@@ -9,13 +10,17 @@ import contextlib
 import ctypes
 import functools
 import os
+import weakref
 from collections.abc import Iterator, Sequence
 from typing import Any
 
 import torch
 
 _THREAD_LOCAL = 1  # cudaStreamCaptureModeThreadLocal
-_IS_GENERIC = hasattr(torch, "accelerator") and hasattr(torch.Stream, "__enter__")
+_HAS_ACCELERATOR = hasattr(torch, "accelerator") and hasattr(torch.Stream, "__enter__")
+
+_allocated_on: set[torch.device] = set()
+_kept_in_child: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def has_streams(device: torch.device) -> bool:
@@ -25,7 +30,7 @@ def has_streams(device: torch.device) -> bool:
 
 @functools.cache
 def _has_streams(device: torch.device) -> bool:
-    if not _IS_GENERIC:
+    if device.type == "cuda" or not _HAS_ACCELERATOR:
         return device.type == "cuda"
     accelerator = torch.accelerator.current_accelerator()
     if accelerator is None or accelerator.type != device.type:
@@ -37,28 +42,34 @@ def _has_streams(device: torch.device) -> bool:
 
 
 def current_stream(device: torch.device) -> Any:
-    return torch.accelerator.current_stream(device) if _IS_GENERIC else torch.cuda.current_stream(device)
+    return torch.cuda.current_stream(device) if device.type == "cuda" else torch.accelerator.current_stream(device)
 
 
 def new_stream(device: torch.device) -> Any:
     """A stream of high priority, so that its few short kernels do not queue behind the training's while the copy engine is idle."""
-    return torch.Stream(device=device, priority=-1) if _IS_GENERIC else torch.cuda.Stream(device, priority=-1)
+    return torch.cuda.Stream(device, priority=-1) if device.type == "cuda" else torch.Stream(device=device, priority=-1)
+
+
+@functools.cache
+def copy_stream(device: torch.device) -> Any:
+    """The stream for all copies from this device. PyTorch caches memory for each stream, so every further one would reserve more."""
+    return new_stream(device)
 
 
 def select(device: torch.device) -> None:
     """From now on this thread uses this device. Otherwise CUDA would take memory of the first device, too."""
-    (torch.accelerator.set_device_index if _IS_GENERIC else torch.cuda.set_device)(device.index)
+    (torch.cuda.set_device if device.type == "cuda" else torch.accelerator.set_device_index)(device.index)
 
 
 @contextlib.contextmanager
 def using(stream: Any) -> Iterator[None]:
     """What is called inside the with block goes to this stream and its device."""
+    if stream.device.type == "cuda":
+        with torch.cuda.device(stream.device), torch.cuda.stream(stream):
+            yield
+        return
     # PyTorch 2.13 leaves the thread at another device if the stream is in use already. Versions without device_index do not.
-    select_device = getattr(torch.accelerator, "device_index", None) if _IS_GENERIC else None
-    with (
-        contextlib.nullcontext() if select_device is None else select_device(stream.device.index),
-        stream if _IS_GENERIC else torch.cuda.stream(stream),
-    ):
+    with getattr(torch.accelerator, "device_index", contextlib.nullcontext)(stream.device.index), stream:
         yield
 
 
@@ -73,13 +84,11 @@ def copy_each(targets: Sequence[torch.Tensor], values: Sequence[torch.Tensor]) -
 
 def is_recording(device: torch.device) -> bool:
     """Whether what this thread asks of the device goes into a graph, to be done later."""
+    if device.type == "cuda":
+        with torch.cuda.device(device):
+            return bool(torch.cuda.is_current_stream_capturing())
     stream = current_stream(device)
-    if hasattr(stream, "is_capturing"):
-        return bool(stream.is_capturing())
-    if device.type != "cuda":
-        return False
-    with torch.cuda.device(device):
-        return bool(torch.cuda.is_current_stream_capturing())
+    return hasattr(stream, "is_capturing") and bool(stream.is_capturing())
 
 
 def spare_recordings(device: torch.device) -> None:
@@ -107,12 +116,11 @@ def _driver_exchange(device: torch.device) -> Any:
 
 
 def free_bytes(device: torch.device) -> int | None:
-    """How much memory of the device is free; None where the device does not tell."""
+    """How much memory of the device is free, or only cached by PyTorch's allocator; None where the device does not tell."""
     with contextlib.suppress(RuntimeError, AttributeError, NotImplementedError):
-        tell = getattr(torch.accelerator, "get_memory_info", None) if _IS_GENERIC else None
-        if tell is not None:
-            return int(tell(device)[0])
-        return int(getattr(torch, device.type).mem_get_info(device)[0])
+        memory = _memory_of(device)
+        free = (getattr(memory, "mem_get_info", None) or memory.get_memory_info)(device)[0]
+        return int(free + max(0, memory.memory_reserved(device) - memory.memory_allocated(device)))
     return None
 
 
@@ -137,6 +145,13 @@ def page_unlock(device: torch.device, address: int) -> None:
             _forget_error(device)
 
 
+def device_bytes(device: torch.device, byte_count: int) -> torch.Tensor:
+    """Memory of the device from PyTorch's allocator."""
+    _allocated_on.add(device)
+    with torch.inference_mode(False):
+        return torch.empty(byte_count, dtype=torch.uint8, device=device)
+
+
 def pinned_bytes(device: torch.device, byte_count: int) -> torch.Tensor:
     """Pinned memory from PyTorch's allocator, for copies to and from this device."""
     with using(current_stream(device)), torch.inference_mode(False):
@@ -146,9 +161,38 @@ def pinned_bytes(device: torch.device, byte_count: int) -> torch.Tensor:
 def free_cached_pinned(device: torch.device) -> None:
     """Returns the pinned memory that PyTorch's allocator has cached to the system, where PyTorch has a public way."""
     # PyTorch 2.13 crashes in this call for a backend that has no such cache.
-    if device.type == "cuda" and _IS_GENERIC and hasattr(torch.accelerator, "empty_host_cache"):
+    if device.type == "cuda" and _HAS_ACCELERATOR and hasattr(torch.accelerator, "empty_host_cache"):
         with using(current_stream(device)):
             torch.accelerator.empty_host_cache()
+
+
+def free_cached() -> None:
+    """Returns to the system what PyTorch's allocators have cached for the devices on which emad has allocated memory."""
+    for device in list(_allocated_on):
+        if device.type == "cuda" and not is_recording(device):
+            free_cached_pinned(device)
+            with torch.cuda.device(device):
+                torch.cuda.empty_cache()
+
+
+def keep_in_child(owner: object) -> None:
+    """A forked child never frees this object's events and pinned memory. CUDA refuses every call there, and PyTorch may then abort."""
+    _kept_in_child.add(owner)
+
+
+def _after_fork() -> None:
+    _allocated_on.clear()
+    for owner in _kept_in_child:
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(owner))  # a list would be cleared when the interpreter ends
+
+
+os.register_at_fork(after_in_child=_after_fork)
+
+
+def _memory_of(device: torch.device) -> Any:
+    """The module that knows how much memory the device has."""
+    own = getattr(torch, device.type, None)
+    return own if hasattr(own, "mem_get_info") else torch.accelerator
 
 
 def _runtime(device: torch.device) -> Any:

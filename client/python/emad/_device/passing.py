@@ -17,7 +17,7 @@ import torch
 from .._push.layout import Layout, view_in
 from .._tensors import Source
 from . import pieces
-from .accelerator import current_stream, using
+from .accelerator import current_stream, device_bytes, using
 from .snapshot import CopyStream, Gather
 
 
@@ -45,8 +45,8 @@ class Passing:
         """Of the device memory that it takes."""
         self.read_later = [index for index in indices if index not in buffers]
         """Indices of the tensors that are still read after take() has returned and the training stream has continued."""
-        self._kept = Gather(torch.empty(kept_bytes, dtype=torch.uint8, device=device), sources, kept, layout, tensors)
-        memory = torch.empty(piece_bytes, dtype=torch.uint8, device=device)
+        self._kept = Gather(device_bytes(device, kept_bytes), sources, kept, layout, tensors)
+        memory = device_bytes(device, piece_bytes)
         # A piece is several small tensors, or the index of one that is too large for the buffer and is copied from where it is.
         self._first: list[Gather | int] = []  # with buffers that had no room in _kept: the forward pass waits for these
         self._rest: list[Gather | int] = []

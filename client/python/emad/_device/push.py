@@ -23,7 +23,7 @@ from .._push.layout import layout_of
 from .._push.pace import Cost
 from .._push.stages import Stages
 from .._tensors import Source, torch_dtype
-from .accelerator import current_stream, has_streams
+from .accelerator import current_stream, has_streams, keep_in_child
 from .filling import Filling, Push
 from .host_memory import HostCopy, HostMemory
 from .model import Snapshot, Snapshots
@@ -105,6 +105,7 @@ class DevicePusher:
         self._begun = 0  # the number of the latest push
         self._told = 0  # the number of the latest push of which the caller knows what has become
         fences.add(self)
+        keep_in_child(self)
 
     def check(self, tensors: Sequence[Any]) -> None:
         """Looks at tensors that are to be pushed. ManifestError, TypeError: they are not those of the registration."""

@@ -17,7 +17,7 @@ import torch
 
 from .._push.layout import Layout, view_in
 from .._tensors import Source
-from .accelerator import copy_each, current_stream, new_stream, using
+from .accelerator import copy_each, copy_stream, current_stream, device_bytes, using
 from .pieces import in_pieces
 
 
@@ -25,8 +25,8 @@ class CopyStream:
     """A stream whose copies to the host let other streams' copies, such as that of loss.item(), go between them."""
 
     def __init__(self, device: torch.device):
-        self.stream = new_stream(device)
-        self._counter = torch.empty(1, dtype=torch.uint8, device=device)
+        self.stream = copy_stream(device)
+        self._counter = device_bytes(device, 1)
 
     def download(self, target: torch.Tensor, value: torch.Tensor) -> None:
         """Starts a copy to the host. The stream must be the current one."""
@@ -81,7 +81,7 @@ class Gathered:
     ):
         self.device = device
         self.copies = CopyStream(device)
-        buffer = torch.empty(sum(sources[index].bytes for index in indices), dtype=torch.uint8, device=device)
+        buffer = device_bytes(device, sum(sources[index].bytes for index in indices))
         self._all = Gather(buffer, sources, indices, layout, tensors)
 
     def take(self, tensors: Sequence[torch.Tensor], host: torch.Tensor) -> Any:

@@ -8,7 +8,13 @@ from typing import Any
 import torch
 
 from . import pieces
-from .accelerator import copy_each, current_stream, has_streams, pinned_bytes
+from .accelerator import (
+    copy_each,
+    current_stream,
+    device_bytes,
+    has_streams,
+    pinned_bytes,
+)
 
 _ALIGNMENT = 16
 
@@ -40,10 +46,7 @@ def _bytes_of(value: torch.Tensor) -> int:
 def _fill_device(device: torch.device, pairs: list[tuple[torch.Tensor, torch.Tensor]]) -> None:
     sizes = [-(-_bytes_of(value) // _ALIGNMENT) * _ALIGNMENT for _, value in pairs]
     room = min(sum(sizes), max(pieces.PIECE_BYTES, *sizes))
-    host = pinned_bytes(device, room)
-    with torch.inference_mode(False):
-        inside = torch.empty(room, dtype=torch.uint8, device=device)
-    read: Any = None  # the event behind the latest copy out of the host's memory
+    host, inside = pinned_bytes(device, room), device_bytes(device, room)
     first = 0
     while first < len(pairs):
         end, places = first, []
@@ -52,14 +55,13 @@ def _fill_device(device: torch.device, pairs: list[tuple[torch.Tensor, torch.Ten
             places.append(byte_count)
             byte_count += sizes[end]
             end += 1
-        if read is not None:
-            read.synchronize()
         members = pairs[first:end]
         for (_, value), place in zip(members, places):
             _like(value, host, place).copy_(value)
         inside[:byte_count].copy_(host[:byte_count], non_blocking=True)
         read = current_stream(device).record_event()
         _spread(members, inside, places)
+        read.synchronize()  # after the last piece, too: otherwise the next call might have to pin further memory
         first = end
 
 

@@ -18,6 +18,7 @@ from .. import _posthoc
 from .._callbacks import training_goes_on
 from .._client import Client, Exported
 from .._closing import program_ends
+from .._device.accelerator import free_cached
 from .._errors import ClosedError, LimitError, NoModelError
 from .._models.compiled import is_compiling, uncompiled
 from .._models.modules import (
@@ -301,6 +302,7 @@ class Engine:
         self._remove_hooks()
         self.pusher.is_asynchronous = False
         self.session.close()
+        free_cached()
 
     def holds(self, name: str) -> bool:
         session = self.session

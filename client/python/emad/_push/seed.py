@@ -15,7 +15,6 @@ from .._tensors import (
     numpy_dtype,
     served_name,
     served_number,
-    settle,
     torch_dtype,
 )
 from .._warn import ResumeWarning, warn
@@ -32,13 +31,18 @@ class Seed:
         self.dtype = served_number(wide)
         self._sources = []
         for source, tensor, (kind, shape) in zip(registered, tensors, given):
+            if getattr(tensor, "is_cpu", True) is False:
+                from .._device.pieces import (
+                    to_cpu,  # which imports PyTorch, as the caller has done
+                )
+
+                tensor = to_cpu(tensor)  # otherwise it would be pinned, and PyTorch would keep that memory
             if wide is not None and kind in FLOATS and shape == source.shape and _is_narrower(source.dtype, wide):
                 tensor = tensor.detach().to("cpu", torch_dtype(wide)) if hasattr(tensor, "detach") else tensor.astype(numpy_dtype(wide))
             else:
                 source.check(tensor)
             self._sources.append(Source(source.name, tensor))
             self._sources[-1].take(tensor)
-        settle(self._sources)
 
     def push(self, handle: c_void_p, options: _abi.CSeedOptions, timeout: float | None) -> _abi.CPushResult:
         """Seeds a profile, and waits for the outcome."""

@@ -96,8 +96,8 @@ static bool suffix_parse(const char *suffix, struct stored_directory *directory)
 	if (strncmp(suffix, "old-", 4) != 0)
 		return false;
 	directory->archived_s = strtoull(suffix + 4, &end, 10);
-	directory->sequence = *end == '-' ? strtoull(end + 1, NULL, 10) : 1;
-	return directory->archived_s > 0 && (*end == '\0' || *end == '-');
+	directory->sequence = *end == '-' ? strtoull(end + 1, &end, 10) : 1;
+	return directory->archived_s > 0 && *end == '\0';
 }
 
 bool stored_name_parse(const char *name, struct stored_directory *ret_directory)

@@ -88,6 +88,8 @@ struct stored_directory {
 	uint64_t bytes, marked_bytes;
 	uint64_t written_us; /* of its newest file */
 	bool is_dropped;     /* in the catalog: a version that the current run has ceased to keep */
+	bool is_undeletable; /* in the catalog: deleting it has failed, and is not tried again before the next scan */
+	bool is_copy;        /* its manifest names another model, so a person has copied or renamed it: no limit deletes it */
 	/* Of snapshot= files: only `run` (its id is 0 if an earlier release wrote them), the newest `step`, and one profile. */
 	struct run_summary summary;
 };

@@ -57,6 +57,7 @@ struct checkpoint {
 	uint32_t failure_count; /* since a checkpoint was written */
 	uint64_t retry_ms;
 	struct reason error; /* why the latest checkpoint failed; "": it was written */
+	uint64_t warning_checksum; /* of the last warning about a checkpoint that was written: it is not logged again */
 	/* Numbers of requests: the last that asked for a checkpoint, the last that the running one is for, the last with an answer. */
 	uint64_t asked, asked_writing, answered;
 	int answer;

@@ -366,6 +366,8 @@ static void files_record(struct checkpoint *checkpoint, const struct store_job *
 static void result_take(struct service *service, const struct instant *now, struct model *model, const struct store_job *job)
 {
 	struct checkpoint *checkpoint = &model->checkpoint;
+	const uint64_t warning_checksum = layout_checksum(job->reason.text, strlen(job->reason.text));
+	bool is_new_warning;
 
 	if (!checkpoint->is_former || job->status != 0) {
 		checkpoint->answered = checkpoint->asked_writing;
@@ -404,7 +406,10 @@ static void result_take(struct service *service, const struct instant *now, stru
 	checkpoint->error.text[0] = '\0';
 	saved_state_note(model);
 	service->counters.checkpoints_written++;
-	service_event(service, job->reason.text[0] ? EVENT_WARNING : service->stopping ? EVENT_NOTICE : EVENT_DEBUG,
+	is_new_warning = job->reason.text[0] && warning_checksum != checkpoint->warning_checksum;
+	if (is_new_warning)
+		checkpoint->warning_checksum = warning_checksum;
+	service_event(service, is_new_warning ? EVENT_WARNING : service->stopping ? EVENT_NOTICE : EVENT_DEBUG,
 	              model->name, 0, "%s: checkpoint of step %" PRIu64 ", version %" PRIu64 "%s%s", model->name,
 	              job->save.name.step, job->save.name.version, job->reason.text[0] ? ", but " : "", job->reason.text);
 }

@@ -57,14 +57,33 @@ struct store_job *cleanup_job_create(const struct inventory *inventory, const st
 	return job;
 }
 
+/* Notes the directories that a deletion has left, so that it is not repeated every few seconds. */
+static void remains_note(struct service *service, const struct instant *now, struct model *model, struct store_job *job)
+{
+	const struct inventory *inventory = catalog_inventory(service, job->name);
+
+	(void)now;
+	(void)model;
+	for (size_t i = 0; i < job->directories.count; i++) {
+		const size_t index = inventory_find(inventory, job->directories.items[i]);
+
+		if (index != SIZE_MAX)
+			inventory->items[index]->is_undeletable = true;
+	}
+}
+
 static void deleted(struct service *service, const struct instant *now, struct model *model, struct store_job *job)
 {
-	(void)model;
-	if (job->status == STATUS_EBUSY)
+	if (job->status == STATUS_EBUSY) {
 		cleanup_schedule(service, now);
-	else if (job->status != 0)
+		return;
+	}
+	remains_note(service, now, model, job);
+	if (job->status != 0)
 		service_event(service, EVENT_ERROR, job->name, job->status, "%s: files cannot be deleted: %s", job->name,
 		              store_job_message(job));
+	else if (job->reason.text[0])
+		service_event(service, EVENT_NOTICE, job->name, 0, "%s: %s", job->name, job->reason.text);
 }
 
 /* Without memory for the job, the next scan leads to another try. */
@@ -131,7 +150,7 @@ static void version_collect(struct service *service, const struct instant *now, 
 	enum keeper keeper;
 	uint64_t step;
 
-	if (!stored_is_version(version) || !version_name_parse(version->model, name, &step))
+	if (!stored_is_version(version) || version->is_undeletable || version->is_copy || !version_name_parse(version->model, name, &step))
 		return;
 	keeper = keeper_of(service, inventory, index, name, step);
 	if (keeper == KEEPER_FOR_NOW)
@@ -171,6 +190,21 @@ static void leftover_versions_collect(struct service *service, const struct inst
 	}
 }
 
+/* Tries again, silently, to delete what deleted runs have left: a network file system keeps a file while it is open. */
+static void remains_collect(struct service *service, const struct instant *now, const struct inventory *inventory)
+{
+	for (size_t i = 0; i < inventory->count; i++) {
+		const struct stored_directory *at = inventory->items[i];
+		const bool is_due = at->state == STORED_EMPTY && at->archived_s > 0 && at->bytes == 0 && !at->is_undeletable;
+		struct store_job *job = is_due ? directory_job_create(at) : NULL;
+
+		if (job) {
+			job->done = remains_note;
+			store_submit(service, now, job);
+		}
+	}
+}
+
 /* ---- limits ------------------------------------------------------------------------------------------------------ */
 
 struct candidates {
@@ -189,8 +223,11 @@ static uint64_t changed_us(const struct stored_directory *directory)
 static int candidate_add(struct candidates *candidates, const struct stored_directory *directory, enum retention_class class,
                          uint64_t bytes)
 {
-	struct retained *items = array_grow(candidates->items, candidates->count, &candidates->capacity, sizeof *items);
+	struct retained *items;
 
+	if (directory->is_undeletable || directory->is_copy)
+		return 0;
+	items = array_grow(candidates->items, candidates->count, &candidates->capacity, sizeof *items);
 	if (!items)
 		return -ENOMEM;
 	candidates->items = items;
@@ -287,6 +324,7 @@ void cleanup_apply_limits(struct service *service, const struct instant *now)
 	for (const struct catalog_entry *entry = service->catalog->entries; entry && !code; entry = entry->next) {
 		const struct inventory *inventory = &entry->inventory;
 
+		remains_collect(service, now, inventory);
 		for (size_t i = 0; !code && i < inventory->count; i = inventory_end(inventory, inventory->items[i]->model))
 			if (!catalog_is_version(service, inventory->items[i]))
 				code = model_weigh(service, now, inventory->items[i]->model, &candidates);

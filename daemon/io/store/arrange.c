@@ -13,6 +13,7 @@
 #include "daemon/core/catalog/run_list.h"
 #include "daemon/core/failpoint.h"
 #include "daemon/core/model/average_id.h"
+#include "daemon/io/store/delete.h"
 #include "daemon/io/store/inspect.h"
 #include "daemon/io/store/snapshot_directory.h"
 
@@ -37,15 +38,10 @@ struct removal {
 static int displaced_remove(void *context, const char *name)
 {
 	struct removal *removal = context;
-	char inner[GENERATION_NAME_BYTES];
-	struct generation_name checkpoint;
 	struct reason ignored;
 
-	if (strlen(name) < sizeof inner || name[sizeof inner - 1] != '.')
-		return 0;
-	snprintf(inner, sizeof inner, "%.*s", (int)sizeof inner - 1, name);
-	if (generation_name_parse(inner, &checkpoint) && !files_is_marked(removal->place, removal->fd, name))
-		(void)files_remove(removal->place, removal->fd, name, &ignored);
+	if (files_entry_of(name) == FILES_ENTRY_DISPLACED && !files_is_marked(removal->place, removal->fd, name))
+		(void)files_checkpoint_delete(removal->place, removal->fd, name, &ignored);
 	return 0;
 }
 
@@ -62,12 +58,13 @@ int files_delete_checkpoints(struct workspace *workspace, const char *name, bool
 	store_job_touch(workspace->job, name);
 	if (code)
 		return code == -ENOENT ? 0 : reason_set(reason, code, "%s", why.text);
+	files_leftovers_delete(place, removal.fd, &why);
 	(void)files_directory_list(place, removal.fd, name, displaced_remove, &removal, &why);
-	code = files_names_list(place, removal.fd, &files_checkpoints, true, &names, reason);
+	code = files_names_list(place, removal.fd, &files_checkpoints, &names, reason);
 	for (size_t i = 0; !code && i < names.count; i++) {
 		generation_name_write(&names.items[i], checkpoint);
 		if (!files_is_marked(place, removal.fd, checkpoint))
-			code = files_checkpoint_remove(place, removal.fd, &names.items[i], reason);
+			code = files_checkpoint_delete(place, removal.fd, checkpoint, reason);
 	}
 	free(names.items);
 	if (!code)
@@ -213,7 +210,7 @@ static int abandoned_list(const struct files_place *place, int fd, const struct 
                           struct reason *reason)
 {
 	size_t count = 0;
-	int code = files_names_list(place, fd, &files_checkpoints, false, names, reason);
+	int code = files_names_list(place, fd, &files_checkpoints, names, reason);
 
 	for (size_t i = 0; !code && i < names->count; i++) {
 		uint64_t id = run->run.id;

@@ -14,6 +14,7 @@
 #include "daemon/core/failpoint.h"
 #include "daemon/io/store/arrange.h"
 #include "daemon/io/store/checkpoint_directory.h"
+#include "daemon/io/store/delete.h"
 #include "daemon/io/store/inspect.h"
 #include "daemon/io/store/read.h"
 #include "daemon/io/store/write.h"
@@ -149,13 +150,17 @@ static int checkpoint_publish(const struct files_place *place, int directory, co
 static int checkpoint_create(const struct files_place *place, int directory, struct store_job *job)
 {
 	const struct files_calls *calls = place->calls;
-	char name[GENERATION_NAME_BYTES], temporary[FILES_TEMPORARY_NAME_BYTES];
+	char name[GENERATION_NAME_BYTES], temporary[FILES_TEMPORARY_NAME_BYTES], hidden[FILES_ASIDE_NAME_BYTES];
 	struct reason ignored;
 	int inner, code;
 
 	generation_name_write(&job->save.name, name);
 	files_temporary_name(&job->save.name, temporary);
-	if (calls->mkdirat(directory, temporary, 0700) != 0)
+	/* This comes first because it may make room. */
+	files_leftovers_delete(place, directory, &job->reason);
+	if (calls->mkdirat(directory, temporary, 0700) != 0 &&
+	    (errno != EEXIST || files_checkpoint_hide(place, directory, temporary, hidden) != 0 ||
+	     calls->mkdirat(directory, temporary, 0700) != 0))
 		return files_failed(place, &job->reason, "making", name);
 	code = files_directory_open_in(place, directory, temporary, false, &inner, &job->reason);
 	if (!code) {
@@ -168,7 +173,7 @@ static int checkpoint_create(const struct files_place *place, int directory, str
 		code = checkpoint_publish(place, directory, temporary, name, job);
 	if (code) {
 		/* If this fails, the directory is removed when the model is next written. */
-		(void)files_remove(place, directory, temporary, &ignored);
+		files_unfinished_delete(place, directory, temporary, &ignored);
 		return code;
 	}
 	FAILPOINT("checkpoint-named");
@@ -176,7 +181,7 @@ static int checkpoint_create(const struct files_place *place, int directory, str
 		return 0;
 	/* Nobody knows whether the checkpoint's name would outlive a power cut, so the checkpoint is removed. */
 	code = files_failed(place, &job->reason, "synchronising the directory of", name);
-	(void)files_checkpoint_remove(place, directory, &job->save.name, &ignored);
+	(void)files_checkpoint_delete(place, directory, name, &ignored);
 	return code;
 }
 
@@ -185,8 +190,10 @@ static int checkpoint_create(const struct files_place *place, int directory, str
 static int checkpoint_retire(const struct files_place *place, int directory, const struct retained *checkpoint, struct reason *reason)
 {
 	const int code = checkpoint->marks_next ? files_checkpoint_mark(place, directory, checkpoint[1].key, true, reason) : 0;
+	char name[GENERATION_NAME_BYTES];
 
-	return code ? code : files_checkpoint_remove(place, directory, checkpoint->key, reason);
+	generation_name_write(checkpoint->key, name);
+	return code ? code : files_checkpoint_delete(place, directory, name, reason);
 }
 
 /* Deletes what retention_decide says. A failure is only a warning: the new checkpoint is there. */
@@ -198,7 +205,7 @@ static void checkpoints_thin(const struct files_place *place, int directory, str
 	struct retained *items = NULL;
 	char name[GENERATION_NAME_BYTES];
 	struct reason why = { "" };
-	int code = files_names_list(place, directory, &files_checkpoints, false, &names, &why);
+	int code = files_names_list(place, directory, &files_checkpoints, &names, &why);
 	size_t count;
 
 	if (!code && !(items = calloc(names.count + 1, sizeof *items)))
@@ -231,6 +238,8 @@ static void checkpoints_thin(const struct files_place *place, int directory, str
 	}
 	if (code)
 		reason_set(&job->reason, 0, "an earlier checkpoint could not be removed: %.300s", why.text);
+	else if (why.text[0])
+		job->reason = why;
 	free(items);
 	free(names.items);
 }
@@ -352,7 +361,7 @@ static int in_place_write(struct workspace *workspace)
 
 	if (code)
 		return code;
-	code = files_names_list(place, directory, &files_checkpoints, true, &names, &job->reason);
+	code = files_names_list(place, directory, &files_checkpoints, &names, &job->reason);
 	if (!code && save->as == SAVE_CHECKPOINT)
 		code = files_owner_check(place, directory, &names, save->run.id, save->is_first, &there, &job->reason);
 	if (code == STATUS_EEXISTS && !save->is_first && holds_ancestor(workspace)) {

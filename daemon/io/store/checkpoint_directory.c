@@ -6,7 +6,6 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <inttypes.h>
-#include <limits.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -17,9 +16,8 @@
 #include "daemon/io/store/read.h"
 #include "daemon/io/store/write.h"
 #include "proto/util/array.h"
-#include "proto/util/name.h"
 
-const char FILES_MARK[] = "keep";
+const char FILES_MARK[] = "keep", FILES_REASON[] = "reason.txt", FILES_MANIFEST_TEMPORARY[] = ".manifest.json.tmp";
 const struct files_kind files_checkpoints = { "checkpoints", generation_name_parse };
 
 enum {
@@ -45,6 +43,38 @@ void files_temporary_name(const struct generation_name *checkpoint, char ret_nam
 	snprintf(ret_name, FILES_TEMPORARY_NAME_BYTES, ".%s.tmp", name);
 }
 
+/* Whether a text is the prefix and then some numbers, each behind a hyphen. */
+static bool is_numbered(const char *text, const char *prefix, int count_min, int count_max)
+{
+	int count = 0;
+
+	if (strncmp(text, prefix, strlen(prefix)) != 0)
+		return false;
+	for (text += strlen(prefix); text[0] == '-' && text[1] >= '0' && text[1] <= '9'; count++)
+		text += 1 + strspn(text + 1, "0123456789");
+	return !*text && count >= count_min && count <= count_max;
+}
+
+enum files_entry files_entry_of(const char *name)
+{
+	const bool is_hidden = name[0] == '.';
+	char text[GENERATION_NAME_BYTES];
+	struct generation_name checkpoint;
+	const char *suffix;
+
+	snprintf(text, sizeof text, "%.*s", (int)sizeof text - 1, name + is_hidden);
+	if (!generation_name_parse(text, &checkpoint))
+		return FILES_ENTRY_FOREIGN;
+	suffix = name + is_hidden + strlen(text);
+	if (is_hidden)
+		return strcmp(suffix, ".tmp") == 0 ? FILES_ENTRY_UNFINISHED : FILES_ENTRY_FOREIGN;
+	if (is_numbered(suffix, ".bad", 1, 2) || is_numbered(suffix, ".old", 1, 2))
+		return FILES_ENTRY_DISPLACED;
+	if (is_numbered(suffix, ".deleted", 0, 1))
+		return FILES_ENTRY_DELETED;
+	return *suffix ? FILES_ENTRY_FOREIGN : FILES_ENTRY_CHECKPOINT;
+}
+
 static int names_add(struct files_names *names, const struct generation_name *name)
 {
 	struct generation_name *items = array_grow(names->items, names->count, &names->capacity, sizeof *items);
@@ -62,33 +92,22 @@ static int names_compare(const void *a, const void *b)
 }
 
 struct names_list {
-	const struct files_place *place;
-	int directory;
 	const struct files_kind *kind;
-	bool cleans;
 	struct files_names *names;
-	struct reason *reason;
 };
 
 static int name_take(void *context, const char *text)
 {
 	const struct names_list *list = context;
-	const size_t bytes = strlen(text);
 	struct generation_name name;
-	char inner[NAME_MAX + 1];
 
-	if (list->kind->parse(text, &name))
-		return names_add(list->names, &name);
-	if (!list->cleans || text[0] != '.' || !name_ends(text + 1, ".tmp"))
-		return 0;
-	snprintf(inner, sizeof inner, "%.*s", (int)bytes - 5, text + 1);
-	return list->kind->parse(inner, &name) ? files_remove(list->place, list->directory, text, list->reason) : 0;
+	return list->kind->parse(text, &name) ? names_add(list->names, &name) : 0;
 }
 
-int files_names_list(const struct files_place *place, int directory, const struct files_kind *kind, bool cleans,
+int files_names_list(const struct files_place *place, int directory, const struct files_kind *kind,
                      struct files_names *names, struct reason *reason)
 {
-	struct names_list list = { place, directory, kind, cleans, names, reason };
+	struct names_list list = { kind, names };
 	int code = files_directory_list(place, directory, kind->path, name_take, &list, reason);
 
 	if (names->count > 0)
@@ -161,7 +180,7 @@ int files_checkpoint_decode(const struct files_place *place, int directory, cons
 
 int files_manifest_replace(const struct files_place *place, int directory, const char *text, size_t bytes, struct reason *reason)
 {
-	static const char temporary[] = ".manifest.json.tmp";
+	const char *temporary = FILES_MANIFEST_TEMPORARY;
 	const struct files_content content = { FILES_MANIFEST, (const uint8_t *)text, bytes, NULL, NULL };
 	const struct files_calls *calls = place->calls;
 	int code;
@@ -248,7 +267,7 @@ int files_run_check(const struct files_place *place, int all, struct store_job *
 	/* Files that cannot be opened or listed do not count as another run's. */
 	if (all < 0 || files_directory_open_in(place, all, job->directory, false, &model, &ignored) != 0)
 		return 0;
-	if (files_names_list(place, model, &files_checkpoints, false, &names, &ignored) == 0)
+	if (files_names_list(place, model, &files_checkpoints, &names, &ignored) == 0)
 		code = files_owner_check(place, model, &names, run_id, is_first, &owner, &job->reason);
 	place->calls->close(model);
 	free(names.items);
@@ -299,27 +318,14 @@ int files_checkpoint_mark(const struct files_place *place, int parent, const str
 	return code;
 }
 
-int files_name_aside(const struct files_place *place, int directory, const char *name, const char *aside)
+int files_name_aside(const struct files_place *place, int directory, const char *name, char *aside)
 {
-	char numbered[FILES_ASIDE_NAME_BYTES + 8];
+	const size_t bytes = strlen(aside);
 
-	snprintf(numbered, sizeof numbered, "%s", aside);
-	for (int i = 2; place->calls->renameat(directory, name, directory, numbered) != 0; i++) {
-		if ((errno != ENOTEMPTY && errno != EEXIST) || i > ASIDE_COUNT_MAX)
+	for (int i = 2; place->calls->renameat(directory, name, directory, aside) != 0; i++) {
+		if ((errno != ENOTEMPTY && errno != EEXIST && errno != ENOTDIR && errno != EISDIR) || i > ASIDE_COUNT_MAX)
 			return -1;
-		snprintf(numbered, sizeof numbered, "%s-%d", aside, i);
+		snprintf(aside + bytes, FILES_ASIDE_NAME_BYTES - bytes, "-%d", i);
 	}
 	return 0;
-}
-
-int files_checkpoint_remove(const struct files_place *place, int directory, const struct generation_name *checkpoint,
-                            struct reason *reason)
-{
-	char name[GENERATION_NAME_BYTES], temporary[FILES_TEMPORARY_NAME_BYTES];
-
-	generation_name_write(checkpoint, name);
-	files_temporary_name(checkpoint, temporary);
-	if (place->calls->renameat(directory, name, directory, temporary) != 0)
-		return files_failed(place, reason, "removing", name);
-	return files_remove(place, directory, temporary, reason);
 }

@@ -2,8 +2,8 @@
  * The checkpoints of a model on disk: which there are, whose they are, and how they get out of the way. See
  * proto/format/generation.h for what one is; checkpoint.c writes them, recovery.c reads them.
  *
- * A checkpoint is written, and removed, under another name, ".NAME.tmp": under its own name it is whole, or not there. What a crash has
- * left of one is removed when the model is next written.
+ * A checkpoint is written under another name, ".NAME.tmp", so under its own name it is whole. delete.h deletes checkpoints, and what
+ * a crash has left of one.
  */
 #pragma once
 
@@ -21,6 +21,20 @@ enum {
 
 /* The file in a checkpoint's directory with which somebody has marked it as staying. */
 extern const char FILES_MARK[];
+
+/* The other files that emad may write there: why the checkpoint was quarantined, and a manifest that is being replaced. */
+extern const char FILES_REASON[], FILES_MANIFEST_TEMPORARY[];
+
+/* What a name in a model's directory means. */
+enum files_entry {
+	FILES_ENTRY_FOREIGN,    /* emad makes no such name */
+	FILES_ENTRY_CHECKPOINT, /* "STEP-VERSION" */
+	FILES_ENTRY_DISPLACED,  /* "STEP-VERSION.bad-TIME" or "STEP-VERSION.old-TIME" */
+	FILES_ENTRY_UNFINISHED, /* ".STEP-VERSION.tmp" */
+	FILES_ENTRY_DELETED,    /* "STEP-VERSION.deleted" */
+};
+
+enum files_entry files_entry_of(const char *name);
 
 struct generation;
 struct store_job;
@@ -40,8 +54,8 @@ struct files_kind {
 };
 extern const struct files_kind files_checkpoints;
 
-/* Lists the names of a kind in a directory. cleans: removes what was left half-written, as ".NAME.tmp". */
-int files_names_list(const struct files_place *place, int directory, const struct files_kind *kind, bool cleans,
+/* Lists the names of a kind in a directory. */
+int files_names_list(const struct files_place *place, int directory, const struct files_kind *kind,
                      struct files_names *names, struct reason *reason);
 
 /* The steps of some checkpoints as a phrase: "steps 1200, 1100, 1000 and 3 older ones", or "nothing". */
@@ -82,9 +96,8 @@ int files_manifest_replace(const struct files_place *place, int directory, const
 int files_checkpoint_identify(const struct files_place *place, int directory, const struct generation_name *name, uint64_t id,
                               struct reason *reason);
 
-/* Gives a name another one, with "-2", "-3", ... behind it where that is taken. Returns 0 or -1 with errno. */
-int files_name_aside(const struct files_place *place, int directory, const char *name, const char *aside);
-
-/* Removes a checkpoint for good, under another name first: half of one must not pass for the whole. */
-int files_checkpoint_remove(const struct files_place *place, int directory, const struct generation_name *checkpoint,
-                            struct reason *reason);
+/*
+ * Renames `name` to `aside`, which has FILES_ASIDE_NAME_BYTES and gets "-2", "-3", ... appended if it is taken. Returns 0, or -1 with
+ * errno.
+ */
+int files_name_aside(const struct files_place *place, int directory, const char *name, char *aside);

@@ -223,34 +223,3 @@ int files_directory_list(const struct files_place *place, int fd, const char *pa
 	calls->closedir(stream);
 	return code;
 }
-
-struct removal {
-	const struct files_place *place;
-	int directory, error;
-	struct reason *reason;
-};
-
-/* Removes a file, and goes on with the next one if that fails. */
-static int file_remove(void *context, const char *name)
-{
-	struct removal *removal = context;
-
-	if (removal->place->calls->unlinkat(removal->directory, name, 0) != 0)
-		removal->error = files_failed(removal->place, removal->reason, "removing", name);
-	return 0;
-}
-
-int files_remove(const struct files_place *place, int parent, const char *name, struct reason *reason)
-{
-	struct removal removal = { .place = place, .reason = reason };
-	int code = files_directory_open_in(place, parent, name, false, &removal.directory, reason);
-	const int flags = code == -ENOTDIR ? 0 : AT_REMOVEDIR;
-
-	if (!code) {
-		code = files_directory_list(place, removal.directory, name, file_remove, &removal, reason);
-		place->calls->close(removal.directory);
-	}
-	if ((code && code != -ENOTDIR) || removal.error)
-		return code ? code : removal.error;
-	return place->calls->unlinkat(parent, name, flags) == 0 ? 0 : files_failed(place, reason, "removing", name);
-}

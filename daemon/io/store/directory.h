@@ -48,6 +48,3 @@ int files_directory_open_in(const struct files_place *place, int parent, const c
  */
 int files_directory_list(const struct files_place *place, int fd, const char *path,
                          int (*take)(void *context, const char *name), void *context, struct reason *reason);
-
-/* Removes a file, or a directory with the files in it; it holds no directories, unless somebody else has put one there. */
-int files_remove(const struct files_place *place, int parent, const char *name, struct reason *reason);

@@ -40,15 +40,17 @@ static int file_measure(void *context, const char *name)
 	return 0;
 }
 
-/* Also counts a checkpoint that is quarantined or half-written. */
+/* Also counts a checkpoint that is quarantined or half-written, but no directory that emad would not delete. */
 static int checkpoint_measure(void *context, const char *name)
 {
 	const struct measure *outer = context;
 	const uint64_t before = outer->directory->bytes;
+	const enum files_entry kind = files_entry_of(name);
 	struct measure inner = *outer;
 	struct reason ignored;
 
-	if (files_directory_open_in(outer->place, outer->fd, name, false, &inner.fd, &ignored) != 0)
+	if (kind == FILES_ENTRY_FOREIGN || kind == FILES_ENTRY_DELETED ||
+	    files_directory_open_in(outer->place, outer->fd, name, false, &inner.fd, &ignored) != 0)
 		return 0;
 	(void)files_directory_list(inner.place, inner.fd, name, file_measure, &inner, &ignored);
 	inner.place->calls->close(inner.fd);
@@ -70,7 +72,7 @@ static int summary_read(const struct files_place *place, int fd, struct stored_d
 {
 	struct files_names names = { NULL, 0, 0 };
 	struct generation *manifest = malloc(sizeof *manifest);
-	int code = manifest ? files_names_list(place, fd, &files_checkpoints, false, &names, reason) : -ENOMEM;
+	int code = manifest ? files_names_list(place, fd, &files_checkpoints, &names, reason) : -ENOMEM;
 
 	if (!code && names.count == 0)
 		directory->state = STORED_EMPTY;
@@ -85,6 +87,7 @@ static int summary_read(const struct files_place *place, int fd, struct stored_d
 		code = run_summary_make(manifest, &directory->summary);
 		if (!code && directory->summary.lacks_id && !directory->is_in_place)
 			id_derive(&directory->summary);
+		directory->is_copy = strcmp(manifest->model, directory->model) != 0;
 		generation_finish(manifest);
 		if (!code)
 			directory->state = STORED_KNOWN;

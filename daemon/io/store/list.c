@@ -14,8 +14,6 @@
 #include "daemon/io/store/read.h"
 #include "daemon/io/store/workspace.h"
 
-static const char REASON[] = "reason.txt";
-
 /* ---- checkpoints ------------------------------------------------------------------------------------------------- */
 
 /* Whether a checkpoint's files are there, with the sizes that its manifest says. */
@@ -72,12 +70,12 @@ static void reason_look(const struct files_place *place, int directory, struct l
 	uint64_t bytes;
 	int fd;
 
-	if (files_file_open(place, directory, REASON, &bytes, &fd, &reason) != 0)
+	if (files_file_open(place, directory, FILES_REASON, &bytes, &fd, &reason) != 0)
 		return;
 	if (bytes >= sizeof at->reason)
 		bytes = sizeof at->reason - 1;
 	memset(at->reason, 0, sizeof at->reason);
-	if (files_bytes_read(place, fd, REASON, (uint8_t *)at->reason, bytes, &reason) != 0)
+	if (files_bytes_read(place, fd, FILES_REASON, (uint8_t *)at->reason, bytes, &reason) != 0)
 		at->reason[0] = '\0';
 	place->calls->close(fd);
 	/* Somebody else may have written it: one line, and no control characters. */
@@ -257,7 +255,7 @@ int files_mark(const struct files_place *place, struct store_job *job)
 	int code = files_model_open(place, job->directory, &model, &job->reason);
 
 	if (!code)
-		code = files_names_list(place, model.fd, &files_checkpoints, false, &names, &job->reason);
+		code = files_names_list(place, model.fd, &files_checkpoints, &names, &job->reason);
 	for (size_t i = 0; i < names.count && !code; i++)
 		if (names.items[i].step == job->mark.step)
 			found = &names.items[i];

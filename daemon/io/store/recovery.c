@@ -22,7 +22,7 @@ static void reason_write(const struct files_place *place, int model, const char 
 {
 	char text[sizeof ((struct reason *)NULL)->text + 1];
 	int bytes = snprintf(text, sizeof text, "%s\n", why), directory;
-	const struct files_content content = { "reason.txt", (const uint8_t *)text, (uint64_t)bytes, NULL, NULL };
+	const struct files_content content = { FILES_REASON, (const uint8_t *)text, (uint64_t)bytes, NULL, NULL };
 	struct reason ignored;
 
 	if (files_directory_open_in(place, model, name, false, &directory, &ignored) != 0)
@@ -97,7 +97,7 @@ int files_checkpoint_find(const struct files_place *place, struct store_job *job
 	int code = files_model_open(place, job->directory, &model, &job->reason);
 
 	if (!code)
-		code = files_names_list(place, model.fd, &files_checkpoints, false, &names, &job->reason);
+		code = files_names_list(place, model.fd, &files_checkpoints, &names, &job->reason);
 	if (code == -ENOENT || (!code && !newest_until(&names, job->find.step_max, &job->find.name))) {
 		files_names_tell(&names, &job->reason);
 		code = code && job->find.expects_root ? place_check(place, &job->reason) : 0;

@@ -140,7 +140,7 @@ static int common_checkpoints_move(struct survey *survey, const struct stored_di
 	if (!code)
 		code = files_directory_open_in(place, survey->workspace.all, to->name, false, &target, reason);
 	if (!code)
-		code = files_names_list(place, source, &files_checkpoints, false, &names, reason);
+		code = files_names_list(place, source, &files_checkpoints, &names, reason);
 	for (size_t i = 0; !code && i < names.count; i++) {
 		const struct generation_name *at = &names.items[i];
 
@@ -253,7 +253,8 @@ static int inventory_delete(struct workspace *workspace, struct inventory *inven
 	int first = 0;
 
 	/* The name is free after this one rename, so neither a crash nor a mark brings the run back at an older checkpoint. */
-	if (current && (workspace->job->kind == JOB_REMOVE || !stored_is_version(current)))
+	if (current && (current->state != STORED_EMPTY || current->bytes > 0 || workspace->job->kind == JOB_DELETE) &&
+	    (workspace->job->kind == JOB_REMOVE || !stored_is_version(current)))
 		first = files_rename_archived(workspace, workspace->job->directory, current->name, reason);
 	if (first)
 		return first;

@@ -142,11 +142,14 @@ int snapshot_directory_label(struct snapshot_directory *directory, const struct 
 static void label_delete(const struct snapshot_directory *directory)
 {
 	const struct workspace *workspace = directory->workspace;
+	char label[LABEL_BYTES];
 	struct label_path path;
 	struct reason ignored;
 
+	label_write(&directory->owner, label);
 	if (label_path_open(directory, false, &ignored, &path) == 0) {
-		(void)files_remove(workspace->place, path.fds[1], directory->name, &ignored);
+		(void)workspace->place->calls->unlinkat(path.fds[2], label, 0);
+		(void)workspace->place->calls->unlinkat(path.fds[1], directory->name, AT_REMOVEDIR);
 		(void)workspace->place->calls->unlinkat(path.fds[0], path.model, AT_REMOVEDIR);
 	}
 	label_path_close(directory, &path);
@@ -165,7 +168,7 @@ int snapshot_directory_open(struct workspace *workspace, const char *name, bool 
 	code = files_directory_open_in(place, workspace->cursor.fd, name, creates, &ret_directory->fd, reason);
 	if (!code)
 		code = label_read(ret_directory);
-	return code ? code : files_names_list(place, ret_directory->fd, &steps_kind, false, &ret_directory->steps, reason);
+	return code ? code : files_names_list(place, ret_directory->fd, &steps_kind, &ret_directory->steps, reason);
 }
 
 void snapshot_directory_close(struct snapshot_directory *directory)
@@ -175,10 +178,26 @@ void snapshot_directory_close(struct snapshot_directory *directory)
 	free(directory->steps.items);
 }
 
+/* Deletes ".STEP.safetensors.tmp". A file that stays is only in the way of that one step, whose write then reports it. */
+static int unfinished_delete(void *context, const char *name)
+{
+	const struct snapshot_directory *directory = context;
+	char inner[RETENTION_NAME_BYTES];
+	uint64_t step;
+
+	snprintf(inner, sizeof inner, "%.*s", (int)sizeof inner - 1, name + 1);
+	if (name[0] == '.' && retention_name_parse(inner, &step) && strcmp(name + sizeof inner, ".tmp") == 0)
+		(void)directory->workspace->place->calls->unlinkat(directory->fd, name, 0);
+	return 0;
+}
+
 int snapshot_directory_clean(struct snapshot_directory *directory)
 {
+	struct reason ignored;
+
+	(void)files_directory_list(directory->workspace->place, directory->fd, "snapshots", unfinished_delete, directory, &ignored);
 	directory->steps.count = 0;
-	return files_names_list(directory->workspace->place, directory->fd, &steps_kind, true, &directory->steps, directory->reason);
+	return files_names_list(directory->workspace->place, directory->fd, &steps_kind, &directory->steps, directory->reason);
 }
 
 /* ---- moving ------------------------------------------------------------------------------------------------------ */

@@ -1,0 +1,144 @@
+/*
+ * See delete.h.
+ */
+#include "daemon/io/store/delete.h"
+
+#include <errno.h>
+#include <fcntl.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "daemon/io/store/checkpoint_directory.h"
+#include "daemon/io/store/read.h"
+#include "proto/util/name.h"
+
+/* An open directory whose contents are being deleted. */
+struct deletion {
+	const struct files_place *place;
+	int fd;
+	int error;
+	struct reason *reason;
+};
+
+static void file_delete(struct deletion *deletion, const char *name)
+{
+	if (deletion->place->calls->unlinkat(deletion->fd, name, 0) != 0 && errno != ENOENT && errno != EISDIR)
+		deletion->error = files_failed(deletion->place, deletion->reason, "removing", name);
+}
+
+static int safetensors_delete(void *context, const char *name)
+{
+	if (name_ends(name, ".safetensors"))
+		file_delete(context, name);
+	return 0;
+}
+
+/* Deletes the averages that the manifest lists. If there is no intact manifest, their names have to decide. */
+static int averages_delete(struct deletion *deletion)
+{
+	const struct files_place *place = deletion->place;
+	struct generation_summary summary = {.file_count = 0};
+	char name[GENERATION_FILE_NAME_BYTES], *text = NULL;
+	size_t bytes;
+	int code = files_manifest_read(place, deletion->fd, &text, &bytes, deletion->reason);
+
+	if (!code)
+		code = generation_summary_read(text, bytes, &summary, deletion->reason);
+	free(text);
+	if (code == STATUS_ECORRUPT)
+		code = files_directory_list(place, deletion->fd, ".", safetensors_delete, deletion, deletion->reason);
+	for (uint32_t i = 0; i < summary.file_count; i++) {
+		generation_file_name(summary.files[i].profile, name);
+		file_delete(deletion, name);
+	}
+	return code ? code : deletion->error;
+}
+
+/* Deletes emad's files in a checkpoint's directory. is_retry: if the manifest is gone, all of them are. */
+static int contents_delete(const struct files_place *place, int model, const char *name, bool is_retry,
+			   struct reason *reason)
+{
+	const char *const others[] = {FILES_MARK, FILES_REASON, FILES_MANIFEST_TEMPORARY, FILES_MANIFEST};
+	struct deletion deletion = {.place = place, .reason = reason};
+	uint64_t bytes, written_us;
+	int code = files_directory_open_in(place, model, name, false, &deletion.fd, reason);
+
+	if (code)
+		return code;
+	if (!is_retry || files_file_look(place, deletion.fd, FILES_MANIFEST, &bytes, &written_us)) {
+		code = averages_delete(&deletion);
+		for (size_t i = 0; !code && i < sizeof others / sizeof others[0]; i++) {
+			file_delete(&deletion, others[i]);
+			code = deletion.error;
+		}
+	}
+	place->calls->close(deletion.fd);
+	return code;
+}
+
+static int directory_delete(const struct files_place *place, int model, const char *name, struct reason *reason)
+{
+	if (place->calls->unlinkat(model, name, AT_REMOVEDIR) == 0)
+		return 0;
+	if (errno == ENOTEMPTY || errno == EEXIST)
+		return reason_set(reason, -ENOTEMPTY, "it has files that emad has not written, or that are still open");
+	return files_failed(place, reason, "removing", name);
+}
+
+static void remainder_report(const char *name, const struct reason *why, struct reason *warning)
+{
+	reason_set(warning, 0, "the directory '%s' of an earlier checkpoint stays: %.300s", name, why->text);
+}
+
+int files_checkpoint_hide(const struct files_place *place, int model, const char *name, char *ret_name)
+{
+	snprintf(ret_name, FILES_ASIDE_NAME_BYTES, "%.*s.deleted", GENERATION_NAME_BYTES - 1, name + (name[0] == '.'));
+	return files_name_aside(place, model, name, ret_name);
+}
+
+int files_checkpoint_delete(const struct files_place *place, int model, const char *name, struct reason *reason)
+{
+	char hidden[FILES_ASIDE_NAME_BYTES];
+	struct reason why = {""};
+
+	if (files_checkpoint_hide(place, model, name, hidden) != 0)
+		return files_failed(place, reason, "removing", name);
+	if (contents_delete(place, model, hidden, false, &why) != 0 ||
+	    directory_delete(place, model, hidden, &why) != 0)
+		remainder_report(hidden, &why, reason);
+	return 0;
+}
+
+void files_unfinished_delete(const struct files_place *place, int model, const char *name, struct reason *warning)
+{
+	char hidden[FILES_ASIDE_NAME_BYTES];
+	struct reason why = {""};
+
+	/* The directory may have no manifest, so it keeps its name until emad's own files are gone. */
+	if (contents_delete(place, model, name, false, &why) != 0)
+		remainder_report(name, &why, warning);
+	else if (directory_delete(place, model, name, &why) != 0)
+		remainder_report(files_checkpoint_hide(place, model, name, hidden) == 0 ? hidden : name, &why, warning);
+}
+
+static int leftover_delete(void *context, const char *name)
+{
+	const struct deletion *model = context;
+	const enum files_entry kind = files_entry_of(name);
+	struct reason ignored;
+
+	if (kind == FILES_ENTRY_UNFINISHED)
+		files_unfinished_delete(model->place, model->fd, name, model->reason);
+	else if (kind == FILES_ENTRY_DELETED && contents_delete(model->place, model->fd, name, true, &ignored) == 0)
+		(void)directory_delete(model->place, model->fd, name, &ignored);
+	return 0;
+}
+
+void files_leftovers_delete(const struct files_place *place, int model, struct reason *warning)
+{
+	struct deletion deletion = {.place = place, .fd = model, .reason = warning};
+	struct reason ignored;
+
+	(void)files_directory_list(place, model, "checkpoints", leftover_delete, &deletion, &ignored);
+}

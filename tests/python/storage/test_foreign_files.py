@@ -1,0 +1,106 @@
+"""Files that others put into the state directory are never deleted, and never keep a checkpoint from being written."""
+
+import shutil
+
+import emad
+import numpy as np
+import pytest
+from conftest import WAIT_SECONDS, DaemonProcess
+
+PROFILES = {"ema": "constant:decay=0,snapshot=2,keep=2"}
+FOREIGN = ("notes.txt", "converted.safetensors", ".ipynb_checkpoints/a.json", "results/deep/b.safetensors")
+
+
+@pytest.fixture
+def process(tmp_path):
+    made = DaemonProcess(tmp_path)
+    made.start()
+    yield made
+    made.kill()
+
+
+def train(process, steps, **options):
+    weights = {"w": np.zeros(1, np.float32)}
+    with emad.Client(process.url, timeout=WAIT_SECONDS) as client:
+        with client.trainer("m", weights, profiles=PROFILES, **options) as trainer:
+            for step in steps:
+                trainer.push(step, {"w": np.full(1, step, np.float32)}, wait=True)
+                client.checkpoint("m")
+
+
+def plant(directory):
+    for name in FOREIGN:
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_text("foreign")
+
+
+def files_in(process):
+    return [path for path in (process.directory / "state").rglob("*") if path.is_file()]
+
+
+def foreign_count(process):
+    return sum(path.read_bytes() == b"foreign" for path in files_in(process))
+
+
+def test_foreign_files_in_every_directory_outlive_thinning_archiving_and_removal(process):
+    train(process, [1, 2])
+    for directory in [process.directory / "state", *(path for path in (process.directory / "state").rglob("*") if path.is_dir())]:
+        plant(directory)
+    newest = max((process.directory / "state/checkpoints/m").glob("0*"))
+    plant(newest.with_name(f"{newest.name}.copy"))
+    count = foreign_count(process)
+
+    train(process, range(3, 9))
+    train(process, range(1, 4), resume="never")
+    assert process.stop() == 0
+    process.start()
+    with emad.Client(process.url, timeout=WAIT_SECONDS) as client:
+        with client.view("m") as view:
+            assert view.step == 3
+        assert [run["step"] for run in client.history("m")["archived"]] == [8]
+        client.remove("m")
+        assert client.list()["models"] == []
+    train(process, [1])
+    with emad.Client(process.url, timeout=WAIT_SECONDS) as client:
+        assert client.history("m")["archived"] == []
+        client.remove("m")
+
+    assert foreign_count(process) == count
+    assert [path for path in files_in(process) if path.name in ("manifest.json", "ema.safetensors")] == []
+
+
+def test_a_leftover_costs_one_log_line_and_goes_once_it_is_empty(process):
+    train(process, [1])
+    (first,) = (process.directory / "state/checkpoints/m").iterdir()
+    leftover = first.with_name(f"{first.name}.deleted")
+    (first / ".nfs0001").write_text("foreign")  # what NFS leaves of a deleted file while a reader has it open
+    train(process, range(2, 9))
+    (leftover / ".nfs0001").unlink()
+    train(process, [9])
+    assert not leftover.exists()
+    assert process.stop() == 0
+    assert process.log().count(leftover.name) == 1
+
+
+@pytest.mark.parametrize("is_file", [False, True])
+def test_something_with_the_name_of_an_unfinished_checkpoint_is_not_in_the_way(process, is_file):
+    train(process, [1])
+    path = process.directory / f"state/checkpoints/m/.{2:020}-{2:020}.tmp"
+    if not is_file:
+        (path / "results").mkdir(parents=True)
+    (path if is_file else path / "results/a").write_text("foreign")
+    train(process, [2, 3])
+    assert foreign_count(process) == 1
+
+
+def test_no_limit_deletes_a_copy_that_somebody_has_made(process):
+    train(process, [1], unnamed=True)
+    assert process.stop() == 0
+    shutil.copytree(process.directory / "state/checkpoints/m", process.directory / "state/checkpoints/backup")
+    process.configuration.write_text("[checkpoint]\nunnamed-age=1ms\n")
+    process.start()
+    with emad.Client(process.url, timeout=WAIT_SECONDS) as client:
+        client.list()
+        process.logged("(unnamed-age=)")
+    assert process.stop() == 0
+    assert [path.parts[-3] for path in files_in(process) if path.name == "manifest.json"] == ["backup"]

@@ -47,7 +47,7 @@ static bool has_reader(const struct model *model)
 
 static bool is_in_use(const struct service *service, const struct model *model)
 {
-	const bool is_changing = model->successor || model->profile_change.geometry || model->checkpoint.is_removing ||
+	const bool is_changing = model->successor || model->profile_change.geometry || model->checkpoint.state == CHECKPOINT_REMOVING ||
 	                         on_disk_fills(model) || model_is_updating(model);
 
 	return model_has_trainer(model) || is_changing || has_reader(model) || has_waiting_request(service, model);

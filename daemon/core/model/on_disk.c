@@ -50,7 +50,7 @@ const struct snapshot_profile *on_disk_snapshots(const struct model *model, cons
 
 void on_disk_ask(struct model *model, uint64_t ask)
 {
-	model->checkpoint.asked = ask;
+	model->checkpoint.asked[CHECKPOINT_FOR_REQUEST] = ask;
 }
 
 void on_disk_lose(struct model *model)

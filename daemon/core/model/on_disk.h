@@ -40,33 +40,62 @@ struct common_steps {
 	uint64_t common[2];     /* which of these checkpoints, counted from 1, were the last two common ones; 0: none */
 };
 
+/*
+ *     IDLE --due--> WRITING_FORMER --> NEWEST_FOLLOWS --> WRITING --> IDLE
+ *       +-----------------------due-----------------------^
+ *
+ *     a write fails --> FAILED --retry--> a write; during shutdown --> GAVE_UP
+ *     any state --remove--> REMOVING
+ */
+enum checkpoint_state {
+	CHECKPOINT_IDLE,
+	CHECKPOINT_NEWEST_FOLLOWS,
+	CHECKPOINT_FAILED,
+	CHECKPOINT_GAVE_UP, /* only a request leads to another try */
+	/* No write begins in the following states. */
+	CHECKPOINT_WRITING,
+	CHECKPOINT_WRITING_FORMER, /* the version before the newest */
+	CHECKPOINT_REMOVING,       /* the model's files are being deleted; a write may still be under way */
+};
+
+/* Why somebody waits for a checkpoint, weakest first. */
+enum checkpoint_purpose {
+	CHECKPOINT_UNASKED,
+	CHECKPOINT_FOR_SCORE, /* only to store a score that is not a best one */
+	CHECKPOINT_FOR_REQUEST,
+	CHECKPOINT_FOR_FLUSH, /* something is about to be taken away from the run */
+	CHECKPOINT_PURPOSE_COUNT,
+};
+
 struct checkpoint {
+	enum checkpoint_state state;
 	const struct store_job *writing; /* NULL: none is being written */
-	bool is_former; /* the latest checkpoint is of the version before the newest; the newest follows at once */
-	bool owns;         /* the model's directory holds checkpoints of this very average */
-	bool suspects;     /* it may hold some that nobody has noted: the daemon before could have died too early */
-	uint64_t version;  /* of the newest checkpoint on disk; 0: none */
+
+	/* What is on disk. */
+	bool owns;        /* the model's directory holds checkpoints of this very run */
+	bool suspects;    /* it may hold some that nobody has noted: the daemon before could have died too early */
+	uint64_t version; /* of the newest checkpoint; 0: none */
 	uint64_t step;
-	uint64_t former_version; /* of the checkpoint before, if this daemon has written it; 0: not known */
-	uint32_t file_count; /* of the newest checkpoint; 0: not known */
+	uint64_t revision;        /* of its metadata (saved_state.h) */
+	uint64_t wall_us;         /* when it was written; 0: before this daemon started */
+	uint64_t former_version;  /* of the checkpoint before, if this daemon has written it; 0: not known */
+	uint64_t interim_version; /* `version` if that checkpoint is an interim one (checkpoint_policy.h); else 0 */
+	uint32_t file_count;      /* 0: not known */
 	struct checkpoint_file files[PROFILE_COUNT_MAX];
-	uint64_t revision, revision_writing; /* the model's revision (saved_state.h) that is on disk, or on its way there */
-	uint64_t wall_us;  /* when the newest was written; 0: before this daemon started */
-	uint64_t since_ms; /* from when the interval counts; 0: no version yet */
+
+	/* From where the settings count. */
+	uint64_t since_ms;        /* checkpoint-interval; 0: there is no version yet */
+	uint64_t counted_version; /* checkpoint-updates, while there is an interim checkpoint */
 	struct common_steps steps;
+
+	/* Requests, by their tickets: the last of each purpose, and the last that has an answer. */
+	uint64_t asked[CHECKPOINT_PURPOSE_COUNT], answered;
+	int answer;
+
 	uint32_t failure_count; /* since a checkpoint was written */
 	uint64_t retry_ms;
-	struct reason error; /* why the latest checkpoint failed; "": it was written */
+	struct reason error;       /* why the latest checkpoint failed; "": it was written */
 	uint64_t warning_checksum; /* of the last warning about a checkpoint that was written: it is not logged again */
-	/* Numbers of requests: the last that asked for a checkpoint, the last that the running one is for, the last with an answer. */
-	uint64_t asked, asked_writing, answered;
-	int answer;
-	bool gives_up; /* the last checkpoint, at the daemon's end, could not be written */
-	uint64_t flush_ask; /* the last of those numbers that is for a flush */
-	uint64_t interim_ask;     /* the last that is only for a score */
-	uint64_t interim_version; /* of the newest checkpoint if it is an interim one (checkpoint.h); else 0 */
-	uint64_t counted_version; /* of the checkpoint before that one, from which checkpoint-updates counts */
-	bool is_removing;   /* its files are being deleted: nothing is written any more */
 };
 
 /* ---- snapshot= files: daemon/core/store/snapshots.h --------------------------------------------------------------- */

@@ -14,21 +14,6 @@
 #include "daemon/core/store/checkpoint.h"
 #include "daemon/core/store/job.h"
 
-/* Whether the request of that number has its answer; else call->waits is set. */
-static bool is_answered(struct call *call, struct model *model, uint64_t ask)
-{
-	const struct checkpoint *checkpoint = &model->checkpoint;
-
-	if (checkpoint->asked < ask) {
-		on_disk_ask(model, ask);
-		checkpoint_settle(call->service, call->now, model);
-	}
-	if (checkpoint->answered >= ask)
-		return true;
-	call->waits = model;
-	return false;
-}
-
 static int check(struct call *call, const struct model *model)
 {
 	const struct slot_header *newest = versions_newest(&model->versions);
@@ -38,7 +23,7 @@ static int check(struct call *call, const struct model *model)
 		return reason_set(&call->reason, STATUS_ENOVERSION,
 		                  "model '%s' has no averaged version yet: its first snapshot has not been applied",
 		                  model->name);
-	if (!checkpoint_lacks_version(model))
+	if (!checkpoint_lacks_version(call->service, model))
 		return 0;
 	if (model->checkpoint.version > 0)
 		snprintf(on_disk, sizeof on_disk, "step %" PRIu64, model->checkpoint.step);
@@ -68,7 +53,7 @@ static int all_answer(struct call *call, uint64_t ask)
 		if (!model_is_available(model))
 			continue;
 		wrong = check(call, model);
-		if (!wrong && !is_answered(call, model, ask))
+		if (!wrong && !checkpoint_request(call, model, ask))
 			waits = true;
 		else if (!wrong)
 			wrong = answer_of(call, model);
@@ -103,7 +88,7 @@ int checkpoint_handle(struct call *call)
 		if (!code)
 			code = check(call, model);
 		if (!code)
-			code = is_answered(call, model, call->awaited) ? answer_of(call, model) : CALL_WAIT;
+			code = checkpoint_request(call, model, call->awaited) ? answer_of(call, model) : CALL_WAIT;
 		if (!code) {
 			reply_set(&reply, version, model->checkpoint.version);
 			reply_set(&reply, step, model->checkpoint.step);

@@ -314,7 +314,7 @@ static int wish_grant(struct call *call, struct wish *wish)
 	if (!model)
 		return name_grant(call, wish);
 	call->waits = model;
-	if (!model_is_available(model) || model->checkpoint.is_removing)
+	if (!model_is_available(model) || model->checkpoint.state == CHECKPOINT_REMOVING)
 		return CALL_WAIT;
 	if (register_is_repeated(call, model, wish))
 		return register_join(call, model, wish);

@@ -323,7 +323,7 @@ static int name_remove(struct call *call, const char *name)
 		/* A run that this one was meant to replace goes with it. Any other stays. */
 		job->remove.run_id = model->facts.average_id;
 		job->remove.is_first = !model->checkpoint.owns;
-		model->checkpoint.is_removing = true;
+		checkpoint_cease(model);
 	}
 	return store_submit_for(call, job);
 }

@@ -96,32 +96,6 @@ static int repeated_keep(struct call *call, struct model *model, const struct sc
 	return 0;
 }
 
-/*
- * Waits until the model's checkpoint has the score, too. A client that waits repeats its request, and one checkpoint is enough for
- * all of them. is_interim: see checkpoint.h.
- */
-static int wait_for_disk(struct call *call, struct model *model, bool is_interim)
-{
-	struct service *service = call->service;
-	struct checkpoint *checkpoint = &model->checkpoint;
-	const uint64_t revision = model->saved_state.revision;
-	const bool is_coming = (checkpoint->writing && checkpoint->revision_writing == revision) ||
-	                       checkpoint->asked > (checkpoint->writing ? checkpoint->asked_writing : checkpoint->answered);
-
-	/* If the checkpoint cannot be written, the reply warns of that, and the daemon tries again. Nobody waits for it. */
-	if (checkpoint->revision == revision || checkpoint->failure_count > 0 || checkpoint_lacks_version(model) ||
-	    model_awaits_seed(model))
-		return 0;
-	if (!is_coming) {
-		on_disk_ask(model, ++service->asks);
-		if (is_interim)
-			checkpoint->interim_ask = checkpoint->asked;
-		checkpoint_settle(service, call->now, model);
-	}
-	call->waits = model;
-	return checkpoint->writing || checkpoint->asked > checkpoint->answered ? CALL_WAIT : 0;
-}
-
 /* Whether the answer promises that the score is on disk. */
 static bool is_durable(const struct call *call)
 {
@@ -145,7 +119,7 @@ static int score_take(struct call *call, struct model *model, const struct score
 	}
 	*ret_is_best = scores_best(scores, score->name, &best) && best.step == score->step &&
 	               strcmp(best.profile, score->profile) == 0;
-	return is_durable(call) ? wait_for_disk(call, model, !*ret_is_best) : 0;
+	return is_durable(call) ? checkpoint_await_metadata(call, model, !*ret_is_best) : 0;
 }
 
 static void unwritten_warn(const struct call *call, const struct model *model, bool is_best, struct reason *ret_warning)
@@ -183,7 +157,7 @@ int score_handle(struct call *call)
 		code = version_keep(call, model);
 	/* After a crash a run without a checkpoint gives its name back to the one before it, and this version would be of no run. */
 	if (!code && !has_score && !model->checkpoint.owns)
-		code = wait_for_disk(call, model, false);
+		code = checkpoint_await_metadata(call, model, false);
 	if (code == CALL_WAIT || (code && (!has_score || is_refused)))
 		return code;
 	/* A version that cannot be kept still gets its score. */

@@ -1,17 +1,6 @@
 /*
- * Checkpoints of a model: when one is due, and what became of it. See generation.h for what lies on disk.
- *
- *     newer version -> asked for, interval over, enough updates, or the end -> written (its slot is pinned)
- *                                 ^                                              | failed
- *                                 +---- after 1 s, 2 s, 4 s ... 5 min -----------+
- *
- * The end is that of the daemon, or of the run: its last trainer has closed or died.
- *
- * A checkpoint that only stores a score which is not a best one is an interim one. It postpones no other and displaces none, and the
- * next one replaces it. Otherwise evaluations of a run that has diverged would soon push out the checkpoints to roll back to.
- *
- * Attributes, guards and the stride of a model may change without a new version. A checkpoint then writes only the manifest of the
- * checkpoint on disk anew, and its averages stay.
+ * Writes a model's checkpoints when checkpoint_policy.h says so, and answers those who wait for them. See
+ * proto/format/generation.h for what is on disk.
  *
  * The newest version is written while updates go on in the other slots; a model with two slots waits for the disk. Of a
  * model, one version at a time is on its way to disk, as a checkpoint or as a file of snapshot= (snapshots.h).
@@ -37,9 +26,10 @@ void checkpoint_settle(struct service *service, const struct instant *now, struc
 uint64_t checkpoint_due_ms(const struct service *service, const struct model *model);
 
 /*
- * Whether the checkpoint waits for the next update, because profiles or tensors were changed and their average has not begun.
+ * Whether the checkpoint waits for the next update, because profiles or tensors were changed and their average has not
+ * begun.
  */
-bool checkpoint_lacks_version(const struct model *model);
+bool checkpoint_lacks_version(const struct service *service, const struct model *model);
 
 /* Whether the daemon's end must wait for the model's checkpoint. */
 bool checkpoint_owed(const struct service *service, const struct model *model);
@@ -50,9 +40,22 @@ bool checkpoint_is_behind(const struct service *service, const struct model *mod
 /* Whether the newest version and the metadata are on disk, and for several nodes the version before it. */
 bool checkpoint_is_complete(const struct model *model);
 
+/* Asks for the newest version on disk. True once that ticket has its answer in checkpoint.answer; else the request has
+ * to wait. */
+bool checkpoint_request(struct call *call, struct model *model, uint64_t ticket);
+
 /*
- * Has all that a model has accepted written, before something is taken away from it. No older checkpoint is deleted for that: the
- * request may be about to go back to one. 0, CALL_WAIT, or why it cannot be written.
+ * Has the request wait until the model's metadata is on disk: CALL_WAIT, or 0. Nobody waits while it cannot be written.
+ * is_interim: see checkpoint_policy.h.
+ */
+int checkpoint_await_metadata(struct call *call, struct model *model, bool is_interim);
+
+/* No more checkpoints begin, because the model's files are being deleted. */
+void checkpoint_cease(struct model *model);
+
+/*
+ * Has all that a model has accepted written, before something is taken away from it. No older checkpoint is deleted for
+ * that: the request may be about to go back to one. 0, CALL_WAIT, or why it cannot be written.
  */
 int checkpoint_flush(struct call *call, struct model *model);
 

@@ -71,6 +71,8 @@ struct job_save {
 	uint64_t keep_steps; /* the first checkpoint at or after each multiple of this stays too; 0: none */
 	bool is_interim;     /* it is written only to store a score, and does not count among those */
 	uint64_t interim_version; /* of an earlier such checkpoint, which this one replaces; 0: none */
+	uint64_t answers;         /* the last ticket that has asked for this checkpoint */
+	uint64_t revision;        /* of the metadata in its manifest */
 	struct thinned thinned;   /* result */
 	char *manifest;      /* owned; without its end, but with room for it */
 	size_t manifest_bytes;

@@ -193,7 +193,7 @@ static int write_begin(struct service *service, const struct instant *now, struc
  */
 static bool is_closed(const struct service *service, const struct model *model)
 {
-	return service->stopping || !has_directory(service) || model->state == MODEL_DRAINING || model->checkpoint.is_removing ||
+	return service->stopping || !has_directory(service) || model->state == MODEL_DRAINING || model->checkpoint.state == CHECKPOINT_REMOVING ||
 	       model->profile_change.made || (model->successor && model->successor->state == MODEL_INHERITING);
 }
 

@@ -1,0 +1,155 @@
+/*
+ * See checkpoint_policy.h.
+ */
+#include "daemon/core/store/checkpoint_policy.h"
+
+#include "daemon/core/store/common_steps.h"
+
+enum { RETRY_MS_MIN = 1000, RETRY_MS_MAX = 300000, UNATTENDED_MS = 10000 };
+
+enum checkpoint_purpose checkpoint_demand(const struct checkpoint *checkpoint)
+{
+	enum checkpoint_purpose purpose = CHECKPOINT_FOR_FLUSH;
+
+	while (purpose > CHECKPOINT_UNASKED && checkpoint->asked[purpose] <= checkpoint->answered)
+		purpose--;
+	return purpose;
+}
+
+uint64_t checkpoint_retry_delay_ms(uint32_t failure_count)
+{
+	uint64_t delay_ms = RETRY_MS_MIN;
+
+	for (uint32_t i = 1; i < failure_count && delay_ms < RETRY_MS_MAX; i++)
+		delay_ms *= 2;
+	return delay_ms < RETRY_MS_MAX ? delay_ms : RETRY_MS_MAX;
+}
+
+/* ---- what -------------------------------------------------------------------------------------------------------- */
+
+static bool lacks_metadata(const struct checkpoint *checkpoint, const struct checkpoint_input *input)
+{
+	return input->version != 0 && input->version == checkpoint->version && input->revision != checkpoint->revision;
+}
+
+/* A new manifest needs the checksums of the files. If an earlier daemon has written them, those are not known. */
+bool checkpoint_lacks_newest(const struct checkpoint *checkpoint, const struct checkpoint_input *input)
+{
+	return input->version > checkpoint->version ||
+	       (lacks_metadata(checkpoint, input) && checkpoint->file_count == 0);
+}
+
+static bool has_ended(const struct checkpoint_input *input)
+{
+	return input->is_stopping || input->phase >= TRAINING_ENDING;
+}
+
+/*
+ * Another daemon may stop before it has published the newest step, and then all shards resume from the step before. So
+ * that step is written too if the training may be about to end, which somebody who asks for a checkpoint may know. The
+ * newest follows in any case: while the training continues, there is always another version before the newest.
+ */
+static bool lacks_former(const struct checkpoint *checkpoint, const struct checkpoint_input *input)
+{
+	if (checkpoint->state == CHECKPOINT_WRITING_FORMER || checkpoint->state == CHECKPOINT_NEWEST_FOLLOWS)
+		return false;
+	if (!has_ended(input) && checkpoint_demand(checkpoint) == CHECKPOINT_UNASKED)
+		return false;
+	return input->former_version != 0 && input->former_version != checkpoint->version &&
+	       input->former_version != checkpoint->former_version && (!input->is_former_old || input->is_stopping);
+}
+
+static enum checkpoint_content content_of(const struct checkpoint *checkpoint, const struct checkpoint_input *input)
+{
+	const bool is_last_chance = input->is_stopping || checkpoint_demand(checkpoint) == CHECKPOINT_FOR_FLUSH;
+
+	if (input->is_withheld)
+		return CHECKPOINT_NOTHING;
+	if (lacks_former(checkpoint, input))
+		return CHECKPOINT_FORMER;
+	if (checkpoint_lacks_newest(checkpoint, input))
+		return CHECKPOINT_NEWEST;
+	if (lacks_metadata(checkpoint, input) && input->has_same_files &&
+	    (input->change == LAYOUT_SAME || is_last_chance))
+		return CHECKPOINT_MANIFEST;
+	return CHECKPOINT_NOTHING;
+}
+
+/*
+ * Writing a version of an earlier layout delays the next update, which needs its slot. It is done only if somebody
+ * relies on that version, or if it is the last one of its run.
+ */
+static bool is_deferred(const struct checkpoint *checkpoint, const struct checkpoint_input *input)
+{
+	const enum checkpoint_purpose demand = checkpoint_demand(checkpoint);
+
+	if (input->change == LAYOUT_SAME || demand == CHECKPOINT_FOR_FLUSH || input->is_forking)
+		return false;
+	return input->change == LAYOUT_OTHER_TENSORS ||
+	       (demand == CHECKPOINT_UNASKED && checkpoint->failure_count == 0 && input->phase != TRAINING_FINISHED);
+}
+
+/* ---- when -------------------------------------------------------------------------------------------------------- */
+
+static uint64_t periodic_due_ms(const struct checkpoint *checkpoint, const struct checkpoint_input *input)
+{
+	const uint64_t counted = checkpoint->interim_version ? checkpoint->counted_version : checkpoint->version;
+	uint64_t delay_ms = input->interval_ms ? input->interval_ms : UINT64_MAX, due_ms;
+
+	if (input->is_sharded && !has_ended(input))
+		return common_steps_due_ms(&checkpoint->steps, input->interval_ms);
+	if (input->update_count > 0 && input->version - counted >= input->update_count)
+		return 0;
+	if (input->phase == TRAINING_UNATTENDED && delay_ms > UNATTENDED_MS)
+		delay_ms = UNATTENDED_MS;
+	return __builtin_add_overflow(checkpoint->since_ms, delay_ms, &due_ms) ? UINT64_MAX : due_ms;
+}
+
+/* Whether a crash would bring back abandoned steps, or the run that this one replaces. */
+static bool would_be_undone(const struct checkpoint *checkpoint, const struct checkpoint_input *input)
+{
+	return input->is_forking || input->is_replacing ||
+	       (input->is_at_fork && checkpoint_lacks_newest(checkpoint, input));
+}
+
+static uint64_t unasked_due_ms(const struct checkpoint *checkpoint, const struct checkpoint_input *input)
+{
+	switch (checkpoint->state) {
+	case CHECKPOINT_IDLE:
+		if (input->is_stopping || input->phase == TRAINING_FINISHED || would_be_undone(checkpoint, input))
+			return 0;
+		return periodic_due_ms(checkpoint, input);
+	case CHECKPOINT_NEWEST_FOLLOWS:
+		return 0;
+	case CHECKPOINT_FAILED:
+		return input->is_stopping ? 0 : checkpoint->retry_ms;
+	case CHECKPOINT_WRITING:
+	case CHECKPOINT_WRITING_FORMER:
+	case CHECKPOINT_GAVE_UP:
+	case CHECKPOINT_REMOVING:
+		break;
+	}
+	return UINT64_MAX;
+}
+
+struct checkpoint_decision checkpoint_decide(const struct checkpoint *checkpoint, const struct checkpoint_input *input)
+{
+	const enum checkpoint_purpose demand = checkpoint_demand(checkpoint);
+	const bool defers = is_deferred(checkpoint, input);
+	struct checkpoint_decision decision = {
+		.content = content_of(checkpoint, input),
+		.due_ms = UINT64_MAX,
+		.awaits_update =
+			defers && (input->version > checkpoint->version || input->revision != checkpoint->revision),
+	};
+
+	if (decision.content == CHECKPOINT_NOTHING || checkpoint->state >= CHECKPOINT_WRITING || input->is_blocked ||
+	    (defers && !input->is_stopping))
+		return decision;
+	decision.due_ms = unasked_due_ms(checkpoint, input);
+	decision.is_interim = decision.content == CHECKPOINT_NEWEST && demand == CHECKPOINT_FOR_SCORE &&
+			      checkpoint->owns && !input->is_sharded && decision.due_ms > input->now_ms;
+	if (demand != CHECKPOINT_UNASKED)
+		decision.due_ms = 0;
+	return decision;
+}

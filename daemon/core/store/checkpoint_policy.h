@@ -1,0 +1,68 @@
+/*
+ * Whether a model needs a checkpoint, of what, and when. checkpoint_decide alone says so, and checkpoint.c carries it
+ * out. Pure.
+ *
+ * A checkpoint that only stores a score which is not a best one is an interim one. It postpones no other and displaces
+ * none, and the next one replaces it. Otherwise evaluations of a run that has diverged would soon push out the
+ * checkpoints to roll back to.
+ */
+#pragma once
+
+#include "daemon/core/model/on_disk.h"
+
+enum training_phase {
+	TRAINING_ACTIVE,
+	TRAINING_UNATTENDED, /* the trainers have not come back after a restart: they may have ended meanwhile */
+	TRAINING_ENDING,     /* all trainers have closed or died, and their last snapshots are being averaged */
+	TRAINING_FINISHED,
+};
+
+/* How the model has changed since its newest version. The next update drops a version of another layout. */
+enum layout_change { LAYOUT_SAME, LAYOUT_OTHER_PROFILES, LAYOUT_OTHER_TENSORS };
+
+/* All that the decision needs to know besides the model's struct checkpoint. */
+struct checkpoint_input {
+	uint64_t now_ms;
+	uint64_t interval_ms, update_count; /* checkpoint-interval and checkpoint-updates; 0: off */
+	uint64_t version;                   /* the newest; 0: there is none */
+	uint64_t revision;                  /* of the metadata */
+	enum training_phase phase;
+	enum layout_change change;
+	bool has_same_files; /* the newest checkpoint is known to have a file for each profile of that version */
+
+	bool is_sharded;         /* other daemons average the other shards of the model */
+	uint64_t former_version; /* then: of the step before the newest, if it is in memory; 0: it is not */
+	bool is_former_old;      /* that version has another layout, and the next update needs its slot */
+
+	bool is_forking;   /* the run has abandoned steps, and has no checkpoint under its new id */
+	bool is_at_fork;   /* the newest version is the one from which the run has resumed */
+	bool is_replacing; /* the run has had an update, and the run that it archives is still in its place on disk */
+	bool is_withheld;  /* the version must not be written: it is read-only, or some profiles are not seeded yet */
+	bool is_blocked;   /* no write can begin now; the model is settled again when one can */
+	bool is_stopping;  /* the daemon is shutting down */
+};
+
+enum checkpoint_content {
+	CHECKPOINT_NOTHING,  /* the disk has all that may be written */
+	CHECKPOINT_MANIFEST, /* only the metadata has changed: the manifest is replaced, and the averages stay */
+	CHECKPOINT_NEWEST,
+	CHECKPOINT_FORMER, /* the version before the newest, which then follows */
+};
+
+struct checkpoint_decision {
+	enum checkpoint_content content;
+	uint64_t due_ms;    /* UINT64_MAX: not before something else happens */
+	bool is_interim;    /* if it begins now */
+	bool awaits_update; /* the disk is behind, and nothing is written before the new layout has a version */
+};
+
+struct checkpoint_decision checkpoint_decide(const struct checkpoint *checkpoint, const struct checkpoint_input *input);
+
+/* The strongest purpose among the requests that have no answer yet. */
+enum checkpoint_purpose checkpoint_demand(const struct checkpoint *checkpoint);
+
+/* Whether the newest version has to be written with all its files. */
+bool checkpoint_lacks_newest(const struct checkpoint *checkpoint, const struct checkpoint_input *input);
+
+/* How long to wait after so many failures in a row: 1 s, 2 s, 4 s ... 5 min. */
+uint64_t checkpoint_retry_delay_ms(uint32_t failure_count);

@@ -204,7 +204,7 @@ fuzz_names := $(fuzz_programs:$(B)/tests/fuzz/fuzz_%=%)
 replay_programs := $(fuzz_names:%=$(B)/tests/fuzz/replay_%)
 ifeq ($(BUILD),tsan)
 # The other modules have no threads, and nothing in common with any that have.
-threaded := $(shell grep -rl --include='*.[ch]' '#include <pthread.h>\|"client/memory/copy_threads.h"' client daemon/io tests/unit)
+threaded := $(shell grep -rl --include='*.[ch]' '#include <pthread.h>\|/work_queue.h"\|"client/memory/copy_threads.h"' client daemon/io tests/unit)
 unit_programs := $(filter $(addprefix %/test_,$(patsubst test_%,%,$(notdir $(basename $(threaded))))),$(unit_programs))
 endif
 scarce_programs := $(addprefix $(B)/tests/integration/, emad_scarce emad_scarce_all)

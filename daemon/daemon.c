@@ -12,7 +12,7 @@
  *                    \______|_____________|_________________|__________________|_______________|______________/
  *                                              service (all state, all decisions)
  *
- * Users and groups are looked up on threads of their own (io/jobs.h), because other hosts may be asked for them.
+ * Users and groups are looked up on threads of their own, because other hosts may be asked for them.
  * What the loop has to say goes to the log writer, a thread that writes the log and never wakes anybody.
  * Notices for systemd go to a thread of the same kind, the notifier (io/systemd.h).
  * Every box in brackets is a list with a lock of its own; `wake` is waker_wake.

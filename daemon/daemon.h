@@ -26,9 +26,9 @@ enum { SIGNALS_WARNING_COUNT = 3 };
 struct attach;
 struct files;
 struct http;
-struct jobs;
 struct memory_maker;
 struct transport;
+struct work_queue;
 struct workers;
 
 struct daemon {
@@ -54,7 +54,7 @@ struct daemon {
 	uv_check_t turns_check; /* gives the turns, when the loop has received all that has come */
 	struct memory_maker *maker;
 	struct workers *workers;
-	struct jobs *jobs;
+	struct work_queue *lookups; /* of users and groups, also for a reload */
 	struct files *files; /* NULL: nothing is kept on disk */
 	struct http *http;   /* NULL: nothing is served by HTTP */
 	char http_token[WEB_TOKEN_BYTES_MAX + 1];

@@ -10,38 +10,41 @@
 #include "daemon/core/config/access.h"
 #include "daemon/core/config/network.h"
 #include "daemon/io/accounts.h"
-#include "daemon/io/jobs.h"
+#include "daemon/io/common/work_queue.h"
 #include "daemon/time_now.h"
 
 enum { RENEW_EVERY_MS = 1000 };
 
 /* A job that asks for the groups of a user. */
 struct lookup {
-	struct job job;
-	struct daemon *daemon;
+	struct work work;
 	uint32_t uid;
 	int error;
 	uint32_t *groups; /* owned */
 	size_t group_count;
 };
 
-static void lookup_run(struct job *job)
+static void lookup_run(void *context, struct work *work)
 {
-	struct lookup *lookup = (struct lookup *)job;
+	struct lookup *lookup = WORK_OWNER(work, struct lookup);
 
+	(void)context;
 	lookup->error = accounts_groups(lookup->uid, &lookup->groups, &lookup->group_count);
 }
 
-static void lookup_drop(struct job *job)
+static void lookup_drop(void *context, struct work *work)
 {
-	free(((struct lookup *)job)->groups);
-	free(job);
+	struct lookup *lookup = WORK_OWNER(work, struct lookup);
+
+	(void)context;
+	free(lookup->groups);
+	free(lookup);
 }
 
-static void lookup_done(struct job *job)
+static void lookup_done(void *context, struct work *work)
 {
-	struct lookup *lookup = (struct lookup *)job;
-	struct daemon *daemon = lookup->daemon;
+	struct lookup *lookup = WORK_OWNER(work, struct lookup);
+	struct daemon *daemon = context;
 	bool is_news = groups_learn(&daemon->groups, lookup->uid, time_now().monotonic_ms, lookup->error, lookup->groups,
 	                            lookup->group_count);
 
@@ -62,11 +65,10 @@ static void lookups_begin(struct daemon *daemon)
 			return;
 		}
 		*lookup = (struct lookup){
-			.job = { .run = lookup_run, .done = lookup_done, .drop = lookup_drop },
-			.daemon = daemon,
+			.work = {.run = lookup_run, .done = lookup_done, .drop = lookup_drop},
 			.uid = uid,
 		};
-		jobs_begin(daemon->jobs, &lookup->job);
+		work_queue_submit(daemon->lookups, &lookup->work);
 	}
 }
 

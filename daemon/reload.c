@@ -10,8 +10,8 @@
 
 #include "daemon/core/config/config_text.h"
 #include "daemon/http_server.h"
+#include "daemon/io/common/work_queue.h"
 #include "daemon/io/descriptors.h"
-#include "daemon/io/jobs.h"
 #include "daemon/io/memory/memory.h"
 #include "daemon/io/store/files.h"
 #include "daemon/sockets.h"
@@ -86,8 +86,7 @@ static void differences_say(const struct config *before, const struct config *af
 
 /* The configuration as it is read on a thread of its own, because users and groups are looked up for it. */
 struct reading {
-	struct job job;
-	struct daemon *daemon; /* for the loop thread alone */
+	struct work work;
 	const struct options *options;
 	struct config *config; /* owned */
 	struct config_faults faults;
@@ -95,19 +94,21 @@ struct reading {
 	struct reason why_network;
 };
 
-static void reading_run(struct job *job)
+static void reading_run(void *context, struct work *work)
 {
-	struct reading *reading = (struct reading *)job;
+	struct reading *reading = WORK_OWNER(work, struct reading);
 
+	(void)context;
 	options_configure(reading->options, reading->config, &reading->faults);
 	if (reading->faults.count == 0)
 		(void)network_files_read(reading->config, &reading->network, &reading->why_network);
 }
 
-static void reading_drop(struct job *job)
+static void reading_drop(void *context, struct work *work)
 {
-	struct reading *reading = (struct reading *)job;
+	struct reading *reading = WORK_OWNER(work, struct reading);
 
+	(void)context;
 	network_files_free(reading->network);
 	free(reading->config);
 	free(reading);
@@ -188,10 +189,10 @@ static void reloaded(struct daemon *daemon)
 	daemon_log_reloaded(&daemon->daemon_log, daemon->notifier, text);
 }
 
-static void reading_done(struct job *job)
+static void reading_done(void *context, struct work *work)
 {
-	struct reading *reading = (struct reading *)job;
-	struct daemon *daemon = reading->daemon;
+	struct reading *reading = WORK_OWNER(work, struct reading);
+	struct daemon *daemon = context;
 	struct config *config = reading->config;
 
 	daemon->reloading = false;
@@ -231,11 +232,10 @@ void reload_run(struct daemon *daemon)
 		return;
 	}
 	*reading = (struct reading){
-		.job = { .run = reading_run, .done = reading_done, .drop = reading_drop },
-		.daemon = daemon,
+		.work = {.run = reading_run, .done = reading_done, .drop = reading_drop},
 		.options = daemon->options,
 		.config = config,
 	};
 	daemon->reloading = true;
-	jobs_begin(daemon->jobs, &reading->job);
+	work_queue_submit(daemon->lookups, &reading->work);
 }

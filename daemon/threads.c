@@ -11,8 +11,8 @@
 #include <string.h>
 
 #include "daemon/io/common/thread_room.h"
+#include "daemon/io/common/work_queue.h"
 #include "daemon/io/http/http.h"
-#include "daemon/io/jobs.h"
 #include "daemon/io/memory/memory.h"
 #include "daemon/io/network/transport.h"
 #include "daemon/io/store/files.h"
@@ -61,7 +61,7 @@ static void on_wake(void *context)
 		transport_poll(daemon->transport);
 	if (daemon->http)
 		http_poll(daemon->http);
-	jobs_poll(daemon->jobs);
+	work_queue_poll(daemon->lookups, daemon);
 	if (workers_pulse_end(daemon->workers))
 		systemd_alive(daemon->notifier);
 }
@@ -75,13 +75,19 @@ void threads_wake(void *context)
 
 int threads_init(struct daemon *daemon)
 {
-	int code = jobs_create(threads_wake, daemon, &daemon->jobs);
+	const struct work_queue_options lookups = {
+		.helper_name = "emad-lookup",
+		.helper_count_max = WORK_QUEUE_HELPER_COUNT_MAX,
+		.wake = threads_wake,
+		.wake_context = daemon,
+	};
+	int code = work_queue_start(&lookups, &daemon->lookups);
 
 	if (code)
 		return code;
 	code = waker_init(&daemon->wake, &daemon->loop, on_wake, daemon);
 	if (code)
-		jobs_stop(daemon->jobs);
+		(void)work_queue_stop(daemon->lookups, 0);
 	return code;
 }
 
@@ -224,7 +230,8 @@ int threads_recover_memory(struct daemon *daemon, struct reason *reason)
 
 void threads_stop(struct daemon *daemon, uint32_t timeout_ms)
 {
-	jobs_stop(daemon->jobs);
+	if (daemon->lookups)
+		(void)work_queue_stop(daemon->lookups, 0);
 	groups_finish(&daemon->groups);
 	workers_stop(daemon->workers);
 	/* If a thread hangs on a disk, it still reads the models' memory: then nothing is freed before the process ends. */

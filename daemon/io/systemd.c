@@ -26,7 +26,7 @@
 #define libsystemd_load() true
 #endif
 
-#include "daemon/io/common/condition.h"
+#include "daemon/io/common/work_queue.h"
 #include "proto/wire/status.h"
 
 enum {
@@ -138,98 +138,61 @@ void systemd_unstore(const char *name)
 enum notice { NOTICE_RELOADING, NOTICE_RELOADED, NOTICE_STATUS, NOTICE_STOPPING, NOTICE_EXTEND, NOTICE_WATCHDOG, NOTICE_COUNT };
 
 struct systemd_notifier {
-	pthread_t thread;
-	pthread_mutex_t lock;
-	pthread_cond_t changed;
-	char pending[NOTICE_COUNT][NOTICE_BYTES_MAX]; /* guarded by lock, like all below; "": none */
-	bool stopping, stopped;
+	struct work_queue *queue;
+	struct work work;                             /* sends all that is pending */
+	pthread_mutex_t lock;                         /* guards all below */
+	char pending[NOTICE_COUNT][NOTICE_BYTES_MAX]; /* "": none */
+	bool is_submitted;
 };
 
 /* Moves the first pending notice into text. False: there is none. */
 static bool notice_take(struct systemd_notifier *notifier, char text[NOTICE_BYTES_MAX])
 {
-	for (int i = 0; i < NOTICE_COUNT; i++) {
-		if (!notifier->pending[i][0])
-			continue;
+	text[0] = '\0';
+	pthread_mutex_lock(&notifier->lock);
+	for (int i = 0; i < NOTICE_COUNT && !text[0]; i++) {
 		strcpy(text, notifier->pending[i]);
 		notifier->pending[i][0] = '\0';
-		return true;
 	}
-	return false;
+	notifier->is_submitted = text[0];
+	pthread_mutex_unlock(&notifier->lock);
+	return text[0];
 }
 
-static void *notifier_run(void *context)
+static void notices_send(void *context, struct work *work)
 {
-	struct systemd_notifier *notifier = context;
 	char text[NOTICE_BYTES_MAX];
 
-	pthread_mutex_lock(&notifier->lock);
-	while (!notifier->stopped) {
-		if (notice_take(notifier, text)) {
-			pthread_mutex_unlock(&notifier->lock);
-			(void)sd_notify(false, text);
-			pthread_mutex_lock(&notifier->lock);
-		} else if (notifier->stopping) {
-			notifier->stopped = true;
-		} else {
-			pthread_cond_wait(&notifier->changed, &notifier->lock);
-		}
-	}
-	pthread_cond_broadcast(&notifier->changed);
-	pthread_mutex_unlock(&notifier->lock);
-	return NULL;
-}
-
-static void notifier_free(struct systemd_notifier *notifier)
-{
-	pthread_cond_destroy(&notifier->changed);
-	pthread_mutex_destroy(&notifier->lock);
-	free(notifier);
+	(void)work;
+	while (notice_take(context, text))
+		(void)sd_notify(false, text);
 }
 
 int systemd_notifier_start(struct systemd_notifier **ret_notifier)
 {
 	struct systemd_notifier *notifier;
-	int error;
+	int code;
 
-	if (!is_offered("NOTIFY_SOCKET")) {
-		*ret_notifier = NULL;
+	*ret_notifier = NULL;
+	if (!is_offered("NOTIFY_SOCKET"))
 		return 0;
-	}
-	notifier = calloc(1, sizeof *notifier);
+	notifier = malloc(sizeof *notifier);
 	if (!notifier)
 		return -ENOMEM;
-	pthread_mutex_init(&notifier->lock, NULL);
-	condition_init(&notifier->changed);
-	error = pthread_create(&notifier->thread, NULL, notifier_run, notifier);
-	if (error) {
-		notifier_free(notifier);
-		return -error;
-	}
-	*ret_notifier = notifier;
-	return 0;
+	*notifier = (struct systemd_notifier){.work.run = notices_send, .lock = PTHREAD_MUTEX_INITIALIZER};
+	code = work_queue_start(&(struct work_queue_options){.name = "emad-notify", .context = notifier},
+				&notifier->queue);
+	if (code)
+		free(notifier);
+	else
+		*ret_notifier = notifier;
+	return code;
 }
 
 void systemd_notifier_stop(struct systemd_notifier *notifier)
 {
-	const struct timespec deadline = condition_deadline(STOP_WAIT_MS);
-	bool stopped;
-
-	if (!notifier)
-		return;
-	pthread_mutex_lock(&notifier->lock);
-	notifier->stopping = true;
-	pthread_cond_broadcast(&notifier->changed);
-	while (!notifier->stopped && pthread_cond_timedwait(&notifier->changed, &notifier->lock, &deadline) == 0)
-		;
-	stopped = notifier->stopped;
-	pthread_mutex_unlock(&notifier->lock);
-	if (!stopped) {
-		pthread_detach(notifier->thread);
-		return;
-	}
-	pthread_join(notifier->thread, NULL);
-	notifier_free(notifier);
+	if (notifier && work_queue_stop(notifier->queue, STOP_WAIT_MS))
+		free(notifier);
 }
 
 static void post(struct systemd_notifier *notifier, enum notice notice, const char *format, ...) __attribute__((format(printf, 3, 4)));
@@ -247,7 +210,9 @@ static void post(struct systemd_notifier *notifier, enum notice notice, const ch
 	va_start(arguments, format);
 	sentence_print(notifier->pending[notice], NOTICE_BYTES_MAX, format, arguments);
 	va_end(arguments);
-	pthread_cond_broadcast(&notifier->changed);
+	if (!notifier->is_submitted)
+		work_queue_submit(notifier->queue, &notifier->work);
+	notifier->is_submitted = true;
 	pthread_mutex_unlock(&notifier->lock);
 }
 

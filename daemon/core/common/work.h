@@ -1,6 +1,6 @@
 /*
- * The link by which a job stands in a queue of the host's threads (daemon/io/common/work_queue.h). It is a member of the job, so that
- * submitting allocates nothing and cannot fail.
+ * The link by which a job stands in a queue of the host's threads (daemon/io/common/work_queue.h). It is a member of
+ * the job, so that submitting allocates nothing and cannot fail.
  */
 #pragma once
 
@@ -10,11 +10,15 @@
 
 struct work {
 	TAILQ_ENTRY(work) link;
-	/* Called on a thread of the queue. True: the work is returned by work_queue_take. False: the queue forgets it. */
-	bool (*run)(void *context, struct work *work);
-	const char *key; /* work with equal keys runs in the order of submission; NULL: in any order */
-	bool is_bulk;    /* it may take minutes, and is not worth a thread of its own */
+	void (*run)(void *context, struct work *work); /* on a thread of the queue */
+	/* Called by work_queue_poll after the run. NULL: the queue forgets the work, which `run` may free or submit
+	 * again. */
+	void (*done)(void *context, struct work *work);
+	void (*drop)(void *context,
+		     struct work *work); /* frees work that a stopped queue still has, on any thread; or NULL */
+	const char *key; /* work with equal keys runs one by one, in the order of submission; NULL: in any order */
+	bool is_bulk;    /* it may take minutes, and waits for the resident thread */
 };
 
 /* The job of that type whose member `work` this is. */
-#define WORK_OWNER(pointer, type) ((type *)(void *)((char *)(pointer) - offsetof(type, work)))
+#define WORK_OWNER(pointer, type) ((type *)(void *)((char *)(pointer)-offsetof(type, work)))

@@ -16,6 +16,7 @@
 
 #include "daemon/core/catalog/inventory.h"
 #include "daemon/core/common/retention.h"
+#include "daemon/core/common/work.h"
 #include "daemon/core/model/update/seen.h"
 #include "daemon/core/store/listing.h"
 #include "proto/wire/status.h"
@@ -205,7 +206,7 @@ struct store_job {
 	struct reason reason;
 	struct inventory directories; /* result: those that the job has changed, as they are now */
 	bool is_incomplete;           /* result: `directories` lacks some, for want of memory */
-	struct store_job *queue_next; /* the host's */
+	struct work work;             /* the host's */
 
 	/* The rest belongs to the loop thread. */
 	void (*done)(struct service *service, const struct instant *now, struct model *model, struct store_job *job); /* or NULL */

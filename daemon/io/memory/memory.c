@@ -6,7 +6,6 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <inttypes.h>
-#include <pthread.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -166,37 +165,6 @@ static void order_fulfil(const struct memory_maker *maker, struct segment_order 
 
 /* ---- the thread -------------------------------------------------------------------------------------------------- */
 
-static void queue_init(struct queue *queue)
-{
-	queue->first = NULL;
-	queue->end = &queue->first;
-}
-
-static void queue_append(struct queue *queue, struct segment_order *order)
-{
-	order->next = NULL;
-	*queue->end = order;
-	queue->end = &order->next;
-}
-
-static struct segment_order *queue_take(struct queue *queue)
-{
-	struct segment_order *order = queue->first;
-
-	if (order)
-		queue->first = order->next;
-	if (!queue->first)
-		queue->end = &queue->first;
-	return order;
-}
-
-static void order_give_back(const struct memory_maker *maker, struct segment_order *order)
-{
-	for (uint32_t i = 0; order->status == 0 && order->kind != ORDER_FILL && i < order->count; i++)
-		segment_give_back(maker, &order->memory[i]);
-	free(order);
-}
-
 /*
  * Huge pages spare updates a good part of their address translation (measured: a fifth of the time), but the kernel
  * takes a second or more a gigabyte to make them from small ones. So the memory is handed out first, and made huge
@@ -209,39 +177,38 @@ static void collapse_later(struct memory_maker *maker, uint8_t *base, uint64_t b
 	if (!small)
 		return;
 	*small = (struct small_paged){
-		.next = maker->small_paged,
 		.base = base,
 		.bytes = bytes,
 		.unmapped = unmapped,
 	};
-	maker->small_paged = small;
+	LIST_INSERT_HEAD(&maker->small_paged, small, link);
 }
 
 /* Forgets all memory with small pages of which a part lies in a range. */
 static void collapse_forget(struct memory_maker *maker, const uint8_t *base, uint64_t bytes)
 {
-	struct small_paged **link = &maker->small_paged;
-
-	while (*link) {
-		struct small_paged *small = *link;
-
-		if (small->base >= base + bytes || base >= small->base + small->bytes) {
-			link = &small->next;
-			continue;
+	for (struct small_paged *small = LIST_FIRST(&maker->small_paged), *next; small; small = next) {
+		next = LIST_NEXT(small, link);
+		if (small->base < base + bytes && base < small->base + small->bytes) {
+			LIST_REMOVE(small, link);
+			free(small);
 		}
-		*link = small->next;
-		free(small);
 	}
 }
 
-static void collapse_some(struct memory_maker *maker)
+/* False: nothing is left to do. */
+static bool collapse_some(void *context)
 {
-	struct small_paged *small = maker->small_paged;
-	uint64_t left = small->bytes - small->done_bytes;
-	/* Each part ends where a huge page does, so that none is left out between two parts. */
-	uint64_t most = COLLAPSE_BYTES - (uintptr_t)(small->base + small->done_bytes) % HUGE_PAGE_BYTES;
-	uint64_t bytes = left < most ? left : most;
+	struct memory_maker *maker = context;
+	struct small_paged *small = LIST_FIRST(&maker->small_paged);
+	uint64_t left, bytes;
 
+	if (!small)
+		return false;
+	left = small->bytes - small->done_bytes;
+	/* Each part ends where a huge page does, so that none is left out between two parts. */
+	bytes = COLLAPSE_BYTES - (uintptr_t)(small->base + small->done_bytes) % HUGE_PAGE_BYTES;
+	bytes = left < bytes ? left : bytes;
 	if (small->unmapped)
 		(void)madvise(small->base + small->done_bytes, bytes, MADV_POPULATE_WRITE);
 	/* EAGAIN and EBUSY: one page was in use just now, and the others may succeed. */
@@ -250,6 +217,7 @@ static void collapse_some(struct memory_maker *maker)
 	small->done_bytes += bytes;
 	if (bytes == left || (small->hopeless && !small->unmapped))
 		collapse_forget(maker, small->base, small->bytes);
+	return true;
 }
 
 /* Has the kernel make the pages of a part at once, if it can, so that the first update has no page faults. */
@@ -277,63 +245,65 @@ static void order_tend(struct memory_maker *maker, const struct segment_order *o
 	}
 }
 
-/* Does an order about one segment that is there already. */
-static void order_settle(struct memory_maker *maker, struct segment_order *order)
-{
-	struct memory *memory = &order->memory[0];
+struct segment_job {
+	struct work work;
+	enum segment_job_kind kind;
+	struct memory memory;
+};
 
-	if (order->epoch == MEMORY_TEND) {
-		collapse_later(maker, memory->base, memory->bytes, true);
-	} else if (order->epoch == MEMORY_HOLLOW) {
-		collapse_forget(maker, memory->base + memory->hole_offset, memory->hole_bytes);
-		memory_segment_hollow(memory);
-	} else {
-		collapse_forget(maker, memory->base, memory->bytes);
-		if (order->epoch == MEMORY_DROP)
-			segment_give_back(maker, memory);
-		else
-			memory_segment_close(memory);
-	}
-	free(order);
-}
-
-static void order_do(struct memory_maker *maker, struct segment_order *order)
-{
-	if (order->epoch >= MEMORY_HOLLOW) {
-		order_settle(maker, order);
-		return;
-	}
-	order_fulfil(maker, order);
-	order_tend(maker, order);
-	pthread_mutex_lock(&maker->lock);
-	queue_append(&maker->done, order);
-	pthread_mutex_unlock(&maker->lock);
-	maker->options.wake(maker->options.context);
-}
-
-static void *run(void *context)
+static void segment_job_run(void *context, struct work *work)
 {
 	struct memory_maker *maker = context;
+	struct segment_job *job = WORK_OWNER(work, struct segment_job);
+	struct memory *memory = &job->memory;
 
-	pthread_mutex_lock(&maker->lock);
-	for (;;) {
-		struct segment_order *order = queue_take(&maker->todo);
-
-		if (!order && maker->stopping)
-			break;
-		if (!order && !maker->small_paged) {
-			pthread_cond_wait(&maker->cond, &maker->lock);
-			continue;
-		}
-		pthread_mutex_unlock(&maker->lock);
-		if (order)
-			order_do(maker, order);
-		else
-			collapse_some(maker);
-		pthread_mutex_lock(&maker->lock);
+	switch (job->kind) {
+	case SEGMENT_JOB_HOLLOW:
+		collapse_forget(maker, memory->base + memory->hole_offset, memory->hole_bytes);
+		memory_segment_hollow(memory);
+		break;
+	case SEGMENT_JOB_DROP:
+		collapse_forget(maker, memory->base, memory->bytes);
+		segment_give_back(maker, memory);
+		break;
+	case SEGMENT_JOB_CLOSE:
+		collapse_forget(maker, memory->base, memory->bytes);
+		memory_segment_close(memory);
+		break;
+	case SEGMENT_JOB_ADOPT:
+		collapse_later(maker, memory->base, memory->bytes, true);
+		break;
 	}
-	pthread_mutex_unlock(&maker->lock);
-	return NULL;
+	free(job);
+}
+
+static void order_run(void *context, struct work *work)
+{
+	struct segment_order *order = WORK_OWNER(work, struct segment_order);
+
+	order_fulfil(context, order);
+	order_tend(context, order);
+}
+
+struct receiver {
+	void (*made)(void *context, struct segment_order *order);
+	void *context;
+};
+
+static void order_done(void *context, struct work *work)
+{
+	const struct receiver *receiver = context;
+
+	receiver->made(receiver->context, WORK_OWNER(work, struct segment_order));
+}
+
+static void order_drop(void *context, struct work *work)
+{
+	struct segment_order *order = WORK_OWNER(work, struct segment_order);
+
+	for (uint32_t i = 0; order->status == 0 && order->kind != ORDER_FILL && i < order->count; i++)
+		segment_give_back(context, &order->memory[i]);
+	free(order);
 }
 
 static void disk_warn(const struct memory_maker *maker)
@@ -350,6 +320,13 @@ static void disk_warn(const struct memory_maker *maker)
 int memory_start(const struct memory_options *options, struct memory_maker **ret_maker, struct reason *reason)
 {
 	struct memory_maker *maker = calloc(1, sizeof *maker);
+	const struct work_queue_options queue = {
+		.name = "emad-memory",
+		.context = maker,
+		.idle = collapse_some,
+		.wake = options->wake,
+		.wake_context = options->context,
+	};
 	int error = 0;
 
 	if (!maker)
@@ -364,18 +341,14 @@ int memory_start(const struct memory_options *options, struct memory_maker **ret
 	}
 	if (maker->directory.fd >= 0 && !maker->directory.is_memory)
 		disk_warn(maker);
-	pthread_mutex_init(&maker->lock, NULL);
-	pthread_cond_init(&maker->cond, NULL);
-	queue_init(&maker->todo);
-	queue_init(&maker->done);
-	error = pthread_create(&maker->thread, NULL, run, maker);
+	error = work_queue_start(&queue, &maker->queue);
 	if (error) {
 		const char *hint = thread_room_hint();
 
 		memory_directory_close(&maker->directory);
 		free(maker);
-		return reason_set(reason, -error, "cannot create the thread that allocates segments: %s: %s",
-		                  strerror(error), hint);
+		return reason_set(reason, error, "cannot create the thread that allocates segments: %s: %s",
+				  strerror(-error), hint);
 	}
 	*ret_maker = maker;
 	return 0;
@@ -383,50 +356,37 @@ int memory_start(const struct memory_options *options, struct memory_maker **ret
 
 void memory_stop(struct memory_maker *maker)
 {
-	struct segment_order *order;
+	struct small_paged *small;
 
-	if (!maker)
+	if (!maker || !work_queue_stop(maker->queue, UINT32_MAX))
 		return;
-	pthread_mutex_lock(&maker->lock);
-	maker->stopping = true;
-	pthread_cond_signal(&maker->cond);
-	pthread_mutex_unlock(&maker->lock);
-	pthread_join(maker->thread, NULL);
-	while ((order = queue_take(&maker->done)))
-		order_give_back(maker, order);
-	while (maker->small_paged)
-		collapse_forget(maker, maker->small_paged->base, maker->small_paged->bytes);
-	pthread_cond_destroy(&maker->cond);
-	pthread_mutex_destroy(&maker->lock);
+	while ((small = LIST_FIRST(&maker->small_paged)))
+		collapse_forget(maker, small->base, small->bytes);
 	memory_directory_close(&maker->directory);
 	free(maker);
 }
 
 void memory_make(struct memory_maker *maker, struct segment_order *order)
 {
-	pthread_mutex_lock(&maker->lock);
-	queue_append(&maker->todo, order);
-	pthread_cond_signal(&maker->cond);
-	pthread_mutex_unlock(&maker->lock);
+	order->work = (struct work){.run = order_run, .done = order_done, .drop = order_drop};
+	work_queue_submit(maker->queue, &order->work);
 }
 
-bool memory_pass(struct memory_maker *maker, uint64_t epoch, const struct memory *memory)
+bool memory_pass(struct memory_maker *maker, enum segment_job_kind kind, const struct memory *memory)
 {
-	struct segment_order *order = calloc(1, sizeof *order);
+	struct segment_job *job = malloc(sizeof *job);
 
-	if (!order)
+	if (!job)
 		return false;
-	order->epoch = epoch;
-	order->count = 1;
-	order->memory[0] = *memory;
-	memory_make(maker, order);
+	*job = (struct segment_job){.work.run = segment_job_run, .kind = kind, .memory = *memory};
+	work_queue_submit(maker->queue, &job->work);
 	return true;
 }
 
 void memory_hollow(struct memory_maker *maker, const struct memory *memory)
 {
 	/* If there is no memory for the order, the hole stays allocated, although nobody uses it. */
-	(void)memory_pass(maker, MEMORY_HOLLOW, memory);
+	(void)memory_pass(maker, SEGMENT_JOB_HOLLOW, memory);
 }
 
 bool memory_has_holes(const struct memory_maker *maker)
@@ -436,7 +396,7 @@ bool memory_has_holes(const struct memory_maker *maker)
 
 void memory_drop(struct memory_maker *maker, struct memory *memory)
 {
-	if (memory_pass(maker, maker->leaves ? MEMORY_LEAVE : MEMORY_DROP, memory))
+	if (memory_pass(maker, maker->leaves ? SEGMENT_JOB_CLOSE : SEGMENT_JOB_DROP, memory))
 		*memory = (struct memory){ .fd = -1, .fd_read_only = -1 };
 	else if (maker->leaves)
 		memory_segment_close(memory);
@@ -456,7 +416,7 @@ int memory_hold(const struct memory *memory, struct memory *ret_held)
 
 void memory_release(struct memory_maker *maker, struct memory *held)
 {
-	if (memory_pass(maker, MEMORY_LEAVE, held))
+	if (memory_pass(maker, SEGMENT_JOB_CLOSE, held))
 		*held = (struct memory){ .fd = -1, .fd_read_only = -1 };
 	else
 		memory_segment_close(held);
@@ -469,13 +429,5 @@ void memory_leave(struct memory_maker *maker)
 
 void memory_poll(struct memory_maker *maker, void (*made)(void *context, struct segment_order *order), void *context)
 {
-	struct segment_order *order;
-
-	do {
-		pthread_mutex_lock(&maker->lock);
-		order = queue_take(&maker->done);
-		pthread_mutex_unlock(&maker->lock);
-		if (order)
-			made(context, order);
-	} while (order);
+	work_queue_poll(maker->queue, &(struct receiver){made, context});
 }

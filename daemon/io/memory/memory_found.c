@@ -96,7 +96,7 @@ static int finding_add(struct finding *finding, const char *name, int fd, bool i
 	finding->found.file_count += is_file;
 	/* The maker's thread fetches the pages, so that the loop need not wait. Not if there is a hole: it would be filled, too. */
 	if (memory.hole_bytes == 0)
-		(void)memory_pass(maker, MEMORY_TEND, &memory);
+		(void)memory_pass(maker, SEGMENT_JOB_ADOPT, &memory);
 	return 0;
 }
 
@@ -135,7 +135,7 @@ int memory_find(struct memory_maker *maker, const struct memory_kept *kept, uint
 	}
 	/* After a failure all segments stay where they are kept. */
 	for (uint32_t i = 0; i < finding.found.count; i++)
-		if (!memory_pass(maker, MEMORY_LEAVE, &finding.found.segments[i]))
+		if (!memory_pass(maker, SEGMENT_JOB_CLOSE, &finding.found.segments[i]))
 			memory_segment_close(&finding.found.segments[i]);
 	free(finding.found.segments);
 	return code;

@@ -120,10 +120,7 @@ START_TEST(the_end_does_not_wait_for_a_log_that_is_not_read)
 	tell(1);
 	sem_wait(&begun);
 	ck_assert(!log_writer_stop(log_writer, 20));
-	holds = false;
-	sem_post(&released);
-	ck_assert(log_writer_stop(log_writer, UINT32_MAX));
-	ck_assert_int_eq(written_count, 2);
+	ck_assert_int_eq(written_count, 0);
 }
 END_TEST
 

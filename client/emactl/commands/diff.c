@@ -116,6 +116,7 @@ const struct command COMMAND_DIFF = {
 		"  ELEMENTS    how many of them differ\n"
 		"  NOT FINITE  how many of those are NaN or infinite on one side; the sums skip them, and RELATIVE\n"
 		"              is infinite\n"
+		"The totals are of the floating-point tensors alone, so that counters do not hide the weights.\n"
 		"It also names tensors that only one side has, and tensors of different shapes. Dtypes may differ,\n"
 		"because emactl compares values. NaN equals NaN. Large models take no more memory than small ones.\n"
 		"With --quiet, only the exit code tells whether both are equal.\n"

@@ -90,6 +90,21 @@ static int pair_compare(const void *left, const void *right)
 	return strcmp(a->a ? a->a->name : a->b->name, b->a ? b->a->name : b->b->name);
 }
 
+/*
+ * Only floating-point tensors enter the distances: one counter, such as num_batches_tracked, would outweigh all
+ * weights.
+ */
+static void total_add(struct difference *total, const struct pair *pair)
+{
+	const struct difference counts = {
+		.element_count = pair->difference.element_count,
+		.differing_count = pair->difference.differing_count,
+	};
+
+	difference_merge(total, dtype_is_float(pair->a->dtype) && dtype_is_float(pair->b->dtype) ? &pair->difference
+												 : &counts);
+}
+
 int comparison_run(struct comparison *comparison, struct progress *progress, struct reason *reason)
 {
 	struct chunks *chunks = malloc(sizeof(*chunks));
@@ -107,7 +122,7 @@ int comparison_run(struct comparison *comparison, struct progress *progress, str
 		done_bytes += pair->a->bytes;
 		progress_update(progress, done_bytes, total_bytes);
 		comparison->differing_count += pair->difference.differing_count > 0;
-		difference_merge(&comparison->total, &pair->difference);
+		total_add(&comparison->total, pair);
 		/* Checks after each tensor, so that a version that is gone is noticed early. */
 		if (!code)
 			code = model_or_file_check(&comparison->a, reason);

@@ -23,7 +23,7 @@ struct comparison {
 	struct pair *pairs; /* owned; after comparison_run the most distant first, those that cannot be compared last */
 	uint32_t compared_count, differing_count; /* tensors */
 	uint32_t only_a_count, only_b_count, reshaped_count;
-	struct difference total;
+	struct difference total; /* counts all elements; its sums are of the floating-point ones */
 };
 
 /* Finds the pairs of two operands that are open. -ENOMEM. */

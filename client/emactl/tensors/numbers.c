@@ -141,7 +141,7 @@ double difference_distance(const struct difference *difference)
 
 double difference_relative(const struct difference *difference)
 {
-	if (difference->differing_count == 0)
+	if (difference->absolute_max == 0 && difference->nonfinite_count == 0)
 		return 0;
 	if (difference->nonfinite_count > 0 || difference->a_square_sum <= 0)
 		return INFINITY;

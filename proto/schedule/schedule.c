@@ -20,6 +20,9 @@
 /* Up to so many calls are multiplied in double, one by one; beyond, their rounding would add up to more than 1e-15. */
 enum { SHORT_COUNT = 128 };
 
+/* How far schedule_length looks ahead. The daemon's loop calls it, so it must not take more than some milliseconds. */
+enum { LENGTH_CALL_COUNT_MAX = 1 << 13 };
+
 static const char *const ACTION_NAMES[] = {
 	[ACTION_COPY] = "copy",
 	[ACTION_LERP] = "lerp",
@@ -437,4 +440,27 @@ int schedule_rhythm(const struct schedule *schedule, uint64_t *ret_every, uint64
 		first = call;
 	}
 	return STATUS_ELIMIT;
+}
+
+double schedule_length(const struct schedule *schedule, const struct schedule_state *state, uint64_t step,
+		       uint64_t stride)
+{
+	const uint64_t distance = schedule->kind->spans_steps ? 1 : stride;
+	/* If snapshots have weights, a step counts as many calls. */
+	const double made = schedule_calls_made(schedule, state->calls);
+	const double call_steps = made > 0 ? fmin((double)distance, (double)step / made) : (double)distance;
+	struct schedule_state ahead = *state;
+
+	for (uint64_t call = 1, first = 0; call <= LENGTH_CALL_COUNT_MAX; call++) {
+		const struct schedule_gap gap = {
+			.call_count = 1, .step = step + call * distance, .step_previous = step + (call - 1) * distance};
+		const struct schedule_result result = schedule_advance(schedule, &ahead, &gap);
+
+		if (result.decay == 1)
+			continue;
+		if (first > 0)
+			return fmax(fmin((double)(call - first) * call_steps / (1 - result.decay), (double)step), 1);
+		first = call;
+	}
+	return (double)NAN;
 }

@@ -288,6 +288,14 @@ bool schedule_spans_weight(const struct schedule *schedule);
 struct schedule_result schedule_advance(const struct schedule *schedule, struct schedule_state *state,
                                         const struct schedule_gap *gap);
 
+/*
+ * Over about how many steps an average reaches back now: 1 / (1 - decay) times the steps between two calls that act,
+ * and at most the whole run. stride: steps from one call to the next. NaN: it stands still, or acts less than once in
+ * some thousand calls.
+ */
+double schedule_length(const struct schedule *schedule, const struct schedule_state *state, uint64_t step,
+		       uint64_t stride);
+
 /* The state of an average that was made elsewhere by that many updates. */
 struct schedule_state schedule_resumed(const struct schedule *schedule, uint64_t updates, uint64_t step);
 

@@ -141,6 +141,7 @@ static const struct field SHOW_FACTS[] = {
 	{"step", "step", FIELD_INTEGER, TABLE_PLAIN},
 	{"updates", "updates", FIELD_INTEGER, TABLE_PLAIN},
 	{"updated", "last_update_us", FIELD_AGE_US, TABLE_PLAIN},
+	{"length (steps)", "lengths", FIELD_PAIRS, TABLE_PLAIN},
 	{"lag", "lag", FIELD_INTEGER, TABLE_PLAIN},
 	{"waits for", "waits_for", FIELD_TEXT, TABLE_PLAIN},
 	{"refused", "refused", FIELD_INTEGER, TABLE_BAD},
@@ -332,13 +333,27 @@ static void profiles_mark(const json_t *profiles)
 			json_object_set_new(profile, "action", json_string("no version yet"));
 }
 
-static int show_print(const struct emactl *emactl, const json_t *answer)
+/* The length of each profile that has one, by its name. */
+static json_t *lengths_collect(const json_t *profiles)
+{
+	json_t *lengths = json_object();
+	const json_t *profile;
+	size_t i;
+
+	json_array_foreach(profiles, i, profile) if (json_is_integer(json_object_get(profile, "length")))
+		json_object_set(lengths, json_string_value(json_object_get(profile, "name")),
+				json_object_get(profile, "length"));
+	return lengths;
+}
+
+static int show_print(const struct emactl *emactl, json_t *answer)
 {
 	const json_t *ranks = json_object_get(answer, "ranks"), *profiles = json_object_get(answer, "profiles");
 	int code;
 
 	if (emactl->is_json)
-		return output_answer(emactl, json_incref((json_t *)answer));
+		return output_answer(emactl, json_incref(answer));
+	json_object_set_new(answer, "lengths", lengths_collect(profiles));
 	code = fields_print_object(answer, SHOW_FACTS, COUNT_OF(SHOW_FACTS), emactl->is_colour, stdout);
 	if (!code)
 		code = checkpoint_print(emactl, json_object_get(answer, "checkpoint"));
@@ -383,7 +398,8 @@ const struct command COMMAND_SHOW = {
 	.summary = "show one model: profiles, ranks, versions",
 	.text = "Shows a model and its tables. Guards, stride and policy are those of the latest registration. The\n"
 		"metadata came with the push of the newest version. If a step is not complete, 'waits for' says who\n"
-		"is missing.\n"
+		"is missing. The length is about how many steps each EMA averages over now; during a warm-up that is less\n"
+		"than its decay says.\n"
 		"  profiles   each EMA: UPDATES are the CALLS of its schedule that counted; the action and decay of\n"
 		"             the last update (after a gap, the product of the decays); DRIFT is the distance of the pushed\n"
 		"             weights from the EMA, NORM is of these weights; SPECIFICATION has the rules\n"

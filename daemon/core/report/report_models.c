@@ -123,6 +123,18 @@ static json_t *mover_rows(bool *whole, const struct model *model, uint32_t p)
 	return rows;
 }
 
+static json_t *length_value(const struct model *model, const struct profile *profile, const struct slot_profile *facts)
+{
+	const struct schedule_state state = {.calls = facts->calls,
+					     .updates = facts->updates,
+					     .decay_rest = facts->decay_rest,
+					     .fired = facts->fired};
+	const uint64_t step = versions_newest(&model->versions)->step;
+	const double length = schedule_length(&profile->schedule, &state, step, model->facts.stride);
+
+	return isnan(length) ? json_null() : report_number((uint64_t)fmin(round(length), (double)INT64_MAX / 2));
+}
+
 static json_t *profile_row(bool *whole, const struct model *model, uint32_t p)
 {
 	const struct profile *profile = &model->geometry->profiles[p];
@@ -139,6 +151,7 @@ static json_t *profile_row(bool *whole, const struct model *model, uint32_t p)
 	report_put(whole, row, "has_version", json_boolean(facts != NULL));
 	report_put(whole, row, "updates", report_number(facts ? facts->updates : 0));
 	if (facts) {
+		report_put(whole, row, "length", length_value(model, profile, facts));
 		report_put(whole, row, "calls", report_number((uint64_t)ceil(schedule_calls_total(facts->calls))));
 		report_put(whole, row, "decay", report_real(facts->decay));
 		report_put(whole, row, "action", json_string(schedule_action_name((enum schedule_action)facts->action)));

@@ -69,6 +69,7 @@ class EMAModel(LateAdapter):
     """
 
     __module__ = "emad.torch"
+    _module_name = "ParameterList"  # names a run that has neither name= nor model_cls=
 
     def __init__(
         self,
@@ -97,6 +98,8 @@ class EMAModel(LateAdapter):
         given = _list_of(parameters)
         self._options = options_of(self, options)
         self._names = _names_in(module, given)
+        if module is not None:
+            self._module_name = type(unwrap(module)).__name__
         self._shapes = [parameter.shape for parameter in given]
         self._trained: _Trained | None = None
         self._local: _Local | None = None
@@ -321,7 +324,9 @@ class EMAModel(LateAdapter):
         trained = _Trained(self._module_of(parameters), parameters, self._schedule())
         options = self._scheduled(options, trained)
         style = ShadowStyle(lambda module: module.requires_grad_(False))
-        self._started, self._trained = start_engine(ModuleSource(trained.module, type(self).__name__, options), options, style), trained
+        source = ModuleSource(trained.module, type(self).__name__, options)
+        source.kind = getattr(self.model_cls, "__name__", self._module_name)
+        self._started, self._trained = start_engine(source, options, style), trained
 
     def _scheduled(self, options: Options, trained: _Trained) -> Options:
         names = list(map(canonical_name, self._all_names()))

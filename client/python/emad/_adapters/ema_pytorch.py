@@ -101,7 +101,7 @@ class EMA(LateAdapter, torch.nn.Module):
         self.register_buffer("initted", torch.tensor(False))
         self.register_buffer("step", torch.tensor(0))
         # No other schedule needs the weights between two of the original's updates.
-        every = {} if options.get("profiles") or options.get("schedule") else {"every": int(update_every)}
+        every = {} if any(map(options.get, ("profiles", "schedule", "posthoc"))) else {"every": int(update_every)}
         self._options = options_of(self, {**every, **options})
         self._held: dict[str, torch.Tensor] = {}  # pushed instead of the tensors that are ignored, or copied at some updates only
         self._shadow = _Shadow(model.training)

@@ -19,6 +19,7 @@ from .._ranks.shard_values import whole_of
 from .._score_feed import ScoreFeed
 from .._warn import ModelWarning, warn
 from .model_ema import ModelEMA
+from .warm_up import DECAY
 
 
 class CallbackEMA(ModelEMA):
@@ -27,7 +28,7 @@ class CallbackEMA(ModelEMA):
     _trainable_only = False
 
     def __init__(self, model: torch.nn.Module, **options: Any) -> None:
-        super().__init__(model, **options)
+        super().__init__(model, **{key: value for key, value in options.items() if (key, value) != ("decay", DECAY)})
         self._options, self._registered = options, _Tensors(model, self._trainable_only)
 
     @property
@@ -76,6 +77,7 @@ class CallbackEMA(ModelEMA):
             "another shape start from their current values; the others keep their EMA.",
             ModelWarning,
         )
+        self._warm_up.cancel()
         self.close()
         successor = type(self)(model, **{**self._options, "name": self.name, "optimizer": optimizer, "resume": "adapt", "updates": self.updates})
         successor.auto_every = self.auto_every

@@ -26,6 +26,7 @@ from .._models.loading import foreign_state
 from .._models.modules import plain_attribute, rounds_fused, unwrap
 from .._warn import UsageWarning, warn
 from .adapter import ModuleAverage
+from .warm_up import DECAY, TAU, Default, WarmUpCheck
 
 
 class _Decay(float):
@@ -82,7 +83,8 @@ class ModelEMA(ModuleAverage):
             read. Of a sharded model (FSDP, FSDP2, tensor parallel, ZeRO-3) each rank pushes its shard, and all read together.
         decay: The largest decay.
         updates: How many updates there have been already.
-        tau: The length of the warm-up, in updates.
+        tau: The length of the warm-up, in updates. The default suits runs of 20,000 updates or more. If only ``decay`` is given, and
+            the warm-up has kept the EMA below a tenth of that length, a warning at the end names the ``tau`` that fits.
         optimizer: See below.
         name: See below.
 
@@ -101,9 +103,9 @@ class ModelEMA(ModuleAverage):
     def __init__(
         self,
         model: torch.nn.Module,
-        decay: float = 0.9999,
+        decay: float = DECAY,
         updates: int = 0,
-        tau: float = 2000,
+        tau: float = TAU,
         optimizer: torch.optim.Optimizer | Iterable[torch.optim.Optimizer] | None = None,
         name: str | None = None,
         **options: Any,
@@ -115,6 +117,10 @@ class ModelEMA(ModuleAverage):
         source.holder = weakref.ref(self)
         style = ShadowStyle(functools.partial(_prepared, self._attributes))
         self._engine = Engine(source, given, self._setup_of(Setup(self._schedule_of(unwrap(model), given), style)))
+        self._warm_up = WarmUpCheck(self, self.name, self._decay, self.tau)
+        has_only_decay = not isinstance(decay, Default) and isinstance(tau, Default) and given.own_schedule is None
+        if not (has_only_decay and self._decay < 1 and self._engine.session.topology.is_first):
+            self._warm_up.cancel()
 
     @in_each_step
     def update(self, model: torch.nn.Module, *, loss: float | None = None, metadata: Mapping[str, Any] | None = None, weight: float = 1) -> None:
@@ -131,6 +137,12 @@ class ModelEMA(ModuleAverage):
         """
         if self.enabled:
             self._engine.update(model, loss, metadata, weight)
+            self._warm_up.updates = self._engine.updates
+
+    def close(self) -> None:
+        """Ends the registration and frees its memory. The daemon keeps the EMA."""
+        super().close()
+        self._warm_up.finish()
 
     @property
     def decay(self) -> float:
@@ -230,7 +242,7 @@ class ModelEMA(ModuleAverage):
             # Earlier releases did not look at the model.
             return Schedule(f"{yolo},form=fused", (yolo,), True) if rounds_fused(module) else Schedule(yolo, (), True)
         pairs = _library.schedule(own.partition(";")[0]).partition(":")[2].split(",")
-        given = {"decay": (self._decay, 0.9999), "tau": (self.tau, 2000)}
+        given = {"decay": (self._decay, DECAY), "tau": (self.tau, TAU)}
         texts = [f"{key}={value!r}".removesuffix(".0") for key, (value, default) in given.items() if value != default]
         if ignored := [text for text in texts if text not in pairs]:
             warn(f"beside schedule='{own}' there is no effect of {', '.join(ignored)}: write it into the schedule", UsageWarning)

@@ -80,6 +80,7 @@ class ExponentialMovingAverage(Adapter):
         self._module = weakref.ref(unwrap(module)) if is_held and module is not None else None
         with source.holding(chosen):
             held = source if self._holder is None else ModuleSource(self._holder, type(self).__name__, given)
+            held.kind = kind
             self._engine = Engine(held, given, Setup(Schedule(given.own_schedule or self._schedule())))
         release = weakref.WeakMethod(self._engine.pusher.release_dead)
         source.on_death = lambda: (release() or (lambda: None))()

@@ -10,6 +10,7 @@ from .._ema import state as states
 from .._ema.engine import Engine, Setup
 from .._ema.module_source import ModuleSource
 from .._ema.options import Options
+from .._ema.schedules import with_rules
 from .._ema.session import Schedule
 from .._ema.shadow import ShadowStyle
 from .._models.selection import Selection
@@ -53,7 +54,7 @@ class LateAdapter(Adapter):
 
 def with_schedule(options: Options, original: str, copied: Selection) -> Options:
     """The options with the user's schedule or the original's. Both originals average every floating-point tensor that they do not copy."""
-    schedule = ";".join([options.own_schedule or original, *copied.rules, "average=*"])
+    schedule = with_rules(options.own_schedule or original, [*copied.rules, "average=*"])
     profiles = {name: one for name, one in (options.profiles or {}).items() if name != options.profile}
     return dataclasses.replace(options, schedule=schedule, profiles=profiles, marked=(*options.marked, *copied.marked))
 

@@ -37,8 +37,8 @@ def validation_loss(weights: Mapping[str, torch.Tensor]) -> float:
 raw = validation_loss(model.state_dict())
 with emad.Client() as client:
     tuned = client.tune("examples/tune", validation_loss, lower=True, output="best.safetensors")
+print(f"loss {tuned.best.value:.4f} against {raw:.4f} without an EMA")
 print(tuned)
-print(f"loss {tuned.best.value:.4f} against {raw:.4f} without an EMA; use decay={tuned.best.decay:.4f} in the next run")
 
 if len(sys.argv) > 1:
     from matplotlib.figure import Figure
@@ -46,8 +46,8 @@ if len(sys.argv) > 1:
     figure = Figure(figsize=(7, 3), layout="constrained")
     axes = figure.subplots()
     axes.semilogx([trial.std for trial in tuned.trials], [trial.value or float("nan") for trial in tuned.trials], "o-", label="post-hoc EMA")
-    axes.plot(tuned.best.std, tuned.best.value or 0, "*", markersize=16, label=f"best: decay {tuned.best.decay:.4f}")
+    axes.plot(tuned.best.std, tuned.best.value or 0, "*", markersize=16, label=f"best: std {tuned.best.std:g}")
     axes.axhline(raw, color="tab:gray", linestyle="--", label="no EMA")
-    axes.set(xlabel="EMA length (std, as a fraction of the run)", ylabel="validation loss", title="One run, twelve evaluations")
+    axes.set(xlabel="EMA length (std, as a fraction of the run)", ylabel="validation loss", title=f"One run, {len(tuned.trials)} lengths")
     axes.legend()
     figure.savefig(sys.argv[1], dpi=100)

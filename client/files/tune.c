@@ -1,8 +1,9 @@
 /*
  * emad_tune: has emad_posthoc write one candidate after the other, as tune_search.h asks for them.
  *
- * Each search has a directory for its journal and its candidate. The directory is named after a hash of everything that a result
- * depends on, so a search resumes only from results that it would get again.
+ * Each search has a directory for its journal and its candidate. The directory is named after a hash of everything that
+ * a result depends on, as far as that is known. The evaluation's data is not, so a search that resumes first evaluates
+ * its best trial again.
  */
 #include "client/emad.h"
 
@@ -15,6 +16,7 @@
 #include "proto/util/name.h"
 #include "proto/util/number.h"
 #include "proto/wire/layout.h"
+#include "proto/wire/limits.h"
 
 #include <dirent.h>
 #include <errno.h>
@@ -27,6 +29,7 @@
 #include <unistd.h>
 
 enum { TRIAL_COUNT = 12, DIRECTORY_BYTES = PATH_MAX + 32, FILE_BYTES = DIRECTORY_BYTES + 64 };
+enum { ADVICE_BYTES = 2 * PROFILE_BYTES_MAX + NUMBER_BYTES_MAX + 64 };
 
 static const double STD_MIN = 0.01, STD_MAX = 0.28;
 
@@ -37,6 +40,10 @@ struct emad_tune {
 	char *dtype;                         /* owned */
 	struct tune_search search;
 	uint32_t resumed_count;
+	bool is_unconfirmed; /* the trials are an interrupted search's, and none has been evaluated again */
+	size_t step_count;   /* users count a snapshot for each step, however many files it has */
+	char *rules;         /* owned; those of the snapshots' profiles, or NULL */
+	char advice[ADVICE_BYTES];
 	struct emad_trial asked; /* std 0: none */
 	FILE *journal;           /* owned */
 	char directory[DIRECTORY_BYTES], journal_path[FILE_BYTES], candidate[FILE_BYTES];
@@ -95,23 +102,36 @@ static bool member_find(struct json_read *reader, const char *key)
 }
 
 /* Rejects the snapshot of a node that averages only a shard, because no evaluation could load the candidates. */
-static int shard_check(const char *path, struct reason *reason)
+static int shard_check(const char *attributes, struct reason *reason)
+{
+	struct json_read reader = {.begin = attributes, .at = attributes, .end = attributes + strlen(attributes)};
+	struct reason ignored;
+	uint64_t node_count;
+
+	if (member_find(&reader, "emad.nodes") && member_find(&reader, "nodes") &&
+	    json_read_number(&reader, &node_count, &ignored) == 0 && node_count > 1)
+		return reason_set(reason, STATUS_EMANIFEST,
+				  "these snapshots have only one of the model's %" PRIu64
+				  " shards: tune does not support a model "
+				  "that is sharded over several daemons",
+				  node_count);
+	return 0;
+}
+
+/* Takes what the search needs from the metadata of the newest snapshot. */
+static int metadata_read(struct emad_tune *tune, struct reason *reason)
 {
 	struct safetensors *contents = NULL;
 	struct input_file file;
-	int code = input_file_begin_reading(path, &file, &contents, reason);
+	int code = input_file_begin_reading(tune->paths[tune->snapshots->part_count - 1], &file, &contents, reason);
 	const char *attributes = code ? NULL : safetensors_metadata_get(contents, "emad.attributes");
+	const char *rules = code ? NULL : safetensors_metadata_get(contents, "emad.rules");
 
-	if (attributes) {
-		struct json_read reader = {.begin = attributes, .at = attributes, .end = attributes + strlen(attributes)};
-		struct reason ignored;
-		uint64_t node_count;
-
-		if (member_find(&reader, "emad.nodes") && member_find(&reader, "nodes") &&
-		    json_read_number(&reader, &node_count, &ignored) == 0 && node_count > 1)
-			code = reason_set(reason, STATUS_EMANIFEST,
-			                  "these snapshots have only one of the model's %" PRIu64 " shards: tune does not support a model "
-			                  "that is sharded over several daemons", node_count);
+	if (attributes)
+		code = shard_check(attributes, reason);
+	if (code == 0 && rules) {
+		tune->rules = strndup(rules, PROFILE_BYTES_MAX);
+		code = tune->rules ? 0 : -ENOMEM;
 	}
 	input_file_close(&file);
 	safetensors_destroy(contents);
@@ -181,6 +201,7 @@ static int trials_resume(struct emad_tune *tune)
 		tune_search_add(&tune->search, &trial);
 	}
 	tune->resumed_count = tune->search.count;
+	tune->is_unconfirmed = tune->resumed_count > 0;
 	return 0;
 }
 
@@ -204,9 +225,11 @@ static int tune_init(struct emad_tune *tune, const char *const *paths, size_t pa
 	tune->paths = calloc(tune->snapshots->part_count, sizeof(*tune->paths));
 	if (!tune->paths || (options->dtype && !tune->dtype))
 		return error_report(-ENOMEM, &reason);
-	for (size_t i = 0; i < tune->snapshots->part_count; i++)
+	for (size_t i = 0; i < tune->snapshots->part_count; i++) {
 		tune->paths[i] = tune->snapshots->parts[i].path;
-	code = shard_check(tune->paths[tune->snapshots->part_count - 1], &reason);
+		tune->step_count += i == 0 || tune->snapshots->parts[i].step != tune->snapshots->parts[i - 1].step;
+	}
+	code = metadata_read(tune, &reason);
 	if (code == 0)
 		code = directory_open(tune, options, &reason);
 	if (code)
@@ -249,6 +272,7 @@ void emad_tune_close(struct emad_tune *tune, int is_finished)
 	emad_sum_free(tune->snapshots);
 	free(tune->paths);
 	free(tune->dtype);
+	free(tune->rules);
 	free(tune);
 }
 
@@ -256,7 +280,8 @@ void emad_tune_close(struct emad_tune *tune, int is_finished)
 
 int emad_tune_ask(struct emad_tune *tune, struct emad_trial *ret_trial, const char **ret_path)
 {
-	const double std = tune_search_next(&tune->search);
+	const double std =
+		tune->is_unconfirmed ? tune_search_best(&tune->search)->std : tune_search_next(&tune->search);
 	char text[NUMBER_BYTES_MAX];
 	int code;
 
@@ -274,19 +299,46 @@ int emad_tune_ask(struct emad_tune *tune, struct emad_trial *ret_trial, const ch
 	return 0;
 }
 
+/*
+ * Takes the second value of the best stored trial. Returns whether it shows that the evaluation has changed. A failure
+ * shows nothing, so that trial counts as failed, and the next best is evaluated again.
+ */
+static bool is_refuted(struct emad_tune *tune, double value)
+{
+	struct tune_search *search = &tune->search;
+	struct emad_trial *stored = &search->trials[tune_search_best(search) - search->trials];
+
+	if (!isfinite(value)) {
+		stored->value = (double)NAN;
+		tune->is_unconfirmed = tune_search_best(search) != NULL;
+		return false;
+	}
+	tune->is_unconfirmed = false;
+	return !tune_search_confirms(search, stored->value, value);
+}
+
 int emad_tune_tell(struct emad_tune *tune, double value)
 {
 	struct emad_trial trial = tune->asked;
 	struct reason reason = {""};
+	int code = 0;
 
 	if (trial.std == 0)
 		return error_report(reason_set(&reason, STATUS_EARGUMENT, "there is no candidate: call emad_tune_ask first"), &reason);
 	tune->asked.std = 0;
 	candidates_remove(tune);
+	if (tune->is_unconfirmed) {
+		if (!is_refuted(tune, value))
+			return 0;
+		tune->search.count = tune->resumed_count = 0;
+		code = tune_journal_clear(tune->journal, &reason);
+	}
 	trial.value = isfinite(value) ? value : (double)NAN;
 	tune_search_add(&tune->search, &trial);
 	/* A failure is not recorded: the user may well interrupt the search in order to fix its cause. */
-	return error_report(isfinite(value) ? tune_journal_append(tune->journal, trial.std, value, &reason) : 0, &reason);
+	if (code == 0 && isfinite(value))
+		code = tune_journal_append(tune->journal, trial.std, value, &reason);
+	return error_report(code, &reason);
 }
 
 /* ---- results -------------------------------------------------------------------------------------------------- */
@@ -304,9 +356,12 @@ static void warnings_write(struct emad_tune *tune, const struct emad_trial *best
 		reason_set(&tune->edge_warning, 0, "the best length, %g, is the longest that was evaluated: a longer EMA may be better "
 		           "(0.2886 is the mean of the whole run). Check the range, and the metric's direction", best->std);
 	if (error > POSTHOC_ERROR_NOTED)
-		reason_set(&tune->snapshot_warning, 0, "%zu snapshots are too few to reconstruct lengths near %g well (error %.0f %%). The "
-		           "scores are those of the reconstructed weights, but a true EMA may score differently. Take snapshots more often "
-		           "in the next run", tune->snapshots->part_count, best->std, 100 * error);
+		reason_set(
+			&tune->snapshot_warning, 0,
+			"%zu snapshots are too few to reconstruct lengths near %g well (error %.0f %%). The "
+			"scores are those of the reconstructed weights, but a true EMA may score differently. Take snapshots more often "
+			"in the next run",
+			tune->step_count, best->std, 100 * error);
 }
 
 void emad_tune_info(struct emad_tune *tune, struct emad_tune_info *ret_info)
@@ -317,11 +372,43 @@ void emad_tune_info(struct emad_tune *tune, struct emad_tune_info *ret_info)
 	if (best)
 		warnings_write(tune, best);
 	*ret_info = (struct emad_tune_info){
-		.step = tune->snapshots->step, .snapshot_count = tune->snapshots->part_count, .directory = tune->directory,
-		.trial_count_max = tune->search.budget, .trial_count = tune->search.count, .resumed_count = tune->resumed_count,
-		.trials = tune->search.trials, .best = best,
-		.edge_warning = tune->edge_warning.text, .snapshot_warning = tune->snapshot_warning.text,
+		.step = tune->snapshots->step,
+		.snapshot_count = tune->step_count,
+		.directory = tune->directory,
+		.trial_count_max = tune->search.budget,
+		.trial_count = tune->search.count,
+		.resumed_count = tune->resumed_count,
+		.trials = tune->search.trials,
+		.best = best,
+		.edge_warning = tune->edge_warning.text,
+		.snapshot_warning = tune->snapshot_warning.text,
 	};
+}
+
+/*
+ * A decay would not do: each class combines it with a warm-up of its own, and treats buffers in its own way. The
+ * snapshots' schedule and rules make the very EMA that was reconstructed.
+ */
+const char *emad_tune_advice(struct emad_tune *tune)
+{
+	const struct emad_trial *best = tune_search_best(&tune->search);
+	/* posthoc= names the profiles so. The classes that take it also take schedule=, which Client.trainer does not.
+	 */
+	const bool is_of_class = strncmp(tune->snapshots->parts[0].profile, "posthoc-", strlen("posthoc-")) == 0;
+	char std[NUMBER_BYTES_MAX], *at = tune->advice;
+
+	if (!best)
+		return "";
+	number_format(best->std, std);
+	at += sprintf(at, "%s\"power:std=%s%s", is_of_class ? "schedule=" : "profiles={\"ema\": ", std,
+		      tune->rules ? ";" : "");
+	for (const char *rule = tune->rules; rule && *rule; rule++) {
+		if (*rule == '"' || *rule == '\\')
+			*at++ = '\\';
+		*at++ = *rule;
+	}
+	strcpy(at, is_of_class ? "\"" : "\"}");
+	return tune->advice;
 }
 
 int emad_tune_write(struct emad_tune *tune, const char *output)

@@ -60,3 +60,11 @@ int tune_journal_append(FILE *journal, double std, double value, struct reason *
 		return reason_set(reason, -errno, "cannot record the result of a trial: %s", status_text(-errno));
 	return 0;
 }
+
+int tune_journal_clear(FILE *journal, struct reason *reason)
+{
+	if (fflush(journal) != 0 || ftruncate(fileno(journal), 0) < 0)
+		return reason_set(reason, -errno, "cannot discard the results of earlier trials: %s",
+				  status_text(-errno));
+	return 0;
+}

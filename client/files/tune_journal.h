@@ -16,3 +16,6 @@ bool tune_journal_read(FILE *journal, double *ret_std, double *ret_value);
 
 /* Appends a result, and waits for the disk. -errno with a message. */
 int tune_journal_append(FILE *journal, double std, double value, struct reason *reason);
+
+/* Discards all results. -errno with a message. */
+int tune_journal_clear(FILE *journal, struct reason *reason);

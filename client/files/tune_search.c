@@ -6,6 +6,12 @@
 #include <math.h>
 #include <string.h>
 
+/*
+ * Lengths that are closer than this ratio give all but the same weights. Beside a best length at the edge of the range,
+ * or between equal values, the answer is known already unless the gap is wide.
+ */
+static const double RATIO_MIN = 1.05, RATIO_MIN_SETTLED = 1.12;
+
 /* Three digits, so that the length in a report is exactly the one that was evaluated. */
 static double rounded(double std)
 {
@@ -24,7 +30,8 @@ static bool is_tried(const struct tune_search *search, double std)
 
 static double grid_next(const struct tune_search *search)
 {
-	const uint32_t last = search->budget < 6 ? 2 : search->budget / 2;
+	const double room = fmax(log(search->std_max / search->std_min) / log(RATIO_MIN), 1);
+	const uint32_t last = (uint32_t)fmin(search->budget < 6 ? 2 : search->budget / 2, room);
 
 	/* From the middle outwards, where the best is most likely, in case the user stops early. */
 	for (uint32_t i = 0; i <= last; i++) {
@@ -36,6 +43,17 @@ static double grid_next(const struct tune_search *search)
 			return std;
 	}
 	return 0;
+}
+
+/*
+ * Whether a length between two trials could be told from both. The snapshots resolve lengths no better than their
+ * error.
+ */
+static bool is_distinct(double std, const struct emad_trial *shorter, const struct emad_trial *longer, bool is_at_edge)
+{
+	const double ratio = is_at_edge || shorter->value == longer->value ? RATIO_MIN_SETTLED : RATIO_MIN;
+
+	return fmin(std / shorter->std, longer->std / std) >= fmax(ratio, 1 + fmin(shorter->error, longer->error));
 }
 
 /* Halves the widest gap between the best trial's neighbours. Failed trials say nothing about the metric, so they bound no interval. */
@@ -51,7 +69,7 @@ static double bisection_next(const struct tune_search *search)
 	for (const struct emad_trial *at = first ? first : search->trials; at < (last ? last : &search->trials[search->count - 1]); at++) {
 		const double middle = rounded(sqrt(at[0].std * at[1].std));
 
-		if (at[1].std / at[0].std > widest && middle > at[0].std && middle < at[1].std) {
+		if (at[1].std / at[0].std > widest && is_distinct(middle, &at[0], &at[1], !first || !last)) {
 			widest = at[1].std / at[0].std;
 			next = middle;
 		}
@@ -103,6 +121,24 @@ const struct emad_trial *tune_search_neighbour(const struct tune_search *search,
 		if (isfinite(search->trials[i].value))
 			return &search->trials[i];
 	return NULL;
+}
+
+/*
+ * Evaluations may be noisy, so a percent is tolerated. It is not if all trials lie closer together than that, as losses
+ * of language models do: the difference would then decide the search.
+ */
+bool tune_search_confirms(const struct tune_search *search, double stored, double value)
+{
+	double lowest = stored, highest = stored, tolerance;
+
+	for (uint32_t i = 0; i < search->count; i++) {
+		lowest = fmin(lowest, search->trials[i].value);
+		highest = fmax(highest, search->trials[i].value);
+	}
+	tolerance = 0.01 * fmax(fabs(stored), highest - lowest);
+	if (search->count >= TRIAL_COUNT_MIN)
+		tolerance = fmin(tolerance, fmax(highest - lowest, 1e-4 * fabs(stored)));
+	return fabs(value - stored) <= tolerance;
 }
 
 /* A decay d weighs the steps geometrically, with a standard deviation of sqrt(d) / (1 - d). This solves that for d. */

@@ -8,11 +8,13 @@
 #include "client/emactl/files/folder_export.h"
 #include "client/emactl/files/new_folder.h"
 #include "client/emactl/files/weights_name.h"
+#include "client/emactl/requests/ask.h"
 #include "client/emactl/requests/snapshots.h"
 #include "client/emactl/terminal/file_progress.h"
 #include "client/emactl/terminal/format_number.h"
 #include "client/emactl/watch/evaluation.h"
 #include "client/files/output_file.h"
+#include "client/files/posthoc_weights.h"
 #include "client/files/tune_search.h"
 #include "proto/util/number.h"
 
@@ -38,10 +40,11 @@ static const struct command_option TUNE_OPTIONS[] = {
 	[TUNE_EXEC] = {"exec", 'x', "COMMAND", "evaluates the weights in {file} (required)"},
 	[TUNE_OUTPUT] = {"output", 'o', "FILE", "write the best weights; a directory with --like"},
 	[TUNE_LOWER] = {"lower", 0, NULL, "lower is better, as with NAME=min"},
-	[TUNE_TRIALS] = {"trials", 'n', "N", "how many evaluations, 3 to 100 (default: 12)"},
+	[TUNE_TRIALS] = {"trials", 'n', "N", "how many lengths at most, 3 to 100 (default: 12)"},
 	[TUNE_RANGE] = {"range", 0, "RANGE", "MIN:MAX of the lengths, within 0.001 and 0.2886 (default: 0.01:0.28)"},
 	[TUNE_STEP] = {"step", 'S', "STEP", "at this step; there must be a snapshot of it (default: the newest)"},
-	[TUNE_DTYPE] = {"dtype", 'd', "DTYPE", "f64, f32, f16, bf16, f8_e4m3 or f8_e5m2 (default: as in the snapshots)"},
+	[TUNE_DTYPE] = {"dtype", 'd', "DTYPE",
+			"f64, f32, f16, bf16, f8_e4m3 or f8_e5m2 (default: as in the snapshots)"},
 	[TUNE_LIKE] = {"like", 'L', "BASE", "write directories like this Hugging Face model, as {dir}"},
 	[TUNE_DIR] = {"dir", 'C', "DIR", "where the candidate and the results so far are kept (default: .)"},
 	[TUNE_RESTART] = {"restart", 0, NULL, "ignore the results of an interrupted search"},
@@ -57,9 +60,18 @@ struct tune {
 	struct emad_tune_options options;
 	struct weights_folder *like; /* owned, like the next member; NULL: candidates are files */
 	struct emad_tune *search;
+	struct tune_own own;
 	struct file_progress copying;
 	uint64_t run_count, run_us; /* of this process, for the estimate of the time left */
 	int interrupted_by;
+};
+
+/* Weights to evaluate. */
+struct candidate {
+	char title[64]; /* for messages */
+	const char *file;
+	double std;
+	uint64_t step;
 };
 
 /* ---- writing weights ------------------------------------------------------------------------------------------ */
@@ -107,33 +119,8 @@ static int best_write(struct tune *tune, const char *directory)
 
 /* ---- trials --------------------------------------------------------------------------------------------------- */
 
-static void trial_tell(struct tune *tune, const struct emad_trial *trial, const struct command_result *result)
-{
-	const struct metric *metric = &tune->evaluation.metrics[0];
-	struct emad_tune_info info;
-	char head[64];
-
-	emad_tune_info(tune->search, &info);
-	snprintf(head, sizeof(head), "trial %" PRIu32 "/%" PRIu32 ", std %g", info.trial_count, info.trial_count_max, trial->std);
-	tune->run_count++;
-	tune->run_us += result->elapsed_us;
-	if (result->signal)
-		evaluation_warn(&tune->evaluation, "%s: skipped, the command was killed by signal %d (%s)", head, result->signal,
-		                strsignal(result->signal));
-	else if (result->exit_status != 0)
-		evaluation_warn(&tune->evaluation, "%s: skipped, the command exited with status %d", head, result->exit_status);
-	else if (!isfinite(metric->value))
-		evaluation_warn(&tune->evaluation, "%s: skipped, there is no finite %s", head, metric->name);
-	else if (info.trial_count == info.trial_count_max)
-		output_note(tune->emactl, "%s: %s %s", head, metric->name, format_real(metric->value, 6).text);
-	else
-		output_note(tune->emactl, "%s: %s %s%s; about %s left", head, metric->name, format_real(metric->value, 6).text,
-		            info.best->std == trial->std ? ", the best so far" : "",
-		            format_duration_us(tune->run_us / tune->run_count * (info.trial_count_max - info.trial_count)).text);
-}
-
-/* Evaluates a candidate, which is a file or a directory. */
-static int trial_run(struct tune *tune, const struct emad_trial *trial, const char *path, uint64_t step)
+/* Runs the command for weights in a file or directory. A failure is reported, and leaves *ret_value as it is. */
+static int command_run(struct tune *tune, const struct candidate *candidate, const char *path, double *ret_value)
 {
 	const struct metric *metric = &tune->evaluation.metrics[0];
 	char step_text[24], std_text[NUMBER_BYTES_MAX];
@@ -142,10 +129,10 @@ static int trial_run(struct tune *tune, const struct emad_trial *trial, const ch
 		{"step", step_text}, {"std", std_text}, {0},
 	};
 	struct command_result result;
-	int status, code;
+	int status;
 
-	snprintf(step_text, sizeof(step_text), "%" PRIu64, step);
-	number_format(trial->std, std_text);
+	snprintf(step_text, sizeof(step_text), "%" PRIu64, candidate->step);
+	number_format(candidate->std, std_text);
 	status = evaluation_run(&tune->evaluation, placeholders, STDERR_FILENO, &result);
 	if (status)
 		return status;
@@ -153,32 +140,85 @@ static int trial_run(struct tune *tune, const struct emad_trial *trial, const ch
 	tune->interrupted_by = result.interrupted_by;
 	if (tune->interrupted_by)
 		return 0;
-	code = emad_tune_tell(tune->search, metric->is_found ? metric->value : (double)NAN);
-	if (code)
-		return output_library_error(tune->emactl, code);
-	trial_tell(tune, trial, &result);
+	tune->run_count++;
+	tune->run_us += result.elapsed_us;
+	if (result.signal)
+		evaluation_warn(&tune->evaluation, "%s: skipped, the command was killed by signal %d (%s)",
+				candidate->title, result.signal, strsignal(result.signal));
+	else if (result.exit_status != 0)
+		evaluation_warn(&tune->evaluation, "%s: skipped, the command exited with status %d", candidate->title,
+				result.exit_status);
+	else if (!isfinite(metric->value))
+		evaluation_warn(&tune->evaluation, "%s: skipped, there is no finite %s", candidate->title,
+				metric->name);
+	else
+		*ret_value = metric->value;
 	return 0;
 }
 
-/* As trial_run, for --like. Each length has a path of its own, because evaluation programs cache results by the path. */
-static int folder_trial_run(struct tune *tune, const struct emad_trial *trial, const char *file, const struct emad_tune_info *info)
+/* With --like each length has a directory of its own, because evaluation programs cache results by the path. */
+static int candidate_evaluate(struct tune *tune, const struct candidate *candidate, const char *directory,
+			      double *ret_value)
 {
 	char parent[PATH_BYTES], folder[PATH_BYTES + 32];
 	struct reason reason = {""};
 	int status, code;
 
-	snprintf(parent, sizeof(parent), "%s/candidate", info->directory);
-	snprintf(folder, sizeof(folder), "%s/std-%g", parent, trial->std);
+	*ret_value = (double)NAN;
+	if (!tune->like)
+		return command_run(tune, candidate, candidate->file, ret_value);
+	snprintf(parent, sizeof(parent), "%s/candidate", directory);
+	snprintf(folder, sizeof(folder), "%s/std-%g", parent, candidate->std);
 	/* A killed search may have left one. */
 	code = folder_remove(parent, &reason);
 	if (!code && mkdir(parent, 0777) < 0)
 		code = reason_set(&reason, -errno, "cannot create %s: %s", parent, status_text(-errno));
-	status = code ? copy_end(tune, code, &reason) : folder_write(tune, file, folder);
+	status = code ? copy_end(tune, code, &reason) : folder_write(tune, candidate->file, folder);
 	if (!status)
-		status = trial_run(tune, trial, folder, info->step);
+		status = command_run(tune, candidate, folder, ret_value);
 	if (folder_remove(parent, &reason))
 		evaluation_warn(&tune->evaluation, "%s", reason.text);
 	return status;
+}
+
+static int trial_run(struct tune *tune, const struct emad_trial *trial, const char *file)
+{
+	const char *name = tune->evaluation.metrics[0].name;
+	struct candidate candidate = {.file = file, .std = trial->std};
+	struct emad_tune_info before, info;
+	bool is_repeated = false;
+	uint32_t left;
+	double value;
+	int status, code;
+
+	emad_tune_info(tune->search, &before);
+	for (uint32_t i = 0; i < before.trial_count; i++)
+		is_repeated |= before.trials[i].std == trial->std;
+	candidate.step = before.step;
+	if (is_repeated)
+		snprintf(candidate.title, sizeof(candidate.title), "std %g again", trial->std);
+	else
+		snprintf(candidate.title, sizeof(candidate.title), "trial %" PRIu32 "/%" PRIu32 ", std %g",
+			 before.trial_count + 1, before.trial_count_max, trial->std);
+	status = candidate_evaluate(tune, &candidate, before.directory, &value);
+	if (status || tune->interrupted_by)
+		return status;
+	code = emad_tune_tell(tune->search, value);
+	if (code)
+		return output_library_error(tune->emactl, code);
+	emad_tune_info(tune->search, &info);
+	left = info.trial_count < info.trial_count_max ? info.trial_count_max - info.trial_count : 0;
+	if (info.resumed_count < before.resumed_count)
+		evaluation_warn(&tune->evaluation,
+				"%s: %s is %s, which is not what the interrupted search has stored. The evaluation has "
+				"changed, so the search starts afresh",
+				candidate.title, name, format_real(value, 6).text);
+	else if (!isnan(value))
+		output_note(tune->emactl, "%s: %s %s%s; about %s left", candidate.title, name,
+			    format_real(value, 6).text, info.best->std == trial->std ? ", the best so far" : "",
+			    format_duration_us(tune->run_us / tune->run_count * (left + (tune->snapshots.show != NULL)))
+				    .text);
+	return 0;
 }
 
 static int trials_run(struct tune *tune)
@@ -189,16 +229,76 @@ static int trials_run(struct tune *tune)
 	int status = 0;
 
 	emad_tune_info(tune->search, &info);
-	output_note(tune->emactl, "Searching with %zu snapshots up to step %" PRIu64 ", in %" PRIu32 " trials.", info.snapshot_count,
-	            info.step, info.trial_count_max);
+	output_note(tune->emactl, "Searching with %zu snapshots up to step %" PRIu64 ", in at most %" PRIu32 " trials.",
+		    info.snapshot_count, info.step, info.trial_count_max);
 	if (info.resumed_count > 0)
 		output_note(tune->emactl, "Resuming an interrupted search after %" PRIu32 " trials; --restart discards them.", info.resumed_count);
 	while (file && !status && !tune->interrupted_by) {
 		file_progress_begin(&tune->copying, tune->emactl);
 		status = copy_end(tune, emad_tune_ask(tune->search, &trial, &file), NULL);
 		if (file && !status)
-			status = tune->like ? folder_trial_run(tune, &trial, file, &info) : trial_run(tune, &trial, file, info.step);
+			status = trial_run(tune, &trial, file);
 	}
+	return status;
+}
+
+/* ---- the run's own EMA ---------------------------------------------------------------------------------------- */
+
+/* Writes the newest version of the first profile. A code of the library. */
+static int own_export(struct tune *tune, const char *file, struct emad_export_info *ret_info)
+{
+	struct emad_export_options options = {
+		.timeout_ms = tune->emactl->timeout_ms, .progress = file_progress_progress, .context = &tune->copying};
+	struct emad_client *client;
+	int code = tune->options.dtype ? emad_dtype_parse(tune->options.dtype, &options.dtype) : 0;
+
+	if (!code)
+		code = ask_open(tune->emactl, &client);
+	if (code)
+		return code;
+	file_progress_begin(&tune->copying, tune->emactl);
+	code = emad_export(client, tune->snapshots.model, NULL, file, &options, ret_info);
+	file_progress_end(&tune->copying, code);
+	copy_end(tune, 0, NULL);
+	emad_client_close(client);
+	return code;
+}
+
+/* It comes after the trials, so that a search which is interrupted and resumed evaluates it only once. */
+static int own_run(struct tune *tune)
+{
+	const json_t *profile = json_array_get(json_object_get(tune->snapshots.show, "profiles"), 0);
+	const double length = json_number_value(json_object_get(profile, "length"));
+	const double step = json_number_value(json_object_get(tune->snapshots.show, "step"));
+	char file[PATH_BYTES];
+	struct candidate candidate = {.title = "the run's own EMA", .file = file};
+	struct emad_export_info exported;
+	struct emad_tune_info info;
+	int status;
+
+	emad_tune_info(tune->search, &info);
+	if (!info.best)
+		return 0;
+	if (!profile) {
+		output_note(tune->emactl,
+			    "With --from or --files the run's own EMA is not evaluated: only the daemon has it.");
+		return 0;
+	}
+	/* Commands may compute with {std}, so this EMA has one, too. */
+	number_parse(format_real(fmin(fmax(length, 1) / fmax(step, 1), POSTHOC_STD_MAX), 5).text, &candidate.std);
+	snprintf(file, sizeof(file), "%s/std-%g.safetensors", info.directory, candidate.std);
+	if (own_export(tune, file, &exported)) {
+		evaluation_warn(&tune->evaluation, "%s: skipped, %s", candidate.title, emad_error());
+		return 0;
+	}
+	candidate.step = exported.step;
+	tune->own = (struct tune_own){
+		.profile = json_string_value(json_object_get(profile, "name")),
+		.step = exported.step,
+		.decay = length > 0 ? 1 - 1 / length : (double)NAN,
+	};
+	status = candidate_evaluate(tune, &candidate, info.directory, &tune->own.value);
+	unlink(file);
 	return status;
 }
 
@@ -207,7 +307,11 @@ static int results_give(struct tune *tune)
 {
 	const struct emactl *emactl = tune->emactl;
 	struct tune_report report = {
-		.model = tune->snapshots.model, .score = tune->evaluation.metrics[0].name, .is_lower = tune->options.is_lower_better,
+		.model = tune->snapshots.model,
+		.score = tune->evaluation.metrics[0].name,
+		.is_lower = tune->options.is_lower_better,
+		.own = tune->own,
+		.advice = emad_tune_advice(tune->search),
 		.warnings = tune->evaluation.warnings,
 	};
 	int write_status = 0, status;
@@ -328,7 +432,8 @@ static int tune_run(struct emactl *emactl)
 	struct tune tune = {.emactl = emactl};
 	struct reason reason = {""};
 	int status = options_read(&tune);
-	const int code = !status && values[TUNE_LIKE] ? weights_folder_open(values[TUNE_LIKE], &tune.like, &reason) : 0;
+	const int code =
+		!status && values[TUNE_LIKE] ? weights_folder_open_any(values[TUNE_LIKE], &tune.like, &reason) : 0;
 
 	if (code)
 		status = output_error(emactl, code, "--like: %s", reason.text);
@@ -340,6 +445,8 @@ static int tune_run(struct emactl *emactl)
 		status = search_open(&tune);
 	if (!status)
 		status = trials_run(&tune);
+	if (!status && !tune.interrupted_by)
+		status = own_run(&tune);
 	if (!status && !tune.interrupted_by)
 		status = results_give(&tune);
 	emad_tune_close(tune.search, !status && !tune.interrupted_by);
@@ -367,15 +474,19 @@ const struct command COMMAND_TUNE = {
 		"{std}, {step} and {model} are filled in, too, and all are in the environment as EMAD_FILE, EMAD_STD and so on.\n"
 		"The metric is read as by 'emactl watch --score'. The command's output goes to standard error. Evaluate with a\n"
 		"fixed seed, so that the candidates differ only in their weights. A failed evaluation is reported and skipped.\n"
-		"\nPrints a table and a curve of the metric over the length:\n"
+		"\nPrints a table and a curve of the metric over the length. The first row is the run's own EMA:\n"
 		"  STD    the length: the standard deviation of the averaged steps, as a fraction of the run\n"
-		"  DECAY  the constant decay per step that averages over as many steps\n"
+		"  DECAY  the constant decay per step that averages over as many steps; only for comparison\n"
 		"  ERROR  how well the snapshots reconstruct that length; above 5 % they are too few\n"
-		"It warns if the best length is at the edge of the range, or the snapshots are too few for it.\n"
+		"Then follow the argument with which the next run makes the best EMA, and the gain over the run's own.\n"
+		"The search ends early if the lengths that are left could not be told apart. It warns if the best length\n"
+		"is at the edge of the range, or the snapshots are too few for it.\n"
 		"\nOne candidate is on disk at a time, in a directory emad-tune-* that is removed at the end. If the search is\n"
-		"interrupted, the same command resumes it, as long as the snapshots are the same.\n"
+		"interrupted, the same command resumes it, as long as the snapshots are the same. It then evaluates the best\n"
+		"trial again, and starts afresh if the value is clearly another.\n"
 		"\nJSON: one object: model, score, lower, step, snapshots, best and trials (std, decay, error, value; null: the\n"
-		"evaluation failed), resumed (trials of an interrupted search), at_edge, few_snapshots, file, warnings.\n",
+		"evaluation failed), own (profile, step, decay, value; null with --from or --files), gain, advice, resumed\n"
+		"(trials of an interrupted search), at_edge, few_snapshots, file, warnings.\n",
 	.options = TUNE_OPTIONS,
 	.examples = "  emactl tune run42/net --score fid --exec 'python3 evaluate.py {file}' -o best.safetensors\n"
 		    "  emactl tune run42/net --score accuracy=max -x 'python3 evaluate.py {file}' --trials 20 --step 80000\n"

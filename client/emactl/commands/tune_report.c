@@ -19,6 +19,22 @@ static json_t *trial_answer(const struct emad_trial *trial)
 	                 "error", answer_real(trial->error), "value", answer_real(trial->value));
 }
 
+/* By how much the best trial is better than the run's own EMA. NaN: that has no value. */
+static double gain_of(const struct tune_report *report)
+{
+	const double best = report->info.best->value, own = report->own.profile ? report->own.value : (double)NAN;
+
+	return report->is_lower ? own - best : best - own;
+}
+
+static json_t *own_answer(const struct tune_own *own)
+{
+	if (!own->profile)
+		return json_null();
+	return json_pack("{s:o, s:o, s:o, s:o}", "profile", answer_text(own->profile), "step", answer_number(own->step),
+			 "decay", answer_real(own->decay), "value", answer_real(own->value));
+}
+
 static json_t *report_answer(const struct tune_report *report)
 {
 	const struct emad_tune_info *info = &report->info;
@@ -26,18 +42,29 @@ static json_t *report_answer(const struct tune_report *report)
 
 	for (uint32_t i = 0; i < info->trial_count; i++)
 		answer_append(&trials, trial_answer(&info->trials[i]));
-	return json_pack("{s:o, s:o, s:b, s:o, s:o, s:o, s:o, s:o, s:b, s:b, s:o, s:O}",
-	                 "model", answer_text(report->model), "score", answer_text(report->score), "lower", report->is_lower,
-	                 "step", answer_number(info->step), "snapshots", answer_number(info->snapshot_count),
-	                 "best", trial_answer(info->best), "trials", trials, "resumed", answer_number(info->resumed_count),
-	                 "at_edge", *info->edge_warning != '\0', "few_snapshots", *info->snapshot_warning != '\0',
-	                 "file", answer_text(report->file), "warnings", report->warnings);
+	return json_pack("{s:o, s:o, s:b, s:o, s:o, s:o, s:o, s:o, s:b, s:b, s:o, s:O, s:o, s:o, s:o}", "model",
+			 answer_text(report->model), "score", answer_text(report->score), "lower", report->is_lower,
+			 "step", answer_number(info->step), "snapshots", answer_number(info->snapshot_count), "best",
+			 trial_answer(info->best), "trials", trials, "resumed", answer_number(info->resumed_count),
+			 "at_edge", *info->edge_warning != '\0', "few_snapshots", *info->snapshot_warning != '\0',
+			 "file", answer_text(report->file), "warnings", report->warnings, "own",
+			 own_answer(&report->own), "gain", answer_real(gain_of(report)), "advice",
+			 answer_text(report->advice));
 }
 
 /* With three digits of 1 - decay, which is what matters: "0.999812". */
 static struct formatted decay_format(double decay)
 {
 	return format_real(decay, decay < 1 ? 2 - (int)floor(log10(1 - decay)) : DIGITS);
+}
+
+static void value_cell(struct table *table, double value, bool is_best)
+{
+	if (isnan(value))
+		table_cell(table, TABLE_BAD, "failed");
+	else
+		table_cell(table, is_best ? TABLE_GOOD : TABLE_PLAIN, "%s%s", is_best ? "* " : "",
+			   format_real(value, DIGITS).text);
 }
 
 static int trials_print(const struct emactl *emactl, const struct tune_report *report)
@@ -47,15 +74,18 @@ static int trials_print(const struct emactl *emactl, const struct tune_report *r
 	struct table *table = table_create(columns, sizeof(columns) / sizeof(columns[0]));
 	int code;
 
+	if (report->own.profile) {
+		table_cell(table, TABLE_PLAIN, "own");
+		table_cell(table, TABLE_PLAIN, "%s",
+			   isnan(report->own.decay) ? "-" : decay_format(report->own.decay).text);
+		table_cell(table, TABLE_PLAIN, "-");
+		value_cell(table, report->own.value, false);
+	}
 	for (const struct emad_trial *trial = info->trials; trial < info->trials + info->trial_count; trial++) {
 		table_cell(table, TABLE_PLAIN, "%s", format_real(trial->std, DIGITS).text);
 		table_cell(table, TABLE_PLAIN, "%s", decay_format(trial->decay).text);
 		table_cell(table, TABLE_PLAIN, "%.1f %%", 100 * trial->error);
-		if (isnan(trial->value))
-			table_cell(table, TABLE_BAD, "failed");
-		else
-			table_cell(table, trial == info->best ? TABLE_GOOD : TABLE_PLAIN, "%s%s", trial == info->best ? "* " : "",
-			           format_real(trial->value, DIGITS).text);
+		value_cell(table, trial->value, trial == info->best);
 	}
 	code = table_print(table, stdout, emactl->is_colour);
 	table_destroy(table);
@@ -106,6 +136,21 @@ static void curve_print(const struct emad_tune_info *info)
 	plot_write(&plot, stdout);
 }
 
+static void gain_print(const struct tune_report *report)
+{
+	const double gain = gain_of(report);
+
+	if (isnan(gain))
+		return;
+	printf("%s over the run's own EMA", gain > 0 ? "The gain" : "There is no gain");
+	if (report->own.step != report->info.step)
+		printf(" of step %" PRIu64, report->own.step);
+	if (gain > 0)
+		printf(" is %s", format_real(gain, 3).text);
+	printf(": %s %s against %s.\n", report->score, format_real(report->info.best->value, DIGITS).text,
+	       format_real(report->own.value, DIGITS).text);
+}
+
 int tune_report_print(const struct emactl *emactl, const struct tune_report *report)
 {
 	const struct emad_trial *best = report->info.best;
@@ -122,12 +167,14 @@ int tune_report_print(const struct emactl *emactl, const struct tune_report *rep
 	}
 	printf("The %s %s at step %" PRIu64 " is %s, with std %s.\n", report->is_lower ? "lowest" : "highest", report->score,
 	       report->info.step, format_real(best->value, DIGITS).text, format_real(best->std, DIGITS).text);
-	printf("For the next run: power:std=%s, or about decay=%s per step if it is as long.\n", format_real(best->std, DIGITS).text,
-	       decay_format(best->decay).text);
+	printf("For the next run, pass ");
+	table_write_safe(stdout, report->advice);
+	printf(" in place of the decay and warm-up (error %.2g %%).\n", 100 * best->error);
 	if (report->file && !emactl->is_quiet) {
 		printf("Wrote ");
 		table_write_safe(stdout, report->file);
 		putchar('\n');
 	}
+	gain_print(report);
 	return 0;
 }

@@ -397,7 +397,9 @@ static int watch_run(struct emactl *emactl)
 	status = options_read(&watch, &every, &until);
 	if (!status)
 		status = evaluation_init(&watch.evaluation, emactl, emactl->values[WATCH_EXEC], emactl->values[WATCH_LOWER]);
-	code = !status && emactl->values[WATCH_LIKE] ? weights_folder_open(emactl->values[WATCH_LIKE], &watch.like, &reason) : 0;
+	code = !status && emactl->values[WATCH_LIKE]
+		       ? weights_folder_open_any(emactl->values[WATCH_LIKE], &watch.like, &reason)
+		       : 0;
 	if (code)
 		status = output_error(emactl, code, "--like: %s", reason.text);
 	/* The command may go to another directory, so the path of a folder is absolute. */

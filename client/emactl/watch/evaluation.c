@@ -92,9 +92,6 @@ bool evaluation_is_lower(const struct evaluation *evaluation, const struct metri
 	if (guess == SCORE_UNKNOWN)
 		evaluation_warn(evaluation, "assuming that higher is better for %s; say --score '%s=min' or '%s=max'", metric->name,
 		                metric->name, metric->name);
-	else
-		output_note(evaluation->emactl, "Going by its name, %s is better for %s; --score '%s=%s' changes that.",
-		            guess == SCORE_LOWER ? "lower" : "higher", metric->name, metric->name, guess == SCORE_LOWER ? "max" : "min");
 	return guess == SCORE_LOWER;
 }
 

@@ -38,7 +38,7 @@ int evaluation_run(struct evaluation *evaluation, const struct placeholder *plac
 void evaluation_warn(const struct evaluation *evaluation, const char *format, ...) __attribute__((format(printf, 2, 3)));
 
 /*
- * Whether lower is better for a metric: as the command line says, else as the run's scores do, else by the name, which the user is
- * told. scores: that member of the daemon's answer, or NULL.
+ * Whether lower is better for a metric: as the command line says, else as the run's scores do, else by the name, with a
+ * warning if that is no well-known one. scores: that member of the daemon's answer, or NULL.
  */
 bool evaluation_is_lower(const struct evaluation *evaluation, const struct metric *metric, const json_t *scores);

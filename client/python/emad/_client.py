@@ -576,11 +576,11 @@ class Client(Connection):
                 return validation_loss(model)
 
             tuned = client.tune("run42/net", evaluate, lower=True, output="best.safetensors")
-            print(tuned.best.std, tuned.best.decay)
+            print(tuned.gain, tuned.advice)
 
-        It reconstructs EMAs from the run's snapshots: first a coarse range of lengths, then around the best. If it is interrupted, the
-        same call resumes it. A MetricWarning reports an evaluation that failed and was skipped, a best length at the edge of the
-        range, and too few snapshots.
+        It reconstructs EMAs from the run's snapshots: first a coarse range of lengths, then around the best. The run's own EMA
+        is evaluated, too. If the search is interrupted, the same call resumes it, unless the best trial then has another value. A
+        MetricWarning reports that, an evaluation that failed and was skipped, a best length at the edge of the range, and too few snapshots.
 
         Args:
             model: The run's name.
@@ -589,7 +589,7 @@ class Client(Connection):
             lower: Whether lower is better. None: as the run's scores of that name say, or else the name of the metric or of the
                 function. A function of which nothing is known is minimized, with a warning.
             output: A file for the best weights: safetensors, or for .pt, .pth, .ckpt and .bin one of torch.save.
-            trials: How many evaluations, from 3 to 100.
+            trials: How many lengths at most, from 3 to 100.
             std_range: The shortest and the longest length, as fractions of the run, within 0.001 and 0.2886.
             step: The step of a snapshot; None: the newest.
             dtype: Of the floating-point tensors, such as torch.bfloat16; None: as in the snapshots.
@@ -599,7 +599,7 @@ class Client(Connection):
             restart: Ignore the results of an interrupted search.
 
         Returns:
-            The best trial and all others.
+            The best trial and all others, the gain over the run's own EMA, and the argument for the next run.
 
         Raises:
             NoVersionError: There is no snapshot (of that step), or every evaluation has failed.
@@ -609,11 +609,11 @@ class Client(Connection):
         """
         if count_number(trials, "trials") not in range(3, 101) or min(std_range) <= 0:
             raise ArgumentError(f"tune() takes 3 to 100 trials and positive lengths, not {trials} and {std_range}")
-        found, known = _tune.find_snapshots(self.nodes[0] if self.nodes else self, model, snapshots)
+        run = _tune.find_run(self.nodes[0] if self.nodes else self, model, snapshots)
         objective = _tune.Objective(evaluate, score, files)
         served = served_name(served_number(dtype))
         options = CTuneOptions(
-            is_lower_better=objective.is_lower_better(known) if lower is None else bool(lower),
+            is_lower_better=objective.is_lower_better(run.shown.get("scores", {})) if lower is None else bool(lower),
             trial_count=trials,
             std_min=std_range[0],
             std_max=std_range[1],
@@ -623,7 +623,7 @@ class Client(Connection):
             model=_library.text(model, "model"),
             dtype=served and served.encode(),
         )
-        return _tune.search(found, objective, options, output)
+        return _tune.search(run, objective, options, output)
 
     def rollback(
         self,

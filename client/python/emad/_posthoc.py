@@ -19,6 +19,8 @@ _log = logging.getLogger("emad")
 LENGTHS = {"posthoc-short": 0.05, "posthoc-long": 0.1}
 """The profiles and their std, as in EDM2 (Karras et al., 2024)."""
 
+_NOTABLE_BYTES = 2**20  # of one snapshot
+
 NO_NODES = "tune does not support an EMA that is sharded over several nodes. Compare a few decays with profiles= instead"
 
 
@@ -52,7 +54,8 @@ def report_cost(client: Connection, model: str, interval: int) -> None:
         if is_shard(shown):
             warn(f"'{model}': posthoc= keeps snapshots of each node's shard, but {NO_NODES}", UsageWarning)
         size = sum(profile["image_bytes"] for profile in shown["profiles"] if profile["name"] in LENGTHS)
-        _log.warning(
+        _log.log(
+            logging.WARNING if size >= _NOTABLE_BYTES else logging.INFO,
             "%(model)s: posthoc= takes %(memory)s more CPU memory (%(peak)s while a snapshot is written), and %(disk)s of disk every "
             "%(interval)d steps in %(directory)s. After the run: emactl tune --help",
             {"model": model, "memory": _size(2 * size), "peak": _size(3 * size), "disk": _size(size), "interval": interval,

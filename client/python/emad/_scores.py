@@ -73,13 +73,13 @@ def guess_lower(name: str) -> bool:
 
 
 def announce(names: Sequence[str], remedy: str) -> None:
-    """Tells the user which directions were taken from names. A name without a well-known word is worth a warning."""
+    """Logs which directions were taken from names. Only a name without a well-known word is worth a warning."""
     lower, higher, unknown = (
         ", ".join(repr(name) for name in names if guess(name) == order) for order in (EMAD_SCORE_LOWER, EMAD_SCORE_HIGHER, EMAD_SCORE_BY_NAME)
     )
     if lower or higher:
         taken = " and ".join(f"{word} is better for {listed}" for word, listed in (("lower", lower), ("higher", higher)) if listed)
-        _log.warning("Going by the name, %s; pass %s to change that", taken, remedy)
+        _log.info("Going by the name, %s; pass %s to change that", taken, remedy)
     if unknown:
         warn(f"assuming that higher is better for {unknown}; pass {remedy} to say which version is the best", MetricWarning)
 

@@ -12,19 +12,21 @@ import time
 import traceback
 from collections.abc import Callable, Mapping
 from ctypes import byref, c_char_p, c_void_p
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from . import _library, _posthoc, _scores
 from ._abi import EMAD_SCORE_BY_NAME, CTrial, CTuneInfo, CTuneOptions
 from ._connection import Connection
-from ._errors import ArgumentError, ManifestError, NoVersionError
+from ._errors import ArgumentError, Error, ManifestError, NoVersionError
 from ._files.torch_files import map_safetensors, written_as_called
 from ._warn import MetricWarning, warn
 
 _log = logging.getLogger("emad")
 _POLL_SECONDS = 0.2
+_QUIET_SECONDS = 5.0  # a search shows its progress once it has taken so long
+_STD_MAX = 12**-0.5
 
 
 @dataclass(frozen=True)
@@ -33,7 +35,8 @@ class Trial:
 
     Attributes:
         std: The length: the standard deviation of the averaged steps, as a fraction of the run.
-        decay: The constant decay per step that averages over as many steps, for a run of the same length.
+        decay: The constant decay per step that averages over as many steps, for comparison. It is no argument for a class, whose
+            warm-up would shorten it: see `Tuned.advice`.
         error: How well the snapshots reconstruct this length. Above 0.05 they are too few.
         value: The metric, or None if the evaluation failed.
     """
@@ -55,6 +58,9 @@ class Tuned:
         lower: Whether lower values counted as better.
         at_edge: Whether the best length is the shortest or the longest that was evaluated.
         few_snapshots: Whether the snapshots are too few to reconstruct lengths near the best well.
+        advice: The argument with which another run makes the best EMA, such as ``schedule="power:std=0.1;average=*"``.
+        own: The run's own EMA, in its newest version. None if `snapshots` was given, or the daemon could not serve it.
+        own_step: The step of that version.
     """
 
     best: Trial
@@ -63,13 +69,44 @@ class Tuned:
     lower: bool
     at_edge: bool
     few_snapshots: bool
+    advice: str = ""
+    own: Trial | None = None
+    own_step: int | None = None
+
+    @property
+    def gain(self) -> float | None:
+        """By how much the best trial is better than the run's own EMA; negative if it is worse, None if that is unknown."""
+        if self.own is None or self.own.value is None or self.best.value is None:
+            return None
+        return self.own.value - self.best.value if self.lower else self.best.value - self.own.value
 
     def __str__(self) -> str:
         lines = [f"{'std':8}{'decay':12}{'error':>7}  value"]
+        if self.own is not None:
+            lines.append(f"{'own':8}{self.own.decay:<12.7g}{'-':>7}  {_value_text(self.own)}")
         for trial in self.trials:
-            value = "failed" if trial.value is None else f"{trial.value:.6g}{' (best)' if trial == self.best else ''}"
-            lines.append(f"{trial.std:<8g}{trial.decay:<12.7g}{trial.error:7.1%}  {value}")
+            lines.append(f"{trial.std:<8g}{trial.decay:<12.7g}{trial.error:7.1%}  {_value_text(trial)}{' (best)' if trial == self.best else ''}")
+        lines.append(f"For the next run, pass {self.advice} in place of the decay and warm-up (error {100 * self.best.error:.2g} %).")
+        if self.own is not None and self.gain is not None:
+            own = "the run's own EMA" + ("" if self.own_step == self.step else f" of step {self.own_step}")
+            verdict = f"The gain over {own} is {self.gain:.3g}" if self.gain > 0 else f"There is no gain over {own}"
+            lines.append(f"{verdict}: {_value_text(self.best)} against {_value_text(self.own)}.")
         return "\n".join(lines)
+
+
+def _value_text(trial: Trial) -> str:
+    return "failed" if trial.value is None else f"{trial.value:.6g}"
+
+
+@dataclass(frozen=True)
+class Run:
+    """What is tuned."""
+
+    client: Connection
+    model: str
+    snapshots: Path
+    shown: Mapping[str, Any]
+    """What the daemon says of the run. Empty if the caller has named the snapshots, so that no daemon is needed."""
 
 
 @dataclass(frozen=True)
@@ -104,8 +141,8 @@ class Objective:
         return _scores.guess_lower(name)
 
 
-def find_snapshots(client: Connection, model: str, snapshots: str | os.PathLike[str] | None) -> tuple[Path, Mapping[str, Any]]:
-    """The directory of a run's snapshots, and its scores if the daemon had to be asked."""
+def find_run(client: Connection, model: str, snapshots: str | os.PathLike[str] | None) -> Run:
+    """Asks the daemon where a run's snapshots are, unless the caller says so."""
     shown: dict[str, Any] = client.show(model) if snapshots is None else {"snapshot_dir": snapshots}
     if _posthoc.is_shard(shown):
         raise ManifestError(f"'{model}': {_posthoc.NO_NODES}")
@@ -117,10 +154,10 @@ def find_snapshots(client: Connection, model: str, snapshots: str | os.PathLike[
     if not shown.get("snapshot_dir"):
         raise NoVersionError(f"the daemon keeps no snapshots of '{model}': train with posthoc=1000, or pass their directory as snapshots=")
     directory = Path(shown["snapshot_dir"])
-    return directory / model if (directory / model).is_dir() else directory, shown.get("scores", {})
+    return Run(client, model, directory / model if (directory / model).is_dir() else directory, shown if snapshots is None else {})
 
 
-def search(snapshots: Path, objective: Objective, options: CTuneOptions, output: str | os.PathLike[str] | None) -> Tuned:
+def search(run: Run, objective: Objective, options: CTuneOptions, output: str | os.PathLike[str] | None) -> Tuned:
     """Runs or resumes a search, and writes the best weights."""
     library, handle, path, trial = _library.load(), c_void_p(), c_char_p(), CTrial()
     if output is not None and not os.access(Path(output).absolute().parent, os.W_OK):
@@ -134,8 +171,8 @@ def search(snapshots: Path, objective: Objective, options: CTuneOptions, output:
 
     options.evaluation = objective.identity().encode(errors="replace").replace(b"\0", b"")
     options.progress = _library.progress_callback(None, interrupts)  # lets Ctrl-C stop a long write
-    check(library.emad_tune_open((c_char_p * 1)(os.fsencode(snapshots)), 1, byref(options), byref(handle)))
-    is_finished = False
+    check(library.emad_tune_open((c_char_p * 1)(os.fsencode(run.snapshots)), 1, byref(options), byref(handle)))
+    is_finished, evaluator = False, _Evaluator(objective)
     try:
         if resumed := _info(handle).resumed_count:
             _log.warning("Resuming an interrupted search after %d trials; restart=True discards them", resumed)
@@ -143,35 +180,72 @@ def search(snapshots: Path, objective: Objective, options: CTuneOptions, output:
             check(library.emad_tune_ask(handle, byref(trial), byref(path)))
             if path.value is None:
                 break
-            check(library.emad_tune_tell(handle, _trial_run(objective, Path(os.fsdecode(path.value)), trial.std, _info(handle))))
+            title = _title(trial.std, _info(handle))
+            check(library.emad_tune_tell(handle, evaluator.value_of(Path(os.fsdecode(path.value)), title)))
+            if resumed and not (resumed := _info(handle).resumed_count):
+                warn(f"{title}: the value is not what the interrupted search has stored. The evaluation has changed, so the search "
+                     "starts afresh", MetricWarning)  # fmt: skip
         info = _info(handle)
         if not info.best:
             raise NoVersionError(f"all {info.trial_count} evaluations have failed; the warnings above say why")
+        # This comes after the trials, so that a search which is interrupted and resumed evaluates it only once.
+        own, own_step = _own_trial(run, evaluator, Path(os.fsdecode(info.directory)), options)
         if output is not None:
             with written_as_called(output) as file:
                 check(library.emad_tune_write(handle, os.fsencode(file)))
         is_finished = True
-        return _result(info, bool(options.is_lower_better))
+        advice = library.emad_tune_advice(handle).decode(errors="replace")
+        return replace(_result(info, bool(options.is_lower_better)), advice=advice, own=own, own_step=own_step)
     finally:
         library.emad_tune_close(handle, is_finished)
 
 
-def _trial_run(objective: Objective, path: Path, std: float, info: CTuneInfo) -> float:
-    """The candidate's metric; NaN if the evaluation fails."""
-    head = f"trial {info.trial_count + 1}/{info.trial_count_max}, std {std:g}"
+class _Evaluator:
+    """Calls the objective, and reports progress and failures."""
+
+    def __init__(self, objective: Objective) -> None:
+        self._objective, self._began = objective, time.monotonic()
+
+    def value_of(self, path: Path, title: str) -> float:
+        """The metric of a file of weights; NaN if the evaluation fails."""
+        try:
+            value = self._objective(path)
+        except ArgumentError:
+            raise  # every other trial would fail, too
+        except Exception as error:  # noqa: BLE001
+            place = traceback.extract_tb(error.__traceback__)[-1]
+            warn(f"{title}: skipped after {error!r} at {place.filename}:{place.lineno}", MetricWarning)
+            return math.nan
+        if not math.isfinite(value):
+            warn(f"{title}: skipped, the value is {value}", MetricWarning)
+            return math.nan
+        level = logging.WARNING if time.monotonic() - self._began > _QUIET_SECONDS else logging.INFO
+        _log.log(level, "%s: %s %.6g", title, self._objective.score or "value", value)
+        return value
+
+
+def _title(std: float, info: CTuneInfo) -> str:
+    if any(trial.std == std for trial in info.trials[: info.trial_count]):
+        return f"std {std:g} again"
+    return f"trial {info.trial_count + 1}/{info.trial_count_max}, std {std:g}"
+
+
+def _own_trial(run: Run, evaluator: _Evaluator, directory: Path, options: CTuneOptions) -> tuple[Trial | None, int | None]:
+    """Evaluates the newest version of the run's first profile. Returns it with its step."""
+    if not run.shown:
+        return None, None
+    length = run.shown["profiles"][0].get("length") or math.nan
+    std = float(f"{min(max(1, length) / max(1, run.shown['step']), _STD_MAX):.5g}")
+    path = directory / f"std-{std:g}.safetensors"  # the search removes it
     try:
-        value = objective(path)
-    except ArgumentError:
-        raise  # every other trial would fail, too
-    except Exception as error:  # noqa: BLE001
-        place = traceback.extract_tb(error.__traceback__)[-1]
-        warn(f"{head}: skipped after {error!r} at {place.filename}:{place.lineno}", MetricWarning)
-        return math.nan
-    if math.isfinite(value):
-        _log.warning("%s: %s %.6g", head, objective.score or "value", value)
-    else:
-        warn(f"{head}: skipped, the value is {value}", MetricWarning)
-    return value
+        # part=True spares the warning of entries that the daemon lacks: the candidates lack them, too.
+        step = run.client.export(run.model, None, path, dtype=options.dtype and options.dtype.decode(), part=True).step
+    except (Error, OSError) as error:
+        warn(f"the run's own EMA: skipped, {error}", MetricWarning)
+        return None, None
+    value = evaluator.value_of(path, "the run's own EMA")
+    path.unlink(missing_ok=True)
+    return Trial(std, 1 - 1 / length, 0.0, None if math.isnan(value) else value), step
 
 
 def _info(handle: c_void_p) -> CTuneInfo:

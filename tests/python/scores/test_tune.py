@@ -111,8 +111,50 @@ def test_the_command_and_the_function_run_the_same_search(tune, client, run, tmp
 def test_people_get_progress_a_table_and_a_curve(trained, run, tmp_path):
     done = run("tune", MODEL, "--score", "quality=max", "-x", f"ls $(dirname {{file}}) >>seen; {PEAK}", "--trials", 5, cwd=tmp_path)
     assert done.returncode == 0 and [f"{number}/5" in done.stderr for number in range(1, 6)] == [True] * 5
-    assert done.stdout.count(" %") == 5 and done.stdout.count("* ") == 1 and "█" in done.stdout and "in 3 s" not in done.stdout
-    assert (tmp_path / "seen").read_text().count(".safetensors") == 5  # one candidate at a time
+    assert done.stdout.count(" % ") == 5 and done.stdout.count("* ") == 1 and "█" in done.stdout and "in 3 s" not in done.stdout
+    assert (tmp_path / "seen").read_text().count(".safetensors") == 6  # one at a time, and the run's own EMA
+
+
+def test_the_runs_own_ema_is_the_first_row_and_the_last_line_has_the_gain(trained, tune, client, run, tmp_path):
+    with client.view(MODEL) as view:
+        own = trained.loss(view["w"])
+    tuned = client.tune(MODEL, trained.loss_of_file, lower=True, files=True, directory=tmp_path)
+    assert (tuned.own.value, tuned.own_step, tuned.gain) == (own, STEPS, own - tuned.best.value)
+    answer = tune("--step", "800")
+    assert (answer["own"]["profile"], answer["own"]["step"]) == ("short", STEPS)
+    assert answer["gain"] == answer["best"]["value"] - answer["own"]["value"] > 0
+    printed = run("tune", MODEL, "--score", "quality=max", "-x", PEAK, "-o", "best.safetensors", cwd=tmp_path).stdout
+    for lines in (printed.splitlines(), str(tuned).splitlines()):
+        assert lines[1].startswith("own") and lines[-1].startswith("The gain over the run's own EMA is")
+    assert "no gain" in run("tune", MODEL, "--score", "loss", "-x", "echo {std}", "--range", "0.1:0.2", cwd=tmp_path).stdout.splitlines()[-1]
+    assert tune("--from", client.show(MODEL)["snapshot_dir"])["own"] is None
+
+
+@pytest.mark.parametrize(("command", "ratio"), [("echo {std}", 1.12), ("echo 1", 1.12), (PEAK, 1.05)])
+def test_no_trial_goes_to_a_length_that_is_all_but_known(tune, command, ratio):
+    lengths = np.array([trial["std"] for trial in tune("--trials", "14", command=command)["trials"]])
+    assert (lengths[1:] / lengths[:-1]).min() >= ratio and len(lengths) < 14
+    assert len(tune("--range", "0.1:0.11", command=command)["trials"]) == 2
+
+
+@pytest.mark.parametrize(("factor", "is_kept"), [(1, True), (1.002, True), (0.9, False), (math.nan, True)])
+def test_a_search_resumes_only_if_a_stored_trial_has_its_value_again(trained, client, tmp_path, factor, is_kept):
+    values, scale = [], [1]
+
+    def evaluate(path):
+        if len(values) == 4 and scale == [1]:
+            scale.append(factor)
+            raise KeyboardInterrupt
+        values.append(peak(path) * (1 if math.isnan(factor) and len(values) > 4 else scale[-1]))
+        return values[-1]
+
+    with pytest.raises(KeyboardInterrupt):
+        client.tune(MODEL, evaluate, lower=False, files=True, directory=tmp_path)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        tuned = client.tune(MODEL, evaluate, lower=False, files=True, directory=tmp_path)
+    assert any("afresh" in str(warning.message) for warning in caught) != is_kept
+    assert any(trial.value in values[:4] for trial in tuned.trials) == is_kept
 
 
 def test_failed_evaluations_are_reported_and_skipped(tune, run, tmp_path):
@@ -140,7 +182,7 @@ def test_an_interrupted_search_resumes(tune, run, tmp_path, number):
     journal.write_text(journal.read_text() + "0.07 99")  # cut short by a crash
     answer = tune(command=command)
     assert answer["resumed"] == 3 and answer["trials"] == tune()["trials"]
-    assert len((tmp_path / "calls").read_text().split()) == 13
+    assert len((tmp_path / "calls").read_text().split()) == 1 + len(answer["trials"]) + 2  # interrupted; repeated; own EMA
     assert [path.name for path in tmp_path.iterdir()] == ["calls"]
 
 
@@ -160,7 +202,7 @@ def test_an_interrupted_function_resumes_and_retries_what_failed(trained, client
     with pytest.warns(emad.MetricWarning), pytest.raises(KeyboardInterrupt):
         client.tune(MODEL, evaluate, score="quality", lower=False, files=True, directory=tmp_path)
     tuned = client.tune(MODEL, evaluate, score="quality", lower=False, files=True, directory=tmp_path, restart=restart)
-    assert len(calls) == 5 + (12 if restart else 9) and None not in [trial.value for trial in tuned.trials]
+    assert len(calls) == 5 + (12 if restart else 1 + 9) + 1 and None not in [trial.value for trial in tuned.trials]
 
 
 def test_the_direction_comes_from_the_runs_scores_or_else_the_name(tune, client, tmp_path):
@@ -190,10 +232,21 @@ def test_candidates_can_be_hugging_face_directories(trained, tune, tmp_path):
     safetensors_numpy.save_file({"w": np.zeros(SIZE, np.float32)}, like / "model.safetensors")
     command = f"test -e {{dir}}/config.json && find emad-tune-* -name '*.safetensors' >>seen && {PEAK}"
     answer = tune("--like", like, "-o", "best", "--trials", "3", command=command)
-    assert [Path(line).name for line in (tmp_path / "seen").read_text().split()] == ["model.safetensors"] * 3
+    assert [Path(line).name for line in (tmp_path / "seen").read_text().split()] == ["model.safetensors"] * 4
     assert tune("-o", "best.safetensors", "--trials", "3", "--dtype", "f32")["best"] == answer["best"]
     written, expected = (safetensors_numpy.load_file(tmp_path / name)["w"] for name in ("best/model.safetensors", "best.safetensors"))
     assert np.array_equal(written, expected) and not list(tmp_path.glob("emad-tune-*"))
+
+
+@pytest.mark.parametrize("command", [("tune", "--trials", 3), ("watch", "--until-step", STEPS)])
+def test_candidates_can_be_diffusers_pipelines(trained, run, tmp_path, command):
+    for part, key in (("unet", "w"), ("vae", "other")):
+        (tmp_path / "like" / part).mkdir(parents=True)
+        safetensors_numpy.save_file({key: np.zeros(SIZE, np.float32)}, tmp_path / "like" / part / "diffusion_pytorch_model.safetensors")
+    (tmp_path / "like/model_index.json").write_text("{}")
+    check = "cmp {dir}/vae/*.safetensors like/vae/*.safetensors && ! cmp -s {dir}/unet/*.safetensors like/unet/*.safetensors && echo 1"
+    done = run(*command, MODEL, "--like", "like", "--score", "loss", "-x", check, "--json", cwd=tmp_path)
+    assert done.returncode == 0 and json.loads(done.stdout).get("best", json.loads(done.stdout))["value"] == 1, done.stderr
 
 
 @pytest.mark.parametrize(
@@ -225,7 +278,7 @@ def test_a_search_right_after_the_run_waits_for_the_last_snapshot(run, tmp_path)
                 assert client.tune(MODEL, peak, lower=False, files=True, trials=3, directory=tmp_path).step == 2 * EVERY
             trainer.push(3 * EVERY, weights, wait=True)
             done = run("tune", MODEL, "--json", "--score", "quality", "-x", PEAK, "-n", 3, "-C", tmp_path, url=slow.url)
-            assert (json.loads(done.stdout)["step"], json.loads(done.stdout)["snapshots"]) == (3 * EVERY, 6)
+            assert (json.loads(done.stdout)["step"], json.loads(done.stdout)["snapshots"]) == (3 * EVERY, 3)
     finally:
         slow.kill()
 

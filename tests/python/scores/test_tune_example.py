@@ -14,5 +14,5 @@ def test_the_example_tunes_the_demos_model(run_python, tmp_path):
     script = ROOT / "client/examples/tune.py"
     done = run_python(f"import os, runpy; os.chdir({str(tmp_path)!r}); runpy.run_path({str(script)!r})", OMP_NUM_THREADS="1")
     assert done.returncode == 0, done.stderr
-    tuned, raw, decay = map(float, re.findall(r"\d\.\d+", done.stdout.splitlines()[-1]))
-    assert tuned < raw and 0.9 < decay < 1 and [path.name for path in tmp_path.iterdir()] == ["best.safetensors"]
+    tuned, raw = map(float, re.findall(r"\d\.\d+", done.stdout.splitlines()[0]))
+    assert tuned < raw and not done.stderr and [path.name for path in tmp_path.iterdir()] == ["best.safetensors"]

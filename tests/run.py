@@ -26,6 +26,7 @@ import tempfile
 import threading
 import time
 
+from python.support.pidfd import pidfd_open
 from python.support.warm_python import warm_python
 
 # Kinds of programs, and whether one has the machine for itself.
@@ -147,7 +148,7 @@ def send(pids, number):
 
 
 def has_ended(process, seconds):
-    ended = os.pidfd_open(process.pid)
+    ended = pidfd_open(process.pid)
     try:
         return bool(select.select([ended], [], [], seconds)[0])
     finally:

@@ -37,6 +37,7 @@ sys.path[:0] = [str(PACKAGE), *FOLDERS]
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # the models are small, and torch's threads wait busily for each other
 
 import emad
+from pidfd import pidfd_open
 
 # How long a call may take where a test names no timeout: the disk, too, may be busy with other tests.
 emad.Client.__init__.__defaults__ = (None, float(WAIT_SECONDS))
@@ -203,7 +204,7 @@ def told(ask, sentence, seconds=0.2):
 def wait_gone(pid):
     """Waits until a process has ended, which may be anybody's child."""
     try:
-        process = os.pidfd_open(pid)
+        process = pidfd_open(pid)
     except ProcessLookupError:
         return
     ended, _, _ = select.select([process], [], [], WAIT_SECONDS)
@@ -271,7 +272,7 @@ class DaemonProcess:
             self._wait_ready(ready)
 
     def _wait_ready(self, ready: socket.socket) -> None:
-        ended = os.pidfd_open(self.process.pid)
+        ended = pidfd_open(self.process.pid)
         deadline = time.monotonic() + WAIT_SECONDS
         try:
             while True:

@@ -21,6 +21,7 @@ import pytest
 import emad
 from conftest import WAIT_SECONDS, DaemonProcess, sampled, strace_works
 from life_cycle_checks import wait_until
+from pidfd import pidfd_open
 
 NAME = "run42/net"
 DECAY = 0.9
@@ -148,7 +149,7 @@ class Tracer:
 def checkpoint_is_answered(process, emactl):
     """False: the daemon died instead. emactl asks for the checkpoint, because it can be killed before it asks the next daemon."""
     asking = subprocess.Popen([emactl, "--socket", process.url, "--timeout", str(WAIT_SECONDS), "checkpoint", NAME], stdout=subprocess.DEVNULL)
-    pidfds = [os.pidfd_open(pid) for pid in (process.process.pid, asking.pid)]
+    pidfds = [pidfd_open(pid) for pid in (process.process.pid, asking.pid)]
     ready = select.select(pidfds, [], [], WAIT_SECONDS)[0]
     for pidfd in pidfds:
         os.close(pidfd)

@@ -79,12 +79,16 @@ def next_program(listener: socket.socket) -> list[str]:
 
 
 def begin(client: socket.socket) -> list[str]:
+    from pidfd import (
+        pidfd_open,  # only as a program does this file have its folder on the path
+    )
+
     begun, descriptors, _, _ = socket.recv_fds(client, 1 << 20, 3)
     program = os.fork()
     if program:
         for descriptor in descriptors:
             os.close(descriptor)
-        ended = os.pidfd_open(program)
+        ended = pidfd_open(program)
         if client in select.select([ended, client], [], [])[0]:  # it was killed
             os.kill(program, 9)
         status = os.waitstatus_to_exitcode(os.waitpid(program, 0)[1])

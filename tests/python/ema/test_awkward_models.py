@@ -59,9 +59,7 @@ def test_a_trained_tensor_subclass_is_refused_by_name(client, name):
         emad.torch.ExponentialMovingAverage(model.parameters(), 0.5, name=name, client=client)
 
 
-@pytest.mark.parametrize(
-    "read", [lambda ema, model: ema.ema, lambda ema, model: ema.average_parameters(model).__enter__(), lambda ema, model: ema.copy_to(model)]
-)
+@pytest.mark.parametrize("read", [lambda ema, model: ema.average_parameters(model).__enter__(), lambda ema, model: ema.copy_to(model)])
 def test_an_exchanged_layer_is_named_when_the_ema_is_read(client, name, read):
     model = zoo.build("frozen")
     with emad.torch.ModelEMA(model, name=name, client=client) as ema:

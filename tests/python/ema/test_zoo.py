@@ -136,7 +136,13 @@ def expected_of(case, original, model):
     """The original's tensors by the names of a state_dict. Quantizers keep the model's ranges, which the originals may spoil."""
     state = dict(case.module(original, model).state_dict())
     state.update((key, value) for key, value in model.state_dict().items() if re.search("fake_quant|activation_post_process|_val$", key))
+    state.update((key, state[key].to(value.dtype)) for key, value in model.state_dict().items() if "float8" in str(getattr(value, "dtype", "")))
     return state
+
+
+def is_equal(found, expected):
+    """The EMA of a float8 tensor is kept in float32."""
+    return torch.equal(found.to(expected.dtype).float(), expected.float()) if "float8" in str(expected.dtype) else torch.equal(found, expected)
 
 
 def assert_agrees(way, state, expected):
@@ -145,19 +151,20 @@ def assert_agrees(way, state, expected):
         if not isinstance(value, torch.Tensor):
             assert state[key] == value, f"{way}: {key}"
         elif not key.endswith("_extra_state"):
-            assert torch.equal(state[key], value), f"{way}: {key}"
+            assert is_equal(state[key], value), f"{way}: {key}"
 
 
 @pytest.mark.parametrize("kind", zoo.ZOO)
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES)
 def test_every_way_of_reading_gives_the_original_s_values(client, name, tmp_path, case, kind):
     model = zoo.build(kind)
-    original = case.make(case.original(), model)
+    twin = zoo.without_float8(model)
+    original = case.make(case.original(), twin)
     if case.name == "ModelEMA" and kind in ("extra-state", "tied", "shared-layer"):  # YOLO's loop fails at the one, and averages the others twice
         original.ema.state_dict = lambda: dict([*original.ema.named_parameters(), *original.ema.named_buffers()])
     ema = case.make(getattr(emad.torch, case.name), model, name=name, client=client)
     for step in zoo.steps(model, 8):
-        case.update(original, model, step)
+        case.update(original, twin, step)
         case.update(ema, model, step)
     vars(getattr(original, "ema", original)).pop("state_dict", None)
     expected, raw = expected_of(case, original, model), copy.deepcopy(model.state_dict())
@@ -189,7 +196,79 @@ def test_every_way_of_reading_gives_the_original_s_values(client, name, tmp_path
     ema.close()
 
 
-@pytest.mark.parametrize("case", [case for case in CASES.values() if case.has_buffers], ids=lambda case: case.name)
+def add_hooks(model, calls):
+    for layer in model.modules():
+        layer.register_forward_hook(lambda *_: calls.append("after"))
+    model.register_forward_pre_hook(lambda _, inputs: (calls.append("before"), inputs[0] * 2)[1])
+
+
+def set_attributes(model, calls):
+    for layer in model.modules():
+        layer.eps, layer.note = 0.5, "later"
+
+
+def replace_forward(model, calls):
+    forward = model.forward
+    model.forward = lambda x: forward(x) * 2
+
+
+def add_layer(model, calls):
+    model.extra = torch.nn.ReLU()  # a Sequential runs it
+
+
+def freeze_one(model, calls):
+    last = [*model.parameters()][-1]
+    last.requires_grad_(not last.requires_grad or sum(one.requires_grad for one in model.parameters()) < 2)
+
+
+def change_mode(model, calls):
+    model.eval()
+
+
+def rewrite_caches(model, calls):
+    for layer in model.modules():
+        layer.scratch = torch.ones(3)
+
+
+AFTERWARDS = [add_hooks, set_attributes, replace_forward, add_layer, freeze_one, rewrite_caches, change_mode]
+WITH_MODULES = [case for case in CASES.values() if case.has_buffers]
+# YOLO's loop fails at extra state and averages tied weights twice, and the originals spoil the ranges of quantizers.
+EXACT = [kind for kind in zoo.ZOO if kind not in ("extra-state", "tied", "shared-layer", "quantization-aware", "observed", "frozen-float8")]
+
+
+def traits(module):
+    own = ("training", "eps", "note", "scratch", "forward")
+    layers = {path: [type(layer).__name__, *(repr(vars(layer).get(key))[:20] for key in own)] for path, layer in module.named_modules()}
+    return layers, [parameter.requires_grad for parameter in module.parameters()]
+
+
+@pytest.mark.parametrize(
+    ("case", "change", "kind"),
+    [
+        pytest.param(case, change, kind, marks=() if kind == "batch-norm" else pytest.mark.long, id=f"{case.name}-{change.__name__}-{kind}")
+        for row, change in enumerate(AFTERWARDS)
+        for column, kind in enumerate(EXACT)
+        for case in (WITH_MODULES if kind == "batch-norm" else [WITH_MODULES[(row + column) % len(WITH_MODULES)]])
+    ],
+)
+def test_what_is_done_to_the_model_later_is_not_done_to_the_averaged_module(client, name, case, change, kind):
+    model, calls, x = zoo.build(kind), [], torch.randn(4, 8)
+    [*model.modules()][-1].eval()
+    model.scratch = torch.zeros(3)
+    original = case.make(case.original(), model)
+    with case.make(getattr(emad.torch, case.name), model, name=name, client=client) as ema:
+        change(model, calls)
+        for step in zoo.steps(model, 4):
+            case.update(original, model, step)
+            case.update(ema, model, step)
+        calls.clear()
+        found, expected = case.module(ema, model), case.module(original, model)
+        assert traits(found) == traits(expected)
+        assert torch.equal(found(x), expected(x))
+        assert calls == []
+
+
+@pytest.mark.parametrize("case", WITH_MODULES, ids=lambda case: case.name)
 def test_extra_state_is_the_model_s_latest(client, name, tmp_path, case):
     model, other = zoo.build("extra-state"), zoo.build("extra-state")
     with case.make(getattr(emad.torch, case.name), model, name=name, client=client) as ema:

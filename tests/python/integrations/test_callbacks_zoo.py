@@ -37,7 +37,8 @@ class Record:
     def step(self):
         self.raw.append(copy.deepcopy(self.net.state_dict()))
         for average, parameter in zip(self.ema, self.net.parameters()):
-            average.lerp_(parameter.detach(), 0.5)
+            if parameter.requires_grad:
+                average.lerp_(parameter.detach(), 0.5)
 
     def has_ema(self, net):
         return all(map(torch.equal, net.parameters(), self.ema))

@@ -1,5 +1,6 @@
 """Awkward models. Each takes 8 features and returns 8. To test a new one with every class and callback, add it to ZOO."""
 
+import copy
 import warnings
 
 import pytest
@@ -163,6 +164,20 @@ class Shuffled(nn.Module):
         return self.module(x)[:, self.order] * self.weight * self.mask * self.cache
 
 
+class InFloat8(nn.Module):
+    """A frozen weight and a buffer in float8, beside a layer that is trained."""
+
+    def __init__(self):
+        super().__init__()
+        if not hasattr(torch, "float8_e4m3fn"):
+            pytest.skip("this PyTorch has no float8")
+        self.base, self.adapter = nn.Parameter(torch.randn(8, 8).to(torch.float8_e4m3fn), requires_grad=False), linear()
+        self.register_buffer("scale", torch.ones(8).to(torch.float8_e5m2))
+
+    def forward(self, x):
+        return x @ self.base.float().T * self.scale.float() / 8 + self.adapter(x)
+
+
 ZOO = {
     "batch-norm": lambda: nn.Sequential(linear(), nn.BatchNorm1d(8), linear()),
     "buffer-called-weight": lambda: nn.Sequential(Buffered(["weight", "bias"]), linear()),
@@ -182,6 +197,7 @@ ZOO = {
     "compiled-layer": with_compiled_layer,
     "shared-layer": shared_layer,
     "low-rank": low_rank,
+    "frozen-float8": InFloat8,
     "shuffled": lambda: nn.Sequential(Shuffled(), linear()),
 }
 
@@ -193,6 +209,15 @@ def build(kind, seed=0):
     if kind == "quantization-aware":
         model(torch.randn(4, 8))
     return model
+
+
+def without_float8(model):
+    """For the originals, which cannot compute with float8: a model that has such tensors in float32, and shares the others."""
+    tensors = {id(tensor): tensor for tensor in (*model.parameters(), *model.buffers())}
+    narrow = {key: copy.deepcopy(tensor) for key, tensor in tensors.items() if "float8" in str(tensor.dtype)}
+    for tensor in narrow.values():
+        tensor.data = tensor.data.float()
+    return copy.deepcopy(model, {**tensors, **narrow}) if narrow else model
 
 
 def steps(model, count, seed=0):

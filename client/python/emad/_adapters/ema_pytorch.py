@@ -104,7 +104,7 @@ class EMA(LateAdapter, torch.nn.Module):
         every = {} if any(map(options.get, ("profiles", "schedule", "posthoc"))) else {"every": int(update_every)}
         self._options = options_of(self, {**every, **options})
         self._held: dict[str, torch.Tensor] = {}  # pushed instead of the tensors that are ignored, or copied at some updates only
-        self._shadow = _Shadow(model.training)
+        self._shadow = _Shadow()
         self._loaded: states.State | None = None  # from _load_from_state_dict() until the model has been loaded, too
         self._counted = (self.step, self.step._version, 0)
         self._register_state_dict_hook(EMA._add_to_state)  # type: ignore[no-untyped-call]
@@ -356,9 +356,9 @@ class EMA(LateAdapter, torch.nn.Module):
 class _Shadow:
     """``ema_model``, which is made at its first use, and what has been done to it before."""
 
-    def __init__(self, training: bool) -> None:
+    def __init__(self) -> None:
         self._module: torch.nn.Module | None = None
-        self._changes: dict[object, Callable[[torch.nn.Module], Any]] = {"mode": lambda module: module.train(training)}
+        self._changes: dict[object, Callable[[torch.nn.Module], Any]] = {}
 
     def prepare(self, module: torch.nn.Module) -> torch.nn.Module:
         """The engine calls this with each copy that it takes."""

@@ -34,6 +34,8 @@ def in_pieces(target: torch.Tensor, value: torch.Tensor) -> Iterator[tuple[torch
 def to_cpu(tensor: torch.Tensor, dtype: torch.dtype | None = None, *, copy: bool = False) -> torch.Tensor:
     """As ``tensor.detach().to("cpu", dtype, copy=copy)``, but it takes at most one piece of GPU memory, whatever the strides are."""
     tensor = tensor.detach()
+    if copy and tensor.device.type == "cpu" and dtype in (None, tensor.dtype):
+        return tensor.clone()  # a tensor subclass may turn into a plain tensor in to()
     if tensor.device.type == "cpu" or type(tensor) is not torch.Tensor or tensor.layout is not torch.strided or tensor.is_quantized:
         return tensor.to(device="cpu", dtype=dtype, copy=copy)
     made = torch.empty_like(tensor, device="cpu")

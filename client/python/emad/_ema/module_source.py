@@ -19,7 +19,7 @@ from .._device.pieces import to_cpu
 from .._files.completing import completed_file, needs_completing
 from .._models.loading import loaded_by_copy, versions_of
 from .._models.masters import Masters
-from .._models.mirror import Mirror, copy_module, moved_tensors
+from .._models.mirror import Mirror
 from .._models.modules import (
     Place,
     Places,
@@ -33,6 +33,7 @@ from .._models.saved_as import saved_as
 from .._models.saving import as_model_saves, carry_unaveraged, check_shapes, lacking
 from .._models.selection import Selection, copying, power_iteration_vectors
 from .._models.swap import Swap
+from .._models.template import Template
 from .._models.tied import as_attribute, further_names, names_alike, ties_of
 from .._safetensors import LACKS, SAVED_AS, TIED
 from .._tensors import kind_text
@@ -72,6 +73,7 @@ class ModuleSource(WeightSource):
         self._has_teacher = False  # an earlier release has averaged the teacher into the run
         self._known: Collection[str] = ()  # earlier releases registered tied weights under all their names
         self.found: Places
+        self._template: tuple[Template, dict[str, Any]] | None = None  # with the shapes that it has
 
     def all_places(self, module: torch.nn.Module) -> Places:
         """The places of all tensors that are averaged, tied ones under each of their names."""
@@ -204,12 +206,16 @@ class ModuleSource(WeightSource):
         return {canonical_name(place.name): place.raw().shape for place in (*self.places, *(tie.place for tie in self.found.ties))}
 
     def new_shadow(self, read: Read, device: torch.device | None, fence: Callable[[], None]) -> torch.nn.Module:
-        return copy_module(self.module, {**self._not_copied(), **({} if device is None else moved_tensors(self.module, device))})
+        assert self._template is not None
+        return self._template[0].module(self.module, self._not_copied(), device)
 
     def _bind(self, found: Places, model: torch.nn.Module | None = None) -> None:
         self.found, self.module = found, found.module
         self.model = self.model if model is None else model
         self._use(found.places)
+        shapes = self._whole_shapes()
+        if self._template is None or not shapes.items() <= self._template[1].items():  # the EMA has other tensors from now on
+            self._template = Template(self.module, self._not_copied()), shapes
 
     def _places_of(self, module: torch.nn.Module) -> Places:
         places = self.all_places(module)

@@ -15,7 +15,7 @@ import torch
 
 from .._device.pieces import to_cpu
 from .._errors import ManifestError
-from .mirror import copy_module
+from .copying import copy_module
 from .modules import WRAPPER_PARTS, Places, canonical_name, canonical_names
 
 
@@ -78,6 +78,6 @@ def loaded_by_copy(module: torch.nn.Module, state: Mapping[str, Any], known: Map
 
 def _on_host(tensor: torch.Tensor) -> torch.Tensor:
     """A copy of a tensor in the host's memory, in float32 at least: a state may be more precise than the model."""
-    dtype = torch.promote_types(tensor.dtype, torch.float32) if tensor.is_floating_point() else tensor.dtype
+    dtype = torch.float32 if tensor.is_floating_point() and tensor.element_size() < 4 else tensor.dtype
     value = to_cpu(tensor, dtype, copy=True)
     return torch.nn.Parameter(value, requires_grad=False) if isinstance(tensor, torch.nn.Parameter) else value

@@ -11,7 +11,7 @@ import torch
 from torch.optim import swa_utils
 
 from .._errors import ManifestError
-from .mirror import copy_module
+from .copying import copy_module
 from .modules import Place, Places, canonical_name, canonical_names, unwrap
 
 Original = swa_utils.AveragedModel  # bound at import: a program may later put emad's class in its place

@@ -349,6 +349,12 @@ class _Rank(Trainer):
         pass  # no tensor is resumed by its name, and the averages are pushed next
 
 
+def _widest(dtypes: set[torch.dtype]) -> torch.dtype:
+    """A dtype that holds the values of all of these. torch.promote_types() refuses float8, which every wider float holds."""
+    wide = [dtype for dtype in dtypes if "float8" not in str(dtype)]
+    return functools.reduce(torch.promote_types, wide) if wide else dtypes.pop() if len(dtypes) == 1 else torch.float32
+
+
 class _Carrier:
     """Gives a node's daemon its part of the average. For that it registers as two ranks in one process."""
 
@@ -358,7 +364,7 @@ class _Carrier:
         self._source, self._values = source, values
         held = {name: tensor for of_profile in values.values() for name, tensor in of_profile.items()}
         dtypes = {  # in which the values of all profiles fit
-            name: functools.reduce(torch.promote_types, (tensors[name].dtype for tensors in values.values() if name in tensors))
+            name: _widest({tensors[name].dtype for tensors in values.values() if name in tensors})
             for name in held
         }
         absent = {name: torch.zeros((), dtype=dtypes[name]).expand(tensor.shape) for name, tensor in held.items()}

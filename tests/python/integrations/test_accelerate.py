@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import warnings
 from pathlib import Path
 from typing import Any
@@ -54,3 +55,15 @@ def test_a_training_is_averaged_and_continued_exactly(daemon: Any, name: str, tm
         resumed = train(tmp_path, daemon.url, name, begin=1)
     assert [str(one.message) for one in warned if "scheduler" in str(one.message) or "emad" in str(one.message)] == []
     assert all(torch.equal(resumed[key], value) for key, value in whole.items())
+
+
+def test_a_copy_of_a_prepared_optimizer_steps_the_copy_alone(client: Any, name: str) -> None:
+    model = torch.nn.Linear(2, 1)
+    model, optimizer = accelerate.Accelerator(cpu=True).prepare(model, torch.optim.SGD(model.parameters(), 0.1))
+    with emad.torch.ModelEMA(model, optimizer=optimizer, name=name, client=client):
+        model(torch.ones(2)).backward()
+        before = model.bias.detach().clone()
+        other, other_optimizer = copy.deepcopy((model, optimizer))
+        other(torch.ones(2)).backward()
+        other_optimizer.step()
+        assert torch.equal(model.bias, before) and not torch.equal(other.bias, before)

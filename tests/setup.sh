@@ -8,6 +8,7 @@
 #   tests/setup.sh python       an interpreter with PyTorch for tests and bench; prints its path
 #   tests/setup.sh demo         all that the demo needs, with any PyTorch that is there; prints the interpreter's path
 #   tests/setup.sh frameworks   the same with the frameworks that people train with, for `make check-integrations`
+#   tests/setup.sh torch 2.3    an interpreter with an older PyTorch from conda-forge, for `make check-versions`
 #
 # Packages are installed by root alone; anybody else is shown the command. The tests' interpreter is PYTHON if that is set,
 # else a virtual environment in .venv where pip can get PyTorch, else Debian's own. Everything but the path goes to
@@ -45,6 +46,9 @@ tested_needs=(torchvision==0.28.0 expecttest==0.3.0 torchao==0.18.0)
 pytorch_source=pytorch_2.6.0+dfsg.orig.tar.xz
 pytorch_source_sha256=099a9601bc40d67656e75735c44abedb0fbe92d08817852ab7472eebb7e6ddff
 frameworks_venv=build/frameworks
+# The oldest PyTorch from conda-forge gets the oldest frameworks that client/python/pyproject.toml names.
+oldest_torch=2.3
+oldest_frameworks=(lightning==2.2.0.post0 transformers==4.46.1 accelerate==1.1.1 'setuptools<80')
 
 without_root='micromamba create -f client/python/environment.yml && micromamba activate emad'
 
@@ -317,6 +321,31 @@ frameworks() {
 	echo "$PWD/$frameworks_venv/bin/python"
 }
 
+# conda-forge has builds for the CPU alone, which are a tenth of PyPI's in size.
+older_torch() { # VERSION
+	local folder=build/torch-$1 tools=build/conda-tools wanted=("${peers[@]}")
+	[ "$1" != $oldest_torch ] || wanted+=("${oldest_frameworks[@]}")
+	if [ "$(cat "$folder/complete" 2>/dev/null)" != "${wanted[*]}" ]; then
+		say "installing PyTorch $1 from conda-forge into $folder (a minute)"
+		rm -rf "$folder"
+		ensure wheel
+		python3 -m venv $tools
+		$tools/bin/python -m pip -q install "$(grep -o 'py-rattler==[0-9.]*' client/python/wheel.sh)" >&2
+		$tools/bin/python - "$PWD/$folder" "pytorch $1.* cpu_generic*" 'python 3.11.*' pip 'numpy <2' safetensors scikit-learn pytest <<-'END'
+			import asyncio, os, rattler, sys
+			async def fill(folder, *packages):
+			    records = await rattler.solve(["conda-forge"], packages, virtual_packages=rattler.VirtualPackage.detect())
+			    await rattler.install(records, folder, show_progress=False)
+			asyncio.run(fill(*sys.argv[1:]))
+			os._exit(0)  # rattler's threads may abort an interpreter that ends in the ordinary way
+		END
+		"$folder/bin/python" -m pip -q install --no-compile --no-deps "${peers[@]}" >&2
+		[ "$1" != $oldest_torch ] || "$folder/bin/python" -m pip -q install --no-compile "torch==$1.*" "${oldest_frameworks[@]}" >&2
+		echo "${wanted[*]}" >"$folder/complete"
+	fi
+	echo "$PWD/$folder/bin/python"
+}
+
 # Prints the first interpreter that has PyTorch: the tests', else the user's own.
 with_torch() {
 	local candidate
@@ -364,8 +393,9 @@ demo() {
 }
 
 case ${1-} in
-'') die "usage: tests/setup.sh PURPOSE... | list PURPOSE | python | demo | frameworks" ;;
+'') die "usage: tests/setup.sh PURPOSE... | list PURPOSE | python | demo | frameworks | torch VERSION" ;;
 python | demo | frameworks) "$1" ;;
+torch) older_torch "$2" ;;
 list) packages "$2" ;;
 *) ensure "$@" ;;
 esac

@@ -3,10 +3,33 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+import re
+from collections.abc import Iterable, Iterator
 
 from ._errors import Error
-from ._warn import warn
+from ._warn import UsageWarning, warn
+
+OLDEST = {"lightning": "2.2", "transformers": "4.46"}
+"""The oldest releases that the callbacks are tested with. pyproject.toml names the same."""
+
+
+def check_version(framework: str, installed: str) -> None:
+    """Warns if the installed release of a framework is older than any that its callback is tested with."""
+    found, oldest = (tuple(map(int, re.findall(r"\d+", version)[:2])) for version in (installed, OLDEST[framework]))
+    if found < oldest:
+        text = f"checkpoints may fail to save or resume. Run \"pip install '{framework}>={OLDEST[framework]}'\""
+        warn(f"emad.{framework} needs {framework} {OLDEST[framework]} or later, and {installed} is installed: {text}", UsageWarning)
+
+
+def check_alone(callback: object, others: Iterable[object]) -> None:
+    """Raises ValueError if the Trainer has another callback that swaps its EMA into the model and saves it in checkpoints."""
+    for other in others:
+        if other is not callback:
+            raise ValueError(
+                f"the Trainer has both an {type(callback).__name__} and a second averaging callback, {type(other).__name__}, but only one EMA "
+                "can be validated and saved as the model. Keep one callback, and give it further decays with "
+                "profiles={'slow': 'constant:decay=0.9999'}"
+            )
 
 
 @contextlib.contextmanager

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import torch
 
 from ._adapters.for_callbacks import CallbackEMA
-from ._callbacks import training_goes_on
+from ._callbacks import check_alone, check_version, training_goes_on
 from ._device.pieces import to_cpu
 from ._ema.arguments import name_of, number
 from ._files.layouts import named
@@ -34,12 +34,14 @@ from ._scores import Lower
 from .torch import ModelEMA  # noqa: F401  # scripts that import only this module use emad.torch, too
 
 try:
-    from lightning.pytorch import Callback
+    from lightning.pytorch import Callback, __version__
 except ImportError:
     try:
-        from pytorch_lightning import Callback
+        from pytorch_lightning import Callback, __version__
     except ImportError as error:
         raise ImportError("emad.lightning needs Lightning: run 'pip install lightning'") from error
+
+check_version("lightning", __version__)
 
 _BESIDE = "emad_average/"  # before the names of the EMA's tensors in a distributed checkpoint
 _LOGGED = "emad_logged_scores"  # in a checkpoint
@@ -85,6 +87,9 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
         lower: Whether lower is better, by name: ``{"val_crps": True}``. Otherwise the mode of a ModelCheckpoint or EarlyStopping that
             monitors the metric decides, or else its name.
         **arguments: Those of ``emad.torch.ModelEMA``, except for the model, ``optimizer`` and ``updates``.
+
+    Raises:
+        ValueError: From ``fit()``, if the Trainer has a second ``EMACallback`` or a ``WeightAveraging``. Use ``profiles=`` for further decays.
     """
 
     def __init__(
@@ -103,6 +108,8 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
         self._metrics: dict[str, Any] = {}  # the Trainer's, as they were before a validation
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        if stage == "fit":
+            check_alone(self, filter(_swaps_weights, trainer.callbacks))
         self._close()  # the EMA of a fit() that an error has ended
         self._restored = None
         self._logged = []
@@ -111,7 +118,7 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
         if self.ema is None:
             self._begin(trainer)
         self._hooks = ExitStack()
-        self._hooks.callback(self._hear_of_weights(trainer, pl_module))
+        self._hear_of_weights(trainer, pl_module, self._hooks)
         self._hooks.enter_context(guarding_modes(trainer.optimizers, self._validation, self._fence))
         self._step = trainer.global_step
 
@@ -181,7 +188,7 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
         current = checkpoint["current_model_state"]
         if "state_dict" in checkpoint:
             self._restored = restored._replace(values=checkpoint["state_dict"])
-            pl_module.load_state_dict(current, strict=pl_module.strict_loading)
+            pl_module.load_state_dict(current, strict=getattr(pl_module, "strict_loading", True))
             return
         self._restored = restored
         # Lightning has loaded "state_dict", the EMA, into the sharded module already. The new EMA starts with these values.
@@ -225,7 +232,7 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
         if self.ema is not None:
             self.ema.fence()
 
-    def _hear_of_weights(self, trainer: Any, pl_module: Any) -> Callable[[], None]:
+    def _hear_of_weights(self, trainer: Any, pl_module: Any, hooks: ExitStack) -> None:
         """Puts the EMA into checkpoints with the weights alone, of which Lightning tells the module, but not its callbacks."""
         attributes, own = vars(pl_module), pl_module.on_save_checkpoint
         before = attributes.get("on_save_checkpoint")
@@ -243,8 +250,8 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
             else:
                 attributes["on_save_checkpoint"] = before
 
+        hooks.callback(restore)
         attributes["on_save_checkpoint"] = _Hook(on_save_checkpoint, (before,) if before else (type(pl_module).on_save_checkpoint, pl_module))
-        return restore
 
     def _add_average(self, trainer: Any, checkpoint: dict[str, Any]) -> None:
         assert self.ema is not None
@@ -288,8 +295,8 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
             self._hooks.close()
             self._hooks = None
         if self.ema is not None:
-            self.ema.close()
-            self.ema = None
+            ema, self.ema = self.ema, None
+            ema.close()
 
 
 class _Hook:
@@ -304,6 +311,11 @@ class _Hook:
 
     def __reduce__(self) -> tuple[Any, ...]:
         return functools.partial, self._original
+
+
+def _swaps_weights(callback: Any) -> bool:
+    """Lightning has WeightAveraging since 2.6 only, and in two packages."""
+    return isinstance(callback, EMACallback) or any(kind.__name__ == "WeightAveraging" for kind in type(callback).__mro__)
 
 
 def _is_shard(tensor: Any) -> bool:

@@ -12,9 +12,10 @@ from __future__ import annotations
 
 import copy
 import functools
+import inspect
 import os
 import shutil
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -23,7 +24,7 @@ import torch
 
 from . import migrate
 from ._adapters.for_callbacks import CallbackEMA
-from ._callbacks import training_goes_on
+from ._callbacks import check_alone, check_version, training_goes_on
 from ._ema.arguments import name_of, number
 from ._metric_choice import MetricChoice
 from ._models.modules import unwrap
@@ -31,14 +32,17 @@ from ._models.validation import Validation, guarding_modes
 from ._ranks.shard_values import fill_sharded
 from ._score_feed import STEP, Row, row_of
 from ._scores import Lower
-from ._warn import warn
+from ._warn import UsageWarning, warn
 from .torch import ModelEMA  # noqa: F401  # scripts that import only this module use emad.torch, too
 
 try:
-    from transformers import TrainerCallback
+    from transformers import Trainer, TrainerCallback, __version__
+    from transformers.integrations import rewrite_logs
     from transformers.trainer_utils import get_last_checkpoint
 except ImportError as error:
     raise ImportError("emad.transformers needs Hugging Face's Trainer: run 'pip install \"transformers[torch]\"'") from error
+
+check_version("transformers", __version__)
 
 _FOLDER = "ema"  # in the directory of each checkpoint
 _WEIGHTS = "model.safetensors"
@@ -71,7 +75,8 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
 
     Each checkpoint has the EMA in its directory "ema", which ``from_pretrained()`` loads. After ``train()`` the model holds the EMA, so
     ``save_model()`` saves it: that of the best checkpoint with ``load_best_model_at_end``, else the last one. Of a model with a PEFT
-    adapter the trained parameters are averaged, and PEFT loads that directory.
+    adapter the trained parameters are averaged, and PEFT loads that directory. If Ctrl-C or an error ends ``train()``, the model keeps its
+    raw weights so that training can continue, while ``evaluate()`` and ``save_model()`` both use the EMA.
 
     With ``resume_from_checkpoint=`` the EMA resumes exactly from the checkpoint, in all profiles, and keeps its scores up to that step.
     Without it, a previous run under the name is archived.
@@ -87,6 +92,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
 
     Raises:
         TypeError: The Trainer was not given.
+        ValueError: From ``train()``, if the Trainer has a second ``EMACallback``. Use ``profiles=`` for further decays.
     """
 
     def __init__(
@@ -108,6 +114,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
         self._arguments = {**arguments, "name": name_of(name), "decay": number(decay, "decay")}
         self._trainer = trainer
         self._resumed: str | bool | None = None
+        self._is_stopped = False  # Ctrl-C or an error has ended train()
         self._validation = Validation()
         self._hooks = ExitStack()  # undoes what the callback has attached to the optimizer
         self._choice = MetricChoice(metrics, lower, prefix="eval_")
@@ -118,6 +125,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
         trainer.train = self._train_from
         trainer.evaluate = self._evaluate_average
         trainer.save_model = self._save_both
+        _check_private_uses()
 
     def save(self, folder: str | os.PathLike[str]) -> None:
         """Saves the EMA as it is now, for ``from_pretrained()``.
@@ -134,7 +142,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
         path = Path(folder)
         path.mkdir(parents=True, exist_ok=True)
         model = unwrap(self._trainer.model)
-        parts = [getattr(model, "config", None), getattr(model, "generation_config", None), self._trainer.processing_class]
+        parts = [getattr(model, "config", None), getattr(model, "generation_config", None), getattr(self._trainer, "processing_class", None)]
         if self._has_adapter:
             self._save_adapter(path)
             parts = []
@@ -144,7 +152,9 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
         self.ema.save(path / _WEIGHTS, tied_once=True)
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        check_alone(self, (one for one in self._trainer.callback_handler.callbacks if isinstance(one, EMACallback)))
         self._close()  # the EMA of a run that an error has ended
+        self._is_stopped = False
         kind = _TrainedEMA if self._has_adapter else CallbackEMA
         self.ema = kind(self._trainer.model_wrapped, optimizer=self._trainer.optimizer, **self._arguments)
         self._hooks.enter_context(guarding_modes([self._trainer.optimizer], self._validation, lambda: self._running().fence()))
@@ -206,13 +216,18 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
 
     def _train_from(self, resume_from_checkpoint: Any = None, *arguments: Any, **options: Any) -> Any:
         self._resumed = resume_from_checkpoint
-        return self._train(resume_from_checkpoint, *arguments, **options)
+        try:
+            return self._train(resume_from_checkpoint, *arguments, **options)
+        except BaseException:
+            self._is_stopped = True
+            raise
 
     def _save_both(self, output_dir: str | None = None, *arguments: Any, **options: Any) -> Any:
         """Saves the EMA before the model: if the process is killed meanwhile, each checkpoint that is there has its EMA."""
         if output_dir is not None and options.get("_internal_call") and self.ema is not None:
             self._save_average(Path(output_dir))
-        return self._save_model(output_dir, *arguments, **options)
+        save = functools.partial(self._save_model, output_dir, *arguments, **options)
+        return self._with_average(save, "this saves the raw weights") if self._is_stopped else save()
 
     def _save_average(self, checkpoint: Path) -> None:
         assert self.ema is not None
@@ -239,23 +254,30 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
         """Saves the averaged adapter as the Trainer saves one, so that PEFT loads it."""
         assert self.ema is not None
         with self.ema.average_parameters(self._trainer.model_wrapped):
-            self._save_model(str(folder), _internal_call=True)
+            self._save_model(str(folder), **({"_internal_call": True} if _marks_checkpoints() else {}))
 
     @property
     def _has_adapter(self) -> bool:
         return hasattr(unwrap(self._trainer.model), "peft_config")
 
     def _evaluate_average(self, *arguments: Any, **options: Any) -> Any:
+        return self._with_average(functools.partial(self._evaluate, *arguments, **options), "this evaluation uses the raw weights")
+
+    def _with_average(self, call: Callable[[], Any], otherwise: str) -> Any:
+        """Makes a call while the model has the EMA's weights. otherwise: what the warning says if the EMA cannot be read."""
         if self.ema is None or self._validation.is_running:  # evaluate() calls itself for each of several datasets
-            return self._evaluate(*arguments, **options)
+            return call()
         model = self._trainer.model_wrapped
-        with training_goes_on("this evaluation uses the raw weights"):
-            self._validation.begin(model, functools.partial(self._following().average_parameters, model))
         try:
-            return self._evaluate(*arguments, **options)
-        finally:
+            with training_goes_on(otherwise):
+                self._validation.begin(model, functools.partial(self._following().average_parameters, model))
+            result = call()
             self._validation.end()
-            self._choice.check()
+        except BaseException:  # not `finally`, which Ctrl-C could interrupt before it has begun
+            self._validation.end()
+            raise
+        self._choice.check()
+        return result
 
     def _running(self) -> CallbackEMA:
         assert self.ema is not None
@@ -268,5 +290,18 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
     def _close(self) -> None:
         self._hooks.close()
         if self.ema is not None:
-            self.ema.close()
-            self.ema = None
+            ema, self.ema = self.ema, None
+            ema.close()
+
+
+def _marks_checkpoints() -> bool:
+    """Whether the Trainer tells save_model() that it is saving a checkpoint."""
+    return "_internal_call" in inspect.signature(Trainer.save_model).parameters
+
+
+def _check_private_uses() -> None:
+    """Warns of what the callback cannot do because this release of transformers works in another way inside."""
+    if not _marks_checkpoints():
+        warn(f"with transformers {__version__} the EMA is saved after the model, so a checkpoint of a killed job may lack it", UsageWarning)
+    if STEP not in rewrite_logs({_Tag(STEP): 0}):
+        warn(f"with transformers {__version__} the loggers show the scores of other processes under other names than 'ema/NAME'", UsageWarning)

@@ -60,6 +60,15 @@ def test_lightning_s_own_callback_runs_with_emad_s_class(daemon: Any, name: str,
         assert_close(checkpoint(tmp_path / "ours", epoch)["state_dict"], checkpoint(tmp_path / "theirs", epoch)["state_dict"])
 
 
+@pytest.mark.parametrize("second", [EMACallback, EMAWeightAveraging])
+def test_a_second_averaging_callback_is_refused_before_the_first_step(callback: EMACallback, tmp_path: Path, second: Any) -> None:
+    net = Net()
+    before = net.layers[0].weight.detach().clone()
+    with pytest.raises(ValueError, match="profiles="):
+        train(tmp_path, callback, 1, net, more=[second()])
+    assert torch.equal(net.layers[0].weight, before)
+
+
 def test_a_training_is_continued_exactly(callback: EMACallback, tmp_path: Path) -> None:
     """Also where the daemon's average is beyond the checkpoint, and from a checkpoint of Lightning's own callback."""
     whole = train(tmp_path / "whole", callback, 3)

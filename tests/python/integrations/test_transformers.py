@@ -123,6 +123,43 @@ def test_each_checkpoint_has_its_average_wherever_and_whenever_the_process_ends(
         assert len(found) == (1 if moment == "save" else 2)
 
 
+def test_a_second_callback_is_refused_before_the_first_step(daemon: Any, name: str, tmp_path: Path) -> None:
+    trainer = trainer_of(tmp_path, name, daemon.url)
+    trainer.add_callback(EMACallback(trainer, url=daemon.url))
+    with pytest.raises(ValueError, match="profiles="):
+        trainer.train()
+    assert trainer.state.global_step == 0
+
+
+def test_after_ctrl_c_the_saved_model_is_the_evaluated_one(daemon: Any, name: str, tmp_path: Path) -> None:
+    class CtrlC(transformers.TrainerCallback):
+        def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+            if state.global_step == 3:
+                raise KeyboardInterrupt
+
+    trainer = trainer_of(tmp_path, name, daemon.url)
+    trainer.add_callback(CtrlC())
+    with pytest.raises(KeyboardInterrupt):
+        trainer.train()
+    raw = {key: tensor.clone() for key, tensor in trainer.model.state_dict().items()}
+    trainer.save_model(str(tmp_path / "saved"))
+    assert loss_of(tmp_path / "saved") == pytest.approx(trainer.evaluate()["eval_b_loss"], rel=1e-4)
+    assert all(torch.equal(tensor, raw[key]) for key, tensor in trainer.model.state_dict().items())
+
+
+@pytest.mark.parametrize(
+    ("member", "other"),
+    [
+        ("transformers.Trainer.save_model", lambda self, output_dir=None: None),
+        ("emad.transformers.rewrite_logs", lambda logs: {f"train/{key}": value for key, value in logs.items()}),
+    ],
+)
+def test_a_release_that_works_otherwise_inside_gives_a_warning(monkeypatch: Any, tmp_path: Path, member: str, other: Any) -> None:
+    monkeypatch.setattr(member, other)
+    with pytest.warns(emad.UsageWarning, match=transformers.__version__):
+        trainer_of(tmp_path, "unused")
+
+
 def test_what_was_exported_or_applied_loads(daemon: Any, emactl: Path, name: str, tmp_path: Path) -> None:
     like, to, local, exported = (tmp_path / folder for folder in ("like", "to", "local", "exported"))
     torch.manual_seed(0)

@@ -16,6 +16,7 @@ from typing import Any
 
 import torch
 
+from .._warn import ModelWarning, warn
 from .modules import canonical_name
 
 Recipe = Any
@@ -38,8 +39,11 @@ def saved_as(module: torch.nn.Module, shapes: Mapping[str, Sequence[int]]) -> di
     found: dict[str, dict[str, Recipe]] = {}
     for prefix, model in _pretrained(module, ""):
         own = {name[len(prefix) :]: tuple(shape) for name, shape in shapes.items() if name.startswith(prefix)}
+        revert = _reverting()
+        if revert is None:
+            break
         try:
-            recipes = _traced(model, own)
+            recipes = _traced(revert, model, own)
         except Exception as error:  # noqa: BLE001 - a conversion may need real values, and the training must not depend on it
             _log.info("'emactl export --like' will match the tensors of %s by name only: %s", type(model).__name__, error)
             continue
@@ -69,9 +73,19 @@ def _of_base_model(prefix: str, model: Any, recipes: Mapping[str, Recipe]) -> tu
 # ---- tracing ---------------------------------------------------------------------------------------------------------
 
 
-def _traced(model: Any, shapes: Mapping[str, tuple[int, ...]]) -> dict[str, Recipe]:
+def _reverting() -> Any:
+    """The function with which save_pretrained() reverts conversions. None before transformers 5, which converts nothing."""
+    version = sys.modules["transformers"].__version__
+    try:
+        return importlib.import_module("transformers.core_model_loading").revert_weight_conversion
+    except (ImportError, AttributeError):
+        if int(version.partition(".")[0]) >= 5:
+            warn(f"with transformers {version}, 'emactl export --like' matches tensors by name only, and not those that it renames or fuses", ModelWarning)
+        return None
+
+
+def _traced(revert: Any, model: Any, shapes: Mapping[str, tuple[int, ...]]) -> dict[str, Recipe]:
     """The recipe of each tensor that save_pretrained() would write."""
-    revert = importlib.import_module("transformers.core_model_loading").revert_weight_conversion
     state = {name: torch.empty(shape, device="meta") for name, shape in shapes.items()}
     trace = Trace(state)
     with trace:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from typing import Any
 
@@ -24,7 +24,7 @@ class Validation:
     def __init__(self) -> None:
         self._written: set[str] = set()
         self._swap: tuple[torch.nn.Module, Swap] | None = None
-        self._stack = contextlib.ExitStack()
+        self._swapped: Generator[None, None, None] | None = None
 
     @property
     def is_running(self) -> bool:
@@ -33,13 +33,17 @@ class Validation:
 
     def begin(self, model: torch.nn.Module, swap: Swap) -> None:
         """Gives the model the EMA's weights. swap: makes the context manager that does it, such as ``average_parameters``."""
-        self._stack.enter_context(self._keeping_buffers(model, swap))
+        self.end()
+        # A generator, because closing one is right however far it has come when Ctrl-C arrives.
+        self._swapped = self._keeping_buffers(model, swap)
+        next(self._swapped)
         self._swap = model, swap
 
     def end(self) -> None:
         """Gives the model its own weights back, if it does not have them."""
         self._swap = None
-        self._stack.close()
+        if self._swapped is not None:
+            self._swapped.close()
 
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
@@ -58,27 +62,39 @@ class Validation:
     @contextlib.contextmanager
     def keeping_own_buffers(self, model: torch.nn.Module) -> Iterator[None]:
         """Whatever the with block copies into the model, the buffers that are not averaged keep their values."""
-        own = [(place, place.raw().detach().clone()) for place in _buffers_of(model) if self._stays(place)]
-        yield
-        _write(own)
+        own = self._own_buffers(model)
+        try:
+            yield
+            _write(own)
+        except BaseException:  # also Ctrl-C while they are written
+            _write(own)
+            raise
 
     def _stays(self, place: Place) -> bool:
         return canonical_name(place.name) in self._written or not (place.raw().is_floating_point() or place.raw().is_complex())
 
-    @contextlib.contextmanager
-    def _keeping_buffers(self, model: torch.nn.Module, swap: Swap) -> Iterator[None]:
-        written: list[tuple[Place, torch.Tensor]] = []
-        with contextlib.ExitStack() as stack:
-            stack.callback(_write, written)
-            with self.keeping_own_buffers(model):
-                stack.enter_context(swap())
+    def _own_buffers(self, model: torch.nn.Module) -> list[tuple[Place, torch.Tensor]]:
+        return [(place, place.raw().detach().clone()) for place in _buffers_of(model) if self._stays(place)]
+
+    def _keeping_buffers(self, model: torch.nn.Module, swap: Swap) -> Generator[None, None, None]:
+        own, written = self._own_buffers(model), []
+        with swap():
+            _write(own)
             before = [(place, place.raw(), place.raw().detach().clone()) for place in _buffers_of(model)]
-            yield
+            with contextlib.suppress(GeneratorExit):
+                yield
             for place, tensor, value in before:
                 now = place.found()
-                if now is not None and (now is not tensor or not torch.equal(now, value)):
+                if now is not None and (now is not tensor or not _is_same(now, value)):
                     self._written.add(canonical_name(place.name))
                     written.append((place, now.detach().clone()))
+        _write(written)
+
+
+def _is_same(one: torch.Tensor, other: torch.Tensor) -> bool:
+    if one.element_size() == other.element_size() == 1:  # PyTorch cannot compare float8 on every device
+        return torch.equal(one.view(torch.uint8), other.view(torch.uint8))
+    return torch.equal(one, other)
 
 
 def _buffers_of(model: torch.nn.Module) -> list[Place]:
@@ -112,8 +128,8 @@ def guarding_modes(optimizers: Iterable[Any], validation: Validation, fence: Cal
         for optimizer in map(_innermost, optimizers):
             for name in ("train", "eval"):
                 if callable(getattr(type(optimizer), name, None)) and name not in vars(optimizer):
-                    vars(optimizer)[name] = guarded(getattr(optimizer, name))
                     stack.callback(vars(optimizer).pop, name, None)
+                    vars(optimizer)[name] = guarded(getattr(optimizer, name))
         yield
 
 

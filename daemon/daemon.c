@@ -37,6 +37,7 @@
 #include "daemon/reload.h"
 #include "daemon/signals.h"
 #include "daemon/sockets.h"
+#include "daemon/storage.h"
 #include "daemon/threads.h"
 #include "daemon/time_now.h"
 #include "daemon/timers.h"
@@ -121,7 +122,7 @@ static int start(struct daemon *daemon, struct reason *reason)
 	if (!code)
 		facts_init(daemon);
 	if (!code)
-		code = threads_claim_state(daemon, reason);
+		code = storage_open(daemon, reason);
 	if (!code)
 		code = threads_start(daemon, reason);
 	if (!code)
@@ -133,6 +134,7 @@ static int start(struct daemon *daemon, struct reason *reason)
 	signals_start(daemon);
 	timers_start(daemon);
 	unused_start(daemon);
+	storage_watch(daemon);
 	loop_start(daemon);
 	reload_warn(daemon);
 	code = threads_recover_memory(daemon, reason);
@@ -182,6 +184,7 @@ static void stop(struct daemon *daemon)
 		;
 	(void)uv_loop_close(&daemon->loop);
 	waker_finish(&daemon->wake);
+	storage_finish(daemon);
 	sockets_finish(daemon);
 	runtime_close(&daemon->runtime);
 	systemd_handed_finish(&daemon->handed);
@@ -193,7 +196,8 @@ int daemon_run(const struct options *options, struct config *config, struct reas
 		.options = options,
 		.config = config,
 		.runtime = { .lock_fd = -1 },
-		.state_lock_fd = -1,
+		.state = { .lock_fd = -1 },
+		.mounts = { .fd = -1 },
 		.users_fd = -1,
 		.attach_listener_fd = -1,
 		.reason = reason,

@@ -15,6 +15,7 @@
 #include "daemon/core/service/service.h"
 #include "daemon/daemon_log.h"
 #include "daemon/io/runtime.h"
+#include "daemon/io/state_directory.h"
 #include "daemon/io/systemd.h"
 #include "daemon/io/waker.h"
 #include "daemon/network_files.h"
@@ -64,7 +65,13 @@ struct daemon {
 	struct service_facts facts;
 	struct network_files *network; /* owned; the core borrows from it */
 	char state_dir[CONFIG_PATH_BYTES_MAX];
-	int state_lock_fd; /* belongs to the files thread once that runs */
+	struct state_directory state; /* belongs to the files threads once they run */
+	struct mount_watch {
+		uv_poll_t poll;
+		int fd; /* -1: mounts are not watched */
+		uint64_t mount_id;
+		char path[PATH_MAX]; /* of the state directory, without links */
+	} mounts;
 	char segments_dir[CONFIG_PATH_BYTES_MAX];
 	struct systemd_handed handed;
 	struct systemd_notifier *notifier; /* owned; NULL: there is no service manager */

@@ -111,27 +111,12 @@ static void on_say(void *context, enum event_severity severity, const char *text
 	daemon_log_say(&daemon->daemon_log, severity, text);
 }
 
-/* The files thread calls this. */
-static void on_lacking(void *context, const char *text)
-{
-	on_say(context, EVENT_WARNING, text);
-}
-
 /* The files thread calls this before each job. */
 static int on_claim(void *context, struct reason *reason)
 {
 	struct daemon *daemon = context;
 
-	return runtime_state_lock(daemon->state_dir, &daemon->state_lock_fd, reason);
-}
-
-int threads_claim_state(struct daemon *daemon, struct reason *reason)
-{
-	struct reason why = { "" };
-
-	if (!daemon->state_dir[0] || on_claim(daemon, &why) != -EEXIST)
-		return 0;
-	return reason_set(reason, -EEXIST, "%s", why.text);
+	return state_directory_renew(&daemon->state, reason);
 }
 
 static int files_begin(struct daemon *daemon, struct reason *reason)
@@ -142,7 +127,7 @@ static int files_begin(struct daemon *daemon, struct reason *reason)
 		return reason_set(reason, code, "cannot create the thread that writes files: %s: %s",
 		                  strerror(-code), thread_room_hint());
 	files_guard(daemon->files, on_claim, daemon);
-	files_listen(daemon->files, on_lacking, daemon);
+	files_trust(daemon->files, &daemon->state.owner);
 	files_limit(daemon->files, daemon->config->checkpoint_bytes_per_s);
 	return 0;
 }
@@ -241,7 +226,7 @@ void threads_stop(struct daemon *daemon, uint32_t timeout_ms)
 			memory_leave(daemon->maker);
 		service_destroy(daemon->service);
 		memory_stop(daemon->maker);
-		runtime_state_unlock(daemon->state_dir, &daemon->state_lock_fd);
+		state_directory_close(&daemon->state);
 	} else {
 		daemon_log_say(&daemon->daemon_log, EVENT_WARNING,
 		               "the disk does not answer: a file is left half-written");

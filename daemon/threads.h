@@ -14,9 +14,6 @@ int threads_start(struct daemon *daemon, struct reason *reason);
 /* Hands all the memory that earlier daemons have left to the service. */
 int threads_recover_memory(struct daemon *daemon, struct reason *reason);
 
-/* Locks the state directory. Fails only if another daemon has it (-EEXIST): anything else that is wrong with it may pass. */
-int threads_claim_state(struct daemon *daemon, struct reason *reason);
-
 /* Ends the threads, and with them the service, whose memory they use. Call it also if only some have started. */
 void threads_stop(struct daemon *daemon, uint32_t timeout_ms);
 

@@ -24,6 +24,7 @@
 #include "client/emad.h"
 #include "client/connection/error.h"
 #include "client/connection/wait.h"
+#include "proto/system/filesystem.h"
 
 extern char **environ;
 
@@ -65,6 +66,17 @@ static int folder_make(const char *path, struct reason *reason)
 	return 0;
 }
 
+/* Makes the state directory, unless the last daemon had it on a mount that is missing now, and would hide it later. */
+static int state_directory_make(const struct own_daemon *own, struct reason *reason)
+{
+	char mount_point[PATH_MAX];
+
+	if (access(own->state_dir, F_OK) != 0 && filesystem_recall(own->runtime_dir, own->state_dir, mount_point) &&
+	    !filesystem_is_mounted(mount_point))
+		return 0;
+	return folder_make(own->state_dir, reason);
+}
+
 /* Opens the runtime directory, which must be this user's alone, and waits while another process is starting a daemon there. */
 static int turn_take(const struct own_daemon *own, int64_t deadline_ms, int *ret_turn, struct reason *reason)
 {
@@ -83,7 +95,7 @@ static int turn_take(const struct own_daemon *own, int64_t deadline_ms, int *ret
 		                  "a daemon",
 		                  own->runtime_dir);
 	}
-	while (flock(fd, LOCK_EX | LOCK_NB) != 0) {
+	while (filesystem_lock(fd, LOCK_EX | LOCK_NB) != 0) {
 		if (wait_left_ms(deadline_ms) == 0) {
 			close(fd);
 			return reason_set(reason, STATUS_ETIMEOUT, "another process is still starting the daemon at %s", own->socket_path);
@@ -309,7 +321,7 @@ static int daemon_ensure(const struct own_daemon *own, bool stays, int64_t deadl
 
 int daemon_start(const struct own_daemon *own, bool stays, int64_t deadline_ms, struct reason *reason)
 {
-	int turn = -1, code = folder_make(own->state_dir, reason);
+	int turn = -1, code = state_directory_make(own, reason);
 
 	if (code == 0)
 		code = turn_take(own, deadline_ms, &turn, reason);
@@ -344,7 +356,7 @@ int daemon_become(const struct own_daemon *own, int64_t deadline_ms, struct reas
 	char program[PATH_MAX], settings[PATH_MAX], pid[16];
 	/* If the descriptor is open already, it may be from a service manager, and stays. */
 	const bool has_place = fcntl(STDIN_FILENO, F_DUPFD_CLOEXEC, HANDED_FD) == HANDED_FD;
-	int turn = -1, code = folder_make(own->state_dir, reason);
+	int turn = -1, code = state_directory_make(own, reason);
 
 	program_find(program);
 	settings_find(settings);

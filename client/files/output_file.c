@@ -3,6 +3,8 @@
  */
 #include "client/files/output_file.h"
 
+#include "proto/system/filesystem.h"
+
 #include <errno.h>
 #include <fcntl.h>
 #include <inttypes.h>
@@ -90,7 +92,7 @@ int output_file_commit(struct output_file *file, struct reason *reason)
 		return file_errno(file, "close the temporary file", reason);
 	if (renameat(file->directory, file->temporary, file->directory, file->name) < 0)
 		return file_errno(file, "rename the temporary file", reason);
-	if (fsync(file->directory) < 0)
+	if (filesystem_sync_directory(file->directory) < 0)
 		return file_errno(file, "sync the directory", reason);
 	return 0;
 }

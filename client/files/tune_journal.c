@@ -4,6 +4,7 @@
 #include "client/files/tune_journal.h"
 
 #include "client/files/input_file.h"
+#include "proto/system/filesystem.h"
 #include "proto/util/number.h"
 
 #include <errno.h>
@@ -19,8 +20,7 @@ int tune_journal_open(const char *path, bool restart, FILE **ret_journal, struct
 
 	if (!journal)
 		return reason_set(reason, -errno, "cannot open %s: %s", input_file_name(path), status_text(-errno));
-	/* Some network file systems have no locks. The search works without. */
-	if (flock(fileno(journal), LOCK_EX | LOCK_NB) < 0 && errno == EWOULDBLOCK)
+	if (filesystem_lock(fileno(journal), LOCK_EX | LOCK_NB) < 0 && errno == EWOULDBLOCK)
 		code = reason_set(reason, -EBUSY, "the same search is already running: another process has locked %s", input_file_name(path));
 	else if (restart && ftruncate(fileno(journal), 0) < 0)
 		code = reason_set(reason, -errno, "cannot truncate %s: %s", input_file_name(path), status_text(-errno));

@@ -1,6 +1,5 @@
 /*
- * The runtime directory: where the sockets are, and the lock that makes this daemon the only one in it. The state
- * directory has such a lock, too: a file with the pid of its holder, locked until the holder ends in whatever way.
+ * The runtime directory: where the sockets are, and the lock that makes this daemon the only one in it.
  */
 #pragma once
 
@@ -29,13 +28,3 @@ int runtime_renew(struct runtime *runtime, struct reason *reason);
 
 /* Removes the lock file and lets go of the lock. */
 void runtime_close(struct runtime *runtime);
-
-/*
- * Makes the state directory if it is not there (parents not), locks it, and closes it to others. *lock_fd is -1, or a lock taken before.
- * That lock stays if the same directory is still at the path: another file system may have been mounted there. -EEXIST with the pid of the
- * daemon that has the lock, -errno with a sentence: *lock_fd is -1 then.
- */
-int runtime_state_lock(const char *state_dir, int *lock_fd, struct reason *reason);
-
-/* Removes the lock file and lets go of the lock; *lock_fd may be -1. */
-void runtime_state_unlock(const char *state_dir, int *lock_fd);

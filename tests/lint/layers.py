@@ -13,7 +13,7 @@ import lint
 MAY_INCLUDE = (
     ("proto/", ("proto/",)),
     ("daemon/core/", ("proto/", "daemon/core/")),
-    ("daemon/io/common/", ("proto/", "daemon/core/")),  # what several folders of daemon/io/ need
+    ("daemon/io/common/", ("proto/", "daemon/core/", "daemon/io/common/")),  # what several folders of daemon/io/ need
     ("daemon/io/store/", ("proto/", "daemon/core/", "daemon/io/common/", "daemon/io/store/")),  # one subject in several files
     ("daemon/io/http/", ("proto/", "daemon/core/", "daemon/io/common/", "daemon/io/http/")),
     ("daemon/io/memory/", ("proto/", "daemon/core/", "daemon/io/common/", "daemon/io/memory/")),
@@ -124,7 +124,7 @@ def check_jansson(files):
 def check_purity(files):
     findings = []
     for path, text in sources(files).items():
-        if not path.startswith(PURE):
+        if not path.startswith(PURE) or path.startswith("proto/system/"):
             continue
         for match in INCLUDE.finditer(text):
             if match.group(1) == "<" and match.group(2) not in PURE_HEADERS:

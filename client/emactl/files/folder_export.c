@@ -8,6 +8,7 @@
 #include "client/emactl/files/packing.h"
 #include "client/emactl/files/weights_file.h"
 #include "client/view/view.h"
+#include "proto/system/filesystem.h"
 #include "proto/wire/layout.h"
 
 #include <errno.h>
@@ -288,7 +289,7 @@ static int component_write(struct job *job, uint32_t index, struct reason *reaso
 		code = new_folder_copy_weights(&inner.folder, path, reason);
 		code = code ? code : new_folder_copy(&inner.folder, path, reason);
 	}
-	if (!code && fsync(inner.folder.fd) < 0)
+	if (!code && filesystem_sync_directory(inner.folder.fd) < 0)
 		code = reason_set(reason, -errno, "cannot write the directory %s: %s", name, strerrordesc_np(errno));
 	close(inner.folder.fd);
 	job->done_bytes = inner.done_bytes;

@@ -4,6 +4,7 @@
 #include "client/emactl/files/new_folder.h"
 
 #include "client/emactl/files/weights_folder.h"
+#include "proto/system/filesystem.h"
 #include "proto/util/name.h"
 
 #include <dirent.h>
@@ -62,19 +63,49 @@ static int parent_bytes(const char *path)
 	return slash ? (int)(slash + 1 - path) : 0;
 }
 
-/* Makes a name for a temporary folder beside a path. tag: a part of the name; NULL: a random one. */
-static int temporary_name(const char *path, const char *tag, char **ret_name, struct reason *reason)
+/* Makes a free name beside a path. With `is_tagged` it has the path's name in it, by which leftovers_remove finds it. */
+static int temporary_name(const char *path, bool is_tagged, char **ret_name, struct reason *reason)
 {
-	char random_tag[24];
 	uint64_t random = 0;
 
-	if (!tag && getrandom(&random, sizeof(random), 0) != sizeof(random))
+	if (getrandom(&random, sizeof(random), 0) != sizeof(random))
 		return path_errno(path, "get random numbers for", reason);
-	snprintf(random_tag, sizeof(random_tag), "%016" PRIx64, random);
-	if (asprintf(ret_name, "%.*s%s%s%s", parent_bytes(path), path, TEMPORARY_BEGIN, tag ? tag : random_tag, TEMPORARY_END) >= 0)
+	if (asprintf(ret_name, "%.*s%s%s%016" PRIx64 "%s", parent_bytes(path), path, TEMPORARY_BEGIN,
+		     is_tagged ? path + parent_bytes(path) : "", random, TEMPORARY_END) >= 0)
 		return 0;
 	*ret_name = NULL;
 	return -ENOMEM;
+}
+
+/*
+ * Removes what earlier replacements of a folder have left, as far as it can: they were killed, or NFS has kept a file
+ * that was still open. `temporary` is a tagged name for that folder.
+ */
+static void leftovers_remove(const char *temporary)
+{
+	enum { RANDOM_DIGITS = 16 };
+	const int parent = parent_bytes(temporary);
+	const char *name = temporary + parent;
+	const size_t common = strlen(name) - RANDOM_DIGITS - strlen(TEMPORARY_END);
+	char path[PATH_MAX];
+	struct dirent **entries;
+	int count;
+
+	snprintf(path, sizeof(path), "%.*s.", parent, temporary);
+	count = scandir(path, &entries, NULL, NULL);
+	for (int i = 0; i < count; i++) {
+		const char *other = entries[i]->d_name;
+
+		/* Earlier releases had no random digits in the name. */
+		if (strncmp(other, name, common) == 0 && new_folder_is_temporary(other) &&
+		    (strlen(other) == strlen(name) || strlen(other) == strlen(name) - RANDOM_DIGITS)) {
+			snprintf(path, sizeof(path), "%.*s%s", parent, temporary, other);
+			(void)folder_remove(path, NULL);
+		}
+		free(entries[i]);
+	}
+	if (count >= 0)
+		free(entries);
 }
 
 bool new_folder_is_temporary(const char *name)
@@ -89,14 +120,10 @@ int new_folder_begin(const char *path, bool replaces, struct new_folder *ret_fol
 
 	if (!code && !replaces && access(folder.path, F_OK) == 0 && !is_empty_folder(folder.path))
 		code = reason_set(reason, -EEXIST, "%s exists and is not an empty directory: name a new one", path);
-	/*
-	 * If another folder is replaced, the temporary one has the same name each time. So the next program finds what a killed one
-	 * has left.
-	 */
 	if (!code)
-		code = temporary_name(folder.path, replaces ? folder.path + parent_bytes(folder.path) : NULL, &folder.temporary, reason);
+		code = temporary_name(folder.path, replaces, &folder.temporary, reason);
 	if (!code && replaces)
-		code = folder_remove(folder.temporary, reason);
+		leftovers_remove(folder.temporary);
 	if (!code && mkdir(folder.temporary, 0777) < 0)
 		code = path_errno(path, "create a directory for", reason);
 	if (!code) {
@@ -117,7 +144,7 @@ static int parent_sync(const char *path, struct reason *reason)
 
 	if (asprintf(&parent, "%.*s.", parent_bytes(path), path) > 0) {
 		fd = open(parent, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
-		code = fd < 0 || fsync(fd) < 0 ? path_errno(path, "sync", reason) : 0;
+		code = fd < 0 || filesystem_sync_directory(fd) < 0 ? path_errno(path, "sync", reason) : 0;
 	}
 	if (fd >= 0)
 		close(fd);
@@ -129,11 +156,17 @@ int new_folder_commit(struct new_folder *folder, struct reason *reason)
 {
 	int code = 0;
 
-	if (fsync(folder->fd) < 0)
+	if (filesystem_sync_directory(folder->fd) < 0)
 		return path_errno(folder->path, "sync", reason);
 	if (folder->replaces && access(folder->path, F_OK) == 0) {
-		if (renameat2(AT_FDCWD, folder->temporary, AT_FDCWD, folder->path, RENAME_EXCHANGE) < 0)
-			return path_errno(folder->path, "atomically exchange (a local file system can) the new directory and", reason);
+		char *spare = NULL;
+
+		code = temporary_name(folder->path, true, &spare, reason);
+		if (!code && filesystem_exchange(folder->temporary, folder->path, spare) < 0)
+			code = path_errno(folder->path, "replace", reason);
+		free(spare);
+		if (code)
+			return code;
 		code = parent_sync(folder->path, reason);
 		/* The two have changed places, so this removes the old folder. */
 		new_folder_abandon(folder);
@@ -151,12 +184,12 @@ int new_folder_commit(struct new_folder *folder, struct reason *reason)
 int new_folder_discard(const char *path, struct reason *reason)
 {
 	char *temporary = NULL;
-	int code = temporary_name(path, NULL, &temporary, reason);
+	int code = temporary_name(path, false, &temporary, reason);
 
 	if (!code && rename(path, temporary) < 0)
 		code = path_errno(path, "remove", reason);
 	if (!code)
-		code = folder_remove(temporary, reason);
+		(void)folder_remove(temporary, NULL);
 	free(temporary);
 	return code;
 }
@@ -178,8 +211,8 @@ static int entry_remove(const char *path, const struct stat *facts, int type, st
 {
 	(void)facts;
 	(void)type;
-	(void)place;
-	return remove(path) < 0 && errno != ENOENT ? -1 : 0;
+	/* Goes on after a failure, so that one file which must stay does not keep all others. The top reports it. */
+	return remove(path) < 0 && errno != ENOENT && place->level == 0 ? -1 : 0;
 }
 
 int folder_remove(const char *path, struct reason *reason)
@@ -262,7 +295,7 @@ static int entries_copy(int to_folder, const char *from, int depth, struct reaso
 	}
 	if (count >= 0)
 		free(entries);
-	if (!code && fsync(to_folder) < 0)
+	if (!code && filesystem_sync_directory(to_folder) < 0)
 		code = path_errno(from, "copy", reason);
 	return code;
 }

@@ -39,7 +39,10 @@ int new_folder_copy_weights(const struct new_folder *folder, const char *from, s
 /* Whether a name is that of a folder which was never finished. */
 bool new_folder_is_temporary(const char *name);
 
-/* Removes a folder. It gets another name first, so that nobody finds a part of it. */
+/*
+ * Removes a folder. It gets another name first, so that nobody finds a part of it. What cannot be deleted yet
+ * stays under that name.
+ */
 int new_folder_discard(const char *path, struct reason *reason);
 
 /* Removes a file, or a folder with all that is in it. It is no error if there is none. -errno with a sentence. */

@@ -9,6 +9,7 @@
 #include "client/emactl/files/weights_file.h"
 #include "client/emactl/files/weights_folder.h"
 #include "client/emactl/publish/published.h"
+#include "proto/system/filesystem.h"
 
 #include <errno.h>
 #include <fcntl.h>
@@ -409,7 +410,7 @@ static int parent_lock(const char *to)
 
 	free(path);
 	if (fd >= 0)
-		flock(fd, LOCK_EX);
+		(void)filesystem_lock(fd, LOCK_EX);
 	return fd;
 }
 

@@ -5,6 +5,7 @@
 
 #include "client/emactl/files/new_folder.h"
 #include "client/emactl/files/weights_folder.h"
+#include "proto/system/filesystem.h"
 
 #include <dirent.h>
 #include <errno.h>
@@ -72,7 +73,7 @@ static int numbers_read(const char *path, bool removes, uint64_t **ret_numbers, 
 		if (!code && number > 0)
 			numbers[(*ret_count)++] = number;
 		if (!code && removes && new_folder_is_temporary(name) && asprintf(&leftover, "%s/%s", path, name) >= 0)
-			code = folder_remove(leftover, reason);
+			(void)folder_remove(leftover, NULL);
 		free(leftover);
 		free(entries[i]);
 	}
@@ -118,7 +119,7 @@ int published_open(const char *path, struct published *ret_published, struct rea
 	published.lock = folder < 0 ? -1 : openat(folder, LOCK, O_RDWR | O_CREAT | O_CLOEXEC, 0666);
 	if (published.lock < 0)
 		code = published_errno(path, "create files", reason);
-	else if (flock(published.lock, LOCK_EX | LOCK_NB) < 0)
+	else if (filesystem_lock(published.lock, LOCK_EX | LOCK_NB) < 0)
 		code = errno == EWOULDBLOCK ? reason_set(reason, -EBUSY, "another emactl publishes into %s", path)
 		                            : published_errno(path, "lock a file", reason);
 	else if (pread(published.lock, text, sizeof(text) - 1, 0) < 0)

@@ -81,6 +81,8 @@ int checkpoint_handle(struct call *call)
 		return no_state_directory(call);
 	if (!call->retried)
 		call->awaited = ++call->service->asks;
+	if (call->service->verifying_count > 0 && !call->service->stopping)
+		return CALL_WAIT;
 	if (!(call->request->present & REQUEST_HAS(model))) {
 		code = all_answer(call, call->awaited);
 	} else {

@@ -255,6 +255,41 @@ void service_checkpoint(struct service *service, const struct instant *now)
 	service_process_changes(service, now);
 }
 
+static void verified(struct service *service, const struct instant *now, struct model *model, struct store_job *job)
+{
+	(void)now;
+	service->verifying_count--;
+	if (!model || job->status != -ENOENT || model->checkpoint.version != job->checkpoint.version)
+		return;
+	service_event(service, EVENT_WARNING, model->name, 0,
+		      "%s: the state directory is on another mount, which lacks its checkpoint: it is written again",
+		      model->name);
+	on_disk_lose(model);
+	checkpoint_hasten(service, model);
+}
+
+void service_disk_changed(struct service *service, const struct instant *now)
+{
+	for (struct model *model = service->models; model; model = model->next) {
+		struct store_job *job;
+
+		if (!model_is_available(model) || model->checkpoint.version == 0 || run_name_is_read_only(model->name))
+			continue;
+		job = store_job_create(JOB_VERIFY, model->name, model);
+		if (!job) {
+			on_disk_lose(model);
+			continue;
+		}
+		job->checkpoint = (struct generation_name){model->checkpoint.step, model->checkpoint.version};
+		job->done = verified;
+		service->verifying_count++;
+		store_submit(service, now, job);
+	}
+	if (service->catalog->has_scanned)
+		service->catalog->scan_ms = now->monotonic_ms;
+	service_process_changes(service, now);
+}
+
 void service_stop(struct service *service, const struct instant *now)
 {
 	service->stopping = true;

@@ -53,6 +53,9 @@ void service_memory_made(struct service *service, const struct instant *now, str
 /* The workers have finished an update. */
 void service_applied(struct service *service, const struct instant *now, struct apply *apply);
 
+/* The state directory is on another mount now, which may lack the checkpoints that were written so far. */
+void service_disk_changed(struct service *service, const struct instant *now);
+
 /* The host has run a disk job. */
 void service_job_done(struct service *service, const struct instant *now, struct store_job *job);
 

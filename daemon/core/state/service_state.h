@@ -67,6 +67,7 @@ struct service {
 	bool room_comes; /* the next order for memory has to wait until idle models are evicted (eviction.h) */
 	struct segment_order *orders_late; /* owned; the orders that wait for that */
 	struct store_job *jobs; /* owned; those that the host has, and complete ones whose requests still wait */
+	uint32_t verifying_count; /* checkpoints that are looked for after service_disk_changed */
 	struct catalog *catalog; /* owned */
 	struct loader *loader;   /* owned */
 	struct remote_lease *remote_leases; /* owned */

@@ -3,17 +3,12 @@
  */
 #include "daemon/io/common/lock_holder.h"
 
-#include <errno.h>
+#include <stdbool.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <sys/stat.h>
 #include <unistd.h>
-
-bool lock_is_lacking(int error)
-{
-	return error == ENOLCK || error == ENOSYS || error == EOPNOTSUPP || error == EINVAL;
-}
 
 /*
  * Whether the process that has locked the file has another number here, or none. /proc/locks leaves out locks from elsewhere. If it

@@ -4,12 +4,7 @@
  */
 #pragma once
 
-#include <stdbool.h>
-
 enum { LOCK_HOLDER_BYTES = 96 };
-
-/* Whether flock has failed with an error that says that the file system has no locks. */
-bool lock_is_lacking(int error);
 
 /*
  * "pid 4711", or "which runs in another container or on another host (pid 1 there)". pid_fd: of the file with the pid, -1:

@@ -16,7 +16,7 @@ enum {
 };
 
 static const char *const TREES[] = { "checkpoints", "snapshots", "snapshot-labels" };
-static const char *const OWN_NAMES[] = { ".", "..", "checkpoints", "snapshots", "snapshot-labels", "emad.lock", "lost+found" };
+static const char *const OWN_NAMES[] = { ".", "..", "checkpoints", "snapshots", "snapshot-labels", "claims", "emad.lock", "lost+found" };
 
 static bool is_own(const char *name)
 {

@@ -11,7 +11,7 @@
 #include <sys/file.h>
 #include <unistd.h>
 
-#include "daemon/io/common/lock_holder.h"
+#include "proto/system/filesystem.h"
 
 /* ---- the state directory ----------------------------------------------------------------------------------------- */
 
@@ -21,12 +21,7 @@
  */
 static int root_lock(const struct files_place *place, int fd)
 {
-	if (place->calls->flock(fd, LOCK_SH | LOCK_NB) == 0)
-		return 0;
-	if (!lock_is_lacking(errno))
-		return -1;
-	files_lacks_note(place, FILES_LACKS_LOCKS);
-	return 0;
+	return place->calls->flock(fd, LOCK_SH | LOCK_NB) == 0 || filesystem_is_unsupported(errno) ? 0 : -1;
 }
 
 /* Brings the directory's name to the disk, even if the directory was there: the daemon that made it may have been killed before. */
@@ -54,29 +49,36 @@ static int root_furnish(const struct files_place *place, int root, struct reason
 	return 0;
 }
 
-/* Fails only if another daemon has the directory. If it cannot be locked, as on a full disk, the job is tried all the same. */
+/*
+ * Fails only if another daemon has the directory, or its mount has gone. If it cannot be locked, as on a full disk, the
+ * job is tried all the same.
+ */
 static int root_claim(const struct files_place *place, struct reason *reason)
 {
-	struct reason why = { "" };
+	struct reason why = {""};
+	const int code = place->claim ? place->claim(place->claim_context, &why) : 0;
 
-	if (!place->claim || place->claim(place->claim_context, &why) != -EEXIST)
+	if (code != -EEXIST && code != -ENODEV)
 		return 0;
-	return reason_set(reason, -EBUSY, "%s", why.text);
+	return reason_set(reason, code == -EEXIST ? -EBUSY : code, "%s", why.text);
 }
 
 static int root_open(const struct files_place *place, bool makes, struct reason *reason, int *ret_root)
 {
 	const struct files_calls *calls = place->calls;
 	const char *state_dir = place->state_dir;
-	bool made = makes && calls->mkdir(state_dir, 0700) == 0;
-	int fd, code;
+	int fd, code = root_claim(place, reason);
+	bool made;
 
+	if (code)
+		return code;
+	made = makes && calls->mkdir(state_dir, 0700) == 0;
 	if (makes && !made && errno != EEXIST)
 		return files_failed(place, reason, "making the state directory", state_dir);
 	fd = calls->open(state_dir, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
 	if (fd < 0)
 		return files_failed(place, reason, "opening the state directory", state_dir);
-	code = root_claim(place, reason);
+	code = made ? root_claim(place, reason) : 0;
 	if (code)
 		;
 	else if (root_lock(place, fd) == 0)
@@ -113,7 +115,7 @@ static int open_in(const struct files_place *place, int parent, const char *name
 	/* Synchronises the name even if it was there: the daemon that made it may have been killed before it did so. */
 	if (calls->fstat(fd, &facts) != 0) {
 		code = files_failed(place, reason, "looking at the directory", path);
-	} else if (facts.st_uid != geteuid()) {
+	} else if (facts.st_uid != geteuid() && !(place->owner && facts.st_uid == *place->owner)) {
 		errno = EPERM;
 		code = files_failed(place, reason, "opening the directory", path);
 	} else if (makes && files_synchronise(place, parent) != 0) {

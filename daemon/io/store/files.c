@@ -28,13 +28,9 @@ struct files {
 	struct files_pace pace;
 	atomic_bool draining; /* jobs that have not begun are given back */
 	atomic_bool abandons; /* the file under way is given up too */
-	void (*say)(void *context, const char *text); /* NULL: nobody listens */
-	void *say_context;
 	pthread_mutex_t claim_lock;
 	int (*claim)(void *context, struct reason *reason); /* guarded by claim_lock */
 	void *claim_context;
-	_Atomic uint32_t lacks; /* what the file system refuses */
-	atomic_bool lacks_told;
 };
 
 void files_job_run(const struct files_place *place, struct store_job *job)
@@ -65,31 +61,12 @@ void files_job_run(const struct files_place *place, struct store_job *job)
 	(void)files_inspect_touched(place, job, &ignored);
 }
 
-/* Says once what the file system lacks. The first checkpoint has asked for everything. */
-static void lacks_tell(struct files *files, const struct store_job *job)
-{
-	uint32_t lacks = files->lacks;
-	struct reason text;
-
-	if (lacks == 0 || !files->say || (job->kind != JOB_SAVE && job->kind != JOB_SNAPSHOT) ||
-	    atomic_exchange(&files->lacks_told, true))
-		return;
-	reason_set(&text, 0, "the file system of the state directory '%.200s' %s%s%s: checkpoints are written all the same",
-	           files->place.state_dir,
-	           lacks & FILES_LACKS_SYNCHRONISING ? "cannot synchronise, so the newest checkpoint may be gone after a power cut" : "",
-	           lacks == FILES_LACKS_ALL ? "; it " : "",
-	           lacks & FILES_LACKS_LOCKS ? "cannot lock, so nothing keeps an emad on another host out of it" : "");
-	files->say(files->say_context, text.text);
-}
-
 static void job_run(void *context, struct work *work)
 {
 	struct files *files = context;
 	struct store_job *job = WORK_OWNER(work, struct store_job);
 	struct files_place place = files->place;
-	uint32_t lacks = 0;
 
-	place.lacks = &lacks;
 	place.space_hint = job->kind == JOB_SNAPSHOT
 				   ? "; make room, set keep= to thin what is kept, or use a larger snapshot="
 				   : "; make room, or lower checkpoint-keep";
@@ -98,8 +75,6 @@ static void job_run(void *context, struct work *work)
 		files_snapshots_refuse(job);
 	else
 		files_job_run(&place, job);
-	files->lacks |= lacks;
-	lacks_tell(files, job);
 }
 
 static void files_free(struct files *files)
@@ -163,10 +138,9 @@ void files_guard(struct files *files, int (*claim)(void *context, struct reason 
 	files->place.claim_context = files;
 }
 
-void files_listen(struct files *files, void (*say)(void *context, const char *text), void *context)
+void files_trust(struct files *files, const _Atomic uid_t *owner)
 {
-	files->say = say;
-	files->say_context = context;
+	files->place.owner = owner;
 }
 
 struct receiver {

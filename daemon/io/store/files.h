@@ -38,8 +38,8 @@ int files_start(const char *state_dir, const struct files_calls *calls, void (*w
 /* Sets a function that the thread calls before each job (place.h). Call it before the first job. */
 void files_guard(struct files *files, int (*claim)(void *context, struct reason *reason), void *context);
 
-/* Sets a function that the thread calls once for each thing that the file system cannot do. Call it before the first job. */
-void files_listen(struct files *files, void (*say)(void *context, const char *text), void *context);
+/* Names another owner than the daemon's user whose directories are opened (place.h). Call it before the first job. */
+void files_trust(struct files *files, const _Atomic uid_t *owner);
 
 /* Queues a job; it comes back by files_poll. */
 void files_submit(struct files *files, struct store_job *job);

@@ -320,7 +320,7 @@ int files_scan(const struct files_place *place, struct store_job *job)
 	struct files_directory all;
 	int code = files_directory_open(place, "checkpoints", false, &all, &job->reason);
 
-	scan->is_vacant = code == -ENOENT;
+	scan->is_vacant = code == -ENOENT || code == -ENODEV;
 	if (scan->is_vacant)
 		job->reason.text[0] = '\0';
 	if (!code)

@@ -154,7 +154,7 @@ static int checkpoints_list(const struct files_place *place, struct store_job *j
 	for (uint32_t i = 0; i < listing->checkpoint_count && !code; i++)
 		checkpoint_inspect(place, model.fd, &listing->checkpoints[i]);
 	files_directory_close(place, &model);
-	return code == -ENOENT ? 0 : code;
+	return code == -ENOENT || code == -ENODEV ? 0 : code;
 }
 
 int files_verify(const struct files_place *place, struct store_job *job)
@@ -227,7 +227,7 @@ static int snapshots_list(const struct files_place *place, struct store_job *job
 	if (!code)
 		code = files_directory_list(place, directory.fd, path, snapshot_take, &item, &job->reason);
 	files_directory_close(place, &directory);
-	return code == -ENOENT ? 0 : code;
+	return code == -ENOENT || code == -ENODEV ? 0 : code;
 }
 
 int files_history(const struct files_place *place, struct store_job *job)

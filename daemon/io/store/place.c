@@ -11,6 +11,8 @@
 #include <time.h>
 #include <unistd.h>
 
+#include "proto/system/filesystem.h"
+
 static const uint64_t NS_PER_S = 1000000000;
 
 /* ---- system calls ------------------------------------------------------------------------------------------------ */
@@ -85,20 +87,9 @@ const struct files_calls files_system = {
 
 /* ---- what some file systems lack --------------------------------------------------------------------------------- */
 
-void files_lacks_note(const struct files_place *place, uint32_t what)
-{
-	if (place->lacks)
-		*place->lacks |= what;
-}
-
 int files_synchronise(const struct files_place *place, int fd)
 {
-	if (place->calls->fsync(fd) == 0)
-		return 0;
-	if (errno != EINVAL && errno != ENOSYS && errno != EOPNOTSUPP)
-		return -1;
-	files_lacks_note(place, FILES_LACKS_SYNCHRONISING);
-	return 0;
+	return place->calls->fsync(fd) == 0 || filesystem_is_unsupported(errno) ? 0 : -1;
 }
 
 /* ---- sentences --------------------------------------------------------------------------------------------------- */

@@ -51,17 +51,12 @@ struct files_place {
 	struct files_pace *pace;     /* NULL: nothing is limited */
 	/*
 	 * Makes sure that the state directory, which may be another one than before, is the daemon's alone. NULL: it
-	 * is anyhow. -EEXIST with a sentence: another daemon has it.
+	 * is anyhow. -EEXIST with a sentence: another daemon has it; -ENODEV: its mount has gone.
 	 */
 	int (*claim)(void *context, struct reason *reason);
 	void *claim_context;
-	uint32_t *lacks; /* what the file system has refused so far; NULL: nobody wants to know */
+	const _Atomic uid_t *owner; /* whom the file system gives the daemon's files; NULL: the daemon's user */
 };
-
-/* Abilities that some file systems lack, mostly those of other hosts. The daemon does without them. */
-enum { FILES_LACKS_SYNCHRONISING = 1, FILES_LACKS_LOCKS = 2, FILES_LACKS_ALL = 3 };
-
-void files_lacks_note(const struct files_place *place, uint32_t what);
 
 /* Calls fsync. 0, also where the file system has no such thing, or -1 with errno. */
 int files_synchronise(const struct files_place *place, int fd);

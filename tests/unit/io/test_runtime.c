@@ -2,6 +2,7 @@
  * The runtime directory: one daemon in it at a time, whatever the others did before.
  */
 #include "daemon/io/runtime.h"
+#include "daemon/io/state_directory.h"
 #include "tests/run_suite.h"
 
 #include <check.h>
@@ -203,6 +204,27 @@ END_TEST
 
 /* ---- the state directory ----------------------------------------------------------------------------------------- */
 
+/* Opens a state directory, or renews the lock *fd. */
+static int state_lock(const char *path, int *fd, struct reason *reason)
+{
+	struct state_directory state = {.path = path, .runtime_dir = directory, .lock_fd = *fd};
+	int code;
+
+	filesystem_find(path, &state.filesystem);
+	(void)mkdir(path, 0700);
+	code = state_directory_renew(&state, reason);
+	*fd = state.lock_fd;
+	return code;
+}
+
+static void state_unlock(const char *path, int *fd)
+{
+	struct state_directory state = {.path = path, .lock_fd = *fd};
+
+	state_directory_close(&state);
+	*fd = state.lock_fd;
+}
+
 /* Whether another process is refused, with our pid. */
 static bool is_refused(const char *state_dir)
 {
@@ -212,13 +234,13 @@ static bool is_refused(const char *state_dir)
 	if (child == 0) {
 		struct reason reason = { "" };
 		char pid[32];
-		int fd = -1, error = runtime_state_lock(state_dir, &fd, &reason);
+		int fd = -1, error = state_lock(state_dir, &fd, &reason);
 
 		snprintf(pid, sizeof pid, "pid %ld:", (long)getppid());
 		if (error)
 			_exit(error == -EEXIST && fd == -1 && strstr(reason.text, pid) && strstr(reason.text, "--state-dir")
 			              ? 1 : 2);
-		runtime_state_unlock(state_dir, &fd);
+		state_unlock(state_dir, &fd);
 		_exit(0);
 	}
 	ck_assert_int_eq(waitpid(child, &status, 0), child);
@@ -235,17 +257,17 @@ START_TEST(the_state_directory_is_one_daemons_too)
 
 	snprintf(state_dir, sizeof state_dir, "%s/state", directory);
 	snprintf(file, sizeof file, "%s/emad.lock", state_dir);
-	ck_assert_int_eq(runtime_state_lock(state_dir, &fd, NULL), 0);
+	ck_assert_int_eq(state_lock(state_dir, &fd, NULL), 0);
 	for (int i = 0; i < 3; i++) {
 		ck_assert(is_refused(state_dir));
-		ck_assert_int_eq(runtime_state_lock(state_dir, &fd, NULL), 0);
+		ck_assert_int_eq(state_lock(state_dir, &fd, NULL), 0);
 	}
 	/* One directory may be both. */
 	ck_assert_int_eq(runtime_open(state_dir, &runtime, NULL), 0);
 	runtime_close(&runtime);
-	runtime_state_unlock(state_dir, &fd);
+	state_unlock(state_dir, &fd);
 	ck_assert_int_eq(fd, -1);
-	runtime_state_unlock(state_dir, &fd);
+	state_unlock(state_dir, &fd);
 	ck_assert_int_ne(access(file, F_OK), 0);
 	ck_assert(!is_refused(state_dir));
 	rmdir(state_dir);
@@ -260,26 +282,26 @@ START_TEST(a_state_directory_that_went_and_came_back_is_locked_anew)
 	snprintf(state_dir, sizeof state_dir, "%s/state", directory);
 	snprintf(gone, sizeof gone, "%s/gone", directory);
 	snprintf(file, sizeof file, "%s/gone/emad.lock", directory);
-	ck_assert_int_eq(runtime_state_lock(state_dir, &fd, NULL), 0);
+	ck_assert_int_eq(state_lock(state_dir, &fd, NULL), 0);
 	/* Another directory, as after mounting. */
 	ck_assert_int_eq(rename(state_dir, gone), 0);
 	ck_assert(!is_refused(state_dir));
-	ck_assert_int_eq(runtime_state_lock(state_dir, &fd, NULL), 0);
+	ck_assert_int_eq(state_lock(state_dir, &fd, NULL), 0);
 	ck_assert(is_refused(state_dir));
 	/* The lock of the one before has been let go. */
 	ck_assert(!is_refused(gone));
 	/* The very same one is back, and another one has been there meanwhile. */
-	runtime_state_unlock(state_dir, &fd);
+	state_unlock(state_dir, &fd);
 	ck_assert_int_eq(rmdir(state_dir), 0);
 	ck_assert_int_eq(rename(gone, state_dir), 0);
-	ck_assert_int_eq(runtime_state_lock(state_dir, &fd, NULL), 0);
+	ck_assert_int_eq(state_lock(state_dir, &fd, NULL), 0);
 	ck_assert(is_refused(state_dir));
 	/* Somebody has removed the file: what is held protects nothing. */
 	snprintf(file, sizeof file, "%s/emad.lock", state_dir);
 	ck_assert_int_eq(unlink(file), 0);
-	ck_assert_int_eq(runtime_state_lock(state_dir, &fd, NULL), 0);
+	ck_assert_int_eq(state_lock(state_dir, &fd, NULL), 0);
 	ck_assert(is_refused(state_dir));
-	runtime_state_unlock(state_dir, &fd);
+	state_unlock(state_dir, &fd);
 	rmdir(state_dir);
 }
 END_TEST
@@ -293,26 +315,26 @@ START_TEST(a_state_directory_that_another_one_took_meanwhile_is_given_up)
 
 	snprintf(state_dir, sizeof state_dir, "%s/state", directory);
 	snprintf(gone, sizeof gone, "%s/gone", directory);
-	ck_assert_int_eq(runtime_state_lock(state_dir, &fd, NULL), 0);
+	ck_assert_int_eq(state_lock(state_dir, &fd, NULL), 0);
 	ck_assert_int_eq(rename(state_dir, gone), 0);
 	ck_assert_int_eq(pipe(ready), 0);
 	child = fork();
 	if (child == 0) {
 		int mine = -1;
 
-		if (runtime_state_lock(state_dir, &mine, NULL) == 0)
+		if (state_lock(state_dir, &mine, NULL) == 0)
 			ck_assert_int_eq(write(ready[1], "x", 1), 1);
 		pause();
 	}
 	ck_assert_int_eq(read(ready[0], &byte, 1), 1);
-	ck_assert_int_eq(runtime_state_lock(state_dir, &fd, &reason), -EEXIST);
+	ck_assert_int_eq(state_lock(state_dir, &fd, &reason), -EEXIST);
 	ck_assert_int_eq(fd, -1);
 	snprintf(file, sizeof file, "pid %ld:", (long)child);
 	ck_assert_msg(strstr(reason.text, file) != NULL, "%s", reason.text);
 	kill(child, SIGKILL);
 	ck_assert_int_eq(waitpid(child, &status, 0), child);
-	ck_assert_int_eq(runtime_state_lock(state_dir, &fd, NULL), 0);
-	runtime_state_unlock(state_dir, &fd);
+	ck_assert_int_eq(state_lock(state_dir, &fd, NULL), 0);
+	state_unlock(state_dir, &fd);
 	rmdir(state_dir);
 	snprintf(file, sizeof file, "%s/emad.lock", gone);
 	unlink(file);
@@ -325,9 +347,9 @@ START_TEST(a_state_directory_that_cannot_be_locked_is_named)
 	struct reason reason;
 	int fd = -1;
 
-	ck_assert_int_eq(runtime_state_lock("/nonexistent/emad", &fd, &reason), -ENOENT);
-	ck_assert_msg(strstr(reason.text, "'/nonexistent/emad'") != NULL, "%s", reason.text);
-	ck_assert_int_eq(runtime_state_lock("/dev/null", &fd, &reason), -ENOTDIR);
+	ck_assert_int_eq(state_lock("/nonexistent/emad", &fd, &reason), -ENOENT);
+	ck_assert_msg(strstr(reason.text, "'/nonexistent/emad/") != NULL, "%s", reason.text);
+	ck_assert_int_eq(state_lock("/dev/null", &fd, &reason), -ENOTDIR);
 	ck_assert_int_eq(fd, -1);
 }
 END_TEST

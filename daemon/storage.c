@@ -1,0 +1,79 @@
+/*
+ * See storage.h.
+ */
+#include "daemon/storage.h"
+
+#include <fcntl.h>
+#include <string.h>
+#include <unistd.h>
+
+#include "daemon/time_now.h"
+
+static void lacks_log(struct daemon *daemon)
+{
+	const struct filesystem *filesystem = &daemon->state.filesystem;
+	const bool is_serious = filesystem->lacks & (FILESYSTEM_LACKS_SYNC | FILESYSTEM_LACKS_LOCKS);
+	struct reason line;
+	char lacks[400];
+
+	filesystem_describe(filesystem, lacks, sizeof lacks);
+	reason_set(&line, 0, "the file system of the state directory (%s) %s: checkpoints are written all the same",
+		   filesystem->type, lacks);
+	if (filesystem->lacks)
+		daemon_log_say(&daemon->daemon_log, is_serious ? EVENT_WARNING : EVENT_NOTICE, line.text);
+}
+
+int storage_open(struct daemon *daemon, struct reason *reason)
+{
+	struct state_directory *state = &daemon->state;
+	struct reason why = {""};
+	int code;
+
+	if (!daemon->state_dir[0])
+		return 0;
+	state->path = daemon->state_dir;
+	state->runtime_dir = daemon->runtime.path;
+	/* Opened first, so that no change of the mounts goes unnoticed. */
+	daemon->mounts.fd = open("/proc/self/mountinfo", O_RDONLY | O_CLOEXEC);
+	code = state_directory_open(state, &why);
+	if (code)
+		return reason_set(reason, code, "%s", why.text);
+	if (why.text[0])
+		daemon_log_say(&daemon->daemon_log, EVENT_WARNING, why.text);
+	lacks_log(daemon);
+	daemon->mounts.mount_id = state->filesystem.mount_id;
+	strcpy(daemon->mounts.path, state->filesystem.path);
+	return 0;
+}
+
+static void on_mounts(uv_poll_t *poll, int status, int events)
+{
+	struct daemon *daemon = poll->data;
+	const uint64_t mount_id = filesystem_mount_id(daemon->mounts.path);
+	const struct instant now = time_now();
+
+	(void)events;
+	/* The kernel reports a change as an error too, after which libuv may stop polling. */
+	if (status < 0)
+		(void)uv_poll_start(poll, UV_PRIORITIZED, on_mounts);
+	if (mount_id == daemon->mounts.mount_id)
+		return;
+	daemon->mounts.mount_id = mount_id;
+	service_disk_changed(daemon->service, &now);
+}
+
+void storage_watch(struct daemon *daemon)
+{
+	struct mount_watch *mounts = &daemon->mounts;
+
+	if (mounts->fd < 0 || uv_poll_init(&daemon->loop, &mounts->poll, mounts->fd) != 0)
+		return;
+	mounts->poll.data = daemon;
+	(void)uv_poll_start(&mounts->poll, UV_PRIORITIZED, on_mounts);
+}
+
+void storage_finish(struct daemon *daemon)
+{
+	if (daemon->mounts.fd >= 0)
+		close(daemon->mounts.fd);
+}

@@ -73,6 +73,8 @@ static void entry_outdate(struct catalog_entry *entry)
 
 static void entry_free(struct catalog_entry *entry)
 {
+	LIST_EACH (note, &entry->notes, link)
+		free(note);
 	entry_outdate(entry);
 	inventory_finish(&entry->inventory);
 	free(entry);
@@ -102,7 +104,8 @@ void catalog_add_model(struct service *service, struct model *model)
 
 static bool is_vacant(const struct catalog_entry *entry)
 {
-	return !entry->models && entry->inventory.count == 0 && !entry->is_queued && !entry->is_inspecting;
+	return !entry->models && LIST_EMPTY(&entry->notes) && entry->inventory.count == 0 && !entry->is_queued &&
+	       !entry->is_inspecting;
 }
 
 void catalog_drop_model(struct service *service, struct model *model)

@@ -9,7 +9,9 @@
  */
 #pragma once
 
+#include "daemon/core/catalog/load_note.h"
 #include "daemon/core/catalog/run_list.h"
+#include "daemon/core/common/list.h"
 
 struct instant;
 struct model;
@@ -21,6 +23,7 @@ struct catalog_entry {
 	struct catalog_entry *next, *bucket_next, *queue_next;
 	char name[MODEL_NAME_BYTES_MAX + 1];
 	struct model *models; /* in memory, by `name_next`: the current run, its loaded versions, and those that come or go */
+	LIST_HEAD(, load_note) notes; /* owned; of its names that are being loaded, or have failed to */
 	struct inventory inventory;
 	bool is_due, is_queued, is_inspecting;
 	char *list_rows; /* owned; what `list` says of its models that are not in memory; NULL: out of date */
@@ -30,7 +33,6 @@ struct catalog {
 	struct catalog_entry *entries; /* owned; newest first */
 	struct catalog_entry *buckets[CATALOG_BUCKET_COUNT];
 	struct catalog_entry *queue; /* to be inspected */
-	struct load_note *notes;     /* owned */
 	bool has_scanned;            /* the start is over; never without a state directory */
 	uint32_t inspecting_count;
 	uint64_t inspect_ms;  /* when the queue is begun; 0: it has been */

@@ -26,8 +26,6 @@
 
 struct generation;
 
-enum { STORED_NAME_BYTES = GENERATION_DIRECTORY_BYTES + 40 };
-
 #define NO_STEP UINT64_MAX
 #define NO_RUN UINT64_MAX /* the id in the label of snapshot= files that belong to no run */
 

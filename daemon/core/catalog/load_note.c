@@ -11,10 +11,11 @@
 
 struct load_note *load_note_find(const struct service *service, const char *name)
 {
-	struct load_note *note = service->catalog->notes;
+	const struct catalog_entry *entry = catalog_find(service, name);
+	struct load_note *note = entry ? LIST_FIRST(&entry->notes) : NULL;
 
 	while (note && strcmp(note->name, name) != 0)
-		note = note->next;
+		note = LIST_NEXT(note, link);
 	return note;
 }
 
@@ -22,11 +23,10 @@ struct load_note *load_note_get(struct service *service, const char *name)
 {
 	struct load_note *note = load_note_find(service, name);
 
-	if (note || !(note = calloc(1, sizeof *note)))
+	if (note || catalog_reserve(service, name) != 0 || !(note = calloc(1, sizeof *note)))
 		return note;
 	strcpy(note->name, name);
-	note->next = service->catalog->notes;
-	service->catalog->notes = note;
+	LIST_INSERT_HEAD(&catalog_find(service, name)->notes, note, link);
 	return note;
 }
 
@@ -37,7 +37,6 @@ struct load_note *load_note_error(struct service *service, const char *name, enu
 	if (!note)
 		return NULL;
 	note->error = error;
-	note->has_failed = true;
 	reason_set(&note->why, 0, "%s", why);
 	catalog_outdate(service, name);
 	return note;
@@ -45,14 +44,16 @@ struct load_note *load_note_error(struct service *service, const char *name, enu
 
 void load_note_forget(struct service *service, const char *name)
 {
-	struct load_note **link = &service->catalog->notes, *note = load_note_find(service, name);
+	struct load_note *note = load_note_find(service, name);
 
 	if (!note)
 		return;
-	while (*link != note)
-		link = &(*link)->next;
-	*link = note->next;
 	catalog_outdate(service, name);
+	note->error = LOAD_OK;
+	note->run_id = 0;
+	if (note->state != LOAD_IDLE)
+		return;
+	LIST_REMOVE(note, link);
 	free(note);
 }
 
@@ -60,5 +61,5 @@ bool load_note_is_open(const struct service *service, const char *name)
 {
 	const struct load_note *note = load_note_find(service, name);
 
-	return note && (note->is_wanted || note->error == LOAD_CONFLICT);
+	return note && (note->state != LOAD_IDLE || note->error == LOAD_CONFLICT);
 }

@@ -9,8 +9,7 @@
 #include <string.h>
 
 #include "daemon/core/catalog/catalog.h"
-#include "daemon/core/catalog/load_note.h"
-#include "daemon/core/lifecycle/reading.h"
+#include "daemon/core/lifecycle/load.h"
 #include "daemon/core/state/call_state.h"
 #include "daemon/core/store/catalog_scan.h"
 #include "daemon/core/store/checkpoint.h"
@@ -19,44 +18,17 @@
 enum {
 	RETRY_MS_MIN = 250,
 	RETRY_MS_MAX = 60000,
-	PATIENCE_MS = 3000,     /* so long registrations wait for what cannot be read; then they are told */
-	READING_COUNT_MAX = 16, /* at once: while some wait for the disk, others get their memory */
+	PATIENCE_MS = 3000,  /* how long registrations wait for what cannot be read, before they fail */
+	LOAD_COUNT_MAX = 16, /* at once: while some wait for the disk, others get their memory */
 };
 
-/* ---- notes ------------------------------------------------------------------------------------------------------- */
-
-struct unloaded loader_unloaded(const struct service *service, const char *name)
+/* Something could not be read. */
+static void retry_schedule(struct loader *loader, const struct instant *now)
 {
-	const struct load_note *note = load_note_find(service, name);
-	const struct stored_directory *directory = catalog_directory(service, name);
-	struct unloaded unloaded = { .error = note ? note->error : LOAD_OK };
-
-	unloaded.exists = unloaded.error != LOAD_OK || (directory && !service_find(service, name, strlen(name)));
-	if (unloaded.exists && note && note->run_id != 0) {
-		unloaded.run_id = note->run_id;
-		unloaded.owner = &note->owner;
-	} else if (unloaded.exists && unloaded.error != LOAD_CONFLICT && directory && directory->state == STORED_KNOWN) {
-		unloaded.run_id = directory->summary.run.id;
-		unloaded.owner = &directory->summary.owner;
-	}
-	return unloaded;
-}
-
-/* ---- rounds ------------------------------------------------------------------------------------------------------ */
-
-static void retry_schedule(struct service *service, const struct instant *now)
-{
-	struct loader *loader = service->loader;
-	const struct load_note *note = service->catalog->notes;
 	uint64_t wait_ms = RETRY_MS_MIN;
 
-	while (note && note->error != LOAD_UNREADABLE)
-		note = note->next;
-	if (!note && !loader->scan_error.text[0]) {
-		loader->failure_count = 0;
-		loader->retry_ms = UINT64_MAX;
+	if (loader->retry_ms != 0)
 		return;
-	}
 	if (loader->failure_count == 0)
 		loader->patient_ms = now->monotonic_ms + PATIENCE_MS;
 	for (uint32_t i = 0; i < loader->failure_count && wait_ms < RETRY_MS_MAX; i++)
@@ -65,102 +37,123 @@ static void retry_schedule(struct service *service, const struct instant *now)
 	loader->retry_ms = now->monotonic_ms + (wait_ms < RETRY_MS_MAX ? wait_ms : RETRY_MS_MAX);
 }
 
-/* Lets the requests that wait for a name fail. */
-static void give_up(struct service *service, struct load_note *note)
+static void shortage_note(struct service *service, int code)
 {
-	const int shortage = service->loader->shortage;
-
-	note->is_wanted = false;
-	if (note->error == LOAD_OK)
-		(void)load_note_error(service, note->name, LOAD_UNREADABLE, status_text(shortage ? shortage : STATUS_ESHUTDOWN));
+	if (!service->catalog->has_scanned && load_is_shortage(code))
+		service->loader->error = code;
 }
 
-static void round_end(struct service *service, const struct instant *now)
-{
-	struct loader *loader = service->loader;
+/* ---- loads ------------------------------------------------------------------------------------------------------- */
 
-	if (loader->shortage && !service->catalog->has_scanned) {
-		loader->error = loader->shortage;
-	} else if (loader->shortage) {
-		reason_set(&loader->scan_error, 0, "%s", status_text(loader->shortage));
-	} else if (loader->has_names && loader->scan_error.text[0] && !service->stopping) {
-		loader->scan_error.text[0] = '\0';
-		loader->failure_count = 0;
-		service_event(service, EVENT_NOTICE, NULL, 0, "the state directory can be read again");
-	}
-	if (loader->scan_error.text[0] && loader->failure_count == 0)
-		service_event(service, EVENT_ERROR, NULL, STATUS_EBUSY, "which models are on disk cannot be read: %.300s; it is tried "
-		              "again, and no new run starts meanwhile", loader->scan_error.text);
-	for (struct load_note *note = service->catalog->notes; note; note = note->next)
-		if (note->is_wanted)
-			give_up(service, note);
-	loader->is_running = false;
-	service->catalog->has_scanned = true;
-	if (loader->retries || loader->failure_count == 0)
-		retry_schedule(service, now);
+static void enqueue(struct loader *loader, struct load_note *note)
+{
+	if (note->state != LOAD_IDLE)
+		return;
+	note->state = LOAD_QUEUED;
+	STAILQ_INSERT_TAIL(&loader->queue, note, queue_link);
+}
+
+static void note_settle(struct service *service, const struct instant *now, struct load_note *note, bool has_failed,
+			int shortage)
+{
+	note->state = LOAD_IDLE;
+	shortage_note(service, shortage);
 	catalog_wake(service);
+	if (!has_failed || note->error == LOAD_OK)
+		load_note_forget(service, note->name);
+	else if (note->error == LOAD_UNREADABLE)
+		retry_schedule(service->loader, now);
 }
 
-static struct load_note *note_next(const struct service *service)
+static void load_free(struct load *load)
 {
-	const struct loader *loader = service->loader;
-	struct load_note *note = service->catalog->notes;
-
-	while (note && (note->is_begun ||
-	                !(note->is_wanted || (loader->retries && (note->error == LOAD_UNREADABLE || note->error == LOAD_CONFLICT)))))
-		note = note->next;
-	return note;
+	load->note->load = NULL;
+	generation_finish(&load->reading.manifest);
+	free(load);
 }
 
-static void reading_ended(struct service *service, const struct reading *reading)
+/* Ends a load if its last step has returned so. */
+static void load_settle(struct service *service, const struct instant *now, struct load *load, int code)
 {
-	struct load_note *note = load_note_find(service, reading->name);
+	struct load_note *note = load->note;
+	const bool has_failed = load->has_failed;
 
-	catalog_wake(service);
-	if (note && (note->has_failed || service->loader->shortage || service->stopping)) {
-		give_up(service, note);
+	if (code == LOAD_GOES_ON)
+		return;
+	if (load->is_empty && !has_failed)
+		catalog_note_empty(service, note->name);
+	load_free(load);
+	service->loader->load_count--;
+	note_settle(service, now, note, has_failed, code);
+}
+
+static void advance(struct service *service, const struct instant *now);
+
+static void reading_done(struct service *service, const struct instant *now, struct model *model,
+			 struct reading *reading, enum reading_result result)
+{
+	struct load *load = (struct load *)reading;
+
+	(void)model;
+	load_settle(service, now, load, load_continue(service, now, load, result));
+	advance(service, now);
+}
+
+static void load_begin(struct service *service, const struct instant *now, struct load_note *note)
+{
+	const struct stored_directory *directory = catalog_directory(service, note->name);
+	struct load *load = note->load = calloc(1, sizeof *load);
+
+	if (!load) {
+		service_event(service, EVENT_ERROR, NULL, -ENOMEM, "checkpoints cannot be read: %s",
+			      status_text(-ENOMEM));
+		(void)load_note_error(service, note->name, LOAD_UNREADABLE, status_text(-ENOMEM));
+		note_settle(service, now, note, true, -ENOMEM);
 		return;
 	}
-	if (note && reading->has_found_nothing)
-		catalog_note_empty(service, reading->name);
-	load_note_forget(service, reading->name);
+	reading_init(&load->reading, note->name, directory ? directory->name : NULL, UINT64_MAX);
+	load->reading.is_load = true;
+	load->reading.done = reading_done;
+	load->note = note;
+	service->loader->load_count++;
+	load_settle(service, now, load, load_find(service, now, load));
 }
 
-void loader_advance(struct service *service, const struct instant *now)
+/* Begins the loads that are queued, as far as they may. */
+static void advance(struct service *service, const struct instant *now)
 {
 	struct loader *loader = service->loader;
-	struct reading **link = &loader->readings;
 	struct load_note *note;
-	uint32_t count = 0;
 
-	while (*link) {
-		struct reading *reading = *link;
-
-		if (reading->is_over) {
-			*link = reading->next;
-			reading_ended(service, reading);
-			reading_free(reading);
-		} else {
-			link = &reading->next;
-			count++;
-		}
+	if (loader->scan == SCAN_RUNNING)
+		return;
+	while (loader->load_count < LOAD_COUNT_MAX && (note = STAILQ_FIRST(&loader->queue))) {
+		STAILQ_REMOVE_HEAD(&loader->queue, queue_link);
+		load_begin(service, now, note);
 	}
-	for (; count < READING_COUNT_MAX && !service->stopping && !loader->shortage && (note = note_next(service)) != NULL; count++) {
-		note->is_begun = true;
-		*link = reading_begin(service, now, note->name, loader_advance);
-		if (*link) {
-			link = &(*link)->next;
-			continue;
-		}
-		service_event(service, EVENT_ERROR, NULL, -ENOMEM, "checkpoints cannot be read: %s", status_text(-ENOMEM));
-		loader->shortage = -ENOMEM;
-	}
-	if (!loader->readings)
-		round_end(service, now);
+	if (loader->load_count > 0)
+		return;
+	service->catalog->has_scanned = true;
+	if (loader->retry_ms == 0)
+		loader->failure_count = 0;
 }
 
-/* Has the checkpoints of the models in memory looked at, which may be of other runs, and logs how many more models there are. */
-static int residents_compare(struct service *service, const struct job_scan *scan)
+void loader_memory_made(struct service *service, const struct instant *now, const struct model *model,
+			const struct reason *lack)
+{
+	const struct load_note *note = load_note_find(service, model->name);
+
+	if (!note || note->state != LOAD_ALLOCATING || note->load->model != model)
+		return;
+	load_settle(service, now, note->load, load_fill(service, now, note->load, lack));
+	advance(service, now);
+}
+
+/* ---- the scan ---------------------------------------------------------------------------------------------------- */
+
+/* Queues the models in memory, whose checkpoints may be of other runs, and logs how many more models there are.
+ * -ENOMEM. */
+static int residents_enqueue(struct service *service, const struct job_scan *scan)
 {
 	uint64_t count = 0;
 
@@ -170,132 +163,165 @@ static int residents_compare(struct service *service, const struct job_scan *sca
 
 		if (!generation_directory_parse(scan->names[i], name))
 			continue;
-		if (!service_find(service, name, strlen(name))) {
+		if (!service_find(service, name, strlen(name)))
 			count++;
-			continue;
-		}
-		note = load_note_get(service, name);
-		if (!note)
+		else if ((note = load_note_get(service, name)))
+			enqueue(service->loader, note);
+		else
 			return -ENOMEM;
-		note->is_wanted = true;
 	}
 	if (!service->catalog->has_scanned && count > 0)
-		service_event(service, EVENT_NOTICE, NULL, 0, "on disk: %" PRIu64 " model%s, read when somebody asks for %s", count,
-		              count == 1 ? "" : "s", count == 1 ? "it" : "them");
+		service_event(service, EVENT_NOTICE, NULL, 0,
+			      "on disk: %" PRIu64 " model%s, read when somebody asks for %s", count,
+			      count == 1 ? "" : "s", count == 1 ? "it" : "them");
 	return 0;
+}
+
+static void scan_fail(struct service *service, const struct instant *now, int code, const char *why)
+{
+	struct loader *loader = service->loader;
+
+	shortage_note(service, code);
+	if (loader->error)
+		service_event(service, EVENT_ERROR, NULL, code, "checkpoints cannot be looked for: %s", why);
+	else if (!loader->scan_error.text[0])
+		service_event(
+			service, EVENT_ERROR, NULL, STATUS_EBUSY,
+			"which models are on disk cannot be read: %.300s; it is tried again, and no new run starts meanwhile",
+			why);
+	loader->scan = SCAN_FAILED;
+	reason_set(&loader->scan_error, 0, "%s", why);
+	retry_schedule(loader, now);
+}
+
+static void scan_take(struct service *service, const struct instant *now, const struct store_job *job)
+{
+	struct loader *loader = service->loader;
+
+	if (job->reason.text[0])
+		service_event(service, job->status ? EVENT_ERROR : EVENT_WARNING, NULL, job->status, "%s",
+			      job->reason.text);
+	if (catalog_take_scan(service, now, job->scan.names, job->scan.count) != 0 ||
+	    residents_enqueue(service, &job->scan) != 0) {
+		scan_fail(service, now, -ENOMEM, status_text(-ENOMEM));
+		return;
+	}
+	if (loader->scan_error.text[0]) {
+		loader->failure_count = 0;
+		service_event(service, EVENT_NOTICE, NULL, 0, "the state directory can be read again");
+	}
+	loader->scan = job->scan.is_vacant ? SCAN_VACANT : SCAN_COMPLETE;
+	loader->scan_error.text[0] = '\0';
 }
 
 static void scanned(struct service *service, const struct instant *now, struct model *model, struct store_job *job)
 {
-	struct loader *loader = service->loader;
-	const char *why = store_job_message(job);
-
 	(void)model;
-	loader->is_scanning = false;
-	if (reading_is_shortage(job->status)) {
-		service_event(service, EVENT_ERROR, NULL, job->status, "checkpoints cannot be looked for: %s", why);
-		loader->shortage = job->status;
-	} else if (job->status != 0 && job->status != -ENOTDIR && job->status != -ELOOP) {
-		reason_set(&loader->scan_error, 0, "%s", why);
-	} else {
-		/* If somebody has put a file or a link in the place of the directory, no daemon has written there. */
-		if (job->reason.text[0])
-			service_event(service, job->status ? EVENT_ERROR : EVENT_WARNING, NULL, job->status, "%s", why);
-		loader->has_names = true;
-		loader->is_vacant = job->scan.is_vacant;
-		loader->shortage = catalog_take_scan(service, now, job->scan.names, job->scan.count);
-		if (!loader->shortage)
-			loader->shortage = residents_compare(service, &job->scan);
-	}
-	loader_advance(service, now);
+	/* If somebody has put a file or a link in the place of the directory, no daemon has written there. */
+	if (job->status == 0 || job->status == -ENOTDIR || job->status == -ELOOP)
+		scan_take(service, now, job);
+	else
+		scan_fail(service, now, job->status, store_job_message(job));
+	advance(service, now);
 }
 
-/* A round begins with a scan, unless the catalog has all names. retries: it also tries what has failed before. */
-static void round_begin(struct service *service, const struct instant *now, bool retries)
+static void scan_begin(struct service *service, const struct instant *now)
 {
-	struct loader *loader = service->loader;
-	const bool scans = !service->catalog->has_scanned || loader->scan_error.text[0] || loader->is_vacant;
-	struct store_job *job = scans ? store_job_create(JOB_SCAN, "", NULL) : NULL;
+	struct store_job *job = store_job_create(JOB_SCAN, "", NULL);
 
-	loader->is_running = true;
-	loader->has_names = false;
-	loader->retries = retries || scans;
-	loader->shortage = scans && !job ? -ENOMEM : 0;
-	for (struct load_note *note = service->catalog->notes; note; note = note->next)
-		note->is_begun = note->has_failed = false;
 	if (!job) {
-		loader_advance(service, now);
+		scan_fail(service, now, -ENOMEM, status_text(-ENOMEM));
 		return;
 	}
 	job->done = scanned;
-	loader->is_scanning = true;
+	service->loader->scan = SCAN_RUNNING;
 	store_submit(service, now, job);
-}
-
-void loader_memory_made(struct service *service, const struct instant *now, const struct model *model, const struct reason *lack)
-{
-	struct reading *reading = service->loader->readings;
-
-	while (reading && reading->model != model)
-		reading = reading->next;
-	if (!reading)
-		return;
-	reading_memory(service, now, reading, lack);
-	loader_advance(service, now);
 }
 
 /* ---- when -------------------------------------------------------------------------------------------------------- */
 
+/* Tries again all that has failed. */
+static void retry(struct service *service, const struct instant *now)
+{
+	struct loader *loader = service->loader;
+
+	loader->retry_ms = 0;
+	for (struct catalog_entry *entry = service->catalog->entries; entry; entry = entry->next)
+		LIST_EACH (note, &entry->notes, link)
+			if (note->error == LOAD_UNREADABLE || note->error == LOAD_CONFLICT)
+				enqueue(loader, note);
+	if (loader->scan != SCAN_COMPLETE && loader->scan != SCAN_RUNNING)
+		scan_begin(service, now);
+	advance(service, now);
+	/* Registrations may have waited long enough by now. */
+	catalog_wake(service);
+}
+
 int loader_start(struct service *service, const struct instant *now)
 {
+	STAILQ_INIT(&service->loader->queue);
 	if (checkpoint_possible(service))
-		round_begin(service, now, true);
+		retry(service, now);
 	return service->loader->error;
+}
+
+bool loader_is_starting(const struct service *service)
+{
+	return service->loader->scan != SCAN_NONE && !service->catalog->has_scanned;
 }
 
 uint64_t loader_due_ms(const struct service *service)
 {
-	const struct loader *loader = service->loader;
-
-	return service->catalog->has_scanned && !loader->is_running && !service->stopping ? loader->retry_ms : UINT64_MAX;
+	return service->loader->retry_ms != 0 && !service->stopping ? service->loader->retry_ms : UINT64_MAX;
 }
 
 void loader_tick(struct service *service, const struct instant *now)
 {
 	if (loader_due_ms(service) <= now->monotonic_ms)
-		round_begin(service, now, true);
+		retry(service, now);
 }
 
-bool loader_settle(struct service *service, const struct instant *now)
+void loader_finish(struct service *service)
 {
-	struct loader *loader = service->loader;
-
-	if (service->catalog->wakes || !loader->is_wanted || !service->catalog->has_scanned || service->stopping)
-		return service->catalog->wakes;
-	loader->is_wanted = false;
-	if (!loader->is_running)
-		round_begin(service, now, false);
-	else if (!loader->is_scanning)
-		loader_advance(service, now);
-	return service->catalog->wakes;
+	for (struct catalog_entry *entry = service->catalog->entries; entry; entry = entry->next)
+		LIST_EACH (note, &entry->notes, link)
+			if (note->load)
+				load_free(note->load);
 }
 
 /* ---- who asks ---------------------------------------------------------------------------------------------------- */
 
-/* Whether a request waits for a load, which begins when the request in hand is over. One that has waited in vain does not wait again. */
-static bool want(struct service *service, const char *name, bool is_first)
+struct unloaded loader_unloaded(const struct service *service, const char *name)
+{
+	const struct load_note *note = load_note_find(service, name);
+	const struct stored_directory *directory = catalog_directory(service, name);
+	struct unloaded unloaded = {.error = note ? note->error : LOAD_OK};
+
+	unloaded.exists = unloaded.error != LOAD_OK || (directory && !service_find(service, name, strlen(name)));
+	if (unloaded.exists && note && note->run_id != 0) {
+		unloaded.run_id = note->run_id;
+		unloaded.owner = &note->owner;
+	} else if (unloaded.exists && unloaded.error != LOAD_CONFLICT && directory &&
+		   directory->state == STORED_KNOWN) {
+		unloaded.run_id = directory->summary.run.id;
+		unloaded.owner = &directory->summary.owner;
+	}
+	return unloaded;
+}
+
+/* Has a name loaded. Returns whether the request waits for that. One that has waited in vain does not wait again. */
+static bool want(struct service *service, const struct instant *now, const char *name, bool is_first)
 {
 	const struct unloaded unloaded = loader_unloaded(service, name);
-	struct load_note *note = load_note_find(service, name);
+	struct load_note *note;
 
-	if (!service->catalog->has_scanned || service->stopping || !unloaded.exists)
+	if (!service->catalog->has_scanned || service->stopping || !unloaded.exists ||
+	    !(note = load_note_get(service, name)))
 		return false;
-	if (note && note->is_wanted)
-		return true;
-	if ((!is_first && unloaded.error != LOAD_OK) || !(note = load_note_get(service, name)))
+	if (note->state == LOAD_IDLE && !is_first && unloaded.error != LOAD_OK)
 		return false;
-	note->is_wanted = service->loader->is_wanted = true;
-	note->is_begun = note->has_failed = false;
+	enqueue(service->loader, note);
+	advance(service, now);
 	return true;
 }
 
@@ -303,76 +329,72 @@ bool loader_waits(struct service *service, const struct instant *now, const char
 {
 	struct loader *loader = service->loader;
 	const enum load_error error = loader_unloaded(service, name).error;
-	const bool is_unsure = loader->scan_error.text[0] || error == LOAD_UNREADABLE || error == LOAD_CONFLICT;
+	const bool is_unsure = loader->scan_error.text[0] || error == LOAD_UNREADABLE;
 
 	if (!service->catalog->has_scanned || service->stopping)
 		return false;
-	if (store_is_moving(service, name) || want(service, name, is_first))
+	if (store_is_moving(service, name) || want(service, now, name, is_first))
 		return true;
 	/* As long as the state directory is empty, the file system that has everything may still be mounted there. */
-	if (!is_unsure && !(loader->is_vacant && service->counters.checkpoints_written == 0))
-		return false;
-	if (is_first && !loader->is_running)
-		round_begin(service, now, true);
-	return loader->is_running || (is_unsure && now->monotonic_ms < loader->patient_ms);
+	if (is_first && (loader->scan == SCAN_FAILED ||
+			 (loader->scan == SCAN_VACANT && service->counters.checkpoints_written == 0)))
+		retry(service, now);
+	return loader->scan == SCAN_RUNNING ||
+	       (is_unsure && loader->retry_ms != 0 && now->monotonic_ms < loader->patient_ms);
 }
 
-int loader_ask(struct service *service, const struct instant *now, const char *name, bool is_first, struct reason *reason)
+int loader_ask(struct service *service, const struct instant *now, const char *name, bool is_first,
+	       struct reason *reason)
 {
 	if (run_name_is_read_only(name) ? !catalog_knows(service, now, name) : store_is_moving(service, name))
 		return CALL_WAIT;
-	return want(service, name, is_first) ? CALL_WAIT : loader_check(service, name, reason);
+	return want(service, now, name, is_first) ? CALL_WAIT : loader_check(service, name, reason);
 }
 
 int loader_check(const struct service *service, const char *name, struct reason *reason)
 {
 	const struct unloaded unloaded = loader_unloaded(service, name);
-	const char *why = unloaded.error == LOAD_OK ? service->loader->scan_error.text : load_note_find(service, name)->why.text;
+	const char *why =
+		unloaded.error == LOAD_OK ? service->loader->scan_error.text : load_note_find(service, name)->why.text;
 
 	if (!unloaded.exists)
-		return !why[0] ? 0 : reason_set(reason, STATUS_EBUSY, "model '%s' may be on disk, and that cannot be read: %.300s; the "
-		                                "daemon tries again, and no new run replaces it meanwhile", name, why);
+		return !why[0] ? 0
+			       : reason_set(reason, STATUS_EBUSY,
+					    "model '%s' may be on disk, and that cannot be read: %.300s; the "
+					    "daemon tries again, and no new run replaces it meanwhile",
+					    name, why);
 	switch (unloaded.error) {
 	case LOAD_NO_ROOM:
-		return reason_set(reason, STATUS_ELIMIT, "model '%s' is on disk, and there is no room for it: %s", name, why);
+		return reason_set(reason, STATUS_ELIMIT, "model '%s' is on disk, and there is no room for it: %s", name,
+				  why);
 	case LOAD_NO_MEMORY:
-		return reason_set(reason, STATUS_EMEMORY, "model '%s' is on disk, and there is no memory for it: %s", name, why);
+		return reason_set(reason, STATUS_EMEMORY, "model '%s' is on disk, and there is no memory for it: %s",
+				  name, why);
 	case LOAD_FOREIGN:
-		return reason_set(reason, STATUS_EEXISTS, "model '%s' is on disk, and this emad cannot take it up: %.300s; "
-		                  "resume=never starts another one in its place", name, why);
+		return reason_set(reason, STATUS_EEXISTS,
+				  "model '%s' is on disk, and this emad cannot take it up: %.300s; "
+				  "resume=never starts another one in its place",
+				  name, why);
 	case LOAD_OK:
 	case LOAD_CONFLICT:
 		return reason_set(reason, STATUS_EBUSY, "model '%s' is on disk, and has not been read yet", name);
 	case LOAD_UNREADABLE:
 		break;
 	}
-	return reason_set(reason, STATUS_EBUSY, "model '%s' is on disk, and cannot be read: %.300s; the daemon tries again, and "
-	                  "no new run replaces it meanwhile", name, why);
+	return reason_set(reason, STATUS_EBUSY,
+			  "model '%s' is on disk, and cannot be read: %.300s; the daemon tries again, and "
+			  "no new run replaces it meanwhile",
+			  name, why);
 }
 
 bool loader_is_reading(const struct service *service, const char *name)
 {
-	char base[MODEL_NAME_BYTES_MAX + 1], other[MODEL_NAME_BYTES_MAX + 1];
+	const struct catalog_entry *entry = catalog_find(service, name);
 
-	base_name_write(name, base);
-	for (const struct load_note *note = service->catalog->notes; note; note = note->next) {
-		base_name_write(note->name, other);
-		if (note->is_wanted && strcmp(base, other) == 0)
+	if (!entry)
+		return false;
+	LIST_EACH (note, &entry->notes, link)
+		if (note->state != LOAD_IDLE)
 			return true;
-	}
 	return false;
-}
-
-void loader_finish(struct service *service)
-{
-	struct loader *loader = service->loader;
-
-	while (service->catalog->notes)
-		load_note_forget(service, service->catalog->notes->name);
-	while (loader->readings) {
-		struct reading *reading = loader->readings;
-
-		loader->readings = reading->next;
-		reading_free(reading);
-	}
 }

@@ -15,6 +15,7 @@
 #include "daemon/core/model/model.h"
 #include "daemon/core/state/call_state.h"
 #include "daemon/core/store/checkpoint.h"
+#include "daemon/core/store/reading.h"
 #include "daemon/core/store/save.h"
 #include "daemon/core/store/scored.h"
 #include "daemon/core/store/snapshots.h"
@@ -25,7 +26,7 @@ static void end(struct service *service, struct model *model)
 
 	if (rollback->state == ROLLBACK_FILLED)
 		versions_abandon(&model->versions);
-	generation_finish(&rollback->generation);
+	generation_finish(&rollback->reading.manifest);
 	on_disk_slot_drop(rollback, &service->host);
 	*rollback = (struct rollback){ .state = ROLLBACK_IDLE };
 	service_mark_changed(service, model);
@@ -51,8 +52,6 @@ void rollback_drop(struct service *service, struct model *model, uint64_t asker)
 
 /* ---- the disk ---------------------------------------------------------------------------------------------------- */
 
-static void found(struct service *service, const struct instant *now, struct model *model, struct store_job *job);
-
 static void fail(struct rollback *rollback, int code, const char *why)
 {
 	rollback->state = ROLLBACK_FAILED;
@@ -63,21 +62,48 @@ static void fail(struct rollback *rollback, int code, const char *why)
 static void find(struct service *service, const struct instant *now, struct model *model)
 {
 	struct rollback *rollback = &model->rollback;
-	struct store_job *job = store_job_create(JOB_FIND, model->name, model);
 
-	generation_finish(&rollback->generation);
 	on_disk_slot_drop(rollback, &service->host);
 	rollback->found = false;
-	if (!job) {
-		fail(rollback, -ENOMEM, status_text(-ENOMEM));
-		return;
-	}
-	job->find.name = rollback->bound;
-	job->find.step_max = rollback->step_max;
-	job->pins = true;
-	job->done = found;
 	rollback->state = ROLLBACK_SEEKING;
-	store_submit(service, now, job);
+	if (reading_find(service, now, &rollback->reading, model) != 0)
+		fail(rollback, -ENOMEM, status_text(-ENOMEM));
+}
+
+static void manifest_check(struct service *service, const struct instant *now, struct model *model)
+{
+	struct rollback *rollback = &model->rollback;
+	const struct generation *manifest = &rollback->reading.manifest;
+
+	/* A file system with another run may have been mounted over the model's own. The first release wrote no ids. */
+	if (manifest->facts.average_id != 0 && facts_origin(&manifest->facts) != facts_origin(&model->facts))
+		reason_set(&rollback->reason, 0, "another average");
+	else if (facts_gave_up(&model->facts, manifest->version, manifest->step))
+		find(service, now, model);
+	else
+		rollback->found = true;
+}
+
+/* A checkpoint that is damaged, or was deleted after it had been found, is passed over. */
+static void reading_done(struct service *service, const struct instant *now, struct model *model,
+			 struct reading *reading, enum reading_result result)
+{
+	struct rollback *rollback = &model->rollback;
+	const bool was_filling = rollback->state == ROLLBACK_FILLING;
+
+	if (was_filling && result != READING_FILLED)
+		versions_abandon(&model->versions);
+	rollback->state = result == READING_FILLED ? ROLLBACK_FILLED : ROLLBACK_SOUGHT;
+	rollback->reason = reading->reason;
+	if (model->state == MODEL_DRAINING)
+		end(service, model);
+	else if (result == READING_DAMAGED || (was_filling && reading->status == -ENOENT))
+		find(service, now, model);
+	else if (reading->status != 0)
+		fail(rollback, reading->status, reading->reason.text);
+	else if (result == READING_FOUND)
+		manifest_check(service, now, model);
+	save_ended(service, now, model);
 }
 
 /* Whether a newer version than that of a slot (-1: none) may be on disk, of this very average. */
@@ -91,85 +117,19 @@ static int seek(struct call *call, struct model *model, uint64_t step)
 {
 	struct rollback *rollback = &model->rollback;
 
-	rollback->step_max = step;
-	rollback->bound = (struct generation_name){ UINT64_MAX, UINT64_MAX };
+	reading_init(&rollback->reading, model->name, NULL, step);
+	rollback->reading.done = reading_done;
 	rollback->asker = call->awaited;
 	find(call->service, call->now, model);
 	return rollback->state == ROLLBACK_FAILED ? rollback->error : CALL_WAIT;
 }
 
-/* Goes on after a job. A checkpoint that is damaged, or was deleted meanwhile, is passed over. */
-static void job_ended(struct service *service, const struct instant *now, struct model *model, const struct store_job *job)
-{
-	struct rollback *rollback = &model->rollback;
-
-	service->counters.checkpoints_bad += job->status == STATUS_ECORRUPT;
-	if (model->state == MODEL_DRAINING) {
-		end(service, model);
-	} else if (job->status == STATUS_ECORRUPT || (job->kind == JOB_READ && job->status == -ENOENT)) {
-		service_event(service, EVENT_ERROR, model->name, STATUS_ECORRUPT,
-		              "%s: the checkpoint of step %" PRIu64 ", version %" PRIu64 " cannot be restored: %s", model->name,
-		              rollback->bound.step, rollback->bound.version, job->reason.text);
-		find(service, now, model);
-	} else if (job->status != 0) {
-		fail(rollback, job->status, store_job_message(job));
-	} else if (rollback->found && facts_gave_up(&model->facts, rollback->generation.version, rollback->generation.step)) {
-		find(service, now, model);
-	}
-	save_ended(service, now, model);
-}
-
-static void found(struct service *service, const struct instant *now, struct model *model, struct store_job *job)
-{
-	struct rollback *rollback = &model->rollback;
-	const struct generation *manifest = &rollback->generation;
-
-	rollback->state = ROLLBACK_SOUGHT;
-	rollback->bound = job->find.name;
-	if (job->find.manifest)
-		job->status = generation_decode(job->find.manifest, job->find.manifest_bytes, &rollback->generation, &job->reason);
-	rollback->found = job->find.manifest && job->status == 0;
-	/* A file system with another run may have been mounted over the model's own. The first release wrote no ids. */
-	if (rollback->found && manifest->facts.average_id != 0 && facts_origin(&manifest->facts) != facts_origin(&model->facts)) {
-		rollback->found = false;
-		reason_set(&job->reason, 0, "another average");
-	}
-	if (rollback->found && !generation_is_in_place(manifest, job->directory, &job->find.name))
-		job->status = reason_set(&job->reason, STATUS_ECORRUPT, "its manifest.json is that of another checkpoint");
-	rollback->reason = job->reason;
-	job_ended(service, now, model, job);
-}
-
-static void filled(struct service *service, const struct instant *now, struct model *model, struct store_job *job)
-{
-	struct rollback *rollback = &model->rollback;
-
-	if (job->status == 0 && !(rollback->geometry ? model_slot_fits(rollback->geometry, rollback->memory.base)
-	                                             : model_slot_fits(model->geometry, model->segments.slots[rollback->slot].base)))
-		job->status = reason_set(&job->reason, STATUS_EVERSION, "this emad lays its tensors out otherwise: start the emad that "
-		                         "wrote it, or use its files with 'emactl import'");
-	if (job->status != 0)
-		versions_abandon(&model->versions);
-	rollback->state = job->status == 0 ? ROLLBACK_FILLED : ROLLBACK_SOUGHT;
-	job_ended(service, now, model, job);
-}
-
 /* ---- choosing ---------------------------------------------------------------------------------------------------- */
-
-/* Whether the files are as long as the images of a geometry. */
-static bool files_fit(const struct geometry *geometry, const struct generation *generation)
-{
-	bool fits = true;
-
-	for (uint32_t p = 0; fits && p < geometry->profile_count; p++)
-		fits = geometry->images[p]->image_bytes == generation->profiles[p].file_bytes;
-	return fits;
-}
 
 /* Whether what was found can be read: into one of the slots, or, where it has other profiles, into one of its geometry. */
 static int fit(struct model *model, struct reason *reason)
 {
-	const struct generation *generation = &model->rollback.generation;
+	const struct generation *generation = &model->rollback.reading.manifest;
 	struct profile profiles[PROFILE_COUNT_MAX];
 	struct geometry *geometry;
 	struct reason difference = { "" };
@@ -187,17 +147,12 @@ static int fit(struct model *model, struct reason *reason)
 	                       reason);
 	if (code)
 		return code;
-	if (!files_fit(geometry, generation)) {
-		geometry_destroy(geometry);
-		return reason_set(reason, STATUS_EVERSION,
-		                  "the checkpoint of step %" PRIu64 " was laid out by another emad: start that one, or use its files "
-		                  "with 'emactl import'", generation->step);
-	}
-	if (geometry_fits(geometry, model->geometry))
+	code = reading_check_sizes(&model->rollback.reading, geometry, reason);
+	if (code || geometry_fits(geometry, model->geometry))
 		geometry_destroy(geometry);
 	else
 		model->rollback.geometry = geometry;
-	return 0;
+	return code;
 }
 
 /* Whether a slot holds a version that can be gone back to. */
@@ -252,7 +207,7 @@ static struct rollback_target target_in_slot(const struct model *model, uint32_t
 
 static struct rollback_target target_on_disk(const struct rollback *rollback)
 {
-	const struct generation *generation = &rollback->generation;
+	const struct generation *generation = &rollback->reading.manifest;
 
 	return (struct rollback_target){ true, rollback->slot, generation->version, generation->step, generation->updates,
 	                                 false };
@@ -320,7 +275,8 @@ static int choose(struct call *call, struct model *model, uint64_t step, struct 
 		*ret_target = target_filled(model);
 		return 0;
 	}
-	if (rollback->found && (slot < 0 || rollback->generation.version > model->versions.slots[slot]->version)) {
+	if (rollback->found &&
+	    (slot < 0 || rollback->reading.manifest.version > model->versions.slots[slot]->version)) {
 		code = fit(model, &call->reason);
 		if (!code)
 			*ret_target = target_on_disk(rollback);
@@ -339,21 +295,6 @@ int rollback_look(struct call *call, struct model *model, uint64_t step, struct 
 	if (code != CALL_WAIT)
 		rollback_drop(call->service, model, call->awaited);
 	return code;
-}
-
-static int fill(struct call *call, struct model *model)
-{
-	struct store_job *job = store_job_create(JOB_READ, model->name, model);
-	const int code = job ? rollback_slot_fill(call, model, &job->read) : -ENOMEM;
-
-	if (code) {
-		store_job_destroy(job);
-		return code;
-	}
-	job->done = filled;
-	model->rollback.state = ROLLBACK_FILLING;
-	store_submit(call->service, call->now, job);
-	return CALL_WAIT;
 }
 
 /*
@@ -378,7 +319,7 @@ static int fetch(struct call *call, struct model *model, const struct rollback_t
 	if (model->update.applying || on_disk_writes_old(model) || (!target->on_disk && versions_pinned(&model->versions, target->slot)))
 		return CALL_WAIT;
 	if (target->on_disk)
-		return fill(call, model);
+		return rollback_slot_fill(call, model);
 	if (target->slot == model->slot_count)
 		return rollback_slot_wait(call, model, target->slot);
 	return versions_lease_count(&model->versions, target->slot) > 0 ? rollback_slot_copy(call, model, target->slot) : 0;
@@ -434,7 +375,7 @@ uint64_t rollback_take(struct service *service, const struct instant *now, struc
 	struct update_back back = {
 		.change = change,
 		.slot = target->slot,
-		.generation = target->on_disk ? &rollback->generation : NULL,
+		.generation = target->on_disk ? &rollback->reading.manifest : NULL,
 		.old_average = target->on_disk && rollback->geometry ? &old_average : NULL,
 	};
 	/* The new id is saved first. After a crash in between, the later steps must not be thinned out as the run's own. */

@@ -11,12 +11,12 @@
 #include "daemon/core/catalog/limits.h"
 #include "daemon/core/lifecycle/admit.h"
 #include "daemon/core/lifecycle/growth_orders.h"
-#include "daemon/core/lifecycle/reading.h"
 #include "daemon/core/lifecycle/rollback.h"
 #include "daemon/core/model/memory/growth.h"
 #include "daemon/core/model/memory/segments.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/state/call_state.h"
+#include "daemon/core/store/reading.h"
 
 /* Orders memory for a slot beside the model's own ones. */
 static int make(struct call *call, struct model *model)
@@ -82,15 +82,21 @@ static int slot_take(struct call *call, struct model *model, const struct geomet
 	return 0;
 }
 
-int rollback_slot_fill(struct call *call, struct model *model, struct job_read *ret_read)
+int rollback_slot_fill(struct call *call, struct model *model)
 {
 	const struct geometry *geometry;
 	uint8_t *slot = NULL;
-	const int code = slot_take(call, model, &geometry, &slot);
+	int code = slot_take(call, model, &geometry, &slot);
 
-	if (!code)
-		reading_describe(&model->rollback.generation, geometry, slot, ret_read);
-	return code;
+	if (code)
+		return code;
+	code = reading_fill(call->service, call->now, &model->rollback.reading, model, geometry, slot);
+	if (code) {
+		versions_abandon(&model->versions);
+		return code;
+	}
+	model->rollback.state = ROLLBACK_FILLING;
+	return CALL_WAIT;
 }
 
 int rollback_slot_wait(struct call *call, struct model *model, uint32_t slot)

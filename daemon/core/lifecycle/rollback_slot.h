@@ -7,10 +7,9 @@
 #include "daemon/core/model/model.h"
 
 struct call;
-struct job_read;
 
-/* Takes a slot and fills in what is to be read into it. CALL_WAIT until there is one; 0: the job is complete. */
-int rollback_slot_fill(struct call *call, struct model *model, struct job_read *ret_read);
+/* Takes a slot, and has the checkpoint that was found read into it. CALL_WAIT, or why it cannot. */
+int rollback_slot_fill(struct call *call, struct model *model);
 
 /* CALL_WAIT until the guaranteed time of a slot's readers is over: the old average has no other slot to be copied to. */
 int rollback_slot_wait(struct call *call, struct model *model, uint32_t slot);

@@ -132,7 +132,7 @@ void on_disk_inherit(struct model *successor, const struct model *predecessor)
 void on_disk_finish(struct model *model, const struct host *host)
 {
 	on_disk_slot_drop(&model->rollback, host);
-	generation_finish(&model->rollback.generation);
+	generation_finish(&model->rollback.reading.manifest);
 	model->snapshots = (struct snapshots){ 0 };
 	model->checkpoint = (struct checkpoint){ 0 };
 	model->scored = (struct scored){ 0 };

@@ -14,7 +14,9 @@
 #include "daemon/core/model/generation_text.h"
 #include "proto/wire/limits.h"
 
+struct instant;
 struct model;
+struct service;
 struct store_job;
 
 /* ---- checkpoint: daemon/core/store/checkpoint.h ------------------------------------------------------------------- */
@@ -133,6 +135,32 @@ struct scored {
 	uint64_t copied_version;         /* of the latest such copy */
 };
 
+/* ---- reading checkpoints: daemon/core/store/reading.h -------------------------------------------------------------
+ */
+
+enum reading_result {
+	READING_FOUND,   /* `manifest` is that of the next older checkpoint */
+	READING_FILLED,  /* its averages are in the slot */
+	READING_DAMAGED, /* it was damaged, and has been quarantined and logged */
+	READING_REFUSED, /* it cannot be used now, as `status` says; an older one may */
+	READING_END,     /* there is no older one, or `status` says why none can be looked for */
+};
+
+struct reading {
+	char name[MODEL_NAME_BYTES_MAX + 1];
+	char directory[STORED_NAME_BYTES];
+	uint64_t step_max;
+	bool is_load;                      /* the model is not in memory: this is no rollback */
+	struct generation_name checkpoint; /* the one that was tried last */
+	struct generation manifest;
+	const struct geometry *geometry; /* of the slot that is being filled */
+	const uint8_t *slot;
+	int status;
+	struct reason reason; /* with status 0: a warning, or at the end which steps there are */
+	void (*done)(struct service *service, const struct instant *now, struct model *model, struct reading *reading,
+		     enum reading_result result);
+};
+
 /* ---- going back: daemon/core/lifecycle/rollback.h --------------------------------------------------------------------- */
 
 enum rollback_state {
@@ -150,11 +178,9 @@ struct rollback {
 	enum rollback_state state;
 	uint64_t asker;           /* number of the request that wants to go back */
 	bool holds;               /* no update begins */
-	uint64_t step_max;        /* of the version that is wanted */
-	struct generation_name bound; /* the checkpoint that was tried last */
+	struct reading reading;
 	struct reason reason;     /* why it has failed, or which steps are on disk */
-	bool found;
-	struct generation generation; /* if one was found */
+	bool found;               /* the reading has the manifest of a version to go back to */
 	uint32_t slot;                /* FILLING, COPYING, FILLED: the slot that is being written */
 	int32_t source;               /* COPYING, FILLED: 1 + the slot that is copied; 0: the version is from disk */
 	struct geometry *geometry;    /* owned; of the version found, if it has other profiles than the model; else NULL */

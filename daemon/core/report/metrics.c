@@ -80,7 +80,7 @@ static void daemon_write(struct exposition *page, const struct service *service)
 	exposition_gauge(page, "emad_start_time_seconds", "seconds", "when the daemon started, since 1970",
 	                 (double)service->facts.started_us / 1e6);
 	exposition_gauge(page, "emad_recovering", "", "1 while models are being recovered at the start",
-	                 service->loader->is_running && !service->catalog->has_scanned);
+			 loader_is_starting(service));
 	exposition_gauge(page, "emad_workers", "", "threads that average", (double)service->facts.worker_count);
 	exposition_gauge(page, "emad_models", "", "models that are there", (double)metrics_models_count(service));
 	exposition_gauge(page, "emad_models_limit", "", "models that may be there (models-max)",

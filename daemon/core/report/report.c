@@ -105,9 +105,11 @@ static json_t *left_rows(bool *whole, const struct service *service)
 {
 	json_t *rows = json_array();
 
-	for (const struct load_note *note = service->catalog->notes; note; note = note->next)
-		if (note->error != LOAD_OK)
-			report_append(whole, rows, json_pack("{s:s, s:s}", "model", note->name, "error", note->why.text));
+	for (struct catalog_entry *entry = service->catalog->entries; entry; entry = entry->next)
+		LIST_EACH (note, &entry->notes, link)
+			if (note->error != LOAD_OK)
+				report_append(whole, rows,
+					      json_pack("{s:s, s:s}", "model", note->name, "error", note->why.text));
 	return rows;
 }
 

@@ -348,7 +348,7 @@ int service_recover_checkpoints(struct service *service, const struct instant *n
 
 bool service_recovering(const struct service *service)
 {
-	return service->loader->is_running && !service->catalog->has_scanned;
+	return loader_is_starting(service);
 }
 
 int service_recovery_error(const struct service *service)

@@ -147,5 +147,5 @@ void service_process_changes(struct service *service, const struct instant *now)
 {
 	do
 		changes_process(service, now);
-	while (loader_settle(service, now) || service_orders_resume(service, now) || shutdown_settle(service, now));
+	while (service->catalog->wakes || service_orders_resume(service, now) || shutdown_settle(service, now));
 }

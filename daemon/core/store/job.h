@@ -210,6 +210,7 @@ struct store_job {
 
 	/* The rest belongs to the loop thread. */
 	void (*done)(struct service *service, const struct instant *now, struct model *model, struct store_job *job); /* or NULL */
+	void *context;  /* for `done` */
 	uint64_t model; /* the id of the model that `done` gets, if it still exists; 0: none */
 	bool pins;      /* the model's memory stays until the job completes */
 	int32_t slot;   /* whose contents stay until then; -1: none */

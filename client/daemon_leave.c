@@ -3,24 +3,12 @@
  */
 #include "client/emad.h"
 
-#include <poll.h>
-
+#include "client/connection/client.h"
+#include "client/connection/daemon_end.h"
 #include "client/connection/error.h"
-#include "client/connection/own_daemon.h"
 #include "client/connection/wait.h"
 
-enum { LOOK_EVERY_MS = 10, TIMEOUT_DEFAULT_MS = 60000 };
-
-/* Until its process has ended, which writes everything to disk. */
-static int end_wait(const struct own_daemon *own, int64_t deadline_ms)
-{
-	while (own_daemon_pid(own)) {
-		if (wait_left_ms(deadline_ms) == 0)
-			return STATUS_ETIMEOUT;
-		poll(NULL, 0, LOOK_EVERY_MS);
-	}
-	return 0;
-}
+enum { TIMEOUT_DEFAULT_MS = 60000 };
 
 int emad_daemon_leave(int timeout_ms)
 {
@@ -28,17 +16,18 @@ int emad_daemon_leave(int timeout_ms)
 	struct reason reason = {.text = "its daemon is still writing"};
 	struct emad_client *client;
 	struct own_daemon own;
-	uint64_t step;
+	pid_t pid;
 	int code;
 
-	if (own_daemon_find(&own, NULL) != 0 || !own_daemon_leave(&own) || !own_daemon_pid(&own))
+	if (own_daemon_find(&own, NULL) != 0 || !own_daemon_leave(&own) || !(pid = own_daemon_pid(&own)))
 		return 0;
 	code = emad_client_open(own.socket_path, wait_left_ms(deadline_ms), &client);
 	if (code == 0) {
-		code = emad_checkpoint(client, NULL, wait_left_ms(deadline_ms), &step);
+		client_be_patient(client, TIMEOUT_DEFAULT_MS);
+		code = emad_checkpoint(client, NULL, timeout_ms < 0 ? -1 : wait_left_ms(deadline_ms), NULL);
 		emad_client_close(client);
 	}
 	if (code == STATUS_EAWAY || code == STATUS_ESHUTDOWN)
-		return error_report(end_wait(&own, deadline_ms), &reason);
+		return error_report(daemon_end_wait(&own, pid, wait_left_ms(deadline_ms), timeout_ms < 0), &reason);
 	return code;
 }

@@ -5,6 +5,7 @@
 
 #include "client/connection/attach.h"
 #include "client/connection/daemon_start.h"
+#include "client/connection/patience.h"
 #include "client/connection/wait.h"
 #include "proto/util/name.h"
 
@@ -32,16 +33,6 @@ int client_check(const struct emad_client *client, struct reason *reason)
 	if (!client)
 		return reason_set(reason, STATUS_EARGUMENT, "the client is NULL");
 	return client_process_check(client->pid, reason);
-}
-
-int client_timeout(const struct emad_client *client, int timeout_ms)
-{
-	return timeout_ms < 0 ? client->timeout_ms : timeout_ms;
-}
-
-int64_t client_deadline(int timeout_ms)
-{
-	return wait_deadline(timeout_ms) + WAIT_MARGIN_MS;
 }
 
 int client_model_check(const char *model, struct reason *reason)
@@ -131,8 +122,8 @@ int client_greeted(const uint8_t *bytes, size_t count, struct reason *reason)
 	return code;
 }
 
-int client_exchange(struct emad_client *client, const struct client_message *message, int64_t deadline_ms,
-                    struct client_answer *ret_answer, struct reason *reason)
+static int link_exchange(struct emad_client *client, const struct client_message *message, int64_t deadline_ms,
+                         struct client_answer *ret_answer, struct reason *reason)
 {
 	struct client_answer answer = {.fd = -1};
 	struct link_request raw = {.body = message->body, .body_bytes = message->body_bytes, .place = message->place,
@@ -162,6 +153,36 @@ int client_exchange(struct emad_client *client, const struct client_message *mes
 	}
 	*ret_answer = answer;
 	return 0;
+}
+
+int client_exchange_on(struct emad_client *client, int connection, const struct client_message *message,
+                       int64_t deadline_ms, struct client_answer *ret_answer, struct reason *reason)
+{
+	struct client_message sent = *message;
+	struct client_answer answer;
+	struct patience patience;
+	int code;
+
+	patience_begin(&patience, client, message->request, deadline_ms);
+	sent.request = &patience.request;
+	do {
+		code = connection < 0 ? link_exchange(client, &sent, patience.deadline_ms, &answer, reason)
+		                      : client_attach_exchange(connection, &sent, patience.deadline_ms, &answer, reason);
+		if (code || !(answer.reply.present & REPLY_HAS(work)))
+			break;
+		code = patience_go_on(&patience, &answer.reply, reason);
+		client_answer_finish(&answer);
+	} while (code == 0);
+	patience_end(&patience);
+	if (code == 0)
+		*ret_answer = answer;
+	return code;
+}
+
+int client_exchange(struct emad_client *client, const struct client_message *message, int64_t deadline_ms,
+                    struct client_answer *ret_answer, struct reason *reason)
+{
+	return client_exchange_on(client, -1, message, deadline_ms, ret_answer, reason);
 }
 
 int client_call(struct emad_client *client, const struct request *request, const void *body, size_t body_bytes,
@@ -200,6 +221,7 @@ int client_attach_open(const struct emad_client *client, int64_t deadline_ms, in
 	if (!client->attach_path)
 		return reason_set(reason, STATUS_EARGUMENT,
 		                  "%s: memory can be shared only with a daemon on this host, by an ipc:// url", client->url);
+	deadline_ms = client_bound(client, deadline_ms);
 	code = attach_open(client->attach_path, deadline_ms, ret_connection, reason);
 	if (code == STATUS_EAWAY && client->is_found && daemon_start_again(client->socket_path) &&
 	    link_wait(client->link, deadline_ms, reason) == 0)
@@ -236,14 +258,6 @@ int client_attach_exchange(int connection, const struct client_message *message,
 	}
 	*ret_answer = answer;
 	return 0;
-}
-
-int client_attach_call(int connection, const struct request *request, int64_t deadline_ms,
-                       struct client_answer *ret_answer, struct reason *reason)
-{
-	const struct client_message message = {.request = request};
-
-	return client_attach_exchange(connection, &message, deadline_ms, ret_answer, reason);
 }
 
 int client_answer_code(const struct client_answer *answer, struct reason *reason)

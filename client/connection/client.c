@@ -69,6 +69,7 @@ static void client_destroy(struct emad_client *client)
 		return;
 	link_close(client->link);
 	credentials_finish(&client->credentials);
+	pthread_mutex_destroy(&client->work_lock);
 	free(client->greeting);
 	free(client->url);
 	free(client->socket_path);
@@ -125,7 +126,9 @@ static int client_open(const char *url, int timeout_ms, const struct emad_client
 
 	if (!client)
 		return -ENOMEM;
+	pthread_mutex_init(&client->work_lock, NULL);
 	client->pid = getpid();
+	client->is_patient = timeout_ms < 0;
 	client->timeout_ms = timeout_ms < 0 ? TIMEOUT_DEFAULT_MS : timeout_ms;
 	client->header_bytes_max = MESSAGE_HEADER_BYTES_MAX;
 	client->body_bytes_max = MESSAGE_BODY_BYTES_MAX;
@@ -185,6 +188,21 @@ int emad_client_progress(struct emad_client *client, emad_progress *progress, vo
 		client->progress_context = context;
 	}
 	return error_report(code, &reason);
+}
+
+int emad_client_work(struct emad_client *client, struct emad_work *ret_work)
+{
+	struct reason reason = {.text = ""};
+	int code = client_check(client, &reason);
+
+	if (code == 0 && !ret_work)
+		code = reason_set(&reason, STATUS_EARGUMENT, "ret_work is NULL");
+	if (code)
+		return error_report(code, &reason);
+	pthread_mutex_lock(&client->work_lock);
+	*ret_work = client->work;
+	pthread_mutex_unlock(&client->work_lock);
+	return 0;
 }
 
 void emad_client_close(struct emad_client *client)

@@ -3,6 +3,7 @@
  */
 #pragma once
 
+#include <pthread.h>
 #include <stdatomic.h>
 #include <stdbool.h>
 #include <stdint.h>
@@ -26,6 +27,7 @@ struct emad_client {
 	size_t greeting_bytes;
 	uint64_t id;       /* random, not 0 */
 	int timeout_ms;    /* for calls with a negative timeout */
+	bool is_patient;   /* nobody has given that timeout: it begins anew whenever the daemon reports progress */
 	emad_progress *progress; /* told of every chunk that travels; may be NULL */
 	void *progress_context;
 
@@ -35,6 +37,10 @@ struct emad_client {
 	_Atomic uint64_t body_bytes_max;
 
 	_Atomic uint64_t sequence; /* of the latest mutating request */
+	_Atomic uint64_t call_count;
+
+	pthread_mutex_t work_lock;
+	struct emad_work work; /* guarded by work_lock; the daemon's latest progress report */
 };
 
 /* An answer of the daemon. Texts and body live until client_answer_finish. */
@@ -57,11 +63,17 @@ bool client_is_remote(const struct emad_client *client);
 /* 0 in the process that opened a handle, else STATUS_EFORKED. */
 int client_process_check(pid_t opened_by, struct reason *reason);
 
-/* The timeout that a caller means: a negative one is the client's own. */
+/* The timeout that a caller means: a negative one is the client's own, and stays negative if the client is patient. */
 int client_timeout(const struct emad_client *client, int timeout_ms);
 
-/* Until when to wait for the daemon's answer to a request with that timeout, which is not negative. */
+/* Until when to wait for the daemon's answer to a request with that timeout. Negative: without a deadline. */
 int64_t client_deadline(int timeout_ms);
+
+/* A deadline for a wait in which no progress is reported: the caller's, or the client's timeout if the caller has none. */
+int64_t client_bound(const struct emad_client *client, int64_t deadline_ms);
+
+/* Makes a client patient that was opened with a timeout of its own for connecting. */
+void client_be_patient(struct emad_client *client, int timeout_ms);
 
 /* Checks a model's name. STATUS_EARGUMENT, STATUS_ENAME. */
 int client_model_check(const char *model, struct reason *reason);
@@ -105,13 +117,16 @@ int client_ask(struct emad_client *client, const struct request *request, int64_
 /* The status of an encoded answer. */
 int client_greeted(const uint8_t *bytes, size_t count, struct reason *reason);
 
-/* As client_exchange, over a connection to the attach socket. A body has at most EXCERPT_BYTES_MAX, and place is not used. */
+/*
+ * One request and its answer over a connection to the attach socket, without progress reports. A body has at most EXCERPT_BYTES_MAX,
+ * and place is not used.
+ */
 int client_attach_exchange(int connection, const struct client_message *message, int64_t deadline_ms,
                            struct client_answer *ret_answer, struct reason *reason);
 
-/* As client_attach_exchange, for a request without a body. */
-int client_attach_call(int connection, const struct request *request, int64_t deadline_ms,
-                       struct client_answer *ret_answer, struct reason *reason);
+/* As client_exchange, over a connection to the attach socket; -1: over the link. */
+int client_exchange_on(struct emad_client *client, int connection, const struct client_message *message,
+                       int64_t deadline_ms, struct client_answer *ret_answer, struct reason *reason);
 
 /* Opens a connection to the attach socket. STATUS_EARGUMENT when the url is not ipc. */
 int client_attach_open(const struct emad_client *client, int64_t deadline_ms, int *ret_connection,

@@ -26,7 +26,12 @@ uint64_t wait_now_us(void)
 
 int64_t wait_deadline(int timeout_ms)
 {
-	return wait_now_ms() + timeout_ms;
+	return timeout_ms < 0 ? WAIT_NEVER : wait_now_ms() + timeout_ms;
+}
+
+bool wait_is_never(int64_t deadline_ms)
+{
+	return deadline_ms >= WAIT_NEVER;
 }
 
 int wait_left_ms(int64_t deadline_ms)

@@ -17,8 +17,12 @@ enum { WAIT_MARGIN_MS = 1000 };
 int64_t wait_now_ms(void);
 uint64_t wait_now_us(void);
 
-/* The deadline in timeout_ms, which is not negative. */
+/* The deadline of a call that waits as long as the daemon makes progress (patience.h). Margins may be added to it. */
+#define WAIT_NEVER (INT64_MAX / 2)
+
+/* The deadline in timeout_ms. Negative: WAIT_NEVER. */
 int64_t wait_deadline(int timeout_ms);
+bool wait_is_never(int64_t deadline_ms);
 
 /* Milliseconds until the deadline, 0 when it has passed; never more than INT_MAX. */
 int wait_left_ms(int64_t deadline_ms);

@@ -8,6 +8,7 @@
 #include "client/emactl/emactl.h"
 
 #include "client/emactl/complete.h"
+#include "client/emactl/terminal/work_progress.h"
 
 #include <fcntl.h>
 #include <signal.h>
@@ -36,7 +37,7 @@ static const struct {
 enum { COMMAND_COUNT = sizeof(commands) / sizeof(commands[0]), HELP_INDENT = 26, COMMAND_INDENT = 36 };
 
 /* People wait for an answer, but not long for a daemon that is not there. --timeout sets both. */
-enum { CONNECT_MS = 2000, TIMEOUT_MS = 10000 };
+enum { CONNECT_MS = 2000 };
 
 static const char EXITS_TEXT[] =
 	"  0   done\n"
@@ -214,6 +215,7 @@ static int emactl_run(struct emactl *emactl, int argc, char **argv)
 	emactl->command = command_find(argv[first]);
 	if (!emactl->command)
 		return unknown_command(emactl, argv[first]);
+	work_progress_begin(emactl);
 	return command_run(emactl, argc - first, argv + first);
 }
 
@@ -238,7 +240,7 @@ static bool is_colour_wanted(void)
 
 int main(int argc, char **argv)
 {
-	struct emactl emactl = {.connect_ms = CONNECT_MS, .timeout_ms = TIMEOUT_MS};
+	struct emactl emactl = {.connect_ms = CONNECT_MS, .timeout_ms = -1};
 
 	descriptors_fill();
 	/* If the reader of the output has gone, output_finish sees EPIPE. */

@@ -38,10 +38,12 @@ struct command {
 	int (*run)(struct emactl *emactl);
 };
 
+enum { EMACTL_PATIENCE_MS = 10000 };
+
 struct emactl {
 	const char *url; /* borrowed from argv; NULL: the library's default */
 	int connect_ms;  /* how long to wait for the daemon to be there */
-	int timeout_ms;  /* how long to wait for an answer */
+	int timeout_ms;  /* how long to wait for an answer; -1: until EMACTL_PATIENCE_MS pass without progress */
 	bool is_timeout_given; /* --timeout was given */
 	bool is_json;
 	bool is_quiet;
@@ -89,6 +91,9 @@ int arguments_number(const struct emactl *emactl, const char *what, const char *
 
 /* Parses a time: seconds, or a number with units, as "500ms" and "1h30min". Otherwise as arguments_number. */
 int arguments_time(const struct emactl *emactl, const char *what, const char *text, const uint64_t range_ms[2], uint64_t *ret_ms);
+
+/* How long to wait for something that reports no progress. */
+int arguments_limit_ms(const struct emactl *emactl);
 
 /* The one of some names that is nearest to a mistyped one; NULL: none is near. names: ended by NULL. */
 const char *arguments_nearest(const char *name, const char *const *names);

@@ -93,7 +93,7 @@ static int values_await(struct background *background, struct background_push *b
 	if (is_good && (push->data || push->own_stage)) {
 		if (push->data)
 			stage_spare(background);
-		push->until_ms = wait_deadline(background->trainer->client->timeout_ms);
+		push->until_ms = wait_deadline(client_timeout(background->trainer->client, -1));
 		code = push_take(background->trainer, push, reason);
 		if (code)
 			return code;
@@ -113,7 +113,7 @@ static int push_finish(struct background *background, struct background_push *be
 	struct push *push = &begun->push;
 	int code = values_await(background, begun, reason);
 
-	push->until_ms = wait_deadline(trainer->client->timeout_ms);
+	push->until_ms = wait_deadline(client_timeout(trainer->client, -1));
 	if (code == 0)
 		code = push_tell(trainer, push, NULL, reason);
 	code = push_forget(trainer, push, code, NULL);

@@ -130,7 +130,7 @@ static int push_begin(struct emad_trainer *trainer, struct push *push, struct re
 		code = given_init(&trainer->given, trainer->registration.manifest);
 	if (code)
 		return code;
-	if (background_settle(&trainer->background, client_deadline(trainer->client->timeout_ms), reason) != 0)
+	if (background_settle(&trainer->background, client_deadline(client_timeout(trainer->client, -1)), reason) != 0)
 		return STATUS_EBUSY;
 	given_take(&trainer->given, push->data);
 	watched_begin(&trainer->watched);
@@ -192,7 +192,7 @@ int emad_trainer_changed(struct emad_trainer *trainer, emad_changed *changed, vo
 	struct reason reason = {.text = ""};
 	int code = trainer_check(trainer, &reason);
 
-	if (code == 0 && background_settle(&trainer->background, client_deadline(trainer->client->timeout_ms), &reason) != 0)
+	if (code == 0 && background_settle(&trainer->background, client_deadline(client_timeout(trainer->client, -1)), &reason) != 0)
 		code = STATUS_EBUSY;
 	if (code == 0) {
 		trainer->changed = changed;

@@ -143,10 +143,11 @@ static int claim_register(struct registration *registration, int64_t deadline_ms
 
 /* ---- attaching --------------------------------------------------------------------------------------------------- */
 
-static int attach_ask(int connection, const struct request *request, int64_t deadline_ms, struct client_answer *ret_answer,
-                      struct reason *reason)
+static int attach_ask(struct emad_client *client, int connection, const struct request *request, int64_t deadline_ms,
+                      struct client_answer *ret_answer, struct reason *reason)
 {
-	int code = client_attach_call(connection, request, deadline_ms, ret_answer, reason);
+	const struct client_message message = {.request = request};
+	int code = client_exchange_on(client, connection, &message, deadline_ms, ret_answer, reason);
 
 	if (code)
 		return code;
@@ -172,11 +173,11 @@ static int attach_map(struct registration *registration, int connection, int64_t
 	 */
 	if (registration->policy != EMAD_POLICY_SKIP)
 		request_set(&request, stage, registration->fills_ahead && !registration->has_one_stage);
-	code = attach_ask(connection, &request, deadline_ms, &answer, reason);
+	code = attach_ask(registration->client, connection, &request, deadline_ms, &answer, reason);
 	/* A daemon of an earlier release makes all stages, and refuses a request that names one. */
 	if (code == STATUS_EPROTOCOL) {
 		request.present &= ~REQUEST_HAS(stage);
-		code = attach_ask(connection, &request, deadline_ms, &answer, reason);
+		code = attach_ask(registration->client, connection, &request, deadline_ms, &answer, reason);
 	}
 	if (code)
 		return code;
@@ -262,6 +263,7 @@ int claim_ask(struct registration *registration, const struct request *request, 
 
 int claim_keep(struct registration *registration, int64_t deadline_ms, struct reason *reason)
 {
+	const int64_t retry_ms = client_bound(registration->client, deadline_ms);
 	int code;
 
 	if (registration->claim == FENCED)
@@ -283,7 +285,7 @@ int claim_keep(struct registration *registration, int64_t deadline_ms, struct re
 			code = claim_attach(registration, deadline_ms, reason);
 		/* With STATUS_ENOMODEL the registration has lost its rank, or another daemon has started: it is made again. */
 		if (claim_heed(registration, code) != STATUS_ENOMODEL || registration->resume == EMAD_RESUME_MUST ||
-		    !wait_between(deadline_ms))
+		    !wait_between(retry_ms))
 			break;
 		code = 0;
 	}

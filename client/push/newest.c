@@ -239,6 +239,7 @@ static int tell(struct emad_trainer *trainer, struct emad_push_result *ret_resul
 	struct registration *registration = &trainer->registration;
 	const struct push *push = &trainer->newest.push;
 	const int64_t deadline_ms = push->until_ms + WAIT_MARGIN_MS;
+	const int64_t retry_ms = client_bound(registration->client, deadline_ms);
 	int code;
 
 	do {
@@ -248,7 +249,7 @@ static int tell(struct emad_trainer *trainer, struct emad_push_result *ret_resul
 		if (code || push->state != PUSH_FILLED)
 			return code;
 		code = tell_once(trainer, ret_result, reason);
-	} while (code == STATUS_ENOMODEL && wait_between(deadline_ms));
+	} while (code == STATUS_ENOMODEL && wait_between(retry_ms));
 	return code;
 }
 

@@ -97,11 +97,12 @@ static int snapshot_send(const struct remote_push *push, uint64_t begin, struct 
 		.patient = push->is_patient,
 		.move = chunk_send,
 	};
+	const int64_t retry_ms = client_bound(chunks.client, push->until_ms);
 	int code;
 
 	for (;;) {
 		code = chunks_move(&chunks, reason);
-		if (code != -EAGAIN || wait_left_ms(push->until_ms) == 0)
+		if (code != -EAGAIN || wait_left_ms(retry_ms) == 0)
 			return code;
 		code = remote_attach(push->registration, chunks.deadline_ms, reason);
 		if (code)
@@ -113,6 +114,7 @@ static int snapshot_send(const struct remote_push *push, uint64_t begin, struct 
 int remote_push(const struct remote_push *push, struct client_answer *ret_answer, struct reason *reason)
 {
 	struct emad_client *client = push->registration->client;
+	const int64_t retry_ms = client_bound(client, push->until_ms + WAIT_MARGIN_MS);
 	uint64_t begin = 0;
 	int code;
 
@@ -123,10 +125,13 @@ int remote_push(const struct remote_push *push, struct client_answer *ret_answer
 		if (code)
 			return code;
 		if (push->is_patient)
-			deadline_ms = client_deadline(client->timeout_ms);
+			deadline_ms = client_deadline(client_timeout(client, -1));
 		code = client_call(client, push->request, NULL, 0, deadline_ms, ret_answer, reason);
-		if (code || ret_answer->reply.status != -EAGAIN || wait_left_ms(deadline_ms) == 0)
+		if (code || ret_answer->reply.status != -EAGAIN)
 			return code;
+		/* Without a deadline it goes on as long as more of the snapshot gets through. */
+		if (wait_left_ms(wait_is_never(deadline_ms) && ret_answer->reply.missing <= begin ? retry_ms : deadline_ms) == 0)
+			return 0;
 		begin = ret_answer->reply.missing;
 		client_answer_finish(ret_answer);
 	}

@@ -133,7 +133,7 @@ static int view_copy(struct emad_view *view, struct emad_client *client, const s
 	return 0;
 }
 
-static int view_lease(struct emad_view *view, const struct emad_client *client, const struct client_message *question,
+static int view_lease(struct emad_view *view, struct emad_client *client, const struct client_message *question,
                       int64_t deadline_ms, struct reason *reason)
 {
 	struct client_answer answer;
@@ -142,7 +142,7 @@ static int view_lease(struct emad_view *view, const struct emad_client *client, 
 	code = client_attach_open(client, deadline_ms, &view->connection, reason);
 	if (code)
 		return code;
-	code = client_attach_exchange(view->connection, question, deadline_ms, &answer, reason);
+	code = client_exchange_on(client, view->connection, question, deadline_ms, &answer, reason);
 	if (code)
 		return code;
 	code = client_answer_code(&answer, reason);

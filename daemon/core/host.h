@@ -103,6 +103,8 @@ struct host {
 	void *context;
 	/* Makes the segments of an order in the background. */
 	void (*memory_make)(void *context, struct segment_order *order);
+	/* How far the order is that is being fulfilled. False: there is none. NULL: the host cannot tell. */
+	bool (*memory_progress)(void *context, uint64_t *ret_done_bytes, uint64_t *ret_total_bytes);
 	/* Gives back in the background the memory that a segment has in its hole. */
 	void (*memory_hollow)(void *context, const struct memory *memory);
 	/* Unmaps and closes in the background; the fields of memory are cleared at once. */

@@ -46,6 +46,18 @@ bool portions_take(struct portions *portions, int processor, uint32_t *ret_item)
 	return false;
 }
 
+uint32_t portions_taken_count(const struct portions *portions)
+{
+	uint32_t count = 0;
+
+	for (uint32_t i = 0; i < PORTION_COUNT; i++) {
+		const uint32_t taken = atomic_load(&portions->of[i].taken_count), size = portion_size(portions, i);
+
+		count += taken < size ? taken : size;
+	}
+	return count;
+}
+
 bool portions_are_left(const struct portions *portions)
 {
 	for (uint32_t i = 0; i < PORTION_COUNT; i++) {

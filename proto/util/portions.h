@@ -30,5 +30,8 @@ void portions_begin(struct portions *portions, uint32_t item_count);
 /* Takes an item for a thread on that processor, as of sched_getcpu. False: none is left. Any thread. */
 bool portions_take(struct portions *portions, int processor, uint32_t *ret_item);
 
+/* How many items have been taken. Any thread. */
+uint32_t portions_taken_count(const struct portions *portions);
+
 /* Whether there is an item that nobody has taken. Any thread. */
 bool portions_are_left(const struct portions *portions);

@@ -92,6 +92,9 @@ struct text_list {
 	X(U64, run, "id of the archived run to bring back or to remove")                                              \
 	X(U64, refine_bytes, "the seed holds further bits of values that have this many bytes: 4 or 8")               \
 	X(U64, refine_offset, "with `refine_bytes`: the first byte that it holds, counted from the least significant") \
+	X(U64, call_id, "random number of a request that may be answered with a progress report, and is then sent again") \
+	X(BOOL, takes_file, "a version that is only on disk may come as its file, without a slot")                    \
+	X(BOOL, to_keep, "the version will be kept for a score: answer when it can be written at once")               \
 	X(TEXT, agent, "program and version of the sender, for logs")
 
 #define REPLY_FIELDS(X)                                                                                               \
@@ -136,6 +139,10 @@ struct text_list {
 	X(U64, average_id, "identity of the average that is registered for, or read: a random number kept with it")       \
 	X(TEXT, recognized, "what the weights are to the average: nothing, no, first, earlier or newest")             \
 	X(BOOL, best, "the score is the best of its name")                                                            \
+	X(TEXT, work, "what the daemon is doing for the request; only in a progress report")                          \
+	X(U64, done_bytes, "how much of that work is done")                                                           \
+	X(U64, total_bytes, "how much it is in all")                                                                  \
+	X(F64, drift, "of the profile's last update: how far the weights were from the average")                      \
 	X(U64, tensor_count, "tensors in the image")                                                                  \
 	X(TEXT, reason, "what differs, if register is refused and resume=adapt would succeed: tensors, profiles or world")
 
@@ -208,7 +215,7 @@ struct message_operation {
 	const char *name;  /* on the wire */
 	enum access access;
 	enum whose whose;
-	uint64_t required; /* REQUEST_HAS bits besides op and v */
+	uint64_t required; /* REQUEST_HAS bits besides op, v and call_id */
 	uint64_t optional;
 	bool needs_attach; /* answered on the attach socket only: its reply carries a file descriptor or a lease */
 	enum waits_for waits_for;

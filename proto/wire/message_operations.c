@@ -76,7 +76,8 @@ const struct message_operation message_operations[OPERATION_COUNT] = {
 		.access = ACCESS_READ,
 		.whose = WHOSE_ALL,
 		.required = HAS(model),
-		.optional = HAS(profile) | HAS(step) | HAS(min_step) | HAS(timeout_ms) | HAS(agent) | HAS(client),
+		.optional = HAS(profile) | HAS(step) | HAS(min_step) | HAS(takes_file) | HAS(to_keep) | HAS(timeout_ms) |
+			    HAS(agent) | HAS(client),
 		.needs_attach = true,
 		.waits_for = WAITS_FOR_CHANGE,
 		.text = "lease a version, as a file descriptor; body: names of tensors",
@@ -186,7 +187,7 @@ const struct message_operation message_operations[OPERATION_COUNT] = {
 		.access = ACCESS_READ,
 		.whose = WHOSE_ALL,
 		.required = HAS(model) | HAS(lease),
-		.optional = HAS(profile) | HAS(step) | HAS(min_step) | HAS(timeout_ms) | HAS(agent) | HAS(client),
+		.optional = HAS(profile) | HAS(step) | HAS(min_step) | HAS(to_keep) | HAS(timeout_ms) | HAS(agent) | HAS(client),
 		.waits_for = WAITS_FOR_CHANGE,
 		.text = "lease a version, to be read by `fetch`; body: names of tensors",
 	},

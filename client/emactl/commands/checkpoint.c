@@ -4,7 +4,6 @@
 #include "client/emactl/emactl.h"
 
 #include "client/emactl/requests/ask.h"
-#include "client/emactl/requests/checkpoint_watch.h"
 #include "client/emactl/terminal/table.h"
 
 #include <inttypes.h>
@@ -58,14 +57,10 @@ static int options_check(const struct emactl *emactl)
 /* Has a checkpoint written, unless --step names one, and then marks it. */
 static int checkpoint_ask(const struct emactl *emactl, struct emad_client *client, const char *model, uint64_t *step)
 {
-	struct checkpoint_watch watch;
 	int code = 0;
 
-	if (!emactl->values[CHECKPOINT_STEP]) {
-		checkpoint_watch_begin(&watch, emactl, model);
+	if (!emactl->values[CHECKPOINT_STEP])
 		code = emad_checkpoint(client, model, emactl->timeout_ms, step);
-		checkpoint_watch_end(&watch);
-	}
 	if (!code && (emactl->values[CHECKPOINT_KEEP] || emactl->values[CHECKPOINT_UNKEEP]))
 		code = emad_checkpoint_keep(client, model, *step, emactl->values[CHECKPOINT_KEEP] != NULL,
 		                            emactl->timeout_ms);
@@ -105,7 +100,7 @@ const struct command COMMAND_CHECKPOINT = {
 		"there. Training and readers continue. Versions that are on disk already are not written again. The\n"
 		"daemon also does this by itself: every checkpoint-interval, and when it stops. It loads the checkpoints\n"
 		"when it starts again.\n"
-		"\nLarge models may need more time: set --timeout. You can safely ask again.\n"
+		"\nIt waits as long as the daemon makes progress, unless you set --timeout. You can safely ask again.\n"
 		"\nThe daemon removes all but the newest checkpoints (checkpoint-keep). --keep marks the one that is\n"
 		"written, or with --step an older one, so that it is kept. --unkeep --step N removes the mark. Both\n"
 		"need the daemon's admin permission. 'emactl history' shows the marks.\n"

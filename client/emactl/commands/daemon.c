@@ -25,7 +25,7 @@ static int ping_run(struct emactl *emactl)
 	code = emad_client_open(emactl->url, emactl->connect_ms, &client);
 	if (code)
 		return output_library_error(emactl, code);
-	code = emad_hello(client, emactl->timeout_ms, &daemon);
+	code = emad_hello(client, arguments_limit_ms(emactl), &daemon);
 	if (code) {
 		status = output_library_error(emactl, code);
 	} else if (emactl->is_json) {

@@ -78,12 +78,16 @@ static int room_check(const struct emactl *emactl, struct emad_client *client, c
 	                    format_bytes(needed).text, format_bytes(free_bytes).text);
 }
 
+static int import_timeout_ms(const struct emactl *emactl)
+{
+	return emactl->is_timeout_given && emactl->timeout_ms < REGISTER_TIMEOUT_MS_MIN ? REGISTER_TIMEOUT_MS_MIN
+	                                                                                : emactl->timeout_ms;
+}
+
 static int seed_push(const struct emactl *emactl, struct emad_client *client, const struct import *import,
                      struct emad_trainer *trainer, struct emad_push_result *ret_result)
 {
 	const struct emad_enclosure enclosure = {.seeds = import->profile_name, .updates = import->updates};
-	const int timeout_ms =
-		emactl->timeout_ms > REGISTER_TIMEOUT_MS_MIN ? emactl->timeout_ms : REGISTER_TIMEOUT_MS_MIN;
 	int code = emad_enclose(trainer, &enclosure), status;
 	struct transfer transfer;
 
@@ -91,7 +95,7 @@ static int seed_push(const struct emactl *emactl, struct emad_client *client, co
 		code = emad_weigh(trainer, import->calls);
 	transfer_begin(&transfer, emactl, client);
 	if (!code)
-		code = emad_push(trainer, import->step, import->data, EMAD_PUSH_WAIT, timeout_ms, ret_result);
+		code = emad_push(trainer, import->step, import->data, EMAD_PUSH_WAIT, import_timeout_ms(emactl), ret_result);
 	transfer_end(&transfer);
 	status = code ? output_library_error(emactl, code) : 0;
 	if (!code && ret_result->version == 0)
@@ -140,7 +144,7 @@ static int import_register(const struct emactl *emactl, struct emad_client *clie
 		.attributes = safetensors_metadata_get(import->contents, "emad.attributes"),
 		.start_step = import->step,
 		.resume = emactl->values[IMPORT_REPLACE] ? EMAD_RESUME_NEVER : EMAD_RESUME_AUTO,
-		.timeout_ms = emactl->timeout_ms > REGISTER_TIMEOUT_MS_MIN ? emactl->timeout_ms : REGISTER_TIMEOUT_MS_MIN,
+		.timeout_ms = import_timeout_ms(emactl),
 	};
 	struct emad_push_result result = {0};
 	struct emad_trainer_info info;

@@ -283,7 +283,7 @@ static int token_read(const struct emactl *emactl, char text[TOKEN_BYTES], const
 static int published_await(struct publish *publish, struct reason *reason)
 {
 	const struct emactl *emactl = publish->emactl;
-	const int64_t deadline_ms = wait_deadline(emactl->timeout_ms);
+	const int64_t deadline_ms = wait_deadline(arguments_limit_ms(emactl));
 	bool is_told = false;
 	int code;
 

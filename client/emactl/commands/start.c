@@ -3,17 +3,16 @@
  */
 #include "client/emactl/emactl.h"
 
+#include "client/connection/client.h"
+#include "client/connection/daemon_end.h"
 #include "client/connection/daemon_start.h"
 #include "client/connection/own_daemon.h"
 #include "client/connection/wait.h"
 #include "client/emactl/terminal/table.h"
 
 #include <errno.h>
-#include <poll.h>
 #include <signal.h>
 #include <stdio.h>
-
-enum { LOOK_EVERY_MS = 10 };
 
 enum { START_FOREGROUND };
 
@@ -60,9 +59,9 @@ static int start_run(struct emactl *emactl)
 	if (system_daemon_admits())
 		output_note(emactl, "this host has a system daemon, which your programs prefer to the per-user one");
 	if (emactl->values[START_FOREGROUND])
-		code = daemon_become(&own, wait_deadline(emactl->timeout_ms), &reason);
+		code = daemon_become(&own, wait_deadline(arguments_limit_ms(emactl)), &reason);
 	else
-		code = daemon_start(&own, true, wait_deadline(emactl->timeout_ms), &reason);
+		code = daemon_start(&own, true, wait_deadline(arguments_limit_ms(emactl)), &reason);
 	if (code)
 		return output_error(emactl, code, "%s", reason.text);
 	own_print(emactl, &own, own_daemon_pid(&own), "the per-user daemon serves at");
@@ -102,7 +101,8 @@ static int averages_write(const struct emactl *emactl, const struct own_daemon *
 
 	if (code)
 		return 0;
-	code = emad_checkpoint(client, NULL, wait_left_ms(deadline_ms), NULL);
+	client_be_patient(client, EMACTL_PATIENCE_MS);
+	code = emad_checkpoint(client, NULL, emactl->is_timeout_given ? wait_left_ms(deadline_ms) : -1, NULL);
 	emad_client_close(client);
 	if (!code || code == EMAD_EAWAY || code == EMAD_ESHUTDOWN || code == EMAD_ETIMEOUT)
 		return 0;
@@ -112,7 +112,7 @@ static int averages_write(const struct emactl *emactl, const struct own_daemon *
 
 static int stop_run(struct emactl *emactl)
 {
-	int64_t deadline_ms = wait_deadline(emactl->timeout_ms);
+	int64_t deadline_ms = wait_deadline(arguments_limit_ms(emactl));
 	struct own_daemon own;
 	pid_t pid;
 	int status = own_find(emactl, &own);
@@ -131,12 +131,10 @@ static int stop_run(struct emactl *emactl)
 	if (status)
 		return status;
 	(void)kill(pid, SIGTERM);
-	while (own_daemon_pid(&own) == pid) {
-		if (wait_left_ms(deadline_ms) == 0)
-			return output_error(emactl, EMAD_ETIMEOUT, "the daemon (pid %d) is still writing its EMAs to disk, and then exits",
-			                    (int)pid);
-		poll(NULL, 0, LOOK_EVERY_MS);
-	}
+	if (daemon_end_wait(&own, pid, emactl->is_timeout_given ? wait_left_ms(deadline_ms) : EMACTL_PATIENCE_MS,
+	                    !emactl->is_timeout_given))
+		return output_error(emactl, EMAD_ETIMEOUT, "the daemon (pid %d) is still writing its EMAs to disk, and then exits",
+		                    (int)pid);
 	own_print(emactl, &own, pid, "stopped the daemon at");
 	return 0;
 }

@@ -65,7 +65,9 @@ static json_t *answer_parse(char *json)
 
 static int answer_ms(const struct show *show)
 {
-	return show->emactl->timeout_ms < ANSWER_MS_MAX || !show->screen ? show->emactl->timeout_ms : ANSWER_MS_MAX;
+	const int limit_ms = arguments_limit_ms(show->emactl);
+
+	return limit_ms < ANSWER_MS_MAX || !show->screen ? limit_ms : ANSWER_MS_MAX;
 }
 
 /* Models that are on disk alone are left out: to show one, the daemon would read it, and keep it in memory as long as somebody looks. */

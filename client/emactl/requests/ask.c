@@ -3,6 +3,7 @@
  */
 #include "client/emactl/requests/ask.h"
 
+#include "client/connection/client.h"
 #include "client/connection/own_daemon.h"
 
 int ask_open(const struct emactl *emactl, struct emad_client **ret_client)
@@ -13,7 +14,11 @@ int ask_open(const struct emactl *emactl, struct emad_client **ret_client)
 	/* Where nothing says where the user's own daemon would be, the call says what to set. */
 	if (!daemon_url_named(emactl->url) && (own_daemon_find(&own, NULL) != 0 || own_daemon_has_run(&own)))
 		code = emad_daemon_start(emactl->is_timeout_given ? emactl->connect_ms : -1);
-	return code ? code : emad_client_open(emactl->url, emactl->connect_ms, ret_client);
+	if (!code)
+		code = emad_client_open(emactl->url, emactl->connect_ms, ret_client);
+	if (!code && emactl->timeout_ms < 0)
+		client_be_patient(*ret_client, EMACTL_PATIENCE_MS);
+	return code;
 }
 
 int ask_connect(const struct emactl *emactl, struct emad_client **ret_client)

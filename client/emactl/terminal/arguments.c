@@ -25,7 +25,7 @@ enum common { COMMON_SOCKET, COMMON_TIMEOUT, COMMON_JSON, COMMON_QUIET, COMMON_H
 const struct command_option COMMON_OPTIONS[] = {
 	[COMMON_SOCKET] = {"socket", 's', "URL", "the daemon's socket (default: $EMAD_SOCKET, else the system or per-user daemon)"},
 	[COMMON_TIMEOUT] = {"timeout", 't', "SECONDS",
-	                    "wait this long for the daemon and its answers (default: 2, 10)"},
+	                    "wait this long for the daemon and its answers (default: 2, and 10 without progress)"},
 	[COMMON_JSON] = {"json", 'j', NULL, "print JSON for programs, errors too"},
 	[COMMON_QUIET] = {"quiet", 'q', NULL, "print only the result, and errors"},
 	[COMMON_HELP] = {"help", 'h', NULL, "explain the command"},
@@ -230,4 +230,9 @@ int arguments_time(const struct emactl *emactl, const char *what, const char *te
 		                    (double)range_ms[0] / 1000, (double)range_ms[1] / 1000, text, quantity_hint(text));
 	*ret_ms = ms;
 	return 0;
+}
+
+int arguments_limit_ms(const struct emactl *emactl)
+{
+	return emactl->timeout_ms < 0 ? EMACTL_PATIENCE_MS : emactl->timeout_ms;
 }

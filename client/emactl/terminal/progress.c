@@ -32,20 +32,20 @@ void progress_begin(struct progress *progress, bool is_allowed)
 	progress->drawn_us = progress->started_us + FIRST_DRAW_US - REDRAW_INTERVAL_US;
 }
 
-static int bar_cells(void)
+static int bar_cells(int label_cells)
 {
 	struct winsize window = {0};
 	int cells;
 
 	if (ioctl(STDERR_FILENO, TIOCGWINSZ, &window) < 0 || window.ws_col == 0)
 		return BAR_CELLS_MAX / 2;
-	cells = window.ws_col - FIGURES_CELLS;
+	cells = window.ws_col - FIGURES_CELLS - label_cells;
 	return cells < 0 ? 0 : cells > BAR_CELLS_MAX ? BAR_CELLS_MAX : cells;
 }
 
-static void bar_draw(double share)
+static void bar_draw(double share, int label_cells)
 {
-	const int cells = bar_cells();
+	const int cells = bar_cells(label_cells);
 	const int full = (int)(share * cells);
 
 	if (cells < 4)
@@ -64,22 +64,26 @@ void progress_update(struct progress *progress, uint64_t done_bytes, uint64_t to
 	if (!progress->is_shown || total_bytes == 0 || done_bytes > total_bytes)
 		return;
 	now_us = wait_now_us();
-	if (done_bytes < progress->done_bytes)
+	if (done_bytes < progress->done_bytes) {
 		progress->phase_us = now_us;
+		progress->phase_bytes = done_bytes;
+	}
 	progress->done_bytes = done_bytes;
 	if (now_us < progress->drawn_us + REDRAW_INTERVAL_US)
 		return;
 	elapsed_us = now_us - progress->phase_us;
 	share = (double)done_bytes / (double)total_bytes;
-	rate = elapsed_us > 0 ? (double)done_bytes / (double)elapsed_us : 0; /* bytes per microsecond */
+	rate = elapsed_us > 0 ? (double)(done_bytes - progress->phase_bytes) / (double)elapsed_us : 0; /* bytes per microsecond */
 
 	fputs("\r\033[K", stderr);
-	bar_draw(share);
+	bar_draw(share, progress->label ? (int)strlen(progress->label) : 0);
 	fprintf(stderr, "%3.0f %%  %s of %s  %s/s", 100 * share, format_bytes(done_bytes).text,
 	        format_bytes(total_bytes).text, format_bytes((uint64_t)(rate * 1e6)).text);
 	if (rate > 0)
 		fprintf(stderr, "  %s left",
 		        format_duration_us((uint64_t)((double)(total_bytes - done_bytes) / rate)).text);
+	if (progress->label)
+		fprintf(stderr, "  %s", progress->label);
 	fflush(stderr);
 	progress->is_drawn = true;
 	progress->drawn_us = now_us;

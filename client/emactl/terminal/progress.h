@@ -8,9 +8,11 @@
 
 struct progress {
 	bool is_shown;       /* false: every call does nothing */
+	const char *label;   /* behind the figures; NULL: none */
 	bool is_drawn;       /* a bar is on the line and must be wiped */
 	uint64_t started_us; /* monotonic */
-	uint64_t phase_us;   /* when done_bytes last began at 0: a copy may have several parts */
+	uint64_t phase_us;   /* when done_bytes last began anew: a copy may have several parts */
+	uint64_t phase_bytes; /* done_bytes then */
 	uint64_t done_bytes;
 	uint64_t drawn_us;
 };

@@ -97,7 +97,11 @@ static int model_find(struct version_wait *versions, struct emad_view_info *ret_
 {
 	const struct emactl *emactl = versions->emactl;
 	struct emad_view *view;
-	const struct emactl asking = {.url = emactl->url, .connect_ms = emactl->connect_ms < SLICE_MS ? emactl->connect_ms : SLICE_MS};
+	const struct emactl asking = {
+		.url = emactl->url,
+		.connect_ms = emactl->connect_ms < SLICE_MS ? emactl->connect_ms : SLICE_MS,
+		.timeout_ms = -1,
+	};
 	int code = versions->client ? 0 : ask_open(&asking, &versions->client);
 
 	const char *profiles = NULL;

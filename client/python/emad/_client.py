@@ -28,6 +28,7 @@ from ._safetensors import LACKS
 from ._tensors import served_name, served_number
 from ._trainer import Trainer
 from ._view import View, open_view
+from ._waiting import reported
 from ._warn import ModelWarning, warn
 
 
@@ -70,7 +71,8 @@ class Client(Connection):
         url: "ipc:///run/emad/emad.sock", a path, or HOST:PORT. By default EMAD_SOCKET, else the system's daemon, else the per-user
             daemon, which is started if needed and ends with the user's last process. A list names the daemons of several nodes that
             average a model together: view() and watch() read the model as one, and for all else use a client in .nodes.
-        timeout: Seconds that a call may take unless it is given its own. A daemon that does not answer gets one second more.
+        timeout: Seconds that a call may take unless it is given its own. A daemon that does not answer gets one second more. By
+            default a call waits as long as the daemon makes progress with it, and fails after 10 seconds without any.
         token_file: The client's token, for a daemon on another host ("tcp://HOST:PORT", "tls+tcp://HOST:PORT"). By default
             EMAD_TOKEN_FILE.
         tls_ca: The file of the authority that issued the daemon's certificate. By default EMAD_TLS_CA.
@@ -85,7 +87,7 @@ class Client(Connection):
     def __init__(
         self,
         url: Union[str, Sequence[str], None] = None,
-        timeout: float = 10.0,
+        timeout: Optional[float] = None,
         *,
         token_file: Union[str, os.PathLike, None] = None,
         tls_ca: Union[str, os.PathLike, None] = None,
@@ -167,7 +169,7 @@ class Client(Connection):
             pieces: For each tensor of which this rank holds a shard, where that shard is. For several shards of a tensor, pieces and
                 tensors both have a list. With an empty list this rank holds nothing, and the tensor only gives its dtype and full shape.
             buffers: The names of tensors that are not trained, such as running means. Schedules treat them as their libraries do.
-            timeout: Seconds to wait. By default the client's, but at least a minute, because allocating much memory is slow.
+            timeout: Seconds to wait. By default the client's; if that was given, at least a minute, because allocating much memory is slow.
             wire: "bf16", "f16" or "f32", or such a torch or NumPy dtype. Over tcp:// and tls+tcp:// wider floating-point values are sent
                 in this dtype, each rounded once, and the EMA is that of the rounded values. Other tensors and seeds are sent as they
                 are. It has no effect where memory is shared.
@@ -301,7 +303,6 @@ class Client(Connection):
         group: Any,
         part: bool,
     ) -> View:
-        wait = self.timeout if timeout is None else timeout
         texts = None if tensors is None else [tensors] if isinstance(tensors, str) else list(tensors)
         # Imported where it is needed, because it imports PyTorch.
         if group is not None:
@@ -309,11 +310,11 @@ class Client(Connection):
 
             wish = {"model": model, "profile": profile, "min_step": min_step, "step": step}
             wish.update(dtype=dtype, tensors=texts, module=module, part=part)
-            return same_version.open_view(self.view, group, wish, wait)
+            return same_version.open_view(self.view, group, wish, timeout, self.timeout)
         if self.nodes:
             from ._ranks import nodes
 
-            together = nodes.open_view(self.nodes, nodes.Wish(model, profile, min_step, step, dtype, texts, module), wait)
+            together = nodes.open_view(self.nodes, nodes.Wish(model, profile, min_step, step, dtype, texts, module), timeout)
             self._link.remember(together)
             return together
         elements = None
@@ -425,7 +426,7 @@ class Client(Connection):
         options = CExportOptions(step_number(min_step or 0), milliseconds(timeout), served, callback, None)
         info = CExportInfo()
         write = self._library.emad_export_tied_once if tied_once else self._library.emad_export
-        with written_as_called(path) as file:
+        with written_as_called(path) as file, reported(self._library):
             code = write(
                 self._link.pointer(),
                 _library.text(model, "model"),
@@ -468,14 +469,10 @@ class Client(Connection):
         """
         if run is not None:
             names = _library.text(model, "model"), _library.text(run, "run")
-            _library.check(self._library.emad_remove_run(self._link.pointer(), *names, milliseconds(timeout)))
+            self._call(self._library.emad_remove_run, *names, milliseconds(timeout))
             return 0
         freed = c_uint64()
-        _library.check(
-            self._library.emad_remove(
-                self._link.pointer(), _library.text(model, "model"), milliseconds(timeout), byref(freed)
-            )
-        )
+        self._call(self._library.emad_remove, _library.text(model, "model"), milliseconds(timeout), byref(freed))
         return freed.value
 
     def checkpoint(self, model: Optional[str] = None, timeout: Optional[float] = None) -> int:
@@ -496,7 +493,7 @@ class Client(Connection):
         """
         step = c_uint64()
         name = None if model is None else _library.text(model, "model")
-        _library.check(self._library.emad_checkpoint(self._link.pointer(), name, milliseconds(timeout), byref(step)))
+        self._call(self._library.emad_checkpoint, name, milliseconds(timeout), byref(step))
         return step.value
 
     def keep_checkpoint(self, model: str, step: int, keep: bool = True, timeout: Optional[float] = None) -> None:
@@ -512,11 +509,7 @@ class Client(Connection):
             NoVersionError: There is no checkpoint of that step. The message says which there are.
             ArgumentError: The daemon has no state directory.
         """
-        _library.check(
-            self._library.emad_checkpoint_keep(
-                self._link.pointer(), _library.text(model, "model"), step_number(step), int(keep), milliseconds(timeout)
-            )
-        )
+        self._call(self._library.emad_checkpoint_keep, _library.text(model, "model"), step_number(step), int(keep), milliseconds(timeout))
 
     def history(self, model: str, timeout: Optional[float] = None) -> Dict[str, Any]:
         """Lists what the daemon has of a model, newest first.
@@ -668,12 +661,11 @@ class Client(Connection):
         if run is None:
             choices = {EMAD_ROLLBACK_DRY_RUN: dry_run, EMAD_ROLLBACK_BEFORE_CHANGE: before_change, EMAD_ROLLBACK_ASIDE: aside}
             flags = sum(flag for flag, is_chosen in choices.items() if is_chosen)
-            code = self._library.emad_rollback(self._link.pointer(), name, step_number(step or 0), flags, milliseconds(timeout), byref(found))
+            self._call(self._library.emad_rollback, name, step_number(step or 0), flags, milliseconds(timeout), byref(found))
         elif dry_run or before_change:
             raise ArgumentError("dry_run and before_change go with a step, not with a run")
         else:
-            code = self._library.emad_rollback_run(self._link.pointer(), name, _library.text(run, "run"), milliseconds(timeout), byref(found))
-        _library.check(code)
+            self._call(self._library.emad_rollback_run, name, _library.text(run, "run"), milliseconds(timeout), byref(found))
         return RolledBack(
             found.version,
             found.step,
@@ -705,16 +697,7 @@ class Client(Connection):
         specifications = specifications_of(profiles)
         array = (c_char_p * max(1, len(specifications)))(*specifications)
         report = c_void_p()
-        _library.check(
-            self._library.emad_profile_set(
-                self._link.pointer(),
-                _library.text(model, "model"),
-                array,
-                len(specifications),
-                milliseconds(timeout),
-                byref(report),
-            )
-        )
+        self._call(self._library.emad_profile_set, _library.text(model, "model"), array, len(specifications), milliseconds(timeout), byref(report))
         return _library.take_string(self._library, report)
 
     def remove_profile(self, model: str, name: str, timeout: Optional[float] = None) -> str:
@@ -734,16 +717,13 @@ class Client(Connection):
             TimeoutError: The time has passed.
         """
         report = c_void_p()
-        _library.check(
-            self._library.emad_profile_remove(
-                self._link.pointer(),
-                _library.text(model, "model"),
-                _library.text(name, "a profile's name"),
-                milliseconds(timeout),
-                byref(report),
-            )
-        )
+        self._call(self._library.emad_profile_remove, _library.text(model, "model"), _library.text(name, "a profile's name"), milliseconds(timeout), byref(report))
         return _library.take_string(self._library, report)
+
+    def _call(self, function: Callable[..., int], *arguments: Any) -> None:
+        """Calls a function of the library that may wait for long work of the daemon."""
+        with reported(self._library):
+            _library.check(function(self._link.pointer(), *arguments))
 
     def close(self) -> None:
         """Closes the connection with its trainers and views. No other thread may be using them."""

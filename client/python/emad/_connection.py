@@ -7,7 +7,7 @@ import json
 import os
 import threading
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from ctypes import byref, c_void_p
 from typing import Any, NamedTuple
 
@@ -17,6 +17,7 @@ from ._arguments import count_number, step_number
 from ._closing import Closes, close_unless_program_ends
 from ._errors import ArgumentError, ClosedError
 from ._library import in_slices, milliseconds
+from ._waiting import Deadline, reported
 
 START_SECONDS = 60.0
 """How long at least a daemon that is started may take to read its averages from disk."""
@@ -60,8 +61,10 @@ class Link:
     handle: Handle
     """Set when the client connects. A client of several daemons has none."""
 
-    def __init__(self, node_count: int):
+    def __init__(self, node_count: int, timeout: float | None):
         """node_count: how many daemons the client reads together, through a client of each; 0 if it has a single url."""
+        self.timeout = timeout
+        """As the user gave it. None: calls wait as long as the daemon makes progress."""
         self.is_closed = False
         self._node_count = node_count
         self._lock = threading.RLock()  # a signal handler may open a view while this thread opens one
@@ -88,7 +91,8 @@ class Link:
     def json(self, function: Any, arguments: tuple[Any, ...], timeout: float | None) -> Any:
         """Calls a function of the library that answers with JSON."""
         pointer = c_void_p()
-        _library.check(function(self.pointer(), *arguments, milliseconds(timeout), byref(pointer)))
+        with reported(_library.load()):
+            _library.check(function(self.pointer(), *arguments, milliseconds(timeout), byref(pointer)))
         return json.loads(_library.take_string(_library.load(), pointer))
 
     def close(self) -> None:
@@ -107,7 +111,7 @@ class Connection:
         self.url = url
         self.timeout = 10.0 if timeout is None else timeout
         self._library = _library.load()
-        self._link = Link(len(url) if isinstance(url, (list, tuple)) else 0)
+        self._link = Link(len(url) if isinstance(url, (list, tuple)) else 0, timeout)
 
     def _connect(self, url: str | None, files: Sequence[str | os.PathLike[str] | None]) -> None:
         """files: the members of struct emad_client_options."""
@@ -115,7 +119,7 @@ class Connection:
             in_slices(self._library.emad_daemon_start, max(self.timeout, START_SECONDS), _library.check)
         options = CClientOptions(*(None if file is None else os.fsencode(file) for file in files))
         text, pointer = None if url is None else _library.text(url, "url"), c_void_p()
-        _library.check(self._library.emad_client_open_with(text, milliseconds(self.timeout), byref(options), byref(pointer)))
+        _library.check(self._library.emad_client_open_with(text, milliseconds(self._link.timeout), byref(options), byref(pointer)))
         self._link.handle = Handle(self._library, pointer)
 
     def read_image(
@@ -149,9 +153,10 @@ class Connection:
             return code
 
         if min_step:
-            in_slices(reading, self.timeout if timeout is None else timeout, _library.check)
+            wait_in_slices(self, reading, timeout)
         else:
-            _library.check(reading(milliseconds(timeout)))
+            with reported(self._library):
+                _library.check(reading(milliseconds(timeout)))
         return ImagePart(buffer.raw[:count], info.version, info.step, info.updates, info.image_bytes)
 
     def ping(self, timeout: float | None = None) -> Daemon:
@@ -187,3 +192,15 @@ class Connection:
 def link_of(client: Connection) -> Link:
     """A client's link. It is a function because the constructors of Trainer and View take a Client, whose attributes are public API."""
     return client._link  # noqa: SLF001
+
+
+def deadline_of(client: Connection, timeout: float | None) -> Deadline:
+    """The deadline of a call with that timeout. It moves with the daemon's progress if neither the call nor the client was given one."""
+    link = link_of(client)
+    return Deadline(_library.load(), link.pointer(), client.timeout if timeout is None else timeout, timeout is None and link.timeout is None)
+
+
+def wait_in_slices(client: Connection, call: Callable[[int], int], timeout: float | None, failed: Callable[[int], Any] = _library.check) -> None:
+    """Repeats a waiting call of the client until its deadline, as in_slices does."""
+    deadline = deadline_of(client, timeout)
+    in_slices(call, deadline.seconds, failed, deadline.left)

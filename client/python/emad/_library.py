@@ -19,6 +19,7 @@ from typing import Any, Callable, List, NoReturn, Optional
 
 from . import _abi
 from ._errors import error_from
+from ._waiting import reported
 
 INTERFACE = "0.1"  # releases that differ here have another interface
 
@@ -57,7 +58,7 @@ SLICE_SECONDS = 0.2
 """How long one call into the library may block where the call can be repeated: Ctrl-C is noticed between two calls."""
 
 LEAVE_SECONDS = 600.0
-"""How long the end of a program may wait for the disk."""
+"""How long the end of a program waits for a disk that makes no progress."""
 
 
 _loaded: Optional[ctypes.CDLL] = None
@@ -82,8 +83,11 @@ def _leave(library: ctypes.CDLL) -> None:
     """Waits until the user's own daemon has its averages on disk: the container may end together with this process."""
     deadline = time.monotonic() + LEAVE_SECONDS
     code = _abi.EMAD_ETIMEOUT
-    while code == _abi.EMAD_ETIMEOUT and time.monotonic() < deadline:
-        code = library.emad_daemon_leave(milliseconds(SLICE_SECONDS))
+    with reported(library):
+        while code == _abi.EMAD_ETIMEOUT and time.monotonic() < deadline:
+            code = library.emad_daemon_leave(milliseconds(SLICE_SECONDS))
+        if code == _abi.EMAD_ETIMEOUT:
+            code = library.emad_daemon_leave(milliseconds(None))
     if code:
         print(f"emad: the EMAs are not on disk yet: {library.emad_error().decode(errors='replace')}", file=sys.stderr)
 
@@ -154,17 +158,23 @@ def milliseconds(timeout: Optional[float]) -> int:
     return math.ceil(min(timeout * 1000, 2**31 - 1))
 
 
-def in_slices(call: Callable[[int], int], timeout: float, failed: Callable[[int], Any]) -> None:
+def in_slices(call: Callable[[int], int], timeout: float, failed: Callable[[int], Any], left: Optional[Callable[[], float]] = None) -> None:
     """Repeats a waiting call until its time is over, so that Ctrl-C is noticed in between.
 
     The first slices are short; later ones grow, in case it is the daemon's answer that takes long.
+    left: says how much time is left after a slice, if the deadline can move.
     """
     deadline = time.monotonic() + milliseconds(timeout) / 1000
     seconds = SLICE_SECONDS
     while True:
         remaining = max(0.0, deadline - time.monotonic())
         code = call(milliseconds(min(seconds, remaining)))
-        if code != _abi.EMAD_ETIMEOUT or remaining <= seconds:
+        if code != _abi.EMAD_ETIMEOUT:
+            break
+        later = time.monotonic() + left() if left else 0.0
+        if later > max(deadline, time.monotonic()) + SLICE_SECONDS:
+            deadline = later
+        elif remaining <= seconds:
             break
         seconds = min(seconds * 1.5, 1.0)
     if code == _abi.EMAD_ETIMEOUT:

@@ -20,6 +20,7 @@ from ._abi import (
 from ._connection import Connection, link_of
 from ._errors import AwayError, LimitError, NoModelError, NoVersionError, ShutdownError
 from ._errors import NameError as InvalidNameError
+from ._waiting import Deadline
 from ._warn import MetricWarning, warn
 
 _log = logging.getLogger("emad")
@@ -29,7 +30,7 @@ Lower = Union[bool, Mapping[str, bool], None]
 """Whether lower is better: for all metrics of a call, or by their names."""
 
 WRITE_SECONDS = 600.0
-"""The daemon gets at least so long to write a version to disk."""
+"""A score waits at least so long for a disk that makes no progress."""
 RESTART_SECONDS = 60.0
 """A score waits so long for a daemon that is away, because its evaluation may have taken hours."""
 
@@ -178,7 +179,11 @@ def _ask(version: Version, **members: Any) -> CScored:
         code: int = _library.load().emad_score(link_of(client).pointer(), model, byref(score), slice_ms, byref(found))
         return code
 
-    _retried(lambda: _library.in_slices(asking, max(client.timeout, WRITE_SECONDS), _library.check))
+    def waiting() -> None:
+        deadline = Deadline(_library.load(), link_of(client).pointer(), max(client.timeout, WRITE_SECONDS), is_renewed=True)
+        _library.in_slices(asking, deadline.seconds, _library.check, deadline.left)
+
+    _retried(waiting)
     return found
 
 

@@ -31,12 +31,13 @@ from . import _library, _scores
 from ._abi import EMAD_EREVOKED, CElements, CViewInfo, CViewOptions, CViewTensor
 from ._arguments import step_number
 from ._closing import close_unless_program_ends
-from ._connection import Connection, link_of
+from ._connection import Connection, link_of, wait_in_slices
 from ._errors import ClosedError, CorruptError, ManifestError, RevokedError
-from ._library import in_slices, milliseconds
+from ._library import milliseconds
 from ._ranks.node_boxes import MARK, NodeBox, box_of
 from ._safetensors import OWN_ATTRIBUTES, SIZE_BYTES, add_tied, header_of, header_size, metadata_of
 from ._tensors import DTYPES, FLOATS, kept_name, numpy_dtype, served_name, served_number, torch_dtype
+from ._waiting import reported
 from ._warn import warn
 
 _PAGE_BYTES = 4096  # a kernel's pages have this size or a multiple of it
@@ -475,9 +476,10 @@ def open_view(
         return library.emad_view_open_elements(*arguments)
 
     if min_step or step is not None:
-        in_slices(opening, client.timeout if timeout is None else timeout, _library.check)
+        wait_in_slices(client, opening, timeout)
     else:
-        _library.check(opening(milliseconds(timeout)))
+        with reported(library):
+            _library.check(opening(milliseconds(timeout)))
     view = View(client, model, profile, handle, served, tensors is not None)
     view._may_be_part = part  # noqa: SLF001  # this is the factory of View, whose constructor is public API
     link_of(client).remember(view)

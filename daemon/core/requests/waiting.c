@@ -12,8 +12,12 @@
 #include "daemon/core/model/model.h"
 #include "daemon/core/requests/call.h"
 #include "daemon/core/requests/dispatch.h"
+#include "daemon/core/requests/interim.h"
 
-enum { SPARE_BYTES = 512 }; /* of a waiting request whose node is kept for the next one */
+enum {
+	SPARE_BYTES = 512, /* of a waiting request whose node is kept for the next one */
+	PAUSE_MS = 3000,   /* for a client to send its request again after a progress report */
+};
 
 void waiting_init(struct service *service)
 {
@@ -65,6 +69,15 @@ static uint64_t deadline_of(const struct service *service, const struct call *ca
 	return call->now->monotonic_ms + wait_ms;
 }
 
+/* Has waiting_tick called in time for the request's deadline and its next progress report. */
+static void due_note(struct service *service, const struct waiting_request *waiting)
+{
+	if (waiting->deadline_ms < service->waiting_due_ms)
+		service->waiting_due_ms = waiting->deadline_ms;
+	if (!waiting->progress.is_paused && waiting->progress.due_ms < service->waiting_due_ms)
+		service->waiting_due_ms = waiting->progress.due_ms;
+}
+
 /* Whether such a request goes on waiting when the service stops: only for updates, which are finished. */
 static bool waits_for_updates(enum operation operation)
 {
@@ -106,6 +119,7 @@ static void waiting_fill(struct waiting_request *waiting, const struct call *cal
 	waiting->deadline_ms = deadline_of(call->service, call, request);
 	waiting->operation = request->operation;
 	waiting->awaited = call->awaited;
+	interim_begin(call->service, call->now, waiting, request);
 }
 
 int waiting_add(struct call *call, const uint8_t *header, size_t header_bytes)
@@ -137,8 +151,7 @@ int waiting_add(struct call *call, const uint8_t *header, size_t header_bytes)
 	waiting->body_bytes = call->body_bytes;
 	*service->waiting_end = waiting;
 	service->waiting_end = &waiting->next;
-	if (waiting->deadline_ms < service->waiting_due_ms)
-		service->waiting_due_ms = waiting->deadline_ms;
+	due_note(service, waiting);
 	return 0;
 }
 
@@ -189,9 +202,9 @@ static bool retry(struct service *service, const struct instant *now, struct wai
 	};
 
 	/* The daemon is still finding out what the peer may do. Then waiting_judged goes on. */
-	if (waiting->exchange.peer.refused & ACCESS_ASKED && !call.expired)
+	if ((waiting->exchange.peer.refused & ACCESS_ASKED || waiting->progress.is_paused) && !call.expired)
 		return false;
-	if (dispatch_request(&call, waiting->bytes, waiting->header_bytes) == CALL_WAIT) {
+	if (!waiting->progress.is_paused && dispatch_request(&call, waiting->bytes, waiting->header_bytes) == CALL_WAIT) {
 		bool ends = service->stopping && !waits_for_updates(waiting->operation);
 		int code = ends ? STATUS_ESHUTDOWN : STATUS_ETIMEOUT;
 
@@ -208,6 +221,42 @@ static bool retry(struct service *service, const struct instant *now, struct wai
 	if (model)
 		waiting_forget(service, model);
 	return true;
+}
+
+/* Whether a request is the paused one, sent again. It may come over another connection of the same client. */
+static bool is_sent_again(const struct call *call, const struct request *request, const struct waiting_request *waiting)
+{
+	const struct owner sender = owner_of_peer(&call->service->settings, &call->exchange->peer);
+	const struct owner before = owner_of_peer(&call->service->settings, &waiting->exchange.peer);
+
+	return request->present & REQUEST_HAS(call_id) && request->call_id == waiting->progress.call_id &&
+	       request->operation == waiting->operation && owner_equal(&sender, &before);
+}
+
+bool waiting_resume(struct call *call, const uint8_t *header, size_t header_bytes)
+{
+	struct service *service = call->service;
+	struct request request;
+	bool is_decoded = false;
+
+	for (struct waiting_request **link = &service->waiting; *link; link = &(*link)->next) {
+		struct waiting_request *waiting = *link;
+
+		if (!waiting->progress.is_paused)
+			continue;
+		if (!is_decoded && request_decode(service->unpacked, header, header_bytes, &request, NULL) != 0)
+			return false;
+		is_decoded = true;
+		if (!is_sent_again(call, &request, waiting))
+			continue;
+		waiting->progress.is_paused = false;
+		waiting->exchange = *call->exchange;
+		waiting->deadline_ms = deadline_of(service, call, &request);
+		due_note(service, waiting);
+		(void)retry(service, call->now, link);
+		return true;
+	}
+	return false;
 }
 
 void waiting_retry(struct service *service, const struct instant *now, uint64_t model)
@@ -229,7 +278,8 @@ void waiting_fail(struct service *service, uint64_t model, const struct segment_
 			link = &(*link)->next;
 			continue;
 		}
-		call_fail(service, &(*link)->exchange, order->status, &order->reason);
+		if (!(*link)->progress.is_paused)
+			call_fail(service, &(*link)->exchange, order->status, &order->reason);
 		waiting_drop(service, link);
 	}
 }
@@ -270,9 +320,13 @@ void waiting_tick(struct service *service, const struct instant *now)
 		if ((*link)->deadline_ms > now->monotonic_ms || !retry(service, now, link))
 			link = &(*link)->next;
 	service->waiting_due_ms = UINT64_MAX;
-	for (const struct waiting_request *waiting = service->waiting; waiting; waiting = waiting->next)
-		if (waiting->deadline_ms < service->waiting_due_ms)
-			service->waiting_due_ms = waiting->deadline_ms;
+	for (struct waiting_request *waiting = service->waiting; waiting; waiting = waiting->next) {
+		if (!waiting->progress.is_paused && interim_send(service, now, waiting)) {
+			waiting->progress.is_paused = true;
+			waiting->deadline_ms = now->monotonic_ms + PAUSE_MS;
+		}
+		due_note(service, waiting);
+	}
 }
 
 uint64_t waiting_due_ms(const struct service *service)

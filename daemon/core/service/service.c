@@ -104,7 +104,7 @@ void service_request(struct service *service, const struct instant *now, const s
 	};
 
 	service->counters.requests++;
-	if (dispatch_request(&call, header, header_bytes) == CALL_WAIT) {
+	if (!waiting_resume(&call, header, header_bytes) && dispatch_request(&call, header, header_bytes) == CALL_WAIT) {
 		int code = waiting_add(&call, header, header_bytes);
 
 		if (code) {
@@ -322,6 +322,15 @@ uint32_t service_unsaved_count(const struct service *service)
 	for (const struct model *model = service->models; model; model = model->next)
 		count += checkpoint_is_behind(service, model);
 	return count;
+}
+
+uint64_t service_disk_bytes(const struct service *service)
+{
+	uint64_t bytes = 0;
+
+	for (const struct store_job *job = service->jobs; job; job = job->next)
+		bytes += atomic_load_explicit(&job->moved_bytes, memory_order_relaxed);
+	return bytes;
 }
 
 bool service_checkpointing(const struct service *service)

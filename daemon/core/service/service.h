@@ -114,6 +114,9 @@ uint32_t service_unsaved_count(const struct service *service);
 /* Whether a checkpoint is being written, or will be before the end. */
 bool service_checkpointing(const struct service *service);
 
+/* How many bytes the disk jobs under way have moved. It changes as long as they make progress. */
+uint64_t service_disk_bytes(const struct service *service);
+
 /* Counters, for daemon/io/ to count in. */
 struct counters *service_counters(struct service *service);
 

@@ -10,6 +10,18 @@
 #include "proto/wire/counters.h"
 #include "proto/wire/message.h"
 
+/* The progress reports of a waiting request (requests/interim.h). */
+struct request_progress {
+	uint64_t call_id;
+	uint64_t due_ms; /* of the next report; UINT64_MAX: the request takes none */
+	uint64_t log_due_ms;
+	uint64_t mark; /* how far the work was at the last report */
+	uint64_t step; /* that a reader waits for */
+	bool is_to_keep;
+	bool is_paused; /* a report has answered the request, which stays in the list until its client sends it again */
+	char base[MODEL_NAME_BYTES_MAX + 1]; /* of its model's name; "": it is about all models */
+};
+
 /* A request that waits. */
 struct waiting_request {
 	struct waiting_request *next;
@@ -20,6 +32,7 @@ struct waiting_request {
 	uint64_t awaited; /* as in struct call */
 	enum operation operation;
 	struct exchange exchange;
+	struct request_progress progress;
 	struct share share; /* what it takes of the room for waiting requests */
 	size_t capacity, header_bytes, body_bytes;
 	uint8_t bytes[]; /* header, then body */

@@ -107,6 +107,19 @@ int store_result(struct call *call, const struct store_job **ret_job)
 	return 0;
 }
 
+uint64_t store_job_bytes(const struct store_job *job)
+{
+	uint64_t bytes = 0;
+
+	for (uint32_t i = 0; job->kind == JOB_SAVE && i < job->save.file_count; i++)
+		bytes += job->save.files[i].byte_count;
+	for (uint32_t i = 0; job->kind == JOB_READ && i < job->read.file_count; i++)
+		bytes += job->read.files[i].byte_count;
+	for (uint32_t i = 0; job->kind == JOB_SNAPSHOT && i < job->snapshots.count; i++)
+		bytes += job->snapshots.items[i].file.byte_count;
+	return bytes;
+}
+
 const char *store_job_message(const struct store_job *job)
 {
 	return job->reason.text[0] ? job->reason.text : status_text(job->status);

@@ -202,6 +202,7 @@ struct store_job {
 		struct job_remove remove;
 	};
 
+	_Atomic uint64_t moved_bytes; /* read or written so far; any thread may read it */
 	int status; /* with 0 the message is a warning */
 	struct reason reason;
 	struct inventory directories; /* result: those that the job has changed, as they are now */
@@ -252,6 +253,9 @@ int store_submit_for(struct call *call, struct store_job *job);
  * submitted none.
  */
 int store_result(struct call *call, const struct store_job **ret_job);
+
+/* How many bytes of averages the job reads or writes in all. */
+uint64_t store_job_bytes(const struct store_job *job);
 
 /* The job's message, or the text of its status. */
 const char *store_job_message(const struct store_job *job);

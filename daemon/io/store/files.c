@@ -67,6 +67,7 @@ static void job_run(void *context, struct work *work)
 	struct store_job *job = WORK_OWNER(work, struct store_job);
 	struct files_place place = files->place;
 
+	place.moved_bytes = &job->moved_bytes;
 	place.space_hint = job->kind == JOB_SNAPSHOT
 				   ? "; make room, set keep= to thin what is kept, or use a larger snapshot="
 				   : "; make room, or lower checkpoint-keep";

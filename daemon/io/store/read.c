@@ -58,6 +58,8 @@ int files_bytes_read(const struct files_place *place, int fd, const char *name, 
 			return reason_set(reason, STATUS_ECORRUPT, "%s ends after %" PRIu64 " of %" PRIu64 " bytes",
 			                  name, done, byte_count);
 		done += (uint64_t)count;
+		if (place->moved_bytes)
+			atomic_fetch_add_explicit(place->moved_bytes, (uint64_t)count, memory_order_relaxed);
 	}
 	return 0;
 }

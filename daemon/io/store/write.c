@@ -108,6 +108,8 @@ static int chunk_write(struct writer *writer, struct reason *reason)
 	writer->done += (uint64_t)count;
 	if (content->written_bytes)
 		atomic_fetch_add_explicit(content->written_bytes, (uint64_t)count, memory_order_relaxed);
+	if (place->moved_bytes)
+		atomic_fetch_add_explicit(place->moved_bytes, (uint64_t)count, memory_order_relaxed);
 	return bytes_send(writer, reason);
 }
 

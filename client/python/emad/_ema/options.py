@@ -34,7 +34,7 @@ class Options:
             class, the host and the process id.
         client: An ``emad.Client`` to use.
         url: The daemon's address, if no client is given.
-        timeout: Seconds that a request to the daemon may take.
+        timeout: Seconds that a request to the daemon may take. By default as long as the daemon makes progress, and 10 without any.
         profile: The name of this EMA among several of the same model.
         schedule: A schedule to use instead of the class's own, such as ``"constant:decay=0.999"``. ``emactl explain`` lists them.
         profiles: Further EMAs of the same weights, such as ``{"slow": "yolo:decay=0.99999"}``.
@@ -65,7 +65,7 @@ class Options:
     name: str | None = None
     client: Client | None = None
     url: str | None = None
-    timeout: float = 10.0
+    timeout: float | None = None
     profile: str = "ema"
     schedule: str | None = None
     profiles: Mapping[str, str] | None = None

@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 
+from .._connection import deadline_of
 from .._errors import Error, NoModelError, NoVersionError, TimeoutError
 from . import rendezvous
 from .meeting import telling
@@ -246,8 +247,7 @@ def _count(key: str) -> int:
 
 def await_step(client: Client, model: str, step: int, timeout: float | None, is_rolled_back: Callable[[], bool]) -> None:
     """Waits until a step that another process pushes is averaged, has been refused, or has been rolled back."""
-    seconds = client.timeout if timeout is None else timeout
-    deadline = time.monotonic() + seconds
+    deadline = deadline_of(client, timeout)
     while True:
         try:
             client.view(model, min_step=step, timeout=_LOOK_SECONDS, tensors=[], part=True).close()
@@ -260,5 +260,5 @@ def await_step(client: Client, model: str, step: int, timeout: float | None, is_
             time.sleep(_BEGIN_SECONDS)
         if is_rolled_back():
             return
-        if time.monotonic() >= deadline:
-            raise TimeoutError(f"the first process has not pushed step {step} of '{model}' in {seconds:g} s")
+        if deadline.left() == 0:
+            raise TimeoutError(f"the first process has not pushed step {step} of '{model}' in {deadline.seconds:g} s")

@@ -97,12 +97,15 @@ def _close(answers: Sequence[Any]) -> None:
             answer.close()
 
 
-def open_view(clients: Sequence[Connection], wish: Wish, timeout: float) -> NodesView:
+def open_view(clients: Sequence[Connection], wish: Wish, timeout: float | None) -> NodesView:
     """Opens the newest step that all daemons have. Waits for one if there is none yet."""
-    deadline = time.monotonic() + timeout
+    seconds = clients[0].timeout if timeout is None else timeout
+    deadline = time.monotonic() + seconds
     with ThreadPoolExecutor(len(clients), "emad-nodes") as threads:
         nodes = _Nodes(clients, threads)
         parts = _Parts(clients, nodes.ask(lambda _, client: _header_of(client, wish, timeout)), wish)
+        if timeout is None:  # the daemons may have read their shards from disk
+            deadline = time.monotonic() + seconds
         before = first = wish.min_step or 0
         while True:
             opened: list[View] = []  # almost empty views: on the daemon's host they keep its version in memory until the wanted tensors are read
@@ -123,7 +126,7 @@ def open_view(clients: Sequence[Connection], wish: Wish, timeout: float) -> Node
                 if wish.step is not None:
                     raise
                 if time.monotonic() >= deadline:
-                    raise EmadTimeoutError(f"the daemons had no step in common in {timeout:g} s: {error}") from error
+                    raise EmadTimeoutError(f"the daemons had no step in common in {seconds:g} s: {error}") from error
                 # The training is faster than these questions. So all daemons are asked for the same step before it comes.
                 first, before = latest + 2 * max(1, latest - before), latest
             finally:
@@ -146,8 +149,8 @@ def _newest(nodes: _Nodes, parts: _Parts, wish: Wish, first: int, deadline: floa
     return nodes.ask(lambda index, client: look(index, client, wish.min_step or 0, _left(deadline)))
 
 
-def _header_of(client: Connection, wish: Wish, timeout: float) -> _Header:
-    deadline = time.monotonic() + timeout
+def _header_of(client: Connection, wish: Wish, timeout: float | None) -> _Header:
+    deadline = time.monotonic() + (client.timeout if timeout is None else timeout)
     while True:
         try:
             size = client.read_image(wish.model, wish.profile, count=SIZE_BYTES, min_step=wish.min_step, timeout=timeout).data

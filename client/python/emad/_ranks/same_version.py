@@ -30,8 +30,8 @@ class _Opened(NamedTuple):
     """Another step would not help."""
 
 
-def open_view(view_of: Callable[..., View], group: Any, wish: dict[str, Any], timeout: float) -> View:
-    """A collective of the group. view_of: Client.view; wish: its arguments but the timeout."""
+def open_view(view_of: Callable[..., View], group: Any, wish: dict[str, Any], timeout: float | None, default: float) -> View:
+    """A collective of the group. view_of: Client.view; wish: its arguments but the timeout; default: the client's."""
     import torch
 
     def tell_all(mine: Any) -> list[Any]:
@@ -40,7 +40,7 @@ def open_view(view_of: Callable[..., View], group: Any, wish: dict[str, Any], ti
             torch.distributed.all_gather_object(every, mine, group=group)
         return every
 
-    chooser = _Chooser(view_of, wish, timeout) if torch.distributed.get_rank(group) == 0 else None
+    chooser = _Chooser(view_of, wish, timeout, default) if torch.distributed.get_rank(group) == 0 else None
     while True:
         choice: _Choice = tell_all(chooser and chooser.choose())[0]
         if choice.error:
@@ -68,11 +68,13 @@ def open_view(view_of: Callable[..., View], group: Any, wish: dict[str, Any], ti
 class _Chooser:
     """Chooses the step, in the first process."""
 
-    def __init__(self, view_of: Callable[..., View], wish: dict[str, Any], timeout: float):
+    def __init__(self, view_of: Callable[..., View], wish: dict[str, Any], timeout: float | None, default: float):
         self.failure: Error | None = None
         self._view_of = view_of
         self._wish = wish
-        self._deadline = time.monotonic() + timeout
+        self._seconds = default if timeout is None else timeout
+        self._deadline = time.monotonic() + self._seconds
+        self._is_patient = timeout is None  # the first view may have to be read from disk
         self._latest: int | None = None
 
     def choose(self) -> _Choice:
@@ -81,11 +83,13 @@ class _Chooser:
         if wish["step"] is not None:
             return _Choice(wish["step"], left, True, "")
         try:
-            with self._view_of(wish["model"], wish["profile"], wish["min_step"], left, tensors=[]) as newest:
+            with self._view_of(wish["model"], wish["profile"], wish["min_step"], None if self._is_patient else left, tensors=[]) as newest:
                 latest = newest.step
         except Error as error:
             self.failure = error
             return _Choice(0, 0, True, str(error) or type(error).__name__)
+        if self._is_patient:
+            left, self._deadline, self._is_patient = self._seconds, time.monotonic() + self._seconds, False
         before, self._latest = self._latest, latest
         if before is None or latest <= before:
             return _Choice(latest, left, left == 0, "")

@@ -1,0 +1,165 @@
+/*
+ * Finds out which work a request waits for, and how far that is. See interim.h.
+ */
+#include "daemon/core/requests/interim.h"
+
+#include <errno.h>
+#include <inttypes.h>
+#include <string.h>
+
+#include "daemon/core/catalog/model_list.h"
+#include "daemon/core/store/job.h"
+
+enum {
+	FIRST_MS = 100, /* shorter than the slices in which Python waits */
+	EVERY_MS = 250,
+	LOG_EVERY_MS = 10000,
+};
+
+struct work_state {
+	const char *text; /* NULL: no work is under way */
+	uint64_t done_bytes, total_bytes;
+	uint64_t round; /* tells apart pieces of work that are equally far */
+};
+
+static struct work_state update_state(const struct model *model)
+{
+	const struct portions *blocks = &model->update.apply.blocks;
+	struct work_state state = { .text = "averaging", .total_bytes = model->payload_bytes };
+
+	if (!model->update.applying || blocks->item_count == 0)
+		return (struct work_state){ 0 };
+	state.done_bytes = (uint64_t)((double)state.total_bytes * portions_taken_count(blocks) / blocks->item_count);
+	state.round = model->update.since_us;
+	return state;
+}
+
+/* base: of the names whose jobs count; "": all do. */
+static struct work_state disk_state(const struct service *service, const char *base)
+{
+	struct work_state state = { 0 };
+
+	for (const struct store_job *job = service->jobs; job; job = job->next) {
+		const uint64_t moved = atomic_load_explicit(&job->moved_bytes, memory_order_relaxed);
+		const uint64_t total = store_job_bytes(job);
+
+		if (job->is_complete || (base[0] && strcmp(job->base, base) != 0))
+			continue;
+		if (!state.text || moved > 0)
+			state.text = job->kind == JOB_SAVE || job->kind == JOB_SNAPSHOT ? "writing to disk" : "reading from disk";
+		state.done_bytes += moved < total ? moved : total;
+		state.total_bytes += total;
+	}
+	return state;
+}
+
+/* The work that stands between a request and its memory or its files. */
+static struct work_state resources_state(const struct service *service, const char *base)
+{
+	struct work_state own = disk_state(service, base), state = { .text = "allocating memory" };
+
+	if (service->host.memory_progress &&
+	    service->host.memory_progress(service->host.context, &state.done_bytes, &state.total_bytes))
+		return state;
+	/* Jobs wait for those of other names, and memory for the checkpoints of models that are evicted. */
+	if ((own.text && own.done_bytes == 0) || service->orders_late)
+		return disk_state(service, "");
+	return own;
+}
+
+/* Whether the request waits for snapshots to be averaged, which may first have to be pushed. */
+static bool awaits_updates(const struct waiting_request *waiting, const struct model *model)
+{
+	const struct slot_header *newest = versions_newest(&model->versions);
+
+	if (waiting->operation == OP_VIEW || waiting->operation == OP_LEASE)
+		return !newest || newest->step < waiting->progress.step || !waiting->progress.is_to_keep;
+	return message_operations[waiting->operation].waits_for == WAITS_FOR_UPDATES || waiting->operation == OP_RESERVE ||
+	       waiting->operation == OP_VERDICT || waiting->operation == OP_VOTE || waiting->operation == OP_RECOGNIZE;
+}
+
+/* Whether a snapshot of that step or a later one has been accepted, and is not averaged yet. */
+static bool has_pending(const struct model *model, uint64_t step)
+{
+	const struct rank_record *record = &model->segments.records[0];
+
+	for (uint32_t i = 0; i < model->stage_count; i++)
+		if (segments_stage_state(model, 0, i) == STAGE_READY && record->stages[i].step >= step)
+			return true;
+	return model->update.applying && model->update.next.step >= step;
+}
+
+static struct work_state state_of(const struct service *service, const struct waiting_request *waiting)
+{
+	const struct model *model = service_model(service, waiting->model);
+	struct work_state state;
+
+	if (!model || !model_has_memory(model))
+		return resources_state(service, waiting->progress.base);
+	if (awaits_updates(waiting, model)) {
+		if (!has_pending(model, waiting->progress.step))
+			return (struct work_state){ 0 };
+		return model->update.room_due_ms != 0 ? resources_state(service, waiting->progress.base) : update_state(model);
+	}
+	state = resources_state(service, waiting->progress.base);
+	/* These let accepted snapshots be averaged first. For other requests a training that goes on is no progress. */
+	if (!state.text && (waiting->operation == OP_REGISTER || waiting->operation == OP_ROLLBACK || waiting->wants_profiles))
+		return update_state(model->predecessor ? model->predecessor : model);
+	return state;
+}
+
+static uint64_t mark_of(const struct work_state *state)
+{
+	return state->done_bytes + state->round;
+}
+
+void interim_begin(const struct service *service, const struct instant *now, struct waiting_request *waiting,
+                    const struct request *request)
+{
+	struct request_progress *progress = &waiting->progress;
+	char name[MODEL_NAME_BYTES_MAX + 1] = "";
+	struct work_state state;
+
+	progress->due_ms = UINT64_MAX;
+	if (!(request->present & REQUEST_HAS(call_id)))
+		return;
+	if (request->present & REQUEST_HAS(model))
+		(void)text_copy(request->model, name, sizeof name);
+	base_name_write(name, progress->base);
+	progress->call_id = request->call_id;
+	if (request->operation == OP_VIEW || request->operation == OP_LEASE)
+		progress->step = request->present & REQUEST_HAS(step) ? request->step : request->min_step;
+	progress->is_to_keep = request->to_keep;
+	progress->due_ms = now->monotonic_ms + FIRST_MS;
+	progress->log_due_ms = now->monotonic_ms + LOG_EVERY_MS;
+	state = state_of(service, waiting);
+	progress->mark = mark_of(&state);
+}
+
+bool interim_send(const struct service *service, const struct instant *now, struct waiting_request *waiting)
+{
+	struct request_progress *progress = &waiting->progress;
+	struct reply reply = { 0 };
+	struct work_state state;
+
+	if (progress->due_ms > now->monotonic_ms)
+		return false;
+	progress->due_ms = now->monotonic_ms + EVERY_MS;
+	state = state_of(service, waiting);
+	if (!state.text || mark_of(&state) == progress->mark)
+		return false;
+	progress->mark = mark_of(&state);
+	reply_set(&reply, status, -EINPROGRESS);
+	reply_set(&reply, work, text_of(state.text));
+	reply_set(&reply, done_bytes, state.done_bytes);
+	reply_set(&reply, total_bytes, state.total_bytes);
+	service->host.reply(service->host.context, &waiting->exchange, &reply, NULL);
+	if (progress->log_due_ms <= now->monotonic_ms) {
+		progress->log_due_ms = now->monotonic_ms + LOG_EVERY_MS;
+		service_event(service, EVENT_NOTICE, progress->base[0] ? progress->base : NULL, 0,
+		              "%s%s'%s' is waiting: %s, %" PRIu64 " of %" PRIu64 " MiB", progress->base, progress->base[0] ? ": " : "",
+		              message_operations[waiting->operation].name, state.text, state.done_bytes >> 20,
+		              state.total_bytes >> 20);
+	}
+	return true;
+}

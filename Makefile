@@ -72,7 +72,7 @@ libraries := libuv=libuv1-dev $(msgpack)=libmsgpack-dev libxxhash=libxxhash-dev 
 
 setting_up := check check-unit check-integration check-python check-long check-stop check-kill check-faults check-network crash soak \
 	check-systemd check-asan check-tsan fuzz bench demo lint wheel deb check-distributions check-jobs check-aarch64 \
-	wheel-aarch64 release check-build check-released check-debian-python api-reference
+	wheel-aarch64 release check-build check-released check-debian-python check-versions api-reference
 building := $(filter-out $(setting_up) help clean uninstall,$(or $(MAKECMDGOALS),all))
 # libsystemd alone is optional. 246 is the first with sd_notify_barrier.
 systemd := $(or $(SYSTEMD),$(shell $(PKG_CONFIG) --atleast-version=246 libsystemd 2>/dev/null && echo link),dlopen)
@@ -290,6 +290,10 @@ together := $(patsubst %,tests/python/integrations/test_%.py,callback_metrics ca
 	framework_examples framework_originals framework_pages lightning peft transformers trl)
 integrations_jobs := share:$(subst $(space),:,$(together)) \
 	$(patsubst %,share:%,$(call unless_slow,$(filter-out $(together),$(wildcard tests/python/integrations/test_*.py))))
+# What depends on the versions of PyTorch and of the frameworks.
+classes_jobs := $(call shares,$(wildcard $(patsubst %,tests/python/%/test_*.py,api distributed ema files resume)))
+callbacks_jobs := share:$(subst $(space),:,$(patsubst %,tests/python/integrations/test_%.py,accelerate callback_resume callbacks_zoo \
+	every_in_checkpoints lightning missing_frameworks transformers))
 long_integrations_jobs := $(patsubst %,share:%:-m:long,$(shell grep -l 'pytest\.mark\.long\b' tests/python/integrations/test_*.py))
 lint_jobs := $(patsubst %,lint:%,$(filter-out %/lint.py,$(wildcard tests/lint/*.py)))
 unit_needs := $(unit_programs)
@@ -339,6 +343,10 @@ check-debian-python: ## the tests that use PyTorch, and the demo, with Debian's 
 	@tests/setup.sh python-debian
 	+@$(inner) check-python PYTHON=/usr/bin/python3 USES=torch
 	+@$(inner) demo PYTHON=/usr/bin/python3
+check-versions: ## the quick tests of PyTorch's classes with PyTorch 2.3 and 2.8, and of the callbacks with the oldest frameworks
+	$(call set_up)
+	+@PYTHON=$$(tests/setup.sh torch 2.3) && export PYTHON && $(inner) tests-run SUITES='classes callbacks' EMAD_TEST_WITHOUT=long
+	+@PYTHON=$$(tests/setup.sh torch 2.8) && export PYTHON && $(inner) tests-run SUITES=classes EMAD_TEST_WITHOUT=long
 check-released: ## this tree together with the last release, which it builds
 	$(call set_up)
 	$(call run_with_python,released)

@@ -16,7 +16,6 @@ from torch.distributed.fsdp import (
     FullStateDictConfig,
     FullyShardedDataParallel,
     StateDictType,
-    fully_shard,
 )
 
 if "RANK" in os.environ:
@@ -27,11 +26,14 @@ import emad.lightning
 import lightning
 import lightning.pytorch as pl
 from lightning.pytorch.callbacks import Callback, ModelCheckpoint
-from lightning.pytorch.strategies import FSDPStrategy, ModelParallelStrategy
+from lightning.pytorch.strategies import FSDPStrategy
 
+# The oldest releases that are tested have no FSDP2.
+ModelParallelStrategy = getattr(pl.strategies, "ModelParallelStrategy", None)
 logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
 SCHEDULE = "averaged-model:decay=0.75,use_buffers=1"
 BATCHES, ACCUMULATED = 4, 2
+REVALIDATED = int(pl.__version__.startswith("2.2."))  # that release validates one batch again when it resumes
 
 
 class Net(pl.LightningModule):
@@ -59,7 +61,7 @@ class Sharded(Net):
 
     def configure_model(self) -> None:
         if not hasattr(self.layers, "reshard"):
-            fully_shard(self.layers, mesh=self.device_mesh["data_parallel"])
+            torch.distributed.fsdp.fully_shard(self.layers, mesh=self.device_mesh["data_parallel"])
 
 
 def whole_state(module: nn.Module, world_size: int, rank0_only: bool = True) -> Any:
@@ -90,7 +92,7 @@ def batches() -> torch.utils.data.DataLoader:
 def train(folder: Path, callback: Callback, epochs: int, net: Net | None = None, resume: Any = None, more: Any = (),
           **options: Any) -> Net:  # fmt: skip
     """Leaves a checkpoint for each epoch, epoch=N.ckpt."""
-    pl.seed_everything(0, verbose=False)
+    torch.manual_seed(0)
     net = net or Net()
     saver = ModelCheckpoint(folder, "{epoch}", save_top_k=-1, save_on_train_epoch_end=False)
     settings = {"accelerator": "cpu", "devices": 1, "logger": False, "num_sanity_val_steps": 0, **options}
@@ -110,6 +112,8 @@ STRATEGIES = {
     "fully_shard_bfloat16": lambda: (Sharded(with_buffers=False).bfloat16(), ModelParallelStrategy(save_distributed_checkpoint=False)),
     "fully_shard_folders": lambda: (Sharded(with_buffers=False), ModelParallelStrategy()),
 }
+if ModelParallelStrategy is None:
+    STRATEGIES = {"ddp": STRATEGIES["ddp"]}
 
 
 def compare(kind: str, folder: Path) -> None:
@@ -122,7 +126,7 @@ def compare(kind: str, folder: Path) -> None:
         train(folder / name, callback, 2, net, resume, strategy=strategy, devices=2)
         found.append(net.losses)
         profiles.append([values_of(f"{kind}/{name}", profile) for profile in ("ema", "slow")])
-    assert found[1] == found[0][BATCHES:], found
+    assert found[1][REVALIDATED:] == found[0][BATCHES:], found
     assert profiles[0] == profiles[1], kind
     print(kind, *found[0], flush=True)
 

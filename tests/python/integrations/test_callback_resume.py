@@ -27,11 +27,10 @@ import emad.transformers
 from conftest import IMPORT_PATH, WAIT_SECONDS
 from lightning import pytorch as pl
 from lightning.pytorch.callbacks import ModelCheckpoint
-from lightning.pytorch.strategies import ModelParallelStrategy
-from lightning_runs import Net, Sharded
+from lightning_runs import REVALIDATED, ModelParallelStrategy, Net, Sharded
 from ranks import run_ranks
 from resume_cases import Bench, Case, barrier, pairwise
-from test_transformers import CONFIG, texts
+from test_transformers import CONFIG, needs_ranks_on_cpus, texts
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments
 
 STEPS, SAVED = 12, 6  # with every=4 the checkpoint is between two copies
@@ -133,7 +132,7 @@ class CallbackBench(Bench):
         if self.is_first:
             profiles, scores, best = self._outcome(name)
             assert profiles == expected[0], case
-            assert scores == expected[1][case.daemon == "absent" :], case
+            assert scores == expected[1][case.daemon == "absent" and not (case.kind == "lightning" and REVALIDATED) :], case
             assert best == expected[2] or case.daemon == "absent", case
         barrier()
 
@@ -176,6 +175,7 @@ def check_with_ranks(daemon: Any, cases: list[Case]) -> None:
         run_ranks(daemon, [__file__, IMPORT_PATH, directory, *(str(case) for case in cases if case.topology != "single")], seconds=900)
 
 
+@needs_ranks_on_cpus
 def test_several_ranks_resume(daemon: Any) -> None:
     check_with_ranks(daemon, PAIRWISE)
 

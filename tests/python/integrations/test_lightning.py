@@ -16,8 +16,15 @@ pytest.importorskip("lightning")
 
 import lightning_runs
 from emad.lightning import EMACallback
-from lightning.pytorch.callbacks import Callback, EMAWeightAveraging, ModelCheckpoint
+from lightning.pytorch import callbacks
+from lightning.pytorch.callbacks import Callback, ModelCheckpoint
 from lightning_runs import BATCHES, SCHEDULE, Net, train
+
+
+def EMAWeightAveraging(**arguments: Any) -> Any:
+    if not hasattr(callbacks, "EMAWeightAveraging"):
+        pytest.skip("Lightning has no such callback before 2.6")
+    return callbacks.EMAWeightAveraging(**arguments)
 
 
 def checkpoint(folder: Path, epoch: int) -> dict[str, Any]:
@@ -73,7 +80,7 @@ def test_a_training_is_continued_exactly(callback: EMACallback, tmp_path: Path) 
     """Also where the daemon's average is beyond the checkpoint, and from a checkpoint of Lightning's own callback."""
     whole = train(tmp_path / "whole", callback, 3)
     resumed = train(tmp_path / "resumed", callback, 3, resume=tmp_path / "whole" / "epoch=0.ckpt")
-    assert resumed.losses == whole.losses[-len(resumed.losses) :]
+    assert resumed.losses[lightning_runs.REVALIDATED :] == whole.losses[BATCHES:]
     for part in ("state_dict", "current_model_state"):
         found, expected = (checkpoint(tmp_path / name, 2)[part] for name in ("resumed", "whole"))
         assert all(torch.equal(found[name], expected[name]) for name in expected)

@@ -23,6 +23,8 @@ from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArgumen
 STEPS, EVERY = 6, 2
 CONFIG = {"vocab_size": 20, "hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
 
+needs_ranks_on_cpus = pytest.mark.skipif(transformers.__version__ < "5", reason="this Trainer cannot resume several ranks on CPUs")
+
 
 def texts(seed: int) -> list[dict[str, torch.Tensor]]:
     ids = torch.randint(0, 20, (16, 6), generator=torch.Generator().manual_seed(seed))
@@ -182,12 +184,13 @@ def test_what_was_exported_or_applied_loads(daemon: Any, emactl: Path, name: str
     subprocess.run([emactl, "apply", to, "--to", local, "--quiet"], check=True)
     subprocess.run([emactl, "--socket", daemon.url, "export", name, "--like", like, "-o", exported, "--quiet"], check=True)
     for folder, average in ((local, published), (exported, newest)):
-        loaded = LlamaForCausalLM.from_pretrained(folder, dtype=torch.bfloat16).state_dict()
+        loaded = LlamaForCausalLM.from_pretrained(folder).bfloat16().state_dict()
         assert loaded.keys() == average.keys()
         for key, tensor in average.items():
             assert torch.equal(loaded[key], tensor), key
 
 
+@needs_ranks_on_cpus
 def test_ranks_evaluate_one_average_and_continue_it(daemon: Any, tmp_path: Path) -> None:
     from ranks import run_ranks
 

@@ -79,9 +79,8 @@ def next_program(listener: socket.socket) -> list[str]:
 
 
 def begin(client: socket.socket) -> list[str]:
-    from pidfd import (
-        pidfd_open,  # only as a program does this file have its folder on the path
-    )
+    # Only as a program does this file have its folder on the path.
+    from pidfd import pidfd_open
 
     begun, descriptors, _, _ = socket.recv_fds(client, 1 << 20, 3)
     program = os.fork()

@@ -169,8 +169,8 @@ class InFloat8(nn.Module):
 
     def __init__(self):
         super().__init__()
-        if not hasattr(torch, "float8_e4m3fn"):
-            pytest.skip("this PyTorch has no float8")
+        if torch.__version__ < "2.4":
+            pytest.skip("this PyTorch cannot compare float8")
         self.base, self.adapter = nn.Parameter(torch.randn(8, 8).to(torch.float8_e4m3fn), requires_grad=False), linear()
         self.register_buffer("scale", torch.ones(8).to(torch.float8_e5m2))
 

@@ -23,6 +23,7 @@ from .._models.mirror import Mirror
 from .._models.modules import (
     Place,
     Places,
+    are_equal,
     canonical_name,
     child,
     is_fixed,
@@ -255,7 +256,7 @@ def with_precision_of(given: Tensors, loaded: Tensors) -> dict[str, Any]:
         wider = given.get(name)
         if not isinstance(wider, torch.Tensor) or wider.shape != value.shape or wider.element_size() <= value.element_size():
             return value
-        return wider if wider.dtype.is_floating_point and torch.equal(to_cpu(wider, value.dtype), to_cpu(value)) else value
+        return wider if wider.dtype.is_floating_point and are_equal(to_cpu(wider, value.dtype), to_cpu(value)) else value
 
     return {name: best(name, value) for name, value in loaded.items()}
 

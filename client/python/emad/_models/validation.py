@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from .modules import Place, Places, canonical_name, is_fixed, unwrap
+from .modules import Place, Places, are_equal, canonical_name, is_fixed, unwrap
 
 Swap = Callable[[], AbstractContextManager[Any]]
 
@@ -85,16 +85,10 @@ class Validation:
                 yield
             for place, tensor, value in before:
                 now = place.found()
-                if now is not None and (now is not tensor or not _is_same(now, value)):
+                if now is not None and (now is not tensor or not are_equal(now, value)):
                     self._written.add(canonical_name(place.name))
                     written.append((place, now.detach().clone()))
         _write(written)
-
-
-def _is_same(one: torch.Tensor, other: torch.Tensor) -> bool:
-    if one.element_size() == other.element_size() == 1:  # PyTorch cannot compare float8 on every device
-        return torch.equal(one.view(torch.uint8), other.view(torch.uint8))
-    return torch.equal(one, other)
 
 
 def _buffers_of(model: torch.nn.Module) -> list[Place]:

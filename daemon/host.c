@@ -6,6 +6,7 @@
 #include <sys/random.h>
 
 #include "daemon/io/attach.h"
+#include "daemon/io/http/http.h"
 #include "daemon/io/memory/memory.h"
 #include "daemon/io/network/transport.h"
 #include "daemon/io/process.h"
@@ -62,6 +63,11 @@ static void reply(void *context, const struct exchange *exchange, const struct r
 		transport_reply(daemon->transport, exchange, reply, attachment->body, attachment->body_bytes);
 }
 
+static bool web_reply(void *context, const struct web_request *request)
+{
+	return http_reply(((struct daemon *)context)->http, request);
+}
+
 static void identify(void *context, uint64_t peer, const char *name)
 {
 	transport_identify(((struct daemon *)context)->transport, peer, name);
@@ -113,6 +119,7 @@ struct host host_table(struct daemon *daemon)
 		.withdraw = withdraw,
 		.identify = identify,
 		.reply = reply,
+		.web_reply = web_reply,
 		.apply_start = apply_start,
 		.store_submit = job_submit,
 		.random = number_random,

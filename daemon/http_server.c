@@ -23,7 +23,7 @@ static bool on_request(void *context, const struct web_request *request, struct 
 		.is_unread = peer_access_classify(daemon, -1, -1, NULL, 0) & UINT32_C(1) << ACCESS_READ,
 	};
 
-	return web_handle(daemon->service, &now, request, &rules, ret_answer);
+	return service_web_request(daemon->service, &now, request, &rules, ret_answer);
 }
 
 static void on_gone(void *context, uint64_t peer)

@@ -79,7 +79,7 @@ static void on_renewal(uv_timer_t *timer)
 
 	lookups_begin(daemon);
 	daemon->groups_changed = true;
-	if (!daemon->groups.first)
+	if (LIST_EMPTY(&daemon->groups.users))
 		uv_timer_stop(timer);
 }
 

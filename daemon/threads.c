@@ -45,8 +45,6 @@ static void on_files(void *context, struct store_job *job)
 	struct instant now = time_now();
 
 	service_job_done(daemon->service, &now, job);
-	if (daemon->http)
-		http_again(daemon->http);
 }
 
 static void on_wake(void *context)

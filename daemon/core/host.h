@@ -54,13 +54,14 @@ struct segment_order {
 	uint64_t first_step_bytes; /* what the trainer needs besides, in the same control group, for its first step */
 	uint64_t lacking_bytes;                   /* with STATUS_EMEMORY: how much more memory would have been enough */
 	struct reason reason;                     /* with status 0: why the next daemon will not find the segments */
-	struct segment_order *next; /* while it waits for evictions */
+	LIST_ENTRY(segment_order) link;           /* while it waits for evictions */
 	struct work work;           /* the host's */
 	size_t pieces_bytes;        /* of a stage: its rank's pieces, for the next daemon */
 	uint8_t pieces[];
 };
 
 struct store_job;
+struct web_request;
 
 /* The time, taken once per event of the loop. */
 struct instant {
@@ -119,6 +120,9 @@ struct host {
 	/* Sends a reply, or drops it when the peer is gone. */
 	void (*reply)(void *context, const struct exchange *exchange, const struct reply *reply,
 	              const struct attachment *attachment);
+	/* Sends the answer of an HTTP request that has waited (http/web.h). False: it is a download that cannot be
+	 * sent. */
+	bool (*web_reply)(void *context, const struct web_request *request);
 	/* A remote peer has shown the token of this name, and the host finds out again what the peer is let into. */
 	void (*identify)(void *context, uint64_t peer, const char *name);
 	/* Gives the blocks of an update to the workers. */

@@ -24,7 +24,7 @@ enum {
 struct attached {
 	uv_poll_t poll;
 	struct attach *attach;
-	struct attached *next;
+	LIST_ENTRY(attached) link;
 	int fd;
 	bool closing;
 	struct peer peer;
@@ -46,7 +46,7 @@ struct attach {
 	bool closing;
 	struct socket_file file; /* of the socket, or a link to the file of one that was handed over */
 	bool is_given;           /* the file is that of a socket that was handed over, and not ours to remove */
-	struct attached *peers; /* owned */
+	LIST_HEAD(, attached) peers; /* owned */
 	uint64_t peer_next;
 	uint8_t datagram[DATAGRAM_BYTES_MAX + 1];
 };
@@ -56,11 +56,8 @@ static void on_closed(uv_handle_t *handle)
 {
 	struct attached *peer = handle->data;
 	struct attach *attach = peer->attach;
-	struct attached **link = &attach->peers;
 
-	while (*link != peer)
-		link = &(*link)->next;
-	*link = peer->next;
+	LIST_REMOVE(peer, link);
 	turns_leave(attach->options.turns, &peer->turn);
 	/* When the daemon ends, the service and its shares may be gone already. */
 	if (!attach->closing) {
@@ -91,7 +88,7 @@ static bool place_take_refused(struct attached *peer)
 
 	if (share_place_refused(&peer->share))
 		return true;
-	for (struct attached *other = peer->attach->peers; other; other = other->next)
+	LIST_EACH (other, &peer->attach->peers, link)
 		if (other->share.user == peer->share.user && other->share.held[SHARE_REFUSALS] > 0)
 			oldest = other;
 	if (!oldest)
@@ -192,7 +189,7 @@ void attach_reconfigure(struct attach *attach, uint32_t connection_count_max)
 
 void attach_classify(struct attach *attach)
 {
-	for (struct attached *peer = attach->peers; peer; peer = peer->next) {
+	LIST_EACH (peer, &attach->peers, link) {
 		uint32_t before = peer->peer.refused;
 
 		if (peer->closing)
@@ -262,8 +259,7 @@ static void on_connection(uv_poll_t *poll, int status, int events)
 		return;
 	}
 	attach->options.counters->connections_accepted++;
-	peer->next = attach->peers;
-	attach->peers = peer;
+	LIST_INSERT_HEAD(&attach->peers, peer, link);
 	peer_listen(peer);
 }
 
@@ -395,11 +391,10 @@ int attach_renew(struct attach *attach)
 
 static struct attached *peer_find(const struct attach *attach, uint64_t id)
 {
-	struct attached *peer = attach->peers;
-
-	while (peer && (peer->peer.id != id || peer->closing))
-		peer = peer->next;
-	return peer;
+	LIST_EACH (peer, &attach->peers, link)
+		if (peer->peer.id == id && !peer->closing)
+			return peer;
+	return NULL;
 }
 
 void attach_reply(struct attach *attach, const struct exchange *exchange, const struct reply *reply, const void *body,
@@ -441,7 +436,7 @@ void attach_stop(struct attach *attach)
 		socket_file_remove(&attach->file);
 	uv_close((uv_handle_t *)&attach->pause, NULL);
 	uv_close((uv_handle_t *)&attach->entrance->poll, on_entrance_closed);
-	for (struct attached *peer = attach->peers; peer; peer = peer->next)
+	LIST_EACH (peer, &attach->peers, link)
 		peer_close(peer);
 }
 

@@ -19,9 +19,7 @@ enum { DECAYS_COST = 10 * 3 * PLAN_BLOCK_PARTS };
 /* The cost of the largest block that the loop does itself: one of two profiles, which moves 5 MiB, or 10 of doubles. */
 enum { HELP_COST_MAX = (1 + 2 * 2) * PLAN_BLOCK_PARTS };
 
-struct apply_list {
-	struct apply *first, *last;
-};
+TAILQ_HEAD(apply_list, apply);
 
 struct workers {
 	pthread_mutex_t lock;
@@ -41,32 +39,9 @@ struct workers {
 	pthread_t threads[];
 };
 
-static void list_append(struct apply_list *list, struct apply *apply)
-{
-	apply->next = NULL;
-	apply->previous = list->last;
-	if (list->last)
-		list->last->next = apply;
-	else
-		list->first = apply;
-	list->last = apply;
-}
-
-static void list_remove(struct apply_list *list, struct apply *apply)
-{
-	if (apply->previous)
-		apply->previous->next = apply->next;
-	else
-		list->first = apply->next;
-	if (apply->next)
-		apply->next->previous = apply->previous;
-	else
-		list->last = apply->previous;
-}
-
 static void queue_remove(struct workers *workers, struct apply *apply)
 {
-	list_remove(&workers->queue, apply);
+	TAILQ_REMOVE(&workers->queue, apply, link);
 	apply->queued = false;
 	workers->queued_count--;
 }
@@ -91,10 +66,9 @@ static uint64_t block_cost(const struct apply *apply)
  */
 static struct apply *queue_next(struct workers *workers)
 {
-	struct apply *least = NULL, *next;
+	struct apply *least = NULL;
 
-	for (struct apply *apply = workers->queue.first; apply; apply = next) {
-		next = apply->next;
+	TAILQ_EACH (apply, &workers->queue, link) {
 		/* However long a model was idle, it is served ahead by no more than this. */
 		if (apply->served + SERVED_AHEAD < workers->served)
 			apply->served = workers->served - SERVED_AHEAD;
@@ -134,7 +108,7 @@ static bool leave(struct workers *workers, struct apply *apply, uint32_t block_c
 		queue_remove(workers, apply);
 	if (apply->user_count > 0)
 		return false;
-	list_append(&workers->done, apply);
+	TAILQ_INSERT_TAIL(&workers->done, apply, link);
 	return true;
 }
 
@@ -212,6 +186,8 @@ int workers_start(uint32_t count, void (*wake)(void *context), void *context, st
 
 	if (!workers)
 		return -ENOMEM;
+	TAILQ_INIT(&workers->queue);
+	TAILQ_INIT(&workers->done);
 	pthread_mutex_init(&workers->lock, NULL);
 	pthread_cond_init(&workers->cond, NULL);
 	workers->pulse_ended = true;
@@ -270,7 +246,7 @@ void workers_submit(struct workers *workers, struct apply *apply)
 	workers->has_come = true;
 	pthread_mutex_lock(&workers->lock);
 	is_left = workers->queued_count == 0 && block_count == 1 && block_cost(apply) <= HELP_COST_MAX;
-	list_append(empty ? &workers->done : &workers->queue, apply);
+	TAILQ_INSERT_TAIL(empty ? &workers->done : &workers->queue, apply, link);
 	workers->queued_count += !empty;
 	if (!is_left)
 		workers_wake(workers, block_count);
@@ -289,7 +265,7 @@ void workers_help(struct workers *workers)
 		return;
 	workers->has_come = false;
 	pthread_mutex_lock(&workers->lock);
-	if (workers->queued_count == 1 && block_cost(workers->queue.first) <= HELP_COST_MAX)
+	if (workers->queued_count == 1 && block_cost(TAILQ_FIRST(&workers->queue)) <= HELP_COST_MAX)
 		apply = queue_next(workers);
 	if (apply)
 		apply->user_count++;
@@ -307,18 +283,13 @@ void workers_help(struct workers *workers)
 
 void workers_poll(struct workers *workers, void (*done)(void *context, struct apply *apply), void *context)
 {
-	struct apply *apply;
+	struct apply_list finished = TAILQ_HEAD_INITIALIZER(finished);
 
 	pthread_mutex_lock(&workers->lock);
-	apply = workers->done.first;
-	workers->done = (struct apply_list){ NULL, NULL };
+	TAILQ_CONCAT(&finished, &workers->done, link);
 	pthread_mutex_unlock(&workers->lock);
-	while (apply) {
-		struct apply *next = apply->next;
-
+	TAILQ_EACH (apply, &finished, link)
 		done(context, apply);
-		apply = next;
-	}
 }
 
 void workers_pulse_begin(struct workers *workers)

@@ -18,7 +18,7 @@ import lint
 FOLDERS = {
     "daemon/core/": (
         "common", "config", "average", "model", "state", "catalog", "store", "lifecycle", "adopt", "report", "requests",
-        "service", "http", "",
+        "http", "service", "",
     ),
     "client/": ("connection", "memory", "files", "push", "view", "", "emactl", "examples"),
     "client/emactl/": (

@@ -114,6 +114,13 @@ static void event(void *context, const struct event *what)
 	host->event_pid = what->pid;
 }
 
+static bool web_reply(void *context, const struct web_request *request)
+{
+	(void)request;
+	((struct fake_host *)context)->web_reply_count++;
+	return true;
+}
+
 static bool process_read(void *context, struct process_facts *ret_facts)
 {
 	(void)context;
@@ -159,6 +166,7 @@ static int start(struct fake_host *host)
 		.withdraw = withdraw,
 		.identify = identify,
 		.reply = reply,
+		.web_reply = web_reply,
 		.apply_start = apply_start,
 		.store_submit = job_queue,
 		.random = random_number,

@@ -69,6 +69,7 @@ struct fake_host {
 	bool remote; /* further peers come over tcp, */
 	const char *token; /* with the token of that name; NULL: with none */
 	char identified[PEER_NAME_BYTES_MAX + 1]; /* the name of the latest token that was shown */
+	uint64_t web_reply_count;                 /* HTTP requests that were answered after they had waited */
 	uint64_t withdraw_count; /* times that receiving was ended */
 	uint64_t event_count, complaint_count; /* complaints are errors and warnings */
 	uint64_t damage_count;   /* events of damaged data */

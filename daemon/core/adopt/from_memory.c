@@ -523,9 +523,9 @@ int recover_from_memory(struct service *service, const struct instant *now, cons
 	free(leftovers.segments);
 	if (code)
 		return code;
-	for (struct model *model = service->models; model; model = model->next)
+	LIST_EACH (model, &service->models, link)
 		snapshots_adopted(service, now, model);
-	if (service->models)
+	if (!LIST_EMPTY(&service->models))
 		service->awaited_due_ms =
 		        now->monotonic_ms + (service->settings.lease_min_ms > AWAITED_MS ? service->settings.lease_min_ms
 		                                                                         : AWAITED_MS);

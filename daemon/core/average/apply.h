@@ -19,6 +19,7 @@
 #include "daemon/core/average/kernel.h"
 #include "daemon/core/average/plan.h"
 #include "daemon/core/average/refine.h"
+#include "daemon/core/common/list.h"
 #include "proto/schedule/schedule.h"
 #include "proto/util/portions.h"
 #include "proto/wire/limits.h"
@@ -77,7 +78,7 @@ struct apply {
 
 	/* For the workers alone. */
 	struct portions blocks;
-	struct apply *next, *previous; /* guarded by the workers' lock, like all that follow */
+	TAILQ_ENTRY(apply) link; /* guarded by the workers' lock, like all that follow */
 	uint32_t user_count;
 	uint64_t served; /* how much the workers have moved for the model, in all its updates */
 	bool queued;

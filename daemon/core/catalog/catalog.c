@@ -27,12 +27,12 @@ static size_t bucket_of(const char *base)
 struct catalog_entry *catalog_find(const struct service *service, const char *name)
 {
 	char base[MODEL_NAME_BYTES_MAX + 1];
-	struct catalog_entry *entry;
 
 	base_name_write(name, base);
-	for (entry = service->catalog->buckets[bucket_of(base)]; entry && strcmp(entry->name, base) != 0;)
-		entry = entry->bucket_next;
-	return entry;
+	LIST_EACH (entry, &service->catalog->buckets[bucket_of(base)], bucket_link)
+		if (strcmp(entry->name, base) == 0)
+			return entry;
+	return NULL;
 }
 
 struct model *service_find(const struct service *service, const char *name, size_t name_bytes)
@@ -43,7 +43,9 @@ struct model *service_find(const struct service *service, const char *name, size
 	if (text_copy((struct text){ .bytes = name, .count = name_bytes }, text, sizeof text) != 0 || strlen(text) != name_bytes)
 		return NULL;
 	entry = catalog_find(service, text);
-	for (struct model *model = entry ? entry->models : NULL; model; model = model->name_next)
+	if (!entry)
+		return NULL;
+	LIST_EACH (model, &entry->models, name_link)
 		if (model_has_name(model) && strcmp(model->name, text) == 0)
 			return model;
 	return NULL;
@@ -58,10 +60,8 @@ static struct catalog_entry *entry_get(struct service *service, const char *name
 	if (entry || !(entry = calloc(1, sizeof *entry)))
 		return entry;
 	base_name_write(name, entry->name);
-	entry->bucket_next = catalog->buckets[bucket_of(entry->name)];
-	catalog->buckets[bucket_of(entry->name)] = entry;
-	entry->next = catalog->entries;
-	catalog->entries = entry;
+	LIST_INSERT_HEAD(&catalog->buckets[bucket_of(entry->name)], entry, bucket_link);
+	LIST_INSERT_HEAD(&catalog->entries, entry, link);
 	return entry;
 }
 
@@ -73,6 +73,8 @@ static void entry_outdate(struct catalog_entry *entry)
 
 static void entry_free(struct catalog_entry *entry)
 {
+	LIST_REMOVE(entry, link);
+	LIST_REMOVE(entry, bucket_link);
 	LIST_EACH (note, &entry->notes, link)
 		free(note);
 	entry_outdate(entry);
@@ -97,54 +99,36 @@ void catalog_add_model(struct service *service, struct model *model)
 {
 	struct catalog_entry *entry = catalog_find(service, model->name);
 
-	model->name_next = entry->models;
-	entry->models = model;
+	LIST_INSERT_HEAD(&entry->models, model, name_link);
 	entry_outdate(entry);
 }
 
 static bool is_vacant(const struct catalog_entry *entry)
 {
-	return !entry->models && LIST_EMPTY(&entry->notes) && entry->inventory.count == 0 && !entry->is_queued &&
-	       !entry->is_inspecting;
+	return LIST_EMPTY(&entry->models) && LIST_EMPTY(&entry->notes) && entry->inventory.count == 0 &&
+	       !entry->is_queued && !entry->is_inspecting;
 }
 
 void catalog_drop_model(struct service *service, struct model *model)
 {
 	struct catalog_entry *entry = catalog_find(service, model->name);
-	struct model **link = &entry->models;
 
-	while (*link != model)
-		link = &(*link)->name_next;
-	*link = model->name_next;
+	LIST_REMOVE(model, name_link);
 	if (is_vacant(entry))
-		catalog_prune(service);
+		entry_free(entry);
 }
 
 void catalog_prune(struct service *service)
 {
-	for (struct catalog_entry **link = &service->catalog->entries; *link;) {
-		struct catalog_entry *entry = *link, **in_bucket;
-
-		if (!is_vacant(entry)) {
-			link = &entry->next;
-			continue;
-		}
-		for (in_bucket = &service->catalog->buckets[bucket_of(entry->name)]; *in_bucket != entry;)
-			in_bucket = &(*in_bucket)->bucket_next;
-		*in_bucket = entry->bucket_next;
-		*link = entry->next;
-		entry_free(entry);
-	}
+	LIST_EACH (entry, &service->catalog->entries, link)
+		if (is_vacant(entry))
+			entry_free(entry);
 }
 
 void catalog_finish(struct service *service)
 {
-	while (service->catalog->entries) {
-		struct catalog_entry *entry = service->catalog->entries;
-
-		service->catalog->entries = entry->next;
+	LIST_EACH (entry, &service->catalog->entries, link)
 		entry_free(entry);
-	}
 }
 
 /* ---- what is under a name ---------------------------------------------------------------------------------------- */
@@ -218,7 +202,7 @@ void catalog_names(const struct service *service, char *text, size_t capacity)
 	size_t used = 0;
 
 	text[0] = '\0';
-	for (const struct catalog_entry *entry = service->catalog->entries; entry; entry = entry->next) {
+	LIST_EACH (entry, &service->catalog->entries, link) {
 		for (size_t i = 0; i < entry->inventory.count; i++) {
 			const struct stored_directory *at = entry->inventory.items[i];
 			const char *quote = sentence_name_quote(at->model);
@@ -240,14 +224,13 @@ void catalog_names(const struct service *service, char *text, size_t capacity)
 
 static void inspection_want(struct catalog *catalog, const struct instant *now, struct catalog_entry *entry)
 {
-	if (!catalog->queue && catalog->inspecting_count == 0)
+	if (LIST_EMPTY(&catalog->queue) && catalog->inspecting_count == 0)
 		catalog->inspect_ms = now->monotonic_ms + INSPECT_DELAY_MS;
 	entry->is_due = true;
 	if (entry->is_queued)
 		return;
 	entry->is_queued = true;
-	entry->queue_next = catalog->queue;
-	catalog->queue = entry;
+	LIST_INSERT_HEAD(&catalog->queue, entry, queue_link);
 }
 
 /* ---- changes ----------------------------------------------------------------------------------------------------- */
@@ -272,7 +255,7 @@ int catalog_take_scan(struct service *service, const struct instant *now, char *
 	catalog->scan_ms = now->monotonic_ms + CATALOG_SCAN_INTERVAL_MS;
 	for (size_t i = 0; !code && i < count; i++)
 		code = name_add(service, names[i]) ? 0 : -ENOMEM;
-	for (struct catalog_entry *entry = catalog->entries; entry; entry = entry->next)
+	LIST_EACH (entry, &catalog->entries, link)
 		if (entry->inventory.count > 0)
 			inspection_want(catalog, now, entry);
 	return code;

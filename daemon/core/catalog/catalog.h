@@ -20,9 +20,9 @@ struct service;
 enum { CATALOG_BUCKET_COUNT = 8192, CATALOG_SCAN_INTERVAL_MS = 3600000 };
 
 struct catalog_entry {
-	struct catalog_entry *next, *bucket_next, *queue_next;
+	LIST_ENTRY(catalog_entry) link, bucket_link, queue_link;
 	char name[MODEL_NAME_BYTES_MAX + 1];
-	struct model *models; /* in memory, by `name_next`: the current run, its loaded versions, and those that come or go */
+	LIST_HEAD(, model) models;    /* in memory: the current run, its loaded versions, and those that come or go */
 	LIST_HEAD(, load_note) notes; /* owned; of its names that are being loaded, or have failed to */
 	struct inventory inventory;
 	bool is_due, is_queued, is_inspecting;
@@ -30,9 +30,9 @@ struct catalog_entry {
 };
 
 struct catalog {
-	struct catalog_entry *entries; /* owned; newest first */
-	struct catalog_entry *buckets[CATALOG_BUCKET_COUNT];
-	struct catalog_entry *queue; /* to be inspected */
+	LIST_HEAD(, catalog_entry) entries; /* owned; newest first */
+	LIST_HEAD(, catalog_entry) buckets[CATALOG_BUCKET_COUNT];
+	LIST_HEAD(, catalog_entry) queue; /* to be inspected */
 	bool has_scanned;            /* the start is over; never without a state directory */
 	uint32_t inspecting_count;
 	uint64_t inspect_ms;  /* when the queue is begun; 0: it has been */

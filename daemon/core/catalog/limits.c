@@ -15,7 +15,7 @@ uint64_t service_memory_bytes(const struct service *service)
 {
 	uint64_t bytes = 0;
 
-	for (const struct model *model = service->models; model; model = model->next)
+	LIST_EACH (model, &service->models, link)
 		bytes += model_bytes_held(model);
 	return bytes;
 }
@@ -48,7 +48,7 @@ struct usage limits_usage(const struct service *service, const struct model *app
 {
 	struct usage sum = { 0 };
 
-	for (const struct model *model = service->models; model; model = model->next) {
+	LIST_EACH (model, &service->models, link) {
 		struct usage part;
 
 		if (model == applicant)
@@ -221,7 +221,7 @@ void limits_warn(const struct service *service)
 	const struct settings *settings = &service->settings;
 	uint64_t used = service_memory_bytes(service), count = 0, segments = 0;
 
-	for (const struct model *model = service->models; model; model = model->next) {
+	LIST_EACH (model, &service->models, link) {
 		count += model_is_listed(model);
 		segments += model_segment_count(model);
 	}
@@ -254,13 +254,13 @@ struct owner_sum *owner_sums(const struct service *service, uint32_t *ret_count)
 	uint32_t count = 0, used = 0;
 
 	*ret_count = 0;
-	for (const struct model *model = service->models; model; model = model->next)
+	LIST_EACH (model, &service->models, link)
 		count += 2;
 	sums = count > 0 ? calloc(count, sizeof *sums) : NULL;
 	if (!sums)
 		return NULL;
 	count = 0;
-	for (const struct model *model = service->models; model; model = model->next) {
+	LIST_EACH (model, &service->models, link) {
 		sums[count++] = (struct owner_sum){ model->facts.owner, model_is_listed(model), 0 };
 		sums[count++] = (struct owner_sum){ *owner_of_memory(model), 0, model_bytes_held(model) };
 	}

@@ -10,15 +10,8 @@
 #include "daemon/core/state/due.h"
 #include "daemon/core/state/service_state.h"
 
-static struct model **id_place(struct service *service, uint64_t id)
-{
-	return &service->by_id[id % MODEL_TABLE_SIZE];
-}
-
 void service_include(struct service *service, struct model *model, struct model *predecessor)
 {
-	struct model **place;
-
 	if (service->model_id_next <= model->id)
 		service->model_id_next = model->id + 1;
 	model->predecessor = predecessor;
@@ -26,26 +19,17 @@ void service_include(struct service *service, struct model *model, struct model 
 		predecessor->successor = model;
 		model_set_state(model, MODEL_ADAPTING);
 	}
-	model->next = service->models;
-	service->models = model;
+	LIST_INSERT_HEAD(&service->models, model, link);
+	LIST_INSERT_HEAD(&service->by_id[model->id % MODEL_TABLE_SIZE], model, id_link);
 	catalog_add_model(service, model);
-	place = id_place(service, model->id);
-	model->id_next = *place;
-	*place = model;
 }
 
 void service_unlink(struct service *service, struct model *model)
 {
-	struct model **link = &service->models;
-
 	assert(model->state == MODEL_DRAINING && !model_is_pinned(model));
-	while (*link != model)
-		link = &(*link)->next;
-	*link = model->next;
+	LIST_REMOVE(model, link);
+	LIST_REMOVE(model, id_link);
 	catalog_drop_model(service, model);
-	for (link = id_place(service, model->id); *link != model;)
-		link = &(*link)->id_next;
-	*link = model->id_next;
 	due_set(service, model, UINT64_MAX);
 	model_destroy(model, &service->host);
 }
@@ -76,7 +60,9 @@ void service_unload_stale(struct service *service, const char *base)
 {
 	const struct catalog_entry *entry = catalog_find(service, base);
 
-	for (struct model *model = entry ? entry->models : NULL; model; model = model->name_next) {
+	if (!entry)
+		return;
+	LIST_EACH (model, &entry->models, name_link) {
 		const struct slot_header *newest = versions_newest(&model->versions);
 		const struct stored_directory *directory;
 

@@ -7,7 +7,7 @@
 #include <string.h>
 
 struct user_groups {
-	struct user_groups *next;
+	LIST_ENTRY(user_groups) link;
 	uint32_t uid;
 	bool is_known, is_asked;
 	uint64_t first_ms; /* when somebody first asked for these groups */
@@ -20,27 +20,23 @@ struct user_groups {
 
 static void user_free(struct user_groups *user)
 {
+	LIST_REMOVE(user, link);
 	free(user->ids);
 	free(user);
 }
 
 void groups_finish(struct groups *groups)
 {
-	while (groups->first) {
-		struct user_groups *next = groups->first->next;
-
-		user_free(groups->first);
-		groups->first = next;
-	}
+	LIST_EACH (user, &groups->users, link)
+		user_free(user);
 }
 
 static struct user_groups *user_find(const struct groups *groups, uint32_t uid)
 {
-	struct user_groups *user = groups->first;
-
-	while (user && user->uid != uid)
-		user = user->next;
-	return user;
+	LIST_EACH (user, &groups->users, link)
+		if (user->uid == uid)
+			return user;
+	return NULL;
 }
 
 enum groups_state groups_of(struct groups *groups, uint32_t uid, uint64_t now_ms, const uint32_t **ret_ids,
@@ -54,8 +50,8 @@ enum groups_state groups_of(struct groups *groups, uint32_t uid, uint64_t now_ms
 		user = malloc(sizeof *user);
 		if (!user)
 			return GROUPS_LATE;
-		*user = (struct user_groups){ .next = groups->first, .uid = uid, .first_ms = now_ms };
-		groups->first = user;
+		*user = (struct user_groups){.uid = uid, .first_ms = now_ms};
+		LIST_INSERT_HEAD(&groups->users, user, link);
 	}
 	user->used_ms = now_ms;
 	if (!user->is_known)
@@ -67,15 +63,10 @@ enum groups_state groups_of(struct groups *groups, uint32_t uid, uint64_t now_ms
 
 bool groups_next(struct groups *groups, uint64_t now_ms, uint32_t *ret_uid)
 {
-	struct user_groups **link = &groups->first, *user;
-
-	while ((user = *link)) {
-		if (user->is_asked || (now_ms < user->due_ms && now_ms - user->used_ms < GROUPS_KEEP_MS)) {
-			link = &user->next;
-		} else if (now_ms - user->used_ms >= GROUPS_KEEP_MS) {
-			*link = user->next;
+	LIST_EACH (user, &groups->users, link) {
+		if (!user->is_asked && now_ms - user->used_ms >= GROUPS_KEEP_MS) {
 			user_free(user);
-		} else {
+		} else if (!user->is_asked && now_ms >= user->due_ms) {
 			user->is_asked = true;
 			user->asked_ms = now_ms;
 			*ret_uid = user->uid;

@@ -12,6 +12,8 @@
 #include <stddef.h>
 #include <stdint.h>
 
+#include "daemon/core/common/list.h"
+
 enum {
 	GROUPS_RENEW_FACTOR = 20,      /* the host is asked again after so many times as long as its answer took, */
 	GROUPS_RENEW_MS_MIN = 500,     /* but not sooner than this */
@@ -26,11 +28,9 @@ enum groups_state {
 	GROUPS_LATE,  /* no answer came in time: go on without */
 };
 
-struct user_groups;
-
 /* All zero at first. */
 struct groups {
-	struct user_groups *first; /* owned */
+	LIST_HEAD(, user_groups) users; /* owned */
 };
 
 void groups_finish(struct groups *groups);

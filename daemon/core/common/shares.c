@@ -10,7 +10,7 @@
 #include <string.h>
 
 struct share_user {
-	struct share_user *next;
+	LIST_ENTRY(share_user) link;
 	bool is_remote;
 	int64_t uid;                        /* -1: not known */
 	char name[PEER_NAME_BYTES_MAX + 1]; /* of the token */
@@ -36,23 +36,18 @@ static const struct {
 
 void shares_finish(struct shares *shares)
 {
-	while (shares->users) {
-		struct share_user *next = shares->users->next;
-
-		free(shares->users);
-		shares->users = next;
-	}
+	LIST_EACH (user, &shares->users, link)
+		free(user);
 	free(shares->spare);
 }
 
 /* Finds the user that a peer is; NULL: the user has no share yet. */
 static struct share_user *user_find(const struct shares *shares, const struct peer *peer)
 {
-	struct share_user *user = shares->users;
-
-	while (user && (user->is_remote != peer->remote || user->uid != peer->uid || strcmp(user->name, peer->name) != 0))
-		user = user->next;
-	return user;
+	LIST_EACH (user, &shares->users, link)
+		if (user->is_remote == peer->remote && user->uid == peer->uid && strcmp(user->name, peer->name) == 0)
+			return user;
+	return NULL;
 }
 
 int share_begin(struct share *share, struct shares *shares, const struct peer *peer)
@@ -64,9 +59,9 @@ int share_begin(struct share *share, struct shares *shares, const struct peer *p
 		if (!user)
 			return -ENOMEM;
 		shares->spare = NULL;
-		*user = (struct share_user){ .next = shares->users, .is_remote = peer->remote, .uid = peer->uid };
+		*user = (struct share_user){.is_remote = peer->remote, .uid = peer->uid};
 		strcpy(user->name, peer->name);
-		shares->users = user;
+		LIST_INSERT_HEAD(&shares->users, user, link);
 	}
 	user->is_trusted = peer->refused == 0 && !peer->remote;
 	user->share_count++;
@@ -155,11 +150,7 @@ int share_move(struct share *share, const struct peer *peer)
 
 static void user_forget(struct shares *shares, struct share_user *user)
 {
-	struct share_user **link = &shares->users;
-
-	while (*link != user)
-		link = &(*link)->next;
-	*link = user->next;
+	LIST_REMOVE(user, link);
 	free(shares->spare);
 	shares->spare = user;
 }

@@ -14,6 +14,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 
+#include "daemon/core/common/list.h"
 #include "daemon/core/peer.h"
 #include "proto/wire/status.h"
 
@@ -38,7 +39,7 @@ struct share_user;
 /* All zero at first. */
 struct shares {
 	uint64_t held[SHARE_KIND_COUNT]; /* by all */
-	struct share_user *users;        /* owned: those who have a share */
+	LIST_HEAD(, share_user) users;   /* owned: those who have a share */
 	struct share_user *spare;        /* owned; kept so that a user who comes again and again allocates nothing */
 };
 

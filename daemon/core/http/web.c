@@ -14,12 +14,12 @@
 #include "daemon/core/common/attributes.h"
 #include "daemon/core/http/web_page.h"
 #include "daemon/core/http/web_path.h"
+#include "daemon/core/lifecycle/loader.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/report/metrics.h"
 #include "daemon/core/report/report.h"
 #include "daemon/core/requests/call.h"
-#include "daemon/core/service/service.h"
-#include "daemon/core/service/service_inner.h"
+#include "daemon/core/requests/waiting.h"
 #include "daemon/core/store/catalog_scan.h"
 #include "proto/util/name.h"
 
@@ -82,6 +82,11 @@ static int code_of(int status)
 	case STATUS_EMANIFEST:
 		return 409;
 	case -ENOMEM:
+	case STATUS_EMEMORY:
+	case STATUS_ELIMIT:
+	case STATUS_EBUSY:
+	case STATUS_ETIMEOUT:
+	case STATUS_ESHUTDOWN:
 		return 503;
 	default:
 		return 500;
@@ -310,7 +315,7 @@ static int image_answer(struct call *call, const struct web_request *request, st
 
 bool web_is_over(const struct service *service, const struct instant *now, uint64_t peer, uint64_t since_ms)
 {
-	for (const struct model *model = service->models; model; model = model->next)
+	LIST_EACH (model, &service->models, link)
 		for (uint32_t i = 0; i < model->versions.lease_count; i++)
 			if (model->versions.leases[i].peer == peer)
 				return false;
@@ -343,7 +348,7 @@ static void metrics_answer(const struct service *service, const char *accept, st
 
 static void ready_answer(const struct service *service, const struct web_rules *rules, struct web_answer *answer)
 {
-	if (service_recovering(service))
+	if (loader_is_starting(service))
 		answer_error(answer, 503, STATUS_EBUSY, "models are being recovered from their checkpoints");
 	else if (service->stopping || !rules->is_ready)
 		answer_error(answer, 503, STATUS_ESHUTDOWN, "the daemon is shutting down");
@@ -425,29 +430,93 @@ static int dispatch(struct call *call, const struct web_path *path, const struct
 	return STATUS_EINTERNAL;
 }
 
+/* ---- waiting ----------------------------------------------------------------------------------------------------- */
+
+/* Where an answer goes: the tag of a request's exchange. */
+struct web_tag {
+	const struct web_request *request;
+	struct web_answer *answer;
+};
+
+static struct web_tag tag_of(const struct exchange *exchange)
+{
+	struct web_tag tag;
+
+	memcpy(&tag, exchange->tag, sizeof tag);
+	return tag;
+}
+
+/* Fills in the answer, or returns CALL_WAIT. */
+static int handle(struct call *call, const struct web_rules *rules)
+{
+	const struct web_tag tag = tag_of(call->exchange);
+	struct web_path path = {.resource = WEB_PAGE};
+	int code = web_path_parse(tag.request->path, &path, &call->reason);
+	const bool is_open = !code && (path.resource == WEB_HEALTH || path.resource == WEB_READY);
+	const struct request named = {
+		.present = path.resource == WEB_IMAGE ? REQUEST_HAS(profile) : 0,
+		.model = {path.model, path.model_bytes},
+		.profile = {path.profile, path.profile_bytes},
+	};
+
+	/* Clients that may not read are not told which pages there are, either. */
+	if (!is_open && refuse(tag.request, rules, tag.answer))
+		return 0;
+	call->request = &named;
+	if (!code)
+		code = dispatch(call, &path, tag.request, rules, tag.answer);
+	call->request = NULL;
+	if (code < 0)
+		answer_failure(tag.answer, code, &call->reason);
+	return code == CALL_WAIT ? CALL_WAIT : 0;
+}
+
+static void late_reply(struct service *service, struct web_tag tag)
+{
+	service->counters.http_failed += tag.answer->code >= 400;
+	if (service->host.web_reply(service->host.context, tag.request))
+		return;
+	LIST_EACH (model, &service->models, link)
+		if (versions_release(&model->versions, tag.request->peer) > 0)
+			service_mark_changed(service, model);
+}
+
+/* The header of a waiting request is its rules. */
+static int late_handle(struct call *call, const uint8_t *header_bytes, size_t byte_count)
+{
+	struct web_rules rules;
+
+	memcpy(&rules, header_bytes, byte_count);
+	if (handle(call, &rules) == CALL_WAIT)
+		return CALL_WAIT;
+	late_reply(call->service, tag_of(call->exchange));
+	return 0;
+}
+
+static void late_fail(struct service *service, const struct exchange *exchange, int code, const struct reason *reason)
+{
+	answer_failure(tag_of(exchange).answer, code, reason);
+	late_reply(service, tag_of(exchange));
+}
+
 bool web_handle(struct service *service, const struct instant *now, const struct web_request *request,
                 const struct web_rules *rules, struct web_answer *ret_answer)
 {
-	struct request named = { 0 };
-	struct call call = { .service = service, .now = now, .request = &named, .retried = request->has_waited };
-	struct web_path path = { .resource = WEB_PAGE };
-	int code = web_path_parse(request->path, &path, &call.reason);
-	bool is_open = !code && (path.resource == WEB_HEALTH || path.resource == WEB_READY);
+	static const struct protocol protocol = {late_handle, late_fail};
+	static const struct request no_fields;
+	const struct web_tag tag = {request, ret_answer};
+	struct exchange exchange = {.peer = {.id = request->peer, .remote = true, .uid = -1, .pid = -1},
+				    .tag_bytes = sizeof tag};
+	struct call call = {.service = service, .now = now, .exchange = &exchange};
 
-	service->counters.http_requests += !request->has_waited;
-	named.present = path.resource == WEB_IMAGE ? REQUEST_HAS(profile) : 0;
-	named.model = (struct text){ path.model, path.model_bytes };
-	named.profile = (struct text){ path.profile, path.profile_bytes };
-	/* Clients that may not read are not told which pages there are, either. */
-	if (is_open || !refuse(request, rules, ret_answer)) {
+	memcpy(exchange.tag, &tag, sizeof tag);
+	service->counters.http_requests++;
+	if (handle(&call, rules) == CALL_WAIT) {
+		const int code = waiting_add(&call, &protocol, &no_fields, (const uint8_t *)rules, sizeof *rules);
+
 		if (!code)
-			code = dispatch(&call, &path, request, rules, ret_answer);
-		if (code == CALL_WAIT) {
-			service_process_changes(service, now);
 			return false;
-		}
-		if (code)
-			answer_failure(ret_answer, code, &call.reason);
+		answer_failure(ret_answer, code, &call.reason);
 	}
 	service->counters.http_failed += ret_answer->code >= 400;
 	return true;

@@ -36,8 +36,7 @@ enum { WEB_HEADER_COUNT_MAX = 12, WEB_HEADER_BYTES_MAX = 1200, WEB_TOKEN_BYTES_M
 
 /* A request. All texts are borrowed for the call; NULL: the request does not have it. */
 struct web_request {
-	uint64_t peer;    /* who will hold the lease: from PEER_DOWNLOAD_FIRST up, never used twice */
-	bool has_waited;  /* it was handled before, and could not be answered yet */
+	uint64_t peer; /* who will hold the lease: from PEER_DOWNLOAD_FIRST up, never used twice */
 	bool head;
 	bool is_loopback; /* it came to an address that only this host can reach */
 	const char *path; /* as it stands in the request, without the query */
@@ -74,8 +73,8 @@ struct web_answer {
 };
 
 /*
- * Answers a request; without memory with code 503 and no body. False: the model is still to be read from disk. Handle the
- * request again, as one that `has_waited`, when the host has read files.
+ * Answers a request; without memory with code 503 and no body. False: it waits for the disk, among all other waiting
+ * requests. Then the request, the answer and the rules' token stay borrowed until host.web_reply or service_peer_gone.
  */
 bool web_handle(struct service *service, const struct instant *now, const struct web_request *request,
                 const struct web_rules *rules, struct web_answer *ret_answer);

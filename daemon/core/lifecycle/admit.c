@@ -85,6 +85,5 @@ void service_order_take(struct service *service, struct segment_order *order)
 		return;
 	}
 	service->room_comes = false;
-	order->next = service->orders_late;
-	service->orders_late = order;
+	LIST_INSERT_HEAD(&service->orders_late, order, link);
 }

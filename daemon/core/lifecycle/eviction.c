@@ -30,7 +30,7 @@ void eviction_touch(struct model *model, uint64_t now_ms)
 
 static bool has_waiting_request(const struct service *service, const struct model *model)
 {
-	for (const struct waiting_request *waiting = service->waiting; waiting; waiting = waiting->next)
+	TAILQ_EACH (waiting, &service->waiting, link)
 		if (waiting->model == model->id)
 			return true;
 	return false;
@@ -230,7 +230,7 @@ void eviction_advance(struct service *service, const struct instant *now, struct
 
 bool eviction_is_pending(const struct service *service)
 {
-	for (const struct model *model = service->models; model; model = model->next)
+	LIST_EACH (model, &service->models, link)
 		if (model->state == MODEL_EVICTING)
 			return true;
 	return false;
@@ -271,13 +271,13 @@ static struct candidate *candidates_list(const struct service *service, const st
 	struct candidate *candidates;
 	size_t count = 0;
 
-	for (const struct model *model = service->models; model; model = model->next)
+	LIST_EACH (model, &service->models, link)
 		count++;
 	candidates = calloc(count + 1, sizeof *candidates);
 	if (!candidates)
 		return NULL;
 	count = 0;
-	for (struct model *model = service->models; model; model = model->next) {
+	LIST_EACH (model, &service->models, link) {
 		const struct slot_header *newest = versions_newest(&model->versions);
 
 		if (model != applicant && model != namesake && method_of(service, model) != EVICT_NEVER)

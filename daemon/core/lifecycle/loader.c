@@ -246,7 +246,7 @@ static void retry(struct service *service, const struct instant *now)
 	struct loader *loader = service->loader;
 
 	loader->retry_ms = 0;
-	for (struct catalog_entry *entry = service->catalog->entries; entry; entry = entry->next)
+	LIST_EACH (entry, &service->catalog->entries, link)
 		LIST_EACH (note, &entry->notes, link)
 			if (note->error == LOAD_UNREADABLE || note->error == LOAD_CONFLICT)
 				enqueue(loader, note);
@@ -283,7 +283,7 @@ void loader_tick(struct service *service, const struct instant *now)
 
 void loader_finish(struct service *service)
 {
-	for (struct catalog_entry *entry = service->catalog->entries; entry; entry = entry->next)
+	LIST_EACH (entry, &service->catalog->entries, link)
 		LIST_EACH (note, &entry->notes, link)
 			if (note->load)
 				load_free(note->load);

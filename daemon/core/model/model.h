@@ -17,6 +17,7 @@
 #include <stdint.h>
 
 #include "daemon/core/average/geometry.h"
+#include "daemon/core/common/list.h"
 #include "daemon/core/config/settings.h"
 #include "daemon/core/host.h"
 #include "daemon/core/model/engines.h"
@@ -82,13 +83,12 @@ struct model {
 	uint32_t pin_count;     /* disk jobs that use the model */
 
 	/* The model's place in the lists of the service. */
-	struct model *next;        /* in the service's list */
-	struct model *name_next, *id_next; /* in its catalog entry, and in the table of ids */
+	LIST_ENTRY(model) link, name_link, id_link; /* among all, in its catalog entry, and in the table of ids */
 	struct due due;
 	struct model *predecessor; /* the model whose newest version this one waits to inherit, hidden until then */
 	struct model *successor;   /* the model that waits to inherit from this one */
 	bool changed;              /* in the service's list of models to look at again */
-	struct model *changed_next;
+	STAILQ_ENTRY(model) changed_link;
 
 	struct model_facts facts;
 	struct histories histories; /* of the geometry's profiles */

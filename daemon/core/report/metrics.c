@@ -133,7 +133,7 @@ static bool users_write(struct exposition *page, const struct service *service)
 		                 (double)settings->owner_model_count_max);
 	sums = owner_sums(service, &count);
 	if (!sums)
-		return !service->models;
+		return LIST_EMPTY(&service->models);
 	for (int what = 0; what < 2; what++) {
 		if (what == 0)
 			exposition_family(page, GAUGE, "emad_user_memory_bytes", "bytes", "shared memory of one user's models");

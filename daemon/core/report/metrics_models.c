@@ -26,7 +26,7 @@ uint64_t metrics_models_count(const struct service *service)
 {
 	uint64_t count = 0;
 
-	for (const struct model *model = service->models; model; model = model->next)
+	LIST_EACH (model, &service->models, link)
 		count += model_is_listed(model);
 	return count;
 }
@@ -194,7 +194,7 @@ static void model_metric_write(struct exposition *page, const struct service *se
 	double value;
 
 	exposition_family(page, metric->kind, metric->name, metric->unit, metric->help);
-	for (const struct model *model = service->models; model; model = model->next)
+	LIST_EACH (model, &service->models, link)
 		if (model_is_listed(model) && metric->value(service, model, &value))
 			exposition_sample(page, model->name, NULL, NULL, value);
 }
@@ -205,7 +205,7 @@ static void stages_write(struct exposition *page, const struct service *service)
 	static const char *const states[] = { "free", "ready", "applying", "unused" };
 
 	exposition_family(page, GAUGE, "emad_model_stages", "", "stages for snapshots, of all ranks, by state; unused: without memory");
-	for (const struct model *model = service->models; model; model = model->next) {
+	LIST_EACH (model, &service->models, link) {
 		uint64_t counts[4] = { 0 };
 
 		if (!model_is_listed(model) || !model_is_available(model))
@@ -225,7 +225,7 @@ static void slots_write(struct exposition *page, const struct service *service)
 
 	exposition_family(page, GAUGE, "emad_model_slots", "",
 	                  "slots for versions by state; kept: the version is in use; unused: without memory");
-	for (const struct model *model = service->models; model; model = model->next) {
+	LIST_EACH (model, &service->models, link) {
 		uint64_t counts[5] = { 0 };
 
 		if (!model_is_listed(model) || !model_is_available(model))
@@ -252,7 +252,7 @@ static void engines_write(struct exposition *page, const struct service *service
 			exposition_family(page, GAUGE, "emad_engine_step", "", "step of the average that an inference engine has loaded");
 		else
 			exposition_family(page, GAUGE, "emad_engine_lag_steps", "steps", "steps from there to the newest version");
-		for (const struct model *model = service->models; model; model = model->next) {
+		LIST_EACH (model, &service->models, link) {
 			for (uint32_t i = 0; model_is_listed(model) && i < model->engines.count; i++) {
 				const struct engine *engine = &model->engines.items[i];
 
@@ -342,7 +342,7 @@ static void profile_metric_write(struct exposition *page, const struct service *
 	double value;
 
 	exposition_family(page, GAUGE, metric->name, metric->unit, metric->help);
-	for (const struct model *model = service->models; model; model = model->next)
+	LIST_EACH (model, &service->models, link)
 		for (uint32_t p = 0; model_is_listed(model) && p < model->geometry->profile_count; p++)
 			if (metric->value(model, p, model_newest_facts(model, p), &value))
 				exposition_sample(page, model->name, "profile", model->geometry->profiles[p].name, value);

@@ -41,7 +41,7 @@ static json_t *checkpoint_writings(bool *whole, const struct service *service)
 {
 	json_t *rows = json_array();
 
-	for (const struct model *model = service->models; model; model = model->next) {
+	LIST_EACH (model, &service->models, link) {
 		const struct store_job *job = model->checkpoint.writing;
 		uint64_t bytes = 0;
 		json_t *row;
@@ -87,7 +87,7 @@ static json_t *owner_rows(bool *whole, const struct service *service)
 	uint32_t count;
 	struct owner_sum *sums = owner_sums(service, &count);
 
-	if (!sums && service->models)
+	if (!sums && !LIST_EMPTY(&service->models))
 		*whole = false;
 	for (uint32_t i = 0; i < count; i++) {
 		json_t *row = json_object();
@@ -105,7 +105,7 @@ static json_t *left_rows(bool *whole, const struct service *service)
 {
 	json_t *rows = json_array();
 
-	for (struct catalog_entry *entry = service->catalog->entries; entry; entry = entry->next)
+	LIST_EACH (entry, &service->catalog->entries, link)
 		LIST_EACH (note, &entry->notes, link)
 			if (note->error != LOAD_OK)
 				report_append(whole, rows,
@@ -119,7 +119,7 @@ char *report_status(const struct service *service, const struct instant *now)
 	json_t *root = json_object(), *counters = json_object();
 	uint64_t models = 0;
 
-	for (const struct model *model = service->models; model; model = model->next)
+	LIST_EACH (model, &service->models, link)
 		models += model_is_listed(model);
 #define X(name, text) report_put(whole, counters, #name, report_number(service->counters.name));
 	COUNTERS(X)

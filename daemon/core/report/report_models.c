@@ -58,7 +58,7 @@ char *report_list(struct service *service)
 	json_t *rows = json_array();
 	char *resident_rows, *text;
 
-	for (const struct model *model = service->models; model; model = model->next) {
+	LIST_EACH (model, &service->models, link) {
 		json_t *row = json_object(), *profiles = json_array(), *without = json_array();
 
 		for (uint32_t p = 0; p < model->geometry->profile_count; p++) {

@@ -258,7 +258,7 @@ static char *entry_rows(const struct service *service, const struct inventory *i
 
 int report_list_prepare(struct service *service, size_t count_max)
 {
-	for (struct catalog_entry *entry = service->catalog->entries; entry; entry = entry->next) {
+	LIST_EACH (entry, &service->catalog->entries, link) {
 		if (entry->list_rows)
 			continue;
 		if (count_max-- == 0)
@@ -278,14 +278,14 @@ char *report_list_join(struct service *service, const char *resident_rows)
 
 	if (report_list_prepare(service, SIZE_MAX) != 0)
 		return NULL;
-	for (const struct catalog_entry *entry = service->catalog->entries; entry; entry = entry->next)
+	LIST_EACH (entry, &service->catalog->entries, link)
 		bytes += strlen(entry->list_rows);
 	text = malloc(bytes);
 	if (!text)
 		return NULL;
 	/* The array goes on where its closing bracket stood. */
 	at = stpcpy(stpcpy(text, head), resident_rows) - 1;
-	for (const struct catalog_entry *entry = service->catalog->entries; entry; entry = entry->next)
+	LIST_EACH (entry, &service->catalog->entries, link)
 		at = stpcpy(at, entry->list_rows + (at[-1] == '[' && entry->list_rows[0]));
 	strcpy(at, "]}");
 	return text;

@@ -44,7 +44,7 @@ int call_model(struct call *call, struct model **ret_model)
 		code = loader_ask(call->service, call->now, shown, !call->retried, &call->reason);
 	if (code)
 		return code;
-	for (const struct model *other = call->service->models; other; other = other->next) {
+	LIST_EACH (other, &call->service->models, link) {
 		const char *quote = sentence_name_quote(other->name);
 		size_t used = strlen(known);
 

@@ -46,7 +46,7 @@ static int all_answer(struct call *call, uint64_t ask)
 	bool waits = false;
 	int code = 0;
 
-	for (struct model *model = call->service->models; model; model = model->next) {
+	LIST_EACH (model, &call->service->models, link) {
 		struct reason before = call->reason;
 		int wrong;
 

@@ -39,7 +39,7 @@ static struct work_state disk_state(const struct service *service, const char *b
 {
 	struct work_state state = { 0 };
 
-	for (const struct store_job *job = service->jobs; job; job = job->next) {
+	LIST_EACH (job, &service->jobs, link) {
 		const uint64_t moved = atomic_load_explicit(&job->moved_bytes, memory_order_relaxed);
 		const uint64_t total = store_job_bytes(job);
 
@@ -62,7 +62,7 @@ static struct work_state resources_state(const struct service *service, const ch
 	    service->host.memory_progress(service->host.context, &state.done_bytes, &state.total_bytes))
 		return state;
 	/* Jobs wait for those of other names, and memory for the checkpoints of models that are evicted. */
-	if ((own.text && own.done_bytes == 0) || service->orders_late)
+	if ((own.text && own.done_bytes == 0) || !LIST_EMPTY(&service->orders_late))
 		return disk_state(service, "");
 	return own;
 }

@@ -14,13 +14,12 @@
 
 enum { LOOK_EVERY_MS = 1000 }; /* to find out whether a model has given leased memory up */
 
-static struct remote_lease **remote_lease_link(struct service *service, uint64_t number)
+static struct remote_lease *remote_lease_find(const struct service *service, uint64_t number)
 {
-	struct remote_lease **link = &service->remote_leases;
-
-	while (*link && (*link)->number != number)
-		link = &(*link)->next;
-	return link;
+	LIST_EACH (lease, &service->remote_leases, link)
+		if (lease->number == number)
+			return lease;
+	return NULL;
 }
 
 static const struct slot_header *remote_lease_slot(const struct remote_lease *lease)
@@ -48,11 +47,10 @@ static uint64_t remote_lease_end_ms(const struct service *service, const struct 
 /* The mapping that another lease has of the segment, or NULL. */
 static const struct memory *mapping_find(const struct service *service, uint64_t segment)
 {
-	const struct remote_lease *lease = service->remote_leases;
-
-	while (lease && lease->memory.segment != segment)
-		lease = lease->next;
-	return lease ? &lease->memory : NULL;
+	LIST_EACH (lease, &service->remote_leases, link)
+		if (lease->memory.segment == segment)
+			return &lease->memory;
+	return NULL;
 }
 
 /* All leases of a segment read it through one mapping: one for each would cost page tables for each. */
@@ -74,14 +72,13 @@ static void mapping_release(const struct service *service, struct memory *mappin
 		service->host.memory_release(service->host.context, mapping);
 }
 
-static void remote_lease_end(struct service *service, struct remote_lease **link)
+static void remote_lease_end(struct service *service, struct remote_lease *lease)
 {
-	struct remote_lease *lease = *link;
 	struct model *model = service_model(service, lease->model);
 
 	if (model && versions_release(&model->versions, lease->peer) > 0)
 		service_mark_changed(service, model);
-	*link = lease->next;
+	LIST_REMOVE(lease, link);
 	mapping_release(service, &lease->memory);
 	share_end(&lease->share);
 	free(lease);
@@ -132,7 +129,6 @@ static int remote_lease_make(struct call *call, const struct version *version, s
 		return code ? code : -ENOMEM;
 	}
 	*lease = (struct remote_lease){
-		.next = service->remote_leases,
 		.number = call->request->lease,
 		.peer = PEER_REMOTE_LEASE_FIRST + service->remote_lease_next,
 		.model = model->id,
@@ -161,7 +157,7 @@ static int remote_lease_make(struct call *call, const struct version *version, s
 		return code;
 	}
 	service->remote_lease_next++;
-	service->remote_leases = lease;
+	LIST_INSERT_HEAD(&service->remote_leases, lease, link);
 	*ret_lease = lease;
 	return 0;
 }
@@ -169,7 +165,7 @@ static int remote_lease_make(struct call *call, const struct version *version, s
 int lease_handle(struct call *call)
 {
 	uint64_t number = call->request->lease;
-	struct remote_lease *lease = *remote_lease_link(call->service, number);
+	struct remote_lease *lease = remote_lease_find(call->service, number);
 	struct excerpt excerpt = { 0 };
 	struct version version;
 	int code;
@@ -294,7 +290,7 @@ static void fetch_gather(const struct call *call, const struct fetch *fetch, uin
 
 int fetch_handle(struct call *call)
 {
-	struct remote_lease *lease = *remote_lease_link(call->service, call->request->lease);
+	struct remote_lease *lease = remote_lease_find(call->service, call->request->lease);
 	struct fetch fetch = { .lease = lease };
 	struct attachment attachment = { .fd = -1 };
 	struct reply reply = { 0 };
@@ -330,45 +326,38 @@ int fetch_handle(struct call *call)
 /* Ends the remote lease of that number, if there is one. */
 static void lease_end(struct service *service, uint64_t number)
 {
-	struct remote_lease **link = remote_lease_link(service, number);
+	struct remote_lease *lease = remote_lease_find(service, number);
 
 	/* A lease that has ended before is no error: its end was wanted. */
-	if (*link)
-		remote_lease_end(service, link);
+	if (lease)
+		remote_lease_end(service, lease);
 }
 
 void remote_lease_tick(struct service *service, const struct instant *now)
 {
-	struct remote_lease **link = &service->remote_leases;
-
 	/* There may be many leases: look at them only when one may have ended. */
 	if (service->remote_leases_due_ms > now->monotonic_ms)
 		return;
 	service->remote_leases_due_ms = now->monotonic_ms + LOOK_EVERY_MS;
-	while (*link) {
-		uint64_t end_ms = remote_lease_end_ms(service, *link);
+	LIST_EACH (lease, &service->remote_leases, link) {
+		const uint64_t end_ms = remote_lease_end_ms(service, lease);
 
-		if (end_ms <= now->monotonic_ms) {
-			remote_lease_end(service, link);
-			continue;
-		}
-		if (end_ms < service->remote_leases_due_ms)
+		if (end_ms <= now->monotonic_ms)
+			remote_lease_end(service, lease);
+		else if (end_ms < service->remote_leases_due_ms)
 			service->remote_leases_due_ms = end_ms;
-		link = &(*link)->next;
 	}
 }
 
 uint64_t remote_lease_due_ms(const struct service *service)
 {
-	return service->remote_leases ? service->remote_leases_due_ms : UINT64_MAX;
+	return !LIST_EMPTY(&service->remote_leases) ? service->remote_leases_due_ms : UINT64_MAX;
 }
 
 void remote_lease_finish(struct service *service)
 {
-	while (service->remote_leases) {
-		struct remote_lease *lease = service->remote_leases;
-
-		service->remote_leases = lease->next;
+	LIST_EACH (lease, &service->remote_leases, link) {
+		LIST_REMOVE(lease, link);
 		mapping_release(service, &lease->memory);
 		share_end(&lease->share);
 		free(lease);

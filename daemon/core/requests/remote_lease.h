@@ -18,7 +18,7 @@
 enum { REMOTE_LEASE_COUNT_MAX = 2048 }; /* at once */
 
 struct remote_lease {
-	struct remote_lease *next;
+	LIST_ENTRY(remote_lease) link;
 	uint64_t number; /* the reader has chosen it by chance */
 	uint64_t peer;   /* stands for the reader among the model's leases; no connection has this number */
 	uint64_t model;  /* id */

@@ -219,7 +219,7 @@ void remote_tick(struct service *service, const struct instant *now)
 	if (service->away_due_ms == 0 || service->away_due_ms > now->monotonic_ms)
 		return;
 	service->away_due_ms = 0;
-	for (struct model *model = service->models; model; model = model->next) {
+	LIST_EACH (model, &service->models, link) {
 		for (uint32_t r = 0; r < model->world; r++) {
 			struct rank *rank = &model->ranks[r];
 

@@ -11,7 +11,6 @@
 #include "daemon/core/config/access.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/requests/call.h"
-#include "daemon/core/requests/dispatch.h"
 #include "daemon/core/requests/interim.h"
 
 enum {
@@ -21,18 +20,15 @@ enum {
 
 void waiting_init(struct service *service)
 {
-	service->waiting_end = &service->waiting;
+	TAILQ_INIT(&service->waiting);
 	service->waiting_due_ms = UINT64_MAX;
 }
 
 void waiting_finish(struct service *service)
 {
-	while (service->waiting) {
-		struct waiting_request *next = service->waiting->next;
-
-		share_end(&service->waiting->share);
-		free(service->waiting);
-		service->waiting = next;
+	TAILQ_EACH (waiting, &service->waiting, link) {
+		share_end(&waiting->share);
+		free(waiting);
 	}
 	free(service->waiting_spare);
 }
@@ -122,19 +118,18 @@ static void waiting_fill(struct waiting_request *waiting, const struct call *cal
 	interim_begin(call->service, call->now, waiting, request);
 }
 
-int waiting_add(struct call *call, const uint8_t *header, size_t header_bytes)
+int waiting_add(struct call *call, const struct protocol *protocol, const struct request *request,
+		const uint8_t *header, size_t header_bytes)
 {
 	struct service *service = call->service;
 	size_t bytes = header_bytes + call->body_bytes;
 	struct waiting_request *waiting;
-	struct request request;
 	struct share share;
-	int code = request_decode(service->unpacked, header, header_bytes, &request, &call->reason);
+	int code;
 
-	if (!code && service->stopping && !waits_for_updates(request.operation))
-		code = reason_set(&call->reason, STATUS_ESHUTDOWN, "the daemon is shutting down");
-	if (!code)
-		code = share_wait(call, bytes, &share);
+	if (service->stopping && !waits_for_updates(request->operation))
+		return reason_set(&call->reason, STATUS_ESHUTDOWN, "the daemon is shutting down");
+	code = share_wait(call, bytes, &share);
 	if (code)
 		return code;
 	waiting = node_make(service, bytes);
@@ -142,32 +137,29 @@ int waiting_add(struct call *call, const uint8_t *header, size_t header_bytes)
 		share_end(&share);
 		return -ENOMEM;
 	}
-	waiting_fill(waiting, call, &request);
+	waiting_fill(waiting, call, request);
 	waiting->share = share;
 	memcpy(waiting->bytes, header, header_bytes);
 	if (call->body_bytes > 0)
 		memcpy(waiting->bytes + header_bytes, call->body, call->body_bytes);
 	waiting->header_bytes = header_bytes;
 	waiting->body_bytes = call->body_bytes;
-	*service->waiting_end = waiting;
-	service->waiting_end = &waiting->next;
+	waiting->protocol = protocol;
+	TAILQ_INSERT_TAIL(&service->waiting, waiting, link);
 	due_note(service, waiting);
 	return 0;
 }
 
 /* Takes the waiting request out of the list and frees it. */
-static void waiting_drop(struct service *service, struct waiting_request **link)
+static void waiting_drop(struct service *service, struct waiting_request *waiting)
 {
-	struct waiting_request *waiting = *link;
 	struct model *model = service_model(service, waiting->model);
 
 	/* The model may hold something for the request, and lets go of it. Without a trainer it may be idle now. */
 	if (model && (waiting->awaited || !model_has_trainer(model)))
 		service_mark_changed(service, model);
 
-	*link = waiting->next;
-	if (service->waiting_end == &waiting->next)
-		service->waiting_end = link;
+	TAILQ_REMOVE(&service->waiting, waiting, link);
 	share_end(&waiting->share);
 	node_free(service, waiting);
 }
@@ -179,16 +171,15 @@ void waiting_forget(struct service *service, struct model *model)
 	for (uint32_t r = 0; model_has_memory(model) && r < model->world; r++)
 		if (model->segments.records[r].epoch != 0)
 			return;
-	for (const struct waiting_request *waiting = service->waiting; waiting; waiting = waiting->next)
+	TAILQ_EACH (waiting, &service->waiting, link)
 		if (waiting->model == model->id)
 			return;
 	service_remove(service, model);
 }
 
-/* Handles a waiting request again; true when it has been answered and is gone. */
-static bool retry(struct service *service, const struct instant *now, struct waiting_request **link)
+/* Handles a waiting request again, and drops it if it has been answered. */
+static void retry(struct service *service, const struct instant *now, struct waiting_request *waiting)
 {
-	struct waiting_request *waiting = *link;
 	struct model *model = service_model(service, waiting->model);
 	struct call call = {
 		.service = service,
@@ -203,24 +194,24 @@ static bool retry(struct service *service, const struct instant *now, struct wai
 
 	/* The daemon is still finding out what the peer may do. Then waiting_judged goes on. */
 	if ((waiting->exchange.peer.refused & ACCESS_ASKED || waiting->progress.is_paused) && !call.expired)
-		return false;
-	if (!waiting->progress.is_paused && dispatch_request(&call, waiting->bytes, waiting->header_bytes) == CALL_WAIT) {
+		return;
+	if (!waiting->progress.is_paused &&
+	    waiting->protocol->handle(&call, waiting->bytes, waiting->header_bytes) == CALL_WAIT) {
 		bool ends = service->stopping && !waits_for_updates(waiting->operation);
 		int code = ends ? STATUS_ESHUTDOWN : STATUS_ETIMEOUT;
 
 		if (!call.expired && !ends) {
 			waiting->model = call.waits ? call.waits->id : 0;
 			waiting->awaited = call.awaited;
-			return false;
+			return;
 		}
 		reason_set(&call.reason, code, ends ? "the daemon is shutting down"
 		                                     : "the daemon had no answer within the time given");
-		call_fail(service, &waiting->exchange, code, &call.reason);
+		waiting->protocol->fail(service, &waiting->exchange, code, &call.reason);
 	}
-	waiting_drop(service, link);
+	waiting_drop(service, waiting);
 	if (model)
 		waiting_forget(service, model);
-	return true;
 }
 
 /* Whether a request is the paused one, sent again. It may come over another connection of the same client. */
@@ -239,9 +230,7 @@ bool waiting_resume(struct call *call, const uint8_t *header, size_t header_byte
 	struct request request;
 	bool is_decoded = false;
 
-	for (struct waiting_request **link = &service->waiting; *link; link = &(*link)->next) {
-		struct waiting_request *waiting = *link;
-
+	TAILQ_EACH (waiting, &service->waiting, link) {
 		if (!waiting->progress.is_paused)
 			continue;
 		if (!is_decoded && request_decode(service->unpacked, header, header_bytes, &request, NULL) != 0)
@@ -253,7 +242,7 @@ bool waiting_resume(struct call *call, const uint8_t *header, size_t header_byte
 		waiting->exchange = *call->exchange;
 		waiting->deadline_ms = deadline_of(service, call, &request);
 		due_note(service, waiting);
-		(void)retry(service, call->now, link);
+		retry(service, call->now, waiting);
 		return true;
 	}
 	return false;
@@ -261,66 +250,49 @@ bool waiting_resume(struct call *call, const uint8_t *header, size_t header_byte
 
 void waiting_retry(struct service *service, const struct instant *now, uint64_t model)
 {
-	struct waiting_request **link = &service->waiting;
-
-	while (*link)
-		if ((*link)->model != model || !retry(service, now, link))
-			link = &(*link)->next;
+	TAILQ_EACH (waiting, &service->waiting, link)
+		if (waiting->model == model)
+			retry(service, now, waiting);
 }
 
 void waiting_fail(struct service *service, uint64_t model, const struct segment_order *order)
 {
-	struct waiting_request **link = &service->waiting;
-
-	while (*link) {
-		if ((*link)->model != model || (order->kind == ORDER_STAGES && (*link)->attach_epoch != order->epoch) ||
-		    (order->kind == ORDER_PROFILE_SLOTS && !(*link)->wants_profiles)) {
-			link = &(*link)->next;
+	TAILQ_EACH (waiting, &service->waiting, link) {
+		if (waiting->model != model || (order->kind == ORDER_STAGES && waiting->attach_epoch != order->epoch) ||
+		    (order->kind == ORDER_PROFILE_SLOTS && !waiting->wants_profiles))
 			continue;
-		}
-		if (!(*link)->progress.is_paused)
-			call_fail(service, &(*link)->exchange, order->status, &order->reason);
-		waiting_drop(service, link);
+		if (!waiting->progress.is_paused)
+			waiting->protocol->fail(service, &waiting->exchange, order->status, &order->reason);
+		waiting_drop(service, waiting);
 	}
 }
 
 void waiting_judged(struct service *service, const struct instant *now, const struct peer *peer)
 {
-	struct waiting_request **link = &service->waiting;
-
-	while (*link) {
-		bool is_of_peer = (*link)->exchange.peer.id == peer->id;
-
-		if (is_of_peer)
-			(*link)->exchange.peer = *peer;
-		if (!is_of_peer || !retry(service, now, link))
-			link = &(*link)->next;
+	TAILQ_EACH (waiting, &service->waiting, link) {
+		if (waiting->exchange.peer.id != peer->id)
+			continue;
+		waiting->exchange.peer = *peer;
+		retry(service, now, waiting);
 	}
 }
 
 void waiting_gone(struct service *service, uint64_t peer)
 {
-	struct waiting_request **link = &service->waiting;
-
-	while (*link) {
-		if ((*link)->exchange.peer.id == peer)
-			waiting_drop(service, link);
-		else
-			link = &(*link)->next;
-	}
+	TAILQ_EACH (waiting, &service->waiting, link)
+		if (waiting->exchange.peer.id == peer)
+			waiting_drop(service, waiting);
 }
 
 void waiting_tick(struct service *service, const struct instant *now)
 {
-	struct waiting_request **link = &service->waiting;
-
 	if (service->waiting_due_ms > now->monotonic_ms)
 		return;
-	while (*link)
-		if ((*link)->deadline_ms > now->monotonic_ms || !retry(service, now, link))
-			link = &(*link)->next;
+	TAILQ_EACH (waiting, &service->waiting, link)
+		if (waiting->deadline_ms <= now->monotonic_ms)
+			retry(service, now, waiting);
 	service->waiting_due_ms = UINT64_MAX;
-	for (struct waiting_request *waiting = service->waiting; waiting; waiting = waiting->next) {
+	TAILQ_EACH (waiting, &service->waiting, link) {
 		if (!waiting->progress.is_paused && interim_send(service, now, waiting)) {
 			waiting->progress.is_paused = true;
 			waiting->deadline_ms = now->monotonic_ms + PAUSE_MS;
@@ -331,5 +303,5 @@ void waiting_tick(struct service *service, const struct instant *now)
 
 uint64_t waiting_due_ms(const struct service *service)
 {
-	return service->waiting ? service->waiting_due_ms : UINT64_MAX;
+	return !TAILQ_EMPTY(&service->waiting) ? service->waiting_due_ms : UINT64_MAX;
 }

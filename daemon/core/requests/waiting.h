@@ -1,6 +1,7 @@
 /*
- * Waiting requests: those that cannot be answered yet. Their bytes are kept, and each is simply handled again whenever
- * something has changed in the model that it waits for, until it is answered or its deadline passes.
+ * Waiting requests: those that cannot be answered yet, over whichever protocol they came. Their bytes are kept, and
+ * each is simply handled again whenever something has changed in the model that it waits for, until it is answered or
+ * its deadline passes.
  *
  * Loop thread only.
  */
@@ -11,17 +12,29 @@
 #include <stdint.h>
 
 struct call;
+struct exchange;
 struct instant;
 struct model;
 struct peer;
+struct reason;
+struct request;
 struct segment_order;
 struct service;
+
+/* How the requests of one protocol are handled again and failed: those of emad's own, and those of HTTP. */
+struct protocol {
+	int (*handle)(struct call *call, const uint8_t *header,
+		      size_t header_bytes); /* CALL_WAIT, or 0: it has answered */
+	void (*fail)(struct service *service, const struct exchange *exchange, int code, const struct reason *reason);
+};
 
 void waiting_init(struct service *service);
 void waiting_finish(struct service *service);
 
-/* Keeps a request whose handler has said CALL_WAIT. STATUS_EBUSY at a limit, STATUS_ESHUTDOWN, -ENOMEM. */
-int waiting_add(struct call *call, const uint8_t *header, size_t header_bytes);
+/* Keeps a request whose handler has said CALL_WAIT. request: the header, decoded. STATUS_EBUSY at a limit,
+ * STATUS_ESHUTDOWN, -ENOMEM. */
+int waiting_add(struct call *call, const struct protocol *protocol, const struct request *request,
+		const uint8_t *header, size_t header_bytes);
 
 /* Goes on with a request that its client has sent again after a progress report (interim.h). False: it is a new request. */
 bool waiting_resume(struct call *call, const uint8_t *header, size_t header_bytes);

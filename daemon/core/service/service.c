@@ -12,6 +12,7 @@
 #include "daemon/core/adopt/from_memory.h"
 #include "daemon/core/catalog/catalog.h"
 #include "daemon/core/catalog/limits.h"
+#include "daemon/core/http/web.h"
 #include "daemon/core/lifecycle/loader.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/requests/call.h"
@@ -46,7 +47,7 @@ int service_create(const struct host *host, const struct settings *settings, con
 	service->settings = *settings;
 	service->facts = *facts;
 	waiting_init(service);
-	service->changed_end = &service->changed;
+	STAILQ_INIT(&service->changed);
 	service->instance = host->random(host->context) >> 1; /* JSON's integers are signed */
 	service->model_id_next = 1;
 	service->epoch_next = 1;
@@ -59,18 +60,10 @@ void service_destroy(struct service *service)
 	if (!service)
 		return;
 	waiting_finish(service);
-	while (service->models) {
-		struct model *next = service->models->next;
-
-		model_destroy(service->models, &service->host);
-		service->models = next;
-	}
-	while (service->orders_late) {
-		struct segment_order *next = service->orders_late->next;
-
-		free(service->orders_late);
-		service->orders_late = next;
-	}
+	LIST_EACH (model, &service->models, link)
+		model_destroy(model, &service->host);
+	LIST_EACH (order, &service->orders_late, link)
+		free(order);
 	remote_lease_finish(service);
 	loader_finish(service);
 	catalog_finish(service);
@@ -105,14 +98,27 @@ void service_request(struct service *service, const struct instant *now, const s
 
 	service->counters.requests++;
 	if (!waiting_resume(&call, header, header_bytes) && dispatch_request(&call, header, header_bytes) == CALL_WAIT) {
-		int code = waiting_add(&call, header, header_bytes);
+		static const struct protocol protocol = {dispatch_request, call_fail};
+		struct request request;
+		int code = request_decode(service->unpacked, header, header_bytes, &request, &call.reason);
 
+		if (!code)
+			code = waiting_add(&call, &protocol, &request, header, header_bytes);
 		if (code) {
 			call_fail(service, exchange, code, &call.reason);
 			waiting_forget(service, call.waits);
 		}
 	}
 	service_process_changes(service, now);
+}
+
+bool service_web_request(struct service *service, const struct instant *now, const struct web_request *request,
+			 const struct web_rules *rules, struct web_answer *ret_answer)
+{
+	const bool is_answered = web_handle(service, now, request, rules, ret_answer);
+
+	service_process_changes(service, now);
+	return is_answered;
 }
 
 uint8_t *service_body_place(struct service *service, const struct instant *now, const struct exchange *exchange,
@@ -152,8 +158,9 @@ void service_peer_gone(struct service *service, const struct instant *now, uint6
 	waiting_gone(service, peer);
 	if (only)
 		peer_leave(service, now, only, peer);
-	for (struct model *model = is_one ? NULL : service->models; model; model = model->next)
-		peer_leave(service, now, model, peer);
+	if (!is_one)
+		LIST_EACH (model, &service->models, link)
+			peer_leave(service, now, model, peer);
 	service_process_changes(service, now);
 }
 
@@ -204,7 +211,7 @@ void service_tick(struct service *service, const struct instant *now)
 
 void service_sweep(struct service *service, const struct instant *now)
 {
-	for (struct model *model = service->models; model; model = model->next) {
+	LIST_EACH (model, &service->models, link) {
 		if (model_is_available(model))
 			recent_note(model, now->monotonic_ms);
 		engines_sweep(&model->engines, now->monotonic_ms);
@@ -240,7 +247,7 @@ void service_reconfigure(struct service *service, const struct instant *now, con
 	if (service->stopping)
 		service->settings.lease_min_ms = 0;
 	/* The new lease-min may let updates wait less long for readers. */
-	for (struct model *model = service->models; model; model = model->next)
+	LIST_EACH (model, &service->models, link)
 		service_mark_changed(service, model);
 	limits_warn(service);
 	service_process_changes(service, now);
@@ -248,7 +255,7 @@ void service_reconfigure(struct service *service, const struct instant *now, con
 
 void service_checkpoint(struct service *service, const struct instant *now)
 {
-	for (struct model *model = service->models; model; model = model->next) {
+	LIST_EACH (model, &service->models, link) {
 		checkpoint_hasten(service, model);
 		service_mark_changed(service, model);
 	}
@@ -270,7 +277,7 @@ static void verified(struct service *service, const struct instant *now, struct 
 
 void service_disk_changed(struct service *service, const struct instant *now)
 {
-	for (struct model *model = service->models; model; model = model->next) {
+	LIST_EACH (model, &service->models, link) {
 		struct store_job *job;
 
 		if (!model_is_available(model) || model->checkpoint.version == 0 || run_name_is_read_only(model->name))
@@ -296,14 +303,14 @@ void service_stop(struct service *service, const struct instant *now)
 	shutdown_begin(service, now);
 	service->settings.lease_min_ms = 0; /* accepted snapshots do not wait for readers any more */
 	waiting_retry(service, now, 0);
-	for (struct model *model = service->models; model; model = model->next)
+	LIST_EACH (model, &service->models, link)
 		service_mark_changed(service, model);
 	service_process_changes(service, now);
 }
 
 bool service_idle(const struct service *service)
 {
-	for (const struct model *model = service->models; model; model = model->next)
+	LIST_EACH (model, &service->models, link)
 		if (model->update.applying || on_disk_busy(model) || model->update.room_due_ms != 0 ||
 		    checkpoint_owed(service, model))
 			return false;
@@ -319,7 +326,7 @@ uint32_t service_unsaved_count(const struct service *service)
 {
 	uint32_t count = 0;
 
-	for (const struct model *model = service->models; model; model = model->next)
+	LIST_EACH (model, &service->models, link)
 		count += checkpoint_is_behind(service, model);
 	return count;
 }
@@ -328,14 +335,14 @@ uint64_t service_disk_bytes(const struct service *service)
 {
 	uint64_t bytes = 0;
 
-	for (const struct store_job *job = service->jobs; job; job = job->next)
+	LIST_EACH (job, &service->jobs, link)
 		bytes += atomic_load_explicit(&job->moved_bytes, memory_order_relaxed);
 	return bytes;
 }
 
 bool service_checkpointing(const struct service *service)
 {
-	for (const struct model *model = service->models; model; model = model->next)
+	LIST_EACH (model, &service->models, link)
 		if (checkpoint_owed(service, model))
 			return true;
 	return false;

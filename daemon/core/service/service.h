@@ -19,6 +19,8 @@
 #include "proto/wire/counters.h"
 
 struct service;
+struct web_answer;
+struct web_rules;
 
 /* The settings are copied, what they point to is borrowed until service_reconfigure. */
 int service_create(const struct host *host, const struct settings *settings, const struct service_facts *facts,
@@ -30,6 +32,10 @@ void service_destroy(struct service *service);
 /* A whole request. Header and body are read before this returns and not kept. */
 void service_request(struct service *service, const struct instant *now, const struct exchange *exchange,
                      const uint8_t *header, size_t header_bytes, const uint8_t *body, size_t body_bytes);
+
+/* An HTTP request: see web_handle. One that waits may have got its host.web_reply before this returns. */
+bool service_web_request(struct service *service, const struct instant *now, const struct web_request *request,
+			 const struct web_rules *rules, struct web_answer *ret_answer);
 
 /*
  * Where the body of a message is to be received whose header has come; NULL: anywhere. The caller hands the body to

@@ -96,15 +96,13 @@ void service_order_end(struct service *service, const struct instant *now, struc
 
 bool service_orders_resume(struct service *service, const struct instant *now)
 {
-	struct segment_order *order = service->orders_late, *next;
-
-	if (!order || eviction_is_pending(service))
+	if (LIST_EMPTY(&service->orders_late) || eviction_is_pending(service))
 		return false;
-	service->orders_late = NULL;
-	for (; order; order = next) {
+	/* An order that has to wait again goes to the head, which this loop has passed. */
+	LIST_EACH (order, &service->orders_late, link) {
 		struct model *model = service_model(service, order->model);
 
-		next = order->next;
+		LIST_REMOVE(order, link);
 		order->lacking_bytes = 0;
 		/* A model that was to make room may have stayed, because somebody needs it again. */
 		order->status = model && model->state != MODEL_DRAINING ? eviction_make_room(service, model, &order->reason) : STATUS_EMEMORY;

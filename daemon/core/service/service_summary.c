@@ -44,7 +44,7 @@ void service_summary(const struct service *service, const struct instant *now, c
 	char memory[32], age[32];
 	int bytes;
 
-	for (const struct model *model = service->models; model; model = model->next) {
+	LIST_EACH (model, &service->models, link) {
 		const uint64_t *newest = model->state == MODEL_DRAINING ? NULL : model_newest_step(model);
 
 		count += model_is_listed(model);

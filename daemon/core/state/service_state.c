@@ -16,7 +16,7 @@ void service_epochs_pass(struct service *service, uint64_t epoch)
 
 struct model *service_model(const struct service *service, uint64_t id)
 {
-	for (struct model *model = service->by_id[id % MODEL_TABLE_SIZE]; model; model = model->id_next)
+	LIST_EACH (model, &service->by_id[id % MODEL_TABLE_SIZE], id_link)
 		if (model->id == id)
 			return model;
 	return NULL;
@@ -49,27 +49,23 @@ void service_mark_changed(struct service *service, struct model *model)
 	if (model->changed)
 		return;
 	model->changed = true;
-	model->changed_next = NULL;
-	*service->changed_end = model;
-	service->changed_end = &model->changed_next;
+	STAILQ_INSERT_TAIL(&service->changed, model, changed_link);
 }
 
 struct model *service_next_changed(struct service *service)
 {
-	struct model *model = service->changed;
+	struct model *model = STAILQ_FIRST(&service->changed);
 
 	if (!model)
 		return NULL;
-	service->changed = model->changed_next;
-	if (!service->changed)
-		service->changed_end = &service->changed;
+	STAILQ_REMOVE_HEAD(&service->changed, changed_link);
 	model->changed = false;
 	return model;
 }
 
 bool service_awaited(const struct service *service, uint64_t awaited)
 {
-	for (const struct waiting_request *waiting = service->waiting; waiting; waiting = waiting->next)
+	TAILQ_EACH (waiting, &service->waiting, link)
 		if (waiting->awaited == awaited)
 			return true;
 	return false;

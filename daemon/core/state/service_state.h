@@ -24,7 +24,8 @@ struct request_progress {
 
 /* A request that waits. */
 struct waiting_request {
-	struct waiting_request *next;
+	TAILQ_ENTRY(waiting_request) link;
+	const struct protocol *protocol;
 	uint64_t model; /* id of the model that it waits for; 0: it waits for what is on disk */
 	bool wants_profiles;   /* it waits for slots for other profiles, or may */
 	uint64_t attach_epoch; /* of the registration whose stages it waits for; 0: for something else */
@@ -60,15 +61,14 @@ struct service {
 	struct shares shares;
 	struct metrics_times update_times;
 	struct unpacked *unpacked; /* owned */
-	struct model *models;      /* owned; newest first */
-	struct model *by_id[MODEL_TABLE_SIZE]; /* a hash table of them, with a list in each place; the catalog finds them by name */
+	LIST_HEAD(, model) models; /* owned; newest first */
+	LIST_HEAD(, model)
+	by_id[MODEL_TABLE_SIZE]; /* a hash table of them, with a list in each place; the catalog finds them by name */
 	struct peer_place peers[PEER_TABLE_SIZE]; /* by the peer's number; a peer is left out if another has its place */
 	struct model *due_first;   /* the first model in the heap of due.h */
 	uint64_t asked_model;      /* id of the model that the latest request was about */
-	struct model *changed;     /* to be looked at before the entry point returns, in this order */
-	struct model **changed_end;
-	struct waiting_request *waiting;     /* owned; oldest first */
-	struct waiting_request **waiting_end;
+	STAILQ_HEAD(, model) changed;          /* to be looked at before the entry point returns, in this order */
+	TAILQ_HEAD(, waiting_request) waiting; /* owned; oldest first */
 	struct waiting_request *waiting_spare; /* owned; so that waiting for pushes in turn allocates nothing */
 	uint64_t waiting_due_ms; /* the earliest deadline of a waiting request, or earlier; service_tick makes it exact */
 	uint64_t instance; /* random */
@@ -78,12 +78,12 @@ struct service {
 	uint64_t awaited_due_ms; /* until when trainers and readers of an earlier daemon may come back; 0: none is awaited */
 	uint64_t asks;        /* requests that wait for the disk, numbered from 1 */
 	bool room_comes; /* the next order for memory has to wait until idle models are evicted (eviction.h) */
-	struct segment_order *orders_late; /* owned; the orders that wait for that */
-	struct store_job *jobs; /* owned; those that the host has, and complete ones whose requests still wait */
+	LIST_HEAD(, segment_order) orders_late; /* owned; the orders that wait for that */
+	LIST_HEAD(, store_job) jobs; /* owned; those that the host has, and complete ones whose requests still wait */
 	uint32_t verifying_count; /* checkpoints that are looked for after service_disk_changed */
 	struct catalog *catalog; /* owned */
 	struct loader *loader;   /* owned */
-	struct remote_lease *remote_leases; /* owned */
+	LIST_HEAD(, remote_lease) remote_leases; /* owned */
 	uint64_t remote_leases_due_ms; /* when to look whether a lease has ended */
 	uint64_t away_due_ms; /* when the next remote trainer that is not heard of is given up, or earlier; 0: never */
 	uint64_t remote_lease_next; /* number of the next lease */

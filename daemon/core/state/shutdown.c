@@ -70,13 +70,13 @@ bool shutdown_settle(struct service *service, const struct instant *now)
 {
 	if (!service->lingers)
 		return false;
-	for (const struct model *model = service->models; model && now->monotonic_ms < service->linger_due_ms;
-	     model = model->next)
-		if (shutdown_awaits(service, model) || model->update.awaits_votes)
+	LIST_EACH (model, &service->models, link)
+		if (now->monotonic_ms < service->linger_due_ms &&
+		    (shutdown_awaits(service, model) || model->update.awaits_votes))
 			return false;
 	/* The service lingers no more, and never again: loop.c ends the daemon as soon as service_idle says so. */
 	service->lingers = false;
-	for (struct model *model = service->models; model; model = model->next)
+	LIST_EACH (model, &service->models, link)
 		service_mark_changed(service, model);
 	return true;
 }
@@ -110,7 +110,7 @@ void shutdown_tell(const struct service *service)
 {
 	if (memory_is_kept(service))
 		return;
-	for (const struct model *model = service->models; model; model = model->next)
+	LIST_EACH (model, &service->models, link)
 		for (uint32_t r = 0; model_is_available(model) && r < model->world; r++)
 			rank_tell(service, model, r);
 }

@@ -56,18 +56,19 @@ static void queue_advance(struct service *service, const struct instant *now)
 {
 	struct catalog *catalog = service->catalog;
 
-	while (catalog->inspect_ms == 0 && catalog->queue && catalog->inspecting_count < INSPECTING_COUNT_MAX && !service->stopping) {
-		struct catalog_entry *entry = catalog->queue;
+	while (catalog->inspect_ms == 0 && !LIST_EMPTY(&catalog->queue) &&
+	       catalog->inspecting_count < INSPECTING_COUNT_MAX && !service->stopping) {
+		struct catalog_entry *entry = LIST_FIRST(&catalog->queue);
 
 		/* A directory has appeared since its running inspection was submitted. */
 		if (entry->is_due && entry->is_inspecting)
 			return;
-		catalog->queue = entry->queue_next;
+		LIST_REMOVE(entry, queue_link);
 		entry->is_queued = false;
 		if (entry->is_due)
 			inspect(service, now, entry);
 	}
-	if (catalog->queue || catalog->inspecting_count > 0)
+	if (!LIST_EMPTY(&catalog->queue) || catalog->inspecting_count > 0)
 		return;
 	catalog->patience_ms = 0;
 	catalog->cleanup_ms = now->monotonic_ms;
@@ -86,7 +87,7 @@ bool catalog_knows_all(struct service *service, const struct instant *now)
 {
 	struct catalog *catalog = service->catalog;
 
-	if (catalog->queue) {
+	if (!LIST_EMPTY(&catalog->queue)) {
 		catalog->inspect_ms = 0;
 		queue_advance(service, now);
 	}
@@ -154,7 +155,7 @@ void catalog_tick(struct service *service, const struct instant *now)
 	if (is_due(catalog->cleanup_ms, now)) {
 		catalog->cleanup_ms = 0;
 		/* The limits need the sizes of all runs. The last inspection schedules them again. */
-		if (!catalog->queue && catalog->inspecting_count == 0)
+		if (LIST_EMPTY(&catalog->queue) && catalog->inspecting_count == 0)
 			cleanup_apply_limits(service, now);
 	}
 }

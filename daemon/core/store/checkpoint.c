@@ -450,7 +450,7 @@ struct checkpoint_news checkpoint_news(const struct service *service)
 {
 	struct checkpoint_news news = {NULL, NULL};
 
-	for (const struct model *model = service->models; model; model = model->next) {
+	LIST_EACH (model, &service->models, link) {
 		const struct checkpoint *checkpoint = &model->checkpoint;
 
 		if (!model_has_name(model))

@@ -321,7 +321,7 @@ void cleanup_apply_limits(struct service *service, const struct instant *now)
 		return;
 	}
 	catalog_prune(service);
-	for (const struct catalog_entry *entry = service->catalog->entries; entry && !code; entry = entry->next) {
+	LIST_EACH (entry, &service->catalog->entries, link) {
 		const struct inventory *inventory = &entry->inventory;
 
 		remains_collect(service, now, inventory);

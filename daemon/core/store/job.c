@@ -77,8 +77,7 @@ void store_submit(struct service *service, const struct instant *now, struct sto
 	job->pins = job->pins || job->kind == JOB_READ;
 	if (job->pins)
 		model_pin(service_model(service, job->model));
-	job->next = service->jobs;
-	service->jobs = job;
+	LIST_INSERT_HEAD(&service->jobs, job, link);
 	service->host.store_submit(service->host.context, job);
 }
 
@@ -94,11 +93,11 @@ int store_submit_for(struct call *call, struct store_job *job)
 
 int store_result(struct call *call, const struct store_job **ret_job)
 {
-	const struct store_job *job = call->awaited ? call->service->jobs : NULL;
+	const struct store_job *job = call->awaited ? LIST_FIRST(&call->service->jobs) : NULL;
 
 	/* The list has the newest job first. */
 	while (job && job->ticket != call->awaited)
-		job = job->next;
+		job = LIST_NEXT(job, link);
 	if (job && !job->is_complete) {
 		call->waits = service_model(call->service, job->model);
 		return CALL_WAIT;
@@ -165,21 +164,17 @@ void store_complete(struct service *service, const struct instant *now, struct s
 
 void store_sweep(struct service *service)
 {
-	for (struct store_job **link = &service->jobs; *link;) {
-		struct store_job *job = *link;
-
+	LIST_EACH (job, &service->jobs, link) {
 		if (job->is_complete && !(job->ticket && service_awaited(service, job->ticket))) {
-			*link = job->next;
+			LIST_REMOVE(job, link);
 			store_job_destroy(job);
-		} else {
-			link = &job->next;
 		}
 	}
 }
 
 bool store_is_busy(const struct service *service)
 {
-	for (const struct store_job *job = service->jobs; job; job = job->next)
+	LIST_EACH (job, &service->jobs, link)
 		if (!job->is_complete)
 			return true;
 	return false;
@@ -190,7 +185,7 @@ bool store_is_moving(const struct service *service, const char *name)
 	char base[MODEL_NAME_BYTES_MAX + 1];
 
 	base_name_write(name ? name : "", base);
-	for (const struct store_job *job = service->jobs; job; job = job->next)
+	LIST_EACH (job, &service->jobs, link)
 		if (!job->is_complete && (job->kind == JOB_RESTORE || job->kind == JOB_REMOVE || job->kind == JOB_DELETE) &&
 		    (!name || strcmp(job->base, base) == 0))
 			return true;
@@ -199,10 +194,6 @@ bool store_is_moving(const struct service *service, const char *name)
 
 void store_finish(struct service *service)
 {
-	while (service->jobs) {
-		struct store_job *job = service->jobs;
-
-		service->jobs = job->next;
+	LIST_EACH (job, &service->jobs, link)
 		store_job_destroy(job);
-	}
 }

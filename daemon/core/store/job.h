@@ -217,7 +217,7 @@ struct store_job {
 	int32_t slot;   /* whose contents stay until then; -1: none */
 	uint64_t ticket; /* of the request that waits for the result; 0: none */
 	bool is_complete;
-	struct store_job *next;
+	LIST_ENTRY(store_job) link;
 };
 
 static inline void thinned_add(struct thinned *thinned, const struct retained *item)

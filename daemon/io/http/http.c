@@ -86,9 +86,7 @@ static enum MHD_Result ask(struct http_request *request)
 	stopping = http->stopping;
 	if (!stopping) {
 		request->connection->is_busy = true;
-		request->next = NULL;
-		*http->asked_end = request;
-		http->asked_end = &request->next;
+		TAILQ_INSERT_TAIL(&http->asked, request, link);
 		MHD_suspend_connection(request->handle);
 	}
 	pthread_mutex_unlock(&http->lock);
@@ -212,31 +210,34 @@ static size_t on_escapes(void *context, struct MHD_Connection *handle, char *tex
 
 /* ---- the loop thread --------------------------------------------------------------------------------------------- */
 
-static void request_answer(struct http *http, struct http_request *request)
+bool http_reply(struct http *http, const struct web_request *web)
 {
-	request->web.peer = http->peer_next++;
-	if (!http->options.request(http->options.context, &request->web, &request->answer)) {
-		request->web.has_waited = true;
-		request->next = http->waiting;
-		http->waiting = request;
-		return;
-	}
-	if (request->answer.fd >= 0) {
-		request->download = http_download_make(http, &request->answer, request->web.peer);
-		if (!request->download) {
-			http->options.gone(http->options.context, request->web.peer);
-			/* No memory or descriptors. */
-			request->answer = (struct web_answer){ .code = MHD_HTTP_SERVICE_UNAVAILABLE, .fd = -1 };
-		}
-	}
+	struct http_request *request = (void *)((char *)web - offsetof(struct http_request, web));
+	const bool is_sent =
+		request->answer.fd < 0 || (request->download = http_download_make(http, &request->answer, web->peer));
+
+	if (!is_sent)
+		request->answer = (struct web_answer){.code = MHD_HTTP_SERVICE_UNAVAILABLE, .fd = -1};
+	TAILQ_REMOVE(&http->open, request, link);
 	pthread_mutex_lock(&http->lock);
 	if (request->download) {
-		request->connection->peer = request->web.peer;
+		request->connection->peer = web->peer;
 		request->connection->peer_since_ms = http_now_ms();
 	}
 	request->is_answered = true;
 	MHD_resume_connection(request->handle);
 	pthread_mutex_unlock(&http->lock);
+	return is_sent;
+}
+
+static void request_handle(struct http *http, struct http_request *request)
+{
+	const struct http_options *options = &http->options;
+	const uint64_t peer = request->web.peer = http->peer_next++;
+
+	TAILQ_INSERT_TAIL(&http->open, request, link);
+	if (options->request(options->context, &request->web, &request->answer) && !http_reply(http, &request->web))
+		options->gone(options->context, peer);
 }
 
 /* Counts a download that has ended, and ends its lease. Takes the download. */
@@ -255,47 +256,25 @@ static void download_ended(struct http *http, struct download *download)
 
 void http_poll(struct http *http)
 {
-	struct http_request *asked[ANSWERS_AT_ONCE];
-	struct download *ended;
-	uint32_t count = 0;
+	struct requests asked = TAILQ_HEAD_INITIALIZER(asked);
+	struct downloads ended = TAILQ_HEAD_INITIALIZER(ended);
+	struct http_request *first;
 	bool more;
 
 	pthread_mutex_lock(&http->lock);
-	for (; count < ANSWERS_AT_ONCE && http->asked; count++) {
-		asked[count] = http->asked;
-		http->asked = http->asked->next;
+	for (uint32_t i = 0; i < ANSWERS_AT_ONCE && (first = TAILQ_FIRST(&http->asked)); i++) {
+		TAILQ_REMOVE(&http->asked, first, link);
+		TAILQ_INSERT_TAIL(&asked, first, link);
 	}
-	more = http->asked != NULL;
-	if (!more)
-		http->asked_end = &http->asked;
-	ended = http->ended;
-	http->ended = NULL;
+	more = !TAILQ_EMPTY(&http->asked);
+	TAILQ_CONCAT(&ended, &http->ended, link);
 	pthread_mutex_unlock(&http->lock);
-	while (ended) {
-		struct download *next = ended->next;
-
-		download_ended(http, ended);
-		ended = next;
-	}
-	for (uint32_t i = 0; i < count; i++)
-		request_answer(http, asked[i]);
+	TAILQ_EACH (download, &ended, link)
+		download_ended(http, download);
+	TAILQ_EACH (request, &asked, link)
+		request_handle(http, request);
 	if (more)
 		http->options.wake(http->options.context);
-}
-
-void http_again(struct http *http)
-{
-	struct http_request *next;
-
-	pthread_mutex_lock(&http->lock);
-	for (struct http_request *request = http->waiting; request; request = next) {
-		next = request->next;
-		request->next = NULL;
-		*http->asked_end = request;
-		http->asked_end = &request->next;
-	}
-	http->waiting = NULL;
-	pthread_mutex_unlock(&http->lock);
 }
 
 void http_sweep(struct http *http)
@@ -304,7 +283,7 @@ void http_sweep(struct http *http)
 
 	pthread_mutex_lock(&http->lock);
 	for (uint32_t i = 0; i < http->listener_count; i++) {
-		for (struct http_connection *connection = http->listeners[i].connections.first; connection; connection = connection->next) {
+		LIST_EACH (connection, &http->listeners[i].connections.list, link) {
 			bool is_late = !connection->is_busy && now - connection->since_ms > idle_ms_max;
 			bool is_over = connection->peer && http->options.is_over(http->options.context, connection->peer,
 			                                                         connection->peer_since_ms);
@@ -393,7 +372,9 @@ int http_start(const struct http_options *options, struct http **ret_http, struc
 		return reason_set(reason, -ENOMEM, "not enough memory for HTTP");
 	http->options = *options;
 	http->peer_next = PEER_DOWNLOAD_FIRST;
-	http->asked_end = &http->asked;
+	TAILQ_INIT(&http->open);
+	TAILQ_INIT(&http->asked);
+	TAILQ_INIT(&http->ended);
 	pthread_mutex_init(&http->lock, NULL);
 	/* Signals are for the loop thread alone. */
 	sigfillset(&all);
@@ -412,36 +393,27 @@ int http_start(const struct http_options *options, struct http **ret_http, struc
 
 void http_stop(struct http *http)
 {
-	struct http_request *asked;
+	struct http_request *request;
 
 	if (!http)
 		return;
 	/* The library cannot stop while requests are suspended. */
-	http_again(http);
 	pthread_mutex_lock(&http->lock);
 	http->stopping = true;
-	asked = http->asked;
-	http->asked = NULL;
-	http->asked_end = &http->asked;
-	while (asked) {
-		struct http_request *next = asked->next;
-
-		asked->answer = (struct web_answer){ .code = MHD_HTTP_SERVICE_UNAVAILABLE, .fd = -1 };
-		asked->is_answered = true;
-		MHD_resume_connection(asked->handle);
-		asked = next;
-	}
+	TAILQ_CONCAT(&http->open, &http->asked, link);
 	pthread_mutex_unlock(&http->lock);
+	while ((request = TAILQ_FIRST(&http->open))) {
+		if (request->web.peer != 0)
+			http->options.gone(http->options.context, request->web.peer);
+		request->answer = (struct web_answer){.code = MHD_HTTP_SERVICE_UNAVAILABLE, .fd = -1};
+		(void)http_reply(http, &request->web);
+	}
 	for (uint32_t i = 0; i < http->listener_count; i++)
 		MHD_stop_daemon(http->listeners[i].daemon);
 	for (uint32_t i = 0; i < http->listener_count; i++)
 		shares_finish(&http->listeners[i].connections.shares);
-	while (http->ended) {
-		struct download *next = http->ended->next;
-
-		http_download_free(http->ended);
-		http->ended = next;
-	}
+	TAILQ_EACH (download, &http->ended, link)
+		http_download_free(download);
 	pthread_mutex_destroy(&http->lock);
 	free(http);
 }

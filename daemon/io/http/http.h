@@ -40,7 +40,7 @@ struct http_options {
 	void (*wake)(void *context); /* called on any thread, when http_poll must be called */
 	/* The loop thread calls the others. */
 	bool (*request)(void *context, const struct web_request *request, struct web_answer *ret_answer); /* web_handle */
-	void (*gone)(void *context, uint64_t peer); /* a download has ended */
+	void (*gone)(void *context, uint64_t peer); /* a download has ended, or a request that waits */
 	bool (*is_over)(void *context, uint64_t peer, uint64_t since_ms); /* web_is_over */
 	/* Says that another program listens at an address, which is then left out; NULL: that is an error. */
 	void (*taken)(void *context, const char *text);
@@ -52,8 +52,9 @@ int http_start(const struct http_options *options, struct http **ret_http, struc
 /* Answers what was asked, and lets go of what has ended. */
 void http_poll(struct http *http);
 
-/* Files have been read: the next http_poll handles those requests again that had to wait for them. */
-void http_again(struct http *http);
+/* Sends the answer of a request that `request` has left open. False: it is a download that cannot be sent, and gets
+ * code 503. */
+bool http_reply(struct http *http, const struct web_request *request);
 
 /* Closes connections whose time is over; to be called every few seconds. */
 void http_sweep(struct http *http);
@@ -64,5 +65,5 @@ void http_sweep(struct http *http);
  */
 bool http_name(const struct http *http, uint32_t index, char ret_name[HTTP_NAME_BYTES_MAX], bool *ret_is_loopback);
 
-/* Closes everything; nothing more is reported. NULL is allowed. */
+/* Closes everything; only requests that wait are still reported as gone. NULL is allowed. */
 void http_stop(struct http *http);

@@ -22,7 +22,7 @@ static bool idlest_shut(const struct http_connection *connection, enum share_kin
 {
 	struct http_connection *idlest = NULL;
 
-	for (struct http_connection *other = connection->all->first; other; other = other->next)
+	LIST_EACH (other, &connection->all->list, link)
 		if (other->share.user == connection->share.user && other->share.held[kind] > 0 && !other->is_busy &&
 		    (!idlest || other->since_ms < idlest->since_ms))
 			idlest = other;
@@ -61,14 +61,14 @@ struct http_connection *http_connection_begin(struct http_connections *all, int 
 	if (!connection)
 		goto fail;
 	*connection = (struct http_connection){
-		.next = all->first, .link = &all->first, .all = all, .fd = fd, .is_loopback = http_socket_is_loopback(fd),
+		.all = all,
+		.fd = fd,
+		.is_loopback = http_socket_is_loopback(fd),
 		.since_ms = now_ms,
 	};
 	if (share_begin(&connection->share, &all->shares, &peer) != 0 || !place_begin(connection))
 		goto fail;
-	if (connection->next)
-		connection->next->link = &connection->next;
-	all->first = connection;
+	LIST_INSERT_HEAD(&all->list, connection, link);
 	return connection;
 fail:
 	if (connection)
@@ -80,9 +80,7 @@ fail:
 
 void http_connection_end(struct http_connection *connection)
 {
-	*connection->link = connection->next;
-	if (connection->next)
-		connection->next->link = connection->link;
+	LIST_REMOVE(connection, link);
 	share_end(&connection->share);
 	free(connection);
 }

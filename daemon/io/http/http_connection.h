@@ -12,11 +12,11 @@
 struct http_connections {
 	uint32_t count_max;
 	struct shares shares;
-	struct http_connection *first;
+	LIST_HEAD(, http_connection) list;
 };
 
 struct http_connection {
-	struct http_connection *next, **link;
+	LIST_ENTRY(http_connection) link;
 	struct http_connections *all;
 	int fd; /* the library's, open as long as the connection is in the list */
 	bool is_loopback; /* the client has connected to a loopback address, whatever the daemon listens at */

@@ -16,7 +16,7 @@ enum { LISTENER_COUNT_MAX = 2 * ADDRESS_COUNT_MAX };
 
 /* A download. The loop makes it, the library's thread sends it and puts it into the list of those that have ended. */
 struct download {
-	struct download *next;
+	TAILQ_ENTRY(download) link;
 	struct http *http;
 	uint64_t peer;
 	int fd;                        /* owned */
@@ -30,7 +30,7 @@ struct download {
 
 /* A request, until its answer is sent. */
 struct http_request {
-	struct http_request *next;
+	TAILQ_ENTRY(http_request) link;
 	struct http *http;
 	struct MHD_Connection *handle;
 	struct http_connection *connection;
@@ -54,13 +54,13 @@ struct http {
 	uint32_t listener_count;
 	struct listener listeners[LISTENER_COUNT_MAX];
 	uint64_t peer_next;
-	struct http_request *waiting; /* the loop's: until files have been read for them */
+	TAILQ_HEAD(requests, http_request)
+	open; /* the loop's: those that the core has, to be answered at the end if it has not */
 	pthread_mutex_t lock;
 	/* Guarded by the lock. */
 	bool stopping;
-	struct http_request *asked; /* oldest first */
-	struct http_request **asked_end;
-	struct download *ended;
+	struct requests asked; /* oldest first */
+	TAILQ_HEAD(downloads, download) ended;
 };
 
 /* ---- http_response.c --------------------------------------------------------------------------------------------- */

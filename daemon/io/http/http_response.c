@@ -77,8 +77,7 @@ void http_download_end(void *context)
 	struct http *http = download->http;
 
 	pthread_mutex_lock(&http->lock);
-	download->next = http->ended;
-	http->ended = download;
+	TAILQ_INSERT_TAIL(&http->ended, download, link);
 	pthread_mutex_unlock(&http->lock);
 	http->options.wake(http->options.context);
 }

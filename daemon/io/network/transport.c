@@ -191,7 +191,8 @@ void transport_withdraw(struct transport *transport, const uint8_t *base, uint64
 static bool has_unsent(const struct transport *transport)
 {
 	for (uint32_t i = 0; i < transport->table_count; i++)
-		if (transport->table[i] && transport->table[i]->replies.first && !transport->table[i]->closing)
+		if (transport->table[i] && !TAILQ_EMPTY(&transport->table[i]->replies.queue) &&
+		    !transport->table[i]->closing)
 			return true;
 	return false;
 }

@@ -9,7 +9,8 @@
 
 void pending_list_init(struct pending_list *list, void (*wake)(void *context), void *context)
 {
-	*list = (struct pending_list){ .end = &list->first, .wake = wake, .wake_context = context };
+	*list = (struct pending_list){.wake = wake, .wake_context = context};
+	TAILQ_INIT(&list->ended);
 	pthread_mutex_init(&list->lock, NULL);
 }
 
@@ -27,15 +28,12 @@ void pending_list_silence(struct pending_list *list)
 
 void pending_list_poll(struct pending_list *list)
 {
-	struct pending *pending, *next;
+	struct pendings ended = TAILQ_HEAD_INITIALIZER(ended);
 
 	pthread_mutex_lock(&list->lock);
-	pending = list->first;
-	list->first = NULL;
-	list->end = &list->first;
+	TAILQ_CONCAT(&ended, &list->ended, link);
 	pthread_mutex_unlock(&list->lock);
-	for (; pending; pending = next) {
-		next = pending->next;
+	TAILQ_EACH (pending, &ended, link) {
 		pending->under_way = false;
 		pending->ended(pending);
 	}
@@ -60,9 +58,7 @@ void pending_end(struct pending *pending)
 	bool wakes;
 
 	pthread_mutex_lock(&list->lock);
-	pending->next = NULL;
-	*list->end = pending;
-	list->end = &pending->next;
+	TAILQ_INSERT_TAIL(&list->ended, pending, link);
 	wakes = !list->silent;
 	pthread_mutex_unlock(&list->lock);
 	if (wakes)

@@ -10,8 +10,10 @@
 #include <pthread.h>
 #include <stdbool.h>
 
+#include "daemon/core/common/list.h"
+
 struct pending {
-	struct pending *next; /* guarded by the list's lock */
+	TAILQ_ENTRY(pending) link; /* guarded by the list's lock */
 	struct pending_list *list;
 	nng_aio *aio;   /* owned */
 	bool under_way; /* loop thread: it has begun, and the loop has not looked at its result */
@@ -22,8 +24,7 @@ struct pending {
 /* Operations that have ended. */
 struct pending_list {
 	pthread_mutex_t lock;
-	struct pending *first; /* guarded by lock; oldest first */
-	struct pending **end;  /* guarded by lock */
+	TAILQ_HEAD(pendings, pending) ended; /* guarded by lock; oldest first */
 	bool silent;             /* guarded by lock: `wake` is not called, the loop looks by itself */
 	void (*wake)(void *context);
 	void *wake_context;

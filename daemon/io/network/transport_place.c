@@ -15,7 +15,7 @@ bool place_is_taken(const struct connection *connection)
 static bool is_unused(const struct connection *connection)
 {
 	return !(place_is_taken(connection) && connection->is_served) && connection->receiving.pending.under_way &&
-	       !connection->replies.first && !connection->closing;
+	       TAILQ_EMPTY(&connection->replies.queue) && !connection->closing;
 }
 
 /* The same user's oldest unused connection with a place of that kind, or NULL. */

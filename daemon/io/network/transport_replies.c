@@ -9,7 +9,7 @@ enum { SPARE_BYTES = 1024 }; /* size of the buffer that is kept for the next rep
 
 /* A reply on its way. */
 struct outgoing {
-	struct outgoing *next;
+	TAILQ_ENTRY(outgoing) link;
 	size_t capacity, bytes, sent;
 	uint8_t data[];
 };
@@ -17,17 +17,14 @@ struct outgoing {
 void replies_init(struct replies *replies, struct share *share)
 {
 	*replies = (struct replies){ .share = share };
+	TAILQ_INIT(&replies->queue);
 }
 
 void replies_finish(struct replies *replies)
 {
 	share_give(replies->share, SHARE_REPLY_BYTES, replies->bytes);
-	while (replies->first) {
-		struct outgoing *next = replies->first->next;
-
-		free(replies->first);
-		replies->first = next;
-	}
+	TAILQ_EACH (outgoing, &replies->queue, link)
+		free(outgoing);
 	free(replies->spare);
 }
 
@@ -43,11 +40,7 @@ uint8_t *replies_append(struct replies *replies, size_t bytes)
 	if (!outgoing)
 		return NULL;
 	*outgoing = (struct outgoing){ .capacity = capacity, .bytes = bytes };
-	if (replies->first)
-		replies->last->next = outgoing;
-	else
-		replies->first = outgoing;
-	replies->last = outgoing;
+	TAILQ_INSERT_TAIL(&replies->queue, outgoing, link);
 	replies->bytes += bytes;
 	share_add(replies->share, SHARE_REPLY_BYTES, bytes);
 	return outgoing->data;
@@ -55,7 +48,7 @@ uint8_t *replies_append(struct replies *replies, size_t bytes)
 
 bool replies_next(const struct replies *replies, uint8_t **ret_bytes, size_t *ret_byte_count)
 {
-	struct outgoing *outgoing = replies->first;
+	struct outgoing *outgoing = TAILQ_FIRST(&replies->queue);
 
 	if (!outgoing)
 		return false;
@@ -66,14 +59,14 @@ bool replies_next(const struct replies *replies, uint8_t **ret_bytes, size_t *re
 
 void replies_sent(struct replies *replies, size_t byte_count)
 {
-	struct outgoing *outgoing = replies->first;
+	struct outgoing *outgoing = TAILQ_FIRST(&replies->queue);
 
 	outgoing->sent += byte_count;
 	if (outgoing->sent < outgoing->bytes)
 		return;
 	replies->bytes -= outgoing->bytes;
 	share_give(replies->share, SHARE_REPLY_BYTES, outgoing->bytes);
-	replies->first = outgoing->next;
+	TAILQ_REMOVE(&replies->queue, outgoing, link);
 	if (!replies->spare && outgoing->capacity == SPARE_BYTES)
 		replies->spare = outgoing;
 	else

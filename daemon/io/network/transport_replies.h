@@ -9,10 +9,8 @@
 
 #include "daemon/core/common/shares.h"
 
-struct outgoing;
-
 struct replies {
-	struct outgoing *first, *last; /* owned */
+	TAILQ_HEAD(, outgoing) queue; /* owned */
 	struct outgoing *spare; /* owned; so that replies in step with requests allocate nothing */
 	size_t bytes;           /* unsent */
 	struct share *share;    /* borrowed: the connection's */

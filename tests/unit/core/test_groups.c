@@ -101,7 +101,7 @@ START_TEST(a_host_that_takes_long_is_asked_seldom_and_nobody_for_ever)
 	ck_assert(groups_next(&groups, then_ms, &uid));
 	ck_assert(!answer(ALICE, then_ms, 0, 7, 2));
 	ck_assert(!groups_next(&groups, GROUPS_KEEP_MS, &uid));
-	ck_assert_ptr_null(groups.first);
+	ck_assert(LIST_EMPTY(&groups.users));
 }
 END_TEST
 

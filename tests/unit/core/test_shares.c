@@ -59,7 +59,7 @@ START_TEST(one_user_takes_half_and_leaves_something_for_everybody)
 	share_end(&again);
 	share_end(&other);
 	ck_assert_uint_eq(shares.held[SHARE_WAITS], 0);
-	ck_assert_ptr_null(shares.users);
+	ck_assert(LIST_EMPTY(&shares.users));
 }
 END_TEST
 

@@ -25,7 +25,8 @@ enum { PAGE = 4096, HUGE_PAGE = 2 * 1024 * 1024, KEPT_MAX = 64 };
 
 static sem_t woken;
 static struct memory_maker *maker;
-static struct segment_order *made; /* owned; orders that came back, the latest first */
+static LIST_HEAD(, segment_order) orders; /* owned; those that came back */
+static struct segment_order *made;        /* the latest of them */
 
 /* Segments that outlive the daemon, as if a service manager kept them. The maker's thread writes here. */
 static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
@@ -87,7 +88,7 @@ static void say(void *context, enum event_severity severity, const char *text)
 static void take(void *context, struct segment_order *order)
 {
 	(void)context;
-	order->next = made;
+	LIST_INSERT_HEAD(&orders, order, link);
 	made = order;
 	made_count++;
 }
@@ -126,12 +127,9 @@ static void teardown(void)
 {
 	memory_stop(maker);
 	ck_assert_int_eq(directory_remove(scratch), 0);
-	while (made) {
-		struct segment_order *next = made->next;
-
-		free(made);
-		made = next;
-	}
+	LIST_EACH (order, &orders, link)
+		free(order);
+	LIST_INIT(&orders);
 	sem_destroy(&woken);
 }
 

@@ -88,7 +88,7 @@ static uint32_t lease_count(void)
 {
 	uint32_t count = 0;
 
-	for (const struct model *model = host.service->models; model; model = model->next)
+	LIST_EACH (model, &host.service->models, link)
 		count += model->versions.lease_count;
 	return count;
 }

@@ -499,7 +499,7 @@ START_TEST(a_model_that_starts_anew_meanwhile_is_adapted_instead)
 	fake_trainer_registered(&new[0], number);
 	fake_trainer_attached(&new[0], fake_trainer_attach(&new[0]));
 	/* Nothing is left of the models in between. */
-	ck_assert_ptr_null(host.service->models->next);
+	ck_assert_ptr_null(LIST_NEXT(LIST_FIRST(&host.service->models), link));
 	accounts_check();
 }
 END_TEST
@@ -517,7 +517,7 @@ START_TEST(who_gives_up_takes_the_successor_along)
 	host.prompt = true;
 	fake_host_settle(&host);
 	ck_assert_ptr_null(fake_host_answer(&host, number));
-	ck_assert_ptr_null(host.service->models->next);
+	ck_assert_ptr_null(LIST_NEXT(LIST_FIRST(&host.service->models), link));
 	push(&old, 12, 0, "applied");
 	holds("v", 4);
 	accounts_check();
@@ -578,7 +578,7 @@ START_TEST(memory_that_is_not_there_is_refused_with_both_numbers)
 	adapting(rows, 2, 1);
 	snprintf(left, sizeof left, "but 8192 of %lu (memory-max) are left", (unsigned long)bytes + 8192);
 	says(fake_host_expect(&host, fake_trainer_register(&new[0]), STATUS_EMEMORY)->error, left);
-	ck_assert_ptr_null(host.service->models->next);
+	ck_assert_ptr_null(LIST_NEXT(LIST_FIRST(&host.service->models), link));
 	push(&old, 12, 0, "applied");
 	holds("w", 4);
 	accounts_check();
@@ -602,7 +602,7 @@ START_TEST(memory_that_cannot_be_made_leaves_everything_as_it_was)
 	host.memory_status = 0;
 	host.prompt = true;
 	fake_host_settle(&host);
-	ck_assert_ptr_null(host.service->models->next);
+	ck_assert_ptr_null(LIST_NEXT(LIST_FIRST(&host.service->models), link));
 	push(&old, 12, 0, "applied");
 	holds("n", 16);
 	accounts_check();

@@ -2,6 +2,7 @@
  * The way back from a checkpoint into a new daemon: what comes back, and what happens to a model that does not fit, cannot be read
  * or is damaged.
  */
+#include "daemon/core/http/web.h"
 #include "tests/unit/one_checkpoint.h"
 
 #include <check.h>
@@ -74,6 +75,35 @@ static void is_told(uint64_t number)
 {
 	ck_assert_ptr_nonnull(strstr(fake_host_expect(&host, number, STATUS_ELIMIT)->error, "is on disk, and there is no room"));
 }
+
+START_TEST(an_http_request_that_waits_for_a_load_is_answered_whatever_happens)
+{
+	enum { LOADED, NO_MEMORY, DISK_HANGS, DAEMON_STOPS };
+	const struct web_request request = {.peer = PEER_DOWNLOAD_FIRST, .path = "/v1/recent/run42/net"};
+	const struct web_rules rules = {.token = ""};
+	struct web_answer answer;
+
+	push_until(1, 2);
+	checkpoint_write();
+	restart();
+	disk_do(JOB_SCAN);
+	host.memory_status = _i == NO_MEMORY ? STATUS_EMEMORY : 0;
+	ck_assert(!service_web_request(host.service, &host.now, &request, &rules, &answer));
+	if (_i == DISK_HANGS)
+		fake_host_wait(&host, host.settings.wait_max_ms);
+	else if (_i == DAEMON_STOPS)
+		service_stop(host.service, &host.now);
+	else
+		disk_seek();
+	if (_i == LOADED)
+		disk_do(JOB_READ);
+	ck_assert_uint_eq(host.web_reply_count, 1);
+	ck_assert_int_eq(answer.code, _i == LOADED ? 200 : 503);
+	free(answer.body);
+	while (host.file_count > 0)
+		fake_host_write(&host);
+}
+END_TEST
 
 START_TEST(a_model_that_does_not_fit_stays_on_disk)
 {
@@ -274,6 +304,7 @@ int main(void)
 	tcase_add_checked_fixture(tcase, setup, teardown);
 	tcase_add_test(tcase, a_model_comes_back_as_it_was_and_is_continued);
 	tcase_add_test(tcase, norms_are_judged_across_a_restart);
+	tcase_add_loop_test(tcase, an_http_request_that_waits_for_a_load_is_answered_whatever_happens, 0, 4);
 	tcase_add_test(tcase, a_model_that_does_not_fit_stays_on_disk);
 	tcase_add_test(tcase, while_nobody_knows_what_is_on_disk_no_model_begins);
 	tcase_add_test(tcase, a_model_that_cannot_be_read_is_sought_again_and_others_begin);

@@ -432,7 +432,7 @@ START_TEST(history_and_marks_wait_for_the_disk_and_for_nothing_else)
 	(void)fake_query(&host, OP_HISTORY, "net");
 	fake_host_gone(&host, 9999);
 	disk_settle();
-	ck_assert_ptr_null(host.service->jobs);
+	ck_assert(LIST_EMPTY(&host.service->jobs));
 	(void)fake_host_expect(&host, fake_query(&host, OP_HISTORY, "no/such"), STATUS_ENOMODEL);
 }
 END_TEST

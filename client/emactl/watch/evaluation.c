@@ -106,12 +106,18 @@ static void metric_read(const struct evaluation *evaluation, struct metric *metr
 	metric->value = found.value;
 	if (found.certainty == METRIC_MISSING)
 		evaluation_warn(evaluation, "the command has printed no number for %s; print it as '%s: VALUE'", metric->name, metric->name);
-	else if (found.certainty == METRIC_UNLABELLED)
+	if (found.certainty == METRIC_MISSING || found.certainty == METRIC_CERTAIN || metric->is_guess_told)
+		return;
+	metric->is_guess_told = true;
+	if (found.certainty == METRIC_UNLABELLED)
 		evaluation_warn(evaluation, "no number is labelled %s; took %s from the line '%.*s'. Print it as '%s: VALUE'", metric->name,
 		                format_real(found.value, DIGITS).text, shown, line, metric->name);
-	else if (found.certainty == METRIC_AMBIGUOUS)
-		evaluation_warn(evaluation, "the value of %s is ambiguous; took %s from the line '%.*s'. Give --score the whole label, or "
-		                "TASK/NAME for one row or key of several", metric->name, format_real(found.value, DIGITS).text, shown, line);
+	else
+		evaluation_warn(
+			evaluation,
+			"the value of %s is a guess; took %s from the line '%.*s'. Give --score the whole label, or "
+			"TASK/NAME for one row or key of several, or print it once as '%s: VALUE'",
+			metric->name, format_real(found.value, DIGITS).text, shown, line, metric->name);
 }
 
 static void environment_set(const struct placeholder *placeholders)

@@ -1,9 +1,5 @@
 /*
  * Goes through a text once, and weighs each place where the name stands beside a number. See printed_label.h.
- *
- * Programs print a name several times for two reasons. A running value is replaced by later ones, so the last counts. Values of
- * several tasks or splits are different quantities, so the choice is a guess. They are told apart by the words in front of the name,
- * and by whether they belong to one block: one line, table or JSON object.
  */
 #include "client/emactl/watch/printed_label.h"
 
@@ -14,40 +10,30 @@
 
 #include <ctype.h>
 #include <math.h>
-#include <stdint.h>
 #include <stdio.h>
 #include <string.h>
 #include <strings.h>
 
-/* LEAD_BYTES_MAX bounds the work for each match in a very long line. */
+/* LEAD_BYTES_MAX bounds what a warning shows in front of a label in a very long line. */
 enum { DEPTH_MAX = 16, LEAD_BYTES_MAX = 400 };
 
 static const char JOINERS[] = "_-/ ";
 static const char *const OTHER_QUANTITIES[] = {"train", "training", "best", "max", "min", "previous", "baseline", "target", "std", NULL};
-static const char *const COUNTERS[] = {"step", "iter", "iteration", "batch", "epoch", NULL};
 static const char *const SUMMARIES[] = {"all", "mean", "average", "avg", "total", "overall", NULL};
 
 struct span {
 	const char *begin, *end;
 };
 
-struct match {
-	struct labelled found;
-	const char *block;
-	unsigned depth;
-	uint64_t lead;   /* a hash of the letters from the beginning of the line to the end of the label */
-	bool is_running; /* the line counts steps or batches */
-};
-
 struct scan {
 	const char *context; /* words that must stand near the label, separated by '/' or ',' */
 	struct span line;
-	const char *block;
 	bool has_bar;
 	struct span row_title; /* in a table: the latest first cell that was not empty */
 	unsigned depth;        /* of braces */
 	struct span keys[DEPTH_MAX];
-	struct match best;
+	struct labelled best;
+	unsigned best_level; /* of equal labels, the outer key and the summary row win: theirs is lower */
 };
 
 /* ---- words ---------------------------------------------------------------------------------------------------- */
@@ -111,24 +97,20 @@ static const char *name_match(const char *line, const char *at, const char *name
 	return at;
 }
 
-/* Skips what may follow a name without making it another metric: "_epoch", " (%)", "(B)", lm-eval's ",none", "/dataloader_idx_0". */
+/* Skips what may follow a name without making it another metric: " (%)", "(B)", "_score", "/dataloader_idx_0", ",none".
+ */
 static const char *suffix_skip(const char *at)
 {
-	const char *open = at + (*at == ' ');
-	const size_t word = *at ? strspn(at + 1, "abcdefghijklmnopqrstuvwxyz0123456789_-") : 0;
+	const char *open = at + (*at == ' '),
+		   *close = open + (*open != '\0') + strcspn(open + (*open != '\0'), "()[]\n");
+	const char *word = at + is_one_of(*at, JOINERS), *end = at + (*at != '\0');
 
-	if (*open == '(' || *open == '[') {
-		const char *close = open + 1 + strcspn(open + 1, "()[]\n");
-
+	if (is_one_of(*open, "(["))
 		return is_one_of(*close, ")]") && !number_is_digit(open[1]) ? close + 1 : at;
-	}
-	if (is_one_of(*at, JOINERS) && (strncasecmp(at + 1, "score", 5) == 0 || (*at == '_' && strncmp(at + 1, "epoch", 5) == 0)))
-		return at + 6;
-	if (strncmp(at, "Score", 5) == 0)
-		return at + 5;
-	if (is_letter(at[*at != '\0']) && (*at == '/' || (*at == ',' && is_one_of(at[1 + word], "\"'") && at[2 + word] == ':')))
-		return at + 1 + word;
-	return at;
+	if (strncasecmp(word, "score", 5) == 0 || strncmp(at, "_epoch", 6) == 0)
+		return word + 5;
+	end += is_letter(*end) ? strspn(end, "abcdefghijklmnopqrstuvwxyz0123456789_-") : 0;
+	return end > at + 1 && (*at == '/' || (*at == ',' && is_one_of(*end, "\"'") && end[1] == ':')) ? end : at;
 }
 
 /* Goes back over what is joined to the front of a name: "eval_", "metrics/", "Multiclass". */
@@ -139,13 +121,26 @@ static const char *prefix_skip(const char *line, const char *at)
 	return at;
 }
 
-static enum label_rank label_rank(const struct scan *scan, struct span name, struct span label)
+/*
+ * Ranks a label. It is a guess unless it is the name and nothing else. A unit may follow it, and another field's value
+ * precede it.
+ */
+static struct labelled label_weigh(const struct scan *scan, struct span name, struct span label)
 {
-	const char *word = label.begin > scan->line.begin && label.begin[-1] == ' ' ? prefix_skip(scan->line.begin, label.begin - 1) : label.begin;
+	const char *line = scan->line.begin;
+	const char *word =
+		label.begin > line && label.begin[-1] == ' ' ? prefix_skip(line, label.begin - 1) : label.begin;
+	const bool is_unit = is_one_of(*name.end, " ([") && memchr(name.end, '%', (size_t)(label.end - name.end));
 
 	if (has_any((struct span){word, name.begin}, OTHER_QUANTITIES) || has_any((struct span){name.end, label.end}, OTHER_QUANTITIES))
-		return LABEL_WEAK;
-	return label.begin == name.begin && label.end == name.end ? LABEL_EXACT : LABEL_AFFIXED;
+		return (struct labelled){.rank = LABEL_WEAK, .is_ambiguous = true};
+	if (label.begin != name.begin || (label.end != name.end && !is_unit && *name.end != ','))
+		return (struct labelled){.rank = LABEL_AFFIXED, .is_ambiguous = true};
+	if (strncasecmp(word, "final ", 6) == 0 && word < label.begin)
+		return (struct labelled){.rank = LABEL_EXACT, .is_ambiguous = true};
+	if (word < label.begin && isalnum((unsigned char)*word) && strncmp(word, "INFO ", 5) != 0)
+		return (struct labelled){.rank = LABEL_IN_PHRASE, .is_ambiguous = is_letter(*word)};
+	return (struct labelled){.rank = scan->depth > 0 ? LABEL_KEY : LABEL_EXACT};
 }
 
 /* ---- values --------------------------------------------------------------------------------------------------- */
@@ -167,7 +162,7 @@ static void row_check(const struct scan *scan, struct printed_number *number)
 	struct printed_number next;
 	const char *at = number->end + strspn(number->end, " %|\t");
 
-	if (*scan->block != '|') {
+	if (scan->line.begin[strspn(scan->line.begin, " ")] != '|') {
 		number->is_ambiguous |= printed_number_read(at, 0, &next) && !next.is_integer && !next.is_wrapped;
 		return;
 	}
@@ -222,79 +217,49 @@ static bool value_read(const struct scan *scan, struct span label, struct printe
 
 /* ---- choosing ------------------------------------------------------------------------------------------------- */
 
-static void match_offer(struct scan *scan, struct match match)
+/* The last of the best labels wins. Another value makes it a guess, unless that one's label is longer or an inner key.
+ */
+static void match_offer(struct scan *scan, struct labelled match, const struct printed_number *number, unsigned level)
 {
-	const struct match *best = &scan->best;
-	const bool is_same_block = match.block == best->block;
+	struct labelled *best = &scan->best;
+	const bool has_key = match.rank == LABEL_KEY || best->rank == LABEL_KEY;
+	const bool are_plain = best->rank >= LABEL_IN_PHRASE && !best->is_ambiguous && !match.is_ambiguous;
+	const bool is_alike = match.rank == best->rank ? !has_key || level == scan->best_level : are_plain && !has_key;
+	const bool is_doubtful = is_alike && (number->value != best->value || best->is_ambiguous);
 
-	if (match.found.rank < best->found.rank || (match.found.rank == best->found.rank && is_same_block && match.depth > best->depth))
-		return;
-	if (match.found.rank == best->found.rank && (is_same_block ? match.depth == best->depth : !best->is_running))
-		match.found.is_ambiguous |= best->found.is_ambiguous ||
-		                            (match.found.value != best->found.value && (is_same_block || match.lead != best->lead));
-	scan->best = match;
-}
-
-static struct match match_make(const struct scan *scan, struct span name, struct span label)
-{
-	const struct span lead = {label.end - scan->line.begin > LEAD_BYTES_MAX ? label.end - LEAD_BYTES_MAX : scan->line.begin, label.end};
-	struct match match = {
-		.found = {.rank = label_rank(scan, name, label), .line = lead.begin},
-		.block = scan->block, .depth = scan->depth, .is_running = has_any(lead, COUNTERS),
-	};
-
-	for (const char *at = lead.begin; at < lead.end; at++) {
-		if (is_letter(*at) || at >= label.begin)
-			match.lead = match.lead * 131 + (unsigned char)*at;
-		/* "[ 10/196]" */
-		if (*at == '/' && at > lead.begin && number_is_digit(at[-1]))
-			match.is_running |= is_one_of(at[1 + strspn(at + 1, " 0123456789")], "])");
+	match.value = number->value;
+	match.is_ambiguous |= number->is_ambiguous;
+	if (match.rank > best->rank ||
+	    (match.rank == best->rank && level <= scan->best_level && (!match.is_in_bar || best->is_in_bar))) {
+		*best = match;
+		scan->best_level = level;
 	}
-	return match;
-}
-
-static void column_offer(struct scan *scan, struct span label, struct printed_column *column, struct match match)
-{
-	struct printed_number number;
-
-	while (printed_column_next(column, &number)) {
-		const struct span row = {column->row, printed_line_end(column->row)};
-		struct match cell = match;
-		const bool is_summary = has_any(row, SUMMARIES) && !*scan->context;
-
-		if (!context_fits(scan, row))
-			continue;
-		cell.found.value = number.value;
-		cell.found.line = row.begin;
-		cell.found.is_ambiguous = number.is_ambiguous;
-		/* A summary row counts like an outer key of JSON: it replaces the rows of the classes. */
-		cell.depth = !is_summary;
-		cell.lead += (uint64_t)(label.end - scan->line.begin);
-		match_offer(scan, cell);
-	}
+	best->is_ambiguous |= is_doubtful;
 }
 
 static void name_take(struct scan *scan, struct span name)
 {
 	const struct span label = {prefix_skip(scan->line.begin, name.begin), suffix_skip(name.end)};
+	struct labelled match = label_weigh(scan, name, label);
 	struct printed_column column;
 	struct printed_number number;
-	struct match match;
 
 	if (printed_is_word(*label.end))
 		return;
 	if (value_read(scan, label, &number)) {
-		if (!context_fits(scan, scan->depth > 0 ? label : scan->line))
-			return;
-		match = match_make(scan, name, label);
-		match.found.value = number.value;
-		/* timm's "Acc@1: 80.1 (79.3)" is one batch's value, and the average so far. */
-		match.found.is_ambiguous = number.is_ambiguous || (match.is_running && strncmp(number.end, " (", 2) == 0 &&
-		                                                   number_is_digit(number.end[2 + strspn(number.end + 2, " ")]));
-		match.found.rank = scan->has_bar ? LABEL_WEAK : match.found.rank;
-		match_offer(scan, match);
+		match.line =
+			label.end - scan->line.begin > LEAD_BYTES_MAX ? label.end - LEAD_BYTES_MAX : scan->line.begin;
+		match.is_in_bar = scan->has_bar;
+		if (context_fits(scan, scan->depth > 0 ? label : scan->line))
+			match_offer(scan, match, &number, scan->depth);
 	} else if (scan->depth == 0 && printed_column_begin(scan->line.begin, label.begin, label.end, &column)) {
-		column_offer(scan, label, &column, match_make(scan, name, label));
+		while (printed_column_next(&column, &number)) {
+			const struct span row = {column.row, printed_line_end(column.row)};
+
+			match.line = row.begin;
+			if (context_fits(scan, row))
+				match_offer(scan, match, &number, !has_any(row, SUMMARIES));
+		}
 	}
 }
 
@@ -309,10 +274,8 @@ static void line_begin(struct scan *scan, const char *line)
 	/* An unindented line is outside of any object, also if a log message has left a brace open. */
 	if (!is_one_of(*line, " \t}\"'"))
 		scan->depth = 0;
-	if (scan->depth == 0 && (*first != '|' || *scan->block != '|')) {
-		scan->block = first;
+	if (*first != '|')
 		scan->row_title = (struct span){0};
-	}
 	if (*first == '|' && first[1 + strspn(first + 1, " ")] != '|')
 		scan->row_title = (struct span){first, first + 1 + strcspn(first + 1, "|\n")};
 }
@@ -330,7 +293,7 @@ static void brace_open(struct scan *scan, const char *at)
 
 static struct labelled text_scan(const char *text, const char *label, const char *context)
 {
-	struct scan scan = {.context = context, .block = ""};
+	struct scan scan = {.context = context};
 
 	line_begin(&scan, text);
 	for (const char *at = text, *end; *at && *label; at++) {
@@ -343,7 +306,7 @@ static struct labelled text_scan(const char *text, const char *label, const char
 		else if (*at == '}' && scan.depth > 0)
 			scan.depth--;
 	}
-	return scan.best.found;
+	return scan.best;
 }
 
 struct labelled printed_label_find(const char *text, const char *name)
@@ -361,7 +324,7 @@ struct labelled printed_label_find(const char *text, const char *name)
 	if (found.rank == LABEL_NONE && (slash || strpbrk(last, ",("))) {
 		snprintf(label, sizeof(label), "%.*s", (int)strcspn(last, ",("), last);
 		found = text_scan(text, label, "");
-		found.rank = found.rank == LABEL_NONE ? LABEL_NONE : LABEL_WEAK;
+		found.is_ambiguous = true;
 	}
 	return found;
 }

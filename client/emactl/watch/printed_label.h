@@ -8,16 +8,19 @@
 
 enum label_rank {
 	LABEL_NONE,
-	LABEL_WEAK,    /* probably another quantity: "train accuracy", or a running value in a progress bar */
-	LABEL_AFFIXED, /* "eval_accuracy" for accuracy */
+	LABEL_WEAK,      /* probably another quantity: "train accuracy" */
+	LABEL_AFFIXED,   /* "eval_accuracy" for accuracy */
+	LABEL_IN_PHRASE, /* "Top-1 accuracy", "step 5 accuracy" */
 	LABEL_EXACT,
+	LABEL_KEY, /* the same within braces */
 };
 
 struct labelled {
 	enum label_rank rank;
 	double value;
 	const char *line;  /* borrowed from the text */
-	bool is_ambiguous; /* the name has other values that are just as plausible, or the number can be read in two ways */
+	bool is_ambiguous; /* the label has more than the name, or several values, or the number has two readings */
+	bool is_in_bar;    /* it may be a running value */
 };
 
 /*

@@ -27,17 +27,15 @@ static struct printed_metric bare_find(const char *text, const char *name)
 
 	for (const char *line = text, *end; *line; line = end + (*end != '\0')) {
 		struct printed_number number = {.end = line};
-		unsigned count = 0;
+		const bool is_value = is_value_line(line);
 
 		end = printed_line_end(line);
-		if (memchr(line, PRINTED_BAR, (size_t)(end - line)))
+		if (memchr(line, PRINTED_BAR, (size_t)(end - line)) || !printed_number_next(line, line, &number))
 			continue;
-		while (printed_number_next(line, number.end, &number))
-			count++;
-		if (count == 0)
-			continue;
-		found.certainty = count == 1 && !found.line && !number.is_ambiguous ? METRIC_CERTAIN : METRIC_UNLABELLED;
-		if (is_mentioned && !printed_label_is_in(line, name) && !is_value_line(line))
+		while (!is_value && printed_number_next(line, number.end, &number))
+			;
+		found.certainty = is_value && !found.line && !number.is_ambiguous ? METRIC_CERTAIN : METRIC_UNLABELLED;
+		if (is_mentioned && !printed_label_is_in(line, name) && !is_value)
 			continue;
 		is_mentioned = printed_label_is_in(line, name);
 		found.value = number.value;
@@ -46,29 +44,18 @@ static struct printed_metric bare_find(const char *text, const char *name)
 	return found;
 }
 
-static struct printed_metric metric_of(struct labelled found)
-{
-	return (struct printed_metric){found.rank > LABEL_WEAK && !found.is_ambiguous ? METRIC_CERTAIN : METRIC_AMBIGUOUS, found.value, found.line};
-}
-
 struct printed_metric printed_metric_find(const char *output, const char *errors, const char *name, bool is_only)
 {
-	const struct labelled printed = printed_label_find(output, name);
-	struct printed_metric bare = {.value = (double)NAN};
-	struct labelled logged;
+	const struct labelled printed = printed_label_find(output, name), logged = printed_label_find(errors, name);
+	const struct printed_metric bare =
+		is_only ? bare_find(output, name) : (struct printed_metric){.value = (double)NAN};
+	const bool is_printed = printed.rank > LABEL_WEAK && !printed.is_in_bar;
+	const struct labelled *best = is_printed || printed.rank >= logged.rank ? &printed : &logged;
+	const bool has_rival = !logged.is_ambiguous && logged.rank > LABEL_NONE && printed.rank > LABEL_NONE &&
+			       printed.rank < LABEL_KEY && printed.value != logged.value;
 
-	if (printed.rank > LABEL_WEAK)
-		return metric_of(printed);
-	if (is_only)
-		bare = bare_find(output, name);
-	if (bare.line && is_value_line(bare.line))
+	if (best->rank == LABEL_NONE || (!is_printed && bare.line && is_value_line(bare.line)))
 		return bare;
-	logged = printed_label_find(errors, name);
-	if (logged.rank > LABEL_WEAK)
-		return metric_of(logged);
-	if (bare.certainty == METRIC_CERTAIN)
-		return bare;
-	if (printed.rank == LABEL_WEAK || logged.rank == LABEL_WEAK)
-		return metric_of(printed.rank == LABEL_WEAK ? printed : logged);
-	return bare;
+	return (struct printed_metric){!best->is_ambiguous && !has_rival ? METRIC_CERTAIN : METRIC_AMBIGUOUS,
+				       best->value, best->line};
 }

@@ -1,5 +1,8 @@
 /*
  * Decides which number in the output of an evaluation is a metric. Pure.
+ *
+ * Three things are certain: the name as a key of JSON or of a dict, a lone number, and exactly one number that is
+ * labelled with the name and nothing else. Everything else is a guess.
  */
 #pragma once
 
@@ -7,8 +10,8 @@
 
 enum metric_certainty {
 	METRIC_MISSING,
-	METRIC_UNLABELLED, /* a guess: there are several numbers, and none has the name */
-	METRIC_AMBIGUOUS,  /* a guess: the name has several values, or stands there only in part */
+	METRIC_UNLABELLED, /* a guess: no number has the name */
+	METRIC_AMBIGUOUS,  /* a guess: the name has several values, or is only a part of the label */
 	METRIC_CERTAIN,
 };
 

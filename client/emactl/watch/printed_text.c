@@ -49,68 +49,57 @@ static size_t character_simplify(const char *at, char *ret_character)
 		const char *text;
 		char plain;
 	} PLAIN[] = {
-		{"\r\n", '\n'}, {"\r", '\n'}, {"\b", '\n'}, {"\t", '\t'}, {"\n", '\n'}, {"│", '|'}, {"┃", '|'}, {"║", '|'}, {"−", '-'},
-		{"：", ':'}, {"，", ','}, {"→", ':'}, {"↑", ' '}, {"↓", ' '}, {"±", '~'}, {"\u00a0", ' '}, {"\u202f", ' '}, {"\ufeff", ' '},
+		{"\r\n", '\n'}, {"\r", '\r'}, {"\b", '\r'}, {"\t", '\t'},    {"\n", '\n'},    {"│", '|'},
+		{"┃", '|'},     {"║", '|'},   {"−", '-'},   {"：", ':'},     {"，", ','},     {"→", ':'},
+		{"↑", ' '},     {"↓", ' '},   {"±", '~'},   {"\u00a0", ' '}, {"\u202f", ' '}, {"\ufeff", ' '},
 	};
 
-	*ret_character = *at;
-	if (*at >= ' ' && *at < 0x7f)
-		return 1;
-	for (size_t i = 0; i < sizeof(PLAIN) / sizeof(PLAIN[0]); i++) {
+	for (size_t i = 0; i < sizeof(PLAIN) / sizeof(PLAIN[0]) && (*at < ' ' || *at >= 0x7f); i++) {
 		if (*at == *PLAIN[i].text && strncmp(at, PLAIN[i].text, strlen(PLAIN[i].text)) == 0) {
 			*ret_character = PLAIN[i].plain;
 			return strlen(PLAIN[i].text);
 		}
 	}
-	if ((unsigned char)*at < 0x80)
-		*ret_character = ' ';
+	*ret_character = (unsigned char)*at < ' ' || *at == 0x7f ? ' ' : *at;
 	return 1;
 }
 
-/* Goes back from a bar over the percentage or count in front of it. */
-static char *bar_begin(char *line, char *at)
-{
-	char *word = at;
-
-	while (word > line && strchr(" |", word[-1]))
-		word--;
-	if (word == line || !strchr("%t", word[-1]))
-		return at;
-	while (word > line && word[-1] != ' ')
-		word--;
-	return number_is_digit(*word) ? word : at;
-}
-
-/* Marks a progress bar in a line that ends with a NUL. */
+/* Marks the progress bar of tqdm, rich or Ultralytics in a line that ends with a NUL, from its percentage or count on.
+ */
 static void bar_mark(char *line)
 {
-	char *at;
+	static const char *const SIGNS[] = {"%|", "it [", "━━", "██"};
+	char *at = NULL, *word;
 
-	/* tqdm: " 50%|#####     | 20/40 [00:01<00:01, 12.5it/s, loss=0.3]", or without a total "20it [00:01, 12.5it/s]". */
-	for (at = line; (at = strstr(at, " [")); at++) {
-		const size_t time_bytes = strspn(at + 2, "0123456789:");
-		char *end, *percent;
-
-		if (time_bytes < 5 || !at[2 + time_bytes] || !strchr("<,", at[2 + time_bytes]))
-			continue;
-		end = strchr(at, ']');
-		if (!end || !memchr(at, '/', (size_t)(end - at)))
-			continue;
-		percent = memmem(line, (size_t)(at - line), "%|", 2);
-		*bar_begin(line, percent ? percent + 1 : at) = PRINTED_BAR;
-		*end = '\n';
+	for (size_t i = 0; i < sizeof(SIGNS) / sizeof(SIGNS[0]) && !at; i++)
+		at = strstr(line, SIGNS[i]);
+	/* Keras prints its results behind a bar. */
+	if (!at || !strchr(at, '/') || strstr(at, "/step"))
 		return;
-	}
-	/* rich and Ultralytics. Keras prints its results behind such a bar, so that one stays. */
-	at = strstr(line, "━━");
-	at = at ? at : strstr(line, "██");
-	if (at && strpbrk(at, DIGITS) && !strstr(at, "/step"))
-		*bar_begin(line, at) = PRINTED_BAR;
+	for (word = at - (at - line > 1 && at[-1] == ' ' && at[-2] == '%'); word > line && word[-1] != ' ';)
+		word--;
+	if (number_is_digit(*word) || (unsigned char)*at >= 0x80)
+		*(number_is_digit(*word) ? word : at) = PRINTED_BAR;
+}
+
+/*
+ * Whether the next line is the same display again: it overwrites this one, and has the same words up to its first
+ * number.
+ */
+static bool is_redrawn(const char *line, const char *end)
+{
+	const char *next = end + strspn(end, "\r");
+	size_t bytes = strcspn(line, "0123456789\r\n");
+
+	while (bytes > 0 && !isalpha((unsigned char)line[bytes - 1]))
+		bytes--;
+	return *end == '\r' && strncmp(line, next, bytes) == 0 &&
+	       number_is_digit(next[strcspn(next, "0123456789\r\n")]);
 }
 
 void printed_text_clean(char *text, size_t bytes)
 {
-	char *to = text, *end;
+	char *to = text;
 
 	/* Without its NULs, ASCII in UTF-16 is readable, too. */
 	for (size_t i = 0; i < bytes; i++)
@@ -118,26 +107,25 @@ void printed_text_clean(char *text, size_t bytes)
 			*to++ = text[i];
 	*to = '\0';
 	to = text;
-	for (const char *at = text; *at;) {
-		char plain;
-
-		if (*at == '\x1b') {
-			at += escape_bytes(at);
-		} else {
-			at += character_simplify(at, &plain);
-			*to++ = plain;
-		}
-	}
+	for (const char *at = text; *at;)
+		at += *at == '\x1b' ? escape_bytes(at) : character_simplify(at, to++);
 	*to = '\0';
-	for (char *line = text; *line; line = end + (*end != '\0')) {
-		char last;
+	to = text;
+	for (char *line = text, *end; *line; line = end + 1) {
+		bool is_last;
 
-		end = strchrnul(line, '\n');
-		last = *end;
+		end = line + strcspn(line, "\r\n");
+		if ((end == line && *end == '\r') || is_redrawn(line, end))
+			continue;
+		is_last = *end == '\0';
 		*end = '\0';
 		bar_mark(line);
-		*end = last;
+		to = (char *)memmove(to, line, (size_t)(end - line)) + (end - line);
+		if (is_last)
+			break;
+		*to++ = '\n';
 	}
+	*to = '\0';
 }
 
 /* ---- numbers -------------------------------------------------------------------------------------------------- */
@@ -255,25 +243,10 @@ bool printed_number_read(const char *at, char delimiter, struct printed_number *
 	return true;
 }
 
-/* The length of the date, time or version at `at`, as "2025-01-31", "12:00:01,123" or "2.4.1"; 0: it is something else. */
-static size_t stamp_bytes(const char *at)
-{
-	const char *second = at + strspn(at, DIGITS), *third;
-
-	if (second == at || !*second || !strchr("-/:.", *second))
-		return 0;
-	third = second + 1 + strspn(second + 1, DIGITS);
-	return third > second + 1 && *third == *second && number_is_digit(third[1]) ? strspn(at, "0123456789-/:.,T+") : 0;
-}
-
-/* Whether `at` continues a word, as the digits of "top1", "top-1", "Acc@1" and "cuda:0" do. */
+/* Whether `at` continues a word, as the digits of "top1", "top-1", "Acc@1" and "'cuda:0'" do. */
 static bool is_within_word(const char *line, const char *at)
 {
-	if (at == line)
-		return false;
-	if (isalnum((unsigned char)at[-1]) || at[-1] == '_' || at[-1] == '.')
-		return true;
-	if (at - line >= 5 && strncmp(at - 5, "cuda:", 5) == 0)
+	if (at > line && (isalnum((unsigned char)at[-1]) || at[-1] == '_' || at[-1] == '.'))
 		return true;
 	return at - line >= 2 && isalpha((unsigned char)at[-2]) &&
 	       (strchr("-@", at[-1]) || (at[-1] == ':' && at[strspn(at, DIGITS)] == '\''));
@@ -281,16 +254,9 @@ static bool is_within_word(const char *line, const char *at)
 
 const char *printed_number_next(const char *line, const char *from, struct printed_number *ret_number)
 {
-	for (const char *at = from; *at && *at != '\n'; at++) {
-		size_t stamp;
-
-		if (is_within_word(line, at))
-			continue;
-		stamp = stamp_bytes(at);
-		if (stamp > 0)
-			at += stamp - 1;
-		else if (strchr("0123456789+-.nNiI", *at) && printed_number_read(at, 0, ret_number))
+	for (const char *at = from; *at && *at != '\n'; at++)
+		if (strchr("0123456789+-.nNiI", *at) && !is_within_word(line, at) &&
+		    printed_number_read(at, 0, ret_number))
 			return at;
-	}
 	return NULL;
 }

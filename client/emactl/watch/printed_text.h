@@ -10,8 +10,9 @@
 enum { PRINTED_BAR = '\x01' };
 
 /*
- * Removes escape sequences, ends every line with '\n' alone, writes table borders as '|', and marks progress bars. Works in place,
- * and appends a NUL, for which there must be room.
+ * Removes escape sequences, ends every line with '\n' alone, writes table borders as '|', and marks progress bars. Of a
+ * display that redraws itself only the last state stays. Works in place, and appends a NUL, for which there must be
+ * room.
  */
 void printed_text_clean(char *text, size_t bytes);
 
@@ -29,7 +30,7 @@ struct printed_number {
  */
 bool printed_number_read(const char *at, char delimiter, struct printed_number *ret_number);
 
-/* Finds the next number up to the end of the line. Skips dates, times, devices, and digits in words. NULL: there is none. */
+/* Finds the next number up to the end of the line. Skips digits in words. NULL: there is none. */
 const char *printed_number_next(const char *line, const char *from, struct printed_number *ret_number);
 
 /* Whether a byte may be part of a word. All of UTF-8 beyond ASCII may. */

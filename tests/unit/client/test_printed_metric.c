@@ -46,13 +46,12 @@ struct example {
 #define TQDM "\r  0%|          | 0/40 [00:00<?, ?it/s]\r100%|██████████| 40/40 [00:03<00:00, 12.50it/s, acc=0.5]\n"
 
 static const struct example CERTAIN[] = {
+	{"acc", 0.5, {"", TQDM}},
 	/* One number needs no label. */
 	{"acc", 0.9134, {"0.9134\n"}},
-	{"acc", -1.5e-5, {"result -1.5e-05"}},
 	{"acc", 0.9134, {"tensor(0.9134, device='cuda:0', grad_fn=<MeanBackward0>)\n"}},
 	{"acc", 1, {"tensor(1., device='xpu:0', dtype=torch.float16)\n"}},
 	{"acc", 0.9134, {"np.float64(0.9134)\r\n"}},
-	{"acc", 76.1, {"2025-01-31 12:00:01,123 INFO Top-1 is 76.1\n"}},
 	{"acc", 0.9134, {TQDM "0.9134\n"}},
 	{"acc", 0.9134, {"0.9134\n", "acc: 0.5\n"}},
 	/* Labels. */
@@ -64,29 +63,25 @@ static const struct example CERTAIN[] = {
 	{"accuracy", 0.9134, {"Test set: Average loss: 0.0312, Accuracy: 9134/10000 (91%)\n"}},
 	{"accuracy", 91.3, {"Accuracy (%): 91.3\nTime (s): 4\n"}},
 	{"acc", 0.9134, {"acc=0.9134,loss=0.3,n=5\n"}},
-	{"acc", 0.9134, {"acc 0.9134\n" TQDM}},
 	{"val_acc", 0.9134, {"[2025-01-31 12:00:01,123][main][INFO] - epoch 3 | val acc 0.9134 | lr 0.1\n"}},
-	{"acc", 0.9, {"step 1 acc 0.5\nstep 2 acc 0.7\nFinal acc: 0.9\nbest acc: 0.95\n"}},
-	{"loss", 0.3, {"val loss: 0.3\ntrain loss: 0.1\n"}},
-	{"accuracy", 0.9, {"Computing the accuracy of 5000 images\nThe accuracy is 0.9.\nexit 0\n"}},
 	{"fid", 12.345678, {"100%|####| 10/10 [00:05<00:00,  1.9it/s]\nFID:  12.345678\n"}},
 	{"accuracy", 0.9134, {"313/313 ━━━━━━━━━━━━━━━━━━━━ 1s 2ms/step - accuracy: 0.9134 - loss: 0.3\n"}},
 	{"accuracy", 0.9134, {"Loaded 3 shards\n", "01/31/2025 12:00:01 - INFO - __main__ - accuracy = 0.9134\n" TQDM}},
 	{"accuracy", (double)NAN, {"step 1000 accuracy: nan\n"}},
 	{"accuracy", (double)NAN, {"{\"accuracy\": null, \"n\": 3}\n"}},
 	{"loss", (double)INFINITY, {"step 1000 loss: Infinity\n"}},
+	{"acc", 0.9, {"train_acc: 0.99\nacc: 0.9\nbest acc: 0.95\n"}},
+	{"top-1 accuracy", 76.1, {"Top-1 accuracy: 76.1\nTop-5 accuracy: 93.0\n"}},
+	{"accuracy", 0.9, {"accuracy: 0.9\nbalanced accuracy: 0.8\n"}},
+	/* A display that redraws itself is one line. */
+	{"acc", 0.9, {"\rbatch  9: acc 0.5\rbatch 10: acc 0.7\b\b\b\rbatch 11: acc 0.9\r   \r\n"}},
+	{"acc", 0.9, {"acc: 0.9\rloss: 0.3\r"}},
 	/* Dicts and JSON. */
-	{"accuracy", 0.9134, {TRAINER}},
+	{"acc", 0.9, {"acc 0.5\nacc 0.7\n{\"acc\": 0.9}\n"}},
 	{"eval/loss", 0.31, {TRAINER}},
-	{"accuracy", 0.9134, {"***** eval metrics *****\n  epoch         =        3.0\n  eval_accuracy =     0.9134\n  eval_runtime  = 0:00:03.20\n"}},
-	{"accuracy", 0.9134, {"{'eval_loss': '0.31', 'eval_accuracy': '0.9134', 'epoch': '3'}\n"}},
-	{"accuracy", 0.9134, {"{'MulticlassAccuracy': tensor(0.9134, device='cuda:0'), 'MulticlassF1Score': tensor(0.9, device='cuda:0')}\n"}},
-	{"f1", 0.9, {"{'MulticlassAccuracy': tensor(0.9134), 'MulticlassF1Score': tensor(0.9000)}\n"}},
 	{"map", 0.6, {"{'classes': tensor(0, dtype=torch.int32),\n 'map': tensor(0.6000),\n 'map_50': tensor(1.),\n 'map_large': tensor(-1.)}\n"}},
 	{"accuracy", 0.9134, {"{\"accuracy\":0.9134,\"classes\":{\"cat\":{\"accuracy\":0.5}},\"accuracy_stderr\":0.004}"}},
-	{"acc", 0.9, {"{\"step\": 1, \"acc\": 0.5}\n{\"step\": 2, \"acc\": 0.9}\n"}},
 	{"metrics/mAP50-95(B)", 0.446, {"{'metrics/mAP50(B)': np.float64(0.605), 'metrics/mAP50-95(B)': np.float64(0.446), 'fitness': 0.46}\n"}},
-	{"mAP50", 0.605, {"{'metrics/mAP50(B)': np.float64(0.605), 'metrics/mAP50-95(B)': np.float64(0.446), 'fitness': 0.46}\n"}},
 	{"arc_easy/acc,none", 0.4381, {LM_EVAL_JSON}},
 	{"hellaswag/acc", 0.2892, {LM_EVAL_JSON}},
 	{"acc_norm", 0.3114, {LM_EVAL_JSON}},
@@ -97,17 +92,12 @@ static const struct example CERTAIN[] = {
 	{"bits_per_byte", 0.9769, {LM_EVAL}},
 	{"test_acc", 0.9134, {"┏━━━━━━━━━━━━━┳━━━━━━━━━━━━━━┓\n┃ Test metric ┃ DataLoader 0 ┃\n┡━━━━━━━━━━━━━╇━━━━━━━━━━━━━━┩\n"
 	                     "│\x1b[36m  test_acc   \x1b[0m│    0.9134    │\n│  test_loss  │     0.31     │\n└─────────────┴──────────────┘\n"}},
-	{"test_acc", 0.9134, {"─────────\n   Test metric     DataLoader 0\n─────────\n  test_acc_epoch    0.9134\n    test_loss        0.31\n"}},
 	{"accuracy", 0.91, {"           precision  recall  f1-score  support\n\n accuracy                         0.91     5000\n"}},
 	{"acc", 0.9134, {"metric,value\nacc,0.9134\nloss,0.31\n"}},
 	{"acc", 0.9134, {"task;metric;;value;stderr\nqa;acc;↑;0,9134;0,004\n"}},
-	{"Acc@1", 80.38, {"", TIMM_BATCHES " * Acc@1 80.380 (19.620) Acc@5 95.100 (4.900)\n"}},
 	{"top1", 80.38, {"--result\n{\n    \"model\": \"resnet50\",\n    \"top1\": 80.38,\n    \"top1_err\": 19.62,\n    \"img_size\": 224\n}\n"}},
 	/* Columns of tables. */
-	{"mAP50", 0.605, {ULTRALYTICS}},
-	{"mAP50-95", 0.446, {ULTRALYTICS}},
 	{"person/mAP50", 0.764, {ULTRALYTICS}},
-	{"R", 0.537, {ULTRALYTICS_TITLES "100%|██████████| 8/8 [00:06<00:00,  1.2it/s]\n" ULTRALYTICS_ROWS}},
 	{"fid", 2.5, {"| model | fid | clip |\n|---|---|---|\n| big one | 2.5 ± 0.1 | 0.31 |\n"}},
 	{"acc", 0.9, {"model,acc,\"loss, mean\"\n\"a,b\",0.9,3\n"}},
 	{"val acc", 0.9, {"step;loss;val acc\n5;0,3;0,9\n"}},
@@ -117,12 +107,37 @@ static const struct example CERTAIN[] = {
 };
 
 static const struct example AMBIGUOUS[] = {
+	{"acc", 0.9, {"acc: 0.9\nseed 2 acc: 0.8\n"}},
+	{"acc", 0.9, {"step 5 acc: 0.8\nTest acc: 0.9\n"}},
+	{"accuracy", 93, {"Top-1 accuracy: 76.1\nTop-5 accuracy: 93.0\n"}},
+	{"accuracy", 93, {"Top-5 accuracy: 93.0\n"}},
+	{"fid", 7, {"seed 1 fid: 8\nseed 2 fid: 7\n"}},
+	{"acc", 0.8, {"epoch 3 acc: 0.9 acc: 0.8\n"}},
+	{"acc", 0.9, {"acc: 0.9\n", "acc: 0.8\n"}},
+	{"acc", 0.9, {"acc (raw): 0.9\n"}},
+	{"acc", 0.8, {"acc: 0.9\nacc: 0.8\nacc: 0.8\n"}},
+	{"acc", 0.8, {"{\"ema\": {\"acc\": 0.9}, \"raw\": {\"acc\": 0.8}}\n"}},
+	{"R", 0.537, {ULTRALYTICS_TITLES "100%|██████████| 8/8 [00:06<00:00,  1.2it/s]\n" ULTRALYTICS_ROWS}},
+	{"mAP50-95", 0.446, {ULTRALYTICS}},
+	{"mAP50", 0.605, {ULTRALYTICS}},
+	{"Acc@1", 80.38, {"", TIMM_BATCHES " * Acc@1 80.380 (19.620) Acc@5 95.100 (4.900)\n"}},
+	{"test_acc", 0.9134, {"─────────\n   Test metric     DataLoader 0\n─────────\n  test_acc_epoch    0.9134\n    test_loss        0.31\n"}},
+	{"mAP50", 0.605, {"{'metrics/mAP50(B)': np.float64(0.605), 'metrics/mAP50-95(B)': np.float64(0.446), 'fitness': 0.46}\n"}},
+	{"acc", 0.9, {"{\"step\": 1, \"acc\": 0.5}\n{\"step\": 2, \"acc\": 0.9}\n"}},
+	{"f1", 0.9, {"{'MulticlassAccuracy': tensor(0.9134), 'MulticlassF1Score': tensor(0.9000)}\n"}},
+	{"accuracy", 0.9134, {"{'MulticlassAccuracy': tensor(0.9134, device='cuda:0'), 'MulticlassF1Score': tensor(0.9, device='cuda:0')}\n"}},
+	{"accuracy", 0.9134, {"{'eval_loss': '0.31', 'eval_accuracy': '0.9134', 'epoch': '3'}\n"}},
+	{"accuracy", 0.9134, {"***** eval metrics *****\n  epoch         =        3.0\n  eval_accuracy =     0.9134\n  eval_runtime  = 0:00:03.20\n"}},
+	{"accuracy", 0.9134, {TRAINER}},
+	{"accuracy", 0.9, {"Computing the accuracy of 5000 images\nThe accuracy is 0.9.\nexit 0\n"}},
+	{"loss", 0.3, {"val loss: 0.3\ntrain loss: 0.1\n"}},
+	{"acc", 0.9, {"step 1 acc 0.5\nstep 2 acc 0.7\nFinal acc: 0.9\nbest acc: 0.95\n"}},
+	{"acc", 0.9134, {"acc 0.9134\n" TQDM}},
 	{"acc", 0.2892, {LM_EVAL}},
 	{"acc", 0.2892, {LM_EVAL_JSON}},
 	{"gsm8k", 0.022, {LM_EVAL}},
 	{"metrics/mAP50-95(B)", 0.446, {ULTRALYTICS}},
 	{"Acc@1", 69.922, {TIMM_BATCHES}},
-	{"acc", 0.5, {"", TQDM}},
 	{"acc", 0.8, {"cat: acc 0.9\ndog: acc 0.8\n"}},
 	{"acc", 0.8, {"val_acc: 0.9\ntest_acc: 0.8\n"}},
 	{"acc", 0.99, {"train_acc: 0.99\nDone in 3 s\n"}},
@@ -133,6 +148,9 @@ static const struct example AMBIGUOUS[] = {
 };
 
 static const struct example UNLABELLED[] = {
+	{"acc", 0.3, {"loss: 0.3\n"}},
+	{"acc", 76.1, {"2025-01-31 12:00:01,123 INFO Top-1 is 76.1\n"}},
+	{"acc", -1.5e-5, {"result -1.5e-05"}},
 	{"acc", 12.3, {"0.9134\nDone in 12.3 s\n"}},
 	{"accuracy", 0.9134, {"Computing the accuracy on 5000 images\n0.9134\n"}},
 	{"accuracy", 54, {"Accuracy of the network on the 10000 test images: 54 %\nDone in 12.3 s\n"}},
@@ -172,13 +190,13 @@ START_TEST(the_value_beside_the_name_is_taken)
 }
 END_TEST
 
-START_TEST(a_name_with_several_values_is_ambiguous)
+START_TEST(several_values_or_a_longer_label_make_a_guess)
 {
 	expect(&AMBIGUOUS[_i], METRIC_AMBIGUOUS);
 }
 END_TEST
 
-START_TEST(one_of_several_numbers_without_the_name_is_a_guess)
+START_TEST(a_number_without_the_name_is_a_guess_unless_it_stands_alone)
 {
 	expect(&UNLABELLED[_i], METRIC_UNLABELLED);
 }
@@ -187,7 +205,7 @@ END_TEST
 START_TEST(a_number_without_a_label_is_none_of_several_metrics)
 {
 	ck_assert_int_eq(find(&(struct example){"acc", 0, {"loss: 0.3\n"}}, false).certainty, METRIC_MISSING);
-	ck_assert_int_eq(find(&(struct example){"acc", 0, {"top1 on cuda:0\n", "warning 7\n"}}, true).certainty, METRIC_MISSING);
+	ck_assert_int_eq(find(&(struct example){"acc", 0, {"top1 on 'cuda:0'\n", "warning 7\n"}}, true).certainty, METRIC_MISSING);
 }
 END_TEST
 
@@ -211,8 +229,8 @@ int main(void)
 	TCase *all = tcase_create("printed metrics");
 
 	tcase_add_loop_test(all, the_value_beside_the_name_is_taken, 0, sizeof CERTAIN / sizeof CERTAIN[0]);
-	tcase_add_loop_test(all, a_name_with_several_values_is_ambiguous, 0, sizeof AMBIGUOUS / sizeof AMBIGUOUS[0]);
-	tcase_add_loop_test(all, one_of_several_numbers_without_the_name_is_a_guess, 0, sizeof UNLABELLED / sizeof UNLABELLED[0]);
+	tcase_add_loop_test(all, several_values_or_a_longer_label_make_a_guess, 0, sizeof AMBIGUOUS / sizeof AMBIGUOUS[0]);
+	tcase_add_loop_test(all, a_number_without_the_name_is_a_guess_unless_it_stands_alone, 0, sizeof UNLABELLED / sizeof UNLABELLED[0]);
 	tcase_add_test(all, a_number_without_a_label_is_none_of_several_metrics);
 	tcase_add_test(all, any_beginning_and_any_end_of_an_output_can_be_read);
 	return run_suite(suite_of(all));

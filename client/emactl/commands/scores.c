@@ -28,7 +28,8 @@ struct scored_name {
 	const json_t *row, *scores, *best;
 	const char *profiles[PROFILE_COUNT_MAX];
 	size_t profile_count;
-	double lowest, highest;
+	size_t plotted;         /* the index of the first score in the plots */
+	double lowest, highest; /* of the plots */
 };
 
 static const char *profile_of(const json_t *score)
@@ -59,12 +60,18 @@ static struct scored_name name_read(const char *name, const json_t *row)
 	const json_t *score;
 	size_t i, p;
 
+	/* The untrained step 0 would flatten the plots. */
+	while (step_of(found.best) > 0 && found.plotted < json_array_size(found.scores) &&
+	       step_of(json_array_get(found.scores, found.plotted)) == 0)
+		found.plotted++;
 	json_array_foreach(found.scores, i, score)
 	{
 		for (p = 0; p < found.profile_count && strcmp(found.profiles[p], profile_of(score)) != 0; p++)
 			;
 		if (p == found.profile_count && p < PROFILE_COUNT_MAX)
 			found.profiles[found.profile_count++] = profile_of(score);
+		if (i < found.plotted)
+			continue;
 		found.lowest = fmin(found.lowest, value_of(score));
 		found.highest = fmax(found.highest, value_of(score));
 	}
@@ -92,7 +99,7 @@ static void best_print(const struct scored_name *name)
 /* Draws a profile's scores over the steps. Between two scores the line stays at the earlier one. */
 static void profile_plot(const struct scored_name *name, const char *profile)
 {
-	const json_int_t first = step_of(json_array_get(name->scores, 0));
+	const json_int_t first = step_of(json_array_get(name->scores, name->plotted));
 	const json_int_t last = step_of(json_array_get(name->scores, json_array_size(name->scores) - 1));
 	const double span = name->highest - name->lowest;
 	struct formatted highest = format_real(name->highest, 4), lowest = format_real(name->lowest, 4);
@@ -107,7 +114,7 @@ static void profile_plot(const struct scored_name *name, const char *profile)
 		/* The lowest score gets some height, too, so that it is seen. */
 		const double height = 0.05 + 0.95 * (value_of(score) - name->lowest) / span;
 
-		if (strcmp(profile_of(score), profile) != 0)
+		if (i < name->plotted || strcmp(profile_of(score), profile) != 0)
 			continue;
 		for (int column = (int)(share * (PLOT_COLUMNS - 1) + 0.5); column < PLOT_COLUMNS; column++)
 			plot.heights[column] = isfinite(height) ? height : 0;

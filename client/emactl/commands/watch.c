@@ -385,9 +385,14 @@ static int options_read(struct watch *watch, uint64_t *ret_every, uint64_t *ret_
 static int watch_run(struct emactl *emactl)
 {
 	struct watch watch = {
-		.emactl = emactl, .keep = 1, .directory = emactl->values[WATCH_DIR] ? emactl->values[WATCH_DIR] : ".",
-		/* With --score a version stays on disk, so that there is time to evaluate one profile after the other. */
+		.emactl = emactl,
+		.keep = 1,
+		.directory = emactl->values[WATCH_DIR] ? emactl->values[WATCH_DIR] : ".",
+		/* With --score a version stays on disk, so that there is time to evaluate one profile after the other.
+		 */
 		.versions.takes_profiles = emactl->values[WATCH_SCORE] != NULL,
+		.versions.awaits_run = emactl->values[WATCH_EVERY] != NULL,
+		.versions.takes_last = true,
 	};
 	uint64_t every = 1, until = UINT64_MAX;
 	struct reason reason = {""};
@@ -426,8 +431,8 @@ const struct command COMMAND_WATCH = {
 	.text = "Prints a line for each new version of an EMA until you interrupt it: its step, version and updates, the\n"
 		"decay of its last update, the drift (how far the weights were from the EMA), the lag (snapshots that\n"
 		"wait to be averaged), and how many versions it MISSED in between. The daemon reports each version, so\n"
-		"nothing is polled. Restarts of the daemon do not stop it. With --timeout it may be started before the\n"
-		"training job: it waits that long for the daemon and the model.\n"
+		"nothing is polled. Restarts of the daemon do not stop it. With --every or --timeout it may be started\n"
+		"before the training job: it waits for the daemon and the model, at most as long as --timeout says.\n"
 		"\nWith --exec COMMAND it runs a shell command for each due version instead. In the command, {file} is\n"
 		"replaced by a safetensors file of the EMA, which does not change while the command runs. {step},\n"
 		"{version}, {model} and {profile} are replaced by their values. emactl inserts each value as text, also\n"
@@ -439,18 +444,18 @@ const struct command COMMAND_WATCH = {
 		"profile.\n"
 		"\nWith --like BASE it writes complete Hugging Face directories instead, as 'emactl export --like' does.\n"
 		"{dir} and EMAD_DIR are the whole path of the directory, which is called MODEL.PROFILE.STEP.\n"
-		"\nWith --score NAME the value beside NAME in the command's output becomes a score of the version. It may be\n"
-		"JSON at any depth, a Python dict, 'NAME: 0.9', 'NAME=0.9', or a row or column of a table, on standard\n"
-		"output or standard error. Of running values the last counts. TASK/NAME picks one row or key of several, as\n"
-		"hellaswag/acc does. If the command prints only one number, that needs no label. If emactl has to guess, a\n"
+		"\nWith --score NAME a number in the command's standard output or standard error becomes a score of the\n"
+		"version. Certain are JSON or a dict with the key NAME, a lone number, and exactly one number that is labelled\n"
+		"NAME and nothing else: 'NAME: 0.9', 'NAME=0.9', or in a table. TASK/NAME picks one row or key of several, as\n"
+		"hellaswag/acc does. A progress display that redraws itself is one line. Anything else is a guess: one\n"
 		"warning shows the line and the number. Repeat --score for several metrics.\n"
-		"\nNAME=min or NAME=max says which direction is better; otherwise emactl goes by the name, and says so. The\n"
+		"\nNAME=min or NAME=max says which direction is better; otherwise emactl goes by the name. The\n"
 		"best version stays on the daemon's disk: see 'emactl scores' and 'emactl export --best'. Each version is\n"
 		"written there before the command starts, so that an evaluation may take hours. MODEL:ema,raw evaluates each\n"
 		"version in both profiles, one after the other.\n"
 		"\nA version is due when its step reaches the next multiple of --every. At the start, the newest version is\n"
 		"due if its step is such a multiple. If training rolls back to an earlier step, the steps after it are\n"
-		"due again.\n"
+		"due again. The last version of a run that has ended is always due; emactl then waits for the run to resume.\n"
 		"\nCtrl-C interrupts the command (SIGINT) and waits for it to exit. A second Ctrl-C kills it.\n"
 		"\nJSON: one object a line, with event: \"version\" has model, profile, step, version, updates, decay,\n"
 		"drift, lag, published_us, missed; \"run\" has model, profile, step, version, file, exit (null when a\n"

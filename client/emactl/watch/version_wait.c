@@ -8,6 +8,7 @@
 #include "client/emactl/requests/fields.h"
 #include "client/emactl/tensors/model_or_file.h"
 
+#include <inttypes.h>
 #include <string.h>
 #include <time.h>
 
@@ -133,14 +134,17 @@ static bool is_absent(int code)
 
 int version_wait_begin(struct version_wait *versions, const struct emactl *emactl, uint64_t every, uint64_t until)
 {
-	const int64_t deadline_ms = wait_deadline(emactl->is_timeout_given ? emactl->timeout_ms : 0);
+	const int64_t deadline_ms = wait_deadline(emactl->is_timeout_given ? emactl->timeout_ms
+						  : versions->awaits_run   ? -1
+									   : 0);
 	struct emad_view_info info = {0};
 	int code, status, told = 0;
 
 	versions->emactl = emactl;
+	versions->given_step = UINT64_MAX;
 	while (is_absent(code = model_find(versions, &info, &status)) && wait_left_ms(deadline_ms) > 0) {
 		if (code != told)
-			output_note(emactl, "%s; waiting for it", emad_error());
+			output_note(emactl, "%s; waiting for it to appear", emad_error());
 		told = code;
 		pause_ms(RETRY_MS);
 		if (output_is_broken())
@@ -178,20 +182,74 @@ static int absence_judge(struct version_wait *versions, int code)
 	return output_error(versions->emactl, code, "model '%s' or its profile has been removed", versions->model);
 }
 
+/* Whether a trainer has the model, or is expected back after a restart of the daemon. */
+static bool is_trained(const struct version_wait *versions, const json_t *row)
+{
+	const char *state = json_string_value(json_object_get(row, "state"));
+	json_t *shown = NULL, *rank;
+	json_error_t complaint;
+	bool is_awaited = false;
+	char *json = NULL;
+	size_t i;
+
+	if (json_integer_value(json_object_get(row, "ranks_attached")) > 0)
+		return true;
+	/* Only show knows who is expected back. It would load a model from disk, which has no trainer anyway. */
+	if (state && strcmp(state, "memory") == 0 &&
+	    emad_show_json(versions->client, versions->model, versions->emactl->timeout_ms, &json) == 0)
+		shown = fields_parse(json, &complaint);
+	emad_free(json);
+	json_array_foreach(json_object_get(shown, "ranks"), i, rank)
+	{
+		is_awaited |= json_is_true(json_object_get(rank, "attached"));
+	}
+	json_decref(shown);
+	return is_awaited;
+}
+
+/* Makes the last version of a run due, and then says that the run has ended. */
+static void end_judge(struct version_wait *versions, const json_t *row, uint64_t step)
+{
+	if (is_trained(versions, row)) {
+		versions->end = END_NONE;
+	} else if (versions->end == END_NONE || versions->end_step != step) {
+		versions->end = END_SUSPECTED;
+		versions->end_step = step;
+	} else if (versions->given_step != step) {
+		versions->end = END_CERTAIN;
+		versions->due.step = step;
+	} else if (versions->end != END_TOLD) {
+		versions->end = END_TOLD;
+		output_note(versions->emactl, "%s has ended at step %" PRIu64 "; waiting for it to resume",
+			    versions->model, step);
+	}
+}
+
+/* Notices what no request for a later step would: that training has gone back, or has ended. */
+static void run_look(struct version_wait *versions)
+{
+	json_t *row = model_ask(versions);
+	const json_t *value = json_object_get(row, "step");
+	const uint64_t step = (uint64_t)json_integer_value(value);
+
+	if (json_is_integer(value) && emad_due_see(&versions->due, step))
+		output_note(versions->emactl, "training was rolled back to step %" PRIu64, step);
+	if (json_is_integer(value) && versions->takes_last)
+		end_judge(versions, row, step);
+	else
+		versions->end = END_NONE;
+	json_decref(row);
+}
+
 /* Decides what it means that there was no view. 0: go on waiting. */
 static int failure_judge(struct version_wait *versions, int code)
 {
-	json_t *row, *step;
+	json_t *row;
 	bool is_there;
 
 	switch (code) {
 	case EMAD_ETIMEOUT:
-		row = model_ask(versions);
-		step = json_object_get(row, "step");
-		if (json_is_integer(step) && emad_due_see(&versions->due, (uint64_t)json_integer_value(step)))
-			output_note(versions->emactl, "training was rolled back to step %" JSON_INTEGER_FORMAT,
-			            json_integer_value(step));
-		json_decref(row);
+		run_look(versions);
 		return 0;
 	case EMAD_ENOMODEL:
 	case EMAD_ENOPROFILE:
@@ -219,10 +277,13 @@ static int failure_judge(struct version_wait *versions, int code)
 
 int version_wait_next(struct version_wait *versions, struct emad_view **ret_view)
 {
+	struct emad_view_info info;
 	int code, status = 0;
 
 	while (!status) {
-		code = facts_open(versions, 0, versions->due.step, SLICE_MS, ret_view);
+		const bool is_ending = versions->end == END_SUSPECTED || versions->end == END_CERTAIN;
+
+		code = facts_open(versions, 0, versions->due.step, is_ending ? RETRY_MS : SLICE_MS, ret_view);
 		if (code == 0)
 			break;
 		status = failure_judge(versions, code);
@@ -232,6 +293,8 @@ int version_wait_next(struct version_wait *versions, struct emad_view **ret_view
 	}
 	if (status)
 		return status;
+	if (emad_view_info(*ret_view, &info) == 0)
+		versions->given_step = info.step;
 	/* The daemon may have been started anew while a command ran, without anybody noticing. */
 	versions->instance = instance_ask(versions);
 	if (versions->is_waiting_told)

@@ -349,7 +349,8 @@ class Client(Connection):
             model: The model's name.
             profile: By default the model's first. With score=True also several, as ["ema", "raw"]: each version comes once in each.
             every: A version is due when its step has reached a new multiple of this number; at the start also the newest version, if it
-                is of such a step. If several become due while the loop is busy, the newest is next.
+                is of such a step. If several become due while the loop is busy, the newest is next. The last version of a run that
+                has ended is always due; the loop then waits for the run to resume.
             until_step: End after a version of this step or a later one.
             timeout: Seconds to wait for each version, also before training has begun. By default there is no limit.
             dtype: As for view.

@@ -1,12 +1,14 @@
 """Following the versions of a model: what Client.watch does.
 
 The daemon does the waiting: it answers a request for a step when there is such a version. The request is repeated after each
-SLICE_SECONDS. In between follow() looks at the newest step, so that it notices a training that went back, and Ctrl-C.
+SLICE_SECONDS. In between follow() looks at the newest step, so that it notices a training that went back or has
+ended, and Ctrl-C.
 """
 
 from __future__ import annotations
 
 import contextlib
+import logging
 import time
 from ctypes import byref
 from typing import Any, Callable, Dict, Iterator, List, Optional, Sequence, Tuple, Union
@@ -23,7 +25,32 @@ from ._warn import warn
 SLICE_SECONDS = 10.0
 RETRY_SECONDS = 0.5
 
+_log = logging.getLogger("emad")
 _NO_END = 2**64 - 1
+
+
+class _End:
+    """Makes the last version of a run due, whatever its step is, and then says that the run has ended."""
+
+    def __init__(self) -> None:
+        self.taken: Optional[int] = None
+        """The step of the version that was yielded last."""
+        self._step: Optional[int] = None  # at which the run was last seen without a trainer
+        self._is_told = False
+
+    @property
+    def is_near(self) -> bool:
+        return self._step is not None and not self._is_told
+
+    def see(self, model: str, step: Optional[int], due: CDue) -> None:
+        """step: the newest, if no trainer is connected. One may push without a connection, so the step must be seen twice."""
+        if step is None or step != self._step:
+            self._step, self._is_told = step, False
+        elif step != self.taken:
+            due.step = step
+        elif not self._is_told:
+            self._is_told = True
+            _log.warning("'%s' has ended at step %d; waiting for it to resume", model, step)
 
 
 def follow(
@@ -58,11 +85,12 @@ def follow(
     def open_due(left: float) -> View:
         return view_of(model, first, min_step=due.step, timeout=left, **options)
 
-    is_more = True
+    is_more, end = True, _End()
     while is_more:
-        view, instance = _next(open_due, daemons, model, due, instance, timeout)
+        view, instance = _next(open_due, daemons, model, due, instance, timeout, end)
         if is_scored and not _keep(view):
             continue
+        end.taken = view.step
         is_more = library.emad_due_take(byref(due), view.step) != 0
         for other in (*others, None):
             with contextlib.closing(view):
@@ -118,12 +146,16 @@ def _next(
     due: CDue,
     instance: Optional[List[int]],
     timeout: Optional[float],
+    end: _End,
 ) -> Tuple[View, Optional[List[int]]]:
     """The next due version, and the instances of the daemons that it is from."""
     deadline = None if timeout is None else time.monotonic() + timeout
     failure: Optional[Exception] = None
+    is_first = True
     while True:
-        left = SLICE_SECONDS if deadline is None else min(SLICE_SECONDS, max(0.0, deadline - time.monotonic()))
+        # A loop that starts after its run should not wait long for the last version.
+        seconds = min(SLICE_SECONDS, RETRY_SECONDS) if is_first or end.is_near else SLICE_SECONDS
+        left, is_first = seconds if deadline is None else min(seconds, max(0.0, deadline - time.monotonic())), False
         try:
             return open_due(left), _instances_if_there(daemons)
         except (AwayError, ShutdownError, NoVersionError, RevokedError, BusyError, EmadTimeoutError) as error:
@@ -137,7 +169,7 @@ def _next(
         if deadline is not None and time.monotonic() >= deadline:
             raise failure
         if isinstance(failure, EmadTimeoutError):
-            _look(daemons, model, due)
+            _look(daemons, model, due, end)
         else:
             time.sleep(RETRY_SECONDS)
 
@@ -153,11 +185,23 @@ def _instances_if_there(daemons: Sequence[Connection]) -> Optional[List[int]]:
         return None
 
 
-def _look(daemons: Sequence[Connection], model: str, due: CDue) -> None:
+def _look(daemons: Sequence[Connection], model: str, due: CDue, end: _End) -> None:
     rows = [_row(daemon, model) for daemon in daemons]
     steps = [row["step"] for row in rows if row is not None and row["step"] is not None]
     if len(steps) == len(rows):
         _library.load().emad_due_see(byref(due), min(steps))
+    has_ended = len(steps) == len(rows) and len(set(steps)) == 1 and not any(map(_is_trained, daemons, rows))
+    end.see(model, steps[0] if has_ended else None, due)
+
+
+def _is_trained(daemon: Connection, row: Any) -> bool:
+    """Whether a trainer has the model, or is expected back after a restart of the daemon."""
+    if row["ranks_attached"] or row.get("state") != "memory":  # show would load a model from disk
+        return bool(row["ranks_attached"])
+    try:
+        return any(rank["attached"] for rank in daemon.show(row["model"])["ranks"])
+    except (AwayError, ShutdownError, NoModelError, EmadTimeoutError):
+        return True
 
 
 def _row(daemon: Connection, model: str) -> Optional[Dict[str, Any]]:

@@ -6,7 +6,7 @@ import select
 import signal
 import subprocess
 import threading
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 from conftest import WAIT_SECONDS
@@ -129,6 +129,42 @@ def test_a_watch_may_be_started_before_the_training(emactl, own_daemon, there):
         for process in (seen.process, told.process):
             process.kill()
             process.communicate()
+
+
+@pytest.mark.long
+def test_an_evaluator_waits_for_its_run_and_takes_the_last_version(watch, daemon, name, tmp_path):
+    def told(words):
+        return words in seen.process.stderr.readline().decode()
+
+    seen = watch(name, "--every", 50, "--dir", tmp_path, "--exec", "true", "--until-step", 200)
+    assert told("waiting for it to appear")
+    training = Trainer(daemon.url, name)
+    training.push(50)
+    while not seen.line().startswith("step 50,"):  # step 0 may come first
+        pass
+    training.push(73)
+    training.close()
+    assert seen.line().startswith("step 73,") and told("has ended at step 73; waiting for it to resume")
+    afterwards = watch(name, "--every", 50, "--json")
+    assert afterwards.object()["step"] == 73
+    training = Trainer(daemon.url, name)
+    training.push(200)
+    training.close()
+    assert seen.line().startswith("step 200,") and seen.end()[0] == 0
+
+
+def test_python_yields_the_last_version_once(client, trainer, name, caplog):
+    trainer.push(73)
+    trainer.close()
+    views = client.watch(name, every=50, timeout=WAIT_SECONDS)
+    assert next(views).step == 73
+    with ThreadPoolExecutor() as pool:
+        coming = pool.submit(lambda: next(views).step)
+        while "has ended at step 73" not in caplog.text:
+            assert not wait([coming], 0.05).done
+        with client.trainer(name, trainer.state, profiles={"ema": "constant:decay=0.5"}) as resumed:
+            resumed.push(100, trainer.state)
+            assert coming.result() == 100
 
 
 def test_watching_what_is_not_there_is_refused_at_once(watch, trainer, name):

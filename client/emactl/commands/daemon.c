@@ -74,7 +74,8 @@ static const struct field STATUS_FACTS[] = {
 	{"workers", "workers", FIELD_INTEGER, TABLE_PLAIN},
 	{"kernel", "kernel", FIELD_TEXT, TABLE_PLAIN},
 	{"requests waiting", "waiting", FIELD_INTEGER, TABLE_PLAIN},
-	{"models", "models", FIELD_INTEGER, TABLE_PLAIN},
+	{"models", "listed", FIELD_INTEGER, TABLE_PLAIN},
+	{"models in memory", "models", FIELD_INTEGER, TABLE_PLAIN},
 	{"memory", "memory_bytes", FIELD_BYTES, TABLE_PLAIN},
 	{"memory limit", "memory_bytes_max", FIELD_BYTES, TABLE_PLAIN},
 };
@@ -196,12 +197,17 @@ static int status_print(const struct emactl *emactl, const json_t *answer)
 
 static int status_run(struct emactl *emactl)
 {
-	json_t *answer;
+	json_t *answer, *list;
 	int status;
 
 	status = ask_json(emactl, emad_status_json, &answer);
 	if (status)
 		return status;
+	/* The daemon's status counts only the models in memory. */
+	if (!emactl->is_json && ask_json(emactl, emad_list_json, &list) == 0) {
+		json_object_set(answer, "listed", json_object_get(list, "models"));
+		json_decref(list);
+	}
 	status = status_print(emactl, answer);
 	json_decref(answer);
 	return status;
@@ -216,7 +222,7 @@ const struct command COMMAND_STATUS = {
 		"\nMemory is the sum that 'emactl list' shows for all models, and room for one snapshot of each\n"
 		"disconnected trainer.\n"
 		"\nJSON: the daemon's answer as one object: agent, pid, instance, uptime_ms, runtime_dir, state_dir,\n"
-		"segments_dir, http_listen, workers, kernel, connections, waiting, models, memory_bytes,\n"
+		"segments_dir, http_listen, workers, kernel, connections, waiting, models (in memory), memory_bytes,\n"
 		"memory_bytes_max, counters; users, whose models these are: uid (null: none), owner_token (a token that\n"
 		"maps to no user), models, memory_bytes (what their registrations have allocated); left_on_disk, models\n"
 		"that could not be loaded from disk: model, error; state_dir_error, why the models on disk cannot be\n"

@@ -3,9 +3,11 @@
  */
 #include "client/emactl/emactl.h"
 
+#include "client/emactl/commands/list_terminal.h"
 #include "client/emactl/requests/ask.h"
 
 #include <stdio.h>
+#include <unistd.h>
 
 #define COUNT_OF(array) (sizeof(array) / sizeof((array)[0]))
 
@@ -87,6 +89,8 @@ static int list_print(const struct emactl *emactl, const json_t *answer)
 	}
 	json_array_foreach(models, i, model)
 		list_mark(model);
+	if (isatty(STDOUT_FILENO))
+		return memory_error(emactl, list_terminal_print(emactl, models));
 	return memory_error(emactl, fields_print_rows(models, LIST_FACTS, COUNT_OF(LIST_FACTS), emactl->is_colour,
 	                                              stdout));
 }
@@ -120,12 +124,14 @@ const struct command COMMAND_LIST = {
 		"  LEASES     readers that have a version open\n"
 		"  REFUSED    snapshots that the guards rejected\n"
 		"  UPDATED    how long ago the newest version was published\n"
-		"With --quiet it prints only the names.\n"
+		"On a terminal, active runs come first, BEST is the best value of each run's first score, and columns that\n"
+		"do not fit are left out; 'emactl list | less -S' has them all. With --quiet it prints only the names.\n"
 		"\nJSON: one object a line: model, profiles, profiles_without_version, tensors, parameters, payload_bytes,\n"
 		"memory_bytes, owner (uid; null: none), owner_token (a token that maps to no user), unnamed, world,\n"
 		"ranks_attached, step, updates, version, lag, last_update_us (since 1970), leases, refused; state\n"
 		"(memory; disk; aside: only archived runs exist), error (why it cannot be read from disk), disk_bytes and\n"
-		"aside_bytes (null: the daemon keeps nothing on disk), aside_us (since 1970).\n",
+		"aside_bytes (null: the daemon keeps nothing on disk), aside_us (since 1970), best (name, value and step\n"
+		"of the first score; null: there is none).\n",
 	.examples = "  emactl list\n"
 		    "  emactl list --quiet | while read -r m; do emactl export \"$m\" -o \"${m##*/}\"; done\n"
 		    "  emactl list --json | jq -r 'select(.refused > 0).model'\n",
@@ -340,9 +346,13 @@ static json_t *lengths_collect(const json_t *profiles)
 	const json_t *profile;
 	size_t i;
 
-	json_array_foreach(profiles, i, profile) if (json_is_integer(json_object_get(profile, "length")))
-		json_object_set(lengths, json_string_value(json_object_get(profile, "name")),
-				json_object_get(profile, "length"));
+	json_array_foreach(profiles, i, profile)
+	{
+		json_t *length = json_object_get(profile, "length");
+
+		if (json_is_integer(length))
+			json_object_set(lengths, json_string_value(json_object_get(profile, "name")), length);
+	}
 	return lengths;
 }
 

@@ -19,6 +19,7 @@
 #include <inttypes.h>
 #include <stdio.h>
 #include <string.h>
+#include <unistd.h>
 
 enum {
 	POSTHOC_STD,
@@ -65,6 +66,7 @@ static void notes_print(const struct emactl *emactl, const struct emad_sum *sum)
 static int posthoc_report(const struct emactl *emactl, const struct posthoc *posthoc, const struct sum_report *report)
 {
 	const struct emad_sum *sum = report->sum;
+	bool is_brief;
 	int status;
 
 	if (emactl->is_json)
@@ -74,10 +76,13 @@ static int posthoc_report(const struct emactl *emactl, const struct posthoc *pos
 			"error", answer_real(sum->error), "later", answer_number(sum->later_count)), report, true));
 	if (emactl->is_quiet && report->file)
 		return 0;
-	status = sum_report_table(emactl, report, true);
+	/* The weights of hundreds of files would bury the result. */
+	is_brief = report->file && isatty(STDOUT_FILENO);
+	status = is_brief ? 0 : sum_report_table(emactl, report, true);
 	if (status || emactl->is_quiet)
 		return status;
-	putchar('\n');
+	if (!is_brief)
+		putchar('\n');
 	if (report->file) {
 		table_write_safe(stdout, report->file);
 		printf(": %s, ", format_bytes(sum->file_bytes).text);
@@ -177,7 +182,7 @@ const struct command COMMAND_POSTHOC = {
 		"far, from 0.001 to 0.2886, which is the plain mean.\n"
 		"\nPrints the weight of each snapshot, and the error: how far the sum is from the wanted EMA, as a fraction\n"
 		"of it. If the error is more than a few percent, you need more snapshots. Large models take no more\n"
-		"memory than small ones. FILEs may be directories.\n"
+		"memory than small ones. FILEs may be directories. A terminal gets the weights only with --dry-run.\n"
 		"\nJSON: one object: model (null with --files), std, error, later (snapshots after the step, which are\n"
 		"skipped), step, file (null when none was written), file_bytes, elapsed_us, parts (file, profile, step,\n"
 		"std, weight; oldest first).\n",

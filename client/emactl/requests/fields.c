@@ -236,7 +236,8 @@ static bool kind_is_right(enum field_kind kind)
 	return kind == FIELD_INTEGER || kind == FIELD_COUNT || kind == FIELD_BYTES || kind == FIELD_RANKS;
 }
 
-int fields_print_rows(const json_t *rows, const struct field *fields, size_t field_count, bool is_colour, FILE *stream)
+int fields_print_fitted(const json_t *rows, const struct field *fields, size_t field_count,
+			const struct fields_look *look)
 {
 	struct table_column columns[FIELD_COLUMN_COUNT_MAX];
 	const uint64_t now_us = fields_now_us();
@@ -258,9 +259,17 @@ int fields_print_rows(const json_t *rows, const struct field *fields, size_t fie
 			table_cell(table, field_style(row, &fields[column]), "%s", text);
 		}
 	}
-	status = table_print(table, stream, is_colour);
+	if (look->width > 0)
+		table_fit(table, 0, look->needed_count, look->width);
+	status = table_print(table, look->stream, look->is_colour);
 	table_destroy(table);
 	return status;
+}
+
+int fields_print_rows(const json_t *rows, const struct field *fields, size_t field_count, bool is_colour, FILE *stream)
+{
+	return fields_print_fitted(rows, fields, field_count,
+				   &(struct fields_look){.stream = stream, .is_colour = is_colour});
 }
 
 int fields_print_object(const json_t *object, const struct field *fields, size_t field_count, bool is_colour, FILE *stream)

@@ -50,6 +50,17 @@ void field_text(const json_t *object, const struct field *field, uint64_t now_us
  */
 int fields_print_rows(const json_t *rows, const struct field *fields, size_t field_count, bool is_colour, FILE *stream);
 
+struct fields_look {
+	FILE *stream;
+	bool is_colour;
+	size_t width;        /* of a line; 0: any */
+	size_t needed_count; /* the first column is shortened so that so many fit; later ones may be left out */
+};
+
+/* As fields_print_rows, within a width. */
+int fields_print_fitted(const json_t *rows, const struct field *fields, size_t field_count,
+			const struct fields_look *look);
+
 /* Prints one object as lines of name and value. */
 int fields_print_object(const json_t *object, const struct field *fields, size_t field_count, bool is_colour,
                         FILE *stream);

@@ -112,15 +112,23 @@ def record(release):
     names["removed"] = {"current": None, "archived": [train("removed", 600, range(1, 5), marks=[4])]}
     client.remove("removed")
 
-    train("rolled-back", 700, range(1, 9), profiles=WITH_SNAPSHOTS)
+    later = train("rolled-back", 700, range(1, 9), profiles=WITH_SNAPSHOTS)
     client.rollback("rolled-back", 4)
     names["rolled-back"] = {"current": train("rolled-back", 750, range(5, 7), profiles=WITH_SNAPSHOTS, start_step=4)}
+    if client.history("rolled-back").get("archived"):
+        names["rolled-back"]["archived"] = [later]
 
     if release.has_scores:
         saved = train("resumed", 800, range(1, 5), scores={2: 0.5})
         abandoned = train("resumed", 800, range(5, 9), scores={7: 0.9}, start_step=4)
         resumed = train("resumed", 850, range(5, 7), scores={6: 0.4}, start_step=4, rewind="restore", seed=saved)
         names["resumed"] = {"current": resumed, "archived": [abandoned]}
+    if (release.state / "snapshot-labels").exists():
+        saved = train("branched", 1200, range(1, 5), profiles=WITH_SNAPSHOTS, scores={2: 0.5})
+        abandoned = train("branched", 1200, range(5, 13), profiles=WITH_SNAPSHOTS, scores={7: 0.9}, start_step=4)
+        options = {"start_step": 4, "rewind": "restore", "seed": saved}
+        resumed = train("branched", 1250, range(5, 9), profiles=WITH_SNAPSHOTS, scores={7: 0.6}, **options)
+        names["branched"] = {"current": resumed, "archived": [abandoned]}
     if release.has_unnamed:
         names["unnamed"] = {"current": train("unnamed", 900, range(1, 4), unnamed=True)}
 
@@ -150,8 +158,9 @@ def main(tree, commit):
         finally:
             release.process.kill()
         with tarfile.open(HERE / f"{commit}.tar.gz", "w:gz") as archive:
-            for part in ("checkpoints", "snapshots"):
-                archive.add(release.state / part, part, filter=anonymous)
+            for part in ("checkpoints", "snapshots", "snapshot-labels"):
+                if (release.state / part).exists():
+                    archive.add(release.state / part, part, filter=anonymous)
     lines = ",\n".join(f"{json.dumps(name)}: {json.dumps(runs)}" for name, runs in names.items())
     (HERE / f"{commit}.json").write_text(f"{{\n{lines}\n}}\n")
 

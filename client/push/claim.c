@@ -65,6 +65,8 @@ static void register_request(struct registration *registration, struct request *
 		request->profiles.items[i] = text_of(registration->profiles[i]);
 	if (registration->profile_count > 0)
 		request->present |= REQUEST_HAS(profiles);
+	if (registration->lineage)
+		request_set(request, lineage, text_of(registration->lineage));
 	if (registration->unnamed)
 		request_set(request, unnamed, true);
 	if (registration->first_step_bytes || registration->fills_ahead) /* 0 for an accelerator, which has them in memory of its own */
@@ -80,6 +82,8 @@ static void register_request(struct registration *registration, struct request *
 
 static void registered(struct registration *registration, const struct reply *reply)
 {
+	free(registration->lineage);
+	registration->lineage = NULL;
 	registration->claim = REGISTERED;
 	registration->rewind = EMAD_REWIND_REFUSE;
 	registration->epoch = reply->epoch;

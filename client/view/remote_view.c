@@ -56,7 +56,7 @@ static int lease_answer(const struct reply *reply, struct reading *reading, stru
 		.image_bytes = reply->region_bytes,
 		.fd = -1,
 	};
-	reading->average_id = reply->average_id;
+	reading->average_id = reply->branch ? reply->branch : reply->average_id;
 	reading->header_bytes = reply->header_bytes;
 	return 0;
 }

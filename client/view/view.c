@@ -155,7 +155,7 @@ static int view_lease(struct emad_view *view, struct emad_client *client, const 
 		code = facts_take(view, &answer.reply, reason);
 	if (code == 0 && answer.body_bytes > 0)
 		code = safetensors_parse_excerpt(answer.body, answer.body_bytes, view->region_bytes, &view->tensors, reason);
-	view->average_id = answer.reply.average_id;
+	view->average_id = answer.reply.branch ? answer.reply.branch : answer.reply.average_id;
 	client_answer_finish(&answer);
 	return code;
 }

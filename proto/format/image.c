@@ -223,6 +223,18 @@ int image_header_write(const struct image *image, uint8_t *region, const struct 
 	return 0;
 }
 
+uint64_t image_branch(const uint8_t *header, size_t header_bytes)
+{
+	/* Inside another string the quotes would be escaped, and a tensor of this name would be followed by a brace. */
+	static const char key[] = "\"" IMAGE_BRANCH_KEY "\":\"";
+	const uint8_t *at = memmem(header, header_bytes, key, sizeof key - 1);
+	char digits[17] = "";
+
+	if (at && (size_t)(header + header_bytes - at) >= sizeof key - 1 + sizeof digits)
+		memcpy(digits, at + sizeof key - 1, sizeof digits - 1);
+	return strtoull(digits, NULL, 16);
+}
+
 uint64_t image_header_end(const uint8_t *region, uint64_t data_offset)
 {
 	const uint8_t *brace = memrchr(region, '}', data_offset);

@@ -69,7 +69,7 @@ struct text_list {
 	X(TEXT, dtype, "floating-point values that are wider travel in this one: F32, BF16, ...")                      \
 	X(BOOL, unnamed, "nobody chose the model's name: it may give way where another model needs room")              \
 	X(TEXT, token, "what the operator has given the client to be known by")                                       \
-	X(U64, average_id, "identity of the average that the sender has registered for before, or has read")              \
+	X(U64, average_id, "identity of the average that the sender has registered for before, or has read, or its branch") \
 	X(U64, average_step, "newest step of that average as the sender knows it")                                    \
 	X(U64, average_epoch, "epoch of that registration: of two trainers the newer one continues")                     \
 	X(TEXT, engine, "host and port of an inference engine, as gpu1:30000")                                        \
@@ -87,6 +87,7 @@ struct text_list {
 	X(BOOL, scores_only, "the JSON needs no other member than `scores`")                                          \
 	X(U64, published_us, "when the version was published, as its reader was told")                                \
 	X(U64, version, "number of the version, as its reader was told")                                              \
+	X(TEXT, lineage, "the branches in the past of the averages that the trainer is about to seed; may be empty")  \
 	X(U64, first_step, "bytes that the rank takes for its first step besides: gradients, and what the optimizer keeps") \
 	X(TEXT, asker, "process of a training that waits for a name, and its host, as 4711 on gpu1")                   \
 	X(U64, run, "id of the archived run to bring back or to remove")                                              \
@@ -138,6 +139,7 @@ struct text_list {
 	X(U64, published_us, "when the version was published: microseconds since 1970")                                \
 	X(U64, average_id, "identity of the average that is registered for, or read: a random number kept with it")       \
 	X(TEXT, recognized, "what the weights are to the average: nothing, no, first, earlier or newest")             \
+	X(U64, branch, "with the step, names the version that is read; 0: not known")                                 \
 	X(BOOL, best, "the score is the best of its name")                                                            \
 	X(TEXT, work, "what the daemon is doing for the request; only in a progress report")                          \
 	X(U64, done_bytes, "how much of that work is done")                                                           \

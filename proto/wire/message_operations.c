@@ -21,7 +21,7 @@ const struct message_operation message_operations[OPERATION_COUNT] = {
 		.required = HAS(model) | HAS(client) | HAS(sequence) | HAS(rank) | HAS(world),
 		.optional = HAS(profiles) | HAS(resume) | HAS(start_step) | HAS(stride) | HAS(rewind) | HAS(policy) | HAS(guards) |
 			    HAS(attributes) | HAS(unnamed) | HAS(average_id) | HAS(average_step) | HAS(average_epoch) |
-			    HAS(first_step) | HAS(agent),
+			    HAS(first_step) | HAS(lineage) | HAS(agent),
 		.waits_for = WAITS_FOR_CHANGE,
 		.text = "claim a rank of a model; body: the manifest",
 	},

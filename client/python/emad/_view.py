@@ -249,7 +249,6 @@ class View(Mapping):
 
         A MetricWarning reports what is not stored, and the other metrics still are: a value that is no number, a version that was
         rolled back or is of another run by now, or a best version that has left memory, which watch(..., score=True) prevents.
-        If you restore another branch of the run while a version is evaluated, the daemon can only tell while that version is on disk.
 
         Args:
             scores: Numbers by their names, which may be any printable text of up to 128 bytes.

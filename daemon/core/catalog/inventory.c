@@ -176,12 +176,11 @@ int run_summary_make(const struct generation *manifest, struct run_summary *ret_
 		.world = manifest->world,
 		.tensor_count = manifest->manifest->tensor_count,
 		.profile_count = manifest->profile_count,
-		.rewound_count = metadata->rewound_count,
+		.lineage = metadata->lineage,
 	};
 
 	summary.run.id = average_id_of(summary.run.id, manifest->model);
 	summary.run.origin = average_id_of(summary.run.origin, manifest->model);
-	memcpy(summary.rewound, metadata->rewound, sizeof summary.rewound);
 	for (uint32_t t = 0; t < summary.tensor_count; t++) {
 		const struct tensor *tensor = &manifest->manifest->tensors[t];
 

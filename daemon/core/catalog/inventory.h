@@ -26,7 +26,6 @@
 
 struct generation;
 
-#define NO_STEP UINT64_MAX
 #define NO_RUN UINT64_MAX /* the id in the label of snapshot= files that belong to no run */
 
 struct run_identity {
@@ -51,8 +50,7 @@ struct run_summary {
 	uint32_t profile_count;
 	char profiles[PROFILE_COUNT_MAX][PROFILE_NAME_BYTES_MAX + 1];
 	uint64_t snapshot_steps[PROFILE_COUNT_MAX]; /* of each profile's newest snapshot= file, or NO_STEP */
-	uint32_t rewound_count;
-	struct rewound rewound[REWOUND_COUNT_MAX];
+	struct lineage lineage;
 	size_t kept_count, best_count;
 	struct kept_version *kept; /* owned */
 	struct best_score *best;   /* owned; one for each name of a score */

@@ -206,6 +206,8 @@ static void publish(struct service *service, const struct instant *now, struct l
 
 	generation_slot_write(generation, slot);
 	saved_state_restore(model, generation);
+	/* A crash may have lost later steps of this branch. */
+	facts_fork(&model->facts, &service->host, model->facts.step, 0);
 	update_continue(&model->update, generation->version);
 	on_disk_take_checkpoint(model, generation->version, generation->step, now->monotonic_ms);
 	on_disk_take_files(model, generation);

@@ -154,9 +154,13 @@ uint64_t replace_fork(struct service *service, struct model *model, uint64_t ste
 
 void replace_sweep(struct service *service, struct model *model)
 {
-	if (model->state != MODEL_IDLE || !model_awaits_seed(model) || !model_is_forking(model))
+	/* If the disk has failed, memory may have the only copy of the steps before the seeds. */
+	const bool is_on_disk =
+		model_is_forking(model) || (checkpoint_possible(service) && model->checkpoint.failure_count == 0);
+
+	if (model->state != MODEL_IDLE || !model_awaits_seed(model) || !is_on_disk)
 		return;
-	service_event(service, EVENT_NOTICE, model->name, 0, "%s: its trainer has gone before it resumed: run %016" PRIx64 " stays the "
-	              "current one", model->name, model->facts.parent);
+	service_event(service, EVENT_NOTICE, model->name, 0,
+		      "%s: its trainer has gone before it resumed: the run on disk stays the current one", model->name);
 	service_remove(service, model);
 }

@@ -7,6 +7,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "daemon/core/host.h"
 #include "daemon/core/model/scores.h"
 
 int facts_init(struct model_facts *facts)
@@ -84,39 +85,22 @@ void facts_begin_at(struct model_facts *facts, uint64_t start_step, uint64_t str
 	facts->step = facts->has_step ? start_step - stride : 0;
 }
 
-void facts_go_back(struct model_facts *facts, uint64_t version, uint64_t step)
+void facts_fork(struct model_facts *facts, const struct host *host, uint64_t step, uint64_t end_version)
 {
-	struct rewound *rewound = facts->rewound;
-
-	/* Earlier rewinds to this step or a later one gave up no more than this one does: they are forgotten. */
-	while (facts->rewound_count > 0 && rewound[facts->rewound_count - 1].step >= step)
-		facts->rewound_count--;
-	if (facts->rewound_count == REWOUND_COUNT_MAX) {
-		/* The two oldest rewinds become one, which gives up all that both did. */
-		rewound[1].step = rewound[0].step;
-		memmove(rewound, rewound + 1, --facts->rewound_count * sizeof *rewound);
-	}
-	rewound[facts->rewound_count++] = (struct rewound){ version, step };
-}
-
-bool rewound_abandons(const struct rewound *rewound, uint32_t count, uint64_t version, uint64_t step)
-{
-	for (uint32_t i = 0; i < count; i++)
-		if (version < rewound[i].version && step > rewound[i].step)
-			return true;
-	return false;
+	/* The id fits JSON's signed integers, and is not 0. */
+	lineage_fork(&facts->lineage, host->random(host->context) % INT64_MAX + 1, step, end_version);
 }
 
 bool facts_gave_up(const struct model_facts *facts, uint64_t version, uint64_t step)
 {
-	return rewound_abandons(facts->rewound, facts->rewound_count, version, step);
+	return lineage_abandons(&facts->lineage, version, step);
 }
 
 bool facts_are_back_at(const struct model_facts *facts, uint64_t version)
 {
-	for (uint32_t i = 0; i < facts->rewound_count; i++)
-		if (facts->rewound[i].version == version)
-			return true;
+	for (uint32_t i = 0; i < facts->lineage.count; i++)
+		if (facts->lineage.branches[i].end_version == version)
+			return version != 0;
 	return false;
 }
 

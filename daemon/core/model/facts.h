@@ -11,16 +11,10 @@
 
 #include "daemon/core/config/guards.h"
 #include "daemon/core/model/owner.h"
+#include "proto/util/lineage.h"
 
+struct host;
 struct json_t;
-
-/* The average went back to a step: earlier versions of later steps are of a training that was given up. */
-struct rewound {
-	uint64_t version; /* its number after it went back */
-	uint64_t step;
-};
-
-enum { REWOUND_COUNT_MAX = 16 };
 
 /*
  * Flags and numbers that a restart keeps by their names: X(type, name). An older daemon or checkpoint that does not know one
@@ -35,9 +29,10 @@ enum { REWOUND_COUNT_MAX = 16 };
  *     parent         its average_id before it last abandoned steps; 0: it never has
  *     fork_step      the last step that it has in common with that parent
  *     trained_as     the average_id that its trainers have heard, if it has got another one since; else 0
+ *     unseeded       bits by index: the profiles that a resuming trainer has yet to seed. Until it has, nothing is written
  */
 #define NAMED_FACTS(X) X(FLAG, unnamed) X(COUNT, voters) X(NUMBER, ballot) X(NUMBER, trained_since) \
-	X(FLAG, scored) X(NUMBER, origin) X(NUMBER, parent) X(NUMBER, fork_step) X(NUMBER, trained_as)
+	X(FLAG, scored) X(NUMBER, origin) X(NUMBER, parent) X(NUMBER, fork_step) X(NUMBER, trained_as) X(COUNT, unseeded)
 
 #define FACT_FLAG(name) bool name;
 #define FACT_COUNT(name) uint32_t name;
@@ -55,8 +50,7 @@ struct model_facts {
 	bool has_step; /* `step` is set: the latest that was averaged, or a stride before the step at which the trainer began again */
 	uint64_t step;
 
-	uint32_t rewound_count;
-	struct rewound rewound[REWOUND_COUNT_MAX]; /* oldest first: both numbers rise */
+	struct lineage lineage; /* the past of the next version */
 
 	/* As the latest registration has set them. */
 	struct guards guards;
@@ -97,12 +91,14 @@ void facts_step(struct model_facts *facts, uint64_t step);
 /* Notes that the trainer begins again at a step, as if the average had come to the step a stride before. */
 void facts_begin_at(struct model_facts *facts, uint64_t start_step, uint64_t stride);
 
-/* Notes that the average goes back to a step, and becomes that version. */
-void facts_go_back(struct model_facts *facts, uint64_t version, uint64_t step);
+/*
+ * Starts a new branch after a step. end_version: the number of the next version, if the versions of later steps are
+ * abandoned; else 0.
+ */
+void facts_fork(struct model_facts *facts, const struct host *host, uint64_t step, uint64_t end_version);
 
-/* Whether the average gave a version up when it went back to an earlier step. Nobody may go back to such a version. */
+/* Whether the run has abandoned a version. Nobody may go back to such a version. */
 bool facts_gave_up(const struct model_facts *facts, uint64_t version, uint64_t step);
-bool rewound_abandons(const struct rewound *rewound, uint32_t count, uint64_t version, uint64_t step);
 
 /* Whether a version is an earlier one that the average went back to, under its new number. */
 bool facts_are_back_at(const struct model_facts *facts, uint64_t version);

@@ -336,25 +336,65 @@ static int owners_get(struct source *source, struct generation *generation)
 	return 0;
 }
 
-/* Reads to which steps the average went back. Nothing is written if it never did. */
-static void rewound_get(struct source *source, struct generation *generation)
+/* Reads a row of so many integers. */
+static bool integers_get(const json_t *row, uint64_t *ret_values, size_t count)
 {
-	const json_t *turns = json_object_get(source->object, "turns");
-	size_t count = json_array_size(turns);
-
-	if (turns && (count < 1 || count > REWOUND_COUNT_MAX) && !source->wrong)
-		source->wrong = "turns";
-	for (size_t i = 0; i < count && !source->wrong; i++) {
-		const json_t *row = json_array_get(turns, i), *version = json_array_get(row, 0), *step = json_array_get(row, 1);
-
-		if (!json_is_integer(version) || !json_is_integer(step))
-			source->wrong = "turns";
-		generation->facts.rewound[i] = (struct rewound){
-			.version = (uint64_t)json_integer_value(version),
-			.step = (uint64_t)json_integer_value(step),
-		};
-		generation->facts.rewound_count = (uint32_t)i + 1;
+	for (size_t i = 0; i < count; i++) {
+		if (!json_is_integer(json_array_get(row, i)))
+			return false;
+		ret_values[i] = (uint64_t)json_integer_value(json_array_get(row, i));
 	}
+	return true;
+}
+
+static uint64_t derived_branch(uint64_t run_id)
+{
+	return layout_checksum(&run_id, sizeof run_id) >> 1 | 1;
+}
+
+/*
+ * Makes up the lineage of a run that an earlier release has written. Its first branch is named after the run's origin, so
+ * that it shares that one with the runs that it has abandoned.
+ */
+static bool lineage_derive(const json_t *turns, struct model_facts *facts)
+{
+	const size_t count = json_array_size(turns);
+	uint64_t turn[2];
+
+	if (turns && (count < 1 || count > TURN_COUNT_MAX))
+		return false;
+	lineage_fork(&facts->lineage, derived_branch(count > 0 ? facts_origin(facts) : facts->average_id), 0, 0);
+	for (size_t i = 0; i < count; i++) {
+		if (!integers_get(json_array_get(turns, i), turn, 2))
+			return false;
+		lineage_fork(&facts->lineage, derived_branch(facts->average_id ^ turn[0] << 32), turn[1], turn[0]);
+	}
+	return true;
+}
+
+static bool lineage_decode(const json_t *rows, struct lineage *lineage)
+{
+	uint64_t row[4];
+
+	if (!json_is_array(rows) || json_array_size(rows) > BRANCH_COUNT_MAX)
+		return false;
+	lineage->count = 0;
+	while (lineage->count < json_array_size(rows)) {
+		if (!integers_get(json_array_get(rows, lineage->count), row, 4))
+			return false;
+		lineage->branches[lineage->count++] = (struct branch){ row[0], row[1], row[2], row[3] };
+	}
+	return lineage_is_valid(lineage);
+}
+
+static void lineage_get(struct source *source, struct model_facts *facts)
+{
+	const json_t *rows = json_object_get(source->object, "branches");
+
+	if (!lineage_derive(json_object_get(source->object, "turns"), facts) && !source->wrong)
+		source->wrong = "turns";
+	if (rows && !lineage_decode(rows, &facts->lineage) && !source->wrong)
+		source->wrong = "branches";
 }
 
 static int facts_decode(struct source *source, struct generation *generation, struct reason *reason)
@@ -372,8 +412,6 @@ static int facts_decode(struct source *source, struct generation *generation, st
 	generation->published_us = number_get(source, "published_us");
 	generation->facts.has_step = boolean_get(source, "has_step");
 	generation->facts.step = number_get(source, "model_step");
-	rewound_get(source, generation);
-	generation->lost_from = later_number_get(source, "lost_from");
 	/* A model that nobody has scored has none. */
 	generation->facts.scores = json_incref(json_object_get(source->object, "scores"));
 	generation->facts.stride = number_get(source, "stride");
@@ -387,6 +425,7 @@ static int facts_decode(struct source *source, struct generation *generation, st
 		generation->facts.name = type##_GET(source, #name);
 	NAMED_FACTS(X)
 #undef X
+	lineage_get(source, &generation->facts);
 	generation->facts.coalesces = strcmp(string_get(source, "policy"), "coalesce") == 0;
 	code = owners_get(source, generation);
 	if (!code)

@@ -62,19 +62,30 @@ static void owners_put(bool *whole, json_t *root, const struct generation *gener
 	put(whole, root, "holders", holders);
 }
 
-static json_t *rewound_value(const struct model_facts *facts)
+static void row_append(bool *whole, json_t *rows, json_t *row)
 {
-	json_t *turns = json_array();
+	if (json_array_append_new(rows, row) != 0)
+		*whole = false;
+}
 
-	for (uint32_t i = 0; i < facts->rewound_count; i++) {
-		json_t *row = json_pack("[I, I]", (json_int_t)facts->rewound[i].version, (json_int_t)facts->rewound[i].step);
+static void lineage_put(bool *whole, json_t *root, const struct lineage *lineage)
+{
+	json_t *branches = json_array(), *turns = json_array();
 
-		if (json_array_append_new(turns, row) != 0) {
-			json_decref(turns);
-			return NULL;
-		}
+	for (const struct branch *at = lineage->branches; at < lineage->branches + lineage->count; at++) {
+		row_append(whole, branches,
+			   json_pack("[I, I, I, I]", (json_int_t)at->id, (json_int_t)at->first_step,
+				     (json_int_t)at->last_step, (json_int_t)at->end_version));
+		if (at->end_version != 0)
+			row_append(whole, turns,
+				   json_pack("[I, I]", (json_int_t)at->end_version, (json_int_t)at->last_step));
+		if (json_array_size(turns) > TURN_COUNT_MAX)
+			json_array_remove(turns, 0);
 	}
-	return turns;
+	put(whole, root, "branches", branches);
+	if (json_array_size(turns) > 0)
+		put(whole, root, "turns", json_incref(turns));
+	json_decref(turns);
 }
 
 static json_t *profile_row(bool *whole, const struct generation_profile *at)
@@ -145,10 +156,7 @@ char *generation_facts_encode(const struct generation *generation)
 	put(whole, root, "published_us", number(generation->published_us));
 	put(whole, root, "has_step", json_boolean(generation->facts.has_step));
 	put(whole, root, "model_step", number(generation->facts.step));
-	if (generation->facts.rewound_count > 0)
-		put(whole, root, "turns", rewound_value(&generation->facts));
-	if (generation->lost_from > 0 && generation->lost_from <= INT64_MAX)
-		put(whole, root, "lost_from", number(generation->lost_from));
+	lineage_put(whole, root, &generation->facts.lineage);
 	put(whole, root, "stride", number(generation->facts.stride));
 	put(whole, root, "policy", json_string(generation->facts.coalesces ? "coalesce" : "block"));
 	put(whole, root, "managed", json_boolean(generation->facts.managed));

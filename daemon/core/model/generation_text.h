@@ -9,6 +9,8 @@
  * Real numbers are hexadecimal, so that they come back bit by bit. Numbers without sign are JSON's integers of the same
  * 64 bits. Behind a tensor stands the sum of the squares of its values in the newest snapshot, from which norm_jump
  * goes on; nothing where that is not known. "seen" has the sums of snapshots as seen.h writes them; earlier emads pass over it.
+ * "branches" has the lineage, a row for each struct branch. Earlier releases read "turns" instead: [end_version, last_step] of the
+ * latest branches that have abandoned versions.
  * See proto/format/generation.h for "files" and "checksum".
  */
 #pragma once
@@ -23,7 +25,7 @@
 #include "proto/tensor/manifest.h"
 #include "proto/wire/layout.h"
 
-enum { GENERATION_FORMAT = 1 };
+enum { GENERATION_FORMAT = 1, TURN_COUNT_MAX = 16 };
 
 struct generation_profile {
 	struct profile profile;
@@ -55,7 +57,6 @@ struct generation {
 	struct model_facts facts; /* average_id is 0 where an earlier emad has written it */
 	uint32_t holder_count;
 	struct generation_holder *holders; /* of a saved state alone; NULL: nobody has written them down */
-	uint64_t lost_from;                /* of a saved state alone: see struct snapshots */
 	struct manifest *manifest; /* the tensors; without pieces where decoded */
 	double *value_squares;     /* one for each tensor, 0: not known; NULL: all are unknown */
 	struct seen_record *seen;  /* of a checkpoint: the snapshots that the average has seen; NULL: not known */

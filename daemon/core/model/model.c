@@ -60,7 +60,7 @@ bool model_awaits_seed(const struct model *model)
 {
 	const struct slot_header *newest = versions_newest(&model->versions);
 
-	return newest && (model->update.unseeded != 0 || facts_gave_up(&model->facts, newest->version, newest->step));
+	return newest && (model->facts.unseeded != 0 || facts_gave_up(&model->facts, newest->version, newest->step));
 }
 
 bool model_is_forking(const struct model *model)
@@ -108,6 +108,21 @@ const struct memory *model_newest_memory(const struct model *model)
 const struct geometry *model_slot_geometry(const struct model *model, uint32_t slot)
 {
 	return slot == model->slot_count ? model->old_average.geometry : model->geometry;
+}
+
+uint64_t model_slot_branch(const struct model *model, uint32_t slot)
+{
+	const struct slot_header *header = model->versions.slots[slot];
+	const struct geometry *geometry = model_slot_geometry(model, slot);
+	const struct image *image = geometry->images[0];
+	const uint8_t *metadata = (const uint8_t *)header + geometry->region_offsets[0] + image->header_fixed_bytes;
+	uint64_t branch = image_branch(metadata, image->data_offset - image->header_fixed_bytes);
+
+	if (facts_gave_up(&model->facts, header->version, header->step))
+		return branch;
+	if (model->facts.unseeded != 0 && header->step == model->facts.step)
+		return 0;
+	return branch ? branch : lineage_branch(&model->facts.lineage, header->step);
 }
 
 bool model_is_averaged_together(const struct model *model)

@@ -192,6 +192,9 @@ const struct memory *model_newest_memory(const struct model *model);
 const struct geometry *model_slot_geometry(const struct model *model, uint32_t slot);
 const struct memory *model_slot_memory(const struct model *model, uint32_t slot);
 
+/* The branch by which readers name the version in a slot. 0: it is not complete, or its branch is not known. */
+uint64_t model_slot_branch(const struct model *model, uint32_t slot);
+
 /* Whether other nodes average their parts of the model. */
 bool model_is_averaged_together(const struct model *model);
 

@@ -69,11 +69,6 @@ void on_disk_take_snapshot(struct model *model, uint32_t profile, const struct g
 	archived->begun_step = saved->snapshot_begun;
 }
 
-void on_disk_take_lost(struct model *model, uint64_t lost_from)
-{
-	model->snapshots.lost_from = lost_from;
-}
-
 void on_disk_slot_drop(struct rollback *rollback, const struct host *host)
 {
 	if (rollback->memory.base)
@@ -99,12 +94,15 @@ void on_disk_take_files(struct model *model, const struct generation *generation
 {
 	struct checkpoint *checkpoint = &model->checkpoint;
 
-	model->snapshots.may_have_later = true;
-	model->snapshots.lost_from = generation->step + 1;
 	checkpoint->file_count = generation->profile_count;
 	for (uint32_t p = 0; p < generation->profile_count; p++) {
 		strcpy(checkpoint->files[p].profile, generation->profiles[p].profile.name);
 		checkpoint->files[p].checksum = generation->profiles[p].file_checksum;
+		/* The profile's first snapshot= file may have been written after this checkpoint. */
+		if (generation->profiles[p].profile.schedule.snapshot > 0 && !generation->profiles[p].has_snapshot) {
+			on_disk_take_snapshot(model, p, &generation->profiles[p]);
+			model->snapshots.profiles[p].begun_step = generation->step + 1;
+		}
 	}
 }
 
@@ -114,9 +112,6 @@ void on_disk_inherit(struct model *successor, const struct model *predecessor)
 	struct checkpoint *checkpoint = &successor->checkpoint;
 
 	memcpy(successor->snapshots.profiles, predecessor->snapshots.profiles, sizeof successor->snapshots.profiles);
-	successor->snapshots.may_have_later = predecessor->snapshots.may_have_later;
-	/* The successor would not hear of the end of a job that is moving them. */
-	successor->snapshots.lost_from = predecessor->snapshots.may_have_later ? predecessor->snapshots.lost_from : 0;
 	successor->notice = predecessor->notice;
 	successor->scored.copied_version = predecessor->scored.copied_version;
 	checkpoint->owns = before->owns;

@@ -107,7 +107,7 @@ struct snapshot_profile {
 	char profile[PROFILE_NAME_BYTES_MAX + 1]; /* "": not in use */
 	bool has_step;       /* the directory holds files of this very average */
 	uint64_t step;       /* of the newest file */
-	uint64_t begun_step; /* without has_step: of the first file, which a daemon may have written just before it died; 0: none */
+	uint64_t begun_step; /* without has_step: its files begin here or later, if a crash has left any; 0: there are none */
 	struct reason error; /* why the latest file was given up; "": it was written */
 };
 
@@ -121,8 +121,6 @@ struct snapshots_waiting {
 
 struct snapshots {
 	bool writing;
-	bool may_have_later; /* the model was loaded from a checkpoint, and has had no update since: there may be files of lost steps */
-	uint64_t lost_from;  /* the first such step, until their files have been moved, also by another daemon; 0: none */
 	struct snapshots_waiting waiting;
 	uint64_t skipped_count; /* versions that were not archived since one was */
 	struct snapshot_profile profiles[PROFILE_COUNT_MAX];
@@ -222,9 +220,6 @@ void on_disk_lose(struct model *model);
 
 /* Notes the snapshot= files of a profile, as an earlier daemon has written them down. */
 void on_disk_take_snapshot(struct model *model, uint32_t profile, const struct generation_profile *saved);
-
-/* Notes from which step on snapshot= files may be of lost steps, as an earlier daemon has written it down. */
-void on_disk_take_lost(struct model *model, uint64_t lost_from);
 
 /* Notes the newest checkpoint on disk, and its files. version 0: there is none. */
 void on_disk_take_checkpoint(struct model *model, uint64_t version, uint64_t step, uint64_t now_ms);

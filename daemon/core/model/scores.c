@@ -46,6 +46,7 @@ bool scores_read(const struct json_t *scores, size_t index, struct score *ret_sc
 
 	*ret_score = (struct score){
 		.step = (uint64_t)json_integer_value(json_array_get(row, 0)),
+		.branch = (uint64_t)json_integer_value(json_array_get(row, 5)),
 		.name = json_string_value(json_array_get(row, 1)),
 		.profile = json_string_value(json_array_get(row, 2)),
 		.value = json_is_number(value) ? json_number_value(value) : (double)NAN,
@@ -289,7 +290,8 @@ int scores_put(struct json_t *scores, const struct score *score, bool *ret_chang
 	size_t i = 0;
 	int code;
 
-	if (!rows || !row) {
+	if (!rows || !row ||
+	    (score->branch != 0 && json_array_append_new(row, json_integer((json_int_t)score->branch)) != 0)) {
 		json_decref(row);
 		return -ENOMEM;
 	}
@@ -464,10 +466,11 @@ static void rows_drop(json_t *scores, uint64_t step_min, uint64_t step_max)
 bool scores_drop_step(struct json_t *scores, uint64_t step, struct kept_version *ret_version)
 {
 	const size_t index = kept_index(scores, step);
+	const bool is_kept = scores_read_kept(scores, index, ret_version);
 
-	if (!scores_read_kept(scores, index, ret_version))
-		return false;
 	rows_drop(scores, step, step);
+	if (!is_kept)
+		return false;
 	kept_remove(scores, index, step);
 	return true;
 }

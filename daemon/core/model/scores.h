@@ -6,6 +6,8 @@
  *               step    name       profile  value; null: not finite
  *                                                 lower ones are better
  *
+ * The run's lineage says which branch a row is of. A row of a step whose branch the lineage does not know yet ends with that branch.
+ *
  * Rows are in the order of their steps. If there are too many, the row goes that lies closest between two others of its name and
  * profile, but never the best one of a name. If there are too many names, a name goes that has had no score in the second half of the
  * training. So an evaluation that runs from the start, however rarely, never loses its name to an evaluation with many of them.
@@ -34,6 +36,7 @@ enum {
 struct score {
 	const char *name, *profile; /* borrowed */
 	uint64_t step;
+	uint64_t branch; /* 0: that which the lineage has at the step */
 	double value; /* what is not finite is never the best */
 	bool is_lower_better;
 };
@@ -95,7 +98,7 @@ int scores_name_writers(struct json_t *scores, uint64_t writer);
 /* Forgets one version that retention_decide lets go. To be called until it returns false. */
 bool scores_drop(struct json_t *scores, struct kept_version *ret_version);
 
-/* Forgets the version of a step, and its scores. False: it is not kept. */
+/* Forgets the scores of a step, and its version. False: that was not kept. */
 bool scores_drop_step(struct json_t *scores, uint64_t step, struct kept_version *ret_version);
 
 /*

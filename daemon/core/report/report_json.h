@@ -10,6 +10,7 @@
 
 #include "daemon/core/common/json_text.h"
 #include "daemon/core/model/owner.h"
+#include "proto/util/lineage.h"
 
 static inline json_t *report_number(uint64_t value)
 {
@@ -20,6 +21,17 @@ static inline json_t *report_number(uint64_t value)
 static inline json_t *report_real(double value)
 {
 	return isfinite(value) ? json_real(value) : json_null();
+}
+
+/* Leaves out a new branch that has no version yet, so that loading a run does not change its reports. */
+static inline json_t *report_lineage(const struct lineage *lineage)
+{
+	struct lineage past = *lineage;
+	char text[LINEAGE_TEXT_BYTES];
+
+	past.count -= past.count > 1 && lineage_first_step(&past) == NO_STEP;
+	lineage_format(&past, text);
+	return json_string(text);
 }
 
 /* Adds a value. If there is no memory for it, *whole becomes false, and the caller gives up the report. */

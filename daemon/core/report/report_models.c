@@ -410,6 +410,7 @@ char *report_show(const struct service *service, const struct model *model, bool
 	report_put(whole, root, "metadata", model->facts.metadata ? json_loads(model->facts.metadata, 0, NULL) : json_null());
 	guards_format(&model->facts.guards, guards, sizeof guards);
 	report_put(whole, root, "guards", json_string(guards));
+	report_put(whole, root, "lineage", report_lineage(&model->facts.lineage));
 	report_put(whole, root, "stride", report_number(model->facts.stride));
 	report_put(whole, root, "policy", json_string(model->facts.coalesces ? "coalesce" : "block"));
 	if (!tensors)

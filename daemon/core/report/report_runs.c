@@ -98,6 +98,7 @@ static json_t *archived_row(bool *whole, const struct service *service, const st
 
 	report_put(whole, row, "id", id_value(summary->run.id));
 	report_put(whole, row, "origin", id_value(summary->run.origin));
+	report_put(whole, row, "lineage", report_lineage(&summary->lineage));
 	report_put(whole, row, "kind", json_string(run->kind == RUN_ABANDONED ? "abandoned" : "run"));
 	report_put(whole, row, "model", has_name ? json_string(name) : json_null());
 	report_put(whole, row, "step", report_number(summary->step));
@@ -117,10 +118,11 @@ void report_runs_members(bool *whole, const struct service *service, const char 
 	const struct model *model = service_find(service, name, strlen(name));
 	const struct stored_directory *directory = catalog_directory(service, name);
 	struct run_identity current = { .id = 0 };
+	const bool is_loaded = model && model->state != MODEL_LOADING;
 	struct run_list runs = { .items = NULL };
 	json_t *rows = json_array();
 
-	if (model && model->state != MODEL_LOADING)
+	if (is_loaded)
 		current = run_identity_of(&model->facts);
 	else if (directory)
 		current = directory->summary.run;
@@ -133,6 +135,9 @@ void report_runs_members(bool *whole, const struct service *service, const char 
 	run_list_finish(&runs);
 	report_put(whole, root, "run", current.id ? json_pack("{s:o, s:o}", "id", id_value(current.id), "origin", id_value(current.origin))
 	                                          : json_null());
+	report_put(whole, root, "lineage",
+		   current.id ? report_lineage(is_loaded ? &model->facts.lineage : &directory->summary.lineage)
+			      : json_null());
 	report_put(whole, root, "archived", rows);
 }
 

@@ -73,6 +73,8 @@ static int model_start(struct call *call, struct wish *wish, struct model *other
 	                                                    given_up(call->service, wish->name, other));
 	/* An average that goes on stays its owner's, also if another user registers it. */
 	facts_own(&model->facts, average_id, inherits ? &other->facts.owner : &asker, &asker);
+	if (!inherits)
+		facts_fork(&model->facts, &call->service->host, 0, 0);
 	if (!inherits && !average_named(call))
 		replace_describe(call->service, wish->name, &model->notice);
 	if (inherits) {

@@ -134,6 +134,7 @@ void average_follow(struct call *call, struct model *model)
 	    step <= request->average_step)
 		return;
 	average_continued(model, request->average_step);
+	facts_fork(&model->facts, &call->service->host, request->average_step, 0);
 	facts_step(&model->facts, request->average_step);
 	service_event(call->service, EVENT_NOTICE, model->name, 0,
 	              "%s: its checkpoint is of step %" PRIu64 ", from before a rollback: the average resumes at step %"

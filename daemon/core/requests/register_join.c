@@ -15,6 +15,7 @@
 #include "daemon/core/model/memory/saved_state.h"
 #include "daemon/core/model/memory/segments.h"
 #include "daemon/core/model/model.h"
+#include "daemon/core/model/update/seen.h"
 #include "daemon/core/model/scores.h"
 #include "daemon/core/report/registration_report.h"
 #include "daemon/core/requests/call.h"
@@ -144,12 +145,42 @@ static bool rewinds(const struct call *call, const struct model *model, const st
 	       model->facts.has_step && call->request->start_step <= last_step;
 }
 
-/* Whether the trainer brings the values of an earlier step along, and the model has later ones. */
-static bool restores_earlier(const struct call *call, const struct model *model, const struct wish *wish)
+/*
+ * For a trainer that restores the EMA of start_step: the last step that the run shares with that EMA. Without a lineage
+ * that says otherwise, the trainer is trusted to have the run's own.
+ */
+static uint64_t shared_step(const struct call *call, const struct model *model, const struct wish *wish)
 {
-	const struct slot_header *newest = versions_newest(&model->versions);
+	const uint64_t newest_step = versions_newest(&model->versions)->step;
+	const uint64_t step = call->request->start_step < newest_step ? call->request->start_step : newest_step;
+	const uint64_t shared = lineage_shared(&model->facts.lineage, &wish->lineage, step);
 
-	return wish->rewind == REWIND_RESTORE && rewinds(call, model, wish) && newest && newest->step > call->request->start_step;
+	return shared == NO_STEP ? step : shared;
+}
+
+static bool restores(const struct call *call, const struct model *model, const struct wish *wish)
+{
+	return wish->rewind == REWIND_RESTORE && call->request->present & REQUEST_HAS(start_step) &&
+	       versions_newest(&model->versions);
+}
+
+/* Whether the run has steps that are not in the past of the EMA that the trainer restores. */
+static bool restore_abandons(const struct call *call, const struct model *model, const struct wish *wish)
+{
+	return shared_step(call, model, wish) < versions_newest(&model->versions)->step;
+}
+
+/* Has the run written before its seeds begin to replace it. Only steps that are abandoned must not be lost. */
+static int restore_flush(struct call *call, struct model *model, const struct wish *wish)
+{
+	int code;
+
+	if (restore_abandons(call, model, wish))
+		return checkpoint_flush(call, model);
+	if (!wish->has_lineage || shared_step(call, model, wish) == call->request->start_step)
+		return 0;
+	code = checkpoint_flush(call, model);
+	return code == CALL_WAIT ? code : 0;
 }
 
 /* Whether an earlier version takes the average's place. Otherwise the average stays, or the trainer brings its values along. */
@@ -163,8 +194,8 @@ static int rewind_reach(struct call *call, struct model *model, const struct wis
 {
 	if (wish->rewind == REWIND_ARCHIVE)
 		return wish->rank == 0 && versions_newest(&model->versions) ? replace_archive_copy(call, model) : 0;
-	if (restores_earlier(call, model, wish))
-		return checkpoint_flush(call, model);
+	if (restores(call, model, wish))
+		return restore_flush(call, model, wish);
 	if (!rewinds(call, model, wish) || !goes_back(wish))
 		return 0;
 	if (call->request->start_step == 0)
@@ -194,46 +225,91 @@ static void abandonment_tell(const struct service *service, struct model *model,
 			           best[count].name, best[count].step);
 }
 
-/* Has the average follow a trainer that begins again at an earlier step. No update may be under way. */
-static void model_rewind(struct call *call, struct model *model, const struct wish *wish,
-                         const struct rollback_target *target)
+static void rewind_log(struct call *call, struct model *model, uint64_t last_step, const char *outcome)
 {
-	const uint64_t start_step = call->request->start_step, from = model->facts.step;
-	const bool abandons = goes_back(wish) ? target->archives : restores_earlier(call, model, wish);
-	uint64_t archived_id = 0;
-
-	if (!rewinds(call, model, wish))
-		return;
-	for (uint32_t r = 0; r < model->world; r++)
-		update_drop_ready(model, r, "the trainer restarted at an earlier step", &call->service->counters);
-	if (goes_back(wish)) {
-		archived_id = rollback_take(call->service, call->now, model, target, "rewound");
-	} else {
-		if (abandons) {
-			facts_go_back(&model->facts, model->update.version_next, start_step);
-			update_await_seeds(&model->update, model->geometry->profile_count);
-			archived_id = replace_fork(call->service, model, start_step);
-		}
-		average_continued(model, start_step);
-		facts_begin_at(&model->facts, start_step, wish->stride);
-	}
-	if (wish->rewind == REWIND_RESTORE) {
-		scored_rewind(call->service, call->now, model, start_step);
-		snapshots_rewind(call->service, call->now, model, start_step);
-	} else if (wish->rewind == REWIND_CONTINUE && start_step > 0) {
-		/* Here start_step is the next step, whose file would be overwritten. */
-		snapshots_rewind(call->service, call->now, model, start_step - 1);
-	}
-	if (abandons)
-		abandonment_tell(call->service, model, goes_back(wish) ? target->step : start_step, from, archived_id);
 	call->service->counters.rewinds++;
 	service_event(call->service, EVENT_NOTICE, model->name, 0,
-	              "%s: the trainer restarts at step %" PRIu64 ", the average was at step %" PRIu64 "; the average %s",
-	              model->name, start_step, from,
-	              wish->rewind == REWIND_CONTINUE  ? "stays"
-	              : wish->rewind == REWIND_RESTORE ? "gets the values that the trainer has kept"
-	              : target->on_disk               ? "was rolled back to a version on disk"
-	                                              : "was rolled back to a kept version");
+		      "%s: the trainer restarts at step %" PRIu64 ", the average was at step %" PRIu64
+		      "; the average %s",
+		      model->name, call->request->start_step, last_step, outcome);
+}
+
+static void pending_drop(struct call *call, struct model *model)
+{
+	for (uint32_t r = 0; r < model->world; r++)
+		update_drop_ready(model, r, "the trainer restarted at an earlier step", &call->service->counters);
+}
+
+/* Keeps the newest values, and has the next snapshot follow them as that of start_step. */
+static void steps_repeat(struct call *call, struct model *model, const struct wish *wish)
+{
+	pending_drop(call, model);
+	average_continued(model, call->request->start_step);
+	facts_begin_at(&model->facts, call->request->start_step, wish->stride);
+}
+
+/*
+ * Makes the run's past that of the EMA which the trainer is about to seed. Each rank does this, and all but the first
+ * find it done.
+ */
+static void model_restore(struct call *call, struct model *model, const struct wish *wish)
+{
+	struct service *service = call->service;
+	const struct slot_header *newest = versions_newest(&model->versions);
+	const uint64_t step = call->request->start_step, last_step = model->facts.step;
+	const uint64_t shared = shared_step(call, model, wish);
+	const bool abandons = restore_abandons(call, model, wish);
+	const bool is_news = rewinds(call, model, wish) ||
+			     (abandons && !facts_gave_up(&model->facts, newest->version, newest->step));
+	uint64_t archived_id = 0;
+
+	if (abandons)
+		update_abandon_steps(model, &service->host, shared);
+	else
+		facts_fork(&model->facts, &service->host, shared, 0);
+	if (shared < step) {
+		if (lineage_shared(&model->facts.lineage, &wish->lineage, shared) == shared)
+			lineage_join(&model->facts.lineage, &wish->lineage, shared);
+		facts_fork(&model->facts, &service->host, step, 0);
+		seen_end_at(model->segments.seen, step);
+	}
+	if (abandons || (wish->has_lineage && shared < step))
+		update_await_seeds(model, model->geometry->profile_count);
+	if (abandons)
+		archived_id = replace_fork(service, model, shared);
+	if (is_news)
+		steps_repeat(call, model, wish);
+	if (abandons || is_news)
+		scored_rewind(service, call->now, model, shared);
+	scored_follow(service, call->now, model, step);
+	snapshots_rewind(service, call->now, model, step);
+	if (is_news && abandons)
+		abandonment_tell(service, model, shared, last_step, archived_id);
+	if (is_news)
+		rewind_log(call, model, last_step, "gets the values that the trainer has kept");
+}
+
+/* Has the average follow a trainer that begins again at an earlier step. No update may be under way. */
+static void model_rewind(struct call *call, struct model *model, const struct wish *wish,
+			 const struct rollback_target *target)
+{
+	const uint64_t start_step = call->request->start_step, last_step = model->facts.step;
+	uint64_t archived_id;
+
+	if (!goes_back(wish)) {
+		steps_repeat(call, model, wish);
+		facts_fork(&model->facts, &call->service->host, start_step > 0 ? start_step - 1 : 0, 0);
+		if (start_step > 0)
+			snapshots_rewind(call->service, call->now, model, start_step - 1);
+		rewind_log(call, model, last_step, "stays");
+		return;
+	}
+	pending_drop(call, model);
+	archived_id = rollback_take(call->service, call->now, model, target, "rewound");
+	if (target->archives)
+		abandonment_tell(call->service, model, target->step, last_step, archived_id);
+	rewind_log(call, model, last_step,
+		   target->on_disk ? "was rolled back to a version on disk" : "was rolled back to a kept version");
 }
 
 /* Whether a trainer of this very start has registered the rank: its part must fit, whatever others had before. */
@@ -316,7 +392,8 @@ int register_join(struct call *call, struct model *model, struct wish *wish)
 	if (register_is_repeated(call, model, wish))
 		return register_confirm(call, model, wish);
 	code = parts_fit(call, model, wish);
-	if (!code && wish->rewind != REWIND_CONTINUE && rewinds(call, model, wish))
+	if (!code && ((wish->rewind != REWIND_CONTINUE && rewinds(call, model, wish)) ||
+		      (restores(call, model, wish) && restore_abandons(call, model, wish))))
 		code = rights_check_discard(call, model->name, &model->facts.owner, "rewind=back takes the average back");
 	if (code)
 		return code;
@@ -337,7 +414,12 @@ int register_join(struct call *call, struct model *model, struct wish *wish)
 		rank_reclaim(&model->segments.records[wish->rank]);
 		return code;
 	}
-	model_rewind(call, model, wish, &target);
+	if (restores(call, model, wish))
+		model_restore(call, model, wish);
+	else if (rewinds(call, model, wish))
+		model_rewind(call, model, wish, &target);
+	if (wish->has_lineage && !versions_newest(&model->versions))
+		update_await_seeds(model, model->geometry->profile_count);
 	average_follow(call, model);
 	registration_take(call, model, wish);
 	return register_confirm(call, model, wish);

@@ -9,6 +9,7 @@
 #include "daemon/core/config/guards.h"
 #include "proto/schedule/profile.h"
 #include "proto/tensor/manifest.h"
+#include "proto/util/lineage.h"
 #include "proto/wire/limits.h"
 
 struct call;
@@ -23,6 +24,8 @@ struct wish {
 	enum resume resume;
 	bool begins_anew; /* NEVER or ANEW */
 	enum rewind rewind;
+	bool has_lineage;       /* the trainer seeds every profile next */
+	struct lineage lineage; /* of those seeds; empty: not known */
 	bool coalesces;
 	uint64_t stride;
 	struct guards guards;

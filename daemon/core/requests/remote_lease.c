@@ -103,6 +103,7 @@ static void lease_reply(struct call *call, const struct remote_lease *lease, con
 	reply_set(&reply, decay, slot->profiles[lease->profile].decay);
 	reply_set(&reply, published_us, slot->published_us);
 	reply_set(&reply, average_id, lease->average_id);
+	reply_set(&reply, branch, lease->branch);
 	reply_set(&reply, region_bytes, lease->region_bytes);
 	reply_set(&reply, header_bytes, image_header_end((const uint8_t *)slot + lease->region_offset, lease->data_offset));
 	call_reply(call, &reply, &attachment);
@@ -136,6 +137,7 @@ static int remote_lease_make(struct call *call, const struct version *version, s
 		.profile = version->profile,
 		.version = header->version,
 		.average_id = facts_origin(&model->facts),
+		.branch = model_slot_branch(model, version->slot),
 		.region_offset = geometry->region_offsets[version->profile],
 		.region_bytes = image->image_bytes,
 		.data_offset = image->data_offset,

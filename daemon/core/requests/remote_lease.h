@@ -25,7 +25,7 @@ struct remote_lease {
 	uint32_t slot;
 	uint32_t profile;
 	uint64_t version;
-	uint64_t average_id;
+	uint64_t average_id, branch;
 	struct memory memory; /* the slot, mapped once more; owned together with all other leases of the segment */
 	uint64_t fence;       /* of the slot, as long as that version is in it */
 	uint64_t since_ms;

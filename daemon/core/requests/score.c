@@ -20,20 +20,27 @@ static int version_check(struct call *call, const struct model *model)
 {
 	const struct request *request = call->request;
 	const struct slot_header *newest = versions_newest(&model->versions), *at;
-	const int32_t slot = versions_kept(&model->versions, request->step, NULL);
+	const int32_t slot = versions_kept(&model->versions, request->step, &model->facts);
+	const uint64_t branch = scored_branch(model, request), fork_step = lineage_fork_step(&model->facts.lineage);
+	const bool is_foreign = branch != 0 && !scored_is_in_run(call->service, model, request);
 
-	if (request->present & REQUEST_HAS(average_id) && request->average_id != facts_origin(&model->facts))
-		return reason_set(&call->reason, STATUS_ENOVERSION, "step %" PRIu64 " was read from another run: a new run has since "
-		                  "started as '%s' and has its own scores; stop it and restore the previous run with 'emactl "
-		                  "rollback --aside' to score it", request->step, model->name);
-	if (request->present & REQUEST_HAS(version) && facts_gave_up(&model->facts, request->version, request->step))
+	if ((is_foreign || branch == 0) && request->present & REQUEST_HAS(version) &&
+	    facts_gave_up(&model->facts, request->version, request->step))
 		return reason_set(&call->reason, STATUS_ENOVERSION, "'%s' was rolled back since, and step %" PRIu64 " that was read was "
 		                  "abandoned: score a newer version", model->name, request->step);
+	if (is_foreign)
+		return reason_set(&call->reason, STATUS_ENOVERSION,
+				  "step %" PRIu64 " was read from a run that is not the current run of '%s' any more, or a "
+				  "crash has lost it; 'emactl rollback --aside' restores an archived run, to score it",
+				  request->step, model->name);
 	if (scored_is_there(call->service, model, request))
-		return scored_branch_check(call, model);
+		return branch != 0 ? 0 : scored_branch_check(call, model);
 	if (!newest || request->step > newest->step)
 		return reason_set(&call->reason, STATUS_ENOVERSION, "'%s' has no version of step %" PRIu64 ": it is at step %" PRIu64,
 		                  model->name, request->step, newest ? newest->step : 0);
+	/* The version that a rollback or a resume returns to is published again, with the same values. */
+	if (branch != 0 && fork_step != NO_STEP && request->step <= fork_step)
+		return 0;
 	at = slot < 0 ? NULL : model->versions.slots[slot];
 	if (request->present & REQUEST_HAS(published_us) && at && at->step == request->step &&
 	    at->published_us != request->published_us && !facts_are_back_at(&model->facts, at->version))
@@ -46,6 +53,9 @@ static int score_make(struct call *call, const struct model *model, char name[SC
 {
 	const struct request *request = call->request;
 	const struct geometry *geometry = model_newest_geometry(model);
+	const uint64_t branch = scored_branch(model, request);
+	const bool is_ahead = lineage_may_have(&model->facts.lineage, branch, request->step) &&
+			      !lineage_has(&model->facts.lineage, branch, request->step);
 	uint32_t profile = 0;
 	int code = call_profile(call, model, geometry, &profile);
 
@@ -61,6 +71,7 @@ static int score_make(struct call *call, const struct model *model, char name[SC
 		.name = name,
 		.profile = geometry->profiles[profile].name,
 		.step = request->step,
+		.branch = is_ahead ? branch : 0,
 		.value = request->value,
 		.is_lower_better = request->present & REQUEST_HAS(lower) ? request->lower : scores_lower(model->facts.scores, name),
 	};

@@ -155,6 +155,7 @@ int view_handle(struct call *call)
 	reply_set(&reply, region_offset, geometry->region_offsets[version.profile]);
 	reply_set(&reply, region_bytes, geometry->images[version.profile]->image_bytes);
 	reply_set(&reply, average_id, facts_origin(&version.model->facts));
+	reply_set(&reply, branch, model_slot_branch(version.model, version.slot));
 	reply_set(&reply, tensor_count, geometry->images[version.profile]->tensor_count);
 	call_reply(call, &reply, &attachment);
 	free(excerpt.bytes);

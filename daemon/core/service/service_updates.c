@@ -14,6 +14,7 @@
 #include "daemon/core/model/update/update.h"
 #include "daemon/core/report/metrics.h"
 #include "daemon/core/service/service_inner.h"
+#include "daemon/core/store/scored.h"
 #include "daemon/core/store/snapshots.h"
 
 static void revocation_tell(const struct service *service, const struct model *model, uint64_t count)
@@ -67,6 +68,8 @@ static void update_conclude(struct service *service, const struct instant *now, 
 {
 	if (reason->text[0])
 		refusal_tell(service, model, step, reason);
+	if (result == UPDATE_PUBLISHED && model->update.begins_branch)
+		scored_follow(service, now, model, model->facts.step);
 	if (result == UPDATE_PUBLISHED)
 		snapshots_published(service, now, model, model->update.after);
 	service_mark_changed(service, model);

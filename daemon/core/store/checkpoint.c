@@ -341,7 +341,7 @@ void checkpoint_settle(struct service *service, const struct instant *now, struc
 	step_note(service, now, model);
 	/* Somebody wants a checkpoint of a run that has resumed, so no more seeds are coming. */
 	if (demand != CHECKPOINT_UNASKED)
-		update_await_seeds(&model->update, 0);
+		update_await_seeds(model, 0);
 	input = input_of(service, model);
 	input.now_ms = now->monotonic_ms;
 	/* An interim checkpoint becomes an ordinary one if it is the one that somebody wants, or the last of its run.

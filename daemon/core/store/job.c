@@ -155,6 +155,10 @@ void store_complete(struct service *service, const struct instant *now, struct s
 		service_mark_changed(service, model);
 	if (!job->pins)
 		catalog_wake(service);
+	if (job->moved.count > 0)
+		service_event(service, EVENT_NOTICE, job->base, 0,
+			      "%s: moved %" PRIu64 " snapshot= files of another run or of abandoned steps to %s", job->base,
+			      job->moved.count, job->moved.directories);
 	catalog_update(service, now, &job->directories, job->kind == JOB_INSPECT, !job->is_incomplete);
 	if (job->directories.count > 0)
 		service_unload_stale(service, job->base);

@@ -41,6 +41,12 @@ struct thinned {
 	enum retention_verdict verdict;
 };
 
+/* The snapshot= files that a job has moved aside. */
+struct moved_files {
+	uint64_t count;
+	char directories[400]; /* below "snapshots/MODEL", as many as fit */
+};
+
 /* ---- arguments and results, by kind ------------------------------------------------------------------------------ */
 
 /* Lists the directories below "checkpoints". */
@@ -120,7 +126,7 @@ struct job_history {
 struct snapshot_file {
 	struct store_file file;
 	bool is_first;                 /* the profile has no file yet: those in its directory are another average's */
-	uint64_t begun_step;           /* unless they begin with this step: then an earlier daemon has written one; 0: it has not */
+	uint64_t begun_step;           /* unless they begin at this step or later, with the run's label; 0: no exception */
 	uint64_t interval, keep_count; /* see retention_decide */
 	struct thinned thinned;        /* result */
 	uint64_t newest_step;          /* result of JOB_REWIND: of the files that stay, or NO_STEP */
@@ -128,10 +134,11 @@ struct snapshot_file {
 	struct reason reason;
 };
 
-/* JOB_SNAPSHOT writes the snapshot= files of one step, and moves files of later steps away. JOB_REWIND only moves them. */
+/* JOB_SNAPSHOT writes the snapshot= files of one step, and moves away those that are not in its past. JOB_REWIND only moves them. */
 struct job_snapshots {
 	uint64_t step;
 	struct run_identity run;
+	struct lineage lineage;
 	bool is_first; /* the run has no checkpoint under this id yet */
 	uint32_t count;
 	struct snapshot_file items[PROFILE_COUNT_MAX];
@@ -206,6 +213,7 @@ struct store_job {
 	int status; /* with 0 the message is a warning */
 	struct reason reason;
 	struct inventory directories; /* result: those that the job has changed, as they are now */
+	struct moved_files moved;     /* result */
 	bool is_incomplete;           /* result: `directories` lacks some, for want of memory */
 	struct work work;             /* the host's */
 

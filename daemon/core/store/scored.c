@@ -77,6 +77,32 @@ static const struct run_summary *kept_find(const struct service *service, const 
 	return NULL;
 }
 
+uint64_t scored_branch(const struct model *model, const struct request *request)
+{
+	const bool is_named = request->present & REQUEST_HAS(average_id);
+
+	return is_named && request->average_id != facts_origin(&model->facts) ? request->average_id : 0;
+}
+
+bool scored_is_in_run(const struct service *service, const struct model *model, const struct request *request)
+{
+	const struct run_summary *stored = named_find(service, model, request);
+	const uint64_t branch = scored_branch(model, request);
+	const int32_t slot = slot_of(model, request->step);
+
+	if (lineage_has(&model->facts.lineage, branch, request->step))
+		return true;
+	/* After rewind=continue, the run keeps versions of the first pass over its steps. */
+	if ((slot >= 0 && model_slot_branch(model, (uint32_t)slot) == branch) ||
+	    (stored && stored == kept_find(service, model, request->step)))
+		return true;
+	/* A crash has lost the step while it was evaluated. Its trainer may come back, or resume from after it. */
+	return stored && stored->run.id == model->facts.average_id &&
+	       lineage_may_have(&model->facts.lineage, branch, request->step) &&
+	       (request->step < model->facts.step ||
+		lineage_shared(&model->facts.lineage, &stored->lineage, model->facts.step) == model->facts.step);
+}
+
 int scored_branch_check(struct call *call, const struct model *model)
 {
 	const struct run_summary *stored = named_find(call->service, model, call->request);
@@ -113,6 +139,8 @@ bool scored_is_repeated(const struct service *service, const struct model *model
 	if (slot >= 0)
 		return model->versions.slots[slot]->updates != kept->updates &&
 		       !facts_are_back_at(&model->facts, model->versions.slots[slot]->version);
+	if (scored_branch(model, request) == lineage_branch(&kept->lineage, request->step))
+		return false;
 	return is_named && !(request->present & REQUEST_HAS(version) && facts_are_back_at(&model->facts, request->version));
 }
 
@@ -214,6 +242,14 @@ int scored_write(struct call *call, struct model *model)
 		return reason_set(&call->reason, STATUS_ENOVERSION, "step %" PRIu64 " of '%s' has gone from memory, and cannot be kept: "
 		                  "watch(..., score=True) and 'emactl watch --score' write a version to disk before it is evaluated",
 		                  step, model->name);
+	if (model->facts.unseeded != 0 && slot == model->versions.current) {
+		call->waits = model;
+		if (!(call->request->present & REQUEST_HAS(score)) && !call->expired)
+			return CALL_WAIT;
+		return reason_set(&call->reason, STATUS_ENOVERSION,
+				  "step %" PRIu64 " of '%s' cannot be kept: its trainer has not restored all profiles yet",
+				  step, model->name);
+	}
 	return write_begin(call, model, (uint32_t)slot);
 }
 
@@ -224,6 +260,25 @@ void scored_settle(struct service *service, const struct instant *now, struct mo
 	while (scores_drop(model->facts.scores, &version))
 		cleanup_drop_version(service, model, &version);
 	cleanup_versions(service, now, model);
+}
+
+void scored_follow(struct service *service, const struct instant *now, struct model *model, uint64_t step)
+{
+	struct kept_version version;
+	struct score at;
+
+	for (size_t i = 0; scores_read(model->facts.scores, i, &at); i++) {
+		if (at.branch == 0 || (at.step <= step && lineage_may_have(&model->facts.lineage, at.branch, at.step)))
+			continue;
+		if (scores_drop_step(model->facts.scores, at.step, &version))
+			cleanup_drop_version(service, model, &version);
+		service_event(service, EVENT_NOTICE, model->name, 0,
+			      "%s: deleting the scores of step %" PRIu64 ": a crash lost it, and it is computed again",
+			      model->name, at.step);
+		saved_state_change(model);
+		cleanup_versions(service, now, model);
+		i = SIZE_MAX; /* the rows have moved: start again */
+	}
 }
 
 void scored_rewind(struct service *service, const struct instant *now, struct model *model, uint64_t step)

@@ -26,7 +26,13 @@ int scored_write(struct call *call, struct model *model);
 /* Whether the very version that a request names is on disk. An earlier daemon may have died before it could note that. */
 bool scored_is_there(const struct service *service, const struct model *model, const struct request *request);
 
-/* Refuses a version on disk whose step only another branch of the run has, as after a restore. STATUS_ENOVERSION, -ENOMEM. */
+/* The branch that a request names beside the step. 0: its client, or the daemon that it has read from, knew none. */
+uint64_t scored_branch(const struct model *model, const struct request *request);
+
+/* Whether the version that a request names by its branch is one of the run's. */
+bool scored_is_in_run(const struct service *service, const struct model *model, const struct request *request);
+
+/* For a request without a branch: refuses a version on disk whose step only another run has. STATUS_ENOVERSION, -ENOMEM. */
 int scored_branch_check(struct call *call, const struct model *model);
 
 /* Whether the version that is kept for a request's step is of an earlier pass over that step (rewind=continue). */
@@ -40,6 +46,9 @@ bool scored_is_displaced(const struct service *service, const struct model *mode
 
 /* Drops the versions that a model need not keep any longer. */
 void scored_settle(struct service *service, const struct instant *now, struct model *model);
+
+/* Drops the scores of steps that a crash has lost, and that are not in the past of the run's new version at `step`. */
+void scored_follow(struct service *service, const struct instant *now, struct model *model, uint64_t step);
 
 /* Drops the scores and versions after a step. Those that an archived run keeps stay on disk. */
 void scored_rewind(struct service *service, const struct instant *now, struct model *model, uint64_t step);

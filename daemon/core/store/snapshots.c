@@ -149,6 +149,7 @@ static struct store_job *job_create(enum job_kind kind, const struct model *mode
 		return NULL;
 	job->snapshots.step = step;
 	job->snapshots.run = run_identity_of(&model->facts);
+	job->snapshots.lineage = model->facts.lineage;
 	job->snapshots.is_first = !model->checkpoint.owns;
 	return job;
 }
@@ -176,7 +177,7 @@ static int write_begin(struct service *service, const struct instant *now, struc
 			.interval = profile->schedule.snapshot,
 			.keep_count = profile->schedule.keep,
 		};
-		if (kept && !kept->has_step) {
+		if (kept && !kept->has_step && (kept->begun_step == 0 || kept->begun_step > job->snapshots.step)) {
 			kept->begun_step = job->snapshots.step;
 			saved_state_note(model);
 		}
@@ -241,60 +242,32 @@ static void rewound(struct service *service, const struct instant *now, struct m
 		saved_state_note(model);
 }
 
-/* NULL: there is nothing to move. */
-static struct store_job *rewind_job_create(struct service *service, struct model *model, uint64_t step)
+void snapshots_rewind(struct service *service, const struct instant *now, struct model *model, uint64_t step)
 {
 	struct snapshots *snapshots = &model->snapshots;
 	struct store_job *job;
 
-	if (snapshots->waiting.version != 0 && model->versions.slots[snapshots->waiting.slot]->step > step) {
+	if (snapshots->waiting.version != 0 &&
+	    (model->versions.slots[snapshots->waiting.slot]->step > step ||
+	     facts_gave_up(&model->facts, snapshots->waiting.version,
+			   model->versions.slots[snapshots->waiting.slot]->step))) {
 		skip(service, model, snapshots->waiting.profiles);
 		waiting_clear(model);
 	}
+	profiles_sync(model);
 	/* Without memory for the job, the files are moved when the next one is written. */
-	job = job_create(JOB_REWIND, model, step);
+	job = has_directory(service) ? job_create(JOB_REWIND, model, step) : NULL;
 	for (uint32_t i = 0; job && i < PROFILE_COUNT_MAX; i++) {
 		const struct snapshot_profile *kept = &snapshots->profiles[i];
 
-		if (kept->profile[0] && ((kept->has_step && kept->step > step) || snapshots->writing || snapshots->lost_from > 0))
+		if (kept->has_step || kept->begun_step > 0)
 			strcpy(job->snapshots.items[job->snapshots.count++].file.profile, kept->profile);
 	}
-	if (job && job->snapshots.count > 0)
-		return job;
-	store_job_destroy(job);
-	return NULL;
-}
-
-void snapshots_rewind(struct service *service, const struct instant *now, struct model *model, uint64_t step)
-{
-	struct store_job *job = rewind_job_create(service, model, step);
-
-	if (!job)
+	if (!job || job->snapshots.count == 0) {
+		store_job_destroy(job);
 		return;
+	}
 	job->done = rewound;
-	store_submit(service, now, job);
-}
-
-static void lost_moved(struct service *service, const struct instant *now, struct model *model, struct store_job *job)
-{
-	if (model)
-		model->snapshots.lost_from = 0;
-	rewound(service, now, model, job);
-}
-
-/* Moves the files after a step aside. The job may wait long for the disk, so the saved state tells the next daemon of it. */
-static void lost_move(struct service *service, const struct instant *now, struct model *model, uint64_t step)
-{
-	struct store_job *job;
-
-	profiles_sync(model);
-	job = has_directory(service) ? rewind_job_create(service, model, step) : NULL;
-	model->snapshots.may_have_later = false;
-	model->snapshots.lost_from = job ? step + 1 : 0;
-	saved_state_note(model);
-	if (!job)
-		return;
-	job->done = lost_moved;
 	store_submit(service, now, job);
 }
 
@@ -303,17 +276,15 @@ static void lost_move(struct service *service, const struct instant *now, struct
 void snapshots_published(struct service *service, const struct instant *now, struct model *model, uint64_t step_previous)
 {
 	const struct slot_header *newest = versions_newest(&model->versions);
-	/* A run that resumes has the files of that step already, and is seeded one profile at a time: the others are still abandoned. */
-	const bool is_seed = model->facts.parent != 0 && newest->step == model->facts.fork_step;
 	uint32_t profiles = 0;
 
 	profiles_sync(model);
-	for (uint32_t p = 0; !is_seed && p < model->geometry->profile_count; p++)
+	for (uint32_t p = 0; p < model->geometry->profile_count; p++)
 		if (retention_due(newest->step, step_previous, model->geometry->profiles[p].schedule.snapshot))
 			profiles |= 1U << p;
-	/* Only now is it known which of the steps that a crash took are computed again. Their files are not this run's any more. */
-	if (model->snapshots.may_have_later)
-		lost_move(service, now, model, profiles != 0 && newest->step > 0 ? newest->step - 1 : newest->step);
+	/* Only now is it known which of the steps that a crash has lost are computed again. */
+	if (model->update.begins_branch)
+		snapshots_rewind(service, now, model, newest->step);
 	begin(service, now, model, profiles);
 }
 
@@ -322,10 +293,8 @@ void snapshots_adopted(struct service *service, const struct instant *now, struc
 	const struct slot_header *newest = versions_newest(&model->versions);
 	uint32_t profiles = 0;
 
-	if (model->snapshots.lost_from > 0 && newest && newest->version == model->checkpoint.version)
-		model->snapshots.may_have_later = true;
-	else if (model->snapshots.lost_from > 0)
-		lost_move(service, now, model, model->snapshots.lost_from - 1);
+	if (newest && model->facts.lineage.count > 1 && lineage_first_step(&model->facts.lineage) != NO_STEP)
+		snapshots_rewind(service, now, model, newest->step);
 	for (uint32_t p = 0; p < model->geometry->profile_count; p++) {
 		const struct profile *profile = &model->geometry->profiles[p];
 		const struct snapshot_profile *kept = on_disk_snapshots(model, profile->name);
@@ -334,7 +303,9 @@ void snapshots_adopted(struct service *service, const struct instant *now, struc
 			event(service, EVENT_WARNING, model, UINT64_MAX, NULL, "%s/%s: snapshot=%" PRIu64 " is without effect, because "
 			      "this daemon has no directory to keep averages in, as the one before had: start emad with "
 			      "--state-dir DIR", model->name, profile->name, profile->schedule.snapshot);
-		if (newest && kept && kept->has_step && newest->step > kept->step &&
+		/* The version at which the branch has forked may be a seed. */
+		if (newest && kept && kept->has_step && newest->step > kept->step && model->facts.unseeded == 0 &&
+		    newest->step != lineage_fork_step(&model->facts.lineage) &&
 		    retention_due(newest->step, kept->step, profile->schedule.snapshot))
 			profiles |= 1U << p;
 	}

@@ -42,7 +42,7 @@ void snapshots_adopted(struct service *service, const struct instant *now, struc
 /* The disk is free: begins to write the version that has waited for it. */
 void snapshots_resume(struct service *service, const struct instant *now, struct model *model);
 
-/* The average has gone back to a step: files of later ones go aside, and none of them is written any more. */
+/* Has the files moved aside that are of later steps, or not in the run's lineage. None of those is written any more. */
 void snapshots_rewind(struct service *service, const struct instant *now, struct model *model, uint64_t step);
 
 /* "snapshots/MODEL" */

@@ -202,7 +202,7 @@ int files_put_in_place(struct workspace *workspace, const char *name, uint64_t r
 
 bool files_is_abandoned(const struct run_summary *run, const struct generation_name *checkpoint)
 {
-	return rewound_abandons(run->rewound, run->rewound_count, checkpoint->version, checkpoint->step);
+	return lineage_abandons(&run->lineage, checkpoint->version, checkpoint->step);
 }
 
 /* Leaves the abandoned checkpoints in the list. Those under the run's own id stay with it: nobody has archived them. */

@@ -235,10 +235,20 @@ static int moved_create(const struct snapshot_directory *directory, char ret_nam
 	return failed(directory, "making", ret_name);
 }
 
+static void moved_note(struct moved_files *moved, const char *name, size_t count)
+{
+	const size_t used = strlen(moved->directories);
+
+	moved->count += count;
+	if (count > 0 && used + strlen(name) + 3 <= sizeof moved->directories)
+		strcpy(stpcpy(moved->directories + used, used > 0 ? ", " : ""), name);
+}
+
 int snapshot_directory_split(struct snapshot_directory *directory, uint64_t step, const struct run_identity *owner)
 {
 	struct snapshot_directory moved;
 	char name[STORED_NAME_BYTES];
+	const size_t before = directory->steps.count;
 	size_t count = 0;
 	int code;
 
@@ -254,6 +264,7 @@ int snapshot_directory_split(struct snapshot_directory *directory, uint64_t step
 		code = snapshot_directory_label(&moved, owner);
 	if (!code)
 		code = files_move(directory, count, &moved);
+	moved_note(&directory->workspace->job->moved, name, before - directory->steps.count);
 	snapshot_directory_close(&moved);
 	return code;
 }

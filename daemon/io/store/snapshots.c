@@ -9,14 +9,68 @@
 
 #include "daemon/core/catalog/run_list.h"
 #include "daemon/core/common/retention.h"
+#include "daemon/io/store/read.h"
 #include "daemon/io/store/snapshot_directory.h"
 #include "daemon/io/store/write.h"
+#include "proto/format/image.h"
 
-enum { TEMPORARY_NAME_BYTES = RETENTION_NAME_BYTES + 5 };
+enum { TEMPORARY_NAME_BYTES = RETENTION_NAME_BYTES + 5, HEADER_BYTES_MAX = 100000000 /* as in safetensors */ };
 
 static int failed(const struct snapshot_directory *directory, const char *what, const char *name)
 {
 	return files_failed(directory->workspace->place, directory->reason, what, name);
+}
+
+/* Reads the branch in the header of a file. 0: it names none. */
+static int branch_read(const struct snapshot_directory *directory, uint64_t step, uint64_t *ret_branch)
+{
+	const struct files_place *place = directory->workspace->place;
+	uint64_t file_bytes, header_bytes = 0;
+	char name[RETENTION_NAME_BYTES];
+	struct reason why = { "" };
+	uint8_t size[8], *header = NULL;
+	int fd = -1, code;
+
+	retention_name_write(step, name);
+	code = files_file_open(place, directory->fd, name, &file_bytes, &fd, &why);
+	if (!code)
+		code = files_bytes_read(place, fd, name, size, sizeof size, &why);
+	for (size_t i = sizeof size; !code && i-- > 0;)
+		header_bytes = header_bytes << 8 | size[i];
+	if (!code && (header_bytes > file_bytes || header_bytes > HEADER_BYTES_MAX))
+		code = STATUS_ECORRUPT;
+	if (!code && !(header = malloc(header_bytes + 1)))
+		code = reason_set(&why, -ENOMEM, "%s", status_text(-ENOMEM));
+	if (!code)
+		code = files_bytes_read(place, fd, name, header, header_bytes, &why);
+	*ret_branch = code ? 0 : image_branch(header, header_bytes);
+	free(header);
+	if (fd >= 0)
+		place->calls->close(fd);
+	return code == 0 || code == STATUS_ECORRUPT ? 0 : reason_set(directory->reason, code, "%s", why.text);
+}
+
+/*
+ * Finds the newest file in the past of the job's version, or NO_STEP. All files before it are in that past too, because
+ * each was in the past of the next when that was written.
+ */
+static int own_step_find(const struct snapshot_directory *directory, const struct job_snapshots *job, uint64_t *ret_step)
+{
+	*ret_step = NO_STEP;
+	for (size_t i = directory->steps.count; i-- > 0 && *ret_step == NO_STEP;) {
+		const uint64_t step = directory->steps.items[i].step;
+		uint64_t branch;
+		int code;
+
+		if (step > job->step)
+			continue;
+		code = branch_read(directory, step, &branch);
+		if (code)
+			return code;
+		if (lineage_may_have(&job->lineage, branch, step))
+			*ret_step = step;
+	}
+	return 0;
 }
 
 /* Leaves only the run's own files up to the job's step in the directory. Others would pass for the run's, and must not be deleted. */
@@ -27,9 +81,9 @@ static int claim(struct snapshot_directory *directory, const struct job_snapshot
 	const struct run_identity nobody = { .id = NO_RUN };
 	struct run_identity owner = directory->owner;
 	const bool is_begun = item->begun_step > 0 && owner.id == job->run.id && directory->steps.count > 0 &&
-	                      directory->steps.items[0].step == item->begun_step;
+	                      directory->steps.items[0].step >= item->begun_step;
 	const bool is_first = item->is_first && !is_begun;
-	uint64_t common;
+	uint64_t common, own_step = NO_STEP;
 	int code = snapshot_directory_clean(directory);
 
 	/* Files without a label were written before the run forked. */
@@ -38,8 +92,10 @@ static int claim(struct snapshot_directory *directory, const struct job_snapshot
 	common = is_first ? NO_STEP : run_list_common_step(NULL, job->run, owner);
 	if (!code && owner.id != 0 && owner.id != job->run.id)
 		code = snapshot_directory_split(directory, common, &owner);
+	if (!code && !is_first)
+		code = own_step_find(directory, job, &own_step);
 	if (!code)
-		code = snapshot_directory_split(directory, is_first ? NO_STEP : job->step, is_first && owner.id == 0 ? NULL : &nobody);
+		code = snapshot_directory_split(directory, own_step, is_first && owner.id == 0 ? NULL : &nobody);
 	return code ? code : snapshot_directory_label(directory, &job->run);
 }
 

@@ -205,17 +205,18 @@ START_TEST(what_is_seldom_there_comes_back_too)
 	char *text;
 
 	sample_make(&sample);
-	sample.facts.rewound_count = 2;
-	sample.facts.rewound[0] = (struct rewound){ 700, 600 };
-	sample.facts.rewound[1] = (struct rewound){ 1100, INT64_MAX };
+	lineage_fork(&sample.facts.lineage, 7, 0, 0);
+	lineage_fork(&sample.facts.lineage, 8, 600, 700);
+	lineage_fork(&sample.facts.lineage, INT64_MAX, INT64_MAX, 1100);
 	for (int p = 0; p < 2; p++)
 		ck_assert_int_eq(profile_parse(p ? "b=swa" : "a=yolo", p ? 5 : 6, &next[p], NULL), 0);
 	sample.next_count = 2;
 	sample.next_profiles = next;
 	text = text_make(&sample, &bytes);
 	ck_assert_int_eq(generation_decode(text, bytes, &back, NULL), 0);
-	ck_assert_uint_eq(back.facts.rewound_count, 2);
-	ck_assert_mem_eq(back.facts.rewound, sample.facts.rewound, 2 * sizeof(struct rewound));
+	ck_assert_uint_eq(back.facts.lineage.count, 3);
+	ck_assert_mem_eq(back.facts.lineage.branches, sample.facts.lineage.branches, 3 * sizeof(struct branch));
+	ck_assert_ptr_nonnull(strstr(text, "\"turns\":[[700,600],[1100,"));
 	ck_assert_uint_eq(back.next_count, 2);
 	ck_assert_int_eq(profile_compare(back.next_profiles, 2, next, 2, NULL), 0);
 	generation_finish(&back);

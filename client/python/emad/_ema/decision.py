@@ -54,6 +54,8 @@ class Run:
     """Whether a loaded state has the run's newest values: in the state's own precision, or after a conversion to 16 bits."""
     has_gaps: bool = False
     """It has fewer versions than steps, so the daemon has not seen the weights of every step."""
+    shared: int | None = None
+    """The last step that it has in common with a loaded state. None: the state names none of its branches."""
 
 
 @dataclass(frozen=True)
@@ -285,6 +287,15 @@ class _Evidence(int, Enum):
     ID = 6
 
 
+_UNRELATED = _Evidence.BEHIND, -1
+"""An archived run comes back only for more than this."""
+
+
+def _kinship(run: Run, facts: Facts, loaded: Loaded) -> tuple[_Evidence, int]:
+    """Of a state's runs, the one that shares most steps with it has most of its scores and snapshot= files."""
+    return _evidence(run, facts, loaded), -1 if run.shared is None else run.shared
+
+
 def _for_state(facts: Facts, loaded: Loaded) -> Decision:
     run = facts.current
     count = loaded.updates if loaded.updates is not None else facts.updates
@@ -292,8 +303,8 @@ def _for_state(facts: Facts, loaded: Loaded) -> Decision:
         return Decision(Action.START_NEW, Reason.OTHER_STATE if run.step else Reason.NO_RUN, count)
     is_usable = facts.mismatch != "tensors" and not facts.is_shard_lost
     evidence = _evidence(run, facts, loaded) if is_usable else _Evidence.NONE
-    for index, archived in sorted(enumerate(facts.archived), key=lambda pair: -_evidence(pair[1], facts, loaded))[:1]:
-        if _evidence(archived, facts, loaded) > max(evidence, _Evidence.BEHIND):
+    for index, archived in sorted(enumerate(facts.archived), key=lambda pair: _kinship(pair[1], facts, loaded), reverse=True)[:1]:
+        if _kinship(archived, facts, loaded) > max(_kinship(run, facts, loaded) if is_usable else _UNRELATED, _UNRELATED):
             return Decision(Action.BRING_BACK, Reason.ARCHIVED_RUN, run=index)
     if is_usable and facts.mismatch == "layout" and (evidence or not loaded.has_ids):
         return Decision(Action.ADAPT, Reason.MISMATCH)
@@ -314,7 +325,7 @@ def _for_state(facts: Facts, loaded: Loaded) -> Decision:
 
 
 def _evidence(run: Run, facts: Facts, loaded: Loaded) -> _Evidence:
-    if run.lineage == "same":
+    if run.lineage == "same" or run.shared is not None:
         return _Evidence.ID
     if run.step and run.values != "other":
         return _Evidence.VALUES

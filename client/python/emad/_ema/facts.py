@@ -17,7 +17,7 @@ from .session import Session
 from .source import Tensors, boxes_in
 from .state import Header
 from .topology import OTHERS_SECONDS
-from .trainer import Recognition
+from .trainer import Recognition, shared_step
 
 # The nodes may differ in what they know of their shards. The last of these counts, because a frozen shard matches every step.
 _WEAKEST_LAST = (Match.UNTRACKED, Match.NEWEST, Match.EARLIER, Match.INITIAL, Match.NONE)
@@ -82,13 +82,14 @@ def survey(session: Session, weights: Tensors | None, header: Header | None, val
     if values is not None and session.trainer is not None and step:
         likeness = topology.together(lambda: _compare(session, values), "read its part of the EMA")
     current = Run(step, found.match, found.step, frozenset(steps), lineage=_lineage(history.get("run"), header), values=likeness)
-    current = replace(current, has_gaps=newest is not None and newest["version"] < step)
+    current = replace(current, has_gaps=newest is not None and newest["version"] < step, shared=_shared({**history, **(history.get("run") or {})}, step, header))
     rows = history.get("archived", [{"id": None, "step": former.last_step}] if former.match is not Match.NONE else [])
     archived = [
         Run(row["step"] or 0, *((former.match, former.step) if row["id"] == former.run else (Match.NONE, 0)), lineage=_lineage(row, header))
         for row in rows
     ]
-    # A state of steps that the current run shares with an abandoned branch has that branch's id.
+    archived = [replace(run, shared=_shared(row, run.step, header)) for run, row in zip(archived, rows)]
+    # The states of earlier releases name no branches. One of steps that the run shares with abandoned ones has the id of those.
     if current.lineage == "related" and header is not None and _is_shared(current, rows, header):
         current = replace(current, lineage="same")
     told = topology.gather((current, archived))
@@ -116,6 +117,13 @@ def _lineage(row: Mapping[str, Any] | None, header: Header | None) -> Literal["s
     if row is None or header is None:
         return "other"
     return "same" if row.get("id") in header.runs else "related" if row.get("origin") in header.origins else "other"
+
+
+def _shared(row: Mapping[str, Any], step: int, header: Header | None) -> int | None:
+    """The last step that a run at `step` has in common with a state."""
+    if header is None or row.get("origin") not in header.origins:
+        return None
+    return shared_step(row.get("lineage", ""), header.lineage, min(step, header.step))
 
 
 def _is_shared(current: Run, rows: Iterable[Mapping[str, Any]], header: Header) -> bool:
@@ -161,5 +169,6 @@ def _weakest(told: Iterable[Run]) -> Run:
         versions=frozenset.intersection(*(run.versions for run in runs)),
         lineage=max((run.lineage for run in runs), key=("same", "related", "other").index),
         values=max((run.values for run in runs), key=("same", "rounded", "other").index),
+        shared=None if any(run.shared is None for run in runs) else min(run.shared or 0 for run in runs),
         has_gaps=any(run.has_gaps for run in runs),
     )

@@ -54,6 +54,8 @@ class Header:
     """The run's id at the daemon of each node."""
     origins: tuple[str, ...] = ()
     """The ids with which it began there. They outlive a resume that abandons steps."""
+    lineage: str = ""
+    """The branches in the past of the values, at this node's daemon. With the step they name the version."""
 
     def to_json(self) -> str:
         return json.dumps(asdict(self))

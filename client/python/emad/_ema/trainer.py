@@ -20,6 +20,8 @@ from .._tensors import Source
 from .._trainer import Trainer
 from .decision import Match
 
+_NO_STEP = 2**64 - 1
+
 _MATCHES = {
     _abi.EMAD_RECOGNIZED_NOTHING: Match.UNTRACKED,
     _abi.EMAD_RECOGNIZED_NO: Match.NONE,
@@ -40,10 +42,18 @@ class Recognition(NamedTuple):
     """The id of an archived run. Older daemons have only one, and do not say it."""
 
 
+def shared_step(one: str, other: str, step: int) -> int | None:
+    """The last step up to `step` that two lineages have in common, or None."""
+    found = int(_library.load().emad_lineage_shared(_library.text(one, "lineage"), _library.text(other, "lineage"), step))
+    return None if found == _NO_STEP else found
+
+
 class EngineTrainer(Trainer):
     """One registration of an engine."""
 
-    def __init__(self, client: Client, model: str, tensors: Mapping[str, Any], **options: Any) -> None:
+    def __init__(self, client: Client, model: str, tensors: Mapping[str, Any], lineage: str | None = None, **options: Any) -> None:
+        """lineage: of the saved EMA with which every profile is seeded next; "" if it is not known."""
+        self._lineage = lineage
         super().__init__(client, model, tensors, **options)
         self._link.remember(self)  # as Client.trainer does
 
@@ -174,6 +184,11 @@ class EngineTrainer(Trainer):
         if found.recognized == _abi.EMAD_RECOGNIZED_NOTHING:
             return Recognition()
         return Recognition(_MATCHES[found.recognized], found.step, found.last_step, f"{run.value:016x}" if run.value else None)
+
+    def _open(self, unnamed: bool, arguments: tuple[Any, ...], handle: Any) -> int:
+        if self._lineage is None:
+            return super()._open(unnamed, arguments, handle)
+        return int(self._library.emad_trainer_open_restoring(*arguments, _library.text(self._lineage, "lineage"), unnamed, handle))
 
     def _tell_standing(self, start_step: int, resume: str) -> None:
         """The engine tells the user about an existing run itself, once it has decided."""

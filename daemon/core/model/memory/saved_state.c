@@ -56,6 +56,7 @@ void saved_state_generation(const struct model *model, uint32_t slot, struct gen
 
 	generation_fill(model, model_slot_geometry(model, slot), header, ret_generation);
 	ret_generation->seen = model->segments.seen;
+	ret_generation->facts.unseeded = 0;
 	if (header != versions_newest(&model->versions)) {
 		/* A daemon that begins with this version has averaged no later step. */
 		ret_generation->facts.step = header->step;
@@ -101,7 +102,6 @@ void saved_state_restore(struct model *model, struct generation *generation)
 		if (at->has_snapshot || at->snapshot_begun > 0)
 			on_disk_take_snapshot(model, p, at);
 	}
-	on_disk_take_lost(model, generation->lost_from);
 	histories_take(&model->histories, &histories);
 }
 
@@ -140,7 +140,6 @@ static char *text_make(const struct model *model)
 		return NULL;
 	generation_fill(model, model->geometry, NULL, generation);
 	generation->agent = "";
-	generation->lost_from = model->snapshots.lost_from;
 	for (uint32_t p = 0; p < generation->profile_count; p++) {
 		const struct snapshot_profile *kept = on_disk_snapshots(model, generation->profiles[p].profile.name);
 

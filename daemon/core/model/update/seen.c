@@ -135,6 +135,24 @@ enum seen_result seen_find(const struct seen_record *record, uint64_t step, uint
 	return SEEN_FIRST;
 }
 
+void seen_end_at(struct seen_record *record, uint64_t step)
+{
+	uint64_t count = record ? record->count : 0;
+
+	if (count == 0)
+		return;
+	for (uint32_t i = 0; i < SEEN_COUNT; i++)
+		if (record->entries[i] != 0 && entry_step(record->entries[i], step) > step)
+			record->entries[i] = 0;
+	if (record->first != 0 && entry_step(record->first, step) > step)
+		record->first = 0;
+	for (uint32_t i = 0; i < SEEN_COUNT && count > 0 && record->entries[(count - 1) % SEEN_COUNT] == 0; i++)
+		count--;
+	record->count = count;
+	if (count == 0 || entry_step(record->entries[(count - 1) % SEEN_COUNT], step) != step)
+		note(record, entry_of(step, 0));
+}
+
 void seen_inherit(struct seen_record *record, const struct seen_record *other)
 {
 	if (record && other)
@@ -165,7 +183,7 @@ char *seen_format(const struct seen_record *record)
 	for (uint64_t i = first; i < count; i++) {
 		const uint64_t entry = record->entries[i % SEEN_COUNT];
 
-		/* The memory is damaged: every entry has a sum. */
+		/* It was forgotten, or the memory is damaged. */
 		if (entry >> 32 == 0)
 			continue;
 		entry_write(file, entry, before);

@@ -279,20 +279,40 @@ static void seed_record(struct model *model, const struct slot_header *target)
 		(void)history_append(&model->histories.of[p], &entry);
 }
 
-void update_await_seeds(struct update *update, uint32_t profile_count)
+void update_await_seeds(struct model *model, uint32_t profile_count)
 {
-	update->unseeded = (UINT32_C(1) << profile_count) - 1;
+	const uint32_t before = model->facts.unseeded;
+
+	model->facts.unseeded = (UINT32_C(1) << profile_count) - 1;
+	if (model->facts.unseeded != before)
+		saved_state_note(model);
 }
 
-static void seeded_note(struct model *model)
+/* The profiles that still await their seeds after the update under way. The first snapshot of a run precedes its seeds. */
+static uint32_t unseeded_after(const struct model *model)
 {
 	const struct enclosure *seed = &model->update.enclosure;
+	uint32_t unseeded = seed->seeds || !model->update.apply.shadow ? model->facts.unseeded : 0;
 
-	if (!seed->seeds)
-		model->update.unseeded = 0;
-	for (uint32_t p = 0; seed->seeds && p < model->geometry->profile_count; p++)
-		if (strcmp(model->geometry->profiles[p].name, seed->profile) == 0 || correction_needs(seed->profile, &model->geometry->profiles[p]))
-			model->update.unseeded &= ~(UINT32_C(1) << p);
+	for (uint32_t p = 0; seed->seeds && p < model->geometry->profile_count; p++) {
+		const struct profile *profile = &model->geometry->profiles[p];
+
+		if (strcmp(profile->name, seed->profile) == 0 || correction_needs(seed->profile, profile))
+			unseeded &= ~(UINT32_C(1) << p);
+	}
+	return unseeded;
+}
+
+/* Saves what the next daemon must know of the version that is about to be published, and would not find in its slot. */
+static void version_announce(struct model *model, uint64_t step)
+{
+	const uint32_t unseeded = unseeded_after(model);
+
+	model->update.begins_branch = lineage_extend(&model->facts.lineage, step);
+	if (!model->update.begins_branch && unseeded == model->facts.unseeded)
+		return;
+	model->facts.unseeded = unseeded;
+	saved_state_note(model);
 }
 
 static void decide(struct model *model, enum outcome outcome, uint64_t version, uint64_t calls,
@@ -349,7 +369,10 @@ static enum update_result publish(struct model *model, const struct host *host, 
 
 	if (model->update.enclosure.seeds && !model->update.enclosure.refinement.bytes)
 		seed_record(model, target);
-	seeded_note(model);
+	version_announce(model, target->step);
+	/* A seed, and the snapshot with which a run starts after step 0, are not the EMAs that snapshot= is to keep. */
+	if (model->update.enclosure.seeds || (!model->update.apply.shadow && model->update.after > 0))
+		model->update.after = target->step;
 	accept(model, host, now, counters);
 	decide(model, outcome, version, calls, reason);
 	return UPDATE_PUBLISHED;

@@ -43,11 +43,11 @@ struct update {
 
 	/* The update under way. */
 	bool applying;              /* there is one */
-	uint32_t unseeded;          /* bits by index: profiles that still have abandoned values, while a trainer seeds them in turn */
+	bool begins_branch;         /* once it is published: its version is the first one of its branch */
 	bool awaits_votes;          /* it is done but for the votes on it */
 	bool is_left;               /* the daemon ends, and the votes on the update have not come: no other update begins */
 	struct rank_next next;      /* the stages that it reads */
-	uint64_t after;             /* the averaged step that it goes on from */
+	uint64_t after;             /* snapshot= files are due for the steps after this one */
 	struct enclosure enclosure; /* that of rank 0's snapshot */
 	uint64_t since_us;          /* when it, or its second pass, began: monotonic */
 
@@ -141,7 +141,7 @@ enum update_result update_count_votes(struct model *model, const struct host *ho
 bool update_awaits_votes(const struct model *model, uint64_t step);
 
 /* Notes that so many profiles are about to be seeded. A push that is no seed ends that. */
-void update_await_seeds(struct update *update, uint32_t profile_count);
+void update_await_seeds(struct model *model, uint32_t profile_count);
 
 /* What a voter is called in messages: a single one is the process of rank 0, several have their numbers. */
 struct voter_name {
@@ -192,6 +192,9 @@ struct update_back {
 	struct generation *generation; /* from which the averages were read; its metadata are taken. NULL: the version was in memory */
 	struct old_average *old_average; /* taken; not NULL: the version has other profiles, and lies here, in no slot */
 };
+
+/* Abandons the versions after a step, with the checksums of their weights, and starts a new branch there. */
+void update_abandon_steps(struct model *model, const struct host *host, uint64_t step);
 
 /* Makes that version the newest of all. No update may be under way. */
 void update_rewind(struct model *model, const struct host *host, const struct instant *now,

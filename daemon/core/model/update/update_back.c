@@ -5,6 +5,7 @@
 #include "daemon/core/model/update/update.h"
 
 #include "daemon/core/model/profile_change.h"
+#include "daemon/core/model/update/seen.h"
 #include "daemon/core/model/update/version_metadata.h"
 #include "daemon/core/model/update/version_notes.h"
 #include "daemon/core/model/history.h"
@@ -59,6 +60,12 @@ static void norms_take(struct model *model, const struct update_back *back, cons
 		update_take_norms(&model->update, squares, tensor_count);
 }
 
+void update_abandon_steps(struct model *model, const struct host *host, uint64_t step)
+{
+	seen_end_at(model->segments.seen, step);
+	facts_fork(&model->facts, host, step, model->update.version_next);
+}
+
 void update_rewind(struct model *model, const struct host *host, const struct instant *now,
                    const struct update_back *back, struct counters *counters)
 {
@@ -86,7 +93,7 @@ void update_rewind(struct model *model, const struct host *host, const struct in
 	facts_take_metadata(&model->facts, metadata);
 	if (back->old_average)
 		before = old_average_swap(model, back->old_average);
-	facts_go_back(&model->facts, model->update.version_next, target->step);
+	update_abandon_steps(model, host, target->step);
 	update_publish(model, now, counters);
 	if (!back->old_average && model->old_average.geometry && !model_newest_is_old(model)) {
 		versions_disinherit(&model->versions);

@@ -36,7 +36,7 @@ static void header_write(const struct model *model, const struct geometry *geome
 	int32_t index = geometry_profile(model->geometry, profile->name);
 	const char *history = index >= 0 ? model->histories.of[index] : NULL;
 	struct decimal step = decimal(target->step), updates = decimal(facts->updates), number = decimal(version);
-	struct decimal nonfinite = decimal(facts->nonfinite), decay, calls;
+	struct decimal nonfinite = decimal(facts->nonfinite), decay, calls, branch;
 	const double calls_made = schedule_calls_made(&profile->schedule, facts->calls);
 	const char *schedule = strchr(geometry->specifications[p], '=') + 1;
 	const size_t schedule_bytes = strcspn(schedule, ";");
@@ -45,6 +45,7 @@ static void header_write(const struct model *model, const struct geometry *geome
 	int code;
 
 	snprintf(calls.text, sizeof calls.text, "%.17g", calls_made);
+	snprintf(branch.text, sizeof branch.text, "%016" PRIx64, lineage_branch(&model->facts.lineage, target->step));
 	snprintf(decay.text, sizeof decay.text, "%.17g", facts->decay);
 	pair_add(metadata, &count, "format", "pt");
 	pair_add(metadata, &count, "emad.model", model->name);
@@ -53,6 +54,7 @@ static void header_write(const struct model *model, const struct geometry *geome
 	if (profile->rule_count > 0)
 		pair_add(metadata, &count, "emad.rules", schedule + schedule_bytes + 1);
 	pair_add(metadata, &count, "emad.version", number.text);
+	pair_add(metadata, &count, IMAGE_BRANCH_KEY, branch.text);
 	pair_add(metadata, &count, "emad.step", step.text);
 	pair_add(metadata, &count, "emad.updates", updates.text);
 	if (calls_made > 0)

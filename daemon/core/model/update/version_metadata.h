@@ -1,7 +1,7 @@
 /*
  * The metadata of a version: what each profile's image says about itself in its safetensors header, strings all.
  *
- *     format, emad.model, emad.profile, emad.schedule, emad.rules, emad.version, emad.step, emad.updates, emad.calls, emad.decay,
+ *     format, emad.model, emad.profile, emad.schedule, emad.rules, emad.version, emad.branch, emad.step, emad.updates, emad.calls, emad.decay,
  *     emad.nonfinite, emad.attributes, emad.metadata, emad.history
  */
 #pragma once

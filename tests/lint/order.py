@@ -42,6 +42,7 @@ INCLUDE = re.compile(r'^#include "([^"]+)"', re.M)
 
 # In a folder of the package: from which other one something is imported.
 IMPORT = re.compile(r"^\s*from \.\.(_\w+)[\w.]* import ", re.M)
+ENGINE_PART = re.compile(r"engine\.(session|pusher|reader|resumer|shadow)\b")
 
 Edges = dict[str, dict[str, set[str]]]
 
@@ -110,6 +111,11 @@ def check_package(files: dict[str, str]) -> list[str]:
             above = PACKAGE_FOLDERS[PACKAGE_FOLDERS.index(folder) + 1 :]
             findings += [f"{path}: imports from {other}, which is above" for other in IMPORT.findall(text) if other in above]
     return findings
+
+
+def check_adapters(files: dict[str, str]) -> list[str]:
+    adapters = {path: text for path, text in files.items() if path.startswith(PACKAGE + "_adapters/") and path.endswith(".py")}
+    return [f"{path}: reaches through the engine to its {part}" for path, text in adapters.items() for part in ENGINE_PART.findall(text)]
 
 
 def circles(edges: Edges) -> list[list[str]]:
@@ -202,6 +208,7 @@ if __name__ == "__main__":
             {PACKAGE + "_device/planted.py": "from .._ranks.votes import Ballot\n"},
             {PACKAGE + "_elsewhere/planted.py": ""},
         ),
+        lint.Rule("adapters", check_adapters, {PACKAGE + "_adapters/planted.py": "self._engine.pusher.count\n"}),
         lint.Rule(
             "circles", check_circles,
             {"daemon/io/a.c": "int one(void)\n{\n\treturn two();\n}\n", "daemon/io/b.c": "int two(void)\n{\n\treturn one();\n}\n"},

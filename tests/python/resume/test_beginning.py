@@ -544,10 +544,9 @@ def test_two_averages_that_begin_together_take_nothing_from_an_earlier_training(
     first, second = Script(client, name, seed=1), Script(client, name, seed=2)
     second.train(1, 3)
     with pytest.warns(RuntimeWarning, match=f"continues as '{name}-2'"):
-        weights = [first.train(step, step)["model"] for step in (1, 2, 3)]
+        first.train(1, 3)
     assert first.ema.updates == 3
-    for key, value in first.end().items():
-        torch.testing.assert_close(value, (weights[0][key] + weights[1][key]) / 4 + weights[2][key] / 2)
+    assert same(first.end(), whole(client, name, seed=1, last=3))
     assert same(second.end(), whole(client, name, seed=2, last=3))
 
 

@@ -1,10 +1,9 @@
-"""The methods that all classes of emad.torch have beside their originals'. They hold no state: each forwards to the engine."""
+"""The methods that all classes of emad.torch have beside their originals'. Each forwards to the engine."""
 
 from __future__ import annotations
 
-import contextlib
 import os
-from collections.abc import Iterator
+from contextlib import AbstractContextManager
 from typing import Any, TypeVar
 
 import torch
@@ -13,6 +12,7 @@ from .._client import Client, Exported
 from .._ema.engine import Engine
 from .._score_feed import Row
 from .._scores import Lower
+from .._warn import UsageWarning, warn
 
 Self = TypeVar("Self", bound="Adapter")
 
@@ -21,21 +21,23 @@ class Adapter:
     """An EMA that the daemon keeps."""
 
     _engine: Engine
+    _uncalled: tuple[str, ...] = ()
+    """What the original's update calls or reads, and this class's does not, because the daemon averages."""
 
     @property
     def name(self) -> str:
         """The name under which other processes read the EMA."""
-        return self._engine.session.name
+        return self._engine.name
 
     @property
     def profile(self) -> str:
         """The name of the main profile."""
-        return self._engine.session.options.profile
+        return self._engine.options.profile
 
     @property
     def every(self) -> int:
         """One update in so many copies the weights. With ``every="auto"`` it is 1 until it has been chosen."""
-        return self._engine.pusher.every.value
+        return self._engine.every.value
 
     @property
     def report(self) -> str:
@@ -123,7 +125,16 @@ class Adapter:
     @property
     def _client(self) -> Client:
         """Scripts for earlier releases ask the daemon through it."""
-        return self._engine.session.client
+        return self._engine.client
+
+    def _warn_of_overrides(self) -> None:
+        """Call it in each update: a subclass may override these members, and a script may replace them at any time."""
+        for name in self._uncalled:
+            member = vars(self).get(name) or getattr(type(self), name, None)
+            if member is not None and not isinstance(member, property) and not getattr(member, "__module__", "").startswith(__package__):
+                vars(self)["_uncalled"] = tuple(other for other in self._uncalled if other != name)
+                advice = "Give the decays as schedule= (`emactl explain` lists them), or write your own avg_fn for AveragedModel"
+                warn(f"{type(self).__name__}.{name} is overridden, but has no effect on the EMA, which the daemon computes. {advice}", UsageWarning)
 
 
 class ModuleAverage(Adapter):
@@ -132,15 +143,14 @@ class ModuleAverage(Adapter):
     @property
     def is_sharded(self) -> bool:
         """Whether several processes hold the model together. All of them then read its EMA at the same time."""
-        return self._engine.session.topology.plan is not None
+        return self._engine.topology.plan is not None
 
     @property
     def is_saved_together(self) -> bool:
         """Whether ``save()`` must be called on all ranks, because no node has all of the EMA."""
-        return self._engine.session.topology.has_other_nodes
+        return self._engine.topology.has_other_nodes
 
-    @contextlib.contextmanager
-    def average_parameters(self, model: torch.nn.Module, profile: str | None = None) -> Iterator[torch.nn.Module]:
+    def average_parameters(self, model: torch.nn.Module, profile: str | None = None) -> AbstractContextManager[torch.nn.Module]:
         """Swaps the EMA into the model, in place, for the with block. The raw weights come back whatever happens.
 
         Args:
@@ -153,8 +163,7 @@ class ModuleAverage(Adapter):
         Raises:
             emad.Error: The EMA cannot be read.
         """
-        with self._engine.swapped(model, profile):
-            yield model
+        return self._engine.swapped(model, profile)
 
     def copy_to(self, model: torch.nn.Module) -> None:
         """Copies the EMA into a model permanently.

@@ -16,21 +16,23 @@ from torch.optim import swa_utils
 from .. import _library
 from .._ema import state as states
 from .._ema.arguments import device_of
-from .._ema.engine import Engine, Setup
+from .._ema.engine import Engine
 from .._ema.module_source import ModuleSource, with_precision_of
 from .._ema.options import Options, options_of, takes_options
+from .._ema.record import Schedule
 from .._ema.schedules import Fixed, with_key
-from .._ema.session import Schedule
+from .._ema.setup import Setup
 from .._ema.shadow import ShadowStyle
 from .._errors import RefusedError, ScheduleError
 from .._models.compiled import in_each_step, uncompiled
 from .._models.live import Table
 from .._models.loading import StateError, foreign_state, named_as_here
-from .._models.modules import Places, canonical_names, unwrap
+from .._models.modules import canonical_names, unwrap
 from .._models.own_function import SCHEDULE, Original, OwnFunction, new_original
 from .._ranks.held import is_spread
 from .adapter import ModuleAverage
 from .averaging_functions import IS_OLD_TORCH, function_of, schedule_of, swa
+from .counter import Counter
 
 _MODULE = "module."
 
@@ -92,17 +94,19 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
                 )
             assert callable(function)
             self._own = OwnFunction(model, device, {"multi_avg_fn" if avg_fn is None else "avg_fn": function}, self.use_buffers)
-        self._own_generation = -1  # the engine's, when the function of the user's own last took over the EMA
+        self._own_generation = -1  # the engine's, while the function of the user's own has the EMA's values
+        self._counter, self._is_strict = Counter(), False
         self._loading: tuple[Mapping[str, Any], Mapping[str, Any] | None] | None = None  # the values and extras of a state
         style = ShadowStyle(functools.partial(_prepared, weakref.ref(self), device), self.use_buffers, takes_passing=True, device=device)
         source, setup = self._parts_of(model, given, Setup(Schedule(schedule or SCHEDULE), style, has_own_function=schedule is None))
         source.holder = weakref.ref(self)
         self._engine = Engine(source, given, setup)
         self.register_buffer("n_averaged", torch.tensor(0, dtype=torch.long, device=device))
+        self._errors: list[str] = []  # PyTorch's, of the state that is being loaded
         self._show_count()
         self.register_load_state_dict_post_hook(AveragedModel._end_loading)  # type: ignore[no-untyped-call]
         self._modules.setdefault("module", None)  # until somebody asks for it
-        self.__dict__["_modules"] = self._children = Table(self._modules.items(), self._engine.shadow.wake)
+        self.__dict__["_modules"] = self._children = Table(self._modules.items(), self._engine.wake)
 
     @in_each_step
     def update_parameters(self, model: torch.nn.Module) -> None:
@@ -114,14 +118,19 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         Raises:
             emad.ManifestError: The model no longer has the average's tensors.
         """
-        if self._engine.pusher.is_recorded():
+        if self._engine.is_recorded():
             return
+        self._warn_of_overrides()
         self._hear_count()
-        if self._own is None or self._engine.session.topology.follows:
-            self._engine.update(model)
-        else:
-            self._update_own(self._own, model)
-        self._show_count()
+        try:
+            if self._own is None or self._engine.topology.follows:
+                self._engine.update(model)
+            else:
+                self._update_own(self._own, model)
+            self._show_count()
+        except BaseException:  # Ctrl-C may have come after the update was counted
+            self._show_count()
+            raise
 
     @property
     def module(self) -> torch.nn.Module:
@@ -129,20 +138,11 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
 
         Converting it does not convert the average. Values that are written into it, as by ``update_bn``, become the average.
         """
-        engine = self._engine
-        shadow = engine.shadow.mirror
-        with shadow.at_work():
-            # No other process updates this average, so without a new update the daemon is not asked for each batch.
-            if shadow.module is not None and engine.shadow.is_current and not engine.is_pending and not shadow.is_converted():
-                found = shadow.module
-            else:
-                found = engine.shadow_module()
-        shadow.is_read = True
-        return found
+        return self._engine.current_shadow()
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name == "module":
-            self._engine.shadow.replace(value)
+            self._engine.replace_shadow(value)
         else:
             super().__setattr__(name, value)
 
@@ -168,30 +168,37 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         Raises:
             emad.Error: The average cannot be read.
         """
+        with self._engine.lock:
+            return self._state_dict(arguments, options)
+
+    def _state_dict(self, arguments: tuple[Any, ...], options: Mapping[str, Any]) -> Any:
+        """The training itself gets the tensors of `.module`, as from torch's class. Whoever runs beside it gets copies."""
         engine, prefix = self._engine, options.get("prefix", arguments[1] if len(arguments) > 1 else "")
-        is_busy = engine.is_busy
-        if not is_busy:
+        is_beside = not engine.is_between_updates
+        if not is_beside:
             self._hear_count()
         temporary = engine.temporary_shadow()
-        shadow = temporary if temporary is not None else engine.shadow.module() if is_busy else self.module
-        precision = engine.session.options.precision
-        state = engine.state(with_values=is_busy or precision == "f64" or (precision != "model" and _is_narrow(shadow)))
+        shadow = temporary if temporary is not None else engine.stale_shadow() if is_beside else self.module
+        precision = engine.options.precision
+        state = engine.state(with_values=is_beside or precision == "f64" or (precision != "model" and _is_narrow(shadow)))
         children = self._modules
         try:
             self._adopt(temporary)
             layout = torch.nn.Module.state_dict(self, *arguments, **options)
-        finally:
             vars(self)["_modules"] = children
+        except BaseException:
+            vars(self)["_modules"] = children
+            raise
         engine.fit_template(layout, prefix + _MODULE)
         keys = {canonical: prefix + _MODULE + name for name, canonical in canonical_names(_inside(layout, prefix)).items()}
         for name, canonical in canonical_names(state.values).items():
             own, value = layout.get(keys.get(canonical)), state.values[name]
-            if own is not None and own.shape == value.shape and (is_busy or own.element_size() < value.element_size()):
+            if own is not None and own.shape == value.shape and (is_beside or own.element_size() < value.element_size()):
                 layout[keys[canonical]] = value
-        if not is_busy:
+        if not is_beside:
             self._show_count()
         elif prefix + "n_averaged" in layout:
-            layout[prefix + "n_averaged"] = torch.tensor((state.updates or 0) - engine.pusher.count.uncounted)
+            layout[prefix + "n_averaged"] = torch.tensor((state.updates or 0) - engine.updates + engine.counted)
         if self.is_sharded and state.others:
             layout[prefix + states.KEY] = states.extras_of(state)
         elif hasattr(layout, "_metadata"):
@@ -217,7 +224,11 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         if self.is_sharded:
             self._load(weights, state_dict.get("n_averaged"), extras)
             return _IncompatibleKeys([], [])
+        return self._engine.topology.finish(lambda: self._load_whole(state_dict, extras, strict, assign))
+
+    def _load_whole(self, state_dict: Mapping[str, Any], extras: Mapping[str, Any] | None, strict: bool, assign: bool) -> Any:
         try:
+            self._is_strict = strict
             if not self._adopt(self._engine.temporary_shadow()):
                 _module_of(self)
             here = torch.nn.Module.state_dict(self)
@@ -228,10 +239,14 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
             self._loading = _inside(given, ""), extras
             try:
                 return torch.nn.Module.load_state_dict(self, given, strict, **({"assign": True} if assign else {}))
-            except RuntimeError as error:
-                raise StateError(str(error)) from None
+            except Exception as error:
+                self._engine.discard_writes()
+                self._show_count()
+                if isinstance(error, RuntimeError):
+                    raise StateError(str(error)) from None
+                raise
         finally:
-            self._loading, vars(self)["_modules"] = None, self._children
+            self._loading, self._is_strict, vars(self)["_modules"] = None, False, self._children
 
     def __reduce_ex__(self, _protocol: Any) -> Any:
         """A copy, and what is pickled, is torch's own class with the averaged module."""
@@ -260,20 +275,22 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
             self._adopt(self._engine.temporary_shadow())
             values = _inside(state_dict, prefix)
             self._loading = values, state_dict.pop(prefix + states.KEY, None) or states.attached(local_metadata, values.values())
+        self._errors = others[-1]
         super()._load_from_state_dict(state_dict, prefix, local_metadata, *others)
 
-    def _end_loading(self, _: Any) -> None:
+    def _end_loading(self, keys: Any) -> None:
         """PyTorch calls this when load_state_dict() of this module has ended, or that of a module around it."""
         (given, extras), self._loading = self._loading or ({}, None), None
         children, vars(self)["_modules"] = self._modules, self._children
-        shadow = self._engine.shadow.mirror
-        with shadow.at_work():
-            places = shadow.places() if children is self._children else Places(children["module"]).places
-            loaded = {place.state_name: place.raw().detach() for place in places}
-            names = {canonical: name for name, canonical in canonical_names(given).items()}
-            precise = {name: given[names[canonical]] for name, canonical in canonical_names(loaded).items() if canonical in names}
-            count = None if "n_averaged" in self._non_persistent_buffers_set else self.n_averaged
-            self._load(with_precision_of(precise, loaded), count, extras, is_loaded=True)
+        if self._errors or (self._is_strict and (keys.missing_keys or keys.unexpected_keys)):  # PyTorch is going to raise
+            self._engine.discard_writes()
+            self._show_count()
+            return
+        loaded = self._engine.shadow_tensors(None if children is self._children else children["module"])
+        names = {canonical: name for name, canonical in canonical_names(given).items()}
+        precise = {name: given[names[canonical]] for name, canonical in canonical_names(loaded).items() if canonical in names}
+        count = None if "n_averaged" in self._non_persistent_buffers_set else self.n_averaged
+        self._load(with_precision_of(precise, loaded), count, extras, is_loaded=True)
 
     def _adopt(self, temporary: torch.nn.Module | None) -> bool:
         """Makes a temporary copy the child that PyTorch saves or loads, so that `.module` need not be made. The caller undoes that."""
@@ -285,7 +302,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         state = states.with_extras(values, None, None, extras)
         if count is not None and (state.header is None or state.header.count.updates - state.header.count.uncounted != int(count)):
             state = states.with_extras(values, int(count), None, extras if state.header is None else None)
-        self._engine.load(state, is_loaded)
+        self._engine.reconfigure(state=state, is_loaded=is_loaded)
         self._show_count()
 
     def _parts_of(self, model: torch.nn.Module, options: Options, setup: Setup) -> tuple[ModuleSource, Setup]:
@@ -306,35 +323,30 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         engine.fence()
         spoiled = own.spoiled_by(model)
         if spoiled:  # what the daemon would refuse must not get into the average here either
-            engine.pusher.fail(RefusedError(f"'{spoiled}' of the model holds NaN or infinity"))
+            engine.fail(RefusedError(f"'{spoiled}' of the model holds NaN or infinity"))
         elif engine.prepare(own.module):
-            count = engine.updates - engine.pusher.count.uncounted
-            if self._own_generation != engine.resumer.generation and count:
-                with engine.shadow.mirror.at_work():
-                    engine.shadow_module()
-                    own.take(engine.shadow.mirror.places())
-            self._own_generation = engine.resumer.generation
-            own.update(model, count)
+            if self._own_generation != engine.generation and engine.counted:
+                engine.shadow_module()
+                own.take(engine.shadow_tensors())
+            self._own_generation = -1  # after Ctrl-C the function may have averaged some tensors and not others
+            own.update(model, engine.counted)
             engine.update(own.module)
+            self._own_generation = engine.generation
 
     def _show_count(self) -> None:
-        self.n_averaged.fill_(self._engine.updates - self._engine.pusher.count.uncounted)
-        self._counted = (self.n_averaged, self.n_averaged._version)
+        self._counter.show(self.n_averaged, self._engine.counted)
 
     def _hear_count(self) -> None:
         """If the script has set n_averaged, the average continues from that count. torchvision sets it to 0 during the warm-up."""
         engine = self._engine
-        if self.n_averaged is self._counted[0] and self.n_averaged._version == self._counted[1]:
+        count = self._counter.assigned(self.n_averaged, may_wait=engine.is_pending)
+        if count is None:
             return
-        count = int(self.n_averaged)
-        try:
-            if engine.is_pending and count:
-                engine.set_updates(count)
-            elif count != engine.updates - engine.pusher.count.uncounted:
-                engine.restart_schedule(count, keeps_values=count > 0)  # with 0 the next update overwrites the average
-        except Exception as error:  # noqa: BLE001  # training continues
-            engine.pusher.fail(error)
-        self._counted = (self.n_averaged, self.n_averaged._version)
+        if engine.is_pending and count:
+            engine.attempt(lambda: engine.reconfigure(updates=count))
+        elif count != engine.counted:
+            engine.attempt(lambda: engine.restart_schedule(count, keeps_values=count > 0))  # with 0 the next update overwrites the average
+        self._show_count()
 
 
 @uncompiled

@@ -12,27 +12,31 @@ import os
 from collections import OrderedDict
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from types import SimpleNamespace
+from typing import Any, NamedTuple
 
 import torch
 
 from .._arguments import whole_number
-from .._device import upload
 from .._device.pieces import to_cpu
 from .._ema import state as states
 from .._ema.engine import Engine
-from .._ema.module_source import ModuleSource
-from .._ema.options import Options, options_of, takes_options
+from .._ema.options import options_of, takes_options
+from .._ema.record import Schedule
 from .._ema.schedules import warmup_decay
+from .._ema.setup import Setup
 from .._ema.shadow import ShadowStyle
 from .._errors import ManifestError, NoModelError
+from .._interrupts import finish
 from .._models.compiled import in_each_step
-from .._models.live import Tensors
 from .._models.loading import foreign_state
 from .._models.modules import canonical_name, canonical_names, register_all, unwrap
 from .._models.optimizers import optimizers_of
 from .._models.selection import copying
-from .wrapping import LateAdapter, start_engine, unwrapped_extras, with_schedule
+from .._models.swap import write_weights
+from .._warn import UsageWarning, warn
+from .shadow_list import ShadowList
+from .wrapping import LateAdapter, schedule_of, start_engine, unwrapped_extras
 
 Parameters = Iterable[torch.Tensor]
 
@@ -70,6 +74,8 @@ class EMAModel(LateAdapter):
 
     __module__ = "emad.torch"
     _module_name = "ParameterList"  # names a run that has neither name= nor model_cls=
+    _uncalled = ("get_decay",)
+    _shadows: ShadowList
 
     def __init__(
         self,
@@ -104,7 +110,7 @@ class EMAModel(LateAdapter):
         self._trained: _Trained | None = None
         self._local: _Local | None = None
         if _is_optimized(given, self._options.optimizer):
-            self._register(given, self._options)
+            self._register(given)
         else:
             self._local = _Local(given, self._options.updates)
 
@@ -143,7 +149,7 @@ class EMAModel(LateAdapter):
             if getattr(self, key) is None:
                 raise ValueError(f"`save_pretrained` can only be used if `{key}` was defined at __init__.")
         model, state = self.model_cls.from_config(self.model_config), self.state_dict()
-        _copy(state["shadow_params"], model.parameters())
+        write_weights(model.parameters(), state["shadow_params"])
         model.register_to_config(**{key: state[key] for key in _SCALARS})
         model.save_pretrained(path)
         Path(path, _EXTRAS_FILE).unlink(missing_ok=True)
@@ -158,7 +164,7 @@ class EMAModel(LateAdapter):
     @optimization_step.setter
     def optimization_step(self, count: int) -> None:
         if self._local is None:
-            self._engine.set_updates(whole_number(count, "optimization_step"))
+            self._engine.reconfigure(updates=whole_number(count, "optimization_step"))
         else:
             self._local.updates, self._local.is_loaded = count, True
 
@@ -167,14 +173,13 @@ class EMAModel(LateAdapter):
         """The EMA, in the order of the parameters. After the first step the list may be kept; what is written into it becomes the EMA."""
         if self._local is not None:
             return self._local.values
-        tensors = self._engine.shadow_module().state_dict(keep_vars=True)
-        return Tensors([tensors[name].detach() for name in self._all_names()], self._engine.shadow.wake)
+        return self._shadows.of(self._engine, self._all_names())
 
     @shadow_params.setter
     def shadow_params(self, values: Parameters) -> None:
         given = self._checked(list(values), "shadow_params")
         if self._local is None:
-            self._engine.load(states.State(dict(zip(self._all_names(), given))))
+            self._engine.reconfigure(state=states.State(dict(zip(self._all_names(), given))))
         else:
             self._local = _Local(given, self._local.updates, is_loaded=True)
 
@@ -184,6 +189,9 @@ class EMAModel(LateAdapter):
         Args:
             optimization_step: The count of steps with this one.
         """
+        return self._decay_at(optimization_step)
+
+    def _decay_at(self, optimization_step: int) -> float:
         step = max(0, optimization_step - self.update_after_step - 1)
         if step == 0:
             return 0.0
@@ -201,11 +209,12 @@ class EMAModel(LateAdapter):
             emad.ManifestError: They are not as many as those of the EMA, or have other shapes.
         """
         given = _list_of(parameters)
-        if self._local is not None or self._trained is None or not self._trained.fits(given, self._schedule()):
+        self._warn_of_overrides()
+        if self._local is not None or self._trained is None or not self._trained.fits(given, _specification(self)):
             self._follow(self._checked(given, "parameters"))
         assert self._trained is not None
         self._engine.update(self._trained.module)
-        self.cur_decay_value = self.get_decay(self.optimization_step)
+        self.cur_decay_value = self._decay_at(self.optimization_step)
 
     def copy_to(self, parameters: Parameters) -> None:
         """Copies the EMA into parameters.
@@ -218,9 +227,9 @@ class EMAModel(LateAdapter):
         """
         given = self._checked(list(parameters), "parameters")
         if self._local is None:
-            self._engine.copy_to(self._module_of(given))
+            self._engine.copy_to(self._module_of([parameter.data for parameter in given]))  # as the original, unseen by autograd
         else:
-            _copy(self._local.values, given)
+            write_weights(given, self._local.values)
 
     def store(self, parameters: Parameters) -> None:
         """Keeps a copy of parameters on the CPU for ``restore()``.
@@ -241,8 +250,7 @@ class EMAModel(LateAdapter):
         """
         if self.temp_stored_params is None:
             raise RuntimeError("This ExponentialMovingAverage has no `store()`ed weights to `restore()`")
-        self.fence()
-        _copy(self.temp_stored_params, parameters)
+        write_weights(parameters, self.temp_stored_params)
         self.temp_stored_params = None
 
     def to(self, device: Any = None, dtype: Any = None, non_blocking: bool = False) -> None:
@@ -287,51 +295,47 @@ class EMAModel(LateAdapter):
             raise ValueError("shadow_params must be a list of tensors")
         state = self.state_dict() if values is None else state_dict
         local = _Local(self._checked(state["shadow_params"], "shadow_params"), scalars.pop("optimization_step"), _extras_of(state), is_loaded=True)
-        vars(self).update(scalars)
-        if self._trained is None:
-            self._local = local
-            return
-        self._engine.set_schedule(str(self._scheduled(self._options, self._trained).schedule))
-        self._trained.schedule = self._schedule()
-        self._engine.load(local.state(self._all_names()))
-        self._local = None
+
+        def load() -> None:
+            trained = self._trained
+            if trained is not None:
+                trained = trained._replace(specification=_specification(SimpleNamespace(foreach=self.foreach, **scalars)))
+                self._engine.reconfigure(self._schedule_of(trained), local.state(self._all_names()))
+            vars(self).update(scalars, _trained=trained, _local=local if trained is None else None)
+
+        (finish if self._trained is None else self._engine.topology.finish)(load)
 
     def _start(self) -> Engine:
         raise NoModelError("an EMAModel registers with the daemon at its first step(); call this after that")
 
-    def _schedule(self) -> str:
-        return (
-            f"diffusers:decay={float(self.decay)!r},min_decay={float(self.min_decay)!r},after={int(self.update_after_step)},"
-            f"warmup={int(self.use_ema_warmup)},gamma={float(self.inv_gamma)!r},power={float(self.power)!r},exact=1"
-        ) + (",form=sub-fused" if self.foreach else "")
-
     def _follow(self, parameters: Sequence[torch.Tensor]) -> None:
         """Takes other parameters, another schedule or other frozen ones, and gives the daemon the values that are still here."""
-        if self._trained is None:
-            self._register(parameters, self._options)
-        elif self._trained.averages_alike(parameters, self._schedule()):
-            self._trained = _Trained(self._module_of(parameters), parameters, self._schedule())
+        before = self._trained
+        if before is None:
+            self._register(parameters)
         else:
-            self.flush()
-            self.close()
-            self._register(parameters, dataclasses.replace(self._options, name=self.name, resume="adapt", updates=self._engine.updates))
+            module = before.module if before.has(parameters) else self._module_of(parameters)
+            trained = _Trained(module, parameters, _are_trained(parameters), _specification(self))
+            if not self._engine.attempt(lambda: self._engine.reconfigure(self._schedule_of(trained))):
+                trained = before._replace(module=module, parameters=parameters)  # the next step tries again
+            self._trained = trained
+            if self._options.own_schedule and trained.specification != before.specification:
+                warn(f"beside schedule='{self._options.own_schedule}' it has no effect to assign decay or the warm-up", UsageWarning)
         local = self._local
         if local is not None and (local.is_loaded or self._engine.updates == 0 or not self._options.resume):
-            self._engine.load(local.state(self._all_names()))
+            self._engine.reconfigure(state=local.state(self._all_names()))
         self._local = None
 
-    def _register(self, parameters: Sequence[torch.Tensor], options: Options) -> None:
-        trained = _Trained(self._module_of(parameters), parameters, self._schedule())
-        options = self._scheduled(options, trained)
-        style = ShadowStyle(lambda module: module.requires_grad_(False))
-        source = ModuleSource(trained.module, type(self).__name__, options)
-        source.kind = getattr(self.model_cls, "__name__", self._module_name)
-        self._started, self._trained = start_engine(source, options, style), trained
+    def _register(self, parameters: Sequence[torch.Tensor]) -> None:
+        trained = _Trained(self._module_of(parameters), parameters, _are_trained(parameters), _specification(self))
+        setup = Setup(self._schedule_of(trained), ShadowStyle(lambda module: module.requires_grad_(False)))
+        engine = start_engine(trained.module, self, self._options, setup, getattr(self.model_cls, "__name__", self._module_name))
+        vars(self).update(_shadows=ShadowList(), _started=engine, _trained=trained)
 
-    def _scheduled(self, options: Options, trained: _Trained) -> Options:
-        names = list(map(canonical_name, self._all_names()))
+    def _schedule_of(self, trained: _Trained) -> Schedule:
+        names = [] if all(trained.are_trained) else list(map(canonical_name, self._all_names()))
         frozen = {name for name, is_trained in zip(names, trained.are_trained) if not is_trained}
-        return with_schedule(options, self._schedule(), copying(frozen, names))
+        return schedule_of(self._options.own_schedule or trained.specification, copying(frozen, names))
 
     def _module_of(self, parameters: Sequence[torch.Tensor]) -> torch.nn.Module:
         module = ParameterList()
@@ -370,18 +374,30 @@ class _Local:
         return dataclasses.replace(state, others=others)
 
 
-class _Trained:
+class _Trained(NamedTuple):
     """The parameters that step() got last, and how they are averaged."""
 
-    def __init__(self, module: torch.nn.Module, parameters: Sequence[torch.Tensor], schedule: str) -> None:
-        self.module, self.schedule = module, schedule
-        self._parameters, self.are_trained = parameters, [parameter.requires_grad for parameter in parameters]
+    module: torch.nn.Module
+    parameters: Sequence[torch.Tensor]
+    are_trained: list[bool]
+    specification: str
 
-    def averages_alike(self, parameters: Sequence[torch.Tensor], schedule: str) -> bool:
-        return schedule == self.schedule and self.are_trained == [parameter.requires_grad for parameter in parameters]
+    def has(self, parameters: Sequence[torch.Tensor]) -> bool:
+        return all(map(operator.is_, parameters, self.parameters))
 
-    def fits(self, parameters: Sequence[torch.Tensor], schedule: str) -> bool:
-        return self.averages_alike(parameters, schedule) and all(map(operator.is_, parameters, self._parameters))
+    def fits(self, parameters: Sequence[torch.Tensor], specification: str) -> bool:
+        return specification == self.specification and self.are_trained == _are_trained(parameters) and self.has(parameters)
+
+
+def _are_trained(parameters: Sequence[torch.Tensor]) -> list[bool]:
+    return [parameter.requires_grad for parameter in parameters]
+
+
+def _specification(ema: Any) -> str:
+    return (
+        f"diffusers:decay={float(ema.decay)!r},min_decay={float(ema.min_decay)!r},after={int(ema.update_after_step)},"
+        f"warmup={int(ema.use_ema_warmup)},gamma={float(ema.inv_gamma)!r},power={float(ema.power)!r},exact=1"
+    ) + (",form=sub-fused" if ema.foreach else "")
 
 
 def _extras_of(state_dict: Mapping[str, Any]) -> Mapping[str, Any] | None:
@@ -391,10 +407,6 @@ def _extras_of(state_dict: Mapping[str, Any]) -> Mapping[str, Any] | None:
 
 def _list_of(parameters: Parameters | torch.nn.Module) -> list[torch.Tensor]:
     return list(parameters.parameters() if isinstance(parameters, torch.nn.Module) else parameters)
-
-
-def _copy(values: Parameters, parameters: Parameters) -> None:
-    upload.fill((parameter.data, value) for value, parameter in zip(values, parameters))
 
 
 def _is_optimized(parameters: Sequence[torch.Tensor], optimizer: Any) -> bool:

@@ -3,26 +3,32 @@
 from __future__ import annotations
 
 import dataclasses
-import weakref
+import functools
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
-from typing import Any
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
+from typing import Any, NamedTuple
 
 import torch
 
 from .._ema import state as states
 from .._ema.engine import Engine
-from .._ema.module_source import ModuleSource
 from .._ema.options import options_of, takes_options
+from .._ema.record import Schedule
+from .._ema.setup import Setup
 from .._ema.shadow import ShadowStyle
+from .._errors import ManifestError
+from .._interrupts import finish
 from .._models.compiled import in_each_step
 from .._models.loading import foreign_state
 from .._models.modules import Places, canonical_name, unwrap
 from .._models.selection import copying
 from .._models.validation import Validation
+from .._push.fences import fence_all
 from .._tensors import as_real
-from .wrapping import LateAdapter, start_engine, unwrapped_extras, with_schedule
+from .._warn import UsageWarning, warn
+from .counter import Counter
+from .wrapping import LateAdapter, schedule_of, start_engine, unwrapped_extras
 
 _FIXED = (
     "beta", "update_after_step", "update_every", "inv_gamma", "power", "min_value",
@@ -42,7 +48,7 @@ class EMA(LateAdapter, torch.nn.Module):
         images = ema.ema_model.sample()
 
     ``ema_model`` takes memory only from its first use, and is then up to date whenever it is read. It is in ``state_dict()``, but not
-    in ``parameters()``. Assigning ``beta`` or another argument of the schedule raises AttributeError.
+    in ``parameters()``. ``is_frozen`` may be assigned; assigning an argument of the schedule raises AttributeError.
 
     Args:
         model: The module that is trained. Pytrees are not supported.
@@ -62,6 +68,10 @@ class EMA(LateAdapter, torch.nn.Module):
     """
 
     __module__ = "emad.torch"
+    _uncalled = (
+        "get_current_decay", "update_moving_average", "copy_params_from_model_to_ema", "get_params_iter", "get_buffers_iter",
+        "inplace_copy", "inplace_lerp", "parameter_names", "buffer_names",
+    )  # fmt: skip
     initted: torch.Tensor
     step: torch.Tensor
 
@@ -104,13 +114,20 @@ class EMA(LateAdapter, torch.nn.Module):
         every = {} if any(map(options.get, ("profiles", "schedule", "posthoc"))) else {"every": int(update_every)}
         self._options = options_of(self, {**every, **options})
         self._held: dict[str, torch.Tensor] = {}  # pushed instead of the tensors that are ignored, or copied at some updates only
+        self._unaveraged: dict[str, tuple[list[str], bool]] = {}  # where each of those is in the model, and whether it is ignored
         self._shadow = _Shadow()
-        self._loaded: states.State | None = None  # from _load_from_state_dict() until the model has been loaded, too
-        self._counted = (self.step, self.step._version, 0)
+        self._loaded: _Loaded | None = None  # from _load_from_state_dict() until the model has been loaded, too
+        self._is_strict = False
+        self._counter, self._flag, self._settings = Counter(), Counter(), self._assignable()
+        self._counter.show(self.step, 0)
+        self._flag.show(self.initted, False)
+        self._move: tuple[int, int, torch.Tensor | None] = (0, 0, None)  # moves of the model so far, the next tensor, and its values
         self._register_state_dict_hook(EMA._add_to_state)  # type: ignore[no-untyped-call]
         self.register_load_state_dict_post_hook(EMA._finish_loading)  # type: ignore[no-untyped-call]
-        if not lazy_init_ema:
-            self.init_ema(ema_model if ema_model is None or isinstance(ema_model, torch.nn.Module) else ema_model())
+        self._given = [ema_model if ema_model is None or isinstance(ema_model, torch.nn.Module) else ema_model()]  # in a list, it is no child
+        self._is_lazy = lazy_init_ema
+        if self._can_start():
+            self.init_ema(self._given.pop())
 
     def init_ema(self, ema_model: torch.nn.Module | None = None) -> None:
         """Registers the EMA. The constructor does that, unless ``lazy_init_ema`` is set.
@@ -118,22 +135,18 @@ class EMA(LateAdapter, torch.nn.Module):
         Args:
             ema_model: The module that is to hold the EMA. By default, a copy of the model.
         """
-        schedule = (
-            f"ema-pytorch:decay={float(self.beta)!r},after={int(self.update_after_step)},every={int(self.update_every)},"
-            f"gamma={float(self.inv_gamma)!r},power={float(self.power)!r},min={1 if self.is_frozen else float(self.min_value)!r},exact=1"
-        )
+        self._settings = self._assignable()
+        floats = {id(tensor): self._is_ignored(name) for name, tensor in _floats(self.model) if self._is_unaveraged(name)}
+        places = (place for place in Places(unwrap(self.model)).places if id(place.raw()) in floats) if floats else ()
+        self._unaveraged = {place.name: ((place.own_name or place.name).split("."), floats[id(place.raw())]) for place in places}
         self._hold(ignored=True)
-        names = {canonical_name(place.name) for place in Places(unwrap(self.model)).places}
-        copied = copying({canonical_name(name) for name, _ in self._unaveraged(ignored=False)}, names)
-        options, held = with_schedule(self._options, schedule, copied), self._held
+        options, held = self._options, self._held
         if held:
             given = options.weights or {}
             options = dataclasses.replace(options, weights=lambda: {**(given() if callable(given) else given), **held})
-        source = ModuleSource(self.model, type(self).__name__, options)
-        source.holder = weakref.ref(self)
-        self._started = start_engine(source, options, ShadowStyle(self._shadow.prepare))
         if ema_model is not None:
-            self.ema_model = ema_model
+            self._shadow.take(ema_model)
+        self._started = start_engine(self.model, self, options, Setup(self._schedule(), ShadowStyle(self._shadow.prepare), shadow=ema_model))
 
     @property
     def model(self) -> torch.nn.Module:
@@ -144,11 +157,17 @@ class EMA(LateAdapter, torch.nn.Module):
     @property
     def ema_model(self) -> Any:
         """The module with the EMA's weights. Values that are written into it become the EMA. None before a lazy start."""
-        return None if self._started is None else self._shadow.get(self._started)
+        return None if self._started is None and not self._can_start() else self._shadow.get(self._engine)
 
     @ema_model.setter
     def ema_model(self, module: torch.nn.Module) -> None:
-        self._shadow.replace(self._engine, module)
+        engine = self._engine
+
+        def replace() -> None:
+            engine.replace_shadow(module)
+            self._shadow.take(module)
+
+        engine.topology.finish(replace)
 
     @in_each_step
     def update(self) -> None:
@@ -158,24 +177,34 @@ class EMA(LateAdapter, torch.nn.Module):
             emad.ManifestError: The model no longer has the EMA's tensors.
         """
         engine = self._engine
-        is_reset = False
-        if self.step is not self._counted[0] or self.step._version != self._counted[1]:  # moved, loaded, or set by the script
-            if int(self.step) != self._counted[2]:
-                engine.set_updates(int(self.step))
-            is_reset = int(self.step) > 0 and not bool(self.initted)
+        if engine.is_recorded():
+            return
+        self._warn_of_overrides()
+        self._hear_settings()
+        is_reset = self._hear_count()
         if engine.is_pending:  # the run may be resumed by its name, at another count
             engine.prepare(self.model)
-        step = engine.updates
+        step, moves = engine.updates, self._move[0]
         fires = step % self.update_every == 0
         copies = step == 0 or is_reset or (fires and step <= self.update_after_step)
         if copies or (fires and not self.is_frozen):
             self._hold(ignored=copies)
-        engine.update(self.model)
-        if is_reset:
-            self.copy_params_from_model_to_ema()
-        self._show_count(engine.updates)
-        if not copies and self.update_model_with_ema_every and step % self.update_model_with_ema_every == 0:
-            self.update_model_with_ema()
+
+        def conclude() -> None:
+            if engine.updates == step:
+                return
+            if is_reset:
+                EMA.copy_params_from_model_to_ema(self)
+            self._show_count()
+            if not copies and self.update_model_with_ema_every and step % self.update_model_with_ema_every == 0 and self._move[0] == moves:
+                self.update_model_with_ema()
+
+        try:
+            engine.update(self.model)
+            conclude()
+        except (KeyboardInterrupt, SystemExit):
+            conclude()
+            raise
 
     def add_to_optimizer_post_step_hook(self, optimizer: torch.optim.Optimizer) -> Any:
         """Calls update() after each step of an optimizer.
@@ -203,21 +232,23 @@ class EMA(LateAdapter, torch.nn.Module):
         Returns:
             A context manager that yields the model.
         """
-        return _swapped(self._engine, self.model, profile)
+        return self._engine.swapped(self.model, profile)
 
     def copy_params_from_ema_to_model(self) -> None:
         """Copies the EMA's floating-point tensors into the model. Integer buffers stay, as with the original."""
         with Validation().keeping_own_buffers(self.model):
             self._engine.copy_to(self.model)
 
-    @torch.no_grad()
     def copy_params_from_model_to_ema(self) -> None:
         """Makes the model's floating-point tensors the EMA."""
-        for _, own, average in self._pairs():
-            average.copy_(own)
-        self._hold(ignored=True)
 
-    @torch.no_grad()
+        def copy() -> None:
+            for _, own, average in self._pairs():
+                average.detach().copy_(own.detach())
+            self._hold(ignored=True)
+
+        finish(copy)
+
     def update_model_with_ema(self, decay: float | None = None) -> None:
         """Moves the model towards the EMA.
 
@@ -228,10 +259,9 @@ class EMA(LateAdapter, torch.nn.Module):
         if decay == 0:
             self.copy_params_from_ema_to_model()
         elif not self.is_frozen:
-            self.fence()
-            for name, own, average in self._pairs():
-                if not self._is_ignored(name):
-                    own.data.lerp_(average.to(own), 1.0 if name in self.param_or_buffer_names_no_ema else 1.0 - decay)
+            pairs = [pair for pair in self._pairs() if not self._is_ignored(pair[0])]
+            fence_all()
+            finish(functools.partial(self._move_model, pairs, decay, self._move[0] + 1))
 
     def forward(self, *arguments: Any, **options: Any) -> Any:
         return self.ema_model(*arguments, **options)
@@ -253,6 +283,27 @@ class EMA(LateAdapter, torch.nn.Module):
         """Moves ``ema_model`` to the device of this module."""
         self.ema_model.to(self.initted.device)
 
+    def load_state_dict(self, state_dict: Mapping[str, Any], strict: bool = True, assign: bool = False) -> Any:
+        """Resumes from a state of this class or of the original, in the run that it is of. If it raises, the EMA is as before.
+
+        Args:
+            state_dict: The state.
+            strict: If False, tensors that the state lacks keep their EMA, and those that the model lacks are ignored.
+            assign: As torch's.
+
+        Returns:
+            The missing and the unexpected keys.
+        """
+
+        def load() -> Any:
+            try:
+                self._is_strict = strict
+                return torch.nn.Module.load_state_dict(self, state_dict, strict, **({"assign": True} if assign else {}))
+            finally:
+                self._is_strict = False
+
+        return (finish if self._started is None else self._engine.topology.finish)(load)
+
     def _apply(self, fn: Callable[[torch.Tensor], torch.Tensor], *arguments: Any, **options: Any) -> Any:
         self.fence()
         self._shadow.change(lambda module: module._apply(fn), object())  # type: ignore[no-untyped-call]
@@ -272,31 +323,85 @@ class EMA(LateAdapter, torch.nn.Module):
             super().__setattr__(name, value)
 
     def _start(self) -> Engine:
-        self.init_ema()
+        self.init_ema(*self._given)
+        self._given.clear()
         return self._engine
 
-    def _show_count(self, count: int) -> None:
-        self.step.fill_(count)
-        self.initted.fill_(count > 0)
-        self._counted = (self.step, self.step._version, count)
+    def _can_start(self) -> bool:
+        """A model on the meta device has no values until it is materialized."""
+        return not self._is_lazy and not any(parameter.is_meta for parameter in self.model.parameters())
+
+    def _schedule(self) -> Schedule:
+        decay, least = (1.0, 1.0) if self.is_frozen else (float(self.beta), float(self.min_value))
+        original = (
+            f"ema-pytorch:decay={decay!r},after={int(self.update_after_step)},every={int(self.update_every)},"
+            f"gamma={float(self.inv_gamma)!r},power={float(self.power)!r},min={least!r},exact=1"
+        )
+        own = None if self.is_frozen and self.beta != 1 else self._options.own_schedule
+        copied = {canonical_name(name) for name, (_, is_ignored) in self._unaveraged.items() if not is_ignored}
+        names = {canonical_name(place.name) for place in Places(unwrap(self.model)).places} if copied else set()
+        return schedule_of(own or original, copying(copied, names))
+
+    def _assignable(self) -> tuple[Any, ...]:
+        """What a script can change without __setattr__() refusing it."""
+        return bool(self.is_frozen), *map(len, (self.param_or_buffer_names_no_ema, self.ignore_names, self.ignore_startswith_names))
+
+    def _hear_settings(self) -> None:
+        settings = self._assignable()
+        if settings[1:] != self._settings[1:]:
+            warn("ignore_names and the other sets of names were read when the EMA started: changing them has no effect", UsageWarning)
+        if settings[0] == self._settings[0] or self._engine.attempt(lambda: self._engine.reconfigure(self._schedule())):
+            vars(self)["_settings"] = settings
+
+    def _hear_count(self) -> bool:
+        """Takes a `step` that the script has set. Returns whether it has cleared `initted`, so that the next update copies the model."""
+        engine = self._engine
+        count = self._counter.assigned(self.step, may_wait=engine.is_pending)
+        if count is not None and count != self._counter.shown:
+            engine.attempt(lambda: engine.reconfigure(updates=count))
+        is_cleared = self._flag.assigned(self.initted, may_wait=engine.is_pending) is not None or count is not None
+        return is_cleared and int(self.step) > 0 and not bool(self.initted)
+
+    def _show_count(self) -> None:
+        count = self._engine.updates
+        self._flag.show(self.initted, count > 0)
+        self._counter.show(self.step, count)
+
+    def _move_model(self, pairs: Sequence[tuple[str, torch.Tensor, torch.Tensor]], decay: float, number: int) -> None:
+        """Continues where Ctrl-C has stopped it, because no tensor may move twice."""
+        while self._move[0] < number:
+            _, index, values = self._move
+            if index == len(pairs):
+                self._move = number, 0, None
+                continue
+            name, own, average = pairs[index]
+            if values is None:
+                values = own.data.lerp(average.data.to(own), 1.0 if name in self.param_or_buffer_names_no_ema else 1.0 - decay)
+                self._move = number - 1, index, values
+            own.data.copy_(values)
+            self._move = number - 1, index + 1, None
 
     def _is_ignored(self, name: str) -> bool:
         return name in self.ignore_names or name.startswith(tuple(self.ignore_startswith_names))
 
-    def _unaveraged(self, ignored: bool) -> Iterator[tuple[str, torch.Tensor]]:
-        """The tensors that are copied, and perhaps those that are ignored, each under all of its names."""
-        if not (self.param_or_buffer_names_no_ema or self.ignore_names or self.ignore_startswith_names):
-            return
-        chosen = {
-            id(tensor)
-            for name, tensor in _floats(self.model)
-            if (ignored if self._is_ignored(name) else name in self.param_or_buffer_names_no_ema)
-        }
-        yield from ((place.name, place.raw()) for place in Places(unwrap(self.model)).places if id(place.raw()) in chosen)
+    def _is_unaveraged(self, name: str) -> bool:
+        return self._is_ignored(name) or name in self.param_or_buffer_names_no_ema
 
     def _hold(self, ignored: bool) -> None:
-        """Takes the model's values of these tensors. The average of a value that stays the same is exactly that value."""
-        self._held.update((name, as_real(tensor).detach().clone()) for name, tensor in self._unaveraged(ignored))
+        """Takes the model's values of the copied tensors, and perhaps of the ignored ones. The average of a constant is that constant."""
+        for name, (path, is_ignored) in self._unaveraged.items():
+            if ignored or not is_ignored:
+                self._keep(name, functools.reduce(getattr, path, unwrap(self.model)))
+
+    def _keep(self, name: str, tensor: Any) -> None:
+        """In place where possible, so that the engine need not look up the tensor's memory again."""
+        value, held = as_real(tensor).detach(), self._held.get(name)
+        if held is None or (held.shape, held.dtype, held.device) != (value.shape, value.dtype, value.device):
+            with torch.inference_mode(False):
+                self._held[name] = value.clone()
+        else:
+            self.fence()
+            held.copy_(value)
 
     def _pairs(self) -> Iterator[tuple[str, torch.Tensor, torch.Tensor]]:
         self._engine.fence()
@@ -308,16 +413,20 @@ class EMA(LateAdapter, torch.nn.Module):
         return "ema_model." + next(f"{path}." if path else "" for path, module in self.model.named_modules() if module is inner)
 
     def _add_to_state(self, layout: dict[str, Any], prefix: str, metadata: dict[str, Any]) -> None:
-        if self._started is None:
+        if self._started is None and not self._can_start():
             return
-        state, prefix_of_ema = self._engine.state(), prefix + self._prefix()
-        values = self._engine.as_saved(state)
-        if self._engine.updates != int(self.step) == self._counted[2]:  # the run was resumed by its name
-            self._show_count(self._engine.updates)
+        engine, prefix_of_ema = self._engine, prefix + self._prefix()
+        is_reset = engine.is_between_updates and self._hear_count()
+        state = engine.state()
+        values, count = engine.as_saved(state), state.updates or 0
+        if engine.is_between_updates and not is_reset:  # the run may have been resumed by its name
+            self._show_count()
+        # Copies, because the buffers go on counting while the values do not change.
+        layout[prefix + "initted"], layout[prefix + "step"] = self.initted.new_tensor(count > 0 and not is_reset), self.step.new_tensor(count)
         layout.update((prefix_of_ema + name, value) for name, value in values.items())
         for name, version in getattr(values, "_metadata", {}).items():
             getattr(layout, "_metadata", {})[(prefix_of_ema + name).rstrip(".")] = version
-        if self._engine.session.topology.plan is not None and state.others:  # distributed checkpoints drop the metadata
+        if engine.topology.plan is not None and state.others:  # distributed checkpoints drop the metadata
             layout[prefix + states.KEY] = states.extras_of(state)
         elif hasattr(layout, "_metadata"):
             states.attach(layout, states.extras_of(state), values.values(), prefix[:-1])
@@ -329,28 +438,54 @@ class EMA(LateAdapter, torch.nn.Module):
         values = OrderedDict((key[len(start) :], state.pop(key)) for key in list(state) if key.startswith(start))
         if not prefix and not values and state and not any(key in ("step", "initted") or key.startswith("online_model.") for key in state):
             raise foreign_state("EMA", "'initted', 'step' and 'ema_model.*'", state)
-        if self._started is not None:
-            given = set(map(canonical_name, values))
-            own = unwrap(self.model).state_dict()
-            missing += [prefix + self._prefix() + name for name in own if canonical_name(name) not in given]
-            # A template that was loaded in place, as by torch.distributed.checkpoint, has this module's own buffers.
-            state.update((prefix + key, state[prefix + key].clone()) for key in ("step", "initted") if prefix + key in state)
-            self._show_count(self._engine.updates)
         extras = state.pop(prefix + states.KEY, None) or metadata.get(states.KEY)
         extras = states.attached(metadata, values.values()) if extras and "fingerprint" in extras else unwrapped_extras(extras)
-        self.fence()
+        surplus: list[str] = []
+        if self._started is not None or self._can_start():
+            own, given = {canonical_name(name): name for name in unwrap(self.model).state_dict()}, set(map(canonical_name, values))
+            lacking, surplus = [own[name] for name in own if name not in given], [name for name in values if canonical_name(name) not in own]
+            missing += [prefix + self._prefix() + name for name in lacking]
+            rest[0].extend(start + name for name in surplus)
+            if lacking and values and not self._is_strict:
+                kept = self._engine.as_saved(self._engine.state())
+                values.update((name, kept[name]) for name in lacking if name in kept)
+        fence_all()
         super()._load_from_state_dict(state, prefix, metadata, strict, missing, *rest)
-        self._loaded = states.with_extras(values, int(self.step), None, extras) if values else None
+        self._loaded = _Loaded(states.with_extras(values, int(self.step), None, extras), surplus, rest[1]) if values else None
 
-    def _finish_loading(self, _keys: Any) -> None:
+    def _finish_loading(self, keys: Any) -> None:
         loaded, self._loaded = self._loaded, None
         if loaded is None:
             return
-        values = {canonical_name(name): value for name, value in loaded.values.items()}
-        self._engine.load(loaded)
-        self._counted = (self.step, -1, int(self.step))  # the next update looks at `initted`
+        engine, state = self._engine, loaded.state
+        if loaded.errors or (self._is_strict and (keys.missing_keys or keys.unexpected_keys)):  # PyTorch is going to raise
+            self._show_count()
+            return
+        try:
+            try:
+                engine.reconfigure(state=state)  # the model's own load_state_dict() may accept further names
+            except ManifestError:
+                if not loaded.surplus:
+                    raise
+                fitting = {name: value for name, value in state.values.items() if name not in loaded.surplus}
+                engine.reconfigure(state=states.State(fitting, state.updates))
+        except Exception:
+            self._show_count()
+            raise
+        self._counter.show(self.step, engine.updates)
+        values = {canonical_name(name): value for name, value in state.values.items()}
         for name, held in self._held.items():
-            self._held[name] = as_real(values.get(canonical_name(name), held)).detach().to(held, copy=True)
+            self._keep(name, as_real(values.get(canonical_name(name), held)).to(held))
+
+
+class _Loaded(NamedTuple):
+    """A state that is being loaded."""
+
+    state: states.State
+    surplus: list[str]
+    """The names in it that the model does not have."""
+    errors: list[str]
+    """PyTorch's list, which grows until the model has been loaded."""
 
 
 class _Shadow:
@@ -373,7 +508,7 @@ class _Shadow:
         if self._module is None or engine.is_pending:
             self._module = engine.shadow_module()
         else:
-            engine.shadow.wake()
+            engine.wake()
         return self._module
 
     def change(self, change: Callable[[torch.nn.Module], Any], kind: object) -> None:
@@ -383,16 +518,10 @@ class _Shadow:
         else:
             change(self._module)
 
-    def replace(self, engine: Engine, module: torch.nn.Module) -> None:
+    def take(self, module: torch.nn.Module) -> None:
+        """The user's own module is as the user wants it."""
         self._changes.clear()
-        engine.shadow.replace(module)
         self._module = module
-
-
-@contextmanager
-def _swapped(engine: Engine, model: torch.nn.Module, profile: str | None) -> Iterator[torch.nn.Module]:
-    with engine.swapped(model, profile):
-        yield model
 
 
 def _floats(module: torch.nn.Module) -> Iterator[tuple[str, torch.Tensor]]:

@@ -9,9 +9,9 @@ from typing import Any
 import torch
 
 from .._ema import state as states
-from .._ema.engine import Setup
 from .._ema.module_source import ModuleSource
 from .._ema.options import Options
+from .._ema.setup import Setup
 from .._models.modules import Place, Places, unwrap
 from .._ranks.boxes import is_dtensor
 from .._ranks.held import held_of
@@ -39,11 +39,11 @@ class CallbackEMA(ModelEMA):
     @property
     def auto_every(self) -> int | None:
         """What every="auto" has chosen, for a successor. None: it has not chosen, or the user has given a value."""
-        return self._engine.pusher.every.chosen if self._options.get("every", "auto") == "auto" else None
+        return self._engine.every.chosen if self._options.get("every", "auto") == "auto" else None
 
     @auto_every.setter
     def auto_every(self, chosen: int | None) -> None:
-        self._engine.pusher.every.load(chosen)
+        self._engine.every.load(chosen)
 
     def extras(self, is_saved: bool, with_values: bool = False) -> dict[str, Any]:
         """What a checkpoint needs beside the main profile's values: counts, the run's identity, and the further profiles.
@@ -62,7 +62,7 @@ class CallbackEMA(ModelEMA):
 
     def resume(self, values: Mapping[str, Any], updates: int | None, extras: Mapping[str, Any] | None) -> None:
         """Resumes from a checkpoint, in the run that it is of. Those of earlier releases and of other libraries have no extras."""
-        self._engine.load(states.with_extras((extras or {}).get("values", values), updates, None, extras))
+        self._engine.reconfigure(state=states.with_extras((extras or {}).get("values", values), updates, None, extras))
 
     def following(self, model: torch.nn.Module, optimizer: Any) -> CallbackEMA:
         """Returns this EMA, or its successor if the model has other tensors by now, as after pruning.

@@ -14,11 +14,12 @@ from .. import _library
 from .._arguments import whole_number
 from .._ema import state as states
 from .._ema.arguments import number
-from .._ema.engine import Engine, Setup
+from .._ema.engine import Engine
 from .._ema.module_source import ModuleSource
 from .._ema.options import Options, options_of, takes_options
+from .._ema.record import Schedule
 from .._ema.schedules import Fixed, decay_of, fixed_error
-from .._ema.session import Schedule
+from .._ema.setup import Setup
 from .._ema.shadow import ShadowStyle
 from .._files.layouts import counts_of
 from .._models.compiled import in_each_step
@@ -95,6 +96,7 @@ class ModelEMA(ModuleAverage):
     """
 
     __module__ = "emad.torch"
+    _uncalled = ("decay",)
     tau = Fixed()
     enabled = True
     """False: update() does nothing, as with Ultralytics' class."""
@@ -119,7 +121,7 @@ class ModelEMA(ModuleAverage):
         self._engine = Engine(source, given, self._setup_of(Setup(self._schedule_of(unwrap(model), given), style)))
         self._warm_up = WarmUpCheck(self, self.name, self._decay, self.tau)
         has_only_decay = not isinstance(decay, Default) and isinstance(tau, Default) and given.own_schedule is None
-        if not (has_only_decay and self._decay < 1 and self._engine.session.topology.is_first):
+        if not (has_only_decay and self._decay < 1 and self._engine.topology.is_first):
             self._warm_up.cancel()
 
     @in_each_step
@@ -135,6 +137,7 @@ class ModelEMA(ModuleAverage):
         Raises:
             emad.ManifestError: The model no longer has the EMA's tensors.
         """
+        self._warn_of_overrides()
         if self.enabled:
             self._engine.update(model, loss, metadata, weight)
             self._warm_up.updates = self._engine.updates
@@ -147,7 +150,7 @@ class ModelEMA(ModuleAverage):
     @property
     def decay(self) -> float:
         """The largest decay of the schedule. ``ema.decay(n)`` is the decay of the n-th update, as with the original."""
-        own = self._engine.session.options.own_schedule
+        own = self._engine.options.own_schedule
         decay = self._decay if own is None else decay_of(own)
         if decay is None:
             raise AttributeError(f"the schedule '{own}' has no decay of its own: `emactl explain` lists the decay of each update")
@@ -164,7 +167,7 @@ class ModelEMA(ModuleAverage):
 
     @updates.setter
     def updates(self, updates: int) -> None:
-        self._engine.set_updates(whole_number(updates, "updates"))
+        self._engine.reconfigure(updates=whole_number(updates, "updates"))
 
     @property
     def ema(self) -> torch.nn.Module:
@@ -177,7 +180,7 @@ class ModelEMA(ModuleAverage):
 
     @ema.setter
     def ema(self, module: torch.nn.Module) -> None:
-        self._engine.shadow.replace(module)
+        self._engine.replace_shadow(module)
 
     def update_attr(self, model: torch.nn.Module, include: Iterable[str] = (), exclude: Iterable[str] = ("process_group", "reducer")) -> None:
         """Copies plain attributes of the model (names, nc, stride, ...) to ``.ema``, and those that are JSON to the daemon.
@@ -191,9 +194,9 @@ class ModelEMA(ModuleAverage):
         found = {**vars(unwrap(model)), **(vars(model) if included else {})}  # attributes are often set on the wrapper
         found = {key: value for key, value in found.items() if (key in included or not included) and key[:1] != "_" and key not in excluded}
         self._attributes.update(found)
-        if self._engine.shadow.mirror.module is not None:
+        if self._engine.existing_shadow is not None:
             for key, value in found.items():
-                setattr(self._engine.shadow.mirror.module, key, value)
+                setattr(self._engine.existing_shadow, key, value)
         plain = {key: plain_attribute(value) for key, value in found.items()}
         self._engine.set_attributes({key: value for key, value in plain.items() if value is not None})
 
@@ -225,7 +228,7 @@ class ModelEMA(ModuleAverage):
         if not {"ema", "updates"} <= state_dict.keys():
             raise foreign_state("ModelEMA", "'ema' and 'updates'", state_dict)
         values = state_dict["ema"]
-        self._engine.load(states.with_extras(values, *counts_of(state_dict["updates"]), states.stored(state_dict, values, values.values())))
+        self._engine.reconfigure(state=states.with_extras(values, *counts_of(state_dict["updates"]), states.stored(state_dict, values, values.values())))
 
     def __getstate__(self) -> Any:
         raise TypeError("a ModelEMA cannot be copied or pickled: use .state_dict(), or copy .ema")

@@ -8,11 +8,11 @@ from typing import Any
 import torch
 
 from .._ema.arguments import number
-from .._ema.engine import Setup
 from .._ema.module_source import ModuleSource
 from .._ema.options import Options, takes_options
+from .._ema.record import Schedule
 from .._ema.schedules import Fixed, warmup_decay
-from .._ema.session import Schedule
+from .._ema.setup import Setup
 from .._ema.shadow import ShadowStyle
 from .._models.compiled import in_each_step
 from .._models.modules import unwrap
@@ -53,6 +53,7 @@ class ModelEmaV3(AveragedModel):
     """
 
     __module__ = "emad.torch"
+    _uncalled = ("get_decay", "apply_update_", "apply_update_no_buffers_", "_lerp_", "_foreach_lerp_")
     decay, min_decay, update_after_step, use_warmup, warmup_gamma, warmup_power, exclude_buffers = (Fixed() for _ in range(7))
 
     def __init__(
@@ -91,6 +92,9 @@ class ModelEmaV3(AveragedModel):
         Args:
             step: As for ``update()``.
         """
+        return self._decay_at(step)
+
+    def _decay_at(self, step: int | None) -> float:
         if step is None:
             return float(self.decay)
         step = max(0, step - self.update_after_step - 1)
@@ -113,21 +117,18 @@ class ModelEmaV3(AveragedModel):
             emad.ManifestError: The model no longer has the EMA's tensors.
         """
         engine = self._engine
-        if engine.pusher.is_recorded():
+        if engine.is_recorded():
             return
-        done = engine.updates if step is None else max(step, 1) - 1
-        following = None if engine.session.specification == self._without_steps else engine.updates + 1
-        has_own_schedule = engine.session.options.own_schedule is not None
-        is_other = not has_own_schedule and self.get_decay(step) != self.get_decay(following)
-        try:
-            if is_other or (engine.is_pending and not has_own_schedule):
-                engine.set_schedule(self._without_steps if step is None else self._with_steps)
-            if (step is not None and not self._is_counting) or (is_other and not (engine.is_pending and step is None)):
-                engine.set_updates(done)
-                self._show_count()
-        except Exception as error:  # noqa: BLE001  # training continues, and the next update tries again
-            engine.pusher.fail(error)
-            return
+        following = None if engine.specification == self._without_steps else engine.updates + 1
+        has_own_schedule = engine.options.own_schedule is not None
+        is_other = not has_own_schedule and self._decay_at(step) != self._decay_at(following)
+        schedule = updates = None
+        if is_other or (engine.is_pending and not has_own_schedule):
+            schedule = Schedule(self._without_steps if step is None else self._with_steps)
+        if (step is not None and not self._is_counting) or (is_other and not (engine.is_pending and step is None)):
+            updates = engine.updates if step is None else max(step, 1) - 1
+        if (schedule, updates) != (None, None) and not engine.attempt(lambda: engine.reconfigure(schedule, updates=updates)):
+            return  # the next update tries again
         self._is_counting = True
         self.update_parameters(model)
 

@@ -2,33 +2,35 @@
 
 from __future__ import annotations
 
-import contextlib
+import operator
 import weakref
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from typing import Any, Optional
 
 import torch
 
 from .._arguments import whole_number
-from .._device import upload
 from .._device.pieces import to_cpu
 from .._ema import state as states
 from .._ema.arguments import device_of, number, refusal
-from .._ema.engine import Engine, Setup
+from .._ema.engine import Engine
 from .._ema.module_source import ModuleSource
 from .._ema.options import options_of, takes_options
 from .._ema.parameter_source import ParameterSource
+from .._ema.record import Schedule
 from .._ema.schedules import fixed_error
-from .._ema.session import Schedule
+from .._ema.setup import Setup
 from .._errors import ManifestError
 from .._models.compiled import in_each_step
-from .._models.live import Tensors
 from .._models.loading import foreign_state
 from .._models.modules import canonical_names, register_all, unwrap
+from .._models.swap import raw_values, write_weights
 from .._ranks.boxes import is_dtensor
 from .._ranks.held import reshard
 from .adapter import Adapter
+from .shadow_list import ShadowList
 
 Parameters = Optional[Iterable[torch.nn.Parameter]]
 
@@ -69,20 +71,22 @@ class ExponentialMovingAverage(Adapter):
         **options: Any,
     ) -> None:
         self._decay, self._counts = _checked(decay), bool(use_num_updates)
-        self.collected_params: list[torch.Tensor] | None = None
+        self._collected: list[torch.Tensor] | None = None
+        self._swapped: Sequence[torch.Tensor] = ()  # the parameters inside average_parameters(), until store() is called
+        self._shadows = ShadowList()
         given, chosen = options_of(self, options), _list_of(parameters)
         self._names = _names_of(chosen, module)
         kind = "parameters" if module is None else type(unwrap(module)).__name__
         self._parameters = source = ParameterSource(chosen, self._names, kind, type(self).__name__, are_named=module is not None)
         # Shards and master weights are known by a module's names, so such parameters get a module of their own.
         is_held = given.group is not None or given.weights is not None or any(map(is_dtensor, chosen))
-        self._holder = self._holder_of(chosen) if is_held else None
+        self._holder, self._held = (self._holder_of(chosen), chosen) if is_held else (None, [])
         self._module = weakref.ref(unwrap(module)) if is_held and module is not None else None
         with source.holding(chosen):
             held = source if self._holder is None else ModuleSource(self._holder, type(self).__name__, given)
             held.kind = kind
-            self._engine = Engine(held, given, Setup(Schedule(given.own_schedule or self._schedule())))
-        release = weakref.WeakMethod(self._engine.pusher.release_dead)
+            self._engine = Engine(held, given, Setup(Schedule(given.own_schedule or _schedule_of(self._decay, self._counts))))
+        release = weakref.WeakMethod(self._engine.release_dead)
         source.on_death = lambda: (release() or (lambda: None))()
 
     @property
@@ -103,20 +107,27 @@ class ExponentialMovingAverage(Adapter):
     def num_updates(self, count: int | None) -> None:
         if count is None or not self._counts:
             raise fixed_error(self, "num_updates")
-        self._engine.set_updates(whole_number(count, "num_updates"))
+        self._engine.reconfigure(updates=whole_number(count, "num_updates"))
 
     @property
     def shadow_params(self) -> list[torch.Tensor]:
         """The averages, in the order of the parameters. They are up to date whenever they are taken from the list."""
-        self._engine.shadow_module()
-        mirror = self._engine.shadow.mirror
-        with mirror.at_work():
-            shadows = {place.name: place.raw().detach() for place in mirror.places()}
-        return Tensors([shadows[name] for name in self._names], self._engine.shadow.wake)
+        return self._shadows.of(self._engine, self._names)
 
     @shadow_params.setter
     def shadow_params(self, shadows: Iterable[torch.Tensor]) -> None:
-        self.shadow_params[:] = self._as_many(shadows, "shadows")
+        given = self._as_many(shadows, "shadows")
+        self._check_shapes(given, self.shadow_params, "the shadows")
+        self._engine.topology.finish(lambda: operator.setitem(self.shadow_params, slice(None), given))
+
+    @property
+    def collected_params(self) -> list[torch.Tensor] | None:
+        """What ``restore()`` would write: the copy that ``store()`` has made, and inside ``average_parameters()`` the raw weights."""
+        return [_raw_copy(parameter) for parameter in self._swapped] or self._collected
+
+    @collected_params.setter
+    def collected_params(self, parameters: list[torch.Tensor] | None) -> None:
+        self._collected, self._swapped = parameters, ()
 
     @in_each_step
     def update(self, parameters: Parameters = None) -> None:
@@ -128,7 +139,10 @@ class ExponentialMovingAverage(Adapter):
         Raises:
             ValueError: They are not as many as before, or no longer exist.
         """
-        with self._parameters.holding(self._chosen(parameters)):
+        chosen = self._chosen(parameters)
+        if self._holder is not None and parameters is not None and not all(map(operator.is_, chosen, self._held)):
+            self._holder, self._held = self._holder_of(chosen), chosen
+        with self._parameters.holding(chosen):
             self._engine.update(self._holder)
 
     def copy_to(self, parameters: Parameters = None) -> None:
@@ -156,15 +170,15 @@ class ExponentialMovingAverage(Adapter):
         Raises:
             RuntimeError: Nothing was stored.
         """
-        if self.collected_params is None:
+        stored = self.collected_params
+        if stored is None:
             raise RuntimeError("there is nothing to restore: call store() before")
         chosen = self._chosen(parameters)
-        self.fence()
+        self._check_shapes(stored, chosen, "what was stored")
         self._reshard()
-        upload.fill((parameter.data, stored) for stored, parameter in zip(self.collected_params, chosen))
+        write_weights(chosen, stored)
 
-    @contextlib.contextmanager
-    def average_parameters(self, parameters: Parameters = None) -> Iterator[None]:
+    def average_parameters(self, parameters: Parameters = None) -> AbstractContextManager[Any]:
         """Swaps the averages into the parameters for the with block. Their own values come back whatever happens.
 
         Args:
@@ -173,11 +187,13 @@ class ExponentialMovingAverage(Adapter):
         Returns:
             A context manager.
         """
-        with self._engine.swapped(self._target(parameters)):
-            try:
-                yield
-            finally:
-                self._reshard()
+        chosen = self._chosen(parameters)
+
+        def note(swapped: Sequence[torch.Tensor]) -> None:
+            self._swapped = swapped
+            self._reshard()
+
+        return self._engine.swapped(self._target(chosen), on_change=lambda is_swapped: note(chosen if is_swapped else ()))
 
     def to(self, device: Any = None, dtype: torch.dtype | None = None) -> None:
         """Moves or converts ``shadow_params``, and converts what ``store()`` has kept. The EMA itself stays in the daemon.
@@ -186,9 +202,10 @@ class ExponentialMovingAverage(Adapter):
             device: Where to.
             dtype: For floating-point tensors.
         """
-        self._engine.shadow.convert(device_of(device), dtype)
-        if self.collected_params is not None:
-            self.collected_params = [one.to(dtype=dtype if one.is_floating_point() else None) for one in self.collected_params]
+        self._shadows = ShadowList()
+        self._engine.convert_shadow(device_of(device), dtype)
+        if self._collected is not None:
+            self._collected = [one.to(dtype=dtype if one.is_floating_point() else None) for one in self._collected]
 
     def state_dict(self) -> dict[str, Any]:
         """Returns torch_ema's layout, with all that an exact resume needs. It may be called in a signal handler.
@@ -218,9 +235,7 @@ class ExponentialMovingAverage(Adapter):
         shadows = self._as_many(state_dict["shadow_params"], "shadows in the state")
         # Parameters that no longer exist are stood in for by the EMA.
         chosen = [self.shadow_params[index] if one is None else one for index, one in enumerate(self._parameters.alive())]
-        for name, parameter, shadow in zip(self._names, chosen, shadows):
-            if shadow.shape != parameter.shape:
-                raise ManifestError(f"'{name}' has shape {list(shadow.shape)} in the state, but {list(parameter.shape)} here")
+        self._check_shapes(shadows, chosen, "the state")
         collected = state_dict["collected_params"]
         if collected is not None:
             stored = self._as_many(collected, "stored parameters in the state")
@@ -228,18 +243,22 @@ class ExponentialMovingAverage(Adapter):
         extras = states.stored(state_dict, state_dict, shadows)
         if extras is not None:  # the state may have been saved with other names
             extras = {**extras, "profiles": {key: self._renamed(values) for key, values in extras.get("profiles", {}).items()}}
-        self._decay, self._counts = decay, count is not None
-        if self._engine.session.options.own_schedule is None:
-            self._engine.set_schedule(self._schedule())
-        with self._parameters.holding(chosen):
-            self._engine.load(states.with_extras(dict(zip(self._names, shadows)), count, None, extras))
-        self.collected_params = collected
+        schedule = None if self._engine.options.own_schedule else Schedule(_schedule_of(decay, count is not None))
+
+        def load() -> None:
+            with self._parameters.holding(chosen):
+                self._engine.reconfigure(schedule, states.with_extras(dict(zip(self._names, shadows)), count, None, extras))
+            self._decay, self._counts, self.collected_params = decay, count is not None, collected
+
+        self._engine.topology.finish(load)
+
+    def _check_shapes(self, given: Sequence[torch.Tensor], own: Sequence[torch.Tensor], what: str) -> None:
+        for name, one, other in zip(self._names, given, own):
+            if one.shape != other.shape:
+                raise ManifestError(f"'{name}' has shape {list(one.shape)} in {what}, but {list(other.shape)} here")
 
     def _renamed(self, values: Mapping[str, Any]) -> Mapping[str, Any]:
         return values if values.keys() <= set(self._names) else dict(zip(self._names, values.values()))
-
-    def _schedule(self) -> str:
-        return f"torch-ema:decay={self._decay!r}{'' if self._counts else ',use_num_updates=0'}"
 
     def _holder_of(self, parameters: Sequence[torch.Tensor]) -> torch.nn.Module:
         holder = torch.nn.Module()
@@ -269,8 +288,22 @@ class ExponentialMovingAverage(Adapter):
     def _as_many(self, given: Iterable[Any], what: str) -> list[Any]:
         found = list(given)
         if len(found) != len(self._names):
-            raise ValueError(f"there are {len(found)} {what}; the average is one of {len(self._names)}: {self._engine.session.source.advice()}")
+            raise ValueError(f"there are {len(found)} {what}; the average is one of {len(self._names)}: {self._engine.advice()}")
         return found
+
+
+def _schedule_of(decay: float, counts: bool) -> str:
+    return f"torch-ema:decay={decay!r}{'' if counts else ',use_num_updates=0'}"
+
+
+def _raw_copy(parameter: torch.Tensor) -> torch.Tensor:
+    """A copy on the CPU of what a parameter had before it was swapped."""
+    made = to_cpu(parameter, copy=True)
+    local, target = (one.to_local() if is_dtensor(one) else one for one in (parameter.detach(), made))  # type: ignore[attr-defined]
+    raw = raw_values(local)
+    if raw is not None:
+        target.copy_(raw)
+    return made
 
 
 def _checked(decay: Any) -> float:

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import dataclasses
+import weakref
 from collections.abc import Mapping
 from typing import Any
 
+import torch
+
 from .._ema import state as states
-from .._ema.engine import Engine, Setup
+from .._ema.engine import Engine
 from .._ema.module_source import ModuleSource
 from .._ema.options import Options
+from .._ema.record import Schedule
 from .._ema.schedules import with_rules
-from .._ema.session import Schedule
-from .._ema.shadow import ShadowStyle
+from .._ema.setup import Setup
 from .._models.selection import Selection
 from .._score_feed import Row
 from .adapter import Adapter
@@ -52,17 +55,21 @@ class LateAdapter(Adapter):
         raise NotImplementedError
 
 
-def with_schedule(options: Options, original: str, copied: Selection) -> Options:
-    """The options with the user's schedule or the original's. Both originals average every floating-point tensor that they do not copy."""
-    schedule = with_rules(options.own_schedule or original, [*copied.rules, "average=*"])
+def schedule_of(specification: str, copied: Selection) -> Schedule:
+    """Both originals average every floating-point tensor that they do not copy."""
+    return Schedule(with_rules(specification, [*copied.rules, "average=*"]), marked=frozenset(copied.marked))
+
+
+def start_engine(model: torch.nn.Module, adapter: Adapter, options: Options, setup: Setup, kind: str | None = None) -> Engine:
+    """Starts an engine whose main profile has the setup's schedule, by whichever option the user has given one.
+
+    kind: what the model is called in a made-up name, if not by its class.
+    """
     profiles = {name: one for name, one in (options.profiles or {}).items() if name != options.profile}
-    return dataclasses.replace(options, schedule=schedule, profiles=profiles, marked=(*options.marked, *copied.marked))
-
-
-def start_engine(source: ModuleSource, options: Options, style: ShadowStyle) -> Engine:
-    """options: what with_schedule() has returned."""
-    assert options.schedule is not None
-    return Engine(source, options, Setup(Schedule(options.schedule), style))
+    options = dataclasses.replace(options, schedule=setup.schedule.specification, profiles=profiles)
+    source = ModuleSource(model, type(adapter).__name__, options)
+    source.holder, source.kind = weakref.ref(adapter), kind or source.kind
+    return Engine(source, options, setup)
 
 
 def unwrapped_extras(extras: Mapping[str, Any] | None) -> Mapping[str, Any] | None:

@@ -1,12 +1,12 @@
 """The engine under the classes of emad.torch (../_adapters/).
 
-    engine      wires the parts below, each of which uses only those that follow it
+    engine      wires the parts below, each of which uses only those that follow it; setup.py chooses them
     shadow      the EMA as a module that users may keep, read and write
+    resumer     gathers facts (beginning.py, facts.py), lets decision.py decide, and carries that out; reasons.py has the
+                messages, and replicas.py what DDP adds
     reader      waits for updates, and reads, saves and scores the EMA
-    resumer     gathers facts (facts.py), lets decision.py decide, and carries that out; reasons.py has the messages,
-                and replicas.py what DDP adds
     pusher      counts updates and hands the weights over
-    session     owns the client, the name and the registration
+    session     owns the client, the registration, and the run's state (record.py)
     topology    which processes hold the model: one, DDP replicas, or shards
     source      which tensors are averaged, and where they are
 

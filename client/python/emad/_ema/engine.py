@@ -1,4 +1,7 @@
-"""The engine that every class of emad.torch has: it wires the parts together, and is their only entry point."""
+"""The engine that every class of emad.torch has: it wires the parts together, and is their only entry point.
+
+Threads take turns in its methods. An exception or Ctrl-C leaves the EMA as it was before the call, or as it is after it.
+"""
 
 from __future__ import annotations
 
@@ -8,9 +11,10 @@ import functools
 import os
 import sys
 import threading
+import time
 import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping, MutableMapping
-from typing import Any, TypeVar
+from typing import Any, Optional, TypeVar
 
 import torch
 
@@ -19,14 +23,11 @@ from .._callbacks import training_goes_on
 from .._client import Client, Exported
 from .._closing import program_ends
 from .._device.accelerator import free_cached
-from .._errors import ClosedError, LimitError, NoModelError
+from .._errors import ClosedError, LimitError, RefusedError, ScheduleError
+from .._interrupts import finish
 from .._models.compiled import is_compiling, uncompiled
-from .._models.modules import (
-    canonical_name,
-    data_parallel_group,
-    default_name,
-    is_extra,
-)
+from .._models.live import Wake
+from .._models.modules import Places, canonical_name, is_extra, is_finite
 from .._models.optimizers import (
     call_before_steps,
     call_before_steps_of_any,
@@ -34,51 +35,45 @@ from .._models.optimizers import (
     optimizers_of,
     steps_are_known,
 )
-from .._ranks.copies import Copies, is_replicated, replicas_of
-from .._ranks.held import is_spread
+from .._models.swap import Swap
+from .._push.every import Every
+from .._push.fences import fence_all
 from .._score_feed import Row, ScoreFeed
 from .._warn import DaemonWarning, UsageWarning, warn
 from . import names
-from .module_source import ModuleSource
 from .options import Options
 from .pusher import Pusher
 from .reader import Reader
-from .replicas import Follower, Leader
-from .resumer import Incoming, Phase, Resumer
-from .session import Schedule, Seed, Session, names_in
-from .shadow import ShadowModel, ShadowStyle
-from .sharded_source import ShardedSource
-from .source import WeightSource, by_canonical_names, cpu_copy
-from .state import State
-from .topology import Replicated, Sharded, Topology
+from .record import Phase, Schedule
+from .session import Seed, names_in
+from .setup import Setup, open_session, resumer_of
+from .shadow import ShadowModel
+from .source import WeightSource, boxes_in, by_canonical_names, cpu_copy
+from .state import Incoming, State
+from .topology import Topology
 
 Method = TypeVar("Method", bound=Callable[..., Any])
-
-
-@dataclasses.dataclass(frozen=True)
-class Setup:
-    """What an adapter says of its original."""
-
-    schedule: Schedule
-    style: ShadowStyle = dataclasses.field(default_factory=ShadowStyle)
-    has_own_function: bool = False
-    is_callback: bool = False
-    is_always_replicated: bool = False
-    """All processes make the EMA before they wrap the model, also without a name."""
+Kept = tuple[Phase, Optional[Incoming]]
 
 
 def _marking_busy(method: Method) -> Method:
-    """Marks the engine as busy, so that a call from a signal handler knows what it has interrupted."""
+    """Locks the engine and marks it as busy, so that a call from a signal handler knows what it has interrupted."""
 
     @functools.wraps(method)
     def call(self: Engine, *arguments: Any, **options: Any) -> Any:
-        thread = threading.get_ident()
-        try:
-            self.callers.append(thread)
-            return method(self, *arguments, **options)
-        finally:
-            if thread in self.callers:  # Ctrl-C may have come before the append
-                self.callers.remove(thread)
+        with self.lock:
+            callers, has_grad, is_at_work = self.callers, torch.is_grad_enabled(), self.shadow.mirror.is_at_work
+            depth = len(callers)
+            try:
+                callers.append(threading.get_ident())
+                result = method(self, *arguments, **options)
+                del callers[depth:]
+            except BaseException:  # Ctrl-C may also come in a finally block, or keep a with block from ending
+                del callers[depth:]
+                self.shadow.mirror.is_at_work = is_at_work
+                torch.set_grad_enabled(has_grad)
+                raise
+        return result
 
     return call  # type: ignore[return-value]
 
@@ -93,7 +88,7 @@ class Engine:
 
     def __init__(self, source: WeightSource, options: Options, setup: Setup) -> None:
         self.callers: list[int] = []
-        """The thread of each call that is under way."""
+        """The thread that holds the lock, once for each call that is under way."""
         self._thread = threading.get_ident()  # the one that trains
         self._hooks: list[Callable[[], None]] = []
         self._first_step_hooks: list[Callable[[], None]] = []
@@ -101,35 +96,60 @@ class Engine:
         self._untold_posthoc = options.posthoc
         self.score_feed = ScoreFeed()
         self._failed_read = -1  # the count at which the shadow model could last not be filled
-        optimizers = optimizers_of(options.optimizer)
-        options = dataclasses.replace(options, optimizer=None)  # its state need not live as long as the EMA
-        if options.name is not None:
-            names.displace(options.name)
-        self.session = session = _open_session(source, options, setup)
-        session.optimizers = [weakref.ref(optimizer) for optimizer in optimizers]
-        self.pusher = pusher = Pusher(session)
-        session.before_close = _weakly(pusher.leave_device)
-        try:
-            self.resumer = _resumer_of(session, pusher, setup)
-            self.reader = Reader(session, pusher, self.resumer)
-            self.shadow = ShadowModel(session.source, pusher, self.resumer, self.reader, setup.style)
-            self._keeps_buffers = setup.style.keeps_buffers
-            self._connect_parts()
-            self._open(optimizers)
-        except BaseException:
-            self._remove_hooks()
-            session.close()
-            raise
-        names.add(self)
+        self.wake: Wake = functools.partial(_wake, weakref.ref(self))
+        """What the shadow model calls before it is read. Like the hooks it is weak, so that the engine ends with its adapter."""
+        self._keeps_buffers = setup.style.keeps_buffers
+        names.take(options.name, self, lambda: self._open(source, options, setup))
+
+    @property
+    def name(self) -> str:
+        return self.session.record.name
+
+    @property
+    def options(self) -> Options:
+        return self.session.options
+
+    @property
+    def client(self) -> Client:
+        return self.session.client
+
+    @property
+    def topology(self) -> Topology:
+        return self.session.topology
+
+    @property
+    def every(self) -> Every:
+        return self.pusher.every
 
     @property
     def updates(self) -> int:
-        return self.pusher.count.updates
+        return self.session.record.count.updates
+
+    @property
+    def counted(self) -> int:
+        """The updates that the schedule counts."""
+        count = self.session.record.count
+        return count.updates - count.uncounted
+
+    @property
+    def generation(self) -> int:
+        """Changes whenever the EMA is replaced other than by an update."""
+        return self.session.record.generation
+
+    @property
+    def specification(self) -> str:
+        """Of the main profile's schedule."""
+        return self.session.record.specification
 
     @property
     def is_pending(self) -> bool:
         """Whether it is still to be decided what becomes of the run under the name."""
-        return self.resumer.phase is Phase.PENDING
+        return self.session.record.is_undecided
+
+    @property
+    def is_between_updates(self) -> bool:
+        """Whether the caller is the training itself: no other thread, and no signal handler that has interrupted the engine."""
+        return threading.get_ident() == self._thread and not self.is_busy
 
     @property
     def is_busy(self) -> bool:
@@ -141,7 +161,7 @@ class Engine:
         session = self.session
         if session.topology.follows:
             return "averaged by the first process of DistributedDataParallel" + session.source.report()
-        is_open = self.is_pending and not self.resumer.is_fresh and session.options.resume is None
+        is_open = session.record.phase is Phase.PENDING and session.options.resume is None
         text = "the existing run has other tensors" if session.trainer is None else session.trainer.report
         return text + ("; the weights with which training begins decide whether it does" if is_open else "") + session.source.report()
 
@@ -161,6 +181,36 @@ class Engine:
         """Does what an update does before it pushes. Returns whether it could."""
         return self._prepare(target)
 
+    def attempt(self, work: Callable[[], object]) -> bool:
+        """Does work that belongs to a training step, where only an invalid schedule is raised. Returns whether it is done."""
+        began = time.monotonic()
+        if began < self.pusher.trouble.pause_until:
+            return False
+        try:
+            work()
+        except ScheduleError:
+            raise
+        except Exception as error:  # noqa: BLE001  # training continues
+            self.pusher.fail(error, time.monotonic() - began)
+            return False
+        return True
+
+    def fail(self, error: Exception) -> None:
+        """Reports a failure that training outlives."""
+        self.pusher.fail(error)
+
+    def is_recorded(self) -> bool:
+        """Whether the GPU is capturing a graph, which can contain no update."""
+        return self.pusher.is_recorded()
+
+    def release_dead(self) -> None:
+        """Frees the memory of parameters that were garbage-collected."""
+        self.pusher.release_dead()
+
+    def advice(self) -> str:
+        """What to do when the model no longer fits its EMA."""
+        return self.session.source.advice()
+
     def fence(self) -> None:
         if threading.get_ident() not in self.callers:
             self._fence()
@@ -173,11 +223,12 @@ class Engine:
     def state(self, with_values: bool = True) -> State:
         """A copy of all profiles with all that a resume needs."""
         self.shadow.sync()
-        return self.reader.state(with_values)
+        return self.reader.state(self.resumer.read, with_values)
 
     def as_saved(self, state: State) -> Any:
         """The main profile of a state, as the model's own state_dict() would have it."""
-        values = self.session.source.as_saved(state.values)
+        with self.lock:
+            values = self.session.source.as_saved(state.values)
         self.fit_template(values)
         return values
 
@@ -192,41 +243,23 @@ class Engine:
                 del values[key]
 
     @_entry
-    def load(self, state: State, is_loaded: bool = False) -> None:
-        """Takes a loaded state. is_loaded: a copy of the model has loaded the main profile already, so that it has the model's names."""
-        self._check_open()
-        main, source = self.session.options.profile, self.session.source
-        given = {main if state.header is None else state.header.profile: state.values, **state.others}
-        profiles = {
-            name: source.seed_of(by_canonical_names(values)) if is_loaded and values is state.values else source.seed_of_state(values)
-            for name, values in {main: state.values, **given}.items()
-        }
-        header = state.header
-        if header is not None and main not in given:
-            header = dataclasses.replace(header, counters={**header.counters, main: header.counters[header.profile]})
-        if state.updates is None or is_loaded:  # they are kept until the count is known, and the shadow model may be refilled
-            profiles = {name: cpu_copy(values) for name, values in profiles.items()}
-        self.pusher.fence()
-        self._discard_writes()
-        self.resumer.load(Incoming(profiles, state.updates, state.calls, header))
+    def reconfigure(self, schedule: Schedule | None = None, state: State | None = None, updates: int | None = None, is_loaded: bool = False) -> None:
+        """Changes the schedule, and loads a state or takes an assigned count. All of it is validated before anything is changed.
 
-    @_entry
-    def set_updates(self, updates: int) -> None:
-        """Takes an assigned count, together with what was written into the shadow model."""
+        is_loaded: a copy of the model has loaded the state's main profile already, so that it has the model's names.
+        """
         self._check_open()
+        incoming = None if state is None else self._incoming(state, is_loaded)
         self.pusher.fence()
-        values = None if self.is_pending else self.shadow.take_values()
-        if values is None:
-            self.resumer.assign(updates)
-        else:
-            self.resumer.load(Incoming({self.session.options.profile: values}, updates))
 
-    def set_schedule(self, specification: str) -> None:
-        """Has the next decision or set_updates() change the main profile's schedule."""
-        session = self.session
-        if specification != session.specification and session.mismatch == "none":
-            session.mismatch, self.resumer.is_fresh = "profiles", self.resumer.is_fresh and self.is_pending
-        session.schedule, session.specification = Schedule(specification), specification
+        def register() -> None:
+            if incoming is not None:
+                self.shadow.overruled(lambda: self.resumer.load(incoming))
+            elif updates is not None and (self.is_pending or not self.shadow.take_written(lambda values: self.resumer.load(Incoming(values, updates)))):
+                self.resumer.assign(updates)
+            self.resumer.adapt()
+
+        self.session.reconfigure(schedule, register)
 
     @_entry
     def restart_schedule(self, count: int, keeps_values: bool) -> None:
@@ -243,23 +276,80 @@ class Engine:
         return self.shadow.refresh()
 
     @_entry
+    def current_shadow(self) -> torch.nn.Module:
+        """The same. No other process updates this EMA, so without a new update the daemon is not asked again."""
+        mirror = self.shadow.mirror
+        with mirror.at_work():
+            if mirror.module is None or not self.is_shadow_current or self.is_pending or mirror.is_converted():
+                return self.shadow.refresh()
+        mirror.is_read = True
+        return mirror.module
+
+    @property
+    def is_shadow_current(self) -> bool:
+        return self.shadow.is_current and self.session.record.phase is not Phase.PENDING
+
+    @property
+    def existing_shadow(self) -> torch.nn.Module | None:
+        """The shadow model as it is, if somebody has asked for it."""
+        return self.shadow.mirror.module
+
+    @_entry
+    def stale_shadow(self) -> torch.nn.Module:
+        """The shadow model, with whatever values it has."""
+        return self.shadow.module()
+
+    @_entry
     def temporary_shadow(self) -> torch.nn.Module | None:
         return self.shadow.temporary()
 
+    @_entry
+    def shadow_tensors(self, module: torch.nn.Module | None = None) -> dict[str, torch.Tensor]:
+        """The averaged tensors of the shadow model as they are, or of a temporary one, by their names in a state."""
+        return {place.state_name: place.raw().detach() for place in (self.shadow.mirror.places() if module is None else Places(module).places)}
+
+    @_entry
+    def replace_shadow(self, module: Any) -> None:
+        """Takes the user's module as the shadow model, and its values as the EMA."""
+        self.shadow.replace(module)
+
+    @_entry
+    def convert_shadow(self, device: torch.device | None, dtype: Any) -> None:
+        self.shadow.convert(device, dtype)
+
+    @_entry
+    def discard_writes(self) -> None:
+        """Forgets what was written into the shadow model, as by a load that has failed."""
+        self.shadow.overruled(lambda: None)
+
     @contextlib.contextmanager
-    def swapped(self, target: Any, profile: str | None = None) -> Iterator[None]:
-        """The target has the EMA's values inside the with block."""
-        before, self._swapped_profile = self._swapped_profile, profile
-        try:
-            self._settle_for_read()
-            with self.session.source.swapped(target, functools.partial(self._read, profile), None if self.is_busy else self.pusher.stages()):
-                yield
-        finally:
+    def swapped(self, target: Any, profile: str | None = None, on_change: Callable[[bool], None] = lambda _: None) -> Iterator[Any]:
+        """The target has the EMA's values inside the with block. on_change: called with True at its start, and False at its end."""
+        self._settle_for_read()
+        before, swap = self._swapped_profile, Swap(None if self.is_busy else self.pusher.stages())
+
+        def end() -> None:
             self._swapped_profile = before
+            try:
+                on_change(False)
+                self.session.source.before_restore(target)
+            finally:
+                swap.restore()
+
+        try:
+            self._swapped_profile = profile
+            self.session.source.swap_in(target, functools.partial(self._read, profile), swap)
+            on_change(True)
+            yield target
+            end()
+        except BaseException:  # unlike a finally block, this also runs after Ctrl-C in end()
+            finish(end)
+            raise
 
     def copy_to(self, target: Any) -> None:
         self._settle_for_read()
-        self.session.source.copy_to(target, functools.partial(self._read, None))
+        fence_all()  # another EMA of the target may still be copying it
+        self.session.topology.finish(lambda: self.session.source.copy_to(target, functools.partial(self._read, None)))
 
     @_entry
     def save(self, path: str | os.PathLike[str], profile: str | None, dtype: Any, tied_once: bool) -> Exported:
@@ -278,9 +368,10 @@ class Engine:
             step = self.reader.score(scores, profile, lower)
             self.score_feed.skip_own(step, scores, None if profile == self.session.options.profile else profile)
 
+    @_entry
     def new_scores(self) -> list[Row]:
         session = self.session
-        if self.resumer.phase is not Phase.OPEN and not (self.is_pending and self.resumer.is_fresh):
+        if not session.record.is_own:
             return []  # the name may hold another run's scores
         return self.score_feed.poll(session.client, session.name, session.options.profile)
 
@@ -291,18 +382,25 @@ class Engine:
         session.attributes = {**before, **attributes}
         self.pusher.are_attributes_unsent = True
         try:
-            if not self.is_pending or self.resumer.is_fresh:
+            if session.record.phase is not Phase.PENDING:
                 self.pusher.send_attributes()
         except LimitError as error:
             session.attributes = before
             warn(f"'{session.name}': {error}; training continues", UsageWarning)
 
     def close(self) -> None:
-        self._leave_shadow()
-        self._remove_hooks()
-        self.pusher.is_asynchronous = False
-        self.session.close()
+        with self.lock:
+            self._leave_shadow()
+            finish(self.abandon)
         free_cached()
+
+    def abandon(self) -> None:
+        _call_all(self._hooks)
+        _call_all(self._first_step_hooks)
+        if hasattr(self, "pusher"):
+            self.pusher.is_asynchronous = False
+        if hasattr(self, "session"):
+            self.session.close()
 
     def holds(self, name: str) -> bool:
         session = self.session
@@ -311,33 +409,55 @@ class Engine:
     def epoch(self) -> int | None:
         return None if self.session.trainer is None else self.session.trainer.info().epoch
 
-    def displace(self) -> None:
-        if self.resumer.phase is Phase.DISPLACED:
-            return
-        state = None
-        if not self.session.topology.follows and (not self.is_pending or self.resumer.is_fresh):
+    def keep(self) -> Kept:
+        record = self.session.record
+        if record.is_own and not self.session.topology.follows:
             try:
                 self._leave_shadow()
-                state = self.reader.incoming()
+                return record.phase, self.reader.incoming()
             except Exception as error:  # noqa: BLE001  # training continues
                 self.pusher.fail(error)
-        self.resumer.displace(state)
+        return record.phase, None
+
+    def displace(self, kept: Kept) -> None:
+        if kept[0] is Phase.DISPLACED:
+            return
+        self.resumer.displace(kept[1])
+        # A training in another thread may read its EMA before it makes another update.
+        others = {thread.ident for thread in threading.enumerate()} - {threading.get_ident()}
+        if kept[1] is not None and self._thread in others and self.session.topology.is_alone:
+            self.attempt(self.resumer.take_new_name)
+
+    def reclaim(self, kept: Kept, failure: BaseException) -> None:
+        session, topology = self.session, self.session.topology
+        if kept[0] is Phase.DISPLACED or not (topology.is_alone or isinstance(failure, Exception)):
+            return
+
+        def register() -> None:
+            epochs = [row["epoch"] for row in (session.show() or {}).get("ranks", ())]
+            if any(topology.gather(session.trainer is not None and self.epoch() not in epochs)):
+                self.resumer.reclaim(kept[1])
+
+        if session.record.phase is Phase.DISPLACED:
+            self.resumer.undo_displace(kept[0])
+        self.attempt(register)
 
     def __del__(self, has_ended: Callable[[], bool] = sys.is_finalizing) -> None:  # the module loses its names when Python ends
         if hasattr(self, "shadow") and not has_ended() and not program_ends():
             self._leave_shadow()
             _call_all(self._first_step_hooks)
 
-    def _connect_parts(self) -> None:
-        """The parts refer to the engine weakly, so that it is closed as soon as its adapter is gone."""
-        callers, reference = self.callers, weakref.ref(self)
-        self.reader.is_interrupting = lambda: callers.count(threading.get_ident()) > 1
-        self.resumer.read_profiles = _weakly(self.reader.incoming)
-        self.shadow.profile, self.shadow.wake = self.session.options.profile, functools.partial(_wake, reference)
-
-    def _open(self, optimizers: list[Any]) -> None:
-        session, reference = self.session, weakref.ref(self)
-        topology, source = session.topology, session.source
+    def _open(self, weights: WeightSource, options: Options, setup: Setup) -> None:
+        optimizers, reference = optimizers_of(options.optimizer), weakref.ref(self)
+        options = dataclasses.replace(options, optimizer=None)  # its state need not live as long as the EMA
+        self.session = session = open_session(weights, options, setup)
+        self.lock, topology, source = session.lock, session.topology, session.source
+        session.optimizers = [weakref.ref(optimizer) for optimizer in optimizers]
+        self.pusher = pusher = Pusher(session)
+        session.before_close = _weakly(pusher.leave_device)
+        self.reader = Reader(session, pusher, self.callers)
+        self.resumer = resumer_of(session, pusher, self.reader, setup)
+        self.shadow = ShadowModel(session, pusher, self.resumer, self.reader, setup.style, self.wake)
         if not topology.follows and not session.is_unnamed:
             topology.together(lambda: names.await_free(session.client, session.name, topology.rank, topology.world), "take the name")
 
@@ -359,6 +479,29 @@ class Engine:
         elif not session.is_unnamed and not topology.follows:
             self._first_step_hooks = call_before_steps_of_any(functools.partial(_weights, reference), functools.partial(_before_step, reference))
         self.pusher.prepare()
+        if setup.shadow is not None:
+            self.replace_shadow(setup.shadow)
+
+    def _incoming(self, state: State, is_loaded: bool) -> Incoming:
+        """A user's state by the registered names. Raises if the model or the daemon would not take it."""
+        session = self.session
+        main, source = session.options.profile, session.source
+        given = {main if state.header is None else state.header.profile: state.values, **state.others}
+        profiles = {
+            name: source.seed_of(by_canonical_names(values)) if is_loaded and values is state.values else source.seed_of_state(values)
+            for name, values in {main: state.values, **given}.items()
+        }
+        header = state.header
+        if header is not None and main not in given:
+            header = dataclasses.replace(header, counters={**header.counters, main: header.counters[header.profile]})
+        if state.updates is None or is_loaded:  # they are kept until the count is known, and the shadow model may be refilled
+            profiles = {name: cpu_copy(values) for name, values in profiles.items()}
+        # The daemon would refuse NaN only when the run has been rolled back already.
+        if session.options.guards is None and not session.topology.has_other_nodes and "drop=" not in ";".join(session.profiles().values()):
+            spoiled = (name for values in profiles.values() for name in values if not all(map(is_finite, boxes_in({name: values[name]}))))
+            for name in filter(None, session.topology.gather(next(spoiled, None))):
+                raise RefusedError(f"the state is not loaded into '{session.name}': its tensor '{name}' holds NaN or infinity")
+        return Incoming(profiles, state.updates, state.calls, header)
 
     def _prepare(self, target: Any) -> bool:
         if self.session.is_closed:
@@ -376,7 +519,7 @@ class Engine:
             if bind is not None:
                 self.pusher.fence()
                 bind()
-        if self.resumer.phase is Phase.OPEN:
+        if self.session.record.phase is Phase.OPEN and (self.session.trainer is not None or self.session.topology.follows):
             if self._first_step_hooks:
                 _call_all(self._first_step_hooks)
             return True
@@ -386,18 +529,23 @@ class Engine:
         """Weights that were tied get EMAs of their own, which continue from the shared one."""
         session, source = self.session, self.session.source
         self.resumer.settle()
-        state = self.reader.state()
-        assert state.header is not None
-        undo = source.untie(target)
-        try:
-            session.register(source.named(), self.updates, "adapt")
-        except BaseException:
-            undo()
-            raise
-        for profile, values in {state.header.profile: state.values, **state.others}.items():
-            updates, calls = state.header.counters[profile]
-            seed = source.seed_of({canonical_name(place.name): values.get(place.state_name) for place in source.places})
-            session.seed({profile: Seed(seed, updates, None if calls == updates else calls)}, state.header.step)
+        state = self.reader.state(self.resumer.read)
+        header, undos = state.header, []
+        assert header is not None
+
+        def register() -> None:
+            undos.append(source.untie(target))
+            try:
+                session.register(source.named(), self.updates, "adapt")
+            except Exception:
+                undos[0]()
+                raise
+            for profile, values in {header.profile: state.values, **state.others}.items():
+                updates, calls = header.counters[profile]
+                seed = source.seed_of({canonical_name(place.name): values.get(place.state_name) for place in source.places})
+                session.seed({profile: Seed(seed, updates, None if calls == updates else calls)}, header.step)
+
+        session.topology.finish(register)
 
     @_marking_busy
     def _fence(self) -> None:
@@ -405,13 +553,13 @@ class Engine:
 
     @_entry
     def _read(self, profile: str | None, consume: Callable[[Mapping[str, Any]], None]) -> None:
-        self.reader.peek(profile, consume)
+        self.resumer.read(profile, consume)
 
     @_entry
     def _settle_for_read(self) -> None:
         """A script without an optimizer may only want to read the run, and a DDP replica cannot make rank 0 decide."""
         self.shadow.sync()
-        if self.session.optimizers and not self.session.topology.follows and not self.resumer.is_fresh and not self.reader.is_interrupting():
+        if self.session.optimizers and not self.session.topology.follows and self.session.record.phase is Phase.PENDING and not self.reader.is_interrupting():
             self.resumer.settle()
 
     def _settle_for_export(self) -> None:
@@ -420,15 +568,8 @@ class Engine:
         self.shadow.sync()
         is_alone = topology.follows or (topology.plan is not None and not topology.has_other_nodes)
         may_decide = self.is_pending and not is_alone and not self.reader.is_interrupting()
-        if may_decide and (resumer.peek() or (self.session.optimizers and not resumer.is_fresh)):
+        if may_decide and (resumer.peek() or (self.session.optimizers and self.session.record.phase is Phase.PENDING)):
             resumer.settle()
-
-    def _discard_writes(self) -> None:
-        mirror = self.shadow.mirror
-        if mirror.module is not None:
-            with mirror.at_work():
-                mirror.remember()
-            mirror.forget()
 
     def _check_open(self) -> None:
         if self.session.is_closed:
@@ -437,7 +578,7 @@ class Engine:
     @_entry
     def before_step(self, optimizers: list[Any]) -> None:
         """Called before an optimizer changes the weights."""
-        if self.resumer.phase is Phase.PENDING:
+        if self.session.record.phase is not Phase.OPEN:
             try:
                 self.resumer.before_step(optimizers)
             except Exception as error:  # noqa: BLE001  # training continues
@@ -446,8 +587,14 @@ class Engine:
 
     def wake_shadow(self) -> None:
         """Brings the shadow model up to date because somebody reads it. Another thread than the training's gets it as it is."""
+        thread = threading.get_ident()
+        if thread not in self.callers and (thread == self._thread or self.shadow.mirror.module is None):
+            with self.lock:
+                self._fill_shadow()
+
+    def _fill_shadow(self) -> None:
         mirror = self.shadow.mirror
-        if mirror.is_at_work or self.is_busy or (mirror.module is not None and threading.get_ident() != self._thread):
+        if mirror.is_at_work or self.is_busy:
             return
         mirror.is_read = True
         if self.shadow.is_current or self.updates == self._failed_read or self.pusher.is_recorded():
@@ -462,74 +609,13 @@ class Engine:
 
     def _leave_shadow(self) -> None:
         """Before the engine is closed or loses its name: takes what was written into the shadow model, and fills that a last time."""
-        if self.shadow.mirror.module is None or self.pusher.trouble.is_told or self.resumer.phase is Phase.DISPLACED or not self.holds(self.session.name):
+        if self.shadow.mirror.module is None or self.pusher.trouble.is_told or self.session.record.phase is Phase.DISPLACED or not self.holds(self.session.name):
             return
         try:
             self.shadow.sync()
         except Exception as error:  # noqa: BLE001  # closing continues
             self.pusher.fail(error)
-        self._thread = threading.get_ident()
-        self.wake_shadow()
-
-    def _remove_hooks(self) -> None:
-        _call_all(self._hooks)
-        _call_all(self._first_step_hooks)
-
-
-def _open_session(source: WeightSource, options: Options, setup: Setup) -> Session:
-    clients: list[Client] = []
-
-    def connect() -> Client:
-        clients[:] = clients or [options.client or Client(options.url, options.timeout)]
-        return clients[0]
-
-    def daemon() -> tuple[int, Collection[str]]:
-        """Runs inside a collective, so that a rank which cannot connect fails all."""
-        instance = connect().ping().instance
-        with contextlib.suppress(NoModelError):
-            if options.name is not None and options.resume != "never":
-                return instance, names_in(connect().show(options.name)["tensors"])
-        return instance, ()
-
-    topology = Topology()
-    try:
-        if isinstance(source, ModuleSource) and (options.group is not None or is_spread(source.module)):
-            topology = sharded = Sharded(source, options.group, default_name(source.kind), daemon, list(options.former_urls))
-            source = ShardedSource(source, sharded.plan, lambda what: sharded.plan.await_all(what, 0, connect().timeout))
-            name = options.name or sharded.plan.name
-        else:
-            group = _replica_group(source, options, setup)
-            if group is not None:
-                topology = Replicated(Copies(group, options.name or source.kind), int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
-            name = default_name(source.kind) if options.name is None else options.name
-        return Session(connect(), name, source, topology, options, setup.schedule)
-    except BaseException:
-        if clients and options.client is None:
-            clients[0].close()
-        raise
-
-
-def _replica_group(source: WeightSource, options: Options, setup: Setup) -> Any:
-    if not (torch.distributed.is_available() and torch.distributed.is_initialized()):
-        return None
-    # Without a name, ranks share an EMA only if a wrapper proves that they have the same weights, and the schedule is the same.
-    key = options.name or (setup.schedule.specification if is_replicated(source.parameters()) else None)
-    if not isinstance(source, ModuleSource):
-        return replicas_of(key, source.shapes())
-    group = data_parallel_group(source.model) or (torch.distributed.group.WORLD if setup.is_always_replicated else None)
-    return group or replicas_of(key, {canonical_name(p.name): p.raw().shape for p in source.all_places(source.module).places})
-
-
-def _resumer_of(session: Session, pusher: Pusher, setup: Setup) -> Resumer:
-    replicas, facts = session.topology.replicas, {"has_own_function": setup.has_own_function, "is_callback": setup.is_callback}
-    if replicas is None:
-        return Resumer(session, pusher, **facts)
-    note = None if replicas.is_first else replicas.first_note(session.client)
-    if note is not None:
-        return Follower(session, pusher, replicas, note)
-    if replicas.elsewhere is not None:
-        session.name = session.source.name = replicas.elsewhere[0].model
-    return Leader(session, pusher, replicas, **facts)
+        self._fill_shadow()
 
 
 def _weakly(method: Callable[[], Any]) -> Callable[[], Any]:
@@ -539,7 +625,8 @@ def _weakly(method: Callable[[], Any]) -> Callable[[], Any]:
 
 def _call_all(calls: list[Callable[[], None]]) -> None:
     while calls:
-        calls.pop()()
+        calls[-1]()
+        calls.pop()
 
 
 def _before_step(reference: weakref.ref[Engine], optimizers: list[Any] | None = None) -> None:

@@ -1,11 +1,11 @@
-"""Gathers what decision.py needs to know: from the daemon, the optimizers and the weights. All of it is collective."""
+"""Gathers what decision.py needs to know: from the daemon, the optimizers and the weights. A survey is a collective."""
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Literal
+from typing import Any, Literal, Optional
 
 import torch
 
@@ -23,6 +23,7 @@ from .trainer import Recognition, shared_step
 _WEAKEST_LAST = (Match.UNTRACKED, Match.NEWEST, Match.EARLIER, Match.INITIAL, Match.NONE)
 
 Likeness = Literal["same", "rounded", "other"]
+OptimizerFacts = tuple[Optimizer, Optional[int]]
 
 
 @dataclass(frozen=True)
@@ -37,14 +38,17 @@ class Runs:
     """Whether the daemon has a state directory."""
 
 
-def optimizer_facts(session: Session, optimizers: Sequence[Any], is_local: bool) -> tuple[Optimizer, int | None]:
-    """Whether the optimizers have made steps, and how many. is_local: ask no other rank, because nothing but a warning depends on it."""
+def optimizer_facts(optimizers: Sequence[Any]) -> OptimizerFacts:
+    """Whether this rank's optimizers have made steps, and how many."""
     kind: Optimizer = "absent"
     if optimizers:
         kind = "stepped" if any(map(has_made_steps, optimizers)) else "fresh" if any(map(is_new, optimizers)) else "stateless"
-    order = ("absent", "stateless", "fresh", "stepped")
-    mine = kind, steps_made(list(optimizers))
-    return max([mine] if is_local else session.topology.gather(mine), key=lambda told: (order.index(told[0]), told[1] or 0))
+    return kind, steps_made(list(optimizers))
+
+
+def furthest(told: Iterable[OptimizerFacts]) -> OptimizerFacts:
+    """What holds for the optimizers of all ranks."""
+    return max(told, key=lambda one: (("absent", "stateless", "fresh", "stepped").index(one[0]), one[1] or 0))
 
 
 def are_rounded(weights: Tensors) -> bool:

@@ -6,7 +6,7 @@ import contextlib
 import dataclasses
 import functools
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from fnmatch import fnmatchcase
 from typing import Any
 
@@ -14,7 +14,6 @@ import torch
 
 from .._arguments import check_count, guards_text
 from .._device import upload
-from .._device.host_memory import HostMemory
 from .._device.pieces import to_cpu
 from .._files.completing import completed_file, needs_completing
 from .._models.loading import loaded_by_copy, versions_of
@@ -166,12 +165,9 @@ class ModuleSource(WeightSource):
     def completing(self, path: Any, tied_once: bool) -> contextlib.AbstractContextManager[Any]:
         return completed_file(path, self.found, tied_once) if needs_completing(self.found) else contextlib.nullcontext(path)
 
-    @contextlib.contextmanager
-    def swapped(self, target: Any, read: Read, stages: HostMemory | None) -> Iterator[None]:
+    def swap_in(self, target: Any, read: Read, swap: Swap) -> None:
         places = Places(unwrap(target)).places
-        with Swap(stages) as swap:
-            read(lambda view: swap.put_places(self._values_at(places, view)))
-            yield
+        read(lambda view: swap.put_places(self._values_at(places, view)))
 
     def copy_to(self, target: Any, read: Read) -> None:
         found = Places(unwrap(target))

@@ -2,14 +2,18 @@
 
 The other process is given time to end, because a restarted job may meet its own predecessor. Of two EMAs in one process the later one
 takes the name, as when a notebook's cell is run again. If the earlier one is updated all the same, it continues under a new name.
+A constructor that fails leaves the name where it was.
 """
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import logging
+import threading
 import time
 import weakref
+from collections.abc import Callable
 from typing import Any, Protocol
 
 from .._client import Client, announce_waiting
@@ -25,28 +29,58 @@ _log = logging.getLogger("emad")
 class Holder(Protocol):
     """An EMA of this process."""
 
+    lock: Any
+    """While it is held, the EMA is not updated."""
+
     def holds(self, name: str) -> bool:
         """Whether it is open under this name."""
 
     def epoch(self) -> int | None:
         """Of its registration, if it has one."""
 
-    def displace(self) -> None:
-        """Keeps its values, because another EMA takes the name."""
+    def keep(self) -> Any:
+        """Returns what it needs for the next two methods, because another EMA is about to register under the name."""
+
+    def displace(self, kept: Any) -> None:
+        """The other EMA has the name now."""
+
+    def reclaim(self, kept: Any, failure: BaseException) -> None:
+        """The other EMA has failed, perhaps after it had registered."""
+
+    def abandon(self) -> None:
+        """Frees what its failed constructor has made."""
 
 
-_holders: weakref.WeakSet[Holder] = weakref.WeakSet()
+_holders: weakref.WeakValueDictionary[int, Holder] = weakref.WeakValueDictionary()
+_locks: weakref.WeakValueDictionary[str | None, Any] = weakref.WeakValueDictionary()  # of the names that constructors are taking
+_promised: weakref.WeakValueDictionary[str, object] = weakref.WeakValueDictionary()  # free names, and the displaced EMAs that got them
+_lock = threading.RLock()  # of these tables
 
 
-def add(holder: Holder) -> None:
-    _holders.add(holder)
+def take(name: str | None, holder: Holder, register: Callable[[], None]) -> None:
+    """Registers a new EMA, and only then displaces those of this process that have the name. None: it makes up a name."""
+    with _lock:
+        lock = threading.RLock() if name is None else _locks.setdefault(name, threading.RLock())
+    with lock, contextlib.ExitStack() as locks:
+        others = [] if name is None else _holders_of(name)
+        for other in others:
+            locks.enter_context(other.lock)
+        kept = [(other, other.keep()) for other in others if other.holds(str(name))]
+        try:
+            register()
+            _holders[id(holder)] = holder
+            for other, its_own in kept:
+                other.displace(its_own)
+        except BaseException as failure:
+            holder.abandon()
+            for other, its_own in kept:
+                other.reclaim(its_own, failure)
+            raise
 
 
-def displace(name: str) -> None:
-    """Frees a name that EMAs of this process have."""
-    for holder in list(_holders):
-        if holder.holds(name):
-            holder.displace()
+def _holders_of(name: str) -> list[Holder]:
+    alive = (reference() for reference in _holders.valuerefs())  # a list, which other threads do not change
+    return [holder for holder in alive if holder is not None and holder.holds(name)]
 
 
 def await_free(client: Client, name: str, rank: int, world: int) -> None:
@@ -75,13 +109,14 @@ def taken_error(name: str) -> Error:
     )  # fmt: skip
 
 
-def free_name(client: Client, name: str) -> str:
-    """A name like this one that no run has."""
+def free_name(client: Client, name: str, taker: object = None) -> str:
+    """A name like this one that no run has. taker: while it lives, no other thread gets the same."""
     taken = {row["model"] for row in client.list()["models"]}
-    number = 2
-    while f"{name}-{number}" in taken:
-        number += 1
-    return f"{name}-{number}"
+    with _lock:
+        free = next(one for one in (f"{name}-{number}" for number in itertools.count(2)) if one not in taken and _promised.get(one, taker) is taker)
+        if taker is not None:
+            _promised[free] = taker
+    return free
 
 
 def _ask(client: Client, name: str, users: list[dict[str, Any]]) -> None:
@@ -100,7 +135,7 @@ def _users(client: Client, name: str, rank: int, world: int) -> list[dict[str, A
         rows: list[dict[str, Any]] = client.show(name)["ranks"]
     except NoModelError:
         return []
-    epochs = {holder.epoch() for holder in list(_holders) if holder.holds(name)}
+    epochs = {holder.epoch() for holder in _holders_of(name)}
     # Other ranks of this job may have registered already, so only the own one counts.
     asked = rows[rank : rank + 1] if len(rows) == world else rows
     return [row for row in asked if row.get("present", row["attached"]) and row["epoch"] not in epochs]

@@ -11,7 +11,6 @@ from typing import Any
 import torch
 
 from .._device import upload
-from .._device.host_memory import HostMemory
 from .._errors import ManifestError
 from .._models.modules import AsReal, Place, canonical_name, register_all
 from .._models.swap import Swap
@@ -97,12 +96,9 @@ class ParameterSource(WeightSource):
     def seed_of_state(self, state: Tensors) -> dict[str, Any]:
         return self.seed_of({canonical_name(name): value for name, value in state.items()})
 
-    @contextlib.contextmanager
-    def swapped(self, target: Any, read: Read, stages: HostMemory | None) -> Iterator[None]:
+    def swap_in(self, target: Any, read: Read, swap: Swap) -> None:
         names = [canonical_name(place.name) for place in self.places]
-        with Swap(stages) as swap:
-            read(lambda view: swap.put((parameter, view[name]) for parameter, name in zip(target, names)))
-            yield
+        read(lambda view: swap.put((parameter, view[name]) for parameter, name in zip(target, names)))
 
     def copy_to(self, target: Any, read: Read) -> None:
         names = [canonical_name(place.name) for place in self.places]

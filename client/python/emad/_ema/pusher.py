@@ -41,13 +41,10 @@ class Pusher:
     def __init__(self, session: Session) -> None:
         self._session, self._source = session, session.source
         options = session.options
-        self.count = Count(options.updates)
         self.every = Every(None if options.every == "auto" else options.every)
         self.trouble = Trouble()
         self.is_asynchronous = False
         """Whether weights may be copied after an update has returned, because the optimizer waits for that."""
-        self.pushed_step = 0
-        """The last step that was due. A DDP replica waits for rank 0 to push it."""
         self.are_attributes_unsent = False
         self._phase = phase_of(options.own_schedule, self.every.value)
         self._may_keep = not isinstance(session.source, ParameterSource)  # which holds its parameters weakly
@@ -69,22 +66,24 @@ class Pusher:
 
     def push(self, loss: float | None, metadata: Mapping[str, Any] | None, weight: float) -> None:
         """Counts an update, and hands the weights over if it is due."""
-        before, count = self.count, _advanced(self.count, weight)
+        session = self._session
+        before = session.record.count
+        count = _advanced(before, weight)
         enclosure = None if loss is None and metadata is None else enclosure_of(loss, metadata)
         every = self.every.value
         is_due = (count.updates - count.extra - self._phase) // every != (before.updates - before.extra - self._phase) // every
-        try:
-            if is_due and time.monotonic() >= self.trouble.pause_until:  # otherwise the next snapshot counts for this update too
-                if count.is_weighted:
-                    enclosure = enclosure or Enclosure()
-                    enclosure.weight = count.weight
-                count = Count(count.updates, count.extra, 0.0, False, count.uncounted)
-                self.pushed_step = count.updates
-                if not self._session.topology.follows:
-                    with self._stopwatch:
-                        self._snapshot(self._session.registered(), count.updates, enclosure)
-        finally:
-            self.count = count  # only now, so that a signal handler never sees a count whose weights are not on their way
+        if not is_due or time.monotonic() < self.trouble.pause_until:  # the next snapshot counts for this update too
+            session.commit(count=count)
+        else:
+            if count.is_weighted:
+                enclosure = enclosure or Enclosure()
+                enclosure.weight = count.weight
+            count = Count(count.updates, count.extra, 0.0, False, count.uncounted)
+            if session.topology.follows:
+                session.commit(count=count, pushed_step=count.updates)
+            else:
+                with self._stopwatch:
+                    self._snapshot(session.registered(), count, enclosure)
         self._measure(is_due)
 
     def fence(self) -> None:
@@ -144,13 +143,13 @@ class Pusher:
 
     def fail(self, error: Exception, waited: float = 0.0, updates: int | None = None) -> None:
         """Reports a failure that training outlives."""
-        self.trouble.begin(self._session.name, self.count.updates if updates is None else updates, error, waited)
+        self.trouble.begin(self._session.name, self._session.record.count.updates if updates is None else updates, error, waited)
 
     def succeed(self) -> None:
         """Notes that the daemon has taken something."""
         trainer = self._session.trainer
         if not (trainer is not None and trainer.tell_restart()) and self.trouble.is_told:
-            _log.info("'%s' is averaged again, from update %d on", self._session.name, self.count.updates)
+            _log.info("'%s' is averaged again, from update %d on", self._session.name, self._session.record.count.updates)
         self.trouble.end()
         if self.are_attributes_unsent:
             self.send_attributes()
@@ -179,35 +178,50 @@ class Pusher:
         elif not self.trouble.is_told:
             self.every.watch(session.name, cost, is_due)
 
-    def _snapshot(self, trainer: EngineTrainer, step: int, enclosure: Enclosure | None) -> None:
-        began = time.monotonic()
-        mistakes: tuple[type[Exception], ...] = (TypeError, ValueError)  # the caller's, who gives other tensors than were registered
+    def _snapshot(self, trainer: EngineTrainer, count: Count, enclosure: Enclosure | None, is_again: bool = False) -> None:
+        """The count is committed last, so that a signal handler never sees one whose weights are not on their way."""
+        began, step, tensors = time.monotonic(), count.updates, None
         try:
+            tensors = self._checked_tensors(trainer, step)
             if self._device is None:
-                trainer.settle()
-            if trainer.is_copying:
-                self._collect(trainer)
-            tensors = self._source.snapshot(step)
-            if self._device is None and (moved := trainer.moved(tensors, self._may_keep)):
-                self._convert(trainer, tensors, moved)
-                if not self._follow_device(tensors, moved):
-                    trainer.take(tensors, moved)
-            if self._device is None:
-                mistakes = ()
                 trainer.push_taken(step, tensors, enclosure, self.is_asynchronous)
-                return
+            else:
+                self._device.push(step, tensors, enclosure, may_wait=self.is_asynchronous)
+            self._session.commit(count=count, pushed_step=step)
+        except Exception as error:
+            if tensors is None and isinstance(error, (TypeError, ValueError)):  # the caller gives other tensors than were registered
+                raise
+            self._session.commit(count=count, pushed_step=step)
+            self.fail(error, time.monotonic() - began)
+        except BaseException:
+            # Nobody knows whether the library has got the weights. So it gets them again: the daemon ignores a step that it has.
+            if tensors is not None and self._session.record.count is not count:
+                try:
+                    if not is_again:
+                        self._snapshot(trainer, count, enclosure, is_again=True)
+                finally:
+                    self._session.commit(count=count, pushed_step=step)
+            raise
+
+    def _checked_tensors(self, trainer: EngineTrainer, step: int) -> list[Any]:
+        """Waits for the push before, and returns the tensors of this one."""
+        if self._device is None:
+            trainer.settle()
+        if trainer.is_copying:
+            self._collect(trainer)
+        tensors = self._source.snapshot(step)
+        if self._device is None and (moved := trainer.moved(tensors, self._may_keep)):
+            self._convert(trainer, tensors, moved)
+            if not self._follow_device(tensors, moved):
+                trainer.take(tensors, moved)
+        if self._device is not None:
             self._hear_device(trainer, self._device)
             try:
                 self._device.check(tensors)
             except ManifestError:
                 self._convert(trainer, tensors, range(len(tensors)))
                 self._device.check(tensors)
-            mistakes = ()
-            self._device.push(step, tensors, enclosure, may_wait=self.is_asynchronous)
-        except Exception as error:
-            if isinstance(error, mistakes):
-                raise
-            self.fail(error, time.monotonic() - began, step)
+        return tensors
 
     def _convert(self, trainer: EngineTrainer, tensors: list[Any], indices: Iterable[int]) -> None:
         """Converts tensors to the registered dtypes, because a model may be converted while it trains."""

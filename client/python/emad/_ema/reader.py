@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -26,11 +26,11 @@ from .._tensors import served_name, served_number
 from .._warn import DaemonWarning, warn
 from . import names
 from .pusher import Pusher
-from .resumer import Incoming, Phase, Resumer
+from .record import Phase
 from .session import Session
 from .signals import in_signal_handler
 from .source import Tensors, cpu_copy
-from .state import Header, State
+from .state import Header, Incoming, State
 from .topology import OTHERS_SECONDS
 
 _ATTEMPTS = 8  # the daemon may revoke a view
@@ -53,17 +53,20 @@ class Version(NamedTuple):
 class Reader:
     """Reads the run of a session."""
 
-    def __init__(self, session: Session, pusher: Pusher, resumer: Resumer) -> None:
-        self._session, self._pusher, self._resumer = session, pusher, resumer
-        self.is_interrupting: Callable[[], bool] = lambda: False
-        """Whether a signal handler has interrupted the engine. The trainer must then not be called: it may be locked."""
+    def __init__(self, session: Session, pusher: Pusher, callers: Sequence[int]) -> None:
+        """callers: the engine's list of the calls that are under way."""
+        self._session, self._pusher, self._callers = session, pusher, callers
         self._refusal = ""  # the latest one that all nodes have been told of
         self._abandoned_step = -1  # which other ranks had not pushed when a signal handler had waited for them
+
+    def is_interrupting(self) -> bool:
+        """Whether a signal handler has interrupted the engine. The trainer must then not be called: it may be locked."""
+        return len(self._callers) > 1
 
     def flush(self, timeout: float | None = None) -> None:
         """Waits until all updates are in the EMA. Warns of those that were refused or lost."""
         session = self._session
-        if self._resumer.phase is Phase.DISPLACED:
+        if self._session.record.phase is Phase.DISPLACED:
             raise names.taken_error(session.name)
         if self._is_in_handler():
             self._flush_in_handler(timeout)
@@ -95,27 +98,26 @@ class Reader:
                     self.flush()  # waits while rank 0 starts a new run
         raise AssertionError("not reached")
 
-    def peek(self, profile: str | None, consume: Consume, known: tuple[int, int] = (0, 0)) -> Version:
-        """As read(), but it replaces nothing: a state may be loaded next."""
-        if not self._shows_weights(profile):
+    def peek(self, profile: str | None, consume: Consume, known: tuple[int, int], starts_new: bool) -> Version:
+        """As read(), but of a run that is still to be chosen. starts_new: that would be a new one, with the model's weights."""
+        if not (starts_new or self._lacks(profile)):
             return self.read(profile, consume, known)
-        version = Version(-1 - self._resumer.generation)
+        version = Version(-1 - self._session.record.generation)
         if version[:2] != known:
             with torch.no_grad():
                 consume(self._widened(self._session.source.as_view()))
         return version
 
-    def state(self, with_values: bool = True) -> State:
-        """A copy of all profiles. with_values: of the main one, too."""
+    def state(self, read: Callable[[str, Consume], Version], with_values: bool = True) -> State:
+        """A copy of all profiles. read: reads one of them. with_values: of the main one, too."""
         for _ in range(_ATTEMPTS):  # in a signal handler an update may be applied between two profiles
-            values, versions = self._profiles(with_values)
-            if len({version.step for version in versions.values()}) == 1 or self._resumer.phase is not Phase.OPEN:
+            values, versions = self._profiles(read, with_values)
+            if len({version.step for version in versions.values()}) == 1 or self._session.record.phase is not Phase.OPEN:
                 break
         main = self._session.options.profile
         version, header = versions[main], self._header(versions)
         calls = version.calls if version.number > 0 and (version.calls not in (0, version.step) or version.has_cadence) else None
-        is_decided = self._resumer.phase is Phase.OPEN or self._resumer.is_fresh
-        return State(values.pop(main), header.count.updates, calls, header if is_decided else None, values)
+        return State(values.pop(main), header.count.updates, calls, header if self._session.record.is_own else None, values)
 
     def incoming(self) -> Incoming:
         """A copy of all profiles by the registered names, without a collective."""
@@ -127,7 +129,7 @@ class Reader:
                 profiles[name] = cpu_copy(session.source.seed_of_view(view))
 
             versions[name] = self._read(name, None, keep, (0, 0))
-        return Incoming(profiles, self._pusher.count.updates, None, self._header(versions))
+        return Incoming(profiles, session.record.count.updates, None, self._header(versions))
 
     def save(self, path: str | os.PathLike[str], profile: str | None, dtype: Any, tied_once: bool) -> Exported:
         session = self._session
@@ -148,14 +150,14 @@ class Reader:
             view.score(scores, lower=lower)
             return view.step
 
-    def _shows_weights(self, profile: str | None) -> bool:
-        if self._resumer.phase is not Phase.PENDING or self.is_interrupting():
-            return False
+    def _lacks(self, profile: str | None) -> bool:
+        """Whether the run that the name has so far cannot be read as this profile."""
         session = self._session
-        if self._resumer.peek() or (session.trainer is None and not session.topology.follows):
+        if not session.record.is_undecided or self.is_interrupting():
+            return False
+        if session.trainer is None and not session.topology.follows:
             return True
-        is_missing = session.mismatch == "profiles" and all(row["name"] != (profile or session.options.profile) for row in self._shown_profiles())
-        return self._resumer.phase is Phase.PENDING and is_missing
+        return session.record.mismatch == "profiles" and all(row["name"] != (profile or session.options.profile) for row in self._shown_profiles())
 
     def _widened(self, weights: Tensors) -> Tensors:
         """In the dtype of an EMA, so that a distributed checkpoint can be loaded into them without loss."""
@@ -163,13 +165,13 @@ class Reader:
         narrow = (name for name, value in weights.items() if value.is_floating_point() and value.element_size() * 8 < torch.finfo(dtype).bits)
         return {**weights, **{name: to_cpu(weights[name], dtype) for name in narrow}}
 
-    def _profiles(self, with_values: bool) -> tuple[dict[str, Any], dict[str, Version]]:
+    def _profiles(self, read_profile: Callable[[str, Consume], Version], with_values: bool) -> tuple[dict[str, Any], dict[str, Version]]:
         values: dict[str, Any] = {}
         versions: dict[str, Version] = {}
         for name in self._profile_names():
 
             def read(consume: Consume, name: str = name) -> None:
-                versions[name] = self.peek(name, consume)
+                versions[name] = read_profile(name, consume)
 
             if with_values or name != self._session.options.profile:
                 values[name] = self._session.source.state_of(read, lambda value: to_cpu(value, copy=True))
@@ -181,7 +183,7 @@ class Reader:
     def _profile_names(self) -> list[str]:
         """The script's, and those that the daemon has besides: the parts of a corrected average, and what a command has added."""
         own = list(self._session.profiles())
-        if self._resumer.phase is not Phase.OPEN and not self._resumer.is_fresh:
+        if not self._session.record.is_own:
             return own
         self.flush()
         kept = [row["name"] for row in self._shown_profiles() if row["has_version"]]
@@ -192,12 +194,12 @@ class Reader:
 
     def _header(self, versions: Mapping[str, Version]) -> Header:
         pusher, main = self._pusher, self._session.options.profile
-        count, step = pusher.count, versions[main].step
+        count, step = self._session.record.count, versions[main].step
         if self._is_in_handler() and step and pusher.step_of(count.updates) != step:
             # The interrupted update has been applied and not counted, or the last one has not reached the daemon from all ranks.
             count = count._replace(updates=step if step > count.updates else step + pusher.every.value - 1)
         counters = {name: (version.updates, version.calls) for name, version in versions.items()}
-        return Header(count, step, pusher.every.chosen, main, counters, *self._resumer.ids)
+        return Header(count, step, pusher.every.chosen, main, counters, *self._session.record.ids)
 
     def _read(self, profile: str, step: int | None, consume: Consume, known: tuple[int, int]) -> Version:
         session = self._session
@@ -224,7 +226,7 @@ class Reader:
         if plan is None or not session.topology.has_other_nodes:
             self.flush()
             return None
-        plan.await_all("the average", self._pusher.count.updates, OTHERS_SECONDS)
+        plan.await_all("the average", session.record.count.updates, OTHERS_SECONDS)
         failure: Exception | None = None
         before, refusal = self._refusal, ""
         try:
@@ -238,7 +240,7 @@ class Reader:
         """Whether a signal may have stopped an update, here or on another rank of this node."""
         topology = self._session.topology
         has_peers = topology.follows or (topology.world > 1 and not topology.has_other_nodes)
-        return self.is_interrupting() or (has_peers and self._resumer.phase is Phase.OPEN and in_signal_handler())
+        return self.is_interrupting() or (has_peers and self._session.record.phase is Phase.OPEN and in_signal_handler())
 
     def _flush_in_handler(self, timeout: float | None) -> None:
         """Waits for the newest step that all ranks have pushed. A rank that the signal has stopped earlier will push no further one."""
@@ -248,7 +250,7 @@ class Reader:
         deadline = time.monotonic() + _LATE_SECONDS
         while True:
             steps = [row["step"] or 0 for row in session.client.show(session.name)["ranks"]]
-            own = self._pusher.pushed_step if session.topology.follows else steps[session.topology.rank]
+            own = session.record.pushed_step if session.topology.follows else steps[session.topology.rank]
             if min(steps) >= own or own == self._abandoned_step:
                 break
             if time.monotonic() >= deadline:
@@ -261,13 +263,13 @@ class Reader:
         topology = self._session.topology
         if not topology.follows or topology.replicas is None or not topology.replicas.has_rolled_back(self._session.client):
             return False
-        self._pusher.pushed_step = 0  # so that further reads do not wait at all
+        self._session.commit(pushed_step=0)  # so that further reads do not wait at all
         return True
 
     def _flush(self, timeout: float | None) -> None:
         session = self._session
         if session.topology.follows:
-            await_step(session.client, session.name, self._pusher.pushed_step, timeout, self._is_rolled_back)
+            await_step(session.client, session.name, session.record.pushed_step, timeout, self._is_rolled_back)
             return
         trainer = session.registered()
         try:
@@ -307,7 +309,7 @@ class Reader:
         if len(ranks) == 1 and not follows:
             return None
         steps = {row["rank"]: row["step"] or 0 for row in ranks if row["attached"]}
-        latest = self._pusher.pushed_step if follows else max(steps.values(), default=0)
+        latest = session.record.pushed_step if follows else max(steps.values(), default=0)
         return [rank for rank, step in steps.items() if step < latest]
 
     def _save_together(self, path: str | os.PathLike[str], profile: str, dtype: Any, tied_once: bool) -> Exported:

@@ -1,17 +1,17 @@
-"""The session: owns the client, the name and the registration. It carries out what it is told, and decides nothing."""
+"""The session: owns the client, the registration and the run's record. It carries out what it is told, and decides nothing."""
 
 from __future__ import annotations
 
 import contextlib
+import threading
 import time
 import weakref
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import torch
 
-from .. import _posthoc
+from .. import _library, _posthoc
 from .._client import Client
 from .._device.pieces import to_cpu
 from .._device.push import device_of
@@ -30,25 +30,15 @@ from .._ranks.node_boxes import MARK, box_of
 from .decision import Mismatch
 from .first_step import open_trainer
 from .options import Options
+from .record import Record, Schedule
 from .schedules import with_key, with_rules
 from .source import Tensors, WeightSource, boxes_in, map_tensors
+from .state import Count
 from .topology import Topology, common_step
 from .trainer import EngineTrainer
 
 _POLL_SECONDS = 0.01
-
-
-@dataclass(frozen=True)
-class Schedule:
-    """The schedule of the main profile."""
-
-    specification: str
-    alternatives: tuple[str, ...] = ()
-    """A run that has one of these is resumed with it: an earlier release, or an earlier start of the script, has chosen it."""
-    takes_updates: bool = False
-    """The specification has a key `updates` for a run that starts late."""
-    rules: tuple[str, ...] = ()
-    """For all profiles, behind the user's own."""
+_WORST_LAST = ("none", "profiles", "layout", "tensors")
 
 
 class Seed(NamedTuple):
@@ -63,16 +53,14 @@ class Session:
     """An engine's connection to its run."""
 
     def __init__(self, client: Client, name: str, source: WeightSource, topology: Topology, options: Options, schedule: Schedule) -> None:
-        self.client, self.name, self.source, self.topology, self.options = client, name, source, topology, options
+        self.client, self.source, self.topology, self.options = client, source, topology, options
+        self.lock = threading.RLock()
+        """Held during each call of the engine, so that threads take turns."""
+        self.record = Record(name, schedule, schedule.specification, Count(options.updates))
         source.name = name
-        self.schedule = schedule
-        self.specification = schedule.specification
-        """The schedule's own, or the alternative with which the run is resumed."""
         self.is_unnamed = options.name is None
         self.trainer: EngineTrainer | None = None
-        self.mismatch: Mismatch = "none"
-        self.refusal: Error | None = None
-        """What the daemon has said of the mismatch."""
+        """None also after a registration that was interrupted, which may or may not have replaced the one before."""
         self.attributes = dict(options.attributes or {})
         self.optimizers: list[weakref.ref[Any]] = []
         self.before_close: Callable[[], None] = lambda: None
@@ -80,15 +68,46 @@ class Session:
         self.is_closed = False
         self._former_attributes: Mapping[str, Any] = {}  # of the existing run, which keeps them until the script gives others
 
-    def profiles(self, updates: int = 0) -> dict[str, str]:
+    @property
+    def name(self) -> str:
+        return self.record.name
+
+    def commit(self, **changes: Any) -> None:
+        """Changes fields of the record, all at once."""
+        self.record = self.record._replace(**changes)
+        self.source.name = self.record.name
+
+    def reconfigure(self, schedule: Schedule | None, register: Callable[[], None]) -> None:
+        """Changes the main profile's schedule, if one is given. If that is invalid, or the run does not get it, the record stays as it was.
+
+        register: sees the new schedule as a mismatch, and gives it to the run, unless the run is still to be chosen.
+        """
+        before = self.record
+        if schedule is None or (schedule.specification, schedule.marked) == (before.specification, before.schedule.marked):
+            self.commit(schedule=schedule or before.schedule)
+            register()
+            return
+        _library.schedule(schedule.specification.partition(";")[0])
+        try:
+            self.commit(schedule=schedule, specification=schedule.specification, mismatch=max(before.mismatch, "profiles", key=_WORST_LAST.index))
+            register()
+        except BaseException:
+            if self.record.mismatch != "none":
+                self.commit(schedule=before.schedule, specification=before.specification, mismatch=before.mismatch)
+            raise
+
+    def living_optimizers(self) -> list[Any]:
+        return [optimizer for reference in self.optimizers if (optimizer := reference()) is not None]
+
+    def profiles(self, updates: int = 0, specification: str | None = None) -> dict[str, str]:
         """The script's profiles with all rules. updates: the count at which a run starts without a seed."""
-        options, main = self.options, self.specification
-        if self.schedule.takes_updates and updates:
+        options, schedule, main = self.options, self.record.schedule, specification or self.record.specification
+        if schedule.takes_updates and updates:
             main = with_key(main, f"updates={updates}")
         profiles = {options.profile: main, **(options.profiles or {})}
         if options.precision is not None:
             profiles[options.profile] = with_key(profiles[options.profile], f"precision={options.precision}")
-        rules = [*self.source.rules(), *self.schedule.rules]
+        rules = [*self.source.rules(), *schedule.rules]
         profiles = {name: with_rules(specification, rules) for name, specification in profiles.items()}
         return {**profiles, **_posthoc.profiles(options.posthoc, profiles[options.profile])}
 
@@ -114,17 +133,16 @@ class Session:
         return {}
 
     def join(self, resume: str, updates: int) -> None:
-        """A collective: registers for the run as it is, or creates one. If it does not fit the script, `mismatch` says why."""
+        """A collective: registers for the run as it is, or creates one. If it does not fit the script, the record says why."""
         self._close_trainer()
-        self.mismatch, self.refusal = "none", None
         first_step = self._first_step()
-        self.topology.together(lambda: self._join(resume, updates, first_step), "register its part of the model")
-        order = ("none", "profiles", "layout", "tensors")
-        self.mismatch, text = max(self.topology.gather((self.mismatch, str(self.refusal))), key=lambda told: order.index(told[0]))
-        if self.mismatch in ("layout", "tensors"):
-            self.refusal = self.refusal or ManifestError(text)
+        specification, mine, refusal = self.topology.together(lambda: self._join(resume, updates, first_step), "register its part of the model")
+        mismatch, text = max(self.topology.gather((mine, str(refusal))), key=lambda told: _WORST_LAST.index(told[0]))
+        if mismatch in ("layout", "tensors"):
             self._close_trainer()
+            self.commit(specification=specification, mismatch=mismatch, refusal=refusal or ManifestError(text))
         else:
+            self.commit(specification=specification, mismatch=mismatch, refusal=refusal)
             self._align_nodes()
 
     def register(self, start: Tensors, step: int, resume: str, rewind: str = "refuse", profiles: Mapping[str, str] | None = None) -> None:
@@ -137,20 +155,20 @@ class Session:
         """A collective: makes the run take the script's tensors and, unless it keeps its own, profiles."""
         profiles = self._profiles_at_daemon() if keeps_profiles else None
         self.register(self.source.named(), 0, "adapt", profiles=profiles)
-        self.mismatch = "none"
+        self.commit(mismatch="none")
 
     def start_new(self, start: Tensors, step: int, seeds: Mapping[str, Seed]) -> None:
         """A collective: archives the run, and starts a new one with these values."""
-        self._former_attributes, self.specification = {}, self.schedule.specification
+        self._former_attributes, specification = {}, self.record.schedule.specification
         self.source.reset()
         weights = self.source.named(step)
         start = {name: _at_least_like(value, start.get(name, value), None) for name, value in weights.items()}
-        profiles = self.profiles(0 if seeds else step)
+        profiles = self.profiles(0 if seeds else step, specification)
         try:
             self.register(start, step, "anew", profiles=profiles)
         except ArgumentError:  # the first releases have no "anew"
             self.register(start, step, "never", profiles=profiles)
-        self.mismatch = "none"
+        self.commit(specification=specification, mismatch="none")
         self.seed(seeds, step)
 
     def seed(self, seeds: Mapping[str, Seed], step: int) -> None:
@@ -194,28 +212,25 @@ class Session:
         plan = self.topology.plan
         return values if plan is None else {name: value for name, value in values.items() if name not in plan.further}
 
-    def _join(self, resume: str, updates: int, first_step: Any) -> None:
-        weights = self.source.named()
-        for specification in (self.schedule.specification, *self.schedule.alternatives):
-            self.specification = specification
+    def _join(self, resume: str, updates: int, first_step: Any) -> tuple[str, Mismatch, Error | None]:
+        """Returns the specification that the run has or should have, how it differs, and what the daemon has said of that."""
+        weights, schedule = self.source.named(), self.record.schedule
+        first_refusal = None
+        for specification in (schedule.specification, *schedule.alternatives):
             try:
-                self._register(weights, updates, resume, "refuse", self.profiles(updates), first_step)
-                self.refusal = None
-                return
+                self._register(weights, updates, resume, "refuse", self.profiles(updates, specification), first_step)
+                return specification, "none", None
             except ManifestError as refusal:
                 shown = self.show()
                 if shown is None:
                     raise
-                self.mismatch, self.refusal = "layout" if self._has_same_tensors(shown) else "tensors", refusal
-                break
+                return schedule.specification, "layout" if self._has_same_tensors(shown) else "tensors", refusal
             except ProfileError as refusal:
                 if refusal.reason != "profiles":
                     raise
-                self.refusal = self.refusal or refusal
-        else:
-            self.mismatch = "profiles"
-            self._register(weights, updates, resume, "refuse", self._profiles_at_daemon(), first_step)
-        self.specification = self.schedule.specification
+                first_refusal = first_refusal or refusal
+        self._register(weights, updates, resume, "refuse", self._profiles_at_daemon(), first_step)
+        return schedule.specification, "profiles", first_refusal
 
     def _has_same_tensors(self, shown: Mapping[str, Any]) -> bool:
         return {row["name"]: tuple(row["shape"]) for row in shown["tensors"]} == {
@@ -241,13 +256,12 @@ class Session:
         with self.client.view(self.name, tensors=[], part=True) as newest:  # the other nodes' versions have its mark until the next step
             attributes = {**self.attributes, **self.source.attributes(), MARK: newest.attributes.get(MARK)}
         self.registered().set_attributes(attributes)
-        profiles = self._profiles_at_daemon() if self.mismatch == "profiles" else None
+        profiles = self._profiles_at_daemon() if self.record.mismatch == "profiles" else None
         self._register(self.source.named(), step, "must", "back", profiles, first_step, attributes)
         self.send_attributes()
 
     def _first_step(self) -> Any:
-        optimizers = [optimizer for reference in self.optimizers if (optimizer := reference()) is not None]
-        return self.topology.first_step(made_in_first_step(optimizers, self.source.parameters()))
+        return self.topology.first_step(made_in_first_step(self.living_optimizers(), self.source.parameters()))
 
     def _register(
         self, start: Tensors, step: int, resume: str, rewind: str, profiles: Mapping[str, str] | None, first_step: Any,
@@ -256,24 +270,33 @@ class Session:
         options, before = self.options, self.trainer
         is_on_device = device_of(boxes_in(self.source.named(step))) is not None
         self.before_close()
-        self.trainer = open_trainer(
-            self.client,
-            self.name,
-            start,
-            None if is_on_device else first_step,
-            profiles=profiles or self.profiles(),
-            attributes=attributes or {**(self.attributes or self._former_attributes), **self.source.attributes()} or None,
-            start_step=step,
-            resume=resume,
-            rewind=rewind,
-            unnamed=self.is_unnamed,
-            device=is_on_device,
-            wire=options.wire,
-            **self._choices(),
-            **self.source.registration(),
-        )
-        if before is not None:
-            before.close()
+        registration, marked = self.source.registration(), self.record.schedule.marked
+        if marked:
+            registration["marked"] = [name for name in start if canonical_name(name) in marked] + registration["marked"]
+        try:
+            self.trainer = None
+            self.trainer = open_trainer(
+                self.client,
+                self.name,
+                start,
+                None if is_on_device else first_step,
+                profiles=profiles or self.profiles(),
+                attributes=attributes or {**(self.attributes or self._former_attributes), **self.source.attributes()} or None,
+                start_step=step,
+                resume=resume,
+                rewind=rewind,
+                unnamed=self.is_unnamed,
+                device=is_on_device,
+                wire=options.wire,
+                **self._choices(),
+                **registration,
+            )
+        except Exception:
+            self.trainer = before
+            raise
+        finally:
+            if before is not None and before is not self.trainer:
+                before.close()
 
     def _choices(self) -> dict[str, Any]:
         policy, guards = self.options.policy, self.options.guards
@@ -285,8 +308,8 @@ class Session:
     def _close_trainer(self, keeps: bool = False) -> None:
         if self.trainer is not None:
             self.before_close()
-            self.trainer.close()
-            self.trainer = self.trainer if keeps else None
+            trainer, self.trainer = self.trainer, self.trainer if keeps else None
+            trainer.close()
 
 
 def _at_least_like(weight: Any, value: Any, wide: torch.dtype | None) -> Any:

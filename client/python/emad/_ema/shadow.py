@@ -6,7 +6,7 @@ are the EMA from then on.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -21,8 +21,9 @@ from .._models.modules import Place, Places, canonical_name
 from .arguments import refusal
 from .pusher import Pusher
 from .reader import Reader
-from .resumer import Phase, Resumer
-from .source import Tensors, WeightSource, cpu_copy
+from .resumer import Resumer
+from .session import Session
+from .source import Tensors, cpu_copy
 
 
 @dataclass(frozen=True)
@@ -41,20 +42,18 @@ class ShadowStyle:
 class ShadowModel:
     """Makes the copy when it is first asked for, and keeps it up to date."""
 
-    def __init__(self, source: WeightSource, pusher: Pusher, resumer: Resumer, reader: Reader, style: ShadowStyle) -> None:
-        self._source, self._pusher, self._resumer, self._reader, self._style = source, pusher, resumer, reader, style
+    def __init__(self, session: Session, pusher: Pusher, resumer: Resumer, reader: Reader, style: ShadowStyle, wake: Wake) -> None:
+        """wake: the copy calls it before it is read."""
+        self._session, self._source, self._resumer, self._reader, self._style = session, session.source, resumer, reader, style
         self.mirror = Mirror()
-        self.wake: Wake = lambda: None
-        """Set by the engine: the copy calls it before it is read."""
-        self.fence: Callable[[], None] = pusher.fence
-        self.profile = ""
+        self.wake, self.fence, self.profile = wake, pusher.fence, session.options.profile
         self._generation = -1
         self._device, self._dtype = style.device, None
 
     @property
     def is_current(self) -> bool:
         """Whether the copy was filled after the last change of the EMA."""
-        return self.mirror.updates == self._pusher.count.updates and self._generation == self._resumer.generation
+        return self.mirror.updates == self._session.record.count.updates and self._generation == self._session.record.generation
 
     def module(self) -> torch.nn.Module:
         """The copy, with whatever values it has."""
@@ -91,7 +90,7 @@ class ShadowModel:
 
     def refresh(self) -> torch.nn.Module:
         """The copy, brought up to date. If its layers were exchanged, as by fuse(), it stays like that until the next update."""
-        mirror, is_pending = self.mirror, self._resumer.phase is Phase.PENDING
+        mirror, is_pending = self.mirror, self._session.record.is_undecided
         with mirror.at_work():
             if mirror.module is not None:
                 if (self.is_current and mirror.is_other()) or (is_pending and mirror.written()):
@@ -103,16 +102,17 @@ class ShadowModel:
             mirror.look_again()
 
             def fill(view: Tensors) -> None:
-                mirror.forget()  # if copying fails, the next read fills it again
+                mirror.is_filling = True  # if copying fails, what it has written is not the user's, and the next read fills it again
+                mirror.forget()
                 self._source.fill_shadow(module, mirror.places(), view)
 
-            before = mirror.key if self._generation == self._resumer.generation else (0, 0)
-            key = self._reader.peek(None, fill, before)[:2]
+            before = mirror.key if self._generation == self._session.record.generation else (0, 0)
+            key = self._resumer.read(None, fill, before)[:2]
             self._source.carry_into(mirror, self._style.takes_passing)
             if key != before:
                 mirror.remember()
-            mirror.key, mirror.updates, mirror.is_read = key, self._pusher.count.updates, True
-            self._generation = self._resumer.generation
+            mirror.key, mirror.updates, mirror.is_read = key, self._session.record.count.updates, True
+            self._generation = self._session.record.generation
             return module
 
     def sync(self, buffers: bool = True) -> None:
@@ -120,11 +120,27 @@ class ShadowModel:
         if self.mirror.is_read and not self._reader.is_interrupting():
             self._take_written(buffers)
 
-    def take_values(self) -> Tensors | None:
-        """The EMA with what was written into the copy, which no longer counts as written. None if nothing was."""
+    def take_written(self, take: Callable[[Mapping[str, Tensors]], None], buffers: bool = True) -> bool:
+        """Hands over the EMA with what was written into the copy. Returns whether anything was. buffers: also if only buffers were."""
         with self.mirror.at_work():
             written = self.mirror.written()
-            return self._values(written) if written else None
+            if all(place.is_buffer for place in written) and not (buffers and written):
+                return False
+            values = {self.profile: self._values(written)}
+            self.overruled(lambda: take(values))
+            return True
+
+    def overruled(self, change: Callable[[], None]) -> None:
+        """Changes the EMA, and only if that has worked forgets what was written into the copy."""
+
+        def work() -> None:
+            change()
+            if self.mirror.module is not None:
+                with self.mirror.at_work():
+                    self.mirror.forget()
+                    self.mirror.remember()
+
+        self._session.topology.finish(work)
 
     def replace(self, module: Any) -> None:
         """Takes the user's module as the copy. Its values are the EMA."""
@@ -141,25 +157,30 @@ class ShadowModel:
                     f"the module is no average of '{source.name}': it has {'another' if name in own else 'no'} '{name}'. Change the model "
                     f"itself, and make a new {source.owner} of it with name={source.name!r} and resume='adapt'"
                 )
-        mirror = self.mirror = Mirror()
-        mirror.left_out = source.left_out
-        with mirror.at_work():
-            mirror.take(module, self._style.prepare, self.wake)
-            mirror.remember()
-            self._resumer.write({self.profile: cpu_copy(source.seed_of(own))}, is_partial=False)
+        values = {self.profile: cpu_copy(source.seed_of(own))}
+
+        def take() -> None:
+            mirror = self.mirror = Mirror()
+            mirror.left_out = source.left_out
+            with mirror.at_work():
+                mirror.take(module, self._style.prepare, self.wake)
+                mirror.remember()
+                self._resumer.write(values, is_partial=False)
+
+        self._session.topology.finish(take)
 
     def _read(self, consume: Callable[[Tensors], None]) -> None:
-        self._reader.peek(None, consume)
+        self._resumer.read(None, consume)
 
     def _take_written(self, buffers: bool) -> None:
         mirror = self.mirror
-        with mirror.at_work():
-            mirror.is_read = False
-            written = mirror.written()
-            if all(place.is_buffer for place in written) and not (buffers and written):
-                return
-            is_partial = sum(not place.is_buffer for place in written) < sum(not place.is_buffer for place in mirror.places())
-            self._resumer.write({self.profile: self._values(written)}, is_partial)
+
+        def write(values: Mapping[str, Tensors]) -> None:
+            changed = sum(not place.is_buffer for place in mirror.written())
+            self._resumer.write(values, is_partial=changed < sum(not place.is_buffer for place in mirror.places()))
+
+        self.take_written(write, buffers)
+        mirror.is_read = False
 
     def _values(self, written: list[Place]) -> Tensors:
         """The daemon's values are kept wherever the copy has only rounded them, so that the EMA of a bfloat16 model stays float32."""
@@ -167,8 +188,6 @@ class ShadowModel:
         is_whole = self.is_current and not mirror.is_converted() and not mirror.is_other()
         own = {canonical_name(place.name): place.table[place.key].detach() for place in (mirror.places() if is_whole else written)}
         changed = {canonical_name(place.name) for place in written}
-        mirror.remember()
-        mirror.forget()
         if all(canonical_name(place.name) in changed for place in mirror.places()):
             return cpu_copy(source.seed_of(own))
         kept = source.state_of(self._read, lambda value: to_cpu(value, copy=True))

@@ -5,14 +5,13 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from copy import deepcopy
 from typing import Any
 
 import torch
 
 from .._client import tell_lacking
-from .._device.host_memory import HostMemory
 from .._errors import ManifestError
 from .._files.completing import completed_file, needs_completing
 from .._models.modules import (
@@ -32,9 +31,10 @@ from .._models.saving import (
     saved_names,
     with_extra_state,
 )
+from .._models.swap import Swap
 from .._ranks.held import held_of, reshard
 from .._ranks.node_boxes import MARK, NodeBox
-from .._ranks.shard_values import averages, fill_sharded, overwriting, rows_of
+from .._ranks.shard_values import Overwritten, averages, fill_sharded, rows_of
 from .._ranks.sharded_copy import ShardedCopy
 from .._ranks.shards import Plan, ShardPlaces
 from .._safetensors import LACKS, SAVED_AS
@@ -173,12 +173,12 @@ class ShardedSource(WeightSource):
     def report(self) -> str:
         return left_out_report(self.found.left_out)
 
-    @contextlib.contextmanager
-    def swapped(self, target: Any, read: Read, stages: HostMemory | None) -> Iterator[None]:
+    def swap_in(self, target: Any, read: Read, swap: Swap) -> None:
         held = held_of(Places(unwrap(target)))
-        with overwriting(unwrap(target), stages) as overwritten:
-            read(lambda view: overwritten.put(held, view))
-            yield
+        read(lambda view: Overwritten(swap).put(held, view))
+
+    def before_restore(self, target: Any) -> None:
+        reshard(unwrap(target))  # a forward pass has gathered whole tensors of the EMA
 
     def copy_to(self, target: Any, read: Read) -> None:
         module = unwrap(target)

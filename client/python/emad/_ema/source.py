@@ -12,11 +12,11 @@ from typing import Any
 import torch
 
 from .._device import upload
-from .._device.host_memory import HostMemory
 from .._device.pieces import to_cpu
 from .._errors import ManifestError
 from .._models.mirror import Mirror
 from .._models.modules import AsReal, Place, canonical_name, canonical_names
+from .._models.swap import Swap
 from .._tensors import as_real
 
 Tensors = Mapping[str, Any]
@@ -165,9 +165,12 @@ class WeightSource(abc.ABC):
         """The indices of tensors that were garbage-collected since the last call."""
         return ()
 
+    def before_restore(self, target: Any) -> None:
+        """Called before a swap gives the target its raw weights back."""
+
     @abc.abstractmethod
-    def swapped(self, target: Any, read: Read, stages: HostMemory | None) -> AbstractContextManager[None]:
-        """The target has the EMA's values inside the with block, and its own afterwards."""
+    def swap_in(self, target: Any, read: Read, swap: Swap) -> None:
+        """Gives the target the EMA's values until the swap is restored."""
 
     @abc.abstractmethod
     def seed_of_state(self, state: Tensors) -> dict[str, Any]:

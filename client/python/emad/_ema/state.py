@@ -24,7 +24,7 @@ Values = Mapping[str, Any]
 
 
 class Count(NamedTuple):
-    """How far training has come. It is replaced as a whole, so that a signal handler never sees half an update."""
+    """How far training has come."""
 
     updates: int = 0
     extra: int = 0
@@ -81,6 +81,18 @@ class State:
     """None in the originals' states and those of earlier releases."""
     others: Mapping[str, Values] = field(default_factory=dict)
     """The further profiles."""
+
+
+@dataclass(frozen=True)
+class Incoming:
+    """An EMA state by the registered names."""
+
+    profiles: Mapping[str, Values]
+    updates: int | None = None
+    calls: float | None = None
+    header: Header | None = None
+    is_own: bool = False
+    """It was read from the current run."""
 
 
 def extras_of(state: State) -> dict[str, Any]:

@@ -7,6 +7,7 @@ from typing import Any, TypeVar
 
 from .._client import Client
 from .._errors import ManifestError
+from .._interrupts import finish
 from .._models.optimizers import FirstStep
 from .._ranks import new_layout, together
 from .._ranks.copies import Copies
@@ -42,6 +43,15 @@ class Topology:
     def is_first(self) -> bool:
         """Whether this is the first of all processes that make the EMA."""
         return True
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether no other process takes part in this EMA."""
+        return self.plan is None and self.replicas is None
+
+    def finish(self, work: Callable[[], T]) -> T:
+        """Does work so that Ctrl-C does not leave half of it. With several ranks Ctrl-C ends the job, and none can repeat a collective."""
+        return finish(work) if self.is_alone else work()
 
     def gather(self, mine: T) -> list[T]:
         """A collective: what each rank that holds a shard says."""

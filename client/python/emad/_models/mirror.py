@@ -32,6 +32,8 @@ class Mirror:
         """Whether somebody has got the copy since emad last looked for values that were written into it."""
         self.is_at_work = False
         """Whether emad itself reads the copy at present."""
+        self.is_filling = False
+        """Whether emad has written into the copy since remember()."""
         self._shape: list[tuple[str, torch.dtype]] = []
         self._addresses: list[int] = []
         self._buffers: list[torch.Tensor] = []  # kept alive, so that buffers which a conversion makes get other addresses
@@ -107,6 +109,7 @@ class Mirror:
         self._buffers = [place.table[place.key] for place in self.places() if place.is_buffer]
         self._writes = [tensor._version for tensor in tensors]
         self._samples.take(self._sampled(tensors))
+        self.is_filling = False
 
     def is_other(self) -> bool:
         """Whether the copy has other tensors than the model, as after fuse()."""
@@ -141,7 +144,7 @@ class Mirror:
 
     def written(self) -> list[Place]:
         """The places in the copy into which somebody has put other values."""
-        if self.module is None or self.is_other():
+        if self.module is None or self.is_filling or self.is_other():
             return []
         places, tensors = self.places(), self._tensors()
         found = {

@@ -12,7 +12,7 @@ from torch.optim import swa_utils
 
 from .._errors import ManifestError
 from .copying import copy_module
-from .modules import Place, Places, canonical_name, canonical_names, unwrap
+from .modules import Places, canonical_name, canonical_names, unwrap
 
 Original = swa_utils.AveragedModel  # bound at import: a program may later put emad's class in its place
 SCHEDULE = "constant:decay=0;copy=*"  # the average is what was pushed last
@@ -69,9 +69,9 @@ class OwnFunction:
         named = dict(itertools.chain(module.named_parameters(), module.named_buffers() if self._average.use_buffers else ()))
         return {name: named[own].detach() for own, name in canonical_names(named).items()}
 
-    def take(self, places: list[Place]) -> None:
-        """Goes on from the average whose tensors are at these places."""
-        values = {canonical_name(place.name): place.raw() for place in places}
+    def take(self, tensors: Mapping[str, torch.Tensor]) -> None:
+        """Goes on from the average that has these tensors, by their names in a state."""
+        values = {canonical: tensors[name] for name, canonical in canonical_names(tensors).items()}
         with torch.no_grad():
             for place in Places(self.module).places:
                 if canonical_name(place.name) in values:

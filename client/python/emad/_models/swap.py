@@ -7,6 +7,7 @@ where the process has one, which costs no further memory.
 from __future__ import annotations
 
 import contextlib
+import weakref
 from collections.abc import Iterable
 from typing import NamedTuple
 
@@ -17,6 +18,7 @@ from .._device.accelerator import current_stream, has_streams
 from .._device.host_memory import HostCopy, HostMemory
 from .._device.pieces import in_pieces
 from .._errors import Error
+from .._interrupts import finish
 from .._push.fences import fence_all
 from .modules import Place
 
@@ -25,6 +27,9 @@ class _Saved(NamedTuple):
     memory: torch.Tensor  # of a tensor of the model
     raw: torch.Tensor  # its values
     is_in_stage: bool
+
+
+_open: weakref.WeakValueDictionary[int, Swap] = weakref.WeakValueDictionary()  # swaps that keep raw values, the earliest first
 
 
 class Swap:
@@ -91,6 +96,7 @@ class Swap:
                     target.copy_(value, non_blocking=has_streams(memory.device))
         for device in filter(has_streams, {memory.device for memory in new.values()}):
             current_stream(device).synchronize()
+        _open[id(self)] = self
         self._saved.update(saved)  # only now, so that restore() after an interrupt writes no value that was not copied
 
     def restore(self) -> None:
@@ -105,12 +111,23 @@ class Swap:
         if interrupt is not None:
             raise interrupt
 
+    def raw_of(self, tensor: torch.Tensor) -> torch.Tensor | None:
+        """The raw values of a tensor that is swapped."""
+        return self._saved[_key(tensor)].raw if _key(tensor) in self._saved else None
+
     def _write_back(self) -> None:
         if self._saved:
             fence_all()
+            swaps = _open_swaps()
+            later = swaps[swaps.index(self) + 1 :]
+
+            def home(memory: torch.Tensor) -> torch.Tensor:
+                """A later swap that is still open has kept this one's values as the raw ones."""
+                return next((raw for swap in later if (raw := swap.raw_of(memory)) is not None), memory)
+
             with torch.inference_mode():
                 # The latest first: where tensors overlap, the earliest has the raw values.
-                upload.fill((memory, raw) for memory, raw, _ in reversed(self._saved.values()))
+                upload.fill((home(memory), raw) for memory, raw, _ in reversed(self._saved.values()))
             torch.clear_autocast_cache()
         for tensor, memory in self._tensors.values():
             if _key(tensor) != _key(memory):  # the block has converted or moved the model
@@ -118,6 +135,7 @@ class Swap:
         for place, tensor in self._places:
             place.keep(tensor)
         self._tensors, self._places, self._saved = {}, [], {}
+        _open.pop(id(self), None)
         self._end_loan()
 
     def _place(self, memory: torch.Tensor) -> _Saved:
@@ -141,6 +159,22 @@ class Swap:
         stage, self._stage, self._stage_used = self._stage, None, 0
         if stage is not None and self._stages is not None:
             self._stages.end_loan(stage)
+
+
+def write_weights(parameters: Iterable[torch.Tensor], values: Iterable[torch.Tensor]) -> None:
+    """Overwrites parameters for good, as through `.data`. Ctrl-C is raised when all are written."""
+    pairs = [(parameter.data, value) for parameter, value in zip(parameters, values)]
+    fence_all()
+    finish(lambda: upload.fill(pairs))
+
+
+def raw_values(tensor: torch.Tensor) -> torch.Tensor | None:
+    """What a tensor had before the swaps that are open; None if it is in none. They are valid until those end."""
+    return next((raw for swap in _open_swaps() if (raw := swap.raw_of(tensor)) is not None), None)
+
+
+def _open_swaps() -> list[Swap]:
+    return [swap for reference in _open.valuerefs() if (swap := reference()) is not None]
 
 
 def _key(tensor: torch.Tensor) -> tuple[object, ...]:

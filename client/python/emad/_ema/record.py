@@ -1,0 +1,68 @@
+"""The state of an engine's run. It is one immutable record, so that an exception or a signal never finds half a change."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import NamedTuple
+
+from .._errors import Error
+from .decision import Mismatch
+from .state import Count
+
+
+class Phase(Enum):
+    """
+    FRESH, PENDING --first update, read or loaded state--> OPEN --another EMA of this process takes the name--> DISPLACED
+                                                             ^--------------next update, under a new name------------'
+    """
+
+    FRESH = auto()  # the constructor has created the first run under the name, so the daemon need not be asked about it
+    PENDING = auto()  # the name had a run, and nothing of it has been changed
+    OPEN = auto()
+    DISPLACED = auto()
+
+
+@dataclass(frozen=True)
+class Schedule:
+    """The schedule of the main profile."""
+
+    specification: str
+    alternatives: tuple[str, ...] = ()
+    """A run that has one of these is resumed with it: an earlier release, or an earlier start of the script, has chosen it."""
+    takes_updates: bool = False
+    """The specification has a key `updates` for a run that starts late."""
+    rules: tuple[str, ...] = ()
+    """For all profiles, behind the user's own."""
+    marked: frozenset[str] = frozenset()
+    """The canonical names of the tensors that the specification means by `@marked`."""
+
+
+class Record(NamedTuple):
+    """Session.commit() replaces it as a whole."""
+
+    name: str
+    schedule: Schedule
+    specification: str
+    """The schedule's own, or the alternative with which the run is resumed."""
+    count: Count
+    phase: Phase = Phase.PENDING
+    pushed_step: int = 0
+    """The last step that was due. A DDP replica waits for rank 0 to push it."""
+    generation: int = 0
+    """Changes whenever the EMA is replaced other than by an update."""
+    mismatch: Mismatch = "none"
+    refusal: Error | None = None
+    """What the daemon has said of the mismatch."""
+    ids: tuple[tuple[str, ...], tuple[str, ...]] = ((), ())
+    """The run's ids and origins on all nodes."""
+
+    @property
+    def is_undecided(self) -> bool:
+        """Whether a checkpoint may still be loaded before training begins."""
+        return self.phase is Phase.PENDING or self.phase is Phase.FRESH
+
+    @property
+    def is_own(self) -> bool:
+        """Whether the run under the name is known to be this training's."""
+        return self.phase is Phase.OPEN or self.phase is Phase.FRESH

@@ -1,0 +1,99 @@
+"""Chooses an engine's parts: by what the adapter says of its original, and by which processes hold the model."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import os
+from collections.abc import Collection
+from typing import Any
+
+import torch
+
+from .._client import Client
+from .._errors import NoModelError
+from .._models.modules import canonical_name, data_parallel_group, default_name
+from .._ranks.copies import Copies, is_replicated, replicas_of
+from .._ranks.held import is_spread
+from .module_source import ModuleSource
+from .options import Options
+from .pusher import Pusher
+from .reader import Reader
+from .record import Schedule
+from .replicas import Follower, Leader
+from .resumer import Resumer
+from .session import Session, names_in
+from .shadow import ShadowStyle
+from .sharded_source import ShardedSource
+from .source import WeightSource
+from .topology import Replicated, Sharded, Topology
+
+
+@dataclasses.dataclass(frozen=True)
+class Setup:
+    """What an adapter says of its original."""
+
+    schedule: Schedule
+    style: ShadowStyle = dataclasses.field(default_factory=ShadowStyle)
+    has_own_function: bool = False
+    is_callback: bool = False
+    is_always_replicated: bool = False
+    """All processes make the EMA before they wrap the model, also without a name."""
+    shadow: torch.nn.Module | None = None
+    """The user's own module for the EMA, whose values it starts with."""
+
+
+def open_session(source: WeightSource, options: Options, setup: Setup) -> Session:
+    clients: list[Client] = []
+
+    def connect() -> Client:
+        clients[:] = clients or [options.client or Client(options.url, options.timeout)]
+        return clients[0]
+
+    def daemon() -> tuple[int, Collection[str]]:
+        """Runs inside a collective, so that a rank which cannot connect fails all."""
+        instance = connect().ping().instance
+        with contextlib.suppress(NoModelError):
+            if options.name is not None and options.resume != "never":
+                return instance, names_in(connect().show(options.name)["tensors"])
+        return instance, ()
+
+    topology = Topology()
+    try:
+        if isinstance(source, ModuleSource) and (options.group is not None or is_spread(source.module)):
+            topology = sharded = Sharded(source, options.group, default_name(source.kind), daemon, list(options.former_urls))
+            source = ShardedSource(source, sharded.plan, lambda what: sharded.plan.await_all(what, 0, connect().timeout))
+            name = options.name or sharded.plan.name
+        else:
+            group = _replica_group(source, options, setup)
+            if group is not None:
+                topology = Replicated(Copies(group, options.name or source.kind), int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
+            name = default_name(source.kind) if options.name is None else options.name
+        return Session(connect(), name, source, topology, options, setup.schedule)
+    except BaseException:
+        if clients and options.client is None:
+            clients[0].close()
+        raise
+
+
+def _replica_group(source: WeightSource, options: Options, setup: Setup) -> Any:
+    if not (torch.distributed.is_available() and torch.distributed.is_initialized()):
+        return None
+    # Without a name, ranks share an EMA only if a wrapper proves that they have the same weights, and the schedule is the same.
+    key = options.name or (setup.schedule.specification if is_replicated(source.parameters()) else None)
+    if not isinstance(source, ModuleSource):
+        return replicas_of(key, source.shapes())
+    group = data_parallel_group(source.model) or (torch.distributed.group.WORLD if setup.is_always_replicated else None)
+    return group or replicas_of(key, {canonical_name(p.name): p.raw().shape for p in source.all_places(source.module).places})
+
+
+def resumer_of(session: Session, pusher: Pusher, reader: Reader, setup: Setup) -> Resumer:
+    replicas, facts = session.topology.replicas, {"has_own_function": setup.has_own_function, "is_callback": setup.is_callback}
+    if replicas is None:
+        return Resumer(session, pusher, reader, **facts)
+    note = None if replicas.is_first else replicas.first_note(session.client)
+    if note is not None:
+        return Follower(session, pusher, reader, replicas, note)
+    if replicas.elsewhere is not None:
+        session.commit(name=replicas.elsewhere[0].model)
+    return Leader(session, pusher, reader, replicas, **facts)

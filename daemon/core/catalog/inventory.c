@@ -12,6 +12,7 @@
 #include "daemon/core/model/average_id.h"
 #include "daemon/core/model/generation_text.h"
 #include "proto/util/array.h"
+#include "proto/util/name.h"
 
 static const char RUN_MARK[] = "@run-";
 
@@ -86,12 +87,20 @@ void base_name_write(const char *name, char ret_base[MODEL_NAME_BYTES_MAX + 1])
 		;
 }
 
-/* "old-1790000000", "old-1790000000-2" or "new" */
+void stored_name_write(const char *name, const char *suffix, char ret_name[STORED_NAME_BYTES])
+{
+	const char *mark = strstr(name, "%%");
+	const int bytes = (int)(mark ? (size_t)(mark - name) : strlen(name));
+
+	snprintf(ret_name, STORED_NAME_BYTES, "%.*s%s%s", bytes, name, suffix ? "%%" : "", suffix ? suffix : "");
+}
+
+/* "old-1790000000", "old-1790000000-2", "new" or "swap" */
 static bool suffix_parse(const char *suffix, struct stored_directory *directory)
 {
 	char *end;
 
-	if (strcmp(suffix, "new") == 0)
+	if (strcmp(suffix, STORED_STAGING) == 0 || strcmp(suffix, STORED_SWAP) == 0)
 		return true;
 	if (strncmp(suffix, "old-", 4) != 0)
 		return false;
@@ -114,6 +123,28 @@ bool stored_name_parse(const char *name, struct stored_directory *ret_directory)
 	return generation_directory_parse(in_place, ret_directory->model) && (!mark || suffix_parse(mark + 2, ret_directory));
 }
 
+bool snapshots_name_parse(const char *model, const char *name, struct stored_directory *ret_directory)
+{
+	static const char mark[] = ".old-";
+	const char *old = strrchr(name, '.'), *digits = old && strncmp(old, mark, strlen(mark)) == 0 ? old + strlen(mark) : "";
+	const bool is_moved = *digits && !digits[strspn(digits, "0123456789")];
+	const size_t bytes = is_moved ? (size_t)(old - name) : strlen(name);
+
+	if (strlen(name) >= sizeof ret_directory->name || profile_name_check(name, bytes, NULL) != 0)
+		return false;
+	*ret_directory = (struct stored_directory){
+		.kind = STORED_SNAPSHOTS,
+		.state = STORED_LISTED,
+		.is_in_place = !is_moved,
+		.archived_s = is_moved ? strtoull(digits, NULL, 10) : 0,
+		.summary.profile_count = 1,
+	};
+	strcpy(ret_directory->name, name);
+	strcpy(ret_directory->model, model);
+	memcpy(ret_directory->summary.profiles[0], name, bytes);
+	return true;
+}
+
 /* ---- summaries --------------------------------------------------------------------------------------------------- */
 
 struct run_identity run_identity_of(const struct model_facts *metadata)
@@ -133,6 +164,9 @@ static void run_summary_finish(struct run_summary *summary)
 void stored_directory_finish(struct stored_directory *directory)
 {
 	run_summary_finish(&directory->summary);
+	free(directory->checkpoints);
+	directory->checkpoints = NULL;
+	directory->checkpoint_count = 0;
 }
 
 static int scores_summarize(const struct json_t *scores, struct run_summary *summary)
@@ -207,6 +241,11 @@ bool stored_is_version(const struct stored_directory *directory)
 	return directory->state == STORED_KNOWN && directory->summary.scored;
 }
 
+bool stored_abandons(const struct stored_directory *directory, const struct generation_name *checkpoint)
+{
+	return lineage_abandons(&directory->summary.lineage, checkpoint->version, checkpoint->step);
+}
+
 /* ---- the array --------------------------------------------------------------------------------------------------- */
 
 size_t inventory_seek(const struct inventory *inventory, const char *model, uint64_t id)
@@ -264,7 +303,7 @@ struct stored_directory *inventory_in_place(const struct inventory *inventory, c
 
 void inventory_remove(struct inventory *inventory, size_t index)
 {
-	run_summary_finish(&inventory->items[index]->summary);
+	stored_directory_finish(inventory->items[index]);
 	free(inventory->items[index]);
 	inventory->count--;
 	memmove(inventory->items + index, inventory->items + index + 1, (inventory->count - index) * sizeof *inventory->items);
@@ -281,7 +320,8 @@ struct stored_directory *inventory_put(struct inventory *inventory, struct store
 	if (copy)
 		*copy = *directory;
 	else
-		run_summary_finish(&directory->summary);
+		stored_directory_finish(directory);
+	directory->checkpoints = NULL;
 	directory->summary.kept = NULL;
 	directory->summary.best = NULL;
 	if (!copy)
@@ -296,6 +336,17 @@ struct stored_directory *inventory_put(struct inventory *inventory, struct store
 		index++;
 	memmove(items + index + 1, items + index, (inventory->count++ - index) * sizeof *items);
 	return items[index] = copy;
+}
+
+struct stored_directory *inventory_put_name(struct inventory *inventory, const struct stored_directory *directory)
+{
+	struct stored_directory name;
+
+	if (directory->kind == STORED_CHECKPOINTS)
+		(void)stored_name_parse(directory->name, &name);
+	else
+		(void)snapshots_name_parse(directory->model, directory->name, &name);
+	return inventory_put(inventory, &name);
 }
 
 void inventory_finish(struct inventory *inventory)

@@ -5,6 +5,7 @@
  *     checkpoints/M                 the checkpoints of the current run
  *     checkpoints/M%%old-TIME       those of an archived run
  *     checkpoints/M%%new            a run that a crash has caught between two renames; it counts as archived
+ *     checkpoints/M%%swap           the same, on a file system that cannot exchange two names (store/plan.h)
  *     checkpoints/M@STEP            a version that is kept for its score
  *     checkpoints/M@STEP%%old-TIME  one that another run's version of the same step has displaced
  *     snapshots/M/PROFILE           the files of snapshot=
@@ -63,7 +64,7 @@ struct best_score {
 	bool is_lower_better;
 };
 
-enum stored_kind { STORED_CHECKPOINTS, STORED_SNAPSHOTS };
+enum stored_kind { STORED_CHECKPOINTS, STORED_SNAPSHOTS, STORED_KIND_COUNT };
 
 enum stored_state {
 	STORED_LISTED,     /* only its name is known */
@@ -71,6 +72,12 @@ enum stored_state {
 	STORED_EMPTY,      /* it has no checkpoint, or only quarantined ones */
 	STORED_UNREADABLE, /* none of its manifests can be read */
 	STORED_KNOWN,      /* `summary` is set */
+};
+
+struct stored_checkpoint {
+	struct generation_name name;
+	bool is_marked;  /* or it cannot be read now: either way it stays */
+	uint64_t run_id; /* only if the directory's summary does not tell: it has none, or has abandoned this step; else 0 */
 };
 
 struct stored_directory {
@@ -88,6 +95,13 @@ struct stored_directory {
 	bool is_copy;        /* its manifest names another model, so a person has copied or renamed it: no limit deletes it */
 	/* Of snapshot= files: only `run` (its id is 0 if an earlier release wrote them), the newest `step`, and one profile. */
 	struct run_summary summary;
+
+	/* Only in the survey for a plan, which in turn has no sizes. */
+	struct stored_checkpoint *checkpoints; /* owned; oldest first */
+	size_t checkpoint_count;
+	bool has_displaced;  /* it has checkpoints that were quarantined or displaced */
+	uint64_t first_step; /* of its snapshot= files; NO_STEP: it has none */
+	int error;           /* why it is STORED_UNREADABLE; 0: its manifests are damaged */
 };
 
 struct inventory {
@@ -115,20 +129,35 @@ void base_name_write(const char *name, char ret_base[MODEL_NAME_BYTES_MAX + 1]);
 
 struct run_identity run_identity_of(const struct model_facts *metadata);
 
+#define STORED_STAGING "new"
+#define STORED_SWAP "swap"
+
+/* The name of a directory below "checkpoints" with another suffix after "%%", or with none if that is NULL. */
+void stored_name_write(const char *name, const char *suffix, char ret_name[STORED_NAME_BYTES]);
+
 /* Fills in what the name of a directory below "checkpoints" says. False: no daemon makes such a name. */
 bool stored_name_parse(const char *name, struct stored_directory *ret_directory);
+
+/* Fills in what the name of a directory below "snapshots/MODEL" says. False: no daemon makes such a name. */
+bool snapshots_name_parse(const char *model, const char *name, struct stored_directory *ret_directory);
 
 /* -ENOMEM; then there is nothing to free. */
 int run_summary_make(const struct generation *manifest, struct run_summary *ret_summary);
 
-/* Frees the lists of its summary. The numbers stay. */
+/* Frees its lists. The numbers stay. */
 void stored_directory_finish(struct stored_directory *directory);
 
 /* Whether a directory holds a version that is kept for its score. */
 bool stored_is_version(const struct stored_directory *directory);
 
-/* Adds a copy of a directory, and takes over what its summary owns. It replaces one of the same name. NULL: out of memory. */
+/* Whether the run in a directory has abandoned the step of a checkpoint. */
+bool stored_abandons(const struct stored_directory *directory, const struct generation_name *checkpoint);
+
+/* Adds a copy of a directory, and takes over what it owns. It replaces one of the same name. NULL: out of memory. */
 struct stored_directory *inventory_put(struct inventory *inventory, struct stored_directory *directory);
+
+/* The same, but the copy has only what the directory's name says. */
+struct stored_directory *inventory_put_name(struct inventory *inventory, const struct stored_directory *directory);
 
 void inventory_remove(struct inventory *inventory, size_t index);
 void inventory_finish(struct inventory *inventory);

@@ -35,11 +35,7 @@ static void inspect(struct service *service, const struct instant *now, struct c
 
 	entry->is_due = false;
 	for (size_t i = 0; job && i < entry->inventory.count; i++) {
-		struct stored_directory name = *entry->inventory.items[i];
-
-		name.state = STORED_LISTED;
-		name.summary = (struct run_summary){ .kept = NULL };
-		if (!inventory_put(&job->directories, &name)) {
+		if (!inventory_put_name(&job->directories, entry->inventory.items[i])) {
 			store_job_destroy(job);
 			job = NULL;
 		}

@@ -12,7 +12,7 @@
 #include "daemon/core/catalog/load_note.h"
 #include "daemon/core/common/retention.h"
 #include "daemon/core/state/service_state.h"
-#include "daemon/core/store/job.h"
+#include "daemon/core/store/plan.h"
 #include "proto/util/array.h"
 
 enum { DELETION_COUNT_MAX = 32 /* at once */ };
@@ -31,7 +31,7 @@ static bool job_add(struct store_job *job, const struct stored_directory *direct
 		.version = directory->summary.version,
 		.scored = directory->summary.scored,
 	};
-	return inventory_put(&job->directories, &copy) != NULL;
+	return inventory_put(&job->deletion.expected, &copy) != NULL;
 }
 
 static struct store_job *directory_job_create(const struct stored_directory *directory)
@@ -44,16 +44,36 @@ static struct store_job *directory_job_create(const struct stored_directory *dir
 	return NULL;
 }
 
-struct store_job *cleanup_job_create(const struct inventory *inventory, const struct run_list *runs, const struct stored_run *run)
+/* goes: by the index of the run. */
+static struct store_job *runs_job_create(const struct inventory *inventory, const struct run_list *runs,
+					 const bool *goes)
 {
-	struct store_job *job = directory_job_create(run->directory);
+	bool *selected = calloc(inventory->count, sizeof *selected);
+	struct store_job *job = selected ? store_job_create(JOB_DELETE, runs->items[0].directory->model, NULL) : NULL;
 
+	if (job)
+		plan_select(inventory, runs, goes, selected);
 	for (size_t i = 0; job && i < inventory->count; i++) {
-		if (runs->owners[i].run != run || runs->owners[i].keeper_count > 1 || job_add(job, inventory->items[i]))
-			continue;
-		store_job_destroy(job);
-		return NULL;
+		if (selected[i] && !job_add(job, inventory->items[i])) {
+			store_job_destroy(job);
+			job = NULL;
+		}
 	}
+	free(selected);
+	return job;
+}
+
+struct store_job *cleanup_job_create(const struct inventory *inventory, const struct run_list *runs,
+				     const struct stored_run *run)
+{
+	bool *goes = calloc(runs->count, sizeof *goes);
+	struct store_job *job = NULL;
+
+	if (goes) {
+		goes[run - runs->items] = true;
+		job = runs_job_create(inventory, runs, goes);
+	}
+	free(goes);
 	return job;
 }
 
@@ -79,9 +99,12 @@ static void deleted(struct service *service, const struct instant *now, struct m
 		return;
 	}
 	remains_note(service, now, model, job);
+	/* The versions that a run has shared with others count for those from now on. */
+	if (job->deletion.expected.count > 1 || !job->deletion.expected.items[0]->summary.scored)
+		cleanup_schedule(service, now);
 	if (job->status != 0)
-		service_event(service, EVENT_ERROR, job->name, job->status, "%s: files cannot be deleted: %s", job->name,
-		              store_job_message(job));
+		service_event(service, EVENT_ERROR, job->name, job->status, "%s: files cannot be deleted: %s",
+			      job->name, store_job_message(job));
 	else if (job->reason.text[0])
 		service_event(service, EVENT_NOTICE, job->name, 0, "%s: %s", job->name, job->reason.text);
 }
@@ -110,8 +133,8 @@ void cleanup_drop_version(struct service *service, const struct model *model, co
 enum keeper { KEEPER_NONE, KEEPER_FOR_NOW, KEEPER_FOR_GOOD };
 
 /* Who needs the version with that index, which is of that model and step. */
-static enum keeper keeper_of(const struct service *service, const struct inventory *inventory, size_t index, const char *name,
-                             uint64_t step)
+static enum keeper keeper_of(const struct service *service, const struct inventory *inventory, size_t index,
+			     const char *name, uint64_t step)
 {
 	const struct stored_directory *version = inventory->items[index];
 	const struct model *model = service_find(service, name, strlen(name));
@@ -132,7 +155,8 @@ static enum keeper keeper_of(const struct service *service, const struct invento
 		const struct run_summary *run = &inventory->items[i]->summary;
 
 		for (size_t k = 0; k < run->kept_count; k++) {
-			if (run->kept[k].step != step || inventory_version(inventory, name, &run->run, &run->kept[k]) != index)
+			if (run->kept[k].step != step ||
+			    inventory_version(inventory, name, &run->run, &run->kept[k]) != index)
 				continue;
 			if (!model || run->run.id != model->facts.average_id)
 				return KEEPER_FOR_GOOD;
@@ -143,14 +167,16 @@ static enum keeper keeper_of(const struct service *service, const struct invento
 	return version->marked_bytes > 0 ? KEEPER_FOR_GOOD : keeper;
 }
 
-static void version_collect(struct service *service, const struct instant *now, const struct inventory *inventory, size_t index)
+static void version_collect(struct service *service, const struct instant *now, const struct inventory *inventory,
+			    size_t index)
 {
 	struct stored_directory *version = inventory->items[index];
 	char name[MODEL_NAME_BYTES_MAX + 1];
 	enum keeper keeper;
 	uint64_t step;
 
-	if (!stored_is_version(version) || version->is_undeletable || version->is_copy || !version_name_parse(version->model, name, &step))
+	if (!stored_is_version(version) || version->is_undeletable || version->is_copy ||
+	    !version_name_parse(version->model, name, &step))
 		return;
 	keeper = keeper_of(service, inventory, index, name, step);
 	if (keeper == KEEPER_FOR_NOW)
@@ -158,7 +184,8 @@ static void version_collect(struct service *service, const struct instant *now, 
 	version->is_dropped = false;
 	if (keeper == KEEPER_FOR_GOOD)
 		return;
-	service_event(service, EVENT_NOTICE, name, 0, "%s: deleting the version of step %" PRIu64 ": no run keeps it for a score", name, step);
+	service_event(service, EVENT_NOTICE, name, 0,
+		      "%s: deleting the version of step %" PRIu64 ": no run keeps it for a score", name, step);
 	submit(service, now, directory_job_create(version));
 }
 
@@ -172,8 +199,8 @@ void cleanup_versions(struct service *service, const struct instant *now, const 
 }
 
 /* Collects what a crash, or a reader, has kept from being deleted at once. */
-static void leftover_versions_collect(struct service *service, const struct instant *now, const struct inventory *inventory,
-                                      const struct run_list *runs)
+static void leftover_versions_collect(struct service *service, const struct instant *now,
+				      const struct inventory *inventory, const struct run_list *runs)
 {
 	/* A run that cannot be read may keep any of them. */
 	for (size_t r = 0; r < runs->count; r++)
@@ -184,8 +211,10 @@ static void leftover_versions_collect(struct service *service, const struct inst
 		char name[MODEL_NAME_BYTES_MAX + 1];
 		uint64_t step;
 
-		if (stored_is_version(at) && version_name_parse(at->model, name, &step) && strcmp(name, runs->items[0].directory->model) == 0 &&
-		    (at->is_dropped || (runs->owners[i].keeper_count == 0 && at->summary.published_us + GRACE_US <= now->wall_us)))
+		if (stored_is_version(at) && version_name_parse(at->model, name, &step) &&
+		    strcmp(name, runs->items[0].directory->model) == 0 &&
+		    (at->is_dropped ||
+		     (runs->owners[i].keeper_count == 0 && at->summary.published_us + GRACE_US <= now->wall_us)))
 			version_collect(service, now, inventory, i);
 	}
 }
@@ -195,7 +224,8 @@ static void remains_collect(struct service *service, const struct instant *now, 
 {
 	for (size_t i = 0; i < inventory->count; i++) {
 		const struct stored_directory *at = inventory->items[i];
-		const bool is_due = at->state == STORED_EMPTY && at->archived_s > 0 && at->bytes == 0 && !at->is_undeletable;
+		const bool is_due =
+			at->state == STORED_EMPTY && at->archived_s > 0 && at->bytes == 0 && !at->is_undeletable;
 		struct store_job *job = is_due ? directory_job_create(at) : NULL;
 
 		if (job) {
@@ -208,7 +238,8 @@ static void remains_collect(struct service *service, const struct instant *now, 
 /* ---- limits ------------------------------------------------------------------------------------------------------ */
 
 struct candidates {
-	struct retained *items; /* `key` is the run's directory of checkpoints, or one of snapshot= files without a run */
+	struct retained
+		*items; /* `key` is the run's directory of checkpoints, or one of snapshot= files without a run */
 	uint64_t count, capacity;
 };
 
@@ -216,12 +247,13 @@ static uint64_t changed_us(const struct stored_directory *directory)
 {
 	if (directory->archived_s > 0)
 		return directory->archived_s * 1000000;
-	return directory->kind == STORED_CHECKPOINTS && directory->state == STORED_KNOWN ? directory->summary.published_us
-	                                                                                : directory->written_us;
+	return directory->kind == STORED_CHECKPOINTS && directory->state == STORED_KNOWN
+		       ? directory->summary.published_us
+		       : directory->written_us;
 }
 
-static int candidate_add(struct candidates *candidates, const struct stored_directory *directory, enum retention_class class,
-                         uint64_t bytes)
+static int candidate_add(struct candidates *candidates, const struct stored_directory *directory,
+			 enum retention_class class, uint64_t bytes)
 {
 	struct retained *items;
 
@@ -250,7 +282,8 @@ static enum retention_class class_of(const struct stored_run *run)
 	return run->kind == RUN_ABANDONED ? RETAINED_ABANDONED : RETAINED_ARCHIVED;
 }
 
-static int model_weigh(struct service *service, const struct instant *now, const char *name, struct candidates *candidates)
+static int model_weigh(struct service *service, const struct instant *now, const char *name,
+		       struct candidates *candidates)
 {
 	const struct inventory *inventory = catalog_inventory(service, name);
 	const bool is_used = service_find(service, name, strlen(name)) || load_note_is_open(service, name);
@@ -260,9 +293,11 @@ static int model_weigh(struct service *service, const struct instant *now, const
 	if (code)
 		return code;
 	for (const struct stored_run *run = runs.items; !code && run < runs.items + runs.count; run++)
-		if (!(is_used && run->directory->archived_s == 0) && run->directory->state != STORED_LISTED && run->bytes > run->marked_bytes)
+		if (!(is_used && run->directory->archived_s == 0) && run->directory->state != STORED_LISTED &&
+		    run->bytes > run->marked_bytes)
 			code = candidate_add(candidates, run->directory, class_of(run), run->bytes - run->marked_bytes);
-	for (size_t i = inventory_seek(inventory, name, 0), end = inventory_end(inventory, name); !code && i < end; i++) {
+	for (size_t i = inventory_seek(inventory, name, 0), end = inventory_end(inventory, name); !code && i < end;
+	     i++) {
 		const struct stored_directory *at = inventory->items[i];
 
 		if (at->kind == STORED_SNAPSHOTS && !runs.owners[i].run && !is_used && at->bytes > 0)
@@ -273,9 +308,9 @@ static int model_weigh(struct service *service, const struct instant *now, const
 	return code;
 }
 
-static void candidate_delete(struct service *service, const struct instant *now, const struct retained *item)
+static void deletion_log(struct service *service, const struct instant *now, const struct retained *item,
+			 const char *what)
 {
-	static const char *const kinds[] = { [RUN_CURRENT] = "its run", [RUN_ARCHIVED] = "archived run", [RUN_ABANDONED] = "abandoned run" };
 	const struct stored_directory *directory = item->key;
 	const struct event about = {
 		.severity = EVENT_NOTICE,
@@ -283,23 +318,48 @@ static void candidate_delete(struct service *service, const struct instant *now,
 		.step = directory->state == STORED_KNOWN ? directory->summary.step : UINT64_MAX,
 		.pid = -1,
 	};
-	const struct stored_run *run = NULL;
-	struct store_job *job;
-	struct run_list runs;
 
-	if (catalog_runs(service, directory->model, &runs) != 0)
-		return;
-	for (size_t i = 0; i < runs.count; i++)
-		if (runs.items[i].directory == directory)
-			run = &runs.items[i];
-	job = run ? cleanup_job_create(catalog_inventory(service, directory->model), &runs, run) : directory_job_create(directory);
-	if (job)
-		service_event_about(service, &about, "%s: deleting %s %016" PRIx64 " (step %" PRIu64 "), %" PRIu64 " MiB that have not changed "
-		                    "for %" PRIu64 " h (%s=)", directory->model, run ? kinds[run->kind] : "the snapshot= files of run",
-		                    directory->summary.run.id, directory->summary.step, item->bytes >> 20,
-		                    now->wall_us > item->changed_us ? (now->wall_us - item->changed_us) / 3600000000 : 0,
-		                    retention_verdict_name(item->verdict));
-	submit(service, now, job);
+	service_event_about(service, &about,
+			    "%s: deleting %s %016" PRIx64 " (step %" PRIu64 "), %" PRIu64 " MiB that have not changed "
+			    "for %" PRIu64 " h (%s=)",
+			    directory->model, what, directory->summary.run.id, directory->summary.step,
+			    item->bytes >> 20,
+			    now->wall_us > item->changed_us ? (now->wall_us - item->changed_us) / 3600000000 : 0,
+			    retention_verdict_name(item->verdict));
+}
+
+/*
+ * Deletes those candidates that belong to the model of the first, and clears their keys. Its runs go in one job,
+ * because a version that several of them keep would go with none alone.
+ */
+static void model_delete(struct service *service, const struct instant *now, struct retained *items, size_t count)
+{
+	static const char *const kinds[] = {
+		[RUN_CURRENT] = "its run", [RUN_ARCHIVED] = "archived run", [RUN_ABANDONED] = "abandoned run"};
+	const char *name = ((const struct stored_directory *)items[0].key)->model;
+	struct run_list runs = {.items = NULL};
+	bool *goes = catalog_runs(service, name, &runs) == 0 ? calloc(runs.count + 1, sizeof *goes) : NULL,
+	     has_runs = false;
+
+	for (struct retained *item = items; goes && item < items + count; item++) {
+		const struct stored_directory *directory = item->key;
+		size_t r = 0;
+
+		if (!directory || strcmp(directory->model, name) != 0)
+			continue;
+		while (r < runs.count && runs.items[r].directory != directory)
+			r++;
+		deletion_log(service, now, item,
+			     r < runs.count ? kinds[runs.items[r].kind] : "the snapshot= files of run");
+		if (r < runs.count)
+			goes[r] = has_runs = true;
+		else
+			submit(service, now, directory_job_create(directory));
+		item->key = NULL;
+	}
+	if (has_runs)
+		submit(service, now, runs_job_create(catalog_inventory(service, name), &runs, goes));
+	free(goes);
 	run_list_finish(&runs);
 }
 
@@ -312,8 +372,8 @@ void cleanup_apply_limits(struct service *service, const struct instant *now)
 		.ended_age_ms = service->settings.ended_age_ms,
 		.wall_us = now->wall_us,
 	};
-	struct candidates candidates = { .items = NULL };
-	uint32_t deletion_count = 0;
+	struct candidates candidates = {.items = NULL};
+	size_t count = 0;
 	int code = 0;
 
 	if (store_is_moving(service, NULL)) {
@@ -325,16 +385,20 @@ void cleanup_apply_limits(struct service *service, const struct instant *now)
 		const struct inventory *inventory = &entry->inventory;
 
 		remains_collect(service, now, inventory);
-		for (size_t i = 0; !code && i < inventory->count; i = inventory_end(inventory, inventory->items[i]->model))
+		for (size_t i = 0; !code && i < inventory->count;
+		     i = inventory_end(inventory, inventory->items[i]->model))
 			if (!catalog_is_version(service, inventory->items[i]))
 				code = model_weigh(service, now, inventory->items[i]->model, &candidates);
 	}
 	if (!code)
 		retention_decide(candidates.items, candidates.count, &limits);
-	for (size_t i = 0; !code && i < candidates.count; i++)
-		if (candidates.items[i].verdict != RETENTION_STAYS && deletion_count++ < DELETION_COUNT_MAX)
-			candidate_delete(service, now, &candidates.items[i]);
-	if (code || deletion_count > DELETION_COUNT_MAX)
+	for (size_t i = 0; !code && i < candidates.count && count < DELETION_COUNT_MAX; i++)
+		if (candidates.items[i].verdict != RETENTION_STAYS)
+			candidates.items[count++] = candidates.items[i];
+	for (size_t i = 0; i < count; i++)
+		if (candidates.items[i].key)
+			model_delete(service, now, candidates.items + i, count - i);
+	if (code)
 		cleanup_schedule(service, now);
 	free(candidates.items);
 }

@@ -41,6 +41,8 @@ void store_job_destroy(struct store_job *job)
 		free(job->save.manifest);
 	} else if (job->kind == JOB_FIND) {
 		free(job->find.manifest);
+	} else if (job->kind == JOB_DELETE) {
+		inventory_finish(&job->deletion.expected);
 	} else if (job->kind == JOB_HISTORY) {
 		free(job->history.listing);
 	}

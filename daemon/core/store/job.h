@@ -70,7 +70,6 @@ struct job_save {
 	struct run_identity run;
 	bool is_first;       /* the run has no checkpoint under this id yet */
 	bool is_former;      /* a later checkpoint of the run exists, and stays */
-	bool has_rewound;    /* some checkpoints may be of abandoned steps */
 	bool is_repeated;    /* of a version: it replaces that of an earlier pass over its step */
 	bool arranges;       /* a best version of the run is not in its place */
 	bool creates_root;   /* the state directory has held nothing yet, and may have to be created */
@@ -167,6 +166,11 @@ struct job_remove {
 	bool has_found;       /* result: there was something to delete */
 };
 
+/* Deletes directories, but for marked checkpoints. If one has changed since the catalog saw it, none is: STATUS_EBUSY. */
+struct job_delete {
+	struct inventory expected; /* of their summaries only the run and the version */
+};
+
 enum job_kind {
 	JOB_SCAN,
 	JOB_INSPECT, /* fills in `directories`, and adds those of snapshot= files */
@@ -182,10 +186,6 @@ enum job_kind {
 	JOB_RECOGNIZE,
 	JOB_RESTORE,
 	JOB_REMOVE,
-	/*
-	 * Deletes `directories`, but for marked checkpoints. If one of them holds another run than the catalog thought, nothing is
-	 * deleted: STATUS_EBUSY.
-	 */
 	JOB_DELETE,
 };
 
@@ -207,6 +207,7 @@ struct store_job {
 		struct job_recognize recognize;
 		struct job_restore restore;
 		struct job_remove remove;
+		struct job_delete deletion;
 	};
 
 	_Atomic uint64_t moved_bytes; /* read or written so far; any thread may read it */

@@ -73,7 +73,6 @@ struct store_job *save_job_create(struct service *service, struct model *model, 
 	job->save.as = as;
 	job->save.name = (struct generation_name){ header->step, header->version };
 	job->save.is_first = as == SAVE_VERSION || !model->checkpoint.owns;
-	job->save.has_rewound = model->facts.parent != 0;
 	job->save.creates_root = service->counters.checkpoints_written + service->counters.models_recovered == 0;
 	job->save.file_count = model_slot_geometry(model, slot)->profile_count;
 	for (uint32_t p = 0; p < job->save.file_count; p++)

@@ -1,9 +1,5 @@
 /*
- * Writes checkpoints: JOB_SAVE.
- *
- * A checkpoint is written under a temporary name, with every file and the directory synchronised, then renamed, and the directory
- * above synchronised. So it is complete, or not there. The first one of a run that replaces another is written in "MODEL%%new", which
- * then changes places with the model's directory. Nothing is deleted before the new checkpoint is on disk.
+ * JOB_SAVE. Nothing is deleted before the new checkpoint is on disk.
  */
 #pragma once
 

@@ -12,7 +12,6 @@
 
 #include "daemon/core/model/average_id.h"
 #include "daemon/core/model/generation_text.h"
-#include "daemon/core/store/job.h"
 #include "daemon/io/store/read.h"
 #include "daemon/io/store/write.h"
 #include "proto/util/array.h"
@@ -237,40 +236,6 @@ int files_checkpoint_identify(const struct files_place *place, int directory, co
 	place->calls->close(inner);
 	free(identified);
 	free(text);
-	return code;
-}
-
-/* The newest checkpoint that can be read says whose all are. If none can, they are the run's own if it has any on disk. */
-int files_owner_check(const struct files_place *place, int directory, const struct files_names *names, uint64_t run_id, bool is_first,
-                      uint64_t *ret_owner, struct reason *reason)
-{
-	struct reason why = { "" };
-	int code = STATUS_ECORRUPT;
-
-	*ret_owner = 0;
-	for (size_t i = names->count; i-- > 0 && code == STATUS_ECORRUPT;)
-		code = files_run_id_read(place, directory, &names->items[i], ret_owner, &why);
-	if (names->count == 0 || (code && !is_first) || *ret_owner == run_id || (is_first && average_id_replaces(run_id, *ret_owner)))
-		return 0;
-	if (code && code != STATUS_ECORRUPT)
-		return reason_set(reason, code, "%s", why.text[0] ? why.text : status_text(code));
-	return average_undecided(names->items[names->count - 1].step, reason);
-}
-
-int files_run_check(const struct files_place *place, int all, struct store_job *job, uint64_t run_id, bool is_first)
-{
-	struct files_names names = { NULL, 0, 0 };
-	struct reason ignored;
-	uint64_t owner;
-	int model, code = 0;
-
-	/* Files that cannot be opened or listed do not count as another run's. */
-	if (all < 0 || files_directory_open_in(place, all, job->directory, false, &model, &ignored) != 0)
-		return 0;
-	if (files_names_list(place, model, &files_checkpoints, &names, &ignored) == 0)
-		code = files_owner_check(place, model, &names, run_id, is_first, &owner, &job->reason);
-	place->calls->close(model);
-	free(names.items);
 	return code;
 }
 

@@ -37,7 +37,6 @@ enum files_entry {
 enum files_entry files_entry_of(const char *name);
 
 struct generation;
-struct store_job;
 
 struct files_names {
 	struct generation_name *items; /* owned; oldest first */
@@ -70,16 +69,6 @@ bool files_is_marked(const struct files_place *place, int parent, const char *na
 /* Marks a checkpoint, or takes its mark away; it may be so already. */
 int files_checkpoint_mark(const struct files_place *place, int parent, const struct generation_name *checkpoint, bool marks,
                           struct reason *reason);
-
-/*
- * Whether a run may have the place of these checkpoints: there are none, they are its own, or it is about to write its first one and
- * was meant to replace their run (average_id.h). Else STATUS_EEXISTS. *ret_owner: their run, or 0.
- */
-int files_owner_check(const struct files_place *place, int directory, const struct files_names *names, uint64_t run_id, bool is_first,
-                      uint64_t *ret_owner, struct reason *reason);
-
-/* The same for the job's directory. all: "checkpoints", or -1. */
-int files_run_check(const struct files_place *place, int all, struct store_job *job, uint64_t run_id, bool is_first);
 
 /* The average of one checkpoint, as its manifest says. */
 int files_run_id_read(const struct files_place *place, int directory, const struct generation_name *checkpoint,

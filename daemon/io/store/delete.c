@@ -142,3 +142,31 @@ void files_leftovers_delete(const struct files_place *place, int model, struct r
 
 	(void)files_directory_list(place, model, "checkpoints", leftover_delete, &deletion, &ignored);
 }
+
+static int displaced_delete(void *context, const char *name)
+{
+	const struct deletion *model = context;
+
+	if (files_entry_of(name) == FILES_ENTRY_DISPLACED && !files_is_marked(model->place, model->fd, name))
+		(void)files_checkpoint_delete(model->place, model->fd, name, model->reason);
+	return 0;
+}
+
+int files_checkpoints_delete(const struct files_place *place, int model, struct reason *reason)
+{
+	struct deletion deletion = {.place = place, .fd = model, .reason = reason};
+	struct files_names names = {NULL, 0, 0};
+	char name[GENERATION_NAME_BYTES];
+	int code;
+
+	files_leftovers_delete(place, model, reason);
+	(void)files_directory_list(place, model, "checkpoints", displaced_delete, &deletion, reason);
+	code = files_names_list(place, model, &files_checkpoints, &names, reason);
+	for (size_t i = 0; !code && i < names.count; i++) {
+		generation_name_write(&names.items[i], name);
+		if (!files_is_marked(place, model, name))
+			code = files_checkpoint_delete(place, model, name, reason);
+	}
+	free(names.items);
+	return code;
+}

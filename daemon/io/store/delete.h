@@ -22,5 +22,8 @@ void files_unfinished_delete(const struct files_place *place, int model, const c
 /* Deletes all unfinished checkpoints of a model, and tries again, silently, what could not be deleted earlier. */
 void files_leftovers_delete(const struct files_place *place, int model, struct reason *warning);
 
+/* Deletes all that emad has written in a model's directory, oldest first, but for marked checkpoints. */
+int files_checkpoints_delete(const struct files_place *place, int model, struct reason *reason);
+
 /* Renames a checkpoint to "NAME.deleted", and changes nothing in it. Returns 0, or -1 with errno. */
 int files_checkpoint_hide(const struct files_place *place, int model, const char *name, char *ret_name);

@@ -8,9 +8,10 @@
  *                recovery.c     finds and reads them            snapshots.c  writes the files of snapshot=
  *                list.c         lists and marks them
  *                    |
- *                arrange.c      archives directories, and moves a run's files into place
- *                inspect.c      what is in a directory, for the catalog
- *                generation.c, snapshot_directory.c   one directory of checkpoints, and one of snapshot= files
+ *                execute.c      takes the steps of a plan (daemon/core/store/plan.h)
+ *                inspect.c      what is in a directory, for plans and for the catalog
+ *                checkpoint_write.c, delete.c         one checkpoint
+ *                checkpoint_directory.c, snapshot_directory.c   one directory of checkpoints, and one of snapshot= files
  *                read.c, write.c (pace.c)             one file
  *                workspace.c, directory.c             open, create and list directories: the only way in
  *                place.c                              system calls, and messages for those that fail

@@ -19,6 +19,14 @@ static bool is_absent(int code)
 	return code == -ENOENT || code == -ENOTDIR || code == -ELOOP;
 }
 
+static bool is_damage(int code)
+{
+	return code == STATUS_ECORRUPT || code == STATUS_EVERSION || is_absent(code);
+}
+
+/* The catalog needs the sizes of directories, and a plan needs their checkpoints. */
+enum audience { FOR_CATALOG, FOR_PLAN };
+
 /* ---- one directory ----------------------------------------------------------------------------------------------- */
 
 struct measure {
@@ -59,29 +67,30 @@ static int checkpoint_measure(void *context, const char *name)
 	return 0;
 }
 
-/* The first release wrote no ids, so all its runs of a name have the same one. Archived ones need their own, to be chosen. */
+/* The first release wrote no ids, so all its runs of a name have the same one. Archived ones need their own, to be
+ * chosen. */
 static void id_derive(struct run_summary *summary)
 {
-	const uint64_t marks[] = { summary->published_us, summary->version, summary->step };
+	const uint64_t marks[] = {summary->published_us, summary->version, summary->step};
 
 	summary->run.id = summary->run.origin = layout_checksum(marks, sizeof marks) >> 1 | 1;
 }
 
 /* Summarizes the newest checkpoint that is not damaged. */
-static int summary_read(const struct files_place *place, int fd, struct stored_directory *directory, struct reason *reason)
+static int summary_read(const struct files_place *place, int fd, const struct files_names *names,
+			struct stored_directory *directory, struct reason *reason)
 {
-	struct files_names names = { NULL, 0, 0 };
 	struct generation *manifest = malloc(sizeof *manifest);
-	int code = manifest ? files_names_list(place, fd, &files_checkpoints, &names, reason) : -ENOMEM;
+	int code = manifest ? 0 : -ENOMEM;
 
-	if (!code && names.count == 0)
+	if (!code && names->count == 0)
 		directory->state = STORED_EMPTY;
-	for (size_t i = names.count; !code && i-- > 0 && directory->state != STORED_KNOWN;) {
-		struct reason why = { "" };
+	for (size_t i = names->count; !code && i-- > 0 && directory->state != STORED_KNOWN;) {
+		struct reason why = {""};
 
-		code = files_checkpoint_decode(place, fd, &names.items[i], manifest, &why);
+		code = files_checkpoint_decode(place, fd, &names->items[i], manifest, &why);
 		if (code) {
-			code = code == STATUS_ECORRUPT || code == STATUS_EVERSION || is_absent(code) ? 0 : reason_set(reason, code, "%s", why.text);
+			code = is_damage(code) ? 0 : reason_set(reason, code, "%s", why.text);
 			continue;
 		}
 		code = run_summary_make(manifest, &directory->summary);
@@ -92,29 +101,74 @@ static int summary_read(const struct files_place *place, int fd, struct stored_d
 		if (!code)
 			directory->state = STORED_KNOWN;
 	}
-	free(names.items);
 	free(manifest);
 	return code;
 }
 
-static int checkpoints_inspect(const struct workspace *workspace, struct stored_directory *directory, struct reason *reason)
+static int displaced_note(void *context, const char *name)
 {
-	struct measure measure = { .place = workspace->place, .directory = directory };
+	struct stored_directory *directory = context;
+
+	directory->has_displaced = directory->has_displaced || files_entry_of(name) == FILES_ENTRY_DISPLACED;
+	return 0;
+}
+
+/* Fills in directory->checkpoints. has_failed: the summary could not be read, so no older manifest may stand in for it.
+ */
+static int checkpoints_note(const struct files_place *place, int fd, const struct files_names *names, bool has_failed,
+			    struct stored_directory *directory)
+{
+	char name[GENERATION_NAME_BYTES];
+	struct reason ignored;
+
+	directory->checkpoints = calloc(names->count + 1, sizeof *directory->checkpoints);
+	if (!directory->checkpoints)
+		return -ENOMEM;
+	directory->checkpoint_count = names->count;
+	for (size_t i = 0; i < names->count; i++) {
+		struct stored_checkpoint *at = &directory->checkpoints[i];
+		int code = 0;
+
+		at->name = names->items[i];
+		generation_name_write(&at->name, name);
+		if (!has_failed && (directory->state != STORED_KNOWN || stored_abandons(directory, &at->name)))
+			code = files_run_id_read(place, fd, &at->name, &at->run_id, &ignored);
+		at->is_marked = (code && !is_damage(code)) || files_is_marked(place, fd, name);
+	}
+	return 0;
+}
+
+static int checkpoints_inspect(const struct workspace *workspace, enum audience audience,
+			       struct stored_directory *directory, struct reason *reason)
+{
+	const struct files_place *place = workspace->place;
+	struct measure measure = {.place = place, .directory = directory};
+	struct files_names names = {NULL, 0, 0};
 	int code = workspace->all < 0 ? -ENOENT
-	                              : files_directory_open_in(measure.place, workspace->all, directory->name, false, &measure.fd, reason);
+				      : files_directory_open_in(place, workspace->all, directory->name, false,
+								&measure.fd, reason);
 
 	if (code)
 		return code;
-	code = files_directory_list(measure.place, measure.fd, directory->name, checkpoint_measure, &measure, reason);
-	if (!code)
-		code = summary_read(measure.place, measure.fd, directory, reason);
-	measure.place->calls->close(measure.fd);
+	code = files_names_list(place, measure.fd, &files_checkpoints, &names, reason);
+	if (!code && audience == FOR_CATALOG)
+		code = files_directory_list(place, measure.fd, directory->name, checkpoint_measure, &measure, reason);
+	else if (!code && names.count == 0)
+		code = files_directory_list(place, measure.fd, directory->name, displaced_note, directory, reason);
+	if (!code) {
+		code = summary_read(place, measure.fd, &names, directory, reason);
+		if (audience == FOR_PLAN && checkpoints_note(place, measure.fd, &names, code != 0, directory) != 0)
+			code = -ENOMEM;
+	}
+	place->calls->close(measure.fd);
+	free(names.items);
 	return code;
 }
 
-static int snapshots_inspect(struct workspace *workspace, struct stored_directory *directory, struct reason *reason)
+static int snapshots_inspect(struct workspace *workspace, enum audience audience, struct stored_directory *directory,
+			     struct reason *reason)
 {
-	struct measure measure = { .place = workspace->place, .directory = directory };
+	struct measure measure = {.place = workspace->place, .directory = directory};
 	char name[RETENTION_NAME_BYTES];
 	struct snapshot_directory open;
 	int code = workspace_snapshots(workspace, directory->model, false, reason);
@@ -126,8 +180,10 @@ static int snapshots_inspect(struct workspace *workspace, struct stored_director
 	for (size_t i = 0; !code && i < open.steps.count; i++) {
 		directory->summary.step = open.steps.items[i].step;
 		retention_name_write(directory->summary.step, name);
-		(void)file_measure(&measure, name);
+		if (audience == FOR_CATALOG)
+			(void)file_measure(&measure, name);
 	}
+	directory->first_step = open.steps.count > 0 ? open.steps.items[0].step : NO_STEP;
 	directory->summary.run = open.owner;
 	/* A directory without files and label is a part of another model's name. */
 	if (!code)
@@ -136,122 +192,129 @@ static int snapshots_inspect(struct workspace *workspace, struct stored_director
 	return code;
 }
 
-int files_inspect(struct workspace *workspace, struct stored_directory *directory, struct reason *reason)
+/* Fills in a directory of which only the name is set. Fails if it is not certain what it holds, as after an I/O error.
+ */
+static int inspect(struct workspace *workspace, enum audience audience, struct stored_directory *directory,
+		   struct reason *reason)
 {
-	struct reason why = { "" };
+	struct reason why = {""};
 	int code;
 
 	directory->state = STORED_UNREADABLE;
-	code = directory->kind == STORED_CHECKPOINTS ? checkpoints_inspect(workspace, directory, &why)
-	                                             : snapshots_inspect(workspace, directory, &why);
+	code = directory->kind == STORED_CHECKPOINTS ? checkpoints_inspect(workspace, audience, directory, &why)
+						     : snapshots_inspect(workspace, audience, directory, &why);
 	if (is_absent(code))
 		directory->state = STORED_GONE;
-	return code == 0 || is_absent(code) ? 0 : reason_set(reason, code, "%s", why.text[0] ? why.text : status_text(code));
-}
-
-int files_inspect_name(struct workspace *workspace, const char *name, struct stored_directory *ret_directory, struct reason *reason)
-{
-	if (stored_name_parse(name, ret_directory))
-		return files_inspect(workspace, ret_directory, reason);
-	*ret_directory = (struct stored_directory){ .state = STORED_GONE };
-	return 0;
+	else if (code)
+		directory->error = reason_set(reason, code, "%s", why.text[0] ? why.text : status_text(code));
+	return directory->error;
 }
 
 /* ---- several ----------------------------------------------------------------------------------------------------- */
 
-/* Inspects all directories of an inventory, also after a failure. Returns the first failure. */
-static int inventory_inspect(struct workspace *workspace, struct inventory *inventory, struct reason *reason)
+/* Inspects the directories in `names`, also after a failure, and puts them into an inventory. Returns the last failure.
+ */
+static int names_inspect(struct workspace *workspace, enum audience audience, const struct inventory *names,
+			 struct inventory *inventory, struct reason *reason)
 {
-	struct inventory names = *inventory;
-	struct reason why;
-	int first = 0;
+	int last = 0;
 
-	*inventory = (struct inventory){ .items = NULL };
-	for (size_t i = 0; i < names.count; i++) {
-		const struct stored_directory *named = names.items[i];
-		struct stored_directory directory;
-		int code;
+	for (size_t i = 0; i < names->count; i++) {
+		struct stored_directory directory = *names->items[i];
+		int code = inspect(workspace, audience, &directory, reason);
 
-		if (named->kind == STORED_CHECKPOINTS)
-			(void)stored_name_parse(named->name, &directory);
-		else
-			(void)snapshots_name_parse(named->model, named->name, &directory);
-		code = files_inspect(workspace, &directory, &why);
 		if (!inventory_put(inventory, &directory))
-			code = reason_set(&why, -ENOMEM, "%s", status_text(-ENOMEM));
+			code = reason_set(reason, -ENOMEM, "%s", status_text(-ENOMEM));
 		if (code == -ENOMEM)
 			workspace->job->is_incomplete = true;
-		if (code && !first)
-			first = reason_set(reason, code, "%s", why.text);
+		if (code)
+			last = code;
 	}
-	inventory_finish(&names);
-	return first;
+	return last;
 }
 
 struct name_filter {
+	enum stored_kind kind;
 	const char *model;
 	struct inventory *inventory;
 };
 
-static int snapshots_take(void *context, const char *name)
+/* Adds a directory of the model or of one of its versions, unless the inventory has it. */
+static int name_add(void *context, const char *name)
 {
 	const struct name_filter *filter = context;
-	struct stored_directory directory;
-
-	return !snapshots_name_parse(filter->model, name, &directory) || inventory_put(filter->inventory, &directory) ? 0 : -ENOMEM;
-}
-
-int files_list_snapshots(struct workspace *workspace, const char *model, struct inventory *inventory, struct reason *reason)
-{
-	struct name_filter filter = { model, inventory };
-	struct reason why = { "" };
-	int code = workspace_snapshots(workspace, model, false, &why);
-
-	if (!code)
-		code = files_directory_list(workspace->place, workspace->cursor.fd, "snapshots", snapshots_take, &filter, &why);
-	return code == 0 || is_absent(code) ? 0 : reason_set(reason, code, "%s", why.text[0] ? why.text : status_text(code));
-}
-
-static int checkpoints_take(void *context, const char *name)
-{
-	const struct name_filter *filter = context;
-	struct stored_directory directory;
 	char of[MODEL_NAME_BYTES_MAX + 1];
+	struct stored_directory directory;
 	uint64_t step;
 
-	if (!stored_name_parse(name, &directory) ||
-	    (strcmp(directory.model, filter->model) != 0 && !(version_name_parse(directory.model, of, &step) && strcmp(of, filter->model) == 0)))
+	if (filter->kind == STORED_SNAPSHOTS ? !snapshots_name_parse(filter->model, name, &directory)
+					     : !stored_name_parse(name, &directory))
 		return 0;
-	return inventory_put(filter->inventory, &directory) ? 0 : -ENOMEM;
+	if (strcmp(directory.model, filter->model) != 0 &&
+	    !(version_name_parse(directory.model, of, &step) && strcmp(of, filter->model) == 0))
+		return 0;
+	return inventory_find(filter->inventory, &directory) != SIZE_MAX || inventory_put(filter->inventory, &directory)
+		       ? 0
+		       : -ENOMEM;
 }
 
-int files_inspect_model(struct workspace *workspace, struct inventory *ret_inventory, struct reason *reason)
+static int names_list(struct workspace *workspace, struct name_filter filter, struct reason *reason)
 {
-	struct name_filter filter = { workspace->job->name, ret_inventory };
-	struct reason ignored;
-	int code = 0;
+	const bool is_snapshots = filter.kind == STORED_SNAPSHOTS;
+	struct reason why = {""};
+	int code = (is_snapshots ? workspace->cursor.root : workspace->all) < 0 ? -ENOENT : 0;
 
-	*ret_inventory = (struct inventory){ .items = NULL };
-	if (workspace->all >= 0)
-		code = files_directory_list(workspace->place, workspace->all, "checkpoints", checkpoints_take, &filter, reason);
+	if (!code && is_snapshots)
+		code = workspace_snapshots(workspace, filter.model, false, &why);
 	if (!code)
-		code = files_list_snapshots(workspace, filter.model, ret_inventory, reason);
-	/* One directory that cannot be read must not keep all others from being restored or removed. */
-	if (!code && inventory_inspect(workspace, ret_inventory, &ignored) != 0 && workspace->job->is_incomplete)
-		code = reason_set(reason, -ENOMEM, "%s", status_text(-ENOMEM));
+		code = files_directory_list(workspace->place, is_snapshots ? workspace->cursor.fd : workspace->all,
+					    is_snapshots ? "snapshots" : "checkpoints", name_add, &filter, &why);
+	return code == 0 || is_absent(code)
+		       ? 0
+		       : reason_set(reason, code, "%s", why.text[0] ? why.text : status_text(code));
+}
+
+/* Once a kind is listed, the survey has exactly those directories of it that exist. */
+static int survey_list(struct workspace *workspace, enum stored_kind kind, struct reason *reason)
+{
+	struct inventory *inventory = &workspace->survey.inventory;
+	int code;
+
+	/* A directory that could not be opened may not even exist. */
+	for (size_t i = inventory->count; i-- > 0;)
+		if (inventory->items[i]->kind == kind && inventory->items[i]->error)
+			inventory_remove(inventory, i);
+	code = names_list(workspace, (struct name_filter){ kind, workspace->job->name, inventory }, reason);
+	workspace->survey.is_listed[kind] = code == 0;
 	return code;
 }
 
-/* Adds the snapshot= directories of every model in the job's inventory. */
-static int snapshots_add(struct workspace *workspace, struct reason *reason)
+int files_survey(struct workspace *workspace, const struct store_plan *plan, struct reason *reason)
 {
-	struct inventory *directories = &workspace->job->directories;
+	struct survey *survey = &workspace->survey;
+	struct inventory *inventory = &survey->inventory;
+	int code = names_inspect(workspace, FOR_PLAN, &plan->wants_inspected, inventory, &survey->failure);
+
+	/* The planner decides what a directory that cannot be read means for the job. */
+	code = code && workspace->job->is_incomplete ? reason_set(reason, -ENOMEM, "%s", strerror(ENOMEM)) : 0;
+	for (enum stored_kind kind = 0; !code && kind < STORED_KIND_COUNT; kind++)
+		if (plan->wants_listed[kind])
+			code = survey_list(workspace, kind, reason);
+	for (size_t i = inventory->count; i-- > 0;)
+		if (inventory->items[i]->state == STORED_GONE && survey->is_listed[inventory->items[i]->kind])
+			inventory_remove(inventory, i);
+	return code;
+}
+
+/* Adds the snapshot= directories of every model in an inventory. */
+static int snapshots_add(struct workspace *workspace, struct inventory *directories, struct reason *reason)
+{
 	char model[MODEL_NAME_BYTES_MAX + 1];
 	int code = 0;
 
 	for (size_t i = 0; !code && i < directories->count; i = inventory_end(directories, model)) {
 		strcpy(model, directories->items[i]->model);
-		code = files_list_snapshots(workspace, model, directories, reason);
+		code = names_list(workspace, (struct name_filter){STORED_SNAPSHOTS, model, directories}, reason);
 	}
 	return code;
 }
@@ -273,15 +336,18 @@ int files_inspect_touched(const struct files_place *place, struct store_job *job
 		return 0;
 	code = workspace_open(place, job, false, reason, &workspace);
 	/*
-	 * The file system of "checkpoints" may only be unmounted, so its directories do not count as deleted. snapshot= files do not need
-	 * it: they may precede the first checkpoint of all.
+	 * The file system of "checkpoints" may only be unmounted, so its directories do not count as deleted. snapshot=
+	 * files do not need it: they may precede the first checkpoint of all.
 	 */
 	if (!code && workspace.all < 0 && has_checkpoints(&job->directories))
 		code = files_gone(place, reason);
 	if (!code) {
-		const int listed = job->kind == JOB_INSPECT ? snapshots_add(&workspace, reason) : 0;
+		const int listed = job->kind == JOB_INSPECT ? snapshots_add(&workspace, &job->directories, reason) : 0;
+		struct inventory names = job->directories;
 
-		code = inventory_inspect(&workspace, &job->directories, reason);
+		job->directories = (struct inventory){.items = NULL};
+		code = names_inspect(&workspace, FOR_CATALOG, &names, &job->directories, reason);
+		inventory_finish(&names);
 		code = code ? code : listed;
 	}
 	workspace_close(&workspace);
@@ -314,7 +380,7 @@ static int names_compare(const void *a, const void *b)
 	return strcmp(*(char *const *)a, *(char *const *)b);
 }
 
-int files_scan(const struct files_place *place, struct store_job *job)
+int files_scan_names(const struct files_place *place, struct store_job *job)
 {
 	struct job_scan *scan = &job->scan;
 	struct files_directory all;
@@ -325,9 +391,11 @@ int files_scan(const struct files_place *place, struct store_job *job)
 		job->reason.text[0] = '\0';
 	if (!code)
 		code = files_directory_list(place, all.fd, "checkpoints", name_take, scan, &job->reason);
-	/* What was found counts as written from now on. An earlier daemon may have been killed before it synchronised the names. */
+	/* What was found counts as written from now on. An earlier daemon may have been killed before it synchronised
+	 * the names. */
 	if (!code && files_synchronise(place, all.fd) != 0)
-		(void)files_failed(place, &job->reason, "models may be gone after a power cut: synchronising", "checkpoints");
+		(void)files_failed(place, &job->reason, "models may be gone after a power cut: synchronising",
+				   "checkpoints");
 	files_directory_close(place, &all);
 	if (scan->count > 0)
 		qsort(scan->names, scan->count, sizeof *scan->names, names_compare);

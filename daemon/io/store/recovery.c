@@ -9,8 +9,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "daemon/io/store/arrange.h"
 #include "daemon/io/store/checkpoint_directory.h"
+#include "daemon/io/store/execute.h"
 #include "daemon/io/store/read.h"
 #include "daemon/io/store/write.h"
 #include "proto/wire/layout.h"
@@ -178,7 +178,7 @@ int files_checkpoint_read(const struct files_place *place, struct store_job *job
 		quarantine(place, model.fd, &read->name, job);
 	files_directory_close(place, &model);
 	if (!code && read->arranges)
-		files_arrange_all(place, job);
+		files_tidy(place, job);
 	return code;
 }
 

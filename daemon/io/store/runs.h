@@ -1,5 +1,6 @@
 /*
- * The jobs that are about whole runs: JOB_RECOGNIZE, JOB_RESTORE, JOB_REMOVE and JOB_DELETE. See daemon/core/store/job.h.
+ * The jobs that are about whole runs: JOB_SCAN, JOB_RECOGNIZE, JOB_RESTORE, JOB_REMOVE and JOB_DELETE. See
+ * daemon/core/store/job.h.
  */
 #pragma once
 
@@ -7,6 +8,7 @@
 
 struct store_job;
 
+int files_scan(const struct files_place *place, struct store_job *job);
 int files_runs_recognize(const struct files_place *place, struct store_job *job);
 int files_run_restore(const struct files_place *place, struct store_job *job);
 int files_name_remove(const struct files_place *place, struct store_job *job);

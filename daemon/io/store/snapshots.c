@@ -9,6 +9,7 @@
 
 #include "daemon/core/catalog/run_list.h"
 #include "daemon/core/common/retention.h"
+#include "daemon/io/store/execute.h"
 #include "daemon/io/store/read.h"
 #include "daemon/io/store/snapshot_directory.h"
 #include "daemon/io/store/write.h"
@@ -188,7 +189,7 @@ int files_snapshots_write(const struct files_place *place, struct store_job *job
 	/* Whatever is wrong with "checkpoints" need not keep these files from being written. */
 	if (workspace.cursor.root >= 0) {
 		job->reason.text[0] = '\0';
-		code = files_run_check(place, workspace.all, job, snapshots->run.id, snapshots->is_first);
+		code = files_plan_run(&workspace, plan_snapshots_check, &job->reason);
 	}
 	if (!code)
 		code = workspace_snapshots(&workspace, job->name, true, &job->reason);

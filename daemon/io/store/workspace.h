@@ -3,7 +3,7 @@
  */
 #pragma once
 
-#include "daemon/core/store/job.h"
+#include "daemon/core/store/plan.h"
 #include "daemon/io/store/directory.h"
 
 struct workspace {
@@ -12,12 +12,16 @@ struct workspace {
 	struct files_directory cursor; /* holds the state directory open; workspace_snapshots moves it */
 	char model[MODEL_NAME_BYTES_MAX + 1]; /* whose directory below "snapshots" the cursor is at */
 	int all;                       /* "checkpoints"; -1: it does not exist */
+	struct survey survey;          /* valid until the job changes something */
 };
 
 /* Opens the state directory. creates: if it is missing. workspace_close must follow, also after a failure. */
 int workspace_open(const struct files_place *place, struct store_job *job, bool creates, struct reason *reason,
                    struct workspace *ret_workspace);
 void workspace_close(struct workspace *workspace);
+
+/* Empties the survey. */
+void workspace_forget(struct workspace *workspace);
 
 /* Moves the cursor to "snapshots/MODEL". */
 int workspace_snapshots(struct workspace *workspace, const char *model, bool creates, struct reason *reason);
@@ -27,6 +31,3 @@ void store_job_touch(struct store_job *job, const char *name);
 
 /* The same for a directory below "snapshots/MODEL". */
 void store_job_touch_snapshots(struct store_job *job, const char *model, const char *name);
-
-/* Fills in what the name of a directory below "snapshots/MODEL" says. False: no daemon makes such a name. */
-bool snapshots_name_parse(const char *model, const char *name, struct stored_directory *ret_directory);

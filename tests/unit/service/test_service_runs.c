@@ -8,6 +8,7 @@
 #include <stdlib.h>
 
 #include "daemon/core/catalog/catalog.h"
+#include "daemon/io/store/execute.h"
 #include "tests/run_suite.h"
 #include "tests/unit/one_checkpoint.h"
 #include "tests/unit/sweep.h"
@@ -116,7 +117,7 @@ static void runs_check(void)
 	json_decref(history);
 }
 
-/* _i: bit 0 chooses a restore or a rollback to step 2, bit 1 a power cut or a kill. */
+/* _i: bit 0 chooses a restore or a rollback to step 2, bit 1 a power cut or a kill. 4 lacks RENAME_EXCHANGE. */
 START_TEST(no_crash_loses_a_run_or_mixes_two)
 {
 	struct request request = request_of(OP_ROLLBACK, NAME);
@@ -127,6 +128,7 @@ START_TEST(no_crash_loses_a_run_or_mixes_two)
 	train(NAME, 200);
 	request_set(&request, step, 2);
 	request_set(&request, aside, _i % 2 == 0);
+	disk_faults_set(disk, &(struct disk_faults){ .lacks_exchange = _i >= 4 });
 	before = disk_copy(disk);
 	(void)sweep_seed();
 	for (uint64_t n = 0; n <= call_count; n++) {
@@ -147,10 +149,10 @@ START_TEST(no_crash_loses_a_run_or_mixes_two)
 		if (n == 0)
 			call_count = disk_call_count(disk) - first_call;
 		fake_host_finish(&host);
-		if (_i / 2 == 0)
-			disk_lose(disk, NULL, NULL);
-		else
+		if (_i & 2)
 			disk_process_ends(disk);
+		else
+			disk_lose(disk, NULL, NULL);
 		disk_power_set(disk, 0);
 		boot();
 		runs_check();
@@ -163,6 +165,86 @@ START_TEST(no_crash_loses_a_run_or_mixes_two)
 }
 END_TEST
 
+static struct {
+	uint64_t steps_left; /* until the power goes */
+	bool lacks_exchange;
+} crash;
+
+static void step_take(struct workspace *workspace, const struct plan_step *step)
+{
+	struct reason reason = { "" };
+
+	if (disk_is_off(disk))
+		return;
+	ck_assert_msg(files_step_take(workspace, step, &reason) == 0, "%s", reason.text);
+	if (--crash.steps_left == 0) {
+		disk_power_set(disk, 1);
+		(void)disk_calls.open("/", 0);
+	}
+}
+
+static void steps_take(struct workspace *workspace, void (*planner)(struct store_plan *plan))
+{
+	struct plan_step renames[3];
+	struct store_plan plan;
+	struct reason reason;
+
+	if (disk_is_off(disk))
+		return;
+	ck_assert_int_eq(files_plan_make(workspace, planner, &plan, &reason), 0);
+	for (const struct plan_step *step = plan.steps; step < plan.steps + plan.count; step++) {
+		if (step->kind != PLAN_EXCHANGE || !crash.lacks_exchange) {
+			step_take(workspace, step);
+			continue;
+		}
+		plan_exchange_by_renames(step, renames);
+		for (size_t i = 0; i < 3; i++)
+			step_take(workspace, &renames[i]);
+	}
+	plan_finish(&plan);
+}
+
+/* Does a job step by step. */
+static void job_crash(struct store_job *job)
+{
+	struct workspace workspace;
+
+	if (disk_is_off(disk) || (job->kind != JOB_SAVE && job->kind != JOB_RESTORE && job->kind != JOB_REMOVE)) {
+		disk_job_run(job);
+		return;
+	}
+	ck_assert_int_eq(workspace_open(&disk_place, job, false, &job->reason, &workspace), 0);
+	steps_take(&workspace, job->kind == JOB_SAVE ? plan_save : job->kind == JOB_RESTORE ? plan_restore : plan_remove);
+	steps_take(&workspace, plan_tidy_checkpoints);
+	steps_take(&workspace, plan_tidy_staging);
+	steps_take(&workspace, plan_tidy_snapshots);
+	steps_take(&workspace, plan_tidy_versions);
+	workspace_close(&workspace);
+	job->status = disk_is_off(disk) ? -EIO : 0;
+}
+
+enum act { ACT_RESTORE, ACT_ROLL_BACK, ACT_REPLACE, ACT_REMOVE };
+
+static void act_play(enum act act)
+{
+	struct request request = request_of(act == ACT_REMOVE ? OP_REMOVE : OP_ROLLBACK, NAME);
+
+	if (act == ACT_REPLACE) {
+		fake_trainer_init(&trainer, &host, NAME, fake_manifest(0, 1));
+		trainer.profiles[0] = "ema=constant:decay=0";
+		trainer.resume = "never";
+		fake_trainer_join(&trainer);
+		fake_trainer_fill(&trainer, 0, 1);
+		(void)fake_trainer_push(&trainer, 1, 0, true);
+		return;
+	}
+	if (act != ACT_REMOVE) {
+		request_set(&request, step, 2);
+		request_set(&request, aside, act == ACT_RESTORE);
+	}
+	(void)fake_host_ask(&host, 5000, &request, NULL, 0);
+}
+
 static bool is_archived(int average)
 {
 	json_t *history = answer_of(OP_HISTORY, NAME), *row;
@@ -174,6 +256,58 @@ static bool is_archived(int average)
 	json_decref(history);
 	return is_found;
 }
+
+static void act_check(enum act act)
+{
+	if (act == ACT_REMOVE) {
+		/* The run does not come back at an earlier step, and a second removal finds all that is left. */
+		ck_assert(!disk_has(disk, "/state/checkpoints/run42%net", "0"));
+		(void)fake_query(&host, OP_REMOVE, NAME);
+		ck_assert(!disk_has(disk, "/state/checkpoints", "run42"));
+		ck_assert(!disk_has(disk, "/state/snapshots/run42/net", "ema"));
+	} else if (act == ACT_REPLACE && average_of(NAME) == 1) {
+		ck_assert(is_archived(104) && is_archived(204));
+		ck_assert_int_eq(snapshot_of(2), 0);
+	} else if (act == ACT_REPLACE) {
+		ck_assert(is_archived(104));
+		ck_assert_int_eq(average_of(NAME), 204);
+		ck_assert_int_eq(snapshot_of(4), 204);
+	} else {
+		runs_check();
+	}
+}
+
+/* _i: an act, with RENAME_EXCHANGE and without. */
+START_TEST(a_crash_after_any_step_of_a_plan_leaves_a_current_run_with_its_own_files)
+{
+	const enum act act = (enum act)(_i / 2);
+	struct disk *before;
+	uint64_t count = 0;
+
+	train(NAME, 100);
+	train(NAME, 200);
+	crash.lacks_exchange = _i % 2;
+	disk_faults_set(disk, &(struct disk_faults){ .lacks_exchange = crash.lacks_exchange });
+	before = disk_copy(disk);
+	do {
+		fake_host_finish(&host);
+		disk_destroy(disk);
+		disk = disk_copy(before);
+		disk_use(disk);
+		boot();
+		json_decref(answer_of(OP_HISTORY, NAME));
+		crash.steps_left = ++count;
+		host.file_do = job_crash;
+		act_play(act);
+		fake_host_finish(&host);
+		disk_lose(disk, NULL, NULL);
+		boot();
+		act_check(act);
+	} while (crash.steps_left == 0);
+	ck_assert_uint_gt(count, 4);
+	disk_destroy(before);
+}
+END_TEST
 
 /*
  * A false start is written when its trainer goes, and one call of that write fails. The next run must replace whichever run is in
@@ -393,7 +527,8 @@ int main(void)
 	TCase *tcase = tcase_create("runs");
 
 	tcase_add_checked_fixture(tcase, empty_setup, teardown);
-	tcase_add_loop_test(tcase, no_crash_loses_a_run_or_mixes_two, 0, 4);
+	tcase_add_loop_test(tcase, no_crash_loses_a_run_or_mixes_two, 0, 5);
+	tcase_add_loop_test(tcase, a_crash_after_any_step_of_a_plan_leaves_a_current_run_with_its_own_files, 0, 8);
 	tcase_add_loop_test(tcase, a_new_run_is_written_whatever_became_of_the_write_before_it, 0, 4);
 	tcase_add_loop_test(tcase, the_snapshot_files_of_lost_steps_go_aside_although_the_daemon_is_killed, 0, 2);
 	tcase_add_test(tcase, a_first_snapshot_file_stays_although_the_daemon_dies_before_it_hears_of_it);

@@ -1,0 +1,204 @@
+/*
+ * Restores and deletes whole runs. See plan.h.
+ */
+#include "daemon/core/store/plan_inner.h"
+
+#include <errno.h>
+#include <inttypes.h>
+#include <string.h>
+
+void plan_recognize(struct store_plan *plan)
+{
+	(void)plan_knows(plan, STORED_CHECKPOINTS);
+}
+
+/* ---- restoring --------------------------------------------------------------------------------------------------- */
+
+/* Labels the snapshot= files of earlier releases while their places still say whose they are. */
+static void snapshots_label(struct store_plan *plan, const struct run_list *runs)
+{
+	const struct inventory *inventory = &plan->survey->inventory;
+
+	for (size_t i = 0; i < inventory->count; i++) {
+		const struct stored_directory *at = inventory->items[i];
+		const struct stored_run *owner = runs->owners[i].run;
+
+		if (at->kind == STORED_SNAPSHOTS && at->state == STORED_KNOWN && at->summary.run.id == 0 && owner)
+			plan_add(plan, (struct plan_step){PLAN_LABEL, .run = owner->directory->summary.run}, at->name,
+				 NULL);
+	}
+}
+
+static bool has_checkpoint(const struct stored_directory *directory, const struct generation_name *name)
+{
+	for (size_t i = 0; i < directory->checkpoint_count; i++)
+		if (generation_compare(&directory->checkpoints[i].name, name) == 0)
+			return true;
+	return false;
+}
+
+/* The checkpoints of the steps that two runs share go to the one that becomes current. The other keeps its newest. */
+static void common_checkpoints_move(struct store_plan *plan, const struct run_list *runs,
+				    const struct stored_directory *from, const struct stored_directory *to)
+{
+	const uint64_t common = run_list_common_step(runs, from->summary.run, to->summary.run);
+
+	for (size_t i = 0; common != NO_STEP && i < from->checkpoint_count; i++) {
+		const struct generation_name *at = &from->checkpoints[i].name;
+
+		if (at->step <= common && at->version < to->summary.version && at->version < from->summary.version &&
+		    !stored_abandons(to, at) && !stored_abandons(from, at) && !has_checkpoint(to, at))
+			plan_add(plan, (struct plan_step){PLAN_MOVE, .checkpoint = *at}, from->name, to->name);
+	}
+}
+
+static void make_current(struct store_plan *plan, const struct run_list *runs, const struct stored_directory *target)
+{
+	const struct stored_directory *current = plan_find(plan, plan->job->directory);
+	const struct stored_directory *staged = plan_find_beside(plan, STORED_STAGING);
+	char name[STORED_NAME_BYTES];
+
+	if (current && current->state == STORED_KNOWN)
+		common_checkpoints_move(plan, runs, current, target);
+	plan_identify(plan, target);
+	strcpy(name, target->name);
+	/* The exchange leaves the current run under the target's name, which therefore has to be the newest of all. */
+	if (current && target != staged) {
+		plan_archive(plan, staged, 0);
+		plan_rename_archived(plan, target, name);
+	}
+	plan_put_in_place(plan, name, 0);
+}
+
+void plan_restore(struct store_plan *plan)
+{
+	struct job_restore *restore = &plan->job->restore;
+	const struct stored_run *run;
+	struct run_list runs;
+
+	if (!plan_runs(plan, &runs))
+		return;
+	/* An archived run is preferred to a current one with the same id. */
+	run = run_list_find_archived(&runs, restore->run_id);
+	if (!run && runs.count > 0 && runs.items[0].directory->summary.run.id == restore->run_id)
+		run = runs.items;
+	if (run) {
+		restore->step = run->directory->summary.step;
+		snapshots_label(plan, &runs);
+		if (!run->directory->is_in_place)
+			make_current(plan, &runs, run->directory);
+	} else {
+		plan->error = reason_set(&plan->reason, STATUS_ENOVERSION,
+					 "run %016" PRIx64 " of '%s' is not on disk any more", restore->run_id,
+					 plan->job->name);
+	}
+	run_list_finish(&runs);
+}
+
+/* ---- deleting ---------------------------------------------------------------------------------------------------- */
+
+void plan_select(const struct inventory *inventory, const struct run_list *runs, const bool *goes, bool *ret_selected)
+{
+	for (size_t i = 0; i < inventory->count; i++)
+		ret_selected[i] = runs->owners[i].run && goes[runs->owners[i].run - runs->items];
+	for (size_t r = 0; r < runs->count; r++) {
+		const struct stored_directory *run = runs->items[r].directory;
+
+		for (size_t k = 0; !goes[r] && k < run->summary.kept_count; k++) {
+			const size_t index =
+				inventory_version(inventory, run->model, &run->summary.run, &run->summary.kept[k]);
+
+			if (index != SIZE_MAX)
+				ret_selected[index] = false;
+		}
+	}
+}
+
+/* Whether a directory of the survey is to be deleted. */
+static bool is_selected(const struct store_job *job, const struct stored_directory *directory)
+{
+	if (job->kind == JOB_DELETE)
+		return inventory_find(&job->deletion.expected, directory) != SIZE_MAX;
+	/* "MODEL@STEP" is a model of its own if somebody has continued training from it, or if that cannot be ruled
+	 * out. */
+	return strcmp(directory->model, job->name) == 0 || stored_is_version(directory) ||
+	       directory->state == STORED_EMPTY;
+}
+
+/*
+ * The order leaves nothing behind unnoticed after a crash: the scan finds snapshot= files only through a directory of
+ * checkpoints, and a run must not outlive the versions that it lists.
+ */
+static uint32_t pass_of(const struct stored_directory *directory)
+{
+	return directory->kind == STORED_SNAPSHOTS ? 0 : stored_is_version(directory) ? 2 : 1;
+}
+
+/* Frees the name with one rename, so that neither a crash nor a mark brings the run back at an older checkpoint. */
+static void place_vacate(struct store_plan *plan)
+{
+	const struct stored_directory *current = inventory_in_place(&plan->survey->inventory, plan->job->name),
+				      *swapped;
+	char name[STORED_NAME_BYTES];
+
+	if (!current || !is_selected(plan->job, current) ||
+	    (plan->job->kind == JOB_DELETE && stored_is_version(current)))
+		return;
+	/* plan_repair would make this one current. */
+	swapped = plan_find_beside(plan, STORED_SWAP);
+	if (swapped)
+		plan_rename_archived(plan, swapped, name);
+	if (current->state != STORED_EMPTY || current->has_displaced)
+		plan_rename_archived(plan, current, name);
+}
+
+static void selected_delete(struct store_plan *plan)
+{
+	const struct inventory *inventory = &plan->survey->inventory;
+	char name[STORED_NAME_BYTES];
+
+	place_vacate(plan);
+	for (uint32_t pass = 0; pass < 3; pass++) {
+		for (size_t i = 0; i < inventory->count; i++) {
+			const struct stored_directory *at = inventory->items[i];
+			/* A directory among the snapshot= files that cannot be read may well be somebody else's. */
+			const struct plan_step snapshots = {PLAN_DELETE_SNAPSHOTS,
+							    .is_optional = at->error == -EACCES || at->error == -EPERM};
+
+			if (pass_of(at) != pass || !is_selected(plan->job, at))
+				continue;
+			strcpy(name, plan_name_after(plan, at));
+			plan_add(plan, pass == 0 ? snapshots : (struct plan_step){.kind = PLAN_DELETE}, name, NULL);
+		}
+	}
+}
+
+void plan_remove(struct store_plan *plan)
+{
+	struct job_remove *remove = &plan->job->remove;
+
+	if (!plan_knows(plan, STORED_CHECKPOINTS) || !plan_knows(plan, STORED_SNAPSHOTS) ||
+	    (remove->run_id != 0 && !plan_check_owner(plan, remove->run_id, remove->is_first)))
+		return;
+	selected_delete(plan);
+	remove->has_found = plan->count > 0;
+}
+
+void plan_delete(struct store_plan *plan)
+{
+	const struct inventory *expected = &plan->job->deletion.expected;
+
+	for (size_t i = 0; i < expected->count; i++)
+		(void)plan_find_like(plan, expected->items[i]);
+	for (size_t i = 0; plan_is_complete(plan) && !plan->error && i < expected->count; i++) {
+		const struct stored_directory *seen = expected->items[i], *now = plan_find_like(plan, seen);
+
+		if (!plan_fail_unreadable(plan, now) &&
+		    (!now || now->state != seen->state || now->summary.run.id != seen->summary.run.id ||
+		     now->summary.version != seen->summary.version))
+			plan->error = reason_set(&plan->reason, STATUS_EBUSY, "'%s' has changed meanwhile: try again",
+						 seen->name);
+	}
+	if (plan_is_complete(plan) && !plan->error)
+		selected_delete(plan);
+}

@@ -1,0 +1,161 @@
+/*
+ * See checkpoint_write.h.
+ */
+#include "daemon/io/store/checkpoint_write.h"
+
+#include <errno.h>
+#include <fcntl.h>
+#include <inttypes.h>
+#include <stdio.h>
+
+#include "daemon/core/failpoint.h"
+#include "daemon/core/store/job.h"
+#include "daemon/io/store/checkpoint_directory.h"
+#include "daemon/io/store/delete.h"
+#include "daemon/io/store/read.h"
+#include "daemon/io/store/write.h"
+
+int files_checkpoint_displace(const struct files_place *place, int directory, const char *name, uint64_t wall_us,
+			      struct reason *reason)
+{
+	char aside[FILES_ASIDE_NAME_BYTES];
+
+	snprintf(aside, sizeof aside, "%.*s.old-%" PRIu64, GENERATION_NAME_BYTES - 1, name + (name[0] == '.'),
+		 wall_us / 1000000);
+	if (files_name_aside(place, directory, name, aside) != 0)
+		return files_failed(place, reason, "renaming an earlier checkpoint to", aside);
+	return 0;
+}
+
+size_t files_manifest_end(struct job_save *save)
+{
+	struct generation_file files[PROFILE_COUNT_MAX];
+
+	for (uint32_t i = 0; i < save->file_count; i++)
+		files[i] = (struct generation_file){save->files[i].profile, save->files[i].byte_count,
+						    save->files[i].checksum};
+	return generation_text_end(save->manifest, save->manifest_bytes, files, save->file_count);
+}
+
+static int manifest_write(const struct files_place *place, int directory, struct store_job *job, struct reason *reason)
+{
+	const struct files_content manifest = {FILES_MANIFEST, (const uint8_t *)job->save.manifest,
+					       files_manifest_end(&job->save), NULL, NULL};
+
+	return files_file_write(place, directory, FILES_MANIFEST, &manifest, reason);
+}
+
+/* The files of all profiles, then the manifest with their checksums. */
+static int contents_write(const struct files_place *place, int directory, struct store_job *job, struct reason *reason)
+{
+	int code = 0;
+
+	for (uint32_t i = 0; i < job->save.file_count && !code; i++) {
+		struct store_file *item = &job->save.files[i];
+		char name[GENERATION_FILE_NAME_BYTES];
+		const struct files_content content = {name, item->bytes, item->byte_count, &item->checksum,
+						      &job->save.written_bytes};
+
+		generation_file_name(item->profile, name);
+		code = files_file_write(place, directory, name, &content, reason);
+	}
+	if (!code)
+		code = manifest_write(place, directory, job, reason);
+	if (!code && files_synchronise(place, directory) != 0)
+		code = files_failed(place, reason, "synchronising the directory of", FILES_MANIFEST);
+	return code;
+}
+
+/* A checkpoint that is written again keeps its mark. The copy that it displaces has the mark until then. */
+static int mark_inherit(const struct files_place *place, int directory, const char *name, int inner,
+			struct reason *reason)
+{
+	struct reason ignored;
+	int there, mark;
+
+	if (files_directory_open_in(place, directory, name, false, &there, &ignored) != 0)
+		return 0;
+	place->calls->close(there);
+	if (!files_is_marked(place, directory, name))
+		return 0;
+	mark = place->calls->openat(inner, FILES_MARK, O_WRONLY | O_CREAT | O_NOFOLLOW | O_CLOEXEC, 0600);
+	if (mark < 0)
+		return files_failed(place, reason, "making", FILES_MARK);
+	place->calls->close(mark);
+	return 0;
+}
+
+static void mark_remove(const struct files_place *place, int directory, const char *name)
+{
+	struct reason ignored;
+	int inner;
+
+	if (files_directory_open_in(place, directory, name, false, &inner, &ignored) != 0)
+		return;
+	(void)place->calls->unlinkat(inner, FILES_MARK, 0);
+	place->calls->close(inner);
+}
+
+/* Gives the checkpoint its name, and sets aside one that has it. The name is never free, if the file system can
+ * exchange names. */
+static int checkpoint_publish(const struct files_place *place, int directory, const char *temporary,
+			      const struct store_job *job, struct reason *reason)
+{
+	const struct files_calls *calls = place->calls;
+	char name[GENERATION_NAME_BYTES];
+	int code;
+
+	generation_name_write(&job->save.name, name);
+	if (calls->renameat(directory, temporary, directory, name) == 0)
+		return 0;
+	if (errno != ENOTEMPTY && errno != EEXIST)
+		return files_failed(place, reason, "renaming", name);
+	if (calls->exchange(directory, temporary, name) == 0) {
+		mark_remove(place, directory, temporary);
+		return files_checkpoint_displace(place, directory, temporary, job->wall_us, reason);
+	}
+	if (errno != EINVAL && errno != ENOSYS && errno != EOPNOTSUPP)
+		return files_failed(place, reason, "exchanging", name);
+	code = files_checkpoint_displace(place, directory, name, job->wall_us, reason);
+	if (!code && calls->renameat(directory, temporary, directory, name) != 0)
+		code = files_failed(place, reason, "renaming", name);
+	return code;
+}
+
+int files_checkpoint_write(const struct files_place *place, int directory, struct store_job *job, struct reason *reason)
+{
+	const struct files_calls *calls = place->calls;
+	char name[GENERATION_NAME_BYTES], temporary[FILES_TEMPORARY_NAME_BYTES], hidden[FILES_ASIDE_NAME_BYTES];
+	struct reason ignored;
+	int inner, code;
+
+	generation_name_write(&job->save.name, name);
+	files_temporary_name(&job->save.name, temporary);
+	/* This comes first because it may make room. */
+	files_leftovers_delete(place, directory, reason);
+	if (calls->mkdirat(directory, temporary, 0700) != 0 &&
+	    (errno != EEXIST || files_checkpoint_hide(place, directory, temporary, hidden) != 0 ||
+	     calls->mkdirat(directory, temporary, 0700) != 0))
+		return files_failed(place, reason, "making", name);
+	code = files_directory_open_in(place, directory, temporary, false, &inner, reason);
+	if (!code) {
+		code = mark_inherit(place, directory, name, inner, reason);
+		if (!code)
+			code = contents_write(place, inner, job, reason);
+		calls->close(inner);
+	}
+	if (!code)
+		code = checkpoint_publish(place, directory, temporary, job, reason);
+	if (code) {
+		/* If this fails, the directory is removed when the model is next written. */
+		files_unfinished_delete(place, directory, temporary, &ignored);
+		return code;
+	}
+	FAILPOINT("checkpoint-named");
+	if (files_synchronise(place, directory) == 0)
+		return 0;
+	/* Nobody knows whether the checkpoint's name would outlive a power cut, so the checkpoint is removed. */
+	code = files_failed(place, reason, "synchronising the directory of", name);
+	(void)files_checkpoint_delete(place, directory, name, &ignored);
+	return code;
+}

@@ -69,8 +69,9 @@ void service_unload_stale(struct service *service, const char *base)
 		if (!model->facts.scored || !model_is_available(model) || !newest)
 			continue;
 		directory = catalog_directory(service, model->name);
-		if (!directory || (directory->state == STORED_KNOWN &&
-		                   (directory->summary.run.id != model->facts.average_id || directory->summary.version != newest->version)))
+		if (!directory ||
+		    (directory->state == STORED_KNOWN && (directory->summary.run.id != model->facts.average_id ||
+							  directory->summary.version != newest->version)))
 			service_remove(service, model);
 	}
 }

@@ -6,8 +6,6 @@
 #include <errno.h>
 #include <inttypes.h>
 #include <stdio.h>
-#include <stdlib.h>
-#include <string.h>
 
 #include "daemon/core/lifecycle/replace.h"
 #include "daemon/core/lifecycle/rollback_slot.h"

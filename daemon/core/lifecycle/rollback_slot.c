@@ -12,7 +12,6 @@
 #include "daemon/core/lifecycle/admit.h"
 #include "daemon/core/lifecycle/growth_orders.h"
 #include "daemon/core/lifecycle/rollback.h"
-#include "daemon/core/model/memory/growth.h"
 #include "daemon/core/model/memory/segments.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/state/call_state.h"

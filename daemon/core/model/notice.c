@@ -15,7 +15,7 @@ void notice_add(struct notice *notice, enum notice_kind kind, const char *format
 	va_list arguments;
 
 	if (notice->epoch != 0)
-		*notice = (struct notice){ .epoch = 0 };
+		*notice = (struct notice){.epoch = 0};
 	used = strlen(text);
 	if (used + 16 > sizeof notice->report)
 		return;

@@ -13,4 +13,5 @@ struct notice {
 
 enum notice_kind { NOTICE_ARCHIVED, NOTICE_LOST };
 
-void notice_add(struct notice *notice, enum notice_kind kind, const char *format, ...) __attribute__((format(printf, 3, 4)));
+void notice_add(struct notice *notice, enum notice_kind kind, const char *format, ...)
+	__attribute__((format(printf, 3, 4)));

@@ -9,7 +9,6 @@
 #include <string.h>
 
 #include "daemon/core/average/kernel.h"
-#include "daemon/core/catalog/catalog.h"
 #include "daemon/core/catalog/limits.h"
 #include "daemon/core/lifecycle/loader.h"
 #include "daemon/core/model/owner.h"

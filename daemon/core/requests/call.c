@@ -10,7 +10,6 @@
 #include "daemon/core/catalog/catalog.h"
 #include "daemon/core/lifecycle/eviction.h"
 #include "daemon/core/lifecycle/loader.h"
-#include "daemon/core/model/average_id.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/requests/register_again.h"
 #include "daemon/core/requests/rights.h"

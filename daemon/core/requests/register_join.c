@@ -11,7 +11,6 @@
 #include "daemon/core/failpoint.h"
 #include "daemon/core/lifecycle/replace.h"
 #include "daemon/core/lifecycle/rollback.h"
-#include "daemon/core/model/average_id.h"
 #include "daemon/core/model/memory/saved_state.h"
 #include "daemon/core/model/memory/segments.h"
 #include "daemon/core/model/model.h"

@@ -44,7 +44,7 @@ static struct waiting_request *node_make(struct service *service, size_t bytes)
 	else
 		waiting = malloc(sizeof *waiting + capacity);
 	if (waiting)
-		*waiting = (struct waiting_request){ .capacity = capacity };
+		*waiting = (struct waiting_request){.capacity = capacity};
 	return waiting;
 }
 
@@ -110,8 +110,8 @@ static void waiting_fill(struct waiting_request *waiting, const struct call *cal
 	waiting->model = call->waits ? call->waits->id : 0;
 	waiting->attach_epoch = waits_for == WAITS_FOR_STAGES ? request->epoch : 0;
 	waiting->wants_profiles = waits_for == WAITS_FOR_PROFILES ||
-	                         (request->operation == OP_REGISTER && request->present & REQUEST_HAS(resume) &&
-	                          text_equal(request->resume, "adapt"));
+				  (request->operation == OP_REGISTER && request->present & REQUEST_HAS(resume) &&
+				   text_equal(request->resume, "adapt"));
 	waiting->deadline_ms = deadline_of(call->service, call, request);
 	waiting->operation = request->operation;
 	waiting->awaited = call->awaited;
@@ -205,8 +205,8 @@ static void retry(struct service *service, const struct instant *now, struct wai
 			waiting->awaited = call.awaited;
 			return;
 		}
-		reason_set(&call.reason, code, ends ? "the daemon is shutting down"
-		                                     : "the daemon had no answer within the time given");
+		reason_set(&call.reason, code,
+			   ends ? "the daemon is shutting down" : "the daemon had no answer within the time given");
 		waiting->protocol->fail(service, &waiting->exchange, code, &call.reason);
 	}
 	waiting_drop(service, waiting);

@@ -4,13 +4,11 @@
 #include "daemon/core/catalog/catalog.h"
 #include "daemon/core/catalog/model_list.h"
 #include "daemon/core/model/memory/growth.h"
-#include "daemon/core/store/cleanup.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/state/service_state.h"
 
 #include "daemon/core/lifecycle/eviction.h"
 #include "daemon/core/lifecycle/growth_orders.h"
-#include "daemon/core/lifecycle/loader.h"
 #include "daemon/core/lifecycle/replace.h"
 #include "daemon/core/lifecycle/rollback.h"
 #include "daemon/core/model/memory/saved_state.h"

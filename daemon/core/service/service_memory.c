@@ -3,7 +3,6 @@
  */
 #include "daemon/core/catalog/model_list.h"
 #include "daemon/core/lifecycle/admit.h"
-#include "daemon/core/model/memory/growth.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/state/service_state.h"
 
@@ -41,8 +40,8 @@ static bool has_failed(struct service *service, const struct model *model, const
 	if (order->status == 0)
 		return false;
 	service_event(service, EVENT_ERROR, model->name, order->status, "%s'%s': %s",
-	              order->status == STATUS_EMEMORY ? "no memory for " : "nothing can be kept of ", model->name,
-	              order->reason.text);
+		      order->status == STATUS_EMEMORY ? "no memory for " : "nothing can be kept of ", model->name,
+		      order->reason.text);
 	waiting_fail(service, model->id, order);
 	return true;
 }
@@ -105,7 +104,9 @@ bool service_orders_resume(struct service *service, const struct instant *now)
 		LIST_REMOVE(order, link);
 		order->lacking_bytes = 0;
 		/* A model that was to make room may have stayed, because somebody needs it again. */
-		order->status = model && model->state != MODEL_DRAINING ? eviction_make_room(service, model, &order->reason) : STATUS_EMEMORY;
+		order->status = model && model->state != MODEL_DRAINING
+					? eviction_make_room(service, model, &order->reason)
+					: STATUS_EMEMORY;
 		if (order->status == 0)
 			service_order_take(service, order);
 		else

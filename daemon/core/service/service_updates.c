@@ -2,7 +2,6 @@
  * Begins a model's next update, ends it when the workers are through, and logs what became of it.
  */
 #include "daemon/core/lifecycle/growth_orders.h"
-#include "daemon/core/model/memory/growth.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/state/service_state.h"
 

@@ -4,7 +4,6 @@
 #include "daemon/core/state/service_state.h"
 
 #include <stdarg.h>
-#include <stdio.h>
 
 enum { EPOCHS_BETWEEN = 1 << 20 };
 
@@ -27,7 +26,7 @@ void service_peer_asks(struct service *service, uint64_t peer, uint64_t model)
 	struct peer_place *place = &service->peers[peer % PEER_TABLE_SIZE];
 
 	if (place->peer == 0)
-		*place = (struct peer_place){ .peer = peer, .model = model };
+		*place = (struct peer_place){.peer = peer, .model = model};
 	else if (place->peer == peer && model != 0 && place->model != model)
 		place->model = place->model == 0 ? model : UINT64_MAX;
 }
@@ -39,7 +38,7 @@ bool service_peer_forget(struct service *service, uint64_t peer, struct model **
 
 	if (known.peer != peer)
 		return false;
-	*place = (struct peer_place){ .peer = 0 };
+	*place = (struct peer_place){.peer = 0};
 	*ret_model = service_model(service, known.model);
 	return known.model != UINT64_MAX;
 }
@@ -82,7 +81,7 @@ static void event_tell(const struct service *service, struct event event, const 
 }
 
 void service_event(const struct service *service, enum event_severity severity, const char *model, int code,
-                   const char *format, ...)
+		   const char *format, ...)
 {
 	const struct event event = {
 		.severity = severity,

@@ -23,8 +23,8 @@ static void inspected(struct service *service, const struct instant *now, struct
 	if (catalog->patience_ms != 0)
 		catalog->patience_ms = now->monotonic_ms + PATIENCE_MS;
 	if (job->status != 0 && job->status != STATUS_ESHUTDOWN)
-		service_event(service, EVENT_WARNING, job->name, job->status, "%s: its files cannot be inspected: %s", job->name,
-		              store_job_message(job));
+		service_event(service, EVENT_WARNING, job->name, job->status, "%s: its files cannot be inspected: %s",
+			      job->name, store_job_message(job));
 	queue_advance(service, now);
 }
 
@@ -98,7 +98,8 @@ static void rescanned(struct service *service, const struct instant *now, struct
 {
 	(void)model;
 	if (job->status != 0)
-		service_event(service, EVENT_WARNING, NULL, job->status, "the state directory cannot be scanned: %s", store_job_message(job));
+		service_event(service, EVENT_WARNING, NULL, job->status, "the state directory cannot be scanned: %s",
+			      store_job_message(job));
 	else
 		(void)catalog_take_scan(service, now, job->scan.names, job->scan.count);
 }
@@ -111,7 +112,8 @@ static bool is_due(uint64_t due_ms, const struct instant *now)
 uint64_t catalog_due_ms(const struct service *service)
 {
 	const struct catalog *catalog = service->catalog;
-	const uint64_t times[] = { catalog->inspect_ms, catalog->patience_ms, catalog->scan_ms, catalog->cleanup_ms, catalog->wake_ms };
+	const uint64_t times[] = {catalog->inspect_ms, catalog->patience_ms, catalog->scan_ms, catalog->cleanup_ms,
+				  catalog->wake_ms};
 	uint64_t due_ms = UINT64_MAX;
 
 	for (size_t i = 0; !service->stopping && i < sizeof times / sizeof times[0]; i++)

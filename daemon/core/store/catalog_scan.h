@@ -1,5 +1,6 @@
 /*
- * Keeps the catalog up to date with the state directory: submits the inspections that it has queued, and the hourly scan.
+ * Keeps the catalog up to date with the state directory: submits the inspections that it has queued, and the hourly
+ * scan.
  *
  * Loop thread only.
  */

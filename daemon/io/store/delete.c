@@ -7,7 +7,6 @@
 #include <fcntl.h>
 #include <stdio.h>
 #include <stdlib.h>
-#include <string.h>
 
 #include "daemon/io/store/checkpoint_directory.h"
 #include "daemon/io/store/read.h"

@@ -244,6 +244,27 @@ START_TEST(a_model_that_cannot_be_read_is_sought_again_and_others_begin)
 }
 END_TEST
 
+START_TEST(a_load_that_lacks_descriptors_is_tried_again_and_blocks_no_other_name)
+{
+	struct fake_trainer other;
+	const float ema = averaged_before_restart();
+	uint64_t number;
+
+	disk_do(JOB_SCAN);
+	number = fake_query(&host, OP_SHOW, "run42/net");
+	host.file_status = -EMFILE;
+	disk_do(JOB_FIND);
+	host.file_status = 0;
+	fake_host_expect(&host, number, STATUS_EBUSY);
+	fake_trainer_init(&other, &host, "other", fake_manifest(0, 1));
+	fake_trainer_join(&other);
+	fake_host_wait(&host, 250);
+	disk_seek();
+	disk_do(JOB_READ);
+	continued(fake_trainer_register(&trainer), ema);
+}
+END_TEST
+
 START_TEST(a_manifest_in_another_place_goes_aside)
 {
 	int all;
@@ -308,6 +329,7 @@ int main(void)
 	tcase_add_test(tcase, a_model_that_does_not_fit_stays_on_disk);
 	tcase_add_test(tcase, while_nobody_knows_what_is_on_disk_no_model_begins);
 	tcase_add_test(tcase, a_model_that_cannot_be_read_is_sought_again_and_others_begin);
+	tcase_add_test(tcase, a_load_that_lacks_descriptors_is_tried_again_and_blocks_no_other_name);
 	tcase_add_test(tcase, a_manifest_in_another_place_goes_aside);
 	tcase_add_test(tcase, a_recovery_that_dies_begins_anew);
 	tcase_add_test(tcase, the_end_does_not_wait_for_a_recovery);

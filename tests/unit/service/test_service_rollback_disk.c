@@ -7,6 +7,7 @@
 
 #include <check.h>
 #include <errno.h>
+#include <fcntl.h>
 #include <string.h>
 
 #include "tests/run_suite.h"
@@ -91,6 +92,28 @@ START_TEST(what_is_damaged_or_gone_is_passed_over)
 	ck_assert_uint_eq(fill_count, 2);
 	ck_assert_uint_eq(counters()->checkpoints_bad, _i == 0 ? 1 : 0);
 	train(4, 6, 0);
+}
+END_TEST
+
+START_TEST(a_checkpoint_under_the_name_of_another_is_quarantined)
+{
+	char from[GENERATION_NAME_BYTES], to[GENERATION_NAME_BYTES];
+	uint64_t number;
+	int directory;
+
+	train(1, 9, 3);
+	train(10, 15, 0);
+	directory = disk_calls.open("/state/checkpoints/net", O_RDONLY | O_DIRECTORY);
+	generation_name_write(&(struct generation_name){6, 6}, from);
+	generation_name_write(&(struct generation_name){7, 7}, to);
+	ck_assert_int_eq(disk_calls.renameat(directory, from, directory, to), 0);
+	disk_calls.close(directory);
+	number = rollback(7);
+	disk_do();
+	ck_assert_int_eq(host.files[0]->kind, JOB_QUARANTINE);
+	disk_settle();
+	(void)expect_back(number, 3, "disk");
+	ck_assert_uint_eq(counters()->checkpoints_bad, 1);
 }
 END_TEST
 
@@ -446,6 +469,7 @@ int main(void)
 	tcase_add_test(tcase, the_newer_of_memory_and_disk_is_taken);
 	tcase_add_test(tcase, training_waits_while_it_is_read_and_readers_do_not);
 	tcase_add_loop_test(tcase, what_is_damaged_or_gone_is_passed_over, 0, 2);
+	tcase_add_test(tcase, a_checkpoint_under_the_name_of_another_is_quarantined);
 	tcase_add_loop_test(tcase, norms_are_guarded_from_the_version_on_that_is_gone_back_to, 0, 2);
 	tcase_add_test(tcase, when_no_checkpoint_is_left_a_rollback_changes_nothing);
 	tcase_add_test(tcase, a_rollback_is_refused_when_the_disk_cannot_be_read);

@@ -7,7 +7,6 @@
 
 #include <errno.h>
 #include <inttypes.h>
-#include <stdlib.h>
 #include <string.h>
 
 static struct slot_notes *notes_at(const struct slot_header *slot, uint64_t offset)

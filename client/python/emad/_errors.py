@@ -110,7 +110,7 @@ class RevokedError(Error):
 
 
 class ForkedError(Error, RuntimeError):
-    """The handle belongs to the parent process; open a new Client in the child."""
+    """A forked child cannot use emad once its parent has: start it with multiprocessing's "spawn" or "forkserver"."""
 
     code, name = -10015, "forked"
 

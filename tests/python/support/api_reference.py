@@ -4,6 +4,7 @@ import importlib
 import inspect
 import re
 import sys
+import textwrap
 import types
 from pathlib import Path
 
@@ -13,7 +14,11 @@ INTRODUCTION = """# Python API reference
 Generated from the docstrings by `make api-reference`. Start with the [quickstart](quickstart.md).
 """
 # The callbacks' base classes. The reference lists only what emad defines, so it needs neither framework.
-FRAMEWORKS = {"lightning.pytorch": "Callback", "transformers": "TrainerCallback", "transformers.trainer_utils": "get_last_checkpoint"}
+FRAMEWORKS = {
+    "lightning.pytorch": ["Callback"], "transformers": ["Trainer", "TrainerCallback"], "transformers.integrations": ["rewrite_logs"],
+    "transformers.trainer_utils": ["get_last_checkpoint"],
+}  # fmt: skip
+OPTIONS = "Keyword options"
 WIDTH = 120
 
 
@@ -38,6 +43,12 @@ def members_of(cls):
     return dict(sorted(found.items()))
 
 
+def function_arguments(function):
+    """The arguments that a constructor names itself, without the keyword options that its signature lists."""
+    code = inspect.unwrap(function).__code__
+    return code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
+
+
 def signature_of(name, thing):
     """Without annotations, whose text depends on the versions of Python and PyTorch."""
     function = thing.__init__ if inspect.isclass(thing) else thing
@@ -45,6 +56,8 @@ def signature_of(name, thing):
         return ""
     signature = inspect.signature(function)
     parameters = [p.replace(annotation=p.empty) for p in signature.parameters.values() if p.name not in ("self", "cls") and p.name[0] != "_"]
+    if shared_options() in (thing.__doc__ or ""):
+        parameters = [p for p in parameters if p.kind is not p.KEYWORD_ONLY or p.name in function_arguments(function)]
     text = str(signature.replace(parameters=parameters, return_annotation=signature.empty))
     lines = [""]
     for part in (name + re.sub(r"<[^<>]* at 0x\w+>", "...", text)).split(", "):
@@ -55,15 +68,26 @@ def signature_of(name, thing):
     return "\n".join(lines)[:-2]
 
 
-def entry(level, path, thing):
+def shared_options():
+    """The section that each class has in its docstring, for help()."""
+    from emad._ema.options import Options
+
+    return textwrap.dedent(Options.__doc__.partition("\n\n")[2]).strip()
+
+
+def entry(level, path, thing, first):
+    if first != path and level == 4:
+        return f"{'#' * level} {path}\n\nAs [{first.split('.', 1)[1].removeprefix('torch.')}](#{first.replace('.', '').lower()}).\n"
     thing = getattr(thing, "__func__", thing)
     parts = [] if isinstance(thing, property) else [signature_of(path.rpartition(".")[2], thing)]
     if inspect.isclass(thing) and issubclass(thing, BaseException):
         parts = [f"Derives from {', '.join(base.__name__ for base in thing.__bases__)}."]
-    parts.append(inspect.cleandoc(thing.__doc__ or ""))
+    own, has_options, _ = inspect.cleandoc(thing.__doc__ or "").partition(shared_options())
+    parts.append(own.strip())
     body = "\n\n".join(filter(None, parts))
+    link = f"\nIt also takes the [keyword options](#{OPTIONS.lower().replace(' ', '-')}).\n" if has_options else ""
     # Docstrings are plain text with indented sections, which Markdown would reflow.
-    return f"{'#' * level} {path}\n" + (f"\n```\n{body}\n```\n" if body else "")
+    return f"{'#' * level} {path}\n" + (f"\n```\n{body}\n```\n" if body else "") + link
 
 
 def entries():
@@ -83,12 +107,14 @@ def is_exception(thing):
 
 def main():
     sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "client/python"))
-    for name, attribute in FRAMEWORKS.items():
+    for name, attributes in FRAMEWORKS.items():
         sys.modules[name] = types.ModuleType(name)
-        setattr(sys.modules[name], attribute, type(attribute, (), {}))
-    found = list(entries())
+        vars(sys.modules[name]).update({attribute: type(attribute, (), {}) for attribute in attributes}, __version__="999")
+    first = {}  # the entry that describes each method which several classes share
+    found = [entry(level, path, thing, first.setdefault(id(thing), path)) for level, path, thing in list(entries())]
+    found.insert(1, f"### {OPTIONS}\n\nAll classes of `emad.torch` and both callbacks take these.\n\n```\n{shared_options()}\n```\n")
     contents = [f"- [{module}](#{module.replace('.', '')})" for module in MODULES]
-    print("\n".join([INTRODUCTION, *contents, "", *(entry(*each) for each in found)]), end="")
+    print("\n".join([INTRODUCTION, *contents, "", *found]), end="")
 
 
 if __name__ == "__main__":

@@ -17,8 +17,8 @@ RUN_BY = {
         "tests/systemd/guide.py": ["A system daemon for all users"],
         "tests/python/docs/test_pages.py": ["The per-user daemon"],
     },
-    "client/docs/quickstart.md": {"tests/python/docs/test_pages.py": ["Train", "Validate and export"]},
-    "client/docs/resume.md": {"tests/python/docs/test_pages.py": ["From your checkpoint"]},
+    "client/docs/quickstart.md": {"tests/python/docs/test_pages.py": ["Train", "Validate and export", "What stays on disk"]},
+    "client/docs/resume.md": {"tests/python/docs/test_pages.py": ["From your checkpoint", "With torch.distributed.checkpoint"]},
     "client/docs/gpu.md": {"tests/python/docs/test_pages.py": ["Asynchronous copies"]},
     "client/docs/profiles.md": {
         "tests/python/docs/test_pages.py": ["Several EMAs of one model"],
@@ -40,13 +40,14 @@ RUN_BY = {
         "tests/python/integrations/test_framework_pages.py": ["Lightning", "Hugging Face Trainer", "Accelerate", "LoRA"],
         "tests/python/integrations/test_own_tests.py": ["timm"],
     },
-    "client/docs/migrating.md": {"tests/python/docs/test_pages.py": ["Import an existing EMA"]},
+    "client/docs/migrating.md": {"tests/python/docs/test_pages.py": ["From a hand-written EMA", "Import an existing EMA"]},
     "client/docs/serving.md": {
         "tests/python/files/test_hugging_face.py": ["On the same node", "On other nodes", "From a training script"],
     },
     "client/docs/api.md": {},
     "client/docs/environment.md": {},
     "client/docs/performance.md": {},
+    "client/docs/terms.md": {},
     "client/docs/troubleshooting.md": {},
     "systemd/README.md": {
         "tests/systemd/guide.py": ["Settings", "For yourself, without root", "Remove it", "Run without systemd"],
@@ -63,11 +64,11 @@ COMMANDS_OF_TESTS = ("tests/README.md", "tests/bench/RESULTS.md")
 
 
 def headings_with_examples(page):
-    """Examples name their language, drawings have none."""
+    """Examples name their language, drawings have none, and what a program prints is "output"."""
     heading, is_inside = "", False
     for line in (ROOT / page).read_text().splitlines():
         fence = re.match(r" *```(\w*)", line)
-        if fence and not is_inside and fence[1]:
+        if fence and not is_inside and fence[1] not in ("", "output"):
             yield heading
         if fence:
             is_inside = not is_inside

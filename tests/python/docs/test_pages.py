@@ -6,10 +6,11 @@ import shutil
 import subprocess
 
 import emad
+import emad.torch
 import pytest
 import torch
 from conftest import PACKAGE, ROOT, DaemonProcess
-from pages import YOURS, examples, program
+from pages import YOURS, examples, missing_output, program
 from ports import free_port
 from test_nodes import SHAPE, nodes, push_all, together, trainers_of  # noqa: F401
 from test_own_daemon import home  # noqa: F401
@@ -51,8 +52,36 @@ def test_the_examples_run_as_typed(home, emactl, tmp_path, page, heading, before
     text = program(before, examples(page, heading))
     if "-m emad.migrate" in text:
         pytest.importorskip("safetensors", reason="emad[migrate] brings it along")
+    if "get_state_dict" in text and torch.__version__ < "2.3":
+        pytest.skip("this PyTorch has no get_state_dict")
     done = subprocess.run([warm_python(), "-c", text], env=home, cwd=tmp_path, check=False, capture_output=True, text=True)
     assert done.returncode == 0 and "Warning" not in done.stderr, done.stdout + done.stderr
+    assert missing_output(page, heading, done.stdout) == [], done.stdout
+
+
+def test_a_hand_written_ema_and_its_replacement_resume_from_each_other(daemon, tmp_path, monkeypatch, capsys):
+    before, after, sampling = (text for _, text in examples("client/docs/migrating.md", "## From a hand-written EMA"))
+    monkeypatch.setenv("EMAD_SOCKET", daemon.url)
+    results = []
+    for index, jobs in enumerate([(before, before), (before, after), (after, before), (after, after)]):
+        (tmp_path / str(index)).mkdir()
+        monkeypatch.chdir(tmp_path / str(index))
+        for script in (*jobs, sampling):
+            names = {}
+            exec(FIRST.partition("ema = ")[0] + "loader = loader[:50]\n" + script.replace("run42/net", f"by-hand/{index}"), names)  # noqa: S102
+            getattr(names.get("ema"), "close", lambda: None)()
+        results.append(names["model"].weight.tolist())
+    assert results == results[:1] * 4
+    assert missing_output("client/docs/migrating.md", "## From a hand-written EMA", capsys.readouterr().out) == []
+
+
+def test_the_table_of_decays_has_the_lengths_that_the_schedule_gives(client):
+    text = (ROOT / "client/docs/quickstart.md").read_text().replace(",", "")
+    rows = [map(float, row) for row in re.findall(r"(?m)^\| (\d+)[a-z ]* \| ([\d.]+) \| (\d+) \| (\d+) \|$", text)]
+    assert len(rows) == 5
+    for updates, decay, tau, length in rows:
+        with emad.torch.ModelEMA(torch.nn.Linear(1, 1), decay, tau=tau, client=client) as ema:
+            assert length == pytest.approx(1 / (1 - ema.decay(updates)), rel=0.03) and length == pytest.approx(updates / 10, rel=0.1)
 
 
 def test_a_sharded_model_is_read_and_pushed_in_parts(one_process, client):

@@ -48,11 +48,13 @@ def test_a_library_s_own_tests_pass_but_for_known_differences(client: Any, daemo
 
 
 TIMM = """
-import in_its_place, torch
+import argparse, in_its_place, torch
 in_its_place.timm()  # lets timm be imported here
+import timm.task
+timm.task.task.ModelEmaV3 = None
+model, args = torch.nn.Linear(2, 2), argparse.Namespace(model_ema_decay=0.9, model_ema_warmup=False)
+task, optimizer = timm.task.ClassificationTask(model), torch.optim.SGD(model.parameters(), 0.1)
 {}
-task = timm.task.ClassificationTask(torch.nn.Linear(2, 2))
-task.setup_ema(decay=0.9)
 task.update_ema()
 """
 

@@ -27,6 +27,7 @@ SHELL = """
 import signal, subprocess, warnings
 
 warnings.filterwarnings("ignore", "emad: .* slows the training down")  # depends on how busy the machine is
+warnings.filterwarnings("ignore", "torch.distributed is (disabled|unavailable)")  # a distributed checkpoint of one process
 
 def sh(text):
     lines = text.splitlines()
@@ -41,6 +42,20 @@ def sh(text):
 
 def examples(page, heading=None):
     """Language and text of each example, of one section or of all."""
+    return [block for block in blocks_of(page, heading) if block[0] != "output"]
+
+
+def missing_output(page, heading, printed):
+    """The lines that a page shows as output, and that were not printed. Fractions may differ between processors."""
+
+    def shape(line):
+        return re.sub(r"\d+\.\d+(e-?\d+)?", "F", " ".join(line.split()))
+
+    shown = [line for language, text in blocks_of(page, heading) if language == "output" for line in text.splitlines()]
+    return [line for line in shown if shape(line) not in map(shape, printed.splitlines())]
+
+
+def blocks_of(page, heading):
     text = (ROOT / page).read_text()
     if heading is not None:
         level = heading.partition(" ")[0]

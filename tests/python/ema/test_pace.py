@@ -31,6 +31,12 @@ def first_finding(step, every, cost_of, steps=20_000):
     return None
 
 
+def test_brief_waits_of_a_small_model_must_add_up_first():
+    waiting = Cost(queue=0.003, work=0.0004)
+    assert first_finding(0.002, 1, lambda _: waiting, steps=4000) is None
+    assert first_finding(0.002, 1, lambda _: waiting) is not None
+
+
 @pytest.mark.parametrize(("cost", "warns"), [(Cost(queue=0.005), False), (Cost(queue=0.006), True), (Cost(0.002, 0.002, 0.002), True)])
 def test_the_warning_comes_above_five_percent(cost, warns):
     found = first_finding(0.1, 1, lambda _: cost, steps=200)

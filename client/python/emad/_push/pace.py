@@ -17,6 +17,10 @@ _MARGIN = 1.25  # of the time between snapshots, over what the copy and the daem
 # A window ends when it has both. The warning takes several slow ones in a row, so that one checkpoint or one pause does not bring it.
 _WINDOW_SECONDS, _WINDOW_SNAPSHOTS, _SLOW_WINDOWS = 1.0, 10, 3
 
+# A small model's updates wait some milliseconds whenever the host has no processor free for the daemon. That is worth a warning only once
+# it has added up, or if the training does little else.
+_SMALL_STEP_SECONDS, _SMALL_WORK_SECONDS, _SMALL_SHARE_MAX, _SMALL_LOST_SECONDS = 0.05, 0.001, 0.8, 30.0
+
 TRIAL_UPDATES = 24
 """every="auto" is chosen with this update of a process."""
 _WARMUP_UPDATES = 4  # the first ones allocate and pin memory
@@ -73,6 +77,7 @@ class Pace:
 
     def __init__(self) -> None:
         self._slow_windows = -1  # the first window does not count
+        self._lost = 0.0  # in all slow windows
         self._open(None)
 
     def _open(self, now: float | None) -> None:
@@ -89,9 +94,13 @@ class Pace:
         if now - self._began < _WINDOW_SECONDS or self._snapshots < _WINDOW_SNAPSHOTS:
             return None
         found = judge((now - self._began - sum(self._cost)) / self._steps, self._cost.over(self._snapshots), every)
+        self._lost += sum(self._cost) if found else 0.0
         self._open(now)
         self._slow_windows = self._slow_windows + 1 if found else 0
-        return found if self._slow_windows >= _SLOW_WINDOWS else None
+        if found is None or self._slow_windows < _SLOW_WINDOWS:
+            return None
+        is_small = found.step_seconds < _SMALL_STEP_SECONDS and found.cost.copy + found.cost.work < _SMALL_WORK_SECONDS
+        return None if is_small and found.share < _SMALL_SHARE_MAX and self._lost < _SMALL_LOST_SECONDS else found
 
 
 class Trial:

@@ -52,6 +52,15 @@ static void model_members(bool *whole, const struct model *model, json_t *row)
 	report_put(whole, row, "refused", report_number(refused));
 }
 
+/* One score is enough for a row, and keeps the list of thousands of models short. */
+static json_t *first_best(const struct model *model)
+{
+	struct score best[SCORE_NAME_COUNT_MAX];
+
+	return scores_list_best(model->facts.scores, best) > 0 ? report_best(best->name, best->value, best->step)
+							       : json_null();
+}
+
 char *report_list(struct service *service)
 {
 	bool is_whole = true, *whole = &is_whole;
@@ -67,6 +76,7 @@ char *report_list(struct service *service)
 				report_append(whole, without, json_string(model->geometry->profiles[p].name));
 		}
 		model_members(whole, model, row);
+		report_put(whole, row, "best", first_best(model));
 		report_put(whole, row, "state", json_string("memory"));
 		report_put(whole, row, "error", json_null());
 		report_disk_members(whole, service, model->name, row);

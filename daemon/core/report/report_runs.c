@@ -166,6 +166,11 @@ bool report_has_archived_runs(const struct service *service, const char *name)
 
 /* ---- list -------------------------------------------------------------------------------------------------------- */
 
+json_t *report_best(const char *name, double value, uint64_t step)
+{
+	return json_pack("{s:s, s:o, s:o}", "name", name, "value", report_real(value), "step", report_number(step));
+}
+
 void report_disk_members(bool *whole, const struct service *service, const char *name, json_t *row)
 {
 	const bool keeps = checkpoint_possible(service);
@@ -213,6 +218,9 @@ static json_t *stored_row(bool *whole, const struct service *service, const char
 	report_put(whole, row, "last_update_us", is_known ? report_number(stored->published_us) : json_null());
 	for (size_t i = 0; i < sizeof nothing / sizeof nothing[0]; i++)
 		report_put(whole, row, nothing[i], report_number(0));
+	report_put(whole, row, "best",
+		   stored->best_count > 0 ? report_best(stored->best->name, stored->best->value, stored->best->step)
+					  : json_null());
 	report_put(whole, row, "profiles", profiles);
 	report_put(whole, row, "profiles_without_version", json_array());
 	report_disk_members(whole, service, name, row);

@@ -17,3 +17,6 @@ void report_disk_members(bool *whole, const struct service *service, const char 
 
 /* The whole answer to `list`, from a JSON array of the models in memory. NULL: out of memory. */
 char *report_list_join(struct service *service, const char *resident_rows);
+
+/* The member "best" of a row of `list`. */
+json_t *report_best(const char *name, double value, uint64_t step);

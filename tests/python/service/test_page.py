@@ -222,3 +222,24 @@ def test_colours_can_be_told_from_their_ground(web):
                 assert contrast(theme[ink], theme[ground]) >= 4.5, (ink, ground)
         for line in range(6):
             assert contrast(theme[f"s{line}"], theme["card"]) >= 3
+
+
+@pytest.mark.long
+def test_the_page_opens_on_the_newest_active_run_and_loads_no_other(served, web, run, tmp_path):
+    tensors = {"weight": numpy.ones(10, "float32")}
+    with emad.Client(served.url) as client, client.trainer("a-ended", tensors) as trainer:
+        trainer.push(1, tensors, wait=True)
+        with client.view("a-ended") as view:
+            view.score(accuracy=0.625)
+    served.kill()
+    served.start()
+    with emad.Client(served.url) as client, client.trainer("b-older", tensors) as older, client.trainer("c-newer", tensors) as newer:
+        for trainer in (older, newer):
+            trainer.push(1, tensors, wait=True)
+        page, console = browse(web, tmp_path)
+        states = {row["model"]: row["state"] for row in client.list()["models"]}
+        assert re.search(rf"^models +{len(states)}$", run("status", url=served.url).stdout, re.MULTILINE)
+    assert not console and states["a-ended"] == "disk"
+    assert re.search(r'id="h-one"[^>]*>c-newer<', page) and re.search(rf'id="t-models"[^>]*>{len(states)}, 2 active<', page)
+    table = page.split('id="models"', 1)[1]
+    assert table.index("c-newer") < table.index("a-ended") < table.index("accuracy 0.625")

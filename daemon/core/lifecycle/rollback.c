@@ -30,21 +30,22 @@ static void end(struct service *service, struct model *model)
 	service_mark_changed(service, model);
 }
 
+/* Whether a rollback has begun, and neither the host nor the workers are busy with it. Only then may it end. */
+static bool is_at_rest(const struct rollback *rollback)
+{
+	return rollback->state == ROLLBACK_SOUGHT || rollback->state == ROLLBACK_FILLED ||
+	       rollback->state == ROLLBACK_FAILED;
+}
+
 void rollback_sweep(struct service *service, struct model *model)
 {
-	const struct rollback *rollback = &model->rollback;
-
-	if (rollback->state == ROLLBACK_IDLE || rollback->state == ROLLBACK_SEEKING ||
-	    rollback->state == ROLLBACK_FILLING || rollback->state == ROLLBACK_COPYING ||
-	    rollback->state == ROLLBACK_MAKING)
-		return;
-	if (!service_awaited(service, rollback->asker))
+	if (is_at_rest(&model->rollback) && !service_awaited(service, model->rollback.asker))
 		end(service, model);
 }
 
 void rollback_drop(struct service *service, struct model *model, uint64_t asker)
 {
-	if (model->rollback.state != ROLLBACK_IDLE && model->rollback.asker == asker)
+	if (is_at_rest(&model->rollback) && model->rollback.asker == asker)
 		end(service, model);
 }
 

@@ -200,6 +200,8 @@ if __name__ == "__main__":
                 "daemon/core/model/low.c": "void low(void)\n{\n\thigh();\n}\n",
                 "daemon/core/requests/high.c": "void high(void)\n{\n}\n",
             },
+            {"daemon/core/model/planted.c": "void low(void)\n{\n\tstore_submit();\n}\n"},
+            {"daemon/core/catalog/planted.c": "void low(void)\n{\n\tstore_submit();\n}\n"},
             {"daemon/core/elsewhere/planted.c": "void planted(void)\n{\n}\n"},
         ),
         lint.Rule("includes", check_includes, {"daemon/core/model/planted.h": '#include "daemon/core/requests/call.h"\n'}),

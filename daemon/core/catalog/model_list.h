@@ -19,6 +19,8 @@ void service_unlink(struct service *service, struct model *model);
 /* Takes a model out of the service; it is destroyed before the entry point returns, or when no job pins it any more. */
 void service_remove(struct service *service, struct model *model);
 
-/* Unloads the versions and archived runs of a base name whose names mean something else by now. Readers keep their
- * views. */
+/*
+ * Unloads the versions and archived runs of a base name whose names mean something else by now. Readers keep their
+ * views.
+ */
 void service_unload_stale(struct service *service, const char *base);

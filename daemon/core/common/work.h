@@ -11,8 +11,10 @@
 struct work {
 	TAILQ_ENTRY(work) link;
 	void (*run)(void *context, struct work *work); /* on a thread of the queue */
-	/* Called by work_queue_poll after the run. NULL: the queue forgets the work, which `run` may free or submit
-	 * again. */
+	/*
+	 * Called by work_queue_poll after the run. NULL: the queue forgets the work, which `run` may free or submit
+	 * again.
+	 */
 	void (*done)(void *context, struct work *work);
 	void (*drop)(void *context,
 		     struct work *work); /* frees work that a stopped queue still has, on any thread; or NULL */

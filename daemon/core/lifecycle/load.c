@@ -27,8 +27,10 @@ static bool is_lack_of_room(enum load_error error)
 	return error == LOAD_NO_ROOM || error == LOAD_NO_MEMORY;
 }
 
-/* Notes why a checkpoint that is not damaged stays on disk. If several do, the newest one's reason counts. Returns a
- * shortage, or 0. */
+/*
+ * Notes why a checkpoint that is not damaged stays on disk. If several do, the newest one's reason counts. Returns a
+ * shortage, or 0.
+ */
 static int fail(struct service *service, struct load *load, enum load_error error, int code, const char *why)
 {
 	const struct generation *manifest = &load->reading.manifest;
@@ -106,8 +108,10 @@ static int model_make(struct service *service, struct load *load, struct reason 
 	return 0;
 }
 
-/* Compares the checkpoint with a model of its name that outlived its daemon in memory, or began before it could be
- * read. */
+/*
+ * Compares the checkpoint with a model of its name that outlived its daemon in memory, or began before it could be
+ * read.
+ */
 static void resident_compare(struct service *service, struct load *load, struct model *model)
 {
 	const struct generation *manifest = &load->reading.manifest;
@@ -123,8 +127,10 @@ static void resident_compare(struct service *service, struct load *load, struct 
 	}
 }
 
-/* Turns an archived run into a model under its read-only name, which lists do not show. False: another run has taken
- * its directory. */
+/*
+ * Turns an archived run into a model under its read-only name, which lists do not show. False: another run has taken
+ * its directory.
+ */
 static bool archived_rename(const struct service *service, struct reading *reading)
 {
 	const struct stored_directory *directory = catalog_directory(service, reading->name);
@@ -216,8 +222,10 @@ static void publish(struct service *service, const struct instant *now, struct l
 	version_notes_write(slot, model->facts.metadata, model->update.results, model->manifest->tensor_count);
 	versions_publish(&model->versions, generation->version);
 	model->segments.head->version = generation->version;
-	/* Until here there was nothing for trainers. Had this daemon died before, the next one would read the
-	 * checkpoint again. */
+	/*
+	 * Until here there was nothing for trainers. Had this daemon died before, the next one would read the
+	 * checkpoint again.
+	 */
 	model_set_state(model, MODEL_SERVING);
 	service_mark_changed(service, model);
 	saved_state_note(model);

@@ -151,8 +151,10 @@ void loader_memory_made(struct service *service, const struct instant *now, cons
 
 /* ---- the scan ---------------------------------------------------------------------------------------------------- */
 
-/* Queues the models in memory, whose checkpoints may be of other runs, and logs how many more models there are.
- * -ENOMEM. */
+/*
+ * Queues the models in memory, whose checkpoints may be of other runs, and logs how many more models there are.
+ * -ENOMEM.
+ */
 static int residents_enqueue(struct service *service, const struct job_scan *scan)
 {
 	uint64_t count = 0;

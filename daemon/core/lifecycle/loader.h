@@ -51,20 +51,17 @@ struct unloaded loader_unloaded(const struct service *service, const char *name)
 /* Begins the first scan. -ENOMEM. Without a state directory there is nothing to do. */
 int loader_start(struct service *service, const struct instant *now);
 
-/* Whether the first scan is under way, or the checkpoints of the models that were adopted in memory are still being
- * read. */
+/* Whether the first scan is under way, or the checkpoints of the adopted models are still being read. */
 bool loader_is_starting(const struct service *service);
 
-/* Goes on when a model's memory is there, or cannot be had. lack: why not, or NULL. Does nothing unless the model is
- * being loaded. */
+/* Continues the load of a model, if there is one. lack: why the model's memory cannot be had; NULL: it is there. */
 void loader_memory_made(struct service *service, const struct instant *now, const struct model *model,
 			const struct reason *lack);
 
 uint64_t loader_due_ms(const struct service *service);
 void loader_tick(struct service *service, const struct instant *now);
 
-/* Whether a registration must wait for what is on disk under a name that has no model in memory. is_first: it has not
- * waited yet. */
+/* Whether a registration of a name that is not in memory must wait for the disk. is_first: it has not waited yet. */
 bool loader_waits(struct service *service, const struct instant *now, const char *name, bool is_first);
 
 /* The same for other requests: CALL_WAIT, or what loader_check returns. */

@@ -31,13 +31,17 @@ struct protocol {
 void waiting_init(struct service *service);
 void waiting_finish(struct service *service);
 
-/* Keeps a request whose handler has said CALL_WAIT. request: the header, decoded. STATUS_EBUSY at a limit,
- * STATUS_ESHUTDOWN, -ENOMEM. */
+/*
+ * Keeps a request whose handler has said CALL_WAIT. request: the header, decoded. STATUS_EBUSY at a limit,
+ * STATUS_ESHUTDOWN, -ENOMEM.
+ */
 int waiting_add(struct call *call, const struct protocol *protocol, const struct request *request,
 		const uint8_t *header, size_t header_bytes);
 
-/* Goes on with a request that its client has sent again after a progress report (interim.h). False: it is a new
- * request. */
+/*
+ * Goes on with a request that its client has sent again after a progress report (interim.h). False: it is a new
+ * request.
+ */
 bool waiting_resume(struct call *call, const uint8_t *header, size_t header_bytes);
 
 /* Handles the requests again that wait for a model; 0: for what is on disk. */
@@ -52,8 +56,10 @@ void waiting_judged(struct service *service, const struct instant *now, const st
 /* Drops the requests of a connection that has ended. */
 void waiting_gone(struct service *service, uint64_t peer);
 
-/* waiting_tick reports progress, and answers requests whose deadlines have passed; waiting_due_ms: when, UINT64_MAX for
- * never. */
+/*
+ * waiting_tick reports progress, and answers requests whose deadlines have passed; waiting_due_ms: when, UINT64_MAX
+ * for never.
+ */
 void waiting_tick(struct service *service, const struct instant *now);
 uint64_t waiting_due_ms(const struct service *service);
 

@@ -62,8 +62,7 @@ struct service {
 	struct metrics_times update_times;
 	struct unpacked *unpacked; /* owned */
 	LIST_HEAD(, model) models; /* owned; newest first */
-	LIST_HEAD(, model)
-	by_id[MODEL_TABLE_SIZE]; /* a hash table of them, with a list in each place; the catalog finds them by name */
+	LIST_HEAD(, model) by_id[MODEL_TABLE_SIZE]; /* a hash table of them; the catalog finds them by name */
 	struct peer_place peers[PEER_TABLE_SIZE]; /* by the peer's number; a peer is left out if another has its place */
 	struct model *due_first;   /* the first model in the heap of due.h */
 	uint64_t asked_model;      /* id of the model that the latest request was about */

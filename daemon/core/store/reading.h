@@ -13,8 +13,10 @@
 
 #include "daemon/core/model/on_disk.h"
 
-/* Starts at the newest checkpoint that is not later than step_max. directory: below "checkpoints"; NULL: that of the
- * name. */
+/*
+ * Starts at the newest checkpoint that is not later than step_max. directory: below "checkpoints"; NULL: that of the
+ * name.
+ */
 void reading_init(struct reading *reading, const char *name, const char *directory, uint64_t step_max);
 
 /* Reads the manifest of the next older checkpoint. model: is pinned meanwhile, and passed to `done`; or NULL. -ENOMEM.

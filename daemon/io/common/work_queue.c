@@ -46,8 +46,10 @@ static bool is_key_running(const struct work_queue *queue, const char *key)
 	return false;
 }
 
-/* The next work for a thread, or NULL. Work never overtakes earlier work of its key: that is returned instead, bulk or
- * not. */
+/*
+ * The next work for a thread, or NULL. Work never overtakes earlier work of its key: that is returned instead, bulk or
+ * not.
+ */
 static struct work *work_next(const struct work_queue *queue, bool is_helper)
 {
 	struct work *wanted, *first;
@@ -212,8 +214,10 @@ void work_queue_poll(struct work_queue *queue, void *context)
 		work = TAILQ_FIRST(&queue->finished);
 		if (work)
 			TAILQ_REMOVE(&queue->finished, work, link);
-		/* Other work may have waited for this one's key. A helper that the resident thread started would be as
-		 * nice as it. */
+		/*
+		 * Other work may have waited for this one's key. A helper that the resident thread started would be as
+		 * nice as it.
+		 */
 		if (work || queue->lacks_helper)
 			helper_start(queue);
 		pthread_mutex_unlock(&queue->lock);

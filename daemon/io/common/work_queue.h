@@ -33,8 +33,10 @@ struct work_queue_options {
 /* -ENOMEM, or why the resident thread cannot be created. */
 int work_queue_start(const struct work_queue_options *options, struct work_queue **ret_queue);
 
-/* Never blocks or fails. If no helper can be created, the work waits for a thread or the next work_queue_poll. Any
- * thread. */
+/*
+ * Never blocks or fails. If no helper can be created, the work waits for a thread or the next work_queue_poll. Any
+ * thread.
+ */
 void work_queue_submit(struct work_queue *queue, struct work *work);
 
 /* Calls `done`, with that context, for all work that has run. */

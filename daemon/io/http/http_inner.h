@@ -54,8 +54,7 @@ struct http {
 	uint32_t listener_count;
 	struct listener listeners[LISTENER_COUNT_MAX];
 	uint64_t peer_next;
-	TAILQ_HEAD(requests, http_request)
-	open; /* the loop's: those that the core has, to be answered at the end if it has not */
+	TAILQ_HEAD(requests, http_request) open; /* the loop's: those that the core has, for http_stop to answer */
 	pthread_mutex_t lock;
 	/* Guarded by the lock. */
 	bool stopping;

@@ -10,6 +10,7 @@
 #include <string.h>
 
 #include "daemon/core/common/json_text.h"
+#include "daemon/core/model/generation_members.h"
 #include "daemon/core/model/update/seen.h"
 #include "proto/util/name.h"
 
@@ -37,10 +38,13 @@ static uint64_t number_get(struct source *source, const char *name)
 	return (uint64_t)json_integer_value(value);
 }
 
-/* Reads a number that earlier emads did not write: then it is 0. */
-static uint64_t later_number_get(struct source *source, const char *name)
+static uint32_t count_get(struct source *source, const char *name)
 {
-	return json_object_get(source->object, name) ? number_get(source, name) : 0;
+	const uint64_t number = number_get(source, name);
+
+	if (number > UINT32_MAX && !source->wrong)
+		source->wrong = name;
+	return (uint32_t)number;
 }
 
 static bool boolean_get(struct source *source, const char *name)
@@ -71,6 +75,24 @@ static double real_get(struct source *source, const char *name)
 	if ((end == text || *end) && !source->wrong)
 		source->wrong = name;
 	return value;
+}
+
+/* Reads a member of *at from `source`. */
+#define MEMBER_GET(name, field, presence)                                                                              \
+	if (presence == MEMBER_REQUIRED || json_object_get(source->object, name))                                      \
+		at->field = _Generic(at->field, bool : boolean_get, double : real_get, uint32_t : count_get,           \
+		                     uint64_t : number_get)(source, name);
+#define FACT_GET(type, name) MEMBER_GET(#name, facts.name, MEMBER_UNLESS_ZERO)
+
+static void members_get(struct source *source, struct generation *at)
+{
+	GENERATION_MEMBERS(MEMBER_GET)
+	NAMED_FACTS(FACT_GET)
+}
+
+static void profile_members_get(struct source *source, struct generation_profile *at)
+{
+	PROFILE_MEMBERS(MEMBER_GET)
 }
 
 static uint64_t checksum_get(struct source *source, const char *name)
@@ -123,31 +145,19 @@ static int profile_decode(const json_t *row, struct generation_profile *at, stru
 	struct source source = { row, NULL };
 	const char *specification = string_get(&source, "specification");
 	const json_t *snapshot = member(&source, "snapshot_step");
-	uint64_t action = number_get(&source, "action");
 	int code;
 
-	at->facts = (struct slot_profile){
-		.updates = number_get(&source, "updates"),
-		.calls = number_get(&source, "calls"),
-		.fired = (uint32_t)later_number_get(&source, "fired"),
-		.decay_rest = real_get(&source, "decay_rest"),
-		.decay = real_get(&source, "decay"),
-		.action = (uint32_t)action,
-		.nonfinite = number_get(&source, "nonfinite"),
-		.drift = real_get(&source, "drift"),
-		.value_norm = real_get(&source, "value_norm"),
-	};
+	profile_members_get(&source, at);
 	at->has_snapshot = json_is_integer(snapshot);
 	at->snapshot_step = (uint64_t)json_integer_value(snapshot);
-	at->snapshot_begun = later_number_get(&source, "snapshot_begun");
 	code = copy_get(&source, "history", &at->history);
 	if (code)
 		return code;
 	code = at->history ? inner_check(at->history, HISTORY_BYTES_MAX, true, "history", reason) : 0;
 	if (code)
 		return code;
-	if (action > ACTION_ZERO || !(at->facts.decay_rest >= 0) || !(at->facts.decay_rest <= 1))
-		return corrupt(reason, action > ACTION_ZERO ? "action" : "decay_rest");
+	if (at->facts.action > ACTION_ZERO || !(at->facts.decay_rest >= 0) || !(at->facts.decay_rest <= 1))
+		return corrupt(reason, at->facts.action > ACTION_ZERO ? "action" : "decay_rest");
 	if (source.wrong)
 		return corrupt(reason, source.wrong);
 	code = profile_parse(specification, strlen(specification), &at->profile, reason);
@@ -400,31 +410,11 @@ static void lineage_get(struct source *source, struct model_facts *facts)
 static int facts_decode(struct source *source, struct generation *generation, struct reason *reason)
 {
 	const char *model = string_get(source, "model"), *guards = string_get(source, "guards");
-	uint64_t world = number_get(source, "world");
 	int code;
 
-	generation->world = (uint32_t)world;
-	generation->epoch = number_get(source, "epoch");
-	generation->version = number_get(source, "version");
-	generation->step = number_get(source, "step");
-	generation->updates = number_get(source, "updates");
-	generation->calls = number_get(source, "calls");
-	generation->published_us = number_get(source, "published_us");
-	generation->facts.has_step = boolean_get(source, "has_step");
-	generation->facts.step = number_get(source, "model_step");
+	members_get(source, generation);
 	/* A model that nobody has scored has none. */
 	generation->facts.scores = json_incref(json_object_get(source->object, "scores"));
-	generation->facts.stride = number_get(source, "stride");
-	generation->facts.managed = boolean_get(source, "managed");
-	generation->facts.average_id = later_number_get(source, "average_id");
-#define FLAG_GET boolean_get
-#define COUNT_GET (uint32_t)number_get
-#define NUMBER_GET number_get
-#define X(type, name)                                                                                                 \
-	if (json_object_get(source->object, #name))                                                                   \
-		generation->facts.name = type##_GET(source, #name);
-	NAMED_FACTS(X)
-#undef X
 	lineage_get(source, &generation->facts);
 	generation->facts.coalesces = strcmp(string_get(source, "policy"), "coalesce") == 0;
 	code = owners_get(source, generation);
@@ -437,7 +427,7 @@ static int facts_decode(struct source *source, struct generation *generation, st
 	if (model_name_check(model, strlen(model), NULL) != 0)
 		return corrupt(reason, "model");
 	strcpy(generation->model, model);
-	if (world < 1 || world > WORLD_MAX)
+	if (generation->world < 1 || generation->world > WORLD_MAX)
 		return corrupt(reason, "world");
 	if (generation->facts.stride == 0)
 		return corrupt(reason, "stride");

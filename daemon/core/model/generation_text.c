@@ -9,6 +9,7 @@
 #include <string.h>
 
 #include "daemon/core/common/json_text.h"
+#include "daemon/core/model/generation_members.h"
 #include "daemon/core/model/update/seen.h"
 
 static json_t *number(uint64_t value)
@@ -28,6 +29,23 @@ static void put(bool *whole, json_t *object, const char *name, json_t *value)
 {
 	if (json_object_set_new(object, name, value) != 0)
 		*whole = false;
+}
+
+static json_t *boolean(bool value)
+{
+	return json_boolean(value);
+}
+
+/* Writes a member of *at into `object`. */
+#define MEMBER_PUT(name, field, presence)                                                                              \
+	if (presence != MEMBER_UNLESS_ZERO || at->field != 0)                                                          \
+		put(whole, object, name, _Generic(at->field, bool : boolean, double : real, default : number)(at->field));
+#define FACT_PUT(type, name) MEMBER_PUT(#name, facts.name, MEMBER_UNLESS_ZERO)
+
+static void members_put(bool *whole, json_t *object, const struct generation *at)
+{
+	GENERATION_MEMBERS(MEMBER_PUT)
+	NAMED_FACTS(FACT_PUT)
 }
 
 /* The uid, the token's name, or null. */
@@ -90,26 +108,15 @@ static void lineage_put(bool *whole, json_t *root, const struct lineage *lineage
 
 static json_t *profile_row(bool *whole, const struct generation_profile *at)
 {
-	const struct slot_profile *facts = &at->facts;
 	char specification[PROFILE_BYTES_MAX + 1] = "";
-	json_t *row = json_object();
+	json_t *object = json_object();
 
 	(void)profile_format(&at->profile, specification, sizeof specification);
-	put(whole, row, "specification", json_string(specification));
-	put(whole, row, "updates", number(facts->updates));
-	put(whole, row, "calls", number(facts->calls));
-	put(whole, row, "fired", number(facts->fired));
-	put(whole, row, "decay_rest", real(facts->decay_rest));
-	put(whole, row, "decay", real(facts->decay));
-	put(whole, row, "action", number(facts->action));
-	put(whole, row, "nonfinite", number(facts->nonfinite));
-	put(whole, row, "drift", real(facts->drift));
-	put(whole, row, "value_norm", real(facts->value_norm));
-	put(whole, row, "history", at->history ? json_string(at->history) : json_null());
-	put(whole, row, "snapshot_step", at->has_snapshot ? number(at->snapshot_step) : json_null());
-	if (at->snapshot_begun > 0)
-		put(whole, row, "snapshot_begun", number(at->snapshot_begun));
-	return row;
+	put(whole, object, "specification", json_string(specification));
+	PROFILE_MEMBERS(MEMBER_PUT)
+	put(whole, object, "history", at->history ? json_string(at->history) : json_null());
+	put(whole, object, "snapshot_step", at->has_snapshot ? number(at->snapshot_step) : json_null());
+	return object;
 }
 
 static void next_profiles_put(bool *whole, json_t *root, const struct generation *generation)
@@ -145,31 +152,12 @@ char *generation_facts_encode(const struct generation *generation)
 	put(whole, root, "format", number(GENERATION_FORMAT));
 	put(whole, root, "agent", json_string(generation->agent));
 	put(whole, root, "model", json_string(generation->model));
-	put(whole, root, "world", number(generation->world));
-	put(whole, root, "epoch", number(generation->epoch));
+	members_put(whole, root, generation);
 	put(whole, root, "slots", number(generation->slot_count));
 	put(whole, root, "stages", number(generation->stage_count));
-	put(whole, root, "version", number(generation->version));
-	put(whole, root, "step", number(generation->step));
-	put(whole, root, "updates", number(generation->updates));
-	put(whole, root, "calls", number(generation->calls));
-	put(whole, root, "published_us", number(generation->published_us));
-	put(whole, root, "has_step", json_boolean(generation->facts.has_step));
-	put(whole, root, "model_step", number(generation->facts.step));
 	lineage_put(whole, root, &generation->facts.lineage);
-	put(whole, root, "stride", number(generation->facts.stride));
 	put(whole, root, "policy", json_string(generation->facts.coalesces ? "coalesce" : "block"));
-	put(whole, root, "managed", json_boolean(generation->facts.managed));
 	owners_put(whole, root, generation);
-	put(whole, root, "average_id", number(generation->facts.average_id));
-#define FLAG_PUT json_boolean
-#define COUNT_PUT number
-#define NUMBER_PUT number
-#define X(type, name)                                                                                                 \
-	if (generation->facts.name)                                                                                   \
-		put(whole, root, #name, type##_PUT(generation->facts.name));
-	NAMED_FACTS(X)
-#undef X
 	put(whole, root, "guards", json_string(guards));
 	put(whole, root, "attributes", json_string(generation->facts.attributes));
 	put(whole, root, "metadata", generation->facts.metadata ? json_string(generation->facts.metadata) : json_null());

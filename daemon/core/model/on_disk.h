@@ -97,7 +97,7 @@ struct checkpoint {
 	uint32_t failure_count; /* since a checkpoint was written */
 	uint64_t retry_ms;
 	struct reason error;       /* why the latest checkpoint failed; "": it was written */
-	uint64_t warning_checksum; /* of the last warning about a checkpoint that was written: it is not logged again */
+	uint64_t warning_checksum; /* for store_warning_is_new */
 };
 
 /* ---- snapshot= files: daemon/core/store/snapshots.h --------------------------------------------------------------- */
@@ -109,6 +109,7 @@ struct snapshot_profile {
 	uint64_t step;       /* of the newest file */
 	uint64_t begun_step; /* without has_step: its files begin here or later, if a crash has left any; 0: there are none */
 	struct reason error; /* why the latest file was given up; "": it was written */
+	uint64_t warning_checksum; /* for store_warning_is_new */
 };
 
 /* A version that waits until the one before is on disk. */

@@ -215,8 +215,7 @@ static void succeeded(struct service *service, const struct instant *now, struct
 	struct checkpoint *checkpoint = &model->checkpoint;
 	const bool was_former = checkpoint->state == CHECKPOINT_WRITING_FORMER;
 	const char *warning = job->reason.text;
-	const uint64_t warning_checksum = layout_checksum(warning, strlen(warning));
-	const bool warns = warning[0] && warning_checksum != checkpoint->warning_checksum;
+	const bool warns = store_warning_is_new(&job->reason, &checkpoint->warning_checksum);
 
 	if (!was_former)
 		answer(checkpoint, job->save.answers, 0);
@@ -224,8 +223,6 @@ static void succeeded(struct service *service, const struct instant *now, struct
 	save_record(checkpoint, now, &job->save);
 	checkpoint->failure_count = 0;
 	checkpoint->error.text[0] = '\0';
-	if (warns)
-		checkpoint->warning_checksum = warning_checksum;
 	saved_state_note(model);
 	load_note_forget(service, model->name);
 	service->counters.checkpoints_written++;

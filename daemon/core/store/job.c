@@ -126,6 +126,16 @@ const char *store_job_message(const struct store_job *job)
 	return job->reason.text[0] ? job->reason.text : status_text(job->status);
 }
 
+bool store_warning_is_new(const struct reason *warning, uint64_t *last_checksum)
+{
+	const uint64_t checksum = layout_checksum(warning->text, strlen(warning->text));
+
+	if (!warning->text[0] || checksum == *last_checksum)
+		return false;
+	*last_checksum = checksum;
+	return true;
+}
+
 void store_log_thinned(const struct service *service, const struct store_job *job, const char *profile, const struct thinned *thinned)
 {
 	enum { STEP_COUNT_MAX = sizeof thinned->steps / sizeof thinned->steps[0] };

@@ -269,6 +269,9 @@ uint64_t store_job_bytes(const struct store_job *job);
 /* The job's message, or the text of its status. */
 const char *store_job_message(const struct store_job *job);
 
+/* Whether there is a warning, and another one than last time. A file that cannot be deleted gives every job the same one. */
+bool store_warning_is_new(const struct reason *warning, uint64_t *last_checksum);
+
 /* Logs what a job has deleted, and why. profile: of snapshot= files; NULL: they were checkpoints. */
 void store_log_thinned(const struct service *service, const struct store_job *job, const char *profile, const struct thinned *thinned);
 

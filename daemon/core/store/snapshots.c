@@ -336,7 +336,7 @@ static void item_take(struct service *service, struct model *model, uint64_t ste
 
 	if (item->status == 0) {
 		service->counters.snapshots_written++;
-		if (item->reason.text[0])
+		if (!kept ? item->reason.text[0] : store_warning_is_new(&item->reason, &kept->warning_checksum))
 			event(service, EVENT_WARNING, model, step, NULL, "%s/%s: step %" PRIu64 " is on disk, but %s",
 			      model->name, item->file.profile, step, why);
 	} else if (item->status == STATUS_ESHUTDOWN) {

@@ -1,6 +1,7 @@
 """Files that others put into the state directory are never deleted, and never keep a checkpoint from being written."""
 
 import shutil
+import subprocess
 
 import emad
 import numpy as np
@@ -85,11 +86,14 @@ def test_a_leftover_costs_one_log_line_and_goes_once_it_is_empty(process):
 @pytest.mark.parametrize("is_file", [False, True])
 def test_something_with_the_name_of_an_unfinished_checkpoint_is_not_in_the_way(process, is_file):
     train(process, [1])
-    path = process.directory / f"state/checkpoints/m/.{2:020}-{2:020}.tmp"
+    (first,) = (process.directory / "state/checkpoints/m").iterdir()
+    version = int(first.name.split("-")[1]) + 1
+    path = first.with_name(f".{2:020}-{version:020}.tmp")
     if not is_file:
         (path / "results").mkdir(parents=True)
     (path if is_file else path / "results/a").write_text("foreign")
-    train(process, [2, 3])
+    train(process, [2])
+    assert path.with_name(path.name[1:-4]).is_dir()
     assert foreign_count(process) == 1
 
 
@@ -104,3 +108,17 @@ def test_no_limit_deletes_a_copy_that_somebody_has_made(process):
         process.logged("(unnamed-age=)")
     assert process.stop() == 0
     assert [path.parts[-3] for path in files_in(process) if path.name == "manifest.json"] == ["backup"]
+
+
+@pytest.mark.parametrize("pattern", ["checkpoints/m/0*", "checkpoints/m/0*/ema.safetensors", "snapshots/m/ema/0*4.*"])
+def test_what_cannot_be_deleted_costs_one_log_line(process, pattern):
+    train(process, [1] if pattern.startswith("checkpoints") else range(1, 5))
+    (path,) = (process.directory / "state").glob(pattern)
+    if subprocess.run(["chattr", "+i", path], capture_output=True, check=False).returncode != 0:
+        pytest.skip("files cannot be made immutable here")
+    try:
+        train(process, range(5, 13))
+        assert process.stop() == 0
+    finally:
+        subprocess.run(["chattr", "-R", "-i", process.directory / "state"], capture_output=True, check=False)
+    assert process.log().count(", but ") == 1

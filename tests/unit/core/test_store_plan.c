@@ -321,6 +321,17 @@ START_TEST(a_deletion_takes_only_what_the_catalog_has_seen)
 }
 END_TEST
 
+START_TEST(a_limit_frees_the_name_first_so_that_a_marked_checkpoint_does_not_become_current)
+{
+	static const struct row row =
+		ROW("marked", delete, {0}, "rename m m%%old-9; delete m%%old-9", DIR("m", A, "1k23"));
+	struct store_job job = JOB(DELETE, .deletion.expected = disk_make(row.disk));
+
+	plan_check(&row, &job);
+	inventory_finish(&job.deletion.expected);
+}
+END_TEST
+
 /* _i: bits for the three runs that go, newest first. The last two keep one version. */
 START_TEST(a_shared_version_goes_with_the_last_run_that_keeps_it)
 {
@@ -362,6 +373,7 @@ int main(void)
 	tcase_add_loop_test(tcase, plans_as_the_table_says, 0, sizeof rows / sizeof rows[0]);
 	tcase_add_loop_test(tcase, a_deletion_takes_only_what_the_catalog_has_seen, 0, 4);
 	tcase_add_loop_test(tcase, a_shared_version_goes_with_the_last_run_that_keeps_it, 0, 8);
+	tcase_add_test(tcase, a_limit_frees_the_name_first_so_that_a_marked_checkpoint_does_not_become_current);
 	tcase_add_test(tcase, a_scan_undoes_only_an_exchange_that_has_left_its_place_empty);
 	return run_suite(suite_of(tcase));
 }

@@ -17,6 +17,7 @@ Last line: whether a snapshot differed from the weights at the time of update(),
 from __future__ import annotations
 
 import argparse
+import importlib
 import mmap
 import platform
 import sys
@@ -154,7 +155,7 @@ def wrong_count(training: Training, daemon: Daemon) -> int:
     """Of ten snapshots, with steps right after update()."""
     wrong = 0
     with emad.torch.ModelEMA(
-        training.model, schedule="constant:decay=0", optimizer=training.optimizer, name="checked", url=daemon.url
+        training.model, schedule="constant:decay=0", optimizer=training.optimizer, name="checked", url=daemon.url, resume="never"
     ) as ema:
         for _ in range(10):
             training.step()
@@ -204,25 +205,24 @@ def trainings(training: Training, seconds: float) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--device", help="the accelerator that PyTorch finds; simulated: that of the tests")
+    parser.add_argument("--device", help="the accelerator that PyTorch finds; simulated or emulated: those of the tests")
     parser.add_argument("--parameters", type=float, default=5e8)
     parser.add_argument("--batch", type=int, default=2048, help="rows, which decide how long a step takes")
     parser.add_argument("--seconds", type=float, default=10, help="for each figure")
     given = parser.parse_args()
-    if given.device == "simulated":
-        import simulated_device
-
-        simulated_device.load()
+    is_real = given.device not in ("simulated", "emulated")
+    if not is_real:
+        importlib.import_module("simulated_device" if given.device == "simulated" else "emulated_cuda").load()
     found = torch.accelerator.current_accelerator(check_available=True)
     if found is None:
         parser.error("PyTorch finds no accelerator here")
-    device = torch.device(given.device or found)
+    device = torch.device(given.device if given.device and is_real else found)
     name = getattr(getattr(torch, device.type), "get_device_name", lambda: device.type)()
     print(
         f"{name}, {platform.processor() or platform.machine()}, Linux {platform.release()}, PyTorch {torch.__version__}"
     )
-    if given.device == "simulated":
-        print("\nThis device is simulated: the figures say nothing.")
+    if not is_real:
+        print(f"\nThis device is {given.device}: the figures say nothing.")
     parameters = int(given.parameters)
     ways_to_the_host(device, parameters)
     trainings(Training(device, parameters, given.batch), given.seconds)

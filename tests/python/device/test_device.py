@@ -20,9 +20,11 @@ import devices
 import emad.torch
 from devices import (
     DEVICE,
+    KIND,
     Training,
     differences,
     load_zeros,
+    not_real,
     simulated_only,
     snapshots_of,
     wrong_tensors,
@@ -95,7 +97,7 @@ def test_little_device_memory_is_enough(device, client, name, device_buffer, kno
             assert wrong_tensors(ema, wanted) == []
 
 
-@simulated_only
+@not_real
 def test_what_is_changed_too_early_is_left_out(device, client, name):
     """Without room for a copy on the device the weights must stay until the optimizer's next step."""
     training = Training()
@@ -123,7 +125,7 @@ def locked_by_others(device):
 
 
 @pytest.mark.long
-@simulated_only
+@not_real
 def test_the_device_copies_into_the_stages_while_the_host_runs_ahead(device, client, name):
     before = locked_by_others(device)
     training = Training()
@@ -142,7 +144,7 @@ def test_the_device_copies_into_the_stages_while_the_host_runs_ahead(device, cli
     assert locked_by_others(device) == before
 
 
-@simulated_only
+@not_real
 def test_whoever_skips_never_waits(device, client, name):
     training = Training()
     with snapshots_of(training, client, name, policy="skip") as ema:
@@ -177,7 +179,7 @@ def test_an_average_may_be_let_go_of_by_the_thread_that_pushes(device, client, n
 
 
 @pytest.mark.long
-@simulated_only
+@not_real
 def test_training_survives_the_daemon(device, own_daemon, name):
     """The memory that a device copies to stays there while the daemon comes and goes."""
     before = locked_by_others(device)
@@ -210,7 +212,7 @@ def test_training_survives_the_daemon(device, own_daemon, name):
     assert locked_by_others(device) == before
 
 
-@simulated_only
+@not_real
 def test_without_page_locks_there_is_pinned_memory(device, client, name, caplog):
     training = Training()
     with device.page_locks_refused(), snapshots_of(training, client, name) as ema:
@@ -221,11 +223,11 @@ def test_without_page_locks_there_is_pinned_memory(device, client, name, caplog)
             assert device.counts().host_waits == 0
             assert wrong_tensors(ema, training.state()) == []
     assert [record.getMessage() for record in caplog.records if "does not lock" in record.getMessage()] == [
-        f"'{name}': simulated does not lock the pages of shared memory: snapshots are copied twice, by way of pinned memory"
+        f"'{name}': {DEVICE} does not lock the pages of shared memory: snapshots are copied twice, by way of pinned memory"
     ]
 
 
-@simulated_only
+@not_real
 def test_refused_page_locks_leave_no_error_behind(device):
     memory = torch.zeros(4096, dtype=torch.uint8)
     place = torch.device(DEVICE)
@@ -250,11 +252,11 @@ def test_a_daemon_on_another_host_gets_the_weights_of_a_device(device, tmp_path,
         assert wrong_tensors(ema, wanted) == []
 
 
-@simulated_only
+@not_real
 def test_weights_lie_on_several_devices_and_move(device, client, name):
     training = Training("cpu")
     with snapshots_of(training, client, name) as ema:
-        for places in (("cpu", "cpu"), ("simulated:0", "simulated:1"), ("cpu", "simulated:0"), ("cpu", "cpu")):
+        for places in (("cpu", "cpu"), (f"{DEVICE}:0", f"{DEVICE}:1"), ("cpu", f"{DEVICE}:0"), ("cpu", "cpu")):
             training.model[0].to(places[0])
             training.model[3].to(places[1])
             ema.update(training.model)
@@ -272,13 +274,13 @@ def test_shadow_params_are_where_the_parameters_are(device, client, name):
         assert {shadow.device for shadow in ema.shadow_params} == {torch.device("cpu")}
 
 
-@simulated_only
+@not_real
 def test_a_stream_is_used_with_its_device(device):
     second = torch.device(DEVICE, 1)
     for stream in (current_stream(second), new_stream(second)):
         with using(stream):
             assert torch.accelerator.current_device_index() == 1
-            assert torch.accelerator.current_stream() == stream
+            assert torch.accelerator.current_stream().stream_id == stream.stream_id
         assert torch.accelerator.current_device_index() == 0
 
 
@@ -302,7 +304,7 @@ def test_only_the_device_of_the_weights_is_used(device, client, name, is_refused
     assert device.touched_devices() == {1}
 
 
-@simulated_only
+@not_real
 def test_a_model_may_move_while_it_is_copied(device, client, name):
     """While the device copies, PyTorch gives the memory that it reads to nobody else."""
     training = Training()
@@ -311,9 +313,9 @@ def test_a_model_may_move_while_it_is_copied(device, client, name):
         training.step()
         with device.downloads_held():
             ema.update(training.model)
-            training.model.to("simulated:1")
+            training.model.to(f"{DEVICE}:1")
             ema.update(training.model)
-            overwriting = [torch.ones(size).to("simulated:0") for size in (BYTES // 4, BYTES // 4, 512, 128, 32, 4)]
+            overwriting = [torch.ones(size, device=f"{DEVICE}:0") for size in (BYTES // 4, BYTES // 4, 512, 128, 32, 4)]
         ema.flush(WAIT_SECONDS)
         with client.view(name) as view:
             for key, parameter in training.model.named_parameters():
@@ -447,15 +449,15 @@ def test_a_loaded_state_goes_on_from_the_device(device, client, name):
 
 
 @pytest.mark.long
-@simulated_only
+@not_real
 def test_the_last_update_arrives_when_the_process_ends(run_python, device, client, name):
     program = """
 import sys
-import simulated_device
-device = simulated_device.load()
+import devices
+device = devices.load()
 import torch
 import emad.torch
-model = torch.nn.Linear(3, 3).to("simulated")
+model = torch.nn.Linear(3, 3).to(devices.DEVICE)
 ema = emad.torch.ModelEMA(model, schedule="constant:decay=0", name=sys.argv[1])
 with torch.no_grad():
     model.weight.fill_(5)
@@ -497,13 +499,14 @@ ema._engine.pusher._device.drain = interrupted
 
 
 @pytest.mark.long
-@simulated_only
+@not_real
 def test_the_measurement_for_gpus_runs(device):
     program = Path(__file__).parents[2] / "bench" / "measure_gpu.py"
-    small = ["--device", "simulated", "--parameters", "1e4", "--batch", "2", "--seconds", "0.01"]
+    small = ["--device", KIND, "--parameters", "1e4", "--batch", "2", "--seconds", "0.01"]
     done = subprocess.run([warm_python(), program, *small], check=False, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     assert "Wrong snapshots: 0 of 10" in done.stdout
+    assert "checked" not in done.stdout  # no warning of that EMA
 
 
 def test_what_a_process_holds_of_a_sharded_model_is_averaged_from_the_device(device, client, name, one_process):

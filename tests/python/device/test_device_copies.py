@@ -1,5 +1,6 @@
 """The copy from an accelerator: in pieces, with little memory, and of weights that stay alive and unchanged."""
 
+import contextlib
 import gc
 import math
 import time
@@ -17,6 +18,7 @@ from devices import (
     DEVICE,
     Memory,
     Training,
+    not_real,
     simulated_only,
     snapshots_of,
     wrong_tensors,
@@ -134,25 +136,24 @@ def test_device_memory_is_bounded_with_an_optimizer_and_freed_by_close(device, c
         gc.enable()
 
 
-@simulated_only
+@not_real
 @pytest.mark.parametrize("is_refused", [False, True])
 def test_close_and_a_reload_free_pinned_memory_without_the_garbage_collector(device, client, name, is_refused):
     training = Training()
     gc.collect()
     gc.disable()
-    device.library.simulated_page_locks_refuse(is_refused)
     try:
-        before = device.page_lock_count()
-        ema = snapshots_of(training, client, name)
-        for _ in range(3):
+        with device.page_locks_refused() if is_refused else contextlib.nullcontext():
+            before = device.page_lock_count()
+            ema = snapshots_of(training, client, name)
+            for _ in range(3):
+                ema.update(training.model)
+                ema.load_state_dict(ema.state_dict())
+                assert device.page_lock_count() <= before + 1
             ema.update(training.model)
-            ema.load_state_dict(ema.state_dict())
-            assert device.page_lock_count() <= before + 1
-        ema.update(training.model)
-        ema.close()
-        assert device.page_lock_count() == before
+            ema.close()
+            assert device.page_lock_count() == before
     finally:
-        device.library.simulated_page_locks_refuse(False)
         gc.enable()
 
 
@@ -178,7 +179,7 @@ def test_memory_stays_alive_until_it_is_copied_and_no_longer(device, client, nam
             torch.accelerator.current_stream().synchronize()
             held = torch.accelerator.memory_allocated()
         assert wrong_tensors(ema, wanted) == []
-        assert DEVICE != "simulated" or torch.accelerator.memory_allocated() <= held - 1024
+        assert devices.KIND == "cuda" or torch.accelerator.memory_allocated() <= held - 1024
         del activations
 
 
@@ -205,7 +206,7 @@ def test_an_optimizer_that_emad_was_not_given_waits_for_the_copy(device, client,
         assert wrong_tensors(ema, wanted) == []
 
 
-@simulated_only
+@not_real
 def test_another_write_brings_one_warning_and_the_full_copy(device, client, name, monkeypatch):
     monkeypatch.setattr(emad._device.model, "_FULL_BYTES_MAX", 1024)
     monkeypatch.setattr(emad._device.model, "_PASSING_BYTES", 1024)

@@ -7,13 +7,13 @@ import time
 import warnings
 
 import pytest
-from conftest import ROOT, WAIT_SECONDS
+from conftest import IMPORT_PATH, WAIT_SECONDS
 
 torch = pytest.importorskip("torch")
 
 import devices
 import emad.torch
-from devices import DEVICE, simulated_only
+from devices import DEVICE, not_real
 from emad._push import pace
 from ranks import need_gloo, run_ranks
 
@@ -144,7 +144,7 @@ def test_a_state_without_metadata_from_between_two_snapshots_keeps_the_scores(de
     assert client.scores(name)["accuracy"]["best"]["step"] == 28
 
 
-@simulated_only
+@not_real
 @pytest.mark.long
 def test_a_large_model_gets_a_second_stage_only_if_one_keeps_the_device_idle(device, own_daemon, name, monkeypatch):
     monkeypatch.setattr(emad._trainer, "_TWO_STAGES_BYTES_MAX", 0)
@@ -169,24 +169,22 @@ def test_a_large_model_gets_a_second_stage_only_if_one_keeps_the_device_idle(dev
 
 ON_RANKS = """
 import sys
-sys.path.insert(0, sys.argv[3])
-import simulated_device
-simulated_device.load()
+sys.path[:0] = sys.argv[3].split(":")
+import devices
 import torch
 import torch.distributed as dist
 import emad.torch
 from emad._push import pace
 
-dist.init_process_group("gloo")
+devices.join_ranks(devices.DEVICE)
 rank, is_sharded = dist.get_rank(), sys.argv[2] == "stages"
 if rank == int(is_sharded):  # of DDP's replicas only rank 0 takes snapshots
     pace.Trial.finding = lambda _: pace.Slowness(0.1, pace.Cost(queue=0.1), 0.5, 3)
 else:
     pace.Trial.finding = lambda _: None
-model = torch.nn.ModuleDict({str(rank * is_sharded): torch.nn.Linear(4, 4)})
+model = torch.nn.ModuleDict({str(rank * is_sharded): torch.nn.Linear(4, 4)}).to(devices.DEVICE)
 if not is_sharded:
     model = torch.nn.parallel.DistributedDataParallel(model)
-model.to("simulated")  # gloo cannot broadcast from there
 with emad.torch.ModelEMA(model, name=sys.argv[1], group=dist.group.WORLD if is_sharded else None, timeout=240) as ema:
     for _ in range(32):
         ema.update(model)
@@ -197,9 +195,8 @@ dist.destroy_process_group()
 """
 
 
-@simulated_only
 @need_gloo
 @pytest.mark.long
 @pytest.mark.parametrize("layout", ["replicas", "stages"])
 def test_all_ranks_choose_the_same(device, daemon, name, layout):
-    run_ranks(daemon, ["-c", ON_RANKS, name, layout, str(ROOT / "tests" / "python")])
+    run_ranks(daemon, ["-c", ON_RANKS, name, layout, IMPORT_PATH])

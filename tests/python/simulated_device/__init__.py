@@ -16,14 +16,19 @@ import shutil
 import subprocess
 import sys
 import types
+import warnings
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from unittest.mock import NonCallableMock
 
 HERE = Path(__file__).resolve().parent
 # In an environment it stays with the torch that it was built for.
 BUILD = (Path(sys.prefix) if sys.prefix != sys.base_prefix else HERE.parents[2] / "build") / "simulated-device"
+_COLLECTIVES = (
+    "allreduce_", "allgather_", "_allgather_base_", "allgather_into_tensor_coalesced_", "_reduce_scatter_base_",
+    "reduce_scatter_tensor_coalesced_", "broadcast_", "scatter_", "gather_", "barrier",
+)  # fmt: skip
 
 
 class Unavailable(Exception):
@@ -42,7 +47,7 @@ class Counts(NamedTuple):
 
 
 @contextlib.contextmanager
-def _on(switch: Callable[[bool], None]) -> Iterator[None]:
+def switched_on(switch: Callable[[bool], None]) -> Iterator[None]:
     switch(True)
     try:
         yield
@@ -78,18 +83,18 @@ class Simulated:
 
     def downloads_held(self) -> contextlib.AbstractContextManager[None]:
         """No copy to the host gets on inside the with block."""
-        return _on(self.library.simulated_downloads_hold)
+        return switched_on(self.library.simulated_downloads_hold)
 
     def operators_held(self) -> contextlib.AbstractContextManager[None]:
         """No operator, and no copy to the device, gets on inside the with block."""
-        return _on(self.library.simulated_operators_hold)
+        return switched_on(self.library.simulated_operators_hold)
 
     def page_locks_refused(self) -> contextlib.AbstractContextManager[None]:
-        return _on(self.library.simulated_page_locks_refuse)
+        return switched_on(self.library.simulated_page_locks_refuse)
 
     def downloads_slow(self) -> contextlib.AbstractContextManager[None]:
         """Inside the with block a copy from device 0 keeps the copy engine until another stream waits for it."""
-        return _on(self.library.simulated_downloads_slow)
+        return switched_on(self.library.simulated_downloads_slow)
 
     def download_runs(self) -> bool:
         return bool(self.library.simulated_download_runs())
@@ -158,7 +163,12 @@ def _module(torch_module: types.ModuleType, library: ctypes.CDLL) -> types.Modul
         "device_count": lambda: 2,
         "current_device": torch_module._C._accelerator_getDeviceIndex,
         "current_stream": lambda: torch_module.accelerator.current_stream(),
-        "stream": lambda stream: stream,
+        "device": lambda device: torch_module.accelerator.device_index(torch_module.device(device).index),
+        "set_device": torch_module.accelerator.set_device_index,
+        "synchronize": torch_module.accelerator.synchronize,
+        "stream": lambda stream: stream or contextlib.nullcontext(),
+        "Stream": lambda **_: torch_module.accelerator.current_stream(),  # FSDP's work all goes to the training's stream
+        "Event": lambda: torch_module.Event("simulated"),
         "_is_in_bad_fork": lambda: False,
         "manual_seed_all": lambda seed: None,
         "get_amp_supported_dtype": lambda: [torch_module.float16, torch_module.bfloat16],
@@ -167,6 +177,38 @@ def _module(torch_module: types.ModuleType, library: ctypes.CDLL) -> types.Modul
     for name, member in members.items():
         setattr(module, name, member)
     return module
+
+
+def _collective(operator: Any, *arguments: Any) -> Any:
+    """Runs a collective of torch.distributed on copies of its tensors on the CPU, and waits for it."""
+    import torch
+    from torch.utils._pytree import tree_map_only
+
+    originals = {}
+
+    def to_cpu(tensor: torch.Tensor) -> torch.Tensor:
+        copy = tensor.detach().cpu()
+        originals[copy] = tensor
+        return copy
+
+    result = operator(*tree_map_only(torch.Tensor, to_cpu, arguments))
+    torch.distributed.Work.unbox(result[-1] if isinstance(result, tuple) else result).wait()
+    for copy, tensor in originals.items():
+        tensor.data.copy_(copy)
+    return tree_map_only(torch.Tensor, originals.get, result)
+
+
+@functools.cache
+def allow_collectives() -> Any:
+    """Lets a process group with the backend "cpu:gloo,simulated:gloo" take tensors of the device."""
+    import torch
+
+    library = torch.library.Library("c10d", "IMPL")  # cached, because its kernels go with it
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # that PyTorch's own kernels are overridden
+        for name in _COLLECTIVES:
+            library.impl(name, functools.partial(_collective, getattr(torch.ops.c10d, name).default), "PrivateUse1")
+    return library
 
 
 @functools.cache

@@ -225,6 +225,9 @@ at::Tensor& set_all(at::Tensor& self, at::Storage storage) {
   const int64_t count = (int64_t)(storage.nbytes() / self.itemsize());
   return set_place(self, std::move(storage), 0, {count}, {1});
 }
+at::Tensor& set_alike(at::Tensor& self, const at::Tensor& other) {
+  return set_place(self, other.storage(), other.storage_offset(), other.sizes(), other.strides());
+}
 
 }  // namespace
 
@@ -242,6 +245,8 @@ TORCH_LIBRARY_IMPL(aten, PrivateUse1, m) {
   m.impl("_reshape_alias", &reshape_alias);
   m.impl("set_.source_Storage_storage_offset", &set_place);
   m.impl("set_.source_Storage", &set_all);
+  m.impl("set_.source_Tensor", &set_alike);
+  m.impl("record_stream", [](at::Tensor&, Stream) {});  // only FSDP calls it, which has one stream here
   m.impl("_foreach_copy_", torch::CppFunction::makeFromBoxedFunction<&any_operator>());  // fused, as for CUDA
 }
 TORCH_LIBRARY_IMPL(_, PrivateUse1, m) {

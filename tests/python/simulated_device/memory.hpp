@@ -6,6 +6,7 @@
 
 #include <ATen/detail/PrivateUse1HooksInterface.h>
 #include <c10/core/CachingDeviceAllocator.h>
+#include <c10/core/DeviceGuard.h>
 
 #include <sys/mman.h>
 
@@ -169,6 +170,12 @@ struct Hooks final : at::PrivateUse1HooksInterface {
   }
   DeviceIndex maybeExchangeDevice(DeviceIndex device) const override {
     return device < 0 ? getCurrentDevice() : exchangeDevice(device);
+  }
+  // FSDP frees gathered weights, and gets their memory back, by resizing the storage. It needs none of the old values.
+  void resizePrivateUse1Bytes(const c10::Storage& storage, size_t bytes) const override {
+    c10::DeviceGuard guard(storage.device());
+    storage.set_data_ptr_noswap(device_memory.allocate(bytes));
+    storage.set_nbytes(bytes);
   }
   bool isPinnedPtr(const void* data) const override { return page_locks.holds(data, 1); }
   c10::Allocator* getPinnedMemoryAllocator() const override { return &pinned_memory; }

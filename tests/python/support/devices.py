@@ -1,16 +1,28 @@
-"""The accelerator of the device tests: the simulated one, or the real one that EMAD_TEST_DEVICE names, as in `make check-gpu`."""
+"""The accelerator of the device tests, which EMAD_TEST_DEVICE names.
+
+    simulated   the default: simulated_device, a backend of our own for any PyTorch
+    emulated    PyTorch's CUDA backend on emulated_cuda, as in `make check-cuda`
+    cuda        a real GPU, as in `make check-gpu`
+"""
 
 import contextlib
+import copy
 import os
 
 import emad.torch
+import emulated_cuda
 import pytest
 import simulated_device
 import torch
 from conftest import WAIT_SECONDS
+from emad._ranks.shard_values import whole_of
 
-DEVICE = os.environ.get("EMAD_TEST_DEVICE", "simulated")
-simulated_only = pytest.mark.skipif(DEVICE != "simulated", reason="only the simulated device can show this")
+KIND = os.environ.get("EMAD_TEST_DEVICE", "simulated")
+DEVICE = "cuda" if KIND == "emulated" else KIND
+simulated_only = pytest.mark.skipif(KIND != "simulated", reason="only the simulated device can show this")
+emulated_only = pytest.mark.skipif(KIND != "emulated", reason="only the emulated CUDA runtime can show this")
+not_real = pytest.mark.skipif(KIND == "cuda", reason="a real GPU cannot be held back or watched")
+cuda_only = pytest.mark.skipif(DEVICE != "cuda", reason="this needs PyTorch's own allocators or generators for CUDA")
 _clients = {}  # of snapshots_of(), by the names of its averages
 
 
@@ -44,12 +56,37 @@ class Real:
             torch.cuda.set_sync_debug_mode("default")
 
 
+def load():
+    """Makes the device usable in this process."""
+    return {"simulated": simulated_device.load, "emulated": emulated_cuda.load}.get(KIND, lambda: None)()
+
+
+def join_ranks(place):
+    """Starts the process group of a rank that trains on the CPU or on DEVICE. With CUDA it takes no tensors of the CPU, as NCCL."""
+    backend = "gloo"
+    if place != "cpu":
+        load()
+        count = torch.accelerator.device_count()
+        torch.accelerator.set_device_index(int(os.environ["RANK"]) % count)
+        if KIND == "simulated":
+            simulated_device.allow_collectives()
+            backend = "cpu:gloo,simulated:gloo"
+        else:  # NCCL needs a GPU for each rank
+            backend = "nccl" if KIND == "cuda" and count >= int(os.environ["WORLD_SIZE"]) else "cuda:gloo"
+    torch.distributed.init_process_group(backend)
+
+
+def on_cpu(value):
+    """A copy of all values of a tensor, on the CPU. For a DTensor it is a collective. Other values are copied as they are."""
+    if not isinstance(value, torch.Tensor):
+        return copy.deepcopy(value)
+    return (whole_of(value) if hasattr(value, "full_tensor") else value).detach().to("cpu", copy=True)
+
+
 @pytest.fixture(scope="session")
 def device():
-    if DEVICE != "simulated":
-        return Real()
     try:
-        return simulated_device.load()
+        return load() or Real()
     except simulated_device.Unavailable as reason:
         pytest.skip(f"no simulated device: {reason}")
 

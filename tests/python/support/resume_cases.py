@@ -31,12 +31,16 @@ class Case(NamedTuple):
         return "-".join(map(str, self))
 
     @property
+    def is_sharded(self):
+        return self.topology not in ("single", "ddp")
+
+    @property
     def is_complete(self):
         """Whether the checkpoint has the whole EMA. torch.distributed.checkpoint drops the metadata of a module's state."""
         if self.way == "dcp":
-            return self.profiles == 1 or self.kind not in ("AveragedModel", "ModelEmaV3", "EMA") or self.topology == "fsdp2"
+            return self.profiles == 1 or self.kind not in ("AveragedModel", "ModelEmaV3", "EMA") or self.is_sharded
         if self.way == "assignment":
-            return self.profiles == 1 and (self.dtype == "float32" or (self.kind == "ExponentialMovingAverage" and self.topology != "fsdp2"))
+            return self.profiles == 1 and (self.dtype == "float32" or (self.kind == "ExponentialMovingAverage" and not self.is_sharded))
         return self.way == "state"
 
 
@@ -65,16 +69,14 @@ def pairwise(cases):
 class Job:
     """One start of a training script, which makes everything before it loads its checkpoint."""
 
+    device = "cpu"
+
     def __init__(self, case, url, name, seed):
         self.case = case
         torch.manual_seed(seed)
-        self.plain = torch.nn.Sequential(torch.nn.Linear(4, 6), torch.nn.Tanh(), torch.nn.Linear(6, 4)).to(getattr(torch, case.dtype))
-        self.model = self.plain
-        if case.topology == "ddp":
-            self.model = torch.nn.parallel.DistributedDataParallel(self.plain)
-        elif case.topology == "fsdp2":
-            self.model = torch.distributed.fsdp.fully_shard(self.plain)
-        self.optimizer = torch.optim.Adam(self.model.parameters(), lr=0.05)
+        self.plain = torch.nn.Sequential(torch.nn.Linear(4, 6), torch.nn.Tanh(), torch.nn.Linear(6, 4)).to(self.device, getattr(torch, case.dtype))
+        self.model = self.wrapped()
+        self.optimizer = torch.optim.Adam(self.plain.parameters(), lr=0.05)
         options = {"name": name, "url": url, "timeout": WAIT_SECONDS, "optimizer": self.optimizer, "every": case.every}
         if case.profiles == 2:
             options["profiles"] = {"slow": "power:std=0.1"}
@@ -87,9 +89,14 @@ class Job:
             "EMAModel": lambda: emad.torch.EMAModel(self.model.parameters(), 0.9, **options),
         }[case.kind]()
 
+    def wrapped(self):
+        if self.case.topology == "ddp":
+            return torch.nn.parallel.DistributedDataParallel(self.plain)
+        return torch.distributed.fsdp.fully_shard(self.plain) if self.case.topology == "fsdp2" else self.plain
+
     def train(self, first, last):
         for step in range(first, last + 1):
-            inputs = torch.randn(8, 4, generator=torch.Generator().manual_seed(step)).to(getattr(torch, self.case.dtype))
+            inputs = torch.randn(8, 4, generator=torch.Generator().manual_seed(step)).to(self.device, getattr(torch, self.case.dtype))
             self.optimizer.zero_grad()
             (self.model(inputs) - inputs.flip(1)).square().mean().backward()
             self.optimizer.step()
@@ -114,7 +121,7 @@ class Job:
     def save(self, directory):
         saved = copy.deepcopy({"model": self.plain.state_dict(), "optimizer": self.optimizer.state_dict()})
         kind, way = self.case.kind, self.case.way
-        if way == "state" and self.case.topology == "fsdp2":
+        if way == "state" and self.case.is_sharded:
             saved["ema"] = copy.deepcopy(self.ema.state_dict())
         elif way == "state":
             saved["ema"] = through_file(self.ema.state_dict())
@@ -186,6 +193,8 @@ def outcome(url, name):
 class Bench:
     """Runs cases against a daemon of its own, which rank 0 stops, kills and replaces."""
 
+    job = Job
+
     def __init__(self, directory):
         self.directory = Path(directory)
         self.is_first = not (dist.is_available() and dist.is_initialized()) or dist.get_rank() == 0
@@ -202,7 +211,7 @@ class Bench:
 
     def check(self, case):
         name, expected = str(case), self._oracle(case)
-        job = Job(case, self.url, name, seed=0)
+        job = self.job(case, self.url, name, seed=0)
         job.train(1, SAVED)
         saved = job.save(self.directory)
         job.ema.flush()
@@ -216,7 +225,7 @@ class Bench:
         self._interrupt(case, job)
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
-            job = Job(case, self.url, name, seed=1)
+            job = self.job(case, self.url, name, seed=1)
             job.load(saved, self.directory)
             job.train(SAVED + 1, LAST)
             job.close()
@@ -229,7 +238,7 @@ class Bench:
     def _oracle(self, case):
         key = case._replace(way="", daemon="")
         if key not in self._oracles:
-            job = Job(case, self.url, f"whole/{key}", seed=0)
+            job = self.job(case, self.url, f"whole/{key}", seed=0)
             job.train(1, LAST)
             job.close()
             self._oracles[key] = outcome(self.url, f"whole/{key}")

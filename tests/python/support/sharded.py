@@ -1,7 +1,7 @@
 """One rank of trainings that hold their model together: test_shards.py starts two, and says which layouts to try.
 
 Each layout trains for some steps. The average must be, bit for bit, that of the whole tensors, which are put together by
-collectives here. Prints the layouts that were right.
+collectives here. Prints the layouts that were right. EMAD_TEST_PLACE names the device of the models; by default it is the CPU.
 """
 
 import os
@@ -11,6 +11,9 @@ import tempfile
 import threading
 import warnings
 
+sys.path.insert(0, os.path.dirname(sys.path[0]))
+
+import devices
 import emad
 import emad.torch
 import torch
@@ -45,9 +48,10 @@ WIDTH, HIDDEN = 6, 10
 WORDS = 7  # not divisible by the number of ranks
 FLAT = ("flat_parameters", "flat_parameters_alone", "partitioned")  # layouts that cannot be copied
 
-dist.init_process_group("gloo")
+PLACE = os.environ.get("EMAD_TEST_PLACE", "cpu")
+devices.join_ranks(PLACE)
 rank, world = dist.get_rank(), dist.get_world_size()
-flat = init_device_mesh("cpu", (world,))
+flat = init_device_mesh(PLACE, (world,))
 client = emad.Client(timeout=SECONDS)
 nodes = os.environ["EMAD_NODES"].split()
 reader = emad.Client(nodes, timeout=SECONDS) if nodes else client
@@ -91,7 +95,7 @@ class Net(nn.Module):
 
 def net():
     torch.manual_seed(0)
-    return Net()
+    return Net().to(PLACE)
 
 
 def sharded(model, **options):
@@ -106,7 +110,7 @@ class Grown(nn.Module):
     def __init__(self, **tensors):
         super().__init__()
         for name, tensor in tensors.items():
-            self.register_parameter(name, nn.Parameter(tensor))
+            self.register_parameter(name, nn.Parameter(tensor.to(PLACE)))
 
     def grow(self):
         with torch.no_grad():
@@ -128,10 +132,10 @@ class Partitioned(Grown):
         for parameter in self.parameters():
             values = parameter.detach().flatten()
             count = -(-values.numel() // world)
-            padded = torch.cat([values, torch.zeros(count * world - values.numel())])
+            padded = torch.cat([values, values.new_zeros(count * world - values.numel())])
             parameter.ds_shape, parameter.ds_numel = parameter.shape, values.numel()
             parameter.ds_tensor = padded[count * rank : count * (rank + 1)].clone()
-            parameter.data = torch.empty(0)
+            parameter.data = values.new_empty(0)
 
     def grow(self):
         for parameter in self.parameters():
@@ -142,7 +146,7 @@ class Partitioned(Grown):
         for name, parameter in self.named_parameters():
             parts = [torch.empty_like(parameter.ds_tensor) for _ in range(world)]
             dist.all_gather(parts, parameter.ds_tensor)
-            found[name] = torch.cat(parts)[: parameter.ds_numel].view(parameter.ds_shape)
+            found[name] = torch.cat(parts)[: parameter.ds_numel].view(parameter.ds_shape).cpu()
         return found
 
 
@@ -151,7 +155,7 @@ def train(model, optimizer, generator):
         model.grow()
         return
     optimizer.zero_grad()
-    ids = torch.randint(0, WORDS, (4,), generator=generator)
+    ids = torch.randint(0, WORDS, (4,), generator=generator).to(PLACE)
     model(ids).float().square().mean().backward()
     optimizer.step()
 
@@ -159,8 +163,7 @@ def train(model, optimizer, generator):
 def whole(state):
     """Copies of the whole tensors, on every rank."""
     names = (name.replace("_orig_mod.", "").replace("_fsdp_wrapped_module.", "") for name in state)
-    tensors = (tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor for tensor in state.values())
-    return {name: tensor.detach().clone() for name, tensor in zip(names, tensors)}
+    return dict(zip(names, map(devices.on_cpu, state.values())))
 
 
 def whole_of(model):
@@ -211,7 +214,7 @@ def check(layout, model):
     )
     generator = torch.Generator().manual_seed(seed)
     trained = [] if isinstance(model, Grown) else [p for p in model.parameters() if p.requires_grad]
-    optimizer = torch.optim.AdamW(trained, lr=0.1) if trained else None
+    optimizer = torch.optim.AdamW(trained, lr=0.1, foreach=False) if trained else None
     name = f"shards/{layout}"
     ema = emad.torch.ModelEMA(model, optimizer=optimizer, name=name, schedule="constant:decay=0.75", client=client)
     expected = whole_of(model)
@@ -221,7 +224,7 @@ def check(layout, model):
         averaged(expected, whole_of(model))
 
     raw = whole_of(model)
-    ids = torch.arange(WORDS)
+    ids = torch.arange(WORDS).to(PLACE)
     model.eval()
     with torch.no_grad():
         output = model(ids)  # the outermost module keeps whole parameters from here on
@@ -265,7 +268,7 @@ def fsdp_compiled():
 
 def hybrid():
     """Replicas of shards."""
-    return sharded(net(), mesh=init_device_mesh("cpu", (2, world // 2), mesh_dim_names=("copies", "parts")))
+    return sharded(net(), mesh=init_device_mesh(PLACE, (2, world // 2), mesh_dim_names=("copies", "parts")))
 
 
 def tensor_parallel(mesh=flat):
@@ -276,32 +279,32 @@ def tensor_parallel(mesh=flat):
 
 
 def tensor_parallel_sharded():
-    mesh = init_device_mesh("cpu", (world // 2, 2), mesh_dim_names=("fsdp", "tp"))
+    mesh = init_device_mesh(PLACE, (world // 2, 2), mesh_dim_names=("fsdp", "tp"))
     return sharded(tensor_parallel(mesh["tp"]), mesh=mesh["fsdp"])
 
 
 def tensor_parallel_head():
     """The outermost module keeps its own layers together after a forward pass. What is left then is spread over one dimension."""
-    mesh = init_device_mesh("cpu", (world // 2, 2), mesh_dim_names=("fsdp", "tp"))
+    mesh = init_device_mesh(PLACE, (world // 2, 2), mesh_dim_names=("fsdp", "tp"))
     model = parallelize_module(net(), mesh["tp"], {"head": ColwiseParallel(output_layouts=Replicate())})
     return sharded(model, mesh=mesh["fsdp"])
 
 
 def flat_parameters():
     policy = ModuleWrapPolicy({Block})
-    return FullyShardedDataParallel(net(), auto_wrap_policy=policy, use_orig_params=True, device_id=torch.device("cpu"))
+    return FullyShardedDataParallel(net(), auto_wrap_policy=policy, use_orig_params=True, device_id=torch.empty(0, device=PLACE).device)
 
 
 def flat_parameters_alone():
     model = net().requires_grad_(True)
-    return FullyShardedDataParallel(model, auto_wrap_policy=ModuleWrapPolicy({Block}), device_id=torch.device("cpu"))
+    return FullyShardedDataParallel(model, auto_wrap_policy=ModuleWrapPolicy({Block}), device_id=torch.empty(0, device=PLACE).device)
 
 
 def summoned():
     """Scripts put the whole parameters together for an update, as averages in the process need them."""
     for model in (flat_parameters(), flat_parameters_alone()):
         with emad.torch.ModelEMA(model, name="shards/summoned", schedule="constant:decay=0", client=client, resume="never") as ema:
-            train(model, torch.optim.SGD(model.parameters(), lr=0.1), torch.Generator().manual_seed(rank))
+            train(model, torch.optim.SGD(model.parameters(), lr=0.1, foreach=False), torch.Generator().manual_seed(rank))
             with FullyShardedDataParallel.summon_full_params(model, writeback=False):
                 ema.update(model)
             assert_equal(whole(ema.state_dict()["ema"]), whole_of(model))
@@ -397,7 +400,7 @@ def checkpointed():
     folder = [tempfile.mkdtemp() if rank == 0 else None]
     dist.broadcast_object_list(folder)
     with emad.torch.ModelEMA(model, name="shards/checkpointed", client=client) as ema:
-        train(model, torch.optim.SGD(model.parameters(), lr=0.1), torch.Generator().manual_seed(rank))
+        train(model, torch.optim.SGD(model.parameters(), lr=0.1, foreach=False), torch.Generator().manual_seed(rank))
         ema.update(model)
         saved = ema.state_dict()
         expected = whole(saved["ema"])
@@ -408,7 +411,7 @@ def checkpointed():
         assert_equal(plain["ema"], expected)
         assert plain["updates"] == 1
 
-        train(model, torch.optim.SGD(model.parameters(), lr=0.1), torch.Generator().manual_seed(rank))
+        train(model, torch.optim.SGD(model.parameters(), lr=0.1, foreach=False), torch.Generator().manual_seed(rank))
         ema.update(model)
         sharded_state = ema.state_dict()
         assert sharded_state["updates"] == 2
@@ -455,7 +458,7 @@ def continued():
         model = make()
         with emad.torch.ModelEMA(model, resume=resume, **options) as ema:
             expected = expected or whole_of(model)
-            train(model, torch.optim.SGD(model.parameters(), lr=0.1), torch.Generator().manual_seed(0))
+            train(model, torch.optim.SGD(model.parameters(), lr=0.1, foreach=False), torch.Generator().manual_seed(0))
             ema.update(model)
             averaged(expected, whole_of(model))
             assert_equal(whole(ema.state_dict()["ema"]), expected)
@@ -488,7 +491,7 @@ def spread_in_another_way():
                         assert_equal(found.state_dict(), expected.state_dict())
                 dist.barrier()
                 if step < 2:
-                    train(model, torch.optim.SGD(model.parameters(), lr=0.1), torch.Generator().manual_seed(0))
+                    train(model, torch.optim.SGD(model.parameters(), lr=0.1, foreach=False), torch.Generator().manual_seed(0))
                     ema.update(model)
                     whole_model.load_state_dict(whole_of(model))
                     reference.update(whole_model)
@@ -666,7 +669,7 @@ def evaluated_in_another_layout():
 
 def copies_of_tensor_parallel():
     """Each tensor's mesh has only some of the ranks. Others hold copies, and nothing in the tensor shows that."""
-    return tensor_parallel(init_device_mesh("cpu", (2, world // 2), mesh_dim_names=("copies", "tp"))["tp"])
+    return tensor_parallel(init_device_mesh(PLACE, (2, world // 2), mesh_dim_names=("copies", "tp"))["tp"])
 
 
 for name in sys.argv[1:]:

@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from .._device.pieces import to_cpu
 from .._models.modules import AsReal, Places, canonical_name
 from .._models.saving import as_model_saves, has_own_way, is_dense
 from .._safetensors import header_bytes
@@ -63,7 +64,7 @@ def _values_of(found: Places, tensors: Mapping[str, torch.Tensor]) -> OrderedDic
         if value is not None:
             is_complex = isinstance(place.table, AsReal) and value.element_size() >= 4
             values[place.state_name] = torch.view_as_complex(value) if is_complex else value
-    values.update((place.state_name, place.raw().detach()) for place in found.left_out)
+    values.update((place.state_name, to_cpu(place.raw())) for place in found.left_out)
     return values
 
 

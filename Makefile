@@ -287,7 +287,7 @@ python_files := $(if $(USES),$(shell grep -l '$(USES)' $(python_tests)),$(python
 python_jobs := $(call shares,$(python_files))
 # Importing Lightning and Transformers takes longer than the tests of most files, so these files run in one process.
 together := $(patsubst %,tests/python/integrations/test_%.py,callback_metrics callbacks_zoo diffusers every_in_checkpoints export_like \
-	framework_examples framework_originals framework_pages lightning peft transformers trl)
+	framework_examples framework_originals framework_pages lightning onnx peft transformers trl)
 integrations_jobs := share:$(subst $(space),:,$(together)) \
 	$(patsubst %,share:%,$(call unless_slow,$(filter-out $(together),$(wildcard tests/python/integrations/test_*.py))))
 # What depends on the versions of PyTorch and of the frameworks.

@@ -37,8 +37,8 @@ sharder=deepspeed==0.20.3
 sharder_needs=(einops hjson msgpack ninja psutil py-cpuinfo pydantic setuptools tqdm wheel)
 # Libraries whose averages the tests compare with. What else they require is there, or has no part in that.
 originals=(diffusers==0.43.0 mmengine==0.10.7 addict==2.4.0 platformdirs==4.16.0 termcolor==3.4.0 yapf==0.43.0)
-# JAX for its example, and an optimizer that moves the weights before a validation.
-others=(jax==0.10.2 jaxlib==0.10.2 ml_dtypes==0.7.0 opt_einsum==3.4.0 schedulefree==1.4.1)
+# JAX for its example, an optimizer that moves the weights before a validation, and what an export to ONNX needs.
+others=(jax==0.10.2 jaxlib==0.10.2 ml_dtypes==0.7.0 opt_einsum==3.4.0 schedulefree==1.4.1 onnx==1.24.0 onnx_ir==1.2.0 onnxscript==0.7.2)
 # Libraries whose own tests run on emad's classes, too. Those tests are in their sources alone; PyTorch's sources are Debian 13's.
 # All of it has a folder to itself, because Transformers uses torchvision and torchao where it finds them.
 tested=(timm==1.0.31 pytorch-ignite==0.5.5 ema-pytorch==0.8.3)

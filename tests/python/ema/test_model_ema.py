@@ -600,8 +600,9 @@ def test_a_model_may_hold_its_average(client, name, model):
     with model.average as ema:
         change(model)
         ema.update(model)
-        assert ema.ema.average is ema
+        assert not hasattr(ema.ema, "average"), "it was set after the model had been copied"
         ema.update_attr(model)
+        assert ema.ema.average is ema
         with ema.average_parameters(model):
             assert_same(model.state_dict(), ema.ema.state_dict())
 

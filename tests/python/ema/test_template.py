@@ -74,3 +74,28 @@ def test_the_averaged_module_is_first_read_when_the_model_has_become_another(cli
         change(model)
         assert_same(ema.ema.state_dict(), expected)
         assert ema.ema(torch.ones(4)).shape == (2,)
+
+
+@pytest.mark.parametrize("kind", [emad.torch.AveragedModel, emad.torch.ModelEmaV3])
+def test_changing_mode_and_dtype_waits_for_the_first_read(client, name, kind):
+    with kind(heavy()[0], name=name, client=client) as ema:
+        before = tensors_of_their_own()
+        nn.Sequential(ema).eval().double().train()
+        assert tensors_of_their_own() - before < LARGE
+        assert ema.module.training and ema.module.weight.dtype == torch.float64
+
+
+def test_attributes_that_a_script_gives_a_wrapper_reach_the_averaged_module(client, name):
+    model = nn.DataParallel(nn.Linear(2, 2))
+    model.names, model.stride = ["cat", "dog"], 32
+    with emad.torch.ModelEMA(model, name=name, client=client) as ema:
+        ema.update_attr(model)
+        assert (ema.ema.names, ema.ema.stride) == (["cat", "dog"], 32) and not hasattr(ema.ema, "device_ids")
+
+
+def test_a_model_that_is_widened_later_gives_one_warning(client, name):
+    model = nn.Linear(2, 2).bfloat16()
+    with emad.torch.ModelEMA(model, name=name, client=client) as ema, pytest.warns(emad.ModelWarning, match="bfloat16") as heard:
+        for _ in range(3):
+            ema.update(model.float())
+    assert len(heard) == 1

@@ -24,7 +24,7 @@ from .._ema.schedules import Fixed, with_key
 from .._ema.setup import Setup
 from .._ema.shadow import ShadowStyle
 from .._errors import RefusedError, ScheduleError
-from .._models.compiled import in_each_step, uncompiled
+from .._models.compiled import in_each_step, is_exporting, uncompiled
 from .._models.live import Table
 from .._models.loading import StateError, foreign_state, named_as_here
 from .._models.modules import canonical_names, unwrap
@@ -96,6 +96,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
             self._own = OwnFunction(model, device, {"multi_avg_fn" if avg_fn is None else "avg_fn": function}, self.use_buffers)
         self._own_generation = -1  # the engine's, while the function of the user's own has the EMA's values
         self._counter, self._is_strict = Counter(), False
+        self._changes: dict[object, Callable[[torch.nn.Module], Any]] = {}  # that wait for `.module` to be made
         self._loading: tuple[Mapping[str, Any], Mapping[str, Any] | None] | None = None  # the values and extras of a state
         style = ShadowStyle(functools.partial(_prepared, weakref.ref(self), device), self.use_buffers, takes_passing=True, device=device)
         source, setup = self._parts_of(model, given, Setup(Schedule(schedule or SCHEDULE), style, has_own_function=schedule is None))
@@ -142,13 +143,36 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name == "module":
+            self._changes.clear()
             self._engine.replace_shadow(value)
         else:
             super().__setattr__(name, value)
 
     def forward(self, *arguments: Any, **options: Any) -> Any:
         """Calls ``.module``."""
-        return _module_of(self)(*arguments, **options)
+        module: Any = self._modules["module"] if is_exporting() else _module_of(self)
+        return module(*arguments, **options)
+
+    def train(self, mode: bool = True) -> AveragedModel:
+        """As torch's. Like ``to()`` it does not make ``.module``, which takes memory, but applies to it once it is made."""
+        return self._changed(lambda module: module.train(mode), functools.partial(super().train, mode), "mode")
+
+    def _apply(self, fn: Callable[[torch.Tensor], torch.Tensor], *arguments: Any, **options: Any) -> AveragedModel:
+        whole = functools.partial(super()._apply, fn, *arguments, **options)
+        return self._changed(lambda module: module._apply(fn), whole, object())  # type: ignore[no-untyped-call]
+
+    def _changed(self, later: Callable[[torch.nn.Module], Any], now: Callable[[], Any], kind: object) -> AveragedModel:
+        """now: changes this module and its children. later: the same for `.module`, if that has not been made."""
+        try:
+            if self._engine.existing_shadow is None:
+                self._changes[kind] = later
+                vars(self)["_modules"] = dict(dict.items(self._children))  # reading the table itself would make it
+            now()
+            vars(self)["_modules"] = self._children
+        except BaseException:
+            vars(self)["_modules"] = self._children
+            raise
+        return self
 
     # Earlier releases have these two methods in this class. They read the table of children, which brings these up to date.
     named_children = torch.nn.Module.named_children
@@ -359,6 +383,8 @@ def _prepared(averaged: weakref.ref[AveragedModel], device: Any, module: torch.n
         module.to(device)
     owner = averaged()
     if owner is not None:
+        for change in vars(owner)["_changes"].values():
+            change(module)
         vars(owner)["_modules"]["module"] = module
     return module
 

@@ -24,7 +24,7 @@ from .._ema.shadow import ShadowStyle
 from .._files.layouts import counts_of
 from .._models.compiled import in_each_step
 from .._models.loading import foreign_state
-from .._models.modules import plain_attribute, rounds_fused, unwrap
+from .._models.modules import attributes_of, plain_attribute, rounds_fused, unwrap
 from .._warn import UsageWarning, warn
 from .adapter import ModuleAverage
 from .warm_up import DECAY, TAU, Default, WarmUpCheck
@@ -191,7 +191,7 @@ class ModelEMA(ModuleAverage):
             exclude: Attributes not to copy.
         """
         included, excluded = set(include), {*exclude, "training"}
-        found = {**vars(unwrap(model)), **(vars(model) if included else {})}  # attributes are often set on the wrapper
+        found = attributes_of(model, included)
         found = {key: value for key, value in found.items() if (key in included or not included) and key[:1] != "_" and key not in excluded}
         self._attributes.update(found)
         if self._engine.existing_shadow is not None:

@@ -25,8 +25,8 @@ from .._closing import program_ends
 from .._device.accelerator import free_cached
 from .._errors import ClosedError, LimitError, RefusedError, ScheduleError
 from .._interrupts import finish
-from .._models.compiled import is_compiling, uncompiled
-from .._models.live import Wake
+from .._models import live
+from .._models.compiled import is_compiling, is_dynamo_compiling, is_exporting, uncompiled, untraced
 from .._models.modules import Places, canonical_name, is_extra, is_finite
 from .._models.optimizers import (
     call_before_steps,
@@ -96,7 +96,7 @@ class Engine:
         self._untold_posthoc = options.posthoc
         self.score_feed = ScoreFeed()
         self._failed_read = -1  # the count at which the shadow model could last not be filled
-        self.wake: Wake = functools.partial(_wake, weakref.ref(self))
+        self.wake: live.Wake = functools.partial(_wake, weakref.ref(self))
         """What the shadow model calls before it is read. Like the hooks it is weak, so that the engine ends with its adapter."""
         self._keeps_buffers = setup.style.keeps_buffers
         names.take(options.name, self, lambda: self._open(source, options, setup))
@@ -171,6 +171,8 @@ class Engine:
         self._thread = threading.get_ident()
         if not self.pusher.is_recorded() and self._prepare(target):
             self.pusher.push(loss, metadata, weight)
+            if self.shadow.mirror.module is not None and not live.is_supported():
+                self.attempt(self.shadow.refresh)
             if self._untold_posthoc is not None:  # only now does the name surely have this run's profiles
                 interval, self._untold_posthoc = self._untold_posthoc, None
                 if self.session.topology.is_first:
@@ -270,14 +272,26 @@ class Engine:
         is_read = keeps_values and not self.session.topology.follows
         self.resumer.restart_schedule(self.reader.incoming().profiles[profile] if is_read else self.session.source.named(), count)
 
-    @_entry
     def shadow_module(self) -> torch.nn.Module:
         """The shadow model, brought up to date."""
+        return self._exported_shadow() if is_exporting() else self._refreshed_shadow()
+
+    def current_shadow(self) -> torch.nn.Module:
+        """The same. No other process updates this EMA, so without a new update the daemon is not asked again."""
+        return self._exported_shadow() if is_exporting() else self._current_shadow()
+
+    @uncompiled
+    def _exported_shadow(self) -> torch.nn.Module:
+        """torch.export may have put fake tensors into the shadow model, after it has read the real ones. They must not be looked at."""
+        module = self.shadow.mirror.module
+        return module if module is not None and self.shadow.is_current else untraced(self._refreshed_shadow)
+
+    @_entry
+    def _refreshed_shadow(self) -> torch.nn.Module:
         return self.shadow.refresh()
 
     @_entry
-    def current_shadow(self) -> torch.nn.Module:
-        """The same. No other process updates this EMA, so without a new update the daemon is not asked again."""
+    def _current_shadow(self) -> torch.nn.Module:
         mirror = self.shadow.mirror
         with mirror.at_work():
             if mirror.module is None or not self.is_shadow_current or self.is_pending or mirror.is_converted():
@@ -588,9 +602,13 @@ class Engine:
     def wake_shadow(self) -> None:
         """Brings the shadow model up to date because somebody reads it. Another thread than the training's gets it as it is."""
         thread = threading.get_ident()
-        if thread not in self.callers and (thread == self._thread or self.shadow.mirror.module is None):
-            with self.lock:
-                self._fill_shadow()
+        if thread in self.callers or (thread != self._thread and self.shadow.mirror.module is not None):
+            return
+        if is_exporting():
+            self._exported_shadow()
+            return
+        with self.lock:
+            self._fill_shadow()
 
     def _fill_shadow(self) -> None:
         mirror = self.shadow.mirror
@@ -648,6 +666,6 @@ def _weights(reference: weakref.ref[Engine]) -> Collection[Any]:
 
 def _wake(reference: weakref.ref[Engine]) -> None:
     # torch.compile would make its graph again for each update. When the graph runs, the hook before the forward pass does this.
-    engine = None if is_compiling() else reference()
+    engine = None if is_dynamo_compiling() or (is_compiling() and not is_exporting()) else reference()
     if engine is not None:
         engine.wake_shadow()

@@ -21,7 +21,7 @@ from .._device.push import DevicePusher, device_of
 from .._errors import ChangedError, LimitError, ManifestError
 from .._push.every import Every, Stopwatch, auto_decay
 from .._tensors import torch_dtype
-from .._warn import UsageWarning, warn
+from .._warn import ModelWarning, UsageWarning, warn
 from .parameter_source import ParameterSource
 from .schedules import phase_of
 from .session import Session
@@ -52,7 +52,7 @@ class Pusher:
         self._device: DevicePusher | None = None
         self._close_device: Callable[[], object] = lambda: None
         self._accelerator: torch.device | None = None
-        self._is_recording_told = False
+        self._is_recording_told = self._is_rounding_told = False
 
     def step_of(self, updates: int) -> int:
         """The update that the EMA is of after so many, if none was skipped."""
@@ -236,6 +236,10 @@ class Pusher:
                 )
             dtype = torch_dtype(source.dtype)
             if tensor.dtype != dtype and tensor.is_floating_point() and dtype.is_floating_point:
+                if torch.finfo(dtype).bits < 32 and not self._is_rounding_told:
+                    self._is_rounding_told = True
+                    text = f"every update rounds it to {dtype} again. Convert the model before you create its {self._source.owner}"
+                    warn(f"tensor '{source.name}' of '{self._session.name}' has become {tensor.dtype}, and {text}", ModelWarning)
                 tensors[index] = tensor.detach().to(dtype)
 
     def _follow_device(self, tensors: list[Any], indices: Iterable[int]) -> bool:

@@ -15,9 +15,10 @@ import torch
 from .._device.pieces import to_cpu
 from .._device.push import device_of
 from .._errors import ManifestError
-from .._models.live import Wake
+from .._models.live import Wake, is_supported
 from .._models.mirror import Mirror
-from .._models.modules import Place, Places, canonical_name
+from .._models.modules import Place, Places, are_equal, canonical_name
+from .._warn import PerformanceWarning, warn
 from .arguments import refusal
 from .pusher import Pusher
 from .reader import Reader
@@ -60,6 +61,9 @@ class ShadowModel:
         mirror, source = self.mirror, self._source
         with mirror.at_work():
             if mirror.module is None or mirror.is_other() or source.has_other_ties(mirror):
+                if not is_supported():
+                    text = "emad cannot tell when the averaged module is read, so from now on every update waits for the daemon and fills it"
+                    warn(f"with PyTorch {torch.__version__} {text}", PerformanceWarning)
                 self.fence()
                 mirror.left_out = source.left_out
                 with torch.inference_mode(False):  # what is made in that mode could not be written to outside of it
@@ -200,4 +204,4 @@ class ShadowModel:
 
 def _is_rounded(precise: torch.Tensor, value: torch.Tensor) -> bool:
     precise, value = (getattr(tensor, "to_local", tensor.detach)() for tensor in (precise, value))
-    return precise.shape == value.shape and torch.equal(to_cpu(precise, value.dtype), to_cpu(value))
+    return precise.shape == value.shape and are_equal(to_cpu(precise, value.dtype), to_cpu(value))

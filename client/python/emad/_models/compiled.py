@@ -1,4 +1,4 @@
-"""Compiled: functions that torch.compile leaves as they are."""
+"""Compiled: functions that torch.compile and torch.export leave as they are."""
 
 from __future__ import annotations
 
@@ -6,14 +6,21 @@ import functools
 import inspect
 import sys
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
 import torch
 
+T = TypeVar("T")
 Function = TypeVar("Function", bound=Callable[..., Any])
 
-is_compiling: Callable[[], bool] = getattr(getattr(torch, "compiler", None), "is_compiling", lambda: False)
-"""Whether torch.compile is reading the caller's code, and does not run it."""
+_compiler: Any = getattr(torch, "compiler", None)
+is_compiling: Callable[[], bool] = getattr(_compiler, "is_compiling", lambda: False)
+"""Whether torch.compile or torch.export is tracing a model."""
+is_dynamo_compiling: Callable[[], bool] = getattr(_compiler, "is_dynamo_compiling", lambda: False)
+"""Whether TorchDynamo is reading the caller's code, and does not run it."""
+is_exporting: Callable[[], bool] = getattr(_compiler, "is_exporting", lambda: is_compiling() and not is_dynamo_compiling())
+"""Whether torch.export is tracing a model. Before PyTorch 2.7 a strict export cannot be told from torch.compile."""
 
 
 _REASON = "it asks emad's daemon. To have an averaged module as one graph, compile a copy of it: copy.deepcopy(ema.ema)"
@@ -43,6 +50,21 @@ def _disable(function: Any) -> Any:
     disable = torch.compiler.disable if hasattr(torch, "compiler") else torch._dynamo.disable
     has_reason = "reason" in inspect.signature(disable).parameters  # since PyTorch 2.7
     return disable(function, **({"reason": _REASON} if has_reason else {}))
+
+
+def at_trace_time(function: Callable[[], None]) -> Callable[[], None]:
+    """The same function. A strict export runs it once while it traces, and leaves it out of the program."""
+
+    def call() -> None:
+        function()
+
+    return _compiler.assume_constant_result(call) if "torch._dynamo" in sys.modules and _compiler is not None else call  # type: ignore[no-any-return]
+
+
+def untraced(function: Callable[[], T]) -> T:
+    """Calls a function with real tensors while torch.export traces with fake ones, which it does in its own thread only."""
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(function).result()
 
 
 def in_each_step(update: Function) -> Function:

@@ -7,13 +7,14 @@ no tables; for them a hook runs before the forward pass. Copies and pickles of t
 
 from __future__ import annotations
 
+import functools
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import torch
 
-from .compiled import uncompiled
+from .compiled import at_trace_time, is_exporting, uncompiled
 
 Wake = Callable[[], None]
 """Brings a module up to date. It is called before something of the module is read."""
@@ -58,10 +59,13 @@ class _BeforeForward:
         def ask() -> None:  # wake may be a functools.partial, of which torch.compile sees no attributes
             wake()
 
-        self._wake = uncompiled(ask)
+        self._wake, self._wake_once = uncompiled(ask), at_trace_time(ask)
 
     def __call__(self, *_: Any) -> None:
-        self._wake()
+        if is_exporting():
+            self._wake_once()
+        else:
+            self._wake()
 
 
 class _Hooks(OrderedDict):  # type: ignore[type-arg]
@@ -111,3 +115,24 @@ def enliven(module: torch.nn.Module, wake: Wake) -> None:
                 inner.__dict__[table] = Table(inner.__dict__[table].items(), wake)
     module.__dict__["_forward_pre_hooks"] = _Hooks(module._forward_pre_hooks)
     module.register_forward_pre_hook(_BeforeForward(wake))
+
+
+@functools.cache
+def is_supported() -> bool:
+    """Whether this PyTorch reads a module's tables and hooks in the ways that wake it. They are private, and a release may change them."""
+    woken: list[None] = []
+    layer, plain = torch.nn.Module(), torch.nn.Identity()
+    layer.register_parameter("weight", torch.nn.Parameter(torch.empty(0, device="cpu")))
+    layer.register_buffer("count", torch.empty(0, device="cpu"))
+    reads = (lambda: layer.weight, lambda: layer.count, lambda: list(layer.parameters()), layer.state_dict, lambda: plain(None))
+    try:
+        for module in (layer, plain):
+            enliven(module, lambda: woken.append(None))
+        for read in reads:
+            woken.clear()
+            read()
+            if not woken:
+                return False
+    except (AttributeError, KeyError, TypeError):
+        return False
+    return True

@@ -74,8 +74,8 @@ setting_up := check check-unit check-integration check-python check-long check-s
 	check-systemd check-asan check-tsan fuzz bench demo lint wheel deb check-distributions check-jobs check-aarch64 \
 	wheel-aarch64 release check-build check-released check-debian-python check-versions api-reference
 building := $(filter-out $(setting_up) help clean uninstall,$(or $(MAKECMDGOALS),all))
-# libsystemd alone is optional. 246 is the first with sd_notify_barrier.
-systemd := $(or $(SYSTEMD),$(shell $(PKG_CONFIG) --atleast-version=246 libsystemd 2>/dev/null && echo link),dlopen)
+# libsystemd alone is optional. RHEL 8 has version 239.
+systemd := $(or $(SYSTEMD),$(shell $(PKG_CONFIG) --atleast-version=239 libsystemd 2>/dev/null && echo link),dlopen)
 ifeq ($(systemd),dlopen)
 libraries := $(filter-out libsystemd=%,$(libraries))
 else ifneq ($(systemd),link)
@@ -179,7 +179,7 @@ $(B)/sources: $(call recorded,sources)
 $(B)/systemd: $(call recorded,systemd)
 $(B)/flags $(B)/sources $(B)/systemd:
 	$(Q)mkdir -p $(@D)
-	$(if $(and $(lacks_systemd),$(filter systemd,$(@F))),@echo "libsystemd's headers (libsystemd-dev 246 or later) are missing:" \
+	$(if $(and $(lacks_systemd),$(filter systemd,$(@F))),@echo "libsystemd's headers (libsystemd-dev 239 or later) are missing:" \
 		"emad is built without it and loads the host's libsystemd.so.0 when systemd starts it" >&2)
 	$(Q)printf '%s\n' '$(subst ','\'',$($(@F)))' >$@
 

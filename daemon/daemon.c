@@ -76,6 +76,8 @@ static int service_start(struct daemon *daemon, struct reason *reason)
 
 	settings.tokens = &daemon->network->tokens;
 	settings.grows = memory_has_holes(daemon->maker);
+	if (settings.segment_count_max > systemd_stored_count_max())
+		settings.segment_count_max = systemd_stored_count_max();
 	if (descriptors_fit(daemon->config, &settings, &few_files))
 		daemon_log_say(&daemon->daemon_log, EVENT_WARNING, few_files.text);
 	daemon->connection_count_max = settings.connection_count_max;

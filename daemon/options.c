@@ -17,10 +17,16 @@
 
 enum { OPTION_KEY_FIRST = 1000, OPTION_CHECK = 500, OPTION_PRINT, OPTION_DEFAULT, OPTION_JSON, OWN_COUNT = 7 };
 
-/* systemd's variables for directories. Files of settings are read after them, and count more. */
+/*
+ * systemd's variables for directories, and those by which the units stand in for them before systemd 240. Files of
+ * settings are read after them, and count more.
+ */
 static const struct {
-	const char *variable, *key;
-} variables[] = { { "RUNTIME_DIRECTORY", "runtime-dir" }, { "STATE_DIRECTORY", "state-dir" } };
+	const char *variable, *stand_in, *key;
+} variables[] = {
+	{"RUNTIME_DIRECTORY", "EMAD_UNIT_RUNTIME_DIRECTORY", "runtime-dir"},
+	{"STATE_DIRECTORY", "EMAD_UNIT_STATE_DIRECTORY", "state-dir"},
+};
 
 /* The token's file in systemd's directory of credentials. Files of settings count more than this, too. */
 static const char TOKEN_CREDENTIAL[] = "http.token";
@@ -209,7 +215,8 @@ void options_configure(const struct options *options, struct config *ret_config,
 
 	config_init(config, &options->host);
 	for (size_t i = 0; i < sizeof variables / sizeof variables[0]; i++) {
-		const char *value = getenv(variables[i].variable);
+		const bool stands_in = !getenv("RUNTIME_DIRECTORY") && !getenv(variables[i].variable);
+		const char *value = getenv(stands_in ? variables[i].stand_in : variables[i].variable);
 		int key = config_find("daemon", variables[i].key);
 
 		if (!value || !value[0])

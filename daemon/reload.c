@@ -154,6 +154,8 @@ static void reconfigure(struct daemon *daemon, struct reading *reading)
 	}
 	settings.tokens = &network->tokens;
 	settings.grows = memory_has_holes(daemon->maker);
+	if (settings.segment_count_max > systemd_stored_count_max())
+		settings.segment_count_max = systemd_stored_count_max();
 	if (descriptors_fit(config, &settings, &reason))
 		daemon_log_say(&daemon->daemon_log, EVENT_WARNING, reason.text);
 	daemon->connection_count_max = settings.connection_count_max;

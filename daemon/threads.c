@@ -137,6 +137,11 @@ static int notifier_start(struct daemon *daemon, struct reason *reason)
 	if (systemd_lacks_library())
 		daemon_log_say(&daemon->daemon_log, EVENT_WARNING, "libsystemd.so.0 cannot be loaded, so readiness notification, socket "
 		               "activation and the fd store are off: install it (Debian: libsystemd0)");
+	if (!daemon->segments_dir[0] && systemd_lacks_store())
+		daemon_log_say(
+			&daemon->daemon_log, EVENT_WARNING,
+			"the service manager offers no fd store, so a crash or a restart loses all updates since the last "
+			"checkpoint: set FileDescriptorStoreMax= in a systemd unit, or use --segments-dir");
 	return code ? reason_set(reason, code, "cannot create the thread that notifies systemd: %s: %s", strerror(-code), thread_room_hint()) : 0;
 }
 

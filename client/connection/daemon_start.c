@@ -351,11 +351,36 @@ bool daemon_start_again(const char *socket_path)
 	return false;
 }
 
+/* How many descriptors a service manager has passed to this process: sockets, and segments from its fd store. */
+static int handed_count(void)
+{
+	const char *pid = getenv("LISTEN_PID"), *count = getenv("LISTEN_FDS");
+
+	return pid && count && strtol(pid, NULL, 10) == getpid() ? (int)strtol(count, NULL, 10) : 0;
+}
+
+/* Announces the page's socket behind `count` descriptors of the service manager, as sd_listen_fds(3) describes. */
+static void page_announce(int count)
+{
+	const char *before = count > 0 ? getenv("LISTEN_FDNAMES") : "";
+	char number[16], *names;
+
+	if (!before || asprintf(&names, "%s%shttp", before, count > 0 ? ":" : "") < 0)
+		return;
+	setenv("LISTEN_FDNAMES", names, true);
+	free(names);
+	snprintf(number, sizeof(number), "%d", (int)getpid());
+	setenv("LISTEN_PID", number, true);
+	snprintf(number, sizeof(number), "%d", count + 1);
+	setenv("LISTEN_FDS", number, true);
+}
+
 int daemon_become(const struct own_daemon *own, int64_t deadline_ms, struct reason *reason)
 {
-	char program[PATH_MAX], settings[PATH_MAX], pid[16];
-	/* If the descriptor is open already, it may be from a service manager, and stays. */
-	const bool has_place = fcntl(STDIN_FILENO, F_DUPFD_CLOEXEC, HANDED_FD) == HANDED_FD;
+	char program[PATH_MAX], settings[PATH_MAX];
+	const int count = handed_count(), place = HANDED_FD + count;
+	/* Reserves the next descriptor before anything else is opened. If it is open already, it stays. */
+	const bool has_place = fcntl(STDIN_FILENO, F_DUPFD_CLOEXEC, place) == place;
 	int turn = -1, code = state_directory_make(own, reason);
 
 	program_find(program);
@@ -366,12 +391,8 @@ int daemon_become(const struct own_daemon *own, int64_t deadline_ms, struct reas
 		code = own_daemon_be(own, reason);
 	if (code == 0) {
 		(void)unlink(own->socket_path);
-		if (has_place && dup2(page_listen(own), HANDED_FD) == HANDED_FD) {
-			snprintf(pid, sizeof(pid), "%d", (int)getpid());
-			setenv("LISTEN_PID", pid, true);
-			setenv("LISTEN_FDS", "1", true);
-			setenv("LISTEN_FDNAMES", "http", true);
-		}
+		if (has_place && dup2(page_listen(own), place) == place)
+			page_announce(count);
 		execlp(program, "emad", "--config", settings, "--runtime-dir", own->runtime_dir, "--state-dir", own->state_dir, NULL);
 		code = reason_set(reason, STATUS_EAWAY, "'%s' cannot be started: %s", program, strerrordesc_np(errno));
 	}

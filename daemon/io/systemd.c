@@ -4,7 +4,9 @@
 #include "daemon/io/systemd.h"
 
 #include <errno.h>
+#include <fcntl.h>
 #include <inttypes.h>
+#include <poll.h>
 #include <pthread.h>
 #include <stdarg.h>
 #include <stdio.h>
@@ -33,7 +35,7 @@ enum {
 	NOTICE_BYTES_MAX = 1024,
 	FIELD_BYTES_MAX = 1024,
 	FIELD_COUNT_MAX = 8,
-	UNSTORE_WAIT_US = 1000000, /* after that, a busy service manager frees the memory whenever it gets to it */
+	BARRIER_WAIT_MS = 1000,    /* after that, a busy service manager handles the notices whenever it gets to them */
 	STOP_WAIT_MS = 200,        /* for the last notices to be sent */
 };
 
@@ -51,6 +53,61 @@ bool systemd_lacks_library(void)
 }
 
 /* ---- inherited descriptors and the fd store ---------------------------------------------------------------------- */
+
+/*
+ * systemd passes all names in one variable, LISTEN_FDNAMES, and Linux starts no program with a variable of more than
+ * 128 KiB. So only the first segments are stored under their whole names, which earlier releases know too, and the
+ * others under the digits alone.
+ */
+#define SEGMENT_PREFIX "emad-"
+
+enum {
+	NAMES_BYTES_MAX = 128 * 1024 - 1024, /* the rest is for sockets */
+	DIGIT_COUNT = 16,
+	WHOLE_NAME_COUNT_MAX = 1024,
+	STORED_COUNT_MAX = 7168,
+};
+
+_Static_assert(WHOLE_NAME_COUNT_MAX *(sizeof SEGMENT_PREFIX - 1) + STORED_COUNT_MAX * (DIGIT_COUNT + 1) <=
+		       NAMES_BYTES_MAX,
+	       "the names fit");
+
+/* The fd store belongs to the process, like the variables that announce it. */
+static struct {
+	pthread_mutex_t lock;
+	uint32_t count;      /* of segments, stored or not */
+	uint32_t count_max;  /* for which there is room in LISTEN_FDNAMES */
+	uint32_t known_room; /* so many have fitted */
+	bool has_short_names;
+} store = {.lock = PTHREAD_MUTEX_INITIALIZER, .count_max = STORED_COUNT_MAX};
+
+/* Counts the segments among the passed descriptors, and gives them their whole names back. -ENOMEM. */
+static int stored_take(struct systemd_handed *handed)
+{
+	uint32_t whole_count = 0;
+
+	for (uint32_t i = 0; i < handed->count; i++) {
+		char **name = &handed->descriptors[i].name, *whole;
+
+		if (strncmp(*name, SEGMENT_PREFIX, strlen(SEGMENT_PREFIX)) == 0) {
+			whole_count++;
+			store.count++;
+		} else if (strlen(*name) == DIGIT_COUNT && strspn(*name, "0123456789abcdef") == DIGIT_COUNT) {
+			if (asprintf(&whole, SEGMENT_PREFIX "%s", *name) < 0)
+				return -ENOMEM;
+			free(*name);
+			*name = whole;
+			store.has_short_names = true;
+			store.count++;
+		}
+	}
+	store.known_room = store.count;
+	/* An earlier release has stored all under their whole names. */
+	if (whole_count > WHOLE_NAME_COUNT_MAX)
+		store.count_max =
+			(uint32_t)(NAMES_BYTES_MAX - whole_count * strlen(SEGMENT_PREFIX)) / (DIGIT_COUNT + 1);
+	return 0;
+}
 
 int systemd_handed_take(struct systemd_handed *ret_handed)
 {
@@ -71,7 +128,7 @@ int systemd_handed_take(struct systemd_handed *ret_handed)
 	if (!descriptors)
 		return -ENOMEM;
 	*ret_handed = (struct systemd_handed){ (uint32_t)count, descriptors };
-	return 0;
+	return stored_take(ret_handed);
 }
 
 void systemd_handed_finish(struct systemd_handed *handed)
@@ -98,38 +155,127 @@ int systemd_listener(struct systemd_handed *handed, const char *name, int type)
 	return -1;
 }
 
+static bool is_number(const char *text, pid_t pid)
+{
+	return text && strtol(text, NULL, 10) == (long)pid;
+}
+
 /*
- * Whether systemd itself started this process. Other supervisors that set NOTIFY_SOCKET have no fd store, and some stop reading after
- * READY=1, so that sending to them would block forever.
+ * Whether systemd itself started this process. Other supervisors that set NOTIFY_SOCKET have no fd store, and some stop
+ * reading after READY=1, so that sending to them would block forever. Before version 248 systemd sets no
+ * SYSTEMD_EXEC_PID, and is recognized as the parent.
  */
 static bool has_fd_store(void)
 {
 	const char *pid = getenv("SYSTEMD_EXEC_PID");
+	const bool is_child = getenv("INVOCATION_ID") && (getppid() == 1 || is_number(getenv("MANAGERPID"), getppid()));
 
-	return pid && strtol(pid, NULL, 10) == (long)getpid() && is_offered("NOTIFY_SOCKET");
+	return (pid ? is_number(pid, getpid()) : is_child) && is_offered("NOTIFY_SOCKET");
 }
 
-int systemd_store(const char *name, int fd)
+/* Sends the writing end of a new pipe with a notice. Returns the other end, which hangs up when systemd drops it. */
+static int pipe_send(const char *notice)
 {
+	int ends[2], result;
+
+	if (pipe2(ends, O_CLOEXEC) != 0)
+		return -1;
+	result = sd_pid_notify_with_fds(0, false, notice, &ends[1], 1);
+	close(ends[1]);
+	if (result > 0)
+		return ends[0];
+	close(ends[0]);
+	return -1;
+}
+
+/* Closes the result of pipe_send, and returns whether systemd has dropped the other end within the time. */
+static bool pipe_is_dropped(int fd, int timeout_ms)
+{
+	struct pollfd poller = {.fd = fd};
+	bool is_dropped;
+
+	if (fd < 0)
+		return false;
+	is_dropped = poll(&poller, 1, timeout_ms) > 0;
+	close(fd);
+	return is_dropped;
+}
+
+/* Waits until systemd has handled all earlier notices. Unlike sd_notify_barrier(3), this works before version 246. */
+static bool barrier(void)
+{
+	return pipe_is_dropped(pipe_send("BARRIER=1"), BARRIER_WAIT_MS);
+}
+
+/* systemd drops a descriptor for which the store has no room, and does not say so. A pipe shows it. */
+static bool store_is_full(void)
+{
+	const int probe = pipe_send("FDSTORE=1\nFDNAME=probe");
+	const bool is_handled = barrier();
+	const bool is_full = pipe_is_dropped(probe, 0) && is_handled;
+
+	(void)sd_notify(false, "FDSTOREREMOVE=1\nFDNAME=probe");
+	return is_full;
+}
+
+bool systemd_lacks_store(void)
+{
+	return getenv("NOTIFY_SOCKET") && (!has_fd_store() || (store.count == 0 && store_is_full()));
+}
+
+uint64_t systemd_stored_count_max(void)
+{
+	return has_fd_store() ? store.count_max : UINT64_MAX;
+}
+
+static int store_add(const char *name, int fd)
+{
+	const bool is_short = ++store.count > WHOLE_NAME_COUNT_MAX;
 	char text[128];
 	int result;
 
-	if (!has_fd_store())
-		return 0;
-	snprintf(text, sizeof text, "FDSTORE=1\nFDNAME=%.80s", name);
+	if (store.count > store.count_max || (store.count > store.known_room && store_is_full()))
+		return -EXFULL;
+	if (store.count > store.known_room)
+		store.known_room = store.count;
+	store.has_short_names |= is_short;
+	snprintf(text, sizeof text, "FDSTORE=1\nFDNAME=%.80s", name + (is_short ? strlen(SEGMENT_PREFIX) : 0));
 	result = sd_pid_notify_with_fds(0, false, text, &fd, 1);
 	return result < 0 ? result : 0;
 }
 
-void systemd_unstore(const char *name)
+int systemd_store(const char *name, int fd)
+{
+	int code;
+
+	if (!has_fd_store())
+		return 0;
+	pthread_mutex_lock(&store.lock);
+	code = store_add(name, fd);
+	pthread_mutex_unlock(&store.lock);
+	return code;
+}
+
+static bool store_remove(const char *name)
 {
 	char text[128];
 
+	snprintf(text, sizeof text, "FDSTOREREMOVE=1\nFDNAME=%.80s", name);
+	return sd_notify(false, text) > 0;
+}
+
+void systemd_unstore(const char *name)
+{
+	bool is_sent;
+
 	if (!has_fd_store())
 		return;
-	snprintf(text, sizeof text, "FDSTOREREMOVE=1\nFDNAME=%.80s", name);
-	if (sd_notify(false, text) > 0)
-		(void)sd_notify_barrier(false, UNSTORE_WAIT_US);
+	pthread_mutex_lock(&store.lock);
+	store.count -= store.count > 0;
+	is_sent = store_remove(name) && (!store.has_short_names || store_remove(name + strlen(SEGMENT_PREFIX)));
+	pthread_mutex_unlock(&store.lock);
+	if (is_sent)
+		(void)barrier();
 }
 
 /* ---- notifications ----------------------------------------------------------------------------------------------- */

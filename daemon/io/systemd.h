@@ -30,9 +30,16 @@ void systemd_handed_finish(struct systemd_handed *handed);
 /* Takes a listening socket of that name and type (SOCK_SEQPACKET); -1: there is none left. */
 int systemd_listener(struct systemd_handed *handed, const char *name, int type);
 
+/* Whether there is a service manager that would keep no descriptor. Call it before any is stored. */
+bool systemd_lacks_store(void);
+
+/* How many segments systemd could pass to the next daemon; UINT64_MAX: there is no fd store. */
+uint64_t systemd_stored_count_max(void);
+
 /*
- * systemd_store puts a descriptor into the fd store, from which the next process of this service inherits it. -errno.
- * systemd_unstore removes it, so that its memory is freed when the daemon closes it. Any thread; both block on the service manager.
+ * systemd_store puts a segment into the fd store, from which the next process of this service inherits it. -EXFULL: the
+ * store is full; -errno. systemd_unstore removes it, so that its memory is freed when the daemon closes it. Any thread;
+ * both block on the service manager. name: "emad-" and 16 hexadecimal digits.
  */
 int systemd_store(const char *name, int fd);
 void systemd_unstore(const char *name);

@@ -289,6 +289,30 @@ def its_http_port_can_be_the_service_managers(host):
     host.run("systemctl", "start", "emad")
 
 
+def override(host, *lines):
+    """Starts the service anew with more lines in [Service]."""
+    host.run("systemctl", "stop", "emad")
+    host.write("/etc/systemd/system/emad.service.d/test.conf", "\n".join(["[Service]", *lines, ""]))
+    host.run("systemctl", "daemon-reload")
+    host.run("systemctl", "start", "emad")
+
+
+def works_without_the_variables_that_systemd_239_lacks(host):
+    override(host, "UnsetEnvironment=SYSTEMD_EXEC_PID RUNTIME_DIRECTORY STATE_DIRECTORY")
+    assert json.loads(host.run("emactl", "--json", "status").stdout)["state_dir"] == "/var/lib/emad"
+    train(host, "run/older", 5)
+    host.wait("storing", lambda: stored(host) == 1 + SLOTS)
+
+
+def a_missing_or_full_fd_store_is_logged(host):
+    for count, message in ((0, "offers no fd store"), (2, "fd store is full")):
+        override(host, f"FileDescriptorStoreMax={count}", "StandardError=truncate:/run/emad.log")
+        if count:
+            train(host, "run/unstored", 5)
+        host.wait(message, lambda message=message: message in host.run("cat", "/run/emad.log").stdout)
+    override(host)
+
+
 def stops_in_order(host):
     begun = time.monotonic()
     host.run("systemctl", "stop", "emad")
@@ -316,6 +340,7 @@ TESTS = (
     comes_back_when_it_is_killed, restarts_on_request, is_killed_and_comes_back_when_it_hangs_and_not_otherwise,
     a_wrong_setting_is_said_once_and_not_tried_again, its_status_line_tells_of_models_and_checkpoints,
     instances_live_beside_it, its_attach_socket_can_be_the_service_managers, its_http_port_can_be_the_service_managers,
+    works_without_the_variables_that_systemd_239_lacks, a_missing_or_full_fd_store_is_logged,
     stops_in_order, systemd_has_nothing_to_complain_of,
 )
 

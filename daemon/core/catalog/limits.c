@@ -156,7 +156,7 @@ static int segments_check(const struct service *service, const struct model *mod
 	return reason_set(reason, STATUS_ELIMIT,
 	                  "model '%s' needs %" PRIu64 " segments (one, %" PRIu32 " slots, %" PRIu32 " ranks%s), but %" PRIu64
 	                  " of %" PRIu64 " (segments-max) are left: remove a model with 'emactl remove MODEL', or raise "
-	                  "segments-max",
+	                  "segments-max (under systemd it is at most 7168)",
 	                  model->name, needed, model->slot_count, model->world,
 	                  model->profile_change.geometry ? ", and its old slots meanwhile" : "", most > used ? most - used : 0, most);
 }

@@ -61,7 +61,7 @@ const struct config_key config_keys[] = {
 	{ "limits", "segments-max", CONFIG_COUNT, AT(settings.segment_count_max), "16384", 4, 1000000, NULL, true,
 	  "Shared memory segments of all models together. A model has one, plus one per slot and one per rank. Each takes "
 	  "two open files and an entry in systemd's file descriptor store, so set FileDescriptorStoreMax= to at least this "
-	  "number. A low LimitNOFILE= reduces it." },
+	  "number. Under systemd it is at most 7168, and a low LimitNOFILE= reduces it." },
 	{ "limits", "connections-max", CONFIG_COUNT, AT(connection_count_max), "2048", 1, 65535, NULL, true,
 	  "Connections to each of the two sockets. Lowering it closes no connection. A low LimitNOFILE= reduces it: see "
 	  "'emactl status --json'. One user gets at most as much of this limit, and of waiting-max, waiting-memory-max, "

@@ -18,18 +18,10 @@ static int (*sd_is_socket)(int fd, int family, int type, int listening);
 static int (*sd_journal_sendv)(const struct iovec *fields, int count);
 static int (*sd_listen_fds_with_names)(int unset_environment, char ***names);
 static int (*sd_notify)(int unset_environment, const char *state);
-static int (*sd_notify_barrier)(int unset_environment, uint64_t timeout_us);
 static int (*sd_pid_notify_with_fds)(pid_t pid, int unset_environment, const char *state, const int *fds, unsigned count);
 static int (*sd_watchdog_enabled)(int unset_environment, uint64_t *timeout_us);
 
 static bool libsystemd_is_loaded;
-
-static int barrier_unsupported(int unset_environment, uint64_t timeout_us)
-{
-	(void)unset_environment;
-	(void)timeout_us;
-	return 0;
-}
 
 static void libsystemd_load_once(void)
 {
@@ -40,9 +32,6 @@ static void libsystemd_load_once(void)
 #define RESOLVE(name) (name = dlsym(library, #name))
 	libsystemd_is_loaded = RESOLVE(sd_is_socket) && RESOLVE(sd_journal_sendv) && RESOLVE(sd_listen_fds_with_names) &&
 	                       RESOLVE(sd_notify) && RESOLVE(sd_pid_notify_with_fds) && RESOLVE(sd_watchdog_enabled);
-	/* New in systemd 246; RHEL 8 has 239. */
-	if (!RESOLVE(sd_notify_barrier))
-		sd_notify_barrier = barrier_unsupported;
 #undef RESOLVE
 }
 

@@ -45,7 +45,8 @@ static void segment_keep(const struct memory_maker *maker, const struct memory *
 	code = maker->options.keep(maker->options.context, name, memory->fd);
 	if (code && !reason->text[0])
 		reason_set(reason, code, "%s (%" PRIu64 " bytes) could not be stored for a restart: %s", name, memory->bytes,
-		           strerror(-code));
+		           code == -EXFULL ? "systemd's fd store is full, so after a crash its model resumes from its "
+"last checkpoint: raise FileDescriptorStoreMax=" : strerror(-code));
 }
 
 void memory_forget(const struct memory_maker *maker, const char *name)

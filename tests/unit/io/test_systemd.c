@@ -5,6 +5,7 @@
 #include "tests/run_suite.h"
 
 #include <check.h>
+#include <errno.h>
 #include <fcntl.h>
 #include <pthread.h>
 #include <stdio.h>
@@ -18,6 +19,8 @@
 #include <unistd.h>
 
 enum { HEARD_MAX = 16 };
+
+static bool is_full; /* the store drops what it is given */
 
 static char scratch[64];
 static int notify;
@@ -50,7 +53,8 @@ static void *listen_to_all(void *context)
 
 			memcpy(&fd, CMSG_DATA(header), sizeof fd);
 			heard[heard_count].inode = fstat(fd, &facts) == 0 ? facts.st_ino : 0;
-			close(fd);
+			if (is_full || !strstr(heard[heard_count].text, "FDNAME=probe"))
+				close(fd);
 		}
 		heard_count++;
 	}
@@ -71,6 +75,7 @@ static void setup(void)
 	setenv("SYSTEMD_EXEC_PID", pid, 1);
 	memset(heard, 0, sizeof heard);
 	heard_count = 0;
+	is_full = false;
 	ck_assert_int_eq(pthread_create(&listener, NULL, listen_to_all, NULL), 0);
 }
 
@@ -115,13 +120,25 @@ START_TEST(a_descriptor_is_stored_and_removed_by_its_name)
 	ck_assert_int_eq(systemd_store("emad-0123456789abcdef", fd), 0);
 	systemd_unstore("emad-0123456789abcdef");
 	listened();
-	ck_assert_int_eq(heard_count, 3);
-	ck_assert_str_eq(heard[0].text, "FDSTORE=1\nFDNAME=emad-0123456789abcdef");
-	ck_assert_uint_eq(heard[0].inode, facts.st_ino);
-	ck_assert_str_eq(heard[1].text, "FDSTOREREMOVE=1\nFDNAME=emad-0123456789abcdef");
+	ck_assert_int_eq(heard_count, 6);
+	ck_assert_str_eq(heard[2].text, "FDSTOREREMOVE=1\nFDNAME=probe");
+	ck_assert_str_eq(heard[3].text, "FDSTORE=1\nFDNAME=emad-0123456789abcdef");
+	ck_assert_uint_eq(heard[3].inode, facts.st_ino);
+	ck_assert_str_eq(heard[4].text, "FDSTOREREMOVE=1\nFDNAME=emad-0123456789abcdef");
 	/* Whoever has answered it has let go of the descriptor before. */
-	ck_assert_str_eq(heard[2].text, "BARRIER=1");
+	ck_assert_str_eq(heard[5].text, "BARRIER=1");
 	close(fd);
+}
+END_TEST
+
+START_TEST(a_full_store_is_noticed)
+{
+	is_full = true;
+	ck_assert(systemd_lacks_store());
+	/* There was room for one before, if another test has run in this process. */
+	(void)systemd_store("emad-0123456789abcdef", 0);
+	ck_assert_int_eq(systemd_store("emad-0123456789abcde0", 0), -EXFULL);
+	listened();
 }
 END_TEST
 
@@ -278,6 +295,7 @@ int main(void)
 
 	tcase_add_checked_fixture(tcase, setup, teardown);
 	tcase_add_test(tcase, a_descriptor_is_stored_and_removed_by_its_name);
+	tcase_add_test(tcase, a_full_store_is_noticed);
 	tcase_add_test(tcase, nothing_is_stored_with_others_than_the_service_manager);
 	tcase_add_test(tcase, a_service_manager_that_has_gone_is_an_error);
 	tcase_add_test(tcase, a_reload_is_reported_in_order);

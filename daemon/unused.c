@@ -11,16 +11,19 @@
 #include "daemon/io/users_file.h"
 #include "daemon/time_now.h"
 
-enum { LOOK_EVERY_MS = 250 };
+enum { LOOK_EVERY_MS = 250, RETRY_MS = 3600000 };
 
 static void on_look(uv_timer_t *timer)
 {
 	struct daemon *daemon = timer->data;
 	const struct shares *shares = service_shares(daemon->service);
+	const uint64_t quiet_ms = time_now().monotonic_ms - daemon->asked_ms;
 	bool is_connected = shares->held[SHARE_CONNECTIONS] + shares->held[SHARE_ATTACHED] > 0;
 
-	if (daemon->stopping || !daemon->listening ||
-	    (is_connected && time_now().monotonic_ms < daemon->asked_ms + daemon->config->end_unused_ms) ||
+	/* The daemon's memory has the only copy of a run that cannot be written. Its user gets time to make room. */
+	if (quiet_ms < RETRY_MS && service_is_saving(daemon->service))
+		return;
+	if (daemon->stopping || !daemon->listening || (is_connected && quiet_ms < daemon->config->end_unused_ms) ||
 	    !users_file_shut(daemon->users_fd))
 		return;
 	daemon_log_say(&daemon->daemon_log, EVENT_NOTICE, "the last process that used this daemon has exited");

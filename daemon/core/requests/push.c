@@ -44,10 +44,32 @@ static void count_answer(struct counters *counters, const struct answer *answer)
 	}
 }
 
+/*
+ * What a trainer has yet to learn about checkpoints that keep failing, or NULL. One failure may be a hiccup. The cause
+ * comes last, because the library keeps only 255 bytes.
+ */
+static const char *disk_warning(const struct model *model, struct trainer *trainer, struct reason *ret_text)
+{
+	const struct checkpoint *checkpoint = &model->checkpoint;
+
+	if (trainer->disk_told ? checkpoint->failure_count > 0 : checkpoint->failure_count < 2)
+		return NULL;
+	trainer->disk_told = !trainer->disk_told;
+	if (!trainer->disk_told)
+		reason_set(ret_text, 0, "checkpoints work again: step %" PRIu64 " is on disk", checkpoint->step);
+	else if (checkpoint->version == 0)
+		reason_set(ret_text, 0, "checkpoints fail, and no step is on disk: %s", checkpoint->error.text);
+	else
+		reason_set(ret_text, 0, "checkpoints fail, and the last step on disk is %" PRIu64 ": %s",
+			   checkpoint->step, checkpoint->error.text);
+	return ret_text->text;
+}
+
 static void push_reply(struct call *call, struct model *model, uint32_t rank, const struct answer *answer)
 {
-	const char *asked = trainer_take_asked(&model->ranks[rank].trainer);
+	const char *warning = trainer_take_asked(&model->ranks[rank].trainer);
 	struct reply reply = { 0 };
+	struct reason disk;
 
 	reply_set(&reply, outcome, text_of(outcome_name(answer->outcome)));
 	reply_set(&reply, step, answer->step);
@@ -59,8 +81,10 @@ static void push_reply(struct call *call, struct model *model, uint32_t rank, co
 		reply_set(&reply, instance, call->service->instance);
 	if (outcome_refuses(answer->outcome))
 		reply_set(&reply, refusal, text_of(model->ranks[rank].trainer.refusal.text));
-	if (asked)
-		reply_set(&reply, warning, text_of(asked));
+	if (!warning)
+		warning = disk_warning(model, &model->ranks[rank].trainer, &disk);
+	if (warning)
+		reply_set(&reply, warning, text_of(warning));
 	call_reply(call, &reply, NULL);
 }
 

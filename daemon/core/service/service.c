@@ -340,6 +340,15 @@ uint64_t service_disk_bytes(const struct service *service)
 	return bytes;
 }
 
+bool service_is_saving(const struct service *service)
+{
+	for (const struct model *model = service->models; model; model = model->next)
+		if (model->checkpoint.writing ||
+		    (model->checkpoint.failure_count > 0 && checkpoint_is_behind(service, model)))
+			return true;
+	return false;
+}
+
 bool service_checkpointing(const struct service *service)
 {
 	LIST_EACH (model, &service->models, link)

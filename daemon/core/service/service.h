@@ -117,6 +117,9 @@ void service_tell_lost(const struct service *service);
 /* How many models have a newer state than their last checkpoint; 0 without a state directory. */
 uint32_t service_unsaved_count(const struct service *service);
 
+/* Whether a checkpoint is being written, or has failed and will be tried again. */
+bool service_is_saving(const struct service *service);
+
 /* Whether a checkpoint is being written, or will be before the end. */
 bool service_checkpointing(const struct service *service);
 

@@ -47,6 +47,7 @@ struct trainer {
 	struct reason refusal;    /* why its latest snapshot was refused */
 	struct reason asked;      /* which other training waits for its name; "": none */
 	bool asked_told;          /* the trainer has heard of that */
+	bool disk_told;           /* the trainer has been warned that checkpoints fail, and not that they work again */
 	struct recognition recognition;
 	struct passed passed;
 	uint64_t first_step_bytes; /* that the trainers of all ranks take for the first step of their training; 0: not known, or it is over */

@@ -8,6 +8,7 @@
 #include <stdint.h>
 #include <uv.h>
 
+#include "daemon/core/catalog/claim_holder.h"
 #include "daemon/core/common/groups.h"
 #include "daemon/core/common/turns.h"
 #include "daemon/core/config/config.h"
@@ -66,6 +67,7 @@ struct daemon {
 	struct network_files *network; /* owned; the core borrows from it */
 	char state_dir[CONFIG_PATH_BYTES_MAX];
 	struct state_directory state; /* belongs to the files threads once they run */
+	char holder[CLAIMS_HOLDER_BYTES]; /* this daemon in claims; "": no other can use the state directory */
 	struct mount_watch {
 		uv_poll_t poll;
 		int fd; /* -1: mounts are not watched */

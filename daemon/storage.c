@@ -4,10 +4,13 @@
 #include "daemon/storage.h"
 
 #include <fcntl.h>
+#include <stdio.h>
 #include <string.h>
 #include <unistd.h>
 
+#include "daemon/io/store/claims.h"
 #include "daemon/time_now.h"
+#include "proto/wire/users_file.h"
 
 static void lacks_log(struct daemon *daemon)
 {
@@ -23,6 +26,22 @@ static void lacks_log(struct daemon *daemon)
 		daemon_log_say(&daemon->daemon_log, is_serious ? EVENT_WARNING : EVENT_NOTICE, line.text);
 }
 
+/* The library makes this file before it starts a per-user daemon, also for the user unit. */
+static bool is_per_user(const struct daemon *daemon)
+{
+	char path[sizeof daemon->runtime.path + 16];
+
+	snprintf(path, sizeof path, "%s/" USERS_FILE_NAME, daemon->runtime.path);
+	return access(path, F_OK) == 0;
+}
+
+/* Whether the lock keeps all other daemons out. That of a network file system may hold on one node only. */
+static bool is_alone(const struct state_directory *state)
+{
+	return !state->is_shared && state->filesystem.is_local &&
+	       !(state->filesystem.lacks & (FILESYSTEM_LACKS_LOCKS | FILESYSTEM_LACKS_SHARED_LOCKS));
+}
+
 int storage_open(struct daemon *daemon, struct reason *reason)
 {
 	struct state_directory *state = &daemon->state;
@@ -33,6 +52,7 @@ int storage_open(struct daemon *daemon, struct reason *reason)
 		return 0;
 	state->path = daemon->state_dir;
 	state->runtime_dir = daemon->runtime.path;
+	state->is_shared = is_per_user(daemon);
 	/* Opened first, so that no change of the mounts goes unnoticed. */
 	daemon->mounts.fd = open("/proc/self/mountinfo", O_RDONLY | O_CLOEXEC);
 	code = state_directory_open(state, &why);
@@ -41,6 +61,9 @@ int storage_open(struct daemon *daemon, struct reason *reason)
 	if (why.text[0])
 		daemon_log_say(&daemon->daemon_log, EVENT_WARNING, why.text);
 	lacks_log(daemon);
+	daemon->facts.shares_state = !is_alone(state);
+	if (daemon->facts.shares_state)
+		files_claims_holder(daemon->runtime.path, daemon->holder);
 	daemon->mounts.mount_id = state->filesystem.mount_id;
 	strcpy(daemon->mounts.path, state->filesystem.path);
 	return 0;
@@ -70,6 +93,20 @@ void storage_watch(struct daemon *daemon)
 		return;
 	mounts->poll.data = daemon;
 	(void)uv_poll_start(&mounts->poll, UV_PRIORITIZED, on_mounts);
+}
+
+void storage_close(struct daemon *daemon)
+{
+	const struct files_place place = {
+		.state_dir = daemon->state_dir,
+		.calls = &files_system,
+		.holder = daemon->holder,
+		.owner = &daemon->state.owner,
+	};
+
+	if (daemon->holder[0])
+		files_claims_release_all(&place);
+	state_directory_close(&daemon->state);
 }
 
 void storage_finish(struct daemon *daemon)

@@ -17,6 +17,7 @@
 #include "daemon/io/network/transport.h"
 #include "daemon/io/store/files.h"
 #include "daemon/io/workers.h"
+#include "daemon/storage.h"
 #include "daemon/time_now.h"
 
 static void on_memory(void *context, struct segment_order *order)
@@ -125,6 +126,7 @@ static int files_begin(struct daemon *daemon, struct reason *reason)
 		return reason_set(reason, code, "cannot create the thread that writes files: %s: %s",
 		                  strerror(-code), thread_room_hint());
 	files_guard(daemon->files, on_claim, daemon);
+	files_share(daemon->files, daemon->holder[0] ? daemon->holder : NULL);
 	files_trust(daemon->files, &daemon->state.owner);
 	files_limit(daemon->files, daemon->config->checkpoint_bytes_per_s);
 	return 0;
@@ -229,7 +231,7 @@ void threads_stop(struct daemon *daemon, uint32_t timeout_ms)
 			memory_leave(daemon->maker);
 		service_destroy(daemon->service);
 		memory_stop(daemon->maker);
-		state_directory_close(&daemon->state);
+		storage_close(daemon);
 	} else {
 		daemon_log_say(&daemon->daemon_log, EVENT_WARNING,
 		               "the disk does not answer: a file is left half-written");

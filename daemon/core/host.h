@@ -93,6 +93,7 @@ struct service_facts {
 	const char *segments_dir; /* where segments are files, whose size cannot be sealed; NULL or "": they are sealed */
 	const char *http_listen;  /* where HTTP is served in fact, with blanks between the addresses and paths */
 	const char *unreachable;  /* why other hosts do not reach this daemon where they should; NULL or "": they do */
+	bool shares_state;        /* other daemons may write to the state directory too */
 	int64_t uid;              /* the daemon's own */
 	uint64_t pid;
 	uint64_t worker_count;

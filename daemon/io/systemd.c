@@ -220,7 +220,9 @@ static bool store_is_full(void)
 
 bool systemd_lacks_store(void)
 {
-	return getenv("NOTIFY_SOCKET") && (!has_fd_store() || (store.count == 0 && store_is_full()));
+	if (!has_fd_store())
+		return getenv("INVOCATION_ID") && getenv("NOTIFY_SOCKET");
+	return store.count == 0 && store_is_full();
 }
 
 uint64_t systemd_stored_count_max(void)

@@ -30,7 +30,7 @@ void systemd_handed_finish(struct systemd_handed *handed);
 /* Takes a listening socket of that name and type (SOCK_SEQPACKET); -1: there is none left. */
 int systemd_listener(struct systemd_handed *handed, const char *name, int type);
 
-/* Whether there is a service manager that would keep no descriptor. Call it before any is stored. */
+/* Whether the daemon runs under systemd, which would keep no descriptor. Call it before any is stored. */
 bool systemd_lacks_store(void);
 
 /* How many segments systemd could pass to the next daemon; UINT64_MAX: there is no fd store. */

@@ -230,6 +230,21 @@ static int probe_create(const struct filesystem *filesystem, char ret_path[PATH_
 	return mkostemp(ret_path, O_CLOEXEC);
 }
 
+/* Some file systems grant every lock. */
+static uint32_t locks_try(int fd, const char *path)
+{
+	int rival;
+	bool is_granted_twice;
+
+	if (flock(fd, LOCK_EX | LOCK_NB) != 0)
+		return lack_if(-1, FILESYSTEM_LACKS_LOCKS);
+	rival = open(path, O_RDWR | O_CLOEXEC);
+	is_granted_twice = rival >= 0 && flock(rival, LOCK_EX | LOCK_NB) == 0;
+	if (rival >= 0)
+		close(rival);
+	return is_granted_twice ? FILESYSTEM_LACKS_LOCKS : 0;
+}
+
 static void probe_remove(int fd, const char *path)
 {
 	if (fd < 0)
@@ -253,7 +268,7 @@ int filesystem_probe(struct filesystem *filesystem)
 	} else {
 		filesystem->owner = status.st_uid;
 		filesystem->lacks |= status.st_uid != geteuid() ? FILESYSTEM_LACKS_OWNERS : 0;
-		filesystem->lacks |= lack_if(flock(first, LOCK_EX | LOCK_NB), FILESYSTEM_LACKS_LOCKS);
+		filesystem->lacks |= locks_try(first, one);
 		filesystem->lacks |=
 			lack_if(renameat2(AT_FDCWD, one, AT_FDCWD, other, RENAME_EXCHANGE), FILESYSTEM_LACKS_EXCHANGE);
 	}

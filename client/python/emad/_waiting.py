@@ -30,7 +30,8 @@ class ProgressLog:
         self._due = time.monotonic() + LOG_SECONDS
         total = f" of {work.total_bytes >> 20:,}" if work.total_bytes else ""
         # A warning, because Python hides lower levels by default, and a silent wait looks like a hang.
-        _log.warning("%s, %s%s MiB", work.text.decode(errors="replace"), f"{work.done_bytes >> 20:,}", total)
+        amount = f", {work.done_bytes >> 20:,}{total} MiB" if work.done_bytes or total else ""
+        _log.warning("%s%s", work.text.decode(errors="replace"), amount)
 
 
 @contextlib.contextmanager

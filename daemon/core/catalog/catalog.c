@@ -106,7 +106,7 @@ void catalog_add_model(struct service *service, struct model *model)
 static bool is_vacant(const struct catalog_entry *entry)
 {
 	return LIST_EMPTY(&entry->models) && LIST_EMPTY(&entry->notes) && entry->inventory.count == 0 &&
-	       !entry->is_queued && !entry->is_inspecting;
+	       !entry->is_queued && !entry->is_inspecting && !entry->holder.node[0];
 }
 
 void catalog_drop_model(struct service *service, struct model *model)
@@ -259,6 +259,30 @@ int catalog_take_scan(struct service *service, const struct instant *now, char *
 		if (entry->inventory.count > 0)
 			inspection_want(catalog, now, entry);
 	return code;
+}
+
+int catalog_take_listing(struct service *service, const struct instant *now, const char *name,
+			 const struct inventory *listed)
+{
+	struct catalog_entry *entry;
+
+	for (size_t i = 0; i < listed->count; i++)
+		if (!name_add(service, listed->items[i]->name))
+			return -ENOMEM;
+	entry = catalog_find(service, name);
+	if (entry && entry->inventory.count > 0)
+		inspection_want(service->catalog, now, entry);
+	return 0;
+}
+
+void catalog_note_holder(struct service *service, const char *name, const struct claim_holder *holder)
+{
+	struct catalog_entry *entry = holder->node[0] ? entry_get(service, name) : catalog_find(service, name);
+
+	if (!entry || (!entry->holder.node[0] && !holder->node[0]))
+		return;
+	entry->holder = *holder;
+	entry_outdate(entry);
 }
 
 /* False: out of memory. */

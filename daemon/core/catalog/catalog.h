@@ -9,6 +9,7 @@
  */
 #pragma once
 
+#include "daemon/core/catalog/claim_holder.h"
 #include "daemon/core/catalog/load_note.h"
 #include "daemon/core/catalog/run_list.h"
 #include "daemon/core/common/list.h"
@@ -25,6 +26,7 @@ struct catalog_entry {
 	LIST_HEAD(, model) models;    /* in memory: the current run, its loaded versions, and those that come or go */
 	LIST_HEAD(, load_note) notes; /* owned; of its names that are being loaded, or have failed to */
 	struct inventory inventory;
+	struct claim_holder holder; /* another daemon that had the name when this one last looked */
 	bool is_due, is_queued, is_inspecting;
 	char *list_rows; /* owned; what `list` says of its models that are not in memory; NULL: out of date */
 };
@@ -75,6 +77,13 @@ void catalog_drop_model(struct service *service, struct model *model);
 
 /* Takes the names that a scan has found. -ENOMEM. */
 int catalog_take_scan(struct service *service, const struct instant *now, char *const *names, size_t count);
+
+/* Takes the names of one base name's directories, and has all of them inspected. -ENOMEM. */
+int catalog_take_listing(struct service *service, const struct instant *now, const char *name,
+			 const struct inventory *listed);
+
+/* Notes which other daemon has a name, if any. Without memory it is not noted. */
+void catalog_note_holder(struct service *service, const char *name, const struct claim_holder *holder);
 
 /* Takes the directories that a complete job has changed. Unless these are all of them, a scan follows soon. */
 void catalog_update(struct service *service, const struct instant *now, struct inventory *directories,

@@ -14,6 +14,7 @@
 #include "daemon/core/common/attributes.h"
 #include "daemon/core/http/web_page.h"
 #include "daemon/core/http/web_path.h"
+#include "daemon/core/lifecycle/claims.h"
 #include "daemon/core/lifecycle/loader.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/report/metrics.h"
@@ -398,7 +399,11 @@ static int dispatch(struct call *call, const struct web_path *path, const struct
                     const struct web_rules *rules, struct web_answer *answer)
 {
 	struct service *service = call->service;
+	const struct text model = {.bytes = path->model, .count = path->model_bytes};
+	const int code = claims_admit(call, model, path->resource == WEB_MODELS ? CLAIM_TO_LIST : CLAIM_TO_READ);
 
+	if (code)
+		return code;
 	switch (path->resource) {
 	case WEB_PAGE:
 		page_answer(service, answer);

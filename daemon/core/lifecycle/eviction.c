@@ -11,6 +11,7 @@
 #include "daemon/core/catalog/catalog.h"
 #include "daemon/core/catalog/limits.h"
 #include "daemon/core/catalog/model_list.h"
+#include "daemon/core/lifecycle/claims.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/state/service_state.h"
 #include "daemon/core/store/checkpoint.h"
@@ -134,13 +135,17 @@ static void verified(struct service *service, const struct instant *now, struct 
 	model->eviction.is_verifying = false;
 	if (model->state != MODEL_EVICTING || method_of(service, model) != EVICT_TO_DISK)
 		return;
-	if (job->status != 0) {
+	if (job->status != 0 && claims_is_released(service, model->name)) {
+		/* Another daemon has continued or removed the run, so this copy must not be written. */
+		unload(service, model);
+	} else if (job->status != 0) {
 		service_event(service, EVENT_WARNING, model->name, job->status, "%s: its checkpoint of step %" PRIu64
 		              " is not on disk any more, and is written again: %s", model->name, job->checkpoint.step,
 		              store_job_message(job));
 		on_disk_lose(model);
 		begin(service, model);
-	} else if (!checkpoint_is_complete(model) || model_is_pinned(model) || model->checkpoint.version != job->checkpoint.version) {
+	} else if (!checkpoint_is_complete(model) || model_is_pinned(model) ||
+		   model->checkpoint.version != job->checkpoint.version) {
 		eviction_advance(service, now, model);
 	} else if (catalog_note_saved(service, model) != 0) {
 		postpone(service, now, model);

@@ -171,6 +171,14 @@ json_t *report_best(const char *name, double value, uint64_t step)
 	return json_pack("{s:s, s:o, s:o}", "name", name, "value", report_real(value), "step", report_number(step));
 }
 
+/* The node whose daemon is writing under the name, or NULL. */
+static const char *node_of(const struct service *service, const char *name)
+{
+	const struct catalog_entry *entry = catalog_find(service, name);
+
+	return entry && entry->holder.node[0] && entry->holder.age_ms <= CLAIM_SILENCE_MS ? entry->holder.node : NULL;
+}
+
 void report_disk_members(bool *whole, const struct service *service, const char *name, json_t *row)
 {
 	const bool keeps = checkpoint_possible(service);
@@ -185,6 +193,7 @@ void report_disk_members(bool *whole, const struct service *service, const char 
 			archived_s = runs.items[i].directory->archived_s;
 	}
 	report_put(whole, row, "disk_bytes", keeps ? report_number(runs.bytes) : json_null());
+	report_put(whole, row, "node", node_of(service, name) ? json_string(node_of(service, name)) : json_null());
 	report_put(whole, row, "aside_bytes", keeps ? report_number(archived_bytes) : json_null());
 	report_put(whole, row, "aside_us", archived_s > 0 ? report_number(archived_s * 1000000) : json_null());
 	run_list_finish(&runs);
@@ -204,7 +213,7 @@ static json_t *stored_row(bool *whole, const struct service *service, const char
 	for (uint32_t p = 0; p < stored->profile_count; p++)
 		report_append(whole, profiles, json_string(stored->profiles[p]));
 	report_put(whole, row, "model", json_string(name));
-	report_put(whole, row, "state", json_string(directory ? "disk" : "aside"));
+	report_put(whole, row, "state", json_string(directory || node_of(service, name) ? "disk" : "aside"));
 	report_put(whole, row, "error", note && note->error != LOAD_OK ? json_string(note->why.text) : json_null());
 	report_put(whole, row, "tensors", report_number(stored->tensor_count));
 	report_put(whole, row, "parameters", report_number(stored->parameter_count));
@@ -243,26 +252,34 @@ static bool has_row(const struct service *service, const struct inventory *inven
 	return false;
 }
 
-/* The rows of an entry, each with a comma before it. NULL: out of memory. */
-static char *entry_rows(const struct service *service, const struct inventory *inventory)
+static bool row_print(const struct service *service, const char *name, FILE *file)
 {
+	bool whole = true;
+	json_t *value = stored_row(&whole, service, name);
+	char *row = report_dump(value, whole);
+
+	whole = row && fprintf(file, ",%s", row) > 0;
+	free(row);
+	return whole;
+}
+
+/* The rows of an entry, each with a comma before it. NULL: out of memory. */
+static char *entry_rows(const struct service *service, const struct catalog_entry *entry)
+{
+	const struct inventory *inventory = &entry->inventory;
 	char *text = NULL;
 	size_t bytes;
 	FILE *file = open_memstream(&text, &bytes);
 	bool whole = file != NULL;
 
 	for (size_t i = 0, end; whole && i < inventory->count; i = end) {
-		json_t *value;
-		char *row;
-
 		end = inventory_end(inventory, inventory->items[i]->model);
-		if (!has_row(service, inventory, i, end))
-			continue;
-		value = stored_row(&whole, service, inventory->items[i]->model);
-		row = report_dump(value, whole);
-		whole = row && fprintf(file, ",%s", row) > 0;
-		free(row);
+		if (has_row(service, inventory, i, end))
+			whole = row_print(service, inventory->items[i]->model, file);
 	}
+	/* Another node's run is listed before its first checkpoint too. */
+	if (whole && ftell(file) == 0 && LIST_EMPTY(&entry->models) && node_of(service, entry->name))
+		whole = row_print(service, entry->name, file);
 	if (file && fclose(file) == 0 && whole)
 		return text;
 	free(text);
@@ -276,7 +293,7 @@ int report_list_prepare(struct service *service, size_t count_max)
 			continue;
 		if (count_max-- == 0)
 			return -EAGAIN;
-		entry->list_rows = entry_rows(service, &entry->inventory);
+		entry->list_rows = entry_rows(service, entry);
 		if (!entry->list_rows)
 			return -ENOMEM;
 	}

@@ -8,6 +8,7 @@
 #include <string.h>
 
 #include "daemon/core/catalog/inventory.h"
+#include "daemon/core/lifecycle/claims.h"
 #include "daemon/core/requests/rights.h"
 
 static int (*const handlers[OPERATION_COUNT])(struct call *) = {
@@ -102,6 +103,21 @@ bool dispatch_refuse(struct service *service, const struct exchange *exchange, c
 	return true;
 }
 
+/* A registration's own requests need no check: the name is claimed for as long as it has a trainer. */
+static int claim_check(struct call *call)
+{
+	const struct request *request = call->request;
+	const struct message_operation *operation = &message_operations[request->operation];
+
+	if (request->operation == OP_LIST)
+		return claims_admit(call, text_of(""), CLAIM_TO_LIST);
+	if (!(request->present & REQUEST_HAS(model)) || operation->whose == WHOSE_REGISTRATION)
+		return 0;
+	if (operation->access <= ACCESS_READ)
+		return claims_admit(call, request->model, CLAIM_TO_READ);
+	return claims_admit(call, request->model, request->operation == OP_REGISTER ? CLAIM_TO_TRAIN : CLAIM_TO_CHANGE);
+}
+
 int dispatch_request(struct call *call, const uint8_t *header, size_t header_bytes)
 {
 	struct service *service = call->service;
@@ -112,7 +128,9 @@ int dispatch_request(struct call *call, const uint8_t *header, size_t header_byt
 	if (!code)
 		code = request_check(call);
 	if (!code) {
-		code = handlers[request.operation](call);
+		code = claim_check(call);
+		if (!code)
+			code = handlers[request.operation](call);
 		if (code == STATUS_EFENCED && call_is_newer(call))
 			code = reason_set(&call->reason, STATUS_ENOMODEL, "an older trainer has come back first: register this rank again");
 		if (code < 0)

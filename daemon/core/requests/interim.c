@@ -8,6 +8,7 @@
 #include <string.h>
 
 #include "daemon/core/catalog/model_list.h"
+#include "daemon/core/lifecycle/claims.h"
 #include "daemon/core/store/job.h"
 
 enum {
@@ -94,6 +95,9 @@ static struct work_state state_of(const struct service *service, const struct wa
 	const struct model *model = service_model(service, waiting->model);
 	struct work_state state;
 
+	/* The wait ends within CLAIM_SILENCE_MS, so time itself is progress. */
+	if (!model && claims_are_awaited(service, waiting->progress.base))
+		return (struct work_state){.text = "waiting for another node", .round = service->claims.tick_ms};
 	if (!model || !model_has_memory(model))
 		return resources_state(service, waiting->progress.base);
 	if (awaits_updates(waiting, model)) {

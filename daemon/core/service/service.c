@@ -13,6 +13,7 @@
 #include "daemon/core/catalog/catalog.h"
 #include "daemon/core/catalog/limits.h"
 #include "daemon/core/http/web.h"
+#include "daemon/core/lifecycle/claims.h"
 #include "daemon/core/lifecycle/loader.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/requests/call.h"
@@ -65,6 +66,7 @@ void service_destroy(struct service *service)
 	LIST_EACH (order, &service->orders_late, link)
 		free(order);
 	remote_lease_finish(service);
+	claims_finish(service);
 	loader_finish(service);
 	catalog_finish(service);
 	store_finish(service);
@@ -196,6 +198,7 @@ void service_tick(struct service *service, const struct instant *now)
 	waiting_tick(service, now);
 	remote_lease_tick(service, now);
 	loader_tick(service, now);
+	claims_tick(service, now);
 	catalog_tick(service, now);
 	remote_tick(service, now);
 	while ((model = due_first(service)) != NULL && model->due.ms <= now->monotonic_ms) {
@@ -231,6 +234,8 @@ uint64_t service_due_ms(const struct service *service)
 		due_ms = service->away_due_ms;
 	if (loader_due_ms(service) < due_ms)
 		due_ms = loader_due_ms(service);
+	if (claims_due_ms(service) < due_ms)
+		due_ms = claims_due_ms(service);
 	if (catalog_due_ms(service) < due_ms)
 		due_ms = catalog_due_ms(service);
 	if (service->lingers && service->linger_due_ms < due_ms)
@@ -342,7 +347,7 @@ uint64_t service_disk_bytes(const struct service *service)
 
 bool service_is_saving(const struct service *service)
 {
-	for (const struct model *model = service->models; model; model = model->next)
+	LIST_EACH (model, &service->models, link)
 		if (model->checkpoint.writing ||
 		    (model->checkpoint.failure_count > 0 && checkpoint_is_behind(service, model)))
 			return true;

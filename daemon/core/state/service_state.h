@@ -53,6 +53,16 @@ struct peer_place {
 	uint64_t model; /* id; 0: none yet; UINT64_MAX: several */
 };
 
+/* See lifecycle/claims.h. */
+struct claims {
+	LIST_HEAD(, name_claim) names; /* owned */
+	uint64_t tick_ms;
+	uint64_t survey_ms; /* when the claims of other daemons are listed next; 0: they never were */
+	uint64_t rescan_ms; /* from when `list` scans the state directory again */
+	bool is_surveying;
+	bool has_waiters;
+};
+
 struct service {
 	struct host host;
 	struct settings settings;
@@ -80,6 +90,7 @@ struct service {
 	LIST_HEAD(, segment_order) orders_late; /* owned; the orders that wait for that */
 	LIST_HEAD(, store_job) jobs; /* owned; those that the host has, and complete ones whose requests still wait */
 	uint32_t verifying_count; /* checkpoints that are looked for after service_disk_changed */
+	struct claims claims;
 	struct catalog *catalog; /* owned */
 	struct loader *loader;   /* owned */
 	LIST_HEAD(, remote_lease) remote_leases; /* owned */

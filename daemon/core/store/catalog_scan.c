@@ -104,6 +104,17 @@ static void rescanned(struct service *service, const struct instant *now, struct
 		(void)catalog_take_scan(service, now, job->scan.names, job->scan.count);
 }
 
+void catalog_rescan(struct service *service, const struct instant *now)
+{
+	struct store_job *job = store_job_create(JOB_SCAN, "", NULL);
+
+	service->catalog->scan_ms = now->monotonic_ms + CATALOG_SCAN_INTERVAL_MS;
+	if (job) {
+		job->done = rescanned;
+		store_submit(service, now, job);
+	}
+}
+
 static bool is_due(uint64_t due_ms, const struct instant *now)
 {
 	return due_ms != 0 && due_ms <= now->monotonic_ms;
@@ -137,15 +148,8 @@ void catalog_tick(struct service *service, const struct instant *now)
 		catalog->is_stalled = true;
 		catalog_wake(service);
 	}
-	if (is_due(catalog->scan_ms, now)) {
-		struct store_job *job = store_job_create(JOB_SCAN, "", NULL);
-
-		catalog->scan_ms = now->monotonic_ms + CATALOG_SCAN_INTERVAL_MS;
-		if (job) {
-			job->done = rescanned;
-			store_submit(service, now, job);
-		}
-	}
+	if (is_due(catalog->scan_ms, now))
+		catalog_rescan(service, now);
 	if (is_due(catalog->inspect_ms, now)) {
 		catalog->inspect_ms = 0;
 		queue_advance(service, now);

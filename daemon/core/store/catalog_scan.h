@@ -18,5 +18,8 @@ bool catalog_knows(struct service *service, const struct instant *now, const cha
 /* The same for all names. It also says yes once the disk has been silent for a second. */
 bool catalog_knows_all(struct service *service, const struct instant *now);
 
+/* Scans the state directory now, rather than in the next hour. */
+void catalog_rescan(struct service *service, const struct instant *now);
+
 uint64_t catalog_due_ms(const struct service *service);
 void catalog_tick(struct service *service, const struct instant *now);

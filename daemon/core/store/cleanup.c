@@ -384,6 +384,8 @@ void cleanup_apply_limits(struct service *service, const struct instant *now)
 	LIST_EACH (entry, &service->catalog->entries, link) {
 		const struct inventory *inventory = &entry->inventory;
 
+		if (entry->holder.node[0] && entry->holder.age_ms <= CLAIM_ABANDONED_MS)
+			continue;
 		remains_collect(service, now, inventory);
 		for (size_t i = 0; !code && i < inventory->count;
 		     i = inventory_end(inventory, inventory->items[i]->model))

@@ -43,6 +43,9 @@ void store_job_destroy(struct store_job *job)
 		free(job->find.manifest);
 	} else if (job->kind == JOB_DELETE) {
 		inventory_finish(&job->deletion.expected);
+	} else if (job->kind == JOB_CLAIM) {
+		inventory_finish(&job->claim.listed);
+		free(job->claim.rows);
 	} else if (job->kind == JOB_HISTORY) {
 		free(job->history.listing);
 	}
@@ -172,6 +175,8 @@ void store_complete(struct service *service, const struct instant *now, struct s
 			      "%s: moved %" PRIu64 " snapshot= files of another run or of abandoned steps to %s", job->base,
 			      job->moved.count, job->moved.directories);
 	catalog_update(service, now, &job->directories, job->kind == JOB_INSPECT, !job->is_incomplete);
+	if (job->holder.node[0])
+		catalog_note_holder(service, job->name, &job->holder);
 	if (job->directories.count > 0)
 		service_unload_stale(service, job->base);
 	if (job->done)

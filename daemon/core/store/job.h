@@ -18,6 +18,7 @@
 #include "daemon/core/common/retention.h"
 #include "daemon/core/common/work.h"
 #include "daemon/core/model/update/seen.h"
+#include "daemon/core/store/job_claim.h"
 #include "daemon/core/store/listing.h"
 #include "proto/wire/status.h"
 
@@ -184,6 +185,7 @@ enum job_kind {
 	JOB_SNAPSHOT,
 	JOB_REWIND,
 	JOB_RECOGNIZE,
+	JOB_CLAIM,
 	JOB_RESTORE,
 	JOB_REMOVE,
 	JOB_DELETE,
@@ -202,6 +204,7 @@ struct store_job {
 		struct job_read read;
 		struct generation_name checkpoint;
 		struct job_mark mark;
+		struct job_claim claim;
 		struct job_history history;
 		struct job_snapshots snapshots;
 		struct job_recognize recognize;
@@ -213,6 +216,7 @@ struct store_job {
 	_Atomic uint64_t moved_bytes; /* read or written so far; any thread may read it */
 	int status; /* with 0 the message is a warning */
 	struct reason reason;
+	struct claim_holder holder;   /* result: another daemon that was found to have the name */
 	struct inventory directories; /* result: those that the job has changed, as they are now */
 	struct moved_files moved;     /* result */
 	bool is_incomplete;           /* result: `directories` lacks some, for want of memory */

@@ -10,6 +10,7 @@
 
 #include "daemon/io/common/work_queue.h"
 #include "daemon/io/store/checkpoint.h"
+#include "daemon/io/store/claims.h"
 #include "daemon/io/store/inspect.h"
 #include "daemon/io/store/list.h"
 #include "daemon/io/store/pace.h"
@@ -47,6 +48,7 @@ void files_job_run(const struct files_place *place, struct store_job *job)
 		[JOB_SNAPSHOT] = files_snapshots_write,
 		[JOB_REWIND] = files_snapshots_write,
 		[JOB_RECOGNIZE] = files_runs_recognize,
+		[JOB_CLAIM] = files_claim,
 		[JOB_RESTORE] = files_run_restore,
 		[JOB_REMOVE] = files_name_remove,
 		[JOB_DELETE] = files_directories_delete,
@@ -66,16 +68,21 @@ static void job_run(void *context, struct work *work)
 	struct files *files = context;
 	struct store_job *job = WORK_OWNER(work, struct store_job);
 	struct files_place place = files->place;
+	struct claim_guard guard;
 
 	place.moved_bytes = &job->moved_bytes;
 	place.space_hint = job->kind == JOB_SNAPSHOT
 				   ? "; make room, set keep= to thin what is kept, or use a larger snapshot="
 				   : "; make room, or lower checkpoint-keep";
+	job->status = files_claims_enter(&place, job, &guard);
 	/* When the daemon ends, it can do without snapshot= files, but not without checkpoints. */
 	if (job->kind == JOB_SNAPSHOT && atomic_load_explicit(&files->draining, memory_order_relaxed))
-		files_snapshots_refuse(job);
-	else
+		job->status = reason_set(&job->reason, STATUS_ESHUTDOWN, "the daemon is shutting down");
+	if (job->status == 0)
 		files_job_run(&place, job);
+	else if (job->kind == JOB_SNAPSHOT || job->kind == JOB_REWIND)
+		files_snapshots_refuse(job);
+	files_claims_leave(&place, job, &guard);
 }
 
 static void files_free(struct files *files)
@@ -142,6 +149,11 @@ void files_guard(struct files *files, int (*claim)(void *context, struct reason 
 void files_trust(struct files *files, const _Atomic uid_t *owner)
 {
 	files->place.owner = owner;
+}
+
+void files_share(struct files *files, const char *holder)
+{
+	files->place.holder = holder;
 }
 
 struct receiver {

@@ -42,6 +42,9 @@ void files_guard(struct files *files, int (*claim)(void *context, struct reason 
 /* Names another owner than the daemon's user whose directories are opened (place.h). Call it before the first job. */
 void files_trust(struct files *files, const _Atomic uid_t *owner);
 
+/* Has every job that writes run under a claim (claims.h). holder is borrowed. Call it before the first job. */
+void files_share(struct files *files, const char *holder);
+
 /* Queues a job; it comes back by files_poll. */
 void files_submit(struct files *files, struct store_job *job);
 

@@ -89,7 +89,12 @@ const struct files_calls files_system = {
 
 int files_synchronise(const struct files_place *place, int fd)
 {
-	return place->calls->fsync(fd) == 0 || filesystem_is_unsupported(errno) ? 0 : -1;
+	if (place->calls->fsync(fd) != 0 && !filesystem_is_unsupported(errno))
+		return -1;
+	if (!place->is_fenced || !place->is_fenced(place->fence))
+		return 0;
+	errno = ESTALE;
+	return -1;
 }
 
 /* ---- sentences --------------------------------------------------------------------------------------------------- */

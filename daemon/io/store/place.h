@@ -56,10 +56,16 @@ struct files_place {
 	 */
 	int (*claim)(void *context, struct reason *reason);
 	void *claim_context;
+	const char *holder; /* the daemon's name in claims (claims.h); NULL: it has the state directory to itself */
+	bool (*is_fenced)(const void *fence); /* whether the job has lost its claim; NULL: it has none */
+	const void *fence;
 	const _Atomic uid_t *owner; /* whom the file system gives the daemon's files; NULL: the daemon's user */
 };
 
-/* Calls fsync. 0, also where the file system has no such thing, or -1 with errno. */
+/*
+ * Calls fsync. 0, also where the file system has no such thing, or -1 with errno. Every commit follows this call, so it
+ * also fails, with ESTALE, if another daemon has taken the job's name in the meantime.
+ */
 int files_synchronise(const struct files_place *place, int fd);
 
 /* Writes a sentence about a call that has failed with errno. Returns -errno. */

@@ -207,6 +207,9 @@ int files_snapshots_write(const struct files_place *place, struct store_job *job
 
 void files_snapshots_refuse(struct store_job *job)
 {
-	for (uint32_t i = 0; i < job->snapshots.count; i++)
-		job->snapshots.items[i].status = reason_set(&job->snapshots.items[i].reason, STATUS_ESHUTDOWN, "the daemon is shutting down");
+	for (uint32_t i = 0; i < job->snapshots.count; i++) {
+		job->snapshots.items[i].status = job->status;
+		job->snapshots.items[i].reason = job->reason;
+	}
+	job->status = 0;
 }

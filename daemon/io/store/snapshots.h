@@ -12,5 +12,5 @@ struct store_job;
 /* JOB_SNAPSHOT, JOB_REWIND. Each item gets its own status; this returns 0. */
 int files_snapshots_write(const struct files_place *place, struct store_job *job);
 
-/* Fails all items with STATUS_ESHUTDOWN. */
+/* Hands the job's failure down to all its items. */
 void files_snapshots_refuse(struct store_job *job);

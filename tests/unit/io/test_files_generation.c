@@ -346,25 +346,25 @@ START_TEST(another_average_of_the_same_name_moves_the_old_one_aside)
 }
 END_TEST
 
-/* Called when a job has opened the state directory. Puts another directory in its place. */
-static int mount_over(void *context, struct reason *reason)
+/* A job locks the state directory when it has opened it. Puts another directory in its place. */
+static int mount_over(int fd, int operation)
 {
-	(void)context;
-	(void)reason;
 	snprintf(command, sizeof command, "R=%s; test ! -d $R.late || { mv $R $R.hidden && mv $R.late $R; }", root);
 	ck_assert_int_eq(system(command), 0);
-	return 0;
+	return files_system.flock(fd, operation);
 }
 
 START_TEST(an_average_is_archived_where_the_job_began_whatever_is_mounted_over_it)
 {
 	struct files_place mounted = place;
+	struct files_calls calls = *place.calls;
 	struct store_job *job = job_make(JOB_SNAPSHOT, 1);
 
 	write_whole(1);
 	snprintf(command, sizeof command, "R=%s; mv $R $R.late && mkdir $R", root);
 	ck_assert_int_eq(system(command), 0);
-	mounted.claim = mount_over;
+	calls.flock = mount_over;
+	mounted.calls = &calls;
 	job->snapshots.run.id = average_id + (1 << 16);
 	files_job_run(&mounted, job);
 	ck_assert_int_eq(job->snapshots.items[0].status, 0);

@@ -1,0 +1,433 @@
+/*
+ * See claims.h.
+ */
+#include "daemon/core/lifecycle/claims.h"
+
+#include <errno.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "daemon/core/catalog/catalog.h"
+#include "daemon/core/catalog/model_list.h"
+#include "daemon/core/state/call_state.h"
+#include "daemon/core/store/catalog_scan.h"
+#include "daemon/core/store/checkpoint.h"
+#include "daemon/core/store/job.h"
+#include "proto/util/name.h"
+
+enum {
+	TICK_MS = 250,           /* also how long a look at a name counts as fresh */
+	LINGER_MS = 1000,        /* so long a claim is kept after its last use */
+	LOOK_PATIENCE_MS = 1000, /* then a model in memory is served without the answer of a disk that hangs */
+	OLD_SILENCE_MS = 5000,   /* is enough if the claim's own time says that it is older than CLAIM_SILENCE_MS */
+	END_PATIENCE_MS = 5000,  /* for a living holder to finish */
+	FORGET_MS = 30000,
+	SURVEY_INTERVAL_MS = 600000,
+	RESCAN_MS_PER_NAME = 20, /* between the scans for `list`, so that polling keeps no large directory busy */
+};
+
+enum name_state { NAME_FREE, NAME_WANTED, NAME_HELD, NAME_LOST };
+
+struct name_claim {
+	LIST_ENTRY(name_claim) link;
+	char name[MODEL_NAME_BYTES_MAX + 1];
+	enum name_state state;
+	bool has_job;
+	bool is_changed;  /* the catalog must inspect the name before requests go on */
+	uint64_t job_ms;  /* when the last job began or ended */
+	uint64_t used_ms; /* when the last request came that counts for the state */
+	uint64_t stamp;   /* of the name's directories, when the catalog and the models were last right; 0: never */
+
+	/* The other daemon that has the claim, while this one wants it. */
+	struct claim_holder holder;
+	uint64_t beat_ms;  /* since when it has that beat */
+	uint64_t alive_ms; /* when it was first seen to renew the claim; 0: it was not */
+};
+
+static struct name_claim *claim_find(const struct service *service, const char *name)
+{
+	char base[MODEL_NAME_BYTES_MAX + 1];
+
+	base_name_write(name, base);
+	LIST_EACH (claim, &service->claims.names, link)
+		if (strcmp(claim->name, base) == 0)
+			return claim;
+	return NULL;
+}
+
+/* NULL: out of memory. */
+static struct name_claim *claim_get(struct service *service, const char *name)
+{
+	struct name_claim *claim = claim_find(service, name);
+
+	if (claim || !(claim = calloc(1, sizeof *claim)))
+		return claim;
+	base_name_write(name, claim->name);
+	LIST_INSERT_HEAD(&service->claims.names, claim, link);
+	return claim;
+}
+
+/* ---- the models under a name ---- */
+
+static struct model *models_of(const struct service *service, const struct name_claim *claim)
+{
+	const struct catalog_entry *entry = catalog_find(service, claim->name);
+
+	return entry ? LIST_FIRST(&entry->models) : NULL;
+}
+
+static bool has_trainer(const struct service *service, const struct name_claim *claim)
+{
+	for (const struct model *model = models_of(service, claim); model; model = LIST_NEXT(model, name_link))
+		if (model_is_available(model) && model_has_trainer(model))
+			return true;
+	return false;
+}
+
+static bool will_write(const struct service *service, const struct model *model)
+{
+	return model_is_available(model) &&
+	       (model_has_trainer(model) || model_is_updating(model) || checkpoint_is_behind(service, model));
+}
+
+static bool is_in_use(const struct service *service, const struct instant *now, const struct name_claim *claim)
+{
+	const bool is_held = claim->state == NAME_HELD;
+
+	for (const struct model *model = models_of(service, claim); model; model = LIST_NEXT(model, name_link))
+		if (will_write(service, model) || (is_held && !model_is_available(model)))
+			return true;
+	LIST_EACH (job, &service->jobs, link)
+		if (is_held && !job->is_complete && strcmp(job->base, claim->name) == 0)
+			return true;
+	return is_held && now->monotonic_ms < claim->used_ms + LINGER_MS;
+}
+
+/* Unloads models that are out of date. Readers keep their views. */
+static void models_unload(struct service *service, const struct name_claim *claim, bool is_unwritten_too)
+{
+	for (struct model *model = models_of(service, claim); model; model = LIST_NEXT(model, name_link))
+		if (model_is_available(model) && (is_unwritten_too || !will_write(service, model)))
+			service_remove(service, model);
+}
+
+/* ---- jobs ---- */
+
+static void stamp_take(struct service *service, const struct instant *now, struct name_claim *claim,
+		       const struct job_claim *result)
+{
+	if (result->stamp == 0 || result->stamp == claim->stamp)
+		return;
+	models_unload(service, claim, false);
+	claim->is_changed = true;
+	if (catalog_take_listing(service, now, claim->name, &result->listed) == 0)
+		claim->stamp = result->stamp;
+}
+
+static void holder_watch(struct name_claim *claim, const struct instant *now, const struct claim_holder *holder)
+{
+	if (holder->beat != claim->holder.beat) {
+		if (claim->holder.beat != 0 && claim->alive_ms == 0)
+			claim->alive_ms = now->monotonic_ms;
+		claim->beat_ms = now->monotonic_ms;
+	}
+	claim->holder = *holder;
+}
+
+/* The nodes' clocks may disagree, so the age of a claim alone never decides. */
+static bool holder_is_dead(const struct name_claim *claim, const struct instant *now)
+{
+	const uint64_t silence_ms = claim->holder.age_ms > CLAIM_SILENCE_MS ? OLD_SILENCE_MS : CLAIM_SILENCE_MS;
+
+	return claim->holder.beat != 0 && now->monotonic_ms >= claim->beat_ms + silence_ms;
+}
+
+static void state_set(struct name_claim *claim, enum name_state state)
+{
+	claim->state = state;
+	claim->holder = (struct claim_holder){.node = ""};
+	claim->alive_ms = 0;
+}
+
+static void claim_lose(struct service *service, struct name_claim *claim, const struct store_job *job)
+{
+	state_set(claim, NAME_LOST);
+	service_event(service, EVENT_ERROR, claim->name, STATUS_EBUSY,
+		      "%s: a daemon on %s has taken over the name: this daemon writes its own run no more", claim->name,
+		      job->holder.node[0] ? job->holder.node : "another node");
+	/* A checkpoint that fails is what warns the trainer. */
+	for (struct model *model = models_of(service, claim); model; model = LIST_NEXT(model, name_link)) {
+		checkpoint_hasten(service, model);
+		service_mark_changed(service, model);
+	}
+}
+
+static void submit(struct service *service, const struct instant *now, struct name_claim *claim,
+		   enum claim_action action);
+
+/* If a claim cannot be made, as on a full disk, training goes on without it, and each renewal tries again. */
+static void done(struct service *service, const struct instant *now, struct model *model, struct store_job *job)
+{
+	struct name_claim *claim = job->context;
+
+	(void)model;
+	claim->has_job = false;
+	claim->job_ms = now->monotonic_ms;
+	catalog_note_holder(service, claim->name, &job->holder);
+	if (job->claim.action == CLAIM_RELEASE)
+		claim->stamp = job->claim.stamp ? job->claim.stamp : UINT64_MAX;
+	else
+		stamp_take(service, now, claim, &job->claim);
+	if (job->claim.action == CLAIM_RENEW && job->status == STATUS_EBUSY)
+		claim_lose(service, claim, job);
+	if (job->claim.action != CLAIM_TAKE) {
+		if (claim->state == NAME_WANTED)
+			submit(service, now, claim, CLAIM_TAKE);
+		return;
+	}
+	if (job->status == STATUS_EBUSY) {
+		holder_watch(claim, now, &job->holder);
+		return;
+	}
+	if (job->claim.dead_beat != 0)
+		service_event(service, EVENT_WARNING, claim->name, 0,
+			      "%s: the daemon on %s has gone silent: taking over the name", claim->name,
+			      claim->holder.node);
+	state_set(claim, NAME_HELD);
+	claim->used_ms = now->monotonic_ms;
+}
+
+/* Without memory, the next tick or request tries again. */
+static void submit(struct service *service, const struct instant *now, struct name_claim *claim,
+		   enum claim_action action)
+{
+	struct store_job *job = store_job_create(JOB_CLAIM, claim->name, NULL);
+
+	if (!job)
+		return;
+	job->claim.action = action;
+	job->claim.dead_beat = action == CLAIM_TAKE && holder_is_dead(claim, now) ? claim->holder.beat : 0;
+	/* A renewal must not wait behind a checkpoint of its name. */
+	if (action == CLAIM_RENEW)
+		job->base[0] = '\0';
+	job->done = done;
+	job->context = claim;
+	claim->has_job = true;
+	claim->job_ms = now->monotonic_ms;
+	store_submit(service, now, job);
+}
+
+/* ---- all names ---- */
+
+static void surveyed(struct service *service, const struct instant *now, struct model *model, struct store_job *job)
+{
+	const struct job_claim *result = &job->claim;
+	uint64_t name_count = 0;
+
+	(void)model;
+	LIST_EACH (entry, &service->catalog->entries, link) {
+		catalog_note_holder(service, entry->name, &(struct claim_holder){.node = ""});
+		name_count++;
+	}
+	for (const struct claim_row *row = result->rows; row && row < result->rows + result->row_count; row++)
+		catalog_note_holder(service, row->name, &row->holder);
+	service->claims.is_surveying = false;
+	service->claims.rescan_ms = now->monotonic_ms + name_count * RESCAN_MS_PER_NAME;
+}
+
+static void survey(struct service *service, const struct instant *now)
+{
+	struct store_job *job = store_job_create(JOB_CLAIM, "", NULL);
+
+	service->claims.survey_ms = now->monotonic_ms + SURVEY_INTERVAL_MS;
+	if (!job)
+		return;
+	job->claim.action = CLAIM_SURVEY;
+	job->done = surveyed;
+	service->claims.is_surveying = true;
+	store_submit(service, now, job);
+}
+
+static int list_admit(struct call *call)
+{
+	struct service *service = call->service;
+	const struct instant *now = call->now;
+	struct claims *claims = &service->claims;
+
+	/* Both jobs have the same base, so the survey ends last. */
+	if (!call->retried && !claims->is_surveying && claims->rescan_ms <= now->monotonic_ms) {
+		catalog_rescan(service, now);
+		survey(service, now);
+	}
+	return claims->is_surveying && now->monotonic_ms + SURVEY_INTERVAL_MS < claims->survey_ms + LOOK_PATIENCE_MS
+		       ? CALL_WAIT
+		       : 0;
+}
+
+/* ---- requests ---- */
+
+static int reader_admit(struct call *call, struct name_claim *claim)
+{
+	const uint64_t now_ms = call->now->monotonic_ms;
+
+	if (claim->state != NAME_FREE)
+		return 0;
+	claim->used_ms = now_ms;
+	if (!claim->has_job && !call->retried && (claim->job_ms == 0 || now_ms >= claim->job_ms + TICK_MS))
+		submit(call->service, call->now, claim, CLAIM_LOOK);
+	return claim->has_job && !(models_of(call->service, claim) && now_ms >= claim->job_ms + LOOK_PATIENCE_MS)
+		       ? CALL_WAIT
+		       : 0;
+}
+
+static int writer_admit(struct call *call, struct name_claim *claim, uint64_t patience_ms)
+{
+	const uint64_t now_ms = call->now->monotonic_ms;
+
+	claim->used_ms = now_ms;
+	if (claim->state == NAME_HELD)
+		return 0;
+	if (claim->state == NAME_LOST)
+		models_unload(call->service, claim, true);
+	if (claim->state != NAME_WANTED) {
+		state_set(claim, NAME_WANTED);
+		if (!claim->has_job)
+			submit(call->service, call->now, claim, CLAIM_TAKE);
+	}
+	/* A holder that was alive may have died since. */
+	if (!call->expired && (claim->alive_ms == 0 || now_ms < claim->alive_ms + patience_ms ||
+			       now_ms > claim->beat_ms + CLAIM_RENEW_MS))
+		return CALL_WAIT;
+	if (!claim->holder.node[0])
+		return CALL_WAIT;
+	return reason_set(
+		&call->reason, STATUS_EBUSY,
+		"'%s' is in use on %s, which shares the state directory: let that job end, or use another name. If one job "
+		"runs on both nodes, give each node its own EMAD_STATE_DIR",
+		claim->name, claim->holder.node);
+}
+
+static int name_admit(struct call *call, const char *name, enum claim_purpose purpose)
+{
+	struct name_claim *claim = claim_get(call->service, name);
+	int code;
+
+	if (!claim)
+		return -ENOMEM;
+	if (has_trainer(call->service, claim))
+		return 0;
+	code = purpose == CLAIM_TO_READ ? reader_admit(call, claim)
+					: writer_admit(call, claim, purpose == CLAIM_TO_TRAIN ? END_PATIENCE_MS : 0);
+	if (code || !claim->is_changed)
+		return code;
+	claim->is_changed = !catalog_knows(call->service, call->now, claim->name);
+	return claim->is_changed ? CALL_WAIT : 0;
+}
+
+int claims_admit(struct call *call, struct text model, enum claim_purpose purpose)
+{
+	struct service *service = call->service;
+	char name[MODEL_NAME_BYTES_MAX + 1];
+	int code = 0;
+
+	if (!service->facts.shares_state || service->stopping)
+		return 0;
+	if (purpose == CLAIM_TO_LIST)
+		code = list_admit(call);
+	else if (model_name_check(model.bytes, model.count, NULL) == 0 && text_copy(model, name, sizeof name) == 0)
+		code = name_admit(call, name, purpose);
+	if (service->claims.tick_ms > call->now->monotonic_ms + TICK_MS)
+		service->claims.tick_ms = call->now->monotonic_ms + TICK_MS;
+	if (code == CALL_WAIT) {
+		call->waits = NULL;
+		service->claims.has_waiters = true;
+	}
+	return code;
+}
+
+bool claims_are_awaited(const struct service *service, const char *base)
+{
+	const struct name_claim *claim = claim_find(service, base);
+
+	return claim && claim->state == NAME_WANTED && claim->holder.node[0];
+}
+
+bool claims_is_released(const struct service *service, const char *name)
+{
+	const struct name_claim *claim = claim_find(service, name);
+
+	return claim && claim->state != NAME_HELD;
+}
+
+/* ---- time ---- */
+
+/* False: the claim is of no interest any more. */
+static bool claim_tick(struct service *service, const struct instant *now, struct name_claim *claim)
+{
+	const uint64_t unused_ms = now->monotonic_ms - claim->used_ms;
+
+	switch (claim->state) {
+	case NAME_FREE:
+		/* The previous daemon has left a run in memory, or a checkpoint has to be written again. */
+		if (!is_in_use(service, now, claim))
+			return models_of(service, claim) || unused_ms < FORGET_MS;
+		state_set(claim, NAME_HELD);
+		submit(service, now, claim, CLAIM_RENEW);
+		break;
+	case NAME_WANTED:
+		if (unused_ms > LINGER_MS || service->stopping)
+			state_set(claim, NAME_FREE);
+		else
+			submit(service, now, claim, CLAIM_TAKE);
+		break;
+	case NAME_HELD:
+		if (!is_in_use(service, now, claim)) {
+			state_set(claim, NAME_FREE);
+			submit(service, now, claim, CLAIM_RELEASE);
+		} else if (now->monotonic_ms + TICK_MS > claim->job_ms + CLAIM_RENEW_MS) {
+			submit(service, now, claim, CLAIM_RENEW);
+		}
+		break;
+	case NAME_LOST:
+		if (!is_in_use(service, now, claim))
+			state_set(claim, NAME_FREE);
+		break;
+	}
+	return true;
+}
+
+uint64_t claims_due_ms(const struct service *service)
+{
+	return service->facts.shares_state && service->catalog->has_scanned ? service->claims.tick_ms : UINT64_MAX;
+}
+
+void claims_tick(struct service *service, const struct instant *now)
+{
+	struct claims *claims = &service->claims;
+
+	if (claims_due_ms(service) > now->monotonic_ms)
+		return;
+	if (claims->survey_ms == 0)
+		LIST_EACH (model, &service->models, link)
+			(void)claim_get(service, model->name);
+	if (claims->survey_ms <= now->monotonic_ms && !claims->is_surveying && !service->stopping)
+		survey(service, now);
+	LIST_EACH (claim, &claims->names, link) {
+		if (claim->has_job || claim_tick(service, now, claim))
+			continue;
+		LIST_REMOVE(claim, link);
+		free(claim);
+	}
+	if (claims->has_waiters)
+		catalog_wake(service);
+	claims->has_waiters = false;
+	claims->tick_ms = LIST_EMPTY(&claims->names) && !claims->is_surveying && !service->stopping
+				  ? claims->survey_ms
+				  : now->monotonic_ms + TICK_MS;
+}
+
+void claims_finish(struct service *service)
+{
+	LIST_EACH (claim, &service->claims.names, link)
+		free(claim);
+}

@@ -1,0 +1,481 @@
+/*
+ * See claims.h.
+ */
+#include "daemon/io/store/claims.h"
+
+#include <errno.h>
+#include <fcntl.h>
+#include <inttypes.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/utsname.h>
+#include <time.h>
+#include <unistd.h>
+
+#include "daemon/io/store/directory.h"
+#include "proto/util/array.h"
+#include "proto/wire/layout.h"
+
+enum { ID_DIGITS = 16, NOTE_BYTES = 64, TAKE_TRIES_MAX = 3 };
+
+static const uint64_t NOTE_AGE_MS_MAX = UINT64_C(30) * 24 * 3600 * 1000;
+
+/* One name's claim, as far as a job has looked at it. */
+struct claim {
+	const struct files_place *place;
+	struct files_directory claims;
+	char name[STORED_NAME_BYTES];   /* of its directory */
+	char file[CLAIMS_HOLDER_BYTES]; /* in that directory; "": there is none */
+	bool has_foreign_files;
+	struct claim_holder holder; /* if the file is another daemon's */
+};
+
+static uint64_t hash_of(const char *text)
+{
+	return layout_checksum(text, strlen(text));
+}
+
+void files_claims_holder(const char *runtime_dir, char ret_holder[CLAIMS_HOLDER_BYTES])
+{
+	FILE *file = fopen("/proc/sys/kernel/random/boot_id", "re");
+	char boot[40] = "", identity[512];
+	struct utsname host = {.nodename = ""};
+	struct stat status = {.st_ino = 0};
+
+	if (file) {
+		(void)!fgets(boot, sizeof boot, file);
+		fclose(file);
+	}
+	(void)uname(&host);
+	/* Jobs with a private /tmp have different directories under one path. */
+	(void)stat(runtime_dir, &status);
+	snprintf(identity, sizeof identity, "%s %s %.200s %ju %ju", boot, host.nodename, runtime_dir,
+		 (uintmax_t)status.st_dev, (uintmax_t)status.st_ino);
+	snprintf(ret_holder, CLAIMS_HOLDER_BYTES, "%016" PRIx64 "@%.*s", hash_of(identity), CLAIM_NODE_BYTES - 1,
+		 host.nodename[0] ? host.nodename : "unknown");
+	for (char *at = ret_holder; *at; at++)
+		if (*at == '/' || *at <= ' ' || *at > '~')
+			*at = '_';
+}
+
+/* ---- files ---- */
+
+/* Opens what it looks at, because only then does NFS ask the server. 0: it is not there. */
+static uint64_t changed_ns(int directory, const char *path)
+{
+	const int fd = openat(directory, path, O_RDONLY | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC);
+	struct stat status;
+	const bool is_there = fd >= 0 && fstat(fd, &status) == 0;
+
+	if (fd >= 0)
+		close(fd);
+	return is_there ? ((uint64_t)status.st_mtim.tv_sec * 1000000000 + (uint64_t)status.st_mtim.tv_nsec) | 1 : 0;
+}
+
+static uint64_t age_ms(uint64_t time_ns)
+{
+	const uint64_t now_ms = (uint64_t)time(NULL) * 1000, then_ms = time_ns / 1000000;
+
+	return now_ms > then_ms ? now_ms - then_ms : 0;
+}
+
+/* Sets a file's time. flags: O_CREAT or 0. -errno. */
+static int touch(int directory, const char *path, int flags)
+{
+	const int fd = openat(directory, path, flags | O_WRONLY | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC, 0600);
+	const int code = fd >= 0 && (futimens(fd, NULL) == 0 || flags) ? 0 : -errno;
+
+	if (fd >= 0)
+		close(fd);
+	return code;
+}
+
+static void directory_remove(int claims, const char *name, const char *file)
+{
+	char path[STORED_NAME_BYTES + CLAIMS_HOLDER_BYTES];
+
+	snprintf(path, sizeof path, "%s/%s", name, file);
+	(void)unlinkat(claims, path, 0);
+	(void)unlinkat(claims, name, AT_REMOVEDIR);
+}
+
+static void note_name(const char *kind, const char *holder, uint64_t number, char ret_name[NOTE_BYTES])
+{
+	snprintf(ret_name, NOTE_BYTES, "%%%s-%.*s-%016" PRIx64, kind, ID_DIGITS, holder, number);
+}
+
+/* ---- one claim ---- */
+
+/* files_directory_close must follow, also after a failure. */
+static int claim_open(const struct files_place *place, const char *base, bool creates, struct claim *ret_claim)
+{
+	struct reason ignored;
+	int code;
+
+	*ret_claim = (struct claim){.place = place};
+	generation_directory_write(base, ret_claim->name);
+	code = files_directory_open(place, "claims", false, &ret_claim->claims, &ignored);
+	if (code != -ENOENT || !creates)
+		return code;
+	files_directory_close(place, &ret_claim->claims);
+	return files_directory_open(place, "claims", true, &ret_claim->claims, &ignored);
+}
+
+static int file_take(void *context, const char *name)
+{
+	struct claim *claim = context;
+
+	if (strspn(name, "0123456789abcdef") == ID_DIGITS && name[ID_DIGITS] == '@' && name[ID_DIGITS + 1] &&
+	    strlen(name) < sizeof claim->file)
+		strcpy(claim->file, name);
+	else
+		claim->has_foreign_files = true;
+	return 0;
+}
+
+static bool is_own(const struct claim *claim)
+{
+	return strcmp(claim->file, claim->place->holder) == 0;
+}
+
+/* Finds out who has the claim. */
+static void claim_read(struct claim *claim)
+{
+	struct reason ignored;
+	uint64_t time_ns = 0;
+	int fd;
+
+	claim->file[0] = '\0';
+	claim->has_foreign_files = false;
+	claim->holder = (struct claim_holder){.node = ""};
+	if (files_directory_open_in(claim->place, claim->claims.fd, claim->name, false, &fd, &ignored) != 0)
+		return;
+	(void)files_directory_list(claim->place, fd, claim->name, file_take, claim, &ignored);
+	if (claim->file[0])
+		time_ns = changed_ns(fd, claim->file);
+	close(fd);
+	if (!claim->file[0] || is_own(claim))
+		return;
+	sentence_escape(claim->holder.node, sizeof claim->holder.node, claim->file + ID_DIGITS + 1);
+	claim->holder.beat = (hash_of(claim->file) ^ time_ns) | 1;
+	claim->holder.age_ms = time_ns ? age_ms(time_ns) : 0;
+}
+
+/* -ENOTEMPTY: somebody has the claim. */
+static int claim_create(const struct claim *claim)
+{
+	const int claims = claim->claims.fd;
+	char draft[NOTE_BYTES], path[NOTE_BYTES + CLAIMS_HOLDER_BYTES];
+	int code;
+
+	note_name("new", claim->place->holder, (uint64_t)gettid(), draft);
+	snprintf(path, sizeof path, "%s/%s", draft, claim->place->holder);
+	if (mkdirat(claims, draft, 0700) != 0 && errno != EEXIST)
+		return -errno;
+	code = touch(claims, path, O_CREAT);
+	/* Not every file system renames onto an empty directory. */
+	(void)unlinkat(claims, claim->name, AT_REMOVEDIR);
+	if (!code && renameat(claims, draft, claims, claim->name) != 0)
+		code = errno == EEXIST ? -ENOTEMPTY : -errno;
+	if (code)
+		directory_remove(claims, draft, claim->place->holder);
+	return code;
+}
+
+/* Removes the claim of a dead daemon. Of several that do so at once, each removes only that daemon's file. */
+static void claim_break(const struct claim *claim)
+{
+	char note[NOTE_BYTES];
+
+	note_name("lost", claim->file, hash_of(claim->name), note);
+	if (touch(claim->claims.fd, note, O_CREAT) == 0)
+		directory_remove(claim->claims.fd, claim->name, claim->file);
+}
+
+static bool is_lost(const struct claim *claim)
+{
+	char note[NOTE_BYTES];
+
+	note_name("lost", claim->place->holder, hash_of(claim->name), note);
+	return changed_ns(claim->claims.fd, note) != 0;
+}
+
+/* -ENOENT or -ESTALE: this daemon does not have the claim. */
+static int claim_renew(const struct claim *claim)
+{
+	char path[STORED_NAME_BYTES + CLAIMS_HOLDER_BYTES];
+
+	snprintf(path, sizeof path, "%s/%s", claim->name, claim->place->holder);
+	return touch(claim->claims.fd, path, 0);
+}
+
+/* STATUS_EBUSY: another daemon has it; -errno. */
+static int claim_take(struct claim *claim, uint64_t dead_beat)
+{
+	char note[NOTE_BYTES];
+	int code = -ENOTEMPTY;
+
+	for (int i = 0; i < TAKE_TRIES_MAX && code == -ENOTEMPTY; i++) {
+		claim_read(claim);
+		if (is_own(claim))
+			return claim_renew(claim);
+		if (claim->file[0] && claim->holder.beat != dead_beat)
+			return STATUS_EBUSY;
+		if (claim->file[0]) {
+			claim_break(claim);
+		} else if (claim->has_foreign_files) {
+			note_name("foreign", claim->place->holder, changed_ns(claim->claims.fd, claim->name), note);
+			(void)renameat(claim->claims.fd, claim->name, claim->claims.fd, note);
+		}
+		code = claim_create(claim);
+	}
+	/* NFS may report a failure for a rename that it has repeated. */
+	claim_read(claim);
+	return is_own(claim) ? 0 : claim->file[0] || code == -ENOTEMPTY ? STATUS_EBUSY : code;
+}
+
+/* A new score changes only a manifest. The directory's time shows other daemons that the run may have changed. */
+static void run_touch(const struct claim *claim)
+{
+	struct reason ignored;
+	int all;
+
+	if (files_directory_open_in(claim->place, claim->claims.root, "checkpoints", false, &all, &ignored) != 0)
+		return;
+	(void)utimensat(all, claim->name, NULL, AT_SYMLINK_NOFOLLOW);
+	close(all);
+}
+
+/* ---- jobs ---- */
+
+struct listing_of_name {
+	struct store_job *job;
+	int all;
+};
+
+static int directory_take(void *context, const char *name)
+{
+	const struct listing_of_name *listing = context;
+	struct job_claim *result = &listing->job->claim;
+	char base[MODEL_NAME_BYTES_MAX + 1];
+	struct stored_directory directory;
+
+	if (strncmp(name, listing->job->directory, strlen(listing->job->directory)) != 0 ||
+	    !stored_name_parse(name, &directory))
+		return 0;
+	base_name_write(directory.model, base);
+	if (strcmp(base, listing->job->name) != 0)
+		return 0;
+	result->stamp += hash_of(name) * (changed_ns(listing->all, name) | 1);
+	return inventory_put(&result->listed, &directory) ? 0 : -ENOMEM;
+}
+
+/* Sets the job's `listed` and `stamp`. */
+static void name_list(const struct files_place *place, struct store_job *job)
+{
+	struct files_directory all;
+	struct reason ignored;
+	int code = files_directory_open(place, "checkpoints", false, &all, &ignored);
+
+	/* Where times are coarse, the end of another daemon's claim still shows. */
+	job->claim.stamp = job->holder.node[0] ? 2 : 1;
+	if (!code)
+		code = files_directory_list(place, all.fd, "checkpoints", directory_take,
+					    &(struct listing_of_name){job, all.fd}, &ignored);
+	files_directory_close(place, &all);
+	if (code)
+		job->claim.stamp = 0;
+}
+
+struct survey {
+	struct claim *claim;
+	struct job_claim *result; /* NULL: this daemon's claims are released instead */
+};
+
+static int survey_take(void *context, const char *name)
+{
+	const struct survey *survey = context;
+	struct job_claim *result = survey->result;
+	struct claim *claim = survey->claim;
+	struct claim_row row, *rows;
+
+	if (strncmp(name, "%lost-", strlen("%lost-")) == 0 &&
+	    age_ms(changed_ns(claim->claims.fd, name)) > NOTE_AGE_MS_MAX)
+		(void)unlinkat(claim->claims.fd, name, 0);
+	if (!generation_directory_parse(name, row.name))
+		return 0;
+	generation_directory_write(row.name, claim->name);
+	claim_read(claim);
+	if (!result && is_own(claim)) {
+		run_touch(claim);
+		directory_remove(claim->claims.fd, claim->name, claim->file);
+	}
+	if (!result || !claim->holder.node[0])
+		return 0;
+	rows = array_grow(result->rows, result->row_count, &result->row_capacity, sizeof *rows);
+	if (!rows)
+		return -ENOMEM;
+	row.holder = claim->holder;
+	rows[result->row_count++] = row;
+	result->rows = rows;
+	return 0;
+}
+
+static int claims_survey(struct claim *claim, struct job_claim *result)
+{
+	struct reason ignored;
+
+	return files_directory_list(claim->place, claim->claims.fd, "claims", survey_take,
+				    &(struct survey){claim, result}, &ignored);
+}
+
+static int claim_do(struct claim *claim, struct store_job *job)
+{
+	char note[NOTE_BYTES];
+	int code = 0;
+
+	switch (job->claim.action) {
+	case CLAIM_LOOK:
+		claim_read(claim);
+		break;
+	case CLAIM_TAKE:
+		code = claim_take(claim, job->claim.dead_beat);
+		note_name("lost", claim->place->holder, hash_of(claim->name), note);
+		if (!code)
+			(void)unlinkat(claim->claims.fd, note, 0);
+		break;
+	case CLAIM_RENEW:
+		if (claim_renew(claim) == 0)
+			break;
+		claim_read(claim);
+		code = is_lost(claim) ? STATUS_EBUSY : claim_take(claim, 0);
+		break;
+	case CLAIM_RELEASE:
+		/* The stamp is of the last moment at which nobody else could write. */
+		if (claim_renew(claim) == 0) {
+			run_touch(claim);
+			name_list(claim->place, job);
+		}
+		directory_remove(claim->claims.fd, claim->name, claim->place->holder);
+		break;
+	case CLAIM_SURVEY:
+		return claims_survey(claim, &job->claim);
+	}
+	job->holder = claim->holder;
+	return code;
+}
+
+int files_claim(const struct files_place *place, struct store_job *job)
+{
+	const enum claim_action action = job->claim.action;
+	struct claim claim;
+	int code = claim_open(place, job->name, action == CLAIM_TAKE, &claim);
+
+	if (!code)
+		code = claim_do(&claim, job);
+	files_directory_close(place, &claim.claims);
+	if (action == CLAIM_LOOK || action == CLAIM_TAKE)
+		name_list(place, job);
+	return code;
+}
+
+void files_claims_release_all(const struct files_place *place)
+{
+	struct claim claim;
+
+	if (claim_open(place, "", false, &claim) == 0)
+		(void)claims_survey(&claim, NULL);
+	files_directory_close(place, &claim.claims);
+}
+
+/* ---- other jobs ---- */
+
+static bool writes(const struct store_job *job)
+{
+	switch (job->kind) {
+	case JOB_SAVE:
+	case JOB_QUARANTINE:
+	case JOB_MARK:
+	case JOB_SNAPSHOT:
+	case JOB_REWIND:
+	case JOB_RESTORE:
+	case JOB_REMOVE:
+	case JOB_DELETE:
+		return true;
+	case JOB_READ:
+		return job->read.arranges;
+	case JOB_SCAN:
+	case JOB_INSPECT:
+	case JOB_FIND:
+	case JOB_VERIFY:
+	case JOB_HISTORY:
+	case JOB_RECOGNIZE:
+	case JOB_CLAIM:
+		break;
+	}
+	return false;
+}
+
+static bool is_fenced(const void *context)
+{
+	const struct claim_guard *guard = context;
+	const int code = touch(guard->claims_fd, guard->path, 0);
+
+	return code == -ENOENT || code == -ESTALE;
+}
+
+/* Takes the claim for one job. Those that only tidy up decide by what is on disk, so a lost claim does not matter to
+ * them. */
+static int claim_borrow(struct claim *claim, const struct store_job *job)
+{
+	claim_read(claim);
+	if (job->kind != JOB_READ && job->kind != JOB_DELETE && is_lost(claim))
+		return STATUS_EBUSY;
+	return claim_take(
+		claim, claim->holder.age_ms > CLAIM_ABANDONED_MS && job->kind == JOB_DELETE ? claim->holder.beat : 0);
+}
+
+int files_claims_enter(struct files_place *place, struct store_job *job, struct claim_guard *ret_guard)
+{
+	struct claim claim;
+	int code;
+
+	*ret_guard = (struct claim_guard){.claims_fd = -1};
+	if (!place->holder || !writes(job))
+		return 0;
+	code = claim_open(place, job->base, true, &claim);
+	if (!code && claim_renew(&claim) != 0) {
+		code = claim_borrow(&claim, job);
+		ret_guard->is_temporary = code == 0;
+	}
+	if (!code)
+		ret_guard->claims_fd = fcntl(claim.claims.fd, F_DUPFD_CLOEXEC, 0);
+	files_directory_close(place, &claim.claims);
+	if (ret_guard->claims_fd >= 0) {
+		snprintf(ret_guard->path, sizeof ret_guard->path, "%s/%s", claim.name, place->holder);
+		place->is_fenced = is_fenced;
+		place->fence = ret_guard;
+	}
+	if (code != STATUS_EBUSY)
+		return 0;
+	job->holder = claim.holder;
+	if (job->kind == JOB_READ) {
+		job->read.arranges = false;
+		return 0;
+	}
+	return reason_set(&job->reason, code, "a daemon on %s has taken over the name '%s'",
+			  claim.holder.node[0] ? claim.holder.node : "another node", job->base);
+}
+
+void files_claims_leave(const struct files_place *place, const struct store_job *job, const struct claim_guard *guard)
+{
+	char name[STORED_NAME_BYTES];
+
+	if (guard->claims_fd < 0)
+		return;
+	generation_directory_write(job->base, name);
+	if (guard->is_temporary)
+		directory_remove(guard->claims_fd, name, place->holder);
+	close(guard->claims_fd);
+}

@@ -1,0 +1,201 @@
+"""The daemons of several nodes in one state directory, as in a home directory on NFS."""
+
+import fcntl
+import os
+import shutil
+import signal
+import time
+
+import numpy as np
+import pytest
+
+import emad
+from conftest import WAIT_SECONDS, DaemonProcess
+
+NAME = "sweep/a"
+PROFILES = {"ema": "constant:decay=0.5"}
+
+
+def weights(step):
+    return {"w": np.full(8, step, np.float32)}
+
+
+def average_after(steps):
+    value = 0
+    for step in steps:
+        value = (value + step) / 2
+    return value
+
+
+def until(holds):
+    deadline = time.monotonic() + WAIT_SECONDS
+    while not holds():
+        assert time.monotonic() < deadline
+        time.sleep(0.02)
+
+
+class Node:
+    """A per-user daemon with its own runtime directory."""
+
+    def __init__(self, directory, state, settings):
+        directory.mkdir()
+        (directory / "emad.users").touch()
+        self.daemon = DaemonProcess(directory, settings)
+        self.daemon.start(state)
+        self.client = emad.Client(self.daemon.url, timeout=WAIT_SECONDS)
+
+    def trainer(self, name=NAME):
+        return self.client.trainer(name, weights(0), profiles=PROFILES)
+
+    def train(self, steps, name=NAME):
+        with self.trainer(name) as trainer:
+            for step in steps:
+                trainer.push(step, weights(step), wait=True)
+                self.client.checkpoint(name)
+
+    def read(self, name=NAME):
+        with self.client.view(name) as view:
+            return view.step, float(view["w"][0])
+
+    def rows(self):
+        return {row["model"]: (row["step"], bool(row["node"])) for row in self.client.list()["models"]}
+
+
+@pytest.fixture
+def state(tmp_path):
+    return tmp_path / "state"
+
+
+@pytest.fixture
+def node(tmp_path, state):
+    nodes = []
+
+    def start(settings=""):
+        nodes.append(Node(tmp_path / f"node{len(nodes)}", state, settings))
+        return nodes[-1]
+
+    yield start
+    for started in nodes:
+        started.client.close()
+        started.daemon.kill()
+
+
+def claims(state):
+    return list(state.glob("claims/[!%]*/*"))
+
+
+def backdate(state, seconds):
+    for claim in claims(state):
+        os.utime(claim, (time.time() - seconds,) * 2)
+
+
+def test_jobs_train_side_by_side_and_every_node_lists_and_reads_them(node, state):
+    login, one, two = node(), node(), node()
+    with one.trainer() as first, two.trainer("sweep/b") as second:
+        assert login.rows() == {NAME: (None, True), "sweep/b": (None, True)}
+        first.push(1, weights(1), wait=True)
+        second.push(2, weights(2), wait=True)
+        one.client.checkpoint(NAME)
+        assert login.read() == (1, 0.5)
+        first.push(2, weights(2), wait=True)
+        one.client.checkpoint(NAME)
+        until(lambda: login.read() == (2, average_after([1, 2])))
+    assert one.daemon.stop() == two.daemon.stop() == 0
+    assert not claims(state)
+    until(lambda: login.rows() == {NAME: (2, False), "sweep/b": (2, False)})
+    assert login.daemon.stop() == 0
+
+
+@pytest.mark.long
+def test_a_run_moves_between_nodes_whose_daemons_stay(node):
+    one, two = node(), node()
+    one.train([1, 2])
+    two.train([3, 4, 5, 6, 7])
+    one.train([8])
+    assert one.read() == (8, average_after(range(1, 9)))
+    until(lambda: two.read() == one.read())
+    assert not two.client.history(NAME)["archived"]
+
+
+@pytest.mark.long
+def test_nobody_writes_or_deletes_a_run_that_another_node_trains(node, state):
+    one = node()
+    with one.trainer() as trainer:
+        trainer.push(1, weights(1), wait=True)
+        one.client.checkpoint(NAME)
+        two = node("[checkpoint]\nended-max=1\n")
+        for change in (two.trainer, lambda: two.client.remove(NAME)):
+            with pytest.raises(emad.BusyError, match=os.uname().nodename):
+                change()
+        assert two.rows() == {NAME: (1, True)} and "deleting" not in two.daemon.log()
+        trainer.push(2, weights(2), wait=True)
+        assert one.client.checkpoint(NAME) == 2
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("clock", [-60, 3600], ids=["old claim", "clock ahead"])
+def test_a_node_that_died_does_not_keep_its_run(node, state, clock):
+    one, two = node(), node()
+    with one.trainer() as trainer:
+        trainer.push(1, weights(1), wait=True)
+        one.client.checkpoint(NAME)
+        one.daemon.kill()
+    backdate(state, -clock)
+    with emad.Client(two.daemon.url) as impatient, impatient.trainer(NAME, weights(0), profiles=PROFILES) as trainer:
+        trainer.push(2, weights(2), wait=True)
+    assert two.read() == (2, average_after([1, 2]))
+
+
+def test_the_next_daemon_of_a_node_has_its_claims_at_once(node, state):
+    one = node()
+    with one.trainer():
+        before = claims(state)
+        one.daemon.kill()
+    one.daemon.start(state)
+    one.train([1])
+    assert claims(state) == before and "taking over" not in one.daemon.log()
+
+
+@pytest.mark.long
+def test_a_node_that_was_taken_for_dead_writes_no_more_and_warns_its_training(node, state):
+    one, two = node(), node()
+    with one.trainer() as trainer:
+        trainer.push(1, weights(1), wait=True)
+        one.client.checkpoint(NAME)
+        one.daemon.signal(signal.SIGSTOP)
+        backdate(state, 60)
+        two.train([2])
+        assert two.daemon.stop() == 0
+        files = sorted((state / "checkpoints").rglob("*"))
+        one.daemon.signal(signal.SIGCONT)
+        trainer.push(50, weights(50), wait=True)
+        for _ in range(2):
+            with pytest.raises(emad.BusyError, match="taken over"):
+                one.client.checkpoint(NAME)
+        with pytest.warns(emad.DaemonWarning, match="last step on disk is 1.*taken over"):
+            trainer.push(51, weights(51), wait=True)
+    assert sorted((state / "checkpoints").rglob("*")) == files
+    one.train([3])
+    assert one.read() == (3, average_after([1, 2, 3]))
+
+
+def test_foreign_files_in_a_claim_do_not_keep_the_name(node, state):
+    one = node()
+    (state / "claims" / "sweep%a" / ".ipynb_checkpoints").mkdir(parents=True)
+    one.train([1])
+    assert list(state.glob("claims/*/.ipynb_checkpoints"))
+    shutil.rmtree(state / "claims")
+    one.train([2])
+
+
+def test_a_daemon_that_locks_the_whole_directory_is_respected_and_kept_out(node, state):
+    state.mkdir()
+    with open(state / "emad.lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        with pytest.raises(RuntimeError, match="used by another emad"):
+            node()
+        fcntl.flock(lock, fcntl.LOCK_UN)
+        shutil.rmtree(state.parent / "node0")
+        node()
+        with pytest.raises(BlockingIOError):
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

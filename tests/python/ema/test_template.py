@@ -1,6 +1,7 @@
 """The copy of a model that its EMA takes in the constructor: it has no weights, and the model may do what it likes afterwards."""
 
 import gc
+import warnings
 import weakref
 
 import emad.torch
@@ -95,7 +96,9 @@ def test_attributes_that_a_script_gives_a_wrapper_reach_the_averaged_module(clie
 
 def test_a_model_that_is_widened_later_gives_one_warning(client, name):
     model = nn.Linear(2, 2).bfloat16()
-    with emad.torch.ModelEMA(model, name=name, client=client) as ema, pytest.warns(emad.ModelWarning, match="bfloat16") as heard:
-        for _ in range(3):
+    with emad.torch.ModelEMA(model, name=name, client=client) as ema:
+        with pytest.warns(emad.ModelWarning, match="bfloat16"):
             ema.update(model.float())
-    assert len(heard) == 1
+        with warnings.catch_warnings():
+            warnings.simplefilter("error")
+            ema.update(model)

@@ -26,7 +26,13 @@ from .._device.accelerator import free_cached
 from .._errors import ClosedError, LimitError, RefusedError, ScheduleError
 from .._interrupts import finish
 from .._models import live
-from .._models.compiled import is_compiling, is_dynamo_compiling, is_exporting, uncompiled, untraced
+from .._models.compiled import (
+    is_compiling,
+    is_dynamo_compiling,
+    is_exporting,
+    uncompiled,
+    untraced,
+)
 from .._models.modules import Places, canonical_name, is_extra, is_finite
 from .._models.optimizers import (
     call_before_steps,

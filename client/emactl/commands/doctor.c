@@ -179,7 +179,7 @@ const struct command COMMAND_DOCTOR = {
 		"  HTTP token,      the files that these settings name exist, and not everybody may read them\n"
 		"  tokens, TLS key\n"
 		"  certificate      it is valid for another 30 days\n"
-		"  locked memory    how much this user may lock; pinned memory for GPUs may need it\n"
+		"  locked memory    how much this user may lock; emad itself locks none\n"
 		"  huge pages       shared memory can have them; updates are slower without\n"
 		"  kernel           memory can be sealed against readers and trainers\n"
 		"  clock            it is right and synchronised\n"

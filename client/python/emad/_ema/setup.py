@@ -14,7 +14,7 @@ from .._client import Client
 from .._errors import NoModelError
 from .._models.modules import canonical_name, data_parallel_group, default_name
 from .._ranks.copies import Copies, is_replicated, replicas_of
-from .._ranks.held import is_spread
+from .._ranks.held import is_flat_shard, is_spread
 from .module_source import ModuleSource
 from .options import Options
 from .pusher import Pusher
@@ -78,6 +78,8 @@ def open_session(source: WeightSource, options: Options, setup: Setup) -> Sessio
 
 def _replica_group(source: WeightSource, options: Options, setup: Setup) -> Any:
     if not (torch.distributed.is_available() and torch.distributed.is_initialized()):
+        return None
+    if any(map(is_flat_shard, source.parameters())):  # all ranks have the same shapes, but other values
         return None
     # Without a name, ranks share an EMA only if a wrapper proves that they have the same weights, and the schedule is the same.
     key = options.name or (setup.schedule.specification if is_replicated(source.parameters()) else None)

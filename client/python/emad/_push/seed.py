@@ -24,19 +24,13 @@ class Seed:
     """Tensors as emad_seed() takes them."""
 
     def __init__(self, registered: Sequence[Source], tensors: Sequence[Any], dtype: Any) -> None:
-        """dtype: in which narrower tensors are seeded. None: the widest that is given for any of them."""
+        """tensors: on the CPU. dtype: in which narrower tensors are seeded. None: the widest that is given for any of them."""
         given = [describe(source.name, tensor) for source, tensor in zip(registered, tensors)]
         wider = {kind for (kind, _), source in zip(given, registered) if kind in ("F32", "F64") and _is_narrower(source.dtype, kind)}
         wide = max(wider, default=None) if dtype is None else served_name(served_number(dtype))
         self.dtype = served_number(wide)
         self._sources = []
         for source, tensor, (kind, shape) in zip(registered, tensors, given):
-            if getattr(tensor, "is_cpu", True) is False:
-                from .._device.pieces import (
-                    to_cpu,  # which imports PyTorch, as the caller has done
-                )
-
-                tensor = to_cpu(tensor)  # otherwise it would be pinned, and PyTorch would keep that memory
             if wide is not None and kind in FLOATS and shape == source.shape and _is_narrower(source.dtype, wide):
                 tensor = tensor.detach().to("cpu", torch_dtype(wide)) if hasattr(tensor, "detach") else tensor.astype(numpy_dtype(wide))
             else:

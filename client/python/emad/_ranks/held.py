@@ -153,6 +153,12 @@ def _partition(place: Place, parameter: Any) -> Held:
 # the next pass would compute with these, whatever has been written since.
 
 
+def is_flat_shard(parameter: torch.Tensor) -> bool:
+    """Whether a parameter is this rank's range of a flat parameter."""
+    whole = getattr(parameter, "_unpadded_unsharded_size", None)
+    return whole is not None and parameter.numel() < whole.numel()
+
+
 def _handle_of(module: Any) -> Any:
     """PyTorch's handle of the flat parameter of a wrapped module; None: the module has none, or it is not sharded."""
     handle = getattr(module, "_handle", None) if type(module).__name__ == "FullyShardedDataParallel" else None

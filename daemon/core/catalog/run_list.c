@@ -57,6 +57,8 @@ static void shadowed_mark(struct run_list *runs, const struct run_identity *resi
 
 static void kinds_set(struct run_list *runs, const struct run_identity *resident)
 {
+	const struct stored_run *newer = NULL; /* the last one before this run that is listed */
+
 	qsort(runs->items, runs->count, sizeof *runs->items, by_origin);
 	for (size_t i = 0; i < runs->count; i++) {
 		struct stored_run *run = &runs->items[i];
@@ -65,13 +67,15 @@ static void kinds_set(struct run_list *runs, const struct run_identity *resident
 		const bool is_replaced = resident && is_known && resident->id != identity->id &&
 		                         average_id_replaces(resident->id, identity->id);
 		/* A branch that went back to step 0 and was then replaced is about to be deleted. */
-		const bool has_newer = i > 0 && summary_of(run - 1)->run.origin == identity->origin &&
-		                       !(run[-1].kind == RUN_ARCHIVED && summary_of(run - 1)->is_blank);
+		const bool has_newer = newer && summary_of(newer)->run.origin == identity->origin &&
+				       !(newer->kind == RUN_ARCHIVED && summary_of(newer)->is_blank);
 		const bool is_continued = has_newer || (resident && resident->origin == identity->origin);
 
 		run->kind = run->directory->is_in_place && !is_replaced ? RUN_CURRENT
 		            : is_known && is_continued                  ? RUN_ABANDONED
 		                                                        : RUN_ARCHIVED;
+		if (!run->is_shadowed)
+			newer = run;
 	}
 	qsort(runs->items, runs->count, sizeof *runs->items, newest_first);
 }
@@ -245,23 +249,29 @@ const struct stored_run *run_list_find_archived(const struct run_list *runs, uin
 	return NULL;
 }
 
+static const struct run_summary *summary_find(const struct run_list *runs, uint64_t id)
+{
+	for (size_t i = 0; runs && i < runs->count; i++)
+		if (summary_of(&runs->items[i])->run.id == id && !runs->items[i].is_shadowed)
+			return summary_of(&runs->items[i]);
+	return NULL;
+}
+
 /* Replaces a run by its parent, and lowers *step to the last one that they share. False: it has no parent. */
 static bool ascend(const struct run_list *runs, struct run_identity *run, uint64_t *step)
 {
-	const uint64_t parent = run->parent;
+	const struct run_summary *parent = summary_find(runs, run->parent);
 
-	if (parent == 0)
+	if (run->parent == 0)
 		return false;
 	if (run->fork_step < *step)
 		*step = run->fork_step;
-	*run = (struct run_identity){ .id = parent };
-	for (size_t i = 0; runs && i < runs->count; i++)
-		if (summary_of(&runs->items[i])->run.id == parent)
-			*run = summary_of(&runs->items[i])->run;
+	*run = parent ? parent->run : (struct run_identity){ .id = run->parent };
 	return true;
 }
 
-uint64_t run_list_common_step(const struct run_list *runs, struct run_identity one, struct run_identity other)
+/* Earlier releases have recorded only each run's parent. */
+static uint64_t common_step_of_parents(const struct run_list *runs, struct run_identity one, struct run_identity other)
 {
 	enum { DEPTH_MAX = 64 }; /* also ends a circle in forged manifests */
 	uint64_t one_step = NO_STEP;
@@ -278,4 +288,20 @@ uint64_t run_list_common_step(const struct run_list *runs, struct run_identity o
 			break;
 	}
 	return NO_STEP;
+}
+
+/* A lineage that was made up for an earlier release's run does not know where its first branch began. */
+static bool has_lineage(const struct run_summary *run)
+{
+	return run && run->lineage.count > 0 && run->lineage.branches[0].first_step != NO_STEP;
+}
+
+uint64_t run_list_common_step(const struct run_list *runs, struct run_identity one, struct run_identity other)
+{
+	const struct run_summary *left = summary_find(runs, one.id), *right = summary_find(runs, other.id);
+	uint64_t step = NO_STEP;
+
+	if (has_lineage(left) && has_lineage(right) && left->run.origin == right->run.origin)
+		step = lineage_shared(&left->lineage, &right->lineage, left->step < right->step ? left->step : right->step);
+	return step != NO_STEP ? step : common_step_of_parents(runs, one, other);
 }

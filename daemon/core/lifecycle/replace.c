@@ -158,7 +158,8 @@ void replace_sweep(struct service *service, struct model *model)
 	const bool is_on_disk =
 		model_is_forking(model) || (checkpoint_possible(service) && model->checkpoint.failure_count == 0);
 
-	if (model->state != MODEL_IDLE || !model_awaits_seed(model) || !is_on_disk)
+	if (!model_is_available(model) || !model_awaits_seed(model) || model_has_trainer(model) ||
+	    model_is_updating(model) || !is_on_disk)
 		return;
 	service_event(service, EVENT_NOTICE, model->name, 0,
 		      "%s: its trainer has gone before it resumed: the run on disk stays the current one", model->name);

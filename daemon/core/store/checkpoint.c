@@ -336,9 +336,6 @@ void checkpoint_settle(struct service *service, const struct instant *now, struc
 	if (checkpoint->since_ms == 0 && versions_newest(&model->versions))
 		checkpoint->since_ms = now->monotonic_ms;
 	step_note(service, now, model);
-	/* Somebody wants a checkpoint of a run that has resumed, so no more seeds are coming. */
-	if (demand != CHECKPOINT_UNASKED)
-		update_await_seeds(model, 0);
 	input = input_of(service, model);
 	input.now_ms = now->monotonic_ms;
 	/* An interim checkpoint becomes an ordinary one if it is the one that somebody wants, or the last of its run.
@@ -360,6 +357,7 @@ bool checkpoint_request(struct call *call, struct model *model, uint64_t ticket)
 	struct checkpoint *checkpoint = &model->checkpoint;
 
 	if (checkpoint->answered < ticket && checkpoint->asked[CHECKPOINT_FOR_REQUEST] < ticket) {
+		update_end_seeding(model, call->exchange->peer.pid);
 		on_disk_ask(model, ticket);
 		checkpoint_settle(call->service, call->now, model);
 	}

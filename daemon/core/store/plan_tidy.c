@@ -145,13 +145,14 @@ static bool has_snapshots(const struct run_summary *run, const char *profile)
 	return false;
 }
 
-/* As run_list_common_step. The name's other runs are read only if one of them may be the link between these two. */
+/* As run_list_common_step. The name's other runs are not read for a run that has just forked from the other. */
 static uint64_t common_step(struct store_plan *plan, struct run_identity one, struct run_identity other)
 {
 	uint64_t step = run_list_common_step(NULL, one, other);
 	struct run_list runs;
 
-	if (step == NO_STEP && (one.parent != 0 || other.parent != 0) && plan_runs(plan, &runs)) {
+	if ((step == NO_STEP || gathers(plan->job)) && (one.parent != 0 || other.parent != 0) &&
+	    plan_runs(plan, &runs)) {
 		step = run_list_common_step(&runs, one, other);
 		run_list_finish(&runs);
 	}

@@ -242,6 +242,8 @@ int scored_write(struct call *call, struct model *model)
 		return reason_set(&call->reason, STATUS_ENOVERSION, "step %" PRIu64 " of '%s' has gone from memory, and cannot be kept: "
 		                  "watch(..., score=True) and 'emactl watch --score' write a version to disk before it is evaluated",
 		                  step, model->name);
+	if (call->request->present & REQUEST_HAS(score))
+		update_end_seeding(model, call->exchange->peer.pid);
 	if (model->facts.unseeded != 0 && slot == model->versions.current) {
 		call->waits = model;
 		if (!(call->request->present & REQUEST_HAS(score)) && !call->expired)

@@ -76,6 +76,15 @@ def test_the_facts_decide(facts, action, reason, updates, step):
     assert decision.archives_first == (reason is Reason.UNKNOWN_WEIGHTS)
 
 
+@pytest.mark.parametrize(
+    ("current", "archived", "expected"), [(10, (30, 20), 0), (10, (20, 30), 1), (None, (None, 0), 1), (10, (10, 5), None), (0, (None,), None)]
+)
+def test_a_state_resumes_the_run_that_shares_most_steps_with_it(current, archived, expected):
+    runs = tuple(Run(40, lineage="same" if shared is None else "related", shared=shared) for shared in archived)
+    decision = decide(Facts("use", Run(40, shared=current), runs, loaded=STATE))
+    assert (decision.action, decision.run) == ((Action.RESTORE, 0) if expected is None else (Action.BRING_BACK, expected))
+
+
 def test_the_archived_run_with_the_best_evidence_comes_back():
     archived = (Run(8, lineage="related"), Run(8, lineage="same"), Run(8, lineage="same"))
     assert decide(Facts("use", Run(2), archived, loaded=STATE)).run == 1

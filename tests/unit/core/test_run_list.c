@@ -152,6 +152,58 @@ START_TEST(branches_share_the_steps_before_their_earliest_fork)
 }
 END_TEST
 
+static struct stored_directory *put_branch(const char *name, struct run_identity run, const char *lineage, uint64_t step)
+{
+	struct stored_directory *directory = put(name, run, step, 1);
+
+	directory->summary.step = step;
+	ck_assert(lineage_parse(lineage, strlen(lineage), &directory->summary.lineage));
+	return directory;
+}
+
+START_TEST(branches_know_what_they_share_without_the_run_that_linked_them)
+{
+	const struct run_identity first = fresh(1), third = { 3, 1, 2, 40 };
+
+	(void)put_branch("m%%old-100", first, "000000000000000a", 30);
+	(void)put_branch("m", third, "000000000000000a:20,000000000000000b:40,000000000000000c", 50);
+	list(NULL);
+	ck_assert_uint_eq(run_list_common_step(&runs, first, third), 20);
+}
+END_TEST
+
+START_TEST(a_marked_checkpoint_that_is_trained_on_shares_no_later_steps_with_its_children)
+{
+	const struct run_identity first = fresh(1), second = { 2, 1, 1, 20 };
+
+	(void)put_branch("m", first, "000000000000000a:5,000000000000000c", 30);
+	(void)put_branch("m%%old-100", second, "000000000000000a:20,000000000000000b", 25);
+	list(NULL);
+	ck_assert_uint_eq(run_list_common_step(&runs, first, second), 5);
+}
+END_TEST
+
+START_TEST(a_leftover_that_is_not_listed_does_not_make_its_run_an_abandoned_one)
+{
+	put("m%%old-100", fresh(1), 7, 1)->summary.version = 7;
+	(void)put("m%%old-200", fresh(1), 1, 1);
+	list(NULL);
+	ck_assert(runs.items[0].is_shadowed);
+	ck_assert(runs.items[1].kind == RUN_ARCHIVED && runs.items[1].is_longest);
+}
+END_TEST
+
+START_TEST(a_replaced_branch_at_step_0_does_not_make_its_run_an_abandoned_one)
+{
+	const struct run_identity resident = fresh(UINT64_C(1) << 16 | average_id_digest(2));
+
+	(void)put("m%%old-100", fresh(1), 7, 1);
+	put("m", (struct run_identity){ 2, 1, 1, 0 }, 0, 1)->summary.is_blank = true;
+	list(&resident);
+	ck_assert_int_eq(runs.items[1].kind, RUN_ARCHIVED);
+}
+END_TEST
+
 START_TEST(versions_and_archived_runs_have_the_base_of_their_model)
 {
 	static const char *const names[] = { "a@b/m", "a@b/m@10", "a@b/m@10@20", "a@b/m@run-0123456789abcdef@7" };
@@ -216,6 +268,10 @@ int main(void)
 	tcase_add_test(tcase, the_staged_checkpoint_of_the_run_in_memory_is_no_archived_run);
 	tcase_add_test(tcase, abandoned_steps_are_protected_only_while_they_reach_furthest);
 	tcase_add_test(tcase, branches_share_the_steps_before_their_earliest_fork);
+	tcase_add_test(tcase, branches_know_what_they_share_without_the_run_that_linked_them);
+	tcase_add_test(tcase, a_marked_checkpoint_that_is_trained_on_shares_no_later_steps_with_its_children);
+	tcase_add_test(tcase, a_leftover_that_is_not_listed_does_not_make_its_run_an_abandoned_one);
+	tcase_add_test(tcase, a_replaced_branch_at_step_0_does_not_make_its_run_an_abandoned_one);
 	tcase_add_loop_test(tcase, versions_and_archived_runs_have_the_base_of_their_model, 0, 4);
 	tcase_add_test(tcase, the_default_limits_take_unnamed_runs_then_abandoned_steps_then_the_shortest);
 	tcase_add_test(tcase, only_the_ended_limits_take_protected_runs_and_those_last);

@@ -199,7 +199,8 @@ class Reader:
             # The interrupted update has been applied and not counted, or the last one has not reached the daemon from all ranks.
             count = count._replace(updates=step if step > count.updates else step + pusher.every.value - 1)
         counters = {name: (version.updates, version.calls) for name, version in versions.items()}
-        return Header(count, step, pusher.every.chosen, main, counters, *self._session.record.ids)
+        lineage = (self._session.show() or {}).get("lineage", "")
+        return Header(count, step, pusher.every.chosen, main, counters, *self._session.record.ids, lineage)
 
     def _read(self, profile: str, step: int | None, consume: Consume, known: tuple[int, int]) -> Version:
         session = self._session

@@ -407,9 +407,11 @@ class Resumer:
         seeds = {name: _seed_of(values, counters.get(name), step, state.calls if name == main else None) for name, values in state.profiles.items()}
         missing = [name for name in session.profiles() if name not in seeds]
         is_restored = decision.action is Action.RESTORE
+        # With a lineage, even an empty one, the daemon waits for a seed of every profile.
+        lineage = state.header.lineage if state.header is not None else None if missing else ""
         if is_restored:
             try:
-                session.register(self._source.named(), step, "must", "restore")
+                session.register(self._source.named(), step, "must", "restore", lineage=lineage)
             except ArgumentError:  # the first releases cannot restore
                 is_restored = False
         if is_restored:

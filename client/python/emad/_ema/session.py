@@ -145,10 +145,18 @@ class Session:
             self.commit(specification=specification, mismatch=mismatch, refusal=refusal)
             self._align_nodes()
 
-    def register(self, start: Tensors, step: int, resume: str, rewind: str = "refuse", profiles: Mapping[str, str] | None = None) -> None:
-        """A collective: replaces the registration. start: the weights, in case the run has no version."""
+    def register(
+        self, start: Tensors, step: int, resume: str, rewind: str = "refuse", profiles: Mapping[str, str] | None = None,
+        lineage: str | None = None,
+    ) -> None:  # fmt: skip
+        """A collective: replaces the registration.
+
+        start: the weights, in case the run has no version. lineage: of a saved EMA that is seeded next; "" if it is not known.
+        """
         first_step = self._first_step()
-        self.topology.together(lambda: self._register(start, step, resume, rewind, profiles, first_step), "register its part of the model")
+        self.topology.together(
+            lambda: self._register(start, step, resume, rewind, profiles, first_step, lineage=lineage), "register its part of the model"
+        )
         self.topology.registered(self.registered(), self.client.timeout)
 
     def adapt(self, keeps_profiles: bool = False) -> None:
@@ -165,7 +173,7 @@ class Session:
         start = {name: _at_least_like(value, start.get(name, value), None) for name, value in weights.items()}
         profiles = self.profiles(0 if seeds else step, specification)
         try:
-            self.register(start, step, "anew", profiles=profiles)
+            self.register(start, step, "anew", profiles=profiles, lineage="" if seeds else None)
         except ArgumentError:  # the first releases have no "anew"
             self.register(start, step, "never", profiles=profiles)
         self.commit(specification=specification, mismatch="none")
@@ -265,7 +273,7 @@ class Session:
 
     def _register(
         self, start: Tensors, step: int, resume: str, rewind: str, profiles: Mapping[str, str] | None, first_step: Any,
-        attributes: Mapping[str, Any] | None = None,
+        attributes: Mapping[str, Any] | None = None, lineage: str | None = None,
     ) -> None:  # fmt: skip
         options, before = self.options, self.trainer
         is_on_device = device_of(boxes_in(self.source.named(step))) is not None
@@ -285,6 +293,7 @@ class Session:
                 start_step=step,
                 resume=resume,
                 rewind=rewind,
+                lineage=lineage,
                 unnamed=self.is_unnamed,
                 device=is_on_device,
                 wire=options.wire,

@@ -288,6 +288,13 @@ void update_await_seeds(struct model *model, uint32_t profile_count)
 		saved_state_note(model);
 }
 
+void update_end_seeding(struct model *model, int64_t pid)
+{
+	for (uint32_t r = 0; r < model->world; r++)
+		if (model->ranks[r].trainer.pid == pid && !trainer_is_gone(&model->ranks[r].trainer))
+			update_await_seeds(model, 0);
+}
+
 /* The profiles that still await their seeds after the update under way. The first snapshot of a run precedes its seeds. */
 static uint32_t unseeded_after(const struct model *model)
 {

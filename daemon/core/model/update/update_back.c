@@ -94,6 +94,7 @@ void update_rewind(struct model *model, const struct host *host, const struct in
 	if (back->old_average)
 		before = old_average_swap(model, back->old_average);
 	update_abandon_steps(model, host, target->step);
+	model->facts.unseeded = 0;
 	update_publish(model, now, counters);
 	if (!back->old_average && model->old_average.geometry && !model_newest_is_old(model)) {
 		versions_disinherit(&model->versions);

@@ -69,6 +69,16 @@ static void list_mark(const json_t *model)
 				json_array_set_new(profiles, j, json_sprintf("%s (no version yet)", json_string_value(name)));
 }
 
+/* A run that another node's daemon writes is listed as "run42/net (in use on gpu2)". */
+static void list_mark_node(json_t *model)
+{
+	const char *name = json_string_value(json_object_get(model, "model"));
+	const char *node = json_string_value(json_object_get(model, "node"));
+
+	if (name && node)
+		json_object_set_new(model, "model", json_sprintf("%s (in use on %s)", name, node));
+}
+
 static int list_print(const struct emactl *emactl, const json_t *answer)
 {
 	const json_t *models = json_object_get(answer, "models"), *model;
@@ -87,8 +97,10 @@ static int list_print(const struct emactl *emactl, const json_t *answer)
 		output_note(emactl, "The daemon holds no models yet; they appear when training starts.");
 		return 0;
 	}
-	json_array_foreach(models, i, model)
+	json_array_foreach(models, i, model) {
 		list_mark(model);
+		list_mark_node((json_t *)model);
+	}
 	if (isatty(STDOUT_FILENO))
 		return memory_error(emactl, list_terminal_print(emactl, models));
 	return memory_error(emactl, fields_print_rows(models, LIST_FACTS, COUNT_OF(LIST_FACTS), emactl->is_colour,
@@ -130,7 +142,8 @@ const struct command COMMAND_LIST = {
 		"memory_bytes, owner (uid; null: none), owner_token (a token that maps to no user), unnamed, world,\n"
 		"ranks_attached, step, updates, version, lag, last_update_us (since 1970), leases, refused; state\n"
 		"(memory; disk; aside: only archived runs exist), error (why it cannot be read from disk), disk_bytes and\n"
-		"aside_bytes (null: the daemon keeps nothing on disk), aside_us (since 1970), best (name, value and step\n"
+		"aside_bytes (null: the daemon keeps nothing on disk), aside_us (since 1970), node (another node that\n"
+		"shares the state directory is training it), best (name, value and step\n"
 		"of the first score; null: there is none).\n",
 	.examples = "  emactl list\n"
 		    "  emactl list --quiet | while read -r m; do emactl export \"$m\" -o \"${m##*/}\"; done\n"

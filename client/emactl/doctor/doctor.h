@@ -53,6 +53,10 @@ struct doctor_facts {
 	uint64_t group_bytes, group_bytes_max;    /* of the narrowest control group around the daemon; DOCTOR_UNKNOWN: none */
 	uint64_t state_bytes_free;                /* DOCTOR_UNKNOWN */
 	uint64_t state_uid, process_uid;          /* owners; DOCTOR_UNKNOWN */
+	char filesystem[32];                      /* the type of the state directory's; empty: not known */
+	char filesystem_lacks[400];               /* in words; empty: nothing */
+	bool is_filesystem_tried;                 /* this user may create files there, so all lacks are known */
+	bool lacks_sync, maps_owners;
 
 	/* The sections [http] and [network] of the daemon's settings, or of those with which it would start. */
 	bool has_settings, are_settings_wrong;

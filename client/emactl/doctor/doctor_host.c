@@ -4,6 +4,8 @@
  */
 #include "client/emactl/doctor/doctor.h"
 
+#include "proto/system/filesystem.h"
+
 #include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
@@ -142,6 +144,18 @@ static void process_look(struct doctor_facts *facts)
 	groups_look(facts);
 }
 
+static void filesystem_look(struct doctor_facts *facts)
+{
+	struct filesystem filesystem;
+
+	filesystem_find(facts->state_dir, &filesystem);
+	facts->is_filesystem_tried = filesystem_probe(&filesystem) == 0;
+	facts->lacks_sync = filesystem.lacks & FILESYSTEM_LACKS_SYNC;
+	facts->maps_owners = filesystem.lacks & FILESYSTEM_LACKS_OWNERS;
+	snprintf(facts->filesystem, sizeof(facts->filesystem), "%s", filesystem.type);
+	filesystem_describe(&filesystem, facts->filesystem_lacks, sizeof(facts->filesystem_lacks));
+}
+
 static void state_look(struct doctor_facts *facts)
 {
 	struct statvfs room;
@@ -150,6 +164,7 @@ static void state_look(struct doctor_facts *facts)
 	if (!facts->state_dir[0] || stat(facts->state_dir, &directory) != 0 || statvfs(facts->state_dir, &room) != 0)
 		return;
 	facts->state_uid = directory.st_uid;
+	filesystem_look(facts);
 	facts->state_bytes_free = (uint64_t)room.f_bavail * room.f_frsize;
 }
 

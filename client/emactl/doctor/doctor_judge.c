@@ -232,7 +232,7 @@ static void judge_state(const struct doctor_facts *facts, struct doctor_findings
 		finding = doctor_find(findings, "state directory", DOCTOR_WARN, "%s cannot be seen by %s", facts->state_dir,
 		               facts->user);
 		doctor_fix(finding, "sudo emactl doctor");
-	} else if (facts->process_uid != DOCTOR_UNKNOWN && facts->process_uid != 0 &&
+	} else if (facts->process_uid != DOCTOR_UNKNOWN && facts->process_uid != 0 && !facts->maps_owners &&
 	           facts->state_uid != facts->process_uid) {
 		finding = doctor_find(findings, "state directory", DOCTOR_FAIL,
 		               "%s belongs to uid %" PRIu64 ", and the daemon runs as uid %" PRIu64, facts->state_dir,
@@ -247,6 +247,25 @@ static void judge_state(const struct doctor_facts *facts, struct doctor_findings
 		doctor_find(findings, "state directory", DOCTOR_OK, "%s are free in %s",
 		     format_bytes(facts->state_bytes_free).text, facts->state_dir);
 	}
+}
+
+static void judge_filesystem(const struct doctor_facts *facts, struct doctor_findings *findings)
+{
+	const char *lacks = facts->filesystem_lacks;
+	struct doctor_finding *finding;
+
+	if (!facts->filesystem[0])
+		return;
+	if (!lacks[0])
+		lacks = facts->is_filesystem_tried ? "lacks nothing that emad uses"
+						   : "is not writable for you; the daemon's log says what it lacks";
+	finding = doctor_find(findings, "file system", facts->lacks_sync ? DOCTOR_WARN : DOCTOR_OK, "%s %s",
+			      facts->filesystem, lacks);
+	if (facts->lacks_sync && facts->is_own)
+		doctor_fix(finding, "export EMAD_STATE_DIR=DIRECTORY   # on another file system, if that matters");
+	else if (facts->lacks_sync)
+		doctor_fix(finding, "set state-dir= under [daemon] in %s to another file system, if that matters",
+			   doctor_settings(facts));
 }
 
 static void judge_clock(const struct doctor_facts *facts, struct doctor_findings *findings)
@@ -300,6 +319,7 @@ void doctor_judge(const struct doctor_facts *facts, struct doctor_findings *ret_
 		if (facts->file_count_max != DOCTOR_UNKNOWN)
 			judge_files(facts, ret_findings);
 		judge_state(facts, ret_findings);
+		judge_filesystem(facts, ret_findings);
 	}
 	doctor_judge_network(facts, ret_findings);
 	judge_lock(facts, ret_findings);

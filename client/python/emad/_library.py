@@ -89,7 +89,9 @@ def _leave(library: ctypes.CDLL) -> None:
         if code == _abi.EMAD_ETIMEOUT:
             code = library.emad_daemon_leave(milliseconds(None))
     if code:
-        print(f"emad: the EMAs are not on disk yet: {library.emad_error().decode(errors='replace')}", file=sys.stderr)
+        cause = library.emad_error().decode(errors="replace")
+        retries = "The daemon keeps them in memory and tries again for an hour, unless it is killed; then they are lost"
+        print(f"emad: the EMAs are not on disk yet: {cause}. {retries}. 'emactl checkpoint' tries at once", file=sys.stderr)
 
 
 def version() -> str:

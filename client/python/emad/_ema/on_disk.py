@@ -15,8 +15,8 @@ _log = logging.getLogger("emad")
 _PATIENCE_SECONDS = 2.0
 
 
-def tell_unwritten(client: Client, name: str) -> None:
-    """Follows the checkpoint that the daemon begins when a run's last trainer has closed."""
+def tell_unwritten(client: Client, name: str, epoch: int) -> None:
+    """Follows the checkpoint that the daemon begins when a run's last trainer has closed. epoch: of the closed trainer."""
     deadline = time.monotonic() + _PATIENCE_SECONDS
     with contextlib.suppress(Error, OSError):
         while True:
@@ -28,7 +28,8 @@ def tell_unwritten(client: Client, name: str) -> None:
             if checkpoint["failures"]:
                 _log.warning("'%s': the EMA is not on disk (%s), and the daemon tries again: %s", name, last, checkpoint["error"])
                 return
-            if not checkpoint["writing"] and not shown["lag"]:
+            attached = {row["epoch"] for row in shown["ranks"] if row["attached"]}
+            if attached - {epoch} or not (attached or shown["lag"] or checkpoint["writing"]):
                 return
             if time.monotonic() > deadline:
                 _log.info("'%s': the daemon is still writing the EMA; %s", name, last)

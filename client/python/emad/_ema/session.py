@@ -29,6 +29,7 @@ from .._models.optimizers import made_in_first_step
 from .._ranks.node_boxes import MARK, box_of
 from .decision import Mismatch
 from .first_step import open_trainer
+from .on_disk import tell_unwritten
 from .options import Options
 from .record import Record, Schedule
 from .schedules import with_key, with_rules
@@ -203,8 +204,11 @@ class Session:
         self.registered().set_attributes({**self.attributes, **self.source.attributes()})
 
     def close(self) -> None:
+        epoch = None if self.trainer is None or self.trainer.is_closed else self.trainer.epoch
         self._close_trainer(keeps=True)
         self.is_closed = True
+        if epoch is not None:
+            tell_unwritten(self.client, self.name, epoch)
         if self.options.client is None:
             self.client.close()
 

@@ -10,7 +10,7 @@
  * In the model's directory '/' of its name is '%', which no name holds, so that the directories of all models lie side
  * by side. What was set aside has a name that is none of these: ".bad-TIME" behind a generation's (with a file
  * "reason.txt" that says why; ".old-TIME": it is of a later version than the training that is continued), "%%old-TIME"
- * behind a model's.
+ * behind a model's. ".deleted" behind a generation's: it is being deleted, or only other people's files are left.
  *
  * The manifest is JSON whose end is made here: the files with their checksums, and a checksum over all text before it.
  */

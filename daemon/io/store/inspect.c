@@ -284,7 +284,7 @@ static int survey_list(struct workspace *workspace, enum stored_kind kind, struc
 	for (size_t i = inventory->count; i-- > 0;)
 		if (inventory->items[i]->kind == kind && inventory->items[i]->error)
 			inventory_remove(inventory, i);
-	code = names_list(workspace, (struct name_filter){ kind, workspace->job->name, inventory }, reason);
+	code = names_list(workspace, (struct name_filter){kind, workspace->job->name, inventory}, reason);
 	workspace->survey.is_listed[kind] = code == 0;
 	return code;
 }

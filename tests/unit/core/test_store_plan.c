@@ -258,6 +258,8 @@ static const struct row {
 	ROW("of abandoned steps", restore, RESTORE(A),
 	    "label ema as B; move m/1 m%%old-3; move m/2 m%%old-3; rename m%%old-3 m%%old-9; exchange m%%old-9 m",
 	    DIR("m", B, "125", FORK(A, 20), .has_snapshots = true), DIR("m%%old-3", A, "34"), DIR("/ema", 0, "12")),
+	ROW("of a run, not of the mark that a limit has left under its id", restore, RESTORE(A),
+	    "rename m%%old-3 m%%old-9; exchange m%%old-9 m", DIR("m", B, "1"), DIR("m%%old-5", A, "1k"), DIR("m%%old-3", A, "34")),
 	ROW("of the current run", restore, RESTORE(A), "", DIR("m", A, "12")),
 	FAILS("of a run that is gone", restore, RESTORE(C), STATUS_ENOVERSION, DIR("m", A, "12")),
 
@@ -355,6 +357,22 @@ START_TEST(a_shared_version_goes_with_the_last_run_that_keeps_it)
 }
 END_TEST
 
+/* Otherwise a default limit would take the run as abandoned steps, although nothing continues it. */
+START_TEST(a_run_is_archived_if_its_only_branch_is_blank_and_being_replaced)
+{
+	static const struct directory directories[] = {
+		DIR("m", D, "0", FORK(A, 0), .is_blank = true), DIR("m%%old-1", A, "3"), {0}};
+	const struct run_identity resident = {.id = B, .origin = B};
+	struct inventory disk = disk_make(directories);
+	struct run_list runs;
+
+	ck_assert_int_eq(run_list_make(&disk, "m", _i ? &resident : NULL, &runs), 0);
+	ck_assert_int_eq(runs.items[1].kind, _i ? RUN_ARCHIVED : RUN_ABANDONED);
+	run_list_finish(&runs);
+	inventory_finish(&disk);
+}
+END_TEST
+
 START_TEST(a_scan_undoes_only_an_exchange_that_has_left_its_place_empty)
 {
 	static const struct row row = ROW("repair", repair, {0}, "try rename b%%swap b", {0});
@@ -374,6 +392,7 @@ int main(void)
 	tcase_add_loop_test(tcase, a_deletion_takes_only_what_the_catalog_has_seen, 0, 4);
 	tcase_add_loop_test(tcase, a_shared_version_goes_with_the_last_run_that_keeps_it, 0, 8);
 	tcase_add_test(tcase, a_limit_frees_the_name_first_so_that_a_marked_checkpoint_does_not_become_current);
+	tcase_add_loop_test(tcase, a_run_is_archived_if_its_only_branch_is_blank_and_being_replaced, 0, 2);
 	tcase_add_test(tcase, a_scan_undoes_only_an_exchange_that_has_left_its_place_empty);
 	return run_suite(suite_of(tcase));
 }

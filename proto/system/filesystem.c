@@ -288,7 +288,7 @@ void filesystem_describe(const struct filesystem *filesystem, char *text, size_t
 		"cannot synchronise directories, so a power cut may undo the newest checkpoint",
 		"cannot lock, so daemons of earlier releases are not kept out",
 		"has locks for one node only, so daemons of earlier releases on other nodes are not kept out",
-		"cannot exchange two directories, so that takes two renames",
+		"cannot exchange two directories, so that takes several renames",
 		"maps the owners of files",
 	};
 	size_t used = 0;

@@ -9,7 +9,12 @@ import pytest
 from conftest import WAIT_SECONDS, DaemonProcess
 
 PROFILES = {"ema": "constant:decay=0,snapshot=2,keep=2"}
-FOREIGN = ("notes.txt", "converted.safetensors", ".ipynb_checkpoints/a.json", "results/deep/b.safetensors")
+FOREIGN = (
+    "notes.txt",
+    "converted.safetensors",
+    ".ipynb_checkpoints/a.json",
+    "results/deep/b.safetensors",
+)
 
 
 @pytest.fixture
@@ -22,11 +27,13 @@ def process(tmp_path):
 
 def train(process, steps, **options):
     weights = {"w": np.zeros(1, np.float32)}
-    with emad.Client(process.url, timeout=WAIT_SECONDS) as client:
-        with client.trainer("m", weights, profiles=PROFILES, **options) as trainer:
-            for step in steps:
-                trainer.push(step, {"w": np.full(1, step, np.float32)}, wait=True)
-                client.checkpoint("m")
+    with (
+        emad.Client(process.url, timeout=WAIT_SECONDS) as client,
+        client.trainer("m", weights, profiles=PROFILES, **options) as trainer,
+    ):
+        for step in steps:
+            trainer.push(step, {"w": np.full(1, step, np.float32)}, wait=True)
+            client.checkpoint("m")
 
 
 def plant(directory):
@@ -43,9 +50,14 @@ def foreign_count(process):
     return sum(path.read_bytes() == b"foreign" for path in files_in(process))
 
 
-def test_foreign_files_in_every_directory_outlive_thinning_archiving_and_removal(process):
+def test_foreign_files_in_every_directory_outlive_thinning_archiving_and_removal(
+    process,
+):
     train(process, [1, 2])
-    for directory in [process.directory / "state", *(path for path in (process.directory / "state").rglob("*") if path.is_dir())]:
+    for directory in [
+        process.directory / "state",
+        *(path for path in (process.directory / "state").rglob("*") if path.is_dir()),
+    ]:
         plant(directory)
     newest = max((process.directory / "state/checkpoints/m").glob("0*"))
     plant(newest.with_name(f"{newest.name}.copy"))
@@ -67,14 +79,20 @@ def test_foreign_files_in_every_directory_outlive_thinning_archiving_and_removal
         client.remove("m")
 
     assert foreign_count(process) == count
-    assert [path for path in files_in(process) if path.name in ("manifest.json", "ema.safetensors")] == []
+    assert [
+        path
+        for path in files_in(process)
+        if path.name in ("manifest.json", "ema.safetensors")
+    ] == []
 
 
 def test_a_leftover_costs_one_log_line_and_goes_once_it_is_empty(process):
     train(process, [1])
     (first,) = (process.directory / "state/checkpoints/m").iterdir()
     leftover = first.with_name(f"{first.name}.deleted")
-    (first / ".nfs0001").write_text("foreign")  # what NFS leaves of a deleted file while a reader has it open
+    (first / ".nfs0001").write_text(
+        "foreign"
+    )  # what NFS leaves of a deleted file while a reader has it open
     train(process, range(2, 9))
     (leftover / ".nfs0001").unlink()
     train(process, [9])
@@ -84,7 +102,9 @@ def test_a_leftover_costs_one_log_line_and_goes_once_it_is_empty(process):
 
 
 @pytest.mark.parametrize("is_file", [False, True])
-def test_something_with_the_name_of_an_unfinished_checkpoint_is_not_in_the_way(process, is_file):
+def test_something_with_the_name_of_an_unfinished_checkpoint_is_not_in_the_way(
+    process, is_file
+):
     train(process, [1])
     (first,) = (process.directory / "state/checkpoints/m").iterdir()
     version = int(first.name.split("-")[1]) + 1
@@ -100,25 +120,42 @@ def test_something_with_the_name_of_an_unfinished_checkpoint_is_not_in_the_way(p
 def test_no_limit_deletes_a_copy_that_somebody_has_made(process):
     train(process, [1], unnamed=True)
     assert process.stop() == 0
-    shutil.copytree(process.directory / "state/checkpoints/m", process.directory / "state/checkpoints/backup")
+    shutil.copytree(
+        process.directory / "state/checkpoints/m",
+        process.directory / "state/checkpoints/backup",
+    )
     process.configuration.write_text("[checkpoint]\nunnamed-age=1ms\n")
     process.start()
     with emad.Client(process.url, timeout=WAIT_SECONDS) as client:
         client.list()
         process.logged("(unnamed-age=)")
     assert process.stop() == 0
-    assert [path.parts[-3] for path in files_in(process) if path.name == "manifest.json"] == ["backup"]
+    assert [
+        path.parts[-3] for path in files_in(process) if path.name == "manifest.json"
+    ] == ["backup"]
 
 
-@pytest.mark.parametrize("pattern", ["checkpoints/m/0*", "checkpoints/m/0*/ema.safetensors", "snapshots/m/ema/0*4.*"])
+@pytest.mark.parametrize(
+    "pattern",
+    ["checkpoints/m/0*", "checkpoints/m/0*/ema.safetensors", "snapshots/m/ema/0*4.*"],
+)
 def test_what_cannot_be_deleted_costs_one_log_line(process, pattern):
     train(process, [1] if pattern.startswith("checkpoints") else range(1, 5))
     (path,) = (process.directory / "state").glob(pattern)
-    if subprocess.run(["chattr", "+i", path], capture_output=True, check=False).returncode != 0:
+    if (
+        subprocess.run(
+            ["chattr", "+i", path], capture_output=True, check=False
+        ).returncode
+        != 0
+    ):
         pytest.skip("files cannot be made immutable here")
     try:
         train(process, range(5, 13))
         assert process.stop() == 0
     finally:
-        subprocess.run(["chattr", "-R", "-i", process.directory / "state"], capture_output=True, check=False)
+        subprocess.run(
+            ["chattr", "-R", "-i", process.directory / "state"],
+            capture_output=True,
+            check=False,
+        )
     assert process.log().count(", but ") == 1

@@ -19,6 +19,11 @@ static void memory_wanted(void *context, struct segment_order *order)
 	memory_make(((struct daemon *)context)->maker, order);
 }
 
+static bool memory_asked(void *context, uint64_t *ret_done_bytes, uint64_t *ret_total_bytes)
+{
+	return memory_progress(((struct daemon *)context)->maker, ret_done_bytes, ret_total_bytes);
+}
+
 static void memory_hollowed(void *context, const struct memory *memory)
 {
 	memory_hollow(((struct daemon *)context)->maker, memory);
@@ -112,6 +117,7 @@ struct host host_table(struct daemon *daemon)
 	return (struct host){
 		.context = daemon,
 		.memory_make = memory_wanted,
+		.memory_progress = memory_asked,
 		.memory_hollow = memory_hollowed,
 		.memory_drop = memory_unwanted,
 		.memory_hold = memory_held,

@@ -151,6 +151,7 @@ int threads_start(struct daemon *daemon, struct reason *reason)
 {
 	const struct memory_options memory = {
 		.directory = daemon->segments_dir,
+		.thread_count = (uint32_t)daemon->config->worker_count,
 		.context = daemon,
 		.wake = threads_wake,
 		.keep = on_keep,

@@ -18,15 +18,7 @@
 #include "daemon/io/memory/memory_inner.h"
 #include "daemon/io/memory/memory_segment.h"
 
-#ifndef MADV_POPULATE_WRITE
-#define MADV_POPULATE_WRITE 23
-#endif
-#ifndef MADV_COLLAPSE
-#define MADV_COLLAPSE 25
-#endif
-
 enum {
-	HUGE_PAGE_BYTES = 2 * 1024 * 1024, /* smaller segments are not worth it */
 	SPARE_BYTES = 64 * 1024 * 1024,
 	COLLAPSE_BYTES = 16 * 1024 * 1024, /* at a time, so that orders do not wait long */
 };
@@ -120,12 +112,12 @@ static int order_fail(const struct memory_maker *maker, struct segment_order *or
 }
 
 /* Makes all segments of an order, or none: then the order is as it was, and may be given again. */
-static int segments_make(const struct memory_maker *maker, struct segment_order *order)
+static int segments_make(struct memory_maker *maker, struct segment_order *order)
 {
 	for (uint32_t i = 0; i < order->count; i++) {
 		struct memory plan = order->memory[i];
 		const char *hint;
-		int code = memory_segment_make(&order->memory[i], order->label, maker->directory.fd, &hint);
+		int code = memory_segment_make(&maker->allocator, &order->memory[i], order->label, maker->directory.fd, &hint);
 
 		if (!code)
 			continue;
@@ -149,7 +141,7 @@ static int segments_make(const struct memory_maker *maker, struct segment_order 
 	return 0;
 }
 
-static void order_fulfil(const struct memory_maker *maker, struct segment_order *order)
+static void order_fulfil(struct memory_maker *maker, struct segment_order *order)
 {
 	const struct memory *part = &order->memory[0];
 	int code;
@@ -159,7 +151,7 @@ static void order_fulfil(const struct memory_maker *maker, struct segment_order 
 	if (order->status == 0 && order->kind != ORDER_FILL) {
 		order->status = segments_make(maker, order);
 	} else if (order->status == 0) {
-		code = memory_segment_fill(part);
+		code = memory_segment_fill(&maker->allocator, part);
 		order->status = code ? order_fail(maker, order, part->hole_bytes, code, "") : 0;
 	}
 }
@@ -168,8 +160,8 @@ static void order_fulfil(const struct memory_maker *maker, struct segment_order 
 
 /*
  * Huge pages spare updates a good part of their address translation (measured: a fifth of the time), but the kernel
- * takes a second or more a gigabyte to make them from small ones. So the memory is handed out first, and made huge
- * when there is nothing else to do. All of it is best effort.
+ * takes a second or more a gigabyte to make them from small ones. So what could not be allocated in huge pages is handed
+ * out first, and made huge when there is nothing else to do. All of it is best effort.
  */
 static void collapse_later(struct memory_maker *maker, uint8_t *base, uint64_t bytes, bool unmapped)
 {
@@ -221,16 +213,7 @@ static bool collapse_some(void *context)
 	return true;
 }
 
-/* Has the kernel make the pages of a part at once, if it can, so that the first update has no page faults. */
-static void part_tend(struct memory_maker *maker, const struct memory *memory, uint64_t begin, uint64_t end)
-{
-	if (begin == end)
-		return;
-	(void)madvise(memory->base + begin, end - begin, MADV_POPULATE_WRITE);
-	collapse_later(maker, memory->base + begin, end - begin, false);
-}
-
-/* Has the kernel make the pages of all memory that an order brought. */
+/* Notes all memory that an order brought, in case some of it has small pages. */
 static void order_tend(struct memory_maker *maker, const struct segment_order *order)
 {
 	for (uint32_t i = 0; order->status == 0 && i < order->count; i++) {
@@ -238,10 +221,10 @@ static void order_tend(struct memory_maker *maker, const struct segment_order *o
 		uint64_t hole_end = memory->hole_offset + memory->hole_bytes;
 
 		if (order->kind == ORDER_FILL) {
-			part_tend(maker, memory, memory->hole_offset, hole_end);
+			collapse_later(maker, memory->base + memory->hole_offset, memory->hole_bytes, false);
 		} else {
-			part_tend(maker, memory, 0, memory->hole_offset);
-			part_tend(maker, memory, hole_end, memory->bytes);
+			collapse_later(maker, memory->base, memory->hole_offset, false);
+			collapse_later(maker, memory->base + hole_end, memory->bytes - hole_end, false);
 		}
 	}
 }
@@ -281,9 +264,13 @@ static void segment_job_run(void *context, struct work *work)
 static void order_run(void *context, struct work *work)
 {
 	struct segment_order *order = WORK_OWNER(work, struct segment_order);
+	struct memory_maker *maker = context;
 
-	order_fulfil(context, order);
-	order_tend(context, order);
+	maker->allocator.done_bytes = 0;
+	maker->order_bytes = order_bytes(order);
+	order_fulfil(maker, order);
+	maker->order_bytes = 0;
+	order_tend(maker, order);
 }
 
 struct receiver {
@@ -333,6 +320,7 @@ int memory_start(const struct memory_options *options, struct memory_maker **ret
 	if (!maker)
 		return reason_set(reason, -ENOMEM, "not enough memory to start");
 	maker->options = *options;
+	maker->allocator.thread_count = options->thread_count;
 	maker->directory.fd = -1;
 	if (options->directory && options->directory[0])
 		error = memory_directory_open(options->directory, &maker->directory, reason);
@@ -382,6 +370,13 @@ bool memory_pass(struct memory_maker *maker, enum segment_job_kind kind, const s
 	*job = (struct segment_job){.work.run = segment_job_run, .kind = kind, .memory = *memory};
 	work_queue_submit(maker->queue, &job->work);
 	return true;
+}
+
+bool memory_progress(struct memory_maker *maker, uint64_t *ret_done_bytes, uint64_t *ret_total_bytes)
+{
+	*ret_total_bytes = maker->order_bytes;
+	*ret_done_bytes = maker->allocator.done_bytes;
+	return *ret_total_bytes > 0;
 }
 
 void memory_hollow(struct memory_maker *maker, const struct memory *memory)

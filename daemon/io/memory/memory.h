@@ -17,6 +17,7 @@ struct memory_maker;
 
 struct memory_options {
 	const char *directory; /* NULL or "": memfds; borrowed until memory_stop */
+	uint32_t thread_count; /* that allocate a large segment together; 0 counts as 1 */
 	void *context;         /* for the functions below */
 	/* The maker's thread calls this when memory_poll has something to do. */
 	void (*wake)(void *context);
@@ -44,6 +45,9 @@ void memory_stop(struct memory_maker *maker);
  * reason says why.
  */
 void memory_make(struct memory_maker *maker, struct segment_order *order);
+
+/* How far the order is that is being fulfilled. False: there is none. */
+bool memory_progress(struct memory_maker *maker, uint64_t *ret_done_bytes, uint64_t *ret_total_bytes);
 
 /* Gives back what is allocated in a segment's hole, behind all orders so far. */
 void memory_hollow(struct memory_maker *maker, const struct memory *memory);

@@ -10,6 +10,7 @@
 #include "daemon/io/common/work_queue.h"
 #include "daemon/io/memory/memory.h"
 #include "daemon/io/memory/memory_directory.h"
+#include "daemon/io/memory/memory_pages.h"
 
 /* What the thread does with a segment that exists. */
 enum segment_job_kind {
@@ -32,6 +33,8 @@ struct memory_maker {
 	struct work_queue *queue;
 	bool leaves;                          /* the loop thread's */
 	LIST_HEAD(, small_paged) small_paged; /* owned; the thread's own */
+	struct allocator allocator;
+	_Atomic uint64_t order_bytes; /* of the order that is being fulfilled; 0: there is none */
 	struct memory_directory directory;
 	struct memory_options options;
 };

@@ -21,7 +21,6 @@
 #include "proto/wire/layout.h"
 
 enum {
-	HUGE_PAGE_BYTES = 2 * 1024 * 1024,
 	DESCRIPTOR_COUNT = 2, /* of a segment: one to write, one to be handed to readers */
 	SPARE_DESCRIPTOR_COUNT = 256, /* for everything else */
 	SEALS = F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL,
@@ -108,54 +107,26 @@ static int memory_create(const char *name, const char *label, int directory)
 	return memfd_create(label, MFD_CLOEXEC | MFD_ALLOW_SEALING);
 }
 
-/* Allocates by writing zeros, on file systems that cannot allocate otherwise. -errno. */
-static int zeros_write(int fd, uint64_t offset, uint64_t bytes)
+/* Allocates the first page and the last, which gives the file its size. */
+static int memory_size(const struct memory *memory)
 {
-	static const uint8_t zeros[64 * 1024];
+	const uint64_t page_bytes = memory->bytes < LAYOUT_PAGE_BYTES ? memory->bytes : LAYOUT_PAGE_BYTES;
+	const int code = memory_pages_reserve(memory->fd, 0, page_bytes);
 
-	while (bytes > 0) {
-		ssize_t count = pwrite(fd, zeros, bytes < sizeof zeros ? bytes : sizeof zeros, (off_t)offset);
-
-		if (count < 0 && errno != EINTR)
-			return -errno;
-		offset += count > 0 ? (uint64_t)count : 0;
-		bytes -= count > 0 ? (uint64_t)count : 0;
-	}
-	return 0;
+	return code ? code : memory_pages_reserve(memory->fd, memory->bytes - page_bytes, memory->bytes);
 }
 
-/* Allocates in small parts, because a signal ends an allocation and undoes it. -errno. */
-static int memory_allocate(int fd, uint64_t begin, uint64_t end)
+static int memory_allocate_around(struct allocator *allocator, const struct memory *memory)
 {
-	int error;
+	const uint64_t hole_offset = memory->hole_bytes > 0 ? memory->hole_offset : 0;
+	const int code = memory_pages_make(allocator, memory, 0, hole_offset);
 
-	while (begin < end) {
-		uint64_t part = end - begin < HUGE_PAGE_BYTES ? end - begin : HUGE_PAGE_BYTES;
-
-		error = posix_fallocate(fd, (off_t)begin, (off_t)part);
-		if (error == ENOSYS || error == EPERM || error == EINVAL)
-			error = -zeros_write(fd, begin, part);
-		if (error && error != EINTR)
-			return -error;
-		begin += error ? 0 : part;
-	}
-	return 0;
+	return code ? code : memory_pages_make(allocator, memory, hole_offset + memory->hole_bytes, memory->bytes);
 }
 
-/* Allocates all but the hole. The end comes last, and gives the file its size. */
-static int memory_allocate_around(const struct memory *memory)
+int memory_segment_fill(struct allocator *allocator, const struct memory *memory)
 {
-	int code = memory_allocate(memory->fd, 0, memory->hole_bytes > 0 ? memory->hole_offset : 0);
-
-	if (!code)
-		code = memory_allocate(memory->fd, memory->hole_bytes > 0 ? memory->hole_offset + memory->hole_bytes : 0,
-		                       memory->bytes);
-	return code;
-}
-
-int memory_segment_fill(const struct memory *memory)
-{
-	int code = memory_allocate(memory->fd, memory->hole_offset, memory->hole_offset + memory->hole_bytes);
+	int code = memory_pages_make(allocator, memory, memory->hole_offset, memory->hole_offset + memory->hole_bytes);
 
 	if (code)
 		memory_segment_hollow(memory);
@@ -186,7 +157,8 @@ static const char *hint_of(const struct memory *memory, int directory, int code)
 	return "";
 }
 
-int memory_segment_make(struct memory *memory, const char *label, int directory, const char **ret_hint)
+int memory_segment_make(struct allocator *allocator, struct memory *memory, const char *label, int directory,
+                        const char **ret_hint)
 {
 	char name[MEMORY_NAME_BYTES];
 	int code;
@@ -201,13 +173,15 @@ int memory_segment_make(struct memory *memory, const char *label, int directory,
 		return code;
 	}
 	FAILPOINT("segment-empty");
-	code = fchmod(memory->fd, 0600) != 0 ? -errno : memory_allocate_around(memory);
+	code = fchmod(memory->fd, 0600) != 0 ? -errno : memory_size(memory);
 	/* Files cannot be sealed. */
 	if (!code && directory < 0 && fcntl(memory->fd, F_ADD_SEALS, SEALS) != 0)
 		code = -errno;
 	FAILPOINT("segment-sized");
 	if (!code)
 		code = memory_open(memory);
+	if (!code)
+		code = memory_allocate_around(allocator, memory);
 	if (!code)
 		return 0;
 	*ret_hint = hint_of(memory, directory, code);

@@ -8,6 +8,7 @@
 #include <stdint.h>
 
 #include "daemon/core/host.h"
+#include "daemon/io/memory/memory_pages.h"
 
 enum { MEMORY_NAME_BYTES = 5 + 16 + 1 };
 
@@ -22,10 +23,11 @@ bool memory_segment_identity(const char *name, uint64_t *ret_segment);
  * mapped. directory: where its file goes; -1: a memfd, whose size is sealed. -errno: nothing is left of it. *ret_hint: what
  * to do about the error, to be written behind its text.
  */
-int memory_segment_make(struct memory *memory, const char *label, int directory, const char **ret_hint);
+int memory_segment_make(struct allocator *allocator, struct memory *memory, const char *label, int directory,
+                        const char **ret_hint);
 
 /* Allocates a segment's hole. -errno: the hole is as it was. */
-int memory_segment_fill(const struct memory *memory);
+int memory_segment_fill(struct allocator *allocator, const struct memory *memory);
 
 /* Gives back what is allocated in a segment's hole. */
 void memory_segment_hollow(const struct memory *memory);

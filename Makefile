@@ -71,7 +71,7 @@ libraries := libuv=libuv1-dev $(msgpack)=libmsgpack-dev libxxhash=libxxhash-dev 
 	libmicrohttpd=libmicrohttpd-dev ncursesw=libncurses-dev libzstd=libzstd-dev libsystemd=libsystemd-dev
 
 setting_up := check check-unit check-integration check-python check-long check-stop check-kill check-faults check-network crash soak \
-	check-systemd check-asan check-tsan fuzz bench demo lint wheel deb check-distributions check-jobs check-aarch64 \
+	check-systemd check-asan check-tsan fuzz bench bench-large demo lint wheel deb check-distributions check-jobs check-aarch64 \
 	wheel-aarch64 release check-build check-released check-debian-python check-versions api-reference
 building := $(filter-out $(setting_up) help clean uninstall,$(or $(MAKECMDGOALS),all))
 # libsystemd alone is optional. RHEL 8 has version 239.
@@ -123,7 +123,7 @@ products := $(B)/emad $(B)/emactl $(B)/libemad.so
 .SECONDARY:
 .SUFFIXES:
 .DEFAULT_GOAL := all
-.PHONY: all FORCE tests-build tests-run fuzz-run demo-run bench-run manuals schedules install uninstall clean help $(setting_up)
+.PHONY: all FORCE tests-build tests-run fuzz-run demo-run bench-run bench-large-run manuals schedules install uninstall clean help $(setting_up)
 
 all: $(products) ## builds the daemon, emactl and libemad.so into build/release
 
@@ -397,6 +397,9 @@ demo: ## trains a small model with a daemon beside it
 bench: ## measures, into build/bench/; QUICK=1 only tries whether everything runs
 	$(call set_up,,bench)
 	$(call run_with_python,,,bench-run)
+bench-large: ## takes a model of MILLIONS=100 parameters through a day; OPTIONS= as tests/bench/large.py --help says
+	$(call set_up)
+	$(call run_with_python,,,bench-large-run)
 check-gpu: $(products) ## the device tests and their benchmark on a CUDA GPU; PYTHON= is the one that you train with
 	@$(test_environment) PYTHON=$(or $(PYTHON),python3) tests/check_gpu.sh
 deb: ## makes Debian packages, into build/deb
@@ -418,6 +421,9 @@ bench-run: $(products) $(bench_programs)
 	@echo
 	@$(B)/tests/bench/bench_kernel $(if $(QUICK),--rounds 1 --mebi-elements 4,--rounds 2) >build/bench/kernel.txt
 	@cat build/bench/kernel.txt
+
+bench-large-run: $(products)
+	@$(test_environment) $(PYTHON) tests/bench/large.py $(or $(MILLIONS),100) $(OPTIONS)
 
 manuals: $(B)/emad $(B)/emactl $(B)/tests/unit/proto/test_protocol_doc ## writes the texts of the code into manual pages, PROTOCOL.md, emad.conf and the Python package
 	@python3 tests/manuals.py --write

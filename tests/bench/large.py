@@ -1,0 +1,267 @@
+"""
+Takes a model of a given size through a day with default settings, and prints each time beside its baseline, and the peak of memory.
+
+    large.py MILLIONS [--dtype float32] [--tune MILLIONS] [--dir DIR]
+
+The day: construct, train, checkpoint, score from another process, kill the daemon, read the best version, resume, export, tune. A
+training step changes the weights and then sleeps, as a CPU does beside a GPU. The exit status is 1 if a phase has failed.
+"""
+
+import argparse
+import contextlib
+import mmap
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import emad.torch
+import numpy
+import torch
+from rows_memory import shared_bytes
+from stand import BUILD, Daemon
+
+NAME = "large"
+LAYER = 1000 * 1000
+STEP_SHARE = 4  # a step takes so many times as long as its update
+EVERY = 3  # steps between two evaluations
+POSTHOC_BYTES = 56  # for each parameter: the daemon, the model, and a candidate
+EVALUATOR = f"""
+import emad, sys
+for view in emad.Client().watch({NAME!r}, every={EVERY}, score=True):
+    view.score(sum=-sum(float(view[name].sum()) for name in view), lower=True)
+    break
+"""
+
+
+def timed(work: Callable[[], object]) -> float:
+    begun = time.monotonic()
+    work()
+    return time.monotonic() - begun
+
+
+def touch_seconds(byte_count: int, thread_count: int) -> float:
+    """How long so many threads need to touch that much fresh memory."""
+    with mmap.mmap(-1, byte_count, mmap.MAP_PRIVATE) as memory, ThreadPoolExecutor(thread_count) as threads:
+        parts = numpy.array_split(numpy.frombuffer(memory, numpy.uint8)[:: mmap.PAGESIZE], thread_count)
+        seconds = timed(lambda: list(threads.map(lambda part: part.fill(1), parts)))
+        parts.clear()
+    return seconds
+
+
+def uncache(path: Path) -> None:
+    """Drops a file from the page cache, as after a reboot."""
+    with path.open("rb") as file:
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def read_seconds(path: Path) -> float:
+    uncache(path)
+    buffer = bytearray(4 << 20)
+    with path.open("rb", buffering=0) as file:
+        return timed(lambda: all(iter(lambda: file.readinto(buffer), 0)))
+
+
+def write_seconds(path: Path, byte_count: int) -> float:
+    """How long a new file of that size takes until it is on disk."""
+    buffer = os.urandom(4 << 20)
+    begun = time.monotonic()
+    with path.open("wb", buffering=0) as file:
+        for _ in range(0, byte_count, len(buffer)):
+            file.write(buffer)
+        os.fsync(file.fileno())
+    seconds = time.monotonic() - begun
+    path.unlink()
+    return seconds
+
+
+def copy_seconds(source: Path, target: Path) -> float:
+    """How long cp takes, until its copy is on disk as an export is."""
+    uncache(source)
+    seconds = timed(lambda: subprocess.run(["sh", "-c", 'cp --reflink=never "$0" "$1" && sync "$1"', source, target], check=True))
+    target.unlink()
+    uncache(source)
+    return seconds
+
+
+class Day:
+    """A daemon, a training, and a thread that samples the daemon's memory."""
+
+    def __init__(self, daemon: Daemon, millions: int, dtype: torch.dtype):
+        self.daemon = daemon
+        self.count = millions * LAYER
+        self.model = torch.nn.ParameterList(torch.nn.Parameter(torch.full((LAYER,), 0.5, dtype=dtype)) for _ in range(millions))
+        self.optimizer = torch.optim.SGD(self.model.parameters(), 0.1)
+        self.step_seconds = 0.0
+        self._peak = 0
+        self._slowest = 0.0
+        os.environ["EMAD_SOCKET"] = daemon.url
+
+    @contextlib.contextmanager
+    def sampling(self) -> Iterator[None]:
+        is_over = threading.Event()
+
+        def sample() -> None:
+            while not is_over.wait(0.01):
+                self._sample()
+
+        thread = threading.Thread(target=sample)
+        thread.start()
+        try:
+            yield
+        finally:
+            is_over.set()
+            thread.join()
+
+    def _sample(self) -> None:
+        with contextlib.suppress(OSError):  # the daemon is being killed
+            self._peak = max(self._peak, shared_bytes(self.daemon))
+
+    def row(self, phase: str, seconds: float, baseline: str = "", baseline_seconds: float = 0.0) -> None:
+        self._sample()
+        against = f"{baseline:<24}{baseline_seconds:8.2f} s{seconds / baseline_seconds:7.2f}" if baseline else " " * 41
+        print(f"{phase:<40}{seconds:8.2f} s{seconds / self.count * 1e9:8.2f}  {against}{self._peak / self.count:7.1f}", flush=True)
+        self._peak = 0
+
+    def stall_row(self, phase: str) -> None:
+        self.row(f"  slowest step {phase}", self._slowest, "step", self.step_seconds)
+        self._slowest = 0.0
+
+    def construct(self, **options: int) -> None:
+        self.ema = emad.torch.ModelEMA(self.model, optimizer=self.optimizer, name=NAME, **options)
+
+    def step(self) -> None:
+        begun = time.monotonic()
+        self.optimizer.step()
+        with torch.no_grad():
+            for weight in self.model:
+                weight[:1024].add_(torch.rand(1024, dtype=weight.dtype))
+        self.ema.update(self.model)
+        time.sleep(max(0.0, begun + self.step_seconds - time.monotonic()))
+        self._slowest = max(self._slowest, time.monotonic() - begun)
+
+    def update(self) -> None:
+        """A step without its sleep, until it is averaged."""
+        seconds, self.step_seconds = self.step_seconds, 0.0
+        self.step()
+        self.ema.flush()
+        self.step_seconds, self._slowest = seconds, 0.0
+
+    def beside(self, *command: object) -> float:
+        """Trains while a command runs. Returns how long that took."""
+        with ThreadPoolExecutor(1) as thread:
+            seconds = thread.submit(timed, lambda: self.run(*command))
+            while not seconds.done():
+                self.step()
+        return seconds.result()
+
+    def run(self, *command: object) -> None:
+        done = subprocess.run(list(map(str, command)), cwd=self.daemon.folder, capture_output=True, text=True, check=False)
+        if done.returncode:
+            sys.exit(f"{command} has failed with status {done.returncode}:\n{done.stdout}{done.stderr}{self.daemon.log()}")
+
+    def file_of(self, model: str) -> Path:
+        """Of the model's newest checkpoint."""
+        return max((self.daemon.folder / "state/checkpoints" / model).glob("[0-9]*/ema.safetensors"))
+
+
+def train(day: Day) -> None:
+    emactl, folder = BUILD / "emactl", day.daemon.folder
+    fresh_bytes = day.count * (8 + day.model[0].element_size())
+    workers = int(re.search(r"(\d+) workers?", day.daemon.log())[1])
+    touch = touch_seconds(fresh_bytes, workers)
+    day.row("construct", timed(day.construct), f"touch, {workers} threads", touch)
+    day.row("first update", timed(day.update))
+    update = min(timed(day.update) for _ in range(3))
+    day.row("update", update)
+    day.step_seconds = max(0.1, STEP_SHARE * update)
+
+    write = write_seconds(folder / "baseline", 4 * day.count)
+    day.row("first checkpoint, while training", day.beside(emactl, "checkpoint", NAME), "write", write)
+    day.stall_row("meanwhile")
+    command = "cksum {file} >/dev/null; echo accuracy: {step}"
+    last = (day.ema.updates // EVERY + 2) * EVERY
+    day.row("emactl watch --score", day.beside(emactl, "watch", NAME, "-e", EVERY, "-u", last, "--score", "accuracy=max", "-x", command))
+    day.stall_row("meanwhile")
+    for file in folder.glob("*.safetensors"):
+        file.unlink()
+    day.row("watch(score=True), one version", day.beside(sys.executable, "-c", EVALUATOR))
+    day.stall_row("meanwhile")
+    day.row("export --best, while training", day.beside(emactl, "export", NAME, "--best", "accuracy", "-o", "best.safetensors"))
+    day.stall_row("meanwhile")
+    (folder / "best.safetensors").unlink()
+    day.ema.flush()
+    day.row("last checkpoint", timed(lambda: day.run(emactl, "checkpoint", NAME)), "write", write)
+
+
+def recover(day: Day) -> None:
+    emactl, folder, updates = BUILD / "emactl", day.daemon.folder, day.ema.updates
+    best = day.daemon.client.scores(NAME)["accuracy"]["best"]["model"]
+    day.ema.close()
+    day.daemon.die()
+    day.row("kill -9 and start", timed(day.daemon.come_back))
+
+    copy = copy_seconds(day.file_of(best), folder / "baseline")
+    day.row("export --best", timed(lambda: day.run(emactl, "export", NAME, "--best", "accuracy", "-o", "best.safetensors")), "cp", copy)
+    (folder / "best.safetensors").unlink()
+
+    read = read_seconds(day.file_of(NAME))
+    uncache(day.file_of(NAME))
+    day.row("resume, and first update", timed(lambda: (day.construct(), day.update())), "read", read)
+    if day.ema.updates != updates + 1:
+        sys.exit(f"the run has not resumed: {day.ema.updates} updates after {updates}\n{day.daemon.log()}")
+    write = write_seconds(folder / "baseline", 4 * day.count)
+    day.row("export", timed(lambda: day.run(emactl, "export", NAME, "-o", "last.safetensors")), "write", write)
+    day.ema.close()
+
+
+def tune(day: Day) -> None:
+    day.construct(posthoc=2)
+    for _ in range(8):
+        day.update()
+        while sum(day.daemon.counters()[f"snapshots_{end}"] for end in ("written", "skipped", "failed")) < day.ema.updates // 2 * 2:
+            time.sleep(0.02)
+    day.ema.close()
+    read = sum(read_seconds(file) for file in (day.daemon.folder / "state/snapshots").rglob("*.safetensors"))
+    command = (BUILD / "emactl", "tune", NAME, "--trials", 3, "--score", "value=max", "-x", "echo value: {std}")
+    day.row(f"tune at {day.count // LAYER} M, 3 trials", timed(lambda: day.run(*command)), "3 reads of the snapshots", 3 * read)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("millions", type=int, help="of parameters")
+    parser.add_argument("--dtype", choices=("bfloat16", "float32"), default="bfloat16")
+    parser.add_argument("--tune", type=int, metavar="MILLIONS", help="the size that is tuned (default: what fits into half of the free memory)")
+    parser.add_argument("--dir", default=BUILD.parent, help="on the disk to be measured; it needs 40 bytes per parameter (default: build)")
+    arguments = parser.parse_args()
+    dtype = getattr(torch, arguments.dtype)
+    tempfile.tempdir = str(Path(arguments.dir).resolve())
+    if shutil.disk_usage(tempfile.tempdir).free < 40 * arguments.millions * LAYER:
+        sys.exit(f"{tempfile.tempdir} has less than {40 * arguments.millions} MB free: name another directory with --dir")
+
+    print(f"{arguments.millions:,} M {arguments.dtype} parameters; ns and the daemon's peak bytes are per parameter")
+    print(f"{'phase':<40}{'time':>10}{'ns':>8}  {'baseline':<24}{'time':>10}{'ratio':>7}{'bytes':>7}")
+    with Daemon(keeps=True) as daemon:
+        day = Day(daemon, arguments.millions, dtype)
+        with emad.torch.ModelEMA(torch.nn.Linear(1, 1)) as first:  # loads code that is no part of the figures
+            first.state_dict()
+        with day.sampling():
+            train(day)
+            recover(day)
+    del day
+    free = 1024 * int(re.search(r"MemAvailable:\s+(\d+)", Path("/proc/meminfo").read_text())[1])
+    with Daemon(keeps=True) as daemon:
+        day = Day(daemon, arguments.tune or max(1, min(arguments.millions, free // 2 // POSTHOC_BYTES // LAYER)), dtype)
+        with day.sampling():
+            tune(day)
+
+
+if __name__ == "__main__":
+    main()

@@ -25,12 +25,12 @@ static void request_fill(struct request *request, const struct emad_score *score
 		request_set(request, published_us, score->published_us);
 	if (score->average_id)
 		request_set(request, average_id, score->average_id);
+	if (score->is_followed)
+		request_set(request, wait, false);
 	if (!score->name)
 		return;
 	request_set(request, score, text_of(score->name));
 	request_set(request, value, score->value);
-	if (score->is_followed)
-		request_set(request, wait, false);
 	if (score->order != EMAD_SCORE_BY_NAME)
 		request_set(request, lower, score->order == EMAD_SCORE_LOWER);
 }

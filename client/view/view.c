@@ -115,6 +115,38 @@ static int facts_take(struct emad_view *view, const struct reply *reply, struct 
 	return 0;
 }
 
+/* Maps the file of a version that is only on disk. The daemon has verified it, and never changes it. */
+static int file_map(struct emad_view *view, const struct reply *reply, struct reason *reason)
+{
+	struct stat facts;
+	void *map;
+
+	if (view->fd < 0 || fstat(view->fd, &facts) < 0 || reply->region_bytes < SAFETENSORS_SIZE_BYTES ||
+	    (uint64_t)facts.st_size != reply->region_bytes)
+		return reason_set(reason, STATUS_EPROTOCOL, "the daemon's answer to view lacks a file of %" PRIu64 " bytes",
+		                  reply->region_bytes);
+	map = mmap(NULL, reply->region_bytes, PROT_READ, MAP_SHARED, view->fd, 0);
+	if (map == MAP_FAILED)
+		return reason_set(reason, -errno, "cannot map %" PRIu64 " bytes: %s", reply->region_bytes,
+		                  strerrordesc_np(errno));
+	attach_close(view->connection);
+	view->connection = -1;
+	view->map = map;
+	view->map_bytes = view->region_bytes = reply->region_bytes;
+	view->drift = reply->drift;
+	view->facts = (struct emad_view_info){
+		.version = reply->version,
+		.step = reply->step,
+		.updates = reply->updates,
+		.decay = reply->decay,
+		.published_us = reply->published_us,
+		.image = view->map,
+		.image_bytes = view->region_bytes,
+		.fd = view->fd,
+	};
+	return 0;
+}
+
 /* Opens a view of a daemon on another host, by copying what is wanted. */
 static int view_copy(struct emad_view *view, struct emad_client *client, const struct client_message *question,
                      const struct emad_view_options *options, const struct view_choice *choice, struct reason *reason)
@@ -149,9 +181,10 @@ static int view_lease(struct emad_view *view, struct emad_client *client, const 
 	if (code == 0) {
 		view->fd = answer.fd;
 		answer.fd = -1;
-		code = view_map(view, &answer.reply, reason);
+		code = text_equal(answer.reply.source, "disk") ? file_map(view, &answer.reply, reason)
+		                                               : view_map(view, &answer.reply, reason);
 	}
-	if (code == 0)
+	if (code == 0 && view->connection >= 0)
 		code = facts_take(view, &answer.reply, reason);
 	if (code == 0 && answer.body_bytes > 0)
 		code = safetensors_parse_excerpt(answer.body, answer.body_bytes, view->region_bytes, &view->tensors, reason);
@@ -216,6 +249,12 @@ int view_open(struct emad_client *client, const char *model, const char *profile
 
 	if (code)
 		return code;
+	if (!client_is_remote(client))
+		request_set(&request, takes_file, true);
+	if (choice && choice->is_to_keep) {
+		request_set(&request, to_keep, true);
+		request_set(&request, timeout_ms, (uint64_t)client_timeout(client, options->timeout_ms));
+	}
 	view = malloc(sizeof(*view));
 	if (!view)
 		return -ENOMEM;
@@ -272,6 +311,16 @@ int emad_view_open_step(struct emad_client *client, const char *model, const cha
 	const struct view_choice choice = {.step = &step};
 
 	return view_open_checked(client, model, profile, options ? options : &fallback, &choice, ret_view);
+}
+
+int emad_view_open_to_keep(struct emad_client *client, const char *model, const char *profile, uint64_t min_step,
+                           int timeout_ms, struct emad_view **ret_view)
+{
+	static const char *const none[1];
+	const struct emad_view_options options = {.min_step = min_step, .timeout_ms = timeout_ms, .tensors = none};
+	const struct view_choice choice = {.is_to_keep = true};
+
+	return view_open_checked(client, model, profile, &options, &choice, ret_view);
 }
 
 int emad_view_open_elements(struct emad_client *client, const char *model, const char *profile, const uint64_t *step,

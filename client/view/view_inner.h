@@ -15,8 +15,8 @@ struct emad_view {
 	pid_t pid;      /* the process that opened it; a view needs no client once it is open */
 	char *model;    /* owned */
 	char *profile;  /* owned; NULL: the model's first */
-	int connection; /* owned; the lease ends with it; -1: the image is a copy, which nobody takes back */
-	int fd;         /* owned; the slot or the copy, read-only */
+	int connection; /* owned; the lease ends with it; -1: the image is a copy or a file, which nobody takes back */
+	int fd;         /* owned; the slot, the copy or the file, read-only */
 	uint8_t *map;   /* owned; the slot from its start to the image's end, or the copy */
 	uint64_t map_bytes;
 	uint64_t fence;         /* the slot's fence while the lease holds */

@@ -113,6 +113,7 @@ struct host {
 	void (*memory_drop)(void *context, struct memory *memory);
 	/* Maps a segment once more, to be read; it stays until memory_release, also if the model drops it meanwhile. -errno. */
 	int (*memory_hold)(void *context, const struct memory *memory, struct memory *ret_held);
+	/* Also closes a descriptor without a mapping, in the background. */
 	void (*memory_release)(void *context, struct memory *held);
 	/* Ends whatever is being received into these bytes: after this call nothing is written there any more. */
 	void (*withdraw)(void *context, const uint8_t *base, uint64_t bytes);

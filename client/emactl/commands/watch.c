@@ -57,6 +57,7 @@ struct watch {
 	uint64_t version; /* of the version that was printed last */
 	uint64_t run_count, failure_count;
 	int interrupted_by; /* the signal that asked for the end during a run */
+	bool is_stall_told;
 	struct evaluation evaluation;
 	struct emad_score score; /* identifies the version that is evaluated */
 };
@@ -119,16 +120,27 @@ static int version_tell(struct watch *watch, struct emad_view *view)
 
 /* ---- scores --------------------------------------------------------------------------------------------------- */
 
-/* Has the version stay on the daemon's disk until it is scored. source: the name under which it is a model there. */
+/*
+ * Has the version stay on the daemon's disk until it is scored, and closes its view. source: the name under which it is a model
+ * there.
+ */
 static int version_keep(struct watch *watch, struct emad_view *view, char source[MODEL_NAME_BYTES_MAX + 1])
 {
+	struct emad_scored kept = {0};
 	int code = emad_view_score(view, &watch->score);
 
-	if (code)
-		return code;
-	if (snprintf(source, MODEL_NAME_BYTES_MAX + 1, "%s@%" PRIu64, watch->versions.model, watch->score.step) > MODEL_NAME_BYTES_MAX)
-		return EMAD_ELIMIT;
-	return score_send(&watch->versions, &watch->score, NULL);
+	snprintf(source, MODEL_NAME_BYTES_MAX + 1, "%.*s@%" PRIu64, (int)strlen(watch->versions.model), watch->versions.model,
+	         watch->score.step);
+	/* The run's first checkpoint may follow. If the view were still open then, updates would have no slot left. */
+	watch->score.is_followed = true;
+	if (!code)
+		code = score_send(&watch->versions, &watch->score, &kept);
+	emad_view_close(view);
+	watch->score.is_followed = false;
+	if (kept.warning[0] && !watch->is_stall_told)
+		output_note(watch->emactl, "warning: %s", kept.warning);
+	watch->is_stall_told |= kept.warning[0] != '\0';
+	return code ? code : score_send(&watch->versions, &watch->score, NULL);
 }
 
 /* ---- evaluations ---------------------------------------------------------------------------------------------- */
@@ -289,6 +301,22 @@ static void files_trim(const struct watch *watch, const char *path)
 		output_note(watch->emactl, "warning: %s", reason.text);
 }
 
+/* Says that a version is not evaluated, for a reason that may pass. Returns 0: the next one is waited for. */
+static int version_drop(const struct watch *watch, uint64_t step, const char *why)
+{
+	output_note(watch->emactl, "warning: step %" PRIu64 " is not evaluated: %s", step, why);
+	return 0;
+}
+
+static void skipped_tell(const struct watch *watch, uint64_t step)
+{
+	const struct emad_due *due = &watch->versions.due;
+
+	if (due->every > 1 && step >= due->step && step - due->step >= due->every)
+		output_note(watch->emactl, "skipping from step %" PRIu64 ", which was due, to step %" PRIu64 ": training is ahead",
+		            due->step, step);
+}
+
 /*
  * Writes the files of a version that is due, one for each profile, runs the command for each, and removes older files. -1: it was the
  * last version.
@@ -297,6 +325,7 @@ static int version_evaluate(struct watch *watch, struct emad_view *view)
 {
 	const char *profile = emad_view_metadata(view, "emad.profile");
 	struct emad_export_info info = {0};
+	struct emad_view_info facts;
 	char paths[PROFILE_COUNT_MAX][PATH_BYTES], source[MODEL_NAME_BYTES_MAX + 1];
 	int code = 0, status = model_or_file_check_whole(watch->emactl, view, watch->versions.model, watch->emactl->values[WATCH_PART]);
 	bool is_more;
@@ -304,19 +333,23 @@ static int version_evaluate(struct watch *watch, struct emad_view *view)
 	if (profile)
 		snprintf(watch->profile_name, sizeof(watch->profile_name), "%s", profile);
 	strcpy(source, watch->versions.model);
+	view_facts(view, &facts);
 	if (!status && profile && watch->emactl->values[WATCH_SCORE])
 		code = version_keep(watch, view, source);
-	emad_view_close(view);
+	else
+		emad_view_close(view);
 	if (code)
-		return version_wait_passes(code) ? 0 : output_library_error(watch->emactl, code);
+		return version_wait_passes(code) ? version_drop(watch, facts.step, emad_error())
+		                                 : output_library_error(watch->emactl, code);
 	if (status || !profile)
-		return status;
+		return status ? status : version_drop(watch, facts.step, "the daemon has revoked it");
 	for (uint32_t i = 0; i < watch->versions.profile_count; i++) {
 		profile_choose(watch, i);
 		status = version_write(watch, source, paths[i], &info, &code);
 		if (status || code)
-			return status;
+			return status ? status : version_drop(watch, facts.step, watch->like ? status_text(code) : emad_error());
 	}
+	skipped_tell(watch, info.step);
 	is_more = emad_due_take(&watch->versions.due, info.step);
 	for (uint32_t i = 0; i < watch->versions.profile_count && !status && !watch->interrupted_by; i++) {
 		profile_choose(watch, i);
@@ -393,6 +426,7 @@ static int watch_run(struct emactl *emactl)
 		.versions.takes_profiles = emactl->values[WATCH_SCORE] != NULL,
 		.versions.awaits_run = emactl->values[WATCH_EVERY] != NULL,
 		.versions.takes_last = true,
+		.versions.is_to_keep = emactl->values[WATCH_SCORE] != NULL,
 	};
 	uint64_t every = 1, until = UINT64_MAX;
 	struct reason reason = {""};

@@ -27,6 +27,7 @@ struct version_wait {
 	const char *profiles[PROFILE_COUNT_MAX]; /* in profile_names; NULL: the model's first */
 	uint32_t profile_count;
 	uint64_t instance;   /* of the daemon process that answered last */
+	bool is_to_keep;     /* the caller's: each version will be written to disk for its score */
 	bool is_waiting_told;
 	enum run_end end;
 	uint64_t end_step;   /* unless end is END_NONE */

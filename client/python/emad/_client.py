@@ -357,7 +357,7 @@ class Client(Connection):
             tensors: As for view.
             part: As for view.
             score: Each version is on the daemon's disk before you get it, and stays there until View.score() rates it, however long that
-                takes. The latest four stay.
+                takes. The latest four stay. The view reads that file, so it takes no memory from the training, and is never revoked.
 
         Returns:
             An iterator of views.

@@ -90,9 +90,12 @@ def read(client: Connection, model: str, timeout: float | None = None) -> dict[s
     return dict(link_of(client).json(_library.load().emad_scores_json, (_library.text(model, "model"),), timeout).get("scores", {}))
 
 
-def keep(version: Version) -> None:
-    """Has a version written to disk, so that it can be scored whenever its evaluation ends."""
-    _ask(version)
+def keep(version: Version, is_followed: bool = False) -> str:
+    """Has a version written to disk, so that it can be scored whenever its evaluation ends. Returns the daemon's warning, or "".
+
+    is_followed: by another call, which alone waits for the run's first checkpoint.
+    """
+    return str(_ask(version, is_followed=int(is_followed)).warning.decode())
 
 
 def best_of(client: Connection, model: str, name: str) -> dict[str, Any]:

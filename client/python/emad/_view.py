@@ -485,6 +485,17 @@ def open_view(
     return view
 
 
+def open_to_keep(client: Connection, model: str, profile: Optional[str], min_step: int, timeout: float) -> View:
+    """Opens a view without tensors at a single daemon, as soon as that can write the version without holding up updates."""
+    library, handle = _library.load(), c_void_p()
+    names = _library.text(model, "model"), None if profile is None else _library.text(profile, "profile")
+    pointer = link_of(client).pointer()
+    wait_in_slices(client, lambda slice_ms: library.emad_view_open_to_keep(pointer, *names, min_step, slice_ms, byref(handle)), timeout)
+    view = View(client, model, profile, handle, is_part=True)
+    link_of(client).remember(view)
+    return view
+
+
 def _elements_array(elements: Optional[List[Tuple[str, int, int]]]) -> Tuple[Any, int]:
     """The arguments of the library for these elements; (None, 0) for all."""
     if elements is None:

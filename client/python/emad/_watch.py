@@ -19,7 +19,7 @@ from ._connection import Connection
 from ._errors import AwayError, BusyError, NoModelError, NoProfileError, NoVersionError, RevokedError, ShutdownError
 from ._errors import TimeoutError as EmadTimeoutError
 from ._scores import RESTART_SECONDS
-from ._view import View, versions_of
+from ._view import View, open_to_keep, versions_of
 from ._warn import warn
 
 SLICE_SECONDS = 10.0
@@ -66,7 +66,7 @@ def follow(
 ) -> Iterator[View]:
     """view_of: Client.view; options: further arguments of it. daemons: the one, or all that average the model together.
 
-    is_scored: each version is written to disk before it is yielded. Then there may be several profiles: it is yielded in each.
+    is_scored: each version is written to disk, and read from there. Then there may be several profiles: it is yielded in each.
     """
     first, *others = [profile] if profile is None or isinstance(profile, str) else profile
     library = _library.load()
@@ -83,60 +83,82 @@ def follow(
     library.emad_due_begin(byref(due), every, _NO_END if until_step is None else until_step, newest)
 
     def open_due(left: float) -> View:
-        return view_of(model, first, min_step=due.step, timeout=left, **options)
+        if not is_scored:
+            return view_of(model, first, min_step=due.step, timeout=left, **options)
+        if len(daemons) > 1:
+            return view_of(model, first, min_step=due.step, timeout=left, tensors=[])
+        return open_to_keep(daemons[0], model, first, due.step, left)
 
     is_more, end = True, _End()
     while is_more:
         view, instance = _next(open_due, daemons, model, due, instance, timeout, end)
-        if is_scored and not _keep(view):
+        versions = versions_of(view)
+        if is_scored and not _keep(view, versions):
             continue
+        if every > 1 and view.step >= due.step + every:
+            _log.warning("'%s': skipping from step %d, which was due, to step %d: training is ahead", model, due.step, view.step)
         end.taken = view.step
         is_more = library.emad_due_take(byref(due), view.step) != 0
-        for other in (*others, None):
-            with contextlib.closing(view):
-                yield view
-                # Its version stays in memory until it is open in the next profile, if the evaluation did not take long.
-                following = None if other is None else _in_profile(view_of, view, other, options)
-            if following is None:
+        for index, each in enumerate((first, *others)):
+            opened = _kept_view(view_of, each, versions, options, index > 0) if is_scored else view
+            if opened is None:
                 break
-            view = following
+            with contextlib.closing(opened):
+                yield opened
 
 
-def _in_profile(view_of: Callable[..., View], view: View, profile: str, options: Dict[str, Any]) -> Optional[View]:
-    """The version of a view in another profile; it is on disk at least. None: it was given up since."""
+def _keep(view: View, versions: List[_scores.Version]) -> bool:
+    """Has the version written to disk, and closes its view. False: a daemon needed its memory before, or is away. A newer one comes."""
+    try:
+        # The run's first checkpoint may follow. If the view were still open then, updates would have no slot left.
+        with contextlib.closing(view):
+            warnings = {_scores.keep(version, is_followed=True) for version in versions}
+        for version in versions:
+            _scores.keep(version)
+    except (NoVersionError, NoModelError, AwayError, ShutdownError) as error:
+        _log.warning("step %d of '%s' is not evaluated: %s", view.step, view.model, error)
+        return False
+    for text in warnings - {""}:
+        warn(text)
+    return True
+
+
+def _kept_view(
+    view_of: Callable[..., View], profile: Optional[str], versions: List[_scores.Version], options: Dict[str, Any], is_later: bool
+) -> Optional[View]:
+    """A version that was kept, in one profile. It is read from disk, so that no slot is held meanwhile. None: it was given up since.
+
+    is_later: it has been evaluated in another profile before.
+    """
+    model, step = versions[0].model, versions[0].named.step
     due = time.monotonic() + RESTART_SECONDS
-    while True:
+    # If the step was repeated, the disk may have kept its earlier version, which has a best score.
+    places: List[Tuple[str, Optional[int]]] = [(f"{model}@{step}", None), (model, step)]
+    while places:
         try:
-            found = view_of(view.model, profile, step=view.step, **options)
-            if _published(found) == _published(view):
+            for version in versions if is_later else ():
+                _scores.keep(version)  # raises if the run has abandoned the version, which may still be on disk
+            found = view_of(places[0][0], profile, step=places[0][1], timeout=None if len(places) > 1 else 0, **options)
+            found.model = model
+            if _published(versions_of(found)) == _published(versions):
                 return found
             found.close()
             reason = "training was rolled back, and has repeated this step"
-        except (NoVersionError, NoModelError) as error:
+        except (NoVersionError, NoModelError, EmadTimeoutError) as error:
             reason = str(error)
         except (AwayError, ShutdownError, BusyError, RevokedError):
             if time.monotonic() >= due:
                 raise
             time.sleep(RETRY_SECONDS)
             continue
-        warn(f"step {view.step} of '{view.model}' cannot be evaluated as '{profile}': {reason}")
-        return None
+        del places[0]
+    warn(f"step {step} of '{model}' cannot be evaluated{f' as {profile!r}' if profile else ''}: {reason}")
+    return None
 
 
-def _published(view: View) -> List[int]:
+def _published(versions: List[_scores.Version]) -> List[int]:
     """When a version was published: a step that is averaged again has another time."""
-    return [version.named.published_us for version in versions_of(view)]
-
-
-def _keep(view: View) -> bool:
-    """Has the version written to disk. False: a daemon needed its memory before, or is away. A newer version comes."""
-    try:
-        for version in versions_of(view):
-            _scores.keep(version)
-    except (NoVersionError, NoModelError, AwayError, ShutdownError):
-        view.close()
-        return False
-    return True
+    return [version.named.published_us for version in versions]
 
 
 def _next(

@@ -17,7 +17,10 @@
 #include "daemon/core/store/checkpoint.h"
 #include "daemon/core/store/job.h"
 
-enum { UNUSED_MS = 60000 };
+enum {
+	UNUSED_MS = 60000,
+	UNREAD_MS = 1000, /* for a version or an archived run: its reader may open several views in a row */
+};
 
 /* What evicting a model would do. */
 enum method { EVICT_NEVER, EVICT_TO_DISK, EVICT_DISCARD };
@@ -207,7 +210,10 @@ static void state_update(struct service *service, const struct instant *now, str
 void eviction_advance(struct service *service, const struct instant *now, struct model *model)
 {
 	struct eviction *eviction = &model->eviction;
+	const uint64_t unused_ms = model->facts.scored && eviction->was_read ? UNREAD_MS : UNUSED_MS;
 
+	/* A reader that has timed out during the load finds the model there when it asks again. */
+	eviction->was_read = eviction->was_read || has_reader(model);
 	eviction->due_ms = 0;
 	state_update(service, now, model);
 	if (model->state != MODEL_IDLE && model->state != MODEL_EVICTING)
@@ -223,8 +229,8 @@ void eviction_advance(struct service *service, const struct instant *now, struct
 	}
 	if (!checkpoint_is_complete(model) || model_is_pinned(model))
 		return;
-	if (model->state == MODEL_IDLE && eviction->used_ms + UNUSED_MS > now->monotonic_ms) {
-		eviction->due_ms = eviction->used_ms + UNUSED_MS;
+	if (model->state == MODEL_IDLE && eviction->used_ms + unused_ms > now->monotonic_ms) {
+		eviction->due_ms = eviction->used_ms + unused_ms;
 		return;
 	}
 	if (model->state == MODEL_IDLE)

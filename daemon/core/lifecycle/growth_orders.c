@@ -63,7 +63,7 @@ static void slot_refused(const struct service *service, struct model *model, int
 		service_event(service, EVENT_WARNING, model->name, code, "%s: %s, because it gets no further slot: %s", model->name,
 		              versions_whole_count(&model->versions) == HOLES_SLOT_COUNT && model->versions.former >= 0
 		                      ? "if all its trainers end at once, the nodes may have no step in common"
-		                      : "updates wait for readers of the average",
+		                      : "updates wait for readers of the average, and for the disk",
 		              reason->text[0] ? reason->text : status_text(code));
 	model->growth.told = true;
 }
@@ -99,11 +99,22 @@ static void slot_made(struct service *service, struct model *model, const struct
 	model->growth.told = false;
 }
 
-void growth_sweep(const struct service *service, const struct instant *now, struct model *model)
+/* The files of snapshot= are due at fixed steps, and cannot wait for a slot. */
+static bool writes_snapshots(const struct model *model)
+{
+	for (uint32_t p = 0; p < model->geometry->profile_count; p++)
+		if (model->geometry->profiles[p].schedule.snapshot > 0)
+			return true;
+	return false;
+}
+
+void growth_sweep(struct service *service, const struct instant *now, struct model *model)
 {
 	int32_t slot;
 
 	versions_keep_former(&model->versions, model_former_slot(model));
+	if (versions_newest(&model->versions) && writes_snapshots(model) && growth_slot_prepare(model))
+		(void)growth_slot_order(service, model);
 	slot = versions_spare(&model->versions);
 	if (!service->settings.grows || !model_is_available(model) || versions_whole_count(&model->versions) <= HOLES_SLOT_COUNT || slot < 0) {
 		model->growth.spare_due_ms = 0;

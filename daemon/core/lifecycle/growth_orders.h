@@ -23,5 +23,5 @@ bool growth_stage_order(struct service *service, struct model *model, uint32_t r
 bool growth_is_wanted(const struct model *model, const struct segment_order *order);
 void growth_made(struct service *service, struct model *model, const struct segment_order *order);
 
-/* Gives back a slot that no update has needed for GROWTH_SPARE_MS. */
-void growth_sweep(const struct service *service, const struct instant *now, struct model *model);
+/* Orders the slot that snapshot= will need, and gives back a slot that nothing has needed for GROWTH_SPARE_MS. */
+void growth_sweep(struct service *service, const struct instant *now, struct model *model);

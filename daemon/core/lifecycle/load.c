@@ -94,6 +94,9 @@ static int model_make(struct service *service, struct load *load, struct reason 
 	if (code)
 		return code;
 	code = reading_check_sizes(&load->reading, model->geometry, reason);
+	/* A version or an archived run is loaded only to be read. If somebody trains on it after all, it grows. */
+	if (generation->facts.scored && model->grows)
+		holes_slot(model->geometry, &model->segments.slots[1]);
 	model_set_state(model, MODEL_LOADING);
 	facts_own(&model->facts, generation->facts.average_id, &generation->facts.owner,
 		  &generation->facts.memory_owner);

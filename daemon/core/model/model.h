@@ -54,6 +54,7 @@ struct rank {
 struct eviction {
 	uint64_t used_ms;  /* when the model became idle, or when a request last asked for it */
 	uint64_t due_ms;   /* when it is evicted; 0: not scheduled */
+	bool was_read;     /* a reader has had one of its versions */
 	bool is_verifying; /* a job is checking that its checkpoint exists */
 	bool is_aborted;   /* a trainer got no memory for its stages before the first update */
 };

@@ -410,7 +410,7 @@ char *report_show(const struct service *service, const struct model *model, bool
 	report_put(whole, root, "ranks", rank_rows(whole, model));
 	report_put(whole, root, "slots", slot_rows(whole, model));
 	report_put(whole, root, "engines", engine_rows(whole, model));
-	report_put(whole, root, "scores", report_scores(whole, model));
+	report_put(whole, root, "scores", report_scores(whole, model->name, model->facts.scores));
 	report_put(whole, root, "waits_for", awaited(model));
 	report_put(whole, root, "left_out", left_out(whole, model));
 	report_put(whole, root, "snapshot_dir", snapshot_dir(service, model));

@@ -11,42 +11,42 @@
 #include "daemon/core/report/exposition.h"
 #include "daemon/core/state/service_state.h"
 
-static json_t *score_row(const struct model *model, const struct score *score)
+static json_t *score_row(const char *model, const struct json_t *scores, const struct score *score)
 {
 	char version[MODEL_NAME_BYTES_MAX + 1];
-	const bool is_kept = scores_keep(model->facts.scores, score->step) && version_name_write(model->name, score->step, version);
+	const bool is_kept = scores_keep(scores, score->step) && version_name_write(model, score->step, version);
 
 	return json_pack("{s:o, s:s, s:o, s:o}", "step", report_number(score->step), "profile", score->profile, "value",
 	                 report_real(score->value), "model", is_kept ? json_string(version) : json_null());
 }
 
 /* A worse version never stands in for the best one. If that is not on disk, "fallback" names the best that is. */
-static json_t *best_row(bool *whole, const struct model *model, const char *name)
+static json_t *best_row(bool *whole, const char *model, const struct json_t *scores, const char *name)
 {
 	struct score best, kept;
 	json_t *row;
 
-	if (!scores_best(model->facts.scores, name, &best))
+	if (!scores_best(scores, name, &best))
 		return json_null();
-	row = score_row(model, &best);
-	if (!scores_keep(model->facts.scores, best.step) && scores_best_kept(model->facts.scores, name, &kept))
-		report_put(whole, row, "fallback", score_row(model, &kept));
+	row = score_row(model, scores, &best);
+	if (!scores_keep(scores, best.step) && scores_best_kept(scores, name, &kept))
+		report_put(whole, row, "fallback", score_row(model, scores, &kept));
 	return row;
 }
 
-json_t *report_scores(bool *whole, const struct model *model)
+json_t *report_scores(bool *whole, const char *model, const struct json_t *scores)
 {
 	json_t *names = json_object();
 	struct score at;
 
-	for (size_t i = 0; scores_read(model->facts.scores, i, &at); i++) {
+	for (size_t i = 0; scores_read(scores, i, &at); i++) {
 		json_t *row = json_object_get(names, at.name);
 
 		if (!row) {
 			report_put(whole, names, at.name, json_object());
 			row = json_object_get(names, at.name);
 			report_put(whole, row, "lower", json_boolean(at.is_lower_better));
-			report_put(whole, row, "best", best_row(whole, model, at.name));
+			report_put(whole, row, "best", best_row(whole, model, scores, at.name));
 			report_put(whole, row, "scores", json_array());
 		}
 		report_append(whole, json_object_get(row, "scores"),
@@ -56,12 +56,12 @@ json_t *report_scores(bool *whole, const struct model *model)
 	return names;
 }
 
-char *report_scores_only(const struct model *model)
+char *report_scores_only(const char *model, const struct json_t *scores)
 {
 	bool whole = true;
 	json_t *root = json_object();
 
-	report_put(&whole, root, "scores", report_scores(&whole, model));
+	report_put(&whole, root, "scores", report_scores(&whole, model, scores));
 	return report_dump(root, whole);
 }
 
@@ -98,7 +98,7 @@ static void latest_write(struct exposition *page, const struct model *model)
 static void best_write(struct exposition *page, const struct model *model)
 {
 	bool whole = true;
-	json_t *names = report_scores(&whole, model), *row;
+	json_t *names = report_scores(&whole, model->name, model->facts.scores), *row;
 	const char *name;
 	struct score best;
 

@@ -40,6 +40,15 @@ static int answer_of(struct call *call, const struct model *model)
 	return reason_set(&call->reason, model->checkpoint.answer, "%s: %s", model->name, model->checkpoint.error.text);
 }
 
+/* As checkpoint_request. If it is not the trainer that waits for the answer, updates go on meanwhile, and need a slot for that. */
+static bool is_written(struct call *call, struct model *model, uint64_t ticket)
+{
+	if (!call->retried && call->request->client != model->segments.records[0].client &&
+	    checkpoint_is_behind(call->service, model) && growth_slot_prepare(model))
+		service_mark_changed(call->service, model);
+	return checkpoint_request(call, model, ticket);
+}
+
 /* Has every model written. Models without a version have nothing to write. */
 static int all_answer(struct call *call, uint64_t ask)
 {
@@ -53,7 +62,7 @@ static int all_answer(struct call *call, uint64_t ask)
 		if (!model_is_available(model))
 			continue;
 		wrong = check(call, model);
-		if (!wrong && !checkpoint_request(call, model, ask))
+		if (!wrong && !is_written(call, model, ask))
 			waits = true;
 		else if (!wrong)
 			wrong = answer_of(call, model);
@@ -90,7 +99,7 @@ int checkpoint_handle(struct call *call)
 		if (!code)
 			code = check(call, model);
 		if (!code)
-			code = checkpoint_request(call, model, call->awaited) ? answer_of(call, model) : CALL_WAIT;
+			code = is_written(call, model, call->awaited) ? answer_of(call, model) : CALL_WAIT;
 		if (!code) {
 			reply_set(&reply, version, model->checkpoint.version);
 			reply_set(&reply, step, model->checkpoint.step);

@@ -7,10 +7,12 @@
 
 #include "daemon/core/catalog/catalog.h"
 #include "daemon/core/config/tokens.h"
+#include "daemon/core/model/generation_text.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/report/report.h"
 #include "daemon/core/report/report_scores.h"
 #include "daemon/core/requests/call.h"
+#include "daemon/core/requests/stored.h"
 #include "daemon/core/store/catalog_scan.h"
 
 /* A peer that shows a token is known by the token's name from now on, as long as the connection stands. */
@@ -85,13 +87,20 @@ int list_handle(struct call *call)
 
 int show_handle(struct call *call)
 {
+	const struct generation *stored;
+	char name[MODEL_NAME_BYTES_MAX + 1];
 	struct model *model;
-	int code = call_model(call, &model);
+	int code = call->request->scores_only ? stored_scores(call, &stored) : STORED_PASS;
 
+	if (code == 0 && text_copy(call->request->model, name, sizeof name) == 0)
+		return json_reply(call, report_scores_only(name, stored->facts.scores));
+	if (code != STORED_PASS)
+		return code;
+	code = call_model(call, &model);
 	if (code)
 		return code;
-	if (call->request->present & REQUEST_HAS(scores_only) && call->request->scores_only)
-		return json_reply(call, report_scores_only(model));
+	if (call->request->scores_only)
+		return json_reply(call, report_scores_only(model->name, model->facts.scores));
 	return json_reply(call, report_show(call->service, model, true));
 }
 

@@ -167,7 +167,7 @@ int score_handle(struct call *call)
 	else if (!has_score || scores_want(model->facts.scores, &score))
 		code = version_keep(call, model);
 	/* After a crash a run without a checkpoint gives its name back to the one before it, and this version would be of no run. */
-	if (!code && !has_score && !model->checkpoint.owns)
+	if (!code && !has_score && !model->checkpoint.owns && is_durable(call))
 		code = checkpoint_await_metadata(call, model, false);
 	if (code == CALL_WAIT || (code && (!has_score || is_refused)))
 		return code;
@@ -179,6 +179,9 @@ int score_handle(struct call *call)
 		return code;
 	if (has_score && !why.text[0])
 		unwritten_warn(call, model, is_best, &why);
+	if (!has_score && growth_lacks_slot(model))
+		reason_set(&why, 0, "training waits while a version is written for its score, because '%s' has no spare slot: %s",
+		           model->name, model->versions.hollow ? "free some memory, or raise memory-max" : "raise slots=");
 	reply_set(&reply, step, call->request->step);
 	reply_set(&reply, best, is_best);
 	if (why.text[0])

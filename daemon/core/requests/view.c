@@ -9,6 +9,7 @@
 #include "daemon/core/model/model.h"
 #include "daemon/core/requests/call.h"
 #include "daemon/core/requests/excerpt.h"
+#include "daemon/core/requests/stored.h"
 
 int call_profile(struct call *call, const struct model *model, const struct geometry *geometry, uint32_t *ret_index)
 {
@@ -84,6 +85,20 @@ static int step_missing(struct call *call, const struct model *model)
 	                  "holds it", call->request->step, model->name, steps);
 }
 
+/*
+ * Whether a version that is to be kept could be written now, while updates go on. If its reader held it while another version is
+ * being written, updates would have to wait for one of the two.
+ */
+static bool can_keep_now(const struct call *call, struct model *model)
+{
+	if (growth_slot_prepare(model)) {
+		if (model->growth.wish == GROWTH_WANTED)
+			service_mark_changed(call->service, model);
+		return false;
+	}
+	return !on_disk_busy(model) || versions_pinned(&model->versions, (uint32_t)model->versions.current);
+}
+
 int call_version(struct call *call, struct version *ret_version)
 {
 	const struct request *request = call->request;
@@ -108,6 +123,11 @@ int call_version(struct call *call, struct version *ret_version)
 	code = call_profile(call, model, model_newest_geometry(model), &profile);
 	if (code)
 		return code;
+	/* Asked before the step has come, so that a further slot is there by then. */
+	if (request->to_keep && newest && !can_keep_now(call, model) && newest->step >= min_step) {
+		call->waits = model;
+		return CALL_WAIT;
+	}
 	if (!newest || newest->step < min_step) {
 		if (!waits || call->expired)
 			return view_late(call, model, newest);
@@ -131,8 +151,11 @@ int view_handle(struct call *call)
 	const struct memory *memory;
 	struct excerpt excerpt;
 	struct version version;
-	int code = call_version(call, &version);
+	int code = stored_view(call);
 
+	if (code != STORED_PASS)
+		return code;
+	code = call_version(call, &version);
 	if (code)
 		return code;
 	/* A reader that has the version already only asks for more of it. */

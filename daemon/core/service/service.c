@@ -214,6 +214,7 @@ void service_tick(struct service *service, const struct instant *now)
 
 void service_sweep(struct service *service, const struct instant *now)
 {
+	store_sweep(service);
 	LIST_EACH (model, &service->models, link) {
 		if (model_is_available(model))
 			recent_note(model, now->monotonic_ms);

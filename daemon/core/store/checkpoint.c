@@ -76,7 +76,8 @@ static bool is_blocked(const struct service *service, const struct model *model)
 		return true;
 	if (service->stopping)
 		return model->update.applying || model->update.room_due_ms != 0 || shutdown_awaits(service, model);
-	return model->profile_change.made || (model->successor && model->successor->state == MODEL_INHERITING);
+	return growth_slot_is_coming(&model->growth) || model->profile_change.made ||
+	       (model->successor && model->successor->state == MODEL_INHERITING);
 }
 
 static struct checkpoint_input input_of(const struct service *service, const struct model *model)
@@ -344,7 +345,10 @@ void checkpoint_settle(struct service *service, const struct instant *now, struc
 	    (demand > CHECKPOINT_FOR_SCORE || input.phase == TRAINING_FINISHED))
 		checkpoint->interim_version = 0;
 	decision = checkpoint_decide(checkpoint, &input);
-	if (decision.due_ms <= now->monotonic_ms)
+	if (decision.due_ms <= now->monotonic_ms && decision.content != CHECKPOINT_MANIFEST &&
+	    demand < CHECKPOINT_FOR_REQUEST && !service->stopping && growth_slot_prepare(model))
+		service_mark_changed(service, model);
+	else if (decision.due_ms <= now->monotonic_ms)
 		begin(service, now, model, &input, &decision);
 	else if (decision.content == CHECKPOINT_NOTHING && demand != CHECKPOINT_UNASKED && !checkpoint->writing)
 		answer(checkpoint, last_ticket(checkpoint), 0);

@@ -11,6 +11,7 @@
 
 #include "daemon/core/catalog/catalog.h"
 #include "daemon/core/catalog/model_list.h"
+#include "daemon/core/model/generation_text.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/state/call_state.h"
 
@@ -46,6 +47,9 @@ void store_job_destroy(struct store_job *job)
 	} else if (job->kind == JOB_CLAIM) {
 		inventory_finish(&job->claim.listed);
 		free(job->claim.rows);
+	} else if (job->kind == JOB_OPEN && job->open.manifest) {
+		generation_finish(job->open.manifest);
+		free(job->open.manifest);
 	} else if (job->kind == JOB_HISTORY) {
 		free(job->history.listing);
 	}
@@ -113,7 +117,7 @@ int store_result(struct call *call, const struct store_job **ret_job)
 
 uint64_t store_job_bytes(const struct store_job *job)
 {
-	uint64_t bytes = 0;
+	uint64_t bytes = job->kind == JOB_OPEN ? job->open.file_bytes : 0;
 
 	for (uint32_t i = 0; job->kind == JOB_SAVE && i < job->save.file_count; i++)
 		bytes += job->save.files[i].byte_count;
@@ -188,6 +192,9 @@ void store_sweep(struct service *service)
 	LIST_EACH (job, &service->jobs, link) {
 		if (job->is_complete && !(job->ticket && service_awaited(service, job->ticket))) {
 			LIST_REMOVE(job, link);
+			if (job->kind == JOB_OPEN && job->open.fd >= 0)
+				service->host.memory_release(service->host.context,
+				                             &(struct memory){ .fd = job->open.fd, .fd_read_only = -1 });
 			store_job_destroy(job);
 		}
 	}

@@ -23,6 +23,7 @@
 #include "proto/wire/status.h"
 
 struct call;
+struct generation;
 struct instant;
 struct model;
 struct service;
@@ -109,6 +110,19 @@ struct job_read {
 	struct store_file files[PROFILE_COUNT_MAX];
 };
 
+/* Decodes the manifest of the newest checkpoint, verifies it, and opens one of its files. A damaged one stays: STATUS_ECORRUPT. */
+struct job_open {
+	bool wants_file;
+	char profile[PROFILE_NAME_BYTES_MAX + 1]; /* "": the first */
+	uint64_t step_min, step_max;              /* the file of another step is not opened */
+	struct generation_name name;              /* result */
+	struct generation *manifest;              /* result; owned */
+	uint32_t profile_index;                   /* result */
+	uint64_t branch;                          /* result: as the file says; 0: it does not */
+	int fd;                                   /* result; owned; read-only; -1: none */
+	_Atomic uint64_t file_bytes;              /* that are being verified; any thread may read it */
+};
+
 /* Marks the newest checkpoint of a step, so that it is never deleted, or removes the mark. STATUS_ENOVERSION. */
 struct job_mark {
 	uint64_t step;
@@ -178,6 +192,7 @@ enum job_kind {
 	JOB_SAVE,
 	JOB_FIND,
 	JOB_READ,
+	JOB_OPEN,
 	JOB_QUARANTINE, /* renames `checkpoint` as damaged, for the reason in the job's message */
 	JOB_VERIFY,     /* -ENOENT unless `checkpoint` exists and has all its files */
 	JOB_MARK,
@@ -202,6 +217,7 @@ struct store_job {
 		struct job_save save;
 		struct job_find find;
 		struct job_read read;
+		struct job_open open;
 		struct generation_name checkpoint;
 		struct job_mark mark;
 		struct job_claim claim;

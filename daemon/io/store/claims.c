@@ -408,6 +408,7 @@ static bool writes(const struct store_job *job)
 	case JOB_SCAN:
 	case JOB_INSPECT:
 	case JOB_FIND:
+	case JOB_OPEN:
 	case JOB_VERIFY:
 	case JOB_HISTORY:
 	case JOB_RECOGNIZE:

@@ -13,6 +13,7 @@
 #include "daemon/io/store/claims.h"
 #include "daemon/io/store/inspect.h"
 #include "daemon/io/store/list.h"
+#include "daemon/io/store/open.h"
 #include "daemon/io/store/pace.h"
 #include "daemon/io/store/recovery.h"
 #include "daemon/io/store/runs.h"
@@ -27,6 +28,7 @@ struct files {
 	struct files_place place; /* each job gets a copy */
 	struct work_queue *queue;
 	struct files_pace pace;
+	struct files_checked checked;
 	atomic_bool draining; /* jobs that have not begun are given back */
 	atomic_bool abandons; /* the file under way is given up too */
 	pthread_mutex_t claim_lock;
@@ -41,6 +43,7 @@ void files_job_run(const struct files_place *place, struct store_job *job)
 		[JOB_SAVE] = files_save,
 		[JOB_FIND] = files_checkpoint_find,
 		[JOB_READ] = files_checkpoint_read,
+		[JOB_OPEN] = files_checkpoint_open,
 		[JOB_QUARANTINE] = files_checkpoint_quarantine,
 		[JOB_VERIFY] = files_verify,
 		[JOB_MARK] = files_mark,
@@ -88,6 +91,7 @@ static void job_run(void *context, struct work *work)
 static void files_free(struct files *files)
 {
 	files_pace_finish(&files->pace);
+	pthread_mutex_destroy(&files->checked.lock);
 	pthread_mutex_destroy(&files->claim_lock);
 	free(files);
 }
@@ -110,12 +114,14 @@ int files_start(const char *state_dir, const struct files_calls *calls, void (*w
 	if (!files)
 		return -ENOMEM;
 	pthread_mutex_init(&files->claim_lock, NULL);
+	pthread_mutex_init(&files->checked.lock, NULL);
 	files_pace_init(&files->pace);
 	files->place = (struct files_place){
 		.state_dir = state_dir,
 		.calls = calls,
 		.abandons = &files->abandons,
 		.pace = &files->pace,
+		.checked = &files->checked,
 	};
 	code = work_queue_start(&options, &files->queue);
 	if (code) {

@@ -41,6 +41,7 @@ struct files_calls {
 
 extern const struct files_calls files_system;
 
+struct files_checked;
 struct files_pace;
 
 struct files_place {
@@ -49,6 +50,7 @@ struct files_place {
 	const atomic_bool *abandons; /* the thread must give up the file under way */
 	const char *space_hint;      /* what to do when the disk is full: "; make room" */
 	_Atomic uint64_t *moved_bytes; /* of the job: grows as bytes are read and written; NULL: nobody wants to know */
+	struct files_checked *checked; /* NULL: files are verified each time */
 	struct files_pace *pace;     /* NULL: nothing is limited */
 	/*
 	 * Makes sure that the state directory, which may be another one than before, is the daemon's alone. NULL: it

@@ -8,11 +8,16 @@
 #include <inttypes.h>
 #include <stdlib.h>
 
+#include "daemon/core/store/job.h"
 #include "proto/format/generation.h"
+#include "proto/wire/layout.h"
 
 const char FILES_MANIFEST[] = "manifest.json";
 
-enum { CHUNK_BYTES = 4 * 1024 * 1024 }; /* between two looks at whether to stop */
+enum {
+	CHUNK_BYTES = 4 * 1024 * 1024, /* between two looks at whether to stop */
+	SUM_BYTES = 512 * 1024,        /* so many are still in the processor's cache when they are summed */
+};
 
 int files_file_open(const struct files_place *place, int directory, const char *name, uint64_t *ret_bytes, int *ret_fd,
                      struct reason *reason)
@@ -62,6 +67,30 @@ int files_bytes_read(const struct files_place *place, int fd, const char *name, 
 			atomic_fetch_add_explicit(place->moved_bytes, (uint64_t)count, memory_order_relaxed);
 	}
 	return 0;
+}
+
+int files_average_read(const struct files_place *place, int fd, const char *name, const struct store_file *file,
+                       struct reason *reason)
+{
+	struct layout_sum *sum = layout_sum_begin();
+	uint8_t *scratch = file->bytes ? NULL : malloc(SUM_BYTES);
+	uint64_t checksum;
+	int code = sum && (file->bytes || scratch) ? 0 : -ENOMEM;
+
+	for (uint64_t done = 0; !code && done < file->byte_count; done += SUM_BYTES) {
+		const uint64_t bytes = file->byte_count - done < SUM_BYTES ? file->byte_count - done : SUM_BYTES;
+		uint8_t *target = scratch ? scratch : file->bytes + done;
+
+		code = files_bytes_read(place, fd, name, target, bytes, reason);
+		if (!code)
+			layout_sum_add(sum, target, bytes);
+	}
+	checksum = layout_sum_end(sum);
+	free(scratch);
+	if (code || checksum == file->checksum)
+		return code;
+	return reason_set(reason, STATUS_ECORRUPT, "%s is damaged: its checksum is %016" PRIx64 ", the manifest says %016" PRIx64,
+	                  name, checksum, file->checksum);
 }
 
 int files_manifest_read(const struct files_place *place, int directory, char **ret_text, size_t *ret_bytes,

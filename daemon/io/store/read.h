@@ -8,6 +8,8 @@
 
 #include "daemon/io/store/place.h"
 
+struct store_file;
+
 extern const char FILES_MANIFEST[];
 
 int files_file_open(const struct files_place *place, int directory, const char *name, uint64_t *ret_bytes, int *ret_fd,
@@ -15,6 +17,10 @@ int files_file_open(const struct files_place *place, int directory, const char *
 
 int files_bytes_read(const struct files_place *place, int fd, const char *name, uint8_t *target, uint64_t byte_count,
                      struct reason *reason);
+
+/* Reads a profile's file and verifies its checksum. file->bytes NULL: what was read is not kept. */
+int files_average_read(const struct files_place *place, int fd, const char *name, const struct store_file *file,
+                       struct reason *reason);
 
 /* The manifest of the generation in a directory, its checksum looked at; *ret_text is freed with free(). */
 int files_manifest_read(const struct files_place *place, int directory, char **ret_text, size_t *ret_bytes,

@@ -13,7 +13,6 @@
 #include "daemon/io/store/execute.h"
 #include "daemon/io/store/read.h"
 #include "daemon/io/store/write.h"
-#include "proto/wire/layout.h"
 
 /* ---- aside ------------------------------------------------------------------------------------------------------- */
 
@@ -126,12 +125,8 @@ static int item_fill(const struct files_place *place, int directory, const struc
 		code = reason_set(reason, STATUS_ECORRUPT, "%s has %" PRIu64 " bytes, the manifest says %" PRIu64,
 		                  name, bytes, item->byte_count);
 	if (!code)
-		code = files_bytes_read(place, fd, name, item->bytes, bytes, reason);
+		code = files_average_read(place, fd, name, item, reason);
 	place->calls->close(fd);
-	if (!code && layout_checksum(item->bytes, bytes) != item->checksum)
-		code = reason_set(reason, STATUS_ECORRUPT, "%s is damaged: its checksum is %016" PRIx64
-		                  ", the manifest says %016" PRIx64, name, layout_checksum(item->bytes, bytes),
-		                  item->checksum);
 	return code;
 }
 

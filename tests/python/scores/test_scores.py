@@ -86,7 +86,8 @@ def test_a_version_that_is_kept_is_listed_with_its_model(own_daemon, reached, tr
         with reached.view(name, best="accuracy"):
             (row,) = reached.list()["models"]
             status = reached.status()
-            assert (row["model"], status["models"], status["users"][0]["models"]) == (name, 1, 1)
+            loaded = int(row["state"] == "memory")
+            assert (row["model"], status["models"], sum(user["models"] for user in status["users"])) == (name, loaded, loaded)
         trainer.close()
         own_daemon.kill()
         own_daemon.start()
@@ -211,12 +212,9 @@ def test_a_version_that_has_been_given_up_is_not_evaluated_in_other_profiles(rea
     watching = reached.watch(name, ["ema", "raw"], score=True)
     given_up = next(watching)
     reached.rollback(name, 1)
-    step, readers = 1, []
-    with pytest.raises(emad.RevokedError):
-        while True:
-            push(trainer, step := step + 1)
-            readers.append(reached.view(name))  # so that updates need the memory of the version
-            given_up.check()
+    push(trainer, 2, 3, step := 4)
+    reached.checkpoint(name)
+    given_up.check()
     with pytest.warns(RuntimeWarning, match="step 2 .* cannot be evaluated as 'raw'"):
         view = next(watching)
     assert (view.step, view.profile) == (step, "ema")

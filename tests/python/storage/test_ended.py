@@ -57,7 +57,8 @@ def test_a_start_reads_no_averages_and_a_reader_gets_the_one_it_asks_for(process
         assert all(row["disk_bytes"] > 1 << 20 for row in found.values())
         with client.view("run7/net", "ema") as view:
             assert view["w"][0] == 4
-        assert [name for name, row in rows(client).items() if row["state"] == "memory"] == ["run7/net"]
+        assert [name for name, row in rows(client).items() if row["state"] == "memory"] == []
+        assert 1 << 20 < bytes_read(process) < 5 << 20
 
 
 def test_trainings_do_not_lack_the_memory_of_those_that_have_ended(process):

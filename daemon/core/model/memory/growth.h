@@ -6,7 +6,8 @@
  * memory and count in no limit. Memory for them is admitted like a new model. If that is refused, the update waits for
  * a reader, and the trainer for an update, as they do when slots= and stages= are reached.
  *
- * A slot that updates could do without for half an hour becomes a hole again. A stage stays until its trainer has gone, because
+ * The third slot is made before the first checkpoint begins, and so stays as long as checkpoints keep coming. A slot that nothing has
+ * needed for half an hour becomes a hole again. A stage stays until its trainer has gone, because
  * the trainer may write there at any time.
  *
  * Loop thread only.
@@ -15,6 +16,8 @@
 
 #include <stdbool.h>
 #include <stdint.h>
+
+struct model;
 
 enum { GROWTH_SPARE_MS = 30 * 60 * 1000 };
 
@@ -44,6 +47,18 @@ struct stage_growth {
 /* growth_slot_want: an update has found no free slot. growth_slot_found: an update has found one. */
 void growth_slot_want(struct slot_growth *growth);
 void growth_slot_found(struct slot_growth *growth);
+
+/* Whether updates would wait while a version is written to disk, for want of a slot. Never without a trainer. */
+bool growth_lacks_slot(const struct model *model);
+
+/*
+ * A version is about to be held for long. Wants the slot that updates will need meanwhile, and returns whether to wait for it: it is
+ * better that the disk waits for memory than that the training does. The caller marks the model as changed if the slot is GROWTH_WANTED.
+ */
+bool growth_slot_prepare(struct model *model);
+
+/* Whether a slot has been wanted, and is not there yet. */
+bool growth_slot_is_coming(const struct slot_growth *growth);
 
 /* The model has other slots, or does not write to its slots any more. */
 void growth_slots_forget(struct slot_growth *growth);

@@ -92,7 +92,7 @@ void segments_drop(struct model *model, const struct host *host);
  *     stages:  | header | stage 0 | the others: a hole that gets shorter | pieces |
  */
 
-enum { HOLES_SLOT_COUNT = 2 }; /* so many slots always have memory */
+enum { HOLES_SLOT_COUNT = 2 }; /* so many slots have memory, unless the model is only read */
 
 /* Makes all of a slot's averages a hole. */
 void holes_slot(const struct geometry *geometry, struct memory *slot);

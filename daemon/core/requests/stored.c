@@ -1,0 +1,145 @@
+/*
+ * Has a checkpoint opened, and hands its file to the reader. See stored.h.
+ */
+#include "daemon/core/requests/stored.h"
+
+#include <inttypes.h>
+#include <string.h>
+
+#include "daemon/core/catalog/catalog.h"
+#include "daemon/core/catalog/load_note.h"
+#include "daemon/core/catalog/model_list.h"
+#include "daemon/core/model/generation_text.h"
+#include "daemon/core/store/catalog_scan.h"
+#include "daemon/core/store/job.h"
+
+/* Whether a crash has left a version of the run where another run's belongs. Loading the run moves it back. */
+static bool has_displaced(const struct service *service, const char *name, const struct run_summary *run)
+{
+	const struct inventory *inventory = catalog_inventory(service, name);
+
+	for (size_t k = 0; k < run->kept_count; k++) {
+		const size_t index = inventory_version(inventory, name, &run->run, &run->kept[k]);
+
+		if (index != SIZE_MAX && !inventory->items[index]->is_in_place)
+			return true;
+	}
+	return false;
+}
+
+/* Finds the directory of the request's model, if that is on disk alone. */
+static int directory_find(struct call *call, char name[MODEL_NAME_BYTES_MAX + 1],
+                          const struct stored_directory **ret_directory)
+{
+	struct service *service = call->service;
+	const struct text model = call->request->model;
+
+	if (service_find(service, model.bytes, model.count) || model_name_check(model.bytes, model.count, NULL) != 0 ||
+	    text_copy(model, name, MODEL_NAME_BYTES_MAX + 1) != 0)
+		return STORED_PASS;
+	if (service->stopping || load_note_find(service, name) ||
+	    (!run_name_is_read_only(name) && !catalog_directory(service, name)))
+		return STORED_PASS;
+	if (store_is_moving(service, name) || !catalog_knows(service, call->now, name))
+		return CALL_WAIT;
+	*ret_directory = catalog_directory(service, name);
+	return *ret_directory && (*ret_directory)->state == STORED_KNOWN ? 0 : STORED_PASS;
+}
+
+/* Whether the job has opened a checkpoint of the run that the catalog has under the name now. */
+static bool is_expected(const struct store_job *job, const struct stored_directory *directory)
+{
+	char in_place[GENERATION_DIRECTORY_BYTES];
+
+	generation_directory_write(directory->model, in_place);
+	return job->status == 0 && job->open.manifest->facts.average_id == directory->summary.run.id &&
+	       generation_is_in_place(job->open.manifest, in_place, &job->open.name);
+}
+
+/* Has a job with these arguments run. 0: *ret_open has its results. */
+static int checkpoint_open(struct call *call, const struct job_open *wanted, const struct job_open **ret_open)
+{
+	char name[MODEL_NAME_BYTES_MAX + 1];
+	const struct stored_directory *directory;
+	const struct store_job *job = NULL;
+	struct store_job *new_job;
+	int code = directory_find(call, name, &directory);
+
+	if (!code)
+		code = store_result(call, &job);
+	if (code)
+		return code;
+	if (job) {
+		*ret_open = &job->open;
+		return is_expected(job, directory) ? 0 : STORED_PASS;
+	}
+	if (!run_name_is_read_only(name) && has_displaced(call->service, name, &directory->summary))
+		return STORED_PASS;
+	new_job = store_job_create(JOB_OPEN, name, NULL);
+	if (new_job) {
+		strcpy(new_job->directory, directory->name);
+		new_job->open = *wanted;
+	}
+	return store_submit_for(call, new_job);
+}
+
+static void view_reply(struct call *call, const struct job_open *open)
+{
+	const struct generation *manifest = open->manifest;
+	const struct generation_profile *profile = &manifest->profiles[open->profile_index];
+	struct reply reply = { 0 };
+
+	reply_set(&reply, source, text_of("disk"));
+	reply_set(&reply, version, manifest->version);
+	reply_set(&reply, step, manifest->step);
+	reply_set(&reply, updates, profile->facts.updates);
+	reply_set(&reply, decay, profile->facts.decay);
+	reply_set(&reply, drift, profile->facts.drift);
+	reply_set(&reply, published_us, manifest->published_us);
+	reply_set(&reply, average_id, facts_origin(&manifest->facts));
+	reply_set(&reply, branch, open->branch ? open->branch : lineage_branch(&manifest->facts.lineage, manifest->step));
+	reply_set(&reply, region_bytes, profile->file_bytes);
+	call->service->counters.views_opened++;
+	call_reply(call, &reply, &(struct attachment){ .fd = open->fd });
+}
+
+int stored_view(struct call *call)
+{
+	const struct request *request = call->request;
+	const bool is_exact = request->present & REQUEST_HAS(step);
+	struct job_open wanted = {
+		.wants_file = true,
+		.step_min = is_exact ? request->step : request->min_step,
+		.step_max = is_exact ? request->step : UINT64_MAX,
+		.fd = -1,
+	};
+	const struct job_open *open;
+	int code;
+
+	if (!request->takes_file || request->to_keep ||
+	    (request->present & REQUEST_HAS(profile) &&
+	     (request->profile.count == 0 || text_copy(request->profile, wanted.profile, sizeof wanted.profile) != 0)))
+		return STORED_PASS;
+	code = checkpoint_open(call, &wanted, &open);
+	if (code)
+		return code;
+	if (open->name.step > wanted.step_max)
+		return reason_set(&call->reason, STATUS_ENOVERSION,
+		                  "no version of step %" PRIu64 " of '%.*s' is in memory; there is step %" PRIu64 ", on disk",
+		                  request->step, (int)request->model.count, request->model.bytes, open->name.step);
+	/* A later step comes only if the run is resumed, and a reader waits for that in memory. */
+	if (open->fd < 0)
+		return STORED_PASS;
+	view_reply(call, open);
+	return 0;
+}
+
+int stored_scores(struct call *call, const struct generation **ret_manifest)
+{
+	const struct job_open *open;
+	const int code = checkpoint_open(call, &(struct job_open){ .fd = -1 }, &open);
+
+	if (!code)
+		*ret_manifest = open->manifest;
+	return code;
+}

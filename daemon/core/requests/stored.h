@@ -1,0 +1,21 @@
+/*
+ * Answers readers of a model that is only on disk, without loading it. A checkpoint's file is a safetensors file already, so a view of
+ * it costs no shared memory, and nothing at all once the reader has closed its descriptor.
+ *
+ * Only the plain case is answered here. Whatever is damaged, missing or out of place is left to the loader (lifecycle/loader.h),
+ * which quarantines, falls back to an older checkpoint, and explains.
+ *
+ * Loop thread only.
+ */
+#pragma once
+
+#include "daemon/core/requests/call.h"
+
+/* What the functions return beside a handler's codes: the request is to be handled as any other. */
+enum { STORED_PASS = CALL_WAIT + 1 };
+
+/* Answers `view` with the file of the newest checkpoint. */
+int stored_view(struct call *call);
+
+/* The manifest of the request's model, for its scores. Borrowed until the request is answered. */
+int stored_scores(struct call *call, const struct generation **ret_manifest);

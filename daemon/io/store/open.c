@@ -1,0 +1,170 @@
+/*
+ * Finds the newest checkpoint, and verifies its files without keeping them in memory. See open.h.
+ */
+#include "daemon/io/store/open.h"
+
+#include <errno.h>
+#include <stdlib.h>
+#include <string.h>
+#include <unistd.h>
+
+#include "daemon/core/model/generation_text.h"
+#include "daemon/io/store/checkpoint_directory.h"
+#include "daemon/io/store/read.h"
+#include "proto/format/image.h"
+#include "proto/format/safetensors.h"
+
+enum { CHECKED_US = 60 * 1000 * 1000 }; /* after so long a file is verified again, although nobody has changed it */
+
+static bool is_same(const struct checked_file *known, const struct checked_file *file)
+{
+	return known->facts.st_dev == file->facts.st_dev && known->facts.st_ino == file->facts.st_ino &&
+	       known->facts.st_ctim.tv_sec == file->facts.st_ctim.tv_sec &&
+	       known->facts.st_ctim.tv_nsec == file->facts.st_ctim.tv_nsec && known->checksum == file->checksum &&
+	       file->wall_us < known->wall_us + CHECKED_US;
+}
+
+static bool is_checked(struct files_checked *checked, const struct checked_file *file)
+{
+	bool is_known = false;
+
+	pthread_mutex_lock(&checked->lock);
+	for (uint32_t i = 0; i < FILES_CHECKED_COUNT; i++)
+		is_known = is_known || is_same(&checked->files[i], file);
+	pthread_mutex_unlock(&checked->lock);
+	return is_known;
+}
+
+/* The time counts from the end of the reading, which may have taken minutes. */
+static void checked_note(struct files_checked *checked, struct checked_file *file)
+{
+	struct timespec now;
+
+	clock_gettime(CLOCK_REALTIME, &now);
+	file->wall_us = (uint64_t)now.tv_sec * 1000000;
+	pthread_mutex_lock(&checked->lock);
+	checked->files[checked->next++ % FILES_CHECKED_COUNT] = *file;
+	pthread_mutex_unlock(&checked->lock);
+}
+
+static int file_verify(const struct files_place *place, int fd, const char *name,
+                       const struct generation_profile *profile, struct store_job *job)
+{
+	const struct store_file wanted = { .byte_count = profile->file_bytes, .checksum = profile->file_checksum };
+	struct checked_file file = { .checksum = wanted.checksum, .wall_us = job->wall_us };
+	int code;
+
+	if (place->calls->fstat(fd, &file.facts) != 0)
+		return files_failed(place, &job->reason, "looking at", name);
+	if (place->checked && is_checked(place->checked, &file))
+		return 0;
+	code = files_average_read(place, fd, name, &wanted, &job->reason);
+	if (!code && place->checked)
+		checked_note(place->checked, &file);
+	return code;
+}
+
+/* Finds the version's branch in the file's header, and leaves the file at its start. */
+static int branch_read(const struct files_place *place, int fd, const char *name, uint64_t file_bytes, struct store_job *job)
+{
+	uint8_t size[SAFETENSORS_SIZE_BYTES], *header;
+	uint64_t bytes;
+	int code = lseek(fd, 0, SEEK_SET) < 0 ? -errno : files_bytes_read(place, fd, name, size, sizeof size, &job->reason);
+
+	if (!code)
+		code = safetensors_header_bytes(size, file_bytes, &bytes, &job->reason);
+	if (code)
+		return code;
+	header = malloc(bytes);
+	code = header ? files_bytes_read(place, fd, name, header, bytes - sizeof size, &job->reason) : -ENOMEM;
+	if (!code)
+		job->open.branch = image_branch(header, bytes - sizeof size);
+	free(header);
+	return !code && lseek(fd, 0, SEEK_SET) < 0 ? -errno : code;
+}
+
+/* Verifies a profile's file, and keeps it open if it is the wanted one. */
+static int file_open(const struct files_place *place, int directory, uint32_t index, struct store_job *job)
+{
+	const struct generation_profile *profile = &job->open.manifest->profiles[index];
+	char name[GENERATION_FILE_NAME_BYTES];
+	uint64_t bytes;
+	int fd, code;
+
+	generation_file_name(profile->profile.name, name);
+	code = files_file_open(place, directory, name, &bytes, &fd, &job->reason);
+	if (code)
+		return code;
+	code = bytes == profile->file_bytes ? file_verify(place, fd, name, profile, job) : STATUS_ECORRUPT;
+	if (code || index != job->open.profile_index) {
+		place->calls->close(fd);
+		return code;
+	}
+	job->open.fd = fd;
+	return branch_read(place, fd, name, bytes, job);
+}
+
+/*
+ * Of a run all files are verified: if one is damaged, the run falls back to an older checkpoint, and its profiles must not be read at
+ * different steps. A scored version has nothing to fall back to.
+ */
+static bool is_verified(const struct job_open *open, uint32_t index)
+{
+	return index == open->profile_index || !open->manifest->facts.scored;
+}
+
+static int files_open(const struct files_place *place, int model, struct store_job *job)
+{
+	struct job_open *open = &job->open;
+	const struct generation *manifest = open->manifest;
+	char checkpoint[GENERATION_NAME_BYTES];
+	int directory, code;
+
+	while (open->profile[0] && strcmp(manifest->profiles[open->profile_index].profile.name, open->profile) != 0)
+		if (++open->profile_index == manifest->profile_count)
+			return STATUS_ENOPROFILE;
+	for (uint32_t p = 0; p < manifest->profile_count; p++)
+		open->file_bytes += is_verified(open, p) ? manifest->profiles[p].file_bytes : 0;
+	generation_name_write(&open->name, checkpoint);
+	code = files_directory_open_in(place, model, checkpoint, false, &directory, &job->reason);
+	if (code)
+		return code;
+	for (uint32_t p = 0; p < manifest->profile_count && !code; p++)
+		code = is_verified(open, p) ? file_open(place, directory, p, job) : 0;
+	place->calls->close(directory);
+	return code;
+}
+
+static int manifest_read(const struct files_place *place, int model, struct store_job *job)
+{
+	struct files_names names = { NULL, 0, 0 };
+	struct generation *manifest = malloc(sizeof *manifest);
+	int code = manifest ? files_names_list(place, model, &files_checkpoints, &names, &job->reason) : -ENOMEM;
+
+	if (!code && names.count == 0)
+		code = STATUS_ENOVERSION;
+	if (!code) {
+		job->open.name = names.items[names.count - 1];
+		code = files_checkpoint_decode(place, model, &job->open.name, manifest, &job->reason);
+	}
+	free(names.items);
+	if (code)
+		free(manifest);
+	else
+		job->open.manifest = manifest;
+	return code;
+}
+
+int files_checkpoint_open(const struct files_place *place, struct store_job *job)
+{
+	const struct job_open *open = &job->open;
+	struct files_directory model;
+	int code = files_model_open(place, job->directory, &model, &job->reason);
+
+	if (!code)
+		code = manifest_read(place, model.fd, job);
+	if (!code && open->wants_file && open->name.step >= open->step_min && open->name.step <= open->step_max)
+		code = files_open(place, model.fd, job);
+	files_directory_close(place, &model);
+	return code;
+}

@@ -1,0 +1,235 @@
+"""A small model on a throttled disk stands in for a large one: work outlasts the default timeout, and training goes on meanwhile."""
+
+import contextlib
+import logging
+import os
+import signal
+import subprocess
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import numpy
+import pytest
+from conftest import WAIT_SECONDS, DaemonProcess, strace_works
+from safetensors.numpy import load_file
+
+import emad
+
+ELEMENTS = 1_000_000
+FILE_BYTES = 4 * ELEMENTS
+LONG_SECONDS = 13  # the default timeout is 10 s, and a silent daemon gets one more
+PROFILES = {"ema": "constant:decay=0.5", "slow": "constant:decay=0.9"}
+
+
+def slow_disk(seconds: float) -> str:
+    """Settings with which a file takes so long."""
+    return f"[checkpoint]\ncheckpoint-bandwidth={int(FILE_BYTES / seconds)}\n"
+
+
+@contextlib.contextmanager
+def training(directory: Path, settings: str = "", profiles=None):
+    """A daemon with one update of the model "net". Its step() makes another, and returns when that is averaged."""
+    directory.mkdir(exist_ok=True)
+    process = DaemonProcess(directory, settings)
+    process.start()
+    weights = {"w": numpy.arange(ELEMENTS, dtype=numpy.float32)}
+    try:
+        with emad.Client(process.url, timeout=None) as client, client.trainer("net", weights, profiles=profiles or {"ema": PROFILES["ema"]}) as trainer:
+            process.client, process.steps = client, 0
+
+            def step():
+                process.steps += 1
+                weights["w"] += 1
+                trainer.push(process.steps, weights, wait=True, timeout=WAIT_SECONDS)
+
+            process.step = step
+            step()
+            yield process
+            process.kill()
+    finally:
+        process.kill()
+
+
+def shared_bytes(process: DaemonProcess) -> int:
+    found = {}
+    for descriptor in Path(f"/proc/{process.process.pid}/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):
+            if "memfd:" in os.readlink(descriptor):
+                found[descriptor.stat().st_ino] = descriptor.stat().st_blocks * 512
+    return sum(found.values())
+
+
+def open_files(process: DaemonProcess) -> list[str]:
+    names = []
+    for descriptor in Path(f"/proc/{process.process.pid}/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):
+            names.append(os.readlink(descriptor))
+    return [name for name in names if name.endswith(".safetensors")]
+
+
+def test_calls_wait_as_long_as_the_daemon_makes_progress_and_no_longer(tmp_path, run, caplog):
+    """The cases run side by side, because each has to outlast the default timeout."""
+
+    def writing():
+        with training(tmp_path / "w", slow_disk(LONG_SECONDS)) as process, ThreadPoolExecutor() as threads:
+            begun = time.monotonic()
+            by_tool = threads.submit(run, "checkpoint", "net", url=process.url)
+            with pytest.raises(emad.TimeoutError):
+                process.client.checkpoint("net", timeout=0.5)
+            with pytest.raises(emad.TimeoutError), emad.Client(process.url, timeout=0.5) as impatient:
+                impatient.checkpoint("net")
+            assert run("checkpoint", "net", "--timeout", 0.5, url=process.url).returncode == 75
+            assert process.client.checkpoint("net") == 1
+            assert by_tool.result().returncode == 0 and time.monotonic() - begun > 11
+            process.logged("'checkpoint' is waiting: writing to disk")
+
+    def reading(directory, ask):
+        with training(tmp_path / directory) as process:
+            process.client.checkpoint("net")
+        (file,) = (tmp_path / directory / "state").rglob("ema.safetensors")
+        delay_us = LONG_SECONDS * 1_000_000 // 8  # the file is read in eight pieces
+        process.start(under=["strace", "-D", "-f", "-o", os.devnull, "-P", file, "-e", "trace=read", "-e", f"inject=read:delay_enter={delay_us}:when=1..8"])
+        try:
+            begun = time.monotonic()
+            with emad.Client(process.url, timeout=None) as client:
+                ask(process, client)
+            assert time.monotonic() - begun > 11
+        finally:
+            process.kill()
+
+    def resuming(_process, client):
+        with client.trainer("net", {"w": numpy.zeros(ELEMENTS, numpy.float32)}, profiles={"ema": PROFILES["ema"]}, resume="must") as trainer:
+            assert trainer.info().last_step == 1
+
+    def exporting(process, _client):
+        assert run("export", "net", "-o", tmp_path / "net.safetensors", url=process.url).returncode == 0
+
+    def viewing(_process, client):
+        with client.view("net", min_step=1) as view:
+            assert view.step == 1
+
+    def hanging():
+        with training(tmp_path / "h") as process:
+            process.signal(signal.SIGSTOP)
+            with pytest.raises(emad.TimeoutError):
+                process.client.checkpoint("net")
+
+    def waiting_for_a_step():
+        """The checkpoint advances for ever, but it is not what the reader waits for."""
+        with training(tmp_path / "s", slow_disk(10 * WAIT_SECONDS)) as process:
+            with pytest.raises(emad.TimeoutError):
+                process.client.checkpoint("net", timeout=0)
+            with pytest.raises(emad.TimeoutError):
+                process.client.view("net", min_step=2)
+
+    with caplog.at_level(logging.WARNING, "emad"), ThreadPoolExecutor(6) as threads:
+        cases = [threads.submit(case) for case in (writing, hanging, waiting_for_a_step)]
+        if strace_works():
+            cases += [threads.submit(reading, ask.__name__[0] * 2, ask) for ask in (resuming, exporting, viewing)]
+        for case in cases:
+            case.result()
+    assert "net: writing to disk" in caplog.text
+
+
+def test_ctrl_c_ends_a_long_wait(tmp_path):
+    with training(tmp_path, slow_disk(10 * WAIT_SECONDS)) as process:
+
+        def interrupt():
+            with emad.Client(process.url, timeout=None) as other:
+                while not other.show("net")["checkpoint"]["writing"]:
+                    time.sleep(0.01)
+            signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+
+        threading.Thread(target=interrupt).start()
+        with pytest.raises(KeyboardInterrupt):
+            process.client.checkpoint("net")
+        process.step()
+
+
+@pytest.mark.parametrize("evaluator", ["emactl", "python"])
+def test_scoring_takes_one_slot_and_never_holds_up_an_update(tmp_path, run, evaluator):
+    """Of three slots updates need two. So they go on as long as no more than one earlier version is held."""
+
+    def by_tool():
+        done = run("watch", "net", "-e", 2, "-u", 60, "--score", "accuracy=max", "-x", "echo accuracy: {step}", url=process.url, cwd=tmp_path)
+        assert done.returncode == 0 and "warning" not in done.stderr, done.stderr
+
+    def in_python():
+        with emad.Client(process.url, timeout=None) as client:
+            for view in client.watch("net", every=2, until_step=60, score=True):
+                view.score(accuracy=float(view["w"][0]), lower=False)
+
+    with training(tmp_path, slow_disk(0.3) + "checkpoint-updates=40\n") as process, ThreadPoolExecutor(1) as thread:
+        watching = thread.submit(by_tool if evaluator == "emactl" else in_python)
+        peak, longest, crowded = 0, 0, 0
+        while not watching.done():
+            process.step()
+            peak = max(peak, shared_bytes(process))
+            # A view is closed a moment after its version is written, and the next write may have begun by then.
+            held = [slot for slot in process.client.show("net")["slots"] if slot["state"] == "kept"]
+            crowded = crowded + 1 if len(held) > 1 else 0
+            longest = max(longest, crowded)
+            time.sleep(0.02)
+        watching.result()
+        assert longest <= 1
+        assert peak < 17 * ELEMENTS
+        assert process.client.scores("net")["accuracy"]["best"]["step"] >= 60
+        assert process.client.status()["counters"]["models_recovered"] == 0
+
+
+def test_an_evaluator_is_told_that_training_waits_for_it(tmp_path, run):
+    with training(tmp_path, "[limits]\nmemory-max=13M\n") as process:
+        done = run("watch", "net", "-u", 1, "--score", "accuracy=max", "-x", "echo accuracy: 1", url=process.url, cwd=tmp_path)
+        assert done.returncode == 0 and "training waits" in done.stderr and "memory-max" in done.stderr
+        with pytest.warns(RuntimeWarning, match="training waits"):
+            assert [view.step for view in process.client.watch("net", until_step=1, score=True)] == [1]
+
+
+def test_the_slot_for_a_checkpoint_is_there_before_it_begins(tmp_path):
+    with training(tmp_path, slow_disk(10 * WAIT_SECONDS) + "checkpoint-updates=3\n") as process:
+        assert shared_bytes(process) < 13 * ELEMENTS
+        process.step()
+        while not process.client.show("net")["checkpoint"]["writing"]:
+            time.sleep(0.01)
+        assert shared_bytes(process) > 16 * ELEMENTS
+
+
+def test_what_is_only_on_disk_is_read_without_being_loaded(tmp_path, run):
+    with training(tmp_path, profiles=PROFILES) as process:
+        expected = {}
+        for step, model in ((1, "net@1"), (2, "net")):
+            for profile in PROFILES:
+                with process.client.view("net", profile, step=step) as view:
+                    expected[model, profile] = (view["w"].copy(), view.version, view.updates, view.decay, view.published, view.image_metadata)
+                    view.score(accuracy=-step, lower=False)
+            if step == 1:
+                process.step()
+        scores = process.client.scores("net")
+    process.start()
+    try:
+        with emad.Client(process.url, timeout=None) as client:
+            for (model, profile), (values, *facts) in expected.items():
+                with client.view(model, profile) as view:
+                    assert numpy.array_equal(view["w"], values)
+                    assert [view.version, view.updates, view.decay, view.published, view.image_metadata] == facts
+            assert client.scores("net") == scores
+            with client.view("net", step=1) as view:
+                assert view.step == 1
+            assert run("export", "net", "--best", "accuracy", "-o", tmp_path / "best.safetensors", url=process.url).returncode == 0
+            assert numpy.array_equal(load_file(tmp_path / "best.safetensors")["w"], expected["net@1", "ema"][0])
+            assert shared_bytes(process) == 0 and client.status()["counters"]["models_recovered"] == 0
+            while open_files(process):
+                time.sleep(0.01)
+
+            # It was verified a moment ago.
+            newest = max((tmp_path / "state/checkpoints/net").glob("*/slow.safetensors"))
+            with newest.open("r+b") as file:
+                file.seek(-1, os.SEEK_END)
+                file.write(b"\x01")
+            with client.view("net", "slow") as view:
+                assert view.step == 1
+            process.logged("quarantined")
+    finally:
+        process.kill()

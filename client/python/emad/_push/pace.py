@@ -18,8 +18,8 @@ _MARGIN = 1.25  # of the time between snapshots, over what the copy and the daem
 _WINDOW_SECONDS, _WINDOW_SNAPSHOTS, _SLOW_WINDOWS = 1.0, 10, 3
 
 # A small model's updates wait some milliseconds whenever the host has no processor free for the daemon. That is worth a warning only once
-# it has added up, or if the training does little else.
-_SMALL_STEP_SECONDS, _SMALL_WORK_SECONDS, _SMALL_SHARE_MAX, _SMALL_LOST_SECONDS = 0.05, 0.001, 0.8, 30.0
+# it has added up.
+_SMALL_STEP_SECONDS, _SMALL_WORK_SECONDS, _SMALL_LOST_SECONDS = 0.05, 0.002, 30.0
 
 TRIAL_UPDATES = 24
 """every="auto" is chosen with this update of a process."""
@@ -99,8 +99,9 @@ class Pace:
         self._slow_windows = self._slow_windows + 1 if found else 0
         if found is None or self._slow_windows < _SLOW_WINDOWS:
             return None
-        is_small = found.step_seconds < _SMALL_STEP_SECONDS and found.cost.copy + found.cost.work < _SMALL_WORK_SECONDS
-        return None if is_small and found.share < _SMALL_SHARE_MAX and self._lost < _SMALL_LOST_SECONDS else found
+        cost = found.cost
+        is_small = max(found.step_seconds, cost.queue) < _SMALL_STEP_SECONDS and cost.copy + cost.work < _SMALL_WORK_SECONDS
+        return None if is_small and self._lost < _SMALL_LOST_SECONDS else found
 
 
 class Trial:

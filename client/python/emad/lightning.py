@@ -2,7 +2,7 @@
 
 ::
 
-    average = emad.lightning.EMACallback(name="run42/net", decay=0.9999)
+    average = emad.lightning.EMACallback(name="run42/net")
     trainer = lightning.Trainer(callbacks=[average, ModelCheckpoint("checkpoints", save_last=True)])
     trainer.fit(module, ckpt_path="last")    # resumes the EMA exactly, too
 """
@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 import torch
 
 from ._adapters.for_callbacks import CallbackEMA
+from ._adapters.warm_up import DECAY, Default
 from ._callbacks import check_alone, check_version, training_goes_on
 from ._device.pieces import to_cpu
 from ._ema.arguments import name_of, number
@@ -93,11 +94,11 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
     """
 
     def __init__(
-        self, name: str | None = None, decay: float = 0.9999, *, metrics: Iterable[str] | None = None, lower: Lower = None, **arguments: Any
+        self, name: str | None = None, decay: float = DECAY, *, metrics: Iterable[str] | None = None, lower: Lower = None, **arguments: Any
     ) -> None:
         self.ema: CallbackEMA | None = None
         """The EMA, while the Trainer fits."""
-        self._arguments = {**arguments, "name": name_of(name), "decay": number(decay, "decay")}
+        self._arguments = {**arguments, "name": name_of(name), "decay": decay if isinstance(decay, Default) else number(decay, "decay")}
         self._restored: _Restored | None = None  # of the checkpoint, until the EMA exists
         self._finished: _Finished | None = None
         self._validation = Validation()

@@ -3,7 +3,7 @@
 ::
 
     trainer = Trainer(model, arguments, train_dataset=..., eval_dataset=...)
-    trainer.add_callback(emad.transformers.EMACallback(trainer, name="run42/net", decay=0.9999))
+    trainer.add_callback(emad.transformers.EMACallback(trainer, name="run42/net"))
     trainer.train()    # resume_from_checkpoint=True resumes the EMA exactly, too
     trainer.save_model("averaged")
 """
@@ -24,6 +24,7 @@ import torch
 
 from . import migrate
 from ._adapters.for_callbacks import CallbackEMA
+from ._adapters.warm_up import DECAY, Default
 from ._callbacks import check_alone, check_version, training_goes_on
 from ._ema.arguments import name_of, number
 from ._metric_choice import MetricChoice
@@ -99,7 +100,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
         self,
         trainer: Any = None,
         name: str | None = None,
-        decay: float = 0.9999,
+        decay: float = DECAY,
         *,
         metrics: Iterable[str] | None = None,
         lower: Lower = None,
@@ -111,7 +112,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
             raise TypeError(
                 "EMACallback needs the Trainer, which must be there first: trainer.add_callback(EMACallback(trainer, name='run42/net'))"
             )
-        self._arguments = {**arguments, "name": name_of(name), "decay": number(decay, "decay")}
+        self._arguments = {**arguments, "name": name_of(name), "decay": decay if isinstance(decay, Default) else number(decay, "decay")}
         self._trainer = trainer
         self._resumed: str | bool | None = None
         self._is_stopped = False  # Ctrl-C or an error has ended train()

@@ -66,7 +66,7 @@ def train(client, name, kind, model_kind, **options):
             update(ema, model, step)
             ema.flush()
             await_snapshot(client, name)
-            yield
+            yield ema
 
 
 def assert_within(error, evaluated, history):
@@ -76,8 +76,8 @@ def assert_within(error, evaluated, history):
         if not tensor.is_floating_point():
             assert torch.equal(evaluated[key], tensor), key
         elif tensor.numel():
-            moved = max(float((state[key] - tensor).nan_to_num().abs().max()) for state in history)
-            torch.testing.assert_close(evaluated[key], tensor, rtol=1e-5, atol=error * moved + 1e-6, msg=lambda text, key=key: f"{key}: {text}")
+            moved = max(float((state[key].double() - tensor.double()).nan_to_num().abs().max()) for state in history)
+            assert torch.allclose(evaluated[key].double(), tensor.double(), rtol=1e-5, atol=error * moved + 1e-6), key
 
 
 @pytest.mark.parametrize(("kind", "model"), CASES)
@@ -99,6 +99,12 @@ def test_the_advice_reproduces_the_best_candidate(client, name, tmp_path, kind, 
         warnings.simplefilter("error", emad.UsageWarning)
         history = [state_of(client, f"{name}/next") for _ in train(client, f"{name}/next", kind, model, **pasted(tuned.advice))]
     assert_within(tuned.best.error, candidates[0], history)
+
+
+def test_the_averaged_module_has_the_buffers_that_the_advice_averages(client, name):
+    """Without the advice, this class would have the model's latest."""
+    for ema in train(client, name, "AveragedModel", "batch-norm", schedule="power:std=0.14;average=*"):
+        assert torch.equal(ema.module[1].running_mean, state_of(client, name)["1.running_mean"])
 
 
 def test_the_printed_advice_keeps_the_rules_of_the_run(client, run, name, tmp_path):

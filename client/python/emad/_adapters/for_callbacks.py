@@ -19,7 +19,6 @@ from .._ranks.shard_values import whole_of
 from .._score_feed import ScoreFeed
 from .._warn import ModelWarning, warn
 from .model_ema import ModelEMA
-from .warm_up import DECAY
 
 
 class CallbackEMA(ModelEMA):
@@ -28,7 +27,7 @@ class CallbackEMA(ModelEMA):
     _trainable_only = False
 
     def __init__(self, model: torch.nn.Module, **options: Any) -> None:
-        super().__init__(model, **{key: value for key, value in options.items() if (key, value) != ("decay", DECAY)})
+        super().__init__(model, **options)
         self._options, self._registered = options, _Tensors(model, self._trainable_only)
 
     @property

@@ -603,7 +603,7 @@ class Client(Connection):
         """
         if count_number(trials, "trials") not in range(3, 101) or min(std_range) <= 0:
             raise ArgumentError(f"tune() takes 3 to 100 trials and positive lengths, not {trials} and {std_range}")
-        run = _tune.find_run(self.nodes[0] if self.nodes else self, model, snapshots)
+        run = _tune.find_run(self.nodes[0] if self.nodes else self, self.export, model, snapshots)
         objective = _tune.Objective(evaluate, score, files)
         served = served_name(served_number(dtype))
         options = CTuneOptions(

@@ -53,6 +53,8 @@ def report_cost(client: Connection, model: str, interval: int) -> None:
         shown = client.show(model)
         if is_shard(shown):
             warn(f"'{model}': posthoc= keeps snapshots of each node's shard, but {NO_NODES}", UsageWarning)
+        if any(";copy=*;" in profile["specification"] for profile in shown["profiles"] if profile["name"] in LENGTHS):
+            warn(f"'{model}': posthoc= has nothing to tune: the daemon only copies, as with an avg_fn of your own", UsageWarning)
         size = sum(profile["image_bytes"] for profile in shown["profiles"] if profile["name"] in LENGTHS)
         _log.log(
             logging.WARNING if size >= _NOTABLE_BYTES else logging.INFO,

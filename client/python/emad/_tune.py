@@ -102,7 +102,8 @@ def _value_text(trial: Trial) -> str:
 class Run:
     """What is tuned."""
 
-    client: Connection
+    export: Callable[..., Any]
+    """Client.export."""
     model: str
     snapshots: Path
     shown: Mapping[str, Any]
@@ -141,7 +142,7 @@ class Objective:
         return _scores.guess_lower(name)
 
 
-def find_run(client: Connection, model: str, snapshots: str | os.PathLike[str] | None) -> Run:
+def find_run(client: Connection, export: Callable[..., Any], model: str, snapshots: str | os.PathLike[str] | None) -> Run:
     """Asks the daemon where a run's snapshots are, unless the caller says so."""
     shown: dict[str, Any] = client.show(model) if snapshots is None else {"snapshot_dir": snapshots}
     if _posthoc.is_shard(shown):
@@ -154,7 +155,7 @@ def find_run(client: Connection, model: str, snapshots: str | os.PathLike[str] |
     if not shown.get("snapshot_dir"):
         raise NoVersionError(f"the daemon keeps no snapshots of '{model}': train with posthoc=1000, or pass their directory as snapshots=")
     directory = Path(shown["snapshot_dir"])
-    return Run(client, model, directory / model if (directory / model).is_dir() else directory, shown if snapshots is None else {})
+    return Run(export, model, directory / model if (directory / model).is_dir() else directory, shown if snapshots is None else {})
 
 
 def search(run: Run, objective: Objective, options: CTuneOptions, output: str | os.PathLike[str] | None) -> Tuned:
@@ -239,7 +240,7 @@ def _own_trial(run: Run, evaluator: _Evaluator, directory: Path, options: CTuneO
     path = directory / f"std-{std:g}.safetensors"  # the search removes it
     try:
         # part=True spares the warning of entries that the daemon lacks: the candidates lack them, too.
-        step = run.client.export(run.model, None, path, dtype=options.dtype and options.dtype.decode(), part=True).step
+        step = run.export(run.model, None, path, dtype=options.dtype and options.dtype.decode(), part=True).step
     except (Error, OSError) as error:
         warn(f"the run's own EMA: skipped, {error}", MetricWarning)
         return None, None

@@ -107,6 +107,11 @@ def test_the_averaged_module_has_the_buffers_that_the_advice_averages(client, na
         assert torch.equal(ema.module[1].running_mean, state_of(client, name)["1.running_mean"])
 
 
+def test_a_function_of_ones_own_cannot_be_tuned(client, name):
+    with pytest.warns(emad.UsageWarning, match="nothing to tune"):
+        list(train(client, name, "AveragedModel", "tied", posthoc=12, avg_fn=lambda average, weight, count: (average + weight) / 2))
+
+
 def test_the_printed_advice_keeps_the_rules_of_the_run(client, run, name, tmp_path):
     for _ in train(client, name, "ModelEMA", "batch-norm", posthoc=3, schedule='yolo;freeze=0.bias;drop=2.[b"]ias;average@0.5=1.*'):
         pass

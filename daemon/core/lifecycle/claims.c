@@ -21,6 +21,8 @@ enum {
 	LOOK_PATIENCE_MS = 1000, /* then a model in memory is served without the answer of a disk that hangs */
 	OLD_SILENCE_MS = 5000,   /* is enough if the claim's own time says that it is older than CLAIM_SILENCE_MS */
 	END_PATIENCE_MS = 5000,  /* for a living holder to finish */
+	LIST_PATIENCE_MS = 3000,
+	SURVEYING_COUNT_MAX = 2,
 	FORGET_MS = 30000,
 	SURVEY_INTERVAL_MS = 600000,
 	RESCAN_MS_PER_NAME = 20, /* between the scans for `list`, so that polling keeps no large directory busy */
@@ -222,46 +224,45 @@ static void submit(struct service *service, const struct instant *now, struct na
 static void surveyed(struct service *service, const struct instant *now, struct model *model, struct store_job *job)
 {
 	const struct job_claim *result = &job->claim;
-	uint64_t name_count = 0;
 
+	(void)now;
 	(void)model;
-	LIST_EACH (entry, &service->catalog->entries, link) {
+	LIST_EACH (entry, &service->catalog->entries, link)
 		catalog_note_holder(service, entry->name, &(struct claim_holder){.node = ""});
-		name_count++;
-	}
-	for (const struct claim_row *row = result->rows; row && row < result->rows + result->row_count; row++)
-		catalog_note_holder(service, row->name, &row->holder);
-	service->claims.is_surveying = false;
-	service->claims.rescan_ms = now->monotonic_ms + name_count * RESCAN_MS_PER_NAME;
+	for (uint64_t i = 0; i < result->row_count; i++)
+		catalog_note_holder(service, result->rows[i].name, &result->rows[i].holder);
+	service->claims.surveying_count--;
 }
 
 static void survey(struct service *service, const struct instant *now)
 {
 	struct store_job *job = store_job_create(JOB_CLAIM, "", NULL);
 
-	service->claims.survey_ms = now->monotonic_ms + SURVEY_INTERVAL_MS;
+	service->claims.surveyed_ms = now->monotonic_ms;
 	if (!job)
 		return;
 	job->claim.action = CLAIM_SURVEY;
 	job->done = surveyed;
-	service->claims.is_surveying = true;
+	service->claims.surveying_count++;
 	store_submit(service, now, job);
 }
 
 static int list_admit(struct call *call)
 {
 	struct service *service = call->service;
-	const struct instant *now = call->now;
 	struct claims *claims = &service->claims;
+	const uint64_t now_ms = call->now->monotonic_ms;
 
-	/* Both jobs have the same base, so the survey ends last. */
-	if (!call->retried && !claims->is_surveying && claims->rescan_ms <= now->monotonic_ms) {
-		catalog_rescan(service, now);
-		survey(service, now);
+	if (!call->retried && claims->rescan_ms <= now_ms) {
+		catalog_rescan(service, call->now);
+		claims->rescan_ms = now_ms;
+		LIST_EACH (entry, &service->catalog->entries, link)
+			claims->rescan_ms += RESCAN_MS_PER_NAME;
 	}
-	return claims->is_surveying && now->monotonic_ms + SURVEY_INTERVAL_MS < claims->survey_ms + LOOK_PATIENCE_MS
-		       ? CALL_WAIT
-		       : 0;
+	/* The survey has the same base as the scan, and so ends after it. */
+	if (!call->retried && claims->surveying_count < SURVEYING_COUNT_MAX)
+		survey(service, call->now);
+	return claims->surveying_count > 0 && now_ms < claims->surveyed_ms + LIST_PATIENCE_MS ? CALL_WAIT : 0;
 }
 
 /* ---- requests ---- */
@@ -407,11 +408,13 @@ void claims_tick(struct service *service, const struct instant *now)
 
 	if (claims_due_ms(service) > now->monotonic_ms)
 		return;
-	if (claims->survey_ms == 0)
+	/* The first tick finds the models in the previous daemon's memory. */
+	if (!claims->has_ticked)
 		LIST_EACH (model, &service->models, link)
 			(void)claim_get(service, model->name);
-	if (claims->survey_ms <= now->monotonic_ms && !claims->is_surveying && !service->stopping)
+	if ((!claims->has_ticked || claims->surveyed_ms + SURVEY_INTERVAL_MS <= now->monotonic_ms) && !service->stopping)
 		survey(service, now);
+	claims->has_ticked = true;
 	LIST_EACH (claim, &claims->names, link) {
 		if (claim->has_job || claim_tick(service, now, claim))
 			continue;
@@ -421,9 +424,7 @@ void claims_tick(struct service *service, const struct instant *now)
 	if (claims->has_waiters)
 		catalog_wake(service);
 	claims->has_waiters = false;
-	claims->tick_ms = LIST_EMPTY(&claims->names) && !claims->is_surveying && !service->stopping
-				  ? claims->survey_ms
-				  : now->monotonic_ms + TICK_MS;
+	claims->tick_ms = now->monotonic_ms + (LIST_EMPTY(&claims->names) && claims->surveying_count == 0 ? SURVEY_INTERVAL_MS : TICK_MS);
 }
 
 void claims_finish(struct service *service)

@@ -57,10 +57,10 @@ struct peer_place {
 struct claims {
 	LIST_HEAD(, name_claim) names; /* owned */
 	uint64_t tick_ms;
-	uint64_t survey_ms; /* when the claims of other daemons are listed next; 0: they never were */
-	uint64_t rescan_ms; /* from when `list` scans the state directory again */
-	bool is_surveying;
-	bool has_waiters;
+	uint64_t surveyed_ms; /* when the claims of other daemons were last asked for */
+	uint64_t rescan_ms;   /* from when `list` scans the state directory again */
+	uint32_t surveying_count;
+	bool has_ticked, has_waiters;
 };
 
 struct service {

@@ -89,6 +89,12 @@ def _replica_group(source: WeightSource, options: Options, setup: Setup) -> Any:
     return group or replicas_of(key, {canonical_name(p.name): p.raw().shape for p in source.all_places(source.module).places})
 
 
+def _name_on_this_node(client: Client, name: str) -> str:
+    """Each node of a DDP job keeps a copy of the EMA. Where they share a state directory, only rank 0's has the name itself."""
+    is_taken = any(row["model"] == name and row.get("node") for row in client.list()["models"])
+    return f"{name}+rank{torch.distributed.get_rank()}" if is_taken else name
+
+
 def resumer_of(session: Session, pusher: Pusher, reader: Reader, setup: Setup) -> Resumer:
     replicas, facts = session.topology.replicas, {"has_own_function": setup.has_own_function, "is_callback": setup.is_callback}
     if replicas is None:
@@ -97,5 +103,5 @@ def resumer_of(session: Session, pusher: Pusher, reader: Reader, setup: Setup) -
     if note is not None:
         return Follower(session, pusher, reader, replicas, note)
     if replicas.elsewhere is not None:
-        session.commit(name=replicas.elsewhere[0].model)
+        session.commit(name=_name_on_this_node(session.client, replicas.elsewhere[0].model))
     return Leader(session, pusher, reader, replicas, **facts)

@@ -1,0 +1,307 @@
+"""Ctrl-C at every line of every public call of every class.
+
+Afterwards the EMA and the raw weights are those of a run without the call, or of one with all of it, and training continues as in that
+run. `make check` takes a sample of the lines.
+"""
+
+import contextlib
+import copy
+import itertools
+import os
+import sys
+import warnings
+from collections import Counter
+
+import emad
+import emad.torch
+import pytest
+import torch
+from conftest import SWEEPS_WHOLE, sampled
+from ema_classes import KINDS, Training, own_function, plain
+
+PACKAGE = os.path.dirname(emad.__file__)
+SLOW = {"slow": "constant:decay=0.95"}
+
+pytestmark = [pytest.mark.sweep, pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")]
+
+
+@contextlib.contextmanager
+def tracing(place=None):
+    """Raises KeyboardInterrupt at a place: a file, a line and how often that has run. Yields how often each line has run."""
+    seen = Counter()
+
+    def on_line(frame, event, _):
+        if event == "line":
+            line = frame.f_code.co_filename[len(PACKAGE) + 1 :], frame.f_lineno
+            seen[line] += 1
+            if (*line, seen[line]) == place:
+                raise KeyboardInterrupt
+        return on_line
+
+    before = sys.gettrace()
+    sys.settrace(lambda frame, *_: on_line if frame.f_code.co_filename.startswith(PACKAGE) else None)
+    try:
+        yield seen
+    finally:
+        sys.settrace(before)
+
+
+# Each of these gets a Training after three updates, prepares what it needs, and returns the call.
+
+
+def stepped(training):
+    training.step()
+    return training.update
+
+
+def optimizer_step(training):
+    training.backward()
+    return training.optimizer.step
+
+
+def read_again(training):
+    training.shown()
+    training.train(1)
+    return training.shown
+
+
+def update_after_writing(training):
+    with torch.no_grad():
+        training.kind.shown(training.ema)[0].fill_(2)
+    return stepped(training)
+
+
+def load(training):
+    state = training.saved()
+    training.train(2).shown()
+    return lambda: training.ema.load_state_dict(state)
+
+
+def load_other(training):
+    with (other := Training(training.kind_name, 1, **{**training.options, "name": None, "optimizer": None})).ema:
+        state = other.train(5).saved()
+    return lambda: training.ema.load_state_dict(state)
+
+
+def restarted(training):
+    """The constructor has found the run of an earlier job under its name."""
+    training.ema.close()
+    training.ema = training.make()
+    return training
+
+
+def resume(training):
+    state = training.saved()
+    restarted(training.train(1))
+    return lambda: training.ema.load_state_dict(state)
+
+
+def start_anew(training):
+    training.ema.close()
+    training.step()
+    training.optimizer.state.clear()
+    training.ema = training.make()
+    return stepped(training)
+
+
+def construct(training):
+    """A notebook's cell is run again, and the variable keeps the first EMA."""
+    return lambda: training.kept.append(training.make())
+
+
+def displaced(training):
+    training.kept.append(training.make())
+    return stepped(training)
+
+
+def swap(training):
+    def call():
+        with training.ema.average_parameters(*[training.model][: isinstance(training.ema, (emad.torch.ModelEMA, emad.torch.AveragedModel))]):
+            pass
+
+    return call
+
+
+def assigning(name, value):
+    return lambda training: lambda: setattr(training.ema, name, value(training) if callable(value) else value)
+
+
+def update_after(change):
+    return lambda training: (change(training), stepped(training))[1]
+
+
+def calling(name, arguments=lambda training: (), **options):
+    return lambda training: lambda: getattr(training.ema, name)(*arguments(training), **options)
+
+
+def restore(training):
+    training.ema.store(training.model.parameters())
+    training.ema.copy_to(training.model.parameters())
+    return lambda: training.ema.restore(training.model.parameters())
+
+
+def model_of(training):
+    return (training.model,)
+
+
+def parameters_of(training):
+    return (training.model.parameters(),)
+
+
+def other_module(training):
+    return copy.deepcopy(training.model)
+
+
+def other_tensors(training):
+    return [torch.ones_like(parameter) for parameter in training.model.parameters()]
+
+
+COMMON = {
+    "update": stepped,
+    "update-at-once": (stepped, {"gives_optimizer": False}),
+    "first-update": (stepped, {"updates_before": 0}),
+    "update-resumes": lambda training: stepped(restarted(training)),
+    "update-starts-anew": start_anew,
+    "update-displaced": displaced,
+    "update-after-writing": update_after_writing,
+    "optimizer-step": optimizer_step,
+    "first-optimizer-step": lambda training: optimizer_step(restarted(training)),
+    "constructor": construct,
+    "first-read": lambda training: training.shown,
+    "read": read_again,
+    "state_dict": (lambda training: training.ema.state_dict, {"profiles": SLOW}),
+    "load_state_dict": (load, {"profiles": SLOW}),
+    "load_state_dict-of-another-run": load_other,
+    "load_state_dict-resumes": resume,
+    "fence": calling("fence"),
+    "flush": calling("flush"),
+    "save": calling("save", lambda training: [training.directory / "ema.safetensors"]),
+    "score": calling("score", loss=1.0),
+    "new_scores": calling("new_scores"),
+    "report": lambda training: lambda: (training.ema.report, training.ema.every, repr(training.ema)),
+    "close": calling("close"),
+}
+OF_MODULES = {"average_parameters": swap, "copy_to": calling("copy_to", model_of)}
+OF_LISTS = {
+    "copy_to": calling("copy_to", parameters_of),
+    "store": calling("store", parameters_of),
+    "restore": restore,
+    "shadow_params=": assigning("shadow_params", other_tensors),
+    "to": calling("to", dtype=torch.float32),
+}
+OWN = {
+    "ModelEMA": {
+        **OF_MODULES,
+        "updates=": assigning("updates", 10),
+        "ema=": assigning("ema", other_module),
+        "update_attr": calling("update_attr", model_of),
+        "update-weighted": lambda training: (training.step(), lambda: training.ema.update(training.model, loss=1.0, weight=0.5))[1],
+        "update-every-second": (stepped, {"every": 2}),
+    },
+    "AveragedModel": {
+        **OF_MODULES,
+        "module=": assigning("module", other_module),
+        "forward": lambda training: (training.ema.eval(), training.train(1), lambda: training.ema(torch.ones(2, 3)))[2],
+        "deepcopy": lambda training: lambda: copy.deepcopy(training.ema),
+        "update-after-n_averaged": update_after(lambda training: training.ema.n_averaged.fill_(1)),
+        "update-by-own-function": (stepped, {"avg_fn": own_function}),
+    },
+    "ModelEmaV3": {**OF_MODULES, "set": calling("set", model_of)},
+    "ExponentialMovingAverage": {**OF_LISTS, "average_parameters": swap, "num_updates=": assigning("num_updates", 10)},
+    "EMAModel": {
+        **OF_LISTS,
+        "optimization_step=": assigning("optimization_step", 10),
+        "step-registers": (stepped, {"gives_optimizer": False, "updates_before": 0}),
+        "step-after-decay": update_after(lambda training: setattr(training.ema, "decay", 0.1)),
+        "step-after-freezing": update_after(lambda training: training.model[1].requires_grad_(False)),
+    },
+    "EMA": {
+        "average_parameters": swap,
+        "ema_model=": assigning("ema_model", other_module),
+        "copy_params_from_ema_to_model": calling("copy_params_from_ema_to_model"),
+        "copy_params_from_model_to_ema": calling("copy_params_from_model_to_ema"),
+        "update_model_with_ema": calling("update_model_with_ema", decay=0.5),
+        "update-moves-the-model": (stepped, {"update_model_with_ema_every": 3, "update_model_with_ema_beta": 0.5}),
+        "update-with-names": (stepped, {"ignore_names": {"0.bias"}, "param_or_buffer_names_no_ema": {"1.bias"}}),
+        "update-after-step": update_after(lambda training: training.ema.step.fill_(10)),
+        "update-after-is_frozen": update_after(lambda training: setattr(training.ema, "is_frozen", True)),
+        "eval": calling("eval"),
+    },
+}
+CASES = [(kind, call) for kind in KINDS for call in {**COMMON, **OWN[kind]}]
+
+
+class Sweep:
+    """One call of one class."""
+
+    def __init__(self, kind, call, client, name, directory):
+        found = {**COMMON, **OWN[kind]}[call]
+        self._prepare, self._options = found if isinstance(found, tuple) else (found, {})
+        self._kind, self._call, self._client, self._directory = kind, call, client, directory
+        self._names = (f"{name.replace('=', '')}/{number}/net" for number in itertools.count())
+        before, after = self.run(is_called=False), self.run()
+        self._outcomes = before, after
+        # The first and the last time that each line runs.
+        self.places = sorted({(*line, time) for line, count in self._seen.items() for time in (1, count)})
+
+    def run(self, place=None, is_called=True):
+        """Returns what can be seen right after the call, and two steps later. Looking may repair things, so half of the runs do not."""
+        options = {"client": self._client, "name": next(self._names), **self._options}
+        count = options.pop("updates_before", 3)
+        with warnings.catch_warnings(record=True) as heard:
+            warnings.simplefilter("always")
+            training = Training(self._kind, **options).train(count)
+            training.kind_name, training.directory, training.kept = self._kind, self._directory, []
+            call = self._prepare(training)
+            try:
+                with tracing(place) as self._seen:
+                    if is_called:
+                        call()
+            except KeyboardInterrupt as interrupt:
+                training.kept.append(interrupt)  # a notebook keeps the traceback, and all that it refers to
+            try:
+                seen = self._observe(training, looks=place is None or sum(place[1:]) % 2)
+            finally:
+                for one in (training.ema, *training.kept):
+                    getattr(one, "close", int)()
+                with contextlib.suppress(emad.NoModelError):
+                    self._client.remove(options["name"])
+        told = [str(one.message) for one in heard if issubclass(one.category, emad.EmadWarning) and "continues as" not in str(one.message)]
+        return {**seen, "warnings": told}
+
+    def _observe(self, training, looks):
+        seen = {"has gradients": torch.is_grad_enabled(), "raw weights": plain(training.model.state_dict())}
+        if self._call == "close":
+            training.ema.close()
+            training.ema = training.make()
+        elif looks and self._call not in ("constructor", "update-displaced"):
+            seen["state"] = plain(training.ema.state_dict())
+        training.train(2)
+        return {**seen, "later": (plain(training.ema.state_dict()), training.shown(), plain(training.model.state_dict()))}
+
+    def fault_at(self, place):
+        try:
+            seen = self.run(place)
+        except Exception as error:  # noqa: BLE001
+            return f"{place}: {type(error).__name__}: {error}"
+        differences = [[key for key in seen if seen[key] != outcome[key]] for outcome in self._outcomes]
+        return f"{place}: other than before in {differences[0]}, than after in {differences[1]} {seen['warnings']}" if all(differences) else None
+
+
+def sweep(kind, call, client, name, directory, count):
+    one = Sweep(kind, call, client, name, directory)
+    assert one.places
+    faults = list(filter(None, map(one.fault_at, sampled(one.places, count))))
+    assert not faults, f"{kind}, {call}:\n" + "\n".join(faults)
+
+
+@pytest.mark.skipif(SWEEPS_WHOLE, reason="the next test has all lines")
+def test_some_calls_may_be_interrupted_at_some_lines(client, name, tmp_path):
+    for index, (kind, call) in enumerate(sampled(CASES, 8)):
+        sweep(kind, call, client, f"{name}-{index}", tmp_path, 5)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("kind", "call"), CASES)
+def test_a_call_may_be_interrupted_at_any_line(client, name, tmp_path, kind, call):
+    sweep(kind, call, client, name, tmp_path, 20)

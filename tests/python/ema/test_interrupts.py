@@ -212,7 +212,7 @@ OWN = {
         **OF_LISTS,
         "optimization_step=": assigning("optimization_step", 10),
         "step-registers": (stepped, {"gives_optimizer": False, "updates_before": 0}),
-        "step-after-decay": update_after(lambda training: setattr(training.ema, "decay", 0.1)),
+        "step-after-decay": update_after(lambda training: setattr(training.ema, "min_decay", 0.7)),
         "step-after-freezing": update_after(lambda training: training.model[1].requires_grad_(False)),
     },
     "EMA": {

@@ -22,6 +22,7 @@ from .._interrupts import finish
 from .._models.compiled import in_each_step
 from .._models.loading import foreign_state
 from .._models.modules import Places, canonical_name, unwrap
+from .._models.saving import state_with
 from .._models.selection import copying
 from .._models.validation import Validation
 from .._push.fences import fence_all
@@ -327,6 +328,9 @@ class EMA(LateAdapter, torch.nn.Module):
         self._given.clear()
         return self._engine
 
+    def _averages(self, module: torch.nn.Module) -> bool:
+        return unwrap(self.model) is module
+
     def _can_start(self) -> bool:
         """A model on the meta device has no values until it is materialized."""
         return not self._is_lazy and not any(parameter.is_meta for parameter in self.model.parameters())
@@ -442,7 +446,7 @@ class EMA(LateAdapter, torch.nn.Module):
         extras = states.attached(metadata, values.values()) if extras and "fingerprint" in extras else unwrapped_extras(extras)
         surplus: list[str] = []
         if self._started is not None or self._can_start():
-            own, given = {canonical_name(name): name for name in unwrap(self.model).state_dict()}, set(map(canonical_name, values))
+            own, given = {canonical_name(name): name for name in state_with(unwrap(self.model))}, set(map(canonical_name, values))
             lacking, surplus = [own[name] for name in own if name not in given], [name for name in values if canonical_name(name) not in own]
             missing += [prefix + self._prefix() + name for name in lacking]
             rest[0].extend(start + name for name in surplus)

@@ -25,6 +25,7 @@ from .._models.modules import (
     are_equal,
     canonical_name,
     child,
+    is_average_of,
     is_fixed,
     is_frozen,
     unwrap,
@@ -228,7 +229,8 @@ class ModuleSource(WeightSource):
 
     def _not_copied(self) -> dict[int, Any]:
         holder, teacher = self.holder(), self._teacher_of(self.module)
-        return {id(holder): holder, **({} if teacher is None else {id(teacher): None})}
+        averages = {id(layer): None for layer in self.module.modules() if is_average_of(layer, self.module)}
+        return {id(holder): holder, **averages, **({} if teacher is None else {id(teacher): None})}
 
 
 def _is_provided_for(name: str, options: Options) -> bool:

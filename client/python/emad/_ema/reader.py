@@ -20,6 +20,7 @@ from .._errors import (
     RevokedError,
     TimeoutError,
 )
+from .._models.modules import canonical_name
 from .._ranks import together
 from .._ranks.copies import await_step
 from .._tensors import served_name, served_number
@@ -98,14 +99,18 @@ class Reader:
                     self.flush()  # waits while rank 0 starts a new run
         raise AssertionError("not reached")
 
-    def peek(self, profile: str | None, consume: Consume, known: tuple[int, int], starts_new: bool) -> Version:
-        """As read(), but of a run that is still to be chosen. starts_new: that would be a new one, with the model's weights."""
+    def peek(self, profile: str | None, consume: Consume, known: tuple[int, int], starts_new: bool, start: Tensors | None) -> Version:
+        """As read(), but of a run that is still to be chosen.
+
+        starts_new: that would be a new one. start: its first values by the registered names, if they are not the model's weights any more.
+        """
         if not (starts_new or self._lacks(profile)):
             return self.read(profile, consume, known)
         version = Version(-1 - self._session.record.generation)
         if version[:2] != known:
             with torch.no_grad():
-                consume(self._widened(self._session.source.as_view()))
+                is_kept = start is not None and self._session.topology.plan is None
+                consume(self._widened({canonical_name(name): value for name, value in (start or {}).items()} if is_kept else self._session.source.as_view()))
         return version
 
     def state(self, read: Callable[[str, Consume], Version], with_values: bool = True) -> State:

@@ -113,7 +113,8 @@ class Resumer:
 
     def read(self, profile: str | None, consume: Consume, known: tuple[int, int] = (0, 0)) -> Version:
         """As Reader.read(), but it replaces no run: a state may be loaded next."""
-        return self._reader.peek(profile, consume, known, not self._reader.is_interrupting() and self.peek())
+        starts_new, beginning = not self._reader.is_interrupting() and self.peek(), self._supplied.beginning
+        return self._reader.peek(profile, consume, known, starts_new, beginning.weights if beginning.has_stepped else None)
 
     def peek(self) -> bool:
         """Prepares a read that a load may follow. Returns whether it gets the model's own weights, because a new run would start."""
@@ -450,10 +451,13 @@ class Resumer:
         return True
 
     def _rejoin(self) -> None:
-        self._is_created = False
-        if self._record.phase is Phase.FRESH:
-            self._session.commit(phase=Phase.PENDING)
-        self._session.join("auto", 0)
+        session = self._session
+        session.join("auto", 0)
+        trainer = session.trainer
+        if any(session.topology.gather(self._record.phase is not Phase.FRESH or trainer is None or trainer.last_step > session.options.updates)):
+            self._is_created = False
+            if self._record.phase is Phase.FRESH:
+                session.commit(phase=Phase.PENDING)
 
     def _reseed(self, profiles: Mapping[str, Tensors]) -> None:
         """Replaces the values of profiles, and keeps their counts."""

@@ -43,7 +43,7 @@ def copy_structure(module: torch.nn.Module, known: dict[int, Any]) -> torch.nn.M
     for inner in module.modules():
         for name, value in inner.__dict__.items():
             if isinstance(value, types.FunctionType) and memo.get(id(inner), inner) is not inner:
-                memo[id(inner)].__dict__[name] = _rebind(value, memo)
+                memo[id(inner)].__dict__[name] = rebind(value, memo)
     copied: torch.nn.Module = memo[id(module)]
     return copied
 
@@ -189,7 +189,7 @@ def _complete(made: torch.nn.Module, state: dict[str, Any]) -> None:
     made.__dict__.update(state)
 
 
-def _rebind(value: Any, memo: dict[int, Any], depth: int = 0) -> Any:
+def rebind(value: Any, memo: dict[int, Any], depth: int = 0) -> Any:
     """The same function for the copied modules, if it refers to modules, as torch.compile(model.forward) does.
 
     copy.deepcopy() does not copy functions: the copied model would compute with the weights of the first one.
@@ -197,17 +197,17 @@ def _rebind(value: Any, memo: dict[int, Any], depth: int = 0) -> Any:
     if isinstance(value, torch.nn.Module):
         return memo.get(id(value), value)
     if isinstance(value, types.MethodType):
-        owner = _rebind(value.__self__, memo)
+        owner = rebind(value.__self__, memo)
         return value if owner is value.__self__ else types.MethodType(value.__func__, owner)
     if not isinstance(value, types.FunctionType) or depth > _WRAPPERS_MAX:
         return value
     if hasattr(value, "_torchdynamo_orig_callable"):
-        return _rebind(value._torchdynamo_orig_callable, memo, depth + 1)
+        return rebind(value._torchdynamo_orig_callable, memo, depth + 1)
     try:
         held = [cell.cell_contents for cell in value.__closure__ or ()]
     except ValueError:  # a variable of the closure is not set yet
         return value
-    bound = [_rebind(one, memo, depth + 1) for one in held]
+    bound = [rebind(one, memo, depth + 1) for one in held]
     if all(map(operator.is_, bound, held)):
         return value
     cells = tuple(map(types.CellType, bound))

@@ -7,13 +7,18 @@ So the mirror remembers what the copy was like when it was last filled.
 from __future__ import annotations
 
 import contextlib
+import operator
 from collections.abc import Callable, Collection, Iterator
+from itertools import compress
+from typing import Any
 
 import torch
 
 from .live import Wake, enliven
 from .modules import Place, Places
 from .samples import Samples
+
+_version = operator.attrgetter("_version")
 
 
 class Mirror:
@@ -39,6 +44,7 @@ class Mirror:
         self._buffers: list[torch.Tensor] = []  # kept alive, so that buffers which a conversion makes get other addresses
         self._places: Places | None = None
         self._writes: list[int] = []
+        self._quick: tuple[Places, list[Any], list[str], list[bool]] | None = None  # for _is_untouched(): tables, keys, which are sampled
         self._samples = Samples()
 
     @contextlib.contextmanager
@@ -63,7 +69,7 @@ class Mirror:
             module = self.module
         self.module = prepare(module)
         enliven(self.module, wake)
-        self._places = None
+        self._places = self._quick = None
         self.forget()
         self._shape = [(place.name, place.table[place.key].dtype) for place in self.places()]
         return self.module
@@ -109,6 +115,9 @@ class Mirror:
         self._buffers = [place.table[place.key] for place in self.places() if place.is_buffer]
         self._writes = [tensor._version for tensor in tensors]
         self._samples.take(self._sampled(tensors))
+        places, self._quick = self.places(), None
+        if self._places is not None and all(isinstance(place.table, dict) and not hasattr(place.raw(), "to_local") for place in places):
+            self._quick = self._places, [place.table for place in places], [place.key for place in places], [not place.is_buffer for place in places]
         self.is_filling = False
 
     def is_other(self) -> bool:
@@ -144,7 +153,7 @@ class Mirror:
 
     def written(self) -> list[Place]:
         """The places in the copy into which somebody has put other values."""
-        if self.module is None or self.is_filling or self.is_other():
+        if self.module is None or self.is_filling or self._is_untouched() or self.is_other():
             return []
         places, tensors = self.places(), self._tensors()
         found = {
@@ -159,6 +168,18 @@ class Mirror:
             found |= {indices[id(sampled[index])] for index in self._samples.written(sampled)}
         written = {id(places[index].raw()) for index in found}
         return [place for place in places if id(place.raw()) in written]
+
+    def _is_untouched(self) -> bool:
+        """Whether the copy is just as remember() has found it. It is asked in each update after a read, so it avoids loops in Python."""
+        if self._quick is None or not self._quick[0].are_current():
+            return False
+        _, tables, keys, are_sampled = self._quick
+        try:
+            tensors = list(map(dict.__getitem__, tables, keys))
+            is_same = list(map(torch.Tensor.data_ptr, tensors)) == self._addresses and list(map(_version, tensors)) == self._writes
+        except (KeyError, TypeError):  # a tensor is gone
+            return False
+        return is_same and self._samples.are_same(list(compress(tensors, are_sampled)))
 
     def _sampled(self, tensors: list[torch.Tensor]) -> list[torch.Tensor]:
         """The tensors of parameters, without those that are spread over several processes."""

@@ -6,7 +6,7 @@ PyTorch counts no writes through .data, nor parameters that are exchanged.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from ctypes import string_at
+from ctypes import c_char
 from typing import Any, NamedTuple
 
 import torch
@@ -33,8 +33,8 @@ class Samples:
         self._shapes: list[torch.Size] = []
         self._lying: tuple[list[Any], ...] = ()
         self._runs: list[_Run] = []
-        self._memory: dict[torch.dtype, tuple[list[int], list[int]]] | None = None
-        """Where the values lie in memory, by dtype: addresses and sizes in bytes. None: PyTorch has to be asked for them."""
+        self._memory: dict[torch.dtype, list[memoryview]] | None = None
+        """The values in the tensors' own memory, by dtype, valid while the tensors lie there. None: PyTorch has to be asked for them."""
         self._values: list[torch.Tensor] = []
 
     def take(self, tensors: Sequence[torch.Tensor]) -> None:
@@ -46,6 +46,12 @@ class Samples:
             self._memory = _memory_of(tensors, self._runs)
             self._lying = lying
         self._values = self._read() if self._memory is not None else self._ask(tensors)
+
+    def are_same(self, tensors: Sequence[torch.Tensor]) -> bool:
+        """A quick look at tensors that are known to have kept their addresses. False: written() has to look."""
+        if self._memory is None or list(map(torch.Tensor.numel, tensors)) != self._lying[1]:
+            return False
+        return all(map(torch.equal, map(_bytes_of, self._values), map(_bytes_of, self._read())))
 
     def written(self, tensors: Sequence[torch.Tensor]) -> list[int]:
         """The indices of tensors that have other values than at take(). Values that a conversion has rounded do not count as others."""
@@ -72,8 +78,8 @@ class Samples:
     def _read(self) -> list[torch.Tensor]:
         """The values as they are in memory, one tensor for each dtype."""
         assert self._memory is not None
-        read = ((dtype, b"".join(map(string_at, *places))) for dtype, places in self._memory.items())
-        return [torch.frombuffer(bytearray(values), dtype=dtype) for dtype, values in read]
+        read = ((dtype, bytearray().join(views)) for dtype, views in self._memory.items())
+        return [torch.frombuffer(values, dtype=dtype) for dtype, values in read]
 
     @torch.no_grad()
     def _ask(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
@@ -91,6 +97,10 @@ def _lying(tensors: Sequence[torch.Tensor]) -> tuple[list[Any], ...]:
     """Where the tensors lie in memory, and how: four lists, which are quick to compare at every step."""
     kind = torch.Tensor
     return tuple(list(map(ask, tensors)) for ask in (kind.data_ptr, kind.numel, kind.stride, kind.element_size))
+
+
+def _bytes_of(values: torch.Tensor) -> torch.Tensor:
+    return values.view(torch.uint8)
 
 
 def _kind(tensor: torch.Tensor) -> torch.dtype:
@@ -113,17 +123,16 @@ def _part(tensor: torch.Tensor, run: _Run) -> torch.Tensor:
     return part if part.element_size() > 1 else part.view(torch.uint8)
 
 
-def _memory_of(tensors: Sequence[torch.Tensor], runs: Sequence[_Run]) -> dict[torch.dtype, tuple[list[int], list[int]]] | None:
-    found: dict[torch.dtype, tuple[list[int], list[int]]] = {}
+def _memory_of(tensors: Sequence[torch.Tensor], runs: Sequence[_Run]) -> dict[torch.dtype, list[memoryview]] | None:
+    found: dict[torch.dtype, list[memoryview]] = {}
     for tensor, run in zip(tensors, runs):
         if not run.value_count:
             continue
         address, size = tensor.data_ptr(), tensor.element_size()
         if tensor.device.type != "cpu" or not address or run.strides is None:
             return None
-        addresses, sizes = found.setdefault(_kind(tensor), ([], []))
-        addresses.append(address + run.begin * size)
-        sizes.append(run.value_count * size)
+        values = (c_char * (run.value_count * size)).from_address(address + run.begin * size)
+        found.setdefault(_kind(tensor), []).append(memoryview(values))
     return found
 
 

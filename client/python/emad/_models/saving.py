@@ -1,26 +1,25 @@
 """The EMA as the model itself would save it.
 
 A model's ``state_dict()`` may rename its tensors, as wrappers do, and add entries, as quantizers and ``get_extra_state()`` do. The
-daemon knows none of that, so states and files are made by the model's own method while it holds the EMA's tensors.
+daemon knows none of that, so states and files are made by the model's own method, on a twin that has the EMA's tensors.
 """
 
 from __future__ import annotations
 
-import contextlib
 import copy
-import threading
+import inspect
 from collections import OrderedDict
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 import torch
 
 from .._errors import ManifestError
 from .._tensors import is_opaque, unaveraged_kind
-from .modules import Place, Places, canonical_name
+from .copying import rebind
+from .modules import Place, Places, canonical_name, is_average_of
 
 _HIDDEN_PARTS = ("", "_checkpoint_wrapped_module", "_fsdp_wrapped_module")  # these wrappers take themselves out of the keys
-_inside = threading.local()  # a model may hold its own EMA, whose state_dict() then comes back here
 
 
 def check_shapes(places: Collection[Place], view: Mapping[str, Any], advice: str) -> None:
@@ -70,7 +69,7 @@ def carry_unaveraged(source: torch.nn.Module, left_out: Iterable[Place], target:
 def saved_names(module: torch.nn.Module) -> dict[str, str | None]:
     """Returns for each key of a module's state_dict the canonical name of its tensor; None for what is no parameter or buffer."""
     names = {id(place.raw()): canonical_name(place.name) for place in reversed(Places(module).places)}
-    return {key: names.get(id(value)) for key, value in module.state_dict(keep_vars=True).items()}
+    return {key: names.get(id(value)) for key, value in state_with(module, keep_vars=True).items()}
 
 
 def as_model_saves(module: torch.nn.Module, values: OrderedDict[str, Any]) -> OrderedDict[str, Any]:
@@ -80,12 +79,10 @@ def as_model_saves(module: torch.nn.Module, values: OrderedDict[str, Any]) -> Or
         module: A module with plain tensors or DTensors. It is the same afterwards.
         values: Tensors by ``Place.state_name``. They are not copied. Tensors without a value are left out.
     """
-    if not has_own_way(module) or getattr(_inside, "is_set", False):
+    if not has_own_way(module) or _is_nested():
         return values
     found = Places(module)
-    places = [*found.places, *found.left_out]
-    with _holding(places, values):
-        state = module.state_dict()
+    state = state_with(module, [(place, values.get(place.state_name)) for place in (*found.places, *found.left_out)])
     given = {_address(value) for value in values.values() if is_dense(value)}
     made = copy.copy(state) if isinstance(state, OrderedDict) else OrderedDict(state)
     for name, value in state.items():
@@ -107,18 +104,42 @@ def has_own_way(module: torch.nn.Module) -> bool:
     return overrides or any(layer._state_dict_hooks for layer in layers)
 
 
-@contextlib.contextmanager
-def _holding(places: Collection[Place], values: Mapping[str, Any]) -> Iterator[None]:
-    own = [(place, place.raw()) for place in places]
-    _inside.is_set = True
+def state_with(module: torch.nn.Module, values: Iterable[tuple[Place, Any]] = (), keep_vars: bool = False) -> Any:
+    """Returns the state_dict of a module without its own EMAs, as if it had these values. state_dict() skips None.
+
+    The module is not changed meanwhile, because another thread may be training it, and Ctrl-C may come at any time. A twin of each
+    layer shares all of the layer's attributes but for its tables.
+    """
+    layers = {id(layer): layer for layer in module.modules()}
+    if any(isinstance(layer, torch.jit.ScriptModule) or type(layer).__name__ == "FullyShardedDataParallel" for layer in layers.values()):
+        return module.state_dict(keep_vars=keep_vars)
+    twins = {key: None if is_average_of(layer, module) else object.__new__(type(layer)) for key, layer in layers.items()}
+    tables: dict[int, dict[str, Any]] = {}
+    for key, twin in twins.items():
+        if twin is not None:
+            own = vars(layers[key])
+            vars(twin).update((name, rebind(value, twins)) for name, value in own.items())
+            for name in ("_modules", "_state_dict_hooks"):
+                vars(twin)[name] = OrderedDict((entry, rebind(value, twins)) for entry, value in own[name].items())
+            for name in ("_parameters", "_buffers"):
+                vars(twin)[name] = tables[id(own[name])] = dict(own[name].items())
+    for place, value in values:
+        tables[id(getattr(place.table, "raw", place.table))][place.key] = value
     try:
-        for place, _ in own:
-            place.keep(values.get(place.state_name))  # type: ignore[arg-type]  # state_dict() skips None
-        yield
+        state = twins[id(module)].state_dict(**({"keep_vars": True} if keep_vars else {}))  # type: ignore[union-attr]
     finally:
-        for place, tensor in own:
-            place.keep(tensor)
-        _inside.is_set = False
+        for twin in twins.values():
+            if hasattr(type(twin), "__del__"):  # it would free what the layer still needs
+                object.__setattr__(twin, "__class__", torch.nn.Module)
+    return state
+
+
+def _is_nested() -> bool:
+    """Whether the model's state_dict() has asked the EMA that it holds for a state, which has led back here."""
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_code is not state_with.__code__:
+        frame = frame.f_back
+    return frame is not None
 
 
 def _address(tensor: torch.Tensor) -> int:

@@ -19,7 +19,7 @@ HAS_FSDP2 = importlib.util.find_spec("torch.distributed.checkpoint") is not None
 PROGRAM = """
 import os, sys
 sys.path[:0] = sys.argv[1].split(os.pathsep)
-import torch, torch.distributed.checkpoint, torch.distributed.fsdp
+import torch, torch.distributed.checkpoint.state_dict, torch.distributed.fsdp
 from resume_cases import ALL, Bench
 
 torch.distributed.init_process_group("gloo")
@@ -50,10 +50,10 @@ def bench():
 
 @pytest.mark.parametrize("case", [marked(case) for case in ALL if case.topology == "single"])
 def test_one_process_resumes(bench, case):
-    if case.way == "dcp":
+    if case.way in ("dcp", "recipe", "recipe-name"):
         if not HAS_FSDP2:
             pytest.skip("this PyTorch saves no distributed checkpoint without a process group")
-        importlib.import_module("torch.distributed.checkpoint")
+        importlib.import_module("torch.distributed.checkpoint.state_dict")
     bench.check(case)
 
 
@@ -75,7 +75,7 @@ def test_several_ranks_resume(daemon):
 @needs_fsdp2
 @pytest.mark.long
 @pytest.mark.parametrize("topology", ["ddp", "fsdp2"])
-@pytest.mark.parametrize("way", ["state", "name", "assignment", "dcp"])
+@pytest.mark.parametrize("way", AXES.way)
 @pytest.mark.parametrize("kind", AXES.kind)
 def test_several_ranks_resume_in_all_combinations(daemon, kind, way, topology):
     check_with_ranks(daemon, [case for case in ALL if (case.kind, case.way, case.topology) == (kind, way, topology)])

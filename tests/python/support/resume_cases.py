@@ -37,7 +37,7 @@ class Case(NamedTuple):
     @property
     def is_complete(self):
         """Whether the checkpoint has the whole EMA. torch.distributed.checkpoint drops the metadata of a module's state."""
-        if self.way == "dcp":
+        if self.way in ("dcp", "recipe"):
             return self.profiles == 1 or self.kind not in ("AveragedModel", "ModelEmaV3", "EMA") or self.is_sharded
         if self.way == "assignment":
             return self.profiles == 1 and (self.dtype == "float32" or (self.kind == "ExponentialMovingAverage" and not self.is_sharded))
@@ -49,7 +49,7 @@ AXES = Case(
     ("float32", "bfloat16"),
     (1, 2),
     (1, 4),
-    ("state", "name", "assignment", "dcp"),
+    ("state", "name", "assignment", "dcp", "recipe", "recipe-name"),  # recipe: with get_state_dict() and set_state_dict()
     ("kept", "restarted", "killed", "absent"),
     ("single", "ddp", "fsdp2"),
 )
@@ -118,7 +118,14 @@ class Job:
         else:
             self.ema.update()
 
+    def _recipe(self):
+        """For a fresh optimizer get_state_dict() makes a step."""
+        weights, moments = torch.distributed.checkpoint.state_dict.get_state_dict(self.model, self.optimizer)
+        return {"model": weights, "optimizer": moments, **({"ema": self.ema.state_dict()} if self.case.way == "recipe" else {})}
+
     def save(self, directory):
+        if self.case.way.startswith("recipe"):
+            return torch.distributed.checkpoint.save(self._recipe(), checkpoint_id=directory / "dcp")
         saved = copy.deepcopy({"model": self.plain.state_dict(), "optimizer": self.optimizer.state_dict()})
         kind, way = self.case.kind, self.case.way
         if way == "state" and self.case.is_sharded:
@@ -134,6 +141,15 @@ class Job:
         return saved
 
     def load(self, saved, directory):
+        if self.case.way.startswith("recipe"):
+            state = self._recipe()
+            torch.distributed.checkpoint.load(state, checkpoint_id=directory / "dcp")
+            torch.distributed.checkpoint.state_dict.set_state_dict(
+                self.model, self.optimizer, model_state_dict=state["model"], optim_state_dict=state["optimizer"]
+            )
+            if "ema" in state:
+                self.ema.load_state_dict(state["ema"])
+            return
         self.plain.load_state_dict(saved["model"])
         self.optimizer.load_state_dict(saved["optimizer"])
         kind, way = self.case.kind, self.case.way
@@ -270,7 +286,7 @@ def _compare(case, found, expected, categories, texts):
         is_only_rounded = case.way == "assignment" and case.profiles == 1  # the script has saved a bfloat16 module, as with the original
         assert categories == [emad.ResumeWarning] * (not is_only_rounded), (case, texts)
         return
-    is_guess = case.way == "name" and case.every > 1  # the daemon has never seen the checkpoint's weights
+    is_guess = case.way.endswith("name") and case.every > 1  # the daemon has never seen the checkpoint's weights
     assert categories == [emad.ResumeWarning] * is_guess, (case, texts)
     assert profiles == expected[0], case
     if case.daemon == "absent":

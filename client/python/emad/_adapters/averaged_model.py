@@ -316,9 +316,6 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         count = None if "n_averaged" in self._non_persistent_buffers_set else self.n_averaged
         self._load(with_precision_of(precise, loaded), count, extras, is_loaded=True)
 
-    def _averages(self, module: torch.nn.Module) -> bool:
-        return self._model() is module
-
     def _adopt(self, temporary: torch.nn.Module | None) -> bool:
         """Makes a temporary copy the child that PyTorch saves or loads, so that `.module` need not be made. The caller undoes that."""
         if temporary is not None:

@@ -21,7 +21,7 @@ RUN_BY = {
     "client/docs/resume.md": {"tests/python/docs/test_pages.py": ["From your checkpoint", "With torch.distributed.checkpoint"]},
     "client/docs/gpu.md": {"tests/python/docs/test_pages.py": ["Asynchronous copies"]},
     "client/docs/profiles.md": {
-        "tests/python/docs/test_pages.py": ["Several EMAs of one model"],
+        "tests/python/docs/test_pages.py": ["Several EMAs of one model", "Rules, guards and weights"],
         "tests/python/docs/test_readme.py": ["Without ModelEMA", "Change profiles or the model"],
     },
     "client/docs/evaluation.md": {

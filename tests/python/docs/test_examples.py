@@ -1,6 +1,7 @@
 """The scripts of client/examples that need no framework. integrations/test_framework_examples.py runs the others."""
 
 import os
+import re
 import signal
 import subprocess
 
@@ -28,6 +29,19 @@ def test_the_evaluator_scores_the_quickstart(environment, tmp_path):
 def test_the_readme_quotes_the_quickstart():
     ((_, quoted), *_) = examples("README.md", "## Use")
     assert (EXAMPLES / "quickstart.py").read_text().endswith(quoted)
+
+
+def test_the_guide_quotes_the_script_that_evaluates_a_file():
+    ((_, quoted), *_) = examples("client/docs/evaluation.md", "## From the shell")
+    assert (EXAMPLES / "evaluate.py").read_text().endswith(quoted)
+
+
+def test_the_tour_names_functions_of_at_most_ten_files():
+    tour = (ROOT / "daemon/README.md").read_text().split("\n## A tour")[1].split("\n## ")[0]
+    stops = [re.findall(r"`([^`]+)`", stop) for stop in re.split(r"\n\d+\. ", tour)[1:]]
+    assert 0 < len(stops) <= 10
+    for path, function, *_ in stops:
+        assert function.removesuffix("()") + "(" in (ROOT / path).read_text(), (path, function)
 
 
 def test_a_killed_run_resumes_to_the_ema_of_an_uninterrupted_one(environment, tmp_path):

@@ -21,24 +21,19 @@ TRAINED = YOURS + FIRST + "ema.close()\n"
 OTHERS = """
 import emad
 c = emad.Client()
-with open("evaluate.py", "w") as file:
-    file.write("import sys; print(sys.argv, 'accuracy: 0.5 fid: 2')")
 torch.save({"ema": model.state_dict(), "updates": 5}, "last.pt")
 """
-# The page's `emactl watch` never ends, so it is typed last. This is what it has done by the next line.
-SCORED = """
-with c.view("run42/net") as view:
-    view.score(accuracy=0.5)
-"""
+EVALUATE = examples("client/docs/evaluation.md", "## From the shell")[0]
 RUN = [
     ("client/docs/quickstart.md", None, YOURS),
     ("client/docs/install.md", "## The per-user daemon", YOURS + FIRST),
     ("client/docs/resume.md", None, YOURS + FIRST),
     ("client/docs/gpu.md", None, YOURS + FIRST),
-    ("client/docs/profiles.md", "## Several EMAs of one model", YOURS + "import emad.torch"),
+    ("client/docs/profiles.md", "## Several EMAs of one model", FIRST.partition("ema = ")[0]),
+    ("client/docs/profiles.md", "## Rules, guards and weights", YOURS + "import emad.torch"),
     ("client/docs/evaluation.md", "## Evaluate in another process", TRAINED),
-    ("client/docs/evaluation.md", "## From the shell", TRAINED + OTHERS + SCORED),
-    ("client/docs/evaluation.md", "## Tune the EMA length after the run", YOURS + "import emad.torch" + OTHERS),
+    ("client/docs/evaluation.md", "## From the shell", TRAINED),
+    ("client/docs/evaluation.md", "## Tune the EMA length after the run", FIRST.partition("ema = ")[0]),
     ("client/docs/evaluation.md", "## Inspect and combine", TRAINED),
     ("client/docs/migrating.md", "## Import an existing EMA", YOURS + OTHERS),
     ("systemd/README.md", "## Restore an older average", TRAINED),
@@ -49,14 +44,15 @@ RUN = [
 @pytest.mark.parametrize(("page", "heading", "before"), RUN, ids=[f"{page} {heading or ''}".strip() for page, heading, _ in RUN])
 def test_the_examples_run_as_typed(home, emactl, tmp_path, page, heading, before):  # noqa: F811
     home["PATH"] = f"{emactl.parent}:{os.path.dirname(warm_python())}:{os.environ['PATH']}"
-    text = program(before, examples(page, heading))
-    if "-m emad.migrate" in text:
+    (tmp_path / "evaluate.py").write_text(EVALUATE[1])
+    text = program(before, [block for block in examples(page, heading) if block != EVALUATE])
+    if "-m emad.migrate" in text or "evaluate.py" in text:
         pytest.importorskip("safetensors", reason="emad[migrate] brings it along")
     if "get_state_dict" in text and torch.__version__ < "2.3":
         pytest.skip("this PyTorch has no get_state_dict")
     done = subprocess.run([warm_python(), "-c", text], env=home, cwd=tmp_path, check=False, capture_output=True, text=True)
     assert done.returncode == 0 and "Warning" not in done.stderr, done.stdout + done.stderr
-    assert missing_output(page, heading, done.stdout) == [], done.stdout
+    assert missing_output(page, heading, done.stdout + done.stderr) == [], done.stdout + done.stderr
 
 
 def test_a_hand_written_ema_and_its_replacement_resume_from_each_other(daemon, tmp_path, monkeypatch, capsys):

@@ -31,7 +31,7 @@ warnings.filterwarnings("ignore", "torch.distributed is (disabled|unavailable)")
 
 def sh(text):
     lines = text.splitlines()
-    endless = [line for line in lines if line.startswith(("emactl page", "emactl watch"))]
+    endless = [line for line in lines if line.startswith(("emactl page", "emactl watch")) and "--until-step" not in line]
     subprocess.run(["sh", "-ec", "\\n".join(line for line in lines if line not in endless)], check=True)
     for line in endless:
         with subprocess.Popen(["sh", "-c", "exec " + line], stdout=subprocess.PIPE, text=True) as process:
@@ -51,7 +51,7 @@ def missing_output(page, heading, printed):
     def shape(line):
         return re.sub(r"\d+\.\d+(e-?\d+)?", "F", " ".join(line.split()))
 
-    shown = [line for language, text in blocks_of(page, heading) if language == "output" for line in text.splitlines()]
+    shown = [line for language, text in blocks_of(page, heading) if language == "output" for line in text.splitlines() if line != "..."]
     return [line for line in shown if shape(line) not in map(shape, printed.splitlines())]
 
 

@@ -70,14 +70,16 @@ static enum emad_recognized result_of(struct text text)
 static int recognize(struct emad_trainer *trainer, const void *const *data, int timeout_ms,
                      struct emad_recognition *ret_recognition, uint64_t *ret_run, struct reason *reason)
 {
-	const int64_t until_ms = wait_deadline(client_timeout(trainer->client, timeout_ms));
+	int64_t until_ms = wait_deadline(client_timeout(trainer->client, timeout_ms));
 	struct request request;
 	struct client_answer answer;
 	uint64_t sum = 0;
 	int code = trainer_ready(trainer, until_ms, reason);
 
+	until_ms -= wait_now_ms();
 	if (code == 0 && data)
 		code = sum_make(&trainer->registration, data, &sum);
+	until_ms += wait_now_ms(); /* the sum took this time, not the daemon */
 	if (code)
 		return code;
 	request = registration_request(&trainer->registration, data ? OP_RECOGNIZE : OP_RECOGNIZE_ASIDE);

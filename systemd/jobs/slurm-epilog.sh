@@ -12,7 +12,11 @@ fi
 # As the user, who could have written another number into the file.
 # shellcheck disable=SC2016 # the inner shell expands it
 [ ! -e "$sockets/emad.pid" ] ||
-	"$@" sh -c 'read -r pid <"$1/emad.pid" && kill "$pid" && timeout 120 tail --pid="$pid" -s 0.1 -f /dev/null' sh "$sockets" ||
+	"$@" sh -c 'read -r pid <"$1/emad.pid" && kill "$pid" || exit
+		# It waits as long as the daemon writes, and two minutes more.
+		until timeout 120 tail --pid="$pid" -s 0.1 -f /dev/null; do
+			before=$written written=$(grep wchar "/proc/$pid/io") && [ "$written" != "$before" ] || exit
+		done' sh "$sockets" ||
 	echo "the emad of job $SLURM_JOB_ID has not ended in order" >&2
 rm -rf "$sockets"
 exit 0

@@ -275,6 +275,13 @@ int catalog_take_listing(struct service *service, const struct instant *now, con
 	return 0;
 }
 
+const char *catalog_holder(const struct service *service, const char *name)
+{
+	const struct catalog_entry *entry = catalog_find(service, name);
+
+	return entry && entry->holder.node[0] && entry->holder.age_ms <= CLAIM_SILENCE_MS ? entry->holder.node : NULL;
+}
+
 void catalog_note_holder(struct service *service, const char *name, const struct claim_holder *holder)
 {
 	struct catalog_entry *entry = holder->node[0] ? entry_get(service, name) : catalog_find(service, name);

@@ -82,6 +82,9 @@ int catalog_take_scan(struct service *service, const struct instant *now, char *
 int catalog_take_listing(struct service *service, const struct instant *now, const char *name,
 			 const struct inventory *listed);
 
+/* The node of another daemon that writes under the name, or NULL. */
+const char *catalog_holder(const struct service *service, const char *name);
+
 /* Notes which other daemon has a name, if any. Without memory it is not noted. */
 void catalog_note_holder(struct service *service, const char *name, const struct claim_holder *holder);
 

@@ -43,7 +43,7 @@ static json_t *checkpoint_writings(bool *whole, const struct service *service)
 
 	LIST_EACH (model, &service->models, link) {
 		const struct store_job *job = model->checkpoint.writing;
-		uint64_t bytes = 0;
+		uint64_t bytes = 0, moved;
 		json_t *row;
 
 		if (!job || job->save.as != SAVE_CHECKPOINT)
@@ -53,8 +53,8 @@ static json_t *checkpoint_writings(bool *whole, const struct service *service)
 		row = json_object();
 		report_put(whole, row, "model", json_string(model->name));
 		report_put(whole, row, "bytes", report_number(bytes));
-		report_put(whole, row, "written_bytes",
-		           report_number(atomic_load_explicit(&job->save.written_bytes, memory_order_relaxed)));
+		moved = job->moved_bytes; /* which counts the manifest, too */
+		report_put(whole, row, "written_bytes", report_number(moved < bytes ? moved : bytes));
 		report_append(whole, rows, row);
 	}
 	return rows;
@@ -113,6 +113,16 @@ static json_t *left_rows(bool *whole, const struct service *service)
 	return rows;
 }
 
+/* How far the disk jobs and the allocation are that are under way. */
+static uint64_t work_bytes(const struct service *service)
+{
+	uint64_t done = 0, total;
+
+	if (service->host.memory_progress && !service->host.memory_progress(service->host.context, &done, &total))
+		done = 0;
+	return done + store_moved_bytes(service);
+}
+
 char *report_status(const struct service *service, const struct instant *now)
 {
 	bool is_whole = true, *whole = &is_whole;
@@ -137,6 +147,7 @@ char *report_status(const struct service *service, const struct instant *now)
 	report_put(whole, root, "kernel", json_string(kernel_best()->name));
 	report_put(whole, root, "models", report_number(models));
 	report_put(whole, root, "memory_bytes", report_number(service_memory_bytes(service)));
+	report_put(whole, root, "work_bytes", report_number(work_bytes(service)));
 	report_put(whole, root, "memory_bytes_max", report_number(service->settings.memory_bytes_max));
 	report_put(whole, root, "users", owner_rows(whole, service));
 	report_put(whole, root, "waiting", report_number(service->shares.held[SHARE_WAITS]));

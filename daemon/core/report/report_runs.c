@@ -171,14 +171,6 @@ json_t *report_best(const char *name, double value, uint64_t step)
 	return json_pack("{s:s, s:o, s:o}", "name", name, "value", report_real(value), "step", report_number(step));
 }
 
-/* The node whose daemon is writing under the name, or NULL. */
-static const char *node_of(const struct service *service, const char *name)
-{
-	const struct catalog_entry *entry = catalog_find(service, name);
-
-	return entry && entry->holder.node[0] && entry->holder.age_ms <= CLAIM_SILENCE_MS ? entry->holder.node : NULL;
-}
-
 void report_disk_members(bool *whole, const struct service *service, const char *name, json_t *row)
 {
 	const bool keeps = checkpoint_possible(service);
@@ -193,7 +185,7 @@ void report_disk_members(bool *whole, const struct service *service, const char 
 			archived_s = runs.items[i].directory->archived_s;
 	}
 	report_put(whole, row, "disk_bytes", keeps ? report_number(runs.bytes) : json_null());
-	report_put(whole, row, "node", node_of(service, name) ? json_string(node_of(service, name)) : json_null());
+	report_put(whole, row, "node", catalog_holder(service, name) ? json_string(catalog_holder(service, name)) : json_null());
 	report_put(whole, row, "aside_bytes", keeps ? report_number(archived_bytes) : json_null());
 	report_put(whole, row, "aside_us", archived_s > 0 ? report_number(archived_s * 1000000) : json_null());
 	run_list_finish(&runs);
@@ -213,7 +205,7 @@ static json_t *stored_row(bool *whole, const struct service *service, const char
 	for (uint32_t p = 0; p < stored->profile_count; p++)
 		report_append(whole, profiles, json_string(stored->profiles[p]));
 	report_put(whole, row, "model", json_string(name));
-	report_put(whole, row, "state", json_string(directory || node_of(service, name) ? "disk" : "aside"));
+	report_put(whole, row, "state", json_string(directory || catalog_holder(service, name) ? "disk" : "aside"));
 	report_put(whole, row, "error", note && note->error != LOAD_OK ? json_string(note->why.text) : json_null());
 	report_put(whole, row, "tensors", report_number(stored->tensor_count));
 	report_put(whole, row, "parameters", report_number(stored->parameter_count));
@@ -278,7 +270,7 @@ static char *entry_rows(const struct service *service, const struct catalog_entr
 			whole = row_print(service, inventory->items[i]->model, file);
 	}
 	/* Another node's run is listed before its first checkpoint too. */
-	if (whole && ftell(file) == 0 && LIST_EMPTY(&entry->models) && node_of(service, entry->name))
+	if (whole && ftell(file) == 0 && LIST_EMPTY(&entry->models) && catalog_holder(service, entry->name))
 		whole = row_print(service, entry->name, file);
 	if (file && fclose(file) == 0 && whole)
 		return text;

@@ -40,6 +40,9 @@ static int directory_find(struct call *call, char name[MODEL_NAME_BYTES_MAX + 1]
 	if (service->stopping || load_note_find(service, name) ||
 	    (!run_name_is_read_only(name) && !catalog_directory(service, name)))
 		return STORED_PASS;
+	/* On NFS a file that another node deletes is gone for its readers, too, and those that have mapped it get SIGBUS. */
+	if (call->request->takes_file && catalog_holder(service, name))
+		return STORED_PASS;
 	if (store_is_moving(service, name) || !catalog_knows(service, call->now, name))
 		return CALL_WAIT;
 	*ret_directory = catalog_directory(service, name);

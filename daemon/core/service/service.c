@@ -339,11 +339,7 @@ uint32_t service_unsaved_count(const struct service *service)
 
 uint64_t service_disk_bytes(const struct service *service)
 {
-	uint64_t bytes = 0;
-
-	LIST_EACH (job, &service->jobs, link)
-		bytes += atomic_load_explicit(&job->moved_bytes, memory_order_relaxed);
-	return bytes;
+	return store_moved_bytes(service);
 }
 
 bool service_is_saving(const struct service *service)

@@ -200,6 +200,15 @@ void store_sweep(struct service *service)
 	}
 }
 
+uint64_t store_moved_bytes(const struct service *service)
+{
+	uint64_t bytes = 0;
+
+	LIST_EACH (job, &service->jobs, link)
+		bytes += atomic_load_explicit(&job->moved_bytes, memory_order_relaxed);
+	return bytes;
+}
+
 bool store_is_busy(const struct service *service)
 {
 	LIST_EACH (job, &service->jobs, link)

@@ -86,7 +86,6 @@ struct job_save {
 	size_t manifest_bytes;
 	uint32_t file_count;
 	struct store_file files[PROFILE_COUNT_MAX];
-	_Atomic uint64_t written_bytes; /* so far; any thread may read it */
 };
 
 /*
@@ -300,6 +299,9 @@ void store_complete(struct service *service, const struct instant *now, struct s
 
 /* Frees complete jobs whose requests have been answered. */
 void store_sweep(struct service *service);
+
+/* How many bytes the jobs have read and written so far. */
+uint64_t store_moved_bytes(const struct service *service);
 
 /* Whether the host has any job. */
 bool store_is_busy(const struct service *service);

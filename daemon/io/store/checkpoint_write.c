@@ -40,7 +40,7 @@ size_t files_manifest_end(struct job_save *save)
 static int manifest_write(const struct files_place *place, int directory, struct store_job *job, struct reason *reason)
 {
 	const struct files_content manifest = {FILES_MANIFEST, (const uint8_t *)job->save.manifest,
-					       files_manifest_end(&job->save), NULL, NULL};
+					       files_manifest_end(&job->save), NULL};
 
 	return files_file_write(place, directory, FILES_MANIFEST, &manifest, reason);
 }
@@ -53,8 +53,7 @@ static int contents_write(const struct files_place *place, int directory, struct
 	for (uint32_t i = 0; i < job->save.file_count && !code; i++) {
 		struct store_file *item = &job->save.files[i];
 		char name[GENERATION_FILE_NAME_BYTES];
-		const struct files_content content = {name, item->bytes, item->byte_count, &item->checksum,
-						      &job->save.written_bytes};
+		const struct files_content content = {name, item->bytes, item->byte_count, &item->checksum};
 
 		generation_file_name(item->profile, name);
 		code = files_file_write(place, directory, name, &content, reason);

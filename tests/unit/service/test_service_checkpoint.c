@@ -478,7 +478,7 @@ START_TEST(the_line_for_people_tells_of_the_last_checkpoint)
 		number += host.files[0]->save.files[i].byte_count;
 	snprintf(line, sizeof line, "\"writing\":[{\"model\":\"run42/net\",\"bytes\":%" PRIu64 ",\"written_bytes\":7}]",
 	         number);
-	atomic_store(&host.files[0]->save.written_bytes, 7);
+	atomic_store(&host.files[0]->moved_bytes, 7);
 	status_has(line);
 	fake_host_write(&host);
 	for (size_t i = 0; i < 6; i++) {

@@ -113,7 +113,7 @@ def _recognize(session: Session, weights: Tensors) -> Recognition:
         with contextlib.suppress(Error):
             trainer.recognize(weights, 0)
     topology.gather(None)
-    seconds = OTHERS_SECONDS if topology.world > 1 else session.client.timeout
+    seconds = OTHERS_SECONDS if topology.world > 1 else None
     return topology.together(lambda: trainer.recognize(weights, seconds), "ask the daemon about its weights")
 
 

@@ -168,7 +168,7 @@ class EngineTrainer(Trainer):
         """Passes on the daemon's warnings. Returns whether it has lost the registration since the last call."""
         return self._tell_restart()
 
-    def recognize(self, tensors: Mapping[str, Any], seconds: float) -> Recognition:
+    def recognize(self, tensors: Mapping[str, Any], seconds: float | None) -> Recognition:
         """Compares weights with the run's snapshots. The daemon answers when all ranks have asked."""
         found = CRecognition()
         with self._lock:

@@ -34,7 +34,7 @@ from .meeting import telling
 if TYPE_CHECKING:
     from .._client import Client
 
-_NOTE_SECONDS_MIN = 60.0  # the first one registers meanwhile, as long as Client.trainer may take
+_NOTE_SECONDS_MIN = 60.0  # for the first one to come, and from then on for the daemon to make progress
 _OTHER_SECONDS = 5.0  # how much longer a rank waits for its EMA when rank 0 has made as many others
 _LOOK_SECONDS = 0.5
 _NOTE_LOOK_SECONDS = 0.05  # between two looks at a note whose writer is not there
@@ -211,7 +211,7 @@ class Copies:
 
 
 def _await_note(client: Client, store: Any, key: str, seconds: float) -> tuple[Note, Writer]:
-    deadline = time.monotonic() + seconds
+    deadline, work = time.monotonic() + seconds, _work_of(client)
     while True:
         try:
             store.wait([key], datetime.timedelta(seconds=max(_NOTE_LOOK_SECONDS, deadline - time.monotonic())))
@@ -221,6 +221,11 @@ def _await_note(client: Client, store: Any, key: str, seconds: float) -> tuple[N
                     "the first process of DistributedDataParallel, which averages for all, has ended before it made this average: its log "
                     "says why"
                 ) from error
+            # The first process may be waiting for the daemon to allocate or load a large model.
+            before, work = work, _work_of(client)
+            if work is not None and work != before:
+                deadline = time.monotonic() + seconds
+                continue
             raise TimeoutError(
                 f"the first process of DistributedDataParallel has made no such average in {seconds:g} s; it averages for all"
             ) from error
@@ -228,6 +233,15 @@ def _await_note(client: Client, store: Any, key: str, seconds: float) -> tuple[N
         if not note.is_registered or writer.is_there(client, note.model) or time.monotonic() >= deadline:
             return note, writer
         time.sleep(_NOTE_LOOK_SECONDS)
+
+
+def _work_of(client: Client) -> tuple[int, int] | None:
+    """Numbers that change while the daemon allocates, reads or writes. None: it does not answer."""
+    try:
+        status = client.status()
+    except Error:
+        return None
+    return status.get("work_bytes", 0), status["memory_bytes"]
 
 
 def _note_at(store: Any, key: str) -> tuple[Note, Writer]:

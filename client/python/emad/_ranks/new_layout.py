@@ -24,6 +24,7 @@ import torch
 from .. import _abi, _library
 from .._arguments import Enclosure, enclosure_of
 from .._client import Client
+from .._connection import link_of
 from .._errors import (
     AwayError,
     Error,
@@ -97,7 +98,7 @@ def _look_for(plan: Plan, client: Client, model: str, resume: str, latest: int |
         clients = {plan.number: client} if plan.rank == 0 or plan.node_count == 1 else {}
         try:
             if plan.is_first:  # former daemons have numbers below 0
-                clients.update((-1 - i, stack.enter_context(_former(url, client.timeout))) for i, url in enumerate(former_urls))
+                clients.update((-1 - i, stack.enter_context(_former(url, link_of(client).timeout))) for i, url in enumerate(former_urls))
             own = {number: Node(_average_of(one, model), held if number >= 0 else {}) for number, one in clients.items()}
         except Exception as error:  # noqa: BLE001  # the others wait, and must hear of it
             failure = error
@@ -110,7 +111,7 @@ def _look_for(plan: Plan, client: Client, model: str, resume: str, latest: int |
         _take_over(plan, clients, own, failure, model, resume, latest)
 
 
-def _former(url: str, timeout: float) -> Client:
+def _former(url: str, timeout: float | None) -> Client:
     """A daemon without a process of this training: one that the library had started has ended with the last of the former ones."""
     try:
         return Client(url, timeout)

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Protocol
 
-from .._errors import Error, NoVersionError
+from .._errors import Error, NoVersionError, TimeoutError
 from .meeting import telling
 from .node_boxes import STEPS
 from .standing import Standing, tell_differences
@@ -35,7 +35,10 @@ def begin(plan: Plan, trainer: Registration, timeout: float) -> None:
     have to go back. RefusedError: the start was refused.
     """
     with telling("the average", lambda: trainer.waits_for() or "the daemon of this host"):
-        trainer.flush(max(timeout, _START_SECONDS))
+        try:
+            trainer.flush(max(timeout, _START_SECONDS))
+        except TimeoutError:
+            trainer.flush()  # goes on as long as the daemon makes progress
     plan.begin_step(trainer.last_step)  # a node that went back may still stand at a later step, and take the first weights for others
     trainer.join_ballot(plan.ballot)
 

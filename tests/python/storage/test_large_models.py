@@ -13,6 +13,7 @@ from pathlib import Path
 import numpy
 import pytest
 from conftest import WAIT_SECONDS, DaemonProcess, strace_works
+from ports import free_port
 from safetensors.numpy import load_file
 
 import emad
@@ -233,3 +234,23 @@ def test_what_is_only_on_disk_is_read_without_being_loaded(tmp_path, run):
             process.logged("quarantined")
     finally:
         process.kill()
+
+
+def test_a_reader_that_cannot_take_a_file_costs_one_slot_while_it_reads(tmp_path):
+    """Such are readers on other hosts, and those of earlier releases."""
+    port = free_port()
+    with training(tmp_path, f"[network]\nlisten=tcp://127.0.0.1:{port}\nanonymous=read\n") as process:
+        with process.client.view("net") as view:
+            values = view["w"].copy()
+            view.score(accuracy=1, lower=False)
+        training_bytes = shared_bytes(process)
+        with emad.Client(f"tcp://127.0.0.1:{port}") as far, far.view("net", best="accuracy") as view:
+            assert numpy.array_equal(view["w"], values)
+            assert shared_bytes(process) - training_bytes < 5 * ELEMENTS
+        while shared_bytes(process) > training_bytes:
+            time.sleep(0.01)
+
+        with process.client.trainer("net@1", {"w": values + 2}, profiles={"ema": PROFILES["ema"]}, resume="must") as trainer:
+            trainer.push(2, {"w": values + 2}, wait=True)
+            with process.client.view("net@1") as view:
+                assert numpy.array_equal(view["w"], values + 1)

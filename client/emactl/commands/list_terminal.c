@@ -34,7 +34,8 @@ static const struct field COLUMNS[] = {
 
 static bool is_active(const json_t *model)
 {
-	return json_integer_value(json_object_get(model, "ranks_attached")) > 0;
+	return json_integer_value(json_object_get(model, "ranks_attached")) > 0 ||
+	       json_is_string(json_object_get(model, "node"));
 }
 
 /* Active runs come first, and newer ones before older ones. */

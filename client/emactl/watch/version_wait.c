@@ -192,7 +192,8 @@ static bool is_trained(const struct version_wait *versions, const json_t *row)
 	char *json = NULL;
 	size_t i;
 
-	if (json_integer_value(json_object_get(row, "ranks_attached")) > 0)
+	if (json_integer_value(json_object_get(row, "ranks_attached")) > 0 ||
+	    json_is_string(json_object_get(row, "node")))
 		return true;
 	/* Only show knows who is expected back. It would load a model from disk, which has no trainer anyway. */
 	if (state && strcmp(state, "memory") == 0 &&

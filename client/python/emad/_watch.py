@@ -219,7 +219,7 @@ def _look(daemons: Sequence[Connection], model: str, due: CDue, end: _End) -> No
 def _is_trained(daemon: Connection, row: Any) -> bool:
     """Whether a trainer has the model, or is expected back after a restart of the daemon."""
     if row["ranks_attached"] or row.get("state") != "memory":  # show would load a model from disk
-        return bool(row["ranks_attached"])
+        return bool(row["ranks_attached"] or row.get("node"))
     try:
         return any(rank["attached"] for rank in daemon.show(row["model"])["ranks"])
     except (AwayError, ShutdownError, NoModelError, EmadTimeoutError):

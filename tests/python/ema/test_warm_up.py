@@ -27,6 +27,7 @@ def reach(client, name, steps, *arguments, end=emad.torch.ModelEMA.close, **opti
     return lag, [str(warning.message) for warning in caught if warning.category is emad.UsageWarning]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("decay", "lag_min"), [(0.98, 35), (0.9999, 30)])
 def test_the_tau_that_the_warning_names_makes_the_ema_average(client, name, decay, lag_min):
     lag, (text,) = reach(client, name, 500, decay)

@@ -37,7 +37,8 @@ CLASSES = {
     "EMAModel": (with_parameters(emad.torch.EMAModel), lambda ema, model, step: ema.step(model.parameters())),
     "ExponentialMovingAverage": (with_parameters(emad.torch.ExponentialMovingAverage, 0.9), lambda ema, model, step: ema.update()),
 }
-CASES = [pytest.param(kind, model, marks=() if model == "batch-norm" else pytest.mark.long) for kind in CLASSES for model in zoo.ZOO]
+QUICK = ("ModelEMA", "batch-norm")
+CASES = [pytest.param(kind, model, marks=() if (kind, model) == QUICK else pytest.mark.long) for kind in CLASSES for model in zoo.ZOO]
 
 
 def pasted(advice):

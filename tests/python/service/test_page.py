@@ -13,7 +13,8 @@ import numpy
 import pytest
 
 import emad
-from conftest import WAIT_SECONDS, Web
+from conftest import WAIT_SECONDS, DaemonProcess, Web
+from ports import free_port
 
 BROWSER = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
 PROFILES = {"ema": "constant:decay=0.5", "slow": "constant:decay=0.9"}
@@ -224,21 +225,29 @@ def test_colours_can_be_told_from_their_ground(web):
             assert contrast(theme[f"s{line}"], theme["card"]) >= 3
 
 
+@pytest.fixture
+def restartable(tmp_path_factory):
+    process = DaemonProcess(tmp_path_factory.mktemp("page"), f"[http]\nhttp-listen=127.0.0.1:{free_port()}\n")
+    process.start()
+    yield process
+    process.kill()
+
+
 @pytest.mark.long
-def test_the_page_opens_on_the_newest_active_run_and_loads_no_other(served, web, run, tmp_path):
+def test_the_page_opens_on_the_newest_active_run_and_loads_no_other(restartable, run, tmp_path):
     tensors = {"weight": numpy.ones(10, "float32")}
-    with emad.Client(served.url) as client, client.trainer("a-ended", tensors) as trainer:
+    with emad.Client(restartable.url) as client, client.trainer("a-ended", tensors) as trainer:
         trainer.push(1, tensors, wait=True)
         with client.view("a-ended") as view:
             view.score(accuracy=0.625)
-    served.kill()
-    served.start()
-    with emad.Client(served.url) as client, client.trainer("b-older", tensors) as older, client.trainer("c-newer", tensors) as newer:
+    restartable.kill()
+    restartable.start()
+    with emad.Client(restartable.url) as client, client.trainer("b-older", tensors) as older, client.trainer("c-newer", tensors) as newer:
         for trainer in (older, newer):
             trainer.push(1, tensors, wait=True)
-        page, console = browse(web, tmp_path)
+        page, console = browse(Web(restartable), tmp_path)
         states = {row["model"]: row["state"] for row in client.list()["models"]}
-        assert re.search(rf"^models +{len(states)}$", run("status", url=served.url).stdout, re.MULTILINE)
+        assert re.search(rf"^models +{len(states)}$", run("status", url=restartable.url).stdout, re.MULTILINE)
     assert not console and states["a-ended"] == "disk"
     assert re.search(r'id="h-one"[^>]*>c-newer<', page) and re.search(rf'id="t-models"[^>]*>{len(states)}, 2 active<', page)
     table = page.split('id="models"', 1)[1]

@@ -1,7 +1,7 @@
 /*
  * What all planners share. See plan.h and plan_inner.h.
  */
-#include "daemon/core/store/plan_inner.h"
+#include "daemon/core/store/plan.h"
 
 #include <errno.h>
 #include <inttypes.h>
@@ -9,6 +9,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "daemon/core/store/plan_inner.h"
 #include "proto/util/array.h"
 
 bool plan_is_complete(const struct store_plan *plan)

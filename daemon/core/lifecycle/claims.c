@@ -209,9 +209,9 @@ static void submit(struct service *service, const struct instant *now, struct na
 		return;
 	job->claim.action = action;
 	job->claim.dead_beat = action == CLAIM_TAKE && holder_is_dead(claim, now) ? claim->holder.beat : 0;
-	/* A renewal must not wait behind a checkpoint of its name. */
+	/* A renewal must not wait behind a checkpoint of its name, nor behind a scan. */
 	if (action == CLAIM_RENEW)
-		job->base[0] = '\0';
+		strcpy(job->base, "%renewals");
 	job->done = done;
 	job->context = claim;
 	claim->has_job = true;

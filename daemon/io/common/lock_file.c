@@ -81,7 +81,8 @@ int lock_file_take(const struct lock_file *file, int *ret_fd, struct reason *rea
 	}
 	if (code)
 		return code;
-	if (ftruncate(fd, 0) != 0 || dprintf(fd, "%ld\n", (long)getpid()) < 0) {
+	/* SMB lets nobody write to a file with a shared lock. The pid is only for messages. */
+	if ((ftruncate(fd, 0) != 0 || dprintf(fd, "%ld\n", (long)getpid()) < 0) && !file->is_shared) {
 		code = reason_set(reason, -errno, "'%s' cannot be written: %s", file->path, strerror(errno));
 		close(fd);
 		return code;

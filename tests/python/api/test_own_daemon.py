@@ -346,6 +346,32 @@ def test_emactl_stop_ends_no_daemon_whose_averages_do_not_fit_on_the_disk(home: 
     trainer.kill()
 
 
+@pytest.mark.long
+def test_a_run_that_is_not_on_disk_is_reported_and_its_daemon_stays(home: dict[str, str], emactl: Path) -> None:
+    script = """
+import sys, torch, emad.torch
+model = torch.nn.Linear(200, 200)
+with emad.torch.ModelEMA(model, name="own/net") as ema:
+    ema.update(model)
+    try:
+        emad.Client().checkpoint()
+    except OSError:
+        print(emad.Client().ping().pid)
+"""
+    command = [*on_small_disk(home["HOME"] + STATE), sys.executable, "-c", script]
+    done = subprocess.run(command, env=home, capture_output=True, text=True, check=True)
+    pid = int(done.stdout)
+    try:
+        at_close, at_exit = (line for line in done.stderr.splitlines() if "not on disk" in line)
+        assert "No space left" in at_close and "No space left" in at_exit
+        time.sleep(1)  # an unused daemon exits within a quarter of a second
+        asked = subprocess.run([emactl, "--json", "ping"], env=home, capture_output=True, check=True)
+        assert json.loads(asked.stdout)["pid"] == pid
+    finally:
+        os.kill(pid, signal.SIGTERM)
+        wait_gone(pid)
+
+
 def test_a_full_tmp_is_named_where_no_daemon_can_start(home: dict[str, str], emactl: Path) -> None:
     if emactl.is_relative_to("/tmp"):
         pytest.skip("the programs lie in /tmp, which this test hides")

@@ -123,7 +123,7 @@ def test_nobody_writes_or_deletes_a_run_that_another_node_trains(node, state):
     with one.trainer() as trainer:
         trainer.push(1, weights(1), wait=True)
         one.client.checkpoint(NAME)
-        two = node("[checkpoint]\nended-max=1\n")
+        two = node("[checkpoint]\nended-age=1ms\n")
         for change in (two.trainer, lambda: two.client.remove(NAME)):
             with pytest.raises(emad.BusyError, match=os.uname().nodename):
                 change()
@@ -177,6 +177,19 @@ def test_a_node_that_was_taken_for_dead_writes_no_more_and_warns_its_training(no
     assert sorted((state / "checkpoints").rglob("*")) == files
     one.train([3])
     assert one.read() == (3, average_after([1, 2, 3]))
+
+
+@pytest.mark.long
+def test_a_limit_takes_the_runs_of_a_node_that_died_long_ago(node, state):
+    one = node()
+    one.train([1], "older")
+    with one.trainer() as trainer:
+        trainer.push(1, weights(1), wait=True)
+        one.client.checkpoint(NAME)
+        one.daemon.kill()
+    backdate(state, 7200)
+    two = node("[checkpoint]\nended-age=1ms\n")
+    until(lambda: not two.rows())
 
 
 def test_foreign_files_in_a_claim_do_not_keep_the_name(node, state):

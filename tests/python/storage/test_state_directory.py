@@ -172,6 +172,7 @@ def test_the_exit_status_says_whether_the_final_checkpoint_was_written(process, 
         assert served(client)[0] == (5 if is_mended else 3)
 
 
+@pytest.mark.filterwarnings("ignore:.*checkpoints fail")
 def test_training_goes_on_while_the_disk_is_away_and_the_checkpoint_is_made_up_for(process, trouble, emactl):
     process.start(trouble.path)
     with emad.Client(process.url) as client:
@@ -203,6 +204,72 @@ def test_training_goes_on_while_the_disk_is_away_and_the_checkpoint_is_made_up_f
     with emad.Client(process.url) as client:
         assert served(client) == expected
         assert client.status()["counters"]["checkpoints_bad"] == 0
+
+
+def test_the_training_is_warned_once_when_checkpoints_keep_failing_and_told_when_they_work_again(process, trouble, recwarn):
+    process.start(trouble.path)
+    with emad.Client(process.url) as client, client.trainer(NAME, weights(0)) as trainer:
+        trainer.push(1, weights(1), wait=True)
+        client.checkpoint(NAME)
+        trouble.begin()
+        for step in range(2, 6):
+            trainer.push(step, weights(step), wait=True)
+            with pytest.raises(OSError, match=trouble.says):
+                client.checkpoint(NAME)
+        (warning,) = recwarn.list
+        assert "last step on disk is 1" in str(warning.message) and trouble.says in str(warning.message)
+        trouble.end()
+        client.checkpoint(NAME)
+        for step in (6, 7):
+            trainer.push(step, weights(step), wait=True)
+        assert len(recwarn) == 2 and "work again" in str(recwarn[1].message)
+
+
+def test_a_directory_in_which_nothing_can_be_written_is_refused(tmp_path, request):
+    request.param = ReadOnly
+    trouble = made_of(request, tmp_path)
+    trouble.begin()
+    for state in (trouble.path, trouble.path / "state"):
+        with pytest.raises(RuntimeError, match="Read-only file system.*--state-dir"):
+            DaemonProcess(tmp_path).start(state)
+
+
+def test_no_second_state_directory_is_made_below_a_mount_point(tmp_path, request):
+    request.param = Unmounted
+    absence = made_of(request, tmp_path)
+    process, state = DaemonProcess(tmp_path), absence.path / "state"
+    try:
+        process.start(state)
+        absence.begin()
+        for _ in ("the mount goes", "the daemon starts without it"):
+            with emad.Client(process.url) as client:
+                push(client, 1, 1, "constant:decay=0.5,snapshot=1")
+                with pytest.raises(OSError, match="not mounted"):
+                    client.checkpoint(NAME)
+            assert process.stop() == os.EX_IOERR and not os.listdir(absence.path)
+            process.start(state)
+    finally:
+        process.kill()
+
+
+def test_checkpoints_that_a_late_mount_hides_are_written_again(tmp_path, request):
+    request.param = Unmounted
+    absence = made_of(request, tmp_path)
+    absence.begin()
+    process, state = DaemonProcess(tmp_path), absence.path / "state"
+    try:
+        process.start(state)
+        with emad.Client(process.url) as client:
+            push(client, 1, 3)
+            client.checkpoint(NAME)
+            absence.end()
+            assert client.checkpoint(NAME) == 3
+        process.kill()
+        process.start(state)
+        with emad.Client(process.url) as client:
+            assert served(client)[0] == 3
+    finally:
+        process.kill()
 
 
 def test_the_checkpoint_before_outlives_a_kill_while_the_next_is_written(process, trouble):

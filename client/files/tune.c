@@ -373,7 +373,7 @@ void emad_tune_info(struct emad_tune *tune, struct emad_tune_info *ret_info)
 		warnings_write(tune, best);
 	*ret_info = (struct emad_tune_info){
 		.step = tune->snapshots->step,
-		.snapshot_count = tune->step_count,
+		.snapshot_count = tune->snapshots->part_count,
 		.directory = tune->directory,
 		.trial_count_max = tune->search.budget,
 		.trial_count = tune->search.count,

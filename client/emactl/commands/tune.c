@@ -229,8 +229,8 @@ static int trials_run(struct tune *tune)
 	int status = 0;
 
 	emad_tune_info(tune->search, &info);
-	output_note(tune->emactl, "Searching with %zu snapshots up to step %" PRIu64 ", in at most %" PRIu32 " trials.",
-		    info.snapshot_count, info.step, info.trial_count_max);
+	output_note(tune->emactl, "Searching with the snapshots up to step %" PRIu64 ", in at most %" PRIu32 " trials.",
+		    info.step, info.trial_count_max);
 	if (info.resumed_count > 0)
 		output_note(tune->emactl, "Resuming an interrupted search after %" PRIu32 " trials; --restart discards them.", info.resumed_count);
 	while (file && !status && !tune->interrupted_by) {

@@ -282,7 +282,7 @@ def test_a_search_right_after_the_run_waits_for_the_last_snapshot(run, tmp_path)
                 assert client.tune(MODEL, peak, lower=False, files=True, trials=3, directory=tmp_path).step == 2 * EVERY
             trainer.push(3 * EVERY, weights, wait=True)
             done = run("tune", MODEL, "--json", "--score", "quality", "-x", PEAK, "-n", 3, "-C", tmp_path, url=slow.url)
-            assert (json.loads(done.stdout)["step"], json.loads(done.stdout)["snapshots"]) == (3 * EVERY, 3)
+            assert (json.loads(done.stdout)["step"], json.loads(done.stdout)["snapshots"]) == (3 * EVERY, 6)
     finally:
         slow.kill()
 

@@ -391,6 +391,12 @@ static void kept_remove(json_t *scores, size_t index, uint64_t step)
 	(void)json_object_del(json_object_get(scores, "writers"), key_of(step).text);
 }
 
+void scores_forget_kept(struct json_t *scores, uint64_t step)
+{
+	if (scores_keep(scores, step))
+		kept_remove(scores, kept_index(scores, step), step);
+}
+
 /*
  * For a score that was once the best of its name: the share of all steps since then during which it was. That estimates how likely
  * the checkpoint from which somebody resumes lies in that time. 0 for any other score.

@@ -98,6 +98,9 @@ int scores_name_writers(struct json_t *scores, uint64_t writer);
 /* Forgets one version that retention_decide lets go. To be called until it returns false. */
 bool scores_drop(struct json_t *scores, struct kept_version *ret_version);
 
+/* Forgets that the version of a step is on disk. Its scores stay. */
+void scores_forget_kept(struct json_t *scores, uint64_t step);
+
 /* Forgets the scores of a step, and its version. False: that was not kept. */
 bool scores_drop_step(struct json_t *scores, uint64_t step, struct kept_version *ret_version);
 

@@ -14,6 +14,7 @@
 #include "daemon/core/requests/call.h"
 #include "daemon/core/requests/stored.h"
 #include "daemon/core/store/catalog_scan.h"
+#include "daemon/core/store/scored.h"
 
 /* A peer that shows a token is known by the token's name from now on, as long as the connection stands. */
 static int token_take(struct call *call)
@@ -99,6 +100,13 @@ int show_handle(struct call *call)
 	code = call_model(call, &model);
 	if (code)
 		return code;
+	/* best= must not name another run's version. A trainer that polls its scores does not wait for the disk. */
+	if (!scores_are_empty(model->facts.scores)) {
+		if (catalog_knows(call->service, call->now, model->name))
+			scored_forget_missing(call->service, model);
+		else if (call->request->scores_only && !model_has_trainer(model) && !call->expired)
+			return CALL_WAIT;
+	}
 	if (call->request->scores_only)
 		return json_reply(call, report_scores_only(model->name, model->facts.scores));
 	return json_reply(call, report_show(call->service, model, true));

@@ -156,6 +156,8 @@ int score_handle(struct call *call)
 
 	if (!code && !call->expired && !catalog_knows(call->service, call->now, model->name))
 		code = CALL_WAIT;
+	if (!code && !call->expired)
+		scored_forget_missing(call->service, model);
 	if (!code)
 		code = version_check(call, model);
 	if (!code && has_score)

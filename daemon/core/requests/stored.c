@@ -13,7 +13,7 @@
 #include "daemon/core/store/catalog_scan.h"
 #include "daemon/core/store/job.h"
 
-/* Whether a crash has left a version of the run where another run's belongs. Loading the run moves it back. */
+/* Whether a crash has left a version of the run where another run's belongs, or it is gone. Loading the run sees to both. */
 static bool has_displaced(const struct service *service, const char *name, const struct run_summary *run)
 {
 	const struct inventory *inventory = catalog_inventory(service, name);
@@ -21,7 +21,7 @@ static bool has_displaced(const struct service *service, const char *name, const
 	for (size_t k = 0; k < run->kept_count; k++) {
 		const size_t index = inventory_version(inventory, name, &run->run, &run->kept[k]);
 
-		if (index != SIZE_MAX && !inventory->items[index]->is_in_place)
+		if (index == SIZE_MAX || !inventory->items[index]->is_in_place)
 			return true;
 	}
 	return false;

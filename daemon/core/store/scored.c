@@ -156,6 +156,34 @@ void scored_forget(struct service *service, struct model *model, uint64_t step)
 	              "earlier ones", model->name, step);
 }
 
+/* Whether a directory of a version's name cannot be read at the moment. It may be the run's. */
+static bool has_unreadable(const struct inventory *inventory, const char *model, uint64_t step)
+{
+	char name[MODEL_NAME_BYTES_MAX + 1];
+
+	(void)version_name_write(model, step, name);
+	for (size_t i = inventory_seek(inventory, name, 0), end = inventory_end(inventory, name); i < end; i++)
+		if (inventory->items[i]->state == STORED_LISTED || inventory->items[i]->state == STORED_UNREADABLE)
+			return true;
+	return false;
+}
+
+void scored_forget_missing(const struct service *service, struct model *model)
+{
+	const struct inventory *inventory = catalog_inventory(service, model->name);
+	struct kept_version kept;
+
+	/* Without the run's own directory, the disk may only be unmounted. */
+	if (!inventory_in_place(inventory, model->name))
+		return;
+	for (size_t k = 0; scores_read_kept(model->facts.scores, k, &kept);) {
+		if (kept_find(service, model, kept.step) || has_unreadable(inventory, model->name, kept.step))
+			k++;
+		else
+			scores_forget_kept(model->facts.scores, kept.step);
+	}
+}
+
 bool scored_is_displaced(const struct service *service, const struct model *model)
 {
 	const struct inventory *inventory = catalog_inventory(service, model->name);

@@ -41,6 +41,12 @@ bool scored_is_repeated(const struct service *service, const struct model *model
 /* Drops the version that is kept for a step, and its scores. */
 void scored_forget(struct service *service, struct model *model, uint64_t step);
 
+/*
+ * Forgets the kept versions that are gone, as those of a marked checkpoint that has outlived its run. Another run's
+ * version may have their name by now. The catalog must be up to date.
+ */
+void scored_forget_missing(const struct service *service, struct model *model);
+
 /* Whether another run's version has the place of one of the model's best. Its next checkpoint exchanges them. */
 bool scored_is_displaced(const struct service *service, const struct model *model);
 

@@ -119,6 +119,17 @@ def test_a_trainer_that_dies_before_it_has_seeded_abandons_nothing(client):
     assert (value(client), value(client, best="accuracy")) == (105, 105)
 
 
+def test_a_marked_checkpoint_that_has_outlived_its_best_version_does_not_serve_another_runs(client):
+    train(client, 100, range(1, 4), scores=[3])
+    client.checkpoint("m")
+    client.keep_checkpoint("m", 3)
+    client.remove("m")
+    train(client, 200, range(1, 4), scores=[3])
+    client.rollback("m", aside=True)
+    with pytest.raises(emad.NoVersionError, match="not on disk"):
+        value(client, best="accuracy")
+
+
 def test_a_profile_that_the_script_no_longer_names_is_archived(client):
     train(client, 100, range(1, 4), profiles={**PROFILES, "slow": "constant:decay=0.5"})
     slow, run = value(client, profile="slow"), client.history("m")["run"]

@@ -4,8 +4,8 @@ an upgrade may be taken back.
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
-import functools
 import json
 import os
 import shutil
@@ -135,22 +135,32 @@ def test_trainers_readers_and_emactl_of_one_release_work_with_the_daemon_of_the_
     trainer.end()
 
 
-def test_the_released_daemon_refuses_a_chosen_run_and_changes_nothing(trees, daemon_of, run, tmp_path):
-    daemon_of.start_of(trees["released"])
+@pytest.mark.parametrize("keeps_memory", [False, True])
+@pytest.mark.parametrize("order", [["released", "here"], ["here", "released"]])
+def test_a_version_that_one_release_has_served_is_scored_at_the_other(trees, daemon_of, tmp_path, order, keeps_memory):
+    """Its run has abandoned steps before. The released daemon knows no branches, so it can only refuse the score."""
+    if keeps_memory:
+        daemon_of.configuration.write_text(f"[daemon]\nsegments-dir={tmp_path}/segments\n")
+    daemon_of.start_of(trees[order[0]])
+    options = {"profiles": {"raw": "constant:decay=0,snapshot=2"}, "rewind": "back"}
     with emad.Client(daemon_of.url) as client:
-        for step in (5, 3):
-            with client.trainer("net", {"w": np.zeros(4, "f4")}, resume="anew") as trainer:
-                trainer.push(step, {"w": np.ones(4, "f4")}, wait=True)
-            client.checkpoint("net")
-        files, run_id = sorted((tmp_path / "state").rglob("*")), "0123456789abcdef"
-        for request in (client.remove, client.rollback, client.view, functools.partial(client.export, profile=None, path=tmp_path / "a")):
-            with pytest.raises(emad.VersionError):
-                request("net", run=run_id)
-        for command in (["remove"], ["rollback"], ["export", "-o", tmp_path / "a"]):
-            assert run(*command, "net", "--run", run_id, url=daemon_of.url).returncode == os.EX_PROTOCOL
-        assert sorted((tmp_path / "state").rglob("*")) == files
-        assert run("history", "net", url=daemon_of.url).returncode == 0
-        assert client.rollback("net", aside=True).step == 5
+        for base, first, last in ((0, 0, 2), (0, 2, 5), (10, 2, 4)):
+            with client.trainer("net", {"w": np.zeros(4, "f4")}, start_step=first, **options) as trainer:
+                for step in range(first + 1, last + 1):
+                    trainer.push(step, {"w": np.full(4, base + step, "f4")}, wait=True)
+                    client.checkpoint("net")
+                client.keep_checkpoint("net", last)
+        with client.view("net") as view:
+            assert daemon_of.stop() == 0
+            daemon_of.start_of(trees[order[1]])
+            with pytest.warns(emad.MetricWarning) if order[1] == "released" else contextlib.nullcontext():
+                view.score(accuracy=1, lower=False)
+        assert bool(client.scores("net")) == (order[1] == "here")
+        with client.trainer("net", {"w": np.zeros(4, "f4")}, start_step=4, **options) as trainer:
+            trainer.push(5, {"w": np.full(4, 15, "f4")}, wait=True)
+        history = client.history("net")
+        assert sorted(row["step"] for row in history["snapshots"]) == [2, 4]
+        assert [(row["kind"], row["step"]) for row in history["archived"]] == [("abandoned", 5)]
 
 
 def test_memory_of_the_released_daemon_is_adopted_with_what_no_checkpoint_has(trees, daemon_of, tmp_path):

@@ -1,6 +1,7 @@
 """Does to a real daemon, in a random order, what users and machines do to runs, and tells runs_reference.py the same.
 
-life_cycle_checks.py compares the two. The seed fixes the operations; how they overlap with the daemon's background work varies.
+life_cycle_jobs.py trains through ModelEMA instead of Client.trainer. life_cycle_checks.py compares the daemon with the reference.
+The seed fixes the operations; how they overlap with the daemon's background work varies.
 """
 
 from __future__ import annotations
@@ -51,7 +52,10 @@ class Evaluation:
     loop: object
     view: emad.View
     version: Version
-    origin: object
+    is_kept: bool = True
+    """Whether nothing has happened since that may take the version from the disk."""
+    score_count: int = 0
+    """Of other scores since. The daemon keeps only the latest four versions that were evaluated."""
 
 
 def specifications(profiles):
@@ -68,11 +72,14 @@ def heard():
 
 
 class Episode:
-    def __init__(self, directory, seed, hidden_settings=""):
-        """hidden_settings: settings of the daemon that the reference does not know."""
+    operations = WEIGHTS
+
+    def __init__(self, directory, seed, hidden_settings="", checkpoint_updates=(0, 0, 2, 5)):
+        """hidden_settings: settings of the daemon that the reference does not know. checkpoint_updates: one of these is drawn."""
         self.random, self.seed, self.done = random.Random(seed), seed, []
         self.names = {name: Name() for name in NAMES}
         self.trainers, self.evaluations = {}, {}
+        self.ids = {}  # what the daemon calls the runs of each writer
         self.lost = {}  # by name: the current run as it was before a crash; the user's own checkpoints still have its versions
         self.is_full = self.is_interrupted = False
         self.can_interrupt = strace_works()
@@ -83,7 +90,7 @@ class Episode:
         self.can_fill = subprocess.run(mount, capture_output=True, check=False).returncode == 0
         self.settings = (
             f"[daemon]\nsegments-dir={self.segments}\n[limits]\nslots=6\nmodels-max={self.random.choice([4, 32])}\n"
-            f"[checkpoint]\ncheckpoint-updates={self.random.choice([0, 0, 2, 5])}\n{hidden_settings}"
+            f"[checkpoint]\ncheckpoint-updates={self.random.choice(checkpoint_updates)}\n{hidden_settings}"
         )
         self.daemon, self.client = DaemonProcess(directory, self.settings), None
 
@@ -114,7 +121,7 @@ class Episode:
         for _ in range(count):
             if self.random.random() < 0.15:
                 name = self.random.choice(NAMES)
-            while not self.attempt(self.random.choices(list(WEIGHTS), list(WEIGHTS.values()))[0], name):
+            while not self.attempt(self.random.choices(list(self.operations), list(self.operations.values()))[0], name):
                 pass
             # A check loads the model and gives the disk time, so that some operations must follow each other without one.
             if self.random.random() < 0.5 and not self.is_full:
@@ -196,7 +203,7 @@ class Episode:
         profiles = self.random.choice([["ema"], ["ema", "slow"]])
         is_told = self.register(name, weights, profiles, resume=resume)
         self.lost.pop(name, None)
-        assert not self.names[name].start(weights, profiles) or is_told, "the script was not told that a run was archived"
+        assert not self.names[name].start(Version(0, 0, dict.fromkeys(profiles, weights))) or is_told, "the script was not told that a run was archived"
         if self.random.random() < 0.9:
             self.train(name)
 
@@ -214,10 +221,17 @@ class Episode:
         saved = self.random.choice(choices[-8:])
         self.note(f"step {saved.step}")
         is_told = self.register(name, self.weights(), run.profiles, saved, rewind="restore", start_step=saved.step)
-        assert not self.names[name].go_back(saved.step) or is_told, "the script was not told that steps were abandoned"
-        # Steps ahead of the daemon's are the run's own from now on, even if another branch has had the same.
-        run = self.names[name].current
-        run.versions += [replace(version) for version in versions if run.newest.step < version.step <= saved.step]
+        newest = run.newest
+        assert not self.names[name].restore(saved) or is_told, "the script was not told that steps were abandoned"
+        if saved.step > newest.step:
+            self.forget_lost_branches(name, newest)
+
+    def forget_lost_branches(self, name, newest):
+        """Client.trainer does not say which branch its seeds are of, so the steps after `newest` are the run's own from now on."""
+        run, copies = self.names[name].current, {}
+        for version in [version for version in run.versions if version.step > newest.step]:
+            newest = copies[version] = replace(version, parent=newest)
+        run.newest, run.snapshots = newest, {copies.get(version, version) for version in run.snapshots}
 
     def resume_from_weights(self, name):
         """The script's own checkpoint has no EMA: the run goes back to the nearest version that the daemon has."""
@@ -233,12 +247,14 @@ class Episode:
     def change_profiles(self, name):
         run = self.idle_run(name)
         require(run.newest.updates)
-        # Abandoned steps that a full disk keeps in place may be archived before or after a dropped profile.
-        require(not (self.is_full and run.written_step < 0 and any(other.origin is run.origin for other in self.names[name].archived)))
         profiles = self.random.choice([one for one in (["ema"], ["ema", "slow"], ["ema", "fast"]) if one != run.profiles])
         self.note(profiles)
         is_told = self.register(name, self.weights(), profiles, resume="adapt", start_step=run.newest.step)
         assert not self.names[name].change_profiles(profiles) or is_told, "the script was not told that a profile was archived"
+        if self.is_full and run.written_step < 0:
+            # Abandoned steps that a full disk keeps in place may be archived before or after the dropped profile.
+            for archived in self.names[name].archived[:1]:
+                archived.is_ordered = False
         self.train(name)
 
     def train(self, name):
@@ -248,7 +264,7 @@ class Episode:
             weights = self.weights()
             with heard():
                 assert self.trainers[name].push(run.newest.step + 1, {"w": weights}, wait=True).outcome == "applied"
-            run.versions.append(run.newest.after(weights, run.profiles))
+            self.names[name].push(weights)
         self.note(f"to step {run.newest.step}")
 
     def end_trainer(self, name):
@@ -267,47 +283,57 @@ class Episode:
         self.require_room(name)
         return run
 
-    def give_score(self, name, view, version, origin):
-        run, value = self.names[name].current, self.random.random() + version.step / 20
+    def give_score(self, name, evaluation, score):
+        """score(accuracy=, lower=) is that of a view or of an EMA."""
+        run, version = self.names[name].current, evaluation.version
+        value = self.random.random() + version.step / 20
         self.note(f"{value:.3f} at step {version.step}")
+        if run:
+            checks.check_scores(self, name)
         with heard() as warned:
-            view.score(accuracy=value, lower=False)
-        if not run or run.origin is not origin or version not in run.versions:
-            assert warned, "the evaluator was not told that its version is no longer the run's"
+            score(accuracy=value, lower=False)
+        is_taken = bool(run) and checks.scores_of(self, name).get(version.step) == value
+        if not is_taken:
+            assert warned and not (run and version in run.versions), f"the score of one of the run's versions is lost: {warned}"
             return
-        assert not warned or self.is_full, warned[0].message
-        run.scores[version.step] = value
+        # The version of a step that a crash has lost may still become the run's again.
+        assert version in run.versions or run.newest in version.past, "the run has taken the score of another branch"
+        assert not warned or self.is_full or not evaluation.is_kept or evaluation.score_count >= 3, warned[0].message
+        best = run.best
+        run.scores = {**{one: old for one, old in run.scores.items() if one.step != version.step}, version: value}
+        version.scores.add(value)
+        if name in self.evaluations:
+            self.evaluations[name].score_count += 1
+        if run.best is not version:
+            run.expect_best(best)
         if warned:
-            run.unkept.add(version.step)
-            run.unwritten_scores.add(version.step)
+            run.unkept.add(version)
+            run.unwritten_scores.add(version)
             return
-        if run.best_step == version.step:
-            run.records.append(version.step)
-        run.written_step = max(run.written_step, version.step)
+        if run.best is version:
+            run.records.append(version)
+        run.written_step = max(run.written_step, min(version.step, run.newest.step))
 
     def score(self, name):
         run = self.trained_run(name)
-        require(run.newest.step not in run.scores and not run.is_remnant)
         with self.client.view(name) as view:
-            self.give_score(name, view, run.newest, run.origin)
+            self.give_score(name, Evaluation(None, view, run.newest), view.score)
 
     def watch(self, name):
         run = self.trained_run(name)
-        require(name not in self.evaluations and not run.is_remnant)
+        require(name not in self.evaluations)
         loop = self.client.watch(name, score=True, timeout=WAIT_SECONDS)
-        self.evaluations[name] = Evaluation(loop, next(loop), run.newest, run.origin)
+        self.evaluations[name] = Evaluation(loop, next(loop), run.newest)
 
     def finish_evaluation(self, name):
         require(name in self.evaluations)
-        evaluation, run = self.evaluations.pop(name), self.names[name].current
+        evaluation = self.evaluations.pop(name)
         with contextlib.closing(evaluation.loop):
-            if run and run.is_remnant:
-                return  # the reference does not know which scores a marked checkpoint has
-            if run and run.origin is evaluation.origin and evaluation.version in self.names[name].deleted:
-                return  # the version went with its branch, and nothing tells the daemon any more which branch that was
-            # The daemon keeps only the latest four versions that were evaluated.
-            if not run or sum(step >= evaluation.version.step for step in run.scores) < 3 and evaluation.version.step not in run.scores:
-                self.give_score(name, evaluation.view, evaluation.version, evaluation.origin)
+            self.give_score(name, evaluation, evaluation.view.score)
+
+    def disturb_evaluation(self, name):
+        if name in self.evaluations:
+            self.evaluations[name].is_kept = False
 
     # ---- operators ----
 
@@ -318,11 +344,11 @@ class Episode:
 
     def mark(self, name):
         # The reference knows marks by their steps, and a step may have several checkpoints.
-        require(self.trained_run(name).newest.step not in self.names[name].current.marks)
+        require(self.trained_run(name).newest not in self.names[name].current.marks)
         self.checkpoint(name)
         run = self.names[name].current
         self.client.keep_checkpoint(name, run.newest.step)
-        run.marks.add(run.newest.step)
+        run.marks[run.newest] = run.writer
 
     def go_back(self, name, ask):
         """ask(step) takes the run to the newest version up to that step; it returns whether the user knows what happened."""
@@ -340,7 +366,7 @@ class Episode:
         with self.client.view(name) as view:
             self.note(f"took {view.step}")
             assert (nearest or 0) <= view.step <= step
-            assert self.names[name].go_back(view.step) and is_told, "the script was not told that steps were abandoned"
+            assert self.names[name].go_back(run.at(view.step)) and is_told, "the script was not told that steps were abandoned"
 
     def roll_back(self, name):
         run = self.idle_run(name)
@@ -362,7 +388,7 @@ class Episode:
         require(self.names[name].archived)
         checks.listed(self, name)
         run = self.random.choice(self.names[name].archived)
-        self.note(f"{run.id} of step {run.newest.step}")
+        self.note(f"{checks.id_of(self, run)} of step {run.newest.step}")
         return run
 
     def bring_back(self, name):
@@ -370,27 +396,24 @@ class Episode:
         self.require_room(name)
         run = self.archived_run(name)
         is_default = run is self.names[name].archived[0] and not self.is_interrupted
-        back = self.ask(lambda: self.client.rollback(name, aside=True, run=None if is_default else run.id))
+        back = self.ask(lambda: self.client.rollback(name, aside=True, run=None if is_default else checks.id_of(self, run)))
         assert back.step == run.newest.step
         self.names[name].bring_back(run)
-        checks.follow_marks(self, name)
-
-    def require_own_marks(self, name, runs):
-        """The reference does not follow a marked checkpoint that outlives its branch: the daemon hides it behind the branch that wrote it."""
-        require(not self.names[name].shares_marks(runs))
+        checks.follow_marks(self, name, run)
+        self.disturb_evaluation(name)
 
     def remove_run(self, name):
         run = self.archived_run(name)
-        self.require_own_marks(name, [run])
-        self.ask(lambda: self.client.remove(name, run=run.id), if_repeated=(emad.NoVersionError, emad.NoModelError))
+        self.ask(lambda: self.client.remove(name, run=checks.id_of(self, run)), if_repeated=(emad.NoVersionError, emad.NoModelError))
         self.names[name].delete([run])
+        self.disturb_evaluation(name)
 
     def remove(self, name):
         require(self.names[name].runs and name not in self.trainers)
-        self.require_own_marks(name, self.names[name].runs)
         checks.listed(self, name)
         self.ask(lambda: self.client.remove(name), if_repeated=emad.NoModelError)
         self.names[name].delete(self.names[name].runs)
+        self.disturb_evaluation(name)
 
     # ---- the machine ----
 
@@ -482,10 +505,9 @@ class Episode:
         """A daemon with a small limit runs until it has deleted something."""
         require(not (self.trainers or self.evaluations or self.is_full))
         for name in NAMES:
-            self.require_own_marks(name, self.names[name].runs)
             checks.listed(self, name)
         setting = self.random.choice(["unnamed-max", "unnamed-max", "unnamed-age", "ended-max", "ended-age"])
-        ids = {run.id for _, name, run in checks.deletable(self) if name != "unnamed"}
+        ids = {checks.id_of(self, run) for _, name, run in checks.deletable(self) if name != "unnamed"}
         # A limit of bytes never takes the last run that it counts.
         require(len(ids) > 1)
         self.shut_down()

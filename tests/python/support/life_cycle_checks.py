@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import time
+from dataclasses import replace
 
 import emad
 from conftest import WAIT_SECONDS
-from runs_reference import Run, Version
+from runs_reference import Run, Version, snapshot_profiles
 from state_files import read_weights, stored_weights
 
 
@@ -14,7 +15,7 @@ def wait_until(holds, what):
     due = time.monotonic() + WAIT_SECONDS
     while not holds():
         assert time.monotonic() < due, f"waited in vain for {what}"
-        time.sleep(0.002)
+        time.sleep(0.01)
 
 
 def history_of(episode, name):
@@ -61,18 +62,25 @@ def nearest_listed(episode, name, step):
 # ---- what the daemon says ----
 
 
-def sort_remnants(episode, reference, rows):
-    """Neither the ids nor the order of what `remove` has left of several runs is specified: their weights identify them."""
+def id_of(episode, run):
+    """The id under which the daemon has listed a run, or None. It goes with the writer, and no two runs that are listed have one."""
+    return episode.ids.get(run.writer)
+
+
+def sort_unordered(episode, reference, rows):
+    """The order of what `remove` has left of several runs is not specified, for example. Their weights identify them."""
     for row in rows:
-        unknown = [run for run in reference.archived if run.is_remnant and run.id is None and run.newest.step == row["step"]]
-        if unknown and row["id"] not in [run.id for run in reference.archived]:
+        unknown = [run for run in reference.archived if not id_of(episode, run) and run.newest.step == row["step"]]
+        if unknown and row["id"] not in episode.ids.values():
             with episode.client.view(row["model"], "ema") as view:
-                for run in [run for run in unknown if run.newest.has("ema", view["w"])][:1]:
-                    run.id = row["id"]
+                is_copy = row["id"] == row["origin"] and row["kind"] == "run"
+                alike = [run for run in unknown if run.newest.has("ema", view["w"])]
+                for run in sorted(alike, key=lambda run: is_copy == any(run.origin is other.origin for other in reference.runs if other is not run))[:1]:
+                    episode.ids[run.writer] = row["id"]
     order = [row["id"] for row in rows]
-    free = iter(index for index, one in enumerate(order) if one not in [run.id for run in reference.archived])
-    places = {run: order.index(run.id) if run.id in order else next(free, len(order)) for run in reference.archived}
-    reference.archived.sort(key=places.get)
+    ordered = [run for run in reference.archived if run.is_ordered]
+    reference.archived.sort(key=lambda run: order.index(id_of(episode, run)) if id_of(episode, run) in order else len(order))
+    assert ordered == [run for run in reference.archived if run.is_ordered], f"archived are {rows}"
 
 
 def listed(episode, name):
@@ -80,26 +88,26 @@ def listed(episode, name):
     reference, history = episode.names[name], history_of(episode, name)
     assert (history["run"] is None) == (reference.current is None), f"{name}: the current run is {history['run']}"
     rows = history["archived"]
-    if any(run.is_remnant for run in reference.archived):
-        sort_remnants(episode, reference, rows)
-    found = [(row["step"], row["updates"]) for row in rows]
-    assert found == [(run.newest.step, run.newest.updates) for run in reference.archived], f"{name}: archived are {rows}"
+    if not all(run.is_ordered for run in reference.archived):
+        sort_unordered(episode, reference, rows)
+    found, expected = [(row["step"], row["updates"]) for row in rows], [(run.newest.step, run.newest.updates) for run in reference.archived]
+    assert found == expected, f"{name}: archived are {found}, not {expected}: {rows}"
     for run, row in zip(reference.runs, filter(None, [history["run"], *rows])):
-        assert run.id in (None, row["id"]), f"{name}: run {run.id} is {row['id']} now"
+        assert episode.ids.setdefault(run.writer, row["id"]) == row["id"], f"{name}: run {id_of(episode, run)} is {row['id']} now"
         assert row.get("kind", "run") == reference.kind_of(run), f"{name}: {row} is of another kind"
-        run.id = row["id"]
-    assert len({run.id for run in reference.runs}) == len(reference.runs), f"{name}: two runs have one id"
+    assert len({id_of(episode, run) for run in reference.runs}) == len(reference.runs), f"{name}: two runs have one id"
     return history
 
 
-def follow_marks(episode, name):
-    """A marked checkpoint of a step that two branches of a run have in common may have moved to the one that is current."""
-    current, *others = episode.names[name].runs
-    for step in {row["step"] for row in checkpoints_of(history_of(episode, name)) if row["keep"]} - current.marks:
-        owner = next((run for run in others if step in run.marks and run.at(step) is current.at(step)), None)
-        assert owner, f"{name} has a mark at step {step} that nobody has set"
-        owner.marks.remove(step)
-        current.marks.add(step)
+def follow_marks(episode, name, run):
+    """A marked checkpoint of a step that two branches of a run have in common may have moved to the one that was restored."""
+    reference = episode.names[name]
+    history = history_of(episode, name if run is reference.current else f"{name}@run-{id_of(episode, run)}")
+    marked = {run.at(row["step"]) for row in checkpoints_of(history) if row["keep"]}
+    for version in marked - run.marks.keys():
+        owner = next((other for other in reference.archived if version in other.marks), None)
+        assert owner, f"{name} has a mark at {version} that nobody has set"
+        run.marks[version] = owner.marks.pop(version)
 
 
 def check_version(episode, name, version, **options):
@@ -112,17 +120,41 @@ def check_version(episode, name, version, **options):
 
 def check_best(episode, name, reference, **options):
     """Rule 5."""
-    if reference.best_step is None:
+    if reference.best is None:
         return
     try:
-        check_version(episode, name, reference.at(reference.best_step), best="accuracy", **options)
+        check_version(episode, name, reference.best, best="accuracy", **options)
     except emad.NoVersionError:
-        if reference.best_step not in reference.unkept:
+        if reference.best not in reference.unkept:
             raise
 
 
 def scores_of(episode, name):
     return {row["step"]: row["value"] for row in episode.client.scores(name).get("accuracy", {"scores": []})["scores"]}
+
+
+def check_scores(episode, name):
+    run, scores = episode.names[name].current, scores_of(episode, name)
+    if run.is_remnant:
+        assert all(run.at(step) and value in run.at(step).scores for step, value in scores.items()), f"{name} has the scores {scores}"
+        run.scores, run.is_remnant = {run.at(step): value for step, value in scores.items()}, False
+    expected = {version.step: value for version, value in run.scores.items()}
+    assert scores == expected, f"{name}: the scores are {scores}, not {expected}"
+
+
+def check_snapshots(episode, name, history):
+    """Each file is of a version in the run's past, or of a lost one that follows its newest. None that was listed has gone."""
+    reference, found = episode.names[name], {}
+    run = reference.current
+    for row in history["snapshots"]:
+        weights = read_weights(episode.state / f"snapshots/{name}/{row['profile']}/{row['step']:020}.safetensors")
+        known = [version for version in [*run.versions, *reference.tree] if version.step == row["step"] and version.has(row["profile"], weights)]
+        own = [version for version in known if version in run.versions or run.newest in version.past]
+        assert own, f"{name}: the snapshot of {row['profile']} at step {row['step']} is of {known or 'no version'}"
+        found.setdefault(own[0], []).append(row["profile"])
+    whole = {version for version, profiles in found.items() if sorted(profiles) == sorted(snapshot_profiles(version))}
+    assert whole >= run.snapshots, f"{name} has lost the snapshots {[version.step for version in run.snapshots - whole]}"
+    run.snapshots = whole
 
 
 def served(episode, name):
@@ -131,26 +163,21 @@ def served(episode, name):
         return  # models-max may leave no room to load it
     reference, history = episode.names[name], listed(episode, name)
     for run in episode.random.sample(reference.archived, min(2, len(reference.archived))):
-        check_version(episode, name, run.newest, run=run.id)
-        check_best(episode, name, run, run=run.id)
+        check_version(episode, name, run.newest, run=id_of(episode, run))
+        check_best(episode, name, run, run=id_of(episode, run))
     run = reference.current
     if not run:
         return
     check_version(episode, name, run.newest)
-    if not run.is_remnant:
-        assert scores_of(episode, name) == run.scores, f"{name}: the scores are {scores_of(episode, name)}, not {run.scores}"
-        check_best(episode, name, run)
+    check_scores(episode, name)
+    check_best(episode, name, run)
     if not history["owned"]:
         return
     checkpoints = checkpoints_of(history)
     assert all(run.at(row["step"]) for row in checkpoints), f"{name} is at step {run.newest.step}, and lists {checkpoints}"
-    assert {row["step"] for row in checkpoints if row["keep"]} == run.marks, f"{name}: the marks {run.marks} are not in {checkpoints}"
-    snapshots = {row["step"] for row in history["snapshots"] if run.at(row["step"])}
-    assert snapshots >= run.snapshots, f"{name} has lost the snapshots {run.snapshots - snapshots}"
-    for step in sorted(snapshots):
-        weights = read_weights(episode.state / f"snapshots/{name}/ema/{step:020}.safetensors")
-        assert run.at(step).has("ema", weights), f"{name}: the snapshot of step {step} is of another run"
-    run.snapshots = snapshots
+    marks = {version.step for version in run.marks}
+    assert {row["step"] for row in checkpoints if row["keep"]} == marks, f"{name}: the marks {marks} are not in {checkpoints}"
+    check_snapshots(episode, name, history)
 
 
 def is_replaced_run_served(episode, name):
@@ -172,9 +199,10 @@ def recovered(episode, name):
         for profile in episode.client.show(name)["profiles"]:
             with episode.client.view(name, profile["name"]) as view:
                 values[profile["name"]] = view["w"].copy()
+        root = next((version for version in run.versions[:1] if all(version.has(*item) for item in values.items())), Version(0, 0, values))
         # One that has gone back to step 0 is still a branch of its run.
         origin = run.origin if history["run"]["origin"] != history["run"]["id"] else object()
-        reference.current = run = Run([Version(0, 0, values)], list(values), origin)
+        reference.current = run = Run(root, list(values), origin, snapshots=run.snapshots if root in run.versions else set())
     elif history["run"] is None or len(history["archived"]) < len(reference.archived):
         assert not run.newest.updates or run.written_step < 0, f"{name} is lost"
         if history["run"] is None:
@@ -185,16 +213,17 @@ def recovered(episode, name):
     elif run.written_step < 0 and is_replaced_run_served(episode, name):
         # The new run's first checkpoint was complete, but had not taken the other's place yet. It is listed as archived.
         reference.undo()
-        reference.archive(run.up_to(history["archived"][0]["step"]))
+        reference.archive(run.up_to(run.at(history["archived"][0]["step"])))
         run = reference.current
     with episode.client.view(name) as view:
         assert run.written_step <= view.step <= run.newest.step, f"{name} is at step {view.step}; {run.written_step} was written"
-        reference.current = left = run.up_to(view.step)
-    scores = scores_of(episode, name)
+        reference.current = left = replace(run.up_to(run.at(view.step)), snapshots=run.snapshots)
     if not run.is_remnant:
-        assert scores.items() <= left.scores.items(), f"{name} has the scores {scores}, not {left.scores}"
-        assert run.scores.keys() - scores.keys() <= run.unwritten_scores, f"{name} has the scores {scores}, not {run.scores}"
-        left.scores = scores
+        scores = scores_of(episode, name)
+        left.scores = {version: scores[version.step] for version in run.scores if scores.get(version.step) in version.scores}
+        lost = {version for version, value in run.scores.items() if left.scores.get(version) != value}
+        assert lost <= run.unwritten_scores, f"{name} has the scores {scores}, not {run.scores}"
+        left.expect_best(run.best)
     # A checkpoint that was written between a change of profiles and the next update names the new ones.
     following = next((list(version.values) for version in run.versions if version.step > left.newest.step), run.profiles)
     left.profiles = [profile["name"] for profile in episode.client.show(name)["profiles"]]
@@ -239,22 +268,22 @@ def limit_followed_the_rules(episode, setting, log):
     for name, reference in episode.names.items():
         history = history_of(episode, name)
         rows = {row["id"]: row for row in filter(None, [history["run"], *history["archived"]])}
-        trimmed = [run for run in reference.runs if run.marks and run.id in log]
-        missing = [run for run in reference.runs if run.id not in rows and run not in trimmed]
+        trimmed = [run for run in reference.runs if run.marks and id_of(episode, run) in log]
+        missing = [run for run in reference.runs if id_of(episode, run) not in rows and run not in trimmed]
         longest = set(reference.longest_archived())
         if name != "unnamed" and (reference.current in missing + trimmed or (longest and longest <= set(missing + trimmed))):
             assert setting.startswith("ended"), f"{setting} has taken the current or the longest archived run of {name}"
             has_taken_protected = True
         for run in missing:
             assert not run.marks, f"a limit has taken a marked checkpoint of {name}"
-            assert run.id in log or not run.newest.updates, f"the log does not say that run {run.id} of {name} was deleted"
+            assert id_of(episode, run) in log or not run.newest.updates, f"the log does not say that run {id_of(episode, run)} of {name} was deleted"
         reference.delete(missing + trimmed)
         listed(episode, name)
         gone += missing
     if setting.endswith("age"):
         return  # the time of archiving has whole seconds, and may lie ahead to keep the order: some runs may not be old enough yet
     last = (3, 0) if has_taken_protected else max((priority for priority, _, run in before if run in gone), default=(0, 0))
-    spared = [(name, run.id) for priority, name, run in before if priority < last and run not in gone]
+    spared = [(name, id_of(episode, run)) for priority, name, run in before if priority < last and run not in gone]
     assert not spared, f"{spared} should have gone first"
 
 
@@ -265,15 +294,15 @@ def on_disk(episode):
     """Everything that nobody asked to delete is in some file. The daemon must not be running."""
     stored = stored_weights(episode.state).values()
     for name, reference in episode.names.items():
-        for run in reference.runs:
+        for run in reference.runs + reference.hidden:
             for why, version, profiles in run.owed() if run.newest.updates else ():
                 for profile in profiles:
                     is_there = any(version.has(profile, weights) for weights in stored)
-                    assert is_there, f"not on disk: {profile} of the {why} version, step {version.step}, of {name}, run {run.id}"
+                    assert is_there, f"not on disk: {profile} of the {why} version, step {version.step}, of {name}, run {id_of(episode, run)}"
 
 
 def only_marks_on_disk(episode):
     """After `remove` of every name."""
-    marked = [run.at(step) for reference in episode.names.values() for run in reference.runs for step in run.marks]
+    marked = [version for reference in episode.names.values() for run in reference.runs + reference.hidden for version in run.marks]
     for path, weights in stored_weights(episode.state).items():
         assert any(version.has(profile, weights) for version in marked for profile in version.values), f"remove has left {path}"

@@ -1,6 +1,7 @@
-"""What a daemon must hold under a name, by the rules of the operator guide ("What emad deletes"). No daemon, no files.
+"""What a daemon must hold under a name, by the rules of the operator guide ("What emad deletes") and the guide to resuming.
 
-Every profile has a constant decay, and every push has weights of its own, so that a version can be recognized by its values.
+The versions form a tree, whose values are computed here. A run is a path from a root of it. Nothing here knows of the daemon's ids,
+branches or directories: a version is itself, and every push has weights of its own, so that it can be recognized by its values.
 """
 
 from __future__ import annotations
@@ -10,7 +11,15 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 
 DECAYS = {"ema": 0.5, "slow": 0.75, "fast": 0.25}
+POWER_STDS = {"posthoc-short": 0.05, "posthoc-long": 0.1}
 FORMER_BESTS_KEPT = 3
+
+# Karras et al. (2024), algorithm 2.
+GAMMAS = {name: np.roots([1, 7, 16 - std**-2, 12 - std**-2]).real.max() for name, std in POWER_STDS.items()}
+
+
+def decay(profile: str, step_before: int, step: int) -> float:
+    return DECAYS[profile] ** (step - step_before) if profile in DECAYS else (step_before / step) ** (GAMMAS[profile] + 1)
 
 
 @dataclass(frozen=True, eq=False)
@@ -19,11 +28,21 @@ class Version:
     updates: int
     values: dict[str, np.ndarray]
     """By profile."""
+    parent: Version | None = field(default=None, repr=False)
+    scores: set[float] = field(default_factory=set)
+    """All that it was ever given, in any run."""
 
-    def after(self, weights: np.ndarray, profiles: list[str]) -> Version:
-        """The next version. A new profile starts with the pushed weights."""
-        values = {name: DECAYS[name] * self.values.get(name, weights) + (1 - DECAYS[name]) * weights for name in profiles}
-        return Version(self.step + 1, self.updates + 1, values)
+    @property
+    def past(self) -> list[Version]:
+        """From the root to this one."""
+        return [*self.parent.past, self] if self.parent else [self]
+
+    def after(self, weights: np.ndarray, profiles: list[str], step: int | None = None) -> Version:
+        """The next version. A new profile starts with the pushed weights, and a later step counts for those before it."""
+        step = step or self.step + 1
+        decays = {name: decay(name, self.step, step) for name in profiles}
+        values = {name: decays[name] * self.values.get(name, weights) + (1 - decays[name]) * weights for name in profiles}
+        return Version(step, self.updates + step - self.step, values, self)
 
     def has(self, profile: str, weights) -> bool:
         return profile in self.values and np.allclose(self.values[profile], weights, rtol=0, atol=1e-5)
@@ -31,70 +50,98 @@ class Version:
 
 @dataclass(eq=False)
 class Run:
-    versions: list[Version]
-    """Every version that the run has had, by step."""
+    newest: Version
     profiles: list[str]
     origin: object = field(default_factory=object)
     """Shared by a run and the steps that it has abandoned."""
-    id: str | None = None
-    """None until the daemon has said it."""
+    writer: object = field(default_factory=object)
+    """Changes whenever the run abandons steps."""
     written_step: int = -1
     """The newest step that is known to be on disk."""
-    scores: dict[int, float] = field(default_factory=dict)
-    unwritten_scores: set[int] = field(default_factory=set)
-    """Steps of scores for which the script was warned that they are not on disk, and that no checkpoint has followed."""
-    unkept: set[int] = field(default_factory=set)
-    """Steps of scores for which the script was warned that their version is not on disk."""
-    records: list[int] = field(default_factory=list)
-    """Steps of all scores that were the best when they came."""
-    marks: set[int] = field(default_factory=set)
-    snapshots: set[int] = field(default_factory=set)
-    """Steps of the snapshot= files that the daemon has listed."""
+    scores: dict[Version, float] = field(default_factory=dict)
+    """Of its own versions, and of lost ones that it has not computed again yet."""
+    unwritten_scores: set[Version] = field(default_factory=set)
+    """Scores for which the script was warned that they are not on disk, and that no checkpoint has followed."""
+    unkept: set[Version] = field(default_factory=set)
+    """Scored versions that need not be on disk."""
+    records: list[Version] = field(default_factory=list)
+    """All versions whose scores were the best when they came."""
+    marks: dict[Version, object] = field(default_factory=dict)
+    """The marked checkpoints, each with its writer."""
+    snapshots: set[Version] = field(default_factory=set)
+    """The snapshot= files that the daemon has listed. Those of lost steps are owed until they are computed again."""
+    pushed: set[Version] = field(default_factory=set)
+    """The versions whose weights it recognizes."""
     is_remnant: bool = False
-    """Only its marked checkpoints are left."""
+    """Only its marked checkpoints are left, and it has not been current since. They have the scores of their time."""
+    is_ordered: bool = True
+    """Whether its place among the archived runs is specified."""
 
     @property
-    def newest(self) -> Version:
-        return self.versions[-1]
+    def versions(self) -> list[Version]:
+        return self.newest.past
 
     @property
-    def best_step(self) -> int | None:
+    def best(self) -> Version | None:
         return max(self.scores, key=self.scores.__getitem__, default=None)
 
     def at(self, step: int) -> Version | None:
         return next((version for version in self.versions if version.step == step), None)
 
+    def shared(self, version: Version) -> Version | None:
+        """The newest version that is in the past of both."""
+        theirs = version.past
+        return next((ours for ours in reversed(self.versions) if ours in theirs), None)
+
     def written(self) -> None:
         self.written_step = self.newest.step
         self.unwritten_scores = set()
 
-    def up_to(self, step: int) -> Run:
+    def advance(self, version: Version) -> None:
+        """Goes on to a later version, and keeps of lost steps only those in its past."""
+        past, best = set(version.past), self.best
+        self.newest = version
+        self.scores = {one: value for one, value in self.scores.items() if one in past}
+        self.snapshots &= past
+        self.expect_best(best)
+
+    def expect_best(self, best_before: Version | None) -> None:
+        """The best score has gone. The next best has a version on disk only if it was the best once, and not too long ago."""
+        if self.best is not best_before and (self.best not in self.records or len(self.records) > FORMER_BESTS_KEPT + 1):
+            self.unkept.add(self.best)
+
+    def up_to(self, newest: Version) -> Run:
         """A copy without what belongs to later steps."""
+        past = set(newest.past)
         return replace(
             self,
-            versions=[version for version in self.versions if version.step <= step],
+            newest=newest,
             profiles=list(self.profiles),
             records=list(self.records),
-            scores={at: value for at, value in self.scores.items() if at <= step},
-            **{name: {at for at in getattr(self, name) if at <= step} for name in ("unwritten_scores", "unkept", "marks", "snapshots")},
+            **{name: {one: value for one, value in getattr(self, name).items() if one in past} for name in ("scores", "marks")},
+            **{name: getattr(self, name) & past for name in ("unwritten_scores", "unkept", "snapshots", "pushed")},
         )
 
     def only_marks(self) -> Run | None:
         """What `remove` and the limits leave of the run."""
         if not self.marks:
             return None
-        left = self.up_to(max(self.marks))
-        left.profiles = list(left.newest.values)
-        return replace(left, id=None, written_step=left.newest.step, scores={}, snapshots=set(), is_remnant=True)
+        newest = max(self.marks, key=lambda version: version.step)
+        left = replace(self.up_to(newest), profiles=list(newest.values), writer=self.marks[newest], scores={}, snapshots=set())
+        return replace(left, written_step=newest.step, unkept=set(newest.past), is_remnant=True, is_ordered=False)
 
     def owed(self) -> list[tuple[str, Version, list[str]]]:
         """What must be on disk (rules 2, 4 and 5): why, the version, and in which profiles."""
-        steps = [("newest", self.written_step)] if self.written_step == self.newest.step else []
-        steps += [("marked", step) for step in self.marks]
-        if self.best_step is not None and self.best_step not in self.unkept:
-            steps.append(("best", self.best_step))
-        owed = [(why, self.at(step), list(self.at(step).values)) for why, step in steps]
-        return owed + [("snapshot", self.at(step), ["ema"]) for step in self.snapshots]
+        versions = [("newest", self.newest)] if self.written_step == self.newest.step else []
+        versions += [("marked", version) for version in self.marks]
+        if self.best is not None and self.best not in self.unkept:
+            versions.append(("best", self.best))
+        owed = [(why, version, list(version.values)) for why, version in versions]
+        return owed + [("snapshot", version, snapshot_profiles(version)) for version in self.snapshots]
+
+
+def snapshot_profiles(version: Version) -> list[str]:
+    return [name for name in version.values if name in POWER_STDS] or ["ema"]
 
 
 @dataclass
@@ -102,10 +149,10 @@ class Name:
     current: Run | None = None
     archived: list[Run] = field(default_factory=list)
     """Newest first."""
-    pruned: set[object] = field(default_factory=set)
-    """Origins of which a branch was deleted. The daemon may not know any more what the other branches have in common."""
-    deleted: set[Version] = field(default_factory=set)
-    """The versions of deleted runs. Another branch may have them, too."""
+    hidden: list[Run] = field(default_factory=list)
+    """Marked checkpoints that a deleted run has left, and that another run has written, which still exists."""
+    tree: list[Version] = field(default_factory=list)
+    """Every version that a push has made."""
 
     @property
     def runs(self) -> list[Run]:
@@ -119,64 +166,88 @@ class Name:
     def archive(self, run: Run | None) -> bool:
         """A run is written before anything replaces it (rule 2). One without an update has nothing to keep."""
         if run is None or run.newest.updates == 0:
+            self.reveal()
             return False
         run.written()
         self.archived.insert(0, run)
         return True
 
-    def start(self, weights: np.ndarray, profiles: list[str]) -> bool:
+    def start(self, root: Version) -> bool:
         """Starts a new run. Returns whether something was archived."""
-        replaced, self.current = self.current, Run([Version(0, 0, dict.fromkeys(profiles, weights))], profiles)
+        replaced, self.current = self.current, Run(root, list(root.values))
         return self.archive(replaced)
 
-    def go_back(self, step: int) -> bool:
-        """Resumes or rolls back: the run keeps everything up to the step, and later steps are archived (rule 3)."""
+    def push(self, weights: np.ndarray, step: int | None = None) -> Version:
+        run = self.current
+        run.advance(run.newest.after(weights, run.profiles, step))
+        run.pushed.add(run.newest)
+        self.tree.append(run.newest)
+        return run.newest
+
+    def go_back(self, version: Version) -> bool:
+        """Resumes or rolls back: the run keeps everything up to the version, and later steps are archived (rule 3)."""
         whole = self.current
-        if step >= whole.newest.step:
+        if version is whole.newest:
             return False
-        self.current = run = replace(whole.up_to(step), id=None, written_step=-1)
-        whole.marks -= run.marks
+        self.current = run = replace(whole.up_to(version), writer=object(), written_step=-1)
+        whole.marks = {one: writer for one, writer in whole.marks.items() if one not in run.marks}
         whole.snapshots -= run.snapshots
-        if run.scores and run.best_step != whole.best_step and (run.best_step not in run.records or len(run.records) > FORMER_BESTS_KEPT + 1):
-            run.unkept.add(run.best_step)
+        run.expect_best(whole.best)
         return self.archive(whole)
+
+    def restore(self, version: Version) -> bool:
+        """The run takes a saved EMA of its own tree. Returns whether it has abandoned steps for that."""
+        abandons = self.go_back(self.current.shared(version))
+        if version is not self.current.newest or abandons:
+            self.current.advance(version)
+        self.current.scores = {one: value for one, value in self.current.scores.items() if one in version.past}
+        self.current.snapshots &= set(version.past)
+        return abandons
+
+    def nearest_run(self, version: Version) -> Run | None:
+        """The run that shares most steps with a saved EMA; of equal ones the current one, or the newest."""
+        related = [run for run in self.runs if run.shared(version)]
+        return max(related, key=lambda run: run.shared(version).step, default=None)
 
     def undo(self) -> None:
         """A power failure before the first checkpoint of a new or resumed run brings back the run that it replaced."""
         lost, self.current = self.current, self.archived.pop(0)
         if lost.origin is self.current.origin:
-            self.current.marks |= lost.marks
-            self.current.snapshots |= {step for step in lost.snapshots if lost.at(step) is self.current.at(step)}
+            self.current.marks.update(lost.marks)
+            self.current.snapshots |= lost.snapshots & set(self.current.versions)
 
     def change_profiles(self, profiles: list[str]) -> bool:
         """A script that no longer names a profile has not asked to delete it (rule 1): the newest version is archived."""
         run = self.current
         drops = not set(run.newest.values) <= set(profiles)
         run.profiles = profiles
-        copy = replace(run.up_to(run.newest.step), origin=object(), id=None, profiles=list(run.newest.values), marks=set(), snapshots=set())
+        copy = replace(run.up_to(run.newest), origin=object(), writer=object(), profiles=list(run.newest.values), marks={}, snapshots=set())
         return drops and self.archive(copy)
 
     def bring_back(self, run: Run) -> None:
+        """The snapshot= files that two branches have in common follow the current one."""
         self.archived.remove(run)
         replaced, self.current = self.current, run
-        if self.archive(replaced) and replaced.origin is run.origin:
-            common = {step for step in replaced.snapshots if replaced.at(step) is run.at(step)}
+        run.is_ordered = True
+        if replaced is not None and replaced.origin is run.origin:
+            common = replaced.snapshots & set(run.versions)
             replaced.snapshots -= common
-            if run.origin not in self.pruned:
-                run.snapshots |= common
-
-    def shares_marks(self, runs: list[Run]) -> bool:
-        """Whether one of these runs has a marked checkpoint of a step that another branch has, too."""
-        return any(other.at(step) is run.at(step) for run in runs for step in run.marks for other in self.runs
-                   if other is not run and other.origin is run.origin)
+            run.snapshots |= common
+        self.archive(replaced)
 
     def delete(self, runs: list[Run]) -> None:
         """Marked checkpoints stay, as archived runs."""
-        self.pruned |= {run.origin for run in runs}
-        self.deleted |= {version for run in runs for version in run.versions}
         kept = [run.only_marks() if run in runs else run for run in self.runs if run is not self.current or run in runs]
         self.current = None if self.current in runs else self.current
         self.archived = [run for run in kept if run]
+        self.reveal()
+
+    def reveal(self) -> None:
+        """Of the runs that end with a checkpoint of one writer, only the longest is listed."""
+        runs = self.archived + self.hidden
+        longest = {run.writer: run for run in [*sorted(runs, key=lambda run: run.newest.step), *filter(None, [self.current])]}
+        self.archived = [run for run in runs if longest[run.writer] is run]
+        self.hidden = [run for run in runs if longest[run.writer] is not run]
 
     def longest_archived(self) -> list[Run]:
         """One of these survives the default limits (rule 1). Abandoned steps are not a run."""

@@ -218,6 +218,39 @@ START_TEST(the_next_daemon_knows_the_snapshots_from_a_checkpoint)
 }
 END_TEST
 
+/* The snapshots of steps 1 to `count`, each with its step as its sum. The record then ends at `end`. */
+static const struct {
+	uint64_t count, end, weights;
+	enum seen_result result;
+} ends[] = {
+	{30, 10, 9, SEEN_EARLIER},
+	{30, 10, 10, SEEN_NEWEST},
+	{30, 10, 11, SEEN_NOT},
+	{30, 10, 30, SEEN_NOT},
+	{30, 50, 30, SEEN_EARLIER}, /* a state of a later step was restored */
+	{SEEN_COUNT + 20, SEEN_COUNT - 5, SEEN_COUNT - 5, SEEN_NEWEST},
+	{SEEN_COUNT + 20, SEEN_COUNT - 5, SEEN_COUNT + 3, SEEN_NOT},
+	{SEEN_COUNT + 20, 10, 30, SEEN_NOT}, /* none is left, and the run still does not take any weights for its own */
+};
+
+START_TEST(the_weights_of_abandoned_steps_are_forgotten)
+{
+	struct seen_record *record = calloc(2, sizeof *record);
+	uint64_t step;
+	char *text;
+
+	for (uint64_t i = 1; i <= ends[_i].count; i++)
+		record->entries[record->count++ % SEEN_COUNT] = i << 32 | i;
+	seen_end_at(record, ends[_i].end);
+	text = seen_format(record);
+	ck_assert(seen_parse(text, record + 1));
+	for (int i = 0; i < 2; i++)
+		ck_assert_int_eq(seen_find(record + i, ends[_i].end, ends[_i].weights, &step), ends[_i].result);
+	free(text);
+	free(record);
+}
+END_TEST
+
 START_TEST(sums_of_snapshots_written_as_text_come_back_as_they_were)
 {
 	struct seen_record *record = calloc(1, sizeof *record), *back = malloc(sizeof *back);
@@ -342,6 +375,7 @@ int main(void)
 	tcase_add_test(tcase, a_rank_waits_for_the_others_and_all_hear_the_same);
 	tcase_add_test(tcase, the_next_daemon_knows_the_snapshots_from_its_memory);
 	tcase_add_test(tcase, the_next_daemon_knows_the_snapshots_from_a_checkpoint);
+	tcase_add_loop_test(tcase, the_weights_of_abandoned_steps_are_forgotten, 0, sizeof ends / sizeof ends[0]);
 	tcase_add_test(tcase, sums_of_snapshots_written_as_text_come_back_as_they_were);
 	tcase_add_test(tcase, an_average_is_whole_on_disk_before_it_gives_way_to_a_new_training);
 	tcase_add_loop_test(tcase, an_average_that_has_given_way_still_knows_its_snapshots, 1, 4);

@@ -1,0 +1,132 @@
+"""After a rollback or lost steps, two EMAs have the same run and step. Nothing of one is taken for the other's."""
+
+import copy
+
+import emad
+import life_cycle_checks as checks
+import pytest
+from life_cycle import heard
+from life_cycle_jobs import PROFILES, Job, JobEpisode, Saved
+from runs_reference import Version
+
+pytest.importorskip("torch")
+
+
+class Script:
+    """Chosen operations of an episode, each compared with its reference."""
+
+    def __init__(self, episode):
+        self.episode, self.reference = episode, episode.names["net"]
+        episode.done.append("script")
+        weights = episode.weights()
+        episode.trainers["net"] = Job(episode.client, "net", weights)
+        self.reference.start(Version(0, 0, dict.fromkeys(PROFILES, weights)))
+
+    def train(self, last_step):
+        """Returns a checkpoint of that step."""
+        job = self.episode.trainers["net"]
+        while self.reference.current.newest.step < last_step:
+            weights = self.episode.weights()
+            with heard():
+                job.update(weights)
+            version = self.reference.push(weights)
+            checks.wait_until(lambda: not self.episode.client.show("net")["snapshot_pending"], "the snapshot= files")
+        checks.served(self.episode, "net")
+        return Saved(weights, copy.deepcopy(job.ema.state_dict()), version)
+
+    def do(self, operation, saved=None):
+        """A resume starts from `saved`."""
+        self.episode.saved["net"] = [saved] if saved else []
+        if saved and "net" in self.episode.trainers:
+            self.episode.end_trainer("net")
+        getattr(self.episode, operation)("net")
+        checks.served(self.episode, "net")
+
+    def lose_memory(self):
+        self.episode.cut_power()
+        self.episode.leave()
+        self.episode.daemon.start()
+        checks.recovered(self.episode, "net")
+
+
+@pytest.fixture
+def script(tmp_path):
+    with JobEpisode(tmp_path / "episode", 2, checkpoint_updates=[0]) as episode:
+        yield Script(episode)
+
+
+@pytest.mark.parametrize("resume", ["resume_from_state", "resume_from_weights"])
+def test_a_job_returns_to_its_first_attempt(script, resume):
+    early, first = script.train(3), script.train(8)
+    script.do("score")
+    script.do("resume_from_state", early)
+    script.train(10)
+    script.do("score")
+    script.do(resume, first)
+    assert first.version in script.reference.current.scores
+
+
+def test_a_state_of_lost_steps_keeps_their_snapshots_and_late_scores(script):
+    script.train(2)
+    script.do("checkpoint")
+    evaluated = script.train(4)
+    script.do("watch")
+    last = script.train(9)
+    script.lose_memory()
+    script.do("finish_evaluation")
+    script.do("resume_from_state", last)
+    run = script.reference.current
+    assert {version.step for version in run.snapshots} >= {3, 6, 9} and evaluated.version in run.scores
+
+
+def test_steps_that_are_computed_again_lose_their_snapshots_and_late_scores(script):
+    early = script.train(2)
+    script.do("checkpoint")
+    script.train(7)
+    script.do("watch")
+    script.lose_memory()
+    script.do("finish_evaluation")
+    assert script.reference.current.scores
+    script.do("resume_from_weights", early)
+    assert not script.reference.current.scores
+    script.episode.daemon.said(r"net: moved 4 snapshot= files .* to posthoc-\w+\.old-\d+")
+
+
+def test_a_state_of_a_lost_branch_does_not_get_the_steps_that_replaced_it(script):
+    early = script.train(2)
+    script.do("checkpoint")
+    lost = script.train(12)
+    script.lose_memory()
+    script.do("resume_from_state", early)
+    script.train(9)
+    script.do("score")
+    script.do("resume_from_state", lost)
+    assert not script.reference.current.scores and script.reference.archived[0].scores
+
+
+def test_a_late_score_of_a_deleted_branch_is_refused(script):
+    early = script.train(3)
+    script.train(10)
+    script.do("resume_from_state", early)
+    script.train(9)
+    script.do("watch")
+    for operation in ("end_trainer", "bring_back", "remove_run", "finish_evaluation"):
+        script.episode.can_interrupt = False
+        script.do(operation)
+    assert not script.episode.client.scores("net")
+
+
+def test_nothing_is_written_of_a_resume_that_has_not_restored_all_profiles(script, run, monkeypatch):
+    early = script.train(3)
+    script.train(7)
+    script.do("end_trainer")
+    episode, seed, written = script.episode, emad.Trainer.seed, []
+
+    def seed_and_ask(*arguments, **options):
+        seed(*arguments, **options)
+        assert run("checkpoint", "net", url=episode.daemon.url).returncode == 0
+        written.append(episode.client.history("net")["owned"])
+
+    monkeypatch.setattr(emad.Trainer, "seed", seed_and_ask)
+    script.do("resume_from_state", early)
+    assert written == [False, False, True]

@@ -10,9 +10,10 @@
 enum {
 	STATUS_EVERY_MS = 5000,
 	RECOVER_MS_MORE = 60000, /* so much time the daemon asks for at every status while it recovers models */
-	CHECKPOINT_MS_MAX = 60000, /* for last checkpoints that make no progress, after the time to apply accepted snapshots */
-	EXTEND_EVERY_MS = 1000,  /* how often an ending daemon tells the service manager that it goes on */
-	EXTEND_MS = 10000,       /* how much time it asks for each time */
+	CHECKPOINT_MS_MAX =
+		60000, /* for last checkpoints that make no progress, after the time to apply accepted snapshots */
+	EXTEND_EVERY_MS = 1000, /* how often an ending daemon tells the service manager that it goes on */
+	EXTEND_MS = 10000,      /* how much time it asks for each time */
 };
 
 static void on_due(uv_timer_t *timer)
@@ -73,7 +74,8 @@ static void on_drain(uv_timer_t *timer)
 	daemon->drain_disk_bytes = disk_bytes;
 	since_ms = daemon->drain_moved_ms > daemon->drain_due_ms ? daemon->drain_moved_ms : daemon->drain_due_ms;
 	/* A second signal ends this wait at once. */
-	if (now_ms < daemon->drain_due_ms || (service_checkpointing(daemon->service) && now_ms < since_ms + CHECKPOINT_MS_MAX)) {
+	if (now_ms < daemon->drain_due_ms ||
+	    (service_checkpointing(daemon->service) && now_ms < since_ms + CHECKPOINT_MS_MAX)) {
 		systemd_extend(daemon->notifier, EXTEND_MS);
 		return;
 	}

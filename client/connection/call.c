@@ -123,7 +123,7 @@ int client_greeted(const uint8_t *bytes, size_t count, struct reason *reason)
 }
 
 static int link_exchange(struct emad_client *client, const struct client_message *message, int64_t deadline_ms,
-                         struct client_answer *ret_answer, struct reason *reason)
+			 struct client_answer *ret_answer, struct reason *reason)
 {
 	struct client_answer answer = {.fd = -1};
 	struct link_request raw = {.body = message->body, .body_bytes = message->body_bytes, .place = message->place,
@@ -156,7 +156,7 @@ static int link_exchange(struct emad_client *client, const struct client_message
 }
 
 int client_exchange_on(struct emad_client *client, int connection, const struct client_message *message,
-                       int64_t deadline_ms, struct client_answer *ret_answer, struct reason *reason)
+		       int64_t deadline_ms, struct client_answer *ret_answer, struct reason *reason)
 {
 	struct client_message sent = *message;
 	struct client_answer answer;
@@ -166,8 +166,9 @@ int client_exchange_on(struct emad_client *client, int connection, const struct 
 	patience_begin(&patience, client, message->request, deadline_ms);
 	sent.request = &patience.request;
 	do {
-		code = connection < 0 ? link_exchange(client, &sent, patience.deadline_ms, &answer, reason)
-		                      : client_attach_exchange(connection, &sent, patience.deadline_ms, &answer, reason);
+		code = connection < 0
+			       ? link_exchange(client, &sent, patience.deadline_ms, &answer, reason)
+			       : client_attach_exchange(connection, &sent, patience.deadline_ms, &answer, reason);
 		if (code || !(answer.reply.present & REPLY_HAS(work)))
 			break;
 		code = patience_go_on(&patience, &answer.reply, reason);
@@ -180,7 +181,7 @@ int client_exchange_on(struct emad_client *client, int connection, const struct 
 }
 
 int client_exchange(struct emad_client *client, const struct client_message *message, int64_t deadline_ms,
-                    struct client_answer *ret_answer, struct reason *reason)
+		    struct client_answer *ret_answer, struct reason *reason)
 {
 	return client_exchange_on(client, -1, message, deadline_ms, ret_answer, reason);
 }

@@ -69,7 +69,8 @@ int client_timeout(const struct emad_client *client, int timeout_ms);
 /* Until when to wait for the daemon's answer to a request with that timeout. Negative: without a deadline. */
 int64_t client_deadline(int timeout_ms);
 
-/* A deadline for a wait in which no progress is reported: the caller's, or the client's timeout if the caller has none. */
+/* A deadline for a wait in which no progress is reported: the caller's, or the client's timeout if the caller has none.
+ */
 int64_t client_bound(const struct emad_client *client, int64_t deadline_ms);
 
 /* Makes a client patient that was opened with a timeout of its own for connecting. */
@@ -118,15 +119,15 @@ int client_ask(struct emad_client *client, const struct request *request, int64_
 int client_greeted(const uint8_t *bytes, size_t count, struct reason *reason);
 
 /*
- * One request and its answer over a connection to the attach socket, without progress reports. A body has at most EXCERPT_BYTES_MAX,
- * and place is not used.
+ * One request and its answer over a connection to the attach socket, without progress reports. A body has at most
+ * EXCERPT_BYTES_MAX, and place is not used.
  */
 int client_attach_exchange(int connection, const struct client_message *message, int64_t deadline_ms,
                            struct client_answer *ret_answer, struct reason *reason);
 
 /* As client_exchange, over a connection to the attach socket; -1: over the link. */
 int client_exchange_on(struct emad_client *client, int connection, const struct client_message *message,
-                       int64_t deadline_ms, struct client_answer *ret_answer, struct reason *reason);
+		       int64_t deadline_ms, struct client_answer *ret_answer, struct reason *reason);
 
 /* Opens a connection to the attach socket. STATUS_EARGUMENT when the url is not ipc. */
 int client_attach_open(const struct emad_client *client, int64_t deadline_ms, int *ret_connection,

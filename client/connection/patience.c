@@ -53,7 +53,7 @@ static void timeout_set(struct request *request, int timeout_ms)
 }
 
 void patience_begin(struct patience *patience, struct emad_client *client, const struct request *request,
-                    int64_t deadline_ms)
+		    int64_t deadline_ms)
 {
 	*patience = (struct patience){
 		.client = client,
@@ -79,7 +79,7 @@ int patience_go_on(struct patience *patience, const struct reply *report, struct
 	int code;
 
 	snprintf(work.text, sizeof(work.text), "%.*s%s%.*s", (int)model.count, model.count ? model.bytes : "",
-	         model.count ? ": " : "", (int)report->work.count, report->work.bytes);
+		 model.count ? ": " : "", (int)report->work.count, report->work.bytes);
 	pthread_mutex_lock(&client->work_lock);
 	client->work = work;
 	pthread_mutex_unlock(&client->work_lock);

@@ -1,9 +1,10 @@
 /*
  * Waiting for work that grows with the model.
  *
- * Each request carries a call_id. While the daemon works for it, it answers a few times a second with a progress report, and the
- * library sends the request again ("Long work" in PROTOCOL.md). A request with a deadline keeps it. One without (WAIT_NEVER) gets the
- * client's timeout anew with each report, so it fails only when the daemon or its work has stood still for that long.
+ * Each request carries a call_id. While the daemon works for it, it answers a few times a second with a progress
+ * report, and the library sends the request again ("Long work" in PROTOCOL.md). A request with a deadline keeps it. One
+ * without (WAIT_NEVER) gets the client's timeout anew with each report, so it fails only when the daemon or its work
+ * has stood still for that long.
  */
 #pragma once
 
@@ -23,9 +24,9 @@ struct patience {
 };
 
 void patience_begin(struct patience *patience, struct emad_client *client, const struct request *request,
-                    int64_t deadline_ms);
+		    int64_t deadline_ms);
 
-/* Takes note of a progress report, and prepares the next request. -ECANCELED: the thread's emad_on_work function says so. */
+/* Takes note of a progress report, and prepares the next request. -ECANCELED as patience_report. */
 int patience_go_on(struct patience *patience, const struct reply *report, struct reason *reason);
 
 void patience_end(const struct patience *patience);

@@ -192,7 +192,8 @@ int emad_trainer_changed(struct emad_trainer *trainer, emad_changed *changed, vo
 	struct reason reason = {.text = ""};
 	int code = trainer_check(trainer, &reason);
 
-	if (code == 0 && background_settle(&trainer->background, client_deadline(client_timeout(trainer->client, -1)), &reason) != 0)
+	if (code == 0 &&
+	    background_settle(&trainer->background, client_deadline(client_timeout(trainer->client, -1)), &reason) != 0)
 		code = STATUS_EBUSY;
 	if (code == 0) {
 		trainer->changed = changed;

@@ -148,7 +148,7 @@ static int claim_register(struct registration *registration, int64_t deadline_ms
 /* ---- attaching --------------------------------------------------------------------------------------------------- */
 
 static int attach_ask(struct emad_client *client, int connection, const struct request *request, int64_t deadline_ms,
-                      struct client_answer *ret_answer, struct reason *reason)
+		      struct client_answer *ret_answer, struct reason *reason)
 {
 	const struct client_message message = {.request = request};
 	int code = client_exchange_on(client, connection, &message, deadline_ms, ret_answer, reason);

@@ -130,7 +130,8 @@ int remote_push(const struct remote_push *push, struct client_answer *ret_answer
 		if (code || ret_answer->reply.status != -EAGAIN)
 			return code;
 		/* Without a deadline it goes on as long as more of the snapshot gets through. */
-		if (wait_left_ms(wait_is_never(deadline_ms) && ret_answer->reply.missing <= begin ? retry_ms : deadline_ms) == 0)
+		if (wait_left_ms(wait_is_never(deadline_ms) && ret_answer->reply.missing <= begin ? retry_ms
+												  : deadline_ms) == 0)
 			return 0;
 		begin = ret_answer->reply.missing;
 		client_answer_finish(ret_answer);

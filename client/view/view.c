@@ -123,12 +123,12 @@ static int file_map(struct emad_view *view, const struct reply *reply, struct re
 
 	if (view->fd < 0 || fstat(view->fd, &facts) < 0 || reply->region_bytes < SAFETENSORS_SIZE_BYTES ||
 	    (uint64_t)facts.st_size != reply->region_bytes)
-		return reason_set(reason, STATUS_EPROTOCOL, "the daemon's answer to view lacks a file of %" PRIu64 " bytes",
-		                  reply->region_bytes);
+		return reason_set(reason, STATUS_EPROTOCOL,
+				  "the daemon's answer to view lacks a file of %" PRIu64 " bytes", reply->region_bytes);
 	map = mmap(NULL, reply->region_bytes, PROT_READ, MAP_SHARED, view->fd, 0);
 	if (map == MAP_FAILED)
 		return reason_set(reason, -errno, "cannot map %" PRIu64 " bytes: %s", reply->region_bytes,
-		                  strerrordesc_np(errno));
+				  strerrordesc_np(errno));
 	attach_close(view->connection);
 	view->connection = -1;
 	view->map = map;
@@ -166,7 +166,7 @@ static int view_copy(struct emad_view *view, struct emad_client *client, const s
 }
 
 static int view_lease(struct emad_view *view, struct emad_client *client, const struct client_message *question,
-                      int64_t deadline_ms, struct reason *reason)
+		      int64_t deadline_ms, struct reason *reason)
 {
 	struct client_answer answer;
 	int code;
@@ -182,7 +182,7 @@ static int view_lease(struct emad_view *view, struct emad_client *client, const 
 		view->fd = answer.fd;
 		answer.fd = -1;
 		code = text_equal(answer.reply.source, "disk") ? file_map(view, &answer.reply, reason)
-		                                               : view_map(view, &answer.reply, reason);
+							       : view_map(view, &answer.reply, reason);
 	}
 	if (code == 0 && view->connection >= 0)
 		code = facts_take(view, &answer.reply, reason);
@@ -314,7 +314,7 @@ int emad_view_open_step(struct emad_client *client, const char *model, const cha
 }
 
 int emad_view_open_to_keep(struct emad_client *client, const char *model, const char *profile, uint64_t min_step,
-                           int timeout_ms, struct emad_view **ret_view)
+			   int timeout_ms, struct emad_view **ret_view)
 {
 	static const char *const none[1];
 	const struct emad_view_options options = {.min_step = min_step, .timeout_ms = timeout_ms, .tensors = none};

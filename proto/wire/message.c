@@ -210,8 +210,9 @@ int request_decode(struct unpacked *unpacked, const uint8_t *header, size_t head
 		return code;
 	operation = &message_operations[request.operation];
 	code = fields_read(map, request_fields, REQUEST_FIELD_COUNT,
-	                   operation->required | operation->optional | REQUEST_HAS(op) | REQUEST_HAS(v) | REQUEST_HAS(call_id),
-	                   &request, &request.present, reason);
+			   operation->required | operation->optional | REQUEST_HAS(op) | REQUEST_HAS(v) |
+				   REQUEST_HAS(call_id),
+			   &request, &request.present, reason);
 	if (code)
 		return code;
 	missing = operation->required & ~request.present;

@@ -81,7 +81,7 @@ static int room_check(const struct emactl *emactl, struct emad_client *client, c
 static int import_timeout_ms(const struct emactl *emactl)
 {
 	return emactl->is_timeout_given && emactl->timeout_ms < REGISTER_TIMEOUT_MS_MIN ? REGISTER_TIMEOUT_MS_MIN
-	                                                                                : emactl->timeout_ms;
+											: emactl->timeout_ms;
 }
 
 static int seed_push(const struct emactl *emactl, struct emad_client *client, const struct import *import,
@@ -95,7 +95,8 @@ static int seed_push(const struct emactl *emactl, struct emad_client *client, co
 		code = emad_weigh(trainer, import->calls);
 	transfer_begin(&transfer, emactl, client);
 	if (!code)
-		code = emad_push(trainer, import->step, import->data, EMAD_PUSH_WAIT, import_timeout_ms(emactl), ret_result);
+		code = emad_push(trainer, import->step, import->data, EMAD_PUSH_WAIT, import_timeout_ms(emactl),
+				 ret_result);
 	transfer_end(&transfer);
 	status = code ? output_library_error(emactl, code) : 0;
 	if (!code && ret_result->version == 0)

@@ -132,9 +132,9 @@ static int stop_run(struct emactl *emactl)
 		return status;
 	(void)kill(pid, SIGTERM);
 	if (daemon_end_wait(&own, pid, emactl->is_timeout_given ? wait_left_ms(deadline_ms) : EMACTL_PATIENCE_MS,
-	                    !emactl->is_timeout_given))
-		return output_error(emactl, EMAD_ETIMEOUT, "the daemon (pid %d) is still writing its EMAs to disk, and then exits",
-		                    (int)pid);
+			    !emactl->is_timeout_given))
+		return output_error(emactl, EMAD_ETIMEOUT,
+				    "the daemon (pid %d) is still writing its EMAs to disk, and then exits", (int)pid);
 	own_print(emactl, &own, pid, "stopped the daemon at");
 	return 0;
 }

@@ -121,16 +121,16 @@ static int version_tell(struct watch *watch, struct emad_view *view)
 /* ---- scores --------------------------------------------------------------------------------------------------- */
 
 /*
- * Has the version stay on the daemon's disk until it is scored, and closes its view. source: the name under which it is a model
- * there.
+ * Has the version stay on the daemon's disk until it is scored, and closes its view. source: the name under which it is
+ * a model there.
  */
 static int version_keep(struct watch *watch, struct emad_view *view, char source[MODEL_NAME_BYTES_MAX + 1])
 {
 	struct emad_scored kept = {0};
 	int code = emad_view_score(view, &watch->score);
 
-	snprintf(source, MODEL_NAME_BYTES_MAX + 1, "%.*s@%" PRIu64, (int)strlen(watch->versions.model), watch->versions.model,
-	         watch->score.step);
+	snprintf(source, MODEL_NAME_BYTES_MAX + 1, "%.*s@%" PRIu64, (int)strlen(watch->versions.model),
+		 watch->versions.model, watch->score.step);
 	/* The run's first checkpoint may follow. If the view were still open then, updates would have no slot left. */
 	watch->score.is_followed = true;
 	if (!code)
@@ -313,8 +313,9 @@ static void skipped_tell(const struct watch *watch, uint64_t step)
 	const struct emad_due *due = &watch->versions.due;
 
 	if (due->every > 1 && step >= due->step && step - due->step >= due->every)
-		output_note(watch->emactl, "skipping from step %" PRIu64 ", which was due, to step %" PRIu64 ": training is ahead",
-		            due->step, step);
+		output_note(watch->emactl,
+			    "skipping from step %" PRIu64 ", which was due, to step %" PRIu64 ": training is ahead",
+			    due->step, step);
 }
 
 /*
@@ -340,14 +341,15 @@ static int version_evaluate(struct watch *watch, struct emad_view *view)
 		emad_view_close(view);
 	if (code)
 		return version_wait_passes(code) ? version_drop(watch, facts.step, emad_error())
-		                                 : output_library_error(watch->emactl, code);
+						 : output_library_error(watch->emactl, code);
 	if (status || !profile)
 		return status ? status : version_drop(watch, facts.step, "the daemon has revoked it");
 	for (uint32_t i = 0; i < watch->versions.profile_count; i++) {
 		profile_choose(watch, i);
 		status = version_write(watch, source, paths[i], &info, &code);
 		if (status || code)
-			return status ? status : version_drop(watch, facts.step, watch->like ? status_text(code) : emad_error());
+			return status ? status
+				      : version_drop(watch, facts.step, watch->like ? status_text(code) : emad_error());
 	}
 	skipped_tell(watch, info.step);
 	is_more = emad_due_take(&watch->versions.due, info.step);

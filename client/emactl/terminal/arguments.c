@@ -23,9 +23,10 @@ enum {
 enum common { COMMON_SOCKET, COMMON_TIMEOUT, COMMON_JSON, COMMON_QUIET, COMMON_HELP, COMMON_VERSION, COMMON_COUNT };
 
 const struct command_option COMMON_OPTIONS[] = {
-	[COMMON_SOCKET] = {"socket", 's', "URL", "the daemon's socket (default: $EMAD_SOCKET, else the system or per-user daemon)"},
+	[COMMON_SOCKET] = {"socket", 's', "URL",
+			   "the daemon's socket (default: $EMAD_SOCKET, else the system or per-user daemon)"},
 	[COMMON_TIMEOUT] = {"timeout", 't', "SECONDS",
-	                    "wait this long for the daemon and its answers (default: 2, and 10 without progress)"},
+			    "wait this long for the daemon and its answers (default: 2, and 10 without progress)"},
 	[COMMON_JSON] = {"json", 'j', NULL, "print JSON for programs, errors too"},
 	[COMMON_QUIET] = {"quiet", 'q', NULL, "print only the result, and errors"},
 	[COMMON_HELP] = {"help", 'h', NULL, "explain the command"},

@@ -73,7 +73,8 @@ void progress_update(struct progress *progress, uint64_t done_bytes, uint64_t to
 		return;
 	elapsed_us = now_us - progress->phase_us;
 	share = (double)done_bytes / (double)total_bytes;
-	rate = elapsed_us > 0 ? (double)(done_bytes - progress->phase_bytes) / (double)elapsed_us : 0; /* bytes per microsecond */
+	rate = elapsed_us > 0 ? (double)(done_bytes - progress->phase_bytes) / (double)elapsed_us
+			      : 0; /* bytes per microsecond */
 
 	fputs("\r\033[K", stderr);
 	bar_draw(share, progress->label ? (int)strlen(progress->label) : 0);

@@ -285,9 +285,10 @@ int version_wait_next(struct version_wait *versions, struct emad_view **ret_view
 		const bool is_ending = versions->end == END_SUSPECTED || versions->end == END_CERTAIN;
 		const int slice_ms = is_ending ? RETRY_MS : SLICE_MS;
 
-		code = versions->is_to_keep ? emad_view_open_to_keep(versions->client, versions->model, versions->profiles[0],
-		                                                     versions->due.step, slice_ms, ret_view)
-		                            : facts_open(versions, 0, versions->due.step, slice_ms, ret_view);
+		code = versions->is_to_keep
+			       ? emad_view_open_to_keep(versions->client, versions->model, versions->profiles[0],
+							versions->due.step, slice_ms, ret_view)
+			       : facts_open(versions, 0, versions->due.step, slice_ms, ret_view);
 		if (code == 0)
 			break;
 		status = failure_judge(versions, code);

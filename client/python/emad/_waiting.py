@@ -60,7 +60,7 @@ def _reports(raised: list[BaseException]) -> Generator[int, Any, None]:
                 log.note(work.contents)
     except GeneratorExit:
         return
-    except BaseException as error:  # ctypes would drop it
+    except BaseException as error:  # noqa: BLE001  # ctypes would drop it
         raised.append(error)
     while True:
         yield 1

@@ -60,11 +60,12 @@ static void slot_refused(const struct service *service, struct model *model, int
 {
 	model->growth.wish = GROWTH_REFUSED;
 	if (!model->growth.told && code != STATUS_ESHUTDOWN)
-		service_event(service, EVENT_WARNING, model->name, code, "%s: %s, because it gets no further slot: %s", model->name,
-		              versions_whole_count(&model->versions) == HOLES_SLOT_COUNT && model->versions.former >= 0
-		                      ? "if all its trainers end at once, the nodes may have no step in common"
-		                      : "updates wait for readers of the average, and for the disk",
-		              reason->text[0] ? reason->text : status_text(code));
+		service_event(service, EVENT_WARNING, model->name, code, "%s: %s, because it gets no further slot: %s",
+			      model->name,
+			      versions_whole_count(&model->versions) == HOLES_SLOT_COUNT && model->versions.former >= 0
+				      ? "if all its trainers end at once, the nodes may have no step in common"
+				      : "updates wait for readers of the average, and for the disk",
+			      reason->text[0] ? reason->text : status_text(code));
 	model->growth.told = true;
 }
 

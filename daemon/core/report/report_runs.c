@@ -185,7 +185,8 @@ void report_disk_members(bool *whole, const struct service *service, const char 
 			archived_s = runs.items[i].directory->archived_s;
 	}
 	report_put(whole, row, "disk_bytes", keeps ? report_number(runs.bytes) : json_null());
-	report_put(whole, row, "node", catalog_holder(service, name) ? json_string(catalog_holder(service, name)) : json_null());
+	report_put(whole, row, "node",
+		   catalog_holder(service, name) ? json_string(catalog_holder(service, name)) : json_null());
 	report_put(whole, row, "aside_bytes", keeps ? report_number(archived_bytes) : json_null());
 	report_put(whole, row, "aside_us", archived_s > 0 ? report_number(archived_s * 1000000) : json_null());
 	run_list_finish(&runs);

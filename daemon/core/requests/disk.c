@@ -40,7 +40,7 @@ static int answer_of(struct call *call, const struct model *model)
 	return reason_set(&call->reason, model->checkpoint.answer, "%s: %s", model->name, model->checkpoint.error.text);
 }
 
-/* As checkpoint_request. If it is not the trainer that waits for the answer, updates go on meanwhile, and need a slot for that. */
+/* As checkpoint_request. Unless the trainer itself waits for the answer, updates go on meanwhile, and need a slot. */
 static bool is_written(struct call *call, struct model *model, uint64_t ticket)
 {
 	if (!call->retried && call->request->client != model->segments.records[0].client &&

@@ -26,10 +26,10 @@ struct work_state {
 static struct work_state update_state(const struct model *model)
 {
 	const struct portions *blocks = &model->update.apply.blocks;
-	struct work_state state = { .text = "averaging", .total_bytes = model->payload_bytes };
+	struct work_state state = {.text = "averaging", .total_bytes = model->payload_bytes};
 
 	if (!model->update.applying || blocks->item_count == 0)
-		return (struct work_state){ 0 };
+		return (struct work_state){0};
 	state.done_bytes = (uint64_t)((double)state.total_bytes * portions_taken_count(blocks) / blocks->item_count);
 	state.round = model->update.since_us;
 	return state;
@@ -38,7 +38,7 @@ static struct work_state update_state(const struct model *model)
 /* base: of the names whose jobs count; "": all do. */
 static struct work_state disk_state(const struct service *service, const char *base)
 {
-	struct work_state state = { 0 };
+	struct work_state state = {0};
 
 	LIST_EACH (job, &service->jobs, link) {
 		const uint64_t moved = atomic_load_explicit(&job->moved_bytes, memory_order_relaxed);
@@ -47,7 +47,8 @@ static struct work_state disk_state(const struct service *service, const char *b
 		if (job->is_complete || (base[0] && strcmp(job->base, base) != 0))
 			continue;
 		if (!state.text || moved > 0)
-			state.text = job->kind == JOB_SAVE || job->kind == JOB_SNAPSHOT ? "writing to disk" : "reading from disk";
+			state.text = job->kind == JOB_SAVE || job->kind == JOB_SNAPSHOT ? "writing to disk"
+											: "reading from disk";
 		state.done_bytes += moved < total ? moved : total;
 		state.total_bytes += total;
 	}
@@ -57,7 +58,7 @@ static struct work_state disk_state(const struct service *service, const char *b
 /* The work that stands between a request and its memory or its files. */
 static struct work_state resources_state(const struct service *service, const char *base)
 {
-	struct work_state own = disk_state(service, base), state = { .text = "allocating memory" };
+	struct work_state own = disk_state(service, base), state = {.text = "allocating memory"};
 
 	if (service->host.memory_progress &&
 	    service->host.memory_progress(service->host.context, &state.done_bytes, &state.total_bytes))
@@ -75,8 +76,9 @@ static bool awaits_updates(const struct waiting_request *waiting, const struct m
 
 	if (waiting->operation == OP_VIEW || waiting->operation == OP_LEASE)
 		return !newest || newest->step < waiting->progress.step || !waiting->progress.is_to_keep;
-	return message_operations[waiting->operation].waits_for == WAITS_FOR_UPDATES || waiting->operation == OP_RESERVE ||
-	       waiting->operation == OP_VERDICT || waiting->operation == OP_VOTE || waiting->operation == OP_RECOGNIZE;
+	return message_operations[waiting->operation].waits_for == WAITS_FOR_UPDATES ||
+	       waiting->operation == OP_RESERVE || waiting->operation == OP_VERDICT || waiting->operation == OP_VOTE ||
+	       waiting->operation == OP_RECOGNIZE;
 }
 
 /* Whether a snapshot of that step or a later one has been accepted, and is not averaged yet. */
@@ -102,12 +104,14 @@ static struct work_state state_of(const struct service *service, const struct wa
 		return resources_state(service, waiting->progress.base);
 	if (awaits_updates(waiting, model)) {
 		if (!has_pending(model, waiting->progress.step))
-			return (struct work_state){ 0 };
-		return model->update.room_due_ms != 0 ? resources_state(service, waiting->progress.base) : update_state(model);
+			return (struct work_state){0};
+		return model->update.room_due_ms != 0 ? resources_state(service, waiting->progress.base)
+						      : update_state(model);
 	}
 	state = resources_state(service, waiting->progress.base);
 	/* These let accepted snapshots be averaged first. For other requests a training that goes on is no progress. */
-	if (!state.text && (waiting->operation == OP_REGISTER || waiting->operation == OP_ROLLBACK || waiting->wants_profiles))
+	if (!state.text &&
+	    (waiting->operation == OP_REGISTER || waiting->operation == OP_ROLLBACK || waiting->wants_profiles))
 		return update_state(model->predecessor ? model->predecessor : model);
 	return state;
 }
@@ -118,7 +122,7 @@ static uint64_t mark_of(const struct work_state *state)
 }
 
 void interim_begin(const struct service *service, const struct instant *now, struct waiting_request *waiting,
-                    const struct request *request)
+		   const struct request *request)
 {
 	struct request_progress *progress = &waiting->progress;
 	char name[MODEL_NAME_BYTES_MAX + 1] = "";
@@ -143,7 +147,7 @@ void interim_begin(const struct service *service, const struct instant *now, str
 bool interim_send(const struct service *service, const struct instant *now, struct waiting_request *waiting)
 {
 	struct request_progress *progress = &waiting->progress;
-	struct reply reply = { 0 };
+	struct reply reply = {0};
 	struct work_state state;
 
 	if (progress->due_ms > now->monotonic_ms)
@@ -161,9 +165,9 @@ bool interim_send(const struct service *service, const struct instant *now, stru
 	if (progress->log_due_ms <= now->monotonic_ms) {
 		progress->log_due_ms = now->monotonic_ms + LOG_EVERY_MS;
 		service_event(service, EVENT_NOTICE, progress->base[0] ? progress->base : NULL, 0,
-		              "%s%s'%s' is waiting: %s, %" PRIu64 " of %" PRIu64 " MiB", progress->base, progress->base[0] ? ": " : "",
-		              message_operations[waiting->operation].name, state.text, state.done_bytes >> 20,
-		              state.total_bytes >> 20);
+			      "%s%s'%s' is waiting: %s, %" PRIu64 " of %" PRIu64 " MiB", progress->base,
+			      progress->base[0] ? ": " : "", message_operations[waiting->operation].name, state.text,
+			      state.done_bytes >> 20, state.total_bytes >> 20);
 	}
 	return true;
 }

@@ -1,9 +1,9 @@
 /*
- * Answers readers of a model that is only on disk, without loading it. A checkpoint's file is a safetensors file already, so a view of
- * it costs no shared memory, and nothing at all once the reader has closed its descriptor.
+ * Answers readers of a model that is only on disk, without loading it. A checkpoint's file is a safetensors file
+ * already, so a view of it costs no shared memory, and nothing at all once the reader has closed its descriptor.
  *
- * Only the plain case is answered here. Whatever is damaged, missing or out of place is left to the loader (lifecycle/loader.h),
- * which quarantines, falls back to an older checkpoint, and explains.
+ * Only the plain case is answered here. Whatever is damaged, missing or out of place is left to the loader
+ * (lifecycle/loader.h), which quarantines, falls back to an older checkpoint, and explains.
  *
  * Loop thread only.
  */

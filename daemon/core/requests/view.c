@@ -86,8 +86,8 @@ static int step_missing(struct call *call, const struct model *model)
 }
 
 /*
- * Whether a version that is to be kept could be written now, while updates go on. If its reader held it while another version is
- * being written, updates would have to wait for one of the two.
+ * Whether a version that is to be kept could be written now, while updates go on. If its reader held it while another
+ * version is being written, updates would have to wait for one of the two.
  */
 static bool can_keep_now(const struct call *call, struct model *model)
 {

@@ -99,7 +99,8 @@ void service_request(struct service *service, const struct instant *now, const s
 	};
 
 	service->counters.requests++;
-	if (!waiting_resume(&call, header, header_bytes) && dispatch_request(&call, header, header_bytes) == CALL_WAIT) {
+	if (!waiting_resume(&call, header, header_bytes) &&
+	    dispatch_request(&call, header, header_bytes) == CALL_WAIT) {
 		static const struct protocol protocol = {dispatch_request, call_fail};
 		struct request request;
 		int code = request_decode(service->unpacked, header, header_bytes, &request, &call.reason);

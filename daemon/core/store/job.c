@@ -194,7 +194,7 @@ void store_sweep(struct service *service)
 			LIST_REMOVE(job, link);
 			if (job->kind == JOB_OPEN && job->open.fd >= 0)
 				service->host.memory_release(service->host.context,
-				                             &(struct memory){ .fd = job->open.fd, .fd_read_only = -1 });
+							     &(struct memory){.fd = job->open.fd, .fd_read_only = -1});
 			store_job_destroy(job);
 		}
 	}

@@ -109,7 +109,7 @@ struct job_read {
 	struct store_file files[PROFILE_COUNT_MAX];
 };
 
-/* Decodes the manifest of the newest checkpoint, verifies it, and opens one of its files. A damaged one stays: STATUS_ECORRUPT. */
+/* Verifies the newest checkpoint, and opens one of its files. A damaged one is left in place: STATUS_ECORRUPT. */
 struct job_open {
 	bool wants_file;
 	char profile[PROFILE_NAME_BYTES_MAX + 1]; /* "": the first */

@@ -117,7 +117,8 @@ static int segments_make(struct memory_maker *maker, struct segment_order *order
 	for (uint32_t i = 0; i < order->count; i++) {
 		struct memory plan = order->memory[i];
 		const char *hint;
-		int code = memory_segment_make(&maker->allocator, &order->memory[i], order->label, maker->directory.fd, &hint);
+		int code = memory_segment_make(&maker->allocator, &order->memory[i], order->label, maker->directory.fd,
+					       &hint);
 
 		if (!code)
 			continue;
@@ -160,8 +161,8 @@ static void order_fulfil(struct memory_maker *maker, struct segment_order *order
 
 /*
  * Huge pages spare updates a good part of their address translation (measured: a fifth of the time), but the kernel
- * takes a second or more a gigabyte to make them from small ones. So what could not be allocated in huge pages is handed
- * out first, and made huge when there is nothing else to do. All of it is best effort.
+ * takes a second or more a gigabyte to make them from small ones. So what could not be allocated in huge pages is
+ * handed out first, and made huge when there is nothing else to do. All of it is best effort.
  */
 static void collapse_later(struct memory_maker *maker, uint8_t *base, uint64_t bytes, bool unmapped)
 {

@@ -59,8 +59,8 @@ int memory_pages_reserve(int fd, uint64_t begin, uint64_t end)
 }
 
 /*
- * Most hosts give shared memory no huge pages when it is touched, but collapse a range into one on request, if the range has any page
- * at all. That takes a fifth of the time that 512 small pages would. It is best effort.
+ * Most hosts give shared memory no huge pages when it is touched, but collapse a range into one on request, if the
+ * range has any page at all. That takes a fifth of the time that 512 small pages would. It is best effort.
  */
 static void huge_pages_make(struct range *range, uint64_t begin, uint64_t end)
 {
@@ -111,7 +111,8 @@ int memory_pages_make(struct allocator *allocator, const struct memory *memory, 
 	if (begin == end)
 		return 0;
 	/* If no further thread can be made, those that there are do it all. */
-	while (count + 1 < allocator->thread_count && count < THREAD_COUNT_MAX && count + 1 < (end - begin) / PIECE_BYTES &&
+	while (count + 1 < allocator->thread_count && count < THREAD_COUNT_MAX &&
+	       count + 1 < (end - begin) / PIECE_BYTES &&
 	       pthread_create(&helpers[count], NULL, pieces_make, &range) == 0)
 		count++;
 	(void)pieces_make(&range);

@@ -19,7 +19,7 @@
 enum { HUGE_PAGE_BYTES = 2 * 1024 * 1024 };
 
 struct allocator {
-	uint32_t thread_count;        /* at most, with the calling one */
+	uint32_t thread_count;       /* at most, with the calling one */
 	_Atomic uint64_t done_bytes; /* grows as pages are allocated; any thread may read it */
 };
 

@@ -158,7 +158,7 @@ static const char *hint_of(const struct memory *memory, int directory, int code)
 }
 
 int memory_segment_make(struct allocator *allocator, struct memory *memory, const char *label, int directory,
-                        const char **ret_hint)
+			const char **ret_hint)
 {
 	char name[MEMORY_NAME_BYTES];
 	int code;

@@ -24,7 +24,7 @@ bool memory_segment_identity(const char *name, uint64_t *ret_segment);
  * to do about the error, to be written behind its text.
  */
 int memory_segment_make(struct allocator *allocator, struct memory *memory, const char *label, int directory,
-                        const char **ret_hint);
+			const char **ret_hint);
 
 /* Allocates a segment's hole. -errno: the hole is as it was. */
 int memory_segment_fill(struct allocator *allocator, const struct memory *memory);

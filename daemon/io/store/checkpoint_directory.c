@@ -180,7 +180,7 @@ int files_checkpoint_decode(const struct files_place *place, int directory, cons
 int files_manifest_replace(const struct files_place *place, int directory, const char *text, size_t bytes, struct reason *reason)
 {
 	const char *temporary = FILES_MANIFEST_TEMPORARY;
-	const struct files_content content = { FILES_MANIFEST, (const uint8_t *)text, bytes, NULL };
+	const struct files_content content = {FILES_MANIFEST, (const uint8_t *)text, bytes, NULL};
 	const struct files_calls *calls = place->calls;
 	int code;
 

@@ -48,10 +48,10 @@ static void checked_note(struct files_checked *checked, struct checked_file *fil
 }
 
 static int file_verify(const struct files_place *place, int fd, const char *name,
-                       const struct generation_profile *profile, struct store_job *job)
+		       const struct generation_profile *profile, struct store_job *job)
 {
-	const struct store_file wanted = { .byte_count = profile->file_bytes, .checksum = profile->file_checksum };
-	struct checked_file file = { .checksum = wanted.checksum, .wall_us = job->wall_us };
+	const struct store_file wanted = {.byte_count = profile->file_bytes, .checksum = profile->file_checksum};
+	struct checked_file file = {.checksum = wanted.checksum, .wall_us = job->wall_us};
 	int code;
 
 	if (place->calls->fstat(fd, &file.facts) != 0)
@@ -65,11 +65,13 @@ static int file_verify(const struct files_place *place, int fd, const char *name
 }
 
 /* Finds the version's branch in the file's header, and leaves the file at its start. */
-static int branch_read(const struct files_place *place, int fd, const char *name, uint64_t file_bytes, struct store_job *job)
+static int branch_read(const struct files_place *place, int fd, const char *name, uint64_t file_bytes,
+		       struct store_job *job)
 {
 	uint8_t size[SAFETENSORS_SIZE_BYTES], *header;
 	uint64_t bytes;
-	int code = lseek(fd, 0, SEEK_SET) < 0 ? -errno : files_bytes_read(place, fd, name, size, sizeof size, &job->reason);
+	int code = lseek(fd, 0, SEEK_SET) < 0 ? -errno
+					      : files_bytes_read(place, fd, name, size, sizeof size, &job->reason);
 
 	if (!code)
 		code = safetensors_header_bytes(size, file_bytes, &bytes, &job->reason);
@@ -105,8 +107,8 @@ static int file_open(const struct files_place *place, int directory, uint32_t in
 }
 
 /*
- * Of a run all files are verified: if one is damaged, the run falls back to an older checkpoint, and its profiles must not be read at
- * different steps. A scored version has nothing to fall back to.
+ * Of a run all files are verified: if one is damaged, the run falls back to an older checkpoint, and its profiles must
+ * not be read at different steps. A scored version has nothing to fall back to.
  */
 static bool is_verified(const struct job_open *open, uint32_t index)
 {
@@ -137,7 +139,7 @@ static int files_open(const struct files_place *place, int model, struct store_j
 
 static int manifest_read(const struct files_place *place, int model, struct store_job *job)
 {
-	struct files_names names = { NULL, 0, 0 };
+	struct files_names names = {NULL, 0, 0};
 	struct generation *manifest = malloc(sizeof *manifest);
 	int code = manifest ? files_names_list(place, model, &files_checkpoints, &names, &job->reason) : -ENOMEM;
 

@@ -70,7 +70,7 @@ int files_bytes_read(const struct files_place *place, int fd, const char *name, 
 }
 
 int files_average_read(const struct files_place *place, int fd, const char *name, const struct store_file *file,
-                       struct reason *reason)
+		       struct reason *reason)
 {
 	struct layout_sum *sum = layout_sum_begin();
 	uint8_t *scratch = file->bytes ? NULL : malloc(SUM_BYTES);
@@ -89,8 +89,9 @@ int files_average_read(const struct files_place *place, int fd, const char *name
 	free(scratch);
 	if (code || checksum == file->checksum)
 		return code;
-	return reason_set(reason, STATUS_ECORRUPT, "%s is damaged: its checksum is %016" PRIx64 ", the manifest says %016" PRIx64,
-	                  name, checksum, file->checksum);
+	return reason_set(reason, STATUS_ECORRUPT,
+			  "%s is damaged: its checksum is %016" PRIx64 ", the manifest says %016" PRIx64, name,
+			  checksum, file->checksum);
 }
 
 int files_manifest_read(const struct files_place *place, int directory, char **ret_text, size_t *ret_bytes,

@@ -20,7 +20,7 @@ int files_bytes_read(const struct files_place *place, int fd, const char *name, 
 
 /* Reads a profile's file and verifies its checksum. file->bytes NULL: what was read is not kept. */
 int files_average_read(const struct files_place *place, int fd, const char *name, const struct store_file *file,
-                       struct reason *reason);
+		       struct reason *reason);
 
 /* The manifest of the generation in a directory, its checksum looked at; *ret_text is freed with free(). */
 int files_manifest_read(const struct files_place *place, int directory, char **ret_text, size_t *ret_bytes,

@@ -21,7 +21,7 @@ static void reason_write(const struct files_place *place, int model, const char 
 {
 	char text[sizeof ((struct reason *)NULL)->text + 1];
 	int bytes = snprintf(text, sizeof text, "%s\n", why), directory;
-	const struct files_content content = { FILES_REASON, (const uint8_t *)text, (uint64_t)bytes, NULL };
+	const struct files_content content = {FILES_REASON, (const uint8_t *)text, (uint64_t)bytes, NULL};
 	struct reason ignored;
 
 	if (files_directory_open_in(place, model, name, false, &directory, &ignored) != 0)

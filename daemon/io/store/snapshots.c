@@ -131,7 +131,7 @@ static int file_write(const struct snapshot_directory *directory, uint64_t step,
 {
 	const struct files_place *place = directory->workspace->place;
 	char name[RETENTION_NAME_BYTES], temporary[TEMPORARY_NAME_BYTES];
-	const struct files_content content = { name, file->bytes, file->byte_count, NULL };
+	const struct files_content content = {name, file->bytes, file->byte_count, NULL};
 	int code;
 
 	retention_name_write(step, name);

@@ -4,19 +4,17 @@ import contextlib
 import logging
 import os
 import signal
-import subprocess
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import emad
 import numpy
 import pytest
 from conftest import WAIT_SECONDS, DaemonProcess, strace_works
 from ports import free_port
 from safetensors.numpy import load_file
-
-import emad
 
 ELEMENTS = 1_000_000
 FILE_BYTES = 4 * ELEMENTS

@@ -185,7 +185,8 @@ START_TEST(an_operation_ignores_fields_it_does_not_know_and_misses_those_it_need
 		r = request_pass(unpacked, &request, bytes, &back, &reason);
 		if (!(operation->required & bit)) {
 			ck_assert_int_eq(r, 0);
-			ck_assert_int_eq((back.present & bit) != 0, ((operation->optional | REQUEST_HAS(call_id)) & bit) != 0);
+			ck_assert_int_eq((back.present & bit) != 0,
+					 ((operation->optional | REQUEST_HAS(call_id)) & bit) != 0);
 			continue;
 		}
 		snprintf(expected, sizeof(expected), "operation '%s' lacks the field '%s'", operation->name, request_rows[i].name);

@@ -1,14 +1,14 @@
 /*
- * Growth: a model begins with two slots and one stage for each rank. It gets more of them, up to slots= and stages=, when
- * it needs them: where an update finds every slot leased, or a trainer every stage taken.
+ * Growth: a model begins with two slots and one stage for each rank. It gets more of them, up to slots= and stages=,
+ * when it needs them: where an update finds every slot leased, or a trainer every stage taken.
  *
- * A segment has its whole size from the start, so that nobody has to map it again, and holes (segments.h), which take no
- * memory and count in no limit. Memory for them is admitted like a new model. If that is refused, the update waits for
- * a reader, and the trainer for an update, as they do when slots= and stages= are reached.
+ * A segment has its whole size from the start, so that nobody has to map it again, and holes (segments.h), which take
+ * no memory and count in no limit. Memory for them is admitted like a new model. If that is refused, the update waits
+ * for a reader, and the trainer for an update, as they do when slots= and stages= are reached.
  *
- * The third slot is made before the first checkpoint begins, and so stays as long as checkpoints keep coming. A slot that nothing has
- * needed for half an hour becomes a hole again. A stage stays until its trainer has gone, because
- * the trainer may write there at any time.
+ * The third slot is made before the first checkpoint begins, and so stays as long as checkpoints keep coming. A slot
+ * that nothing has needed for half an hour becomes a hole again. A stage stays until its trainer has gone, because the
+ * trainer may write there at any time.
  *
  * Loop thread only.
  */
@@ -52,8 +52,9 @@ void growth_slot_found(struct slot_growth *growth);
 bool growth_lacks_slot(const struct model *model);
 
 /*
- * A version is about to be held for long. Wants the slot that updates will need meanwhile, and returns whether to wait for it: it is
- * better that the disk waits for memory than that the training does. The caller marks the model as changed if the slot is GROWTH_WANTED.
+ * A version is about to be held for long. Wants the slot that updates will need meanwhile, and returns whether to wait
+ * for it: it is better that the disk waits for memory than that the training does. The caller marks the model as
+ * changed if the slot is GROWTH_WANTED.
  */
 bool growth_slot_prepare(struct model *model);
 

@@ -70,7 +70,7 @@ msgpack := $(or $(shell $(PKG_CONFIG) --exists msgpack-c 2>/dev/null && echo msg
 libraries := libuv=libuv1-dev $(msgpack)=libmsgpack-dev libxxhash=libxxhash-dev jansson=libjansson-dev \
 	libmicrohttpd=libmicrohttpd-dev ncursesw=libncurses-dev libzstd=libzstd-dev libsystemd=libsystemd-dev
 
-setting_up := check check-unit check-integration check-python check-long check-stop check-kill check-faults check-network crash soak \
+setting_up := check check-unit check-integration check-python check-long check-stop check-kill check-faults check-network check-mounts crash soak \
 	check-systemd check-asan check-tsan fuzz bench bench-large demo lint wheel deb check-distributions check-jobs check-aarch64 \
 	wheel-aarch64 release check-build check-released check-debian-python check-versions api-reference
 building := $(filter-out $(setting_up) help clean uninstall,$(or $(MAKECMDGOALS),all))
@@ -278,6 +278,7 @@ faults_jobs := $(patsubst %,faults:%,$(filter $(faults_longest),$(faults_program
 	$(patsubst %,faults:%,$(filter-out $(faults_longest),$(faults_programs)))
 faults_needs := $(faults_programs) $(scarce_programs)
 network_jobs := $(patsubst %,python:%,$(call marked,network))
+mounts_jobs := python:tests/python/storage/test_network_mount.py
 released_files := $(wildcard tests/python/*/test_released*.py)
 # Files that have a target of their own run there.
 long_jobs := $(call shares,$(filter-out $(call marked,kill) $(call marked,network) $(released_files),$(call marked,long)) -m long)
@@ -374,6 +375,9 @@ check-faults: ## every allocation of a start fails, every bit of a checkpoint tu
 	$(call set_up)
 	+@$(inner) BUILD=asan build/asan/tests/integration/emad_scarce
 	$(call run_with_python,faults,EMAD_TEST_ALL=1 EMAD_TEST_ROUNDS=$(FAULTS_ROUNDS))
+check-mounts: ## runs on two nodes, and the file commands, on a mount that behaves like NFS; needs root
+	$(call set_up,,mounts)
+	$(call run_with_python,mounts,EMAD_TEST_MOUNTS=1)
 check-network: ## cuts the network for a second and for half a minute, slows it and loses packets; needs root
 	$(call set_up,,network)
 	$(call run_with_python,network,EMAD_CUT_SECONDS='1 30')

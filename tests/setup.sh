@@ -2,7 +2,7 @@
 #
 # Makes a Debian machine ready, installing only what is missing, so that running it again costs a moment.
 #
-#   tests/setup.sh build ...    Debian packages by purpose: build, check, lint, web, browser, network, fuzz, systemd,
+#   tests/setup.sh build ...    Debian packages by purpose: build, check, lint, web, browser, network, mounts, fuzz, systemd,
 #                               wheel, python-debian, python-demo, bench, deb, distributions, aarch64
 #   tests/setup.sh list PURPOSE prints their names instead
 #   tests/setup.sh python       an interpreter with PyTorch for tests and bench; prints its path
@@ -70,10 +70,11 @@ die() {
 packages() {
 	case $1 in
 	build) echo gcc libc6-dev make pkg-config libnng-dev; sed -n '/^libraries/,/[^\\]$/p' Makefile | grep -o '=[a-z0-9-]\+' | tr -d '=' ;;
-	check) echo python3 python3-venv python3-yaml check g++ bindfs strace libfaketime util-linux ;;
+	check) echo python3 python3-venv python3-yaml check g++ strace libfaketime util-linux ;;
 	web) echo prometheus wrk curl jq ;;
 	browser) echo chromium ;;
 	bench) echo wrk ;;
+	mounts) echo bindfs ;;
 	network) echo iproute2 nftables openssl ;;
 	lint) echo python3 python3-pyflakes shellcheck cppcheck git mandoc ;;
 	fuzz) echo clang libclang-rt-dev llvm ;;

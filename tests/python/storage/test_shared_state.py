@@ -6,10 +6,9 @@ import shutil
 import signal
 import time
 
+import emad
 import numpy as np
 import pytest
-
-import emad
 from conftest import WAIT_SECONDS, DaemonProcess
 
 NAME = "sweep/a"

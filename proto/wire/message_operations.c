@@ -7,275 +7,324 @@
 #define HAS(name) REQUEST_HAS(name)
 
 const struct message_operation message_operations[OPERATION_COUNT] = {
-	[OP_HELLO] = {
-		.name = "hello",
-		.access = ACCESS_OPEN,
-		.whose = WHOSE_NONE,
-		.optional = HAS(agent) | HAS(client) | HAS(token),
-		.text = "exchange versions and limits, and say who asks",
-	},
-	[OP_REGISTER] = {
-		.name = "register",
-		.access = ACCESS_PUSH,
-		.whose = WHOSE_ALL,
-		.required = HAS(model) | HAS(client) | HAS(sequence) | HAS(rank) | HAS(world),
-		.optional = HAS(profiles) | HAS(resume) | HAS(start_step) | HAS(stride) | HAS(rewind) | HAS(policy) | HAS(guards) |
-			    HAS(attributes) | HAS(unnamed) | HAS(average_id) | HAS(average_step) | HAS(average_epoch) |
-			    HAS(first_step) | HAS(lineage) | HAS(agent),
-		.waits_for = WAITS_FOR_CHANGE,
-		.text = "claim a rank of a model; body: the manifest",
-	},
-	[OP_ATTACH] = {
-		.name = "attach",
-		.access = ACCESS_PUSH,
-		.whose = WHOSE_REGISTRATION,
-		.required = HAS(model) | HAS(rank) | HAS(epoch),
-		.optional = HAS(stage) | HAS(agent) | HAS(client),
-		.needs_attach = true,
-		.waits_for = WAITS_FOR_STAGES,
-		.text = "the stage segment of a registration, as a file descriptor",
-	},
-	[OP_PUSH] = {
-		.name = "push",
-		.access = ACCESS_PUSH,
-		.whose = WHOSE_REGISTRATION,
-		.required = HAS(model) | HAS(rank) | HAS(epoch) | HAS(client) | HAS(sequence) | HAS(step) | HAS(stage),
-		.optional = HAS(wait) | HAS(timeout_ms) | HAS(loss) | HAS(metadata) | HAS(profile) | HAS(updates) |
-			    HAS(weight) | HAS(refine_bytes) | HAS(refine_offset) | HAS(chunked) | HAS(ballot) | HAS(agent),
-		.waits_for = WAITS_FOR_UPDATES,
-		.text = "a stage holds a whole snapshot",
-	},
-	[OP_RESERVE] = {
-		.name = "reserve",
-		.access = ACCESS_PUSH,
-		.whose = WHOSE_REGISTRATION,
-		.required = HAS(model) | HAS(rank) | HAS(epoch),
-		.optional = HAS(timeout_ms) | HAS(agent) | HAS(client) | HAS(sequence),
-		.waits_for = WAITS_FOR_CHANGE,
-		.text = "wait for a free stage",
-	},
-	[OP_FLUSH] = {
-		.name = "flush",
-		.access = ACCESS_PUSH,
-		.whose = WHOSE_REGISTRATION,
-		.required = HAS(model) | HAS(rank) | HAS(epoch),
-		.optional = HAS(timeout_ms) | HAS(agent) | HAS(client),
-		.waits_for = WAITS_FOR_UPDATES,
-		.text = "wait until everything accepted so far is decided",
-	},
-	[OP_ATTRIBUTES] = {
-		.name = "attributes",
-		.access = ACCESS_PUSH,
-		.whose = WHOSE_REGISTRATION,
-		.required = HAS(model) | HAS(rank) | HAS(epoch) | HAS(client) | HAS(sequence) | HAS(attributes),
-		.optional = HAS(agent),
-		.text = "replace the model's attributes",
-	},
-	[OP_VIEW] = {
-		.name = "view",
-		.access = ACCESS_READ,
-		.whose = WHOSE_ALL,
-		.required = HAS(model),
-		.optional = HAS(profile) | HAS(step) | HAS(min_step) | HAS(takes_file) | HAS(to_keep) | HAS(timeout_ms) |
-			    HAS(agent) | HAS(client),
-		.needs_attach = true,
-		.waits_for = WAITS_FOR_CHANGE,
-		.text = "lease a version, as a file descriptor; body: names of tensors",
-	},
-	[OP_STATUS] = {
-		.name = "status",
-		.access = ACCESS_READ,
-		.whose = WHOSE_NONE,
-		.optional = HAS(agent) | HAS(client),
-		.text = "body of the reply: JSON about the daemon",
-	},
-	[OP_LIST] = {
-		.name = "list",
-		.access = ACCESS_READ,
-		.whose = WHOSE_NONE,
-		.optional = HAS(agent) | HAS(client),
-		.text = "body of the reply: JSON about all models",
-	},
-	[OP_SHOW] = {
-		.name = "show",
-		.access = ACCESS_READ,
-		.whose = WHOSE_ALL,
-		.required = HAS(model),
-		.optional = HAS(scores_only) | HAS(agent) | HAS(client),
-		.text = "body of the reply: JSON about one model",
-	},
-	[OP_REMOVE] = {
-		.name = "remove",
-		.access = ACCESS_ADMIN,
-		.whose = WHOSE_ALL,
-		.required = HAS(model),
-		.optional = HAS(run) | HAS(agent) | HAS(client),
-		.text = "delete a model, or one of its archived runs",
-	},
-	[OP_PROFILE_SET] = {
-		.name = "profile_set",
-		.access = ACCESS_ADMIN,
-		.whose = WHOSE_ALL,
-		.required = HAS(model) | HAS(profiles),
-		.optional = HAS(timeout_ms) | HAS(agent) | HAS(client),
-		.waits_for = WAITS_FOR_PROFILES,
-		.text = "add profiles, or change those of the same names, from the next update on",
-	},
-	[OP_PROFILE_REMOVE] = {
-		.name = "profile_remove",
-		.access = ACCESS_ADMIN,
-		.whose = WHOSE_ALL,
-		.required = HAS(model) | HAS(profile),
-		.optional = HAS(timeout_ms) | HAS(agent) | HAS(client),
-		.waits_for = WAITS_FOR_PROFILES,
-		.text = "stop one profile, from the next update on",
-	},
-	[OP_CHECKPOINT] = {
-		.name = "checkpoint",
-		.access = ACCESS_PUSH,
-		.whose = WHOSE_ALL,
-		.optional = HAS(model) | HAS(timeout_ms) | HAS(agent) | HAS(client),
-		.waits_for = WAITS_FOR_CHANGE,
-		.text = "write the newest version of a model, or of all, to disk",
-	},
-	[OP_HISTORY] = {
-		.name = "history",
-		.access = ACCESS_READ,
-		.whose = WHOSE_ALL,
-		.required = HAS(model),
-		.optional = HAS(timeout_ms) | HAS(agent) | HAS(client),
-		.waits_for = WAITS_FOR_CHANGE,
-		.text = "body of the reply: JSON about what there is of a model, in memory and on disk",
-	},
-	[OP_ROLLBACK] = {
-		.name = "rollback",
-		.access = ACCESS_PUSH,
-		.whose = WHOSE_OWN,
-		.required = HAS(model) | HAS(step),
-		.optional = HAS(dry_run) | HAS(before_change) | HAS(aside) | HAS(run) | HAS(timeout_ms) | HAS(agent) | HAS(client),
-		.waits_for = WAITS_FOR_CHANGE,
-		.text = "the newest version of a step or an earlier one becomes the newest of all",
-	},
-	[OP_CHECKPOINT_KEEP] = {
-		.name = "checkpoint_keep",
-		.access = ACCESS_ADMIN,
-		.whose = WHOSE_ALL,
-		.required = HAS(model) | HAS(step) | HAS(keep),
-		.optional = HAS(timeout_ms) | HAS(agent) | HAS(client),
-		.waits_for = WAITS_FOR_CHANGE,
-		.text = "mark the checkpoint of a step as one that stays, or take the mark away",
-	},
-	[OP_CLAIM] = {
-		.name = "claim",
-		.access = ACCESS_PUSH,
-		.whose = WHOSE_REGISTRATION,
-		.required = HAS(model) | HAS(rank) | HAS(epoch) | HAS(client),
-		.optional = HAS(stage) | HAS(agent),
-		.waits_for = WAITS_FOR_STAGES,
-		.text = "stages of a registration, to be filled by `chunk`",
-	},
-	[OP_CHUNK] = {
-		.name = "chunk",
-		.access = ACCESS_PUSH,
-		.whose = WHOSE_REGISTRATION,
-		.required = HAS(model) | HAS(rank) | HAS(epoch) | HAS(client) | HAS(sequence) | HAS(stage) | HAS(offset),
-		.optional = HAS(dtype) | HAS(agent),
-		.text = "a part of a snapshot, for a stage; body: its bytes",
-	},
-	[OP_LEASE] = {
-		.name = "lease",
-		.access = ACCESS_READ,
-		.whose = WHOSE_ALL,
-		.required = HAS(model) | HAS(lease),
-		.optional = HAS(profile) | HAS(step) | HAS(min_step) | HAS(to_keep) | HAS(timeout_ms) | HAS(agent) | HAS(client),
-		.waits_for = WAITS_FOR_CHANGE,
-		.text = "lease a version, to be read by `fetch`; body: names of tensors",
-	},
-	[OP_FETCH] = {
-		.name = "fetch",
-		.access = ACCESS_READ,
-		.whose = WHOSE_ALL,
-		.required = HAS(lease) | HAS(offset) | HAS(count),
-		.optional = HAS(dtype) | HAS(agent) | HAS(client),
-		.text = "body of the reply: a part of the image of a leased version, or several that the body names",
-	},
-	[OP_RELEASE] = {
-		.name = "release",
-		.access = ACCESS_READ,
-		.whose = WHOSE_REGISTRATION,
-		.optional = HAS(lease) | HAS(model) | HAS(rank) | HAS(epoch) | HAS(agent) | HAS(client),
-		.text = "end a lease, or a claim on stages",
-	},
-	[OP_ENGINE] = {
-		.name = "engine",
-		.access = ACCESS_READ,
-		.whose = WHOSE_ALL,
-		.required = HAS(model) | HAS(engine),
-		.optional = HAS(step) | HAS(agent) | HAS(client),
-		.text = "an inference engine has loaded the average of a step, or none yet",
-	},
-	[OP_VOTERS] = {
-		.name = "voters",
-		.access = ACCESS_PUSH,
-		.whose = WHOSE_REGISTRATION,
-		.required = HAS(model) | HAS(rank) | HAS(epoch) | HAS(voters) | HAS(ballot),
-		.optional = HAS(agent) | HAS(client),
-		.text = "versions are published when so many voters agree to their step",
-	},
-	[OP_VERDICT] = {
-		.name = "verdict",
-		.access = ACCESS_PUSH,
-		.whose = WHOSE_ALL,
-		.required = HAS(model) | HAS(ballot) | HAS(rank) | HAS(step),
-		.optional = HAS(timeout_ms) | HAS(agent) | HAS(client),
-		.waits_for = WAITS_FOR_CHANGE,
-		.text = "what the daemon itself says of a step, before the votes",
-	},
-	[OP_VOTE] = {
-		.name = "vote",
-		.access = ACCESS_PUSH,
-		.whose = WHOSE_ALL,
-		.required = HAS(model) | HAS(ballot) | HAS(voter) | HAS(step),
-		.optional = HAS(refusal) | HAS(instance) | HAS(wait) | HAS(timeout_ms) | HAS(agent) | HAS(client),
-		.waits_for = WAITS_FOR_CHANGE,
-		.text = "a voter agrees to a step, or says why not",
-	},
-	[OP_RECOGNIZE] = {
-		.name = "recognize",
-		.access = ACCESS_PUSH,
-		.whose = WHOSE_REGISTRATION,
-		.required = HAS(model) | HAS(rank) | HAS(epoch) | HAS(weights),
-		.optional = HAS(timeout_ms) | HAS(agent) | HAS(client),
-		.waits_for = WAITS_FOR_CHANGE,
-		.text = "whether the average has taken the weights with which a training begins; answered when all ranks have asked",
-	},
-	[OP_SCORE] = {
-		.name = "score",
-		.access = ACCESS_PUSH,
-		.whose = WHOSE_ALL,
-		.required = HAS(model) | HAS(step),
-		.optional = HAS(profile) | HAS(score) | HAS(value) | HAS(lower) | HAS(wait) | HAS(published_us) | HAS(version) |
-			    HAS(average_id) | HAS(timeout_ms) | HAS(agent) | HAS(client),
-		.waits_for = WAITS_FOR_CHANGE,
-		.text = "how good a version is, which stays on disk as long as it is the best; without `score` until it is scored",
-	},
-	[OP_NAME_ASK] = {
-		.name = "name_ask",
-		.access = ACCESS_PUSH,
-		.whose = WHOSE_ALL,
-		.required = HAS(model) | HAS(rank) | HAS(asker) | HAS(timeout_ms),
-		.optional = HAS(agent) | HAS(client),
-		.text = "tell a rank's trainer, with the answer to its next push, that another training waits for the name",
-	},
-	[OP_RECOGNIZE_ASIDE] = {
-		.name = "recognize_aside",
-		.access = ACCESS_PUSH,
-		.whose = WHOSE_REGISTRATION,
-		.required = HAS(model) | HAS(rank) | HAS(epoch),
-		.optional = HAS(timeout_ms) | HAS(agent) | HAS(client),
-		.waits_for = WAITS_FOR_CHANGE,
-		.text = "whether an archived run has taken the weights of the last `recognize`",
-	},
+	[OP_HELLO] =
+		{
+			.name = "hello",
+			.access = ACCESS_OPEN,
+			.whose = WHOSE_NONE,
+			.optional = HAS(agent) | HAS(client) | HAS(token),
+			.text = "exchange versions and limits, and say who asks",
+		},
+	[OP_REGISTER] =
+		{
+			.name = "register",
+			.access = ACCESS_PUSH,
+			.whose = WHOSE_ALL,
+			.required = HAS(model) | HAS(client) | HAS(sequence) | HAS(rank) | HAS(world),
+			.optional = HAS(profiles) | HAS(resume) | HAS(start_step) | HAS(stride) | HAS(rewind) |
+				    HAS(policy) | HAS(guards) | HAS(attributes) | HAS(unnamed) | HAS(average_id) |
+				    HAS(average_step) | HAS(average_epoch) | HAS(first_step) | HAS(lineage) |
+				    HAS(agent),
+			.waits_for = WAITS_FOR_CHANGE,
+			.text = "claim a rank of a model; body: the manifest",
+		},
+	[OP_ATTACH] =
+		{
+			.name = "attach",
+			.access = ACCESS_PUSH,
+			.whose = WHOSE_REGISTRATION,
+			.required = HAS(model) | HAS(rank) | HAS(epoch),
+			.optional = HAS(stage) | HAS(agent) | HAS(client),
+			.needs_attach = true,
+			.waits_for = WAITS_FOR_STAGES,
+			.text = "the stage segment of a registration, as a file descriptor",
+		},
+	[OP_PUSH] =
+		{
+			.name = "push",
+			.access = ACCESS_PUSH,
+			.whose = WHOSE_REGISTRATION,
+			.required = HAS(model) | HAS(rank) | HAS(epoch) | HAS(client) | HAS(sequence) | HAS(step) |
+				    HAS(stage),
+			.optional = HAS(wait) | HAS(timeout_ms) | HAS(loss) | HAS(metadata) | HAS(profile) |
+				    HAS(updates) | HAS(weight) | HAS(refine_bytes) | HAS(refine_offset) | HAS(chunked) |
+				    HAS(ballot) | HAS(agent),
+			.waits_for = WAITS_FOR_UPDATES,
+			.text = "a stage holds a whole snapshot",
+		},
+	[OP_RESERVE] =
+		{
+			.name = "reserve",
+			.access = ACCESS_PUSH,
+			.whose = WHOSE_REGISTRATION,
+			.required = HAS(model) | HAS(rank) | HAS(epoch),
+			.optional = HAS(timeout_ms) | HAS(agent) | HAS(client) | HAS(sequence),
+			.waits_for = WAITS_FOR_CHANGE,
+			.text = "wait for a free stage",
+		},
+	[OP_FLUSH] =
+		{
+			.name = "flush",
+			.access = ACCESS_PUSH,
+			.whose = WHOSE_REGISTRATION,
+			.required = HAS(model) | HAS(rank) | HAS(epoch),
+			.optional = HAS(timeout_ms) | HAS(agent) | HAS(client),
+			.waits_for = WAITS_FOR_UPDATES,
+			.text = "wait until everything accepted so far is decided",
+		},
+	[OP_ATTRIBUTES] =
+		{
+			.name = "attributes",
+			.access = ACCESS_PUSH,
+			.whose = WHOSE_REGISTRATION,
+			.required = HAS(model) | HAS(rank) | HAS(epoch) | HAS(client) | HAS(sequence) | HAS(attributes),
+			.optional = HAS(agent),
+			.text = "replace the model's attributes",
+		},
+	[OP_VIEW] =
+		{
+			.name = "view",
+			.access = ACCESS_READ,
+			.whose = WHOSE_ALL,
+			.required = HAS(model),
+			.optional = HAS(profile) | HAS(step) | HAS(min_step) | HAS(takes_file) | HAS(to_keep) |
+				    HAS(timeout_ms) | HAS(agent) | HAS(client),
+			.needs_attach = true,
+			.waits_for = WAITS_FOR_CHANGE,
+			.text = "lease a version, as a file descriptor; body: names of tensors",
+		},
+	[OP_STATUS] =
+		{
+			.name = "status",
+			.access = ACCESS_READ,
+			.whose = WHOSE_NONE,
+			.optional = HAS(agent) | HAS(client),
+			.text = "body of the reply: JSON about the daemon",
+		},
+	[OP_LIST] =
+		{
+			.name = "list",
+			.access = ACCESS_READ,
+			.whose = WHOSE_NONE,
+			.optional = HAS(agent) | HAS(client),
+			.text = "body of the reply: JSON about all models",
+		},
+	[OP_SHOW] =
+		{
+			.name = "show",
+			.access = ACCESS_READ,
+			.whose = WHOSE_ALL,
+			.required = HAS(model),
+			.optional = HAS(scores_only) | HAS(agent) | HAS(client),
+			.text = "body of the reply: JSON about one model",
+		},
+	[OP_REMOVE] =
+		{
+			.name = "remove",
+			.access = ACCESS_ADMIN,
+			.whose = WHOSE_ALL,
+			.required = HAS(model),
+			.optional = HAS(run) | HAS(agent) | HAS(client),
+			.text = "delete a model, or one of its archived runs",
+		},
+	[OP_PROFILE_SET] =
+		{
+			.name = "profile_set",
+			.access = ACCESS_ADMIN,
+			.whose = WHOSE_ALL,
+			.required = HAS(model) | HAS(profiles),
+			.optional = HAS(timeout_ms) | HAS(agent) | HAS(client),
+			.waits_for = WAITS_FOR_PROFILES,
+			.text = "add profiles, or change those of the same names, from the next update on",
+		},
+	[OP_PROFILE_REMOVE] =
+		{
+			.name = "profile_remove",
+			.access = ACCESS_ADMIN,
+			.whose = WHOSE_ALL,
+			.required = HAS(model) | HAS(profile),
+			.optional = HAS(timeout_ms) | HAS(agent) | HAS(client),
+			.waits_for = WAITS_FOR_PROFILES,
+			.text = "stop one profile, from the next update on",
+		},
+	[OP_CHECKPOINT] =
+		{
+			.name = "checkpoint",
+			.access = ACCESS_PUSH,
+			.whose = WHOSE_ALL,
+			.optional = HAS(model) | HAS(timeout_ms) | HAS(agent) | HAS(client),
+			.waits_for = WAITS_FOR_CHANGE,
+			.text = "write the newest version of a model, or of all, to disk",
+		},
+	[OP_HISTORY] =
+		{
+			.name = "history",
+			.access = ACCESS_READ,
+			.whose = WHOSE_ALL,
+			.required = HAS(model),
+			.optional = HAS(timeout_ms) | HAS(agent) | HAS(client),
+			.waits_for = WAITS_FOR_CHANGE,
+			.text = "body of the reply: JSON about what there is of a model, in memory and on disk",
+		},
+	[OP_ROLLBACK] =
+		{
+			.name = "rollback",
+			.access = ACCESS_PUSH,
+			.whose = WHOSE_OWN,
+			.required = HAS(model) | HAS(step),
+			.optional = HAS(dry_run) | HAS(before_change) | HAS(aside) | HAS(run) | HAS(timeout_ms) |
+				    HAS(agent) | HAS(client),
+			.waits_for = WAITS_FOR_CHANGE,
+			.text = "the newest version of a step or an earlier one becomes the newest of all",
+		},
+	[OP_CHECKPOINT_KEEP] =
+		{
+			.name = "checkpoint_keep",
+			.access = ACCESS_ADMIN,
+			.whose = WHOSE_ALL,
+			.required = HAS(model) | HAS(step) | HAS(keep),
+			.optional = HAS(timeout_ms) | HAS(agent) | HAS(client),
+			.waits_for = WAITS_FOR_CHANGE,
+			.text = "mark the checkpoint of a step as one that stays, or take the mark away",
+		},
+	[OP_CLAIM] =
+		{
+			.name = "claim",
+			.access = ACCESS_PUSH,
+			.whose = WHOSE_REGISTRATION,
+			.required = HAS(model) | HAS(rank) | HAS(epoch) | HAS(client),
+			.optional = HAS(stage) | HAS(agent),
+			.waits_for = WAITS_FOR_STAGES,
+			.text = "stages of a registration, to be filled by `chunk`",
+		},
+	[OP_CHUNK] =
+		{
+			.name = "chunk",
+			.access = ACCESS_PUSH,
+			.whose = WHOSE_REGISTRATION,
+			.required = HAS(model) | HAS(rank) | HAS(epoch) | HAS(client) | HAS(sequence) | HAS(stage) |
+				    HAS(offset),
+			.optional = HAS(dtype) | HAS(agent),
+			.text = "a part of a snapshot, for a stage; body: its bytes",
+		},
+	[OP_LEASE] =
+		{
+			.name = "lease",
+			.access = ACCESS_READ,
+			.whose = WHOSE_ALL,
+			.required = HAS(model) | HAS(lease),
+			.optional = HAS(profile) | HAS(step) | HAS(min_step) | HAS(to_keep) | HAS(timeout_ms) |
+				    HAS(agent) | HAS(client),
+			.waits_for = WAITS_FOR_CHANGE,
+			.text = "lease a version, to be read by `fetch`; body: names of tensors",
+		},
+	[OP_FETCH] =
+		{
+			.name = "fetch",
+			.access = ACCESS_READ,
+			.whose = WHOSE_ALL,
+			.required = HAS(lease) | HAS(offset) | HAS(count),
+			.optional = HAS(dtype) | HAS(agent) | HAS(client),
+			.text = "body of the reply: a part of the image of a leased version, or several that the body names",
+		},
+	[OP_RELEASE] =
+		{
+			.name = "release",
+			.access = ACCESS_READ,
+			.whose = WHOSE_REGISTRATION,
+			.optional = HAS(lease) | HAS(model) | HAS(rank) | HAS(epoch) | HAS(agent) | HAS(client),
+			.text = "end a lease, or a claim on stages",
+		},
+	[OP_ENGINE] =
+		{
+			.name = "engine",
+			.access = ACCESS_READ,
+			.whose = WHOSE_ALL,
+			.required = HAS(model) | HAS(engine),
+			.optional = HAS(step) | HAS(agent) | HAS(client),
+			.text = "an inference engine has loaded the average of a step, or none yet",
+		},
+	[OP_VOTERS] =
+		{
+			.name = "voters",
+			.access = ACCESS_PUSH,
+			.whose = WHOSE_REGISTRATION,
+			.required = HAS(model) | HAS(rank) | HAS(epoch) | HAS(voters) | HAS(ballot),
+			.optional = HAS(agent) | HAS(client),
+			.text = "versions are published when so many voters agree to their step",
+		},
+	[OP_VERDICT] =
+		{
+			.name = "verdict",
+			.access = ACCESS_PUSH,
+			.whose = WHOSE_ALL,
+			.required = HAS(model) | HAS(ballot) | HAS(rank) | HAS(step),
+			.optional = HAS(timeout_ms) | HAS(agent) | HAS(client),
+			.waits_for = WAITS_FOR_CHANGE,
+			.text = "what the daemon itself says of a step, before the votes",
+		},
+	[OP_VOTE] =
+		{
+			.name = "vote",
+			.access = ACCESS_PUSH,
+			.whose = WHOSE_ALL,
+			.required = HAS(model) | HAS(ballot) | HAS(voter) | HAS(step),
+			.optional =
+				HAS(refusal) | HAS(instance) | HAS(wait) | HAS(timeout_ms) | HAS(agent) | HAS(client),
+			.waits_for = WAITS_FOR_CHANGE,
+			.text = "a voter agrees to a step, or says why not",
+		},
+	[OP_RECOGNIZE] =
+		{
+			.name = "recognize",
+			.access = ACCESS_PUSH,
+			.whose = WHOSE_REGISTRATION,
+			.required = HAS(model) | HAS(rank) | HAS(epoch) | HAS(weights),
+			.optional = HAS(timeout_ms) | HAS(agent) | HAS(client),
+			.waits_for = WAITS_FOR_CHANGE,
+			.text = "whether the average has taken the weights with which a training begins; answered when all ranks have asked",
+		},
+	[OP_SCORE] =
+		{
+			.name = "score",
+			.access = ACCESS_PUSH,
+			.whose = WHOSE_ALL,
+			.required = HAS(model) | HAS(step),
+			.optional = HAS(profile) | HAS(score) | HAS(value) | HAS(lower) |
+				    HAS(wait) | HAS(published_us) | HAS(version) | HAS(average_id) | HAS(timeout_ms) |
+				    HAS(agent) | HAS(client),
+			.waits_for = WAITS_FOR_CHANGE,
+			.text = "how good a version is, which stays on disk as long as it is the best; without `score` until it is scored",
+		},
+	[OP_NAME_ASK] =
+		{
+			.name = "name_ask",
+			.access = ACCESS_PUSH,
+			.whose = WHOSE_ALL,
+			.required = HAS(model) | HAS(rank) | HAS(asker) | HAS(timeout_ms),
+			.optional = HAS(agent) | HAS(client),
+			.text = "tell a rank's trainer, with the answer to its next push, that another training waits for the name",
+		},
+	[OP_RECOGNIZE_ASIDE] =
+		{
+			.name = "recognize_aside",
+			.access = ACCESS_PUSH,
+			.whose = WHOSE_REGISTRATION,
+			.required = HAS(model) | HAS(rank) | HAS(epoch),
+			.optional = HAS(timeout_ms) | HAS(agent) | HAS(client),
+			.waits_for = WAITS_FOR_CHANGE,
+			.text = "whether an archived run has taken the weights of the last `recognize`",
+		},
+	[OP_RESCHEDULE] =
+		{
+			.name = "reschedule",
+			.access = ACCESS_PUSH,
+			.whose = WHOSE_REGISTRATION,
+			.required = HAS(model) | HAS(rank) | HAS(epoch) | HAS(profiles),
+			.optional = HAS(timeout_ms) | HAS(agent) | HAS(client),
+			.waits_for = WAITS_FOR_PROFILES,
+			.text = "change the schedules of a trainer's profiles, from the next update on",
+		},
 };
 
 #undef HAS

@@ -52,7 +52,8 @@ int profiles_want(struct call *call, struct model *model, const struct profile *
 		                            &call->reason);
 	/* The client that asked may be gone when the profiles are adopted. */
 	if (!code && !is_busy && model->profile_change.geometry) {
-		bool manages = call->request->operation != OP_REGISTER;
+		bool manages =
+			call->request->operation == OP_PROFILE_SET || call->request->operation == OP_PROFILE_REMOVE;
 		struct owner memory_owner = wants_order && !manages ? owner_of_peer(&call->service->settings, &call->exchange->peer)
 		                                                    : model->facts.memory_owner;
 
@@ -193,4 +194,31 @@ int profile_set_handle(struct call *call)
 int profile_remove_handle(struct call *call)
 {
 	return profiles_change(call, profile_drop);
+}
+
+/* A script may assign a decay at every step. So this is not logged, and unlike a command it does not overrule later
+ * scripts. */
+int reschedule_handle(struct call *call)
+{
+	struct profile *profiles = calloc(PROFILE_COUNT_MAX, sizeof *profiles);
+	struct reply reply = {0};
+	struct model *model;
+	uint32_t rank, count;
+	int code = profiles ? call_held_rank(call, &model, &rank) : -ENOMEM;
+
+	if (!code)
+		code = profiles_merge(call, model, profiles, &count);
+	if (!code && (count != model->geometry->profile_count ||
+		      !geometry_is_continued(model->geometry, model->manifest, profiles, count)))
+		code = reason_set(&call->reason, STATUS_EPROFILE,
+				  "these profiles add to or drop from the averages of '%s': register with resume=adapt",
+				  model->name);
+	if (!code)
+		code = profiles_want(call, model, profiles, count);
+	free(profiles);
+	if (code)
+		return code;
+	saved_state_change(model);
+	call_reply(call, &reply, NULL);
+	return 0;
 }

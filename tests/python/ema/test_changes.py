@@ -2,6 +2,7 @@
 
 import copy
 import functools
+import warnings
 
 import emad
 import emad.torch
@@ -10,6 +11,7 @@ import pytest
 import torch
 import zoo
 from conftest import WAIT_SECONDS
+from emad._ema.schedules import decay_of
 from ema_classes import KINDS, Training, plain
 from models import assert_same
 
@@ -91,6 +93,28 @@ def test_an_ema_model_keeps_its_run_when_its_schedule_changes(own_daemon):
         with pytest.warns(emad.DaemonWarning):
             training.train(2)
         assert ema.optimization_step == 9
+
+
+def test_an_assigned_decay_keeps_the_registration_and_binds_no_later_job(own_daemon, name):
+    def decay():
+        return decay_of(client.show(name)["profiles"][0]["specification"])
+
+    with emad.Client(own_daemon.url, WAIT_SECONDS) as client:
+        training = Training("EMAModel", client=client, name=name).train(2)
+        client.checkpoint(name)
+        epoch, training.ema.decay = client.show(name)["ranks"][0]["epoch"], 0.7
+        training.train(1).ema.flush()
+        assert (decay(), client.show(name)["ranks"][0]["epoch"]) == (0.7, epoch)
+        own_daemon.kill()
+        own_daemon.start()
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # the daemon has lost the last update
+            training.train(3).ema.flush()
+        assert decay() == 0.7
+        training.ema.close()
+        training.ema = training.make()
+        training.train(1).ema.close()
+        assert decay() == 0.8
 
 
 @pytest.mark.parametrize("is_subclass", [True, False])

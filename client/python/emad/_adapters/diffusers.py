@@ -211,7 +211,7 @@ class EMAModel(LateAdapter):
         given = _list_of(parameters)
         self._warn_of_overrides()
         if self._local is not None or self._trained is None or not self._trained.fits(given, _specification(self)):
-            self._follow(self._checked(given, "parameters"))
+            self._follow(given)
         assert self._trained is not None
         self._engine.update(self._trained.module)
         self.cur_decay_value = self._decay_at(self.optimization_step)
@@ -311,10 +311,13 @@ class EMAModel(LateAdapter):
     def _follow(self, parameters: Sequence[torch.Tensor]) -> None:
         """Takes other parameters, another schedule or other frozen ones, and gives the daemon the values that are still here."""
         before = self._trained
+        is_same = before is not None and before.has(parameters)
+        if not is_same:
+            self._checked(list(parameters), "parameters")
         if before is None:
             self._register(parameters)
         else:
-            module = before.module if before.has(parameters) else self._module_of(parameters)
+            module = before.module if is_same else self._module_of(parameters)
             trained = _Trained(module, parameters, _are_trained(parameters), _specification(self))
             if not self._engine.attempt(lambda: self._engine.reconfigure(self._schedule_of(trained))):
                 trained = before._replace(module=module, parameters=parameters)  # the next step tries again
@@ -383,7 +386,7 @@ class _Trained(NamedTuple):
     specification: str
 
     def has(self, parameters: Sequence[torch.Tensor]) -> bool:
-        return all(map(operator.is_, parameters, self.parameters))
+        return len(parameters) == len(self.parameters) and all(map(operator.is_, parameters, self.parameters))
 
     def fits(self, parameters: Sequence[torch.Tensor], specification: str) -> bool:
         return specification == self.specification and self.are_trained == _are_trained(parameters) and self.has(parameters)

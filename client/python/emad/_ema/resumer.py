@@ -169,7 +169,7 @@ class Resumer:
         """Gives an open run the script's schedule from the next update on."""
         if self._record.phase is Phase.OPEN and self._record.mismatch == "profiles":
             self._reader.flush()
-            self._session.topology.finish(self._session.adapt)
+            self._session.topology.finish(self._session.reschedule)
             self._pusher.prepare()
 
     def restart_schedule(self, values: Tensors, count: int) -> None:

@@ -6,7 +6,7 @@ import contextlib
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -67,6 +67,8 @@ class Session:
         self.before_close: Callable[[], None] = lambda: None
         """Called before a registration ends."""
         self.is_closed = False
+        self._registered_marks: frozenset[str] = frozenset()
+        self._registered_rules: list[str] | None = None  # the source's, which walks the model for them
         self._former_attributes: Mapping[str, Any] = {}  # of the existing run, which keeps them until the script gives others
 
     @property
@@ -100,15 +102,15 @@ class Session:
     def living_optimizers(self) -> list[Any]:
         return [optimizer for reference in self.optimizers if (optimizer := reference()) is not None]
 
-    def profiles(self, updates: int = 0, specification: str | None = None) -> dict[str, str]:
-        """The script's profiles with all rules. updates: the count at which a run starts without a seed."""
+    def profiles(self, updates: int = 0, specification: str | None = None, rules: Sequence[str] | None = None) -> dict[str, str]:
+        """The script's profiles with all rules. updates: the count at which a run starts without a seed. rules: the source's, if known."""
         options, schedule, main = self.options, self.record.schedule, specification or self.record.specification
         if schedule.takes_updates and updates:
             main = with_key(main, f"updates={updates}")
         profiles = {options.profile: main, **(options.profiles or {})}
         if options.precision is not None:
             profiles[options.profile] = with_key(profiles[options.profile], f"precision={options.precision}")
-        rules = [*self.source.rules(), *schedule.rules]
+        rules = [*(self.source.rules() if rules is None else rules), *schedule.rules]
         profiles = {name: with_rules(specification, rules) for name, specification in profiles.items()}
         return {**profiles, **_posthoc.profiles(options.posthoc, profiles[options.profile])}
 
@@ -165,6 +167,18 @@ class Session:
         profiles = self._profiles_at_daemon() if keeps_profiles else None
         self.register(self.source.named(), 0, "adapt", profiles=profiles)
         self.commit(mismatch="none")
+
+    def reschedule(self) -> None:
+        """A collective: gives the run the record's schedule. Only other marks need a new registration, which takes much longer."""
+        trainer = self.trainer
+        if trainer is not None and self._registered_marks == self.record.schedule.marked:
+            if self._registered_rules is None:
+                self._registered_rules = self.source.rules()
+            profiles = self.profiles(rules=self._registered_rules)
+            if all(self.topology.gather(self.topology.together(lambda: trainer.reschedule(profiles), "change the schedule"))):
+                self.commit(mismatch="none")
+                return
+        self.adapt()
 
     def start_new(self, start: Tensors, step: int, seeds: Mapping[str, Seed]) -> None:
         """A collective: archives the run, and starts a new one with these values."""
@@ -304,6 +318,7 @@ class Session:
                 **self._choices(),
                 **registration,
             )
+            self._registered_marks, self._registered_rules = marked, None
         except Exception:
             self.trainer = before
             raise

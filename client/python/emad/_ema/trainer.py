@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Collection, Mapping, Sequence
-from ctypes import byref, c_uint64
+from ctypes import byref, c_char_p, c_uint64
 from typing import Any, NamedTuple
 
 from .. import _abi, _library
 from .._abi import CRecognition
-from .._arguments import Enclosure
+from .._arguments import Enclosure, specifications_of
 from .._client import Client
 from .._device.pieces import all_to_cpu
-from .._errors import Error, RefusedError
+from .._errors import Error, ProfileError, ProtocolError, RefusedError
 from .._library import milliseconds
 from .._push.fences import Copier
 from .._push.stages import Stages
@@ -167,6 +167,16 @@ class EngineTrainer(Trainer):
     def tell_restart(self) -> bool:
         """Passes on the daemon's warnings. Returns whether it has lost the registration since the last call."""
         return self._tell_restart()
+
+    def reschedule(self, profiles: Mapping[str, str]) -> bool:
+        """Changes the schedules of the registered profiles. Returns False if that takes a new registration, as with an older daemon."""
+        texts = specifications_of(profiles)
+        try:
+            with self._lock:
+                _library.check(self._library.emad_reschedule(self._open_handle(), (c_char_p * len(texts))(*texts), len(texts), milliseconds(None)))
+        except (ProfileError, ProtocolError):
+            return False
+        return True
 
     def recognize(self, tensors: Mapping[str, Any], seconds: float | None) -> Recognition:
         """Compares weights with the run's snapshots. The daemon answers when all ranks have asked."""

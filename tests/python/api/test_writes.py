@@ -138,14 +138,14 @@ def test_many_small_tensors_may_change_at_once(client, name):
 
 def test_an_average_that_is_never_closed_leaves_no_hook_behind(client, name):
     gc.collect()
-    others = set(optimizers._watches)  # of averages that other tests still have
+    others = set(optimizers._before_steps._watches)  # of averages that other tests still have
     model = torch.nn.Linear(2, 2)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     averages = [ModelEMA(model, optimizer=optimizer, name=f"{name}/{i}", client=client) for i in range(2)]
     averages.pop().close()
-    assert optimizers._hook is not None or optimizers._register is None  # PyTorch 1.13 has no such hook
+    assert optimizers._before_steps._hook is not None or optimizers._register is None  # PyTorch 1.13 has no such hook
     averages.clear()
     gc.collect()
-    assert set(optimizers._watches) == others
-    assert (optimizers._hook is None) == (not others)
+    assert set(optimizers._before_steps._watches) == others
+    assert (optimizers._before_steps._hook is None) == (not others)
     optimizer.step()

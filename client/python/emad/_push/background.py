@@ -123,6 +123,7 @@ class Background:
                 break
             code = self._library.emad_settle(self._handle, _SLICE_MS)
         self._is_behind = code != 0
+        self._reading.writes.raise_interrupt()
         _library.check(code)
 
     @property
@@ -162,6 +163,8 @@ class Background:
         """Waits for the copy that is under way, and keeps its failure. EMAD_ETIMEOUT while it goes on, else 0."""
         for _failure in range(_FAILURES_MAX):
             code = int(self._library.emad_fence(self._handle, timeout_ms))
+            if code in (0, _abi.EMAD_ETIMEOUT):
+                self._reading.writes.raise_interrupt()
             if code == _abi.EMAD_ETIMEOUT:
                 return code
             if code == 0:

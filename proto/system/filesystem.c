@@ -84,7 +84,7 @@ static void unescape(char *text)
 	for (; *text; to++) {
 		const bool is_escape = *text == '\\' && strspn(text + 1, "01234567") >= 3;
 
-		*to = is_escape ? (char)((text[1] - '0') << 6 | (text[2] - '0') << 3 | (text[3] - '0')) : *text;
+		*to = (char)(is_escape ? (text[1] - '0') * 64 + (text[2] - '0') * 8 + (text[3] - '0') : *text);
 		text += is_escape ? 4 : 1;
 	}
 	*to = '\0';

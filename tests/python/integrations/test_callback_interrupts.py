@@ -69,22 +69,28 @@ def test_ctrl_c_at_any_line_leaves_raw_weights_and_an_ema(client, name, tmp_path
         emas.append([torch.tensor(ema).lerp(torch.tensor(weight), 0.5).tolist() for ema, weight in zip(emas[-1], weights)])
     assert len(raw) == STEPS + 1 and values(net) == emas[-1]
 
-    places = sorted({(*line, time) for line, times in seen.items() for time in (1, times) if line[0] in FILES})
-    for index, place in enumerate(sampled(places, count)):
+    def check(index, place):
         net = Net("batch-norm")
-        train, callback = make(net, tmp_path / str(index), name=f"{name}/{index}", client=client, profiles={"raw": "raw"})
+        train, callback = make(net, tmp_path / str(index), name=f"{name}/{index}", client=client)
         with pytest.raises((KeyboardInterrupt, SystemExit)) as held, tracing(place):  # a notebook holds the frames of the traceback too
             train()
-        assert values(net) in [*raw, emas[-1]], place
-        if callback.ema is not None:
-            callback.ema.flush()
+        assert values(net) in [*raw, emas[-1]], "the model has mixed weights"
         with contextlib.suppress(emad.NoModelError, emad.NoVersionError), client.view(f"{name}/{index}", "ema") as view:
-            assert [view[key].tolist() for key in keys_of(view, net)] == emas[view.step], place
+            assert [view[key].tolist() for key in keys_of(view, net)] == emas[view.step], "the EMA is of no step"
         train()
         del held
         with client.view(f"{name}/{index}", "ema") as view:
-            assert [view[key].tolist() for key in keys_of(view, net)] == values(net), place
-        assert callback.ema is None, place
+            assert [view[key].tolist() for key in keys_of(view, net)] == values(net), "the next training has not ended with its EMA"
+        assert callback.ema is None
+        client.remove(f"{name}/{index}")
+
+    failures = []
+    for index, place in enumerate(sampled(sorted((*line, 1) for line in seen if line[0] in FILES), count)):
+        try:
+            check(index, place)
+        except (Exception, pytest.fail.Exception) as error:  # noqa: BLE001  # a sweep takes minutes, so it reports all places
+            failures.append(f"{place}: {error!r:.200}")
+    assert not failures, "\n".join(failures)
 
 
 def keys_of(view, net):

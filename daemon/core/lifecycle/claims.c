@@ -9,6 +9,7 @@
 
 #include "daemon/core/catalog/catalog.h"
 #include "daemon/core/catalog/model_list.h"
+#include "daemon/core/lifecycle/loader.h"
 #include "daemon/core/state/call_state.h"
 #include "daemon/core/store/catalog_scan.h"
 #include "daemon/core/store/checkpoint.h"
@@ -35,10 +36,11 @@ struct name_claim {
 	char name[MODEL_NAME_BYTES_MAX + 1];
 	enum name_state state;
 	bool has_job;
-	bool is_changed;  /* the catalog must inspect the name before requests go on */
-	uint64_t job_ms;  /* when the last job began or ended */
-	uint64_t used_ms; /* when the last request came that counts for the state */
-	uint64_t stamp;   /* of the name's directories, when the catalog and the models were last right; 0: never */
+	bool is_changed;    /* the catalog must inspect the name before requests go on */
+	bool outdates_load; /* a load was under way when the name changed, and may have found an older checkpoint */
+	uint64_t job_ms;    /* when the last job began or ended */
+	uint64_t used_ms;   /* when the last request came that counts for the state */
+	uint64_t stamp;     /* of the name's directories, when the catalog and the models were last right; 0: never */
 
 	/* The other daemon that has the claim, while this one wants it. */
 	struct claim_holder holder;
@@ -67,6 +69,11 @@ static struct name_claim *claim_get(struct service *service, const char *name)
 	base_name_write(name, claim->name);
 	LIST_INSERT_HEAD(&service->claims.names, claim, link);
 	return claim;
+}
+
+static bool has_waited(const struct call *call)
+{
+	return call->retried || call->awaits_claim;
 }
 
 /* ---- the models under a name ---- */
@@ -122,6 +129,7 @@ static void stamp_take(struct service *service, const struct instant *now, struc
 		return;
 	models_unload(service, claim, false);
 	claim->is_changed = true;
+	claim->outdates_load = claim->outdates_load || loader_is_reading(service, claim->name);
 	if (catalog_take_listing(service, now, claim->name, &result->listed) == 0)
 		claim->stamp = result->stamp;
 }
@@ -253,14 +261,14 @@ static int list_admit(struct call *call)
 	struct claims *claims = &service->claims;
 	const uint64_t now_ms = call->now->monotonic_ms;
 
-	if (!call->retried && claims->rescan_ms <= now_ms) {
+	if (!has_waited(call) && claims->rescan_ms <= now_ms) {
 		catalog_rescan(service, call->now);
 		claims->rescan_ms = now_ms;
 		LIST_EACH (entry, &service->catalog->entries, link)
 			claims->rescan_ms += RESCAN_MS_PER_NAME;
 	}
 	/* The survey has the same base as the scan, and so ends after it. */
-	if (!call->retried && claims->surveying_count < SURVEYING_COUNT_MAX)
+	if (!has_waited(call) && claims->surveying_count < SURVEYING_COUNT_MAX)
 		survey(service, call->now);
 	return claims->surveying_count > 0 && now_ms < claims->surveyed_ms + LIST_PATIENCE_MS ? CALL_WAIT : 0;
 }
@@ -274,7 +282,7 @@ static int reader_admit(struct call *call, struct name_claim *claim)
 	if (claim->state != NAME_FREE)
 		return 0;
 	claim->used_ms = now_ms;
-	if (!claim->has_job && !call->retried && (claim->job_ms == 0 || now_ms >= claim->job_ms + TICK_MS))
+	if (!claim->has_job && !has_waited(call) && (claim->job_ms == 0 || now_ms >= claim->job_ms + TICK_MS))
 		submit(call->service, call->now, claim, CLAIM_LOOK);
 	return claim->has_job && !(models_of(call->service, claim) && now_ms >= claim->job_ms + LOOK_PATIENCE_MS)
 		       ? CALL_WAIT
@@ -308,6 +316,23 @@ static int writer_admit(struct call *call, struct name_claim *claim, uint64_t pa
 		claim->name, claim->holder.node);
 }
 
+/*
+ * Drops what an outdated load has brought, when it has ended. A reader that has waited for that load still gets its
+ * result: else a run that is written more often than it can be loaded would never be read.
+ */
+static int outdated_load_drop(struct call *call, struct name_claim *claim, enum claim_purpose purpose)
+{
+	if (loader_is_reading(call->service, claim->name))
+		return purpose == CLAIM_TO_READ ? 0 : CALL_WAIT;
+	if (purpose == CLAIM_TO_READ && call->retried)
+		return 0;
+	claim->outdates_load = false;
+	models_unload(call->service, claim, false);
+	/* The load may have noted that the directory is empty. */
+	claim->is_changed = true;
+	return catalog_take_listing(call->service, call->now, claim->name, &(struct inventory){.count = 0});
+}
+
 static int name_admit(struct call *call, const char *name, enum claim_purpose purpose)
 {
 	struct name_claim *claim = claim_get(call->service, name);
@@ -319,6 +344,8 @@ static int name_admit(struct call *call, const char *name, enum claim_purpose pu
 		return 0;
 	code = purpose == CLAIM_TO_READ ? reader_admit(call, claim)
 					: writer_admit(call, claim, purpose == CLAIM_TO_TRAIN ? END_PATIENCE_MS : 0);
+	if (!code && claim->outdates_load)
+		code = outdated_load_drop(call, claim, purpose);
 	if (code || !claim->is_changed)
 		return code;
 	claim->is_changed = !catalog_knows(call->service, call->now, claim->name);
@@ -331,14 +358,17 @@ int claims_admit(struct call *call, struct text model, enum claim_purpose purpos
 	char name[MODEL_NAME_BYTES_MAX + 1];
 	int code = 0;
 
-	if (!service->facts.shares_state || service->stopping)
+	if (!service->facts.shares_state || service->stopping) {
+		call->awaits_claim = false;
 		return 0;
+	}
 	if (purpose == CLAIM_TO_LIST)
 		code = list_admit(call);
 	else if (model_name_check(model.bytes, model.count, NULL) == 0 && text_copy(model, name, sizeof name) == 0)
 		code = name_admit(call, name, purpose);
 	if (service->claims.tick_ms > call->now->monotonic_ms + TICK_MS)
 		service->claims.tick_ms = call->now->monotonic_ms + TICK_MS;
+	call->awaits_claim = code == CALL_WAIT && !call->retried;
 	if (code == CALL_WAIT) {
 		call->waits = NULL;
 		service->claims.has_waiters = true;
@@ -412,7 +442,8 @@ void claims_tick(struct service *service, const struct instant *now)
 	if (!claims->has_ticked)
 		LIST_EACH (model, &service->models, link)
 			(void)claim_get(service, model->name);
-	if ((!claims->has_ticked || claims->surveyed_ms + SURVEY_INTERVAL_MS <= now->monotonic_ms) && !service->stopping)
+	if ((!claims->has_ticked || claims->surveyed_ms + SURVEY_INTERVAL_MS <= now->monotonic_ms) &&
+	    !service->stopping)
 		survey(service, now);
 	claims->has_ticked = true;
 	LIST_EACH (claim, &claims->names, link) {
@@ -424,7 +455,8 @@ void claims_tick(struct service *service, const struct instant *now)
 	if (claims->has_waiters)
 		catalog_wake(service);
 	claims->has_waiters = false;
-	claims->tick_ms = now->monotonic_ms + (LIST_EMPTY(&claims->names) && claims->surveying_count == 0 ? SURVEY_INTERVAL_MS : TICK_MS);
+	claims->tick_ms = now->monotonic_ms +
+			  (LIST_EMPTY(&claims->names) && claims->surveying_count == 0 ? SURVEY_INTERVAL_MS : TICK_MS);
 }
 
 void claims_finish(struct service *service)

@@ -139,8 +139,11 @@ static void verified(struct service *service, const struct instant *now, struct 
 	if (model->state != MODEL_EVICTING || method_of(service, model) != EVICT_TO_DISK)
 		return;
 	if (job->status != 0 && claims_is_released(service, model->name)) {
-		/* Another daemon has continued or removed the run, so this copy must not be written. */
-		unload(service, model);
+		/* Another daemon may have continued or removed the run, so this copy must not be written. */
+		service_event(service, EVENT_WARNING, model->name, job->status,
+			      "%s: its checkpoint of step %" PRIu64 " is gone, so its copy in memory is dropped too: %s",
+			      model->name, job->checkpoint.step, store_job_message(job));
+		service_remove(service, model);
 	} else if (job->status != 0) {
 		service_event(service, EVENT_WARNING, model->name, job->status, "%s: its checkpoint of step %" PRIu64
 		              " is not on disk any more, and is written again: %s", model->name, job->checkpoint.step,

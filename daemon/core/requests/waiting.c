@@ -115,6 +115,7 @@ static void waiting_fill(struct waiting_request *waiting, const struct call *cal
 	waiting->deadline_ms = deadline_of(call->service, call, request);
 	waiting->operation = request->operation;
 	waiting->awaited = call->awaited;
+	waiting->awaits_claim = call->awaits_claim;
 	interim_begin(call->service, call->now, waiting, request);
 }
 
@@ -188,7 +189,8 @@ static void retry(struct service *service, const struct instant *now, struct wai
 		.body_bytes = waiting->body_bytes,
 		.exchange = &waiting->exchange,
 		.expired = waiting->deadline_ms <= now->monotonic_ms,
-		.retried = true,
+		.retried = !waiting->awaits_claim,
+		.awaits_claim = waiting->awaits_claim,
 		.awaited = waiting->awaited,
 	};
 
@@ -203,6 +205,7 @@ static void retry(struct service *service, const struct instant *now, struct wai
 		if (!call.expired && !ends) {
 			waiting->model = call.waits ? call.waits->id : 0;
 			waiting->awaited = call.awaited;
+			waiting->awaits_claim = call.awaits_claim;
 			return;
 		}
 		reason_set(&call.reason, code,

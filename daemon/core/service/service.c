@@ -12,6 +12,7 @@
 #include "daemon/core/adopt/from_memory.h"
 #include "daemon/core/catalog/catalog.h"
 #include "daemon/core/catalog/limits.h"
+#include "daemon/core/catalog/model_list.h"
 #include "daemon/core/http/web.h"
 #include "daemon/core/lifecycle/claims.h"
 #include "daemon/core/lifecycle/loader.h"
@@ -269,12 +270,26 @@ void service_checkpoint(struct service *service, const struct instant *now)
 	service_process_changes(service, now);
 }
 
+/* Whether the job has found later versions of the model's run, which another daemon must have written. */
+static bool is_outdated(const struct service *service, const struct model *model, const struct store_job *job)
+{
+	const struct stored_directory *there = catalog_directory(service, model->name);
+
+	return claims_is_released(service, model->name) && job->directories.count > 0 && there &&
+	       there->state == STORED_KNOWN && there->summary.run.origin == facts_origin(&model->facts) &&
+	       there->summary.version > model->checkpoint.version;
+}
+
 static void verified(struct service *service, const struct instant *now, struct model *model, struct store_job *job)
 {
 	(void)now;
 	service->verifying_count--;
 	if (!model || job->status != -ENOENT || model->checkpoint.version != job->checkpoint.version)
 		return;
+	if (is_outdated(service, model, job)) {
+		service_remove(service, model);
+		return;
+	}
 	service_event(service, EVENT_WARNING, model->name, 0,
 		      "%s: the state directory is on another mount, which lacks its checkpoint: it is written again",
 		      model->name);

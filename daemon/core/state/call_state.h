@@ -19,7 +19,8 @@ struct call {
 	size_t body_bytes;
 	const struct exchange *exchange;
 	bool expired;        /* the request's deadline has passed: the handler must answer */
-	bool retried;        /* the request has waited, and is handled again */
+	bool retried;        /* its handler has had it wait, and gets it again */
+	bool awaits_claim;   /* it has waited only in claims_admit, so its handler has not seen it yet */
 	uint64_t awaited;    /* the handler's: what it sets before the request waits is there when it is handled again */
 	struct model *waits; /* with CALL_WAIT: the model that the request waits for; NULL: it waits for what is on disk */
 	struct reason reason;

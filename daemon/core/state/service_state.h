@@ -30,7 +30,8 @@ struct waiting_request {
 	bool wants_profiles;   /* it waits for slots for other profiles, or may */
 	uint64_t attach_epoch; /* of the registration whose stages it waits for; 0: for something else */
 	uint64_t deadline_ms;
-	uint64_t awaited; /* as in struct call */
+	uint64_t awaited;  /* as in struct call */
+	bool awaits_claim; /* as in struct call */
 	enum operation operation;
 	struct exchange exchange;
 	struct request_progress progress;

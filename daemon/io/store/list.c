@@ -165,6 +165,9 @@ int files_verify(const struct files_place *place, struct store_job *job)
 
 	if (!code)
 		checkpoint_inspect(place, model.fd, &at);
+	/* The catalog is to learn what the directory has instead. */
+	if (!code && !at.whole)
+		store_job_touch(job, job->directory);
 	files_directory_close(place, &model);
 	return code || at.whole ? code : reason_set(&job->reason, -ENOENT, "%s", at.reason);
 }

@@ -1,0 +1,159 @@
+/*
+ * A daemon that shares its state directory: what it has in memory must give way to what another node has written since.
+ */
+#include "daemon/core/model/model.h"
+#include "tests/unit/one_checkpoint.h"
+
+#include <check.h>
+
+#include "tests/run_suite.h"
+
+/* The state directory at step 2, and after another node has continued the run to step 8. */
+static struct disk *before, *after;
+static uint64_t stamp;
+
+/* Every claim is free. */
+static void job_run(struct store_job *job)
+{
+	if (job->kind == JOB_CLAIM)
+		job->claim.stamp = stamp;
+	else
+		disk_job_run(job);
+}
+
+static void jobs_run(void)
+{
+	host.holds_files = false;
+	fake_host_settle(&host);
+}
+
+/* keep_count: how many checkpoints the other node keeps. */
+static void nodes_begin(uint32_t keep_count)
+{
+	setup();
+	host.service->settings.checkpoint_keep_count = keep_count;
+	push_until(1, 2);
+	checkpoint_write();
+	before = disk_copy(disk);
+	for (uint64_t step = 3; step <= 8; step++) {
+		push(step);
+		checkpoint_write();
+	}
+	after = disk;
+	restart();
+	disk_use(before);
+	stamp = 1;
+	host.file_do = job_run;
+	host.service->facts.shares_state = true;
+	jobs_run();
+}
+
+static void other_node_writes(void)
+{
+	disk_use(after);
+	stamp++;
+}
+
+static void nodes_end(void)
+{
+	teardown();
+	disk_destroy(before);
+}
+
+START_TEST(a_trainer_does_not_resume_from_a_load_that_began_before_another_node_wrote)
+{
+	uint64_t number;
+
+	nodes_begin(_i == 0 ? 16 : 1);
+	host.prompt = false;
+	(void)fake_query(&host, OP_SHOW, "run42/net");
+	while (host.file_count > 0)
+		fake_host_write(&host);
+	ck_assert_int_eq(model_of("run42/net")->state, MODEL_LOADING);
+	other_node_writes();
+	number = fake_trainer_register(&trainer);
+	while (host.file_count > 0)
+		fake_host_write(&host);
+	host.prompt = true;
+	jobs_run();
+	ck_assert_uint_eq(fake_host_expect(&host, number, 0)->reply.last_step, 8);
+}
+END_TEST
+
+START_TEST(a_reader_gets_what_another_node_wrote_during_an_earlier_load)
+{
+	nodes_begin(16);
+	host.prompt = false;
+	(void)fake_query(&host, OP_SHOW, "run42/net");
+	while (host.file_count > 0)
+		fake_host_write(&host);
+	other_node_writes();
+	fake_host_pass(&host, 500);
+	(void)fake_query(&host, OP_SHOW, "run42/net");
+	while (host.file_count > 0)
+		fake_host_write(&host);
+	host.prompt = true;
+	jobs_run();
+	fake_host_pass(&host, 500);
+	ck_assert_uint_eq(fake_host_expect(&host, fake_view(&host, 7, "run42/net", NULL, 0, 0), 0)->reply.step, 8);
+}
+END_TEST
+
+START_TEST(a_remount_does_not_write_an_idle_copy_over_another_nodes_steps)
+{
+	nodes_begin(1);
+	(void)fake_host_expect(&host, fake_query(&host, OP_SHOW, "run42/net"), 0);
+	other_node_writes();
+	service_disk_changed(host.service, &host.now);
+	jobs_run();
+	fake_host_wait(&host, 2000);
+	ck_assert_uint_eq(counters()->checkpoints_written, 0);
+	ck_assert_uint_eq(fake_host_expect(&host, fake_trainer_register(&trainer), 0)->reply.last_step, 8);
+}
+END_TEST
+
+START_TEST(a_mount_without_the_run_gets_the_idle_copy)
+{
+	nodes_begin(1);
+	(void)fake_host_expect(&host, fake_query(&host, OP_SHOW, "run42/net"), 0);
+	disk_remove(before, "/state/checkpoints/run42%net");
+	service_disk_changed(host.service, &host.now);
+	jobs_run();
+	fake_host_wait(&host, 2000);
+	ck_assert_uint_eq(counters()->checkpoints_written, 1);
+}
+END_TEST
+
+START_TEST(a_load_that_lacked_memory_is_tried_again_after_the_wait_for_a_claim)
+{
+	nodes_begin(1);
+	host.memory_status = STATUS_EMEMORY;
+	(void)fake_host_expect(&host, fake_query(&host, OP_SHOW, "run42/net"), STATUS_EMEMORY);
+	host.memory_status = 0;
+	fake_host_wait(&host, 5000);
+	(void)fake_host_expect(&host,
+			       _i == 0 ? fake_query(&host, OP_SHOW, "run42/net") : fake_trainer_register(&trainer), 0);
+}
+END_TEST
+
+START_TEST(removing_an_unknown_profile_fails_after_the_wait_for_a_claim)
+{
+	nodes_begin(1);
+	(void)fake_host_expect(&host, fake_query(&host, OP_SHOW, "run42/net"), 0);
+	(void)fake_host_expect(&host, fake_profile_remove(&host, "run42/net", "unknown", 1000), STATUS_ENOPROFILE);
+}
+END_TEST
+
+int main(void)
+{
+	TCase *tcase = tcase_create("claims");
+
+	tcase_add_checked_fixture(tcase, NULL, nodes_end);
+	tcase_add_loop_test(tcase, a_trainer_does_not_resume_from_a_load_that_began_before_another_node_wrote, 0, 2);
+	tcase_add_test(tcase, a_reader_gets_what_another_node_wrote_during_an_earlier_load);
+	tcase_add_test(tcase, a_remount_does_not_write_an_idle_copy_over_another_nodes_steps);
+	tcase_add_test(tcase, a_mount_without_the_run_gets_the_idle_copy);
+	tcase_add_loop_test(tcase, a_load_that_lacked_memory_is_tried_again_after_the_wait_for_a_claim, 0, 2);
+	tcase_add_test(tcase, removing_an_unknown_profile_fails_after_the_wait_for_a_claim);
+	return run_suite(suite_of(tcase));
+}

@@ -26,10 +26,11 @@ int service_admit(struct service *service, struct model *model, struct model *ot
 {
 	struct model *replaced = inherits ? NULL : other;
 	struct segment_order order;
-	int code = eviction_admit(service, model, other, !inherits, reason);
+	const int room = eviction_admit(service, model, other, !inherits, reason);
+	int code;
 
-	if (code)
-		return code;
+	if (room < 0)
+		return room;
 	model->id = service->model_id_next; /* which advances when the model is included */
 	segments_order(model, &order);
 	/* A daemon of the trainer's own user shares its container's memory: the trainer's first step must fit as well. */
@@ -37,7 +38,7 @@ int service_admit(struct service *service, struct model *model, struct model *ot
 		order.first_step_bytes = first_step_bytes(model, replaced);
 	code = catalog_reserve(service, model->name);
 	if (!code)
-		code = service_order(service, &order);
+		code = service_order(service, &order, room == EVICTION_PENDING);
 	if (code) {
 		catalog_prune(service);
 		return code;
@@ -61,18 +62,26 @@ int service_admit(struct service *service, struct model *model, struct model *ot
 	return 0;
 }
 
-int service_order(struct service *service, const struct segment_order *order)
+int service_order_more(struct service *service, const struct model *model, const struct segment_order *order,
+		       struct reason *reason)
+{
+	const int room = eviction_make_room(service, model, reason);
+
+	return room < 0 ? room : service_order(service, order, room == EVICTION_PENDING);
+}
+
+int service_order(struct service *service, const struct segment_order *order, bool is_late)
 {
 	struct segment_order *copy = malloc(sizeof *copy);
 
 	if (!copy)
 		return -ENOMEM;
 	*copy = *order;
-	service_order_take(service, copy);
+	service_order_take(service, copy, is_late);
 	return 0;
 }
 
-void service_order_take(struct service *service, struct segment_order *order)
+void service_order_take(struct service *service, struct segment_order *order, bool is_late)
 {
 	for (uint32_t i = 0; order->kind != ORDER_FILL && i < order->count; i++) {
 		const bool is_head = order->kind == ORDER_MODEL && i == 0;
@@ -80,10 +89,8 @@ void service_order_take(struct service *service, struct segment_order *order)
 
 		order->memory[i].segment = segment_identity(service->host.random(service->host.context), kind);
 	}
-	if (!service->room_comes) {
+	if (is_late)
+		LIST_INSERT_HEAD(&service->orders_late, order, link);
+	else
 		service->host.memory_make(service->host.context, order);
-		return;
-	}
-	service->room_comes = false;
-	LIST_INSERT_HEAD(&service->orders_late, order, link);
 }

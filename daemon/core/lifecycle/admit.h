@@ -17,8 +17,12 @@ struct service;
 int service_admit(struct service *service, struct model *model, struct model *other, bool inherits,
                   struct reason *reason);
 
-/* Orders memory, at once or when there is room for it. -ENOMEM. */
-int service_order(struct service *service, const struct segment_order *order);
+/* Evicts idle models if that is necessary, and orders more memory for a model. Fails as eviction_make_room. */
+int service_order_more(struct service *service, const struct model *model, const struct segment_order *order,
+		       struct reason *reason);
 
-/* Hands an order to the host, and takes it: it is from the heap. */
-void service_order_take(struct service *service, struct segment_order *order);
+/* Orders memory. is_late: not before the pending evictions have ended. -ENOMEM. */
+int service_order(struct service *service, const struct segment_order *order, bool is_late);
+
+/* The same for an order from the heap, which it takes. */
+void service_order_take(struct service *service, struct segment_order *order, bool is_late);

@@ -350,8 +350,8 @@ static int make_room(struct service *service, const struct room *room, const str
 	struct candidate *candidates;
 	size_t count;
 	bool fits;
+	int result = 0;
 
-	service->room_comes = false;
 	if (!refusal && room->missing_bytes == 0)
 		return 0;
 	candidates = candidates_list(service, room->applicant, namesake, &count);
@@ -365,11 +365,11 @@ static int make_room(struct service *service, const struct room *room, const str
 			discard(service, candidates[i].model, room->applicant);
 		} else {
 			begin(service, candidates[i].model);
-			service->room_comes = true;
+			result = EVICTION_PENDING;
 		}
 	}
 	free(candidates);
-	return fits ? 0 : refusal ? refusal : STATUS_EMEMORY;
+	return fits ? result : refusal ? refusal : STATUS_EMEMORY;
 }
 
 int eviction_admit(struct service *service, const struct model *applicant, const struct model *namesake, bool replaces,
@@ -385,7 +385,7 @@ int eviction_make_room(struct service *service, const struct model *applicant, s
 	return eviction_admit(service, applicant, applicant->predecessor, false, reason);
 }
 
-bool eviction_free_bytes(struct service *service, const struct model *applicant, uint64_t bytes)
+int eviction_free_bytes(struct service *service, const struct model *applicant, uint64_t bytes)
 {
 	const struct room room = {
 		.applicant = applicant,
@@ -394,5 +394,5 @@ bool eviction_free_bytes(struct service *service, const struct model *applicant,
 	};
 	struct reason ignored;
 
-	return bytes > 0 && make_room(service, &room, applicant->predecessor, &ignored) == 0;
+	return bytes > 0 ? make_room(service, &room, applicant->predecessor, &ignored) : STATUS_EMEMORY;
 }

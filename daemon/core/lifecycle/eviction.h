@@ -26,17 +26,20 @@ struct service;
 /* Postpones the eviction of a model that a request asks for. */
 void eviction_touch(struct model *model, uint64_t now_ms);
 
+/* Returned beside 0 and errors: there will be room when some models have been written to disk. */
+enum { EVICTION_PENDING = 1 };
+
 /*
  * Evicts idle models until the applicant fits into all limits. If that is impossible, evicts none and returns what limits_check
- * does, or -ENOMEM. After 0 the caller orders the memory, and the order waits for the evictions (service_order).
+ * does, or -ENOMEM. After EVICTION_PENDING the applicant's order for memory has to wait (service_order).
  * eviction_admit is for a model that is not in the service yet; namesake and replaces are as for limits_usage.
  */
 int eviction_make_room(struct service *service, const struct model *applicant, struct reason *reason);
 int eviction_admit(struct service *service, const struct model *applicant, const struct model *namesake, bool replaces,
                    struct reason *reason);
 
-/* Evicts idle models to free the bytes that the machine lacks for the applicant. False: they have less, and none is evicted. */
-bool eviction_free_bytes(struct service *service, const struct model *applicant, uint64_t bytes);
+/* The same for the bytes that the machine lacks for the applicant. */
+int eviction_free_bytes(struct service *service, const struct model *applicant, uint64_t bytes);
 
 /* Whether any model is being evicted. */
 bool eviction_is_pending(const struct service *service);

@@ -25,9 +25,7 @@ static int part_order(struct service *service, struct model *model, struct memor
 	memory->hole_offset += bytes;
 	memory->hole_bytes -= bytes;
 	code = service->stopping ? reason_set(reason, STATUS_ESHUTDOWN, "the daemon is shutting down")
-	                          : eviction_make_room(service, model, reason);
-	if (!code)
-		code = service_order(service, order);
+	                          : service_order_more(service, model, order, reason);
 	if (!code)
 		return 0;
 	memory->hole_offset -= bytes;
@@ -147,19 +145,22 @@ static void stage_refused(const struct service *service, const struct model *mod
 	at->growth.told = true;
 }
 
-uint32_t growth_stages_admit(struct service *service, struct model *model, uint32_t rank, uint32_t count)
+uint32_t growth_stages_admit(struct service *service, struct model *model, uint32_t rank, uint32_t count,
+			     bool *ret_is_late)
 {
 	struct rank *at = &model->ranks[rank];
 	struct reason reason = { "" };
 	int code;
 
+	*ret_is_late = false;
 	if (!model->grows || count == 1)
 		return count;
 	at->growth.more_bytes = (count - 1) * layout_page_round(at->stages.pieces->stage_bytes);
 	code = eviction_make_room(service, model, &reason);
-	if (code)
+	*ret_is_late = code == EVICTION_PENDING;
+	if (code < 0)
 		stage_refused(service, model, rank, at->growth.more_bytes, code, &reason);
-	return code ? 1 : count;
+	return code < 0 ? 1 : count;
 }
 
 /* Whether a trainer without a free stage gets a further one: if it waits at every push, or for more than the update under way. */

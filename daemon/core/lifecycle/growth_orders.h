@@ -13,8 +13,9 @@ struct service;
 /* Orders the slot that an update or a rollback wants. Returns whether a slot is on its way. */
 bool growth_slot_order(struct service *service, struct model *model);
 
-/* A rank should have `count` stages at once. Returns how many of them there is room for. */
-uint32_t growth_stages_admit(struct service *service, struct model *model, uint32_t rank, uint32_t count);
+/* A rank should have `count` stages at once. Returns how many of them there is room for. is_late: see service_order. */
+uint32_t growth_stages_admit(struct service *service, struct model *model, uint32_t rank, uint32_t count,
+			     bool *ret_is_late);
 
 /* Orders a further stage for a trainer that finds none free, unless it has to wait for a moment alone. False: it gets none. */
 bool growth_stage_order(struct service *service, struct model *model, uint32_t rank);

@@ -10,7 +10,6 @@
 #include "daemon/core/catalog/catalog.h"
 #include "daemon/core/catalog/model_list.h"
 #include "daemon/core/lifecycle/admit.h"
-#include "daemon/core/lifecycle/eviction.h"
 #include "daemon/core/model/average_id.h"
 #include "daemon/core/model/update/version_notes.h"
 #include "daemon/core/state/service_state.h"
@@ -195,9 +194,7 @@ static void profiles_resume(struct service *service, struct model *model, const 
 	int code = profile_change_resume(model, generation->next_profiles, generation->next_count, &order, &reason);
 
 	if (!code)
-		code = eviction_make_room(service, model, &reason);
-	if (!code)
-		code = service_order(service, &order);
+		code = service_order_more(service, model, &order, &reason);
 	if (!code)
 		return;
 	profile_change_drop(model, &service->host);

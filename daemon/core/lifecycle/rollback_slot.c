@@ -28,7 +28,7 @@ static int make(struct call *call, struct model *model)
 	snprintf(order.label, sizeof order.label, "emad:%.50s", model->name);
 	code = limits_check_growth(call->service, model, &call->reason);
 	if (!code)
-		code = service_order(call->service, &order);
+		code = service_order(call->service, &order, false);
 	if (code) {
 		rollback->memory.bytes = 0;
 		return code;

@@ -42,7 +42,8 @@ static uint32_t first_stage_count(const struct call *call, const struct model *m
 
 static int stages_order(struct call *call, struct model *model, uint32_t rank)
 {
-	uint32_t first_count = growth_stages_admit(call->service, model, rank, first_stage_count(call, model));
+	bool is_late;
+	uint32_t first_count = growth_stages_admit(call->service, model, rank, first_stage_count(call, model), &is_late);
 	struct segment_order *order;
 	int code = segments_order_stage(model, rank, first_count, &order, &call->reason);
 
@@ -53,7 +54,7 @@ static int stages_order(struct call *call, struct model *model, uint32_t rank)
 	/* If the average goes on, nobody has looked yet whether this training has room beside it. */
 	if (call->exchange->peer.uid == call->service->facts.uid)
 		order->first_step_bytes = trainer_first_step(&model->ranks[rank].trainer);
-	service_order_take(call->service, order);
+	service_order_take(call->service, order, is_late);
 	return CALL_WAIT;
 }
 

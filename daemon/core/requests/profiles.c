@@ -10,7 +10,6 @@
 #include <string.h>
 
 #include "daemon/core/lifecycle/admit.h"
-#include "daemon/core/lifecycle/eviction.h"
 #include "daemon/core/model/memory/saved_state.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/model/profile_change.h"
@@ -61,9 +60,7 @@ int profiles_want(struct call *call, struct model *model, const struct profile *
 		model->profile_change.memory_owner = memory_owner;
 	}
 	if (!code && wants_order) {
-		code = eviction_make_room(call->service, model, &call->reason);
-		if (!code)
-			code = service_order(call->service, &order);
+		code = service_order_more(call->service, model, &order, &call->reason);
 		if (code)
 			profile_change_drop(model, &call->service->host);
 	}

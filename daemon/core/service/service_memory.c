@@ -79,11 +79,13 @@ static void order_deliver(struct service *service, struct model *model, struct s
 void service_order_end(struct service *service, const struct instant *now, struct segment_order *order)
 {
 	struct model *model = service_model(service, order->model);
+	int room;
 
 	if (!is_wanted(model, order)) {
 		order_discard(service, order);
-	} else if (order->status == STATUS_EMEMORY && eviction_free_bytes(service, model, order->lacking_bytes)) {
-		service_order_take(service, order);
+	} else if (order->status == STATUS_EMEMORY &&
+		   (room = eviction_free_bytes(service, model, order->lacking_bytes)) >= 0) {
+		service_order_take(service, order, room == EVICTION_PENDING);
 		return;
 	} else {
 		order_deliver(service, model, order);
@@ -100,15 +102,16 @@ bool service_orders_resume(struct service *service, const struct instant *now)
 	/* An order that has to wait again goes to the head, which this loop has passed. */
 	LIST_EACH (order, &service->orders_late, link) {
 		struct model *model = service_model(service, order->model);
+		/* A model that was to make room may have stayed, because somebody needs it again. */
+		const int room = model && model->state != MODEL_DRAINING
+					 ? eviction_make_room(service, model, &order->reason)
+					 : STATUS_EMEMORY;
 
 		LIST_REMOVE(order, link);
 		order->lacking_bytes = 0;
-		/* A model that was to make room may have stayed, because somebody needs it again. */
-		order->status = model && model->state != MODEL_DRAINING
-					? eviction_make_room(service, model, &order->reason)
-					: STATUS_EMEMORY;
+		order->status = room < 0 ? room : 0;
 		if (order->status == 0)
-			service_order_take(service, order);
+			service_order_take(service, order, room == EVICTION_PENDING);
 		else
 			service_order_end(service, now, order);
 	}

@@ -87,8 +87,7 @@ struct service {
 	uint64_t epoch_first; /* of this daemon; earlier ones may have handed out more epochs than is known */
 	uint64_t awaited_due_ms; /* until when trainers and readers of an earlier daemon may come back; 0: none is awaited */
 	uint64_t asks;        /* requests that wait for the disk, numbered from 1 */
-	bool room_comes; /* the next order for memory has to wait until idle models are evicted (eviction.h) */
-	LIST_HEAD(, segment_order) orders_late; /* owned; the orders that wait for that */
+	LIST_HEAD(, segment_order) orders_late; /* owned; they wait until idle models are evicted (eviction.h) */
 	LIST_HEAD(, store_job) jobs; /* owned; those that the host has, and complete ones whose requests still wait */
 	uint32_t verifying_count; /* checkpoints that are looked for after service_disk_changed */
 	struct claims claims;

@@ -12,7 +12,8 @@
 /* A version that was copied. */
 struct remote_image {
 	struct emad_view_info facts; /* tensor_count is missing */
-	uint64_t average_id;         /* for scores: the version's branch, else the run's origin; 0: the daemon has said neither */
+	uint64_t average_id; /* for scores: the version's branch, else the run's origin; 0: the daemon has said neither
+			      */
 	uint8_t *map;                /* owned; the image, read-only */
 	int fd;                      /* owned; the image's memory */
 };

@@ -25,7 +25,8 @@ struct emad_view {
 	struct emad_view_info facts; /* tensor_count is 0 until it is needed */
 	enum emad_served_dtype served; /* the only dtype in which tensors are read; EMAD_DTYPE_KEPT: any */
 	double drift;
-	uint64_t average_id;         /* for scores: the version's branch, else the run's origin; 0: the daemon has said neither */
+	uint64_t average_id; /* for scores: the version's branch, else the run's origin; 0: the daemon has said neither
+			      */
 	uint64_t image_tensor_count; /* the same; tied weights count once */
 	struct safetensors *tensors; /* owned; all wanted tensors and the metadata; NULL until a caller needs all */
 	struct safetensors *metadata; /* owned; the metadata without tensors, for callers that need no more; NULL until then */

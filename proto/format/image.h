@@ -72,7 +72,8 @@ int image_header_write(const struct image *image, uint8_t *region, const struct 
 
 #define IMAGE_BRANCH_KEY "emad.branch"
 
-/* The branch (lineage.h) that a header names, or a part of it with the metadata. 0: an earlier release has written it. */
+/* The branch (lineage.h) that a header names, or a part of it with the metadata. 0: an earlier release has written it.
+ */
 uint64_t image_branch(const uint8_t *header, size_t header_bytes);
 
 /* Finds the end of the JSON in a header, whose first data_offset bytes end with spaces. 0: there is no JSON. */

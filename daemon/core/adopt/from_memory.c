@@ -340,7 +340,8 @@ static int facts_restore(struct service *service, struct adoption *adoption, con
 	if (!newest)
 		return 0;
 	update_continue(&model->update, newest->version);
-	/* The newest version was damaged, or the daemon before died in a rollback, before it had saved the new branch. */
+	/* The newest version was damaged, or the daemon before died in a rollback, before it had saved the new branch.
+	 */
 	if (newest->version < model->segments.head->version ||
 	    (newest->version > before && newest->step < model->facts.step))
 		update_abandon_steps(model, &service->host, newest->step);

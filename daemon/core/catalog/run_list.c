@@ -266,7 +266,7 @@ static bool ascend(const struct run_list *runs, struct run_identity *run, uint64
 		return false;
 	if (run->fork_step < *step)
 		*step = run->fork_step;
-	*run = parent ? parent->run : (struct run_identity){ .id = run->parent };
+	*run = parent ? parent->run : (struct run_identity){.id = run->parent};
 	return true;
 }
 
@@ -302,6 +302,7 @@ uint64_t run_list_common_step(const struct run_list *runs, struct run_identity o
 	uint64_t step = NO_STEP;
 
 	if (has_lineage(left) && has_lineage(right) && left->run.origin == right->run.origin)
-		step = lineage_shared(&left->lineage, &right->lineage, left->step < right->step ? left->step : right->step);
+		step = lineage_shared(&left->lineage, &right->lineage,
+				      left->step < right->step ? left->step : right->step);
 	return step != NO_STEP ? step : common_step_of_parents(runs, one, other);
 }

@@ -47,7 +47,8 @@ void run_list_finish(struct run_list *runs);
 /* The archived run with that id, or the newest if the id is 0. NULL: there is none. */
 const struct stored_run *run_list_find_archived(const struct run_list *runs, uint64_t id);
 
-/* The last step that two runs have in common, or NO_STEP. runs: where to look for their lineages; NULL: one must be the other's parent. */
+/* The last step that two runs have in common, or NO_STEP. runs: where to look for their lineages; NULL: one must be the
+ * other's parent. */
 uint64_t run_list_common_step(const struct run_list *runs, struct run_identity one, struct run_identity other);
 
 /* Whether the model is a version of another one that has runs in the inventory. Lists show only that other one. */

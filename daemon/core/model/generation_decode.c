@@ -363,8 +363,8 @@ static uint64_t derived_branch(uint64_t run_id)
 }
 
 /*
- * Makes up the lineage of a run that an earlier release has written. Its first branch is named after the run's origin, so
- * that it shares that one with the runs that it has abandoned.
+ * Makes up the lineage of a run that an earlier release has written. Its first branch is named after the run's origin,
+ * so that it shares that one with the runs that it has abandoned.
  */
 static bool lineage_derive(const json_t *turns, struct model_facts *facts)
 {
@@ -392,7 +392,7 @@ static bool lineage_decode(const json_t *rows, struct lineage *lineage)
 	while (lineage->count < json_array_size(rows)) {
 		if (!integers_get(json_array_get(rows, lineage->count), row, 4))
 			return false;
-		lineage->branches[lineage->count++] = (struct branch){ row[0], row[1], row[2], row[3] };
+		lineage->branches[lineage->count++] = (struct branch){row[0], row[1], row[2], row[3]};
 	}
 	return lineage_is_valid(lineage);
 }

@@ -107,7 +107,8 @@ struct snapshot_profile {
 	char profile[PROFILE_NAME_BYTES_MAX + 1]; /* "": not in use */
 	bool has_step;       /* the directory holds files of this very average */
 	uint64_t step;       /* of the newest file */
-	uint64_t begun_step; /* without has_step: its files begin here or later, if a crash has left any; 0: there are none */
+	uint64_t begun_step; /* without has_step: its files begin here or later, if a crash has left any; 0: there are
+				none */
 	struct reason error; /* why the latest file was given up; "": it was written */
 	uint64_t warning_checksum; /* for store_warning_is_new */
 };

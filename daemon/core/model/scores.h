@@ -1,16 +1,19 @@
 /*
- * What evaluations have said of an average's versions, and which versions are on disk for their scores (daemon/core/store/scored.h).
- * This table belongs to the model's facts, and is JSON, so that saved states and checkpoints hold it as it is:
+ * What evaluations have said of an average's versions, and which versions are on disk for their scores
+ * (daemon/core/store/scored.h). This table belongs to the model's facts, and is JSON, so that saved states and
+ * checkpoints hold it as it is:
  *
  *     {"rows": [[1000, "accuracy", "ema", 0.91, false], ...], "kept": [1000, 3000], "writers": {"1000": ID, ...}}
  *               step    name       profile  value; null: not finite
  *                                                 lower ones are better
  *
- * The run's lineage says which branch a row is of. A row of a step whose branch the lineage does not know yet ends with that branch.
+ * The run's lineage says which branch a row is of. A row of a step whose branch the lineage does not know yet ends with
+ * that branch.
  *
- * Rows are in the order of their steps. If there are too many, the row goes that lies closest between two others of its name and
- * profile, but never the best one of a name. If there are too many names, a name goes that has had no score in the second half of the
- * training. So an evaluation that runs from the start, however rarely, never loses its name to an evaluation with many of them.
+ * Rows are in the order of their steps. If there are too many, the row goes that lies closest between two others of its
+ * name and profile, but never the best one of a name. If there are too many names, a name goes that has had no score in
+ * the second half of the training. So an evaluation that runs from the start, however rarely, never loses its name to
+ * an evaluation with many of them.
  *
  * Everywhere `scores` may be NULL: there are none. Loop thread only.
  */

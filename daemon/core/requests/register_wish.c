@@ -54,8 +54,10 @@ static int words_parse(const struct request *request, const struct defaults *def
 	if (!code && request->present & REQUEST_HAS(policy))
 		code = word_parse(request->policy, "policy", policies, 2, &policy, reason);
 	wish->has_lineage = request->present & REQUEST_HAS(lineage);
-	if (!code && wish->has_lineage && !lineage_parse(request->lineage.bytes, request->lineage.count, &wish->lineage))
-		code = reason_set(reason, STATUS_EARGUMENT, "lineage is not a text that 'history' gives as a run's lineage");
+	if (!code && wish->has_lineage &&
+	    !lineage_parse(request->lineage.bytes, request->lineage.count, &wish->lineage))
+		code = reason_set(reason, STATUS_EARGUMENT,
+				  "lineage is not a text that 'history' gives as a run's lineage");
 	wish->resume = (enum resume)resume;
 	wish->begins_anew = resume == RESUME_NEVER || resume == RESUME_ANEW;
 	wish->rewind = (enum rewind)rewind;

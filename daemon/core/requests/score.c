@@ -30,7 +30,8 @@ static int version_check(struct call *call, const struct model *model)
 		                  "abandoned: score a newer version", model->name, request->step);
 	if (is_foreign)
 		return reason_set(&call->reason, STATUS_ENOVERSION,
-				  "step %" PRIu64 " was read from a run that is not the current run of '%s' any more, or a "
+				  "step %" PRIu64
+				  " was read from a run that is not the current run of '%s' any more, or a "
 				  "crash has lost it; 'emactl rollback --aside' restores an archived run, to score it",
 				  request->step, model->name);
 	if (scored_is_there(call->service, model, request))
@@ -73,7 +74,8 @@ static int score_make(struct call *call, const struct model *model, char name[SC
 		.step = request->step,
 		.branch = is_ahead ? branch : 0,
 		.value = request->value,
-		.is_lower_better = request->present & REQUEST_HAS(lower) ? request->lower : scores_lower(model->facts.scores, name),
+		.is_lower_better = request->present & REQUEST_HAS(lower) ? request->lower
+									 : scores_lower(model->facts.scores, name),
 	};
 	return 0;
 }

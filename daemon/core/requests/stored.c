@@ -13,7 +13,8 @@
 #include "daemon/core/store/catalog_scan.h"
 #include "daemon/core/store/job.h"
 
-/* Whether a crash has left a version of the run where another run's belongs, or it is gone. Loading the run sees to both. */
+/* Whether a crash has left a version of the run where another run's belongs, or it is gone. Loading the run sees to
+ * both. */
 static bool has_displaced(const struct service *service, const char *name, const struct run_summary *run)
 {
 	const struct inventory *inventory = catalog_inventory(service, name);

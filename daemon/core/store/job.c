@@ -176,8 +176,8 @@ void store_complete(struct service *service, const struct instant *now, struct s
 		catalog_wake(service);
 	if (job->moved.count > 0)
 		service_event(service, EVENT_NOTICE, job->base, 0,
-			      "%s: moved %" PRIu64 " snapshot= files of another run or of abandoned steps to %s", job->base,
-			      job->moved.count, job->moved.directories);
+			      "%s: moved %" PRIu64 " snapshot= files of another run or of abandoned steps to %s",
+			      job->base, job->moved.count, job->moved.directories);
 	catalog_update(service, now, &job->directories, job->kind == JOB_INSPECT, !job->is_incomplete);
 	if (job->holder.node[0])
 		catalog_note_holder(service, job->name, &job->holder);

@@ -139,7 +139,7 @@ struct job_history {
 struct snapshot_file {
 	struct store_file file;
 	bool is_first;                 /* the profile has no file yet: those in its directory are another average's */
-	uint64_t begun_step;           /* unless they begin at this step or later, with the run's label; 0: no exception */
+	uint64_t begun_step; /* unless they begin at this step or later, with the run's label; 0: no exception */
 	uint64_t interval, keep_count; /* see retention_decide */
 	struct thinned thinned;        /* result */
 	uint64_t newest_step;          /* result of JOB_REWIND: of the files that stay, or NO_STEP */
@@ -147,7 +147,7 @@ struct snapshot_file {
 	struct reason reason;
 };
 
-/* JOB_SNAPSHOT writes the snapshot= files of one step, and moves away those that are not in its past. JOB_REWIND only moves them. */
+/* JOB_REWIND moves the snapshot= files away that are not in the past of a step. JOB_SNAPSHOT also writes its own. */
 struct job_snapshots {
 	uint64_t step;
 	struct run_identity run;

@@ -277,7 +277,8 @@ int scored_write(struct call *call, struct model *model)
 		if (!(call->request->present & REQUEST_HAS(score)) && !call->expired)
 			return CALL_WAIT;
 		return reason_set(&call->reason, STATUS_ENOVERSION,
-				  "step %" PRIu64 " of '%s' cannot be kept: its trainer has not restored all profiles yet",
+				  "step %" PRIu64
+				  " of '%s' cannot be kept: its trainer has not restored all profiles yet",
 				  step, model->name);
 	}
 	return write_begin(call, model, (uint32_t)slot);

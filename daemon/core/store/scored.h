@@ -32,7 +32,8 @@ uint64_t scored_branch(const struct model *model, const struct request *request)
 /* Whether the version that a request names by its branch is one of the run's. */
 bool scored_is_in_run(const struct service *service, const struct model *model, const struct request *request);
 
-/* For a request without a branch: refuses a version on disk whose step only another run has. STATUS_ENOVERSION, -ENOMEM. */
+/* For a request without a branch: refuses a version on disk whose step only another run has. STATUS_ENOVERSION,
+ * -ENOMEM. */
 int scored_branch_check(struct call *call, const struct model *model);
 
 /* Whether the version that is kept for a request's step is of an earlier pass over that step (rewind=continue). */

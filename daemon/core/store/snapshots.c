@@ -246,10 +246,9 @@ void snapshots_rewind(struct service *service, const struct instant *now, struct
 	struct snapshots *snapshots = &model->snapshots;
 	struct store_job *job;
 
-	if (snapshots->waiting.version != 0 &&
-	    (model->versions.slots[snapshots->waiting.slot]->step > step ||
-	     facts_gave_up(&model->facts, snapshots->waiting.version,
-			   model->versions.slots[snapshots->waiting.slot]->step))) {
+	if (snapshots->waiting.version != 0 && (model->versions.slots[snapshots->waiting.slot]->step > step ||
+						facts_gave_up(&model->facts, snapshots->waiting.version,
+							      model->versions.slots[snapshots->waiting.slot]->step))) {
 		skip(service, model, snapshots->waiting.profiles);
 		waiting_clear(model);
 	}

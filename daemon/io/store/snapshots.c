@@ -28,7 +28,7 @@ static int branch_read(const struct snapshot_directory *directory, uint64_t step
 	const struct files_place *place = directory->workspace->place;
 	uint64_t file_bytes, header_bytes = 0;
 	char name[RETENTION_NAME_BYTES];
-	struct reason why = { "" };
+	struct reason why = {""};
 	uint8_t size[8], *header = NULL;
 	int fd = -1, code;
 
@@ -55,7 +55,8 @@ static int branch_read(const struct snapshot_directory *directory, uint64_t step
  * Finds the newest file in the past of the job's version, or NO_STEP. All files before it are in that past too, because
  * each was in the past of the next when that was written.
  */
-static int own_step_find(const struct snapshot_directory *directory, const struct job_snapshots *job, uint64_t *ret_step)
+static int own_step_find(const struct snapshot_directory *directory, const struct job_snapshots *job,
+			 uint64_t *ret_step)
 {
 	*ret_step = NO_STEP;
 	for (size_t i = directory->steps.count; i-- > 0 && *ret_step == NO_STEP;) {
@@ -82,7 +83,7 @@ static int claim(struct snapshot_directory *directory, const struct job_snapshot
 	const struct run_identity nobody = { .id = NO_RUN };
 	struct run_identity owner = directory->owner;
 	const bool is_begun = item->begun_step > 0 && owner.id == job->run.id && directory->steps.count > 0 &&
-	                      directory->steps.items[0].step >= item->begun_step;
+			      directory->steps.items[0].step >= item->begun_step;
 	const bool is_first = item->is_first && !is_begun;
 	uint64_t common, own_step = NO_STEP;
 	int code = snapshot_directory_clean(directory);

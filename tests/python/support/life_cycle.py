@@ -298,7 +298,9 @@ class Episode:
             return
         # The version of a step that a crash has lost may still become the run's again.
         assert version in run.versions or run.newest in version.past, "the run has taken the score of another branch"
-        assert not warned or self.is_full or not evaluation.is_kept or evaluation.score_count >= 3, warned[0].message
+        # After a rollback to a version of other profiles, the next checkpoint has to wait for an update.
+        can_write = not self.is_full and list(run.newest.values) == run.profiles
+        assert not warned or not can_write or not evaluation.is_kept or evaluation.score_count >= 3, warned[0].message
         best = run.best
         run.scores = {**{one: old for one, old in run.scores.items() if one.step != version.step}, version: value}
         version.scores.add(value)
@@ -355,7 +357,6 @@ class Episode:
         run = self.trained_run(name)
         require(run.newest.step > 1)
         step = self.random.randrange(max(1, run.newest.step - 8), run.newest.step)
-        require(all(list(version.values) == run.profiles for version in run.versions))
         nearest = checks.nearest_listed(self, name, step)
         self.note(f"step {step}", f"nearest {nearest}")
         try:

@@ -147,10 +147,9 @@ class JobEpisode(Episode):
 
     @for_jobs
     def die_in_resume(self, name):
-        """The job dies when it has restored some of the profiles. The run stays as it was."""
+        """The job dies when it has restored some of the profiles. The run that it was resuming stays as it was."""
         reference, saved = self.names[name], self.checkpoint_of_a_job(name)
         run = reference.nearest_run(saved.version)
-        require(run is reference.current or run is None)
         seed, calls = emad.Trainer.seed, iter(range(self.random.randrange(len(PROFILES))))
 
         def seed_or_die(*arguments, **options):
@@ -161,9 +160,13 @@ class JobEpisode(Episode):
         with self.job(name, saved.weights) as (job, _), mock.patch.object(emad.Trainer, "seed", seed_or_die), contextlib.suppress(Died):
             job.ema.load_state_dict(copy.deepcopy(saved.state))
         self.trainers.pop(name).close()
+        if run:
+            self.take_run(name, run)
         checks.wait_until(lambda: not (checks.row_of(self, name) or {}).get("ranks_attached"), "the job to be gone")
         if reference.current and not reference.current.newest.updates and not checks.history_of(self, name)["run"]:
             reference.current = None
+        if run:
+            self.follow_marks(name, run)
 
     @for_jobs
     def resume_from_weights(self, name):

@@ -152,7 +152,8 @@ START_TEST(branches_share_the_steps_before_their_earliest_fork)
 }
 END_TEST
 
-static struct stored_directory *put_branch(const char *name, struct run_identity run, const char *lineage, uint64_t step)
+static struct stored_directory *put_branch(const char *name, struct run_identity run, const char *lineage,
+					   uint64_t step)
 {
 	struct stored_directory *directory = put(name, run, step, 1);
 
@@ -163,7 +164,7 @@ static struct stored_directory *put_branch(const char *name, struct run_identity
 
 START_TEST(branches_know_what_they_share_without_the_run_that_linked_them)
 {
-	const struct run_identity first = fresh(1), third = { 3, 1, 2, 40 };
+	const struct run_identity first = fresh(1), third = {3, 1, 2, 40};
 
 	(void)put_branch("m%%old-100", first, "000000000000000a", 30);
 	(void)put_branch("m", third, "000000000000000a:20,000000000000000b:40,000000000000000c", 50);
@@ -174,7 +175,7 @@ END_TEST
 
 START_TEST(a_marked_checkpoint_that_is_trained_on_shares_no_later_steps_with_its_children)
 {
-	const struct run_identity first = fresh(1), second = { 2, 1, 1, 20 };
+	const struct run_identity first = fresh(1), second = {2, 1, 1, 20};
 
 	(void)put_branch("m", first, "000000000000000a:5,000000000000000c", 30);
 	(void)put_branch("m%%old-100", second, "000000000000000a:20,000000000000000b", 25);
@@ -198,7 +199,7 @@ START_TEST(a_replaced_branch_at_step_0_does_not_make_its_run_an_abandoned_one)
 	const struct run_identity resident = fresh(UINT64_C(1) << 16 | average_id_digest(2));
 
 	(void)put("m%%old-100", fresh(1), 7, 1);
-	put("m", (struct run_identity){ 2, 1, 1, 0 }, 0, 1)->summary.is_blank = true;
+	put("m", (struct run_identity){2, 1, 1, 0}, 0, 1)->summary.is_blank = true;
 	list(&resident);
 	ck_assert_int_eq(runs.items[1].kind, RUN_ARCHIVED);
 }

@@ -48,8 +48,8 @@ void seen_pass(struct model *model, uint32_t rank, uint64_t step, uint32_t stage
 enum seen_result seen_find(const struct seen_record *record, uint64_t step, uint64_t sum, uint64_t *ret_step);
 
 /*
- * Forgets the snapshots after a step, so that the record has only those in the past of the next version. If it lacks that
- * step, no weights are the newest ones from now on.
+ * Forgets the snapshots after a step, so that the record has only those in the past of the next version. If it lacks
+ * that step, no weights are the newest ones from now on.
  */
 void seen_end_at(struct seen_record *record, uint64_t step);
 

@@ -295,7 +295,8 @@ void update_end_seeding(struct model *model, int64_t pid)
 			update_await_seeds(model, 0);
 }
 
-/* The profiles that still await their seeds after the update under way. The first snapshot of a run precedes its seeds. */
+/* The profiles that still await their seeds after the update under way. The first snapshot of a run precedes its seeds.
+ */
 static uint32_t unseeded_after(const struct model *model)
 {
 	const struct enclosure *seed = &model->update.enclosure;

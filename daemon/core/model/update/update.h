@@ -143,7 +143,8 @@ bool update_awaits_votes(const struct model *model, uint64_t step);
 /* Notes that so many profiles are about to be seeded. A push that is no seed ends that. */
 void update_await_seeds(struct model *model, uint32_t profile_count);
 
-/* A process wants the newest version on disk. If it is the trainer's own, it has seeded all the profiles that it has. */
+/* A process wants the newest version on disk. If it is the trainer's own, it has seeded all the profiles that it has.
+ */
 void update_end_seeding(struct model *model, int64_t pid);
 
 /* What a voter is called in messages: a single one is the process of rank 0, several have their numbers. */

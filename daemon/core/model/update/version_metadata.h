@@ -1,8 +1,8 @@
 /*
  * The metadata of a version: what each profile's image says about itself in its safetensors header, strings all.
  *
- *     format, emad.model, emad.profile, emad.schedule, emad.rules, emad.version, emad.branch, emad.step, emad.updates, emad.calls, emad.decay,
- *     emad.nonfinite, emad.attributes, emad.metadata, emad.history
+ *     format, emad.model, emad.profile, emad.schedule, emad.rules, emad.version, emad.branch, emad.step, emad.updates,
+ * emad.calls, emad.decay, emad.nonfinite, emad.attributes, emad.metadata, emad.history
  */
 #pragma once
 

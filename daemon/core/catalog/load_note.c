@@ -63,3 +63,15 @@ bool load_note_is_open(const struct service *service, const char *name)
 
 	return note && (note->state != LOAD_IDLE || note->error == LOAD_CONFLICT);
 }
+
+bool load_note_is_reading(const struct service *service, const char *name)
+{
+	const struct catalog_entry *entry = catalog_find(service, name);
+
+	if (!entry)
+		return false;
+	LIST_EACH (note, &entry->notes, link)
+		if (note->state != LOAD_IDLE)
+			return true;
+	return false;
+}

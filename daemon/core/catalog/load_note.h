@@ -58,3 +58,6 @@ void load_note_forget(struct service *service, const char *name);
 
 /* Whether the name is being loaded, or is in conflict. Nothing may be deleted under it then. */
 bool load_note_is_open(const struct service *service, const char *name);
+
+/* Whether anything under the base of a name is being read. */
+bool load_note_is_reading(const struct service *service, const char *name);

@@ -8,8 +8,8 @@
 #include <string.h>
 
 #include "daemon/core/catalog/catalog.h"
+#include "daemon/core/catalog/load_note.h"
 #include "daemon/core/catalog/model_list.h"
-#include "daemon/core/lifecycle/loader.h"
 #include "daemon/core/state/call_state.h"
 #include "daemon/core/store/catalog_scan.h"
 #include "daemon/core/store/checkpoint.h"
@@ -129,7 +129,7 @@ static void stamp_take(struct service *service, const struct instant *now, struc
 		return;
 	models_unload(service, claim, false);
 	claim->is_changed = true;
-	claim->outdates_load = claim->outdates_load || loader_is_reading(service, claim->name);
+	claim->outdates_load = claim->outdates_load || load_note_is_reading(service, claim->name);
 	if (catalog_take_listing(service, now, claim->name, &result->listed) == 0)
 		claim->stamp = result->stamp;
 }
@@ -322,7 +322,7 @@ static int writer_admit(struct call *call, struct name_claim *claim, uint64_t pa
  */
 static int outdated_load_drop(struct call *call, struct name_claim *claim, enum claim_purpose purpose)
 {
-	if (loader_is_reading(call->service, claim->name))
+	if (load_note_is_reading(call->service, claim->name))
 		return purpose == CLAIM_TO_READ ? 0 : CALL_WAIT;
 	if (purpose == CLAIM_TO_READ && call->retried)
 		return 0;

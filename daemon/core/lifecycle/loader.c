@@ -388,15 +388,3 @@ int loader_check(const struct service *service, const char *name, struct reason 
 			  "no new run replaces it meanwhile",
 			  name, why);
 }
-
-bool loader_is_reading(const struct service *service, const char *name)
-{
-	const struct catalog_entry *entry = catalog_find(service, name);
-
-	if (!entry)
-		return false;
-	LIST_EACH (note, &entry->notes, link)
-		if (note->state != LOAD_IDLE)
-			return true;
-	return false;
-}

@@ -71,7 +71,4 @@ int loader_ask(struct service *service, const struct instant *now, const char *n
 /* 0 if no model of that name is on disk. Else an error that says why it is not loaded, or that nobody can know. */
 int loader_check(const struct service *service, const char *name, struct reason *reason);
 
-/* Whether anything under the base of a name is being read. */
-bool loader_is_reading(const struct service *service, const char *name);
-
 void loader_finish(struct service *service);

@@ -258,7 +258,7 @@ static bool waits_for_disk(struct call *call, const struct wish *wish)
 	const struct unloaded unloaded = loader_unloaded(call->service, wish->name);
 
 	if (wish->begins_anew && !average_named(call) && unloaded.exists && unloaded.error == LOAD_OK) {
-		if (!catalog_knows(call->service, call->now, wish->name) || loader_is_reading(call->service, wish->name))
+		if (!catalog_knows(call->service, call->now, wish->name) || load_note_is_reading(call->service, wish->name))
 			return true;
 		if (unloaded.run_id != 0)
 			return false;

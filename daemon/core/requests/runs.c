@@ -224,7 +224,7 @@ int runs_restore(struct call *call)
 		return result->status ? job_failure(call, result) : restore_reply(call, result->restore.run_id, result->restore.step);
 	if (code || (code = catalog_wait(call, name)) != 0)
 		return code;
-	if (loader_is_reading(call->service, name))
+	if (load_note_is_reading(call->service, name))
 		return CALL_WAIT;
 	model = service_find(call->service, name, strlen(name));
 	/* A request that is repeated after a lost reply must not exchange the runs again. */
@@ -308,7 +308,7 @@ static int name_remove(struct call *call, const char *name)
 	struct store_job *job;
 
 	call->waits = NULL;
-	if (store_is_moving(call->service, name) || loader_is_reading(call->service, name))
+	if (store_is_moving(call->service, name) || load_note_is_reading(call->service, name))
 		return CALL_WAIT;
 	if (model ? !model_is_available(model) : !checkpoint_possible(call->service))
 		return call_model(call, &model);

@@ -46,6 +46,7 @@ struct name_claim {
 	struct claim_holder holder;
 	uint64_t beat_ms;  /* since when it has that beat */
 	uint64_t alive_ms; /* when it was first seen to renew the claim; 0: it was not */
+	bool is_stuck;     /* it is dead, and the last attempt to remove its claim has failed */
 };
 
 static struct name_claim *claim_find(const struct service *service, const char *name)
@@ -157,6 +158,7 @@ static void state_set(struct name_claim *claim, enum name_state state)
 	claim->state = state;
 	claim->holder = (struct claim_holder){.node = ""};
 	claim->alive_ms = 0;
+	claim->is_stuck = false;
 }
 
 static void claim_lose(struct service *service, struct name_claim *claim, const struct store_job *job)
@@ -197,6 +199,7 @@ static void done(struct service *service, const struct instant *now, struct mode
 	}
 	if (job->status == STATUS_EBUSY) {
 		holder_watch(claim, now, &job->holder);
+		claim->is_stuck = job->claim.dead_beat != 0 && job->holder.beat == job->claim.dead_beat;
 		return;
 	}
 	if (job->claim.dead_beat != 0)
@@ -303,6 +306,12 @@ static int writer_admit(struct call *call, struct name_claim *claim, uint64_t pa
 		if (!claim->has_job)
 			submit(call->service, call->now, claim, CLAIM_TAKE);
 	}
+	if (claim->is_stuck)
+		return reason_set(
+			&call->reason, STATUS_EBUSY,
+			"the daemon on %s has died while it had the name '%s', and its claim in %.200s/claims "
+			"cannot be removed: check the permissions there, the free space and your quota",
+			claim->holder.node, claim->name, call->service->facts.state_dir);
 	/* A holder that was alive may have died since. */
 	if (!call->expired && (claim->alive_ms == 0 || now_ms < claim->alive_ms + patience_ms ||
 			       now_ms > claim->beat_ms + CLAIM_RENEW_MS))

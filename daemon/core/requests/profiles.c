@@ -135,8 +135,8 @@ static int profile_drop(struct call *call, const struct model *model, struct pro
 	if (code)
 		return code;
 	index = geometry_profile(geometry, name);
-	/* The request has waited until the profile was removed. */
-	if (index < 0 && call->retried) {
+	/* A request with a ticket has found the profile before, and has waited until it was removed. */
+	if (index < 0 && call->awaited) {
 		memcpy(profiles, geometry->profiles, geometry->profile_count * sizeof *profiles);
 		*count = geometry->profile_count;
 		return 0;
@@ -144,6 +144,7 @@ static int profile_drop(struct call *call, const struct model *model, struct pro
 	if (index < 0)
 		return reason_set(&call->reason, STATUS_ENOPROFILE, "model '%s' has no profile '%s'", model->name,
 		                  name);
+	(void)call_ticket(call);
 	*count = 0;
 	for (uint32_t p = 0; p < geometry->profile_count; p++) {
 		if (p != (uint32_t)index)

@@ -11,14 +11,18 @@
 /* The state directory at step 2, and after another node has continued the run to step 8. */
 static struct disk *before, *after;
 static uint64_t stamp;
+static struct claim_holder holder; /* of a claim that cannot be removed; its beat is 0 if all claims are free */
 
-/* Every claim is free. */
 static void job_run(struct store_job *job)
 {
-	if (job->kind == JOB_CLAIM)
-		job->claim.stamp = stamp;
-	else
+	if (job->kind != JOB_CLAIM) {
 		disk_job_run(job);
+		return;
+	}
+	job->claim.stamp = stamp;
+	job->holder = holder;
+	if (job->claim.action == CLAIM_TAKE && holder.beat != 0)
+		job->status = STATUS_EBUSY;
 }
 
 static void jobs_run(void)
@@ -43,6 +47,7 @@ static void nodes_begin(uint32_t keep_count)
 	restart();
 	disk_use(before);
 	stamp = 1;
+	holder = (struct claim_holder){.node = ""};
 	host.file_do = job_run;
 	host.service->facts.shares_state = true;
 	jobs_run();
@@ -136,11 +141,24 @@ START_TEST(a_load_that_lacked_memory_is_tried_again_after_the_wait_for_a_claim)
 }
 END_TEST
 
-START_TEST(removing_an_unknown_profile_fails_after_the_wait_for_a_claim)
+START_TEST(removing_an_unknown_profile_fails_after_the_wait_for_a_claim_and_a_load)
 {
 	nodes_begin(1);
-	(void)fake_host_expect(&host, fake_query(&host, OP_SHOW, "run42/net"), 0);
 	(void)fake_host_expect(&host, fake_profile_remove(&host, "run42/net", "unknown", 1000), STATUS_ENOPROFILE);
+}
+END_TEST
+
+START_TEST(a_dead_nodes_claim_that_cannot_be_removed_ends_the_wait)
+{
+	uint64_t number;
+
+	nodes_begin(1);
+	holder = (struct claim_holder){.node = "node7", .beat = 1};
+	number = fake_trainer_register(&trainer);
+	fake_host_wait(&host, CLAIM_SILENCE_MS - 1000);
+	ck_assert_ptr_null(fake_host_answer(&host, number));
+	fake_host_wait(&host, 3000);
+	says(fake_host_expect(&host, number, STATUS_EBUSY)->error, "node7");
 }
 END_TEST
 
@@ -154,6 +172,7 @@ int main(void)
 	tcase_add_test(tcase, a_remount_does_not_write_an_idle_copy_over_another_nodes_steps);
 	tcase_add_test(tcase, a_mount_without_the_run_gets_the_idle_copy);
 	tcase_add_loop_test(tcase, a_load_that_lacked_memory_is_tried_again_after_the_wait_for_a_claim, 0, 2);
-	tcase_add_test(tcase, removing_an_unknown_profile_fails_after_the_wait_for_a_claim);
+	tcase_add_test(tcase, removing_an_unknown_profile_fails_after_the_wait_for_a_claim_and_a_load);
+	tcase_add_test(tcase, a_dead_nodes_claim_that_cannot_be_removed_ends_the_wait);
 	return run_suite(suite_of(tcase));
 }

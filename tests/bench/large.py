@@ -4,7 +4,8 @@ Takes a model of a given size through a day with default settings, and prints ea
     large.py MILLIONS [--dtype float32] [--tune MILLIONS] [--dir DIR]
 
 The day: construct, train, checkpoint, score from another process, kill the daemon, read the best version, resume, export, tune. A
-training step changes the weights and then sleeps, as a CPU does beside a GPU. The exit status is 1 if a phase has failed.
+training step changes the weights and then sleeps, as a CPU does beside a GPU. Checkpoints are written on request, not by the
+clock. The exit status is 1 if a phase has failed.
 """
 
 import argparse
@@ -100,6 +101,7 @@ class Day:
         self.model = torch.nn.ParameterList(torch.nn.Parameter(torch.full((LAYER,), 0.5, dtype=dtype)) for _ in range(millions))
         self.optimizer = torch.optim.SGD(self.model.parameters(), 0.1)
         self.step_seconds = 0.0
+        self.touch_seconds = 0.0  # for as much memory as the daemon allocates at first
         self._peak = 0
         self._slowest = 0.0
         os.environ["EMAD_SOCKET"] = daemon.url
@@ -174,10 +176,9 @@ class Day:
 
 def train(day: Day) -> None:
     emactl, folder = BUILD / "emactl", day.daemon.folder
-    fresh_bytes = day.count * (8 + day.model[0].element_size())
     workers = int(re.search(r"(\d+) workers?", day.daemon.log())[1])
-    touch = touch_seconds(fresh_bytes, workers)
-    day.row("construct", timed(day.construct), f"touch, {workers} threads", touch)
+    day.touch_seconds = touch_seconds(day.count * (8 + day.model[0].element_size()), workers)
+    day.row("construct", timed(day.construct), f"touch, {workers} threads", day.touch_seconds)
     day.row("first update", timed(day.update))
     update = min(timed(day.update) for _ in range(3))
     day.row("update", update)
@@ -214,7 +215,7 @@ def recover(day: Day) -> None:
 
     read = read_seconds(day.file_of(NAME))
     uncache(day.file_of(NAME))
-    day.row("resume, and first update", timed(lambda: (day.construct(), day.update())), "read", read)
+    day.row("resume, and first update", timed(lambda: (day.construct(), day.update())), "touch and read", day.touch_seconds + read)
     if day.ema.updates != updates + 1:
         sys.exit(f"the run has not resumed: {day.ema.updates} updates after {updates}\n{day.daemon.log()}")
     write = write_seconds(folder / "baseline", 4 * day.count)

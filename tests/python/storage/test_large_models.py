@@ -43,7 +43,7 @@ def training(directory: Path, settings: str = "", profiles=None):
                 weights["w"] += 1
                 trainer.push(process.steps, weights, wait=True, timeout=WAIT_SECONDS)
 
-            process.step = step
+            process.step, process.trainer, process.weights = step, trainer, weights
             step()
             yield process
             process.kill()
@@ -109,6 +109,22 @@ def test_calls_wait_as_long_as_the_daemon_makes_progress_and_no_longer(tmp_path,
         with client.view("net", min_step=1) as view:
             assert view.step == 1
 
+    def rolling_back():
+        with training(tmp_path / "b", slow_disk(LONG_SECONDS / 2)) as process:  # it writes the abandoned step, and then the new branch
+            process.step()
+            begun = time.monotonic()
+            assert process.client.rollback("net", 1).step == 1 and time.monotonic() - begun > 11
+
+    def flushing():
+        """With two slots an update waits for the disk."""
+        with training(tmp_path / "f", slow_disk(LONG_SECONDS) + "[limits]\nslots=2\n") as process:
+            begun = time.monotonic()
+            with pytest.raises(emad.TimeoutError):
+                process.client.checkpoint("net", timeout=0)
+            process.step()
+            process.trainer.push(3, process.weights)
+            assert process.trainer.flush().step == 3 and time.monotonic() - begun > 11
+
     def hanging():
         with training(tmp_path / "h") as process:
             process.signal(signal.SIGSTOP)
@@ -123,8 +139,8 @@ def test_calls_wait_as_long_as_the_daemon_makes_progress_and_no_longer(tmp_path,
             with pytest.raises(emad.TimeoutError):
                 process.client.view("net", min_step=2)
 
-    with caplog.at_level(logging.WARNING, "emad"), ThreadPoolExecutor(6) as threads:
-        cases = [threads.submit(case) for case in (writing, hanging, waiting_for_a_step)]
+    with caplog.at_level(logging.WARNING, "emad"), ThreadPoolExecutor(8) as threads:
+        cases = [threads.submit(case) for case in (writing, rolling_back, flushing, hanging, waiting_for_a_step)]
         if strace_works():
             cases += [threads.submit(reading, ask.__name__[0] * 2, ask) for ask in (resuming, exporting, viewing)]
         for case in cases:

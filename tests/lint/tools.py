@@ -57,6 +57,8 @@ def cppcheck_command():
         "--suppress=uninitvar:daemon/core/average/kernel_inner.h",
         # cppcheck takes a result that holds no pointer for one that refers to the arguments.
         "--suppress=returnDanglingLifetime:proto/schedule/schedule.c",
+        # cppcheck does not see that TAILQ_FOREACH sets its variable.
+        "--suppress=uninitvar:daemon/io/common/work_queue.c",
         # It does not read system headers, and cannot parse the declarations of <sys/queue.h> without them.
         *(f"-D{kind}_{part}(...)=void *" for kind in ("LIST", "SLIST", "STAILQ", "TAILQ") for part in ("HEAD", "ENTRY")),
         "-I.",

@@ -79,7 +79,7 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
     the EMA; ``ModelCheckpoint(save_last=True)`` saves both.
 
     With ``ckpt_path=`` the EMA resumes exactly from the checkpoint, in all profiles, and keeps its scores up to that step. Another
-    ``fit()`` of the same Trainer continues the run. With a new Trainer and new weights the previous run is archived.
+    ``fit()`` of the same Trainer continues the run, also after Ctrl-C. With a new Trainer and new weights the previous run is archived.
 
     Args:
         name: As for ``emad.torch.ModelEMA``.
@@ -101,6 +101,7 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
         self._arguments = {**arguments, "name": name_of(name), "decay": decay if isinstance(decay, Default) else number(decay, "decay")}
         self._restored: _Restored | None = None  # of the checkpoint, until the EMA exists
         self._finished: _Finished | None = None
+        self._stopped: tuple[int, _Restored | None] = 0, None  # the step and the EMA of a fit() that was interrupted
         self._validation = Validation()
         self._hooks: ExitStack | None = None  # undoes what the callback has attached to the module and the optimizers
         self._step = 0
@@ -111,8 +112,13 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         if stage == "fit":
             check_alone(self, filter(_swaps_weights, trainer.callbacks))
-        self._close()  # the EMA of a fit() that an error has ended
-        self._restored = None
+        if self.ema is not None and trainer.world_size == 1:  # Ctrl-C or an error has ended the last fit()
+            self._hide()
+            with training_goes_on("the next fit() looks for the EMA by the module's weights"):
+                self._stopped = trainer.global_step, _Restored(self.ema.state_dict()["ema"], self.ema.updates, self.ema.extras(True))
+        self._close()
+        step, stopped = self._stopped
+        self._restored = stopped if stage == "fit" and step == trainer.global_step > 0 else None
         self._logged = []
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
@@ -179,6 +185,7 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
             self._add_average(trainer, checkpoint)
 
     def on_load_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
+        self._restored = None
         if trainer.state.fn != "fit" or "averaging_state" not in checkpoint:
             return
         self._logged = json.loads(checkpoint.get(_LOGGED, "[]"))
@@ -208,6 +215,7 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
             self.ema.auto_every = finished.auto_every
             self.ema.score_feed.skip(finished.logged)
             self.ema.resume({} if self.ema.is_sharded else unwrap(trainer.strategy.model).state_dict(), finished.updates, None)
+        self._stopped = 0, None
 
     def _update(self, trainer: Any) -> None:
         """Updates once for each step of the optimizer, which may take several batches."""

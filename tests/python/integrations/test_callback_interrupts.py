@@ -71,7 +71,7 @@ def test_ctrl_c_at_any_line_leaves_raw_weights_and_an_ema(client, name, tmp_path
 
     def check(index, place):
         net = Net("batch-norm")
-        train, callback = make(net, tmp_path / str(index), name=f"{name}/{index}", client=client)
+        train, callback = make(net, tmp_path / str(index), name=f"{name}/{index}", client=client, profiles={"raw": "raw"})
         with pytest.raises((KeyboardInterrupt, SystemExit)) as held, tracing(place):  # a notebook holds the frames of the traceback too
             train()
         assert values(net) in [*raw, emas[-1]], "the model has mixed weights"
@@ -81,6 +81,7 @@ def test_ctrl_c_at_any_line_leaves_raw_weights_and_an_ema(client, name, tmp_path
         del held
         with client.view(f"{name}/{index}", "ema") as view:
             assert [view[key].tolist() for key in keys_of(view, net)] == values(net), "the next training has not ended with its EMA"
+            assert view.step >= STEPS - 1, "the next training has lost the EMA"
         assert callback.ema is None
         client.remove(f"{name}/{index}")
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
 import shutil
+import signal
 import sys
 import tempfile
 import warnings
@@ -213,6 +215,26 @@ def test_another_fit_of_the_same_trainer_continues_the_run(client: emad.Client, 
     history = client.history(name)
     assert (history["run"], history["archived"], history["step"]) == (run, [], STEPS)
     assert [row["value"] for row in client.scores(name)["val_loss"]["scores"]] == [SAVED, STEPS]
+
+
+@pytest.mark.parametrize("is_named", [True, False])
+def test_a_fit_after_ctrl_c_continues_the_ema(client: emad.Client, name: str, is_named: bool) -> None:
+    """With every=4 the daemon has never seen the weights of step 5, and Lightning makes a fresh optimizer for each fit()."""
+    counts = []
+
+    class CtrlC(pl.Callback):
+        def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
+            counts.append(callback.ema.updates)
+            if len(counts) == 5:
+                raise KeyboardInterrupt
+
+    callback = emad.lightning.EMACallback(name if is_named else None, client=client, every=4)
+    trainer, net, handler = lightning_trainer(callback, CtrlC(), epochs=2), Scored(), signal.getsignal(signal.SIGINT)
+    with contextlib.suppress(SystemExit):
+        fit(trainer, net)
+    signal.signal(signal.SIGINT, handler)
+    fit(trainer, net)
+    assert counts == list(range(1, trainer.global_step + 1)) and len(counts) > 5
 
 
 def test_a_fit_with_nothing_left_to_do_leaves_the_ema_in_the_module(client: emad.Client, name: str, tmp_path: Path) -> None:

@@ -478,11 +478,13 @@ static int handle(struct call *call, const struct web_rules *rules)
 
 static void late_reply(struct service *service, struct web_tag tag)
 {
+	const uint64_t peer = tag.request->peer; /* the server's thread may free the request once it is answered */
+
 	service->counters.http_failed += tag.answer->code >= 400;
 	if (service->host.web_reply(service->host.context, tag.request))
 		return;
 	LIST_EACH (model, &service->models, link)
-		if (versions_release(&model->versions, tag.request->peer) > 0)
+		if (versions_release(&model->versions, peer) > 0)
 			service_mark_changed(service, model);
 }
 

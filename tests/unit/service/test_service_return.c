@@ -3,6 +3,7 @@
  * or is damaged.
  */
 #include "daemon/core/http/web.h"
+#include "daemon/core/model/model.h"
 #include "tests/unit/one_checkpoint.h"
 
 #include <check.h>
@@ -75,6 +76,33 @@ static void is_told(uint64_t number)
 {
 	ck_assert_ptr_nonnull(strstr(fake_host_expect(&host, number, STATUS_ELIMIT)->error, "is on disk, and there is no room"));
 }
+
+/* Once it has replied, the server's thread may free the request and use its memory again. */
+static bool web_reply_fail(void *context, const struct web_request *request)
+{
+	(void)context;
+	((struct web_request *)request)->peer = 0;
+	return false;
+}
+
+START_TEST(a_late_download_that_cannot_be_sent_ends_its_lease)
+{
+	struct web_request request = {.peer = PEER_DOWNLOAD_FIRST, .path = "/v1/models/run42/net/ema.safetensors"};
+	const struct web_rules rules = {.token = ""};
+	struct web_answer answer;
+
+	push_until(1, 2);
+	checkpoint_write();
+	restart();
+	disk_do(JOB_SCAN);
+	host.service->host.web_reply = web_reply_fail;
+	ck_assert(!service_web_request(host.service, &host.now, &request, &rules, &answer));
+	disk_seek();
+	disk_do(JOB_READ);
+	ck_assert_int_eq(answer.code, 200);
+	ck_assert_uint_eq(model_of("run42/net")->versions.lease_count, 0);
+}
+END_TEST
 
 START_TEST(an_http_request_that_waits_for_a_load_is_answered_whatever_happens)
 {
@@ -326,6 +354,7 @@ int main(void)
 	tcase_add_test(tcase, a_model_comes_back_as_it_was_and_is_continued);
 	tcase_add_test(tcase, norms_are_judged_across_a_restart);
 	tcase_add_loop_test(tcase, an_http_request_that_waits_for_a_load_is_answered_whatever_happens, 0, 4);
+	tcase_add_test(tcase, a_late_download_that_cannot_be_sent_ends_its_lease);
 	tcase_add_test(tcase, a_model_that_does_not_fit_stays_on_disk);
 	tcase_add_test(tcase, while_nobody_knows_what_is_on_disk_no_model_begins);
 	tcase_add_test(tcase, a_model_that_cannot_be_read_is_sought_again_and_others_begin);

@@ -7,8 +7,8 @@
 #include <stdio.h>
 #include <stdlib.h>
 
-#include "daemon/core/catalog/run_list.h"
 #include "daemon/core/common/retention.h"
+#include "daemon/core/store/snapshot_policy.h"
 #include "daemon/io/store/execute.h"
 #include "daemon/io/store/read.h"
 #include "daemon/io/store/snapshot_directory.h"
@@ -75,29 +75,22 @@ static int own_step_find(const struct snapshot_directory *directory, const struc
 	return 0;
 }
 
-/* Leaves only the run's own files up to the job's step in the directory. Others would pass for the run's, and must not be deleted. */
-static int claim(struct snapshot_directory *directory, const struct job_snapshots *job, const struct snapshot_file *item)
+/* Leaves only the run's own files up to the job's step in the directory. */
+static int others_move(struct snapshot_directory *directory, const struct job_snapshots *job,
+		       const struct snapshot_file *item)
 {
-	const struct run_identity parent = { .id = job->run.parent };
-	/* Without a label, the files of lost or repeated steps would pass for those that an earlier release wrote for an archived run. */
-	const struct run_identity nobody = { .id = NO_RUN };
-	struct run_identity owner = directory->owner;
-	const bool is_begun = item->begun_step > 0 && owner.id == job->run.id && directory->steps.count > 0 &&
-			      directory->steps.items[0].step >= item->begun_step;
-	const bool is_first = item->is_first && !is_begun;
-	uint64_t common, own_step = NO_STEP;
+	const struct run_identity nobody = {.id = NO_RUN};
+	const struct snapshot_decision decision = snapshot_decide(
+		job, item, directory->owner, directory->steps.count > 0 ? directory->steps.items[0].step : NO_STEP);
+	uint64_t own_step = NO_STEP;
 	int code = snapshot_directory_clean(directory);
 
-	/* Files without a label were written before the run forked. */
-	if (owner.id == 0 && !is_first && job->is_first)
-		owner = parent;
-	common = is_first ? NO_STEP : run_list_common_step(NULL, job->run, owner);
-	if (!code && owner.id != 0 && owner.id != job->run.id)
-		code = snapshot_directory_split(directory, common, &owner);
-	if (!code && !is_first)
+	if (!code && decision.other.id != 0)
+		code = snapshot_directory_split(directory, decision.common_step, &decision.other);
+	if (!code && decision.keeps_past)
 		code = own_step_find(directory, job, &own_step);
 	if (!code)
-		code = snapshot_directory_split(directory, own_step, is_first && owner.id == 0 ? NULL : &nobody);
+		code = snapshot_directory_split(directory, own_step, decision.disowns_rest ? &nobody : NULL);
 	return code ? code : snapshot_directory_label(directory, &job->run);
 }
 
@@ -162,7 +155,7 @@ static int item_do(struct workspace *workspace, struct snapshot_file *item)
 		return reason_set(&item->reason, STATUS_ESHUTDOWN, "the daemon is shutting down");
 	code = snapshot_directory_open(workspace, item->file.profile, true, &item->reason, &directory);
 	if (!code)
-		code = claim(&directory, &job->snapshots, item);
+		code = others_move(&directory, &job->snapshots, item);
 	item->newest_step = directory.steps.count > 0 ? directory.steps.items[directory.steps.count - 1].step : NO_STEP;
 	if (!code && job->kind == JOB_SNAPSHOT)
 		code = file_write(&directory, job->snapshots.step, &item->file);

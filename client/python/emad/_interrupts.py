@@ -6,6 +6,8 @@ import contextlib
 from collections.abc import Callable
 from typing import TypeVar
 
+import torch
+
 T = TypeVar("T")
 
 
@@ -14,9 +16,11 @@ def finish(work: Callable[[], T]) -> T:
 
     A second Ctrl-C is raised at once, so that nobody has to wait for a daemon that does not answer.
     """
+    has_grad = torch.is_grad_enabled()
     try:
         return work()
     except (KeyboardInterrupt, SystemExit) as interrupt:
+        torch.set_grad_enabled(has_grad)  # the interrupt may have kept torch.no_grad() from ending
         if not isinstance(interrupt.__context__, (KeyboardInterrupt, SystemExit)):
             with contextlib.suppress(Exception):  # the caller must get the interrupt
                 work()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import pickle
 from collections.abc import Callable
 from typing import Any
 
@@ -79,3 +80,9 @@ def test_an_old_state_is_turned_into_one_of_today(client: Any, name: str, model:
     with ModelEMA(model, name=name, client=client) as ema:
         ema.load_state_dict({"ema": old, "updates": 1})
         assert torch.equal(ema.ema[0].weight, model[0].weight.t())
+
+
+def test_pickles_that_name_the_former_modules_of_the_adapters_load():
+    assert pickle.loads(b"cemad._ema.model_ema\n_Decay\n.")(0.5, 1, None) == 0.5
+    assert pickle.loads(b"cemad._ema.diffusers\n_Local\n.")([], 3).updates == 3
+    assert pickle.loads(b"cemad._ema.averaging_functions\nema_avg_fn\n.")(0.5)(2, 4, 0) == 3

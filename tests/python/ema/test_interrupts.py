@@ -4,9 +4,12 @@ Afterwards the EMA and the raw weights are those of a run without the call, or o
 run. `make check` takes a sample of the lines.
 """
 
+import _thread
 import contextlib
 import copy
+import functools
 import itertools
+import operator
 import os
 import sys
 import warnings
@@ -18,6 +21,7 @@ import pytest
 import torch
 from conftest import SWEEPS_WHOLE, sampled
 from ema_classes import KINDS, Training, own_function, plain
+from emad._push.writes import Writes
 
 PACKAGE = os.path.dirname(emad.__file__)
 SLOW = {"slow": "constant:decay=0.95"}
@@ -262,6 +266,7 @@ class Sweep:
             try:
                 seen = self._observe(training, looks=place is None or sum(place[1:]) % 2)
             finally:
+                torch.set_grad_enabled(True)
                 for one in (training.ema, *training.kept):
                     getattr(one, "close", int)()
                 with contextlib.suppress(emad.NoModelError):
@@ -305,3 +310,12 @@ def test_some_calls_may_be_interrupted_at_some_lines(client, name, tmp_path):
 @pytest.mark.parametrize(("kind", "call"), CASES)
 def test_a_call_may_be_interrupted_at_any_line(client, name, tmp_path, kind, call):
     sweep(kind, call, client, name, tmp_path, 20)
+
+
+def test_ctrl_c_during_a_wait_outlives_the_library_s_callback():
+    """The signal is pending when the library calls Python, as after a wait in C."""
+    writes = Writes()
+    calls = [_thread.interrupt_main, functools.partial(writes.callback, None)]
+    assert list(map(operator.methodcaller("__call__"), calls)) == [None, 0]
+    with pytest.raises(KeyboardInterrupt):
+        writes.raise_interrupt()

@@ -353,7 +353,8 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
                 engine.shadow_module()
                 own.take(engine.shadow_tensors())
             self._own_generation = -1  # after Ctrl-C the function may have averaged some tensors and not others
-            own.update(model, engine.counted)
+            with torch.set_grad_enabled(torch.is_grad_enabled()):  # Ctrl-C may keep the torch.no_grad() inside from ending
+                own.update(model, engine.counted)
             engine.update(own.module)
             self._own_generation = engine.generation
 

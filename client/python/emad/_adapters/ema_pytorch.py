@@ -24,7 +24,6 @@ from .._models.loading import foreign_state
 from .._models.modules import Places, canonical_name, unwrap
 from .._models.saving import state_with
 from .._models.selection import copying
-from .._models.validation import Validation
 from .._push.fences import fence_all
 from .._tensors import as_real
 from .._warn import UsageWarning, warn
@@ -237,8 +236,7 @@ class EMA(LateAdapter, torch.nn.Module):
 
     def copy_params_from_ema_to_model(self) -> None:
         """Copies the EMA's floating-point tensors into the model. Integer buffers stay, as with the original."""
-        with Validation().keeping_own_buffers(self.model):
-            self._engine.copy_to(self.model)
+        self._engine.copy_to(self.model)  # which leaves the integers of the model that trains
 
     def copy_params_from_model_to_ema(self) -> None:
         """Makes the model's floating-point tensors the EMA."""

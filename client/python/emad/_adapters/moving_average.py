@@ -80,7 +80,8 @@ class ExponentialMovingAverage(Adapter):
         self._parameters = source = ParameterSource(chosen, self._names, kind, type(self).__name__, are_named=module is not None)
         # Shards and master weights are known by a module's names, so such parameters get a module of their own.
         is_held = given.group is not None or given.weights is not None or any(map(is_dtensor, chosen))
-        self._holder, self._held = (self._holder_of(chosen), chosen) if is_held else (None, [])
+        self._holder = self._holder_of(chosen) if is_held else None
+        self._held = chosen if is_held else []
         self._module = weakref.ref(unwrap(module)) if is_held and module is not None else None
         with source.holding(chosen):
             held = source if self._holder is None else ModuleSource(self._holder, type(self).__name__, given)

@@ -5,19 +5,22 @@ Where the driver does not lock their pages, the device copies to page-locked mem
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import logging
 import os
 import weakref
 from collections.abc import Callable
-from ctypes import byref, c_ubyte
+from ctypes import byref, c_ubyte, c_uint32
 
 import torch
 
 from .._abi import CStages
-from .._errors import BusyError, RevokedError
+from .._errors import BusyError, Error, RevokedError
 from .._push.stages import Stages
 from .accelerator import free_cached_pinned, page_lock, page_unlock, pinned_bytes
+
+_NO_STAGE = 2**32 - 1
 
 _log = logging.getLogger("emad")
 
@@ -89,15 +92,17 @@ class HostMemory:
         self._device = device
         self._mapping: _Mapping | None = None
         self._pinned: dict[int, torch.Tensor] | None = None  # PyTorch's memory for each stage, where the driver locks none of theirs
+        self._lent = c_uint32(_NO_STAGE)  # the library sets it, so that Ctrl-C cannot come between taking a stage and knowing it
 
-    def take(self, timeout: float) -> HostCopy | None:
+    def take(self, timeout: float, is_loan: bool = False) -> HostCopy | None:
         """Takes a stage; None: none is free yet. timeout: for the daemon, which is asked when nothing is under way to it; 0: it is not."""
+        stage = self._lent if is_loan else c_uint32()
         while True:
             if self._mapping is None:
                 self._mapping = _Mapping(self._stages, self._device)
             try:
-                stage = self._stages.take(self._mapping.stages, timeout)
-                return HostCopy(self._mapping, stage, self._pinned_for(self._mapping, stage))
+                self._stages.take(self._mapping.stages, timeout, stage)
+                return HostCopy(self._mapping, stage.value, self._pinned_for(self._mapping, stage.value))
             except BusyError:
                 return None
             except RevokedError:  # the daemon had lost these stages, and there are new ones
@@ -116,16 +121,21 @@ class HostMemory:
             loan = self._stages.loan
             if loan.vacate is not None or not self._stages.is_open or not self._stages.byte_count:
                 return None
-            copy = self.take(0)
-            if copy is not None:
-                loan.vacate = vacate
+            loan.vacate = vacate
+            copy = self.take(0, is_loan=True)
+            if copy is None:
+                loan.vacate = None
             return copy
 
-    def end_loan(self, copy: HostCopy) -> None:
+    def end_loan(self, vacate: Callable[[], None]) -> None:
+        """Returns the stage that was borrowed with this function, if there is one. It may be called again."""
         with self._stages.lock:
-            self._stages.loan.vacate = None
-            if self._stages.is_open:
-                self.give_back(copy)
+            if self._stages.loan.vacate != vacate:
+                return
+            if self._stages.is_open and self._mapping is not None and self._lent.value != _NO_STAGE:
+                with contextlib.suppress(Error):  # the call before has returned it, and was interrupted
+                    self._stages.give_back(self._mapping.stages, self._lent.value)
+            self._lent.value, self._stages.loan.vacate = _NO_STAGE, None
 
     def close(self) -> None:
         """Frees the pinned memory. No copy may be under way."""

@@ -105,7 +105,8 @@ class Engine:
         self.wake: live.Wake = functools.partial(_wake, weakref.ref(self))
         """What the shadow model calls before it is read. Like the hooks it is weak, so that the engine ends with its adapter."""
         self._keeps_buffers = setup.style.keeps_buffers
-        names.take(options.name, self, lambda: self._open(source, options, setup))
+        with torch.set_grad_enabled(torch.is_grad_enabled()):  # Ctrl-C may keep a torch.no_grad() inside from ending
+            names.take(options.name, self, lambda: self._open(source, options, setup))
 
     @property
     def name(self) -> str:
@@ -346,6 +347,7 @@ class Engine:
     def swapped(self, target: Any, profile: str | None = None, on_change: Callable[[bool], None] = lambda _: None) -> Iterator[Any]:
         """The target has the EMA's values inside the with block. on_change: called with True at its start, and False at its end."""
         self._settle_for_read()
+        has_grad = torch.is_grad_enabled()
         before, swap = self._swapped_profile, Swap(None if self.is_busy else self.pusher.stages())
 
         def end() -> None:
@@ -364,6 +366,7 @@ class Engine:
             end()
         except BaseException:  # unlike a finally block, this also runs after Ctrl-C in end()
             finish(end)
+            torch.set_grad_enabled(has_grad)
             raise
 
     def copy_to(self, target: Any) -> None:

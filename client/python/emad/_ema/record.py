@@ -45,7 +45,7 @@ class Record(NamedTuple):
     schedule: Schedule
     specification: str
     """The schedule's own, or the alternative with which the run is resumed."""
-    count: Count
+    count: Count  # type: ignore[assignment]  # it hides tuple.count()
     phase: Phase = Phase.PENDING
     pushed_step: int = 0
     """The last step that was due. A DDP replica waits for rank 0 to push it."""

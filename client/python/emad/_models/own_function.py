@@ -72,10 +72,9 @@ class OwnFunction:
     def take(self, tensors: Mapping[str, torch.Tensor]) -> None:
         """Goes on from the average that has these tensors, by their names in a state."""
         values = {canonical: tensors[name] for name, canonical in canonical_names(tensors).items()}
-        with torch.no_grad():
-            for place in Places(self.module).places:
-                if canonical_name(place.name) in values:
-                    place.raw().copy_(values[canonical_name(place.name)])
+        for place in Places(self.module).places:
+            if canonical_name(place.name) in values:
+                place.raw().detach().copy_(values[canonical_name(place.name)])
 
 
 def _are_finite(tensors: Iterable[torch.Tensor]) -> bool:

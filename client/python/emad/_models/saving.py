@@ -113,7 +113,7 @@ def state_with(module: torch.nn.Module, values: Iterable[tuple[Place, Any]] = ()
     layers = {id(layer): layer for layer in module.modules()}
     if any(isinstance(layer, torch.jit.ScriptModule) or type(layer).__name__ == "FullyShardedDataParallel" for layer in layers.values()):
         return module.state_dict(keep_vars=keep_vars)
-    twins = {key: None if is_average_of(layer, module) else object.__new__(type(layer)) for key, layer in layers.items()}
+    twins: dict[int, Any] = {key: None if is_average_of(layer, module) else object.__new__(type(layer)) for key, layer in layers.items()}
     tables: dict[int, dict[str, Any]] = {}
     for key, twin in twins.items():
         if twin is not None:
@@ -126,7 +126,7 @@ def state_with(module: torch.nn.Module, values: Iterable[tuple[Place, Any]] = ()
     for place, value in values:
         tables[id(getattr(place.table, "raw", place.table))][place.key] = value
     try:
-        state = twins[id(module)].state_dict(**({"keep_vars": True} if keep_vars else {}))  # type: ignore[union-attr]
+        state = twins[id(module)].state_dict(**({"keep_vars": True} if keep_vars else {}))
     finally:
         for twin in twins.values():
             if hasattr(type(twin), "__del__"):  # it would free what the layer still needs

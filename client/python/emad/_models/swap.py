@@ -156,9 +156,9 @@ class Swap:
         self._end_loan()
 
     def _end_loan(self) -> None:
-        stage, self._stage, self._stage_used = self._stage, None, 0
-        if stage is not None and self._stages is not None:
-            self._stages.end_loan(stage)
+        self._stage, self._stage_used = None, 0
+        if self._stages is not None:
+            self._stages.end_loan(self._vacate)
 
 
 def write_weights(parameters: Iterable[torch.Tensor], values: Iterable[torch.Tensor]) -> None:

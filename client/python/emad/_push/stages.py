@@ -39,11 +39,9 @@ class Stages:
         _library.check(self.library.emad_stages_map(self._open_handle(), byref(mapped)))
         return mapped
 
-    def take(self, mapped: CStages, timeout: float) -> int:
-        """Returns a free stage. BusyError: there is none yet. RevokedError: the daemon has new stages, which must be mapped."""
-        stage = c_uint32()
+    def take(self, mapped: CStages, timeout: float, stage: c_uint32) -> None:
+        """Sets `stage` to a free one. BusyError: there is none yet. RevokedError: the daemon has new stages, which must be mapped."""
         _library.check(self.library.emad_stage_take(self._open_handle(), byref(mapped), milliseconds(timeout), byref(stage)))
-        return stage.value
 
     def give_back(self, mapped: CStages, stage: int) -> None:
         """Returns a stage without pushing it."""

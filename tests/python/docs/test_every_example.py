@@ -34,6 +34,7 @@ RUN_BY = {
         "tests/python/distributed/test_torchrun.py": [
             "One node", "Multi-node: one daemon", "Multi-node: a daemon per node", "Read from another node",
         ],
+        "tests/python/docs/test_examples.py": ["DistributedDataParallel"],
         "tests/python/docs/test_pages.py": ["One node", "Multi-node: a daemon per node", "Shards without PyTorch"],
     },
     "client/docs/integrations.md": {

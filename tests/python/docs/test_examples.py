@@ -9,7 +9,7 @@ import emad
 import pytest
 from conftest import BUILD, ROOT
 from example_scripts import EXAMPLES, environment_of, run_example
-from pages import examples
+from pages import examples, missing_output
 from ports import free_port
 from ranks import need_dcp
 from warm_python import warm_python
@@ -31,9 +31,13 @@ def test_the_readme_quotes_the_quickstart():
     assert (EXAMPLES / "quickstart.py").read_text().endswith(quoted)
 
 
-def test_the_guide_quotes_the_script_that_evaluates_a_file():
-    ((_, quoted), *_) = examples("client/docs/evaluation.md", "## From the shell")
-    assert (EXAMPLES / "evaluate.py").read_text().endswith(quoted)
+@pytest.mark.parametrize(
+    ("script", "page", "heading"),
+    [("evaluate.py", "client/docs/evaluation.md", "## From the shell"), ("ddp.py", "client/docs/distributed.md", "## DistributedDataParallel")],
+)
+def test_a_guide_quotes_its_script(script, page, heading):
+    ((_, quoted), *_) = examples(page, heading)
+    assert (EXAMPLES / script).read_text().endswith(quoted)
 
 
 def test_the_tour_names_functions_of_at_most_ten_files():
@@ -64,6 +68,7 @@ def test_all_ranks_validate_the_same_ema(own_daemon, environment, tmp_path, name
     printed = [rank.communicate()[0] for rank in ranks]
     assert [rank.returncode for rank in ranks] == [0, 0]
     assert float(printed[0].split()[-1]) == float(printed[1].split()[-1])
+    assert name != "ddp" or missing_output("client/docs/distributed.md", "## DistributedDataParallel", "".join(printed)) == []
     with emad.Client(own_daemon.url) as client, client.view(f"examples/{name}") as view:
         assert view.step == 50
 

@@ -49,7 +49,7 @@ def missing_output(page, heading, printed):
     """The lines that a page shows as output, and that were not printed. Fractions may differ between processors."""
 
     def shape(line):
-        return re.sub(r"\d+\.\d+(e-?\d+)?", "F", " ".join(line.split()))
+        return re.sub(r"-?\d+\.\d+(e-?\d+)?", "F", " ".join(line.split()))
 
     shown = [line for language, text in blocks_of(page, heading) if language == "output" for line in text.splitlines() if line != "..."]
     return [line for line in shown if shape(line) not in map(shape, printed.splitlines())]

@@ -268,3 +268,17 @@ def test_a_reader_that_cannot_take_a_file_costs_one_slot_while_it_reads(tmp_path
             trainer.push(2, {"w": values + 2}, wait=True)
             with process.client.view("net@1") as view:
                 assert numpy.array_equal(view["w"], values + 1)
+
+
+@pytest.mark.long
+def test_a_replica_waits_for_rank_0_as_long_as_the_daemon_works(tmp_path):
+    import torch.distributed
+    from emad._ranks import copies
+
+    with training(tmp_path, slow_disk(3)) as process:
+        with pytest.raises(emad.TimeoutError):
+            process.client.checkpoint("net", timeout=0)
+        with pytest.raises(emad.TimeoutError, match="has made no such average"):
+            copies._await_note(process.client, torch.distributed.HashStore(), "never", 1)
+        written = process.client.status()["checkpoint"]["writing"]
+        assert not written or written[0]["written_bytes"] > FILE_BYTES / 2

@@ -3,6 +3,7 @@
  */
 #include "daemon/io/store/snapshots.h"
 
+#include <endian.h>
 #include <errno.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -29,15 +30,14 @@ static int branch_read(const struct snapshot_directory *directory, uint64_t step
 	uint64_t file_bytes, header_bytes = 0;
 	char name[RETENTION_NAME_BYTES];
 	struct reason why = {""};
-	uint8_t size[8], *header = NULL;
+	uint8_t *header = NULL;
 	int fd = -1, code;
 
 	retention_name_write(step, name);
 	code = files_file_open(place, directory->fd, name, &file_bytes, &fd, &why);
 	if (!code)
-		code = files_bytes_read(place, fd, name, size, sizeof size, &why);
-	for (size_t i = sizeof size; !code && i-- > 0;)
-		header_bytes = header_bytes << 8 | size[i];
+		code = files_bytes_read(place, fd, name, (uint8_t *)&header_bytes, sizeof header_bytes, &why);
+	header_bytes = le64toh(header_bytes);
 	if (!code && (header_bytes > file_bytes || header_bytes > HEADER_BYTES_MAX))
 		code = STATUS_ECORRUPT;
 	if (!code && !(header = malloc(header_bytes + 1)))

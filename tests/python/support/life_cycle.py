@@ -137,6 +137,11 @@ class Episode:
         except Impossible:
             self.done.pop()
             return False
+        except emad.BusyError:
+            # A run whose newest version has other profiles than its next one cannot be written until then.
+            if all(list(one.current.newest.values) == one.current.profiles for one in self.names.values() if one.current):
+                raise
+            self.note("refused")
         except emad.Error as error:
             # A full disk may refuse anything, and then nothing has changed. It also keeps idle models from making room.
             if not (self.is_full and (error.code == -errno.ENOSPC or isinstance(error, emad.LimitError))):

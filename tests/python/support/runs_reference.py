@@ -219,7 +219,7 @@ class Name:
     def change_profiles(self, profiles: list[str]) -> bool:
         """A script that no longer names a profile has not asked to delete it (rule 1): the newest version is archived."""
         run = self.current
-        drops = not set(run.newest.values) <= set(profiles)
+        drops = not set(run.profiles) <= set(profiles)
         run.profiles = profiles
         copy = replace(run.up_to(run.newest), origin=object(), writer=object(), profiles=list(run.newest.values), marks={}, snapshots=set())
         return drops and self.archive(copy)

@@ -85,9 +85,9 @@ def each_call(case, ema, model, optimizer, directory):
         ema.set(model)
         yield "set()"
     if isinstance(ema, torch.nn.Module):
-        outer = torch.nn.ModuleDict({"ema": ema})
+        outer = torch.nn.ModuleDict({"ema": ema}).to(next(model.parameters()).device).eval()
         outer.load_state_dict(outer.state_dict())
-        yield "the state of a module around it"
+        yield "to(), eval() and the state of a module around it"
 
 
 class Usage:

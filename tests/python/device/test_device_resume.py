@@ -34,7 +34,7 @@ def is_supported(case):
         return True
     if case.kind in OF_PARAMETERS:  # each rank has an EMA of its own shard, as with the originals
         return case.topology == "fsdp" and case.way != "dcp"
-    return case.way == "name" or (case.way != "assignment" and case.kind in ("ModelEMA", "EMA"))
+    return case.way != "assignment"
 
 
 TOPOLOGIES = ("single", "ddp", "fsdp2", "fsdp", "tensor", "zero3")

@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 
+from .._device.pieces import to_cpu
 from .._ema.arguments import number
 from .._ema.module_source import ModuleSource
 from .._ema.options import Options, takes_options
@@ -15,6 +16,7 @@ from .._ema.schedules import Fixed, warmup_decay
 from .._ema.setup import Setup
 from .._ema.shadow import ShadowStyle
 from .._models.compiled import in_each_step
+from .._models.loading import with_values
 from .._models.modules import unwrap
 from .averaged_model import AveragedModel
 
@@ -138,7 +140,8 @@ class ModelEmaV3(AveragedModel):
         Args:
             model: The model, with or without its wrappers.
         """
-        self.load_state_dict(unwrap(model).state_dict())
+        state = unwrap(model).state_dict()
+        self.load_state_dict(with_values(state, {key: to_cpu(value) for key, value in state.items() if type(value) is torch.Tensor}))
 
     def _parts_of(self, model: torch.nn.Module, options: Options, setup: Setup) -> tuple[ModuleSource, Setup]:
         prepare, dtype, excludes_buffers = setup.style.prepare, self.dtype, self.exclude_buffers

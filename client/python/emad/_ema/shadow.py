@@ -17,7 +17,7 @@ from .._device.push import device_of
 from .._errors import ManifestError
 from .._models.live import Wake, is_supported
 from .._models.mirror import Mirror
-from .._models.modules import Place, Places, are_equal, canonical_name
+from .._models.modules import Place, Places, are_equal, canonical_name, register_all
 from .._warn import PerformanceWarning, warn
 from .arguments import refusal
 from .pusher import Pusher
@@ -81,8 +81,12 @@ class ShadowModel:
             self.mirror.module.to(device=device, dtype=dtype)
 
     def temporary(self) -> torch.nn.Module | None:
-        """A copy on the CPU for saving or loading a state of weights that are on a GPU. None: the lasting copy serves for that."""
+        """A copy on the CPU for saving or loading a state, if the weights are on a GPU or in flat shards. None: the lasting copy serves."""
         source = self._source
+        if source.is_flat:
+            module = torch.nn.Module()
+            register_all(module, source.state_of(self._read, torch.clone))
+            return module
         if self.mirror.module is not None or device_of(source.parameters()) is None:
             return None
         with torch.inference_mode(False):

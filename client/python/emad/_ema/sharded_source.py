@@ -187,13 +187,12 @@ class ShardedSource(WeightSource):
         carry_unaveraged(self.module, self.found.left_out, found.module, [*found.places, *found.left_out])
 
     def new_shadow(self, read: Read, device: torch.device | None, fence: Callable[[], None]) -> torch.nn.Module:
-        held = self.found.held
-        if any(one.kind is None and not one.is_whole for one in held.values()):
+        if self.is_flat:
             raise TypeError(
                 f"'{self.name}' is spread over {self._plan.world} processes in flat parts, and such a module cannot be copied: "
                 "use average_parameters(model), or load the average into a model of your own with View.load_into(model)"
             )
-        return ShardedCopy(self.module, held, self.found.left_out, fence, device)
+        return ShardedCopy(self.module, self.found.held, self.found.left_out, fence, device)
 
     def fill_shadow(self, shadow: torch.nn.Module, places: Iterable[Place], view: Tensors) -> None:
         fill_sharded(shadow, view)
@@ -210,4 +209,5 @@ class ShardedSource(WeightSource):
 
     def _bind(self, found: ShardPlaces, model: torch.nn.Module) -> None:
         self.found, self.module, self._model = found, found.module, model
+        self.is_flat = any(one.kind is None and not one.is_whole for one in found.held.values())
         self._use(found.places)

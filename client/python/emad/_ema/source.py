@@ -33,6 +33,8 @@ class WeightSource(abc.ABC):
 
     module: torch.nn.Module | None = None
     """The model without its wrappers, if the EMA is one of a module."""
+    is_flat = False
+    """Whether the model is sharded in flat ranges, as by FSDP and ZeRO-3. There can be no shadow model then."""
     left_out: Collection[str] = ()
     """The canonical names of tensors that could be averaged and are not."""
 

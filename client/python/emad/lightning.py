@@ -14,6 +14,7 @@ import json
 import os
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
@@ -190,6 +191,10 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
             return
         self._logged = json.loads(checkpoint.get(_LOGGED, "[]"))
         restored = _Restored({}, int(checkpoint["averaging_state"]["n_averaged"]), checkpoint.get(_EXTRAS))
+        if _is_deepspeed(trainer):
+            extras = restored.extras or _extras_of_rank_0(trainer.ckpt_path)
+            self._restored = restored._replace(extras=extras) if "values" in extras else None  # earlier releases saved none
+            return
         if os.path.isdir(trainer.ckpt_path):
             self._restored = restored._replace(values=_beside_weights(trainer.ckpt_path))
             return
@@ -268,11 +273,11 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
         is_directory = any(map(_is_shard, current.values()))
         # The EMA of a sharded model gets into a single file by way of the module, and so in the module's dtype.
         is_rounded = self.ema.is_sharded and not is_directory and any(one.element_size() < 4 for one in trainer.strategy.model.parameters())
-        extras = self._following(trainer).extras(trainer.is_global_zero, with_values=is_rounded)
+        extras = self._following(trainer).extras(trainer.is_global_zero, with_values=is_rounded or _is_deepspeed(trainer))
         if is_directory:
             average = self.ema.state_dict()["ema"]
             checkpoint["state_dict"] = with_values(current, {_BESIDE + name: tensor for name, tensor in average.items() if not is_extra(name)})
-        else:
+        elif not _is_deepspeed(trainer):
             checkpoint["state_dict"] = with_values(current, self._average(trainer))
             checkpoint["current_model_state"] = current
         checkpoint["averaging_state"] = {"n_averaged": torch.tensor(self.ema.updates)}
@@ -329,6 +334,19 @@ def _swaps_weights(callback: Any) -> bool:
 
 def _is_shard(tensor: Any) -> bool:
     return is_dtensor(tensor) or hasattr(tensor, "local_shards")
+
+
+def _is_deepspeed(trainer: Any) -> bool:
+    """DeepSpeed saves the weights in its own way, and drops "state_dict". The EMA's values then go into the extras."""
+    return getattr(trainer.strategy, "strategy_name", "") == "deepspeed"
+
+
+def _extras_of_rank_0(folder: str) -> Mapping[str, Any]:
+    """With ZeRO-3 each rank gets back only what it has saved itself, and rank 0 has saved the EMA."""
+    first = min(Path(folder).glob("*/*_model_states.pt"))
+    # Not only weights: DeepSpeed pickles objects of its own, and has just loaded them from the same directory.
+    extras: Mapping[str, Any] = torch.load(first, map_location="cpu", mmap=True, weights_only=False).get(_EXTRAS, {})
+    return extras
 
 
 def _beside_weights(folder: str) -> dict[str, torch.Tensor]:

@@ -72,7 +72,7 @@ libraries := libuv=libuv1-dev $(msgpack)=libmsgpack-dev libxxhash=libxxhash-dev 
 
 setting_up := check check-unit check-integration check-python check-long check-stop check-kill check-faults check-network check-mounts crash soak \
 	check-systemd check-asan check-tsan fuzz bench bench-large demo lint wheel deb check-distributions check-jobs check-aarch64 \
-	wheel-aarch64 release check-build check-released check-debian-python check-versions api-reference
+	wheel-aarch64 release check-build check-released check-debian-python check-versions check-cuda api-reference
 building := $(filter-out $(setting_up) help clean uninstall,$(or $(MAKECMDGOALS),all))
 # libsystemd alone is optional. RHEL 8 has version 239.
 systemd := $(or $(SYSTEMD),$(shell $(PKG_CONFIG) --atleast-version=239 libsystemd 2>/dev/null && echo link),dlopen)
@@ -404,7 +404,11 @@ bench: ## measures, into build/bench/; QUICK=1 only tries whether everything run
 bench-large: ## takes a model of MILLIONS=100 parameters through a day; OPTIONS= as tests/bench/large.py --help says
 	$(call set_up)
 	$(call run_with_python,,,bench-large-run)
-check-gpu: $(products) ## the device tests and their benchmark on a CUDA GPU; PYTHON= is the one that you train with
+check-cuda: ## the device tests on PyTorch's CUDA backend over an emulated runtime; needs no GPU, installs 6 GB
+	$(call set_up)
+	+@$(inner) all
+	@PYTHON=$$(tests/setup.sh cuda) && export PYTHON && $(test_environment) tests/check_gpu.sh emulated
+check-gpu: $(products) ## the same tests and a benchmark on real CUDA GPUs; PYTHON= is the one that you train with
 	@$(test_environment) PYTHON=$(or $(PYTHON),python3) tests/check_gpu.sh
 deb: ## makes Debian packages, into build/deb
 	@tests/setup.sh build deb && systemd/debian/build.sh

@@ -1,8 +1,29 @@
 #!/bin/sh
-# Runs the device tests on a CUDA GPU, and then the benchmark. `make check-gpu` calls it, with the build's paths in the environment.
-# PYTHON must have a PyTorch for CUDA, 2.9 or later, and pytest: the tests' own environment has PyTorch for the CPU only.
+# Runs the device tests on PyTorch's CUDA backend. The Makefile calls it, with the build's paths in the environment.
+#
+#   tests/check_gpu.sh emulated   `make check-cuda`: on tests/python/emulated_cuda, with the PYTHON of `tests/setup.sh cuda`
+#   tests/check_gpu.sh            `make check-gpu`: on real GPUs, and then the benchmark. PYTHON must have a PyTorch for CUDA, 2.9 or
+#                                 later, and pytest. Tests of frameworks that it lacks are skipped.
 set -eu
 cd "$(dirname "$0")/.."
+
+device_tests() { # KIND
+	export EMAD_TEST_DEVICE="$1"
+	# The frameworks take long to start, so their tests run beside the others.
+	"$PYTHON" -m pytest -q -rfE -p no:cacheprovider tests/python/integrations/test_device_callbacks.py >build/device-callbacks.log 2>&1 &
+	status=0
+	"$PYTHON" -m pytest -q -rfE -p no:cacheprovider tests/python/device || status=1
+	wait $! || [ $? -eq 5 ] || status=1 # 5: there are no frameworks
+	cat build/device-callbacks.log
+	return $status
+}
+
+if [ "${1-}" = emulated ]; then
+	LD_PRELOAD=$(cd tests/python && "$PYTHON" -m emulated_cuda)
+	export LD_PRELOAD
+	device_tests emulated
+	exit
+fi
 
 lacks=$("$PYTHON" - <<'END'
 import importlib.util
@@ -27,7 +48,7 @@ fi
 
 mkdir -p build/bench
 verdict=passed
-EMAD_TEST_DEVICE=cuda "$PYTHON" -m pytest -q tests/python/device || verdict=FAILED
+device_tests cuda || verdict=FAILED
 # Not in a pipe, which would hide its exit status.
 echo "check-gpu: measuring, which takes about three minutes"
 "$PYTHON" tests/bench/measure_gpu.py --device cuda >build/bench/gpu.md || verdict="$verdict; the benchmark FAILED"

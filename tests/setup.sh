@@ -8,6 +8,7 @@
 #   tests/setup.sh python       an interpreter with PyTorch for tests and bench; prints its path
 #   tests/setup.sh demo         all that the demo needs, with any PyTorch that is there; prints the interpreter's path
 #   tests/setup.sh frameworks   the same with the frameworks that people train with, for `make check-integrations`
+#   tests/setup.sh cuda         an interpreter with PyTorch's CUDA build, for `make check-cuda`; prints its path
 #   tests/setup.sh torch 2.3    an interpreter with an older PyTorch from conda-forge, for `make check-versions`
 #
 # Packages are installed by root alone; anybody else is shown the command. The tests' interpreter is PYTHON if that is set,
@@ -46,6 +47,9 @@ tested_needs=(torchvision==0.28.0 expecttest==0.3.0 torchao==0.18.0)
 pytorch_source=pytorch_2.6.0+dfsg.orig.tar.xz
 pytorch_source_sha256=099a9601bc40d67656e75735c44abedb0fbe92d08817852ab7472eebb7e6ddff
 frameworks_venv=build/frameworks
+# The emulated CUDA runtime is compiled with the headers in NVIDIA's wheels. PyTorch's requirements lack one of these wheels.
+cuda_requirements=(torch==2.14.1 nvidia-cuda-crt==13.0.88 safetensors numpy pytest "${frameworks[@]:0:3}" "${sharder_needs[@]}")
+cuda_venv=build/cuda/python
 # The oldest PyTorch from conda-forge gets the oldest frameworks that client/python/pyproject.toml names.
 oldest_torch=2.3
 oldest_frameworks=(lightning==2.2.0.post0 transformers==4.46.1 accelerate==1.1.1 'setuptools<80')
@@ -322,6 +326,19 @@ frameworks() {
 	echo "$PWD/$frameworks_venv/bin/python"
 }
 
+cuda() {
+	local alone=("$sharder" "${peers[@]}" "${originals[0]}") install=("$cuda_venv/bin/python" -m pip -q install --no-compile)
+	if [ "$(cat "$cuda_venv/complete" 2>/dev/null)" != "${cuda_requirements[*]} ${alone[*]}" ]; then
+		say "installing ${cuda_requirements[0]} for CUDA and the frameworks into $cuda_venv: 3 GB to download, 6 GB on the disk, some minutes"
+		ensure wheel
+		python3 -m venv --clear $cuda_venv
+		"${install[@]}" "${cuda_requirements[@]}" >&2 </dev/null
+		"${install[@]}" --no-deps --no-build-isolation "${alone[@]}" >&2 </dev/null
+		echo "${cuda_requirements[*]} ${alone[*]}" >"$cuda_venv/complete"
+	fi
+	echo "$PWD/$cuda_venv/bin/python"
+}
+
 # conda-forge has builds for the CPU alone, which are a tenth of PyPI's in size.
 older_torch() { # VERSION
 	local folder=build/torch-$1 tools=build/conda-tools wanted=("${peers[@]}")
@@ -394,8 +411,8 @@ demo() {
 }
 
 case ${1-} in
-'') die "usage: tests/setup.sh PURPOSE... | list PURPOSE | python | demo | frameworks | torch VERSION" ;;
-python | demo | frameworks) "$1" ;;
+'') die "usage: tests/setup.sh PURPOSE... | list PURPOSE | python | demo | frameworks | cuda | torch VERSION" ;;
+python | demo | frameworks | cuda) "$1" ;;
 torch) older_torch "$2" ;;
 list) packages "$2" ;;
 *) ensure "$@" ;;

@@ -5,6 +5,7 @@ import pytest
 torch = pytest.importorskip("torch")
 
 import devices
+import test_sharded_zoo
 import test_shards
 from devices import DEVICE
 from nodes import running_nodes
@@ -25,9 +26,13 @@ def on_the_device(device, monkeypatch):
     monkeypatch.setenv("EMAD_TEST_PLACE", DEVICE)
 
 
-@pytest.mark.parametrize("layouts", [EACH_KIND, pytest.param(OTHERS, marks=pytest.mark.long)], ids=["each-kind", "others"])
+@pytest.mark.parametrize("layouts", [[*EACH_KIND, "flat_shards_are_no_replicas"], pytest.param(OTHERS, marks=pytest.mark.long)], ids=["each-kind", "others"])
 def test_each_layout_has_the_average_of_its_whole_tensors(own_daemon, layouts):
     test_shards.check(layouts, own_daemon)
+
+
+def test_the_sharded_zoo_is_read_and_followed(tmp_path, name):
+    test_sharded_zoo.test_sharded_models_are_read_and_followed(tmp_path, name)
 
 
 @pytest.mark.long

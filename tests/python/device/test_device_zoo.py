@@ -35,7 +35,7 @@ def state_on_cpu(module):
 
 @pytest.mark.parametrize(("case", "kind", "device_buffer", "knows_optimizer"), list(all_cases()))
 def test_every_way_of_reading_gives_the_original_s_values(device, client, name, tmp_path, case, kind, device_buffer, knows_optimizer):
-    model, twin = zoo.build(kind), zoo.build(kind).to(DEVICE)
+    model, twin = zoo.build(kind), devices.moved(zoo.build(kind))
     optimizer = torch.optim.SGD(twin.parameters(), 0.1)  # it changes nothing without gradients, but waits for the copy
     original = case.make(case.original(), model)
     if case.name == "ModelEMA" and kind in ("extra-state", "tied", "shared-layer"):  # as in test_zoo.py

@@ -1,9 +1,8 @@
 """The zoo under FSDP2, on one node and on two: all ways of reading agree, and a model that changes is followed.
 
-As a program this file is one rank.
+As a program this file is one rank. EMAD_TEST_PLACE names the device of the models; by default it is the CPU.
 """
 
-import copy
 import os
 import sys
 import warnings
@@ -18,10 +17,17 @@ from emad._files.torch_files import map_safetensors
 
 ONE_NODE, TWO_NODES = ["batch-norm", "checkpoint-wrapper", "renaming-wrapper", "observed"], ["tied", "extra-state"]
 SCHEDULE = "constant:decay=0.5,form=fused"
+PLACE = os.environ.get("EMAD_TEST_PLACE", "cpu")
 
 
 def unsharded(state):
-    return {key: value.full_tensor() if hasattr(value, "full_tensor") else copy.deepcopy(value) for key, value in state.items()}
+    return {key: devices.on_cpu(value) for key, value in state.items()}
+
+
+def replicated(model):
+    wrapper = torch.nn.parallel.DistributedDataParallel(model)
+    wrapper.register_forward_pre_hook(lambda _, inputs: inputs[0].to(PLACE))
+    return wrapper
 
 
 def assert_same(way, state, expected):
@@ -31,7 +37,7 @@ def assert_same(way, state, expected):
 
 
 def read_in_every_way(kind, name, directory, url):
-    model, plain = torch.distributed.fsdp.fully_shard(zoo.build(kind)), zoo.build(kind)
+    model, plain = torch.distributed.fsdp.fully_shard(devices.moved(zoo.build(kind), PLACE)), zoo.build(kind)
     with emad.torch.ModelEMA(model, schedule=SCHEDULE, name=name, url=url) as ema, emad.torch.ModelEMA(plain, schedule=SCHEDULE) as reference:
         for _ in zoo.steps(model, 3):
             ema.update(model)
@@ -60,7 +66,7 @@ def read_in_every_way(kind, name, directory, url):
 
 def load_a_checkpoint_without_extra_state(kind, name, directory, url):
     """Earlier releases saved none of a sharded model."""
-    model = torch.distributed.fsdp.fully_shard(zoo.build("extra-state"))
+    model = torch.distributed.fsdp.fully_shard(zoo.build("extra-state").to(PLACE))
     options = {"schedule": SCHEDULE, "optimizer": torch.optim.SGD(model.parameters(), 0.1), "url": url}
     with kind(model, name=name, **options) as ema:
         for _ in zoo.steps(model, 2):
@@ -80,12 +86,12 @@ def load_a_checkpoint_without_extra_state(kind, name, directory, url):
 
 def follow_a_change(wrap, name, url):
     """As the callbacks do it."""
-    inner = zoo.build("batch-norm")
+    inner = zoo.build("batch-norm").to(PLACE)
     model = wrap(inner)
     ema, expected = CallbackEMA(model, schedule=SCHEDULE, name=name, url=url), unsharded(inner.state_dict())
     for step in zoo.steps(model, 4):
         if step == 3:
-            inner[0].register_buffer("mask", torch.ones(3))
+            inner[0].register_buffer("mask", torch.ones(3, device=PLACE))
             expected["0.mask"] = torch.ones(3)
         with warnings.catch_warnings(record=True) as heard:
             warnings.simplefilter("always")
@@ -96,7 +102,7 @@ def follow_a_change(wrap, name, url):
     assert_same("changed", unsharded(ema.state_dict()["ema"]), expected)
     assert ema.updates == 4
     if ema.is_sharded:
-        inner[2].register_buffer("mask", torch.ones(3))
+        inner[2].register_buffer("mask", torch.ones(3, device=PLACE))
         with pytest.raises(emad.ManifestError, match=r"2\.mask"):
             ema.update(model)
     torch.distributed.barrier()
@@ -104,7 +110,7 @@ def follow_a_change(wrap, name, url):
 
 
 def refuse_to_tune(name):
-    model = torch.distributed.fsdp.fully_shard(zoo.build("frozen"))
+    model = torch.distributed.fsdp.fully_shard(zoo.build("frozen").to(PLACE))
     with warnings.catch_warnings(record=True) as heard, emad.torch.ModelEMA(model, name=name, posthoc=1) as ema:
         warnings.simplefilter("always")
         for _ in zoo.steps(model, 2):
@@ -129,11 +135,12 @@ def test_sharded_models_are_read_and_followed(tmp_path, name):
 
 if __name__ == "__main__":
     sys.path[:0] = sys.argv[1].split(os.pathsep)
+    import devices
     import torch.distributed.checkpoint
     import torch.distributed.fsdp
     import zoo
 
-    torch.distributed.init_process_group("gloo")
+    devices.join_ranks(PLACE)
     for prefix, address, kinds in ((f"{sys.argv[2]}/one", sys.argv[4], ONE_NODE), (f"{sys.argv[2]}/two", None, TWO_NODES)):
         for one in kinds:
             read_in_every_way(one, f"{prefix}/{one}", Path(sys.argv[3]), address)
@@ -141,6 +148,6 @@ if __name__ == "__main__":
     for one in (emad.torch.ModelEMA, emad.torch.AveragedModel):
         load_a_checkpoint_without_extra_state(one, f"{sys.argv[2]}/{one.__name__}", Path(sys.argv[3]), sys.argv[4])
     os.environ["LOCAL_RANK"] = os.environ["RANK"]
-    follow_a_change(torch.nn.parallel.DistributedDataParallel, f"{sys.argv[2]}/replicated", sys.argv[4])
+    follow_a_change(replicated, f"{sys.argv[2]}/replicated", sys.argv[4])
     refuse_to_tune(f"{sys.argv[2]}/tuned")
     torch.distributed.destroy_process_group()

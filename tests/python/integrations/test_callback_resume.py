@@ -116,9 +116,12 @@ def outcome(client: emad.Client, name: str) -> dict[str, Any]:
 class CallbackBench(Bench):
     """Trains to the end, and again from the checkpoint in the middle."""
 
+    def training(self, case: Case) -> Any:
+        return functools.partial(with_lightning if case.kind == "lightning" else with_trainer, topology=case.topology, way=case.way)
+
     def check(self, case: Case) -> None:
         name, folder, dtype = str(case), self.directory / str(case), getattr(torch, case.dtype)
-        train = functools.partial(with_lightning if case.kind == "lightning" else with_trainer, topology=case.topology, way=case.way)
+        train = self.training(case)
         options = {"name": name, "url": self.url, "timeout": WAIT_SECONDS, "schedule": "yolo:decay=0.9,tau=5", "every": case.every}
         options["profiles"] = SLOW if case.profiles == 2 else {}
         checkpoint = train(folder / "whole", dtype, None, **options)

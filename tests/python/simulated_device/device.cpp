@@ -6,6 +6,7 @@
 #include <ATen/core/Tensor.h>
 #include <ATen/ops/empty_strided.h>
 #include <ATen/ops/from_blob.h>
+#include <ATen/ops/unfold_native.h>
 #include <c10/core/DeviceGuard.h>
 #include <ATen/EmptyTensor.h>
 #include <ATen/InferSize.h>
@@ -114,9 +115,23 @@ Results results_of(const c10::OperatorHandle& op, const std::vector<c10::IValue>
   return results;
 }
 
+// Operators such as abs() and arange() make an empty tensor, and leave it to their out= form to give that its size.
+void resize_out(const c10::OperatorHandle& op, const std::vector<c10::IValue>& given) {
+  if (given.empty() || !op.schema().arguments().back().is_out() || !given.back().isTensor() || given.back().toTensor().numel())
+    return;
+  torch::jit::Stack told;
+  for (const auto& value : given)
+    told.push_back(changed(value, for_shape, at::kMeta));
+  const at::Tensor out = given.back().toTensor(), shape = told.back().toTensor();
+  at::AutoDispatchBelowADInplaceOrView below;
+  op.callBoxed(&told);
+  out.set_(at::empty_strided(shape.sizes(), shape.strides(), out.options()));
+}
+
 void any_operator(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
   const size_t count = op.schema().arguments().size();
   const std::vector<c10::IValue> given(stack->end() - count, stack->end());
+  resize_out(op, given);
   int device = current_device;
   torch::jit::Stack arguments;
   for (const auto& value : given)
@@ -242,6 +257,7 @@ TORCH_LIBRARY_IMPL(aten, PrivateUse1, m) {
   m.impl("_local_scalar_dense", &local_scalar);
   m.impl("as_strided", &view_of);
   m.impl("view", &view);
+  m.impl("unfold", &at::native::unfold);
   m.impl("_reshape_alias", &reshape_alias);
   m.impl("set_.source_Storage_storage_offset", &set_place);
   m.impl("set_.source_Storage", &set_all);

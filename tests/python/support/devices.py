@@ -7,7 +7,9 @@
 
 import contextlib
 import copy
+import functools
 import os
+import warnings
 
 import emad.torch
 import emulated_cuda
@@ -71,9 +73,40 @@ def join_ranks(place):
         if KIND == "simulated":
             simulated_device.allow_collectives()
             backend = "cpu:gloo,simulated:gloo"
-        else:  # NCCL needs a GPU for each rank
-            backend = "nccl" if KIND == "cuda" and count >= int(os.environ["WORLD_SIZE"]) else "cuda:gloo"
+        elif KIND == "cuda" and count >= int(os.environ["WORLD_SIZE"]):  # NCCL needs a GPU for each rank
+            backend = "nccl"
+        else:
+            _gather_one_by_one()
+            backend = "cuda:gloo"
     torch.distributed.init_process_group(backend)
+
+
+@functools.cache
+def _gather_one_by_one():
+    """DTensors gather several tensors at once. Gloo would read those as if they were on the CPU."""
+
+    def gather(outputs, inputs, group, *_):
+        for output, own in zip(outputs, inputs):
+            work = torch.ops.c10d._allgather_base_(output, own, group)[1]
+            torch.distributed.Work.unbox(work).wait()
+        return work
+
+    library = torch.library.Library("c10d", "IMPL")  # cached, because its kernel goes with it
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # that PyTorch's own kernel is overridden
+        library.impl("allgather_into_tensor_coalesced_", gather, "CUDA")
+    return library
+
+
+def moved(model, place=DEVICE):
+    """As model.to(place), which on the simulated device makes two parameters of a tied one."""
+    owners, ties = {}, []
+    for layer in model.modules():
+        ties += [(layer, key, *owners.setdefault(id(parameter), (layer, key))) for key, parameter in layer.named_parameters(recurse=False)]
+    model.to(place)
+    for layer, key, owner, own_key in ties:
+        layer._parameters[key] = owner._parameters[own_key]
+    return model
 
 
 def on_cpu(value):

@@ -4,11 +4,13 @@ Each layout trains for some steps. The average must be, bit for bit, that of the
 collectives here. Prints the layouts that were right. EMAD_TEST_PLACE names the device of the models; by default it is the CPU.
 """
 
+import contextlib
 import os
 import shutil
 import sys
 import tempfile
 import threading
+import unittest.mock
 import warnings
 
 sys.path.insert(0, os.path.dirname(sys.path[0]))
@@ -16,6 +18,7 @@ sys.path.insert(0, os.path.dirname(sys.path[0]))
 import devices
 import emad
 import emad.torch
+import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
@@ -308,6 +311,18 @@ def summoned():
             with FullyShardedDataParallel.summon_full_params(model, writeback=False):
                 ema.update(model)
             assert_equal(whole(ema.state_dict()["ema"]), whole_of(model))
+        dist.barrier()
+
+
+def flat_shards_are_no_replicas():
+    """Their shapes are the same on all ranks. A list of them is averaged by each rank for itself, so the ranks cannot share a name."""
+    parameters, options = list(flat_parameters_alone().parameters()), {"name": "shards/no_replicas", "client": client}
+    first = emad.torch.ExponentialMovingAverage(parameters, 0.5, **options) if rank == 0 else contextlib.nullcontext()
+    dist.barrier()
+    with first, unittest.mock.patch("emad._ema.names.PATIENCE_SECONDS", 0):
+        if rank:
+            with pytest.raises(emad.ExistsError):
+                emad.torch.ExponentialMovingAverage(parameters, 0.5, **options)
         dist.barrier()
 
 

@@ -1,0 +1,209 @@
+"""Both callbacks resume exactly on the device: each pair of values of test_callback_resume.py, with every way to spread a model.
+
+The frameworks allow some of these ways on CUDA only. As a program this file is one rank.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib.util
+import itertools
+import os
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any
+
+if __name__ == "__main__":
+    sys.path[:0] = sys.argv.pop(1).split(":")
+
+import pytest
+import torch
+
+pytest.importorskip("lightning")
+pytest.importorskip("transformers")
+
+import devices
+import emad.lightning
+import emad.transformers
+from conftest import IMPORT_PATH
+from devices import DEVICE, KIND
+from lightning import pytorch as pl
+from lightning.pytorch import strategies
+from lightning.pytorch.callbacks import ModelCheckpoint
+from ranks import run_ranks
+from resume_cases import Case, pairwise
+from test_callback_resume import (
+    AXES,
+    SAVED,
+    STEPS,
+    CallbackBench,
+    Scored,
+    ScoredShards,
+    fit,
+    lightning_trainer,
+)
+from test_transformers import CONFIG, texts
+from torch.distributed.tensor import Replicate, parallel
+from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments
+
+device = devices.device
+
+TOPOLOGIES = {"lightning": ["single", "ddp", "fsdp2", "tensor"], "trainer": ["single"]}
+if DEVICE == "cuda":
+    ZERO = ["zero3"] if importlib.util.find_spec("deepspeed") else []
+    TOPOLOGIES = {"lightning": [*TOPOLOGIES["lightning"], "fsdp", *ZERO], "trainer": ["single", "ddp", "fsdp2", "fsdp", *ZERO]}
+ALL = [
+    case
+    for case in itertools.starmap(Case, itertools.product(*AXES._replace(topology=("single", "ddp", "fsdp2", "tensor", "fsdp", "zero3"))))
+    if case.topology in TOPOLOGIES[case.kind]
+    and (case.way == "state" or (case.kind == "lightning" and case.topology in ("fsdp2", "tensor", "fsdp")))
+    and (case.dtype == "float32" or DEVICE == "cuda")  # the simulated device has no normalization for 16 bits
+]
+PAIRWISE = pairwise(ALL)
+
+
+class Simulated(pl.accelerators.CPUAccelerator):
+    def setup_device(self, device: torch.device) -> None:
+        pass
+
+    @staticmethod
+    def get_parallel_devices(devices: int) -> list[torch.device]:
+        return [torch.device(DEVICE, index) for index in range(devices)]
+
+
+class SimulatedDDP(strategies.DDPStrategy):
+    def determine_ddp_device_ids(self) -> None:
+        """With them Lightning would ask CUDA for a stream."""
+
+
+class TensorParallel(Scored):
+    def configure_model(self) -> None:
+        plan = {layer: parallel.ColwiseParallel(output_layouts=Replicate()) for layer in ("0", "3")}
+        parallel.parallelize_module(self.layers, self.device_mesh["tensor_parallel"], plan)
+
+    def configure_optimizers(self) -> torch.optim.Optimizer:
+        return torch.optim.AdamW(self.parameters(), lr=0.1, foreach=False)  # only some of the parameters are DTensors
+
+
+class Words(torch.nn.Module):
+    """For the simulated device, which lacks some of Llama's operators."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.layers = torch.nn.Sequential(torch.nn.Embedding(CONFIG["vocab_size"], 4), torch.nn.Linear(4, 1))
+
+    def forward(self, input_ids: torch.Tensor, labels: torch.Tensor) -> dict[str, torch.Tensor]:
+        return {"loss": (self.layers(input_ids).squeeze(-1) - labels).square().mean()}
+
+
+def zero3() -> dict[str, Any]:
+    return {
+        "train_micro_batch_size_per_gpu": 4, "zero_allow_untested_optimizer": True,
+        "zero_optimization": {
+            "stage": 3, "stage3_param_persistence_threshold": 0, "reduce_bucket_size": 4096, "stage3_gather_16bit_weights_on_model_save": True,
+        },
+    }  # fmt: skip
+
+
+def with_lightning(case: Case, folder: Path, dtype: torch.dtype, resumed: Path | None, **options: Any) -> Path:
+    is_split = case.way == "dcp"
+    net = {"fsdp2": ScoredShards, "tensor": TensorParallel}.get(case.topology, Scored)(with_buffers=not case.is_sharded)
+    strategy = {
+        "single": lambda: strategies.SingleDeviceStrategy(torch.device(DEVICE, 0)),
+        "ddp": strategies.DDPStrategy if DEVICE == "cuda" else SimulatedDDP,
+        "fsdp2": lambda: strategies.ModelParallelStrategy(2, 1, save_distributed_checkpoint=is_split),
+        "tensor": lambda: strategies.ModelParallelStrategy(1, 2, save_distributed_checkpoint=is_split),
+        "fsdp": lambda: strategies.FSDPStrategy(state_dict_type="sharded" if is_split else "full"),
+        "zero3": lambda: strategies.DeepSpeedStrategy(config=zero3()),
+    }[case.topology]()
+    settings = {"accelerator": "cuda" if DEVICE == "cuda" else Simulated(), "devices": 1 if case.topology == "single" else 2}
+    if dtype is torch.bfloat16 and case.topology == "zero3":
+        settings["precision"] = "bf16-true"
+    saver = ModelCheckpoint(folder, "{step}", save_top_k=-1, save_on_train_epoch_end=False)
+    trainer = lightning_trainer(
+        emad.lightning.EMACallback(**options), saver, epochs=STEPS // SAVED, strategy=strategy, use_distributed_sampler=False, **settings
+    )
+    fit(trainer, net.to(dtype), resumed)
+    assert trainer.strategy.root_device.type == DEVICE
+    return folder / f"step={SAVED}.ckpt"
+
+
+def with_trainer(case: Case, folder: Path, dtype: torch.dtype, resumed: Path | None, **options: Any) -> Path:
+    from accelerate.state import AcceleratorState
+
+    AcceleratorState._reset_state(reset_partial_state=True)  # it would keep the device and the plugins of the training before
+    spread: dict[str, Any] = {
+        "fsdp2": {"fsdp": True, "fsdp_config": {"version": 2}},
+        "fsdp": {"fsdp": True, "fsdp_config": {"version": 1}},
+        "zero3": {"deepspeed": {**zero3(), "bf16": {"enabled": "auto"}}, "bf16": dtype is torch.bfloat16},
+    }.get(case.topology, {})
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, "environ", dict(os.environ))  # the arguments leave their choices there
+        if KIND == "simulated":
+            os.environ["ACCELERATE_TORCH_DEVICE"] = DEVICE
+        arguments = TrainingArguments(
+            str(folder), max_steps=STEPS, per_device_train_batch_size=4, learning_rate=0.1, eval_strategy="steps", eval_steps=SAVED,
+            save_steps=SAVED, report_to=[], disable_tqdm=True, optim="adamw_torch", dataloader_pin_memory=False, **spread,
+        )  # fmt: skip
+        assert arguments.device.type == DEVICE
+        arguments._n_gpu = 1  # with two GPUs one process would use DataParallel
+        model = Words() if KIND == "simulated" else LlamaForCausalLM(LlamaConfig(**CONFIG, tie_word_embeddings=True, attn_implementation="eager"))
+        trainer = Trainer(model.to(dtype), arguments, train_dataset=texts(0), eval_dataset=texts(1)[:2])
+        trainer.add_callback(emad.transformers.EMACallback(trainer, **options))
+        trainer.train(resumed and str(resumed))
+    AcceleratorState._reset_state(reset_partial_state=True)
+    return folder / f"checkpoint-{SAVED}"
+
+
+class DeviceBench(CallbackBench):
+    def training(self, case: Case) -> Any:
+        return functools.partial(with_lightning if case.kind == "lightning" else with_trainer, case)
+
+
+@pytest.mark.parametrize("kind", TOPOLOGIES)
+def test_one_process_resumes(device: Any, kind: str) -> None:
+    with tempfile.TemporaryDirectory(prefix="emad-") as directory:
+        bench = DeviceBench(directory)
+        try:
+            bench.check(Case(kind, "float32", 2, 4, "state", "restarted", "single"))
+        finally:
+            bench.close()
+
+
+@pytest.mark.long
+def test_each_pair_of_values_resumes_in_one_process(device: Any) -> None:
+    with tempfile.TemporaryDirectory(prefix="emad-") as directory:
+        bench = DeviceBench(directory)
+        try:
+            for case in PAIRWISE:
+                if case.topology == "single":
+                    bench.check(case)
+        finally:
+            bench.close()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", [kind for kind, topologies in TOPOLOGIES.items() if topologies[1:]])
+def test_several_ranks_resume(device: Any, daemon: Any, kind: str) -> None:
+    if torch.accelerator.device_count() < 2:
+        pytest.skip("the frameworks want a GPU for each rank")
+    cases = [str(case) for case in PAIRWISE if case.kind == kind and case.topology != "single"]
+    with tempfile.TemporaryDirectory(prefix="emad-") as directory:
+        run_ranks(daemon, [__file__, IMPORT_PATH, directory, *cases], seconds=900)
+
+
+def main(directory: str, *names: str) -> None:
+    devices.join_ranks(DEVICE)
+    made = DeviceBench(directory)
+    try:
+        for case in map({str(case): case for case in ALL}.get, names):
+            print(case, flush=True)
+            made.check(case)
+    finally:
+        if made.is_first:
+            made.daemon.kill()
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -94,10 +94,9 @@ START_TEST(a_late_download_that_cannot_be_sent_ends_its_lease)
 	push_until(1, 2);
 	checkpoint_write();
 	restart();
-	disk_do(JOB_SCAN);
+	(void)disk_find("run42/net");
 	host.service->host.web_reply = web_reply_fail;
 	ck_assert(!service_web_request(host.service, &host.now, &request, &rules, &answer));
-	disk_seek();
 	disk_do(JOB_READ);
 	ck_assert_int_eq(answer.code, 200);
 	ck_assert_uint_eq(model_of("run42/net")->versions.lease_count, 0);

@@ -11,8 +11,8 @@ import pytest
 import torch
 import zoo
 from conftest import WAIT_SECONDS
-from emad._ema.schedules import decay_of
 from ema_classes import KINDS, Training, plain
+from emad._ema.schedules import decay_of
 from models import assert_same
 
 pytestmark = [

@@ -131,8 +131,8 @@ class Adapter:
         """Call it in each update: a subclass may override these members, and a script may replace them at any time."""
         for name in self._uncalled:
             member = vars(self).get(name) or getattr(type(self), name, None)
-            if member is not None and not isinstance(member, property) and not getattr(member, "__module__", "").startswith(__package__):
-                vars(self)["_uncalled"] = tuple(other for other in self._uncalled if other != name)
+            if member is not None and not isinstance(member, property) and not str(getattr(member, "__module__", "")).startswith(__package__):
+                self.__dict__["_uncalled"] = tuple(other for other in self._uncalled if other != name)
                 advice = "Give the decays as schedule= (`emactl explain` lists them), or write your own avg_fn for AveragedModel"
                 warn(f"{type(self).__name__}.{name} is overridden, but has no effect on the EMA, which the daemon computes. {advice}", UsageWarning)
 

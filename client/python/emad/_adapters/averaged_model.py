@@ -166,11 +166,11 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         try:
             if self._engine.existing_shadow is None:
                 self._changes[kind] = later
-                vars(self)["_modules"] = dict(dict.items(self._children))  # reading the table itself would make it
+                self.__dict__["_modules"] = dict(dict.items(self._children))  # reading the table itself would make it
             now()
-            vars(self)["_modules"] = self._children
+            self.__dict__["_modules"] = self._children
         except BaseException:
-            vars(self)["_modules"] = self._children
+            self.__dict__["_modules"] = self._children
             raise
         return self
 
@@ -209,9 +209,9 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         try:
             self._adopt(temporary)
             layout = torch.nn.Module.state_dict(self, *arguments, **options)
-            vars(self)["_modules"] = children
+            self.__dict__["_modules"] = children
         except BaseException:
-            vars(self)["_modules"] = children
+            self.__dict__["_modules"] = children
             raise
         engine.fit_template(layout, prefix + _MODULE)
         keys = {canonical: prefix + _MODULE + name for name, canonical in canonical_names(_inside(layout, prefix)).items()}
@@ -270,7 +270,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
                     raise StateError(str(error)) from None
                 raise
         finally:
-            self._loading, self._is_strict, vars(self)["_modules"] = None, False, self._children
+            self._loading, self._is_strict, self.__dict__["_modules"] = None, False, self._children
 
     def __reduce_ex__(self, _protocol: Any) -> Any:
         """A copy, and what is pickled, is torch's own class with the averaged module."""
@@ -305,7 +305,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
     def _end_loading(self, keys: Any) -> None:
         """PyTorch calls this when load_state_dict() of this module has ended, or that of a module around it."""
         (given, extras), self._loading = self._loading or ({}, None), None
-        children, vars(self)["_modules"] = self._modules, self._children
+        children, self.__dict__["_modules"] = self._modules, self._children
         if self._errors or (self._is_strict and (keys.missing_keys or keys.unexpected_keys)):  # PyTorch is going to raise
             self._engine.discard_writes()
             self._show_count()
@@ -319,7 +319,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
     def _adopt(self, temporary: torch.nn.Module | None) -> bool:
         """Makes a temporary copy the child that PyTorch saves or loads, so that `.module` need not be made. The caller undoes that."""
         if temporary is not None:
-            vars(self)["_modules"] = {**dict(dict.items(self._children)), "module": temporary}
+            self.__dict__["_modules"] = {**dict(dict.items(self._children)), "module": temporary}
         return temporary is not None
 
     def _load(self, values: Mapping[str, Any], count: Any, extras: Mapping[str, Any] | None, is_loaded: bool = False) -> None:

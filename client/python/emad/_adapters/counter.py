@@ -12,7 +12,7 @@ class Counter:
 
     def __init__(self) -> None:
         self.shown = 0
-        self._mark: tuple[torch.Tensor | None, int] = (None, -1)
+        self._mark: tuple[object, int] = (None, -1)
 
     def show(self, buffer: torch.Tensor, count: int) -> None:
         with torch.inference_mode(True) if buffer.is_inference() else contextlib.nullcontext():

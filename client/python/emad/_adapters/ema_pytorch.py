@@ -353,7 +353,7 @@ class EMA(LateAdapter, torch.nn.Module):
         if settings[1:] != self._settings[1:]:
             warn("ignore_names and the other sets of names were read when the EMA started: changing them has no effect", UsageWarning)
         if settings[0] == self._settings[0] or self._engine.attempt(lambda: self._engine.reconfigure(self._schedule())):
-            vars(self)["_settings"] = settings
+            self.__dict__["_settings"] = settings
 
     def _hear_count(self) -> bool:
         """Takes a `step` that the script has set. Returns whether it has cleared `initted`, so that the next update copies the model."""

@@ -521,7 +521,8 @@ class Engine:
             profiles = {name: cpu_copy(values) for name, values in profiles.items()}
         # The daemon would refuse NaN only when the run has been rolled back already.
         if session.options.guards is None and not session.topology.has_other_nodes and "drop=" not in ";".join(session.profiles().values()):
-            spoiled = (name for values in profiles.values() for name in values if not all(map(is_finite, boxes_in({name: values[name]}))))
+            boxes = ((name, box) for values in profiles.values() for name in values for box in boxes_in({name: values[name]}))
+            spoiled = (name for name, box in boxes if (any(box.stride()) or box.numel() == 1) and not is_finite(box))  # no placeholders
             for name in filter(None, session.topology.gather(next(spoiled, None))):
                 raise RefusedError(f"the state is not loaded into '{session.name}': its tensor '{name}' holds NaN or infinity")
         return Incoming(profiles, state.updates, state.calls, header)

@@ -108,5 +108,5 @@ class ParameterSource(WeightSource):
         devices = {place.state_name: one.device for place, one in zip(self.places, self.alive()) if one is not None}
         shadow = torch.nn.Module()
         values = self.state_of(read, torch.clone).items()
-        register_all(shadow, {name: torch.nn.Parameter(value.to(device or devices.get(name, "cpu")), requires_grad=False) for name, value in values})
+        register_all(shadow, {name: torch.nn.Parameter(value.to(device or devices.get(name) or "cpu"), requires_grad=False) for name, value in values})
         return shadow

@@ -120,9 +120,9 @@ def state_with(module: torch.nn.Module, values: Iterable[tuple[Place, Any]] = ()
             own = vars(layers[key])
             vars(twin).update((name, rebind(value, twins)) for name, value in own.items())
             for name in ("_modules", "_state_dict_hooks"):
-                vars(twin)[name] = OrderedDict((entry, rebind(value, twins)) for entry, value in own[name].items())
+                twin.__dict__[name] = OrderedDict((entry, rebind(value, twins)) for entry, value in own[name].items())
             for name in ("_parameters", "_buffers"):
-                vars(twin)[name] = tables[id(own[name])] = dict(own[name].items())
+                twin.__dict__[name] = tables[id(own[name])] = dict(own[name].items())
     for place, value in values:
         tables[id(getattr(place.table, "raw", place.table))][place.key] = value
     try:

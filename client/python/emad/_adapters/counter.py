@@ -24,7 +24,7 @@ class Counter:
 
         PyTorch does not count writes through `.data`. On a GPU they are only looked for if the caller may wait for the device.
         """
-        if buffer is not self._mark[0] or _version_of(buffer) != self._mark[1]:
+        if id(buffer) != id(self._mark[0]) or _version_of(buffer) != self._mark[1]:
             return int(buffer)
         count = int(buffer) if may_wait or buffer.device.type == "cpu" else self.shown
         return None if count == self.shown else count

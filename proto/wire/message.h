@@ -132,8 +132,9 @@ struct text_list {
 	X(U64, taken, "version that the average is rolled back to")                                                        \
 	X(TEXT, source, "where that version is: memory or disk")                                                      \
 	X(TEXT, report, "tensors that a registration averages, copies, freezes and drops; those that are new or gone")           \
-	X(TEXT, warning, "what is probably a mistake in a registration, who else asks for the name of a trainer that pushes, or why a " \
-	  "scored version does not stay on disk")                                                                \
+	X(TEXT, warning, "what is probably a mistake in a registration, why a scored version does not stay on disk, or, to " \
+	  "a push: who else asks for the trainer's name, that checkpoints have failed twice in a row (with the "  \
+	  "last step on disk and the cause), or that they work again; each is said once")                         \
 	X(U64, missing, "first byte of the snapshot that has not come; its size when all have")                       \
 	X(F64, decay, "of the profile's last update")                                                                 \
 	X(U64, published_us, "when the version was published: microseconds since 1970")                                \

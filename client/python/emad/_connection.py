@@ -65,7 +65,7 @@ class Link:
         """node_count: how many daemons the client reads together, through a client of each; 0 if it has a single url."""
         self.timeout = timeout
         """As the user gave it. None: calls wait as long as the daemon makes progress."""
-        self.is_closed = False
+        self.is_closed = self._is_handle_closed = False
         self._node_count = node_count
         self._lock = threading.RLock()  # a signal handler may open a view while this thread opens one
         self._opened: weakref.WeakSet[Closes] = weakref.WeakSet()
@@ -95,11 +95,25 @@ class Link:
             _library.check(function(self.pointer(), *arguments, milliseconds(timeout), byref(pointer)))
         return json.loads(_library.take_string(_library.load(), pointer))
 
+    def show_while_closing(self, model: str, timeout: float) -> Any:
+        """show() for a trainer that closes: also in the midst of close(), and in a finalizer that runs beside it in another thread."""
+        library, pointer = _library.load(), c_void_p()
+        if not self._lock.acquire(timeout=timeout):
+            raise ClosedError("the client is being closed")
+        try:
+            if self._is_handle_closed:
+                raise ClosedError("the client is closed")
+            _library.check(library.emad_show_json(self.handle.pointer, _library.text(model, "model"), milliseconds(timeout), byref(pointer)))
+        finally:
+            self._lock.release()
+        return json.loads(_library.take_string(library, pointer))
+
     def close(self) -> None:
         with self._lock:
             self.is_closed = True
             for opened in list(self._opened):
                 opened.close()
+            self._is_handle_closed = True
             if not self._node_count:
                 self.handle.close()
 

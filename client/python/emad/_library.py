@@ -11,7 +11,6 @@ import ctypes
 import ctypes.util
 import math
 import os
-import sys
 import time
 from ctypes import c_void_p
 from pathlib import Path
@@ -19,6 +18,7 @@ from typing import Any, Callable, List, NoReturn, Optional
 
 from . import _abi
 from ._errors import error_from
+from ._on_disk import tell_at_exit
 from ._waiting import reported
 
 INTERFACE = "0.1"  # releases that differ here have another interface
@@ -89,9 +89,7 @@ def _leave(library: ctypes.CDLL) -> None:
         if code == _abi.EMAD_ETIMEOUT:
             code = library.emad_daemon_leave(milliseconds(None))
     if code:
-        cause = library.emad_error().decode(errors="replace")
-        retries = "The daemon keeps them in memory and tries again for an hour, unless it is killed; then they are lost"
-        print(f"emad: the EMAs are not on disk yet: {cause}. {retries}. 'emactl checkpoint' tries at once", file=sys.stderr)
+        tell_at_exit(library.emad_error().decode(errors="replace"))
 
 
 def version() -> str:

@@ -347,23 +347,25 @@ def test_emactl_stop_ends_no_daemon_whose_averages_do_not_fit_on_the_disk(home: 
 
 
 @pytest.mark.long
-def test_a_run_that_is_not_on_disk_is_reported_and_its_daemon_stays(home: dict[str, str], emactl: Path) -> None:
-    script = """
+@pytest.mark.parametrize("ending", ["ema.close()", ""], ids=["close", "exit"])
+def test_a_run_that_is_not_on_disk_is_reported_once_and_its_daemon_stays(home: dict[str, str], emactl: Path, ending: str) -> None:
+    script = f"""
 import sys, torch, emad.torch
 model = torch.nn.Linear(200, 200)
-with emad.torch.ModelEMA(model, name="own/net") as ema:
-    ema.update(model)
-    try:
-        emad.Client().checkpoint()
-    except OSError:
-        print(emad.Client().ping().pid)
+ema = emad.torch.ModelEMA(model, name="own/net")
+ema.update(model)
+try:
+    emad.Client().checkpoint()
+except OSError:
+    print(emad.Client().ping().pid)
+{ending}
 """
     command = [*on_small_disk(home["HOME"] + STATE), sys.executable, "-c", script]
     done = subprocess.run(command, env=home, capture_output=True, text=True, check=True)
     pid = int(done.stdout)
     try:
-        at_close, at_exit = (line for line in done.stderr.splitlines() if "not on disk" in line)
-        assert "No space left" in at_close and "No space left" in at_exit
+        (told,) = (line for line in done.stderr.splitlines() if "not on disk" in line)
+        assert "No space left" in told
         time.sleep(1)  # an unused daemon exits within a quarter of a second
         asked = subprocess.run([emactl, "--json", "ping"], env=home, capture_output=True, check=True)
         assert json.loads(asked.stdout)["pid"] == pid

@@ -202,8 +202,9 @@ def test_after_a_kill_the_last_checkpoint_is_there(own):
         train(client, 1, 10)
         client.checkpoint(NAME)
         before = served(client)
-        train(client, 11, 20)
-    own.kill()
+        with client.trainer(NAME, weights(0), profiles=PROFILES) as trainer:
+            trainer.push(20, weights(20), wait=True)
+            own.kill()  # before close(), which has the run written
     own.start()
     with emad.Client(own.url) as client:
         assert served(client) == before

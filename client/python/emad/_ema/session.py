@@ -29,7 +29,6 @@ from .._models.optimizers import made_in_first_step
 from .._ranks.node_boxes import MARK, box_of
 from .decision import Mismatch
 from .first_step import open_trainer
-from .on_disk import tell_unwritten
 from .options import Options
 from .record import Record, Schedule
 from .schedules import with_key, with_rules
@@ -218,11 +217,10 @@ class Session:
         self.registered().set_attributes({**self.attributes, **self.source.attributes()})
 
     def close(self) -> None:
-        epoch = None if self.trainer is None or self.trainer.is_closed else self.trainer.epoch
-        self._close_trainer(keeps=True)
+        if self.trainer is not None:
+            self.before_close()
+            self.trainer.close()
         self.is_closed = True
-        if epoch is not None:
-            tell_unwritten(self.client, self.name, epoch)
         if self.options.client is None:
             self.client.close()
 
@@ -324,7 +322,7 @@ class Session:
             raise
         finally:
             if before is not None and before is not self.trainer:
-                before.close()
+                before.close_for_successor()
 
     def _choices(self) -> dict[str, Any]:
         policy, guards = self.options.policy, self.options.guards
@@ -333,11 +331,11 @@ class Session:
         # The daemons decide separately and must come to the same steps, so a NaN at one node must not refuse a step.
         return {"policy": "coalesce" if policy == "skip" else policy, "guards": "nonfinite=skip-tensor" if guards is None else guards}
 
-    def _close_trainer(self, keeps: bool = False) -> None:
+    def _close_trainer(self) -> None:
         if self.trainer is not None:
             self.before_close()
-            trainer, self.trainer = self.trainer, self.trainer if keeps else None
-            trainer.close()
+            trainer, self.trainer = self.trainer, None
+            trainer.close_for_successor()
 
 
 def _at_least_like(weight: Any, value: Any, wide: torch.dtype | None) -> Any:

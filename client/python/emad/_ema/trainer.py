@@ -122,6 +122,11 @@ class EngineTrainer(Trainer):
         """What the daemon is waiting for before it can publish a version; "" if nothing."""
         return str(self._client.show(self.model)["waits_for"] or "")
 
+    def close_for_successor(self) -> None:
+        """Closes without waiting for the disk, because the run is registered again."""
+        self._disk_check.is_wanted = False
+        self.close()
+
     def check_open(self) -> None:
         """Raises ClosedError if the trainer is closed."""
         self._open_handle()

@@ -343,6 +343,10 @@ class _Rank(Trainer):
         with self._enclosing(handle, enclosure), telling("the average", lambda: "the daemon of this host to take over its part"):
             return self._push(handle, step, _abi.EMAD_PUSH_WAIT if wait else 0, _APPLY_SECONDS)
 
+    def close(self) -> None:
+        self._disk_check.is_wanted = False  # the training registers next
+        super().close()
+
     def _start(self, *_arguments: Any) -> None:
         self._note(self.info())
 

@@ -18,6 +18,7 @@
 
 enum {
 	TICK_MS = 250,           /* also how long a look at a name counts as fresh */
+	IDLE_TICK_MS = 5000,     /* while all names are free; well below CLAIM_SILENCE_MS */
 	LINGER_MS = 1000,        /* so long a claim is kept after its last use */
 	LOOK_PATIENCE_MS = 1000, /* then a model in memory is served without the answer of a disk that hangs */
 	OLD_SILENCE_MS = 5000,   /* is enough if the claim's own time says that it is older than CLAIM_SILENCE_MS */
@@ -441,6 +442,16 @@ uint64_t claims_due_ms(const struct service *service)
 	return service->facts.shares_state && service->catalog->has_scanned ? service->claims.tick_ms : UINT64_MAX;
 }
 
+static uint64_t tick_interval_ms(const struct claims *claims)
+{
+	if (claims->has_waiters || claims->surveying_count > 0)
+		return TICK_MS;
+	LIST_EACH (claim, &claims->names, link)
+		if (claim->has_job || claim->state != NAME_FREE)
+			return TICK_MS;
+	return LIST_EMPTY(&claims->names) ? SURVEY_INTERVAL_MS : IDLE_TICK_MS;
+}
+
 void claims_tick(struct service *service, const struct instant *now)
 {
 	struct claims *claims = &service->claims;
@@ -463,9 +474,8 @@ void claims_tick(struct service *service, const struct instant *now)
 	}
 	if (claims->has_waiters)
 		catalog_wake(service);
+	claims->tick_ms = now->monotonic_ms + tick_interval_ms(claims);
 	claims->has_waiters = false;
-	claims->tick_ms = now->monotonic_ms +
-			  (LIST_EMPTY(&claims->names) && claims->surveying_count == 0 ? SURVEY_INTERVAL_MS : TICK_MS);
 }
 
 void claims_finish(struct service *service)

@@ -235,3 +235,18 @@ void plan_repair(struct store_plan *plan)
 			plan_add(plan, (struct plan_step){PLAN_RENAME, .is_optional = true}, swap, place);
 	}
 }
+
+void plan_repair_name(struct store_plan *plan)
+{
+	const struct inventory *listed = &plan->job->claim.listed;
+	char place[STORED_NAME_BYTES], swap[STORED_NAME_BYTES];
+
+	for (size_t i = 0; i < listed->count; i++) {
+		const struct stored_directory *at = listed->items[i];
+
+		stored_name_write(at->name, NULL, place);
+		stored_name_write(place, STORED_SWAP, swap);
+		if (strcmp(at->name, swap) == 0 && !inventory_in_place(listed, at->model))
+			plan_add(plan, (struct plan_step){PLAN_RENAME, .is_optional = true}, swap, place);
+	}
+}

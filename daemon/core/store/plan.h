@@ -103,6 +103,9 @@ void plan_exchange_by_renames(const struct plan_step *exchange, struct plan_step
 /* JOB_SCAN: undoes that first rename wherever a crash has followed it. */
 void plan_repair(struct store_plan *plan);
 
+/* JOB_CLAIM: does the same under the name that it has taken. */
+void plan_repair_name(struct store_plan *plan);
+
 /*
  * Selects what goes with some runs: all that they own, but for versions that a run which stays keeps too. goes: by the
  * index of the run. ret_selected: by the index in the inventory.

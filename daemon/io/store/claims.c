@@ -14,6 +14,7 @@
 #include <unistd.h>
 
 #include "daemon/io/store/directory.h"
+#include "daemon/io/store/execute.h"
 #include "proto/util/array.h"
 #include "proto/wire/layout.h"
 
@@ -144,12 +145,13 @@ static void claim_read(struct claim *claim)
 {
 	struct reason ignored;
 	uint64_t time_ns = 0;
-	int fd;
+	int fd, code;
 
 	claim->file[0] = '\0';
-	claim->has_foreign_files = false;
 	claim->holder = (struct claim_holder){.node = ""};
-	if (files_directory_open_in(claim->place, claim->claims.fd, claim->name, false, &fd, &ignored) != 0)
+	code = files_directory_open_in(claim->place, claim->claims.fd, claim->name, false, &fd, &ignored);
+	claim->has_foreign_files = code == -ENOTDIR || code == -ELOOP;
+	if (code)
 		return;
 	(void)files_directory_list(claim->place, fd, claim->name, file_take, claim, &ignored);
 	if (claim->file[0])
@@ -288,16 +290,16 @@ static void name_list(const struct files_place *place, struct store_job *job)
 		job->claim.stamp = 0;
 }
 
-struct survey {
+struct claims_walk {
 	struct claim *claim;
 	struct job_claim *result; /* NULL: this daemon's claims are released instead */
 };
 
 static int survey_take(void *context, const char *name)
 {
-	const struct survey *survey = context;
-	struct job_claim *result = survey->result;
-	struct claim *claim = survey->claim;
+	const struct claims_walk *walk = context;
+	struct job_claim *result = walk->result;
+	struct claim *claim = walk->claim;
 	struct claim_row row, *rows;
 
 	if (strncmp(name, "%lost-", strlen("%lost-")) == 0 &&
@@ -327,7 +329,7 @@ static int claims_survey(struct claim *claim, struct job_claim *result)
 	struct reason ignored;
 
 	return files_directory_list(claim->place, claim->claims.fd, "claims", survey_take,
-				    &(struct survey){claim, result}, &ignored);
+				    &(struct claims_walk){claim, result}, &ignored);
 }
 
 static int claim_do(struct claim *claim, struct store_job *job)
@@ -366,6 +368,21 @@ static int claim_do(struct claim *claim, struct store_job *job)
 	return code;
 }
 
+/* The name's last holder may have died between two renames. */
+static void name_repair(const struct files_place *place, struct store_job *job)
+{
+	struct workspace workspace;
+	struct reason ignored;
+
+	if (job->claim.listed.count == 0)
+		return;
+	if (workspace_open(place, job, false, &ignored, &workspace) == 0)
+		(void)files_plan_run(&workspace, plan_repair_name, &ignored);
+	workspace_close(&workspace);
+	if (job->directories.count > 0)
+		name_list(place, job);
+}
+
 int files_claim(const struct files_place *place, struct store_job *job)
 {
 	const enum claim_action action = job->claim.action;
@@ -377,7 +394,24 @@ int files_claim(const struct files_place *place, struct store_job *job)
 	files_directory_close(place, &claim.claims);
 	if (action == CLAIM_LOOK || action == CLAIM_TAKE)
 		name_list(place, job);
+	if (action == CLAIM_TAKE && !code)
+		name_repair(place, job);
 	return code;
+}
+
+bool files_claims_is_in_use(const struct files_place *place, const char *directory)
+{
+	char base[MODEL_NAME_BYTES_MAX + 1];
+	struct stored_directory parsed;
+	struct claim claim;
+
+	if (!place->holder || !stored_name_parse(directory, &parsed))
+		return false;
+	base_name_write(parsed.model, base);
+	if (claim_open(place, base, false, &claim) == 0)
+		claim_read(&claim);
+	files_directory_close(place, &claim.claims);
+	return claim.holder.node[0] && claim.holder.age_ms <= CLAIM_SILENCE_MS;
 }
 
 void files_claims_release_all(const struct files_place *place)

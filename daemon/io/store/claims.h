@@ -22,6 +22,9 @@ void files_claims_holder(const char *runtime_dir, char ret_holder[CLAIMS_HOLDER_
 /* Does a JOB_CLAIM. */
 int files_claim(const struct files_place *place, struct store_job *job);
 
+/* Whether another daemon has lately renewed its claim on the name of a directory below "checkpoints". */
+bool files_claims_is_in_use(const struct files_place *place, const char *directory);
+
 /* The claim under which one job runs. */
 struct claim_guard {
 	int claims_fd; /* -1: the job has none */

@@ -9,6 +9,7 @@
 #include "daemon/core/failpoint.h"
 #include "daemon/core/model/generation_text.h"
 #include "daemon/io/store/checkpoint_directory.h"
+#include "daemon/io/store/claims.h"
 #include "daemon/io/store/execute.h"
 #include "daemon/io/store/inspect.h"
 
@@ -57,12 +58,29 @@ int files_directories_delete(const struct files_place *place, struct store_job *
 	return runs_change(place, job, plan_delete);
 }
 
+/* Leaves alone what another daemon is renaming just now. */
+static int scan_repair(const struct files_place *place, struct store_job *job)
+{
+	struct store_plan plan = {.steps = NULL};
+	struct workspace workspace;
+	int code = runs_open(place, job, &workspace);
+
+	if (!code)
+		code = files_plan_make(&workspace, plan_repair, &plan, &job->reason);
+	for (size_t i = 0; !code && i < plan.count; i++)
+		if (!files_claims_is_in_use(place, plan.steps[i].target))
+			(void)files_step_take(&workspace, &plan.steps[i], &job->reason);
+	plan_finish(&plan);
+	workspace_close(&workspace);
+	return code;
+}
+
 int files_scan(const struct files_place *place, struct store_job *job)
 {
 	int code = files_scan_names(place, job);
 
 	if (!code && !job->scan.is_vacant)
-		code = runs_change(place, job, plan_repair);
+		code = scan_repair(place, job);
 	if (code || job->directories.count == 0)
 		return code;
 	while (job->scan.count > 0)

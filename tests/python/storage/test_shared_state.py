@@ -1,9 +1,11 @@
 """The daemons of several nodes in one state directory, as in a home directory on NFS."""
 
 import fcntl
+import json
 import os
 import shutil
 import signal
+import subprocess
 import time
 
 import emad
@@ -198,6 +200,72 @@ def test_foreign_files_in_a_claim_do_not_keep_the_name(node, state):
     assert list(state.glob("claims/*/.ipynb_checkpoints"))
     shutil.rmtree(state / "claims")
     one.train([2])
+
+
+def test_a_file_in_the_place_of_a_claim_does_not_leave_the_name_unclaimed(node, state):
+    one = node()
+    (state / "claims").mkdir(exist_ok=True)
+    (state / "claims" / "sweep%a").write_text("foreign")
+    with one.trainer():
+        assert claims(state)
+    assert [path.read_text() for path in state.glob("claims/%foreign*")] == ["foreign"]
+
+
+def test_a_half_done_exchange_is_left_to_its_node_and_repaired_by_the_next_that_takes_the_name(node, state):
+    one = node()
+    one.train([1])
+    assert one.daemon.stop() == 0
+    place, claim = state / "checkpoints/sweep%a", state / "claims/sweep%a" / f"{1:016}@other"
+    place.rename(f"{place}%%swap")
+    claim.parent.mkdir()
+    claim.touch()
+    backdate(state, -3600)
+    two = node()
+    two.rows()
+    assert not place.exists()
+    claim.unlink()
+    two.train([2])
+    assert two.read() == (2, average_after([1, 2]))
+
+
+@pytest.mark.long
+def test_a_remount_does_not_bring_back_a_copy_that_another_node_has_advanced(node, state):
+    one, two = node(), node()
+    one.train([1])
+    two.train(range(2, 9))
+    assert two.daemon.stop() == 0
+    files = sorted((state / "checkpoints").rglob("*"))
+    if subprocess.run(["mount", "--bind", state, state], capture_output=True, check=False).returncode != 0:
+        pytest.skip("needs the right to mount file systems")
+    try:
+        until(lambda: [row["state"] for row in one.client.list()["models"]] == ["disk"] or "written again" in one.daemon.log())
+        assert one.daemon.stop() == 0
+    finally:
+        subprocess.run(["umount", "-l", state], check=True)
+    assert sorted((state / "checkpoints").rglob("*")) == files
+
+
+@pytest.mark.long
+def test_emactl_lists_and_watches_a_run_of_another_node(node, run, emactl):
+    login, one = node(), node()
+    with one.trainer() as trainer:
+        trainer.push(1, weights(1), wait=True)
+        one.client.checkpoint(NAME)
+        assert f"{NAME} (in use on {os.uname().nodename})" in run("list", url=login.daemon.url).stdout
+        command = [emactl, "--json", "watch", NAME, "--until-step", "3"]
+        environment = {**os.environ, "EMAD_SOCKET": login.daemon.url}
+        with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as watch:
+            try:
+                for step in (1, 2, 3):
+                    trainer.push(step, weights(step), wait=True)
+                    one.client.checkpoint(NAME)
+                    assert json.loads(watch.stdout.readline())["step"] == step
+                assert watch.wait(WAIT_SECONDS) == 0
+            finally:
+                watch.kill()
+            assert "ended" not in watch.stderr.read()
+    assert one.daemon.stop() == 0
+    until(lambda: "in use" not in run("list", url=login.daemon.url).stdout)
 
 
 def test_a_daemon_that_locks_the_whole_directory_is_respected_and_kept_out(node, state):

@@ -52,6 +52,9 @@ static void image_fill(uint64_t serial, int file, uint8_t *image)
 		mixed = mixed * 6364136223846793005U + 1442695040888963407U;
 		image[i] = (uint8_t)(mixed >> 56);
 	}
+	/* The manifests here are no real ones, so the header has to show that the file is emad's. */
+	memset(image, 0, 8);
+	image[0] = (uint8_t)sprintf((char *)image + 8, "{\"emad.profile\":\"%s\"}", profiles[file]);
 }
 
 static struct store_job *job_make(enum job_kind kind, const char *directory)

@@ -59,6 +59,9 @@ static int manifest_renew(const struct files_place *place, struct store_job *job
 	struct files_directory model;
 	int directory, code = files_model_open(place, job->directory, &model, &job->reason);
 
+	/* A file or a link has the directory's place, so the checkpoint is gone. */
+	if (code == -ENOTDIR || code == -ELOOP)
+		code = -ENOENT;
 	if (!code)
 		code = checkpoint_open(place, model.fd, job, &directory);
 	if (!code) {

@@ -107,7 +107,7 @@ static int checkpoint_publish(const struct files_place *place, int directory, co
 	generation_name_write(&job->save.name, name);
 	if (calls->renameat(directory, temporary, directory, name) == 0)
 		return 0;
-	if (errno != ENOTEMPTY && errno != EEXIST)
+	if (errno != ENOTEMPTY && errno != EEXIST && errno != ENOTDIR)
 		return files_failed(place, reason, "renaming", name);
 	if (calls->exchange(directory, temporary, name) == 0) {
 		mark_remove(place, directory, temporary);

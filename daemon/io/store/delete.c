@@ -7,6 +7,7 @@
 #include <fcntl.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 
 #include "daemon/io/store/checkpoint_directory.h"
 #include "daemon/io/store/read.h"
@@ -16,6 +17,7 @@
 struct deletion {
 	const struct files_place *place;
 	int fd;
+	bool is_unfinished; /* it never was a checkpoint, and its files may be cut off anywhere */
 	int error;
 	struct reason *reason;
 };
@@ -26,14 +28,32 @@ static void file_delete(struct deletion *deletion, const char *name)
 		deletion->error = files_failed(deletion->place, deletion->reason, "removing", name);
 }
 
+/* Whether a file has the name of the profile in its header. A copy or an export has another name. */
+static bool is_average(struct deletion *deletion, const char *name)
+{
+	char profile[PROFILE_NAME_BYTES_MAX + 1], own_name[GENERATION_FILE_NAME_BYTES];
+	struct reason why = {""};
+	const int code = files_profile_read(deletion->place, deletion->fd, name, profile, &why);
+
+	/* After an I/O error the manifest stays, so that the next checkpoint tries again. */
+	if (code && code != STATUS_ECORRUPT && code != -EACCES)
+		deletion->error = reason_set(deletion->reason, code, "%s", why.text);
+	if (code)
+		return false;
+	generation_file_name(profile, own_name);
+	return strcmp(name, own_name) == 0;
+}
+
 static int safetensors_delete(void *context, const char *name)
 {
-	if (name_ends(name, ".safetensors"))
-		file_delete(context, name);
+	struct deletion *deletion = context;
+
+	if (name_ends(name, ".safetensors") && (deletion->is_unfinished || is_average(deletion, name)))
+		file_delete(deletion, name);
 	return 0;
 }
 
-/* Deletes the averages that the manifest lists. If there is no intact manifest, their names have to decide. */
+/* Deletes the averages that the manifest lists. If there is no intact manifest, their headers have to decide. */
 static int averages_delete(struct deletion *deletion)
 {
 	const struct files_place *place = deletion->place;
@@ -59,7 +79,8 @@ static int contents_delete(const struct files_place *place, int model, const cha
 			   struct reason *reason)
 {
 	const char *const others[] = {FILES_MARK, FILES_REASON, FILES_MANIFEST_TEMPORARY, FILES_MANIFEST};
-	struct deletion deletion = {.place = place, .reason = reason};
+	struct deletion deletion = {
+		.place = place, .is_unfinished = files_entry_of(name) == FILES_ENTRY_UNFINISHED, .reason = reason};
 	uint64_t bytes, written_us;
 	int code = files_directory_open_in(place, model, name, false, &deletion.fd, reason);
 

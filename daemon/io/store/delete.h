@@ -4,7 +4,8 @@
  * is a warning and never an error.
  *
  * A checkpoint is first renamed to "NAME.deleted", so that half of one never passes for a whole one. Its manifest says
- * which files are emad's, and goes last. The directory stays under that name while it has other files.
+ * which files are emad's, and goes last; if it is damaged, the files' headers do. The directory stays under that name
+ * while it has other files.
  */
 #pragma once
 

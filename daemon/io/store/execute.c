@@ -5,6 +5,7 @@
 
 #include <errno.h>
 #include <fcntl.h>
+#include <inttypes.h>
 #include <stdio.h>
 #include <string.h>
 
@@ -23,11 +24,44 @@ static int synchronise(const struct workspace *workspace, int fd, const char *na
 
 /* ---- directories ------------------------------------------------------------------------------------------------- */
 
+/* Frees a name that a file or a link has. The new name is none that a scan lists. False: nothing was moved. */
+static bool foreign_move(const struct workspace *workspace, const char *name, struct reason *warning)
+{
+	const struct files_place *place = workspace->place;
+	char suffix[32], aside[STORED_NAME_BYTES];
+	struct reason ignored;
+	int fd, code = files_directory_open_in(place, workspace->all, name, false, &fd, &ignored);
+
+	if (!code)
+		place->calls->close(fd);
+	snprintf(suffix, sizeof suffix, "file-%" PRIu64, workspace->job->wall_us);
+	stored_name_write(name, suffix, aside);
+	if ((code != -ENOTDIR && code != -ELOOP) ||
+	    place->calls->renameat(workspace->all, name, workspace->all, aside) != 0)
+		return false;
+	reason_set(warning, 0, "a file or a link was in the place of a directory, and is now 'checkpoints/%s'", aside);
+	return true;
+}
+
+/* Opens a directory below "checkpoints", and makes it if necessary. */
+static int directory_make(const struct workspace *workspace, const char *name, int *ret_fd, struct reason *reason)
+{
+	const int code = files_directory_open_in(workspace->place, workspace->all, name, true, ret_fd, reason);
+
+	if ((code != -ENOTDIR && code != -ELOOP) || !foreign_move(workspace, name, reason))
+		return code;
+	return files_directory_open_in(workspace->place, workspace->all, name, true, ret_fd, reason);
+}
+
 static int directory_rename(struct workspace *workspace, const char *name, const char *target, struct reason *reason)
 {
+	const struct files_calls *calls = workspace->place->calls;
+
 	store_job_touch(workspace->job, name);
 	store_job_touch(workspace->job, target);
-	if (workspace->place->calls->renameat(workspace->all, name, workspace->all, target) != 0)
+	if (calls->renameat(workspace->all, name, workspace->all, target) != 0 &&
+	    (errno != ENOTDIR || !foreign_move(workspace, target, reason) ||
+	     calls->renameat(workspace->all, name, workspace->all, target) != 0))
 		return files_failed(workspace->place, reason, "renaming", name);
 	return synchronise(workspace, workspace->all, target, reason);
 }
@@ -88,11 +122,11 @@ static int checkpoint_write(struct workspace *workspace, const char *name, struc
 	struct store_job *job = workspace->job;
 	/* If the run has a checkpoint there, the directory's name was synchronised before. */
 	const bool is_new = job->save.is_first || strcmp(name, job->directory) != 0;
-	int fd, code = files_directory_open_in(place, workspace->all, name, is_new, &fd, reason);
+	int fd, code = is_new ? -ENOENT : files_directory_open_in(place, workspace->all, name, false, &fd, reason);
 
-	if (code == -ENOENT && !is_new) {
+	if (code == -ENOENT || code == -ENOTDIR || code == -ELOOP) {
 		reason->text[0] = '\0';
-		code = files_directory_open_in(place, workspace->all, name, true, &fd, reason);
+		code = directory_make(workspace, name, &fd, reason);
 	}
 	if (code)
 		return code;
@@ -122,7 +156,7 @@ static int checkpoint_move(struct workspace *workspace, int fd, const char *name
 			   struct reason *reason)
 {
 	const struct files_place *place = workspace->place;
-	int to, code = files_directory_open_in(place, workspace->all, target, true, &to, reason);
+	int to, code = directory_make(workspace, target, &to, reason);
 
 	if (code)
 		return code;

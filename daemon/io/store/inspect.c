@@ -165,6 +165,19 @@ static int checkpoints_inspect(const struct workspace *workspace, enum audience 
 	return code;
 }
 
+/* Whether somebody has copied or renamed the directory: it has no label, and its files are of another profile. */
+static bool is_foreign(const struct snapshot_directory *open, const char *profile)
+{
+	char name[RETENTION_NAME_BYTES], written[PROFILE_NAME_BYTES_MAX + 1];
+	struct reason ignored;
+
+	if (open->owner.id != 0 || open->steps.count == 0)
+		return false;
+	retention_name_write(open->steps.items[0].step, name);
+	return files_profile_read(open->workspace->place, open->fd, name, written, &ignored) == 0 &&
+	       strcmp(written, profile) != 0;
+}
+
 static int snapshots_inspect(struct workspace *workspace, enum audience audience, struct stored_directory *directory,
 			     struct reason *reason)
 {
@@ -176,6 +189,8 @@ static int snapshots_inspect(struct workspace *workspace, enum audience audience
 	if (code)
 		return code;
 	code = snapshot_directory_open(workspace, directory->name, false, reason, &open);
+	if (!code && is_foreign(&open, directory->summary.profiles[0]))
+		code = -ENOENT;
 	measure.fd = open.fd;
 	for (size_t i = 0; !code && i < open.steps.count; i++) {
 		directory->summary.step = open.steps.items[i].step;

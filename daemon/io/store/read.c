@@ -3,10 +3,13 @@
  */
 #include "daemon/io/store/read.h"
 
+#include <endian.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <inttypes.h>
+#include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 
 #include "daemon/core/store/job.h"
 #include "proto/format/generation.h"
@@ -122,6 +125,56 @@ int files_manifest_read(const struct files_place *place, int directory, char **r
 	*ret_text = text;
 	*ret_bytes = bytes;
 	return 0;
+}
+
+int files_header_read(const struct files_place *place, int directory, const char *name, char **ret_header,
+		      size_t *ret_bytes, struct reason *reason)
+{
+	enum { HEADER_BYTES_MAX = 100000000 }; /* as in safetensors */
+	uint64_t file_bytes, bytes = 0;
+	char *header = NULL;
+	int fd, code = files_file_open(place, directory, name, &file_bytes, &fd, reason);
+
+	if (code)
+		return code;
+	code = files_bytes_read(place, fd, name, (uint8_t *)&bytes, sizeof bytes, reason);
+	bytes = le64toh(bytes);
+	if (!code && (bytes > file_bytes || bytes > HEADER_BYTES_MAX))
+		code = reason_set(reason, STATUS_ECORRUPT, "%s has no header", name);
+	if (!code && !(header = calloc(bytes + 1, 1)))
+		code = reason_set(reason, -ENOMEM, "%s", status_text(-ENOMEM));
+	if (!code)
+		code = files_bytes_read(place, fd, name, (uint8_t *)header, bytes, reason);
+	place->calls->close(fd);
+	if (code) {
+		free(header);
+		return code;
+	}
+	*ret_header = header;
+	*ret_bytes = bytes;
+	return 0;
+}
+
+int files_profile_read(const struct files_place *place, int directory, const char *name,
+		       char ret_profile[PROFILE_NAME_BYTES_MAX + 1], struct reason *reason)
+{
+	static const char key[] = "\"emad.profile\":\"";
+	const char *at;
+	char *header;
+	size_t bytes;
+	int code = files_header_read(place, directory, name, &header, &bytes, reason);
+
+	if (code)
+		return code;
+	at = strstr(header, key);
+	if (at) {
+		at += strlen(key);
+		snprintf(ret_profile, PROFILE_NAME_BYTES_MAX + 1, "%.*s", (int)strcspn(at, "\""), at);
+	} else {
+		code = reason_set(reason, STATUS_ECORRUPT, "%s names no profile", name);
+	}
+	free(header);
+	return code;
 }
 
 bool files_file_look(const struct files_place *place, int directory, const char *name, uint64_t *ret_bytes,

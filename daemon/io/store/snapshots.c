@@ -3,7 +3,6 @@
  */
 #include "daemon/io/store/snapshots.h"
 
-#include <endian.h>
 #include <errno.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -16,7 +15,7 @@
 #include "daemon/io/store/write.h"
 #include "proto/format/image.h"
 
-enum { TEMPORARY_NAME_BYTES = RETENTION_NAME_BYTES + 5, HEADER_BYTES_MAX = 100000000 /* as in safetensors */ };
+enum { TEMPORARY_NAME_BYTES = RETENTION_NAME_BYTES + 5 };
 
 static int failed(const struct snapshot_directory *directory, const char *what, const char *name)
 {
@@ -26,28 +25,15 @@ static int failed(const struct snapshot_directory *directory, const char *what, 
 /* Reads the branch in the header of a file. 0: it names none. */
 static int branch_read(const struct snapshot_directory *directory, uint64_t step, uint64_t *ret_branch)
 {
-	const struct files_place *place = directory->workspace->place;
-	uint64_t file_bytes, header_bytes = 0;
-	char name[RETENTION_NAME_BYTES];
+	char name[RETENTION_NAME_BYTES], *header = NULL;
 	struct reason why = {""};
-	uint8_t *header = NULL;
-	int fd = -1, code;
+	size_t bytes = 0;
+	int code;
 
 	retention_name_write(step, name);
-	code = files_file_open(place, directory->fd, name, &file_bytes, &fd, &why);
-	if (!code)
-		code = files_bytes_read(place, fd, name, (uint8_t *)&header_bytes, sizeof header_bytes, &why);
-	header_bytes = le64toh(header_bytes);
-	if (!code && (header_bytes > file_bytes || header_bytes > HEADER_BYTES_MAX))
-		code = STATUS_ECORRUPT;
-	if (!code && !(header = malloc(header_bytes + 1)))
-		code = reason_set(&why, -ENOMEM, "%s", status_text(-ENOMEM));
-	if (!code)
-		code = files_bytes_read(place, fd, name, header, header_bytes, &why);
-	*ret_branch = code ? 0 : image_branch(header, header_bytes);
+	code = files_header_read(directory->workspace->place, directory->fd, name, &header, &bytes, &why);
+	*ret_branch = code ? 0 : image_branch((const uint8_t *)header, bytes);
 	free(header);
-	if (fd >= 0)
-		place->calls->close(fd);
 	return code == 0 || code == STATUS_ECORRUPT ? 0 : reason_set(directory->reason, code, "%s", why.text);
 }
 

@@ -434,8 +434,8 @@ def test_planted_links_are_not_followed(own, tmp_path):
     with emad.Client(own.url) as client:
         assert models(client) in ({}, {NAME: None})  # the directory may be listed, but with nothing that can be loaded
         train(client, 1, 2, name="linked")
-        with pytest.raises(OSError, match="a link or a file is in the place of a directory"):
-            client.checkpoint("linked")
+        client.checkpoint("linked")
+        assert not (checkpoints / "linked").is_symlink() and generations(own) == [generation]
         train(client, 1, 2)
         client.checkpoint(NAME)
     own.kill()

@@ -159,3 +159,44 @@ def test_what_cannot_be_deleted_costs_one_log_line(process, pattern):
             check=False,
         )
     assert process.log().count(", but ") == 1
+
+
+@pytest.mark.parametrize("name", ["m", "m%%new"])
+@pytest.mark.parametrize("is_link", [False, True])
+def test_a_file_or_a_link_in_the_place_of_a_model_is_moved_aside(process, name, is_link):
+    train(process, [1])
+    path, elsewhere = process.directory / "state/checkpoints" / name, process.directory / "elsewhere"
+    elsewhere.mkdir()
+    shutil.rmtree(path, ignore_errors=True)
+    path.symlink_to(elsewhere) if is_link else path.write_text("foreign")
+    train(process, [2, 3], resume="auto" if name == "m" else "never")
+    with emad.Client(process.url, timeout=WAIT_SECONDS) as client:
+        client.remove("m")
+    assert process.stop() == 0
+    (aside,) = path.parent.iterdir()
+    assert aside.resolve() == elsewhere if is_link else aside.read_text() == "foreign"
+    assert process.log().count(aside.name) == 1 and not list(elsewhere.iterdir())
+
+
+def test_a_damaged_manifest_does_not_make_other_files_emads(process):
+    train(process, [1])
+    (first,) = (process.directory / "state/checkpoints/m").iterdir()
+    (first / "manifest.json").write_text("{")
+    (first / "converted.safetensors").write_text("foreign")
+    shutil.copy(first / "ema.safetensors", first / "best.safetensors")
+    train(process, range(2, 9))
+    left = first.with_name(f"{first.name}.deleted")
+    assert sorted(path.name for path in left.iterdir()) == ["best.safetensors", "converted.safetensors"]
+
+
+def test_a_copy_of_a_directory_of_snapshots_is_neither_moved_nor_deleted(process):
+    train(process, range(1, 5))
+    assert process.stop() == 0
+    copy = shutil.copytree(process.directory / "state/snapshots/m/ema", process.directory / "state/snapshots/m/backup")
+    files = sorted(copy.iterdir())
+    process.start()
+    train(process, [5, 6])
+    train(process, [1, 2], resume="never")
+    with emad.Client(process.url, timeout=WAIT_SECONDS) as client:
+        client.remove("m")
+    assert files and sorted(copy.parent.rglob("*")) == [copy, *files]

@@ -453,7 +453,7 @@ def test_the_environment_names_the_daemon(run, daemon):
 
 DOCTOR_CHECKS = {
     "daemon", "version", "socket", "attach socket", "memory", "control group", "open files", "state directory",
-    "locked memory", "huge pages", "kernel", "clock", "NNG",
+    "file system", "locked memory", "huge pages", "kernel", "clock", "NNG",
 }
 
 

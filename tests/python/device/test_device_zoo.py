@@ -37,7 +37,8 @@ def state_on_cpu(module):
 def test_every_way_of_reading_gives_the_original_s_values(device, client, name, tmp_path, case, kind, device_buffer, knows_optimizer):
     model, twin = zoo.build(kind), devices.moved(zoo.build(kind))
     optimizer = torch.optim.SGD(twin.parameters(), 0.1)  # it changes nothing without gradients, but waits for the copy
-    original = case.make(case.original(), model)
+    widened = zoo.without_float8(model)
+    original = case.make(case.original(), widened)
     if case.name == "ModelEMA" and kind in ("extra-state", "tied", "shared-layer"):  # as in test_zoo.py
         original.ema.state_dict = lambda: dict([*original.ema.named_parameters(), *original.ema.named_buffers()])
     options = {"name": name, "client": client, "device_buffer": device_buffer, "optimizer": optimizer if knows_optimizer else None}
@@ -45,7 +46,7 @@ def test_every_way_of_reading_gives_the_original_s_values(device, client, name, 
         for step in zoo.steps(model, 6):
             optimizer.step()
             twin.load_state_dict(model.state_dict())
-            case.update(original, model, step)
+            case.update(original, widened, step)
             case.update(ema, twin, step)
             if step == 3:
                 ema.load_state_dict(copy.deepcopy(ema.state_dict()))

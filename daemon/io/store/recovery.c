@@ -10,6 +10,7 @@
 #include <string.h>
 
 #include "daemon/io/store/checkpoint_directory.h"
+#include "daemon/io/store/claims.h"
 #include "daemon/io/store/execute.h"
 #include "daemon/io/store/read.h"
 #include "daemon/io/store/write.h"
@@ -36,6 +37,10 @@ static void quarantine(const struct files_place *place, int model, const struct 
 	char name[GENERATION_NAME_BYTES], aside[FILES_ASIDE_NAME_BYTES];
 	const struct reason why = job->reason;
 
+	if (files_claims_is_in_use(place, job->directory)) {
+		reason_set(&job->reason, 0, "%.300s (it stays in its place: another node writes the run)", why.text);
+		return;
+	}
 	generation_name_write(checkpoint, name);
 	snprintf(aside, sizeof aside, "%s.bad-%" PRIu64, name, job->wall_us / 1000000);
 	reason_write(place, model, name, why.text);

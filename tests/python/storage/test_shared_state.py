@@ -211,6 +211,19 @@ def test_a_file_in_the_place_of_a_claim_does_not_leave_the_name_unclaimed(node, 
     assert [path.read_text() for path in state.glob("claims/%foreign*")] == ["foreign"]
 
 
+def test_a_reader_leaves_a_damaged_checkpoint_to_the_node_that_writes_the_run(node, state):
+    login, one = node(), node()
+    with one.trainer() as trainer:
+        for step in (1, 2):
+            trainer.push(step, weights(step), wait=True)
+            one.client.checkpoint(NAME)
+        newest = max(state.glob("checkpoints/*/0*"))
+        (newest / "manifest.json").write_text("{")
+        assert login.read() == (1, 0.5)
+        assert login.client.show(NAME)["step"] == 1
+        assert newest.exists()
+
+
 def test_a_half_done_exchange_is_left_to_its_node_and_repaired_by_the_next_that_takes_the_name(node, state):
     one = node()
     one.train([1])

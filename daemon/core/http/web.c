@@ -20,8 +20,10 @@
 #include "daemon/core/report/metrics.h"
 #include "daemon/core/report/report.h"
 #include "daemon/core/requests/call.h"
+#include "daemon/core/requests/stored.h"
 #include "daemon/core/requests/waiting.h"
 #include "daemon/core/store/catalog_scan.h"
+#include "daemon/core/store/job.h"
 #include "proto/util/name.h"
 
 static void header(struct web_answer *answer, const char *name, const char *format, ...)
@@ -46,6 +48,7 @@ static void answer_init(struct web_answer *answer, int code)
 	answer->body_bytes = 0;
 	answer->fd = -1;
 	answer->is_download = false;
+	answer->is_file = false;
 	header(answer, "X-Content-Type-Options", "nosniff");
 	header(answer, "Cross-Origin-Resource-Policy", "same-origin");
 }
@@ -174,13 +177,13 @@ static bool refuse(const struct web_request *request, const struct web_rules *ru
 
 /* ---- averages ---------------------------------------------------------------------------------------------------- */
 
-/* Writes an entity tag. Two tags are equal only for equal bytes, also after a restart of the daemon. */
-static void tag_write(char *tag, size_t capacity, const struct service *service, const struct model *model,
-                      const struct slot_header *slot, const char *profile)
-{
-	snprintf(tag, capacity, "\"%016" PRIx64 "-%" PRIu64 "-%" PRIu64 "-%s\"", service->instance, model->id,
-	         slot->version, profile);
-}
+/* A version that can be downloaded, from a slot or from its file. */
+struct offer {
+	const char *model, *profile;
+	uint64_t step, version;
+	uint64_t offset, bytes;                /* in the descriptor */
+	char tag[PROFILE_NAME_BYTES_MAX + 80]; /* two are equal only for equal bytes, also after a restart of the daemon */
+};
 
 /*
  * Writes the model's part of a file name: in ASCII, and escaped for the header's second form (RFC 6266, RFC 8187). False: the
@@ -207,24 +210,24 @@ static bool file_names_write(const char *model, char plain[MODEL_NAME_BYTES_MAX 
 	return is_plain;
 }
 
-static void image_headers(struct web_answer *answer, const struct model *model, const struct slot_header *slot,
-                          const char *profile, const char *tag)
+static void image_headers(struct web_answer *answer, const struct offer *offer)
 {
 	char plain[MODEL_NAME_BYTES_MAX + 1], encoded[3 * MODEL_NAME_BYTES_MAX + 1];
-	bool is_plain = file_names_write(model->name, plain, encoded);
+	bool is_plain = file_names_write(offer->model, plain, encoded);
 
 	header(answer, "Content-Type", "application/octet-stream");
 	if (is_plain)
-		header(answer, "Content-Disposition", "attachment; filename=\"%s-%s-%" PRIu64 ".safetensors\"", plain, profile,
-		       slot->step);
+		header(answer, "Content-Disposition", "attachment; filename=\"%s-%s-%" PRIu64 ".safetensors\"", plain, offer->profile,
+		       offer->step);
 	else
 		header(answer, "Content-Disposition", "attachment; filename=\"%s-%s-%" PRIu64 ".safetensors\"; "
-		       "filename*=UTF-8''%s-%s-%" PRIu64 ".safetensors", plain, profile, slot->step, encoded, profile, slot->step);
-	header(answer, "ETag", "%s", tag);
+		       "filename*=UTF-8''%s-%s-%" PRIu64 ".safetensors", plain, offer->profile, offer->step,
+		       encoded, offer->profile, offer->step);
+	header(answer, "ETag", "%s", offer->tag);
 	header(answer, "Accept-Ranges", "bytes");
 	header(answer, "Cache-Control", "no-cache");
-	header(answer, "X-Emad-Step", "%" PRIu64, slot->step);
-	header(answer, "X-Emad-Version", "%" PRIu64, slot->version);
+	header(answer, "X-Emad-Step", "%" PRIu64, offer->step);
+	header(answer, "X-Emad-Version", "%" PRIu64, offer->version);
 }
 
 /* Answers with the newest version itself, and takes a lease that keeps it. */
@@ -242,9 +245,10 @@ static int image_lease(struct call *call, struct model *model, uint64_t peer, st
 }
 
 /* Refuses the part of an average that this node has, unless the request asks for it. */
-static int part_check(struct call *call, const struct model *model, const struct web_request *request)
+static int part_check(struct call *call, const char *model, const struct model_facts *facts,
+		      const struct web_request *request)
 {
-	uint32_t node = 0, count = attributes_nodes(model->facts.attributes, &node);
+	uint32_t node = 0, count = attributes_nodes(facts->attributes, &node);
 
 	if (count == 1 || (request->part && strcmp(request->part, "0") != 0))
 		return 0;
@@ -252,23 +256,60 @@ static int part_check(struct call *call, const struct model *model, const struct
 	                  "this daemon has only a shard of '%s', that of node %" PRIu32 " of %" PRIu32 ": in Python "
 	                  "emad.Client([URL, URL]) with the addresses of all their daemons reads the full model, and ?part=1 returns "
 	                  "this shard",
-	                  model->name, node, count);
+	                  model, node, count);
 }
 
-static int image_answer(struct call *call, const struct web_request *request, struct web_answer *answer)
+/* Answers as the request's conditions and range say. True: bytes of the version are to follow. */
+static bool offer_answer(struct call *call, const struct web_request *request, const struct offer *offer,
+			 struct web_answer *answer)
 {
 	struct web_conditions conditions = request->conditions;
+	enum web_outcome outcome;
+
+	if (request->head)
+		conditions.range = NULL; /* ranges are for GET alone */
+	outcome = web_range_choose(&conditions, offer->tag, offer->bytes, &answer->offset, &answer->byte_count);
+	switch (outcome) {
+	case WEB_MISMATCH:
+		answer_error(answer, 412, -ESTALE, "If-Match names another version than the newest");
+		header(answer, "ETag", "%s", offer->tag);
+		return false;
+	case WEB_UNSATISFIABLE:
+		reason_set(&call->reason, -ERANGE, "the range starts past the end: there are %" PRIu64 " bytes",
+			   offer->bytes);
+		answer_error(answer, 416, -ERANGE, call->reason.text);
+		header(answer, "Content-Range", "bytes */%" PRIu64, offer->bytes);
+		return false;
+	case WEB_UNCHANGED:
+		answer_init(answer, 304);
+		answer->is_download = true; /* the answer tells the length, as to HEAD */
+		image_headers(answer, offer);
+		return false;
+	case WEB_WHOLE:
+	case WEB_PART:
+		break;
+	}
+	answer_init(answer, outcome == WEB_PART ? 206 : 200);
+	image_headers(answer, offer);
+	if (outcome == WEB_PART)
+		header(answer, "Content-Range", "bytes %" PRIu64 "-%" PRIu64 "/%" PRIu64, answer->offset,
+		       answer->offset + answer->byte_count - 1, offer->bytes);
+	answer->offset += offer->offset;
+	answer->is_download = true;
+	return !request->head;
+}
+
+static int slot_answer(struct call *call, const struct web_request *request, struct web_answer *answer)
+{
 	const struct geometry *geometry;
 	const struct slot_header *newest;
-	enum web_outcome outcome;
 	struct model *model;
+	struct offer offer;
 	uint32_t profile = 0;
-	uint64_t bytes;
-	char tag[PROFILE_NAME_BYTES_MAX + 64];
 	int code = call_model(call, &model);
 
 	if (!code)
-		code = part_check(call, model, request);
+		code = part_check(call, model->name, &model->facts, request);
 	if (code)
 		return code;
 	geometry = model_newest_geometry(model);
@@ -279,39 +320,56 @@ static int image_answer(struct call *call, const struct web_request *request, st
 	if (!newest)
 		return reason_set(&call->reason, STATUS_ENOVERSION, "model '%s' has no averaged version yet: its first "
 		                  "snapshot has not been applied", model->name);
-	bytes = geometry->images[profile]->image_bytes;
-	if (request->head)
-		conditions.range = NULL; /* ranges are for GET alone */
-	tag_write(tag, sizeof tag, call->service, model, newest, geometry->profiles[profile].name);
-	outcome = web_range_choose(&conditions, tag, bytes, &answer->offset, &answer->byte_count);
-	switch (outcome) {
-	case WEB_MISMATCH:
-		answer_error(answer, 412, -ESTALE, "If-Match names another version than the newest");
-		header(answer, "ETag", "%s", tag);
-		return 0;
-	case WEB_UNSATISFIABLE:
-		reason_set(&call->reason, -ERANGE, "the range starts past the end: there are %" PRIu64 " bytes",
-		           bytes);
-		answer_error(answer, 416, -ERANGE, call->reason.text);
-		header(answer, "Content-Range", "bytes */%" PRIu64, bytes);
-		return 0;
-	case WEB_UNCHANGED:
-		answer_init(answer, 304);
-		answer->is_download = true; /* the answer tells the length, as to HEAD */
-		image_headers(answer, model, newest, geometry->profiles[profile].name, tag);
-		return 0;
-	case WEB_WHOLE:
-	case WEB_PART:
-		break;
+	offer = (struct offer){
+		.model = model->name,
+		.profile = geometry->profiles[profile].name,
+		.step = newest->step,
+		.version = newest->version,
+		.offset = geometry->region_offsets[profile],
+		.bytes = geometry->images[profile]->image_bytes,
+	};
+	snprintf(offer.tag, sizeof offer.tag, "\"%016" PRIx64 "-%" PRIu64 "-%" PRIu64 "-%s\"", call->service->instance,
+		 model->id, offer.version, offer.profile);
+	return offer_answer(call, request, &offer, answer) ? image_lease(call, model, request->peer, answer) : 0;
+}
+
+/* STORED_PASS: the version has to come from a slot. */
+static int file_answer(struct call *call, const char *model, const struct web_request *request,
+		       struct web_answer *answer)
+{
+	const struct generation_profile *profile;
+	struct job_open *open;
+	struct offer offer;
+	int code = stored_open(call, false, &open);
+
+	if (!code)
+		code = part_check(call, model, &open->manifest->facts, request);
+	if (code)
+		return code;
+	profile = &open->manifest->profiles[open->profile_index];
+	offer = (struct offer){
+		.model = model,
+		.profile = profile->profile.name,
+		.step = open->manifest->step,
+		.version = open->manifest->version,
+		.bytes = profile->file_bytes,
+	};
+	snprintf(offer.tag, sizeof offer.tag, "\"%016" PRIx64 "-file-%" PRIu64 "-%s\"", profile->file_checksum,
+		 offer.version, offer.profile);
+	if (offer_answer(call, request, &offer, answer)) {
+		call->service->counters.downloads_begun++;
+		answer->fd = open->fd;
+		answer->is_file = true;
 	}
-	answer_init(answer, outcome == WEB_PART ? 206 : 200);
-	image_headers(answer, model, newest, geometry->profiles[profile].name, tag);
-	if (outcome == WEB_PART)
-		header(answer, "Content-Range", "bytes %" PRIu64 "-%" PRIu64 "/%" PRIu64, answer->offset,
-		       answer->offset + answer->byte_count - 1, bytes);
-	answer->offset += geometry->region_offsets[profile];
-	answer->is_download = true;
-	return request->head ? 0 : image_lease(call, model, request->peer, answer);
+	return 0;
+}
+
+static int image_answer(struct call *call, const struct web_path *path, const struct web_request *request,
+			struct web_answer *answer)
+{
+	const int code = file_answer(call, path->model, request, answer);
+
+	return code == STORED_PASS ? slot_answer(call, request, answer) : code;
 }
 
 bool web_is_over(const struct service *service, const struct instant *now, uint64_t peer, uint64_t since_ms)
@@ -426,7 +484,7 @@ static int dispatch(struct call *call, const struct web_path *path, const struct
 	case WEB_MODEL:
 		return model_answer(call, request, answer);
 	case WEB_IMAGE:
-		return image_answer(call, request, answer);
+		return image_answer(call, path, request, answer);
 	case WEB_RECENT:
 		return recent_answer(call, answer);
 	case WEB_RUNS:

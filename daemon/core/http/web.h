@@ -18,6 +18,7 @@
  * that an update that needs the slot takes it, and bumps its fence. http.c looks at the fence after it has copied each piece:
  * it throws the piece away, and closes the connection in the middle of the body. The client gets fewer bytes than were
  * announced. If it asks for the rest with If-Range, it gets another whole version instead.
+ * A model that is only on disk is sent from its file (stored.h), and such a download is never cut.
  *
  * Loop thread only.
  */
@@ -70,6 +71,7 @@ struct web_answer {
 	uint64_t offset;     /* in the descriptor */
 	uint64_t byte_count; /* announced in any case, also where fd is -1: to HEAD, and with 304 */
 	bool is_download;
+	bool is_file; /* the descriptor is a checkpoint's file, borrowed from its job: there is no lease and no fence */
 };
 
 /*

@@ -11,8 +11,12 @@
 #include "daemon/core/model/model.h"
 #include "daemon/core/requests/excerpt.h"
 #include "daemon/core/requests/remote_push.h"
+#include "daemon/core/requests/stored.h"
 
-enum { LOOK_EVERY_MS = 1000 }; /* to find out whether a model has given leased memory up */
+enum {
+	LOOK_EVERY_MS = 1000,       /* to find out whether a model has given leased memory up */
+	FILE_LEASE_COUNT_MAX = 128, /* each takes a descriptor; further readers share a slot */
+};
 
 static struct remote_lease *remote_lease_find(const struct service *service, uint64_t number)
 {
@@ -30,7 +34,7 @@ static const struct slot_header *remote_lease_slot(const struct remote_lease *le
 /* Whether the version is still there to be read. */
 static bool remote_lease_stands(const struct remote_lease *lease)
 {
-	return remote_lease_slot(lease)->fence == lease->fence;
+	return lease->read || remote_lease_slot(lease)->fence == lease->fence;
 }
 
 /* When a lease ends. If the model has given the memory up, the lease has only its guaranteed time. */
@@ -39,6 +43,8 @@ static uint64_t remote_lease_end_ms(const struct service *service, const struct 
 	const struct model *model = service_model(service, lease->model);
 	uint64_t guaranteed_ms = lease->since_ms + service->settings.lease_min_ms;
 
+	if (lease->read)
+		return lease->due_ms;
 	if (model && model->state != MODEL_DRAINING && versions_holds(&model->versions, lease->peer, lease->slot))
 		return lease->due_ms;
 	return guaranteed_ms < lease->due_ms ? guaranteed_ms : lease->due_ms;
@@ -65,10 +71,10 @@ static int mapping_take(const struct service *service, const struct memory *memo
 	return code;
 }
 
-/* Gives back the mapping of a lease that is out of the list, unless another lease shares it. */
+/* Gives back the mapping of a lease that is out of the list, unless another lease shares it. A file is not shared. */
 static void mapping_release(const struct service *service, struct memory *mapping)
 {
-	if (!mapping_find(service, mapping->segment))
+	if (!mapping->base || !mapping_find(service, mapping->segment))
 		service->host.memory_release(service->host.context, mapping);
 }
 
@@ -93,34 +99,20 @@ static int remote_lease_revoked(struct call *call, uint64_t number)
 
 static void lease_reply(struct call *call, const struct remote_lease *lease, const struct excerpt *excerpt)
 {
-	const struct slot_header *slot = remote_lease_slot(lease);
 	const struct attachment attachment = { .fd = -1, .body = excerpt->bytes, .body_bytes = excerpt->count };
-	struct reply reply = { 0 };
+	struct reply reply = lease->facts;
 
-	reply_set(&reply, version, lease->version);
-	reply_set(&reply, step, slot->step);
-	reply_set(&reply, updates, slot->profiles[lease->profile].updates);
-	reply_set(&reply, decay, slot->profiles[lease->profile].decay);
-	reply_set(&reply, published_us, slot->published_us);
-	reply_set(&reply, average_id, lease->average_id);
-	reply_set(&reply, branch, lease->branch);
-	reply_set(&reply, region_bytes, lease->region_bytes);
-	reply_set(&reply, header_bytes, image_header_end((const uint8_t *)slot + lease->region_offset, lease->data_offset));
 	call_reply(call, &reply, &attachment);
 }
 
-static int remote_lease_make(struct call *call, const struct version *version, struct remote_lease **ret_lease)
+/* A lease of nothing yet, which is not in the list. */
+static int remote_lease_create(struct call *call, struct remote_lease **ret_lease)
 {
 	struct service *service = call->service;
-	struct model *model = version->model;
-	const struct geometry *geometry = model_slot_geometry(model, version->slot);
-	const struct slot_header *header = model->versions.slots[version->slot];
-	const struct image *image = geometry->images[version->profile];
 	struct share share;
 	struct remote_lease *lease;
-	int code;
+	int code = share_begin(&share, &service->shares, &call->exchange->peer);
 
-	code = share_begin(&share, &service->shares, &call->exchange->peer);
 	if (code)
 		return code;
 	code = share_take(&share, SHARE_LEASES, 1, REMOTE_LEASE_COUNT_MAX, &call->reason);
@@ -131,36 +123,111 @@ static int remote_lease_make(struct call *call, const struct version *version, s
 	}
 	*lease = (struct remote_lease){
 		.number = call->request->lease,
-		.peer = PEER_REMOTE_LEASE_FIRST + service->remote_lease_next,
-		.model = model->id,
-		.slot = version->slot,
-		.profile = version->profile,
-		.version = header->version,
-		.average_id = facts_origin(&model->facts),
-		.branch = model_slot_branch(model, version->slot),
-		.region_offset = geometry->region_offsets[version->profile],
-		.region_bytes = image->image_bytes,
-		.data_offset = image->data_offset,
-		.runs = image->runs,
-		.fence = header->fence,
+		.peer = PEER_REMOTE_LEASE_FIRST + service->remote_lease_next++,
 		.since_ms = call->now->monotonic_ms,
 		.due_ms = call->now->monotonic_ms + service->settings.keepalive_ms,
 		.share = share,
 	};
-	code = mapping_take(service, model_slot_memory(model, version->slot), &lease->memory);
+	*ret_lease = lease;
+	return 0;
+}
+
+/* Lists a new lease, and tells its reader. */
+static void remote_lease_begin(struct call *call, struct remote_lease *lease, const struct excerpt *excerpt)
+{
+	LIST_INSERT_HEAD(&call->service->remote_leases, lease, link);
+	call->service->counters.views_opened++;
+	lease_reply(call, lease, excerpt);
+}
+
+static void slot_describe(struct remote_lease *lease, const struct version *version)
+{
+	const struct model *model = version->model;
+	const struct geometry *geometry = model_slot_geometry(model, version->slot);
+	const struct slot_header *slot = model->versions.slots[version->slot];
+	const struct image *image = geometry->images[version->profile];
+
+	lease->model = model->id;
+	lease->slot = version->slot;
+	lease->region_offset = geometry->region_offsets[version->profile];
+	lease->region_bytes = image->image_bytes;
+	lease->data_offset = image->data_offset;
+	lease->runs = image->runs;
+	lease->fence = slot->fence;
+	reply_set(&lease->facts, version, slot->version);
+	reply_set(&lease->facts, step, slot->step);
+	reply_set(&lease->facts, updates, slot->profiles[version->profile].updates);
+	reply_set(&lease->facts, decay, slot->profiles[version->profile].decay);
+	reply_set(&lease->facts, published_us, slot->published_us);
+	reply_set(&lease->facts, average_id, facts_origin(&model->facts));
+	reply_set(&lease->facts, branch, model_slot_branch(model, version->slot));
+	reply_set(&lease->facts, region_bytes, lease->region_bytes);
+	reply_set(&lease->facts, header_bytes,
+		  image_header_end((const uint8_t *)slot + lease->region_offset, lease->data_offset));
+}
+
+static int slot_lease(struct call *call)
+{
+	struct service *service = call->service;
+	struct remote_lease *lease;
+	struct excerpt excerpt;
+	struct version version;
+	int code = call_version(call, &version);
+
+	if (!code)
+		code = remote_lease_create(call, &lease);
+	if (code)
+		return code;
+	slot_describe(lease, &version);
+	code = mapping_take(service, model_slot_memory(version.model, version.slot), &lease->memory);
 	if (!code) {
-		code = versions_lease_slot(&model->versions, version->slot, lease->peer, call->now->monotonic_ms);
+		code = versions_lease_slot(&version.model->versions, version.slot, lease->peer,
+					   call->now->monotonic_ms);
 		if (code)
 			mapping_release(service, &lease->memory);
 	}
 	if (code) {
-		share_end(&share);
+		share_end(&lease->share);
 		free(lease);
 		return code;
 	}
-	service->remote_lease_next++;
-	LIST_INSERT_HEAD(&service->remote_leases, lease, link);
-	*ret_lease = lease;
+	excerpt = excerpt_make(call, &version);
+	remote_lease_begin(call, lease, &excerpt);
+	free(excerpt.bytes);
+	return 0;
+}
+
+static uint32_t file_lease_count(const struct service *service)
+{
+	uint32_t count = 0;
+
+	LIST_EACH (lease, &service->remote_leases, link)
+		count += lease->read != NULL;
+	return count;
+}
+
+/* STORED_PASS: the version has to come from a slot. */
+static int file_lease(struct call *call)
+{
+	struct remote_lease *lease;
+	struct job_open *open;
+	int code = stored_open(call, true, &open);
+
+	if (!code && file_lease_count(call->service) >= FILE_LEASE_COUNT_MAX)
+		code = STORED_PASS;
+	if (!code)
+		code = remote_lease_create(call, &lease);
+	if (code)
+		return code;
+	lease->memory = (struct memory){.fd = open->fd, .fd_read_only = -1};
+	open->fd = -1;
+	lease->read = open->read;
+	lease->facts = stored_facts(open);
+	reply_set(&lease->facts, header_bytes, open->header_end);
+	lease->region_bytes = lease->facts.region_bytes;
+	lease->data_offset = open->data_offset;
+	lease->runs = open->runs;
+	remote_lease_begin(call, lease, &(struct excerpt){0});
 	return 0;
 }
 
@@ -168,8 +235,6 @@ int lease_handle(struct call *call)
 {
 	uint64_t number = call->request->lease;
 	struct remote_lease *lease = remote_lease_find(call->service, number);
-	struct excerpt excerpt = { 0 };
-	struct version version;
 	int code;
 
 	if (number == 0)
@@ -178,19 +243,11 @@ int lease_handle(struct call *call)
 		if (!remote_lease_stands(lease))
 			return remote_lease_revoked(call, number);
 		lease->due_ms = call->now->monotonic_ms + call->service->settings.keepalive_ms;
-		lease_reply(call, lease, &excerpt);
+		lease_reply(call, lease, &(struct excerpt){0});
 		return 0;
 	}
-	code = call_version(call, &version);
-	if (!code)
-		code = remote_lease_make(call, &version, &lease);
-	if (code)
-		return code;
-	call->service->counters.views_opened++;
-	excerpt = excerpt_make(call, &version);
-	lease_reply(call, lease, &excerpt);
-	free(excerpt.bytes);
-	return 0;
+	code = file_lease(call);
+	return code == STORED_PASS ? slot_lease(call) : code;
 }
 
 /* ---- fetching ---------------------------------------------------------------------------------------------------- */
@@ -198,7 +255,7 @@ int lease_handle(struct call *call)
 /* What one request fetches. */
 struct fetch {
 	const struct remote_lease *lease;
-	const uint8_t *image;
+	uint8_t *copied;       /* the ranges of a file, one behind the other; NULL: they are in a slot */
 	const uint8_t *ranges; /* in the request's body; NULL: there is one range, in its header */
 	uint64_t range_count;
 	enum dtype wire;
@@ -272,31 +329,79 @@ static int fetch_measure(struct call *call, struct fetch *fetch)
 	return 0;
 }
 
+/* Reads the ranges from the lease's file. All are tried, so that all that are not cached are on their way afterwards. */
+static int fetch_copy(struct call *call, struct fetch *fetch)
+{
+	const struct remote_lease *lease = fetch->lease;
+	uint64_t offset, count, done = 0;
+	bool is_cached = true;
+
+	fetch->copied = malloc(call->request->count + 1);
+	if (!fetch->copied)
+		return -ENOMEM;
+	for (uint64_t i = 0; i < fetch->range_count; i++, done += count) {
+		int code;
+
+		range_get(call, fetch, i, &offset, &count);
+		code = lease->read(lease->memory.fd, offset, count, fetch->copied + done);
+		if (code && code != -EAGAIN)
+			return reason_set(&call->reason, STATUS_EREVOKED,
+					  "the version's file cannot be read any more (%s): open the version again",
+					  status_text(code));
+		is_cached = is_cached && !code;
+	}
+	return is_cached ? 0 : reason_set(&call->reason, STATUS_EBUSY, "the version is being read from disk: ask again");
+}
+
+/* Where a range is. before: the bytes of the ranges in front of it. */
+static const uint8_t *range_source(const struct fetch *fetch, uint64_t offset, uint64_t before)
+{
+	return fetch->copied ? fetch->copied + before : fetch->lease->memory.base + fetch->lease->region_offset + offset;
+}
+
 /* Puts the ranges one behind the other, as they travel. */
 static void fetch_gather(const struct call *call, const struct fetch *fetch, uint8_t *body)
 {
 	const struct remote_lease *lease = fetch->lease;
-	uint64_t offset, count;
+	uint64_t offset, count, done = 0;
 
-	for (uint64_t i = 0; i < fetch->range_count; i++) {
+	for (uint64_t i = 0; i < fetch->range_count; i++, done += count) {
 		range_get(call, fetch, i, &offset, &count);
 		if (fetch->wire == RUNS_AS_KEPT) {
-			memcpy(body, fetch->image + offset, count);
+			memcpy(body, range_source(fetch, offset, done), count);
 			body += count;
 			continue;
 		}
-		runs_narrow(&lease->runs, fetch->wire, offset - lease->data_offset, count, fetch->image + offset, body);
+		runs_narrow(&lease->runs, fetch->wire, offset - lease->data_offset, count,
+			    range_source(fetch, offset, done), body);
 		body += runs_wire_bytes(&lease->runs, fetch->wire, offset - lease->data_offset, count);
 	}
+}
+
+static int fetch_reply(struct call *call, const struct fetch *fetch)
+{
+	struct attachment attachment = {.fd = -1, .body_bytes = fetch->wire_bytes};
+	struct reply reply = {0};
+	uint8_t *body = NULL;
+
+	/* Nobody writes to a leased slot, and the bytes are copied before the loop does anything else. */
+	if (fetch->ranges || fetch->wire != RUNS_AS_KEPT) {
+		body = malloc(fetch->wire_bytes + 1);
+		if (!body)
+			return -ENOMEM;
+		fetch_gather(call, fetch, body);
+	}
+	attachment.body = body ? body : range_source(fetch, call->request->offset, 0);
+	call->service->counters.chunks_sent++;
+	call_reply(call, &reply, &attachment);
+	free(body);
+	return 0;
 }
 
 int fetch_handle(struct call *call)
 {
 	struct remote_lease *lease = remote_lease_find(call->service, call->request->lease);
 	struct fetch fetch = { .lease = lease };
-	struct attachment attachment = { .fd = -1 };
-	struct reply reply = { 0 };
-	uint8_t *body = NULL;
 	int code;
 
 	if (!lease || !remote_lease_stands(lease))
@@ -307,20 +412,11 @@ int fetch_handle(struct call *call)
 	if (code)
 		return code;
 	lease->due_ms = call->now->monotonic_ms + call->service->settings.keepalive_ms;
-	/* Nobody writes to a leased slot, and the bytes are copied before the loop does anything else. */
-	fetch.image = lease->memory.base + lease->region_offset;
-	attachment.body_bytes = fetch.wire_bytes;
-	if (fetch.ranges || fetch.wire != RUNS_AS_KEPT) {
-		body = malloc(fetch.wire_bytes + 1);
-		if (!body)
-			return -ENOMEM;
-		fetch_gather(call, &fetch, body);
-	}
-	attachment.body = body ? body : fetch.image + call->request->offset;
-	call->service->counters.chunks_sent++;
-	call_reply(call, &reply, &attachment);
-	free(body);
-	return 0;
+	code = lease->read ? fetch_copy(call, &fetch) : 0;
+	if (!code)
+		code = fetch_reply(call, &fetch);
+	free(fetch.copied);
+	return code;
 }
 
 /* ---- ends -------------------------------------------------------------------------------------------------------- */

@@ -7,12 +7,15 @@
  *
  * Like a reader on this host, remote leases have a mapping beside the model's, one for all leases of a slot: whatever
  * becomes of the model, it is read for the guaranteed time.
+ *
+ * The lease of a version that is only on disk has its file instead (stored.h), and nobody takes that back.
  */
 #pragma once
 
 #include <stdint.h>
 
 #include "daemon/core/requests/call.h"
+#include "daemon/core/store/job.h"
 #include "proto/wire/runs.h"
 
 enum { REMOTE_LEASE_COUNT_MAX = 2048 }; /* at once */
@@ -23,9 +26,8 @@ struct remote_lease {
 	uint64_t peer;   /* stands for the reader among the model's leases; no connection has this number */
 	uint64_t model;  /* id */
 	uint32_t slot;
-	uint32_t profile;
-	uint64_t version;
-	uint64_t average_id, branch;
+	struct reply facts; /* the reply to `lease` */
+	cached_read *read;  /* of the file in memory.fd, which is owned; NULL: the lease is of a slot */
 	struct memory memory; /* the slot, mapped once more; owned together with all other leases of the segment */
 	uint64_t fence;       /* of the slot, as long as that version is in it */
 	uint64_t since_ms;

@@ -29,7 +29,7 @@ static bool has_displaced(const struct service *service, const char *name, const
 }
 
 /* Finds the directory of the request's model, if that is on disk alone. */
-static int directory_find(struct call *call, char name[MODEL_NAME_BYTES_MAX + 1],
+static int directory_find(struct call *call, bool wants_file, char name[MODEL_NAME_BYTES_MAX + 1],
                           const struct stored_directory **ret_directory)
 {
 	struct service *service = call->service;
@@ -42,7 +42,7 @@ static int directory_find(struct call *call, char name[MODEL_NAME_BYTES_MAX + 1]
 	    (!run_name_is_read_only(name) && !catalog_directory(service, name)))
 		return STORED_PASS;
 	/* On NFS a file that another node deletes is gone for its readers, too, and those that have mapped it get SIGBUS. */
-	if (call->request->takes_file && catalog_holder(service, name))
+	if (wants_file && catalog_holder(service, name))
 		return STORED_PASS;
 	if (store_is_moving(service, name) || !catalog_knows(service, call->now, name))
 		return CALL_WAIT;
@@ -61,20 +61,20 @@ static bool is_expected(const struct store_job *job, const struct stored_directo
 }
 
 /* Has a job with these arguments run. 0: *ret_open has its results. */
-static int checkpoint_open(struct call *call, const struct job_open *wanted, const struct job_open **ret_open)
+static int checkpoint_open(struct call *call, const struct job_open *wanted, struct job_open **ret_open)
 {
 	char name[MODEL_NAME_BYTES_MAX + 1];
 	const struct stored_directory *directory;
 	const struct store_job *job = NULL;
 	struct store_job *new_job;
-	int code = directory_find(call, name, &directory);
+	int code = directory_find(call, wanted->wants_file, name, &directory);
 
 	if (!code)
 		code = store_result(call, &job);
 	if (code)
 		return code;
 	if (job) {
-		*ret_open = &job->open;
+		*ret_open = (struct job_open *)(uintptr_t)&job->open; /* the job is this request's alone */
 		return is_expected(job, directory) ? 0 : STORED_PASS;
 	}
 	if (!run_name_is_read_only(name) && has_displaced(call->service, name, &directory->summary))
@@ -87,7 +87,7 @@ static int checkpoint_open(struct call *call, const struct job_open *wanted, con
 	return store_submit_for(call, new_job);
 }
 
-static void view_reply(struct call *call, const struct job_open *open)
+struct reply stored_facts(const struct job_open *open)
 {
 	const struct generation *manifest = open->manifest;
 	const struct generation_profile *profile = &manifest->profiles[open->profile_index];
@@ -103,24 +103,24 @@ static void view_reply(struct call *call, const struct job_open *open)
 	reply_set(&reply, average_id, facts_origin(&manifest->facts));
 	reply_set(&reply, branch, open->branch ? open->branch : lineage_branch(&manifest->facts.lineage, manifest->step));
 	reply_set(&reply, region_bytes, profile->file_bytes);
-	call->service->counters.views_opened++;
-	call_reply(call, &reply, &(struct attachment){ .fd = open->fd });
+	return reply;
 }
 
-int stored_view(struct call *call)
+int stored_open(struct call *call, bool wants_parts, struct job_open **ret_open)
 {
 	const struct request *request = call->request;
 	const bool is_exact = request->present & REQUEST_HAS(step);
 	struct job_open wanted = {
 		.wants_file = true,
+		.wants_parts = wants_parts,
 		.step_min = is_exact ? request->step : request->min_step,
 		.step_max = is_exact ? request->step : UINT64_MAX,
 		.fd = -1,
 	};
-	const struct job_open *open;
+	struct job_open *open;
 	int code;
 
-	if (!request->takes_file || request->to_keep ||
+	if (request->to_keep ||
 	    (request->present & REQUEST_HAS(profile) &&
 	     (request->profile.count == 0 || text_copy(request->profile, wanted.profile, sizeof wanted.profile) != 0)))
 		return STORED_PASS;
@@ -134,13 +134,27 @@ int stored_view(struct call *call)
 	/* A later step comes only if the run is resumed, and a reader waits for that in memory. */
 	if (open->fd < 0)
 		return STORED_PASS;
-	view_reply(call, open);
+	*ret_open = open;
+	return 0;
+}
+
+int stored_view(struct call *call)
+{
+	struct job_open *open;
+	struct reply reply;
+	const int code = call->request->takes_file ? stored_open(call, false, &open) : STORED_PASS;
+
+	if (code)
+		return code;
+	reply = stored_facts(open);
+	call->service->counters.views_opened++;
+	call_reply(call, &reply, &(struct attachment){ .fd = open->fd });
 	return 0;
 }
 
 int stored_scores(struct call *call, const struct generation **ret_manifest)
 {
-	const struct job_open *open;
+	struct job_open *open;
 	const int code = checkpoint_open(call, &(struct job_open){ .fd = -1 }, &open);
 
 	if (!code)

@@ -11,8 +11,19 @@
 
 #include "daemon/core/requests/call.h"
 
+struct job_open;
+
 /* What the functions return beside a handler's codes: the request is to be handled as any other. */
 enum { STORED_PASS = CALL_WAIT + 1 };
+
+/*
+ * Opens the verified file of the version that a request asks for. The result is borrowed until the request is answered; whoever
+ * keeps its descriptor sets `fd` to -1. wants_parts: as in struct job_open.
+ */
+int stored_open(struct call *call, bool wants_parts, struct job_open **ret_open);
+
+/* The reply's facts of that version. */
+struct reply stored_facts(const struct job_open *open);
 
 /* Answers `view` with the file of the newest checkpoint. */
 int stored_view(struct call *call);

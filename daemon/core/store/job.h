@@ -21,6 +21,7 @@
 #include "daemon/core/store/job_claim.h"
 #include "daemon/core/store/listing.h"
 #include "proto/wire/status.h"
+#include "proto/wire/runs.h"
 
 struct call;
 struct generation;
@@ -109,9 +110,16 @@ struct job_read {
 	struct store_file files[PROFILE_COUNT_MAX];
 };
 
+/*
+ * Reads from a file without waiting for the disk, so the loop thread may call it. -EAGAIN: some of the bytes are not in
+ * the page cache, and are on their way there now.
+ */
+typedef int cached_read(int fd, uint64_t offset, uint64_t count, uint8_t *target);
+
 /* Verifies the newest checkpoint, and opens one of its files. A damaged one is left in place: STATUS_ECORRUPT. */
 struct job_open {
 	bool wants_file;
+	bool wants_parts;                         /* the loop reads the file. -EOPNOTSUPP: that could block it */
 	char profile[PROFILE_NAME_BYTES_MAX + 1]; /* "": the first */
 	uint64_t step_min, step_max;              /* the file of another step is not opened */
 	struct generation_name name;              /* result */
@@ -119,6 +127,9 @@ struct job_open {
 	uint32_t profile_index;                   /* result */
 	uint64_t branch;                          /* result: as the file says; 0: it does not */
 	int fd;                                   /* result; owned; read-only; -1: none */
+	cached_read *read;                        /* result with wants_parts, as are the next two */
+	uint64_t header_end, data_offset;         /* the first is without the spaces that pad the header */
+	struct runs runs;
 	_Atomic uint64_t file_bytes;              /* that are being verified; any thread may read it */
 };
 

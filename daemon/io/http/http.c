@@ -220,7 +220,7 @@ bool http_reply(struct http *http, const struct web_request *web)
 		request->answer = (struct web_answer){.code = MHD_HTTP_SERVICE_UNAVAILABLE, .fd = -1};
 	TAILQ_REMOVE(&http->open, request, link);
 	pthread_mutex_lock(&http->lock);
-	if (request->download) {
+	if (request->download && request->download->slot) {
 		request->connection->peer = web->peer;
 		request->connection->peer_since_ms = http_now_ms();
 	}
@@ -244,7 +244,7 @@ static void request_handle(struct http *http, struct http_request *request)
 static void download_ended(struct http *http, struct download *download)
 {
 	const struct http_options *options = &http->options;
-	bool is_cut = download->is_cut || (download->sent_bytes < download->byte_count &&
+	bool is_cut = download->is_cut || (download->slot && download->sent_bytes < download->byte_count &&
 	                                   options->is_over(options->context, download->peer, download->since_ms));
 
 	options->counters->downloads_ended++;

@@ -20,7 +20,7 @@ struct download {
 	struct http *http;
 	uint64_t peer;
 	int fd;                        /* owned */
-	const struct slot_header *slot; /* owned; the first page of the segment */
+	const struct slot_header *slot; /* owned; the first page of the segment; NULL: fd is a file */
 	uint64_t fence;
 	uint64_t offset, byte_count;
 	uint64_t since_ms;

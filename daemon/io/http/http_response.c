@@ -23,14 +23,14 @@ uint64_t http_now_ms(void)
 struct download *http_download_make(struct http *http, const struct web_answer *answer, uint64_t peer)
 {
 	struct download *download = calloc(1, sizeof *download);
-	void *page;
+	void *page = NULL;
 
 	if (!download)
 		return NULL;
 	download->fd = fcntl(answer->fd, F_DUPFD_CLOEXEC, 0);
-	page = download->fd < 0 ? MAP_FAILED
-	                        : mmap(NULL, LAYOUT_PAGE_BYTES, PROT_READ, MAP_SHARED, download->fd, 0);
-	if (page == MAP_FAILED) {
+	if (download->fd >= 0 && !answer->is_file)
+		page = mmap(NULL, LAYOUT_PAGE_BYTES, PROT_READ, MAP_SHARED, download->fd, 0);
+	if (download->fd < 0 || page == MAP_FAILED) {
 		if (download->fd >= 0)
 			close(download->fd);
 		free(download);
@@ -48,7 +48,8 @@ struct download *http_download_make(struct http *http, const struct web_answer *
 
 void http_download_free(struct download *download)
 {
-	(void)munmap((void *)(uintptr_t)download->slot, LAYOUT_PAGE_BYTES);
+	if (download->slot)
+		(void)munmap((void *)(uintptr_t)download->slot, LAYOUT_PAGE_BYTES);
 	close(download->fd);
 	free(download);
 }
@@ -61,7 +62,7 @@ static ssize_t download_read(void *context, uint64_t position, char *buffer, siz
 
 	/* Pairs with the fence of slot_fence in versions.c: a reader that sees new bytes also sees the new number. */
 	atomic_thread_fence(memory_order_acquire);
-	if (atomic_load_explicit(&download->slot->fence, memory_order_relaxed) != download->fence) {
+	if (download->slot && atomic_load_explicit(&download->slot->fence, memory_order_relaxed) != download->fence) {
 		download->is_cut = true;
 		return MHD_CONTENT_READER_END_WITH_ERROR;
 	}

@@ -4,8 +4,10 @@
 #include "daemon/io/store/open.h"
 
 #include <errno.h>
+#include <fcntl.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/uio.h>
 #include <unistd.h>
 
 #include "daemon/core/model/generation_text.h"
@@ -64,8 +66,56 @@ static int file_verify(const struct files_place *place, int fd, const char *name
 	return code;
 }
 
-/* Finds the version's branch in the file's header, and leaves the file at its start. */
-static int branch_read(const struct files_place *place, int fd, const char *name, uint64_t file_bytes,
+/* Unlike a mapping, this can neither stall the loop nor end the daemon with SIGBUS. */
+static int part_read(int fd, uint64_t offset, uint64_t count, uint8_t *target)
+{
+	for (uint64_t done = 0; done < count;) {
+		const struct iovec rest = {target + done, count - done};
+		const ssize_t got = preadv2(fd, &rest, 1, (off_t)(offset + done), RWF_NOWAIT);
+		const int code = got < 0 ? -errno : got == 0 ? -ENODATA : 0;
+
+		if (code == -EAGAIN)
+			(void)posix_fadvise(fd, (off_t)(offset + done), (off_t)rest.iov_len, POSIX_FADV_WILLNEED);
+		if (code)
+			return code;
+		done += (uint64_t)got;
+	}
+	return 0;
+}
+
+/* NFS and FUSE do not. */
+static bool reads_without_waiting(int fd)
+{
+	uint8_t first;
+	const int code = part_read(fd, 0, 1, &first);
+
+	return code == 0 || code == -EAGAIN;
+}
+
+/* Finds where the elements of each dtype lie. */
+static int layout_read(const uint8_t *header, uint64_t header_bytes, uint64_t file_bytes, struct store_job *job)
+{
+	struct job_open *open = &job->open;
+	struct safetensors *tensors;
+	uint64_t end = header_bytes;
+	const int code = safetensors_parse(header, header_bytes, file_bytes, &tensors, &job->reason);
+
+	if (code)
+		return code;
+	/* The last entries may be further names of tied weights. */
+	for (uint32_t i = 0; i < tensors->entry_count && end < file_bytes; i++) {
+		open->runs.bytes[tensors->entries[i].dtype] += tensors->entries[i].bytes;
+		end += tensors->entries[i].bytes;
+	}
+	safetensors_destroy(tensors);
+	open->read = part_read;
+	open->header_end = image_header_end(header, header_bytes);
+	open->data_offset = header_bytes;
+	return 0;
+}
+
+/* Takes what readers need from the file's header, and leaves the file at its start. */
+static int header_read(const struct files_place *place, int fd, const char *name, uint64_t file_bytes,
 		       struct store_job *job)
 {
 	uint8_t size[SAFETENSORS_SIZE_BYTES], *header;
@@ -78,9 +128,14 @@ static int branch_read(const struct files_place *place, int fd, const char *name
 	if (code)
 		return code;
 	header = malloc(bytes);
-	code = header ? files_bytes_read(place, fd, name, header, bytes - sizeof size, &job->reason) : -ENOMEM;
+	if (!header)
+		return -ENOMEM;
+	memcpy(header, size, sizeof size);
+	code = files_bytes_read(place, fd, name, header + sizeof size, bytes - sizeof size, &job->reason);
 	if (!code)
-		job->open.branch = image_branch(header, bytes - sizeof size);
+		job->open.branch = image_branch(header + sizeof size, bytes - sizeof size);
+	if (!code && job->open.wants_parts)
+		code = layout_read(header, bytes, file_bytes, job);
 	free(header);
 	return !code && lseek(fd, 0, SEEK_SET) < 0 ? -errno : code;
 }
@@ -97,13 +152,16 @@ static int file_open(const struct files_place *place, int directory, uint32_t in
 	code = files_file_open(place, directory, name, &bytes, &fd, &job->reason);
 	if (code)
 		return code;
-	code = bytes == profile->file_bytes ? file_verify(place, fd, name, profile, job) : STATUS_ECORRUPT;
+	if (job->open.wants_parts && !reads_without_waiting(fd))
+		code = -EOPNOTSUPP;
+	else
+		code = bytes == profile->file_bytes ? file_verify(place, fd, name, profile, job) : STATUS_ECORRUPT;
 	if (code || index != job->open.profile_index) {
 		place->calls->close(fd);
 		return code;
 	}
 	job->open.fd = fd;
-	return branch_read(place, fd, name, bytes, job);
+	return header_read(place, fd, name, bytes, job);
 }
 
 /*

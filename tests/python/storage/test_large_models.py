@@ -1,6 +1,7 @@
 """A small model on a throttled disk stands in for a large one: work outlasts the default timeout, and training goes on meanwhile."""
 
 import contextlib
+import http.client
 import logging
 import os
 import signal
@@ -12,7 +13,7 @@ from pathlib import Path
 import emad
 import numpy
 import pytest
-from conftest import WAIT_SECONDS, DaemonProcess, strace_works
+from conftest import HTTP_SETTINGS, WAIT_SECONDS, DaemonProcess, Web, strace_works
 from ports import free_port
 from safetensors.numpy import load_file
 
@@ -102,6 +103,13 @@ def test_calls_wait_as_long_as_the_daemon_makes_progress_and_no_longer(tmp_path,
         with client.trainer("net", {"w": numpy.zeros(ELEMENTS, numpy.float32)}, profiles={"ema": PROFILES["ema"]}, resume="must") as trainer:
             assert trainer.info().last_step == 1
 
+    def adapting(_process, client):
+        weights = {name: numpy.ones(ELEMENTS, numpy.float32) for name in ("new", "w")}
+        with client.trainer("net", weights, profiles={"ema": PROFILES["ema"]}, resume="adapt") as trainer:
+            trainer.push(2, weights, wait=True)
+            with client.view("net") as view:
+                assert view["new"][5] == 1 and view["w"][5] > 2
+
     def exporting(process, _client):
         assert run("export", "net", "-o", tmp_path / "net.safetensors", url=process.url).returncode == 0
 
@@ -139,10 +147,10 @@ def test_calls_wait_as_long_as_the_daemon_makes_progress_and_no_longer(tmp_path,
             with pytest.raises(emad.TimeoutError):
                 process.client.view("net", min_step=2)
 
-    with caplog.at_level(logging.WARNING, "emad"), ThreadPoolExecutor(8) as threads:
+    with caplog.at_level(logging.WARNING, "emad"), ThreadPoolExecutor(9) as threads:
         cases = [threads.submit(case) for case in (writing, rolling_back, flushing, hanging, waiting_for_a_step)]
         if strace_works():
-            cases += [threads.submit(reading, ask.__name__[0] * 2, ask) for ask in (resuming, exporting, viewing)]
+            cases += [threads.submit(reading, ask.__name__[0] * 2, ask) for ask in (resuming, adapting, exporting, viewing)]
         for case in cases:
             case.result()
     assert "net: writing to disk" in caplog.text
@@ -250,15 +258,99 @@ def test_what_is_only_on_disk_is_read_without_being_loaded(tmp_path, run):
         process.kill()
 
 
-def test_a_reader_that_cannot_take_a_file_costs_one_slot_while_it_reads(tmp_path):
-    """Such are readers on other hosts, and those of earlier releases."""
+@contextlib.contextmanager
+def stored_for_far_readers(directory: Path):
+    """A daemon that has "net" only on disk, in several dtypes, and what a remote reader got while it was in memory."""
     port = free_port()
-    with training(tmp_path, f"[network]\nlisten=tcp://127.0.0.1:{port}\nanonymous=read\n") as process:
+    process = DaemonProcess(directory, f"{HTTP_SETTINGS}[network]\nlisten=tcp://127.0.0.1:{port}\nanonymous=read\n[limits]\nlease-min=1ms\n")
+    random = numpy.random.default_rng(0)
+    weights = {name: random.normal(size=size).astype(dtype) for name, size, dtype in (("w", 4 * ELEMENTS, "f4"), ("a", 7, "f8"), ("b", 9, "f4"), ("n", 3, "i4"))}
+    process.start()
+    try:
+        with emad.Client(process.url, timeout=None) as client, client.trainer("net", weights, profiles=PROFILES) as trainer:
+            trainer.push(1, {name: values + 1 for name, values in weights.items()}, wait=True)
+            client.checkpoint("net")
+            process.far_url = f"tcp://127.0.0.1:{port}"
+            process.from_memory = read_from_far(process)
+        process.kill()
+        process.start()
+        (process.file,) = (directory / "state").rglob("slow.safetensors")
+        yield process
+    finally:
+        process.kill()
+
+
+def read_from_far(process: DaemonProcess) -> list:
+    found = []
+    with emad.Client(process.far_url, timeout=None) as far:
+        for wish in ({}, {"dtype": "float16"}, {"tensors": ["n", "a"]}, {"tensors": ["a", "w"], "dtype": "float16"}):
+            with far.view("net", "slow", **wish) as view:
+                found.append([view.step, view.version, view.updates, view.decay, view.published, view.image_metadata, {name: view[name].tobytes() for name in view}])
+    return found
+
+
+def needs_cached_reads(file: Path) -> None:
+    with file.open("rb") as opened:
+        try:
+            os.preadv(opened.fileno(), [bytearray(1)], 0, os.RWF_NOWAIT)
+        except BlockingIOError:
+            pass
+        except OSError:
+            pytest.skip("on this file system the daemon loads what remote readers ask for")
+
+
+def assert_nothing_is_held(process: DaemonProcess) -> None:
+    with emad.Client(process.url, timeout=None) as client:
+        assert shared_bytes(process) == 0 and client.status()["counters"]["models_recovered"] == 0
+    deadline = time.monotonic() + WAIT_SECONDS
+    while open_files(process):
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+
+
+def test_remote_readers_are_served_from_the_file(tmp_path):
+    with stored_for_far_readers(tmp_path) as process:
+        needs_cached_reads(process.file)
+        assert read_from_far(process) == process.from_memory
+        with process.file.open("rb") as file:  # it has been verified, so now the parts themselves have to wait for the disk
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        assert read_from_far(process) == process.from_memory
+        assert_nothing_is_held(process)
+
+        with process.file.open("r+b") as file:
+            file.seek(-1, os.SEEK_END)
+            file.write(b"\x55")
+        with emad.Client(process.far_url, timeout=None) as far, pytest.raises(emad.Error):
+            far.view("net", "slow")
+        process.logged("quarantined")
+
+
+def test_downloads_are_served_from_the_file(tmp_path):
+    with stored_for_far_readers(tmp_path) as process:
+        web, path, data = Web(process), "/v1/models/net/slow.safetensors", process.file.read_bytes()
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", web.port, timeout=WAIT_SECONDS)) as connection:
+            connection.request("GET", path)
+            whole = connection.getresponse()
+            time.sleep(1.5)  # the download of a slot that has no lease would be cut meanwhile
+            assert whole.read() == data and whole.headers["X-Emad-Step"] == "1"
+        tag = whole.headers["ETag"]
+        part = web.request(path, Range="bytes=1000-1999", If_Range=tag)
+        assert part.status == 206 and part.text == data[1000:2000]
+        assert web.request(path, If_None_Match=tag).status == 304
+        assert web.request(path.replace("slow", "ema"), If_Match=tag).status == 412
+        assert_nothing_is_held(process)
+        assert web.request(path.replace("slow", "other")).status == 404
+
+
+def test_a_best_version_that_is_loaded_costs_one_slot_while_it_is_read(tmp_path):
+    """Local readers of earlier releases have it loaded, as `show` does."""
+    with training(tmp_path) as process:
         with process.client.view("net") as view:
             values = view["w"].copy()
             view.score(accuracy=1, lower=False)
         training_bytes = shared_bytes(process)
-        with emad.Client(f"tcp://127.0.0.1:{port}") as far, far.view("net", best="accuracy") as view:
+        process.client.show("net@1")
+        with process.client.view("net", best="accuracy") as view:
             assert numpy.array_equal(view["w"], values)
             assert shared_bytes(process) - training_bytes < 5 * ELEMENTS
         while shared_bytes(process) > training_bytes:

@@ -6,13 +6,16 @@ import contextlib
 import ctypes
 import logging
 import time
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
 from . import _abi
 
 LOG_SECONDS = 5.0
 """How long a wait stays silent, and the time between two lines of the log."""
+
+listeners: list[Callable[[], None]] = []
+"""Called with every line of progress that is logged."""
 
 _log = logging.getLogger("emad")
 _REPORT = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.POINTER(_abi.CWork))
@@ -32,6 +35,8 @@ class ProgressLog:
         # A warning, because Python hides lower levels by default, and a silent wait looks like a hang.
         amount = f", {work.done_bytes >> 20:,}{total} MiB" if work.done_bytes or total else ""
         _log.warning("%s%s", work.text.decode(errors="replace"), amount)
+        for listener in listeners:
+            listener()
 
 
 @contextlib.contextmanager

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import datetime
 import threading
+import types
 
 import emad
 import pytest
 import torch.distributed
+from emad import _abi, _waiting
 from emad._ranks import rendezvous
 from emad._ranks.copies import _await_note
 from emad._ranks.meeting import Meeting
+from emad._ranks.patience import Patience
 from ports import free_port
 
 NAMES = ["rank 0 at node 0 (a)", "rank 1 at node 1 (b)"]
+IDLE_CLIENT = types.SimpleNamespace(status=lambda: {"memory_bytes": 0})
 
 
 @pytest.fixture
@@ -35,6 +39,33 @@ def test_a_rank_that_does_not_come_is_named_as_soon_as_collectives_would_give_up
     store.set_timeout(datetime.timedelta(seconds=1))
     with pytest.raises(emad.TimeoutError, match=r"rank 1 at node 1 \(b\) did not ask for it in 1 s.*--max-restarts"):
         Meeting("average", 0, NAMES).await_all("the average", 7, 600)
+
+
+def test_a_late_rank_is_awaited_as_long_as_its_daemon_makes_progress(store, monkeypatch):
+    """The late rank reports progress just before the other looks, so that nothing depends on the machine's speed."""
+    monkeypatch.setattr(_waiting, "LOG_SECONDS", 0)
+    renew, renewals = Patience.renew, []
+
+    def renew_after_progress(patience):
+        if len(renewals) < 3:
+            _waiting.ProgressLog().note(_abi.CWork(text=b"reading from disk"))
+        renewals.append(renew(patience))
+        return renewals[-1]
+
+    monkeypatch.setattr(Patience, "renew", renew_after_progress)
+    with pytest.raises(emad.TimeoutError, match="did not ask for it"):
+        Meeting("average", 0, NAMES).await_all("the average", 7, 0.05)
+    assert renewals == [True, True, True, False]
+
+    renewals.clear()
+    with pytest.raises(emad.TimeoutError, match="did not ask for it"):
+        Meeting("given", 0, NAMES).await_all("save()", 7, 0.05, is_renewed=False)
+    assert renewals == [False]
+
+    renewals.clear()
+    with pytest.raises(emad.TimeoutError, match="has made no such average"):
+        _await_note(IDLE_CLIENT, store, "note", 0.05)
+    assert renewals == [True, True, True, False]
 
 
 def test_a_collective_that_pytorch_gives_up_says_whom_it_lacked(store):
@@ -73,4 +104,4 @@ def test_a_first_rank_that_has_ended_is_no_rank_that_is_late(monkeypatch, store_
 
 def test_replicas_hear_that_the_first_process_has_ended(store_that_has_gone):
     with pytest.raises(emad.Error, match="has ended before it made this average"):
-        _await_note(None, store_that_has_gone, "note", 600)
+        _await_note(IDLE_CLIENT, store_that_has_gone, "note", 600)

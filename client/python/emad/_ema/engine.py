@@ -22,6 +22,7 @@ from .. import _posthoc
 from .._callbacks import training_goes_on
 from .._client import Client, Exported
 from .._closing import program_ends
+from .._connection import link_of
 from .._device.accelerator import free_cached
 from .._errors import ClosedError, LimitError, RefusedError, ScheduleError
 from .._interrupts import finish
@@ -378,7 +379,8 @@ class Engine:
     def save(self, path: str | os.PathLike[str], profile: str | None, dtype: Any, tied_once: bool) -> Exported:
         topology = self.session.topology
         if topology.plan is not None and topology.has_other_nodes:
-            topology.plan.await_all("save()", self.updates, self.session.client.timeout)
+            client = self.session.client
+            topology.plan.await_all("save()", self.updates, client.timeout, is_renewed=link_of(client).timeout is None)
             topology.together(self.shadow.sync, "read its part of the average")
         self._settle_for_export()
         return self.reader.save(path, profile, dtype, tied_once)

@@ -23,6 +23,7 @@ from .._errors import (
 from .._models.modules import canonical_name
 from .._ranks import together
 from .._ranks.copies import await_step
+from .._ranks.patience import Patience
 from .._tensors import served_name, served_number
 from .._warn import DaemonWarning, warn
 from . import names
@@ -288,7 +289,7 @@ class Reader:
 
     def _flush_with_others(self, timeout: float | None) -> None:
         """Without a timeout it waits longer for a rank that has not come to the latest step, and may be writing a checkpoint."""
-        deadline = time.monotonic() + OTHERS_SECONDS
+        patience: Patience | None = None
         have_come = is_told = False
         while True:
             try:
@@ -297,7 +298,10 @@ class Reader:
             except TimeoutError:
                 late = self._late_ranks()
                 # If the last rank has only just come to the step, the daemon gets its whole time once more.
-                if timeout is not None or late is None or (have_come and not late) or time.monotonic() >= deadline:
+                if timeout is not None or late is None or (have_come and not late):
+                    raise
+                patience = patience or Patience(OTHERS_SECONDS)
+                if patience.is_over():
                     raise
                 if late and not is_told:
                     is_told = True

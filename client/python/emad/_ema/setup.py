@@ -11,6 +11,7 @@ from typing import Any
 import torch
 
 from .._client import Client
+from .._connection import link_of
 from .._errors import NoModelError
 from .._models.modules import canonical_name, data_parallel_group, default_name
 from .._ranks.copies import Copies, is_replicated, replicas_of
@@ -62,7 +63,7 @@ def open_session(source: WeightSource, options: Options, setup: Setup) -> Sessio
     try:
         if isinstance(source, ModuleSource) and (options.group is not None or is_spread(source.module)):
             topology = sharded = Sharded(source, options.group, default_name(source.kind), daemon, list(options.former_urls))
-            source = ShardedSource(source, sharded.plan, lambda what: sharded.plan.await_all(what, 0, connect().timeout))
+            source = ShardedSource(source, sharded.plan, lambda what: sharded.plan.await_all(what, 0, connect().timeout, link_of(connect()).timeout is None))
             name = options.name or sharded.plan.name
         else:
             group = _replica_group(source, options, setup)

@@ -30,6 +30,7 @@ from .._connection import deadline_of
 from .._errors import Error, NoModelError, NoVersionError, TimeoutError
 from . import rendezvous
 from .meeting import telling
+from .patience import Patience
 
 if TYPE_CHECKING:
     from .._client import Client
@@ -191,8 +192,15 @@ class Copies:
         if self.is_first and self.elsewhere is None:
             store.set(key, str(mine))
             return mine
-        store.wait([key], datetime.timedelta(seconds=max(seconds, _NOTE_SECONDS_MIN)))
-        return int(store.get(key))
+        seconds = max(seconds, _NOTE_SECONDS_MIN)
+        patience = Patience(seconds)
+        while True:
+            try:
+                store.wait([key], datetime.timedelta(seconds=seconds))
+                return int(store.get(key))
+            except RuntimeError:
+                if not patience.renew():
+                    raise
 
     def _key_at(self, instance: int) -> str:
         """Of the notes for the processes that talk to one daemon."""
@@ -211,7 +219,8 @@ class Copies:
 
 
 def _await_note(client: Client, store: Any, key: str, seconds: float) -> tuple[Note, Writer]:
-    deadline, work = time.monotonic() + seconds, _work_of(client)
+    patience, work = Patience(seconds), _work_of(client)
+    deadline = patience.deadline
     while True:
         try:
             store.wait([key], datetime.timedelta(seconds=max(_NOTE_LOOK_SECONDS, deadline - time.monotonic())))
@@ -221,9 +230,9 @@ def _await_note(client: Client, store: Any, key: str, seconds: float) -> tuple[N
                     "the first process of DistributedDataParallel, which averages for all, has ended before it made this average: its log "
                     "says why"
                 ) from error
-            # The first process may be waiting for the daemon to allocate or load a large model.
+            # The first process may be waiting for this daemon, or that of its own host, to allocate or load a large model.
             before, work = work, _work_of(client)
-            if work is not None and work != before:
+            if patience.renew() or (work is not None and work != before):
                 deadline = time.monotonic() + seconds
                 continue
             raise TimeoutError(

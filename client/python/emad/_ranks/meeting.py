@@ -15,6 +15,7 @@ import torch
 
 from .._errors import TimeoutError
 from . import rendezvous
+from .patience import Patience
 
 _WORD_SECONDS = 5.0  # that a call waits in silence
 _ANSWER_SECONDS = 1.0  # that the store may take to tell who is missing: the network to it may be cut
@@ -93,10 +94,11 @@ class Meeting:
                 f"--max-restarts. How long PyTorch waits is the timeout of init_process_group. It says: {error}"
             ) from error
 
-    def await_all(self, what: str, step: int, seconds: float) -> None:
+    def await_all(self, what: str, step: int, seconds: float, is_renewed: bool = True) -> None:
         """Before collectives that a script may begin on some ranks alone: TimeoutError for all of these, and no hang.
 
         seconds: how long a rank may be late, unless the script has given PyTorch less time for its collectives.
+        is_renewed: that time begins anew as long as a daemon makes progress for any rank.
         """
         if self._store is None:
             return
@@ -104,18 +106,22 @@ class Meeting:
         answers: queue.SimpleQueue[bytes | RuntimeError] = queue.SimpleQueue()
         limit: datetime.timedelta | None = getattr(self._store, "timeout", None)  # of init_process_group; an older PyTorch does not tell
         seconds = seconds if limit is None else min(seconds, limit.total_seconds())
+        patience = Patience(seconds, is_renewed)
 
         def ask() -> None:
             try:
-                answers.put(self._decided(call, seconds))
+                answers.put(self._decided(call, patience))
             except RuntimeError as error:  # the store has gone
                 answers.put(error)
 
         # In a thread: behind a cut network the store does not answer, and has no time limit for that.
-        threading.Thread(target=ask, daemon=True).start()
+        asking = threading.Thread(target=ask, daemon=True)
+        asking.start()
         trouble = f"nothing has come from others over the network for {seconds:g} s"
         with telling(what, lambda: f"{self._missing_at(call)}, up to {seconds:g} s"), contextlib.suppress(queue.Empty):
-            answer = answers.get(timeout=seconds + _LATE_SECONDS)
+            while asking.is_alive() and (left := patience.deadline + _LATE_SECONDS - time.monotonic()) > 0:
+                asking.join(left)
+            answer = answers.get_nowait()
             if answer == b"all":
                 return
             trouble = f"the first rank cannot be reached: {answer!s}"
@@ -126,13 +132,13 @@ class Meeting:
             "If a host is lost, start the training again without it: torchrun does so with --max-restarts"
         )
 
-    def _decided(self, call: str, seconds: float) -> bytes:
+    def _decided(self, call: str, patience: Patience) -> bytes:
         """What the first rank to get here has found out, for the last one may come in this moment: "all" have come, or some are "late"."""
         key, began = f"emad/calls/{self._mark}/{call}", time.monotonic()
         self._come_to(call)
         count = self._store.add(key, 1)
-        while count < len(self._names) and (waited := time.monotonic() - began) < seconds:
-            time.sleep(min(waited / 8, _PAUSE_SECONDS_MAX))  # many processes may ask
+        while count < len(self._names) and not patience.is_over():
+            time.sleep(min((time.monotonic() - began) / 8, _PAUSE_SECONDS_MAX))  # many processes may ask
             count = self._store.add(key, 0)
         decided: bytes = self._store.compare_set(f"{key}/decided", "", "all" if count == len(self._names) else "late")
         return decided

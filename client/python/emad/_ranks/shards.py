@@ -166,9 +166,9 @@ class Plan:
         """What the node of a process is called in messages; below 0: one of an earlier start."""
         return "a former node" if rank < 0 else self._nodes[self._node_by_rank[rank]]
 
-    def await_all(self, what: str, step: int, seconds: float) -> None:
+    def await_all(self, what: str, step: int, seconds: float, is_renewed: bool = True) -> None:
         """Before collectives that a script may begin on some ranks alone: TimeoutError for all of these, and no hang."""
-        self._meeting.await_all(what, step, seconds)
+        self._meeting.await_all(what, step, seconds, is_renewed)
 
     def tell_all(self, mine: Any) -> list[Any]:
         """A collective: what each process says."""

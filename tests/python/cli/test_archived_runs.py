@@ -149,7 +149,7 @@ def test_http_lists_archived_runs_and_serves_their_files(served, web, name, tmp_
         for step in STEPS:
             train(client, name, step)
         history = client.history(name)
-    assert web.json(f"/v1/runs/{name}") == {key: history[key] for key in ("model", "run", "archived", "abandoned_snapshots")}
+    assert web.json(f"/v1/runs/{name}") == {key: history[key] for key in ("model", "run", "lineage", "archived", "abandoned_snapshots")}
     web.json("/v1/runs/no-such-model", 404)
     (tmp_path / "file").write_bytes(web.request(f"/v1/models/{history['archived'][1]['model']}/raw.safetensors").text)
     assert read_weights(tmp_path / "file") == (3030,)

@@ -65,8 +65,6 @@ if TYPE_CHECKING:
     from .._view import View
     from .shards import Plan
 
-_APPLY_SECONDS = 600.0  # a daemon may need long to take over its part, which may have many gigabytes
-
 
 def take_over(
     plan: Plan, client: Client, model: str, resume: str, latest: int | None, former_urls: Sequence[str] = ()
@@ -341,7 +339,7 @@ class _Rank(Trainer):
         """enclosure: names the profile, and has its counts."""
         handle = self._begin(values)
         with self._enclosing(handle, enclosure), telling("the average", lambda: "the daemon of this host to take over its part"):
-            return self._push(handle, step, _abi.EMAD_PUSH_WAIT if wait else 0, _APPLY_SECONDS)
+            return self._push(handle, step, _abi.EMAD_PUSH_WAIT if wait else 0, None)
 
     def close(self) -> None:
         self._disk_check.is_wanted = False  # the training registers next

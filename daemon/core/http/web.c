@@ -181,8 +181,9 @@ static bool refuse(const struct web_request *request, const struct web_rules *ru
 struct offer {
 	const char *model, *profile;
 	uint64_t step, version;
-	uint64_t offset, bytes;                /* in the descriptor */
-	char tag[PROFILE_NAME_BYTES_MAX + 80]; /* two are equal only for equal bytes, also after a restart of the daemon */
+	uint64_t offset, bytes; /* in the descriptor */
+	/* Two entity tags are equal only for equal bytes, also after a restart of the daemon. */
+	char tag[PROFILE_NAME_BYTES_MAX + 80];
 };
 
 /*
@@ -217,12 +218,13 @@ static void image_headers(struct web_answer *answer, const struct offer *offer)
 
 	header(answer, "Content-Type", "application/octet-stream");
 	if (is_plain)
-		header(answer, "Content-Disposition", "attachment; filename=\"%s-%s-%" PRIu64 ".safetensors\"", plain, offer->profile,
-		       offer->step);
+		header(answer, "Content-Disposition", "attachment; filename=\"%s-%s-%" PRIu64 ".safetensors\"", plain,
+		       offer->profile, offer->step);
 	else
-		header(answer, "Content-Disposition", "attachment; filename=\"%s-%s-%" PRIu64 ".safetensors\"; "
-		       "filename*=UTF-8''%s-%s-%" PRIu64 ".safetensors", plain, offer->profile, offer->step,
-		       encoded, offer->profile, offer->step);
+		header(answer, "Content-Disposition",
+		       "attachment; filename=\"%s-%s-%" PRIu64 ".safetensors\"; "
+		       "filename*=UTF-8''%s-%s-%" PRIu64 ".safetensors",
+		       plain, offer->profile, offer->step, encoded, offer->profile, offer->step);
 	header(answer, "ETag", "%s", offer->tag);
 	header(answer, "Accept-Ranges", "bytes");
 	header(answer, "Cache-Control", "no-cache");
@@ -252,11 +254,12 @@ static int part_check(struct call *call, const char *model, const struct model_f
 
 	if (count == 1 || (request->part && strcmp(request->part, "0") != 0))
 		return 0;
-	return reason_set(&call->reason, STATUS_EMANIFEST,
-	                  "this daemon has only a shard of '%s', that of node %" PRIu32 " of %" PRIu32 ": in Python "
-	                  "emad.Client([URL, URL]) with the addresses of all their daemons reads the full model, and ?part=1 returns "
-	                  "this shard",
-	                  model, node, count);
+	return reason_set(
+		&call->reason, STATUS_EMANIFEST,
+		"this daemon has only a shard of '%s', that of node %" PRIu32 " of %" PRIu32 ": in Python "
+		"emad.Client([URL, URL]) with the addresses of all their daemons reads the full model, and ?part=1 returns "
+		"this shard",
+		model, node, count);
 }
 
 /* Answers as the request's conditions and range say. True: bytes of the version are to follow. */
@@ -318,8 +321,10 @@ static int slot_answer(struct call *call, const struct web_request *request, str
 		return code;
 	newest = versions_newest(&model->versions);
 	if (!newest)
-		return reason_set(&call->reason, STATUS_ENOVERSION, "model '%s' has no averaged version yet: its first "
-		                  "snapshot has not been applied", model->name);
+		return reason_set(&call->reason, STATUS_ENOVERSION,
+				  "model '%s' has no averaged version yet: its first "
+				  "snapshot has not been applied",
+				  model->name);
 	offer = (struct offer){
 		.model = model->name,
 		.profile = geometry->profiles[profile].name,

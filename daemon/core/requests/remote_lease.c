@@ -329,7 +329,7 @@ static int fetch_measure(struct call *call, struct fetch *fetch)
 	return 0;
 }
 
-/* Reads the ranges from the lease's file. All are tried, so that all that are not cached are on their way afterwards. */
+/* Reads the ranges from the lease's file. All are tried, so that the disk reads those not cached together. */
 static int fetch_copy(struct call *call, struct fetch *fetch)
 {
 	const struct remote_lease *lease = fetch->lease;
@@ -350,13 +350,15 @@ static int fetch_copy(struct call *call, struct fetch *fetch)
 					  status_text(code));
 		is_cached = is_cached && !code;
 	}
-	return is_cached ? 0 : reason_set(&call->reason, STATUS_EBUSY, "the version is being read from disk: ask again");
+	return is_cached ? 0
+			 : reason_set(&call->reason, STATUS_EBUSY, "the version is being read from disk: ask again");
 }
 
 /* Where a range is. before: the bytes of the ranges in front of it. */
 static const uint8_t *range_source(const struct fetch *fetch, uint64_t offset, uint64_t before)
 {
-	return fetch->copied ? fetch->copied + before : fetch->lease->memory.base + fetch->lease->region_offset + offset;
+	return fetch->copied ? fetch->copied + before
+			     : fetch->lease->memory.base + fetch->lease->region_offset + offset;
 }
 
 /* Puts the ranges one behind the other, as they travel. */
@@ -401,7 +403,7 @@ static int fetch_reply(struct call *call, const struct fetch *fetch)
 int fetch_handle(struct call *call)
 {
 	struct remote_lease *lease = remote_lease_find(call->service, call->request->lease);
-	struct fetch fetch = { .lease = lease };
+	struct fetch fetch = {.lease = lease};
 	int code;
 
 	if (!lease || !remote_lease_stands(lease))

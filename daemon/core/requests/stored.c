@@ -30,7 +30,7 @@ static bool has_displaced(const struct service *service, const char *name, const
 
 /* Finds the directory of the request's model, if that is on disk alone. */
 static int directory_find(struct call *call, bool wants_file, char name[MODEL_NAME_BYTES_MAX + 1],
-                          const struct stored_directory **ret_directory)
+			  const struct stored_directory **ret_directory)
 {
 	struct service *service = call->service;
 	const struct text model = call->request->model;
@@ -148,7 +148,7 @@ int stored_view(struct call *call)
 		return code;
 	reply = stored_facts(open);
 	call->service->counters.views_opened++;
-	call_reply(call, &reply, &(struct attachment){ .fd = open->fd });
+	call_reply(call, &reply, &(struct attachment){.fd = open->fd});
 	return 0;
 }
 

@@ -245,7 +245,7 @@ static void download_ended(struct http *http, struct download *download)
 {
 	const struct http_options *options = &http->options;
 	bool is_cut = download->is_cut || (download->slot && download->sent_bytes < download->byte_count &&
-	                                   options->is_over(options->context, download->peer, download->since_ms));
+					   options->is_over(options->context, download->peer, download->since_ms));
 
 	options->counters->downloads_ended++;
 	options->counters->downloads_cut += is_cut;

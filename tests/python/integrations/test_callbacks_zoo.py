@@ -168,6 +168,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.filterwarnings("error::emad.DaemonWarning")
 @pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
 @pytest.mark.parametrize("run", [fit, train])
 def test_a_model_that_changes_during_fit_is_followed(tmp_path, name, client, run, change):

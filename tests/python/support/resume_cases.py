@@ -120,7 +120,9 @@ class Job:
 
     def _recipe(self):
         """For a fresh optimizer get_state_dict() makes a step."""
-        weights, moments = torch.distributed.checkpoint.state_dict.get_state_dict(self.model, self.optimizer)
+        from torch.distributed.checkpoint.state_dict import get_state_dict
+
+        weights, moments = get_state_dict(self.model, self.optimizer)
         return {"model": weights, "optimizer": moments, **({"ema": self.ema.state_dict()} if self.case.way == "recipe" else {})}
 
     def save(self, directory):

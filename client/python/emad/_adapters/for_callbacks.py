@@ -76,11 +76,12 @@ class CallbackEMA(ModelEMA):
             "another shape start from their current values; the others keep their EMA.",
             ModelWarning,
         )
-        self._warm_up.cancel()
-        self.close()
+        # The successor takes the name once it is registered. If its constructor raises, this EMA stays as it is.
         successor = type(self)(model, **{**self._options, "name": self.name, "optimizer": optimizer, "resume": "adapt", "updates": self.updates})
         successor.auto_every = self.auto_every
         successor.score_feed.skip(self.score_feed.seen)
+        self._warm_up.cancel()
+        self.close()
         return successor
 
     def _source_of(self, model: torch.nn.Module, options: Options) -> ModuleSource:

@@ -201,7 +201,9 @@ class ModuleSource(WeightSource):
         return [(place, value) for place, value in found if value is not None and not is_fixed(place.table[place.key])]
 
     def _whole_shapes(self) -> dict[str, Any]:
-        return {canonical_name(place.name): place.raw().shape for place in (*self.places, *(tie.place for tie in self.found.ties))}
+        """Without the tensors that the model has lost since, as by pruning: the EMA must stay readable."""
+        places = (*self.places, *(tie.place for tie in self.found.ties))
+        return {canonical_name(place.name): place.raw().shape for place in places if place.found() is not None}
 
     def new_shadow(self, read: Read, device: torch.device | None, fence: Callable[[], None]) -> torch.nn.Module:
         assert self._template is not None

@@ -169,7 +169,8 @@ def test_no_call_takes_a_copy_of_the_weights(device, client, name, tmp_path, uni
 def test_the_documented_limits_hold_at_their_real_size(device, own_daemon, name, tmp_path, kind, is_refused):
     with page_locks(device, is_refused):
         pinned = check_each_call(device, CASES[kind], MIB, tmp_path, name=name, url=own_daemon.url)
-    assert pinned <= (64 + 2 * 256 * is_refused) * MIB  # PyTorch rounds each of two stages up to a power of two
+    # item() takes a few bytes, and PyTorch rounds each of two stages up to a power of two.
+    assert pinned < (65 + 2 * 256 * is_refused) * MIB
 
 
 @pytest.mark.long
@@ -181,7 +182,8 @@ def test_nothing_grows_in_twenty_rounds(device, client, name, tmp_path, unit, ca
         rounds = [[usage.now() for _ in each_call(case, ema, model, optimizer, tmp_path)] for _ in range(20)]
     for kind in rounds[0][0]:
         early, late = (max(found[kind] for calls in some for found in calls) for some in (rounds[:3], rounds[3:]))
-        assert late <= early, kind
+        # PyTorch pins a second piece if the device has not come to the end of the first one's use, which may happen in any round.
+        assert late <= early + (pieces.PIECE_BYTES if kind == "pinned" else 0), kind
 
 
 def test_a_resume_by_name_and_a_callback_s_checkpoint_take_no_copy(device, client, name, unit):

@@ -131,6 +131,9 @@ static struct request request_of(enum operation operation)
 		request_set(&request, score, text_of("accuracy"));
 		request_set(&request, value, (double)NAN);
 	}
+	/* A trainer may change its schedules, but adds no profile. */
+	if (operation == OP_RESCHEDULE)
+		request.profiles = (struct text_list){1, {text_of("ema=constant:decay=0.75")}};
 	/* This release ends a rank's claim on stages, not a reader's lease. */
 	if (operation == OP_RELEASE)
 		request.present = REQUEST_HAS(model) | REQUEST_HAS(rank) | REQUEST_HAS(epoch) | REQUEST_HAS(client);

@@ -32,7 +32,7 @@ def is_supported(case):
     """As on the CPU: a model in flat shards cannot be copied, and a list of its parameters says nothing of the whole tensors."""
     if case.topology not in ("fsdp", "zero3"):
         return True
-    if case.way.startswith("recipe"):  # get_state_dict() does not know ZeRO-3, and with FSDP it fails on the simulated device
+    if case.way.startswith("recipe"):  # get_state_dict() does not know ZeRO-3. With FSDP this is a known fault: the ranks' collectives differ
         return False
     if case.kind in OF_PARAMETERS:  # each rank has an EMA of its own shard, as with the originals
         return case.topology == "fsdp" and case.way != "dcp"

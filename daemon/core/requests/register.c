@@ -327,6 +327,9 @@ static int wish_grant(struct call *call, struct wish *wish)
 		return average_replace(call, wish, model);
 	if (wish->begins_anew && !model_is_fresh(model, wish))
 		return run_replace(call, wish, model);
+	/* A run that was just loaded may not have got the profiles back that its script last asked for. */
+	if (model->profile_change.geometry && !model->profile_change.manages)
+		return CALL_WAIT;
 	wish_resume(wish, model);
 	code = adapts ? model_adapt(call, model, wish) : match_check(call, model, wish);
 	return code ? code : register_join(call, model, wish);

@@ -143,8 +143,10 @@ static bool archived_rename(const struct service *service, struct reading *readi
 	manifest->facts.scored = true;
 	manifest->next_count = 0;
 	facts_ballot(&manifest->facts, 0, 0);
-	for (uint32_t p = 0; p < manifest->profile_count; p++)
+	for (uint32_t p = 0; p < manifest->profile_count; p++) {
 		manifest->profiles[p].has_snapshot = false;
+		manifest->profiles[p].snapshot_begun = 0;
+	}
 	strcpy(manifest->model, reading->name);
 	return directory && strcmp(directory->name, reading->directory) == 0;
 }

@@ -33,7 +33,7 @@ struct generation_profile {
 	char *history;             /* owned by a decoded generation, else borrowed; NULL: none */
 	bool has_snapshot;         /* averages of it are kept on disk (snapshots.h) */
 	uint64_t snapshot_step;    /* of the newest of them */
-	uint64_t snapshot_begun;   /* of a saved state alone: see struct snapshot_profile */
+	uint64_t snapshot_begun;   /* see begun_step in struct snapshot_profile */
 	uint64_t file_bytes;       /* decoded only, like file_checksum */
 	uint64_t file_checksum;
 };

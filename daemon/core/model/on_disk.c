@@ -100,8 +100,11 @@ void on_disk_take_files(struct model *model, const struct generation *generation
 		checkpoint->files[p].checksum = generation->profiles[p].file_checksum;
 		/* The profile's first snapshot= file may have been written after this checkpoint. */
 		if (generation->profiles[p].profile.schedule.snapshot > 0 && !generation->profiles[p].has_snapshot) {
+			uint64_t *begun_step = &model->snapshots.profiles[p].begun_step;
+
 			on_disk_take_snapshot(model, p, &generation->profiles[p]);
-			model->snapshots.profiles[p].begun_step = generation->step + 1;
+			if (*begun_step == 0 || *begun_step > generation->step)
+				*begun_step = generation->step + 1;
 		}
 	}
 }

@@ -52,8 +52,10 @@ static void manifest_make(struct service *service, const struct model *model, ui
 		copy_detach(manifest, average_id_new(&service->host, GIVEN_UP_NONE));
 	if (job->save.as == SAVE_VERSION || job->save.as == SAVE_ARCHIVED_RUN) {
 		manifest->next_count = 0;
-		for (uint32_t p = 0; p < manifest->profile_count; p++)
+		for (uint32_t p = 0; p < manifest->profile_count; p++) {
 			manifest->profiles[p].has_snapshot = false;
+			manifest->profiles[p].snapshot_begun = 0;
+		}
 	}
 	job->save.run = run_identity_of(&manifest->facts);
 	job->save.manifest = generation_encode(manifest, &job->save.manifest_bytes);

@@ -99,6 +99,21 @@ static void profiles_sync(struct model *model)
 	}
 }
 
+/* Notes where these profiles' files begin before the first one is written: a crash may come before its result. */
+static void begun_note(struct model *model, uint32_t profiles, uint64_t step)
+{
+	for (uint32_t p = 0; p < model->geometry->profile_count; p++) {
+		struct snapshot_profile *kept = find(model, model->geometry->profiles[p].name);
+
+		if (!(profiles & 1U << p) || !kept || kept->has_step)
+			continue;
+		if (kept->begun_step == 0 || kept->begun_step > step) {
+			kept->begun_step = step;
+			saved_state_note(model);
+		}
+	}
+}
+
 /* ---- waiting ----------------------------------------------------------------------------------------------------- */
 
 static uint32_t bits_count(uint32_t bits)
@@ -134,6 +149,7 @@ static void waiting_set(struct service *service, struct model *model, uint32_t p
 	waiting->profiles = profiles;
 	waiting->pinned = model->versions.slot_count >= SLOT_COUNT_WAITING &&
 	                  versions_pin(&model->versions, waiting->slot) == 0;
+	begun_note(model, profiles, versions_newest(&model->versions)->step);
 }
 
 /* ---- jobs -------------------------------------------------------------------------------------------------------- */
@@ -176,11 +192,8 @@ static int write_begin(struct service *service, const struct instant *now, struc
 			.interval = profile->schedule.snapshot,
 			.keep_count = profile->schedule.keep,
 		};
-		if (kept && !kept->has_step && (kept->begun_step == 0 || kept->begun_step > job->snapshots.step)) {
-			kept->begun_step = job->snapshots.step;
-			saved_state_note(model);
-		}
 	}
+	begun_note(model, profiles, job->snapshots.step);
 	job->done = written;
 	model->snapshots.writing = true;
 	store_submit(service, now, job);

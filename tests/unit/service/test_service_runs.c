@@ -397,6 +397,7 @@ START_TEST(the_snapshot_files_of_lost_steps_go_aside_although_the_daemon_is_kill
 }
 END_TEST
 
+/* _i: the run is also loaded from a checkpoint before its second file. */
 START_TEST(a_first_snapshot_file_stays_although_the_daemon_dies_before_it_hears_of_it)
 {
 	snapshotting_trainer_join();
@@ -405,10 +406,49 @@ START_TEST(a_first_snapshot_file_stays_although_the_daemon_dies_before_it_hears_
 	disk_job_run(queued(JOB_SNAPSHOT));
 	ck_assert_int_eq(fake_host_crash(&host), 0);
 	host.holds_files = false;
+	if (_i == 1) {
+		(void)fake_host_expect(&host, fake_query(&host, OP_CHECKPOINT, NAME), 0);
+		fake_host_finish(&host);
+		boot();
+	}
 	snapshotting_trainer_join();
 	push(4);
 	ck_assert_int_eq(snapshot_of(2), 2);
 	ck_assert_int_eq(snapshot_of(4), 4);
+}
+END_TEST
+
+/* _i: the script resumes with resume=adapt, which must not archive a copy either. */
+START_TEST(a_script_resumes_with_its_profiles_from_a_checkpoint_that_has_earlier_ones)
+{
+	struct request rollback = request_of(OP_ROLLBACK, NAME);
+	size_t archived_count;
+	json_t *history;
+
+	trainer_begin();
+	fake_trainer_join(&trainer);
+	push_until(1, 2);
+	(void)fake_host_expect(&host, fake_query(&host, OP_CHECKPOINT, NAME), 0);
+	trainer_begin();
+	trainer.profiles[1] = "fast=constant:decay=0.1";
+	trainer.resume = "adapt";
+	fake_trainer_join(&trainer);
+	push(3);
+	request_set(&rollback, step, 2);
+	(void)fake_host_expect(&host, fake_host_ask(&host, 5000, &rollback, NULL, 0), 0);
+	history = answer_of(OP_HISTORY, NAME);
+	archived_count = json_array_size(json_object_get(history, "archived"));
+	json_decref(history);
+	fake_host_finish(&host);
+	boot();
+	trainer_begin();
+	trainer.profiles[1] = "fast=constant:decay=0.1";
+	trainer.resume = _i == 1 ? "adapt" : "must";
+	fake_trainer_join(&trainer);
+	push(3);
+	history = answer_of(OP_HISTORY, NAME);
+	ck_assert_uint_eq(json_array_size(json_object_get(history, "archived")), archived_count);
+	json_decref(history);
 }
 END_TEST
 
@@ -531,7 +571,8 @@ int main(void)
 	tcase_add_loop_test(tcase, a_crash_after_any_step_of_a_plan_leaves_a_current_run_with_its_own_files, 0, 8);
 	tcase_add_loop_test(tcase, a_new_run_is_written_whatever_became_of_the_write_before_it, 0, 4);
 	tcase_add_loop_test(tcase, the_snapshot_files_of_lost_steps_go_aside_although_the_daemon_is_killed, 0, 2);
-	tcase_add_test(tcase, a_first_snapshot_file_stays_although_the_daemon_dies_before_it_hears_of_it);
+	tcase_add_loop_test(tcase, a_first_snapshot_file_stays_although_the_daemon_dies_before_it_hears_of_it, 0, 2);
+	tcase_add_loop_test(tcase, a_script_resumes_with_its_profiles_from_a_checkpoint_that_has_earlier_ones, 0, 2);
 	tcase_add_test(tcase, a_snapshot_file_before_the_first_checkpoint_of_all_causes_no_warning);
 	tcase_add_test(tcase, a_long_list_lets_other_requests_in);
 	tcase_add_test(tcase, other_runs_cost_a_run_only_the_listing_of_their_names_when_it_is_removed);

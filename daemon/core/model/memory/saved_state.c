@@ -26,6 +26,7 @@ static void profile_fill(const struct model *model, const struct geometry *geome
 	at->history = index >= 0 ? model->histories.of[index] : NULL;
 	at->has_snapshot = kept && kept->has_step;
 	at->snapshot_step = kept ? kept->step : 0;
+	at->snapshot_begun = kept && !kept->has_step ? kept->begun_step : 0;
 }
 
 /* Fills in what a manifest says of a version and of the profiles of a geometry. */
@@ -140,11 +141,6 @@ static char *text_make(const struct model *model)
 		return NULL;
 	generation_fill(model, model->geometry, NULL, generation);
 	generation->agent = "";
-	for (uint32_t p = 0; p < generation->profile_count; p++) {
-		const struct snapshot_profile *kept = on_disk_snapshots(model, generation->profiles[p].profile.name);
-
-		generation->profiles[p].snapshot_begun = kept && !kept->has_step ? kept->begun_step : 0;
-	}
 	/* The text is about the newest version. If a later one is published, its slot says its step. */
 	generation->version = newest ? newest->version : 0;
 	if (holders_fill(model, generation) == 0)

@@ -162,6 +162,10 @@ class JobEpisode(Episode):
         self.trainers.pop(name).close()
         if run:
             self.take_run(name, run)
+            if saved.version is run.newest:
+                reference.restore(saved.version)  # the daemon has these values already, so the resume is complete
+            # The files of steps that a crash has lost are kept apart once a job resumes without them (rule 3).
+            reference.current.snapshots &= {*run.versions, *saved.version.past}
         checks.wait_until(lambda: not (checks.row_of(self, name) or {}).get("ranks_attached"), "the job to be gone")
         if reference.current and not reference.current.newest.updates and not checks.history_of(self, name)["run"]:
             reference.current = None

@@ -142,10 +142,10 @@ def test_a_profile_that_the_script_no_longer_names_is_archived(client):
 
 @pytest.mark.parametrize("options", [{"resume": "never"}, {"start_step": 1, "rewind": "restore"}, {"resume": "adapt"}])
 def test_nothing_is_replaced_while_the_run_cannot_be_written(process, client, options):
-    obstacles = [process.directory / "state/checkpoints" / name for name in ("m", "m%%new")]
-    obstacles[0].parent.mkdir(exist_ok=True)
-    for obstacle in obstacles:
-        obstacle.touch()
+    checkpoints = process.directory / "state/checkpoints"
+    if checkpoints.exists():
+        checkpoints.rmdir()
+    checkpoints.touch()
     with client.trainer("m", weights(0), profiles={"slow": "constant:decay=0"}) as trainer:
         trainer.push(3, weights(3), wait=True)
     with pytest.raises(emad.Error):

@@ -32,10 +32,10 @@ def is_supported(case):
     """As on the CPU: a model in flat shards cannot be copied, and a list of its parameters says nothing of the whole tensors."""
     if case.topology not in ("fsdp", "zero3"):
         return True
-    if case.way.startswith("recipe"):  # get_state_dict() does not know ZeRO-3. With FSDP this is a known fault: the ranks' collectives differ
+    if case.topology == "zero3" and case.way.startswith("recipe"):  # PyTorch's get_state_dict() does not know DeepSpeed's optimizer
         return False
     if case.kind in OF_PARAMETERS:  # each rank has an EMA of its own shard, as with the originals
-        return case.topology == "fsdp" and case.way != "dcp"
+        return case.topology == "fsdp" and case.way not in ("dcp", "recipe")
     return case.way != "assignment"
 
 
@@ -122,10 +122,23 @@ def test_several_ranks_resume(device, daemon):
     check_with_ranks(daemon, sampled(cases, 3) if "slowest" in os.environ.get("EMAD_TEST_WITHOUT", "") else cases)
 
 
+def check_state_before_the_first_update(url, topology):
+    """It has all weights on every rank, although a rank's range of the flat parameter has nothing of some tensors."""
+    case = Case("ModelEMA", "bfloat16", 1, 1, "state", "kept", topology)
+    job = DeviceJob(case, url, f"fresh/{topology}", seed=0)
+    found = [devices.on_cpu(tensor) for tensor in job.ema.state_dict()["ema"].values()]
+    job.close()
+    torch.manual_seed(0)
+    wanted = [weight.detach().bfloat16().float() for sizes in ((4, 6), (6, 4)) for weight in torch.nn.Linear(*sizes).parameters()]
+    torch.testing.assert_close(found, wanted, rtol=0, atol=0)
+
+
 def main(directory, *names):
     devices.join_ranks(DEVICE)
     made = DeviceBench(directory)
     try:
+        for topology in ("fsdp", "zero3"):
+            check_state_before_the_first_update(made.url, topology)
         for case in ALL:
             if str(case) in names:
                 print(case, flush=True)

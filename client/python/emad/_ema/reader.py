@@ -165,11 +165,12 @@ class Reader:
             return True
         return session.record.mismatch == "profiles" and all(row["name"] != (profile or session.options.profile) for row in self._shown_profiles())
 
-    def _widened(self, weights: Tensors) -> Tensors:
+    def _widened(self, weights: dict[str, Any]) -> Tensors:
         """In the dtype of an EMA, so that a distributed checkpoint can be loaded into them without loss."""
         dtype = torch.float64 if self._session.options.precision == "f64" else torch.float32
         narrow = (name for name, value in weights.items() if value.is_floating_point() and value.element_size() * 8 < torch.finfo(dtype).bits)
-        return {**weights, **{name: to_cpu(weights[name], dtype) for name in narrow}}
+        weights.update({name: to_cpu(weights[name], dtype) for name in narrow})
+        return weights
 
     def _profiles(self, read_profile: Callable[[str, Consume], Version], with_values: bool) -> tuple[dict[str, Any], dict[str, Version]]:
         values: dict[str, Any] = {}

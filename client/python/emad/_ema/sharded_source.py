@@ -47,6 +47,10 @@ from .module_source import (
 from .source import Read, Tensors, WeightSource
 
 
+class _OwnBoxes(dict[str, Any]):
+    """The weights in place of a daemon's view. That has the boxes of all ranks of a node, and this only those of one rank."""
+
+
 class ShardedSource(WeightSource):
     """A module that several processes hold together. What takes a `Read` must be called on all ranks."""
 
@@ -74,11 +78,11 @@ class ShardedSource(WeightSource):
 
     def as_view(self) -> dict[str, Any]:
         with torch.no_grad():
-            return {
-                NodeBox(name, held.shape, box.offset, box.extent).name: box.in_own(held.own().detach())
+            return _OwnBoxes(
+                (NodeBox(name, held.shape, box.offset, box.extent).name, box.in_own(held.own().detach()))
                 for name, held in self.found.held.items()
                 for box in held.boxes
-            }
+            )
 
     def seed_of(self, values: Tensors) -> dict[str, Any]:
         found = self.found.values_of(dict(values))
@@ -117,6 +121,9 @@ class ShardedSource(WeightSource):
         own: dict[str, Any] = {}
 
         def take(view: Tensors) -> None:
+            nonlocal scattered
+            if isinstance(view, _OwnBoxes) and plan.has_ranges:  # a rank's rows of a tensor are not its range of the flat parameter
+                scattered = plan.named_by_any([name for name, one in held.items() if one.kind is None and not one.is_whole and 0 not in one.shape])
             found, parts = averages(held, view, scattered)
             state.update(found)
             own.update(parts)

@@ -105,7 +105,7 @@ def averages(
 
 def _part(held: Held, box: Box, parts: Parts) -> tuple[NodeBox, torch.Tensor]:
     part = NodeBox(held.name, held.shape, box.offset, box.extent)
-    return part, cut(part.offset, part.extent, parts)
+    return part, cut(part.offset, part.extent, parts).cpu()
 
 
 def _sharded(held: Held, parts: Parts) -> torch.Tensor:

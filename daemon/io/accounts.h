@@ -1,7 +1,7 @@
 /*
  * Users and groups of the host, by libc's name service.
  *
- * The name service may ask other hosts, which takes time. Once the loop runs, call these on threads of their own (jobs.h).
+ * The name service may ask other hosts, which takes time. Once the loop runs, call these on a work queue (io/common/work_queue.h).
  */
 #pragma once
 

@@ -122,7 +122,7 @@ def fills_in_every_path(destination):
 
 def instances_are_protected_like_the_service(destination):
     """The unit of instances differs from the service's in descriptions and paths alone."""
-    own = ("#", "Description=", "ExecStart=", "ExecReload=", "RuntimeDirectory=", "StateDirectory=")
+    own = ("#", "Description=", "ExecStart=", "ExecReload=", "RuntimeDirectory=", "StateDirectory=", "Environment=EMAD_UNIT_")
     texts = [
         [line for line in unit_text(destination, unit).splitlines() if line and not line.startswith(own)]
         for unit in UNITS[:2]

@@ -204,7 +204,7 @@ START_TEST(the_number_of_segments_is_bounded)
 	fake_trainer_join(&trainer);
 	ck_assert_str_eq(fake_host_expect(&host, fake_trainer_register(&second), STATUS_ELIMIT)->error,
 	                 "model 'second' needs 5 segments (one, 3 slots, 1 ranks), but 4 of 9 (segments-max) are left: remove "
-	                 "a model with 'emactl remove MODEL', or raise segments-max");
+	                 "a model with 'emactl remove MODEL', or raise segments-max (under systemd it is at most 7168)");
 	host.settings.segment_count_max = 10;
 	reconfigure();
 	fake_trainer_join(&second);
@@ -213,7 +213,7 @@ START_TEST(the_number_of_segments_is_bounded)
 	number = fake_profiles_set(&host, "first", profiles, 1000);
 	ck_assert_str_eq(fake_host_expect(&host, number, STATUS_ELIMIT)->error,
 	                 "model 'first' needs 8 segments (one, 3 slots, 1 ranks, and its old slots meanwhile), but 5 of 10 "
-	                 "(segments-max) are left: remove a model with 'emactl remove MODEL', or raise segments-max");
+	                 "(segments-max) are left: remove a model with 'emactl remove MODEL', or raise segments-max (under systemd it is at most 7168)");
 	host.settings.segment_count_max = 7;
 	reconfigure();
 	ck_assert_str_eq(host.event, "segments-max is 7 now, and the models take 10: they stay, and new ones are refused until "

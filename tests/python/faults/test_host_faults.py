@@ -179,10 +179,13 @@ def test_a_warning_of_the_end_brings_all_models_to_disk_and_work_goes_on(process
             time.sleep(0.01)
         saved = Reference()
         saved.step, saved.scale = reference.step, reference.scale
-        train(client, reference, 5)
-        reference.check(client)
-    process.logged(number.name)
-    process.kill()
+        with client.trainer(NAME, weights(0), profiles=PROFILES) as trainer:  # closing it before the kill would write the run
+            for step in range(21, 26):
+                assert trainer.push(step, weights(step), wait=True).outcome == "applied"
+                reference.take(step)
+            reference.check(client)
+            process.logged(number.name)
+            process.kill()
     process.start()
     with emad.Client(process.url) as client:
         saved.check(client)

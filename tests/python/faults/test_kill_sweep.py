@@ -297,7 +297,9 @@ def test_no_limit_takes_the_staged_checkpoint_of_a_run_that_goes_on_in_memory(tr
         training.process.signal(signal.SIGHUP)
         wait_until(lambda: not client.history("other")["archived"], "the limit")
         client.history(NAME)  # queues behind any deletion under this name
-        assert all(path.exists() for path in staged)
+        # The daemon may have finished the interrupted checkpoint meanwhile, which moves it into place.
+        assert all(path.exists() or (path.parent.with_name("run42%net") / path.name).exists() for path in staged)
+        assert not re.search(rf"{NAME}: deleting .*\(step 4\)", training.process.log())
 
 
 def test_killed_at_a_call_of_a_recovery_the_next_one_finds_the_same(training, tmp_path):

@@ -284,8 +284,7 @@ def test_killed_at_a_call_of_a_takeover_the_trainer_goes_on_and_the_former_run_i
 def test_no_limit_takes_the_staged_checkpoint_of_a_run_that_goes_on_in_memory(training, emactl):
     takeover = Takeover(training, emactl, keeps_memory=True)
     with takeover.interrupted("a new run", *kill_at(*EXCHANGE)) as (client, _):
-        staged = list(takeover.state.glob("checkpoints/run42%net%%new/*"))
-        assert staged
+        assert list(takeover.state.glob("checkpoints/run42%net%%new/*"))
         # The archived run of another name shows when the limit has been applied.
         for _ in range(2):
             with client.trainer("other", weights(0), profiles=PROFILES, resume="never") as other:
@@ -296,9 +295,10 @@ def test_no_limit_takes_the_staged_checkpoint_of_a_run_that_goes_on_in_memory(tr
             settings.write("[checkpoint]\nended-age=1ms\n")
         training.process.signal(signal.SIGHUP)
         wait_until(lambda: not client.history("other")["archived"], "the limit")
-        client.history(NAME)  # queues behind any deletion under this name
-        # The daemon may have finished the interrupted checkpoint meanwhile, which moves it into place.
-        assert all(path.exists() or (path.parent.with_name("run42%net") / path.name).exists() for path in staged)
+        # The files cannot tell, because the daemon may at any moment replace them by a checkpoint of its own. The log can: a limit
+        # logs what it deletes, and the lines come in order.
+        training.process.signal(signal.SIGHUP)
+        training.process.logged("the configuration was read again", 2)
         assert not re.search(rf"{NAME}: deleting .*\(step 4\)", training.process.log())
 
 

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
+import shutil
 import subprocess
 from getpass import getuser
 
 import emad
 import pytest
 from certificates import Authority
-from conftest import PACKAGE, DaemonProcess
+from conftest import PACKAGE, ROOT, DaemonProcess
 from pages import YOURS, examples
 from ports import free_port
 from ranks import all_said, need_dcp, need_gloo
@@ -135,6 +137,23 @@ def test_the_daemon_of_each_host_averages_what_its_ranks_hold(home, emactl, tmp_
         subprocess.run([emactl, "export", "run42/net", "--part", "-o", "part"], env=environment, cwd=tmp_path, check=True)
         subprocess.run([emactl, "--quiet", "stop"], env=environment, check=True)
         assert refused.returncode == 65 and "--part" in refused.stderr
+
+
+@pytest.mark.long
+@needs_no_daemon
+def test_the_job_with_an_evaluator_ends_when_its_last_version_is_scored(home, emactl, tmp_path):  # noqa: F811
+    job = examples(PAGE, "## Plan a large run")[0][1].replace("-node 8", "-node 1").replace("100000", "50").replace("1000", "20")
+    (tmp_path / "train.py").write_text((ROOT / "client/examples/ddp.py").read_text().replace("examples/ddp", "run42/net"))
+    shutil.copy(ROOT / "client/examples/evaluate.py", tmp_path)
+    program(tmp_path, "scontrol", "echo localhost")
+    program(tmp_path, "srun", 'SLURM_NNODES=2; export SLURM_NNODES; SLURM_NODEID=1 "$@" & SLURM_NODEID=0 "$@" && wait $!')
+    program(tmp_path, "torchrun", f'exec {warm_python()} -m torch.distributed.run "$@"')
+    program(tmp_path, "python3", f'exec {warm_python()} "$@"')
+    home.update(PATH=f"{tmp_path}/bin:{emactl.parent}:{os.environ['PATH']}", PYTHONPATH=str(PACKAGE), PET_MASTER_PORT=str(free_port()))
+    all_said([subprocess.Popen(["sh", "-ec", job], env=home, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)])
+    later = "export EMAD_STATE_DIR=~/run42; emactl -q start >&2; emactl scores run42/net --json; emactl -q stop >&2"
+    scores = subprocess.run(["sh", "-ec", later], env=home, capture_output=True, text=True, check=True).stdout
+    assert json.loads(scores)["scores"][-1]["step"] == 50
 
 
 @needs_no_daemon

@@ -32,7 +32,7 @@ RUN_BY = {
     },
     "client/docs/distributed.md": {
         "tests/python/distributed/test_torchrun.py": [
-            "One node", "Multi-node: one daemon", "Multi-node: a daemon per node", "Read from another node",
+            "One node", "Multi-node: one daemon", "Multi-node: a daemon per node", "Read from another node", "Plan a large run",
         ],
         "tests/python/docs/test_examples.py": ["DistributedDataParallel"],
         "tests/python/docs/test_pages.py": ["One node", "Multi-node: a daemon per node", "Shards without PyTorch"],

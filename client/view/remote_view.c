@@ -238,6 +238,64 @@ static int image_copy(const struct reading *reading, struct remote_image *image,
 	return code;
 }
 
+struct copying {
+	int fd;
+	uint8_t *target;
+};
+
+static int file_move(const struct chunks *chunks, uint64_t index, int64_t deadline_ms, struct reason *reason)
+{
+	const struct copying *copying = chunks->context;
+	uint64_t at = index * CHUNK_BYTES_MAX;
+	const uint64_t end = chunks->bytes - at < CHUNK_BYTES_MAX ? chunks->bytes : at + CHUNK_BYTES_MAX;
+
+	(void)deadline_ms;
+	while (at < end) {
+		const ssize_t count = pread(copying->fd, copying->target + at, end - at, (off_t)at);
+
+		if (count > 0)
+			at += (uint64_t)count;
+		else if (count == 0 || errno != EINTR)
+			return reason_set(reason, STATUS_EREVOKED,
+					  "the version's file cannot be read any more (%s): open the version again",
+					  strerrordesc_np(count == 0 ? ENODATA : errno));
+	}
+	return 0;
+}
+
+/* Copies the first bytes of the file. */
+static int file_read(struct emad_client *client, struct copying copying, uint64_t bytes, struct reason *reason)
+{
+	const struct chunks chunks = {
+		.client = client, .context = &copying, .end = chunks_count(bytes), .bytes = bytes, .move = file_move};
+
+	return chunks_move(&chunks, reason);
+}
+
+int remote_view_copy_file(struct emad_client *client, int fd, uint64_t bytes, const struct emad_view_options *options,
+			  struct remote_image *ret_image, struct reason *reason)
+{
+	struct remote_image image = {.fd = -1};
+	uint64_t wanted_bytes = bytes;
+	int code = image_map(&image, bytes, reason);
+	const struct copying copying = {.fd = fd, .target = image.map};
+
+	if (code == 0 && options->tensors && options->tensor_count == 0) {
+		code = file_read(client, copying, SAFETENSORS_SIZE_BYTES, reason);
+		if (code == 0)
+			code = safetensors_header_bytes(image.map, bytes, &wanted_bytes, reason);
+	}
+	if (code == 0)
+		code = file_read(client, copying, wanted_bytes, reason);
+	if (code == 0 && mprotect(image.map, bytes, PROT_READ) < 0)
+		code = -errno;
+	if (code)
+		image_finish(&image);
+	else
+		*ret_image = image;
+	return code;
+}
+
 /* ---- images made of parts --------------------------------------------------------------------------------------- */
 
 struct gathering {

@@ -33,5 +33,12 @@ int remote_view_read(struct emad_client *client, const struct client_message *qu
 int remote_view_range(struct emad_client *client, const struct request *view, const struct emad_range *range,
                       int64_t deadline_ms, struct emad_view_info *ret_facts, struct reason *reason);
 
+/*
+ * Copies a file that another node may delete; only its header if the options name no tensor. Of the facts only those of
+ * the image are set. STATUS_EREVOKED: the file is gone.
+ */
+int remote_view_copy_file(struct emad_client *client, int fd, uint64_t bytes, const struct emad_view_options *options,
+			  struct remote_image *ret_image, struct reason *reason);
+
 /* STATUS_EARGUMENT, with the numbers, if the range does not lie in an image of that size. */
 int range_check(const struct emad_range *range, uint64_t image_bytes, struct reason *reason);

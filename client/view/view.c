@@ -115,23 +115,47 @@ static int facts_take(struct emad_view *view, const struct reply *reply, struct 
 	return 0;
 }
 
-/* Maps the file of a version that is only on disk. The daemon has verified it, and never changes it. */
-static int file_map(struct emad_view *view, const struct reply *reply, struct reason *reason)
+static int file_copy(struct emad_view *view, struct emad_client *client, const struct emad_view_options *options,
+		     uint64_t bytes, struct reason *reason)
+{
+	struct remote_image image;
+	const int code = remote_view_copy_file(client, view->fd, bytes, options, &image, reason);
+
+	if (code)
+		return code;
+	close(view->fd);
+	view->fd = image.fd;
+	view->map = image.map;
+	return 0;
+}
+
+static int file_map(struct emad_view *view, uint64_t bytes, struct reason *reason)
+{
+	void *map = mmap(NULL, bytes, PROT_READ, MAP_SHARED, view->fd, 0);
+
+	if (map == MAP_FAILED)
+		return reason_set(reason, -errno, "cannot map %" PRIu64 " bytes: %s", bytes, strerrordesc_np(errno));
+	view->map = map;
+	return 0;
+}
+
+/* Takes the file of a version that is only on disk. The daemon has verified it, and never changes it. */
+static int file_take(struct emad_view *view, struct emad_client *client, const struct emad_view_options *options,
+		     const struct reply *reply, struct reason *reason)
 {
 	struct stat facts;
-	void *map;
+	int code;
 
 	if (view->fd < 0 || fstat(view->fd, &facts) < 0 || reply->region_bytes < SAFETENSORS_SIZE_BYTES ||
 	    (uint64_t)facts.st_size != reply->region_bytes)
 		return reason_set(reason, STATUS_EPROTOCOL,
 				  "the daemon's answer to view lacks a file of %" PRIu64 " bytes", reply->region_bytes);
-	map = mmap(NULL, reply->region_bytes, PROT_READ, MAP_SHARED, view->fd, 0);
-	if (map == MAP_FAILED)
-		return reason_set(reason, -errno, "cannot map %" PRIu64 " bytes: %s", reply->region_bytes,
-				  strerrordesc_np(errno));
 	attach_close(view->connection);
 	view->connection = -1;
-	view->map = map;
+	code = text_equal(reply->source, "disk") ? file_map(view, reply->region_bytes, reason)
+						 : file_copy(view, client, options, reply->region_bytes, reason);
+	if (code)
+		return code;
 	view->map_bytes = view->region_bytes = reply->region_bytes;
 	view->drift = reply->drift;
 	view->facts = (struct emad_view_info){
@@ -166,8 +190,9 @@ static int view_copy(struct emad_view *view, struct emad_client *client, const s
 }
 
 static int view_lease(struct emad_view *view, struct emad_client *client, const struct client_message *question,
-		      int64_t deadline_ms, struct reason *reason)
+		      const struct emad_view_options *options, struct reason *reason)
 {
+	const int64_t deadline_ms = client_deadline(client_timeout(client, options->timeout_ms));
 	struct client_answer answer;
 	int code;
 
@@ -181,8 +206,9 @@ static int view_lease(struct emad_view *view, struct emad_client *client, const 
 	if (code == 0) {
 		view->fd = answer.fd;
 		answer.fd = -1;
-		code = text_equal(answer.reply.source, "disk") ? file_map(view, &answer.reply, reason)
-							       : view_map(view, &answer.reply, reason);
+		code = answer.reply.present & REPLY_HAS(source)
+			       ? file_take(view, client, options, &answer.reply, reason)
+			       : view_map(view, &answer.reply, reason);
 	}
 	if (code == 0 && view->connection >= 0)
 		code = facts_take(view, &answer.reply, reason);
@@ -268,7 +294,7 @@ int view_open(struct emad_client *client, const char *model, const char *profile
 	else if (client_is_remote(client))
 		code = view_copy(view, client, &question, options, choice, reason);
 	else
-		code = view_lease(view, client, &question, client_deadline(client_timeout(client, options->timeout_ms)), reason);
+		code = view_lease(view, client, &question, options, reason);
 	free(names);
 	if (code == 0 && options->tensors && !view->tensors)
 		code = view_select(view, options, reason);

@@ -19,7 +19,7 @@
 
 enum {
 	UNUSED_MS = 60000,
-	UNREAD_MS = 1000, /* for a version or an archived run: its reader may open several views in a row */
+	UNREAD_MS = 1000, /* for a model that was loaded for a reader, which may open several views in a row */
 };
 
 /* What evicting a model would do. */
@@ -213,7 +213,7 @@ static void state_update(struct service *service, const struct instant *now, str
 void eviction_advance(struct service *service, const struct instant *now, struct model *model)
 {
 	struct eviction *eviction = &model->eviction;
-	const uint64_t unused_ms = model->facts.scored && eviction->was_read ? UNREAD_MS : UNUSED_MS;
+	uint64_t unused_ms;
 
 	/* A reader that has timed out during the load finds the model there when it asks again. */
 	eviction->was_read = eviction->was_read || has_reader(model);
@@ -232,6 +232,7 @@ void eviction_advance(struct service *service, const struct instant *now, struct
 	}
 	if (!checkpoint_is_complete(model) || model_is_pinned(model))
 		return;
+	unused_ms = eviction->was_read && !model_was_registered(model) ? UNREAD_MS : UNUSED_MS;
 	if (model->state == MODEL_IDLE && eviction->used_ms + unused_ms > now->monotonic_ms) {
 		eviction->due_ms = eviction->used_ms + unused_ms;
 		return;

@@ -20,6 +20,14 @@ void model_detach(struct model *successor)
 	model_set_state(successor, successor->state == MODEL_INHERITING ? MODEL_SERVING : MODEL_ALLOCATING);
 }
 
+bool model_was_registered(const struct model *model)
+{
+	for (uint32_t r = 0; r < model->world; r++)
+		if (model->segments.records[r].epoch != 0)
+			return true;
+	return false;
+}
+
 bool model_has_trainer(const struct model *model)
 {
 	for (uint32_t r = 0; r < model->world; r++)

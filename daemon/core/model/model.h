@@ -147,6 +147,9 @@ void model_memory_drop(struct model *model, const struct host *host);
 /* Makes a successor an ordinary model, because it has inherited its predecessor's average or the predecessor is removed. */
 void model_detach(struct model *successor);
 
+/* Whether somebody has registered since the model was made, or read from disk. */
+bool model_was_registered(const struct model *model);
+
 /* Whether any rank's trainer is connected, or expected to reconnect. */
 bool model_has_trainer(const struct model *model);
 

@@ -11,7 +11,6 @@
 #include "daemon/core/lifecycle/eviction.h"
 #include "daemon/core/lifecycle/loader.h"
 #include "daemon/core/model/model.h"
-#include "daemon/core/requests/register_again.h"
 #include "daemon/core/requests/rights.h"
 #include "proto/util/sentence.h"
 
@@ -67,9 +66,9 @@ int call_rank(struct call *call, struct model **ret_model, uint32_t *ret_rank)
 		return code;
 	if (call->request->rank >= (*ret_model)->world)
 		/* A model from disk may have had fewer ranks. Then STATUS_ENOMODEL has this rank's trainer register again. */
-		return reason_set(&call->reason, average_has_trainers(*ret_model) ? STATUS_EARGUMENT : STATUS_ENOMODEL,
-		                  "rank %" PRIu64 " is not there: the model has %" PRIu32 " ranks, counted from 0",
-		                  call->request->rank, (*ret_model)->world);
+		return reason_set(&call->reason, model_was_registered(*ret_model) ? STATUS_EARGUMENT : STATUS_ENOMODEL,
+				  "rank %" PRIu64 " is not there: the model has %" PRIu32 " ranks, counted from 0",
+				  call->request->rank, (*ret_model)->world);
 	*ret_rank = (uint32_t)call->request->rank;
 	return rights_check_rank(call, *ret_model, *ret_rank);
 }
@@ -96,6 +95,17 @@ bool call_is_newer(const struct call *call)
 	trainer = &model->ranks[request->rank].trainer;
 	return request->epoch >= trainer->since && request->epoch < trainer->holder_epoch &&
 	       request->epoch < call->service->epoch_first;
+}
+
+int call_step_late(struct call *call, const char *name, uint64_t newest_step)
+{
+	bool is_exact = call->request->present & REQUEST_HAS(step);
+
+	return reason_set(&call->reason, STATUS_ETIMEOUT,
+			  "no version of step %" PRIu64 "%s came in time: the newest version of '%s' holds step "
+			  "%" PRIu64,
+			  is_exact ? call->request->step : call->request->min_step, is_exact ? "" : " or later", name,
+			  newest_step);
 }
 
 void call_reply(struct call *call, struct reply *reply, const struct attachment *attachment)

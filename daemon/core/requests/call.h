@@ -32,6 +32,9 @@ int call_held_rank(struct call *call, struct model **ret_model, uint32_t *ret_ra
 /* Whether the request, which was fenced, is of a newer trainer than the one that holds the rank: that one came back first. */
 bool call_is_newer(const struct call *call);
 
+/* Says that the request's step has not come. Returns STATUS_ETIMEOUT. */
+int call_step_late(struct call *call, const char *name, uint64_t newest_step);
+
 /*
  * The dtype in which a request wants elements to travel, or RUNS_AS_KEPT. What a snapshot loses is lost for good, so that
  * the smallest are for readers alone. STATUS_EARGUMENT with those that there are.

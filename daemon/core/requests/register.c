@@ -206,7 +206,7 @@ static int model_adapt(struct call *call, struct model *model, struct wish *wish
 static int average_replace(struct call *call, struct wish *wish, struct model *model)
 {
 	const bool is_decided = average_id_replaces(call->request->average_id, model->facts.average_id);
-	const bool has_trainers = average_has_trainers(model);
+	const bool has_trainers = model_was_registered(model);
 	const uint64_t step = model->facts.step;
 	struct load_note *note = NULL;
 	struct reason why;

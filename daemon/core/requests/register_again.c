@@ -16,14 +16,6 @@ bool average_named(const struct call *call)
 	return call->request->present & REQUEST_HAS(average_id) && call->request->average_id != 0;
 }
 
-bool average_has_trainers(const struct model *model)
-{
-	for (uint32_t r = 0; r < model->world; r++)
-		if (model->segments.records[r].epoch != 0)
-			return true;
-	return false;
-}
-
 void average_trained(struct model *model)
 {
 	uint64_t since = UINT64_MAX;
@@ -61,7 +53,8 @@ static bool is_replaced(const struct model *model, const struct request *request
 	if (epoch == 0)
 		return false;
 	if (!is_named_by(model, request))
-		return !average_has_trainers(model) && average_id_replaces(model->facts.average_id, request->average_id) &&
+		return !model_was_registered(model) &&
+		       average_id_replaces(model->facts.average_id, request->average_id) &&
 		       epoch < model->facts.trained_since;
 	if (request->rank < model->world && model->ranks[request->rank].trainer.since > 0)
 		return epoch < model->ranks[request->rank].trainer.since;
@@ -94,7 +87,7 @@ int average_check(struct call *call, const struct model *model, bool *ret_gives_
 		                  "should continue, restart it and stop the other", model->name);
 	if (is_named_by(model, call->request))
 		return 0;
-	if (average_has_trainers(model) && !is_newer_than_all(call->service, model, call->request->average_epoch))
+	if (model_was_registered(model) && !is_newer_than_all(call->service, model, call->request->average_epoch))
 		return reason_set(&call->reason, STATUS_EFENCED,
 		                  "model '%s' is another average now, started while the daemon did not know this trainer: it can "
 		                  "push no more; resume=never takes the name back", model->name);

@@ -23,9 +23,6 @@
 struct call;
 struct model;
 
-/* Whether somebody has registered since the model was made, or read from disk. */
-bool average_has_trainers(const struct model *model);
-
 /* Whether the request is a registration again that names its average. */
 bool average_named(const struct call *call);
 

@@ -5,6 +5,7 @@
 
 #include <errno.h>
 #include <inttypes.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
@@ -12,10 +13,12 @@
 #include "daemon/core/requests/excerpt.h"
 #include "daemon/core/requests/remote_push.h"
 #include "daemon/core/requests/stored.h"
+#include "daemon/core/store/job.h"
 
 enum {
-	LOOK_EVERY_MS = 1000,       /* to find out whether a model has given leased memory up */
-	FILE_LEASE_COUNT_MAX = 128, /* each takes a descriptor; further readers share a slot */
+	LOOK_EVERY_MS = 1000, /* to find out whether a model has given leased memory up */
+	FILE_COUNT_MAX = 128, /* that are leased at once: each takes a descriptor */
+	JOB_COUNT_MAX = 16,   /* of one lease, so that they do not pile up in front of a disk that hangs */
 };
 
 static struct remote_lease *remote_lease_find(const struct service *service, uint64_t number)
@@ -34,7 +37,7 @@ static const struct slot_header *remote_lease_slot(const struct remote_lease *le
 /* Whether the version is still there to be read. */
 static bool remote_lease_stands(const struct remote_lease *lease)
 {
-	return lease->read || remote_lease_slot(lease)->fence == lease->fence;
+	return lease->is_file || remote_lease_slot(lease)->fence == lease->fence;
 }
 
 /* When a lease ends. If the model has given the memory up, the lease has only its guaranteed time. */
@@ -43,7 +46,7 @@ static uint64_t remote_lease_end_ms(const struct service *service, const struct 
 	const struct model *model = service_model(service, lease->model);
 	uint64_t guaranteed_ms = lease->since_ms + service->settings.lease_min_ms;
 
-	if (lease->read)
+	if (lease->is_file)
 		return lease->due_ms;
 	if (model && model->state != MODEL_DRAINING && versions_holds(&model->versions, lease->peer, lease->slot))
 		return lease->due_ms;
@@ -71,10 +74,10 @@ static int mapping_take(const struct service *service, const struct memory *memo
 	return code;
 }
 
-/* Gives back the mapping of a lease that is out of the list, unless another lease shares it. A file is not shared. */
+/* Gives back the mapping or the file of a lease that is out of the list, unless another lease shares it. */
 static void mapping_release(const struct service *service, struct memory *mapping)
 {
-	if (!mapping->base || !mapping_find(service, mapping->segment))
+	if (!mapping_find(service, mapping->segment))
 		service->host.memory_release(service->host.context, mapping);
 }
 
@@ -82,6 +85,10 @@ static void remote_lease_end(struct service *service, struct remote_lease *lease
 {
 	struct model *model = service_model(service, lease->model);
 
+	if (lease->job_count > 0) {
+		lease->due_ms = 0; /* remote_lease_tick tries again */
+		return;
+	}
 	if (model && versions_release(&model->versions, lease->peer) > 0)
 		service_mark_changed(service, model);
 	LIST_REMOVE(lease, link);
@@ -197,31 +204,48 @@ static int slot_lease(struct call *call)
 	return 0;
 }
 
-static uint32_t file_lease_count(const struct service *service)
+static bool has_room_for_file(const struct service *service)
 {
+	uint64_t files[FILE_COUNT_MAX];
 	uint32_t count = 0;
 
-	LIST_EACH (lease, &service->remote_leases, link)
-		count += lease->read != NULL;
-	return count;
+	LIST_EACH (lease, &service->remote_leases, link) {
+		uint32_t i = 0;
+
+		if (!lease->is_file)
+			continue;
+		while (i < count && files[i] != lease->memory.segment)
+			i++;
+		files[i] = lease->memory.segment;
+		if (i == count && ++count == FILE_COUNT_MAX)
+			return false;
+	}
+	return true;
 }
 
 /* STORED_PASS: the version has to come from a slot. */
 static int file_lease(struct call *call)
 {
+	const struct memory *shared;
 	struct remote_lease *lease;
 	struct job_open *open;
 	int code = stored_open(call, true, &open);
 
-	if (!code && file_lease_count(call->service) >= FILE_LEASE_COUNT_MAX)
-		code = STORED_PASS;
-	if (!code)
-		code = remote_lease_create(call, &lease);
 	if (code)
 		return code;
-	lease->memory = (struct memory){.fd = open->fd, .fd_read_only = -1};
-	open->fd = -1;
-	lease->read = open->read;
+	shared = mapping_find(call->service, open->identity);
+	if (!shared && !has_room_for_file(call->service))
+		return reason_set(&call->reason, STATUS_EBUSY,
+				  "%d stored versions are being read over the network, which is the limit: try again",
+				  FILE_COUNT_MAX);
+	code = remote_lease_create(call, &lease);
+	if (code)
+		return code;
+	lease->is_file = true;
+	lease->memory =
+		shared ? *shared : (struct memory){.segment = open->identity, .fd = open->fd, .fd_read_only = -1};
+	if (!shared)
+		open->fd = -1;
 	lease->facts = stored_facts(open);
 	reply_set(&lease->facts, header_bytes, open->header_end);
 	lease->region_bytes = lease->facts.region_bytes;
@@ -255,7 +279,7 @@ int lease_handle(struct call *call)
 /* What one request fetches. */
 struct fetch {
 	const struct remote_lease *lease;
-	uint8_t *copied;       /* the ranges of a file, one behind the other; NULL: they are in a slot */
+	const uint8_t *copied; /* the ranges of a file, one behind the other; NULL: they are in a slot */
 	const uint8_t *ranges; /* in the request's body; NULL: there is one range, in its header */
 	uint64_t range_count;
 	enum dtype wire;
@@ -329,29 +353,52 @@ static int fetch_measure(struct call *call, struct fetch *fetch)
 	return 0;
 }
 
-/* Reads the ranges from the lease's file. All are tried, so that the disk reads those not cached together. */
-static int fetch_copy(struct call *call, struct fetch *fetch)
+static void fetched(struct service *service, const struct instant *now, struct model *model, struct store_job *job)
 {
-	const struct remote_lease *lease = fetch->lease;
-	uint64_t offset, count, done = 0;
-	bool is_cached = true;
+	struct remote_lease *lease = job->context;
 
-	fetch->copied = malloc(call->request->count + 1);
-	if (!fetch->copied)
+	(void)model;
+	if (--lease->job_count == 0 && lease->due_ms <= now->monotonic_ms)
+		remote_lease_end(service, lease);
+}
+
+static int fetch_submit(struct call *call, struct remote_lease *lease, const struct fetch *fetch)
+{
+	struct store_job *job;
+
+	if (lease->job_count >= JOB_COUNT_MAX)
+		return reason_set(&call->reason, STATUS_EBUSY, "the version is being read from disk: ask again");
+	job = store_job_create(JOB_FETCH, "", NULL);
+	if (!job || !(job->fetch.ranges = calloc(fetch->range_count, sizeof *job->fetch.ranges))) {
+		store_job_destroy(job);
 		return -ENOMEM;
-	for (uint64_t i = 0; i < fetch->range_count; i++, done += count) {
-		int code;
-
-		range_get(call, fetch, i, &offset, &count);
-		code = lease->read(lease->memory.fd, offset, count, fetch->copied + done);
-		if (code && code != -EAGAIN)
-			return reason_set(&call->reason, STATUS_EREVOKED,
-					  "the version's file cannot be read any more (%s): open the version again",
-					  status_text(code));
-		is_cached = is_cached && !code;
 	}
-	return is_cached ? 0
-			 : reason_set(&call->reason, STATUS_EBUSY, "the version is being read from disk: ask again");
+	for (uint64_t i = 0; i < fetch->range_count; i++)
+		range_get(call, fetch, i, &job->fetch.ranges[i][0], &job->fetch.ranges[i][1]);
+	job->fetch.range_count = fetch->range_count;
+	job->fetch.byte_count = call->request->count;
+	job->fetch.fd = lease->memory.fd;
+	snprintf(job->fetch.key, sizeof job->fetch.key, "%016" PRIx64, lease->memory.segment);
+	job->done = fetched;
+	job->context = lease;
+	lease->job_count++;
+	return store_submit_for(call, job);
+}
+
+/* Has the ranges read from the lease's file. CALL_WAIT until they are there. */
+static int fetch_copy(struct call *call, struct remote_lease *lease, struct fetch *fetch)
+{
+	const struct store_job *job = NULL;
+	const int code = store_result(call, &job);
+
+	if (code || !job)
+		return code ? code : fetch_submit(call, lease, fetch);
+	if (job->status)
+		return reason_set(&call->reason, STATUS_EREVOKED,
+				  "the version's file cannot be read any more (%s): open the version again",
+				  status_text(job->status));
+	fetch->copied = job->fetch.bytes;
+	return 0;
 }
 
 /* Where a range is. before: the bytes of the ranges in front of it. */
@@ -414,11 +461,8 @@ int fetch_handle(struct call *call)
 	if (code)
 		return code;
 	lease->due_ms = call->now->monotonic_ms + call->service->settings.keepalive_ms;
-	code = lease->read ? fetch_copy(call, &fetch) : 0;
-	if (!code)
-		code = fetch_reply(call, &fetch);
-	free(fetch.copied);
-	return code;
+	code = lease->is_file ? fetch_copy(call, lease, &fetch) : 0;
+	return code ? code : fetch_reply(call, &fetch);
 }
 
 /* ---- ends -------------------------------------------------------------------------------------------------------- */

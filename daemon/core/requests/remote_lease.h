@@ -2,20 +2,20 @@
  * Remote leases: those of readers that share no memory with the daemon.
  *
  * A reader leases a version and fetches its image in parts, which may be all of it or the places of the tensors that it
- * wants; what it fetches is copied, or converted (proto/wire/runs.h), while the lease holds and within the request, so that a
- * part is of that version or not there at all. What one request may fetch is bounded, because the loop does it.
+ * wants; what it fetches is copied, or converted (proto/wire/runs.h), while the lease holds and within the request, so
+ * that a part is of that version or not there at all. What one request may fetch is bounded, because the loop does it.
  *
  * Like a reader on this host, remote leases have a mapping beside the model's, one for all leases of a slot: whatever
  * becomes of the model, it is read for the guaranteed time.
  *
- * The lease of a version that is only on disk has its file instead (stored.h), and nobody takes that back.
+ * The lease of a version that is only on disk has its file instead (stored.h), and nobody takes that back. Its parts
+ * are read by disk jobs, and all leases of a file share one descriptor.
  */
 #pragma once
 
 #include <stdint.h>
 
 #include "daemon/core/requests/call.h"
-#include "daemon/core/store/job.h"
 #include "proto/wire/runs.h"
 
 enum { REMOTE_LEASE_COUNT_MAX = 2048 }; /* at once */
@@ -27,7 +27,8 @@ struct remote_lease {
 	uint64_t model;  /* id */
 	uint32_t slot;
 	struct reply facts; /* the reply to `lease` */
-	cached_read *read;  /* of the file in memory.fd, which is owned; NULL: the lease is of a slot */
+	bool is_file;       /* `memory` has only a descriptor, and the file's identity as its segment */
+	uint32_t job_count; /* of the jobs that read the file: the lease stays until they complete */
 	struct memory memory; /* the slot, mapped once more; owned together with all other leases of the segment */
 	uint64_t fence;       /* of the slot, as long as that version is in it */
 	uint64_t since_ms;

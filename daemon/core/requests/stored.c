@@ -29,7 +29,7 @@ static bool has_displaced(const struct service *service, const char *name, const
 }
 
 /* Finds the directory of the request's model, if that is on disk alone. */
-static int directory_find(struct call *call, bool wants_file, char name[MODEL_NAME_BYTES_MAX + 1],
+static int directory_find(struct call *call, char name[MODEL_NAME_BYTES_MAX + 1],
 			  const struct stored_directory **ret_directory)
 {
 	struct service *service = call->service;
@@ -40,9 +40,6 @@ static int directory_find(struct call *call, bool wants_file, char name[MODEL_NA
 		return STORED_PASS;
 	if (service->stopping || load_note_find(service, name) ||
 	    (!run_name_is_read_only(name) && !catalog_directory(service, name)))
-		return STORED_PASS;
-	/* On NFS a file that another node deletes is gone for its readers, too, and those that have mapped it get SIGBUS. */
-	if (wants_file && catalog_holder(service, name))
 		return STORED_PASS;
 	if (store_is_moving(service, name) || !catalog_knows(service, call->now, name))
 		return CALL_WAIT;
@@ -60,6 +57,24 @@ static bool is_expected(const struct store_job *job, const struct stored_directo
 	       generation_is_in_place(job->open.manifest, in_place, &job->open.name);
 }
 
+/* Whether the run has the wanted profile, but has not reached the wanted step. */
+static bool is_behind(const struct run_summary *run, const struct job_open *wanted)
+{
+	bool has_profile = !wanted->profile[0];
+
+	for (uint32_t p = 0; p < run->profile_count; p++)
+		has_profile = has_profile || strcmp(run->profiles[p], wanted->profile) == 0;
+	return has_profile && run->step < wanted->step_min;
+}
+
+/* A later step comes from a trainer here or on another node. Either wakes the requests that wait for the disk. */
+static int step_await(struct call *call, const char *name, const struct run_summary *run)
+{
+	if (call->request->present & REQUEST_HAS(timeout_ms) && !call->expired)
+		return CALL_WAIT;
+	return call_step_late(call, name, run->step);
+}
+
 /* Has a job with these arguments run. 0: *ret_open has its results. */
 static int checkpoint_open(struct call *call, const struct job_open *wanted, struct job_open **ret_open)
 {
@@ -67,7 +82,7 @@ static int checkpoint_open(struct call *call, const struct job_open *wanted, str
 	const struct stored_directory *directory;
 	const struct store_job *job = NULL;
 	struct store_job *new_job;
-	int code = directory_find(call, wanted->wants_file, name, &directory);
+	int code = directory_find(call, name, &directory);
 
 	if (!code)
 		code = store_result(call, &job);
@@ -78,6 +93,10 @@ static int checkpoint_open(struct call *call, const struct job_open *wanted, str
 		return is_expected(job, directory) ? 0 : STORED_PASS;
 	}
 	if (!run_name_is_read_only(name) && has_displaced(call->service, name, &directory->summary))
+		return STORED_PASS;
+	if (is_behind(&directory->summary, wanted))
+		return step_await(call, name, &directory->summary);
+	if (call->request->to_keep)
 		return STORED_PASS;
 	new_job = store_job_create(JOB_OPEN, name, NULL);
 	if (new_job) {
@@ -120,9 +139,8 @@ int stored_open(struct call *call, bool wants_parts, struct job_open **ret_open)
 	struct job_open *open;
 	int code;
 
-	if (request->to_keep ||
-	    (request->present & REQUEST_HAS(profile) &&
-	     (request->profile.count == 0 || text_copy(request->profile, wanted.profile, sizeof wanted.profile) != 0)))
+	if (request->present & REQUEST_HAS(profile) &&
+	    (request->profile.count == 0 || text_copy(request->profile, wanted.profile, sizeof wanted.profile) != 0))
 		return STORED_PASS;
 	code = checkpoint_open(call, &wanted, &open);
 	if (code)
@@ -131,7 +149,7 @@ int stored_open(struct call *call, bool wants_parts, struct job_open **ret_open)
 		return reason_set(&call->reason, STATUS_ENOVERSION,
 		                  "no version of step %" PRIu64 " of '%.*s' is in memory; there is step %" PRIu64 ", on disk",
 		                  request->step, (int)request->model.count, request->model.bytes, open->name.step);
-	/* A later step comes only if the run is resumed, and a reader waits for that in memory. */
+	/* The catalog is ahead of the disk. */
 	if (open->fd < 0)
 		return STORED_PASS;
 	*ret_open = open;
@@ -147,6 +165,9 @@ int stored_view(struct call *call)
 	if (code)
 		return code;
 	reply = stored_facts(open);
+	/* On NFS a file that another node deletes is gone for its readers too, and a mapping of it raises SIGBUS. */
+	if (catalog_holder(call->service, open->manifest->model))
+		reply_set(&reply, source, text_of("shared-disk"));
 	call->service->counters.views_opened++;
 	call_reply(call, &reply, &(struct attachment){.fd = open->fd});
 	return 0;

@@ -42,17 +42,11 @@ int call_profile(struct call *call, const struct model *model, const struct geom
 
 static int view_late(struct call *call, const struct model *model, const struct slot_header *newest)
 {
-	bool is_exact = call->request->present & REQUEST_HAS(step);
-
 	if (!newest)
 		return reason_set(&call->reason, STATUS_ENOVERSION,
-		                  "model '%s' has no averaged version yet: its first snapshot has not been applied",
-		                  model->name);
-	return reason_set(&call->reason, STATUS_ETIMEOUT,
-	                  "no version of step %" PRIu64 "%s came in time: the newest version of '%s' holds step "
-	                  "%" PRIu64,
-	                  is_exact ? call->request->step : call->request->min_step, is_exact ? "" : " or later",
-	                  model->name, newest->step);
+				  "model '%s' has no averaged version yet: its first snapshot has not been applied",
+				  model->name);
+	return call_step_late(call, model->name, newest->step);
 }
 
 /* The slot that holds the step, or -1. */

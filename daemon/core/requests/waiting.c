@@ -169,9 +169,8 @@ void waiting_forget(struct service *service, struct model *model)
 {
 	if (!model || model->state == MODEL_LOADING || versions_newest(&model->versions))
 		return;
-	for (uint32_t r = 0; model_has_memory(model) && r < model->world; r++)
-		if (model->segments.records[r].epoch != 0)
-			return;
+	if (model_has_memory(model) && model_was_registered(model))
+		return;
 	TAILQ_EACH (waiting, &service->waiting, link)
 		if (waiting->model == model->id)
 			return;

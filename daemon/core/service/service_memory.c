@@ -1,6 +1,7 @@
 /*
  * Takes back orders for memory from the host, which has made it or says why not.
  */
+#include "daemon/core/catalog/catalog.h"
 #include "daemon/core/catalog/model_list.h"
 #include "daemon/core/lifecycle/admit.h"
 #include "daemon/core/model/model.h"
@@ -54,6 +55,7 @@ static void order_deliver(struct service *service, struct model *model, struct s
 			service_remove(service, model);
 		else
 			segments_adopt(model, order);
+		catalog_wake(service); /* readers may wait for a step of the run on disk that this one replaces */
 		break;
 	case ORDER_STAGES:
 		segments_stage_answered(&model->ranks[order->rank], order->status);

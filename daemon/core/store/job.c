@@ -50,6 +50,9 @@ void store_job_destroy(struct store_job *job)
 	} else if (job->kind == JOB_OPEN && job->open.manifest) {
 		generation_finish(job->open.manifest);
 		free(job->open.manifest);
+	} else if (job->kind == JOB_FETCH) {
+		free(job->fetch.ranges);
+		free(job->fetch.bytes);
 	} else if (job->kind == JOB_HISTORY) {
 		free(job->history.listing);
 	}

@@ -110,16 +110,10 @@ struct job_read {
 	struct store_file files[PROFILE_COUNT_MAX];
 };
 
-/*
- * Reads from a file without waiting for the disk, so the loop thread may call it. -EAGAIN: some of the bytes are not in
- * the page cache, and are on their way there now.
- */
-typedef int cached_read(int fd, uint64_t offset, uint64_t count, uint8_t *target);
-
 /* Verifies the newest checkpoint, and opens one of its files. A damaged one is left in place: STATUS_ECORRUPT. */
 struct job_open {
 	bool wants_file;
-	bool wants_parts;                         /* the loop reads the file. -EOPNOTSUPP: that could block it */
+	bool wants_parts;                         /* it is to be read by JOB_FETCH */
 	char profile[PROFILE_NAME_BYTES_MAX + 1]; /* "": the first */
 	uint64_t step_min, step_max;              /* the file of another step is not opened */
 	struct generation_name name;              /* result */
@@ -127,10 +121,20 @@ struct job_open {
 	uint32_t profile_index;                   /* result */
 	uint64_t branch;                          /* result: as the file says; 0: it does not */
 	int fd;                                   /* result; owned; read-only; -1: none */
-	cached_read *read;                        /* result with wants_parts, as are the next two */
-	uint64_t header_end, data_offset;         /* the first is without the spaces that pad the header */
-	struct runs runs;
+	uint64_t identity;                        /* result: equal for descriptors of the same file; not 0 */
+	uint64_t header_end, data_offset;         /* results with wants_parts; the first omits the header's padding */
+	struct runs runs;                         /* result with wants_parts */
 	_Atomic uint64_t file_bytes;              /* that are being verified; any thread may read it */
+};
+
+/* Reads ranges of a file that JOB_OPEN has opened. It waits only for earlier jobs of its kind on the same file. */
+struct job_fetch {
+	int fd;                /* borrowed until the job completes */
+	char key[17];          /* of the file, for the host's queue */
+	uint64_t (*ranges)[2]; /* owned; offset and number of bytes */
+	uint64_t range_count;
+	uint64_t byte_count; /* of all ranges */
+	uint8_t *bytes;      /* result; owned: the ranges, one behind the other */
 };
 
 /* Marks the newest checkpoint of a step, so that it is never deleted, or removes the mark. STATUS_ENOVERSION. */
@@ -203,6 +207,7 @@ enum job_kind {
 	JOB_FIND,
 	JOB_READ,
 	JOB_OPEN,
+	JOB_FETCH,
 	JOB_QUARANTINE, /* renames `checkpoint` as damaged, for the reason in the job's message */
 	JOB_VERIFY,     /* -ENOENT unless `checkpoint` exists and has all its files */
 	JOB_MARK,
@@ -218,7 +223,7 @@ enum job_kind {
 
 struct store_job {
 	enum job_kind kind;
-	char name[MODEL_NAME_BYTES_MAX + 1]; /* of the model on disk; "" for JOB_SCAN */
+	char name[MODEL_NAME_BYTES_MAX + 1]; /* of the model on disk; "" for JOB_SCAN and JOB_FETCH */
 	char base[MODEL_NAME_BYTES_MAX + 1];
 	char directory[STORED_NAME_BYTES]; /* below "checkpoints" */
 	uint64_t wall_us;                  /* for the names of what is archived */
@@ -228,6 +233,7 @@ struct store_job {
 		struct job_find find;
 		struct job_read read;
 		struct job_open open;
+		struct job_fetch fetch;
 		struct generation_name checkpoint;
 		struct job_mark mark;
 		struct job_claim claim;

@@ -26,6 +26,7 @@ enum {
 	REQUEST_BYTES_MAX = 16384, /* all of its head */
 	WAITING_COUNT_MAX = 128,   /* connections that have not been accepted */
 	NICENESS = 10,             /* of the threads that send */
+	FILE_THREAD_COUNT = 4,     /* at most, which read the files of downloads */
 	ANSWERS_AT_ONCE = 4,       /* so many, then the loop looks after everybody else */
 };
 
@@ -213,8 +214,7 @@ static size_t on_escapes(void *context, struct MHD_Connection *handle, char *tex
 bool http_reply(struct http *http, const struct web_request *web)
 {
 	struct http_request *request = (void *)((char *)web - offsetof(struct http_request, web));
-	const bool is_sent =
-		request->answer.fd < 0 || (request->download = http_download_make(http, &request->answer, web->peer));
+	const bool is_sent = request->answer.fd < 0 || (request->download = http_download_make(request));
 
 	if (!is_sent)
 		request->answer = (struct web_answer){.code = MHD_HTTP_SERVICE_UNAVAILABLE, .fd = -1};
@@ -261,6 +261,7 @@ void http_poll(struct http *http)
 	struct http_request *first;
 	bool more;
 
+	work_queue_poll(http->files, http);
 	pthread_mutex_lock(&http->lock);
 	for (uint32_t i = 0; i < ANSWERS_AT_ONCE && (first = TAILQ_FIRST(&http->asked)); i++) {
 		TAILQ_REMOVE(&http->asked, first, link);
@@ -364,16 +365,25 @@ static int listeners_add(struct http *http, struct reason *reason)
 
 int http_start(const struct http_options *options, struct http **ret_http, struct reason *reason)
 {
+	const struct work_queue_options files = {
+		.helper_name = "emad-http-files",
+		.helper_count_max = FILE_THREAD_COUNT,
+		.wake = options->wake,
+		.wake_context = options->context,
+	};
 	struct http *http = calloc(1, sizeof *http);
 	sigset_t all, before;
 	int code;
 
-	if (!http)
+	if (!http || work_queue_start(&files, &http->files) != 0) {
+		free(http);
 		return reason_set(reason, -ENOMEM, "not enough memory for HTTP");
+	}
 	http->options = *options;
 	http->peer_next = PEER_DOWNLOAD_FIRST;
 	TAILQ_INIT(&http->open);
 	TAILQ_INIT(&http->asked);
+	TAILQ_INIT(&http->reading);
 	TAILQ_INIT(&http->ended);
 	pthread_mutex_init(&http->lock, NULL);
 	/* Signals are for the loop thread alone. */
@@ -408,6 +418,7 @@ void http_stop(struct http *http)
 		request->answer = (struct web_answer){.code = MHD_HTTP_SERVICE_UNAVAILABLE, .fd = -1};
 		(void)http_reply(http, &request->web);
 	}
+	http_downloads_stop(http);
 	for (uint32_t i = 0; i < http->listener_count; i++)
 		MHD_stop_daemon(http->listeners[i].daemon);
 	for (uint32_t i = 0; i < http->listener_count; i++)

@@ -7,13 +7,14 @@
  *     sends a download, piece by piece
  *     puts what has ended into [ended]       -- wake -->  http_poll: its lease ends
  *
- * So slow clients, hostile bytes and downloads of gibibytes never take the loop's time, and only the loop thread touches the
- * core's state.
+ * So slow clients, hostile bytes and downloads of gibibytes never take the loop's time, and only the loop thread
+ * touches the core's state. The pieces of a file are read by a work queue, so that a disk that hangs holds up only
+ * those downloads.
  *
  * A download is copied twice, from the slot into a buffer and from there into the socket, though sendfile would save
- * the first copy. But sendfile sends the slot's pages themselves: they stay in the socket's queue, and on the same host in
- * the queue of the receiver, until it has read them, and nobody is told when that is. An update that takes the slot in
- * the meantime would change what is received, of a body that is complete by its length. So each piece is copied
+ * the first copy. But sendfile sends the slot's pages themselves: they stay in the socket's queue, and on the same host
+ * in the queue of the receiver, until it has read them, and nobody is told when that is. An update that takes the slot
+ * in the meantime would change what is received, of a body that is complete by its length. So each piece is copied
  * first, and only sent if the slot's fence shows after that that no update has taken the slot.
  */
 #pragma once

@@ -8,6 +8,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 
+#include "daemon/io/common/work_queue.h"
 #include "daemon/io/http/http.h"
 #include "daemon/io/http/http_connection.h"
 #include "proto/wire/layout.h"
@@ -16,7 +17,7 @@ enum { LISTENER_COUNT_MAX = 2 * ADDRESS_COUNT_MAX };
 
 /* A download. The loop makes it, the library's thread sends it and puts it into the list of those that have ended. */
 struct download {
-	TAILQ_ENTRY(download) link;
+	TAILQ_ENTRY(download) link; /* in `reading` or in `ended` */
 	struct http *http;
 	uint64_t peer;
 	int fd;                        /* owned */
@@ -26,6 +27,13 @@ struct download {
 	uint64_t since_ms;
 	uint64_t sent_bytes;
 	bool is_cut;
+	/* Of a file. While its next piece is read the connection is suspended, and the piece is the work queue's. */
+	struct MHD_Connection *handle;
+	struct work work;
+	bool is_reading;
+	uint64_t piece_position; /* in the body */
+	ssize_t piece_bytes;     /* -1: the file cannot be read */
+	uint8_t piece[];
 };
 
 /* A request, until its answer is sent. */
@@ -55,11 +63,13 @@ struct http {
 	struct listener listeners[LISTENER_COUNT_MAX];
 	uint64_t peer_next;
 	TAILQ_HEAD(requests, http_request) open; /* the loop's: those that the core has, for http_stop to answer */
+	struct work_queue *files;                /* reads and closes the files of downloads */
+	bool is_abandoned;                       /* its threads have not ended */
 	pthread_mutex_t lock;
 	/* Guarded by the lock. */
 	bool stopping;
 	struct requests asked; /* oldest first */
-	TAILQ_HEAD(downloads, download) ended;
+	TAILQ_HEAD(downloads, download) reading, ended;
 };
 
 /* ---- http_response.c --------------------------------------------------------------------------------------------- */
@@ -68,9 +78,12 @@ struct http {
 uint64_t http_now_ms(void);
 
 /* Loop thread. Opens the slot for itself: it stays readable when the model is gone. NULL: no memory or descriptors. */
-struct download *http_download_make(struct http *http, const struct web_answer *answer, uint64_t peer);
+struct download *http_download_make(const struct http_request *request);
 
 void http_download_free(struct download *download);
+
+/* Loop thread. Ends the work queue, and lets the downloads that wait for it fail. `stopping` must be set. */
+void http_downloads_stop(struct http *http);
 
 /* libmicrohttpd calls this when it has sent a download, or cannot. */
 void http_download_end(void *context);

@@ -6,11 +6,16 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/mman.h>
 #include <time.h>
 #include <unistd.h>
 
-enum { PIECE_BYTES = 256 * 1024 }; /* so much of a download is copied at a time */
+enum {
+	PIECE_BYTES = 256 * 1024,       /* so much of a download is copied at a time */
+	FILE_PIECE_BYTES = 1024 * 1024, /* and so much of a file is read */
+	STOP_MS = 100,                  /* for reads that are under way when the daemon ends */
+};
 
 uint64_t http_now_ms(void)
 {
@@ -20,9 +25,10 @@ uint64_t http_now_ms(void)
 	return (uint64_t)now.tv_sec * 1000 + (uint64_t)now.tv_nsec / 1000000;
 }
 
-struct download *http_download_make(struct http *http, const struct web_answer *answer, uint64_t peer)
+struct download *http_download_make(const struct http_request *request)
 {
-	struct download *download = calloc(1, sizeof *download);
+	const struct web_answer *answer = &request->answer;
+	struct download *download = calloc(1, sizeof *download + (answer->is_file ? FILE_PIECE_BYTES : 0));
 	void *page = NULL;
 
 	if (!download)
@@ -36,8 +42,9 @@ struct download *http_download_make(struct http *http, const struct web_answer *
 		free(download);
 		return NULL;
 	}
-	download->http = http;
-	download->peer = peer;
+	download->http = request->http;
+	download->handle = request->handle;
+	download->peer = request->web.peer;
 	download->slot = page;
 	download->fence = answer->fence;
 	download->offset = answer->offset;
@@ -46,23 +53,109 @@ struct download *http_download_make(struct http *http, const struct web_answer *
 	return download;
 }
 
-void http_download_free(struct download *download)
+static void download_close(void *context, struct work *work)
 {
+	struct download *download = WORK_OWNER(work, struct download);
+
+	(void)context;
 	if (download->slot)
 		(void)munmap((void *)(uintptr_t)download->slot, LAYOUT_PAGE_BYTES);
 	close(download->fd);
 	free(download);
 }
 
-/* Copies the next piece, and then looks whether it is still of the version that was announced. */
-static ssize_t download_read(void *context, uint64_t position, char *buffer, size_t capacity)
+void http_download_free(struct download *download)
+{
+	const struct http *http = download->http;
+
+	if (download->is_reading && http->is_abandoned)
+		return;
+	/* Closing a file may wait for its file system too. */
+	download->work = (struct work){.run = download_close, .drop = download_close};
+	if (!download->slot && http->files)
+		work_queue_submit(http->files, &download->work);
+	else
+		download_close(NULL, &download->work);
+}
+
+static void piece_read(void *context, struct work *work)
+{
+	struct download *download = WORK_OWNER(work, struct download);
+	const uint64_t left = download->byte_count - download->piece_position;
+	const ssize_t count = pread(download->fd, download->piece, left < FILE_PIECE_BYTES ? left : FILE_PIECE_BYTES,
+				    (off_t)(download->offset + download->piece_position));
+
+	(void)context;
+	download->piece_bytes = count > 0 ? count : -1;
+}
+
+static void piece_done(void *context, struct work *work)
+{
+	struct download *download = WORK_OWNER(work, struct download);
+	struct http *http = context;
+
+	pthread_mutex_lock(&http->lock);
+	TAILQ_REMOVE(&http->reading, download, link);
+	download->is_reading = false;
+	MHD_resume_connection(download->handle);
+	pthread_mutex_unlock(&http->lock);
+}
+
+/* Copies from the piece that has been read, or suspends the connection until the next one is there. */
+static ssize_t file_read(void *context, uint64_t position, char *buffer, size_t capacity)
+{
+	struct download *download = context;
+	struct http *http = download->http;
+	const uint64_t at = position - download->piece_position;
+	ssize_t count = 0;
+
+	pthread_mutex_lock(&http->lock);
+	if (http->stopping || (!download->is_reading && download->piece_bytes < 0)) {
+		count = MHD_CONTENT_READER_END_WITH_ERROR;
+	} else if (download->is_reading) {
+		count = 0;
+	} else if (at < (uint64_t)download->piece_bytes) {
+		count = download->piece_bytes - (ssize_t)at;
+		count = (size_t)count < capacity ? count : (ssize_t)capacity;
+	} else {
+		download->is_reading = true;
+		download->piece_position = position;
+		download->work = (struct work){.run = piece_read, .done = piece_done};
+		TAILQ_INSERT_TAIL(&http->reading, download, link);
+		MHD_suspend_connection(download->handle);
+		work_queue_submit(http->files, &download->work);
+	}
+	pthread_mutex_unlock(&http->lock);
+	if (count > 0) {
+		memcpy(buffer, download->piece + at, (size_t)count);
+		download->sent_bytes += (uint64_t)count;
+	}
+	return count;
+}
+
+void http_downloads_stop(struct http *http)
+{
+	struct download *download;
+
+	http->is_abandoned = !work_queue_stop(http->files, STOP_MS);
+	http->files = NULL;
+	pthread_mutex_lock(&http->lock);
+	while ((download = TAILQ_FIRST(&http->reading))) {
+		TAILQ_REMOVE(&http->reading, download, link);
+		MHD_resume_connection(download->handle);
+	}
+	pthread_mutex_unlock(&http->lock);
+}
+
+/* Copies the next piece of a slot, and then looks whether it is still of the version that was announced. */
+static ssize_t slot_read(void *context, uint64_t position, char *buffer, size_t capacity)
 {
 	struct download *download = context;
 	ssize_t count = pread(download->fd, buffer, capacity, (off_t)(download->offset + position));
 
 	/* Pairs with the fence of slot_fence in versions.c: a reader that sees new bytes also sees the new number. */
 	atomic_thread_fence(memory_order_acquire);
-	if (download->slot && atomic_load_explicit(&download->slot->fence, memory_order_relaxed) != download->fence) {
+	if (atomic_load_explicit(&download->slot->fence, memory_order_relaxed) != download->fence) {
 		download->is_cut = true;
 		return MHD_CONTENT_READER_END_WITH_ERROR;
 	}
@@ -113,8 +206,9 @@ struct MHD_Response *http_response_make(struct http_request *request)
 	struct MHD_Response *response;
 
 	if (answer->is_download && request->download)
-		response = MHD_create_response_from_callback(answer->byte_count, PIECE_BYTES, download_read,
-		                                             request->download, http_download_end);
+		response = MHD_create_response_from_callback(answer->byte_count, PIECE_BYTES,
+							     answer->is_file ? file_read : slot_read, request->download,
+							     http_download_end);
 	else if (answer->is_download)
 		response = MHD_create_response_from_callback(answer->byte_count, 1, nothing_read, NULL, NULL);
 	else if (answer->body || answer->code != MHD_HTTP_SERVICE_UNAVAILABLE)

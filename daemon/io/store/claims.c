@@ -443,6 +443,7 @@ static bool writes(const struct store_job *job)
 	case JOB_INSPECT:
 	case JOB_FIND:
 	case JOB_OPEN:
+	case JOB_FETCH:
 	case JOB_VERIFY:
 	case JOB_HISTORY:
 	case JOB_RECOGNIZE:

@@ -44,6 +44,7 @@ void files_job_run(const struct files_place *place, struct store_job *job)
 		[JOB_FIND] = files_checkpoint_find,
 		[JOB_READ] = files_checkpoint_read,
 		[JOB_OPEN] = files_checkpoint_open,
+		[JOB_FETCH] = files_fetch,
 		[JOB_QUARANTINE] = files_checkpoint_quarantine,
 		[JOB_VERIFY] = files_verify,
 		[JOB_MARK] = files_mark,
@@ -177,8 +178,9 @@ static void job_done(void *context, struct work *work)
 void files_submit(struct files *files, struct store_job *job)
 {
 	const bool writes = job->kind == JOB_SAVE || job->kind == JOB_SNAPSHOT || job->kind == JOB_REWIND;
+	const char *key = job->kind == JOB_FETCH ? job->fetch.key : job->base;
 
-	job->work = (struct work){.run = job_run, .done = job_done, .key = job->base, .is_bulk = writes};
+	job->work = (struct work){.run = job_run, .done = job_done, .key = key, .is_bulk = writes};
 	work_queue_submit(files->queue, &job->work);
 }
 

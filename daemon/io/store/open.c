@@ -4,10 +4,8 @@
 #include "daemon/io/store/open.h"
 
 #include <errno.h>
-#include <fcntl.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/uio.h>
 #include <unistd.h>
 
 #include "daemon/core/model/generation_text.h"
@@ -58,38 +56,14 @@ static int file_verify(const struct files_place *place, int fd, const char *name
 
 	if (place->calls->fstat(fd, &file.facts) != 0)
 		return files_failed(place, &job->reason, "looking at", name);
+	if (profile == &job->open.manifest->profiles[job->open.profile_index])
+		job->open.identity = (file.checksum ^ file.facts.st_ino << 1) | 1;
 	if (place->checked && is_checked(place->checked, &file))
 		return 0;
 	code = files_average_read(place, fd, name, &wanted, &job->reason);
 	if (!code && place->checked)
 		checked_note(place->checked, &file);
 	return code;
-}
-
-/* Unlike a mapping, this can neither stall the loop nor end the daemon with SIGBUS. */
-static int part_read(int fd, uint64_t offset, uint64_t count, uint8_t *target)
-{
-	for (uint64_t done = 0; done < count;) {
-		const struct iovec rest = {target + done, count - done};
-		const ssize_t got = preadv2(fd, &rest, 1, (off_t)(offset + done), RWF_NOWAIT);
-		const int code = got < 0 ? -errno : got == 0 ? -ENODATA : 0;
-
-		if (code == -EAGAIN)
-			(void)posix_fadvise(fd, (off_t)(offset + done), (off_t)rest.iov_len, POSIX_FADV_WILLNEED);
-		if (code)
-			return code;
-		done += (uint64_t)got;
-	}
-	return 0;
-}
-
-/* NFS and FUSE do not. */
-static bool reads_without_waiting(int fd)
-{
-	uint8_t first;
-	const int code = part_read(fd, 0, 1, &first);
-
-	return code == 0 || code == -EAGAIN;
 }
 
 /* Finds where the elements of each dtype lie. */
@@ -108,7 +82,6 @@ static int layout_read(const uint8_t *header, uint64_t header_bytes, uint64_t fi
 		end += tensors->entries[i].bytes;
 	}
 	safetensors_destroy(tensors);
-	open->read = part_read;
 	open->header_end = image_header_end(header, header_bytes);
 	open->data_offset = header_bytes;
 	return 0;
@@ -152,10 +125,7 @@ static int file_open(const struct files_place *place, int directory, uint32_t in
 	code = files_file_open(place, directory, name, &bytes, &fd, &job->reason);
 	if (code)
 		return code;
-	if (job->open.wants_parts && !reads_without_waiting(fd))
-		code = -EOPNOTSUPP;
-	else
-		code = bytes == profile->file_bytes ? file_verify(place, fd, name, profile, job) : STATUS_ECORRUPT;
+	code = bytes == profile->file_bytes ? file_verify(place, fd, name, profile, job) : STATUS_ECORRUPT;
 	if (code || index != job->open.profile_index) {
 		place->calls->close(fd);
 		return code;
@@ -226,5 +196,31 @@ int files_checkpoint_open(const struct files_place *place, struct store_job *job
 	if (!code && open->wants_file && open->name.step >= open->step_min && open->name.step <= open->step_max)
 		code = files_open(place, model.fd, job);
 	files_directory_close(place, &model);
+	return code;
+}
+
+static int range_read(int fd, uint64_t offset, uint64_t count, uint8_t *target)
+{
+	for (uint64_t done = 0; done < count;) {
+		const ssize_t got = pread(fd, target + done, count - done, (off_t)(offset + done));
+
+		if (got <= 0)
+			return got < 0 ? -errno : -ENODATA;
+		done += (uint64_t)got;
+	}
+	return 0;
+}
+
+int files_fetch(const struct files_place *place, struct store_job *job)
+{
+	struct job_fetch *fetch = &job->fetch;
+	uint8_t *target = fetch->bytes = malloc(fetch->byte_count + 1);
+	int code = target ? 0 : -ENOMEM;
+
+	(void)place;
+	for (uint64_t i = 0; i < fetch->range_count && !code; i++) {
+		code = range_read(fetch->fd, fetch->ranges[i][0], fetch->ranges[i][1], target);
+		target += fetch->ranges[i][1];
+	}
 	return code;
 }

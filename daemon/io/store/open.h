@@ -22,3 +22,6 @@ struct files_checked {
 };
 
 int files_checkpoint_open(const struct files_place *place, struct store_job *job);
+
+/* JOB_FETCH. -ENODATA: the file has become shorter. */
+int files_fetch(const struct files_place *place, struct store_job *job);

@@ -4,6 +4,7 @@ import contextlib
 import http.client
 import logging
 import os
+import re
 import signal
 import threading
 import time
@@ -16,6 +17,7 @@ import pytest
 from conftest import HTTP_SETTINGS, WAIT_SECONDS, DaemonProcess, Web, strace_works
 from ports import free_port
 from safetensors.numpy import load_file
+from users import User
 
 ELEMENTS = 1_000_000
 FILE_BYTES = 4 * ELEMENTS
@@ -289,16 +291,6 @@ def read_from_far(process: DaemonProcess) -> list:
     return found
 
 
-def needs_cached_reads(file: Path) -> None:
-    with file.open("rb") as opened:
-        try:
-            os.preadv(opened.fileno(), [bytearray(1)], 0, os.RWF_NOWAIT)
-        except BlockingIOError:
-            pass
-        except OSError:
-            pytest.skip("on this file system the daemon loads what remote readers ask for")
-
-
 def assert_nothing_is_held(process: DaemonProcess) -> None:
     with emad.Client(process.url, timeout=None) as client:
         assert shared_bytes(process) == 0 and client.status()["counters"]["models_recovered"] == 0
@@ -310,11 +302,17 @@ def assert_nothing_is_held(process: DaemonProcess) -> None:
 
 def test_remote_readers_are_served_from_the_file(tmp_path):
     with stored_for_far_readers(tmp_path) as process:
-        needs_cached_reads(process.file)
         assert read_from_far(process) == process.from_memory
-        with process.file.open("rb") as file:  # it has been verified, so now the parts themselves have to wait for the disk
-            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-        assert read_from_far(process) == process.from_memory
+        assert_nothing_is_held(process)
+
+        with contextlib.closing(User(tmp_path, os.getuid())) as many:
+            for lease in range(1, 201):
+                assert many.ask("lease", model="net", profile="slow", lease=lease)["status"] == 0
+            assert many.ask("fetch", lease=200, offset=5, count=1000)["body"] == process.file.read_bytes()[5:1005]
+            while len(open_files(process)) > 1:
+                time.sleep(0.01)
+            for lease in range(1, 201):
+                assert many.ask("release", lease=lease)["status"] == 0
         assert_nothing_is_held(process)
 
         with process.file.open("r+b") as file:
@@ -340,6 +338,66 @@ def test_downloads_are_served_from_the_file(tmp_path):
         assert web.request(path.replace("slow", "ema"), If_Match=tag).status == 412
         assert_nothing_is_held(process)
         assert web.request(path.replace("slow", "other")).status == 404
+
+
+def test_a_file_that_hangs_holds_up_only_its_readers(tmp_path):
+    if not strace_works():
+        pytest.skip("strace cannot be used here")
+    with stored_for_far_readers(tmp_path) as process:
+        process.kill()
+        trace = tmp_path / "trace"
+        process.start(under=["strace", "-D", "-f", "-o", trace, "-P", process.file, "-e", "trace=pread64", "-e", "inject=pread64:delay_enter=3600s"])
+        tracer = int(re.search(r"TracerPid:\s+(\d+)", Path(f"/proc/{process.process.pid}/status").read_text())[1])
+        assert tracer
+        web = Web(process)
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", web.port, timeout=WAIT_SECONDS)) as connection, ThreadPoolExecutor() as threads:
+            try:
+                connection.request("GET", "/v1/models/net/slow.safetensors")
+                far = threads.submit(read_from_far, process)
+                while trace.read_text().count("pread64(") < 2:
+                    time.sleep(0.01)
+                assert web.request("/healthz").status == 200
+                assert web.request("/v1/models/net/ema.safetensors").text == process.file.with_name("ema.safetensors").read_bytes()
+            finally:
+                os.kill(tracer, signal.SIGKILL)  # the reads go on
+            assert connection.getresponse().read() == process.file.read_bytes()
+            assert far.result() == process.from_memory
+        assert_nothing_is_held(process)
+
+
+@pytest.mark.parametrize("resume", ["must", "never"])
+def test_a_reader_waits_for_a_later_step_without_the_run_being_loaded(tmp_path, resume):
+    with training(tmp_path) as process:
+        process.client.checkpoint("net")
+    process.start()
+    try:
+        with emad.Client(process.url, timeout=WAIT_SECONDS) as client, contextlib.closing(User(tmp_path, os.getuid())) as reader:
+            with pytest.raises(emad.TimeoutError, match="holds step 1"):
+                client.view("net", min_step=2, timeout=0.05)
+            reader.send("lease", model="net", lease=1, min_step=2, timeout_ms=3_600_000)
+            assert reader.ask("hello")["status"] == 0
+            assert_nothing_is_held(process)
+            with client.trainer("net", process.weights, profiles={"ema": PROFILES["ema"]}, resume=resume) as trainer:
+                trainer.push(2, process.weights, wait=True)
+                assert reader.hear()["step"] == 2
+    finally:
+        process.kill()
+
+
+def test_a_run_that_was_loaded_for_a_reader_of_an_earlier_release_leaves_with_it(tmp_path):
+    with training(tmp_path, profiles=PROFILES) as process:
+        process.client.checkpoint("net")
+    process.start()
+    try:
+        with contextlib.closing(User(tmp_path, os.getuid(), attach=True)) as reader:
+            assert reader.ask("view", model="net")["step"] == 1  # without takes_file
+            assert shared_bytes(process) > 0
+        deadline = time.monotonic() + 45  # a run that was loaded for anything else stays for a minute
+        while shared_bytes(process) > 0:
+            assert time.monotonic() < deadline
+            time.sleep(0.01)
+    finally:
+        process.kill()
 
 
 def test_a_best_version_that_is_loaded_costs_one_slot_while_it_is_read(tmp_path):

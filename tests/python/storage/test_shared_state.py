@@ -107,6 +107,21 @@ def test_jobs_train_side_by_side_and_every_node_lists_and_reads_them(node, state
     assert login.daemon.stop() == 0
 
 
+def test_a_run_of_another_node_is_read_without_being_loaded_and_its_file_may_go(node, state):
+    one = node()
+    with one.trainer() as trainer:
+        trainer.push(1, weights(1), wait=True)
+        one.client.checkpoint(NAME)
+        login = node()
+        with login.client.view(NAME, tensors=[]) as view:
+            assert view.image_metadata["emad.profile"] == "ema"
+        with login.client.view(NAME) as view:
+            (file,) = state.rglob("ema.safetensors")
+            file.write_bytes(b"")  # to a mapping this is like a deletion on NFS
+            assert (view.step, view["w"][0]) == (1, 0.5)
+        assert login.client.status()["counters"]["models_recovered"] == 0
+
+
 @pytest.mark.long
 def test_a_run_moves_between_nodes_whose_daemons_stay(node):
     one, two = node(), node()

@@ -18,11 +18,12 @@ ALICE, BOB, CAROL = 2001, 2002, 2003
 @contextmanager
 def as_user(uid: int):
     """What is connected meanwhile belongs to that user."""
+    before = os.geteuid()
     os.seteuid(uid)
     try:
         yield
     finally:
-        os.seteuid(0)
+        os.seteuid(before)
 
 
 class User(Peer):

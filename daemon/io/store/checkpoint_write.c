@@ -45,21 +45,43 @@ static int manifest_write(const struct files_place *place, int directory, struct
 	return files_file_write(place, directory, FILES_MANIFEST, &manifest, reason);
 }
 
-/* The files of all profiles, then the manifest with their checksums. */
+/* The names of a profile's file when it is complete, and until then. */
+struct file_names {
+	char final[GENERATION_FILE_NAME_BYTES], temporary[GENERATION_FILE_NAME_BYTES + 5];
+};
+
+static struct file_names names_of(const struct store_file *file)
+{
+	struct file_names names;
+
+	generation_file_name(file->profile, names.final);
+	snprintf(names.temporary, sizeof names.temporary, ".%s.tmp", names.final);
+	return names;
+}
+
+/*
+ * The files of all profiles, then the manifest with their checksums. The files get their names once the manifest lists
+ * them, so that what a crash leaves can always be told from other people's files.
+ */
 static int contents_write(const struct files_place *place, int directory, struct store_job *job, struct reason *reason)
 {
 	int code = 0;
 
 	for (uint32_t i = 0; i < job->save.file_count && !code; i++) {
 		struct store_file *item = &job->save.files[i];
-		char name[GENERATION_FILE_NAME_BYTES];
-		const struct files_content content = {name, item->bytes, item->byte_count, &item->checksum};
+		const struct file_names names = names_of(item);
+		const struct files_content content = {names.final, item->bytes, item->byte_count, &item->checksum};
 
-		generation_file_name(item->profile, name);
-		code = files_file_write(place, directory, name, &content, reason);
+		code = files_file_write(place, directory, names.temporary, &content, reason);
 	}
 	if (!code)
 		code = manifest_write(place, directory, job, reason);
+	for (uint32_t i = 0; i < job->save.file_count && !code; i++) {
+		const struct file_names names = names_of(&job->save.files[i]);
+
+		if (place->calls->renameat(directory, names.temporary, directory, names.final) != 0)
+			code = files_failed(place, reason, "renaming", names.final);
+	}
 	if (!code && files_synchronise(place, directory) != 0)
 		code = files_failed(place, reason, "synchronising the directory of", FILES_MANIFEST);
 	return code;

@@ -117,7 +117,7 @@ static int claim_open(const struct files_place *place, const char *base, bool cr
 	*ret_claim = (struct claim){.place = place};
 	generation_directory_write(base, ret_claim->name);
 	code = files_directory_open(place, "claims", false, &ret_claim->claims, &ignored);
-	if (code != -ENOENT || !creates)
+	if ((code != -ENOENT && code != -ENOTDIR) || !creates)
 		return code;
 	files_directory_close(place, &ret_claim->claims);
 	return files_directory_open(place, "claims", true, &ret_claim->claims, &ignored);

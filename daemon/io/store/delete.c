@@ -17,7 +17,6 @@
 struct deletion {
 	const struct files_place *place;
 	int fd;
-	bool is_unfinished; /* it never was a checkpoint, and its files may be cut off anywhere */
 	int error;
 	struct reason *reason;
 };
@@ -48,8 +47,15 @@ static int safetensors_delete(void *context, const char *name)
 {
 	struct deletion *deletion = context;
 
-	if (name_ends(name, ".safetensors") && (deletion->is_unfinished || is_average(deletion, name)))
+	if (name_ends(name, ".safetensors") && is_average(deletion, name))
 		file_delete(deletion, name);
+	return 0;
+}
+
+static int temporary_delete(void *context, const char *name)
+{
+	if (name[0] == '.' && name_ends(name, ".safetensors.tmp"))
+		file_delete(context, name);
 	return 0;
 }
 
@@ -79,14 +85,15 @@ static int contents_delete(const struct files_place *place, int model, const cha
 			   struct reason *reason)
 {
 	const char *const others[] = {FILES_MARK, FILES_REASON, FILES_MANIFEST_TEMPORARY, FILES_MANIFEST};
-	struct deletion deletion = {
-		.place = place, .is_unfinished = files_entry_of(name) == FILES_ENTRY_UNFINISHED, .reason = reason};
+	struct deletion deletion = {.place = place, .reason = reason};
 	uint64_t bytes, written_us;
 	int code = files_directory_open_in(place, model, name, false, &deletion.fd, reason);
 
 	if (code)
 		return code;
-	if (!is_retry || files_file_look(place, deletion.fd, FILES_MANIFEST, &bytes, &written_us)) {
+	if (files_entry_of(name) == FILES_ENTRY_UNFINISHED)
+		code = files_directory_list(place, deletion.fd, ".", temporary_delete, &deletion, reason);
+	if (!code && (!is_retry || files_file_look(place, deletion.fd, FILES_MANIFEST, &bytes, &written_us))) {
 		code = averages_delete(&deletion);
 		for (size_t i = 0; !code && i < sizeof others / sizeof others[0]; i++) {
 			file_delete(&deletion, others[i]);

@@ -9,6 +9,7 @@
 #include <stdio.h>
 #include <string.h>
 #include <sys/file.h>
+#include <time.h>
 #include <unistd.h>
 
 #include "proto/system/filesystem.h"
@@ -99,6 +100,34 @@ static int root_open(const struct files_place *place, bool makes, struct reason 
 
 /* ---- below it ---------------------------------------------------------------------------------------------------- */
 
+bool files_foreign_move(const struct files_place *place, int parent, const char *name, struct reason *warning)
+{
+	char aside[NAME_MAX + 1];
+	struct timespec now;
+
+	clock_gettime(CLOCK_REALTIME, &now);
+	snprintf(aside, sizeof aside, "%.200s%%%%file-%jd%06ld", name, (intmax_t)now.tv_sec, now.tv_nsec / 1000);
+	if (place->calls->renameat(parent, name, parent, aside) != 0)
+		return false;
+	reason_set(warning, 0, "a file or a link was in the place of a directory, and is now '%s'", aside);
+	return true;
+}
+
+/*
+ * Whether a name that is no directory may be moved aside. A link says that somebody wants the files elsewhere, and
+ * whatever has taken the place of "checkpoints" hides the runs: both are errors.
+ */
+static bool is_stray_file(const struct files_place *place, int parent, const char *name)
+{
+	const int fd = place->calls->openat(parent, name, O_RDONLY | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC, 0);
+	const bool is_link = fd < 0 && errno == ELOOP;
+
+	if (fd >= 0)
+		place->calls->close(fd);
+	errno = ENOTDIR;
+	return !is_link && strcmp(name, "checkpoints") != 0;
+}
+
 /* Opens a directory in another one. path: what sentences call it. */
 static int open_in(const struct files_place *place, int parent, const char *name, const char *path, bool makes, int *ret_fd,
                    struct reason *reason)
@@ -108,6 +137,9 @@ static int open_in(const struct files_place *place, int parent, const char *name
 	struct stat facts;
 	int fd = calls->openat(parent, name, flags, 0), code = 0;
 
+	if (fd < 0 && errno == ENOTDIR && makes && is_stray_file(place, parent, name) &&
+	    files_foreign_move(place, parent, name, reason))
+		errno = ENOENT;
 	if (fd < 0 && errno == ENOENT && makes && (calls->mkdirat(parent, name, 0700) == 0 || errno == EEXIST))
 		fd = calls->openat(parent, name, flags, 0);
 	if (fd < 0)

@@ -43,6 +43,12 @@ int files_directory_open_in(const struct files_place *place, int parent, const c
                             struct reason *reason);
 
 /*
+ * Renames a file or a link that is in the place of a directory to "NAME%%file-TIME", which no scan lists. False: that
+ * has failed. The functions that make directories do this to files themselves, and `reason` is then a warning.
+ */
+bool files_foreign_move(const struct files_place *place, int parent, const char *name, struct reason *warning);
+
+/*
  * Calls take for each name in a directory until it returns something else than 0, which is then returned; -errno with a
  * sentence that says `path`. take may remove the name.
  */

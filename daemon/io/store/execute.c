@@ -5,8 +5,6 @@
 
 #include <errno.h>
 #include <fcntl.h>
-#include <inttypes.h>
-#include <stdio.h>
 #include <string.h>
 
 #include "daemon/core/failpoint.h"
@@ -24,33 +22,26 @@ static int synchronise(const struct workspace *workspace, int fd, const char *na
 
 /* ---- directories ------------------------------------------------------------------------------------------------- */
 
-/* Frees a name that a file or a link has. The new name is none that a scan lists. False: nothing was moved. */
-static bool foreign_move(const struct workspace *workspace, const char *name, struct reason *warning)
-{
-	const struct files_place *place = workspace->place;
-	char suffix[32], aside[STORED_NAME_BYTES];
-	struct reason ignored;
-	int fd, code = files_directory_open_in(place, workspace->all, name, false, &fd, &ignored);
-
-	if (!code)
-		place->calls->close(fd);
-	snprintf(suffix, sizeof suffix, "file-%" PRIu64, workspace->job->wall_us);
-	stored_name_write(name, suffix, aside);
-	if ((code != -ENOTDIR && code != -ELOOP) ||
-	    place->calls->renameat(workspace->all, name, workspace->all, aside) != 0)
-		return false;
-	reason_set(warning, 0, "a file or a link was in the place of a directory, and is now 'checkpoints/%s'", aside);
-	return true;
-}
-
 /* Opens a directory below "checkpoints", and makes it if necessary. */
 static int directory_make(const struct workspace *workspace, const char *name, int *ret_fd, struct reason *reason)
 {
 	const int code = files_directory_open_in(workspace->place, workspace->all, name, true, ret_fd, reason);
 
-	if ((code != -ENOTDIR && code != -ELOOP) || !foreign_move(workspace, name, reason))
+	if ((code != -ENOTDIR && code != -ELOOP) || !files_foreign_move(workspace->place, workspace->all, name, reason))
 		return code;
 	return files_directory_open_in(workspace->place, workspace->all, name, true, ret_fd, reason);
+}
+
+/* A rename fails with ENOTDIR for its source too, so this looks at the target before it moves that aside. */
+static bool target_free(const struct workspace *workspace, const char *target, struct reason *reason)
+{
+	struct reason ignored;
+	int fd, code = files_directory_open_in(workspace->place, workspace->all, target, false, &fd, &ignored);
+
+	if (!code)
+		workspace->place->calls->close(fd);
+	return (code == -ENOTDIR || code == -ELOOP) &&
+	       files_foreign_move(workspace->place, workspace->all, target, reason);
 }
 
 static int directory_rename(struct workspace *workspace, const char *name, const char *target, struct reason *reason)
@@ -60,7 +51,7 @@ static int directory_rename(struct workspace *workspace, const char *name, const
 	store_job_touch(workspace->job, name);
 	store_job_touch(workspace->job, target);
 	if (calls->renameat(workspace->all, name, workspace->all, target) != 0 &&
-	    (errno != ENOTDIR || !foreign_move(workspace, target, reason) ||
+	    (errno != ENOTDIR || !target_free(workspace, target, reason) ||
 	     calls->renameat(workspace->all, name, workspace->all, target) != 0))
 		return files_failed(workspace->place, reason, "renaming", name);
 	return synchronise(workspace, workspace->all, target, reason);

@@ -97,7 +97,7 @@ static int label_read(struct snapshot_directory *directory)
 	if (!code)
 		code = files_directory_list(directory->workspace->place, path.fds[2], LABELS, label_take, &directory->owner, &why);
 	label_path_close(directory, &path);
-	return code == 0 || code == -ENOENT ? 0 : reason_set(directory->reason, code, "%s", why.text);
+	return code == 0 || code == -ENOENT || code == -ENOTDIR ? 0 : reason_set(directory->reason, code, "%s", why.text);
 }
 
 /* Creates the label, or renames the one that is there. */

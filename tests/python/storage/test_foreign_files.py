@@ -2,6 +2,7 @@
 
 import shutil
 import subprocess
+import time
 
 import emad
 import numpy as np
@@ -200,3 +201,34 @@ def test_a_copy_of_a_directory_of_snapshots_is_neither_moved_nor_deleted(process
     with emad.Client(process.url, timeout=WAIT_SECONDS) as client:
         client.remove("m")
     assert files and sorted(copy.parent.rglob("*")) == [copy, *files]
+
+
+def test_an_unfinished_checkpoint_loses_only_emads_files(process):
+    train(process, [1])
+    (first,) = (process.directory / "state/checkpoints/m").iterdir()
+    unfinished = first.with_name(f".{7:020}-{7:020}.tmp")
+    plant(unfinished)
+    (unfinished / ".slow.safetensors.tmp").write_text("cut")
+    for name in ("ema.safetensors", "best.safetensors"):  # earlier releases wrote the first under its final name
+        (unfinished / name).write_bytes((first / "ema.safetensors").read_bytes()[:-1])
+    train(process, [2])
+    left = first.with_name(f"{unfinished.name[1:-4]}.deleted")
+    assert {str(path.relative_to(left)) for path in left.rglob("*") if path.is_file()} == {*FOREIGN, "best.safetensors"}
+
+
+@pytest.mark.parametrize(
+    "name", ["snapshots", "snapshots/m", "snapshots/m/ema", "snapshot-labels", "snapshot-labels/m", "snapshot-labels/m/ema"]
+)
+def test_a_file_in_the_way_of_snapshots_is_moved_aside(process, name):
+    path = process.directory / "state" / name
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text("foreign")
+    train(process, [1, 2])
+    with emad.Client(process.url, timeout=WAIT_SECONDS) as client:
+        due = time.monotonic() + WAIT_SECONDS
+        while (profile := client.show("m")["profiles"][0])["snapshot_step"] != 2:
+            assert not profile["snapshot_error"] and time.monotonic() < due
+            time.sleep(0.01)
+    assert process.stop() == 0
+    (aside,) = path.parent.glob(f"{path.name}%%file-*")
+    assert aside.read_text() == "foreign" and process.log().count(aside.name) == 1

@@ -21,10 +21,22 @@ need_dcp = pytest.mark.skipif(
 )
 
 
+def output_of(process, seconds):
+    """Waits as long as it prints something within each `seconds`: on a busy machine many cases may take any time."""
+    before = None
+    while True:
+        try:
+            return process.communicate(timeout=seconds)[0]
+        except subprocess.TimeoutExpired as late:
+            if late.output == before:
+                raise
+            before = late.output
+
+
 def all_said(processes, seconds=WAIT_SECONDS):
     """Waits for processes that train together; all must succeed. Returns what each has printed."""
     try:
-        said = [process.communicate(timeout=seconds)[0] for process in processes]
+        said = [output_of(process, seconds) for process in processes]
     finally:
         for process in processes:
             process.kill()

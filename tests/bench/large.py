@@ -83,13 +83,14 @@ def write_seconds(path: Path, byte_count: int) -> float:
     return seconds
 
 
-def copy_seconds(source: Path, target: Path) -> float:
-    """How long cp takes, until its copy is on disk as an export is."""
+def copy_seconds(source: Path, target: Path) -> tuple[float, float]:
+    """How long cp takes until it returns, and until its copy is on disk as an export is."""
     uncache(source)
-    seconds = timed(lambda: subprocess.run(["sh", "-c", 'cp --reflink=never "$0" "$1" && sync "$1"', source, target], check=True))
+    copying = timed(lambda: subprocess.run(["cp", "--reflink=never", source, target], check=True))
+    syncing = timed(lambda: subprocess.run(["sync", target], check=True))
     target.unlink()
     uncache(source)
-    return seconds
+    return copying, copying + syncing
 
 
 class Day:
@@ -202,16 +203,32 @@ def train(day: Day) -> None:
     day.row("last checkpoint", timed(lambda: day.run(emactl, "checkpoint", NAME)), "write", write)
 
 
+def export_best(day: Day, source: Path, directory: Path) -> tuple[float, float, float]:
+    """The times of an export and of copy_seconds. A new daemon has to verify the file, and nothing of it is cached."""
+    day.daemon.die()
+    day.daemon.come_back()
+    target = directory / "best.safetensors"
+    plain, synced = copy_seconds(source, target)
+    seconds = timed(lambda: day.run(BUILD / "emactl", "export", NAME, "--best", "accuracy", "-o", target))
+    target.unlink()
+    return seconds, plain, synced
+
+
 def recover(day: Day) -> None:
     emactl, folder, updates = BUILD / "emactl", day.daemon.folder, day.ema.updates
-    best = day.daemon.client.scores(NAME)["accuracy"]["best"]["model"]
+    best = day.file_of(day.daemon.client.scores(NAME)["accuracy"]["best"]["model"])
     day.ema.close()
     day.daemon.die()
     day.row("kill -9 and start", timed(day.daemon.come_back))
 
-    copy = copy_seconds(day.file_of(best), folder / "baseline")
-    day.row("export --best", timed(lambda: day.run(emactl, "export", NAME, "--best", "accuracy", "-o", "best.safetensors")), "cp", copy)
-    (folder / "best.safetensors").unlink()
+    seconds, plain, synced = export_best(day, best, folder)
+    day.row("export --best", seconds, "cp and sync", synced)
+    day.row("  the same export", seconds, "cp, not yet on disk", plain)
+    # An export always waits for the disk, and cp never does. In memory neither has to.
+    if shutil.disk_usage("/dev/shm").free > 2 * best.stat().st_size:
+        with tempfile.TemporaryDirectory(dir="/dev/shm") as memory:
+            seconds, plain, _ = export_best(day, best, Path(memory))
+        day.row("export --best to /dev/shm", seconds, "cp", plain)
 
     read = read_seconds(day.file_of(NAME))
     uncache(day.file_of(NAME))

@@ -10,13 +10,12 @@ from typing import Any, Literal, Optional
 import torch
 
 from .._device.pieces import split, to_cpu
-from .._errors import Error
+from .._errors import Error, TimeoutError
 from .._models.optimizers import has_made_steps, is_new, steps_made
 from .decision import Match, Optimizer, Run
 from .session import Session
 from .source import Tensors, boxes_in
 from .state import Header
-from .topology import OTHERS_SECONDS
 from .trainer import Recognition, shared_step
 
 # The nodes may differ in what they know of their shards. The last of these counts, because a frozen shard matches every step.
@@ -113,8 +112,18 @@ def _recognize(session: Session, weights: Tensors) -> Recognition:
         with contextlib.suppress(Error):
             trainer.recognize(weights, 0)
     topology.gather(None)
-    seconds = OTHERS_SECONDS if topology.world > 1 else None
-    return topology.together(lambda: trainer.recognize(weights, seconds), "ask the daemon about its weights")
+
+    def ask() -> Recognition | None:
+        try:
+            return trainer.recognize(weights, None)
+        except TimeoutError:
+            if topology.world == 1:
+                raise
+            return None  # another rank may still be summing its weights, which takes longer the larger they are
+
+    found = topology.together(ask, "ask the daemon about its weights")
+    # All ranks have asked by now, so the daemon answers at once.
+    return topology.together(lambda: found or trainer.recognize(weights, None), "ask the daemon about its weights")
 
 
 def _lineage(row: Mapping[str, Any] | None, header: Header | None) -> Literal["same", "related", "other"]:

@@ -17,6 +17,7 @@ import contextlib
 import datetime
 import gc
 import json
+import math
 import os
 import socket
 import time
@@ -118,10 +119,11 @@ def replicas_of(name: str | None, shapes: Mapping[str, Sequence[int]]) -> Any:
         store.add(made, 1)
         store.add(f"emad/made/{number}", 1)
         return torch.distributed.group.WORLD
-    deadline = time.monotonic() + _NOTE_SECONDS_MIN
+    patience = Patience(_NOTE_SECONDS_MIN)  # rank 0 may be waiting for its daemon, to make an earlier EMA
+    deadline = math.inf
     # Adding 0 reads a counter without waiting; PyTorch 1.13 has no Store.check(). A RuntimeError: the store has ended with rank 0.
     with telling("the EMA", lambda: "rank 0, to see whether it makes the same one"), contextlib.suppress(RuntimeError):
-        while not store.add(made, 0) and time.monotonic() < deadline:
+        while not store.add(made, 0) and time.monotonic() < deadline and not patience.is_over():
             if store.add(f"emad/made/{number}", 0):  # rank 0 has made another EMA in its place, or one of its own before it
                 deadline = min(deadline, time.monotonic() + _OTHER_SECONDS)
             time.sleep(_NOTE_LOOK_SECONDS)

@@ -10,7 +10,7 @@ import emad
 import pytest
 import torch.distributed
 from emad import _abi, _waiting
-from emad._ranks import rendezvous
+from emad._ranks import copies, rendezvous
 from emad._ranks.copies import _await_note
 from emad._ranks.meeting import Meeting
 from emad._ranks.patience import Patience
@@ -66,6 +66,16 @@ def test_a_late_rank_is_awaited_as_long_as_its_daemon_makes_progress(store, monk
     with pytest.raises(emad.TimeoutError, match="has made no such average"):
         _await_note(IDLE_CLIENT, store, "note", 0.05)
     assert renewals == [True, True, True, False]
+
+
+def test_a_replica_waits_for_rank_0_while_that_makes_an_earlier_ema(store, monkeypatch):
+    for call, answer in (("is_initialized", True), ("get_world_size", 2), ("get_rank", 1)):
+        monkeypatch.setattr(torch.distributed, call, lambda answer=answer: answer)
+    monkeypatch.setattr(copies, "_NOTE_SECONDS_MIN", 0)
+    monkeypatch.setattr(copies, "_counts", {})
+    progress = [False, True, True]
+    monkeypatch.setattr(Patience, "renew", lambda _: progress.pop())
+    assert copies.replicas_of("net", {"w": (2,)}) is None and not progress
 
 
 def test_a_collective_that_pytorch_gives_up_says_whom_it_lacked(store):

@@ -98,12 +98,16 @@ from emad._ema.trainer import EngineTrainer
 
 warnings.filterwarnings("error", "emad")
 dist.init_process_group("gloo")
-rank, kept, recognize = dist.get_rank(), None, EngineTrainer.recognize
+rank, kept, recognize, timeouts = dist.get_rank(), None, EngineTrainer.recognize, []
 
 
-def recognize_late(*arguments):
+def recognize_late(trainer, weights, seconds):
+    timeouts.append(seconds)
+    if timeouts[-2:] == [0, None]:  # now the other stage's time runs out while the frozen one sums its weights again
+        time.sleep((1 - rank) * 0.3)
+        return recognize(trainer, weights, 0 if rank else None)
     time.sleep(rank * 0.1)  # the frozen stage asks first
-    return recognize(*arguments)
+    return recognize(trainer, weights, seconds)
 
 
 EngineTrainer.recognize = recognize_late

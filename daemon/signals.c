@@ -37,7 +37,7 @@ static void on_ending(uv_signal_t *handle, int number)
 	users_file_end(daemon->users_fd);
 	systemd_stopping(daemon->notifier);
 	daemon_log_say_of(&daemon->daemon_log, EVENT_STOPPING, EVENT_NOTICE,
-	                  "stopping: rejecting new work, applying queued snapshots");
+	                  "stopping: rejecting new work, applying queued pushes");
 	timers_drain(daemon);
 	if (daemon->files)
 		files_drain(daemon->files);

@@ -394,7 +394,7 @@ void systemd_reloaded(struct systemd_notifier *notifier, const char *status)
 
 void systemd_stopping(struct systemd_notifier *notifier)
 {
-	post(notifier, NOTICE_STOPPING, "STOPPING=1\nSTATUS=applying queued snapshots and writing checkpoints");
+	post(notifier, NOTICE_STOPPING, "STOPPING=1\nSTATUS=applying queued pushes and writing checkpoints");
 }
 
 void systemd_extend(struct systemd_notifier *notifier, uint64_t timeout_ms)

@@ -34,7 +34,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.model }} has snapshots to average, and no new version"
+          summary: "{{ $labels.model }} has pushes to average, and no new version"
           description: "A rank may have left a step out, or the disk or readers hold all slots: `emactl show {{ $labels.model }}`."
 
       - alert: EmadSnapshotsRefused
@@ -42,7 +42,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "snapshots of {{ $labels.model }} are refused"
+          summary: "pushes of {{ $labels.model }} are refused"
           description: "{{ $value | humanize }} in 10 minutes, by its guards. The training may have diverged: look at its loss."
 
       - alert: EmadAverageNotFinite

@@ -236,7 +236,7 @@ static const struct schedule_kind KINDS[] = {
 },
 {
 	.name = "swa",
-	.text = "Stochastic weight averaging: the plain mean of all snapshots that fired so far.",
+	.text = "Stochastic weight averaging: the plain mean of all pushes that fired so far.",
 	.source = "torch.optim.swa_utils.AveragedModel without avg_fn; mmengine, StochasticWeightAverage",
 	.formula = "fires when (n-1) % interval = 0; m = (n-1)/interval; m = 0: COPY; LERP m/(m+1)",
 	.form = FORM_DIVIDE, .float_buffer = ENTRY_COPY, .integer = ENTRY_COPY, .at = swa_at,

@@ -16,16 +16,16 @@
 	X(bodies_refused, "messages refused because too many large ones come at once")                                \
 	X(replies_refused, "large replies refused because too many were not taken")                                   \
 	X(violations, "connections closed because of bytes that are not the protocol, or a deadline")                 \
-	X(pushes_accepted, "snapshots accepted")                                                                      \
-	X(pushes_applied, "snapshots applied")                                                                        \
+	X(pushes_accepted, "pushes accepted")                                                                      \
+	X(pushes_applied, "pushes applied")                                                                        \
 	X(pushes_duplicate, "pushes of a step that was pushed before")                                                \
 	X(pushes_stale, "pushes of a step older than the newest")                                                     \
-	X(pushes_nonfinite, "snapshots refused because they hold NaN or infinity")                                    \
-	X(pushes_incomplete, "snapshots dropped because another rank left their step out")                            \
+	X(pushes_nonfinite, "pushes refused because they hold NaN or infinity")                                    \
+	X(pushes_incomplete, "pushes dropped because another rank left their step out")                            \
 	X(pushes_loss, "pushes refused because of their loss")                                                        \
-	X(pushes_jump, "snapshots refused because a tensor's norm jumped")                                            \
-	X(pushes_coalesced, "snapshots that were superseded by a newer one because the daemon lagged")                       \
-	X(calls_skipped, "calls of the schedules for which no snapshot came: the next one stood for them too")        \
+	X(pushes_jump, "pushes refused because a tensor's norm jumped")                                            \
+	X(pushes_coalesced, "pushes that were superseded by a newer one because the daemon lagged")                       \
+	X(calls_skipped, "calls of the schedules for which no push came: the next one stood for them too")        \
 	X(tensors_skipped, "tensors that kept their old average because their values were not finite")                \
 	X(rewinds, "times that a model was rolled back to an older step")                                                 \
 	X(versions_published, "versions published")                                                                   \
@@ -38,9 +38,9 @@
 	X(models_recovered, "models that were recovered from a checkpoint at the start")                              \
 	X(models_adopted, "models that were resumed from the shared memory of an earlier daemon")                      \
 	X(models_abandoned, "models whose memory of an earlier daemon could not be taken over")                       \
-	X(snapshots_adopted, "snapshots that an earlier daemon had acknowledged and not averaged yet")                \
+	X(snapshots_adopted, "pushes that an earlier daemon had acknowledged and not averaged yet")                \
 	X(views_opened, "views opened")                                                                               \
-	X(chunks_received, "parts of snapshots that came by messages")                                                \
+	X(chunks_received, "parts of pushes that came by messages")                                                \
 	X(chunks_sent, "parts of images that went by messages")                                                       \
 	X(leases_revoked, "leases revoked because updates needed their memory")                                       \
 	X(http_requests, "requests by HTTP")                                                                          \

@@ -36,7 +36,7 @@
 	X(ESHUTDOWN, -10019, "shutdown", "the daemon is shutting down")                                               \
 	X(ENOVERSION, -10020, "no-version", "the model has no averaged version yet")                                  \
 	X(EPROFILE, -10021, "profile", "the profiles do not match")                                                   \
-	X(EREFUSED, -10022, "refused", "a snapshot was refused")                                                      \
+	X(EREFUSED, -10022, "refused", "a push was refused")                                                      \
 	X(EINTERNAL, -10023, "internal", "a fault inside emad")
 
 enum status {

@@ -41,7 +41,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, model: stuck}
             exp_annotations:
-              summary: "stuck has snapshots to average, and no new version"
+              summary: "stuck has pushes to average, and no new version"
               description: "A rank may have left a step out, or the disk or readers hold all slots: `emactl show stuck`."
 
   - interval: 1m
@@ -62,7 +62,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, model: diverged}
             exp_annotations:
-              summary: "snapshots of diverged are refused"
+              summary: "pushes of diverged are refused"
               description: "100 in 10 minutes, by its guards. The training may have diverged: look at its loss."
       - eval_time: 9m
         alertname: EmadAverageNotFinite

@@ -219,7 +219,7 @@ const struct command COMMAND_STATUS = {
 	.summary = "show the daemon's state and counters",
 	.text = "Shows who the daemon is, what it uses of its limits, and its counters since it started. With --quiet it\n"
 		"omits the counters. A '-' stands for a value that the daemon does not send.\n"
-		"\nMemory is the sum that 'emactl list' shows for all models, and room for one snapshot of each\n"
+		"\nMemory is the sum that 'emactl list' shows for all models, and room for one push of each\n"
 		"disconnected trainer.\n"
 		"\nJSON: the daemon's answer as one object: agent, pid, instance, uptime_ms, runtime_dir, state_dir,\n"
 		"segments_dir, http_listen, workers, kernel, connections, waiting, models (in memory), memory_bytes,\n"

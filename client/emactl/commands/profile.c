@@ -84,7 +84,7 @@ const struct command COMMAND_PROFILE = {
 	.text = "  emactl profile set MODEL NAME=SCHEDULE[;RULE]...   adds EMAs, or changes those of these names\n"
 		"  emactl profile remove MODEL NAME                   stops one and frees its memory\n"
 		"\nTraining and readers continue, and the change applies from the next update. A new EMA starts from the\n"
-		"next snapshot. A changed one continues from its values and keeps its counts. If the trainer registers\n"
+		"next push. A changed one continues from its values and keeps its counts. If the trainer registers\n"
 		"again, the profiles stay as you set them, whatever its script says, unless it registers with\n"
 		"resume=adapt.\n"
 		"\nA rule treats some tensors differently from the schedule's library. The first rule that matches a\n"

@@ -312,7 +312,7 @@ const struct command COMMAND_ROLLBACK = {
 		"older version is in place, readers see the current EMA, and training waits.\n"
 		"\nAfterwards:\n"
 		"  - The version has a new number and is the newest of all.\n"
-		"  - Snapshots that waited to be averaged are dropped (their pushes say 'incomplete').\n"
+		"  - Pushes that waited to be averaged are dropped (their pushes say 'incomplete').\n"
 		"  - A trainer that restarts from its own checkpoint of step N continues normally with step N+1. A trainer\n"
 		"    that simply continues is averaged in again: its next push counts as all steps since N, like any gap.\n"
 		"  - EMAs that snapshot= kept of later steps are moved to PROFILE.old-TIME.\n"
@@ -324,7 +324,7 @@ const struct command COMMAND_ROLLBACK = {
 		"by its id from 'emactl history'; the first 4 digits are enough if no other id has them. Stop the\n"
 		"training first.\n"
 		"\nIf you ask for a step again, nothing changes. A profile that the older version does not have begins with\n"
-		"the next snapshot. You cannot roll back to a checkpoint with other tensors; 'emactl import' makes a\n"
+		"the next push. You cannot roll back to a checkpoint with other tensors; 'emactl import' makes a\n"
 		"model of its files.\n"
 		"\nJSON: one object: model, step, version (the new number), updates, step_before, taken (the number\n"
 		"that the version had), source (memory or disk), dry_run.\n",

@@ -465,7 +465,7 @@ const struct command COMMAND_WATCH = {
 	.argument_count_max = 1,
 	.summary = "follow a model's versions, and evaluate each that is due",
 	.text = "Prints a line for each new version of an EMA until you interrupt it: its step, version and updates, the\n"
-		"decay of its last update, the drift (how far the weights were from the EMA), the lag (snapshots that\n"
+		"decay of its last update, the drift (how far the weights were from the EMA), the lag (pushes that\n"
 		"wait to be averaged), and how many versions it MISSED in between. The daemon reports each version, so\n"
 		"nothing is polled. Restarts of the daemon do not stop it. With --every or --timeout it may be started\n"
 		"before the training job: it waits for the daemon and the model, at most as long as --timeout says.\n"

@@ -155,7 +155,7 @@ int explain_plot(const struct schedule *schedule, FILE *stream)
 		return -ENOMEM;
 	fprintf(stream, "The decay at each call that does something:\n\n");
 	decay_plot(schedule, stream);
-	fprintf(stream, "\nWhat the EMA is made of after %s calls, the newest snapshot at the left:\n\n", grouped(WINDOW_CALLS).text);
+	fprintf(stream, "\nWhat the EMA is made of after %s calls, the newest push at the left:\n\n", grouped(WINDOW_CALLS).text);
 	for (int i = 0; i <= WINDOW_CALLS; i++)
 		age += i * weights[i];
 	window_plot(weights, stream);

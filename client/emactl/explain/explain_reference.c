@@ -69,14 +69,14 @@ static const char GAPS[] =
 
 static const char WEIGHTS[] =
 	"## Weights\n\n"
-	"A snapshot may have a weight `w`, such as the tokens of its batch or the square of the learning rate. It\n"
+	"A push may have a weight `w`, such as the tokens of its batch or the square of the learning rate. It\n"
 	"then counts like `w` calls, which need not be a whole number:\n\n"
 	"| schedule | what it does |\n"
 	"|---|---|\n"
-	"| `swa`, `power:gamma=0` | the mean of the snapshots by their weights: `d = W/(W+w)`, `W` the sum of those before |\n"
+	"| `swa`, `power:gamma=0` | the mean of the pushes by their weights: `d = W/(W+w)`, `W` the sum of those before |\n"
 	"| `power`, `edm` | their formulas, with weights as distances in place of steps |\n"
 	"| all others | `d^w`; where `d` changes from call to call, each call counts by the part that the weight covers |\n\n"
-	"The snapshot that starts an EMA has no weight in it. Weights of any size are possible with `swa` and\n"
+	"The push that starts an EMA has no weight in it. Weights of any size are possible with `swa` and\n"
 	"`power`, because only their ratios matter. The others need weights of about 1: divide yours by the largest.\n"
 	"`emactl posthoc` looks at steps alone, so it is for unweighted EMAs.\n\n";
 

@@ -370,7 +370,7 @@ static void adopted(struct service *service, const struct adoption *adoption)
 	service->counters.snapshots_adopted += adoption->found.snapshot_count;
 	service->counters.pushes_incomplete += adoption->found.lost_count;
 	service_event_about(service, &about, "%s: resumed from shared memory: step %" PRIu64 ", version %" PRIu64 ", %" PRIu64
-	                    " updates; %" PRIu32 " acknowledged snapshots are averaged now", model->name,
+	                    " updates; %" PRIu32 " acknowledged pushes are averaged now", model->name,
 	                    newest ? newest->step : 0, newest ? newest->version : 0, newest ? newest->updates : 0,
 	                    adoption->found.snapshot_count);
 	service_mark_changed(service, model);

@@ -204,9 +204,9 @@ static void record_mend(struct service *service, struct model *model, uint32_t r
 	if (damage.claim)
 		damage_tell(service, model, rank, "it is damaged who holds it: whoever does must register again");
 	if (damage.refused)
-		damage_tell(service, model, rank, "the count of refused snapshots is damaged: it is reset");
+		damage_tell(service, model, rank, "the count of refused pushes is damaged: it is reset");
 	if (damage.coalesced)
-		damage_tell(service, model, rank, "the count of coalesced snapshots is damaged: it is reset");
+		damage_tell(service, model, rank, "the count of coalesced pushes is damaged: it is reset");
 	if (damage.answers != 0)
 		damage_tell(service, model, rank, "an answer is damaged and forgotten: if its push is repeated, it is decided "
 		            "again");

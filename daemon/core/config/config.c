@@ -43,7 +43,7 @@ const struct config_key config_keys[] = {
 	{ "daemon", "log-level", CONFIG_WORD, AT(log_level), "notice", 0, 3, LEVELS, true,
 	  "The daemon logs messages of this level and more urgent ones." },
 	{ "daemon", "stop-timeout", CONFIG_DURATION_MS, AT(stop_timeout_ms), "20s", 0, DAY_MS, NULL, true,
-	  "How long the daemon keeps applying queued snapshots at shutdown. 0: it does not wait for them." },
+	  "How long the daemon keeps applying queued pushes at shutdown. 0: it does not wait for them." },
 	{ "daemon", "end-unused", CONFIG_DURATION_MS, AT(end_unused_ms), "0ms", 0, 365 * DAY_MS, NULL, false,
 	  "For a per-user daemon, as trainers and `emactl start` start it. It exits after the last process that found it "
 	  "without EMAD_SOCKET. Other connections keep it running until they have been idle for this long. 0: it never "
@@ -86,7 +86,7 @@ const struct config_key config_keys[] = {
 	  "Maximum number of versions of a model in memory: one is being written, one is current, and readers can hold the "
 	  "others. A model starts with two. A change applies to models that register afterwards." },
 	{ "limits", "stages", CONFIG_COUNT, AT(settings.stage_count), "2", 1, STAGE_COUNT_MAX, NULL, true,
-	  "Maximum number of queued snapshots per trainer: how far training can run ahead of the averaging. A trainer "
+	  "Maximum number of queued pushes per trainer: how far training can run ahead of the averaging. A trainer "
 	  "starts with one. A change applies to models that register afterwards." },
 	{ "limits", "lease-min", CONFIG_DURATION_MS, AT(settings.lease_min_ms), "30s", 0, 365 * DAY_MS, NULL, true,
 	  "How long a reader can hold back updates when all slots are in use." },
@@ -175,9 +175,9 @@ const struct config_key config_keys[] = {
 	{ "model", "profiles", CONFIG_PROFILES, DEFAULT_AT(profiles), "", 0, 0, NULL, true,
 	  "Profiles for a registration that names none, separated by spaces or on indented lines." },
 	{ "model", "guards", CONFIG_GUARDS, DEFAULT_AT(guards), "", 0, 0, NULL, true,
-	  "Guards that refuse snapshots, such as nonfinite=refuse,loss_max=10,norm_jump=5." },
+	  "Guards that refuse pushes, such as nonfinite=refuse,loss_max=10,norm_jump=5." },
 	{ "model", "policy", CONFIG_WORD, DEFAULT_AT(coalesces), "block", 0, 1, POLICIES, true,
-	  "When the daemon falls behind, the trainer waits (block), or the next snapshot replaces a waiting one "
+	  "When the daemon falls behind, the trainer waits (block), or the next push replaces a waiting one "
 	  "(coalesce)." },
 	{ "model", "stride", CONFIG_COUNT, DEFAULT_AT(stride), "1", 1, INT64_MAX, NULL, true,
 	  "Steps between two calls of the schedules." },

@@ -323,7 +323,7 @@ static int slot_answer(struct call *call, const struct web_request *request, str
 	if (!newest)
 		return reason_set(&call->reason, STATUS_ENOVERSION,
 				  "model '%s' has no averaged version yet: its first "
-				  "snapshot has not been applied",
+				  "push has not been applied",
 				  model->name);
 	offer = (struct offer){
 		.model = model->name,

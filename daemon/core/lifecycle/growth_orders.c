@@ -140,7 +140,7 @@ static void stage_refused(const struct service *service, const struct model *mod
 	at->growth.wish = GROWTH_REFUSED;
 	if (!at->growth.told && code != STATUS_ESHUTDOWN)
 		service_event(service, EVENT_WARNING, model->name, code,
-		              "%s: rank %" PRIu32 " waits until its last snapshot is averaged, because it gets no further stage: %s",
+		              "%s: rank %" PRIu32 " waits until its last push is averaged, because it gets no further stage: %s",
 		              model->name, rank, reason->text[0] ? reason->text : status_text(code));
 	at->growth.told = true;
 }

@@ -172,14 +172,14 @@ static const struct model_metric model_metrics[] = {
 	{ GAUGE, "emad_model_published_timestamp_seconds", "seconds",
 	  "when the newest version was published, since 1970", published },
 	{ GAUGE, "emad_model_lag_snapshots", "snapshots",
-	  "snapshots accepted but not averaged, of the rank that has most", lag },
+	  "pushes accepted but not averaged, of the rank that has most", lag },
 	{ GAUGE, "emad_model_memory_bytes", "bytes", "shared memory of the model", memory },
-	{ GAUGE, "emad_model_snapshot_bytes", "bytes", "weights of one snapshot, all ranks together", payload },
+	{ GAUGE, "emad_model_snapshot_bytes", "bytes", "weights of one push, all ranks together", payload },
 	{ GAUGE, "emad_model_tensors", "", "tensors of the model", tensors },
 	{ GAUGE, "emad_model_ranks", "", "ranks that push the model", ranks },
 	{ GAUGE, "emad_model_ranks_attached", "", "ranks whose trainer is connected", ranks_attached },
-	{ COUNTER, "emad_model_refused", "", "snapshots of the model that were refused", refused },
-	{ COUNTER, "emad_model_coalesced", "", "snapshots of the model that were superseded by a newer one", coalesced },
+	{ COUNTER, "emad_model_refused", "", "pushes of the model that were refused", refused },
+	{ COUNTER, "emad_model_coalesced", "", "pushes of the model that were superseded by a newer one", coalesced },
 	{ GAUGE, "emad_model_leases", "", "versions that readers, downloads and the daemon itself hold, each by itself",
 	  leases },
 	{ GAUGE, "emad_model_checkpoint_step", "", "step of the newest checkpoint on disk", checkpoint_step },
@@ -204,7 +204,7 @@ static void stages_write(struct exposition *page, const struct service *service)
 {
 	static const char *const states[] = { "free", "ready", "applying", "unused" };
 
-	exposition_family(page, GAUGE, "emad_model_stages", "", "stages for snapshots, of all ranks, by state; unused: without memory");
+	exposition_family(page, GAUGE, "emad_model_stages", "", "stages for pushes, of all ranks, by state; unused: without memory");
 	LIST_EACH (model, &service->models, link) {
 		uint64_t counts[4] = { 0 };
 
@@ -330,8 +330,8 @@ static const struct profile_metric profile_metrics[] = {
 	{ "emad_profile_updates", "", "updates since the start of the average", profile_updates },
 	{ "emad_profile_decay", "", "decay of the latest update", decay },
 	{ "emad_profile_drift", "",
-	  "distance of the latest snapshot from the average before it, over all averaged elements", drift },
-	{ "emad_profile_value_norm", "", "norm of the latest snapshot, over all averaged elements", value_norm },
+	  "distance of the latest push from the average before it, over all averaged elements", drift },
+	{ "emad_profile_value_norm", "", "norm of the latest push, over all averaged elements", value_norm },
 	{ "emad_profile_nonfinite_tensors", "tensors", "tensors whose average holds NaN or infinity", nonfinite },
 	{ "emad_profile_image_bytes", "bytes", "size of the average as a file", image },
 	{ "emad_profile_snapshot_step", "", "step of the newest average kept on disk", kept_step },

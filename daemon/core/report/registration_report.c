@@ -230,7 +230,7 @@ bool registration_standing(const struct model *model, const struct request *requ
 	text[0] = '\0';
 	if (request->present & REQUEST_HAS(average_id)) {
 		if (is_new)
-			snprintf(text, capacity, "the daemon has lost this average: it restarts from the next snapshot");
+			snprintf(text, capacity, "the daemon has lost this average: it restarts from the next push");
 		else
 			snprintf(text, capacity, "the daemon has lost this registration: the average resumes from step %" PRIu64,
 			         model->facts.step);

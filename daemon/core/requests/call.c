@@ -150,7 +150,7 @@ int call_wire(struct call *call, enum dtype *ret_wire)
 	if (text_copy(request->dtype, name, sizeof name) != 0 || !dtype_parse(name, &wire) || !dtype_is_float(wire) ||
 	    wire == DTYPE_F64 || (sends && dtype_bytes(wire) < 2))
 		return reason_set(&call->reason, STATUS_EARGUMENT, "%s cannot travel as '%.*s', but as F32, F16%s",
-		                  sends ? "snapshots" : "averages", text_shown_bytes(request->dtype), request->dtype.bytes,
+		                  sends ? "pushes" : "averages", text_shown_bytes(request->dtype), request->dtype.bytes,
 		                  sends ? " or BF16" : ", BF16, F8_E4M3 or F8_E5M2");
 	*ret_wire = wire;
 	return 0;

@@ -21,7 +21,7 @@ static int check(struct call *call, const struct model *model)
 
 	if (!newest)
 		return reason_set(&call->reason, STATUS_ENOVERSION,
-		                  "model '%s' has no averaged version yet: its first snapshot has not been applied",
+		                  "model '%s' has no averaged version yet: its first push has not been applied",
 		                  model->name);
 	if (!checkpoint_lacks_version(call->service, model))
 		return 0;
@@ -193,7 +193,7 @@ int rollback_handle(struct call *call)
 	newest = versions_newest(&model->versions);
 	if (!newest)
 		return reason_set(&call->reason, STATUS_ENOVERSION,
-		                  "model '%s' has no averaged version yet: its first snapshot has not been applied",
+		                  "model '%s' has no averaged version yet: its first push has not been applied",
 		                  model->name);
 	code = looks ? rollback_look(call, model, call->request->step, &target)
 	              : rollback_reach(call, model, call->request->step, &target);

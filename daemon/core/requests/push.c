@@ -117,13 +117,13 @@ static int weight_check(struct call *call, const struct model *model, double wei
 	const struct profile *profiles = model->geometry->profiles;
 
 	if (!(weight > 0) || !isfinite(weight))
-		return reason_set(&call->reason, STATUS_EARGUMENT, "a snapshot weighs %g: a weight is a finite number above 0", weight);
+		return reason_set(&call->reason, STATUS_EARGUMENT, "a push weighs %g: a weight is a finite number above 0", weight);
 	if (call->request->present & REQUEST_HAS(profile)) /* the push brings an average, and this says how far its schedule has come */
 		return 0;
 	for (uint32_t p = 0; p < model->geometry->profile_count && weight >= GAP_CALL_COUNT_MAX; p++)
 		if (!schedule_spans_weight(&profiles[p].schedule))
 			return reason_set(&call->reason, STATUS_EARGUMENT,
-			                  "a snapshot weighs %g calls of schedule '%s', which takes less than %d at once: divide all "
+			                  "a push weighs %g calls of schedule '%s', which takes less than %d at once: divide all "
 			                  "weights by the same number", weight, profiles[p].schedule.kind->name, GAP_CALL_COUNT_MAX);
 	return 0;
 }
@@ -156,7 +156,7 @@ static int enclosure_make(struct call *call, const struct model *model, struct e
 	if (!enclosure.seeds && request->present & REQUEST_HAS(updates))
 		return reason_set(
 			&call->reason, STATUS_EARGUMENT,
-			"updates is the counter of a profile that the snapshot is the average of: name the profile");
+			"updates is the counter of a profile that the push is the average of: name the profile");
 	if (enclosure.seeds) {
 		code = profile_name_check(request->profile.bytes, request->profile.count, &call->reason);
 		if (!code)
@@ -449,9 +449,9 @@ int flush_handle(struct call *call)
 		                  "version holds step %" PRIu64, step, model->name, awaited, newest ? newest->step : 0);
 	if (pending > 0 && call->expired)
 		return reason_set(&call->reason, STATUS_ETIMEOUT,
-		                  "%" PRIu32 " snapshot%s of rank %" PRIu32 " of '%s' still wait%s: the newest version "
+		                  "%" PRIu32 " push%s of rank %" PRIu32 " of '%s' still wait%s: the newest version "
 		                  "holds step %" PRIu64,
-		                  pending, pending == 1 ? "" : "s", rank, model->name, pending == 1 ? "s" : "",
+		                  pending, pending == 1 ? "" : "es", rank, model->name, pending == 1 ? "s" : "",
 		                  newest ? newest->step : 0);
 	if (pending > 0) {
 		call->waits = model;

@@ -59,8 +59,8 @@ static int upload_open(struct call *call, struct model *model, uint32_t rank, ui
 	uint64_t sequence = call->request->sequence;
 
 	if (sequence == 0 || sequence < upload->sequence)
-		return reason_set(&call->reason, STATUS_EARGUMENT, "a chunk of snapshot %" PRIu64 " comes too late: stage %" PRIu32
-		                  " receives snapshot %" PRIu64, sequence, stage, upload->sequence);
+		return reason_set(&call->reason, STATUS_EARGUMENT, "a chunk of push %" PRIu64 " comes too late: stage %" PRIu32
+		                  " receives push %" PRIu64, sequence, stage, upload->sequence);
 	if (sequence == upload->sequence)
 		return 0;
 	stage_withdraw(call->service, model, rank, stage);
@@ -174,7 +174,7 @@ int remote_arrived(struct call *call, struct model *model, uint32_t rank)
 		return 0;
 	if (upload->sequence == request->sequence)
 		missing = upload_missing(upload);
-	reason_set(&call->reason, -EAGAIN, "%" PRIu64 " bytes of the snapshot have come, of %" PRIu64 ": send the chunks from "
+	reason_set(&call->reason, -EAGAIN, "%" PRIu64 " bytes of the push have come, of %" PRIu64 ": send the chunks from "
 	           "there on, then push again", missing, bytes);
 	reply_set(&reply, status, -EAGAIN);
 	reply_set(&reply, missing, missing);

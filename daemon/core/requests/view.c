@@ -44,7 +44,7 @@ static int view_late(struct call *call, const struct model *model, const struct 
 {
 	if (!newest)
 		return reason_set(&call->reason, STATUS_ENOVERSION,
-				  "model '%s' has no averaged version yet: its first snapshot has not been applied",
+				  "model '%s' has no averaged version yet: its first push has not been applied",
 				  model->name);
 	return call_step_late(call, model->name, newest->step);
 }

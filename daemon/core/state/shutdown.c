@@ -101,7 +101,7 @@ static void rank_tell(const struct service *service, const struct model *model, 
 		service_event_about(service, &about,
 		                    "%s: step %" PRIu64 " of rank %" PRIu32 " was accepted and is in no average yet: %s",
 		                    model->name, stage->step, r,
-		                    lives ? "unless its memory is kept, its trainer's next snapshot stands for it"
+		                    lives ? "unless its memory is kept, its trainer's next push stands for it"
 		                          : "its trainer has gone, and with its memory it is lost");
 	}
 }

@@ -223,7 +223,7 @@ def test_without_page_locks_there_is_pinned_memory(device, client, name, caplog)
             assert device.counts().host_waits == 0
             assert wrong_tensors(ema, training.state()) == []
     assert [record.getMessage() for record in caplog.records if "does not lock" in record.getMessage()] == [
-        f"'{name}': {DEVICE} does not lock the pages of shared memory: snapshots are copied twice, by way of pinned memory"
+        f"'{name}': {DEVICE} does not lock the pages of shared memory: pushes are copied twice, by way of pinned memory"
     ]
 
 

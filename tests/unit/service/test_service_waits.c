@@ -134,7 +134,7 @@ START_TEST(a_flush_waits_until_all_is_decided)
 	number = fake_trainer_flush(&trainer, 5000);
 	fake_host_wait(&host, 5000);
 	ck_assert_str_eq(fake_host_expect(&host, number, STATUS_ETIMEOUT)->error,
-	                 "1 snapshot of rank 0 of 'net' still waits: the newest version holds step 10");
+	                 "1 push of rank 0 of 'net' still waits: the newest version holds step 10");
 }
 END_TEST
 

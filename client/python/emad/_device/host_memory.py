@@ -153,7 +153,7 @@ class HostMemory:
                 return None
             self._pinned = {}
             _log.warning(
-                "'%s': %s does not lock the pages of shared memory: snapshots are copied twice, by way of pinned memory",
+                "'%s': %s does not lock the pages of shared memory: pushes are copied twice, by way of pinned memory",
                 self._stages.model,
                 self._device.type,
             )

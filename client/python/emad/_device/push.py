@@ -297,7 +297,7 @@ class DevicePusher:
             if copy is not None or self._skips:
                 return copy, idle
             if now >= deadline:
-                raise BusyError(f"the snapshots before are not averaged yet, after {self._timeout:g} s")
+                raise BusyError(f"the pushes before are not averaged yet, after {self._timeout:g} s")
             time.sleep(_PAUSE_SECONDS)
             self._abandon()
 

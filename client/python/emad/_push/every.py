@@ -53,8 +53,8 @@ class Every:
             self.chosen = 1
             _log.warning("'%s': using every=1, because the ranks could not agree on a value: %s", name, error)
         if self.chosen > 1:
-            why = "snapshots do not keep up on another rank" if found is None else _measured(found)
-            _log.warning("'%s': using every=%d from now on: %s. Pass every=1 to take a snapshot at each update.", name, self.chosen, why)
+            why = "pushes do not keep up on another rank" if found is None else _measured(found)
+            _log.warning("'%s': using every=%d from now on: %s. Pass every=1 to push at each update.", name, self.chosen, why)
 
     def watch(self, name: str, cost: Cost, is_snapshot: bool) -> None:
         """Counts an update once the value is chosen. cost: since the update before."""
@@ -113,4 +113,4 @@ def _measured(found: Slowness) -> str:
         (found.cost.work, "in update()"),
     )
     listed = ", ".join(f"{seconds * 1e3:.1f} ms {what}" for seconds, what in parts if seconds >= 5e-5)
-    return f"a step takes {found.step_seconds * 1e3:.1f} ms, and a snapshot adds {listed} ({found.share:.0%} of the time)"
+    return f"a step takes {found.step_seconds * 1e3:.1f} ms, and a push adds {listed} ({found.share:.0%} of the time)"

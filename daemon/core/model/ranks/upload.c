@@ -13,7 +13,7 @@
 int upload_check(uint64_t snapshot_bytes, uint64_t offset, uint64_t *ret_bytes, struct reason *reason)
 {
 	if (offset >= snapshot_bytes || offset % CHUNK_BYTES_MAX != 0)
-		return reason_set(reason, STATUS_EARGUMENT, "no chunk begins at byte %" PRIu64 ": the snapshot has %" PRIu64
+		return reason_set(reason, STATUS_EARGUMENT, "no chunk begins at byte %" PRIu64 ": the push has %" PRIu64
 		                  " bytes, and a chunk begins at each %d", offset, snapshot_bytes, CHUNK_BYTES_MAX);
 	*ret_bytes = snapshot_bytes - offset < CHUNK_BYTES_MAX ? snapshot_bytes - offset : CHUNK_BYTES_MAX;
 	return 0;

@@ -99,7 +99,7 @@ static const char *contradiction_find(const struct model *model, const struct ra
 		const struct enclosure *other = &model->ranks[r].enclosures[next->stages[r]];
 
 		if (first->seeds != other->seeds || strcmp(first->profile, other->profile) != 0)
-			return "the ranks pushed averages of different profiles, or some of them ordinary snapshots";
+			return "the ranks pushed averages of different profiles, or some of them ordinary pushes";
 		if (first->weight != other->weight)
 			return "the ranks gave it different weights: all must give the same, such as the tokens of all ranks";
 	}

@@ -69,7 +69,7 @@ static int name_unknown(const char *given, const char *word, bool travels, struc
 		names[count++] = NAMES[i].name;
 	}
 	return reason_set(reason, STATUS_EARGUMENT, "%s '%.*s'; the nearest is '%s', all are %s",
-	                  travels ? "snapshots cannot be sent as" : "EMAs cannot be read as", NAME_BYTES_MAX, given,
+	                  travels ? "pushes cannot be sent as" : "EMAs cannot be read as", NAME_BYTES_MAX, given,
 	                  nearest_name(word, names), list);
 }
 

@@ -156,7 +156,9 @@ def checkpoint_is_answered(process, emactl):
     if pidfds[0] in ready:
         asking.kill()
     status = asking.wait()
-    assert ready and status in (0, -signal.SIGKILL)
+    assert ready and status in (0, -signal.SIGKILL, os.EX_UNAVAILABLE)
+    if status == os.EX_UNAVAILABLE:  # a process closes its sockets before its end can be seen
+        process.process.wait(WAIT_SECONDS)
     return status == 0
 
 

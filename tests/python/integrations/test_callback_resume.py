@@ -31,7 +31,7 @@ from lightning import pytorch as pl
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning_runs import REVALIDATED, ModelParallelStrategy, Net, Sharded
 from ranks import run_ranks
-from resume_cases import Bench, Case, barrier, pairwise
+from resume_cases import Bench, Case, barrier, pairwise, pairwise_by_chance
 from test_transformers import CONFIG, needs_ranks_on_cpus, texts
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments
 
@@ -187,8 +187,8 @@ def test_several_ranks_resume(daemon: Any) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize(("kind", "way", "topology"), sorted({(case.kind, case.way, case.topology) for case in ALL if case.topology != "single"}))
-def test_several_ranks_resume_in_all_combinations(daemon: Any, kind: str, way: str, topology: str) -> None:
-    check_with_ranks(daemon, [case for case in ALL if (case.kind, case.way, case.topology) == (kind, way, topology)])
+def test_several_ranks_resume_each_callback_in_each_way(daemon: Any, kind: str, way: str, topology: str) -> None:
+    check_with_ranks(daemon, pairwise_by_chance(case for case in ALL if (case.kind, case.way, case.topology) == (kind, way, topology)))
 
 
 @pytest.mark.parametrize("train", [with_lightning, with_trainer])

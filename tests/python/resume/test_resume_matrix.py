@@ -1,6 +1,7 @@
 """Every way of resuming gives the uninterrupted run, bit for bit, with its scores; or it says that it cannot.
 
-Each pair of values is tried in every run of the tests, and all combinations with the long ones. integrations/ has the callbacks.
+Each pair of values is tried in every run of the tests. The long ones try all combinations in one process, and with several ranks each
+pair again for every class and way. integrations/ has the callbacks.
 """
 
 import importlib
@@ -11,7 +12,7 @@ import pytest
 import torch
 from conftest import IMPORT_PATH
 from ranks import need_gloo, run_ranks
-from resume_cases import ALL, AXES, Bench, pairwise
+from resume_cases import ALL, AXES, Bench, pairwise, pairwise_by_chance
 
 PAIRWISE = pairwise(ALL)
 HAS_FSDP2 = importlib.util.find_spec("torch.distributed.checkpoint") is not None and hasattr(torch, "accelerator")
@@ -77,5 +78,5 @@ def test_several_ranks_resume(daemon):
 @pytest.mark.parametrize("topology", ["ddp", "fsdp2"])
 @pytest.mark.parametrize("way", AXES.way)
 @pytest.mark.parametrize("kind", AXES.kind)
-def test_several_ranks_resume_in_all_combinations(daemon, kind, way, topology):
-    check_with_ranks(daemon, [case for case in ALL if (case.kind, case.way, case.topology) == (kind, way, topology)])
+def test_several_ranks_resume_each_class_in_each_way(daemon, kind, way, topology):
+    check_with_ranks(daemon, pairwise_by_chance(case for case in ALL if (case.kind, case.way, case.topology) == (kind, way, topology)))

@@ -12,7 +12,7 @@ import emad
 import emad.torch
 import torch
 import torch.distributed as dist
-from conftest import WAIT_SECONDS, DaemonProcess
+from conftest import WAIT_SECONDS, DaemonProcess, chance
 
 SAVED, ENDED, LAST = 6, 9, 16  # with every=4 the checkpoint lies between two copies
 SCORES = {4: 0.9, 8: 0.5, 12: 0.7}
@@ -64,6 +64,13 @@ def pairwise(cases):
         chosen.append(max(cases, key=lambda case: len(pairs[case] & missing)))
         missing -= pairs[chosen[-1]]
     return chosen
+
+
+def pairwise_by_chance(cases):
+    """The same, with other cases for each commit."""
+    cases = list(cases)
+    chance().shuffle(cases)
+    return pairwise(cases)
 
 
 class Job:

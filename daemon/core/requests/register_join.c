@@ -280,12 +280,25 @@ static void model_restore(struct call *call, struct model *model, const struct w
 		steps_repeat(call, model, wish);
 	if (abandons || is_news)
 		scored_rewind(service, call->now, model, shared);
-	scored_follow(service, call->now, model, step);
-	snapshots_rewind(service, call->now, model, step);
+	/* An EMA that is ahead of the run displaces lost steps only with its last seed: the trainer may die before. */
+	if (abandons || shared == step) {
+		scored_follow(service, call->now, model, step);
+		snapshots_rewind(service, call->now, model, step);
+	}
 	if (is_news && abandons)
 		abandonment_tell(service, model, shared, last_step, archived_id);
 	if (is_news)
 		rewind_log(call, model, last_step, "gets the values that the trainer has kept");
+}
+
+/* A trainer that has left before its seeds has given the run a past up to a step that the run never reached. */
+static void restore_undo(struct service *service, struct model *model)
+{
+	const struct slot_header *newest = versions_newest(&model->versions);
+	const uint64_t fork_step = lineage_fork_step(&model->facts.lineage);
+
+	if (newest && fork_step != NO_STEP && fork_step > newest->step)
+		facts_fork(&model->facts, &service->host, newest->step, 0);
 }
 
 /* Has the average follow a trainer that begins again at an earlier step. No update may be under way. */
@@ -417,6 +430,8 @@ int register_join(struct call *call, struct model *model, struct wish *wish)
 		model_restore(call, model, wish);
 	else if (rewinds(call, model, wish))
 		model_rewind(call, model, wish, &target);
+	else
+		restore_undo(call->service, model);
 	if (wish->has_lineage && !versions_newest(&model->versions))
 		update_await_seeds(model, model->geometry->profile_count);
 	average_follow(call, model);

@@ -67,7 +67,7 @@ static void update_conclude(struct service *service, const struct instant *now, 
 {
 	if (reason->text[0])
 		refusal_tell(service, model, step, reason);
-	if (result == UPDATE_PUBLISHED && model->update.begins_branch)
+	if (result == UPDATE_PUBLISHED && model->update.settles_past)
 		scored_follow(service, now, model, model->facts.step);
 	if (result == UPDATE_PUBLISHED)
 		snapshots_published(service, now, model, model->update.after);

@@ -294,7 +294,7 @@ void snapshots_published(struct service *service, const struct instant *now, str
 		if (retention_due(newest->step, step_previous, model->geometry->profiles[p].schedule.snapshot))
 			profiles |= 1U << p;
 	/* Only now is it known which of the steps that a crash has lost are computed again. */
-	if (model->update.begins_branch)
+	if (model->update.settles_past)
 		snapshots_rewind(service, now, model, newest->step);
 	begin(service, now, model, profiles);
 }

@@ -314,10 +314,14 @@ static uint32_t unseeded_after(const struct model *model)
 /* Saves what the next daemon must know of the version that is about to be published, and would not find in its slot. */
 static void version_announce(struct model *model, uint64_t step)
 {
+	const struct slot_header *before = versions_newest(&model->versions);
 	const uint32_t unseeded = unseeded_after(model);
+	const bool begins_branch = lineage_extend(&model->facts.lineage, step);
+	const bool ends_restore = before && unseeded == 0 && step == lineage_fork_step(&model->facts.lineage) &&
+				  (model->facts.unseeded != 0 || step > before->step);
 
-	model->update.begins_branch = lineage_extend(&model->facts.lineage, step);
-	if (!model->update.begins_branch && unseeded == model->facts.unseeded)
+	model->update.settles_past = begins_branch || ends_restore;
+	if (!begins_branch && unseeded == model->facts.unseeded)
 		return;
 	model->facts.unseeded = unseeded;
 	saved_state_note(model);

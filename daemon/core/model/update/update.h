@@ -43,7 +43,7 @@ struct update {
 
 	/* The update under way. */
 	bool applying;              /* there is one */
-	bool begins_branch;         /* once it is published: its version is the first one of its branch */
+	bool settles_past;          /* once it is published: its version begins a branch, or completes a restore */
 	bool awaits_votes;          /* it is done but for the votes on it */
 	bool is_left;               /* the daemon ends, and the votes on the update have not come: no other update begins */
 	struct rank_next next;      /* the stages that it reads */

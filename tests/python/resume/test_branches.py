@@ -32,14 +32,14 @@ class Script:
             version = self.reference.push(weights)
             checks.wait_until(lambda: not self.episode.client.show("net")["snapshot_pending"], "the snapshot= files")
         checks.served(self.episode, "net")
-        return Saved(weights, copy.deepcopy(job.ema.state_dict()), version)
+        return Saved(copy.deepcopy(job.ema.state_dict()), version, self.reference.current.origin)
 
-    def do(self, operation, saved=None):
+    def do(self, operation, saved=None, *arguments):
         """A resume starts from `saved`."""
         self.episode.saved["net"] = [saved] if saved else []
         if saved and "net" in self.episode.trainers:
             self.episode.end_trainer("net")
-        getattr(self.episode, operation)("net")
+        getattr(self.episode, operation)("net", *arguments)
         checks.served(self.episode, "net")
 
     def lose_memory(self):
@@ -90,6 +90,37 @@ def test_steps_that_are_computed_again_lose_their_snapshots_and_late_scores(scri
     script.do("resume_from_weights", early)
     assert not script.reference.current.scores
     script.episode.daemon.said(r"net: moved 4 snapshot= files .* to posthoc-\w+\.old-\d+")
+
+
+@pytest.mark.parametrize("seed_count", [0, 2])
+def test_a_resume_that_dies_leaves_the_later_lost_steps_as_they_were(script, seed_count):
+    script.train(2)
+    script.do("checkpoint")
+    ahead, evaluated = script.train(4), script.train(7)
+    script.do("watch")
+    script.lose_memory()
+    script.do("die_in_resume", ahead, seed_count)
+    script.do("resume_from_state", evaluated)
+    script.do("finish_evaluation")
+    run = script.reference.current
+    assert evaluated.version in run.scores.keys() - run.unkept and {version.step for version in run.snapshots} >= {3, 6}
+
+
+def test_a_trainer_that_leaves_before_its_seeds_changes_neither_scores_nor_branches(script):
+    early = script.train(2)
+    script.do("checkpoint")
+    script.train(7)
+    script.do("watch")
+    script.lose_memory()
+    script.do("finish_evaluation")
+    client, weights = script.episode.client, {"w": early.version.weights}
+    profiles = dict(row["specification"].split("=", 1) for row in client.show("net")["profiles"])
+    client.trainer("net", weights, profiles=profiles, rewind="restore", start_step=4).close()
+    checks.wait_detached(script.episode, "net")
+    checks.served(script.episode, "net")
+    with client.trainer("net", weights, profiles=profiles, start_step=3) as trainer:
+        trainer.push(3, weights, wait=True)
+    assert not client.scores("net")
 
 
 def test_a_state_of_a_lost_branch_does_not_get_the_steps_that_replaced_it(script):

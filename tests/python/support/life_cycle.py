@@ -255,12 +255,17 @@ class Episode:
         profiles = self.random.choice([one for one in (["ema"], ["ema", "slow"], ["ema", "fast"]) if one != run.profiles])
         self.note(profiles)
         is_told = self.register(name, self.weights(), profiles, resume="adapt", start_step=run.newest.step)
-        assert not self.names[name].change_profiles(profiles) or is_told, "the script was not told that a profile was archived"
-        if self.is_full and run.written_step < 0:
-            # Abandoned steps that a full disk keeps in place may be archived before or after the dropped profile.
-            for archived in self.names[name].archived[:1]:
-                archived.is_ordered = False
+        assert not self.take_profiles(name, profiles) or is_told, "the script was not told that a profile was archived"
         self.train(name)
+
+    def take_profiles(self, name, profiles):
+        """Returns whether a copy of the run is archived for that."""
+        reference = self.names[name]
+        is_archived = reference.change_profiles(profiles)
+        if is_archived and self.is_full and reference.current.written_step < 0:
+            # Abandoned steps that a full disk keeps in place may be archived before or after the dropped profile.
+            reference.archived[0].is_ordered = False
+        return is_archived
 
     def train(self, name):
         require(name in self.trainers)
@@ -302,7 +307,7 @@ class Episode:
             assert warned and not (run and version in run.versions), f"the score of one of the run's versions is lost: {warned}"
             return
         # The version of a step that a crash has lost may still become the run's again.
-        assert version in run.versions or run.newest in version.past, "the run has taken the score of another branch"
+        assert version in run.newest.trained or run.newest in version.past, "the run has taken the score of another branch"
         # After a rollback to a version of other profiles, the next checkpoint has to wait for an update.
         can_write = not self.is_full and list(run.newest.values) == run.profiles
         assert not warned or not can_write or not evaluation.is_kept or evaluation.score_count >= 3, warned[0].message

@@ -34,6 +34,10 @@ def row_of(episode, name):
     return next((row for row in episode.client.list()["models"] if row["model"] == name), None)
 
 
+def profiles_of(episode, name):
+    return [profile["name"] for profile in episode.client.show(name)["profiles"]]
+
+
 def wait_detached(episode, name):
     wait_until(lambda: not row_of(episode, name)["ranks_attached"], f"the trainer of {name} to be gone")
 
@@ -136,8 +140,8 @@ def scores_of(episode, name):
 def check_scores(episode, name):
     run, scores = episode.names[name].current, scores_of(episode, name)
     if run.is_remnant:
-        assert all(run.at(step) and value in run.at(step).scores for step, value in scores.items()), f"{name} has the scores {scores}"
-        run.scores, run.is_remnant = {run.at(step): value for step, value in scores.items()}, False
+        run.scores = {version: scores[version.step] for version in run.newest.trained if scores.get(version.step) in version.scores}
+        run.is_remnant = False
     expected = {version.step: value for version, value in run.scores.items()}
     assert scores == expected, f"{name}: the scores are {scores}, not {expected}"
 
@@ -149,12 +153,12 @@ def check_snapshots(episode, name, history):
     for row in history["snapshots"]:
         weights = read_weights(episode.state / f"snapshots/{name}/{row['profile']}/{row['step']:020}.safetensors")
         known = [version for version in [*run.versions, *reference.tree] if version.step == row["step"] and version.has(row["profile"], weights)]
-        own = [version for version in known if version in run.versions or run.newest in version.past]
+        own = [version for version in known if version in run.newest.trained or run.newest in version.past]
         assert own, f"{name}: the snapshot of {row['profile']} at step {row['step']} is of {known or 'no version'}"
         found.setdefault(own[0], []).append(row["profile"])
     whole = {version for version, profiles in found.items() if sorted(profiles) == sorted(snapshot_profiles(version))}
     assert whole >= run.snapshots, f"{name} has lost the snapshots {[version.step for version in run.snapshots - whole]}"
-    run.snapshots = whole
+    run.snapshots = whole - {one for version in reference.tree for one in version.skipped}
 
 
 def served(episode, name):
@@ -226,7 +230,7 @@ def recovered(episode, name):
         left.expect_best(run.best)
     # A checkpoint that was written between a change of profiles and the next update names the new ones.
     following = next((list(version.values) for version in run.versions if version.step > left.newest.step), run.profiles)
-    left.profiles = [profile["name"] for profile in episode.client.show(name)["profiles"]]
+    left.profiles = profiles_of(episode, name)
     assert left.profiles in (list(left.newest.values), following), f"{name} has the profiles {left.profiles}"
     left.written()
     served(episode, name)

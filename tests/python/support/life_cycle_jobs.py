@@ -1,32 +1,36 @@
 """Episodes whose named runs are trained by jobs with a ModelEMA, so that its decision is a part of the life cycle.
 
-A job saves a checkpoint at some steps. A later job starts from any of them, with the EMA's state or with the weights alone.
+A job saves a checkpoint at some steps. A later job starts from any of them, with the EMA's state or with the weights alone, and with or
+without an optimizer.
 """
 
 from __future__ import annotations
 
 import contextlib
 import copy
+import errno
 import functools
+import os
 from dataclasses import dataclass, replace
 from unittest import mock
 
 import emad
 import life_cycle_checks as checks
-import numpy as np
 from life_cycle import WEIGHTS, Episode, Evaluation, heard, require
 from runs_reference import DECAYS, POWER_STDS, Version
 
 PROFILES = ["ema", *POWER_STDS]
+PROFILE_CHOICES = (PROFILES, ["ema", "slow", *POWER_STDS], ["ema", "fast", *POWER_STDS])
 
 
 @dataclass(frozen=True)
 class Saved:
     """A user's checkpoint."""
 
-    weights: np.ndarray
     state: dict
     version: Version
+    origin: object
+    """Of the run that the job had."""
 
 
 class Died(BaseException):
@@ -34,17 +38,29 @@ class Died(BaseException):
 
 
 class Job:
-    def __init__(self, client, name, weights, **options):
+    def __init__(self, client, name, weights, profiles=PROFILES, steps=None, **options):
+        """steps: that its optimizer has made; None: it has none."""
         import emad.torch
         import torch
 
         self.model = torch.nn.Module()
         self.model.w = torch.nn.Parameter(torch.tensor(weights))
-        schedule = f"constant:decay={DECAYS['ema']}"
-        self.ema = emad.torch.ModelEMA(self.model, schedule=schedule, posthoc=3, every=1, name=name, client=client, **options)
+        self.model.w.grad = torch.zeros(len(weights))
+        self.optimizer = None if steps is None else torch.optim.Adam(self.model.parameters())
+        for _ in range(steps or 0):
+            self.optimizer.step()
+        schedules = {name: f"constant:decay={DECAYS[name]}" for name in profiles if name in DECAYS}
+        options.update(schedule=schedules.pop("ema"), profiles=schedules or None, optimizer=self.optimizer)
+        self.ema = emad.torch.ModelEMA(self.model, posthoc=3, every=1, name=name, client=client, **options)
 
     def update(self, weights):
-        self.model.w.detach().numpy()[:] = weights
+        def write():
+            self.model.w.detach().numpy()[:] = weights
+
+        if self.optimizer:
+            self.optimizer.step(write)  # the gradient is zero, so the step changes nothing else
+        else:
+            write()
         self.ema.update(self.model)
         self.ema.flush()
 
@@ -57,17 +73,34 @@ def for_jobs(operation):
     """The unnamed run keeps its Client.trainer, because ModelEMA would make up a new name each time."""
 
     @functools.wraps(operation)
-    def either(self, name):
+    def either(self, name, *arguments):
         if name != "unnamed":
-            return operation(self, name)
+            return operation(self, name, *arguments)
         require(hasattr(Episode, operation.__name__))
         return getattr(Episode, operation.__name__)(self, name)
 
     return either
 
 
+def resume_warnings(warned):
+    return [str(one.message) for one in warned if one.category is emad.ResumeWarning]
+
+
+def first_update(job, weights, warned):
+    """Raises the error of which the job is warned if the daemon does not let it start."""
+    job.update(weights)
+    for text in [str(one.message) for one in warned if "could not be averaged" in str(one.message)]:
+        error = emad.LimitError(text) if "models-max" in text else emad.Error(text)
+        if os.strerror(errno.ENOSPC) in text:
+            error.code = -errno.ENOSPC
+        raise error
+
+
 class JobEpisode(Episode):
-    operations = {**WEIGHTS, "start": 2, "resume_from_state": 8, "resume_from_weights": 5, "die_in_resume": 2, "watch": 4, "kill_daemon": 3}  # noqa: RUF012
+    operations = {  # noqa: RUF012
+        **WEIGHTS, "start": 2, "resume": 1, "resume_from_state": 8, "resume_from_weights": 5, "resume_from_unknown_weights": 2,
+        "die_in_resume": 2, "watch": 4, "kill_daemon": 3, "outlive_memory": 2,
+    }  # fmt: skip
 
     def __init__(self, *arguments, **options):
         super().__init__(*arguments, **options)
@@ -76,15 +109,26 @@ class JobEpisode(Episode):
     # ---- starting ----
 
     @contextlib.contextmanager
-    def job(self, name, weights, **options):
-        """Yields a new job, and the warnings that it gets. Episode has the registrations that a full disk refuses."""
+    def job(self, name, weights, profiles, steps, **options):
+        """Yields a new job, and the warnings that it gets. It ends at an error, such as that of a full disk."""
         self.require_room(name)
-        require(name not in self.trainers and not self.is_full)
+        require(name not in self.trainers)
         self.is_interrupted = False
+        self.note(profiles[1], f"optimizer at {steps}")
         checks.listed(self, name)
         with heard() as warned:
-            self.trainers[name] = Job(self.client, name, weights, **options)
-            yield self.trainers[name], warned
+            self.trainers[name] = Job(self.client, name, weights, profiles, steps, **options)
+            try:
+                yield self.trainers[name], warned
+            except emad.Error:
+                if self.names[name].current and checks.profiles_of(self, name) == profiles:
+                    self.take_profiles(name, profiles)
+                self.end_job(name)
+                raise
+
+    def end_job(self, name):
+        self.trainers.pop(name).close()
+        checks.wait_until(lambda: not (checks.row_of(self, name) or {}).get("ranks_attached"), "the job to be gone")
 
     def checkpoint_of_a_job(self, name):
         require(self.saved[name])
@@ -99,38 +143,82 @@ class JobEpisode(Episode):
             self.names[name].bring_back(run)
             self.disturb_evaluation(name)
 
+    @contextlib.contextmanager
+    def bringing_back(self, name, run, warned):
+        """The job restores this run, unless a full disk refuses that. It stays restored if the job fails afterwards."""
+        try:
+            yield
+        finally:
+            if run and not self.is_archive_stuck(warned):
+                self.take_run(name, run)
+
+    def is_archive_stuck(self, warned):
+        return self.is_full and any("cannot be restored now" in text for text in resume_warnings(warned))
+
+    def begin_run(self, name, weights, profiles, warned):
+        """The job's first update starts a new run, unless the current one has only these weights."""
+        reference, first = self.names[name], self.weights()
+        self.note("a new run")
+        first_update(self.trainers[name], first, warned)
+        if reference.current and not reference.current.newest.updates and reference.current.newest.has("ema", weights):
+            reference.change_profiles(profiles)
+        else:
+            reference.start(Version(0, 0, dict.fromkeys(profiles, weights)))
+        reference.push(first)
+        self.train(name)
+
     @for_jobs
     def start(self, name):
-        weights = self.weights()
-        with self.job(name, weights, **self.random.choice([{}, {"resume": "never"}])):
-            self.names[name].start(Version(0, 0, dict.fromkeys(PROFILES, weights)))
-            self.train(name)
+        weights, profiles = self.weights(), self.random.choice(PROFILE_CHOICES)
+        with self.job(name, weights, profiles, self.random.choice([None, 0]), **self.random.choice([{}, {"resume": "never"}])) as (_, warned):
+            self.begin_run(name, weights, profiles, warned)
 
     @for_jobs
     def resume(self, name):
-        require(False)
+        self.resume_newest(name, self.idle_run(name).profiles)
 
     @for_jobs
     def change_profiles(self, name):
-        require(False)
+        self.resume_newest(name, self.random.choice([one for one in PROFILE_CHOICES if one != self.idle_run(name).profiles]))
+
+    def resume_newest(self, name, profiles):
+        """A job with the run's latest weights continues it, whatever its optimizer has done."""
+        run = self.idle_run(name)
+        require(run.newest in run.pushed)
+        with self.job(name, run.newest.weights, profiles, self.random.choice([None, 0, run.newest.step])) as (job, warned):
+            weights = self.weights()
+            first_update(job, weights, warned)
+        assert not resume_warnings(warned)
+        self.take_profiles(name, profiles)
+        self.names[name].push(weights)
+
+    @contextlib.contextmanager
+    def loading(self, name, saved):
+        """Yields a job that is to load a saved state, its warnings, and the run that the state belongs in."""
+        version, run = saved.version, self.names[name].nearest_run(saved.version, saved.origin)
+        steps = self.random.choice([None, version.step])
+        with self.job(name, version.weights, list(version.values), steps) as (job, warned), self.bringing_back(name, run, warned):
+            yield job, warned, run
 
     @for_jobs
     def resume_from_state(self, name):
         """It is exact, whatever has happened under the name since, and continues the run that has most of the checkpoint's past."""
         reference, saved = self.names[name], self.checkpoint_of_a_job(name)
-        with self.job(name, saved.weights) as (job, warned):
+        with self.loading(name, saved) as (job, warned, run):
             job.ema.load_state_dict(copy.deepcopy(saved.state))
-        assert not [one for one in warned if one.category is emad.ResumeWarning], warned[0].message
-        run = reference.nearest_run(saved.version)
+        if self.is_archive_stuck(warned):
+            run = replace(reference, archived=[]).nearest_run(saved.version, saved.origin)
+        else:
+            assert not resume_warnings(warned)
         if run:
-            self.take_run(name, run)
             before = set(run.versions)
+            self.take_profiles(name, list(saved.version.values))
             reference.restore(saved.version)
             reference.current.pushed &= before
             self.follow_marks(name, run)
         else:
             self.note("a new run")
-            reference.start(replace(saved.version, parent=None, scores=set()))
+            reference.start(replace(saved.version, parent=None, scores=set(), skipped=()))
         if self.random.random() < 0.8:
             self.train(name)
 
@@ -146,27 +234,28 @@ class JobEpisode(Episode):
         checks.follow_marks(self, name, reference.current)
 
     @for_jobs
-    def die_in_resume(self, name):
+    def die_in_resume(self, name, seed_count=None):
         """The job dies when it has restored some of the profiles. The run that it was resuming stays as it was."""
         reference, saved = self.names[name], self.checkpoint_of_a_job(name)
-        run = reference.nearest_run(saved.version)
-        seed, calls = emad.Trainer.seed, iter(range(self.random.randrange(len(PROFILES))))
+        seed, calls = emad.Trainer.seed, iter(range(self.random.randrange(len(PROFILES)) if seed_count is None else seed_count))
 
         def seed_or_die(*arguments, **options):
             if next(calls, None) is None:
                 raise Died
             return seed(*arguments, **options)
 
-        with self.job(name, saved.weights) as (job, _), mock.patch.object(emad.Trainer, "seed", seed_or_die), contextlib.suppress(Died):
+        with self.loading(name, saved) as (job, warned, run), mock.patch.object(emad.Trainer, "seed", seed_or_die), contextlib.suppress(Died):
             job.ema.load_state_dict(copy.deepcopy(saved.state))
-        self.trainers.pop(name).close()
+        self.end_job(name)
+        if self.is_archive_stuck(warned):
+            run = replace(reference, archived=[]).nearest_run(saved.version, saved.origin)
         if run:
-            self.take_run(name, run)
+            self.take_profiles(name, list(saved.version.values))
             if saved.version is run.newest:
                 reference.restore(saved.version)  # the daemon has these values already, so the resume is complete
-            # The files of steps that a crash has lost are kept apart once a job resumes without them (rule 3).
-            reference.current.snapshots &= {*run.versions, *saved.version.past}
-        checks.wait_until(lambda: not (checks.row_of(self, name) or {}).get("ranks_attached"), "the job to be gone")
+            elif run.newest not in saved.version.past:
+                # The files of steps that a crash has lost are kept apart with the steps that the job has abandoned (rule 3).
+                run.snapshots &= {*run.versions, *saved.version.past}
         if reference.current and not reference.current.newest.updates and not checks.history_of(self, name)["run"]:
             reference.current = None
         if run:
@@ -174,37 +263,54 @@ class JobEpisode(Episode):
 
     @for_jobs
     def resume_from_weights(self, name):
-        """A run that has had these weights goes on from them, or warns that it has only an EMA near them. Else a new run starts."""
-        reference, saved = self.names[name], self.checkpoint_of_a_job(name)
-        with self.job(name, saved.weights) as (job, warned):
-            current = reference.current
-            is_initial = current and current.newest.updates and current.versions[0].step == 0 and current.versions[0].has("ema", saved.weights)
-            run = None if is_initial else next((run for run in reference.runs if saved.version in run.pushed), None)
-            if run is None:
-                self.note("a new run")
-                if not (current and not current.newest.updates and current.newest.has("ema", saved.weights)):
-                    reference.start(Version(0, 0, dict.fromkeys(PROFILES, saved.weights)))
-                self.train(name)
+        version = self.checkpoint_of_a_job(name).version
+        self.resume_by_name(name, version.weights, list(version.values), self.random.choice([None, None, 0, version.step]))
+
+    @for_jobs
+    def resume_from_unknown_weights(self, name):
+        run = self.idle_run(name)
+        self.resume_by_name(name, self.weights(), run.profiles, self.random.randint(1, run.newest.step + 2))
+
+    def resume_by_name(self, name, weights, profiles, steps):
+        """A job without a state, by the table in the guide to resuming. It warns unless it has the EMA of its very weights."""
+        reference, current = self.names[name], self.names[name].current
+        is_trained = current and current.newest.updates
+        is_initial = is_trained and current.versions[0].step == 0 and current.versions[0].has("ema", weights)
+        run = None if is_initial else reference.recognizing_run(weights)
+        known = run and run.recognize(weights)
+        with self.job(name, weights, profiles, steps) as (job, warned):
+            if known and (steps != 0 or known is run.newest):
+                step = known.step
+            elif steps and is_trained and not is_initial:
+                run, step = current, min(steps, current.newest.step)
+            else:
+                self.begin_run(name, weights, profiles, warned)
                 return
-            self.take_run(name, run)
-            # Updates are skipped until training has passed the EMA, so the first one that counts shows where that was.
-            step = saved.version.step
-            while True:
-                step, weights = step + 1, self.weights()
-                job.update(weights)
-                with self.client.view(name, "posthoc-long") as view:
-                    bases = [base for base in run.versions if base.step < step and base.after(weights, PROFILES, step).has("posthoc-long", view["w"])]
-                    if bases or step > run.newest.step:
-                        break
-            with self.client.view(name) as view:
-                bases = [base for base in bases if base.after(weights, PROFILES, step).has("ema", view["w"])]
-        assert bases, f"{name}: step {step} follows none of the run's versions"
-        self.note(f"from the EMA of step {bases[0].step}")
-        is_exact = not any(one.category is emad.ResumeWarning for one in warned)
-        assert is_exact == (bases[0] is saved.version), f"{name} resumed from step {bases[0].step}: {[str(one.message) for one in warned]}"
-        reference.go_back(bases[0])
+            weights = self.weights()
+            with self.bringing_back(name, run, warned):
+                first_update(job, weights, warned)
+            base, weights, step = self.pass_the_ema(name, job, weights, profiles, step + 1)
+        self.note(f"from the EMA of step {base.step}")
+        assert bool(resume_warnings(warned)) == (base is not known), f"{name} resumed from step {base.step}: {resume_warnings(warned)}"
+        self.take_profiles(name, profiles)
+        if not reference.go_back(base) and not known:
+            reference.archive_copy()
         reference.push(weights, step)
         self.follow_marks(name, run)
+
+    def pass_the_ema(self, name, job, weights, profiles, step):
+        """Updates are skipped until training has passed the EMA. Returns the version that the first one follows, its weights and step."""
+        run = self.names[name].current
+        while True:
+            bases = [base for base in run.versions if base.step < step]
+            for profile in ("posthoc-long", "ema"):
+                with self.client.view(name, profile) as view:
+                    bases = [base for base in bases if base.after(weights, profiles, step).has(profile, view["w"])]
+            if bases:
+                return bases[0], weights, step
+            assert step <= run.newest.step, f"{name}: step {step} follows none of the run's versions"
+            step, weights = step + 1, self.weights()
+            job.update(weights)
 
     # ---- running ----
 
@@ -218,8 +324,25 @@ class JobEpisode(Episode):
                 job.update(weights)
                 version = self.names[name].push(weights)
                 if self.random.random() < 0.4:
-                    self.saved[name].append(Saved(weights, copy.deepcopy(job.ema.state_dict()), version))
+                    self.saved[name].append(Saved(copy.deepcopy(job.ema.state_dict()), version, self.names[name].current.origin))
         self.note(f"to step {version.step}")
+
+    @for_jobs
+    def outlive_memory(self, name):
+        """The daemon starts from a checkpoint. The job pushes its newest step again, which counts for all that were lost."""
+        require(name in self.trainers)
+        self.checkpoint(name)
+        self.train(name)
+        reference, job = self.names[name], self.trainers.pop(name)
+        last = reference.current.newest
+        try:
+            self.kill_daemon(name)
+        finally:
+            self.trainers[name] = job
+        lost = last.past[len(reference.current.versions) :]
+        if lost:
+            reference.push(last.weights, last.step, skipped=tuple(lost[:-1]))
+        self.train(name)
 
     @for_jobs
     def score(self, name):

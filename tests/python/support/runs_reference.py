@@ -31,18 +31,27 @@ class Version:
     parent: Version | None = field(default=None, repr=False)
     scores: set[float] = field(default_factory=set)
     """All that it was ever given, in any run."""
+    weights: np.ndarray | None = field(default=None, repr=False)
+    """Of the push that has made it."""
+    skipped: tuple[Version, ...] = field(default=(), repr=False)
+    """The steps since its parent, if the daemon has lost them and their trainer has gone on."""
 
     @property
     def past(self) -> list[Version]:
         """From the root to this one."""
         return [*self.parent.past, self] if self.parent else [self]
 
+    @property
+    def trained(self) -> set[Version]:
+        """Its past with the skipped steps, which may have scores and snapshot= files too."""
+        return {one for version in self.past for one in (version, *version.skipped)}
+
     def after(self, weights: np.ndarray, profiles: list[str], step: int | None = None) -> Version:
         """The next version. A new profile starts with the pushed weights, and a later step counts for those before it."""
         step = step or self.step + 1
         decays = {name: decay(name, self.step, step) for name in profiles}
         values = {name: decays[name] * self.values.get(name, weights) + (1 - decays[name]) * weights for name in profiles}
-        return Version(step, self.updates + step - self.step, values, self)
+        return Version(step, self.updates + step - self.step, values, self, weights=weights)
 
     def has(self, profile: str, weights) -> bool:
         return profile in self.values and np.allclose(self.values[profile], weights, rtol=0, atol=1e-5)
@@ -93,13 +102,16 @@ class Run:
         theirs = version.past
         return next((ours for ours in reversed(self.versions) if ours in theirs), None)
 
+    def recognize(self, weights: np.ndarray) -> Version | None:
+        return next((version for version in self.pushed if version.weights is weights), None)
+
     def written(self) -> None:
         self.written_step = self.newest.step
         self.unwritten_scores = set()
 
     def advance(self, version: Version) -> None:
         """Goes on to a later version, and keeps of lost steps only those in its past."""
-        past, best = set(version.past), self.best
+        past, best = version.trained, self.best
         self.newest = version
         self.scores = {one: value for one, value in self.scores.items() if one in past}
         self.snapshots &= past
@@ -112,7 +124,7 @@ class Run:
 
     def up_to(self, newest: Version) -> Run:
         """A copy without what belongs to later steps."""
-        past = set(newest.past)
+        past = newest.trained
         return replace(
             self,
             newest=newest,
@@ -128,7 +140,7 @@ class Run:
             return None
         newest = max(self.marks, key=lambda version: version.step)
         left = replace(self.up_to(newest), profiles=list(newest.values), writer=self.marks[newest], scores={}, snapshots=set())
-        return replace(left, written_step=newest.step, unkept=set(newest.past), is_remnant=True, is_ordered=False)
+        return replace(left, written_step=newest.step, unkept=newest.trained, is_remnant=True, is_ordered=False)
 
     def owed(self) -> list[tuple[str, Version, list[str]]]:
         """What must be on disk (rules 2, 4 and 5): why, the version, and in which profiles."""
@@ -177,9 +189,9 @@ class Name:
         replaced, self.current = self.current, Run(root, list(root.values))
         return self.archive(replaced)
 
-    def push(self, weights: np.ndarray, step: int | None = None) -> Version:
+    def push(self, weights: np.ndarray, step: int | None = None, skipped: tuple[Version, ...] = ()) -> Version:
         run = self.current
-        run.advance(run.newest.after(weights, run.profiles, step))
+        run.advance(replace(run.newest.after(weights, run.profiles, step), skipped=skipped))
         run.pushed.add(run.newest)
         self.tree.append(run.newest)
         return run.newest
@@ -200,14 +212,20 @@ class Name:
         abandons = self.go_back(self.current.shared(version))
         if version is not self.current.newest or abandons:
             self.current.advance(version)
-        self.current.scores = {one: value for one, value in self.current.scores.items() if one in version.past}
+        self.current.scores = {one: value for one, value in self.current.scores.items() if one in version.trained}
         self.current.snapshots &= set(version.past)
         return abandons
 
-    def nearest_run(self, version: Version) -> Run | None:
-        """The run that shares most steps with a saved EMA; of equal ones the current one, or the newest."""
-        related = [run for run in self.runs if run.shared(version)]
-        return max(related, key=lambda run: run.shared(version).step, default=None)
+    def nearest_run(self, version: Version, origin: object) -> Run | None:
+        """The branch of its own run that shares most steps with a saved EMA; of equal ones the current one, or the newest.
+
+        If there is none, it is a copy of that run which recognizes the weights.
+        """
+        related = [run for run in self.runs if run.origin is origin and run.shared(version)]
+        return max(related, key=lambda run: run.shared(version).step, default=self.recognizing_run(version.weights))
+
+    def recognizing_run(self, weights: np.ndarray) -> Run | None:
+        return next((run for run in self.runs if run.recognize(weights)), None)
 
     def undo(self) -> None:
         """A power failure before the first checkpoint of a new or resumed run brings back the run that it replaced."""
@@ -221,8 +239,12 @@ class Name:
         run = self.current
         drops = not set(run.profiles) <= set(profiles)
         run.profiles = profiles
+        return drops and self.archive_copy()
+
+    def archive_copy(self) -> bool:
+        run = self.current
         copy = replace(run.up_to(run.newest), origin=object(), writer=object(), profiles=list(run.newest.values), marks={}, snapshots=set())
-        return drops and self.archive(copy)
+        return self.archive(copy)
 
     def bring_back(self, run: Run) -> None:
         """The snapshot= files that two branches have in common follow the current one."""

@@ -10,6 +10,7 @@
 #include <string.h>
 
 #include "daemon/core/common/retention.h"
+#include "daemon/core/store/read_policy.h"
 #include "daemon/io/store/checkpoint_directory.h"
 #include "daemon/io/store/read.h"
 #include "daemon/io/store/workspace.h"
@@ -253,16 +254,14 @@ int files_history(const struct files_place *place, struct store_job *job)
 int files_mark(const struct files_place *place, struct store_job *job)
 {
 	struct files_names names = { NULL, 0, 0 };
-	const struct generation_name *found = NULL;
+	const struct generation_name *found;
 	struct files_directory model;
 	int code = files_model_open(place, job->directory, &model, &job->reason);
 
 	if (!code)
 		code = files_names_list(place, model.fd, &files_checkpoints, &names, &job->reason);
-	for (size_t i = 0; i < names.count && !code; i++)
-		if (names.items[i].step == job->mark.step)
-			found = &names.items[i];
-	if ((!code && !found) || code == -ENOENT) {
+	found = read_choose(names.items, names.count, job->mark.step, NULL);
+	if ((!code && (!found || found->step != job->mark.step)) || code == -ENOENT) {
 		files_names_tell(&names, &job->reason);
 		code = STATUS_ENOVERSION;
 	}

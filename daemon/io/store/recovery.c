@@ -9,6 +9,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "daemon/core/store/read_policy.h"
 #include "daemon/io/store/checkpoint_directory.h"
 #include "daemon/io/store/claims.h"
 #include "daemon/io/store/execute.h"
@@ -53,16 +54,22 @@ static void quarantine(const struct files_place *place, int model, const struct 
 
 /* ---- finding ----------------------------------------------------------------------------------------------------- */
 
-/* The newest checkpoint of a step or an earlier one, older than a bound; false: none. */
-static bool newest_until(const struct files_names *names, uint64_t step, struct generation_name *bound)
+/* Carries out the verdict on a checkpoint that was read as a run's, or with run_id 0 as anybody's. */
+static int read_conclude(const struct files_place *place, int model, const struct generation_name *checkpoint,
+			 uint64_t run_id, int code, struct store_job *job)
 {
-	for (size_t i = names->count; i-- > 0;) {
-		if (generation_compare(&names->items[i], bound) >= 0 || names->items[i].step > step)
-			continue;
-		*bound = names->items[i];
-		return true;
-	}
-	return false;
+	struct reason ignored;
+	uint64_t found_id = 0;
+	enum read_verdict verdict;
+
+	if (code == STATUS_ECORRUPT && run_id != 0)
+		(void)files_run_id_read(place, model, checkpoint, &found_id, &ignored);
+	verdict = read_judge(code, run_id, found_id);
+	if (verdict == READ_REPLACED)
+		return reason_set(&job->reason, -ENOENT, "another run has taken the place of the checkpoint");
+	if (verdict == READ_QUARANTINE)
+		quarantine(place, model, checkpoint, job);
+	return code;
 }
 
 /* Reads the manifest of the job's checkpoint. If the manifest is damaged, the checkpoint goes aside. */
@@ -79,9 +86,7 @@ static int checkpoint_inspect(const struct files_place *place, int model, struct
 		code = files_manifest_read(place, directory, &job->find.manifest, &job->find.manifest_bytes, &job->reason);
 		place->calls->close(directory);
 	}
-	if (code == STATUS_ECORRUPT)
-		quarantine(place, model, &job->find.name, job);
-	return code;
+	return read_conclude(place, model, &job->find.name, 0, code, job);
 }
 
 /* For a model that was found on disk, and is not there now. Fails if its file system was unmounted, which may still have it. */
@@ -97,15 +102,18 @@ static int place_check(const struct files_place *place, struct reason *reason)
 int files_checkpoint_find(const struct files_place *place, struct store_job *job)
 {
 	struct files_names names = { NULL, 0, 0 };
+	const struct generation_name *chosen;
 	struct files_directory model;
 	int code = files_model_open(place, job->directory, &model, &job->reason);
 
 	if (!code)
 		code = files_names_list(place, model.fd, &files_checkpoints, &names, &job->reason);
-	if (code == -ENOENT || (!code && !newest_until(&names, job->find.step_max, &job->find.name))) {
+	chosen = read_choose(names.items, names.count, job->find.step_max, &job->find.name);
+	if (code == -ENOENT || (!code && !chosen)) {
 		files_names_tell(&names, &job->reason);
 		code = code && job->find.expects_root ? place_check(place, &job->reason) : 0;
 	} else if (!code) {
+		job->find.name = *chosen;
 		code = checkpoint_inspect(place, model.fd, job);
 	}
 	files_directory_close(place, &model);
@@ -146,15 +154,6 @@ static void names_settle(const struct files_place *place, int model, int directo
 		                   job->directory);
 }
 
-/* Whether another run's checkpoint of the same name has taken this one's place. Its files differ, and are not damaged. */
-static bool is_replaced(const struct files_place *place, int model, const struct job_read *read)
-{
-	struct reason ignored;
-	uint64_t there;
-
-	return files_run_id_read(place, model, &read->name, &there, &ignored) == 0 && there != read->run_id;
-}
-
 int files_checkpoint_read(const struct files_place *place, struct store_job *job)
 {
 	const struct job_read *read = &job->read;
@@ -172,10 +171,7 @@ int files_checkpoint_read(const struct files_place *place, struct store_job *job
 			names_settle(place, model.fd, directory, job);
 		place->calls->close(directory);
 	}
-	if (code == STATUS_ECORRUPT && is_replaced(place, model.fd, read))
-		code = reason_set(&job->reason, -ENOENT, "another run has taken the place of the checkpoint");
-	else if (code == STATUS_ECORRUPT)
-		quarantine(place, model.fd, &read->name, job);
+	code = read_conclude(place, model.fd, &read->name, read->run_id, code, job);
 	files_directory_close(place, &model);
 	if (!code && read->arranges)
 		files_tidy(place, job);

@@ -8,6 +8,7 @@
 
 #include "daemon/core/failpoint.h"
 #include "daemon/core/model/generation_text.h"
+#include "daemon/core/store/read_policy.h"
 #include "daemon/io/store/checkpoint_directory.h"
 #include "daemon/io/store/claims.h"
 #include "daemon/io/store/execute.h"
@@ -114,12 +115,6 @@ static int run_recognize(const struct workspace *workspace, const struct stored_
 	return code;
 }
 
-/* A run that could be resumed from the weights is a better answer than one that only began with them. */
-static int match_rank(enum seen_result result)
-{
-	return result == SEEN_NEWEST || result == SEEN_EARLIER ? 3 : result == SEEN_FIRST ? 2 : result == SEEN_NOT;
-}
-
 int files_runs_recognize(const struct files_place *place, struct store_job *job)
 {
 	struct job_recognize *best = &job->recognize;
@@ -132,15 +127,14 @@ int files_runs_recognize(const struct files_place *place, struct store_job *job)
 	if (!code && run_list_make(&workspace.survey.inventory, job->name, NULL, &runs) != 0)
 		code = reason_set(&job->reason, -ENOMEM, "%s", status_text(-ENOMEM));
 	best->result = SEEN_NOTHING;
-	for (size_t i = 0; !code && i < runs.count && match_rank(best->result) < match_rank(SEEN_NEWEST); i++) {
+	for (size_t i = 0; !code && i < runs.count; i++) {
 		const struct stored_directory *directory = runs.items[i].directory;
 		struct job_recognize answer = {.weights = best->weights, .current_id = best->current_id};
 
-		if (directory->state != STORED_KNOWN || directory->summary.run.id == best->current_id ||
-		    directory->summary.is_blank)
+		if (!read_may_match(best, directory))
 			continue;
 		code = run_recognize(&workspace, directory, &answer);
-		if (!code && match_rank(answer.result) > match_rank(best->result))
+		if (!code && read_matches_better(answer.result, best->result))
 			*best = answer;
 	}
 	run_list_finish(&runs);

@@ -152,14 +152,27 @@ uint64_t replace_fork(struct service *service, struct model *model, uint64_t ste
 	return metadata->parent;
 }
 
+bool replace_undo_restore(struct service *service, struct model *model)
+{
+	const struct slot_header *newest = versions_newest(&model->versions);
+	const uint64_t fork_step = lineage_fork_step(&model->facts.lineage);
+
+	if (!newest || fork_step == NO_STEP || fork_step <= newest->step ||
+	    facts_gave_up(&model->facts, newest->version, newest->step))
+		return false;
+	facts_fork(&model->facts, &service->host, newest->step, 0);
+	update_await_seeds(model, 0);
+	saved_state_note(model);
+	return true;
+}
+
 void replace_sweep(struct service *service, struct model *model)
 {
-	/* If the disk has failed, memory may have the only copy of the steps before the seeds. */
-	const bool is_on_disk =
-		model_is_forking(model) || (checkpoint_possible(service) && model->checkpoint.failure_count == 0);
-
 	if (!model_is_available(model) || !model_awaits_seed(model) || model_has_trainer(model) ||
-	    model_is_updating(model) || !is_on_disk)
+	    model_is_updating(model) || !checkpoint_possible(service))
+		return;
+	/* If the disk has failed, memory may have the only copy of the newest steps. A seed has spoilt that copy. */
+	if (model->checkpoint.failure_count > 0 && replace_undo_restore(service, model))
 		return;
 	service_event(service, EVENT_NOTICE, model->name, 0,
 		      "%s: its trainer has gone before it resumed: the run on disk stays the current one", model->name);

@@ -33,5 +33,8 @@ int replace_archive_copy(struct call *call, struct model *model);
  */
 uint64_t replace_fork(struct service *service, struct model *model, uint64_t step);
 
+/* Takes back the restore of an EMA that is ahead of the run, if none of its seeds has come. Returns whether it has. */
+bool replace_undo_restore(struct service *service, struct model *model);
+
 /* Unloads a model whose trainers have left without seeding it. The run that it was is still on disk, and current again. */
 void replace_sweep(struct service *service, struct model *model);

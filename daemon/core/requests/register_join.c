@@ -291,16 +291,6 @@ static void model_restore(struct call *call, struct model *model, const struct w
 		rewind_log(call, model, last_step, "gets the values that the trainer has kept");
 }
 
-/* A trainer that has left before its seeds has given the run a past up to a step that the run never reached. */
-static void restore_undo(struct service *service, struct model *model)
-{
-	const struct slot_header *newest = versions_newest(&model->versions);
-	const uint64_t fork_step = lineage_fork_step(&model->facts.lineage);
-
-	if (newest && fork_step != NO_STEP && fork_step > newest->step)
-		facts_fork(&model->facts, &service->host, newest->step, 0);
-}
-
 /* Has the average follow a trainer that begins again at an earlier step. No update may be under way. */
 static void model_rewind(struct call *call, struct model *model, const struct wish *wish,
 			 const struct rollback_target *target)
@@ -431,7 +421,7 @@ int register_join(struct call *call, struct model *model, struct wish *wish)
 	else if (rewinds(call, model, wish))
 		model_rewind(call, model, wish, &target);
 	else
-		restore_undo(call->service, model);
+		(void)replace_undo_restore(call->service, model);
 	if (wish->has_lineage && !versions_newest(&model->versions))
 		update_await_seeds(model, model->geometry->profile_count);
 	average_follow(call, model);

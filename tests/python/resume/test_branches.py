@@ -106,6 +106,22 @@ def test_a_resume_that_dies_leaves_the_later_lost_steps_as_they_were(script, see
     assert evaluated.version in run.scores.keys() - run.unkept and {version.step for version in run.snapshots} >= {3, 6}
 
 
+@pytest.mark.parametrize(("seed_count", "step"), [(0, 4), (2, 2)])
+def test_a_resume_that_dies_on_a_full_disk_leaves_a_whole_version(script, seed_count, step):
+    if not script.episode.can_fill:
+        pytest.skip("file systems cannot be mounted here")
+    script.train(2)
+    script.do("checkpoint")
+    ahead, last = script.train(4), script.train(7)
+    script.do("fill_disk")
+    script.lose_memory()
+    script.do("resume_from_state", ahead, False)
+    script.do("die_in_resume", last, seed_count)
+    script.do("free_disk")
+    script.lose_memory()
+    assert script.reference.current.newest.step == step
+
+
 def test_a_trainer_that_leaves_before_its_seeds_changes_neither_scores_nor_branches(script):
     early = script.train(2)
     script.do("checkpoint")

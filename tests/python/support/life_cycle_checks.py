@@ -71,6 +71,11 @@ def id_of(episode, run):
     return episode.ids.get(run.writer)
 
 
+def is_current(episode, name, run):
+    history = history_of(episode, name)
+    return bool(history["run"]) and (history["run"]["id"], history["step"]) == (id_of(episode, run), run.newest.step)
+
+
 def sort_unordered(episode, reference, rows):
     """The order of what `remove` has left of several runs is not specified, for example. Their weights identify them."""
     for row in rows:

@@ -201,7 +201,7 @@ class JobEpisode(Episode):
             yield job, warned, run
 
     @for_jobs
-    def resume_from_state(self, name):
+    def resume_from_state(self, name, may_train=True):
         """It is exact, whatever has happened under the name since, and continues the run that has most of the checkpoint's past."""
         reference, saved = self.names[name], self.checkpoint_of_a_job(name)
         with self.loading(name, saved) as (job, warned, run):
@@ -219,7 +219,7 @@ class JobEpisode(Episode):
         else:
             self.note("a new run")
             reference.start(replace(saved.version, parent=None, scores=set(), skipped=()))
-        if self.random.random() < 0.8:
+        if self.random.random() < 0.8 and may_train:
             self.train(name)
 
     def follow_marks(self, name, run):
@@ -249,6 +249,9 @@ class JobEpisode(Episode):
         self.end_job(name)
         if self.is_archive_stuck(warned):
             run = replace(reference, archived=[]).nearest_run(saved.version, saved.origin)
+        if run and self.is_full and run.written_step < run.newest.step and not checks.is_current(self, name, run):
+            checks.recovered(self, name)  # the seeds have overwritten steps that the full disk has not taken
+            return
         if run:
             self.take_profiles(name, list(saved.version.values))
             if saved.version is run.newest:

@@ -271,10 +271,11 @@ kill_jobs := $(patsubst %,share:%,$(call marked,kill))
 # Sweeps of which `make check` takes samples.
 faults_programs := $(patsubst %.c,$(B)/%,$(shell grep -l '"tests/unit/sweep.h"' tests/unit/*/test_*.c))
 faults_longest := %/test_service_recovery %/test_power_cut
-# The longest Python test runs in two processes.
+# The longest Python tests run in two processes each.
 faults_jobs := $(patsubst %,faults:%,$(filter $(faults_longest),$(faults_programs))) \
 	$(foreach k,once forever,share:tests/python/faults/test_scarce_memory.py:-k:$(k)) \
-	$(patsubst %,share:%:-m:sweep,$(filter-out %/test_scarce_memory.py,$(call marked,sweep))) \
+	$(foreach k,half0 half1,share:tests/python/ema/test_interrupts.py:-k:$(k)) \
+	$(patsubst %,share:%:-m:sweep,$(filter-out %/test_scarce_memory.py %/test_interrupts.py,$(call marked,sweep))) \
 	$(patsubst %,faults:%,$(filter-out $(faults_longest),$(faults_programs)))
 faults_needs := $(faults_programs) $(scarce_programs)
 network_jobs := $(patsubst %,python:%,$(call marked,network))

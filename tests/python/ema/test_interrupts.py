@@ -2,16 +2,21 @@
 
 Afterwards the EMA and the raw weights are those of a run without the call, or of one with all of it, and training continues as in that
 run. `make check` takes a sample of the lines.
+
+The calls run some 4,000 lines, most of them in code that they share. The whole sweep interrupts a line once for each `route_to()` it.
 """
 
 import _thread
 import contextlib
 import copy
 import functools
+import gc
 import itertools
 import operator
 import os
+import random
 import sys
+import tempfile
 import warnings
 from collections import Counter
 
@@ -19,11 +24,13 @@ import emad
 import emad.torch
 import pytest
 import torch
-from conftest import SWEEPS_WHOLE, sampled
+from conftest import SWEEPS_WHOLE, DaemonProcess, sampled
 from ema_classes import KINDS, Training, own_function, plain
 from emad._push.writes import Writes
 
 PACKAGE = os.path.dirname(emad.__file__)
+# These own an EMA's state, so that it matters in the middle of which change a line of theirs runs.
+OWNERS = {f"_ema/{part}.py" for part in ("engine", "names", "pusher", "resumer", "session", "shadow")}
 SLOW = {"slow": "constant:decay=0.95"}
 
 pytestmark = [pytest.mark.sweep, pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")]
@@ -31,23 +38,54 @@ pytestmark = [pytest.mark.sweep, pytest.mark.filterwarnings("ignore::pytest.Pyte
 
 @contextlib.contextmanager
 def tracing(place=None):
-    """Raises KeyboardInterrupt at a place: a file, a line and how often that has run. Yields how often each line has run."""
-    seen = Counter()
+    """Raises KeyboardInterrupt at a place: a file, a line and how often that has run.
+
+    Without a place it yields all places that are reached, each with the package's lines on the stack, the innermost first.
+    """
+    times, stacks, traced = Counter(), {}, f"{PACKAGE}/{place[0] if place else ''}"
 
     def on_line(frame, event, _):
         if event == "line":
-            line = frame.f_code.co_filename[len(PACKAGE) + 1 :], frame.f_lineno
-            seen[line] += 1
-            if (*line, seen[line]) == place:
+            line = line_of(frame)
+            times[line] += 1
+            if place is None:
+                stacks[(*line, times[line])] = stack_of(frame)
+            elif (*line, times[line]) == place:
                 raise KeyboardInterrupt
         return on_line
 
     before = sys.gettrace()
-    sys.settrace(lambda frame, *_: on_line if frame.f_code.co_filename.startswith(PACKAGE) else None)
+    sys.settrace(lambda frame, *_: on_line if frame.f_code.co_filename.startswith(traced) else None)
     try:
-        yield seen
+        yield stacks
     finally:
         sys.settrace(before)
+
+
+def line_of(frame):
+    return frame.f_code.co_filename[len(PACKAGE) + 1 :], frame.f_lineno
+
+
+def stack_of(frame):
+    stack = []
+    while frame is not None:
+        if frame.f_code.co_filename.startswith(PACKAGE):
+            stack.append(line_of(frame))
+        frame = frame.f_back
+    return tuple(stack)
+
+
+def route_to(stack, case):
+    """A line of a class counts in each call, one of the OWNERS with all of them that led to it, and any other with its caller."""
+    file = stack[0][0]
+    if file.startswith("_adapters/"):
+        return stack[0], case
+    return tuple(line for line in stack if line[0] in OWNERS) if file in OWNERS else stack[:2]
+
+
+def lot(thing, count):
+    """A number below count that is the same in every process."""
+    return random.Random(repr(thing)).randrange(count)
 
 
 # Each of these gets a Training after three updates, prepares what it needs, and returns the call.
@@ -232,21 +270,25 @@ OWN = {
         "eval": calling("eval"),
     },
 }
-CASES = [(kind, call) for kind in KINDS for call in {**COMMON, **OWN[kind]}]
+# Mixed, because a shared line is interrupted in the first call that comes to it.
+CASES = sorted(((kind, call) for kind in KINDS for call in {**COMMON, **OWN[kind]}), key=lambda case: lot(case, 1000))
 
 
 class Sweep:
     """One call of one class."""
 
-    def __init__(self, kind, call, client, name, directory):
+    def __init__(self, kind, call, client, name, directory, **options):
         found = {**COMMON, **OWN[kind]}[call]
-        self._prepare, self._options = found if isinstance(found, tuple) else (found, {})
+        self._prepare, own = found if isinstance(found, tuple) else (found, {})
+        self._options = {**own, **options}
         self._kind, self._call, self._client, self._directory = kind, call, client, directory
         self._names = (f"{name.replace('=', '')}/{number}/net" for number in itertools.count())
-        before, after = self.run(is_called=False), self.run()
-        self._outcomes = before, after
-        # The first and the last time that each line runs.
-        self.places = sorted({(*line, time) for line, count in self._seen.items() for time in (1, count)})
+        self._outcomes = self.run(is_called=False), self.run()
+        passes = {}
+        for place, stack in self._stacks.items():
+            passes.setdefault(route_to(stack, (kind, call)), []).append(place)
+        # Of a loop, some lines are interrupted in its first round and some in its last.
+        self.places = {route: places[-lot((route, "round"), 2)] for route, places in passes.items()}
 
     def run(self, place=None, is_called=True):
         """Returns what can be seen right after the call, and two steps later. Looking may repair things, so half of the runs do not."""
@@ -258,7 +300,7 @@ class Sweep:
             training.kind_name, training.directory, training.kept = self._kind, self._directory, []
             call = self._prepare(training)
             try:
-                with tracing(place) as self._seen:
+                with tracing(place) as self._stacks:
                     if is_called:
                         call()
             except KeyboardInterrupt as interrupt:
@@ -292,24 +334,38 @@ class Sweep:
         differences = [[key for key in seen if seen[key] != outcome[key]] for outcome in self._outcomes]
         return f"{place}: other than before in {differences[0]}, than after in {differences[1]} {seen['warnings']}" if all(differences) else None
 
-
-def sweep(kind, call, client, name, directory, count):
-    one = Sweep(kind, call, client, name, directory)
-    assert one.places
-    faults = list(filter(None, map(one.fault_at, sampled(one.places, count))))
-    assert not faults, f"{kind}, {call}:\n" + "\n".join(faults)
-
-
-@pytest.mark.skipif(SWEEPS_WHOLE, reason="the next test has all lines")
-def test_some_calls_may_be_interrupted_at_some_lines(client, name, tmp_path):
-    for index, (kind, call) in enumerate(sampled(CASES, 8)):
-        sweep(kind, call, client, f"{name}-{index}", tmp_path, 5)
+    def check(self, routes, tried):
+        """Interrupts the call on these routes, unless an earlier call was."""
+        assert self.places
+        routes = sampled([route for route in routes if route not in tried], 5)
+        tried.update(routes)
+        faults = [fault for route in routes if (fault := self.fault_at(self.places[route]))]
+        assert not faults, f"{self._kind}, {self._call}:\n" + "\n".join(faults)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize(("kind", "call"), CASES)
-def test_a_call_may_be_interrupted_at_any_line(client, name, tmp_path, kind, call):
-    sweep(kind, call, client, name, tmp_path, 20)
+@pytest.fixture(scope="module")
+def daemon(tmp_path_factory):
+    """Its state is in memory, or the trials would mostly wait for the disk."""
+    process = DaemonProcess(tmp_path_factory.mktemp("emad"))
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as state:
+        process.start(state)
+        yield process
+        assert process.stop() == 0, process.log()
+
+
+@pytest.fixture(scope="module")
+def tried():
+    gc.freeze()  # the trials make much garbage, and each collection would walk all of PyTorch
+    yield set()
+    gc.unfreeze()
+
+
+@pytest.mark.parametrize("cases", [pytest.param([case], id="-".join(case)) for case in CASES] if SWEEPS_WHOLE else [pytest.param(CASES, id="some")])
+@pytest.mark.parametrize("half", [0, 1], ids=["half0", "half1"])
+def test_a_call_may_be_interrupted_at_any_line(client, name, tmp_path, tried, cases, half):
+    for index, (kind, call) in enumerate(sampled(cases, 4)):
+        sweep = Sweep(kind, call, client, f"{name}-{index}", tmp_path)
+        sweep.check([route for route in sweep.places if lot(route, 2) == half], tried)
 
 
 def test_ctrl_c_during_a_wait_outlives_the_library_s_callback():

@@ -86,7 +86,7 @@ def test_ctrl_c_at_any_line_leaves_raw_weights_and_an_ema(client, name, tmp_path
         client.remove(f"{name}/{index}")
 
     failures = []
-    for index, place in enumerate(sampled(sorted((*line, 1) for line in seen if line[0] in FILES), count)):
+    for index, place in enumerate(sampled(sorted(place for place in seen if place[0] in FILES and place[2] == 1), count)):
         try:
             check(index, place)
         except (Exception, pytest.fail.Exception) as error:  # noqa: BLE001  # a sweep takes minutes, so it reports all places

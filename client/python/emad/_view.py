@@ -114,7 +114,7 @@ class View(Mapping):
         self._is_copy = client.is_remote
         self._client = client
         self._library = _library.load()
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()  # after Ctrl-C or in a signal handler, the thread that closes the view may still hold it
         self._held = _Held(model)
         self._finalizer = close_unless_program_ends(self, _close, self._library, handle, link_of(client).handle, self._held)
         self._handle: Optional[c_void_p] = handle

@@ -243,7 +243,7 @@ OWN = {
     "AveragedModel": {
         **OF_MODULES,
         "module=": assigning("module", other_module),
-        "forward": lambda training: (training.ema.eval(), training.train(1), lambda: training.ema(torch.ones(2, 3)))[2],
+        "forward": lambda training: (training.ema.eval(), training.train(1), lambda: training.ema(torch.ones(2, 3).to(training.place)))[2],
         "deepcopy": lambda training: lambda: copy.deepcopy(training.ema),
         "update-after-n_averaged": update_after(lambda training: training.ema.n_averaged.fill_(1)),
         "update-by-own-function": (stepped, {"avg_fn": own_function}),

@@ -54,10 +54,13 @@ KINDS = {
 class Training:
     """A small model, its optimizer and an EMA. The data of a step follows from its number."""
 
-    def __init__(self, kind, seed=0, gives_optimizer=True, layers=None, **options):
+    def __init__(self, kind, seed=0, gives_optimizer=True, layers=None, place="cpu", **options):
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(seed)
             self.model = layers() if layers else torch.nn.Sequential(torch.nn.Linear(3, 3), torch.nn.BatchNorm1d(3))
+        self.place = place
+        if place != "cpu":
+            self.model.to(place)
         self.optimizer = torch.optim.SGD(self.model.parameters(), 0.1, momentum=0.5, foreach=False)
         self.kind, self.steps = KINDS[kind], 0
         self.options = {**options, "optimizer": self.optimizer} if gives_optimizer else options
@@ -68,7 +71,7 @@ class Training:
 
     def backward(self):
         self.steps += 1
-        inputs = torch.randn(4, 3, generator=torch.Generator().manual_seed(self.steps))
+        inputs = torch.randn(4, 3, generator=torch.Generator().manual_seed(self.steps)).to(self.place)
         self.model.zero_grad()
         (self.model(inputs) - inputs.flip(1)).square().mean().backward()
 
@@ -98,4 +101,4 @@ def plain(value):
         return {key: plain(one) for key, one in value.items() if key != "header"}
     if isinstance(value, (list, tuple)):
         return [plain(one) for one in value]
-    return value.tolist() if isinstance(value, torch.Tensor) else value
+    return value.cpu().tolist() if isinstance(value, torch.Tensor) else value

@@ -25,6 +25,11 @@ _NO_STAGE = 2**32 - 1
 _log = logging.getLogger("emad")
 
 
+def no_stage() -> c_uint32:
+    """A place for the number of a stage. The library sets it, so that Ctrl-C cannot come between taking a stage and knowing it."""
+    return c_uint32(_NO_STAGE)
+
+
 class _Mapping:
     """The stages of a trainer, mapped for this module alone until the last HostCopy in them is gone."""
 
@@ -92,11 +97,10 @@ class HostMemory:
         self._device = device
         self._mapping: _Mapping | None = None
         self._pinned: dict[int, torch.Tensor] | None = None  # PyTorch's memory for each stage, where the driver locks none of theirs
-        self._lent = c_uint32(_NO_STAGE)  # the library sets it, so that Ctrl-C cannot come between taking a stage and knowing it
+        self._lent = no_stage()
 
-    def take(self, timeout: float, is_loan: bool = False) -> HostCopy | None:
+    def take(self, timeout: float, stage: c_uint32) -> HostCopy | None:
         """Takes a stage; None: none is free yet. timeout: for the daemon, which is asked when nothing is under way to it; 0: it is not."""
-        stage = self._lent if is_loan else c_uint32()
         while True:
             if self._mapping is None:
                 self._mapping = _Mapping(self._stages, self._device)
@@ -112,6 +116,13 @@ class HostMemory:
         """Returns a stage that was taken in vain."""
         self._stages.give_back(copy.stages, copy.stage)
 
+    def undo_take(self, stage: c_uint32) -> None:
+        """Returns the stage that the latest take() has taken, if it has come so far. It may be called again."""
+        if self._stages.is_open and self._mapping is not None and stage.value != _NO_STAGE:
+            with contextlib.suppress(Error):  # the call before has returned it, and was interrupted
+                self._stages.give_back(self._mapping.stages, stage.value)
+        stage.value = _NO_STAGE
+
     def borrow(self, vacate: Callable[[], None]) -> HostCopy | None:
         """Takes a free stage for other data than a snapshot; None: there is none.
 
@@ -122,7 +133,7 @@ class HostMemory:
             if loan.vacate is not None or not self._stages.is_open or not self._stages.byte_count:
                 return None
             loan.vacate = vacate
-            copy = self.take(0, is_loan=True)
+            copy = self.take(0, self._lent)
             if copy is None:
                 loan.vacate = None
             return copy
@@ -132,10 +143,8 @@ class HostMemory:
         with self._stages.lock:
             if self._stages.loan.vacate != vacate:
                 return
-            if self._stages.is_open and self._mapping is not None and self._lent.value != _NO_STAGE:
-                with contextlib.suppress(Error):  # the call before has returned it, and was interrupted
-                    self._stages.give_back(self._mapping.stages, self._lent.value)
-            self._lent.value, self._stages.loan.vacate = _NO_STAGE, None
+            self.undo_take(self._lent)
+            self._stages.loan.vacate = None
 
     def close(self) -> None:
         """Frees the pinned memory. No copy may be under way."""

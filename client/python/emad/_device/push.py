@@ -8,6 +8,7 @@ import os
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import AbstractContextManager
+from ctypes import c_uint32
 from typing import Any, NamedTuple, Protocol
 
 import torch
@@ -25,7 +26,7 @@ from .._push.stages import Stages
 from .._tensors import Source, torch_dtype
 from .accelerator import current_stream, has_streams, keep_in_child
 from .filling import Filling, Push
-from .host_memory import HostCopy, HostMemory
+from .host_memory import HostCopy, HostMemory, no_stage
 from .model import Snapshot, Snapshots
 
 _PAUSE_SECONDS = 0.0005  # between two looks for a stage
@@ -127,20 +128,16 @@ class DevicePusher:
             if may_wait != self._may_wait:
                 self._may_wait = may_wait
                 self._follow(tensors)
-            copy = self._copy_free()
-            if copy is None:
-                return  # the next snapshot stands for this one too
-            assert self._snapshots is not None
-            began = time.monotonic()
-            may_wait, self._hears_steps = may_wait and self._hears_steps, False
-            self._begun = number = self._begun + 1
+            stage, number = no_stage(), self._begun + 1
             try:
+                copy = self._copy_free(stage)
+                if copy is None:
+                    return  # the next snapshot stands for this one too
+                assert self._snapshots is not None
+                began = time.monotonic()
+                may_wait, self._hears_steps = may_wait and self._hears_steps, False
                 self._latest = snapshot = self._snapshots.prepare(tensors)
-                self._filling.pushes[number] = Push(step, copy, snapshot)
-            except BaseException:
-                self.memory.give_back(copy)
-                raise
-            try:
+                self._filling.pushes[number], self._begun = Push(step, copy, snapshot), number
                 reached = current_stream(self._device).record_event()
                 self._snapshots.start(snapshot, tensors, copy.memory)
                 if not may_wait:
@@ -148,7 +145,10 @@ class DevicePusher:
                 with self._trainer.enclosing(enclosure):
                     self._begin(number)
             except BaseException:
-                self._has_broken_off = True  # after Ctrl-C nobody knows whether the library has got the push
+                if self._begun == number:
+                    self._has_broken_off = True  # after Ctrl-C nobody knows whether the library has got the push
+                else:
+                    self.memory.undo_take(stage)
                 raise
             if reached.query():  # otherwise the device still has earlier work, and the host's time costs the step nothing
                 self._cost = self._cost.plus(Cost(work=time.monotonic() - began))
@@ -265,19 +265,19 @@ class DevicePusher:
         latest = self._latest
         return () if latest is None else latest.addresses
 
-    def _copy_free(self) -> HostCopy | None:
+    def _copy_free(self, stage: c_uint32) -> HostCopy | None:
         """A stage to copy to; None: there is none, and the policy is to skip."""
         self._stages.loan.recall()
         self._abandon()
-        copy, idle = self.memory.take(0), 0.0
+        copy, idle = self.memory.take(0, stage), 0.0
         if copy is None:
-            copy, idle = self._await_stage()
+            copy, idle = self._await_stage(stage)
         self._cost = self._cost.plus(Cost(queue=idle))
         if self._stalls < _STALLS_MAX:
             self._stalls = self._stalls + 1 if idle else 0
         return copy
 
-    def _await_stage(self) -> tuple[HostCopy | None, float]:
+    def _await_stage(self, stage: c_uint32) -> tuple[HostCopy | None, float]:
         """Waits for a stage. Also returns for how long the device was idle meanwhile: until then waiting costs the step nothing."""
         training, idle = current_stream(self._device), 0.0
         patience = min(patience_seconds(self._timeout, self._layout.byte_count), self._timeout / 2)
@@ -287,7 +287,7 @@ class DevicePusher:
             # Asking the daemon makes it allocate a second stage. But only by asking does the library notice that it has gone.
             if idle > patience:
                 self._stalls = _STALLS_MAX
-            copy = self.memory.take(SLICE_SECONDS if self._stalls >= _STALLS_MAX else 0)
+            copy = self.memory.take(SLICE_SECONDS if self._stalls >= _STALLS_MAX else 0, stage)
             now = time.monotonic()
             if training.query():
                 idle += now - before

@@ -196,7 +196,7 @@ def assert_equal(found, expected):
         assert found[name].shape == tensor.shape, name
 
 
-def check_copy(ema, expected, ids, output, is_flat):
+def check_copy(ema, model, expected, ids, output, is_flat):
     """The average as a module, where there can be one."""
     try:
         copy = ema.ema
@@ -205,7 +205,13 @@ def check_copy(ema, expected, ids, output, is_flat):
         return
     assert not is_flat
     assert_equal(whole(copy.state_dict()), expected)
+    heard = []
+    hooks = [layer.register_forward_pre_hook(lambda *_: heard.append(None)) for layer in model.modules()]
     assert torch.equal(copy(ids), output)
+    assert not heard, "hooks that the model gets later are not the averaged module's"
+    assert all(hook.id in layer._forward_pre_hooks for hook, layer in zip(hooks, model.modules()))
+    for hook in hooks:
+        hook.remove()
     assert ema.ema is copy
 
 
@@ -238,7 +244,7 @@ def check(layout, model):
             averaged_output = model(ids)
             assert not torch.equal(averaged_output, output)
         assert torch.equal(model(ids), output)
-        check_copy(ema, expected, ids, averaged_output, is_flat=layout in FLAT)
+        check_copy(ema, model, expected, ids, averaged_output, is_flat=layout in FLAT)
         assert torch.equal(model(ids), output)
     assert_equal(whole_of(model), raw)
     with reader.view(name) as view:

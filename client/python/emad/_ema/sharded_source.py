@@ -35,7 +35,7 @@ from .._models.swap import Swap
 from .._ranks.held import held_of, reshard
 from .._ranks.node_boxes import MARK, NodeBox
 from .._ranks.shard_values import Overwritten, averages, fill_sharded, rows_of
-from .._ranks.sharded_copy import ShardedCopy
+from .._ranks.sharded_copy import ShardedCopy, hooks_of
 from .._ranks.shards import Plan, ShardPlaces
 from .._safetensors import LACKS, SAVED_AS
 from .module_source import (
@@ -60,7 +60,7 @@ class ShardedSource(WeightSource):
         """await_all: waits until all ranks have come to the call that it names."""
         super().__init__(whole.kind, whole.owner)
         self._whole, self._plan, self._await_all = whole, plan, await_all
-        self._model = whole.model
+        self._model, self.module, self._hooks = whole.model, whole.module, hooks_of(whole.module)
         self.found: ShardPlaces
         self._bind(self._places_of(whole.module), whole.model)
 
@@ -199,7 +199,7 @@ class ShardedSource(WeightSource):
                 f"'{self.name}' is spread over {self._plan.world} processes in flat parts, and such a module cannot be copied: "
                 "use average_parameters(model), or load the average into a model of your own with View.load_into(model)"
             )
-        return ShardedCopy(self.module, self.found.held, self.found.left_out, fence, device)
+        return ShardedCopy(self.module, self._hooks, self.found.held, self.found.left_out, fence, device)
 
     def fill_shadow(self, shadow: torch.nn.Module, places: Iterable[Place], view: Tensors) -> None:
         fill_sharded(shadow, view)
@@ -215,6 +215,8 @@ class ShardedSource(WeightSource):
         return ShardPlaces(self._plan, self._whole.all_places(module))
 
     def _bind(self, found: ShardPlaces, model: torch.nn.Module) -> None:
+        if found.module is not self.module:
+            self._hooks = hooks_of(found.module)
         self.found, self.module, self._model = found, found.module, model
         self.is_flat = any(one.kind is None and not one.is_whole for one in found.held.values())
         self._use(found.places)

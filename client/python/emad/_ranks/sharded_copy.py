@@ -18,15 +18,30 @@ from .._models.saving import with_extra_state
 from .held import Held, held_of
 from .shard_values import overwriting
 
+Hooks = list[tuple[torch.nn.Module, dict[str, Any]]]
+
+
+def hooks_of(model: torch.nn.Module) -> Hooks:
+    """Each layer with a copy of its tables of forward hooks, by their attributes."""
+    return [
+        (layer, {key: table.copy() for key, table in vars(layer).items() if key.startswith(("_forward_hooks", "_forward_pre_hooks"))})
+        for layer in model.modules()
+    ]
+
 
 class ShardedCopy(torch.nn.Module):
     def __init__(
-        self, model: torch.nn.Module, held: Mapping[str, Held], left_out: Iterable[Place], fence: Callable[[], None], device: torch.device | None
-    ):
-        """The caller fills in the values. fence: a method that returns when nobody reads the model's weights any more."""
+        self, model: torch.nn.Module, hooks: Hooks, held: Mapping[str, Held], left_out: Iterable[Place], fence: Callable[[], None],
+        device: torch.device | None,
+    ):  # fmt: skip
+        """The caller fills in the values.
+
+        hooks: those with which it computes. fence: a method that returns when nobody reads the model's weights any more.
+        """
         super().__init__()
         # In a tuple: the model must not become a child.
         self._lender = model, weakref.WeakMethod(fence)
+        self._hooks = hooks
         made: dict[int, torch.Tensor] = {}  # tied weights are one tensor here as well
         tensors = {}
         for one in held.values():
@@ -46,11 +61,16 @@ class ShardedCopy(torch.nn.Module):
         if fence is not None:
             fence()
         modes = [(module, module.training) for module in model.modules()]
+        own = [(layer, {key: vars(layer)[key] for key in tables}) for layer, tables in self._hooks]
         try:
+            for layer, tables in self._hooks:
+                vars(layer).update(tables)
             with torch.no_grad(), overwriting(model, on_device=True) as overwritten:
                 overwritten.put_alike(held_of(Places(model)), held_of(Places(self)))
                 return model.train(self.training)(*arguments, **options)
         finally:
+            for layer, tables in own:
+                vars(layer).update(tables)
             for module, mode in modes:
                 module.training = mode
 

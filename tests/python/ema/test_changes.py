@@ -12,6 +12,7 @@ import torch
 import zoo
 from conftest import WAIT_SECONDS
 from ema_classes import KINDS, Training, plain
+from emad._adapters.for_callbacks import CallbackEMA
 from emad._ema.schedules import decay_of
 from models import assert_same
 
@@ -48,6 +49,20 @@ def test_a_constructor_that_has_replaced_the_run_before_it_raises_gives_it_back(
         training.make(resume="never", schedule="swa", ema_model=torch.nn.Linear(1, 1))
     assert_unharmed(training, "EMA", client=client)
     assert training.ema.name == name and [row["step"] for row in client.scores(name)["loss"]["scores"]] == [3]
+
+
+def test_a_callback_keeps_its_ema_if_the_successor_for_a_changed_model_is_refused(client, name):
+    model = torch.nn.Linear(1, 1, bias=False)
+    torch.nn.init.zeros_(model.weight)
+    with CallbackEMA(model, schedule="constant:decay=0.5", client=client, name=name) as ema:
+        torch.nn.init.ones_(model.weight)
+        ema.update(model)
+        model.bias = torch.nn.Parameter(torch.zeros(1))
+        with pytest.warns(emad.ModelWarning, match="has changed"), pytest.raises(TypeError):
+            ema.following(model, "no optimizer")
+        model.bias = None
+        ema.following(model, None).update(model)
+        assert (ema.name, ema.updates, ema.ema.weight.item()) == (name, 2, 0.75)
 
 
 def first_weight(state):

@@ -208,6 +208,26 @@ print(ema.updates, {name: value.tolist() for name, value in ema.state_dict().ite
     assert said[0].startswith("20 ")
 
 
+@pytest.mark.parametrize("server", ["released", "here"])
+def test_an_assigned_decay_takes_effect_at_both_daemons(trees, daemon_of, recwarn, server):
+    """The released daemon cannot change the schedule of a registration, so the trainer registers again."""
+    torch = pytest.importorskip("torch")
+    from emad.torch import EMAModel
+
+    daemon_of.start_of(trees[server])
+    weight, wanted, epochs = torch.nn.Parameter(torch.zeros(2)), 0.0, set()
+    with emad.Client(daemon_of.url) as client, EMAModel([weight], 0.75, 0.75, name="net", client=client) as ema:
+        for step, decay in enumerate((0.75, 0.75, 0.875, 0.875, 0.625, 0.75), 1):
+            ema.decay = ema.min_decay = decay
+            torch.nn.init.constant_(weight, step)
+            ema.step([weight])
+            wanted += (1 - (decay if step > 1 else 0)) * (step - wanted)
+            assert (ema.optimization_step, ema.shadow_params[0].tolist()) == (step, [wanted, wanted])
+            epochs.add(client.show("net")["ranks"][0]["epoch"])
+    assert len(epochs) == {"released": 4, "here": 1}[server]
+    assert not [str(one.message) for one in recwarn if issubclass(one.category, emad.EmadWarning)]
+
+
 @pytest.mark.parametrize("first", ["released", "here"])
 def test_tied_weights_are_averaged_on_by_the_other_release(trees, daemon_of, first):
     """The released package keeps tied weights under each of their names."""

@@ -129,10 +129,12 @@ class Adapter:
 
     def _warn_of_overrides(self) -> None:
         """Call it in each update: a subclass may override these members, and a script may replace them at any time."""
+        own, kind = self.__dict__, type(self)
+        defined = vars(kind) if kind.__module__ == "emad.torch" else None  # getattr() is slow for what a class lacks
         for name in self._uncalled:
-            member = vars(self).get(name) or getattr(type(self), name, None)
+            member = own.get(name) or (getattr(kind, name, None) if defined is None else defined.get(name))
             if member is not None and not isinstance(member, property) and not str(getattr(member, "__module__", "")).startswith(__package__):
-                self.__dict__["_uncalled"] = tuple(other for other in self._uncalled if other != name)
+                own["_uncalled"] = tuple(other for other in self._uncalled if other != name)
                 advice = "Give the decays as schedule= (`emactl explain` lists them), or write your own avg_fn for AveragedModel"
                 warn(f"{type(self).__name__}.{name} is overridden, but has no effect on the EMA, which the daemon computes. {advice}", UsageWarning)
 

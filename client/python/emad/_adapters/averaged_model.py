@@ -32,7 +32,7 @@ from .._models.own_function import SCHEDULE, Original, OwnFunction, new_original
 from .._ranks.held import is_spread
 from .adapter import ModuleAverage
 from .averaging_functions import IS_OLD_TORCH, function_of, schedule_of, swa
-from .counter import Counter
+from .counter import Counter, buffers_of
 
 _MODULE = "module."
 
@@ -359,12 +359,12 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
             self._own_generation = engine.generation
 
     def _show_count(self) -> None:
-        self._counter.show(self.n_averaged, self._engine.counted)
+        self._counter.show(buffers_of(self)["n_averaged"], self._engine.counted)
 
     def _hear_count(self) -> None:
         """If the script has set n_averaged, the average continues from that count. torchvision sets it to 0 during the warm-up."""
         engine = self._engine
-        count = self._counter.assigned(self.n_averaged, may_wait=engine.is_pending)
+        count = self._counter.assigned(buffers_of(self)["n_averaged"], may_wait=engine.is_pending)
         if count is None:
             return
         if engine.is_pending and count:

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
-import contextlib
+from typing import Any
 
 import torch
+
+
+def buffers_of(module: torch.nn.Module) -> dict[str, Any]:
+    """For each update: as an attribute, a buffer is only found after a failed look-up."""
+    return module._buffers
 
 
 class Counter:
@@ -12,23 +17,22 @@ class Counter:
 
     def __init__(self) -> None:
         self.shown = 0
-        self._mark: tuple[object, int] = (None, -1)
+        self._mark: tuple[object, int | None] = (None, None)  # the buffer and its version, which inference tensors lack
 
     def show(self, buffer: torch.Tensor, count: int) -> None:
-        with torch.inference_mode(True) if buffer.is_inference() else contextlib.nullcontext():
-            buffer.fill_(count)
-        self.shown, self._mark = count, (buffer, _version_of(buffer))
+        if buffer.is_inference():
+            with torch.inference_mode():
+                self.shown, self._mark = count, (buffer.fill_(count), None)
+        else:
+            self.shown, self._mark = count, (buffer.fill_(count), buffer._version)
 
     def assigned(self, buffer: torch.Tensor, may_wait: bool) -> int | None:
         """What the script has put into the buffer since show(), if anything.
 
         PyTorch does not count writes through `.data`. On a GPU they are only looked for if the caller may wait for the device.
         """
-        if id(buffer) != id(self._mark[0]) or _version_of(buffer) != self._mark[1]:
+        known, version = self._mark
+        if buffer is not known or (version is not None and buffer._version != version):
             return int(buffer)
-        count = int(buffer) if may_wait or buffer.device.type == "cpu" else self.shown
+        count = int(buffer) if may_wait or buffer.is_cpu else self.shown
         return None if count == self.shown else count
-
-
-def _version_of(buffer: torch.Tensor) -> int:
-    return 0 if buffer.is_inference() else buffer._version

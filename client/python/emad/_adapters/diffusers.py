@@ -7,6 +7,7 @@ keeps its values in this process, as the original does, until the first step() s
 from __future__ import annotations
 
 import dataclasses
+import functools
 import operator
 import os
 from collections import OrderedDict
@@ -397,10 +398,14 @@ def _are_trained(parameters: Sequence[torch.Tensor]) -> list[bool]:
 
 
 def _specification(ema: Any) -> str:
-    return (
-        f"diffusers:decay={float(ema.decay)!r},min_decay={float(ema.min_decay)!r},after={int(ema.update_after_step)},"
-        f"warmup={int(ema.use_ema_warmup)},gamma={float(ema.inv_gamma)!r},power={float(ema.power)!r},exact=1"
-    ) + (",form=sub-fused" if ema.foreach else "")
+    settings = float(ema.decay), float(ema.min_decay), int(ema.update_after_step), int(ema.use_ema_warmup), float(ema.inv_gamma), float(ema.power)
+    return _formatted(settings, bool(ema.foreach))
+
+
+@functools.lru_cache(16)  # each step asks for it
+def _formatted(settings: tuple[float, ...], is_fused: bool) -> str:
+    text = "diffusers:decay={!r},min_decay={!r},after={},warmup={},gamma={!r},power={!r},exact=1".format(*settings)
+    return text + (",form=sub-fused" if is_fused else "")
 
 
 def _extras_of(state_dict: Mapping[str, Any]) -> Mapping[str, Any] | None:

@@ -27,7 +27,7 @@ from .._models.selection import copying
 from .._push.fences import fence_all
 from .._tensors import as_real
 from .._warn import UsageWarning, warn
-from .counter import Counter
+from .counter import Counter, buffers_of
 from .wrapping import LateAdapter, schedule_of, start_engine, unwrapped_extras
 
 _FIXED = (
@@ -357,17 +357,18 @@ class EMA(LateAdapter, torch.nn.Module):
 
     def _hear_count(self) -> bool:
         """Takes a `step` that the script has set. Returns whether it has cleared `initted`, so that the next update copies the model."""
-        engine = self._engine
-        count = self._counter.assigned(self.step, may_wait=engine.is_pending)
+        engine, buffers = self._engine, buffers_of(self)
+        may_wait = engine.is_pending
+        count = self._counter.assigned(buffers["step"], may_wait)
         if count is not None and count != self._counter.shown:
             engine.attempt(lambda: engine.reconfigure(updates=count))
-        is_cleared = self._flag.assigned(self.initted, may_wait=engine.is_pending) is not None or count is not None
+        is_cleared = self._flag.assigned(buffers["initted"], may_wait) is not None or count is not None
         return is_cleared and int(self.step) > 0 and not bool(self.initted)
 
     def _show_count(self) -> None:
-        count = self._engine.updates
-        self._flag.show(self.initted, count > 0)
-        self._counter.show(self.step, count)
+        count, buffers = self._engine.updates, buffers_of(self)
+        self._flag.show(buffers["initted"], count > 0)
+        self._counter.show(buffers["step"], count)
 
     def _move_model(self, pairs: Sequence[tuple[str, torch.Tensor, torch.Tensor]], decay: float, number: int) -> None:
         """Continues where Ctrl-C has stopped it, because no tensor may move twice."""

@@ -123,7 +123,7 @@ class ModelEmaV3(AveragedModel):
             return
         following = None if engine.specification == self._without_steps else engine.updates + 1
         has_own_schedule = engine.options.own_schedule is not None
-        is_other = not has_own_schedule and self._decay_at(step) != self._decay_at(following)
+        is_other = not has_own_schedule and step != following and self._decay_at(step) != self._decay_at(following)
         schedule = updates = None
         if is_other or (engine.is_pending and not has_own_schedule):
             schedule = Schedule(self._without_steps if step is None else self._with_steps)
@@ -131,7 +131,7 @@ class ModelEmaV3(AveragedModel):
             updates = engine.updates if step is None else max(step, 1) - 1
         if (schedule, updates) != (None, None) and not engine.attempt(lambda: engine.reconfigure(schedule, updates=updates)):
             return  # the next update tries again
-        self._is_counting = True
+        vars(self)["_is_counting"] = True  # torch.nn.Module's __setattr__() is slow
         self.update_parameters(model)
 
     def set(self, model: torch.nn.Module) -> None:

@@ -105,7 +105,6 @@ class Engine:
         self._failed_read = -1  # the count at which the shadow model could last not be filled
         self.wake: live.Wake = functools.partial(_wake, weakref.ref(self))
         """What the shadow model calls before it is read. Like the hooks it is weak, so that the engine ends with its adapter."""
-        self._keeps_buffers = setup.style.keeps_buffers
         with torch.set_grad_enabled(torch.is_grad_enabled()):  # Ctrl-C may keep a torch.no_grad() inside from ending
             names.take(options.name, self, lambda: self._open(source, options, setup))
 
@@ -534,7 +533,7 @@ class Engine:
             self._check_open()
         if self.shadow.mirror.is_read:
             try:
-                self.shadow.sync(self._keeps_buffers)
+                self.shadow.sync(is_update=True)
             except Exception as error:  # noqa: BLE001  # training continues
                 self.pusher.fail(error)
         source = self.session.source

@@ -119,7 +119,7 @@ class ModuleSource(WeightSource):
         return functools.partial(self._bind, found, target)
 
     def is_untied(self) -> bool:
-        return not all(tie.holds for tie in self.found.ties)
+        return bool(self.found.ties) and not all(tie.holds for tie in self.found.ties)
 
     def untie(self, target: Any) -> Callable[[], None]:
         undo = functools.partial(self._bind, self.found, self.model)

@@ -80,7 +80,7 @@ class Pusher:
                 enclosure.weight = count.weight
             count = Count(count.updates, count.extra, 0.0, False, count.uncounted)
             if session.topology.follows:
-                session.commit(count=count, pushed_step=count.updates)
+                session.commit_push(count)
             else:
                 with self._stopwatch:
                     self._snapshot(session.registered(), count, enclosure)
@@ -187,11 +187,11 @@ class Pusher:
                 trainer.push_taken(step, tensors, enclosure, self.is_asynchronous)
             else:
                 self._device.push(step, tensors, enclosure, may_wait=self.is_asynchronous)
-            self._session.commit(count=count, pushed_step=step)
+            self._session.commit_push(count)
         except Exception as error:
             if tensors is None and isinstance(error, (TypeError, ValueError)):  # the caller gives other tensors than were registered
                 raise
-            self._session.commit(count=count, pushed_step=step)
+            self._session.commit_push(count)
             self.fail(error, time.monotonic() - began)
         except BaseException:
             # Nobody knows whether the library has got the weights. So it gets them again: the daemon ignores a step that it has.
@@ -200,7 +200,7 @@ class Pusher:
                     if not is_again:
                         self._snapshot(trainer, count, enclosure, is_again=True)
                 finally:
-                    self._session.commit(count=count, pushed_step=step)
+                    self._session.commit_push(count)
             raise
 
     def _checked_tensors(self, trainer: EngineTrainer, step: int) -> list[Any]:
@@ -293,6 +293,8 @@ class Pusher:
 
 def _advanced(count: Count, weight: float) -> Count:
     """With a whole number as its weight an update counts as so many steps. Otherwise it is one, and the push has the weight."""
+    if weight == 1:
+        return Count(count.updates + 1, count.extra, count.weight + 1, count.is_weighted, count.uncounted)
     if not 0 <= weight < math.inf:
         raise ValueError(f"an update counts as a finite number of updates, not {weight}")
     is_whole = weight == int(weight) and weight < _STEPS_MAX

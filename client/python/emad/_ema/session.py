@@ -79,6 +79,11 @@ class Session:
         self.record = self.record._replace(**changes)
         self.source.name = self.record.name
 
+    def commit_push(self, count: Count) -> None:
+        """As commit(count=count, pushed_step=count.updates), but faster, because each update calls it."""
+        name, schedule, specification, _, phase, _, generation, mismatch, refusal, ids = self.record
+        self.record = Record(name, schedule, specification, count, phase, count.updates, generation, mismatch, refusal, ids)
+
     def reconfigure(self, schedule: Schedule | None, register: Callable[[], None]) -> None:
         """Changes the main profile's schedule, if one is given. If that is invalid, or the run does not get it, the record stays as it was.
 

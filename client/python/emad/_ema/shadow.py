@@ -47,7 +47,7 @@ class ShadowModel:
         """wake: the copy calls it before it is read."""
         self._session, self._source, self._resumer, self._reader, self._style = session, session.source, resumer, reader, style
         self.mirror = Mirror()
-        self.wake, self.fence, self.profile = wake, pusher.fence, session.options.profile
+        self.wake, self.fence = wake, pusher.fence
         self._generation = -1
         self._device, self._dtype = style.device, None
 
@@ -123,10 +123,10 @@ class ShadowModel:
             self._generation = self._session.record.generation
             return module
 
-    def sync(self, buffers: bool = True) -> None:
-        """Makes what was written into the copy the EMA. buffers: also if only buffers were written."""
+    def sync(self, is_update: bool = False) -> None:
+        """Makes what was written into the copy the EMA. is_update: one follows, which may overwrite the buffers."""
         if self.mirror.is_read and not self._reader.is_interrupting():
-            self._take_written(buffers)
+            self._take_written(self._style.keeps_buffers or not is_update)
 
     def take_written(self, take: Callable[[Mapping[str, Tensors]], None], buffers: bool = True) -> bool:
         """Hands over the EMA with what was written into the copy. Returns whether anything was. buffers: also if only buffers were."""
@@ -134,7 +134,7 @@ class ShadowModel:
             written = self.mirror.written()
             if all(place.is_buffer for place in written) and not (buffers and written):
                 return False
-            values = {self.profile: self._values(written)}
+            values = {self._session.options.profile: self._values(written)}
             self.overruled(lambda: take(values))
             return True
 
@@ -165,7 +165,7 @@ class ShadowModel:
                     f"the module is no average of '{source.name}': it has {'another' if name in own else 'no'} '{name}'. Change the model "
                     f"itself, and make a new {source.owner} of it with name={source.name!r} and resume='adapt'"
                 )
-        values = {self.profile: cpu_copy(source.seed_of(own))}
+        values = {self._session.options.profile: cpu_copy(source.seed_of(own))}
 
         def take() -> None:
             mirror = self.mirror = Mirror()

@@ -33,11 +33,8 @@ class Topology:
     world = 1
     has_other_nodes = False
     """Whether other daemons have shards of this EMA."""
-
-    @property
-    def follows(self) -> bool:
-        """Whether another process pushes the weights, and this one only reads the EMA."""
-        return False
+    follows = False
+    """Whether another process pushes the weights, and this one only reads the EMA."""
 
     @property
     def is_first(self) -> bool:
@@ -86,7 +83,7 @@ class Replicated(Topology):
         self.replicas, self._local_count = replicas, local_count
 
     @property
-    def follows(self) -> bool:
+    def follows(self) -> bool:  # type: ignore[override]
         return not self.replicas.is_first
 
     @property

@@ -31,7 +31,7 @@ def uncompiled(function: Function) -> Function:
 
     @functools.wraps(function)
     def call(*arguments: Any, **options: Any) -> Any:
-        return _disabled(function)(*arguments, **options)
+        return (getattr(function, "_emad_uncompiled", None) or _disabled(function))(*arguments, **options)
 
     _disabled(function)  # now, if possible: then torch.compile(fullgraph=True) names the reason in its error
     return call  # type: ignore[return-value]

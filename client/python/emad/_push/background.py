@@ -48,9 +48,10 @@ class Loan:
 def begin_push(begin: Callable[[], int]) -> Error | None:
     """Begins a push. Returns the failure of an earlier one: the library tells that first, and begins nothing until it is called again."""
     code = begin()
-    if code in (0, _abi.EMAD_EBUSY):
-        _library.check(code)
+    if code == 0:
         return None
+    if code == _abi.EMAD_EBUSY:
+        _library.check(code)
     try:
         _library.check(code)
     except Error as error:

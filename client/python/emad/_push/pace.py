@@ -81,20 +81,21 @@ class Pace:
         self._open(None)
 
     def _open(self, now: float | None) -> None:
-        self._began, self._cost, self._steps, self._snapshots = now, Cost(), 0, 0
+        self._began, self._snapshots = now, 0
+        self._costs: list[Cost] = []  # of each update in the window
 
     def add(self, now: float, cost: Cost, is_snapshot: bool, every: int) -> Slowness | None:
         """Counts an update that has ended now. cost: since the update before. Returns a finding once it has lasted."""
         if self._began is None:
             self._open(now)
             return None
-        self._cost = self._cost.plus(cost)
-        self._steps += 1
+        self._costs.append(cost)
         self._snapshots += is_snapshot
         if now - self._began < _WINDOW_SECONDS or self._snapshots < _WINDOW_SNAPSHOTS:
             return None
-        found = judge((now - self._began - sum(self._cost)) / self._steps, self._cost.over(self._snapshots), every)
-        self._lost += sum(self._cost) if found else 0.0
+        total = Cost(*map(sum, zip(*self._costs)))
+        found = judge((now - self._began - sum(total)) / len(self._costs), total.over(self._snapshots), every)
+        self._lost += sum(total) if found else 0.0
         self._open(now)
         self._slow_windows = self._slow_windows + 1 if found else 0
         if found is None or self._slow_windows < _SLOW_WINDOWS:

@@ -86,7 +86,7 @@ class Episode:
         directory.mkdir()
         self.state, self.segments = directory / "state", directory / "segments"
         self.state.mkdir()
-        mount = ["mount", "-t", "tmpfs", "-o", "size=16m,mode=700", "tmpfs", self.state]
+        mount = ["mount", "-t", "tmpfs", "-o", "size=64m,mode=700", "tmpfs", self.state]
         self.can_fill = subprocess.run(mount, capture_output=True, check=False).returncode == 0
         self.settings = (
             f"[daemon]\nsegments-dir={self.segments}\n[limits]\nslots=6\nmodels-max={self.random.choice([4, 32])}\n"

@@ -153,17 +153,20 @@ def check_scores(episode, name):
 
 def check_snapshots(episode, name, history):
     """Each file is of a version in the run's past, or of a lost one that follows its newest. None that was listed has gone."""
-    reference, found = episode.names[name], {}
+    reference, found, twins = episode.names[name], {}, set()
     run = reference.current
     for row in history["snapshots"]:
         weights = read_weights(episode.state / f"snapshots/{name}/{row['profile']}/{row['step']:020}.safetensors")
         known = [version for version in [*run.versions, *reference.tree] if version.step == row["step"] and version.has(row["profile"], weights)]
-        own = [version for version in known if version in run.newest.trained or run.newest in version.past]
+        own = {version for version in known if version in run.newest.trained or run.newest in version.past}
         assert own, f"{name}: the snapshot of {row['profile']} at step {row['step']} is of {known or 'no version'}"
-        found.setdefault(own[0], []).append(row["profile"])
+        for version in own:
+            found.setdefault(version, []).append(row["profile"])
+        if len(own) > 1:
+            twins |= own  # a single lost step that was pushed again has the same values on both branches
     whole = {version for version, profiles in found.items() if sorted(profiles) == sorted(snapshot_profiles(version))}
     assert whole >= run.snapshots, f"{name} has lost the snapshots {[version.step for version in run.snapshots - whole]}"
-    run.snapshots = whole - {one for version in reference.tree for one in version.skipped}
+    run.snapshots = whole - twins - {one for version in reference.tree for one in version.skipped}
 
 
 def served(episode, name):

@@ -239,7 +239,7 @@ def recovered(episode, name):
     # A checkpoint that was written between a change of profiles and the next update names the new ones.
     following = next((list(version.values) for version in run.versions if version.step > left.newest.step), run.profiles)
     left.profiles = profiles_of(episode, name)
-    assert left.profiles in (list(left.newest.values), following), f"{name} has the profiles {left.profiles}"
+    assert left.profiles in (list(left.newest.values), following, *left.newest.next_profiles), f"{name} has the profiles {left.profiles}"
     left.written()
     served(episode, name)
 

@@ -31,6 +31,8 @@ class Version:
     parent: Version | None = field(default=None, repr=False)
     scores: set[float] = field(default_factory=set)
     """All that it was ever given, in any run."""
+    next_profiles: list[list[str]] = field(default_factory=list, repr=False)
+    """The profiles that were to follow it, and that a script has changed again."""
     weights: np.ndarray | None = field(default=None, repr=False)
     """Of the push that has made it."""
     skipped: tuple[Version, ...] = field(default=(), repr=False)
@@ -238,6 +240,7 @@ class Name:
         """A script that no longer names a profile has not asked to delete it (rule 1): the newest version is archived."""
         run = self.current
         drops = not set(run.profiles) <= set(profiles)
+        run.newest.next_profiles.append(run.profiles)
         run.profiles = profiles
         return drops and self.archive_copy()
 

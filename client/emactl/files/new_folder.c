@@ -15,6 +15,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/file.h>
 #include <sys/random.h>
 #include <sys/sendfile.h>
 #include <sys/stat.h>
@@ -106,6 +107,42 @@ static void leftovers_remove(const char *temporary)
 	}
 	if (count >= 0)
 		free(entries);
+}
+
+/* Whether the holder before has removed the file, so that its lock keeps nobody out. */
+static bool lock_is_outdated(const struct folder_lock *lock)
+{
+	struct stat locked, named;
+
+	if (fstat(lock->fd, &locked) < 0 || lstat(lock->path, &named) < 0)
+		return errno == ENOENT || errno == ESTALE;
+	return locked.st_ino != named.st_ino;
+}
+
+struct folder_lock folder_lock(const char *path)
+{
+	struct folder_lock lock = {.fd = -1};
+	char *real = path_take(path);
+	const int parent = real ? parent_bytes(real) : 0;
+
+	if (!real || asprintf(&lock.path, "%.*s.emad-lock-%.200s", parent, real, real + parent) < 0)
+		lock.path = NULL;
+	free(real);
+	while (lock.path && (lock.fd = open(lock.path, O_RDWR | O_CREAT | O_NOFOLLOW | O_CLOEXEC, 0666)) >= 0) {
+		if (filesystem_lock(lock.fd, LOCK_EX) < 0 ? errno != ESTALE : !lock_is_outdated(&lock))
+			break;
+		close(lock.fd);
+	}
+	return lock;
+}
+
+void folder_unlock(struct folder_lock *lock)
+{
+	if (lock->fd >= 0) {
+		(void)unlink(lock->path);
+		close(lock->fd);
+	}
+	free(lock->path);
 }
 
 bool new_folder_is_temporary(const char *name)

@@ -19,9 +19,19 @@ struct new_folder {
 	bool replaces;   /* another folder may be there, which the new one replaces at once */
 };
 
+/* The right to replace a folder. It is a lock on a file beside the folder: NFS locks a directory for one node only. */
+struct folder_lock {
+	char *path; /* owned */
+	int fd;     /* -1: there is no lock, and the work goes on */
+};
+
+/* Waits for the lock. folder_unlock must follow, and removes the file. */
+struct folder_lock folder_lock(const char *path);
+void folder_unlock(struct folder_lock *lock);
+
 /*
  * Makes the temporary folder. -EEXIST: path is something else than an empty folder, and `replaces` is false; -errno; each with a
- * sentence. Only one program at a time may replace a folder.
+ * sentence. Only the holder of folder_lock may replace a folder.
  */
 int new_folder_begin(const char *path, bool replaces, struct new_folder *ret_folder, struct reason *reason);
 int new_folder_commit(struct new_folder *folder, struct reason *reason);

@@ -9,16 +9,13 @@
 #include "client/emactl/files/weights_file.h"
 #include "client/emactl/files/weights_folder.h"
 #include "client/emactl/publish/published.h"
-#include "proto/system/filesystem.h"
 
 #include <errno.h>
 #include <fcntl.h>
 #include <inttypes.h>
-#include <libgen.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/file.h>
 #include <sys/stat.h>
 #include <unistd.h>
 
@@ -399,21 +396,6 @@ static int apply_run(struct apply *apply, uint64_t local, struct reason *reason)
 	return code ? code : new_folder_commit(&apply->folder, reason);
 }
 
-/*
- * Locks the directory around the folder, so that one process at a time writes there and can remove what a killed one has left.
- * -1: there is no lock, and the work goes on.
- */
-static int parent_lock(const char *to)
-{
-	char *path = strdup(to);
-	const int fd = path ? open(dirname(path), O_RDONLY | O_DIRECTORY | O_CLOEXEC) : -1;
-
-	free(path);
-	if (fd >= 0)
-		(void)filesystem_lock(fd, LOCK_EX);
-	return fd;
-}
-
 /* Whether two folders have different checksums of a tensor. A tensor without a checksum is taken to be the same. */
 static bool checksums_differ(const struct weights_folder *a, const struct weights_folder *b)
 {
@@ -467,7 +449,7 @@ int folder_apply(const char *published, uint64_t number, const char *to, emad_pr
                  struct folder_apply_info *ret_info, struct reason *reason)
 {
 	struct folder_apply_info info = {.version = number};
-	const int lock = parent_lock(to);
+	struct folder_lock lock = folder_lock(to);
 	uint64_t local;
 	int code = number ? 0 : published_newest(published, &info.version, reason), trimmed_count = 0;
 	bool is_incomplete, is_other;
@@ -496,8 +478,7 @@ int folder_apply(const char *published, uint64_t number, const char *to, emad_pr
 		local = 0;
 		code = 0;
 	}
-	if (lock >= 0)
-		close(lock);
+	folder_unlock(&lock);
 	*ret_info = info;
 	return code;
 }

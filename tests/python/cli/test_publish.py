@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import http.server
 import json
 import os
@@ -277,6 +278,26 @@ def test_apply_takes_the_next_version_where_the_newest_is_removed_while_it_reads
             pipe.write(text)
         assert json.loads(reader.communicate(timeout=WAIT_SECONDS)[0])["number"] == 2
     assert tensors(tmp_path / "local") == tensors(to / "weight_v000002")
+
+
+def test_apply_holds_a_lock_that_nfs_shares_between_nodes_and_leaves_no_file(training, run, emactl, name, like, tmp_path):
+    to, lock = tmp_path / "to", tmp_path / ".emad-lock-local"
+    training.push(1)
+    assert run("publish", name, "--like", like.path, "--to", to, "--until-step", 1).returncode == 0
+    index = to / "weight_v000001" / "model.safetensors.index.json"
+    text = index.read_text()
+    index.unlink()
+    os.mkfifo(index)
+    with subprocess.Popen([emactl, "apply", to, "--to", f"{tmp_path}/local/"], stdout=subprocess.DEVNULL) as first:
+        with open(index, "w", encoding="utf-8") as pipe:  # opens when `emactl apply` begins to read
+            with open(lock, "r+b") as rival, pytest.raises(BlockingIOError):
+                fcntl.flock(rival, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            index.unlink()
+            index.write_text(text)
+            others = [subprocess.Popen(first.args, stdout=subprocess.DEVNULL) for _ in range(3)]
+            pipe.write(text)
+        assert [process.wait(WAIT_SECONDS) for process in (first, *others)] == [0] * 4
+    assert tensors(tmp_path / "local") == tensors(to / "weight_v000001") and not list(tmp_path.glob(".*"))
 
 
 @pytest.mark.long

@@ -60,6 +60,7 @@ class Link:
 
     handle: Handle
     """Set when the client connects. A client of several daemons has none."""
+    _address: tuple[bytes | None, CClientOptions]
 
     def __init__(self, node_count: int, timeout: float | None):
         """node_count: how many daemons the client reads together, through a client of each; 0 if it has a single url."""
@@ -69,6 +70,22 @@ class Link:
         self._node_count = node_count
         self._lock = threading.RLock()  # a signal handler may open a view while this thread opens one
         self._opened: weakref.WeakSet[Closes] = weakref.WeakSet()
+
+    def open(self, url: bytes | None, options: CClientOptions) -> None:
+        library, pointer = _library.load(), c_void_p()
+        _library.check(library.emad_client_open_with(url, milliseconds(self.timeout), byref(options), byref(pointer)))
+        self.handle, self._address = Handle(library, pointer), (url, options)
+
+    def open_another(self) -> Link:
+        """A second connection to the same daemon, whose calls wait as long as that makes progress."""
+        link = Link(0, None)
+        link.open(*self._address)
+        return link
+
+    def checkpoint(self, model: str) -> None:
+        library = _library.load()
+        with reported(library):
+            _library.check(library.emad_checkpoint(self.pointer(), _library.text(model, "model"), milliseconds(None), None))
 
     def pointer(self) -> c_void_p:
         if self.is_closed:
@@ -95,10 +112,10 @@ class Link:
             _library.check(function(self.pointer(), *arguments, milliseconds(timeout), byref(pointer)))
         return json.loads(_library.take_string(_library.load(), pointer))
 
-    def show_while_closing(self, model: str, timeout: float) -> Any:
+    def show_while_closing(self, model: str, timeout: float | None) -> Any:
         """show() for a trainer that closes: also in the midst of close(), and in a finalizer that runs beside it in another thread."""
         library, pointer = _library.load(), c_void_p()
-        if not self._lock.acquire(timeout=timeout):
+        if not self._lock.acquire(timeout=-1 if timeout is None else timeout):
             raise ClosedError("the client is being closed")
         try:
             if self._is_handle_closed:
@@ -132,9 +149,7 @@ class Connection:
         if url is None:
             in_slices(self._library.emad_daemon_start, max(self.timeout, START_SECONDS), _library.check)
         options = CClientOptions(*(None if file is None else os.fsencode(file) for file in files))
-        text, pointer = None if url is None else _library.text(url, "url"), c_void_p()
-        _library.check(self._library.emad_client_open_with(text, milliseconds(self._link.timeout), byref(options), byref(pointer)))
-        self._link.handle = Handle(self._library, pointer)
+        self._link.open(None if url is None else _library.text(url, "url"), options)
 
     def read_image(
         self,

@@ -1,7 +1,12 @@
 """A training hears once that its run is not on disk: while it trains, when it closes, and when its program ends."""
 
 import itertools
+import os
+import shutil
 import signal
+import subprocess
+import sys
+import time
 import warnings
 
 import emad
@@ -98,6 +103,54 @@ def test_a_script_that_never_closes_says_it_at_its_exit_and_its_child_does_not(p
     done = run_python(SCRIPT, str(process.directory / "state/checkpoints"), EMAD_SOCKET=process.url)
     before, after = done.stderr.split("the child has ended")
     assert (done.returncode, before.count("not on disk"), after.count("not on disk")) == (0, 0, 1), done.stderr
+
+
+SLOW_SCRIPT = """
+import logging, sys, emad, emad._on_disk, numpy
+weights = {"w": numpy.zeros(1 << 20, numpy.float32)}
+client = emad.Client(timeout=240)
+trainer = client.trainer("m", weights)
+trainer.push(1, weights, wait=True)
+look, emad._on_disk.DiskCheck._poll = emad._on_disk.DiskCheck._poll, lambda self, timeout=None: look(self, 240)
+emad._on_disk._PATIENCE_SECONDS = 0
+logging.basicConfig(level="INFO")
+if sys.argv[1] != "exit":
+    client.close()
+    sys.stdin.read()
+"""
+
+
+@pytest.mark.parametrize("is_healthy", [True, False])
+@pytest.mark.parametrize("ending", ["close and go on", "close and exit", "exit"])
+def test_a_long_write_does_not_hold_up_close_and_is_followed_to_its_end(process, ending, is_healthy):
+    process.kill()
+    process.configuration.write_text("[checkpoint]\ncheckpoint-bandwidth=1K\n")
+    process.start()
+    command, environment = [sys.executable, "-c", SLOW_SCRIPT, ending], {**os.environ, "EMAD_SOCKET": process.url}
+    with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as script:
+        try:
+            assert "still writing" in script.stderr.readline()
+            if ending == "close and exit":
+                script.stdin.close()
+            due = time.monotonic() + WAIT_SECONDS
+            while not (unfinished := list(process.directory.glob("state/checkpoints/m/.*.tmp/.*"))):
+                assert time.monotonic() < due
+                time.sleep(0.01)
+            if not is_healthy:
+                process.signal(signal.SIGSTOP)
+                shutil.rmtree(unfinished[0].parent)
+                break_disk(process)
+                process.signal(signal.SIGCONT)
+            process.configuration.write_text("")
+            process.signal(signal.SIGHUP)
+            said = script.stderr.readline() if ending == "close and go on" and not is_healthy else ""
+            script.stdin.close()
+            said += script.stderr.read()
+            assert script.wait(WAIT_SECONDS) == 0
+        finally:
+            script.kill()
+    assert said.count("not on disk") == (not is_healthy) and "Traceback" not in said, said
+    assert bool(list(process.directory.glob(f"state/checkpoints/m/{1:020}-*"))) == is_healthy
 
 
 @pytest.mark.long

@@ -175,6 +175,15 @@ static void claim_lose(struct service *service, struct name_claim *claim, const 
 	}
 }
 
+/* Whether a renewal may have taken this daemon's own new checkpoint for another daemon's. The next renewal decides. */
+static bool has_met_own_write(const struct service *service, const struct store_job *job)
+{
+	const struct model *model = service_find(service, job->name, strlen(job->name));
+
+	return !job->holder.node[0] && model &&
+	       (model->checkpoint.writing || model->checkpoint.version != job->known.version);
+}
+
 static void submit(struct service *service, const struct instant *now, struct name_claim *claim,
 		   enum claim_action action);
 
@@ -191,7 +200,7 @@ static void done(struct service *service, const struct instant *now, struct mode
 		claim->stamp = job->claim.stamp ? job->claim.stamp : UINT64_MAX;
 	else
 		stamp_take(service, now, claim, &job->claim);
-	if (job->claim.action == CLAIM_RENEW && job->status == STATUS_EBUSY)
+	if (job->claim.action == CLAIM_RENEW && job->status == STATUS_EBUSY && !has_met_own_write(service, job))
 		claim_lose(service, claim, job);
 	if (job->claim.action != CLAIM_TAKE) {
 		if (claim->state == NAME_WANTED)
@@ -221,7 +230,7 @@ static void submit(struct service *service, const struct instant *now, struct na
 		return;
 	job->claim.action = action;
 	job->claim.dead_beat = action == CLAIM_TAKE && holder_is_dead(claim, now) ? claim->holder.beat : 0;
-	/* A renewal must not wait behind a checkpoint of its name, nor behind a scan. */
+	/* A renewal is no work that requests under the name wait for. */
 	if (action == CLAIM_RENEW)
 		strcpy(job->base, "%renewals");
 	job->done = done;

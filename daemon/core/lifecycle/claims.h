@@ -15,6 +15,7 @@
  *
  * A holder that has not renewed its claim for CLAIM_SILENCE_MS counts as dead. If it was only suspended, its disk jobs
  * fail from then on, and its trainer is warned. Its run stays in memory until somebody writes under the name again.
+ * A daemon whose claim has merely gone, as after a restart, takes it again unless the run has advanced on disk.
  *
  * All of this is off unless service_facts.shares_state is set. Loop thread only.
  */

@@ -83,9 +83,26 @@ struct store_file store_file_of(const struct model *model, uint32_t slot, uint32
 	return file;
 }
 
+static struct known_checkpoint known_of(const struct service *service, const struct store_job *job)
+{
+	char base[MODEL_NAME_BYTES_MAX + 1];
+	const struct store_job *writing;
+	const struct model *model;
+
+	base_name_write(job->name, base);
+	model = service_find(service, base, strlen(base));
+	if (!model || model->checkpoint.version == 0)
+		return (struct known_checkpoint){.run_id = 0};
+	/* Claims do not wait for the other jobs of their name. */
+	writing = job->kind == JOB_CLAIM ? NULL : model->checkpoint.writing;
+	return (struct known_checkpoint){model->facts.average_id, model->checkpoint.version,
+					 writing && writing != job ? writing->save.name.version : 0};
+}
+
 void store_submit(struct service *service, const struct instant *now, struct store_job *job)
 {
 	job->wall_us = now->wall_us;
+	job->known = known_of(service, job);
 	job->pins = job->pins || job->kind == JOB_READ;
 	if (job->pins)
 		model_pin(service_model(service, job->model));

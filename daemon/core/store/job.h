@@ -227,6 +227,7 @@ struct store_job {
 	char base[MODEL_NAME_BYTES_MAX + 1];
 	char directory[STORED_NAME_BYTES]; /* below "checkpoints" */
 	uint64_t wall_us;                  /* for the names of what is archived */
+	struct known_checkpoint known;
 	union {
 		struct job_scan scan;
 		struct job_save save;

@@ -13,11 +13,17 @@ struct claim_row {
 	struct claim_holder holder;
 };
 
+/* The newest checkpoint of a base name, as far as the daemon knew when it submitted a job. */
+struct known_checkpoint {
+	uint64_t run_id; /* 0: it knows none */
+	uint64_t version;
+	uint64_t next_version; /* of one that an earlier job is writing; 0: none */
+};
+
 enum claim_action {
 	CLAIM_LOOK,
 	CLAIM_TAKE,  /* STATUS_EBUSY: another daemon has the name */
-	CLAIM_RENEW, /* also takes a free claim. STATUS_EBUSY: another daemon has the name, or has taken it in between
-		      */
+	CLAIM_RENEW, /* also takes a free claim. STATUS_EBUSY: another daemon has the name, or has had it since */
 	CLAIM_RELEASE,
 	CLAIM_SURVEY, /* lists the claims of all other daemons */
 };

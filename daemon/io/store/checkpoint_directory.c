@@ -188,6 +188,8 @@ int files_manifest_replace(const struct files_place *place, int directory, const
 	if (calls->unlinkat(directory, temporary, 0) != 0 && errno != ENOENT)
 		return files_failed(place, reason, "removing what was left half-written,", temporary);
 	code = files_file_write(place, directory, temporary, &content, reason);
+	if (!code)
+		code = files_claim_check(place, reason);
 	if (!code && calls->renameat(directory, temporary, directory, FILES_MANIFEST) != 0)
 		code = files_failed(place, reason, "renaming", FILES_MANIFEST);
 	if (code)

@@ -166,8 +166,13 @@ int files_checkpoint_write(const struct files_place *place, int directory, struc
 		calls->close(inner);
 	}
 	if (!code)
+		code = files_claim_check(place, reason);
+	if (!code)
 		code = checkpoint_publish(place, directory, temporary, job, reason);
 	if (code) {
+		/* Without the claim, the temporary name may be another daemon's by now. */
+		if (files_claim_check(place, reason) != 0)
+			return STATUS_EBUSY;
 		/* If this fails, the directory is removed when the model is next written. */
 		files_unfinished_delete(place, directory, temporary, &ignored);
 		return code;
@@ -177,6 +182,7 @@ int files_checkpoint_write(const struct files_place *place, int directory, struc
 		return 0;
 	/* Nobody knows whether the checkpoint's name would outlive a power cut, so the checkpoint is removed. */
 	code = files_failed(place, reason, "synchronising the directory of", name);
-	(void)files_checkpoint_delete(place, directory, name, &ignored);
+	if (files_claim_check(place, &ignored) == 0)
+		(void)files_checkpoint_delete(place, directory, name, &ignored);
 	return code;
 }

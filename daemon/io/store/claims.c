@@ -13,6 +13,8 @@
 #include <time.h>
 #include <unistd.h>
 
+#include "daemon/io/store/checkpoint_directory.h"
+#include "daemon/io/store/delete.h"
 #include "daemon/io/store/directory.h"
 #include "daemon/io/store/execute.h"
 #include "proto/util/array.h"
@@ -237,6 +239,40 @@ static int claim_take(struct claim *claim, uint64_t dead_beat)
 	return is_own(claim) ? 0 : claim->file[0] || code == -ENOTEMPTY ? STATUS_EBUSY : code;
 }
 
+/* Whether another daemon has continued the run: it has a later checkpoint than this daemon knows. */
+static bool has_advanced(const struct claim *claim, const struct known_checkpoint *known)
+{
+	struct files_names names = {NULL, 0, 0};
+	struct files_directory model;
+	struct reason ignored;
+	uint64_t run_id = 0;
+
+	if (known->run_id == 0)
+		return false;
+	if (files_model_open(claim->place, claim->name, &model, &ignored) == 0)
+		(void)files_names_list(claim->place, model.fd, &files_checkpoints, &names, &ignored);
+	for (size_t i = 0; i < names.count && run_id != known->run_id; i++)
+		if (names.items[i].version > known->version && names.items[i].version != known->next_version)
+			(void)files_run_id_read(claim->place, model.fd, &names.items[i], &run_id, &ignored);
+	files_directory_close(claim->place, &model);
+	free(names.items);
+	return run_id == known->run_id;
+}
+
+/* Takes a free claim in order to write a run that is in memory. STATUS_EBUSY: that run is out of date; -errno. */
+static int claim_retake(struct claim *claim, const struct store_job *job)
+{
+	int code;
+
+	claim_read(claim);
+	code = is_lost(claim) ? STATUS_EBUSY : claim_take(claim, 0);
+	/* Only under the claim can nobody write between this check and the job. */
+	if (code || !has_advanced(claim, &job->known))
+		return code;
+	directory_remove(claim->claims.fd, claim->name, claim->place->holder);
+	return STATUS_EBUSY;
+}
+
 /* A new score changes only a manifest. The directory's time shows other daemons that the run may have changed. */
 static void run_touch(const struct claim *claim)
 {
@@ -348,10 +384,7 @@ static int claim_do(struct claim *claim, struct store_job *job)
 			(void)unlinkat(claim->claims.fd, note, 0);
 		break;
 	case CLAIM_RENEW:
-		if (claim_renew(claim) == 0)
-			break;
-		claim_read(claim);
-		code = is_lost(claim) ? STATUS_EBUSY : claim_take(claim, 0);
+		code = claim_renew(claim) == 0 ? 0 : claim_retake(claim, job);
 		break;
 	case CLAIM_RELEASE:
 		/* The stamp is of the last moment at which nobody else could write. */
@@ -368,6 +401,22 @@ static int claim_do(struct claim *claim, struct store_job *job)
 	return code;
 }
 
+/* Deletes the checkpoints that the name's last holder has not finished. If it is only suspended, it cannot commit them.
+ */
+static void unfinished_delete(const struct files_place *place, const struct inventory *listed)
+{
+	struct files_directory model;
+	struct reason ignored;
+
+	for (size_t i = 0; i < listed->count; i++) {
+		if (listed->items[i]->archived_s > 0)
+			continue;
+		if (files_model_open(place, listed->items[i]->name, &model, &ignored) == 0)
+			files_leftovers_delete(place, model.fd, &ignored);
+		files_directory_close(place, &model);
+	}
+}
+
 /* The name's last holder may have died between two renames. */
 static void name_repair(const struct files_place *place, struct store_job *job)
 {
@@ -376,6 +425,7 @@ static void name_repair(const struct files_place *place, struct store_job *job)
 
 	if (job->claim.listed.count == 0)
 		return;
+	unfinished_delete(place, &job->claim.listed);
 	if (workspace_open(place, job, false, &ignored, &workspace) == 0)
 		(void)files_plan_run(&workspace, plan_repair_name, &ignored);
 	workspace_close(&workspace);
@@ -425,7 +475,7 @@ void files_claims_release_all(const struct files_place *place)
 
 /* ---- other jobs ---- */
 
-static bool writes(const struct store_job *job)
+bool files_claims_are_needed(const struct store_job *job)
 {
 	switch (job->kind) {
 	case JOB_SAVE:
@@ -461,15 +511,15 @@ static bool is_fenced(const void *context)
 	return code == -ENOENT || code == -ESTALE;
 }
 
-/* Takes the claim for one job. Those that only tidy up decide by what is on disk, so a lost claim does not matter to
- * them. */
+/* Takes the claim for one job. Those that only tidy up decide by what is on disk, so a lost claim does not matter. */
 static int claim_borrow(struct claim *claim, const struct store_job *job)
 {
+	if (job->kind == JOB_FIND || job->kind == JOB_READ)
+		return claim_take(claim, 0);
+	if (job->kind != JOB_DELETE)
+		return claim_retake(claim, job);
 	claim_read(claim);
-	if (job->kind != JOB_READ && job->kind != JOB_DELETE && is_lost(claim))
-		return STATUS_EBUSY;
-	return claim_take(
-		claim, claim->holder.age_ms > CLAIM_ABANDONED_MS && job->kind == JOB_DELETE ? claim->holder.beat : 0);
+	return claim_take(claim, claim->holder.age_ms > CLAIM_ABANDONED_MS ? claim->holder.beat : 0);
 }
 
 int files_claims_enter(struct files_place *place, struct store_job *job, struct claim_guard *ret_guard)
@@ -478,7 +528,7 @@ int files_claims_enter(struct files_place *place, struct store_job *job, struct 
 	int code;
 
 	*ret_guard = (struct claim_guard){.claims_fd = -1};
-	if (!place->holder || !writes(job))
+	if (!place->holder)
 		return 0;
 	code = claim_open(place, job->base, true, &claim);
 	if (!code && claim_renew(&claim) != 0) {
@@ -496,10 +546,8 @@ int files_claims_enter(struct files_place *place, struct store_job *job, struct 
 	if (code != STATUS_EBUSY)
 		return 0;
 	job->holder = claim.holder;
-	if (job->kind == JOB_READ) {
-		job->read.arranges = false;
-		return 0;
-	}
+	if (job->kind == JOB_FIND || job->kind == JOB_READ)
+		return code;
 	return reason_set(&job->reason, code, "a daemon on %s has taken over the name '%s'",
 			  claim.holder.node[0] ? claim.holder.node : "another node", job->base);
 }

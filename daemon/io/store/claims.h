@@ -32,10 +32,13 @@ struct claim_guard {
 	char path[STORED_NAME_BYTES + CLAIMS_HOLDER_BYTES]; /* below "claims" */
 };
 
+/* Whether a job needs the claim from its start. The others take it only to quarantine a checkpoint. */
+bool files_claims_are_needed(const struct store_job *job);
+
 /*
- * Makes sure that a job which writes has the claim on its name, and has `place` check that before every commit. A free
- * claim is taken until files_claims_leave, which must follow. STATUS_EBUSY, with the job's message and holder set: the
- * job must not run. If no claim can be made, as on a full disk, the job runs without one.
+ * Makes sure that a job has the claim on its name, and has `place` check that before every commit. A free claim is
+ * taken until files_claims_leave, which must follow. STATUS_EBUSY: the job must not write; its holder is set, and its
+ * message unless it is a reader. If no claim can be made, as on a full disk, the job runs without one.
  */
 int files_claims_enter(struct files_place *place, struct store_job *job, struct claim_guard *ret_guard);
 void files_claims_leave(const struct files_place *place, const struct store_job *job, const struct claim_guard *guard);

@@ -95,6 +95,8 @@ static int directory_delete(struct workspace *workspace, const struct plan_step 
 	}
 	if (place->calls->unlinkat(workspace->all, step->directory, AT_REMOVEDIR) == 0 || errno == ENOENT)
 		return synchronise(workspace, workspace->all, step->directory, reason);
+	if (files_claim_check(place, reason) != 0)
+		return STATUS_EBUSY;
 	if (step->kind == PLAN_DISCARD)
 		return directory_rename(workspace, step->directory, step->target, reason);
 	if (code)
@@ -227,7 +229,11 @@ static int snapshots_change(struct workspace *workspace, const struct plan_step 
 
 int files_step_take(struct workspace *workspace, const struct plan_step *step, struct reason *reason)
 {
+	const int code = files_claim_check(workspace->place, reason);
+
 	workspace_forget(workspace);
+	if (code)
+		return code;
 	switch (step->kind) {
 	case PLAN_WRITE:
 		return checkpoint_write(workspace, step->directory, reason);

@@ -27,6 +27,7 @@ enum {
 struct files {
 	struct files_place place; /* each job gets a copy */
 	struct work_queue *queue;
+	struct work_queue *renewals; /* of claims, which must not wait for any other job */
 	struct files_pace pace;
 	struct files_checked checked;
 	atomic_bool draining; /* jobs that have not begun are given back */
@@ -72,13 +73,17 @@ static void job_run(void *context, struct work *work)
 	struct files *files = context;
 	struct store_job *job = WORK_OWNER(work, struct store_job);
 	struct files_place place = files->place;
-	struct claim_guard guard;
+	struct claim_guard guard = {.claims_fd = -1};
 
 	place.moved_bytes = &job->moved_bytes;
 	place.space_hint = job->kind == JOB_SNAPSHOT
 				   ? "; make room, set keep= to thin what is kept, or use a larger snapshot="
 				   : "; make room, or lower checkpoint-keep";
-	job->status = files_claims_enter(&place, job, &guard);
+	job->status = files_claims_are_needed(job) ? files_claims_enter(&place, job, &guard) : 0;
+	if (job->status != 0 && job->kind == JOB_READ) {
+		job->read.arranges = false;
+		job->status = 0;
+	}
 	/* When the daemon ends, it can do without snapshot= files, but not without checkpoints. */
 	if (job->kind == JOB_SNAPSHOT && atomic_load_explicit(&files->draining, memory_order_relaxed))
 		job->status = reason_set(&job->reason, STATUS_ESHUTDOWN, "the daemon is shutting down");
@@ -110,6 +115,13 @@ int files_start(const char *state_dir, const struct files_calls *calls, void (*w
 		.wake = wake,
 		.wake_context = context,
 	};
+	const struct work_queue_options renewal_options = {
+		.helper_name = "emad-claims",
+		.helper_count_max = 1,
+		.context = files,
+		.wake = wake,
+		.wake_context = context,
+	};
 	int code;
 
 	if (!files)
@@ -124,8 +136,12 @@ int files_start(const char *state_dir, const struct files_calls *calls, void (*w
 		.pace = &files->pace,
 		.checked = &files->checked,
 	};
-	code = work_queue_start(&options, &files->queue);
+	code = work_queue_start(&renewal_options, &files->renewals);
+	if (!code)
+		code = work_queue_start(&options, &files->queue);
 	if (code) {
+		if (files->renewals)
+			(void)work_queue_stop(files->renewals, 0);
 		files_free(files);
 		return code;
 	}
@@ -178,15 +194,17 @@ static void job_done(void *context, struct work *work)
 void files_submit(struct files *files, struct store_job *job)
 {
 	const bool writes = job->kind == JOB_SAVE || job->kind == JOB_SNAPSHOT || job->kind == JOB_REWIND;
+	const bool renews = job->kind == JOB_CLAIM && job->claim.action == CLAIM_RENEW;
 	const char *key = job->kind == JOB_FETCH ? job->fetch.key : job->base;
 
 	job->work = (struct work){.run = job_run, .done = job_done, .key = key, .is_bulk = writes};
-	work_queue_submit(files->queue, &job->work);
+	work_queue_submit(renews ? files->renewals : files->queue, &job->work);
 }
 
 void files_poll(struct files *files, void (*done)(void *context, struct store_job *job), void *context)
 {
 	work_queue_poll(files->queue, &(struct receiver){done, context});
+	work_queue_poll(files->renewals, &(struct receiver){done, context});
 }
 
 static void drain(struct files *files)
@@ -208,12 +226,16 @@ void files_limit(struct files *files, uint64_t bytes_per_s)
 
 bool files_stop(struct files *files, uint32_t timeout_ms)
 {
+	bool has_ended;
+
 	if (!files)
 		return true;
 	atomic_store_explicit(&files->abandons, true, memory_order_relaxed);
 	drain(files);
-	if (!work_queue_stop(files->queue, timeout_ms))
-		return false;
-	files_free(files);
-	return true;
+	has_ended = !files->renewals || work_queue_stop(files->renewals, timeout_ms);
+	files->renewals = NULL;
+	has_ended = work_queue_stop(files->queue, has_ended ? timeout_ms : 0) && has_ended;
+	if (has_ended)
+		files_free(files);
+	return has_ended;
 }

@@ -3,6 +3,7 @@
  *
  * The jobs of one base name run one after the other, in the order of submission. One thread of low priority does the writes of all
  * names. Further threads start when other jobs would have to wait behind those, and when the daemon ends.
+ * Renewals of claims have a thread of their own.
  *
  *     files.c -> checkpoint.c   writes checkpoints              runs.c       restores, removes and recognizes whole runs
  *                recovery.c     finds and reads them            snapshots.c  writes the files of snapshot=

@@ -89,12 +89,14 @@ const struct files_calls files_system = {
 
 int files_synchronise(const struct files_place *place, int fd)
 {
-	if (place->calls->fsync(fd) != 0 && !filesystem_is_unsupported(errno))
-		return -1;
+	return place->calls->fsync(fd) == 0 || filesystem_is_unsupported(errno) ? 0 : -1;
+}
+
+int files_claim_check(const struct files_place *place, struct reason *reason)
+{
 	if (!place->is_fenced || !place->is_fenced(place->fence))
 		return 0;
-	errno = ESTALE;
-	return -1;
+	return reason_set(reason, STATUS_EBUSY, "the claim on the name has gone: another daemon may have taken over");
 }
 
 /* ---- sentences --------------------------------------------------------------------------------------------------- */

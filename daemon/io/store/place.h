@@ -64,11 +64,11 @@ struct files_place {
 	const _Atomic uid_t *owner; /* whom the file system gives the daemon's files; NULL: the daemon's user */
 };
 
-/*
- * Calls fsync. 0, also where the file system has no such thing, or -1 with errno. Every commit follows this call, so it
- * also fails, with ESTALE, if another daemon has taken the job's name in the meantime.
- */
+/* Calls fsync. 0, also where the file system has no such thing, or -1 with errno. */
 int files_synchronise(const struct files_place *place, int fd);
+
+/* Comes before a job commits or deletes something. STATUS_EBUSY with a sentence: it has lost its claim (claims.h). */
+int files_claim_check(const struct files_place *place, struct reason *reason);
 
 /* Writes a sentence about a call that has failed with errno. Returns -errno. */
 int files_failed(const struct files_place *place, struct reason *reason, const char *what, const char *name);

@@ -32,16 +32,12 @@ static void reason_write(const struct files_place *place, int model, const char 
 	place->calls->close(directory);
 }
 
-/* Quarantines a damaged checkpoint. The job's message says what is wrong with it, and also if it cannot be moved. */
-static void quarantine(const struct files_place *place, int model, const struct generation_name *checkpoint, struct store_job *job)
+static void set_aside(const struct files_place *place, int model, const struct generation_name *checkpoint,
+		      struct store_job *job)
 {
 	char name[GENERATION_NAME_BYTES], aside[FILES_ASIDE_NAME_BYTES];
 	const struct reason why = job->reason;
 
-	if (files_claims_is_in_use(place, job->directory)) {
-		reason_set(&job->reason, 0, "%.300s (it stays in its place: another node writes the run)", why.text);
-		return;
-	}
 	generation_name_write(checkpoint, name);
 	snprintf(aside, sizeof aside, "%s.bad-%" PRIu64, name, job->wall_us / 1000000);
 	reason_write(place, model, name, why.text);
@@ -50,6 +46,21 @@ static void quarantine(const struct files_place *place, int model, const struct 
 	else if (files_synchronise(place, model) != 0)
 		reason_set(&job->reason, 0, "%.300s (it may be back after a power cut: %s)", why.text, strerror(errno));
 	store_job_touch(job, job->directory);
+}
+
+/* Quarantines a damaged checkpoint. The job's message says what is wrong with it, and also if it cannot be moved. */
+static void quarantine(const struct files_place *place, int model, const struct generation_name *checkpoint,
+		       struct store_job *job)
+{
+	const struct reason why = job->reason;
+	struct files_place claimed = *place;
+	struct claim_guard guard;
+
+	if (files_claims_enter(&claimed, job, &guard) == 0)
+		set_aside(&claimed, model, checkpoint, job);
+	else
+		reason_set(&job->reason, 0, "%.300s (it stays in its place: another node writes the run)", why.text);
+	files_claims_leave(&claimed, job, &guard);
 }
 
 /* ---- finding ----------------------------------------------------------------------------------------------------- */

@@ -117,6 +117,8 @@ static int file_write(const struct snapshot_directory *directory, uint64_t step,
 	retention_name_write(step, name);
 	snprintf(temporary, sizeof temporary, ".%s.tmp", name);
 	code = files_file_write(place, directory->fd, temporary, &content, directory->reason);
+	if (!code)
+		code = files_claim_check(place, directory->reason);
 	if (!code && place->calls->renameat(directory->fd, temporary, directory->fd, name) != 0)
 		code = failed(directory, "renaming", name);
 	if (code) {
@@ -139,6 +141,8 @@ static int item_do(struct workspace *workspace, struct snapshot_file *item)
 
 	if (job->kind == JOB_SNAPSHOT && atomic_load_explicit(workspace->place->abandons, memory_order_relaxed))
 		return reason_set(&item->reason, STATUS_ESHUTDOWN, "the daemon is shutting down");
+	if (files_claim_check(workspace->place, &item->reason) != 0)
+		return STATUS_EBUSY;
 	code = snapshot_directory_open(workspace, item->file.profile, true, &item->reason, &directory);
 	if (!code)
 		code = others_move(&directory, &job->snapshots, item);

@@ -196,6 +196,34 @@ def test_a_node_that_was_taken_for_dead_writes_no_more_and_warns_its_training(no
 
 
 @pytest.mark.long
+@pytest.mark.filterwarnings("ignore::emad.DaemonWarning")
+@pytest.mark.parametrize("is_advanced", [True, False])
+@pytest.mark.parametrize("how", ["restart", "claims deleted"])
+def test_a_node_whose_claim_has_gone_writes_again_unless_another_has_advanced_the_run(node, state, tmp_path, how, is_advanced):
+    one, two = node(f"[daemon]\nsegments-dir={tmp_path}/segments\n"), node()
+    with one.trainer() as trainer:
+        trainer.push(1, weights(1), wait=True)
+        one.client.checkpoint(NAME)
+        if how == "restart":
+            assert one.daemon.stop() == 0
+        else:
+            one.daemon.signal(signal.SIGSTOP)
+            shutil.rmtree(state / "claims")
+        two.train([2] if is_advanced else [])
+        assert two.daemon.stop() == 0
+        files = sorted((state / "checkpoints").rglob("*"))
+        one.daemon.start(state) if how == "restart" else one.daemon.signal(signal.SIGCONT)
+        for step in (50, 51):
+            trainer.push(step, weights(step), wait=True)
+        if not is_advanced:
+            assert one.client.checkpoint(NAME) == 51
+            return
+        with pytest.raises(emad.BusyError, match="taken over"):
+            one.client.checkpoint(NAME)
+    assert sorted((state / "checkpoints").rglob("*")) == files
+
+
+@pytest.mark.long
 def test_a_limit_takes_the_runs_of_a_node_that_died_long_ago(node, state):
     one = node()
     one.train([1], "older")
@@ -226,7 +254,8 @@ def test_a_file_in_the_place_of_a_claim_does_not_leave_the_name_unclaimed(node, 
     assert [path.read_text() for path in state.glob("claims/%foreign*")] == ["foreign"]
 
 
-def test_a_reader_leaves_a_damaged_checkpoint_to_the_node_that_writes_the_run(node, state):
+@pytest.mark.parametrize("seconds", [0, 60], ids=["renewed", "clock behind"])
+def test_a_reader_leaves_a_damaged_checkpoint_to_the_node_that_writes_the_run(node, state, seconds):
     login, one = node(), node()
     with one.trainer() as trainer:
         for step in (1, 2):
@@ -234,9 +263,22 @@ def test_a_reader_leaves_a_damaged_checkpoint_to_the_node_that_writes_the_run(no
             one.client.checkpoint(NAME)
         newest = max(state.glob("checkpoints/*/0*"))
         (newest / "manifest.json").write_text("{")
+        one.daemon.signal(signal.SIGSTOP)
+        backdate(state, seconds)
         assert login.read() == (1, 0.5)
         assert login.client.show(NAME)["step"] == 1
         assert newest.exists()
+        one.daemon.signal(signal.SIGCONT)
+
+
+def test_a_reader_quarantines_a_damaged_checkpoint_of_a_run_that_nobody_writes(node, state):
+    one = node()
+    one.train([1, 2])
+    assert one.daemon.stop() == 0
+    newest = max(state.glob("checkpoints/*/0*"))
+    (newest / "manifest.json").write_text("{")
+    assert node().read() == (1, 0.5)
+    assert not newest.exists() and list(state.glob("checkpoints/*/*.bad-*"))
 
 
 def test_a_half_done_exchange_is_left_to_its_node_and_repaired_by_the_next_that_takes_the_name(node, state):

@@ -13,6 +13,7 @@
 #include <unistd.h>
 
 #include "daemon/core/model/average_id.h"
+#include "daemon/io/store/claims.h"
 #include "proto/wire/layout.h"
 #include "tests/directory_remove.h"
 #include "tests/run_suite.h"
@@ -664,6 +665,116 @@ START_TEST(whichever_call_fails_a_list_is_right_or_a_failure_and_a_mark_is_set_o
 }
 END_TEST
 
+/* ---- two daemons ------------------------------------------------------------------------------------------------- */
+
+static const char ONE[] = "0000000000000001@one", TWO[] = "0000000000000002@two";
+static enum { BEFORE_THE_COMMIT, AFTER_THE_COMMIT } suspended;
+
+/* Takes the name as a daemon does that has found its holder silent. */
+static void take_over(void)
+{
+	struct files_place other = place;
+	struct store_job *job = job_make(JOB_CLAIM, 0);
+
+	other.holder = TWO;
+	job->claim.action = CLAIM_TAKE;
+	ck_assert_int_eq(files_claim(&other, job), STATUS_EBUSY);
+	job->claim.dead_beat = job->holder.beat;
+	ck_assert_int_eq(files_claim(&other, job), 0);
+	store_job_destroy(job);
+}
+
+static int suspending_rename(int from_directory, const char *from, int to_directory, const char *to)
+{
+	struct generation_name name;
+	const bool commits = generation_name_parse(to, &name);
+	int result;
+
+	if (commits && suspended == BEFORE_THE_COMMIT)
+		take_over();
+	result = renameat(from_directory, from, to_directory, to);
+	if (commits && suspended == AFTER_THE_COMMIT)
+		take_over();
+	return result;
+}
+
+START_TEST(a_suspended_daemon_changes_nothing_that_its_successor_may_have_read)
+{
+	struct files_calls calls = files_system;
+	struct files_place own = place;
+	struct claim_guard guard;
+	struct store_job *job;
+
+	write_whole(1);
+	write_whole(2);
+	suspended = _i ? AFTER_THE_COMMIT : BEFORE_THE_COMMIT;
+	calls.renameat = suspending_rename;
+	own.calls = &calls;
+	own.holder = ONE;
+	job = write_job(3, false);
+	ck_assert_int_eq(files_claims_enter(&own, job, &guard), 0);
+	files_job_run(&own, job);
+	files_claims_leave(&own, job, &guard);
+	ck_assert_int_eq(job->status, _i ? 0 : STATUS_EBUSY);
+	ck_assert_uint_eq(job->save.thinned.count, 0);
+	ck_assert_int_eq(look(), _i ? 3 : 2);
+	store_job_destroy(job);
+}
+END_TEST
+
+static sem_t woken, released;
+
+static int hanging_open(int directory, const char *name, int flags, mode_t mode)
+{
+	if (strcmp(name, "checkpoints") == 0) {
+		sem_wait(&released);
+		sem_post(&released);
+	}
+	return files_system.openat(directory, name, flags, mode);
+}
+
+static void wake(void *context)
+{
+	sem_post(context);
+}
+
+static void job_count(void *context, struct store_job *job)
+{
+	int *count = context;
+
+	ck_assert_int_eq(job->kind, (*count)++ == 0 ? JOB_CLAIM : JOB_FIND);
+	store_job_destroy(job);
+}
+
+START_TEST(a_renewal_does_not_wait_for_loads)
+{
+	enum { LOAD_COUNT = 20 };
+	struct files_calls calls = files_system;
+	struct store_job *job;
+	struct files *files;
+	int count = 0;
+
+	calls.openat = hanging_open;
+	ck_assert_int_eq(sem_init(&woken, 0, 0) | sem_init(&released, 0, 0), 0);
+	ck_assert_int_eq(files_start(root, &calls, wake, &woken, &files), 0);
+	files_share(files, ONE);
+	for (int i = 0; i < LOAD_COUNT; i++) {
+		job = job_make(JOB_FIND, 1);
+		snprintf(job->base, sizeof job->base, "%d", i);
+		files_submit(files, job);
+	}
+	job = job_make(JOB_CLAIM, 0);
+	job->claim.action = CLAIM_RENEW;
+	files_submit(files, job);
+	while (count <= LOAD_COUNT) {
+		sem_wait(&woken);
+		files_poll(files, job_count, &count);
+		sem_post(&released);
+	}
+	ck_assert(files_stop(files, UINT32_MAX));
+}
+END_TEST
+
 int main(void)
 {
 	TCase *tcase = tcase_create("files_generation");
@@ -690,5 +801,7 @@ int main(void)
 	tcase_add_test(tcase, a_list_has_all_that_there_is_newest_first);
 	tcase_add_test(tcase, of_very_many_the_newest_are_listed_and_the_others_counted);
 	tcase_add_test(tcase, whichever_call_fails_a_list_is_right_or_a_failure_and_a_mark_is_set_or_not);
+	tcase_add_loop_test(tcase, a_suspended_daemon_changes_nothing_that_its_successor_may_have_read, 0, 2);
+	tcase_add_test(tcase, a_renewal_does_not_wait_for_loads);
 	return run_suite(suite_of(tcase));
 }

@@ -91,8 +91,8 @@ class DiskCheck:
         if unfinished["failures"]:
             self._warn(unfinished, unfinished["error"] or "")
             return
-        _log.info("'%s': the daemon is still writing the EMA", self._name)
         self._link = self._link.open_another()  # the script may close its client now
+        _log.info("'%s': the daemon is still writing the EMA", self._name)
         if program_ends():
             self._await()
             return
@@ -121,14 +121,17 @@ class DiskCheck:
 
     def _await(self) -> None:
         """Waits as long as the write makes progress, and logs that progress."""
-        while self._poll():
-            try:
-                self._link.checkpoint(self._name)
-            except (Error, OSError) as error:
-                if unfinished := self._poll():
-                    self._warn(unfinished, unfinished["error"] or str(error))
-                return
-            time.sleep(_FIRST_POLL_SECONDS)
+        try:
+            while self._poll():
+                try:
+                    self._link.checkpoint(self._name)
+                except (Error, OSError) as error:
+                    if unfinished := self._poll():
+                        self._warn(unfinished, unfinished["error"] or str(error))
+                    return
+                time.sleep(_FIRST_POLL_SECONDS)
+        except (Error, OSError) as error:
+            _log.warning("'%s': the last steps may not be on disk, because the daemon was lost while it wrote them: %s", self._name, error)
 
 
 def tell_at_exit(cause: str) -> None:

@@ -1,5 +1,6 @@
 """A training hears once that its run is not on disk: while it trains, when it closes, and when its program ends."""
 
+import contextlib
 import itertools
 import os
 import shutil
@@ -120,37 +121,50 @@ if sys.argv[1] != "exit":
 """
 
 
-@pytest.mark.parametrize("is_healthy", [True, False])
-@pytest.mark.parametrize("ending", ["close and go on", "close and exit", "exit"])
-def test_a_long_write_does_not_hold_up_close_and_is_followed_to_its_end(process, ending, is_healthy):
+@contextlib.contextmanager
+def slow_script(process, ending):
+    """A script whose final checkpoint has begun, and does not end before the daemon's settings change."""
     process.kill()
-    process.configuration.write_text("[checkpoint]\ncheckpoint-bandwidth=1K\n")
+    process.configuration.write_text("[checkpoint]\ncheckpoint-bandwidth=4K\n")
     process.start()
     command, environment = [sys.executable, "-c", SLOW_SCRIPT, ending], {**os.environ, "EMAD_SOCKET": process.url}
     with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as script:
         try:
             assert "still writing" in script.stderr.readline()
-            if ending == "close and exit":
-                script.stdin.close()
             due = time.monotonic() + WAIT_SECONDS
-            while not (unfinished := list(process.directory.glob("state/checkpoints/m/.*.tmp/.*"))):
+            while not list(process.directory.glob("state/checkpoints/m/.*.tmp/.*")):
                 assert time.monotonic() < due
                 time.sleep(0.01)
-            if not is_healthy:
-                process.signal(signal.SIGSTOP)
-                shutil.rmtree(unfinished[0].parent)
-                break_disk(process)
-                process.signal(signal.SIGCONT)
-            process.configuration.write_text("")
-            process.signal(signal.SIGHUP)
-            said = script.stderr.readline() if ending == "close and go on" and not is_healthy else ""
-            script.stdin.close()
-            said += script.stderr.read()
-            assert script.wait(WAIT_SECONDS) == 0
+            yield script
         finally:
             script.kill()
+
+
+@pytest.mark.parametrize("is_healthy", [True, False])
+@pytest.mark.parametrize("ending", ["close and go on", "close and exit", "exit"])
+def test_a_long_write_does_not_hold_up_close_and_is_followed_to_its_end(process, ending, is_healthy):
+    with slow_script(process, ending) as script:
+        if ending == "close and exit":
+            script.stdin.close()
+        if not is_healthy:
+            break_disk(process)
+            shutil.rmtree(process.directory / "away")
+        process.configuration.write_text("")
+        process.signal(signal.SIGHUP)
+        said = script.stderr.readline() if ending == "close and go on" and not is_healthy else ""
+        script.stdin.close()
+        said += script.stderr.read()
+        assert script.wait(WAIT_SECONDS) == 0
     assert said.count("not on disk") == (not is_healthy) and "Traceback" not in said, said
     assert bool(list(process.directory.glob(f"state/checkpoints/m/{1:020}-*"))) == is_healthy
+
+
+@pytest.mark.long
+def test_a_script_says_it_if_the_daemon_dies_while_its_exit_waits(process):
+    with slow_script(process, "exit") as script:
+        process.kill()
+        assert script.stderr.read().count("may not be on disk") == 1
+        assert script.wait(WAIT_SECONDS) == 0
 
 
 @pytest.mark.long

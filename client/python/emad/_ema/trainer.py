@@ -127,10 +127,6 @@ class EngineTrainer(Trainer):
         self._disk_check.is_wanted = False
         self.close()
 
-    def check_open(self) -> None:
-        """Raises ClosedError if the trainer is closed."""
-        self._open_handle()
-
     def settle(self) -> None:
         """Waits until the last push has ended. Raises BusyError or TimeoutError if the daemon lags."""
         self._background.settle()

@@ -14,7 +14,7 @@ import os
 import time
 from ctypes import c_void_p
 from pathlib import Path
-from typing import Any, Callable, List, NoReturn, Optional
+from typing import Any, Callable, Generator, List, NoReturn, Optional
 
 from . import _abi
 from ._errors import error_from
@@ -218,17 +218,33 @@ def schedule(typed: str) -> str:
 
 def progress_callback(progress: Optional[Callable[[int, int], Any]], raised: List[BaseException]) -> Any:
     """A caller's function as the library calls it. What it raises stops the work, and is put into `raised`."""
+    if progress is None:
+        # Ctrl-C during the library's work is raised as soon as Python runs again. A function gets it before its try block, and
+        # ctypes drops it. A generator resumes inside that block, but it takes the first argument only.
+        answers = _until_interrupted(raised)
+        next(answers)
+        return ctypes.cast(ctypes.CFUNCTYPE(ctypes.c_int, c_void_p)(answers.send), _abi.PROGRESS)
 
     def report(_context: Any, done_bytes: int, total_bytes: int) -> int:
         try:
-            if progress is not None:
-                progress(done_bytes, total_bytes)
+            progress(done_bytes, total_bytes)
             return 0
         except BaseException as error:  # KeyboardInterrupt too: ctypes would drop it
             raised.append(error)
             return 1
 
     return _abi.PROGRESS(report)
+
+
+def _until_interrupted(raised: List[BaseException]) -> Generator[int, object, None]:
+    while True:
+        try:
+            while True:
+                yield len(raised)
+        except GeneratorExit:
+            return
+        except BaseException as interrupt:  # a signal handler may raise anything
+            raised.append(interrupt)
 
 
 def take_string(library: ctypes.CDLL, pointer: c_void_p) -> str:

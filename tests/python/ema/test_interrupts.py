@@ -26,6 +26,7 @@ import pytest
 import torch
 from conftest import SWEEPS_WHOLE, DaemonProcess, sampled
 from ema_classes import KINDS, Training, own_function, plain
+from emad._library import progress_callback
 from emad._push.writes import Writes
 
 PACKAGE = os.path.dirname(emad.__file__)
@@ -375,3 +376,10 @@ def test_ctrl_c_during_a_wait_outlives_the_library_s_callback():
     assert list(map(operator.methodcaller("__call__"), calls)) == [None, 0]
     with pytest.raises(KeyboardInterrupt):
         writes.raise_interrupt()
+
+
+def test_ctrl_c_while_the_library_writes_a_file_stops_that():
+    raised = []
+    report = functools.partial(progress_callback(None, raised), None, 0, 1)
+    assert list(map(operator.methodcaller("__call__"), [report, _thread.interrupt_main, report])) == [0, None, 1]
+    assert list(map(type, raised)) == [KeyboardInterrupt]

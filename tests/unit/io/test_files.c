@@ -8,6 +8,7 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <inttypes.h>
+#include <pthread.h>
 #include <semaphore.h>
 #include <stdatomic.h>
 #include <stdio.h>
@@ -674,16 +675,40 @@ START_TEST(an_urgent_job_passes_other_names_but_never_its_own)
 }
 END_TEST
 
+/* Lets the held write go on once the process's first thread has set *is_stopping and sleeps. */
+static void *release_for_stop(void *is_stopping)
+{
+	char state = 'R';
+
+	while (state != 'S') {
+		FILE *stat = atomic_load((atomic_bool *)is_stopping) ? fopen("/proc/self/stat", "re") : NULL;
+
+		if (stat && fscanf(stat, "%*d (%*[^)]) %c", &state) != 1)
+			abort();
+		if (stat)
+			fclose(stat);
+		usleep(1000);
+	}
+	sem_post(&fault.released);
+	return NULL;
+}
+
 /* Tells the thread to stop while it is inside a write, then lets it go on and waits for its end. The job does not come back. */
 static void stop_in_write(struct store_job *job)
 {
+	atomic_bool is_stopping = false;
+	pthread_t releaser;
+
 	fault.hold = 1;
 	files_submit(files, job);
 	sem_wait(&fault.held);
 	ck_assert(!files_stop(files, 50));
 	fault.hold = 0;
-	sem_post(&fault.released);
+	/* A thread that nobody waits for frees its queue when it ends, so the second wait must have begun by then. */
+	ck_assert_int_eq(pthread_create(&releaser, NULL, release_for_stop, &is_stopping), 0);
+	atomic_store(&is_stopping, true);
 	ck_assert(files_stop(files, UINT32_MAX));
+	pthread_join(releaser, NULL);
 	inventory_finish(&job->directories);
 	ck_assert_int_eq(files_start(state_dir, &faulty_files, wake, NULL, &files), 0);
 }

@@ -97,7 +97,7 @@ static void registration_take(struct call *call, struct model *model, struct wis
 		about.severity = EVENT_WARNING;
 	service_event_about(service, &about,
 	                    "%s: rank %" PRIu32 " of %" PRIu32 " registered as epoch %" PRIu64 ", %" PRIu32
-	                    " tensors, %" PRIu64 " bytes a snapshot%s%s",
+	                    " tensors, %" PRIu64 " bytes a push%s%s",
 	                    model->name, wish->rank, model->world, model->segments.records[wish->rank].epoch,
 	                    model->manifest->tensor_count, model->ranks[wish->rank].stages.pieces->stage_bytes,
 	                    standing[0] ? "; " : "", standing);

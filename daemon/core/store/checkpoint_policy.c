@@ -59,22 +59,6 @@ static bool lacks_former(const struct checkpoint *checkpoint, const struct check
 	       input->former_version != checkpoint->former_version && (!input->is_former_old || input->is_stopping);
 }
 
-static enum checkpoint_content content_of(const struct checkpoint *checkpoint, const struct checkpoint_input *input)
-{
-	const bool is_last_chance = input->is_stopping || checkpoint_demand(checkpoint) == CHECKPOINT_FOR_FLUSH;
-
-	if (input->is_withheld)
-		return CHECKPOINT_NOTHING;
-	if (lacks_former(checkpoint, input))
-		return CHECKPOINT_FORMER;
-	if (checkpoint_lacks_newest(checkpoint, input))
-		return CHECKPOINT_NEWEST;
-	if (lacks_metadata(checkpoint, input) && input->has_same_files &&
-	    (input->change == LAYOUT_SAME || is_last_chance))
-		return CHECKPOINT_MANIFEST;
-	return CHECKPOINT_NOTHING;
-}
-
 /*
  * Writing a version of an earlier layout delays the next update, which needs its slot. It is done only if somebody
  * relies on that version, or if it is the last one of its run.
@@ -87,6 +71,20 @@ static bool is_deferred(const struct checkpoint *checkpoint, const struct checkp
 		return false;
 	return input->change == LAYOUT_OTHER_TENSORS ||
 	       (demand == CHECKPOINT_UNASKED && checkpoint->failure_count == 0 && input->phase != TRAINING_FINISHED);
+}
+
+static enum checkpoint_content content_of(const struct checkpoint *checkpoint, const struct checkpoint_input *input)
+{
+	if (input->is_withheld)
+		return CHECKPOINT_NOTHING;
+	if (lacks_former(checkpoint, input))
+		return CHECKPOINT_FORMER;
+	if (checkpoint_lacks_newest(checkpoint, input))
+		return CHECKPOINT_NEWEST;
+	if (lacks_metadata(checkpoint, input) && input->has_same_files &&
+	    (input->is_stopping || !is_deferred(checkpoint, input)))
+		return CHECKPOINT_MANIFEST;
+	return CHECKPOINT_NOTHING;
 }
 
 /* ---- when -------------------------------------------------------------------------------------------------------- */

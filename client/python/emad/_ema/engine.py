@@ -402,6 +402,7 @@ class Engine:
     @_entry
     def set_attributes(self, attributes: Mapping[str, Any]) -> None:
         """Adds to what readers find with the EMA. A run that may not be this training's does not get them yet."""
+        self.pusher.fence()  # the library would wait for the copy too, but a Ctrl-C would then be raised by a later call
         session, before = self.session, self.session.attributes
         session.attributes = {**before, **attributes}
         self.pusher.are_attributes_unsent = True

@@ -52,15 +52,17 @@ def tracing(place=None):
             if place is None:
                 stacks[(*line, times[line])] = stack_of(frame)
             elif (*line, times[line]) == place:
-                raise KeyboardInterrupt
+                raise KeyboardInterrupt(place)
         return on_line
 
     before = sys.gettrace()
+    gc.disable()  # the garbage of earlier trials is not of this call, and CPython 3.11 crashes if its finalizers end the tracing
     sys.settrace(lambda frame, *_: on_line if frame.f_code.co_filename.startswith(traced) else None)
     try:
         yield stacks
     finally:
         sys.settrace(before)
+        gc.enable()
 
 
 def line_of(frame):
@@ -330,6 +332,10 @@ class Sweep:
     def fault_at(self, place):
         try:
             seen = self.run(place)
+        except KeyboardInterrupt as interrupt:
+            if interrupt.args != (place,):
+                raise
+            return f"{place}: the interrupt is raised by a later call"
         except Exception as error:  # noqa: BLE001
             return f"{place}: {type(error).__name__}: {error}"
         differences = [[key for key in seen if seen[key] != outcome[key]] for outcome in self._outcomes]

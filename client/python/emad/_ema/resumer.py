@@ -120,6 +120,8 @@ class Resumer:
         """Prepares a read that a load may follow. Returns whether it gets the model's own weights, because a new run would start."""
         if self._supplied.state is not None:
             self.settle()
+        if self._record.phase is Phase.FRESH and self._session.topology.plan is None and not self._session.topology.follows:
+            self._rejoin_if_lost()
         if self._record.phase is not Phase.PENDING:
             return False
         marks = self._supplied.beginning.marks()
@@ -262,8 +264,7 @@ class Resumer:
             state = replace(state, updates=supplied.assigned)
         if state is not None and state.header is not None:
             self._pusher.every.load(state.header.every)
-        if session.trainer is None and self._record.mismatch in ("none", "profiles") and not self._is_shard_lost:
-            self._rejoin()  # an earlier attempt has failed between two registrations
+        self._rejoin_if_lost()
         supplied.beginning.forget_trial()
         may_bring_back, is_stuck = True, False
         while True:
@@ -449,6 +450,11 @@ class Resumer:
         finally:
             self._rejoin()
         return True
+
+    def _rejoin_if_lost(self) -> None:
+        """An earlier attempt may have failed, or been interrupted, between two registrations."""
+        if self._session.trainer is None and self._record.mismatch in ("none", "profiles") and not self._is_shard_lost:
+            self._rejoin()
 
     def _rejoin(self) -> None:
         session = self._session

@@ -55,7 +55,7 @@ def test_once_prints_a_table(run, model):
     result = run("top", "-1", "--interval", "0.2", "--filter", model)
     assert (result.returncode, result.stderr) == (0, "")
     title, heads, *rows = result.stdout.splitlines()
-    assert re.match(r"emad \S+, up .*, \d+ models?, ", title)
+    assert re.match(r"emad \S+, up .*, \d+ models? in memory, ", title)
     assert heads.split()[:4] == ["S", "MODEL", "STEP", "STEPS/S"]
     (row,) = rows
     assert row.split()[:6] == ["R", model, "3", "0.0", "0", "0.5"]

@@ -17,7 +17,7 @@ from devices import (
     wrong_tensors,
 )
 from emad._device import pieces
-from emad._device.host_memory import HostMemory
+from emad._device.host_memory import HostMemory, no_stage
 from emad._ema.trainer import EngineTrainer
 from emad._models.swap import Swap
 
@@ -70,7 +70,7 @@ def test_the_stage_holds_the_raw_values_until_a_push_needs_it(client, name):
     weights = torch.arange(100.0)
     with EngineTrainer(client, name, {"w": weights}) as trainer:
         stages = HostMemory(trainer.stages(), torch.device("cpu"))
-        stage = stages.take(WAIT_SECONDS)
+        stage = stages.take(WAIT_SECONDS, no_stage())
         stages.give_back(stage)
         with Swap(stages) as swap:
             swap.put([(weights, torch.zeros(100))])

@@ -80,6 +80,7 @@ def test_the_original_on_the_device_loads_a_state_and_gives_it_back(device, clie
         original.load_state_dict(ema.state_dict())
     with case.make(getattr(emad.torch, kind), model, name=f"{name}-back", client=client) as ema:
         ema.load_state_dict(original.state_dict())
+        ema.state_dict()  # timm's state has no count, so the daemon gets it with the next read or update
         with client.view(name) as first, client.view(f"{name}-back") as second:
             assert devices.differences(second.state_dict(), first.state_dict()) == []
 

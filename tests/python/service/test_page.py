@@ -151,8 +151,9 @@ def test_the_page_lists_archived_runs(web, served, name, tmp_path, has_current_r
 
 @pytest.mark.long
 def test_a_checkpoint_that_fails_and_a_refusal_are_said(web, served, models, name, tmp_path):
-    place = served.directory / "state" / "checkpoints" / f"{name}%first"
-    place.parent.mkdir(exist_ok=True)
+    place = served.directory / "state" / "checkpoints"
+    place.mkdir(exist_ok=True)
+    away = place.rename(tmp_path / "away")
     place.touch()
     with emad.Client(served.url) as client:
         with pytest.raises(emad.Error):
@@ -164,6 +165,7 @@ def test_a_checkpoint_that_fails_and_a_refusal_are_said(web, served, models, nam
                 trainer.flush()
         page, console = browse(web, tmp_path, fragment=f"#{name}%2Ffirst")
     place.unlink()
+    away.rename(place)
     assert not console, console
     trouble = re.search(r'<p[^>]*id="trouble"([^>]*)>(.*?)</p>', page)
     assert 'role="alert"' in trouble.group(0) and "hidden" not in trouble.group(1)

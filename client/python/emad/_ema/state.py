@@ -16,7 +16,13 @@ from typing import Any, NamedTuple
 
 import torch
 
+from .._warn import UsageWarning, warn
+
 KEY = "emad"
+
+LOADS_ONLY_TENSORS = torch.__version__.startswith("2.3.")
+"""Whether torch.distributed.checkpoint.load() leaves the numbers and strings of a plain dict as they were."""
+_TEMPLATE = "emad.template"  # in `_metadata`: a fingerprint that shows such a load
 
 _SAMPLES = 4  # elements of each tensor in a fingerprint
 
@@ -132,6 +138,9 @@ def metadata_of(state_dict: Any) -> Mapping[str, Any]:
 
 def store(layout: MutableMapping[str, Any], carrier: Any, state: State, tensors: Iterable[Any]) -> None:
     """Adds the extras to a layout whose readers ignore unknown keys. carrier: the OrderedDict whose `_metadata` is used."""
+    if LOADS_ONLY_TENSORS:
+        tensors = list(tensors)
+        attach(carrier, {}, tensors, _TEMPLATE)
     if state.others:
         layout[KEY] = extras_of(state)
     else:
@@ -140,6 +149,15 @@ def store(layout: MutableMapping[str, Any], carrier: Any, state: State, tensors:
 
 def stored(layout: Mapping[str, Any], carrier: Any, tensors: Iterable[Any]) -> Mapping[str, Any] | None:
     """The extras that store() has added."""
+    if LOADS_ONLY_TENSORS and (template := getattr(carrier, "_metadata", {}).get(_TEMPLATE)):
+        tensors = list(tensors)
+        if attached(template, tensors) is None:
+            warn(
+                "the tensors of this state were changed in place. If torch.distributed.checkpoint.load() did that, the count of updates "
+                "is not the checkpoint's, because PyTorch 2.3 loads only tensors into a dict. Give it the EMA itself: "
+                "load({'ema': ema}, ...) reads what save({'ema': ema}, ...) wrote",
+                UsageWarning,
+            )
     return layout[KEY] if KEY in layout else attached(metadata_of(carrier), tensors)
 
 

@@ -20,6 +20,7 @@ from .._device.pieces import in_pieces
 from .._errors import Error
 from .._interrupts import finish
 from .._push.fences import fence_all
+from .compiled import uncompiled
 from .modules import Place
 
 
@@ -115,6 +116,7 @@ class Swap:
         """The raw values of a tensor that is swapped."""
         return self._saved[_key(tensor)].raw if _key(tensor) in self._saved else None
 
+    @uncompiled  # the compiler of PyTorch 2.3 fails on the keys of _saved
     def _write_back(self) -> None:
         if self._saved:
             fence_all()

@@ -113,7 +113,7 @@ def test_every_finite_value_of_a_small_dtype_that_is_kept(opened, target):
         if size <= 2:
             patterns = np.arange(256**size).astype({1: np.uint8, 2: np.uint16}[size])
             every = torch.from_numpy(patterns.view({1: np.uint8, 2: np.int16}[size])).view(source)
-            tensors[str(source)] = every[torch.isfinite(every.float())].clone()
+            tensors[str(source)] = every.view({1: torch.uint8, 2: torch.int16}[size])[torch.isfinite(every.float())].view(source)
     view = opened({"p": torch.zeros(1), **tensors}, profiles={"ema": "k-diffusion"}, buffers=list(tensors))
     with view(dtype=target) as served:
         for source, values in tensors.items():

@@ -39,7 +39,7 @@ def test_a_snapshot_that_was_changed_before_the_fence_is_left_out(client, name):
         assert view.step == 3
 
 
-@needs_fused
+@pytest.mark.skipif(torch.__version__ < "2.4", reason="this PyTorch has no fused SGD on the CPU")
 def test_a_fused_optimizer_waits_for_the_copy(client, name):
     """PyTorch does not count a fused optimizer's writes."""
     weights = {str(index): torch.ones(1 << 18, requires_grad=True) for index in range(16)}
@@ -59,6 +59,8 @@ def test_a_fused_optimizer_waits_for_the_copy(client, name):
 def test_an_optimizer_of_sharded_weights_is_heard(one_process):
     """Such an optimizer has other tensor objects than those that are copied."""
     sharding = pytest.importorskip("torch.distributed.tensor")
+    if not hasattr(sharding, "DTensor"):
+        pytest.skip("this PyTorch has no public DTensor")
     mesh = sharding.init_device_mesh("cpu", (1,))
     weight = torch.nn.Parameter(sharding.distribute_tensor(torch.ones(4), mesh, [sharding.Shard(0)]))
     place, heard = weight.to_local().data_ptr(), []

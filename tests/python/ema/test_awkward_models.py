@@ -115,6 +115,8 @@ def test_patterns_are_used_only_where_they_select_exactly():
 def test_a_dtensor_is_placed_by_its_own_shard_order():
     fake = pytest.importorskip("torch.testing._internal.distributed.fake_pg")
     tensors = pytest.importorskip("torch.distributed.tensor")
+    if not hasattr(tensors, "DTensor"):
+        pytest.skip("this PyTorch has no public DTensor")
     torch.distributed.init_process_group("fake", store=fake.FakeStore(), rank=2, world_size=6)
     try:
         mesh = tensors.init_device_mesh("cpu", (2, 3))  # this rank is at (0, 2)

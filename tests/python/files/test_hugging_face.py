@@ -163,7 +163,7 @@ def test_inference_servers_get_each_average_by_the_manuals_line(engine, emactl, 
         try:
             for step in (1, 2, 3):
                 if step > 1:
-                    state = {key: value if value.dtype == numpy.int64 else numpy.asarray(value + 1) for key, value in state.items()}
+                    state = {key: value if value.dtype == numpy.int64 else numpy.asarray(value + 1, value.dtype) for key, value in state.items()}
                     trainer.push(step, state, wait=True)
                 ran = json.loads(watching.stdout.readline())
                 assert (ran["step"], ran["exit"]) == (step, 0)

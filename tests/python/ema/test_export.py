@@ -46,8 +46,8 @@ def check_exports(client, name, case, way, run):
 @pytest.mark.parametrize("way", [pytest.param(way, marks=() if way in ("itself", "hidden") else pytest.mark.long) for way in WAYS])
 @pytest.mark.parametrize("case", WITH_MODULES, ids=lambda case: case.name)
 def test_an_export_has_the_latest_ema(client, name, case, way):
-    if way == "hidden" and torch.__version__ < "2.4":
-        pytest.skip("this PyTorch exports no call of a module that is not a child")
+    if (way == "hidden" or (way, case.name) == ("itself", "EMA")) and torch.__version__ < "2.4":
+        pytest.skip("this PyTorch exports no call of a module that is not a child; migrating.md says what to export instead")
     check_exports(client, name, case, way, lambda module: torch.export.export(module, (X,), strict=False).module()(X))
 
 

@@ -395,10 +395,15 @@ def model():
     return WithBuffers()
 
 
+names_given = {}  # how often; tests of different files may have the same name, and they share a daemon
+
+
 @pytest.fixture
 def name(request):
     """A model name of the test's own."""
-    return re.sub(r"[^A-Za-z0-9._-]+", "-", request.node.name).strip("-.")[:150]
+    wanted = re.sub(r"[^A-Za-z0-9._-]+", "-", request.node.name).strip("-.")[:150]
+    count = names_given[wanted] = names_given.get(wanted, 0) + 1
+    return wanted if count == 1 else f"{wanted}.{count}"
 
 
 @pytest.fixture

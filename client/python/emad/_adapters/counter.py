@@ -17,7 +17,7 @@ class Counter:
 
     def __init__(self) -> None:
         self.shown = 0
-        self._mark: tuple[object, int | None] = (None, None)  # the buffer and its version, which inference tensors lack
+        self._mark: tuple[Any, int | None] = (None, None)  # the buffer and its version, which inference tensors lack
 
     def show(self, buffer: torch.Tensor, count: int) -> None:
         if buffer.is_inference():

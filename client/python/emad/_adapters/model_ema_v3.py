@@ -131,7 +131,7 @@ class ModelEmaV3(AveragedModel):
             updates = engine.updates if step is None else max(step, 1) - 1
         if (schedule, updates) != (None, None) and not engine.attempt(lambda: engine.reconfigure(schedule, updates=updates)):
             return  # the next update tries again
-        vars(self)["_is_counting"] = True  # torch.nn.Module's __setattr__() is slow
+        self.__dict__["_is_counting"] = True  # torch.nn.Module's __setattr__() is slow
         self.update_parameters(model)
 
     def set(self, model: torch.nn.Module) -> None:

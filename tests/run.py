@@ -27,7 +27,7 @@ import threading
 import time
 
 from python.support.pidfd import pidfd_open
-from python.support.warm_python import warm_python
+from python.support.warm_python import servers, warm_python
 
 # Kinds of programs, and whether one has the machine for itself.
 KINDS = {
@@ -161,7 +161,8 @@ def hang_of(process, log, idle_seconds):
     spoke = moved = time.monotonic()
     while not has_ended(process, idle_seconds / 30):
         now = time.monotonic()
-        size, cpu = os.fstat(log.fileno()).st_size, sum(processes_of(process.pid).values())
+        size = os.fstat(log.fileno()).st_size
+        cpu = sum(sum(processes_of(leader).values()) for leader in (process.pid, *servers))
         if size != written:
             spoke, written = now, size
         # The sum falls when a process ends for which nobody waits.

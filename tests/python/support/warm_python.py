@@ -43,6 +43,8 @@ if status < 0:
 os._exit(status)
 """
 
+servers: list[int] = []  # process IDs: the programs are their descendants, not those of whoever starts them
+
 
 @functools.cache
 def warm_python() -> str:
@@ -61,6 +63,7 @@ def warm_python() -> str:
             [sys.executable, __file__, str(listener.fileno())], stdin=subprocess.PIPE, pass_fds=[listener.fileno()]
         )
     atexit.register(server.communicate)
+    servers.append(server.pid)
     return path
 
 

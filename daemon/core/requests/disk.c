@@ -28,7 +28,7 @@ static int check(struct call *call, const struct model *model)
 	if (model->checkpoint.version > 0)
 		snprintf(on_disk, sizeof on_disk, "step %" PRIu64, model->checkpoint.step);
 	return reason_set(&call->reason, STATUS_EBUSY,
-	                  "model '%s' cannot be written now: its profiles or tensors were changed at step %" PRIu64
+	                  "model '%s' cannot be written now: its tensors were changed at step %" PRIu64
 	                  ", and their average starts with the next push: push once, and retry (on disk: %s)",
 	                  model->name, newest->step, on_disk);
 }

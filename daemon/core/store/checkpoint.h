@@ -25,10 +25,7 @@ void checkpoint_settle(struct service *service, const struct instant *now, struc
 /* When checkpoint_settle must be called next; UINT64_MAX: something else will happen before. */
 uint64_t checkpoint_due_ms(const struct service *service, const struct model *model);
 
-/*
- * Whether the checkpoint waits for the next update, because profiles or tensors were changed and their average has not
- * begun.
- */
+/* Whether the checkpoint waits for the next update, because the tensors were changed and their average has not begun. */
 bool checkpoint_lacks_version(const struct service *service, const struct model *model);
 
 /* Whether the daemon's end must wait for the model's checkpoint. */

@@ -137,8 +137,8 @@ struct checkpoint_decision checkpoint_decide(const struct checkpoint *checkpoint
 	struct checkpoint_decision decision = {
 		.content = content_of(checkpoint, input),
 		.due_ms = UINT64_MAX,
-		.awaits_update =
-			defers && (input->version > checkpoint->version || input->revision != checkpoint->revision),
+		.awaits_update = defers && input->change == LAYOUT_OTHER_TENSORS &&
+				 (input->version > checkpoint->version || input->revision != checkpoint->revision),
 	};
 
 	if (decision.content == CHECKPOINT_NOTHING || checkpoint->state >= CHECKPOINT_WRITING || input->is_blocked ||

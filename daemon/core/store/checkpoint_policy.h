@@ -53,7 +53,7 @@ struct checkpoint_decision {
 	enum checkpoint_content content;
 	uint64_t due_ms;    /* UINT64_MAX: not before something else happens */
 	bool is_interim;    /* if it begins now */
-	bool awaits_update; /* the disk is behind, and nothing is written before the new layout has a version */
+	bool awaits_update; /* the disk is behind, and asking does not help before the new tensors have a version */
 };
 
 struct checkpoint_decision checkpoint_decide(const struct checkpoint *checkpoint, const struct checkpoint_input *input);

@@ -137,11 +137,6 @@ class Episode:
         except Impossible:
             self.done.pop()
             return False
-        except emad.BusyError:
-            # A run whose newest version has other profiles than its next one cannot be written until then.
-            if all(list(one.current.newest.values) == one.current.profiles for one in self.names.values() if one.current):
-                raise
-            self.note("refused")
         except emad.Error as error:
             # A full disk may refuse anything, and then nothing has changed. It also keeps idle models from making room.
             if not (self.is_full and (error.code == -errno.ENOSPC or isinstance(error, emad.LimitError))):
@@ -308,9 +303,7 @@ class Episode:
             return
         # The version of a step that a crash has lost may still become the run's again.
         assert version in run.newest.trained or run.newest in version.past, "the run has taken the score of another branch"
-        # After a rollback to a version of other profiles, the next checkpoint has to wait for an update.
-        can_write = not self.is_full and list(run.newest.values) == run.profiles
-        assert not warned or not can_write or not evaluation.is_kept or evaluation.score_count >= 3, warned[0].message
+        assert not warned or self.is_full or not evaluation.is_kept or evaluation.score_count >= 3, warned[0].message
         best = run.best
         run.scores = {**{one: old for one, old in run.scores.items() if one.step != version.step}, version: value}
         version.scores.add(value)

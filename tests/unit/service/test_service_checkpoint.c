@@ -121,33 +121,24 @@ START_TEST(a_request_is_answered_when_the_checkpoint_is_on_disk_and_at_once_when
 }
 END_TEST
 
-START_TEST(a_model_whose_profiles_have_changed_is_not_said_to_be_on_disk)
+START_TEST(a_model_whose_profiles_have_changed_is_written_on_request)
 {
 	static const char *const MORE[] = { "fast=constant:decay=0.1", NULL };
-	struct fake_trainer other;
 	uint64_t number;
 
 	push(1);
-	fake_trainer_init(&other, &host, "other", fake_manifest(0, 1));
-	fake_trainer_join(&other);
-	(void)fake_host_expect(&host, fake_trainer_push(&other, 1, 0, true), 0);
 	(void)fake_host_expect(&host, fake_profiles_set(&host, "run42/net", MORE, 1000), 0);
 	number = fake_query(&host, OP_CHECKPOINT, "run42/net");
-	ck_assert_ptr_nonnull(strstr(fake_host_expect(&host, number, STATUS_EBUSY)->error, "(on disk: nothing)"));
-	/* Of a checkpoint of all models the others are written. Then the answer names the one that was not. */
-	number = fake_query(&host, OP_CHECKPOINT, NULL);
-	ck_assert_ptr_null(fake_host_answer(&host, number));
-	ck_assert_str_eq(queued(JOB_SAVE)->directory, "other");
+	ck_assert_uint_eq(saving(SAVE_CHECKPOINT)->file_count, 2);
 	fake_host_write(&host);
-	ck_assert_ptr_nonnull(strstr(fake_host_expect(&host, number, STATUS_EBUSY)->error, "'run42/net' cannot be written"));
+	ck_assert_uint_eq(fake_host_expect(&host, number, 0)->reply.step, 1);
 	push(2);
-	number = fake_query(&host, OP_CHECKPOINT, NULL);
-	fake_host_write(&host);
-	(void)fake_host_expect(&host, number, 0);
-	/* Profiles have changed since the checkpoint on disk, and no version has the new ones yet. */
+	checkpoint_write();
 	(void)fake_host_expect(&host, fake_profile_remove(&host, "run42/net", "fast", 1000), 0);
-	number = fake_query(&host, OP_CHECKPOINT, NULL);
-	ck_assert_ptr_nonnull(strstr(fake_host_expect(&host, number, STATUS_EBUSY)->error, "(on disk: step 2)"));
+	host.holds_files = false;
+	number = fake_query(&host, OP_CHECKPOINT, "run42/net");
+	fake_host_settle(&host);
+	ck_assert_uint_eq(fake_host_expect(&host, number, 0)->reply.step, 2);
 }
 END_TEST
 
@@ -526,7 +517,7 @@ int main(void)
 	tcase_add_test(tcase, a_checkpoint_is_due_after_so_many_updates);
 	tcase_add_test(tcase, a_slot_stays_as_it_is_until_it_is_written_while_updates_go_on);
 	tcase_add_test(tcase, a_request_is_answered_when_the_checkpoint_is_on_disk_and_at_once_when_it_was);
-	tcase_add_test(tcase, a_model_whose_profiles_have_changed_is_not_said_to_be_on_disk);
+	tcase_add_test(tcase, a_model_whose_profiles_have_changed_is_written_on_request);
 	tcase_add_loop_test(tcase, the_version_before_a_change_of_profiles_is_not_freed_while_it_is_written, 0, 2);
 	tcase_add_test(tcase, a_failure_is_told_counted_and_tried_again_later_and_later);
 	tcase_add_test(tcase, the_end_writes_what_is_newer_and_tries_once);

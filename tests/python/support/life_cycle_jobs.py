@@ -295,8 +295,8 @@ class JobEpisode(Episode):
             base, weights, step = self.pass_the_ema(name, job, weights, profiles, step + 1)
         self.note(f"from the EMA of step {base.step}")
         assert bool(resume_warnings(warned)) == (base is not known), f"{name} resumed from step {base.step}: {resume_warnings(warned)}"
-        self.take_profiles(name, profiles)
-        if not reference.go_back(base) and not known:
+        is_copied = self.take_profiles(name, profiles)
+        if not reference.go_back(base) and not known and not is_copied:
             reference.archive_copy()
         reference.push(weights, step)
         self.follow_marks(name, run)

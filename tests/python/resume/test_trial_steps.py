@@ -88,3 +88,33 @@ def test_a_warm_up_from_zero_and_a_late_first_update_start_from_the_first_weight
             trial_steps(training)
             found.append(training.train(3).shown())
     assert found[0] == found[1]
+
+
+class SetFromData(torch.nn.Module):
+    """As ActNorm."""
+
+    def __init__(self, is_counted):
+        super().__init__()
+        self.shift, self.is_counted = torch.nn.Parameter(torch.zeros(3)), is_counted
+        self.register_buffer("is_set", torch.tensor(0, dtype=torch.uint8))
+
+    def forward(self, x):
+        if not self.is_set:
+            # PyTorch counts the writes into a tensor, but not those into its .data.
+            (self.shift.detach() if self.is_counted else self.shift.data).copy_(-x.detach().mean(0))
+            self.is_set.fill_(1)
+        return x + self.shift
+
+
+@pytest.mark.parametrize("is_counted", [True, False])
+@pytest.mark.parametrize(("kind", "gives_optimizer"), CASES)
+def test_a_first_batch_that_sets_parameters_comes_after_the_start_whatever_the_name_had(client, name, kind, gives_optimizer, is_counted):
+    def layers():
+        return torch.nn.Sequential(torch.nn.Linear(3, 3), SetFromData(is_counted), torch.nn.BatchNorm1d(3))
+
+    found = []
+    for _ in range(2):
+        training = Training(kind, layers=layers, name=name, client=client, gives_optimizer=gives_optimizer)
+        with training.ema:
+            found.append(training.train(3).shown())
+    assert found[0] == found[1]

@@ -20,6 +20,8 @@ from .record import Phase
 from .session import Session
 from .source import Tensors, boxes_in, cpu_copy
 
+_SMALL = 1 << 14  # elements: one for each channel of a wide layer
+
 
 class Beginning:
     """What this rank has seen of a training before its first update. Nothing here is a collective."""
@@ -36,6 +38,7 @@ class Beginning:
         # Loading a state gives an optimizer a new list of groups.
         self._groups: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
         self._buffers: Tensors = {}  # from the constructor, because the first forward pass changes them
+        self._small: Tensors = {}  # the same of parameters that it may set from its batch, as ActNorm does
         self._constructed: Sequence[Any] = ()  # the marks at that time
         self._before: Sequence[Any] = ()  # the marks before the first step
         self._after: Sequence[Any] | None = None  # the marks after the latest step, if its end was seen
@@ -47,6 +50,8 @@ class Beginning:
         if copies:
             weights, buffers = self._source.named(), set(self._source.registration()["buffers"])
             self._buffers = cpu_copy({name: value for name, value in weights.items() if name in buffers})
+            small = {name: value for name, value in weights.items() if sum(box.numel() for box in boxes_in({name: value})) <= _SMALL}
+            self._small = cpu_copy({name: value for name, value in small.items() if name not in buffers})
             self.weights = None if self._session.optimizers else cpu_copy(weights)
 
     def before_step(self, optimizers: Sequence[Any]) -> None:
@@ -78,6 +83,16 @@ class Beginning:
     def first_weights(self) -> Tensors:
         return self.weights if self.has_stepped and self.weights is not None else self.present()
 
+    def as_constructed(self, weights: Tensors) -> Tensors:
+        """The first weights without what a forward pass has changed. If most were written, they are a checkpoint's, and stay."""
+        if not self._small:
+            return weights
+        marks = self._before if self.has_stepped else self.marks()
+        written = sum(now[2] for now, then in zip(marks, self._constructed) if now != then)
+        if len(marks) != len(self._constructed) or 2 * written >= sum(mark[2] for mark in marks):
+            return weights
+        return {**weights, **self._buffers, **self._small}
+
     def present(self) -> Tensors:
         """The weights with the constructor's buffers, unless a checkpoint has been loaded since."""
         weights = self._source.named()
@@ -93,7 +108,7 @@ class Beginning:
 
     def marks(self) -> list[Any]:
         """They change when somebody writes into the parameters, as loading a checkpoint does."""
-        return [(box.data_ptr(), 0 if box.is_inference() else box._version) for box in self._parameters_in(self._source.named())]
+        return [(box.data_ptr(), 0 if box.is_inference() else box._version, box.numel()) for box in self._parameters_in(self._source.named())]
 
     def _after_step(self, optimizer: Any) -> None:
         # This runs inside the optimizer's step, which must not fail. The step then counts as the beginning.

@@ -114,7 +114,8 @@ class Resumer:
     def read(self, profile: str | None, consume: Consume, known: tuple[int, int] = (0, 0)) -> Version:
         """As Reader.read(), but it replaces no run: a state may be loaded next."""
         starts_new, beginning = not self._reader.is_interrupting() and self.peek(), self._supplied.beginning
-        return self._reader.peek(profile, consume, known, starts_new, beginning.weights if beginning.has_stepped else None)
+        start = beginning.as_constructed(beginning.weights) if beginning.has_stepped and beginning.weights else None
+        return self._reader.peek(profile, consume, known, starts_new, start)
 
     def peek(self) -> bool:
         """Prepares a read that a load may follow. Returns whether it gets the model's own weights, because a new run would start."""
@@ -381,7 +382,8 @@ class Resumer:
         if state is not None and decision.action is not Action.CONTINUE:
             count = self._restore(state, decision)
         elif decision.action is Action.START_NEW:
-            session.start_new(weights, decision.updates, {})
+            is_resumed = facts.optimizer == "stepped" or decision.updates > 0
+            session.start_new(weights if is_resumed else self._supplied.beginning.as_constructed(weights), decision.updates, {})
         elif decision.action is Action.ROLL_BACK and decision.reason is Reason.ASKED:
             self._rewind_as_asked(facts, decision.step)
             count = Count(decision.updates or session.registered().last_step)

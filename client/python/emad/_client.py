@@ -428,7 +428,7 @@ class Client(Connection):
         info = CExportInfo()
         write = self._library.emad_export_tied_once if tied_once else self._library.emad_export
         with written_as_called(path) as file, reported(self._library):
-            code = write(
+            arguments = (
                 self._link.pointer(),
                 _library.text(model, "model"),
                 None if profile is None else _library.text(profile, "profile"),
@@ -436,9 +436,7 @@ class Client(Connection):
                 byref(options),
                 byref(info),
             )
-            if raised:
-                raise raised[0]
-            _library.check(code)
+            _library.call_with_progress(write, arguments, raised)
         exported = Exported(
             info.version,
             info.step,

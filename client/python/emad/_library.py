@@ -11,10 +11,12 @@ import ctypes
 import ctypes.util
 import math
 import os
+import sys
+import threading
 import time
 from ctypes import c_void_p
 from pathlib import Path
-from typing import Any, Callable, Generator, List, NoReturn, Optional
+from typing import Any, Callable, Generator, List, NoReturn, Optional, Sequence
 
 from . import _abi
 from ._errors import error_from
@@ -227,13 +229,38 @@ def progress_callback(progress: Optional[Callable[[int, int], Any]], raised: Lis
 
     def report(_context: Any, done_bytes: int, total_bytes: int) -> int:
         try:
-            progress(done_bytes, total_bytes)
-            return 0
+            if not raised:
+                progress(done_bytes, total_bytes)
         except BaseException as error:  # KeyboardInterrupt too: ctypes would drop it
             raised.append(error)
-            return 1
+        return len(raised)
 
     return _abi.PROGRESS(report)
+
+
+def call_with_progress(function: Callable[..., int], arguments: Sequence[Any], raised: List[BaseException]) -> None:
+    """Calls a function whose options have a progress_callback(), and raises what has stopped it.
+
+    Ctrl-C during the library's work is raised in the callback before its try block, and ctypes passes that to sys.unraisablehook.
+    """
+    before = sys.unraisablehook
+
+    def hook(dropped: Any) -> None:
+        if dropped.exc_traceback is not None and dropped.exc_traceback.tb_frame.f_globals is globals():
+            raised.append(dropped.exc_value)
+        else:
+            before(dropped)
+
+    try:
+        if threading.current_thread() is threading.main_thread():  # no other one runs signal handlers
+            sys.unraisablehook = hook
+        code = function(*arguments)
+    finally:
+        if sys.unraisablehook is hook:
+            sys.unraisablehook = before
+    if raised:
+        raise raised[0]
+    check(code)
 
 
 def _until_interrupted(raised: List[BaseException]) -> Generator[int, object, None]:

@@ -132,10 +132,8 @@ def _make(
     options.progress = _library.progress_callback(progress, raised)
     found = POINTER(CSum)()
     with contextlib.nullcontext() if output is None else written_as_called(output) as file:
-        code = getattr(library, name)(array, len(names), None if file is None else _path(file), byref(options), byref(found))
-        if raised:
-            raise raised[0]
-        _library.check(code)
+        arguments = array, len(names), None if file is None else _path(file), byref(options), byref(found)
+        _library.call_with_progress(getattr(library, name), arguments, raised)
         try:
             made = _sum(found.contents)
         finally:

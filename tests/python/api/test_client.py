@@ -2,6 +2,7 @@
 
 import gc
 import os
+import sys
 import time
 
 import numpy as np
@@ -170,6 +171,24 @@ def test_what_a_progress_function_raises_stops_the_export(client, name, tmp_path
         client.export(name, None, path, progress=interrupt)
     assert path.read_bytes() == b"before"
     assert os.listdir(tmp_path) == ["ema.safetensors"]
+
+
+def test_ctrl_c_on_the_way_into_a_progress_function_stops_the_export(client, name, tmp_path):
+    """That is where Python raises a signal that has come during the library's work."""
+    client.trainer(name, weights()).close()
+
+    def interrupt(frame, _event, _argument):
+        if frame.f_code.co_name == "report":
+            raise KeyboardInterrupt
+
+    hook = sys.unraisablehook
+    sys.settrace(interrupt)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            client.export(name, None, tmp_path / "ema.safetensors", progress=lambda *_: None)
+    finally:
+        sys.settrace(None)
+    assert os.listdir(tmp_path) == [] and sys.unraisablehook is hook
 
 
 def test_an_export_that_cannot_be_written_is_an_os_error(client, name, tmp_path):

@@ -12,7 +12,6 @@ import pytest
 import torch
 import zoo
 from conftest import WAIT_SECONDS
-from safetensors.torch import load_file
 
 STEPS = 24
 RANGE = (0.12, 0.16)  # no length of these is that of a snapshot
@@ -116,6 +115,7 @@ def test_a_function_of_ones_own_cannot_be_tuned(client, name):
 def test_the_printed_advice_keeps_the_rules_of_the_run(client, run, name, tmp_path):
     for _ in train(client, name, "ModelEMA", "batch-norm", posthoc=3, schedule='yolo;freeze=0.bias;drop=2.[b"]ias;average@0.5=1.*'):
         pass
+    load_file = pytest.importorskip("safetensors.torch").load_file
     done = run("tune", name, "--score", "loss", "-x", "echo {std}", "--range", "0.12:0.16", "-o", "best.safetensors", cwd=tmp_path)
     advice, percent = re.search(r"next run, pass (.*) in place of .*error (\S+) %", done.stdout).groups()
     history = [state_of(client, f"{name}/next") for _ in train(client, f"{name}/next", "ModelEMA", "batch-norm", **pasted(advice))]

@@ -16,7 +16,7 @@ import numpy
 import pytest
 from conftest import HTTP_SETTINGS, WAIT_SECONDS, DaemonProcess, Web, strace_works
 from ports import free_port
-from safetensors.numpy import load_file
+from state_files import read_weights
 from users import User
 
 ELEMENTS = 1_000_000
@@ -243,7 +243,7 @@ def test_what_is_only_on_disk_is_read_without_being_loaded(tmp_path, run):
             with client.view("net", step=1) as view:
                 assert view.step == 1
             assert run("export", "net", "--best", "accuracy", "-o", tmp_path / "best.safetensors", url=process.url).returncode == 0
-            assert numpy.array_equal(load_file(tmp_path / "best.safetensors")["w"], expected["net@1", "ema"][0])
+            assert numpy.array_equal(read_weights(tmp_path / "best.safetensors"), expected["net@1", "ema"][0])
             assert shared_bytes(process) == 0 and client.status()["counters"]["models_recovered"] == 0
             while open_files(process):
                 time.sleep(0.01)

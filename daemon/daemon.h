@@ -80,6 +80,7 @@ struct daemon {
 	int attach_listener_fd; /* -1: none */
 	struct daemon_log daemon_log;
 	uint64_t drain_due_ms;
+	uint64_t drain_progress; /* of the last updates */
 	uint64_t drain_disk_bytes, drain_moved_ms; /* how far the last checkpoints were, and when that last changed */
 	bool listening; /* the sockets are there */
 	bool reloading;    /* the configuration is being read again */

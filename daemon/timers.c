@@ -67,8 +67,13 @@ static void on_drain(uv_timer_t *timer)
 {
 	struct daemon *daemon = timer->data;
 	const uint64_t now_ms = time_now().monotonic_ms, disk_bytes = service_disk_bytes(daemon->service);
+	const uint64_t progress = service_update_progress(daemon->service);
 	uint64_t since_ms;
 
+	/* An update of a large model may take longer than the timeout, and the last checkpoint comes after it. */
+	if (progress != daemon->drain_progress)
+		daemon->drain_due_ms = now_ms + daemon->config->stop_timeout_ms;
+	daemon->drain_progress = progress;
 	if (disk_bytes != daemon->drain_disk_bytes)
 		daemon->drain_moved_ms = now_ms;
 	daemon->drain_disk_bytes = disk_bytes;

@@ -43,7 +43,7 @@ const struct config_key config_keys[] = {
 	{ "daemon", "log-level", CONFIG_WORD, AT(log_level), "notice", 0, 3, LEVELS, true,
 	  "The daemon logs messages of this level and more urgent ones." },
 	{ "daemon", "stop-timeout", CONFIG_DURATION_MS, AT(stop_timeout_ms), "20s", 0, DAY_MS, NULL, true,
-	  "How long the daemon keeps applying queued pushes at shutdown. 0: it does not wait for them." },
+	  "At shutdown the daemon applies queued pushes, and gives up after this long without progress. 0: it does not wait for them." },
 	{ "daemon", "end-unused", CONFIG_DURATION_MS, AT(end_unused_ms), "0ms", 0, 365 * DAY_MS, NULL, false,
 	  "For a per-user daemon, as trainers and `emactl start` start it. It exits after the last process that found it "
 	  "without EMAD_SOCKET. Other connections keep it running until they have been idle for this long. 0: it never "

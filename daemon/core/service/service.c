@@ -358,6 +358,16 @@ uint64_t service_disk_bytes(const struct service *service)
 	return store_moved_bytes(service);
 }
 
+uint64_t service_update_progress(const struct service *service)
+{
+	uint64_t sum = 0;
+
+	LIST_EACH (model, &service->models, link)
+		if (model->update.applying)
+			sum += model->update.since_us + portions_taken_count(&model->update.apply.blocks);
+	return sum;
+}
+
 bool service_is_saving(const struct service *service)
 {
 	LIST_EACH (model, &service->models, link)

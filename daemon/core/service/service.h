@@ -126,6 +126,9 @@ bool service_checkpointing(const struct service *service);
 /* How many bytes the disk jobs under way have moved. It changes as long as they make progress. */
 uint64_t service_disk_bytes(const struct service *service);
 
+/* A number that changes as long as the updates under way make progress. */
+uint64_t service_update_progress(const struct service *service);
+
 /* Counters, for daemon/io/ to count in. */
 struct counters *service_counters(struct service *service);
 

@@ -63,6 +63,27 @@ START_TEST(takes_what_completes_a_step_and_nothing_newer)
 }
 END_TEST
 
+START_TEST(the_last_update_shows_progress_only_while_it_makes_some)
+{
+	uint64_t before;
+	uint32_t block;
+
+	begin();
+	host.prompt = false;
+	for (uint32_t r = 0; r < RANK_COUNT; r++)
+		fake_host_expect(&host, push(r, 5, 0, false), 0);
+	stop();
+	ck_assert_uint_eq(host.apply_count, 1);
+	portions_begin(&host.applies[0]->blocks, apply_block_count(host.applies[0]));
+	before = service_update_progress(host.service);
+	fake_host_wait(&host, 60000);
+	ck_assert_uint_eq(service_update_progress(host.service), before);
+	ck_assert(portions_take(&host.applies[0]->blocks, 0, &block));
+	ck_assert_uint_ne(service_update_progress(host.service), before);
+	fake_host_apply(&host);
+}
+END_TEST
+
 START_TEST(waits_no_longer_than_a_moment_and_tells_what_is_left)
 {
 	begin();
@@ -304,6 +325,7 @@ int main(void)
 
 	tcase_add_checked_fixture(tcase, setup, host_end);
 	tcase_add_test(tcase, takes_what_completes_a_step_and_nothing_newer);
+	tcase_add_test(tcase, the_last_update_shows_progress_only_while_it_makes_some);
 	tcase_add_test(tcase, waits_no_longer_than_a_moment_and_tells_what_is_left);
 	tcase_add_test(tcase, does_not_wait_for_a_trainer_that_is_not_there);
 	tcase_add_test(tcase, drops_nothing_that_is_pushed_again);

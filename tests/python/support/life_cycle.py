@@ -231,6 +231,7 @@ class Episode:
         run, copies = self.names[name].current, {}
         for version in [version for version in run.versions if version.step > newest.step]:
             newest = copies[version] = replace(version, parent=newest)
+        self.names[name].tree += copies.values()
         run.newest, run.snapshots = newest, {copies.get(version, version) for version in run.snapshots}
 
     def resume_from_weights(self, name):

@@ -168,13 +168,16 @@ bool replace_undo_restore(struct service *service, struct model *model)
 
 void replace_sweep(struct service *service, struct model *model)
 {
+	const bool has_failed = model->checkpoint.failure_count > 0;
+
 	if (!model_is_available(model) || !model_awaits_seed(model) || model_has_trainer(model) ||
 	    model_is_updating(model) || !checkpoint_possible(service))
 		return;
 	/* If the disk has failed, memory may have the only copy of the newest steps. A seed has spoilt that copy. */
-	if (model->checkpoint.failure_count > 0 && replace_undo_restore(service, model))
+	if (has_failed && replace_undo_restore(service, model))
 		return;
-	service_event(service, EVENT_NOTICE, model->name, 0,
-		      "%s: its trainer has gone before it resumed: the run on disk stays the current one", model->name);
+	service_event(service, has_failed ? EVENT_WARNING : EVENT_NOTICE, model->name, 0,
+		      "%s: its trainer has gone before it resumed: the run on disk stays the current one%s", model->name,
+		      has_failed ? ", without the steps and scores that could not be written" : "");
 	service_remove(service, model);
 }

@@ -71,9 +71,13 @@ def id_of(episode, run):
     return episode.ids.get(run.writer)
 
 
-def is_current(episode, name, run):
+def has_lost_unwritten(episode, name, run):
+    """Whether the daemon lacks steps or scores of the run that were not on disk."""
     history = history_of(episode, name)
-    return bool(history["run"]) and (history["run"]["id"], history["step"]) == (id_of(episode, run), run.newest.step)
+    if not history["run"] or (history["run"]["id"], history["step"]) != (id_of(episode, run), run.newest.step):
+        return run.written_step < run.newest.step
+    scores = scores_of(episode, name)
+    return any(scores.get(version.step) != run.scores[version] for version in run.unwritten_scores if version in run.scores)
 
 
 def sort_unordered(episode, reference, rows):

@@ -249,8 +249,8 @@ class JobEpisode(Episode):
         self.end_job(name)
         if self.is_archive_stuck(warned):
             run = replace(reference, archived=[]).nearest_run(saved.version, saved.origin)
-        if run and self.is_full and run.written_step < run.newest.step and not checks.is_current(self, name, run):
-            checks.recovered(self, name)  # the seeds have overwritten steps that the full disk has not taken
+        if run and self.is_full and checks.has_lost_unwritten(self, name, run):
+            checks.recovered(self, name)  # the seeds have overwritten a run that the full disk has not taken
             return
         if run:
             self.take_profiles(name, list(saved.version.values))

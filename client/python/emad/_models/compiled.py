@@ -22,6 +22,9 @@ is_dynamo_compiling: Callable[[], bool] = getattr(_compiler, "is_dynamo_compilin
 is_exporting: Callable[[], bool] = getattr(_compiler, "is_exporting", lambda: is_compiling() and not is_dynamo_compiling())
 """Whether torch.export is tracing a model. Before PyTorch 2.7 a strict export cannot be told from torch.compile."""
 
+if hasattr(_compiler, "is_exporting") and torch.__version__ < (2, 13):
+    # These versions replace the call by True under torch.compile too, and the compiled module would keep its first values.
+    is_exporting = _compiler.assume_constant_result(lambda: _compiler.is_exporting())
 
 _REASON = "it asks emad's daemon. To have an averaged module as one graph, compile a copy of it: copy.deepcopy(ema.ema)"
 

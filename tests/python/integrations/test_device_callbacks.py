@@ -124,6 +124,8 @@ def with_lightning(case: Case, folder: Path, dtype: torch.dtype, resumed: Path |
     trainer = lightning_trainer(
         emad.lightning.EMACallback(**options), saver, epochs=STEPS // SAVED, strategy=strategy, use_distributed_sampler=False, **settings
     )
+    if KIND == "simulated" and case.is_sharded:
+        net.to(DEVICE)  # fully_shard would assign to .data, which PyTorch allows only between its own devices
     fit(trainer, net.to(dtype), resumed)
     assert trainer.strategy.root_device.type == DEVICE
     return folder / f"step={SAVED}.ckpt"

@@ -104,7 +104,7 @@ class JobEpisode(Episode):
 
     def __init__(self, *arguments, **options):
         super().__init__(*arguments, **options)
-        self.saved = {name: [] for name in self.names}
+        self.saved, self.unfollowed = {name: [] for name in self.names}, []
 
     # ---- starting ----
 
@@ -227,11 +227,20 @@ class JobEpisode(Episode):
         reference = self.names[name]
         if not any(other.marks for other in reference.archived):
             return
-        if run is not reference.current:
+        if run is not reference.current and self.is_full:
+            self.unfollowed.append((name, run))  # the steps are archived with the first checkpoint after the resume
+        elif run is not reference.current:
             checks.wait_until(lambda: checks.history_of(self, name)["owned"], "the first checkpoint after the resume")
             checks.listed(self, name)
             checks.follow_marks(self, name, run)
         checks.follow_marks(self, name, reference.current)
+
+    def free_disk(self, name):
+        super().free_disk(name)
+        while self.unfollowed:
+            name, run = self.unfollowed.pop(0)
+            if run in self.names[name].archived and self.names[name].current:
+                self.follow_marks(name, run)
 
     @for_jobs
     def die_in_resume(self, name, seed_count=None):

@@ -135,7 +135,7 @@ def pytest_sessionfinish(session, exitstatus):
 
 
 # How long a test may take: some wait several times for up to WAIT_SECONDS. A test that takes longer waits for what never comes.
-HANG_SECONDS = 4 * WAIT_SECONDS
+HANG_SECONDS = 4 * WAIT_SECONDS + float(os.environ.get("EMAD_SOAK_SECONDS", "0"))
 
 
 @pytest.hookimpl(hookwrapper=True)
@@ -144,7 +144,7 @@ def pytest_runtest_setup(item):
 
     def fail(_signal, _frame):
         faulthandler.dump_traceback(sys.__stderr__)
-        pytest.fail(f"{item.name} hung: it took longer than {HANG_SECONDS} s")
+        pytest.fail(f"{item.name} hung: it took longer than {HANG_SECONDS:g} s")
 
     former = signal.signal(signal.SIGALRM, fail)
     # The timer repeats, because what a failed test does at its end may hang, too.

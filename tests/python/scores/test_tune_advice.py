@@ -123,6 +123,8 @@ def test_the_printed_advice_keeps_the_rules_of_the_run(client, run, name, tmp_pa
 
 
 def test_a_plain_trainer_is_advised_profiles(client, name, tmp_path):
+    load_file = pytest.importorskip("safetensors.torch").load_file
+
     def push(name, **options):
         with client.trainer(name, {"w": np.zeros(1)}, **options) as trainer:
             for step in range(1, STEPS + 1):

@@ -6,6 +6,8 @@ import time
 from dataclasses import replace
 
 import emad
+import numpy as np
+import pytest
 from conftest import WAIT_SECONDS
 from runs_reference import Run, Version, snapshot_profiles
 from state_files import read_weights, stored_weights
@@ -36,6 +38,12 @@ def row_of(episode, name):
 
 def profiles_of(episode, name):
     return [profile["name"] for profile in episode.client.show(name)["profiles"]]
+
+
+def wait_for_profiles(episode, name):
+    """A loaded run is readable before it has got back the profiles of its script. A registration waits for them, even a refused one."""
+    with pytest.raises(emad.ManifestError):
+        episode.client.trainer(name, {"other": np.zeros(1, np.float32)}, resume="must")
 
 
 def wait_detached(episode, name):
@@ -242,8 +250,11 @@ def recovered(episode, name):
         left.expect_best(run.best)
     # A checkpoint that was written between a change of profiles and the next update names the new ones.
     following = next((list(version.values) for version in run.versions if version.step > left.newest.step), run.profiles)
+    possible = [list(left.newest.values), following, *left.newest.next_profiles]
+    if any(profiles != following for profiles in possible):
+        wait_for_profiles(episode, name)
     left.profiles = profiles_of(episode, name)
-    assert left.profiles in (list(left.newest.values), following, *left.newest.next_profiles), f"{name} has the profiles {left.profiles}"
+    assert left.profiles in possible, f"{name} has the profiles {left.profiles}"
     left.written()
     served(episode, name)
 

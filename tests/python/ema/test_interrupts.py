@@ -375,6 +375,31 @@ def test_a_call_may_be_interrupted_at_any_line(client, name, tmp_path, tried, ca
         sweep.check([route for route in sweep.places if lot(route, 2) == half], tried)
 
 
+@pytest.mark.parametrize("layout", [torch.Tensor.contiguous, torch.Tensor.t, torch.Tensor.numpy], ids=["dense", "transposed", "array"])
+def test_a_push_that_is_repeated_after_ctrl_c_has_the_new_values(client, name, layout):
+    """The tensors are others each time, so the addresses that the library got before are wrong."""
+    steps, earlier = itertools.count(1), []
+    with client.trainer(name, {"a": torch.zeros(2, 2), "b": torch.zeros(2, 2)}, profiles={"ema": "constant:decay=0"}) as trainer:
+
+        def push(place):
+            trainer.push(next(steps), {key: torch.zeros(2, 2) for key in "ab"}, wait=True)
+            tensors = {key: layout(torch.rand(2, 2)) for key in "ab"}
+            earlier.append(tensors)  # so that no address is used twice
+            with contextlib.suppress(KeyboardInterrupt), tracing(place) as stacks:
+                trainer.push(next(steps), tensors, wait=True)
+            for tensor in tensors.values():
+                tensor += 1
+            trainer.push(next(steps), tensors, wait=True)
+            with client.view(name) as view:
+                assert {key: view[key].tolist() for key in tensors} == {key: tensor.tolist() for key, tensor in tensors.items()}, place
+            return stacks
+
+        places = [place for place in push(None) if place[0] in ("_push/reading.py", "_tensors.py")]
+        assert places
+        for place in places:
+            push(place)
+
+
 def test_ctrl_c_during_a_wait_outlives_the_library_s_callback():
     """The signal is pending when the library calls Python, as after a wait in C."""
     writes = Writes()

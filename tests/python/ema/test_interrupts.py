@@ -65,6 +65,11 @@ def tracing(place=None):
         gc.enable()
 
 
+def isolated(call):
+    """An exception from a tracer at the end of an except block leaves sys.exc_info() set for good. A generator has its own."""
+    next(call() for _ in range(1))
+
+
 def line_of(frame):
     return frame.f_code.co_filename[len(PACKAGE) + 1 :], frame.f_lineno
 
@@ -305,7 +310,7 @@ class Sweep:
             try:
                 with tracing(place) as self._stacks:
                     if is_called:
-                        call()
+                        isolated(call)
             except KeyboardInterrupt as interrupt:
                 training.kept.append(interrupt)  # a notebook keeps the traceback, and all that it refers to
             try:
@@ -386,7 +391,7 @@ def test_a_push_that_is_repeated_after_ctrl_c_has_the_new_values(client, name, l
             tensors = {key: layout(torch.rand(2, 2)) for key in "ab"}
             earlier.append(tensors)  # so that no address is used twice
             with contextlib.suppress(KeyboardInterrupt), tracing(place) as stacks:
-                trainer.push(next(steps), tensors, wait=True)
+                isolated(lambda: trainer.push(next(steps), tensors, wait=True))
             for tensor in tensors.values():
                 tensor += 1
             trainer.push(next(steps), tensors, wait=True)

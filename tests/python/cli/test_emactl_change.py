@@ -17,7 +17,7 @@ import emad
 
 safetensors_numpy = pytest.importorskip("safetensors.numpy")
 
-USAGE, DATA, NO_INPUT, UNAVAILABLE, BUSY = 64, 65, 66, 69, 75
+USAGE, DATA, NO_INPUT, UNAVAILABLE = 64, 65, 66, 69
 
 START = {"body.w": np.zeros(4, np.float32), "head.w": np.zeros(4, np.float32)}
 
@@ -69,9 +69,9 @@ def test_a_profile_without_a_version_is_said_to_have_none_yet(run, client, name,
         assert f"profile 'slow' of model '{name}' has no version yet" in done.stderr
     with pytest.raises(emad.NoVersionError, match="no version yet"):
         client.view(name, "slow")
-    # A checkpoint of such a profile is refused as well.
-    done = run("checkpoint", name)
-    assert (done.returncode, done.stdout) == (BUSY, "") and "push once" in done.stderr
+    # A checkpoint has the newest version, with the profiles that it was averaged by.
+    assert "of step 1" in run("checkpoint", name).stdout
+    assert "no version yet" in run("show", name).stdout
     trainer.push(2, state(1), wait=True)
     (row,) = [line for line in run("list").stdout.splitlines() if line.split()[0] == name]  # other tests have left models
     assert "no version yet" not in row + run("show", name).stdout

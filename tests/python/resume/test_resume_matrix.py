@@ -75,8 +75,7 @@ def test_several_ranks_resume(daemon):
 @need_gloo
 @needs_fsdp2
 @pytest.mark.long
-@pytest.mark.parametrize("topology", ["ddp", "fsdp2"])
 @pytest.mark.parametrize("way", AXES.way)
 @pytest.mark.parametrize("kind", AXES.kind)
-def test_several_ranks_resume_each_class_in_each_way(daemon, kind, way, topology):
-    check_with_ranks(daemon, pairwise_by_chance(case for case in ALL if (case.kind, case.way, case.topology) == (kind, way, topology)))
+def test_several_ranks_resume_each_class_in_each_way(daemon, kind, way):
+    check_with_ranks(daemon, pairwise_by_chance(case for case in ALL if (case.kind, case.way) == (kind, way) and case.topology != "single"))

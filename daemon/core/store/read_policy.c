@@ -12,6 +12,11 @@ const struct generation_name *read_choose(const struct generation_name *names, s
 	return NULL;
 }
 
+bool read_verifies(bool is_scored, uint32_t wanted, uint32_t profile)
+{
+	return profile == wanted || !is_scored;
+}
+
 enum read_verdict read_judge(int status, uint64_t run_id, uint64_t found_id)
 {
 	if (status != STATUS_ECORRUPT)

@@ -9,6 +9,13 @@
 const struct generation_name *read_choose(const struct generation_name *names, size_t count, uint64_t step_max,
 					  const struct generation_name *bound);
 
+/*
+ * Whether the file of a profile is verified for a reader of the wanted one. Of a run all are: if one is damaged, the run
+ * falls back to an older checkpoint, and its profiles must not be read at different steps. A scored version has nothing
+ * to fall back to.
+ */
+bool read_verifies(bool is_scored, uint32_t wanted, uint32_t profile);
+
 enum read_verdict {
 	READ_LEAVE,      /* it was read, or the error says nothing about its files */
 	READ_QUARANTINE, /* it is damaged */

@@ -16,7 +16,7 @@
 #include "daemon/io/store/write.h"
 #include "proto/util/array.h"
 
-const char FILES_MARK[] = "keep", FILES_REASON[] = "reason.txt", FILES_MANIFEST_TEMPORARY[] = ".manifest.json.tmp";
+const char FILES_MARK[] = "keep", FILES_REASON[] = "reason.txt";
 const struct files_kind files_checkpoints = { "checkpoints", generation_name_parse };
 
 enum {
@@ -33,14 +33,6 @@ int files_model_open(const struct files_place *place, const char *name, struct f
 }
 
 /* ---- names ------------------------------------------------------------------------------------------------------- */
-
-void files_temporary_name(const struct generation_name *checkpoint, char ret_name[FILES_TEMPORARY_NAME_BYTES])
-{
-	char name[GENERATION_NAME_BYTES];
-
-	generation_name_write(checkpoint, name);
-	snprintf(ret_name, FILES_TEMPORARY_NAME_BYTES, ".%s.tmp", name);
-}
 
 /* Whether a text is the prefix and then some numbers, each behind a hyphen. */
 static bool is_numbered(const char *text, const char *prefix, int count_min, int count_max)
@@ -66,7 +58,7 @@ enum files_entry files_entry_of(const char *name)
 		return FILES_ENTRY_FOREIGN;
 	suffix = name + is_hidden + strlen(text);
 	if (is_hidden)
-		return strcmp(suffix, ".tmp") == 0 ? FILES_ENTRY_UNFINISHED : FILES_ENTRY_FOREIGN;
+		return files_is_temporary_suffix(suffix) ? FILES_ENTRY_UNFINISHED : FILES_ENTRY_FOREIGN;
 	if (is_numbered(suffix, ".bad", 1, 2) || is_numbered(suffix, ".old", 1, 2))
 		return FILES_ENTRY_DISPLACED;
 	if (is_numbered(suffix, ".deleted", 0, 1))
@@ -179,11 +171,12 @@ int files_checkpoint_decode(const struct files_place *place, int directory, cons
 
 int files_manifest_replace(const struct files_place *place, int directory, const char *text, size_t bytes, struct reason *reason)
 {
-	const char *temporary = FILES_MANIFEST_TEMPORARY;
+	char temporary[FILES_TEMPORARY_NAME_BYTES];
 	const struct files_content content = {FILES_MANIFEST, (const uint8_t *)text, bytes, NULL};
 	const struct files_calls *calls = place->calls;
 	int code;
 
+	files_temporary_name(place, FILES_MANIFEST, temporary);
 	/* A crash may have left a new manifest half-written. */
 	if (calls->unlinkat(directory, temporary, 0) != 0 && errno != ENOENT)
 		return files_failed(place, reason, "removing what was left half-written,", temporary);
@@ -192,11 +185,13 @@ int files_manifest_replace(const struct files_place *place, int directory, const
 		code = files_claim_check(place, reason);
 	if (!code && calls->renameat(directory, temporary, directory, FILES_MANIFEST) != 0)
 		code = files_failed(place, reason, "renaming", FILES_MANIFEST);
-	if (code)
+	if (code) {
 		(void)calls->unlinkat(directory, temporary, 0);
-	else if (files_synchronise(place, directory) != 0)
-		code = files_failed(place, reason, "synchronising the directory of", FILES_MANIFEST);
-	return code;
+		return files_claim_check(place, reason) != 0 ? STATUS_EBUSY : code;
+	}
+	if (files_synchronise(place, directory) != 0)
+		return files_failed(place, reason, "synchronising the directory of", FILES_MANIFEST);
+	return 0;
 }
 
 /* The manifest with an id before its "files". NULL: out of memory, or it is not as emad writes it. */

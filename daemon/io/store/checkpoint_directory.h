@@ -2,7 +2,7 @@
  * The checkpoints of a model on disk: which there are, whose they are, and how they get out of the way. See
  * proto/format/generation.h for what one is; checkpoint.c writes them, recovery.c reads them.
  *
- * A checkpoint is written under another name, ".NAME.tmp", so under its own name it is whole. delete.h deletes checkpoints, and what
+ * A checkpoint is written under a temporary name (write.h), so under its own name it is whole. delete.h deletes checkpoints, and what
  * a crash has left of one.
  */
 #pragma once
@@ -14,23 +14,20 @@
 #include "daemon/io/store/directory.h"
 #include "proto/format/generation.h"
 
-enum {
-	FILES_TEMPORARY_NAME_BYTES = GENERATION_NAME_BYTES + 5,
-	FILES_ASIDE_NAME_BYTES = GENERATION_DIRECTORY_BYTES + 32,
-};
+enum { FILES_ASIDE_NAME_BYTES = GENERATION_DIRECTORY_BYTES + 32 };
 
 /* The file in a checkpoint's directory with which somebody has marked it as staying. */
 extern const char FILES_MARK[];
 
-/* The other files that emad may write there: why the checkpoint was quarantined, and a manifest that is being replaced. */
-extern const char FILES_REASON[], FILES_MANIFEST_TEMPORARY[];
+/* The file there that says why the checkpoint was quarantined. */
+extern const char FILES_REASON[];
 
 /* What a name in a model's directory means. */
 enum files_entry {
 	FILES_ENTRY_FOREIGN,    /* emad makes no such name */
 	FILES_ENTRY_CHECKPOINT, /* "STEP-VERSION" */
 	FILES_ENTRY_DISPLACED,  /* "STEP-VERSION.bad-TIME" or "STEP-VERSION.old-TIME" */
-	FILES_ENTRY_UNFINISHED, /* ".STEP-VERSION.tmp" */
+	FILES_ENTRY_UNFINISHED, /* ".STEP-VERSION.ID.tmp" or ".STEP-VERSION.tmp" */
 	FILES_ENTRY_DELETED,    /* "STEP-VERSION.deleted" */
 };
 
@@ -59,9 +56,6 @@ int files_names_list(const struct files_place *place, int directory, const struc
 
 /* The steps of some checkpoints as a phrase: "steps 1200, 1100, 1000 and 3 older ones", or "nothing". */
 void files_names_tell(const struct files_names *names, struct reason *reason);
-
-/* ".NAME.tmp" */
-void files_temporary_name(const struct generation_name *checkpoint, char ret_name[FILES_TEMPORARY_NAME_BYTES]);
 
 /* Whether a checkpoint is marked. One that cannot be looked into counts as marked. */
 bool files_is_marked(const struct files_place *place, int parent, const char *name);

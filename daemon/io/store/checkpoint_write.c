@@ -151,7 +151,7 @@ int files_checkpoint_write(const struct files_place *place, int directory, struc
 	int inner, code;
 
 	generation_name_write(&job->save.name, name);
-	files_temporary_name(&job->save.name, temporary);
+	files_temporary_name(place, name, temporary);
 	/* This comes first because it may make room. */
 	files_leftovers_delete(place, directory, reason);
 	if (calls->mkdirat(directory, temporary, 0700) != 0 &&
@@ -170,12 +170,9 @@ int files_checkpoint_write(const struct files_place *place, int directory, struc
 	if (!code)
 		code = checkpoint_publish(place, directory, temporary, job, reason);
 	if (code) {
-		/* Without the claim, the temporary name may be another daemon's by now. */
-		if (files_claim_check(place, reason) != 0)
-			return STATUS_EBUSY;
 		/* If this fails, the directory is removed when the model is next written. */
 		files_unfinished_delete(place, directory, temporary, &ignored);
-		return code;
+		return files_claim_check(place, reason) != 0 ? STATUS_EBUSY : code;
 	}
 	FAILPOINT("checkpoint-named");
 	if (files_synchronise(place, directory) == 0)

@@ -13,6 +13,7 @@
 #include <time.h>
 #include <unistd.h>
 
+#include "daemon/core/store/claim_policy.h"
 #include "daemon/io/store/checkpoint_directory.h"
 #include "daemon/io/store/delete.h"
 #include "daemon/io/store/directory.h"
@@ -20,7 +21,7 @@
 #include "proto/util/array.h"
 #include "proto/wire/layout.h"
 
-enum { ID_DIGITS = 16, NOTE_BYTES = 64, TAKE_TRIES_MAX = 3 };
+enum { NOTE_BYTES = 64, TAKE_TRIES_MAX = 3 };
 
 static const uint64_t NOTE_AGE_MS_MAX = UINT64_C(30) * 24 * 3600 * 1000;
 
@@ -105,7 +106,7 @@ static void directory_remove(int claims, const char *name, const char *file)
 
 static void note_name(const char *kind, const char *holder, uint64_t number, char ret_name[NOTE_BYTES])
 {
-	snprintf(ret_name, NOTE_BYTES, "%%%s-%.*s-%016" PRIx64, kind, ID_DIGITS, holder, number);
+	snprintf(ret_name, NOTE_BYTES, "%%%s-%.*s-%016" PRIx64, kind, FILES_HOLDER_DIGITS, holder, number);
 }
 
 /* ---- one claim ---- */
@@ -129,7 +130,7 @@ static int file_take(void *context, const char *name)
 {
 	struct claim *claim = context;
 
-	if (strspn(name, "0123456789abcdef") == ID_DIGITS && name[ID_DIGITS] == '@' && name[ID_DIGITS + 1] &&
+	if (strspn(name, "0123456789abcdef") == FILES_HOLDER_DIGITS && name[FILES_HOLDER_DIGITS] == '@' && name[FILES_HOLDER_DIGITS + 1] &&
 	    strlen(name) < sizeof claim->file)
 		strcpy(claim->file, name);
 	else
@@ -161,7 +162,7 @@ static void claim_read(struct claim *claim)
 	close(fd);
 	if (!claim->file[0] || is_own(claim))
 		return;
-	sentence_escape(claim->holder.node, sizeof claim->holder.node, claim->file + ID_DIGITS + 1);
+	sentence_escape(claim->holder.node, sizeof claim->holder.node, claim->file + FILES_HOLDER_DIGITS + 1);
 	claim->holder.beat = (hash_of(claim->file) ^ time_ns) | 1;
 	claim->holder.age_ms = time_ns ? age_ms(time_ns) : 0;
 }
@@ -401,19 +402,50 @@ static int claim_do(struct claim *claim, struct store_job *job)
 	return code;
 }
 
-/* Deletes the checkpoints that the name's last holder has not finished. If it is only suspended, it cannot commit them.
- */
-static void unfinished_delete(const struct files_place *place, const struct inventory *listed)
+struct parent_directory {
+	const struct files_place *place;
+	int fd;
+};
+
+static int subdirectory_clean(void *context, const char *name)
 {
+	const struct parent_directory *parent = context;
+	struct reason ignored;
+	int fd;
+
+	if (files_directory_open_in(parent->place, parent->fd, name, false, &fd, &ignored) != 0)
+		return 0;
+	files_temporaries_delete(parent->place, fd);
+	parent->place->calls->close(fd);
+	return 0;
+}
+
+static void subdirectories_clean(const struct files_place *place, int fd)
+{
+	struct reason ignored;
+
+	(void)files_directory_list(place, fd, ".", subdirectory_clean, &(struct parent_directory){place, fd}, &ignored);
+}
+
+/*
+ * Deletes all that the name's last holder has not finished. A writer creates its temporary file, checks its claim, and
+ * renames the file. So if it is only suspended, either that check or that rename will fail.
+ */
+static void unfinished_delete(struct workspace *workspace, const struct inventory *listed)
+{
+	const struct files_place *place = workspace->place;
 	struct files_directory model;
 	struct reason ignored;
 
 	for (size_t i = 0; i < listed->count; i++) {
-		if (listed->items[i]->archived_s > 0)
-			continue;
-		if (files_model_open(place, listed->items[i]->name, &model, &ignored) == 0)
+		if (files_model_open(place, listed->items[i]->name, &model, &ignored) == 0) {
 			files_leftovers_delete(place, model.fd, &ignored);
+			subdirectories_clean(place, model.fd);
+		}
 		files_directory_close(place, &model);
+		if (listed->items[i]->archived_s == 0 &&
+		    workspace_snapshots(workspace, listed->items[i]->model, false, &ignored) == 0)
+			subdirectories_clean(place, workspace->cursor.fd);
 	}
 }
 
@@ -425,9 +457,10 @@ static void name_repair(const struct files_place *place, struct store_job *job)
 
 	if (job->claim.listed.count == 0)
 		return;
-	unfinished_delete(place, &job->claim.listed);
-	if (workspace_open(place, job, false, &ignored, &workspace) == 0)
+	if (workspace_open(place, job, false, &ignored, &workspace) == 0) {
+		unfinished_delete(&workspace, &job->claim.listed);
 		(void)files_plan_run(&workspace, plan_repair_name, &ignored);
+	}
 	workspace_close(&workspace);
 	if (job->directories.count > 0)
 		name_list(place, job);
@@ -475,34 +508,6 @@ void files_claims_release_all(const struct files_place *place)
 
 /* ---- other jobs ---- */
 
-bool files_claims_are_needed(const struct store_job *job)
-{
-	switch (job->kind) {
-	case JOB_SAVE:
-	case JOB_QUARANTINE:
-	case JOB_MARK:
-	case JOB_SNAPSHOT:
-	case JOB_REWIND:
-	case JOB_RESTORE:
-	case JOB_REMOVE:
-	case JOB_DELETE:
-		return true;
-	case JOB_READ:
-		return job->read.arranges;
-	case JOB_SCAN:
-	case JOB_INSPECT:
-	case JOB_FIND:
-	case JOB_OPEN:
-	case JOB_FETCH:
-	case JOB_VERIFY:
-	case JOB_HISTORY:
-	case JOB_RECOGNIZE:
-	case JOB_CLAIM:
-		break;
-	}
-	return false;
-}
-
 static bool is_fenced(const void *context)
 {
 	const struct claim_guard *guard = context;
@@ -511,15 +516,13 @@ static bool is_fenced(const void *context)
 	return code == -ENOENT || code == -ESTALE;
 }
 
-/* Takes the claim for one job. Those that only tidy up decide by what is on disk, so a lost claim does not matter. */
+/* Takes the claim for one job. */
 static int claim_borrow(struct claim *claim, const struct store_job *job)
 {
-	if (job->kind == JOB_FIND || job->kind == JOB_READ)
-		return claim_take(claim, 0);
-	if (job->kind != JOB_DELETE)
+	if (claim_job_uses_memory(job->kind))
 		return claim_retake(claim, job);
 	claim_read(claim);
-	return claim_take(claim, claim->holder.age_ms > CLAIM_ABANDONED_MS ? claim->holder.beat : 0);
+	return claim_take(claim, claim_job_dead_beat(job->kind, &claim->holder));
 }
 
 int files_claims_enter(struct files_place *place, struct store_job *job, struct claim_guard *ret_guard)

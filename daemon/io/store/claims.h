@@ -2,8 +2,8 @@
  * Claims on names, as files (daemon/core/lifecycle/claims.h has the rules).
  *
  *     claims/NAME/ID@HOST     The daemon ID has the name. The file is empty, and its time is that of the last renewal.
- *     claims/%lost-ID-HASH    Another daemon has taken a name away from the daemon ID, which must not write its run
- * again.
+ *     claims/%lost-ID-HASH    Another daemon has taken a name away from the daemon ID, which must not write its
+ *                             run again.
  *
  * A claim is prepared under another name, and renamed to claims/NAME. That fails unless NAME is missing or empty, and
  * the server decides it, so it needs neither locks nor coherent caches.
@@ -31,9 +31,6 @@ struct claim_guard {
 	bool is_temporary;
 	char path[STORED_NAME_BYTES + CLAIMS_HOLDER_BYTES]; /* below "claims" */
 };
-
-/* Whether a job needs the claim from its start. The others take it only to quarantine a checkpoint. */
-bool files_claims_are_needed(const struct store_job *job);
 
 /*
  * Makes sure that a job has the claim on its name, and has `place` check that before every commit. A free claim is

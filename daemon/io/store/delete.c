@@ -9,8 +9,10 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "daemon/core/common/retention.h"
 #include "daemon/io/store/checkpoint_directory.h"
 #include "daemon/io/store/read.h"
+#include "daemon/io/store/write.h"
 #include "proto/util/name.h"
 
 /* An open directory whose contents are being deleted. */
@@ -59,6 +61,29 @@ static int temporary_delete(void *context, const char *name)
 	return 0;
 }
 
+static int manifest_or_snapshot_delete(void *context, const char *name)
+{
+	const struct deletion *deletion = context;
+	char snapshot[RETENTION_NAME_BYTES];
+	uint64_t step;
+	const char *final;
+
+	snprintf(snapshot, sizeof snapshot, "%.*s", (int)sizeof snapshot - 1, name + 1);
+	final = retention_name_parse(snapshot, &step) ? snapshot : FILES_MANIFEST;
+	if (name[0] == '.' && strncmp(name + 1, final, strlen(final)) == 0 &&
+	    files_is_temporary_suffix(name + 1 + strlen(final)))
+		(void)deletion->place->calls->unlinkat(deletion->fd, name, 0);
+	return 0;
+}
+
+void files_temporaries_delete(const struct files_place *place, int directory)
+{
+	struct deletion deletion = {.place = place, .fd = directory};
+	struct reason ignored;
+
+	(void)files_directory_list(place, directory, ".", manifest_or_snapshot_delete, &deletion, &ignored);
+}
+
 /* Deletes the averages that the manifest lists. If there is no intact manifest, their headers have to decide. */
 static int averages_delete(struct deletion *deletion)
 {
@@ -84,7 +109,7 @@ static int averages_delete(struct deletion *deletion)
 static int contents_delete(const struct files_place *place, int model, const char *name, bool is_retry,
 			   struct reason *reason)
 {
-	const char *const others[] = {FILES_MARK, FILES_REASON, FILES_MANIFEST_TEMPORARY, FILES_MANIFEST};
+	const char *const others[] = {FILES_MARK, FILES_REASON, FILES_MANIFEST};
 	struct deletion deletion = {.place = place, .reason = reason};
 	uint64_t bytes, written_us;
 	int code = files_directory_open_in(place, model, name, false, &deletion.fd, reason);
@@ -94,6 +119,7 @@ static int contents_delete(const struct files_place *place, int model, const cha
 	if (files_entry_of(name) == FILES_ENTRY_UNFINISHED)
 		code = files_directory_list(place, deletion.fd, ".", temporary_delete, &deletion, reason);
 	if (!code && (!is_retry || files_file_look(place, deletion.fd, FILES_MANIFEST, &bytes, &written_us))) {
+		files_temporaries_delete(place, deletion.fd);
 		code = averages_delete(&deletion);
 		for (size_t i = 0; !code && i < sizeof others / sizeof others[0]; i++) {
 			file_delete(&deletion, others[i]);

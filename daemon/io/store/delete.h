@@ -17,7 +17,7 @@
  */
 int files_checkpoint_delete(const struct files_place *place, int model, const char *name, struct reason *reason);
 
-/* Deletes ".NAME.tmp", a checkpoint that was not finished. If something remains, `warning` says so. */
+/* Deletes a checkpoint that was not finished. If something remains, `warning` says so. */
 void files_unfinished_delete(const struct files_place *place, int model, const char *name, struct reason *warning);
 
 /* Deletes all unfinished checkpoints of a model, and tries again, silently, what could not be deleted earlier. */
@@ -28,3 +28,6 @@ int files_checkpoints_delete(const struct files_place *place, int model, struct 
 
 /* Renames a checkpoint to "NAME.deleted", and changes nothing in it. Returns 0, or -1 with errno. */
 int files_checkpoint_hide(const struct files_place *place, int model, const char *name, char *ret_name);
+
+/* Deletes the unfinished manifests and snapshot= files in a directory. One that stays is only in its own writer's way. */
+void files_temporaries_delete(const struct files_place *place, int directory);

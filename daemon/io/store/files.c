@@ -9,6 +9,7 @@
 #include <stdlib.h>
 
 #include "daemon/io/common/work_queue.h"
+#include "daemon/core/store/claim_policy.h"
 #include "daemon/io/store/checkpoint.h"
 #include "daemon/io/store/claims.h"
 #include "daemon/io/store/inspect.h"
@@ -79,7 +80,7 @@ static void job_run(void *context, struct work *work)
 	place.space_hint = job->kind == JOB_SNAPSHOT
 				   ? "; make room, set keep= to thin what is kept, or use a larger snapshot="
 				   : "; make room, or lower checkpoint-keep";
-	job->status = files_claims_are_needed(job) ? files_claims_enter(&place, job, &guard) : 0;
+	job->status = claim_job_needs_claim(job) ? files_claims_enter(&place, job, &guard) : 0;
 	if (job->status != 0 && job->kind == JOB_READ) {
 		job->read.arranges = false;
 		job->status = 0;

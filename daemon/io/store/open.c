@@ -9,6 +9,7 @@
 #include <unistd.h>
 
 #include "daemon/core/model/generation_text.h"
+#include "daemon/core/store/read_policy.h"
 #include "daemon/io/store/checkpoint_directory.h"
 #include "daemon/io/store/read.h"
 #include "proto/format/image.h"
@@ -134,15 +135,6 @@ static int file_open(const struct files_place *place, int directory, uint32_t in
 	return header_read(place, fd, name, bytes, job);
 }
 
-/*
- * Of a run all files are verified: if one is damaged, the run falls back to an older checkpoint, and its profiles must
- * not be read at different steps. A scored version has nothing to fall back to.
- */
-static bool is_verified(const struct job_open *open, uint32_t index)
-{
-	return index == open->profile_index || !open->manifest->facts.scored;
-}
-
 static int files_open(const struct files_place *place, int model, struct store_job *job)
 {
 	struct job_open *open = &job->open;
@@ -154,13 +146,13 @@ static int files_open(const struct files_place *place, int model, struct store_j
 		if (++open->profile_index == manifest->profile_count)
 			return STATUS_ENOPROFILE;
 	for (uint32_t p = 0; p < manifest->profile_count; p++)
-		open->file_bytes += is_verified(open, p) ? manifest->profiles[p].file_bytes : 0;
+		open->file_bytes += read_verifies(manifest->facts.scored, open->profile_index, p) ? manifest->profiles[p].file_bytes : 0;
 	generation_name_write(&open->name, checkpoint);
 	code = files_directory_open_in(place, model, checkpoint, false, &directory, &job->reason);
 	if (code)
 		return code;
 	for (uint32_t p = 0; p < manifest->profile_count && !code; p++)
-		code = is_verified(open, p) ? file_open(place, directory, p, job) : 0;
+		code = read_verifies(manifest->facts.scored, open->profile_index, p) ? file_open(place, directory, p, job) : 0;
 	place->calls->close(directory);
 	return code;
 }
@@ -170,11 +162,12 @@ static int manifest_read(const struct files_place *place, int model, struct stor
 	struct files_names names = {NULL, 0, 0};
 	struct generation *manifest = malloc(sizeof *manifest);
 	int code = manifest ? files_names_list(place, model, &files_checkpoints, &names, &job->reason) : -ENOMEM;
+	const struct generation_name *newest = read_choose(names.items, names.count, UINT64_MAX, NULL);
 
-	if (!code && names.count == 0)
+	if (!code && !newest)
 		code = STATUS_ENOVERSION;
 	if (!code) {
-		job->open.name = names.items[names.count - 1];
+		job->open.name = *newest;
 		code = files_checkpoint_decode(place, model, &job->open.name, manifest, &job->reason);
 	}
 	free(names.items);

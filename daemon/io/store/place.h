@@ -64,6 +64,8 @@ struct files_place {
 	const _Atomic uid_t *owner; /* whom the file system gives the daemon's files; NULL: the daemon's user */
 };
 
+enum { FILES_HOLDER_DIGITS = 16 }; /* of the ID with which `holder` begins */
+
 /* Calls fsync. 0, also where the file system has no such thing, or -1 with errno. */
 int files_synchronise(const struct files_place *place, int fd);
 

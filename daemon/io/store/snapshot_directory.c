@@ -11,6 +11,7 @@
 #include <string.h>
 
 #include "daemon/core/common/retention.h"
+#include "daemon/io/store/delete.h"
 
 static const char LABELS[] = "snapshot-labels";
 
@@ -178,24 +179,9 @@ void snapshot_directory_close(struct snapshot_directory *directory)
 	free(directory->steps.items);
 }
 
-/* Deletes ".STEP.safetensors.tmp". A file that stays is only in the way of that one step, whose write then reports it. */
-static int unfinished_delete(void *context, const char *name)
-{
-	const struct snapshot_directory *directory = context;
-	char inner[RETENTION_NAME_BYTES];
-	uint64_t step;
-
-	snprintf(inner, sizeof inner, "%.*s", (int)sizeof inner - 1, name + 1);
-	if (name[0] == '.' && retention_name_parse(inner, &step) && strcmp(name + sizeof inner, ".tmp") == 0)
-		(void)directory->workspace->place->calls->unlinkat(directory->fd, name, 0);
-	return 0;
-}
-
 int snapshot_directory_clean(struct snapshot_directory *directory)
 {
-	struct reason ignored;
-
-	(void)files_directory_list(directory->workspace->place, directory->fd, "snapshots", unfinished_delete, directory, &ignored);
+	files_temporaries_delete(directory->workspace->place, directory->fd);
 	directory->steps.count = 0;
 	return files_names_list(directory->workspace->place, directory->fd, &steps_kind, &directory->steps, directory->reason);
 }

@@ -4,7 +4,6 @@
 #include "daemon/io/store/snapshots.h"
 
 #include <errno.h>
-#include <stdio.h>
 #include <stdlib.h>
 
 #include "daemon/core/common/retention.h"
@@ -14,8 +13,6 @@
 #include "daemon/io/store/snapshot_directory.h"
 #include "daemon/io/store/write.h"
 #include "proto/format/image.h"
-
-enum { TEMPORARY_NAME_BYTES = RETENTION_NAME_BYTES + 5 };
 
 static int failed(const struct snapshot_directory *directory, const char *what, const char *name)
 {
@@ -110,12 +107,12 @@ static void thin(const struct snapshot_directory *directory, uint64_t step, stru
 static int file_write(const struct snapshot_directory *directory, uint64_t step, const struct store_file *file)
 {
 	const struct files_place *place = directory->workspace->place;
-	char name[RETENTION_NAME_BYTES], temporary[TEMPORARY_NAME_BYTES];
+	char name[RETENTION_NAME_BYTES], temporary[FILES_TEMPORARY_NAME_BYTES];
 	const struct files_content content = {name, file->bytes, file->byte_count, NULL};
 	int code;
 
 	retention_name_write(step, name);
-	snprintf(temporary, sizeof temporary, ".%s.tmp", name);
+	files_temporary_name(place, name, temporary);
 	code = files_file_write(place, directory->fd, temporary, &content, directory->reason);
 	if (!code)
 		code = files_claim_check(place, directory->reason);
@@ -124,7 +121,7 @@ static int file_write(const struct snapshot_directory *directory, uint64_t step,
 	if (code) {
 		/* If this fails, the file is removed when the directory is next written to. */
 		(void)place->calls->unlinkat(directory->fd, temporary, 0);
-		return code;
+		return files_claim_check(place, directory->reason) != 0 ? STATUS_EBUSY : code;
 	}
 	if (files_synchronise(place, directory->fd) != 0) {
 		code = failed(directory, "synchronising the directory of", name);

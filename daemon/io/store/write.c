@@ -5,6 +5,8 @@
 
 #include <errno.h>
 #include <fcntl.h>
+#include <stdio.h>
+#include <string.h>
 
 #include "daemon/io/store/pace.h"
 #include "proto/wire/layout.h"
@@ -143,6 +145,21 @@ static int file_make(struct writer *writer, int directory, const char *name)
 		(void)calls->unlinkat(directory, name, 0);
 	writer->direct = false;
 	return calls->openat(directory, name, OPEN_FLAGS, 0600);
+}
+
+void files_temporary_name(const struct files_place *place, const char *name, char ret_name[FILES_TEMPORARY_NAME_BYTES])
+{
+	if (place->holder)
+		snprintf(ret_name, FILES_TEMPORARY_NAME_BYTES, ".%s.%.*s.tmp", name, FILES_HOLDER_DIGITS, place->holder);
+	else
+		snprintf(ret_name, FILES_TEMPORARY_NAME_BYTES, ".%s.tmp", name);
+}
+
+bool files_is_temporary_suffix(const char *suffix)
+{
+	if (suffix[0] == '.' && strspn(suffix + 1, "0123456789abcdef") == FILES_HOLDER_DIGITS)
+		suffix += 1 + FILES_HOLDER_DIGITS;
+	return strcmp(suffix, ".tmp") == 0;
 }
 
 int files_file_write(const struct files_place *place, int directory, const char *name,

@@ -18,6 +18,17 @@ struct files_content {
 	uint64_t *ret_checksum; /* NULL: nobody wants to know */
 };
 
+enum { FILES_TEMPORARY_NAME_BYTES = 96 };
+
+/*
+ * The name of a file or a checkpoint until it is complete: ".NAME.ID.tmp" with the daemon's ID in claims (claims.h), or
+ * ".NAME.tmp" if it has none. So no daemon can rename what another one is writing.
+ */
+void files_temporary_name(const struct files_place *place, const char *name, char ret_name[FILES_TEMPORARY_NAME_BYTES]);
+
+/* Whether a text is what follows NAME in any daemon's temporary name. */
+bool files_is_temporary_suffix(const char *suffix);
+
 /*
  * Makes a file that is not there yet, writes it and synchronises it. On failure, STATUS_ESHUTDOWN or -errno with a
  * sentence, it may be there in part.

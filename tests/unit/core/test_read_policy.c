@@ -90,6 +90,13 @@ START_TEST(ranks_the_runs_that_recognize_weights)
 }
 END_TEST
 
+START_TEST(verifies_all_profiles_of_a_run_and_one_of_a_scored_version)
+{
+	ck_assert(read_verifies(false, 1, 0) && read_verifies(false, 1, 1));
+	ck_assert(!read_verifies(true, 1, 0) && read_verifies(true, 1, 1));
+}
+END_TEST
+
 int main(void)
 {
 	TCase *tcase = tcase_create("read_policy");
@@ -97,5 +104,6 @@ int main(void)
 	tcase_add_loop_test(tcase, chooses_a_checkpoint, 0, COUNT(choices));
 	tcase_add_loop_test(tcase, judges_damage, 0, COUNT(damages));
 	tcase_add_loop_test(tcase, ranks_the_runs_that_recognize_weights, 0, COUNT(matches));
+	tcase_add_test(tcase, verifies_all_profiles_of_a_run_and_one_of_a_scored_version);
 	return run_suite(suite_of(tcase));
 }

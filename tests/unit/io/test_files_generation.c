@@ -14,6 +14,7 @@
 
 #include "daemon/core/model/average_id.h"
 #include "daemon/io/store/claims.h"
+#include "daemon/io/store/write.h"
 #include "proto/wire/layout.h"
 #include "tests/directory_remove.h"
 #include "tests/run_suite.h"
@@ -722,6 +723,53 @@ START_TEST(a_suspended_daemon_changes_nothing_that_its_successor_may_have_read)
 }
 END_TEST
 
+static int suspending_file_rename(int from_directory, const char *from, int to_directory, const char *to)
+{
+	if (from[0] == '.')
+		take_over();
+	return renameat(from_directory, from, to_directory, to);
+}
+
+START_TEST(a_daemon_that_is_suspended_before_a_rename_commits_no_manifest_and_no_snapshot_file)
+{
+	struct files_calls calls = files_system;
+	struct files_place own = place;
+	struct claim_guard guard;
+	struct store_job *job;
+
+	write_whole(1);
+	calls.renameat = suspending_file_rename;
+	own.calls = &calls;
+	own.holder = ONE;
+	job = _i ? job_make(JOB_SNAPSHOT, 1) : facts_job(1, 7);
+	if (_i)
+		job->snapshots.run.id = average_id;
+	ck_assert_int_eq(files_claims_enter(&own, job, &guard), 0);
+	files_job_run(&own, job);
+	files_claims_leave(&own, job, &guard);
+	ck_assert_int_eq(_i ? job->snapshots.items[0].status : job->status, STATUS_EBUSY);
+	store_job_destroy(job);
+	snprintf(command, sizeof command, "cd %s && ! grep -rq facts . && test -z \"$(find . -name '*.tmp' -o -name '0*.safetensors')\"",
+		 root);
+	ck_assert_int_eq(system(command), 0);
+}
+END_TEST
+
+START_TEST(each_daemon_has_temporary_names_of_its_own)
+{
+	struct files_place one = place, two = place;
+	char names[2][FILES_TEMPORARY_NAME_BYTES];
+
+	one.holder = ONE;
+	two.holder = TWO;
+	files_temporary_name(&one, "x", names[0]);
+	files_temporary_name(&two, "x", names[1]);
+	ck_assert_str_ne(names[0], names[1]);
+	ck_assert(files_is_temporary_suffix(names[0] + 2) && files_is_temporary_suffix(".tmp"));
+	ck_assert(!files_is_temporary_suffix(".mine.tmp") && !files_is_temporary_suffix(".tmp.mine"));
+}
+END_TEST
+
 static sem_t woken, released;
 
 static int hanging_open(int directory, const char *name, int flags, mode_t mode)
@@ -802,6 +850,8 @@ int main(void)
 	tcase_add_test(tcase, of_very_many_the_newest_are_listed_and_the_others_counted);
 	tcase_add_test(tcase, whichever_call_fails_a_list_is_right_or_a_failure_and_a_mark_is_set_or_not);
 	tcase_add_loop_test(tcase, a_suspended_daemon_changes_nothing_that_its_successor_may_have_read, 0, 2);
+	tcase_add_loop_test(tcase, a_daemon_that_is_suspended_before_a_rename_commits_no_manifest_and_no_snapshot_file, 0, 2);
+	tcase_add_test(tcase, each_daemon_has_temporary_names_of_its_own);
 	tcase_add_test(tcase, a_renewal_does_not_wait_for_loads);
 	return run_suite(suite_of(tcase));
 }

@@ -369,6 +369,17 @@ int emad_history_json(struct emad_client *client, const char *model, int timeout
 	return model_json(client, &request, model, timeout_ms, ret_json);
 }
 
+int emad_runs_json(struct emad_client *client, const char *model, int timeout_ms, char **ret_json)
+{
+	struct request request = {.operation = OP_HISTORY};
+
+	/* An older daemon ignores the field, and answers with everything. */
+	request_set(&request, takes_file, true);
+	if (client)
+		request_set(&request, timeout_ms, (uint64_t)client_timeout(client, timeout_ms));
+	return model_json(client, &request, model, timeout_ms, ret_json);
+}
+
 static int client_remove(struct emad_client *client, const char *model, int timeout_ms, uint64_t *ret_freed_bytes,
                          struct reason *reason)
 {

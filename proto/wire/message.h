@@ -94,7 +94,7 @@ struct text_list {
 	X(U64, refine_bytes, "the seed holds further bits of values that have this many bytes: 4 or 8")               \
 	X(U64, refine_offset, "with `refine_bytes`: the first byte that it holds, counted from the least significant") \
 	X(U64, call_id, "random number of a request that may be answered with a progress report, and is then sent again") \
-	X(BOOL, takes_file, "a version that is only on disk may come as its file, without a slot")                    \
+	X(BOOL, takes_file, "a model that is only on disk is not loaded: `view` gives its file, `history` its runs")   \
 	X(BOOL, to_keep, "the version will be kept for a score: answer when it can be written at once")               \
 	X(TEXT, agent, "program and version of the sender, for logs")
 

@@ -162,7 +162,7 @@ const struct message_operation message_operations[OPERATION_COUNT] = {
 			.access = ACCESS_READ,
 			.whose = WHOSE_ALL,
 			.required = HAS(model),
-			.optional = HAS(timeout_ms) | HAS(agent) | HAS(client),
+			.optional = HAS(timeout_ms) | HAS(takes_file) | HAS(agent) | HAS(client),
 			.waits_for = WAITS_FOR_CHANGE,
 			.text = "body of the reply: JSON about what there is of a model, in memory and on disk",
 		},

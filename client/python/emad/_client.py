@@ -275,7 +275,7 @@ class Client(Connection):
         if run is not None:
             if step is not None or min_step is not None:
                 raise ArgumentError("step and min_step do not go with run: an archived run is read at its last step, or with best")
-            stored = _runs.find_version(self.history(model, timeout), run, best)
+            stored = _runs.find_version(self._runs_of(model, timeout), run, best)
             return kept(stored.model, profile or stored.profile)
         if best is not None:
             found = _scores.best_of(self.nodes[0] if self.nodes else self, model, best)
@@ -415,7 +415,7 @@ class Client(Connection):
             OSError: The file cannot be written.
         """
         if run is not None:
-            model = _runs.find_version(self.history(model, timeout), run, None).model
+            model = _runs.find_version(self._runs_of(model, timeout), run, None).model
         lacks = None
         if not part and not self.nodes:
             with self.view(model, profile, min_step, timeout, tensors=[]) as view:
@@ -527,6 +527,9 @@ class Client(Connection):
             NoModelError: There is no such model.
         """
         return self._link.json(self._library.emad_history_json, (_library.text(model, "model"),), timeout)
+
+    def _runs_of(self, model: str, timeout: Optional[float]) -> Dict[str, Any]:
+        return self._link.json(self._library.emad_runs_json, (_library.text(model, "model"),), timeout)
 
     def scores(self, model: str, timeout: Optional[float] = None) -> Dict[str, Any]:
         """Returns the metrics that evaluations have stored with View.score.

@@ -3,8 +3,10 @@
  */
 #include "daemon/core/requests/call.h"
 
+#include <errno.h>
 #include <inttypes.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 
 #include "daemon/core/catalog/catalog.h"
@@ -153,5 +155,17 @@ int call_wire(struct call *call, enum dtype *ret_wire)
 		                  sends ? "pushes" : "averages", text_shown_bytes(request->dtype), request->dtype.bytes,
 		                  sends ? " or BF16" : ", BF16, F8_E4M3 or F8_E5M2");
 	*ret_wire = wire;
+	return 0;
+}
+
+int call_reply_json(struct call *call, char *json)
+{
+	struct attachment attachment = { .body = json, .body_bytes = json ? strlen(json) : 0, .fd = -1 };
+	struct reply reply = { 0 };
+
+	if (!json)
+		return -ENOMEM;
+	call_reply(call, &reply, &attachment);
+	free(json);
 	return 0;
 }

@@ -20,6 +20,9 @@ void call_refuse(const struct call *call, int code);
 /* Sends a reply with status 0. attachment may be NULL. */
 void call_reply(struct call *call, struct reply *reply, const struct attachment *attachment);
 
+/* Answers with a JSON text, and frees it. -ENOMEM if it is NULL. */
+int call_reply_json(struct call *call, char *json);
+
 /* The serving model of request->model. STATUS_ENOMODEL with a sentence that lists what there is, -EACCES as rights.h. */
 int call_model(struct call *call, struct model **ret_model);
 

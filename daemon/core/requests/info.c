@@ -2,7 +2,6 @@
  * Asking what there is: hello, status, list, show. Engines say here what they have loaded.
  */
 #include <errno.h>
-#include <stdlib.h>
 #include <string.h>
 
 #include "daemon/core/catalog/catalog.h"
@@ -55,21 +54,9 @@ int hello_handle(struct call *call)
 	return 0;
 }
 
-static int json_reply(struct call *call, char *json)
-{
-	struct attachment attachment = { .body = json, .body_bytes = json ? strlen(json) : 0, .fd = -1 };
-	struct reply reply = { 0 };
-
-	if (!json)
-		return -ENOMEM;
-	call_reply(call, &reply, &attachment);
-	free(json);
-	return 0;
-}
-
 int status_handle(struct call *call)
 {
-	return json_reply(call, report_status(call->service, call->now));
+	return call_reply_json(call, report_status(call->service, call->now));
 }
 
 int list_handle(struct call *call)
@@ -83,7 +70,7 @@ int list_handle(struct call *call)
 		catalog_wake_later(call->service, call->now);
 		return CALL_WAIT;
 	}
-	return json_reply(call, report_list(call->service));
+	return call_reply_json(call, report_list(call->service));
 }
 
 int show_handle(struct call *call)
@@ -94,7 +81,7 @@ int show_handle(struct call *call)
 	int code = call->request->scores_only ? stored_scores(call, &stored) : STORED_PASS;
 
 	if (code == 0 && text_copy(call->request->model, name, sizeof name) == 0)
-		return json_reply(call, report_scores_only(name, stored->facts.scores));
+		return call_reply_json(call, report_scores_only(name, stored->facts.scores));
 	if (code != STORED_PASS)
 		return code;
 	code = call_model(call, &model);
@@ -108,8 +95,8 @@ int show_handle(struct call *call)
 			return CALL_WAIT;
 	}
 	if (call->request->scores_only)
-		return json_reply(call, report_scores_only(model->name, model->facts.scores));
-	return json_reply(call, report_show(call->service, model, true));
+		return call_reply_json(call, report_scores_only(model->name, model->facts.scores));
+	return call_reply_json(call, report_show(call->service, model, true));
 }
 
 int engine_handle(struct call *call)

@@ -76,15 +76,16 @@ static int history_submit(struct call *call, const struct model *model)
 
 int history_handle(struct call *call)
 {
-	struct attachment attachment = { .fd = -1 };
 	const struct store_job *job = NULL;
-	char name[MODEL_NAME_BYTES_MAX + 1], *json;
-	struct reply reply = { 0 };
+	char name[MODEL_NAME_BYTES_MAX + 1];
 	struct model *model = NULL;
 	int code = name_take(call, name);
 
 	if (!code)
 		code = catalog_wait(call, name);
+	/* Whoever looks for an archived run in order to read its file needs no current run in memory. */
+	if (!code && call->request->takes_file && report_has_archived_runs(call->service, name))
+		return call_reply_json(call, report_runs(call->service, name));
 	if (!code)
 		code = call_model(call, &model);
 	/* A name may have archived runs and no current one. */
@@ -96,14 +97,7 @@ int history_handle(struct call *call)
 		code = history_submit(call, model);
 	if (code || (code = job_failure(call, job)) != 0)
 		return code;
-	json = report_history(call->service, name, model, job);
-	if (!json)
-		return -ENOMEM;
-	attachment.body = json;
-	attachment.body_bytes = strlen(json);
-	call_reply(call, &reply, &attachment);
-	free(json);
-	return 0;
+	return call_reply_json(call, report_history(call->service, name, model, job));
 }
 
 /* ---- recognizing ------------------------------------------------------------------------------------------------- */

@@ -221,6 +221,29 @@ def test_the_slot_for_a_checkpoint_is_there_before_it_begins(tmp_path):
         assert shared_bytes(process) > 16 * ELEMENTS
 
 
+def test_an_archived_run_is_read_without_loading_the_current_one(tmp_path):
+    with training(tmp_path) as process:
+        with process.client.view("net") as view:
+            expected = view["w"].copy()
+        process.client.checkpoint("net")
+    process.start()
+    try:
+        with emad.Client(process.url, timeout=None) as client:
+            with client.trainer("net", {"w": expected * 0}, resume="never") as trainer:
+                trainer.push(1, {"w": expected * 0}, wait=True)
+                client.checkpoint("net")
+            (archived,) = client.history("net")["archived"]
+        assert process.stop() == 0
+        process.start()
+        with emad.Client(process.url, timeout=None) as client:
+            with client.view("net", run=archived["id"]) as view:
+                assert numpy.array_equal(view["w"], expected)
+            client.export("net", None, tmp_path / "archived.safetensors", run=archived["id"])
+            assert shared_bytes(process) == 0 and client.status()["counters"]["models_recovered"] == 0
+    finally:
+        process.kill()
+
+
 def test_what_is_only_on_disk_is_read_without_being_loaded(tmp_path, run):
     with training(tmp_path, profiles=PROFILES) as process:
         expected = {}

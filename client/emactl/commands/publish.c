@@ -28,7 +28,8 @@ enum {
 	PUBLISH_TIMEOUT, PUBLISH_TOKEN,
 };
 
-enum { WHOLE_EVERY = 10, KEEP = 10, TOKEN_BYTES = 4096, ERRNO_MAX = 4096, PAUSE_MS = 100, NOTIFY_MS = 600 * 1000, NOTIFY_MS_MAX = 24 * 3600 * 1000 };
+enum { WHOLE_EVERY = 10, KEEP = 10, TOKEN_BYTES = 4096, ERRNO_MAX = 4096, PAUSE_MS = 100 };
+enum { NOTIFY_MS = 600 * 1000, NOTIFY_MS_PER_GB = 60 * 1000, NOTIFY_MS_MAX = 24 * 3600 * 1000 };
 
 static const struct command_option PUBLISH_OPTIONS[] = {
 	[PUBLISH_LIKE] = {"like", 'L', "BASE", "the Hugging Face model that engines know (required)"},
@@ -39,7 +40,7 @@ static const struct command_option PUBLISH_OPTIONS[] = {
 	[PUBLISH_WHOLE] = {"whole-every", 'w', "N", "write one of N versions as a complete one (default: 10)"},
 	[PUBLISH_CHECKSUM] = {"checksum", 0, "NAME", "xxh3-128 (SGLang, the default) or adler32 (ModelExpress)"},
 	[PUBLISH_NOTIFY] = {"notify", 'N', "URL", "notify an engine of each; may be given several times, see above", true},
-	[PUBLISH_TIMEOUT] = {"notify-timeout", 0, "SECONDS", "how long an engine may take to load a version (default: 600)"},
+	[PUBLISH_TIMEOUT] = {"notify-timeout", 0, "SECONDS", "how long an engine may take to load a version (default: 600, and 60 for each GB)"},
 	[PUBLISH_TOKEN] = {"token-file", 0, "FILE", "has the key that engines ask for"},
 	{0},
 };
@@ -53,7 +54,8 @@ struct publish {
 	struct engines *engines;
 	struct engine_reports *reports;
 	char *path; /* owned; where the versions go, absolute */
-	uint64_t keep, whole_every, notify_ms;
+	uint64_t keep, whole_every;
+	uint64_t notify_ms;  /* 0: by the model's size */
 	uint64_t number;     /* of the version that was written last; 0: none yet */
 	uint64_t step;       /* of the version that was written last */
 	uint64_t instance;   /* of the daemon that had the version that was written last */
@@ -297,12 +299,20 @@ static int published_await(struct publish *publish, struct reason *reason)
 	return code;
 }
 
+/* Engines report no progress while they load, so their time grows with the model. */
+static uint64_t notify_default_ms(const struct weights_folder *like)
+{
+	uint64_t bytes = 0;
+
+	for (uint32_t i = 0; i < like->part_count; i++)
+		bytes += like->parts[i].contents->file_bytes;
+	return NOTIFY_MS + bytes / 1000000000 * NOTIFY_MS_PER_GB;
+}
+
 static int publish_begin(struct publish *publish)
 {
 	const struct emactl *emactl = publish->emactl;
-	struct engines_options options = {
-		.urls = emactl->repeated, .url_count = emactl->repeated_count, .timeout_ms = (int64_t)publish->notify_ms,
-	};
+	struct engines_options options = {.urls = emactl->repeated, .url_count = emactl->repeated_count};
 	struct reason reason = {""};
 	char text[TOKEN_BYTES];
 	int code, status = token_read(emactl, text, &options.token);
@@ -313,6 +323,7 @@ static int publish_begin(struct publish *publish)
 	if (!code)
 		code = published_await(publish, &reason);
 	if (!code) {
+		options.timeout_ms = (int64_t)(publish->notify_ms ? publish->notify_ms : notify_default_ms(publish->like));
 		options.path = publish->path = realpath(emactl->values[PUBLISH_TO], NULL);
 		code = publish->path ? engines_create(&options, engine_report, publish, &publish->engines, &reason) : -errno;
 	}
@@ -334,7 +345,7 @@ static void publish_finish(struct publish *publish)
 static int publish_run(struct emactl *emactl)
 {
 	struct publish publish = {
-		.emactl = emactl, .keep = KEEP, .whole_every = WHOLE_EVERY, .notify_ms = NOTIFY_MS, .published.lock = -1,
+		.emactl = emactl, .keep = KEEP, .whole_every = WHOLE_EVERY, .published.lock = -1,
 	};
 	uint64_t every = 1, until = UINT64_MAX;
 	struct emad_view *view;
@@ -383,8 +394,9 @@ const struct command COMMAND_PUBLISH = {
 		"  http://HOST:PORT/pull_weights?local_checkpoint_dir=PATH   SGLang takes each version to PATH\n"
 		"  http://HOST:PORT/update_weights_from_disk                 SGLang loads the complete versions\n"
 		"  http://HOST:PORT/collective_rpc                           vLLM loads the complete versions\n"
-		"The engine must find DIR under the same path. It has 5 s to answer the connection, and 10 minutes or\n"
-		"--notify-timeout to load. If that fails, emactl tries again with the newest version after 2 s, 4 s and\n"
+		"The engine must find DIR under the same path. It has 5 s to answer the connection. To load it has\n"
+		"10 minutes and one more for each GB of BASE, or --notify-timeout.\n"
+		"If that fails, emactl tries again with the newest version after 2 s, 4 s and\n"
 		"so on up to a minute. Other engines do not wait for it. At the end, emactl notifies the engines that\n"
 		"lack the last version up to three times, and waits for all of them together as long as for one. PATH is\n"
 		"a directory as 'emactl apply' makes it. The daemon's page and metrics show which step each engine has\n"

@@ -34,6 +34,7 @@ LAYER = 1000 * 1000
 STEP_SHARE = 4  # a step takes so many times as long as its update
 EVERY = 3  # steps between two evaluations
 POSTHOC_BYTES = 56  # for each parameter: the daemon, the model, and a candidate
+COOLING_SECONDS = 5  # a virtual machine gives free memory to its host, and is several times faster at touching what was freed just now
 EVALUATOR = f"""
 import emad, sys
 for view in emad.Client().watch({NAME!r}, every={EVERY}, score=True):
@@ -178,7 +179,9 @@ class Day:
 def train(day: Day) -> None:
     emactl, folder = BUILD / "emactl", day.daemon.folder
     workers = int(re.search(r"(\d+) workers?", day.daemon.log())[1])
+    time.sleep(COOLING_SECONDS)
     day.touch_seconds = touch_seconds(day.count * (8 + day.model[0].element_size()), workers)
+    time.sleep(COOLING_SECONDS)
     day.row("construct", timed(day.construct), f"touch, {workers} threads", day.touch_seconds)
     day.row("first update", timed(day.update))
     update = min(timed(day.update) for _ in range(3))

@@ -18,6 +18,7 @@ class Script:
     def __init__(self, episode):
         self.episode, self.reference = episode, episode.names["net"]
         episode.done.append("script")
+        episode.profiles_for = lambda saved: list(saved.version.values)
         weights = episode.weights()
         episode.trainers["net"] = Job(episode.client, "net", weights)
         self.reference.start(Version(0, 0, dict.fromkeys(PROFILES, weights)))
@@ -64,6 +65,15 @@ def test_a_job_returns_to_its_first_attempt(script, resume):
     script.do("score")
     script.do(resume, first)
     assert first.version in script.reference.current.scores
+
+
+def test_earlier_weights_with_other_profiles_go_back_to_a_version_that_is_still_there(script):
+    """The version in memory that is nearest to them does not outlive the change of profiles."""
+    early = script.train(6).version
+    script.train(8)
+    script.episode.end_trainer("net")
+    script.episode.resume_by_name("net", early.weights, ["ema", "slow", *PROFILES[1:]], None)
+    checks.served(script.episode, "net")
 
 
 def test_a_state_of_lost_steps_keeps_their_snapshots_and_late_scores(script):

@@ -284,6 +284,8 @@ class Resumer:
                 self._is_shard_lost = session.topology.take_over(session.client, session.name, "adapt", None)
                 if not self._is_shard_lost:
                     session.adapt()
+            elif decision.action is Action.ROLL_BACK and self._record.mismatch == "profiles":
+                self._take_schedules(is_new=False)  # with other profiles the daemon keeps fewer versions to go back to
             elif decision.action is Action.ROLL_BACK and state is not None:
                 self._roll_back(decision.step, "aside")
             else:
@@ -376,9 +378,7 @@ class Resumer:
         session = self._session
         count, is_new = Count(decision.updates), decision.action is Action.START_NEW or facts.current.is_created
         if decision.action is not Action.START_NEW and self._record.mismatch == "profiles":
-            session.adapt()
-            if not is_new:
-                _log.warning("'%s': the run had other schedules, and continues with those of the script", session.name)
+            self._take_schedules(is_new)
         if state is not None and decision.action is not Action.CONTINUE:
             count = self._restore(state, decision)
         elif decision.action is Action.START_NEW:
@@ -403,6 +403,11 @@ class Resumer:
         self._is_shard_lost = False
         self._commit_values(count=count, phase=Phase.OPEN, ids=ids)
 
+    def _take_schedules(self, is_new: bool) -> None:
+        self._session.adapt()
+        if not is_new:
+            _log.warning("'%s': the run had other schedules, and continues with those of the script", self._session.name)
+
     def _restore(self, state: Incoming, decision: Decision) -> Count:
         """Seeds all profiles, in the run that the state is of or in a new one."""
         session, main = self._session, self._session.options.profile
@@ -423,15 +428,12 @@ class Resumer:
         else:
             session.start_new(seeds[main].values, step, {**seeds, **dict.fromkeys(missing, Seed(seeds[main].values, step))})
         if missing and step and session.topology.is_first:
-            source = "keep the daemon's latest values" if is_restored else f"start from the values of '{main}'"
+            source = ("keep the daemon's latest values, or else " if is_restored else "") + f"start from the values of '{main}'"
             warn(f"'{session.name}': the loaded state lacks the profiles {missing}, which {source}. {reasons.EXACT}", ResumeWarning)
         return Count(decision.updates) if state.header is None else state.header.count
 
     def _roll_back(self, step: int, rewind: str) -> None:
-        session = self._session
-        if self._record.mismatch == "profiles":
-            session.adapt()
-        session.register(self._source.named(), step, "must", rewind)
+        self._session.register(self._source.named(), step, "must", rewind)
 
     def _rewind_as_asked(self, facts: Facts, step: int) -> None:
         try:

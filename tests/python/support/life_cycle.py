@@ -349,8 +349,6 @@ class Episode:
         run.written()
 
     def mark(self, name):
-        # The reference knows marks by their steps, and a step may have several checkpoints.
-        require(self.trained_run(name).newest not in self.names[name].current.marks)
         self.checkpoint(name)
         run = self.names[name].current
         self.client.keep_checkpoint(name, run.newest.step)

@@ -9,7 +9,7 @@ import emad
 import numpy as np
 import pytest
 from conftest import WAIT_SECONDS
-from runs_reference import Run, Version, snapshot_profiles
+from runs_reference import DECAYS, POWER_STDS, Run, Version, snapshot_profiles
 from state_files import read_weights, stored_weights
 
 
@@ -132,7 +132,7 @@ def follow_marks(episode, name, run):
 
 
 def check_version(episode, name, version, **options):
-    for profile in version.values:
+    for profile in version.profiles:
         with episode.client.view(name, profile, **options) as view:
             what = f"{name} {options}: {profile} is {view['w']} at step {view.step}, not {version}"
             assert view.step == version.step and version.has(profile, view["w"]), what
@@ -250,7 +250,7 @@ def recovered(episode, name):
         left.expect_best(run.best)
     # A checkpoint that was written between a change of profiles and the next update names the new ones.
     following = next((list(version.values) for version in run.versions if version.step > left.newest.step), run.profiles)
-    possible = [list(left.newest.values), following, *left.newest.next_profiles]
+    possible = [list(left.newest.values), following, *left.newest.next_profiles, *map(list, left.newest.variants)]
     if any(profiles != following for profiles in possible):
         wait_for_profiles(episode, name)
     left.profiles = profiles_of(episode, name)
@@ -332,4 +332,4 @@ def only_marks_on_disk(episode):
     """After `remove` of every name."""
     marked = [version for reference in episode.names.values() for run in reference.runs + reference.hidden for version in run.marks]
     for path, weights in stored_weights(episode.state).items():
-        assert any(version.has(profile, weights) for version in marked for profile in version.values), f"remove has left {path}"
+        assert any(version.has(profile, weights) for version in marked for profile in (*DECAYS, *POWER_STDS)), f"remove has left {path}"

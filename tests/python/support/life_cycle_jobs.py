@@ -11,13 +11,14 @@ import copy
 import errno
 import functools
 import os
+import threading
 from dataclasses import dataclass, replace
 from unittest import mock
 
 import emad
 import life_cycle_checks as checks
 from life_cycle import WEIGHTS, Episode, Evaluation, heard, require
-from runs_reference import DECAYS, POWER_STDS, Version
+from runs_reference import DECAYS, POWER_STDS, Version, distinct
 
 PROFILES = ["ema", *POWER_STDS]
 PROFILE_CHOICES = (PROFILES, ["ema", "slow", *POWER_STDS], ["ema", "fast", *POWER_STDS])
@@ -31,6 +32,9 @@ class Saved:
     version: Version
     origin: object
     """Of the run that the job had."""
+
+    def load_into(self, job):
+        job.ema.load_state_dict(copy.deepcopy(self.state))
 
 
 class Died(BaseException):
@@ -86,14 +90,14 @@ def resume_warnings(warned):
     return [str(one.message) for one in warned if one.category is emad.ResumeWarning]
 
 
-def first_update(job, weights, warned):
-    """Raises the error of which the job is warned if the daemon does not let it start."""
-    job.update(weights)
+def refusal_in(warned):
+    """The error of which a job is warned if the daemon does not let it start, or None."""
     for text in [str(one.message) for one in warned if "could not be averaged" in str(one.message)]:
         error = emad.LimitError(text) if "models-max" in text else emad.Error(text)
         if os.strerror(errno.ENOSPC) in text:
             error.code = -errno.ENOSPC
-        raise error
+        return error
+    return None
 
 
 class JobEpisode(Episode):
@@ -109,13 +113,17 @@ class JobEpisode(Episode):
     # ---- starting ----
 
     @contextlib.contextmanager
-    def job(self, name, weights, profiles, steps, **options):
-        """Yields a new job, and the warnings that it gets. It ends at an error, such as that of a full disk."""
+    def job(self, name, weights, profiles, steps, begin=None, **options):
+        """Yields a new job, and the warnings that it gets. It ends at an error, such as that of a full disk.
+
+        begin(job): what the same job did when it was started first, if a power failure is to end that one.
+        """
         self.require_room(name)
         require(name not in self.trainers)
-        self.is_interrupted = False
         self.note(profiles[1], f"optimizer at {steps}")
         checks.listed(self, name)
+        if self.is_interrupted:
+            self.interrupt_job(lambda client: Job(client, name, weights, profiles, steps, **options), begin)
         with heard() as warned:
             self.trainers[name] = Job(self.client, name, weights, profiles, steps, **options)
             try:
@@ -125,6 +133,47 @@ class JobEpisode(Episode):
                     self.take_profiles(name, profiles)
                 self.end_job(name)
                 raise
+
+    def interrupt_job(self, make, begin):
+        """The host loses power while a job registers, or before it has pushed anything."""
+        jobs, has_ended = [], threading.Event()
+
+        def work():
+            try:
+                jobs.append(make(client))
+                with contextlib.suppress(Died):
+                    begin(jobs[0])
+            finally:
+                has_ended.set()
+
+        def end():
+            has_ended.wait()
+            for job in jobs:
+                job.close()
+            client.close()
+
+        # The timeout only ends the job's wait for the dead daemon. If it comes earlier, the job has died earlier.
+        client = emad.Client(self.daemon.url, timeout=1)
+        with heard(), mock.patch("emad._ema.pusher.Pusher.push", side_effect=Died):
+            error = self.interrupt(work, also_kill=end).exception()
+        assert error is None or isinstance(error, emad.Error), error
+
+    def first_update(self, job, warned):
+        """Returns the first weights that are averaged, and how many updates they count for.
+
+        A job that a full disk keeps from starting either ends with that error, or trains on until there is room.
+        """
+        weights = self.weights()
+        job.update(weights)
+        refusal = refusal_in(warned)
+        if not refusal:
+            return weights, 1
+        if not self.is_full or self.random.random() < 0.5:
+            raise refusal
+        self.note("refused until the disk has room")
+        self.free_disk(None)
+        warned.clear()
+        return self.first_update(job, warned)[0], 2
 
     def end_job(self, name):
         self.trainers.pop(name).close()
@@ -157,20 +206,21 @@ class JobEpisode(Episode):
 
     def begin_run(self, name, weights, profiles, warned):
         """The job's first update starts a new run, unless the current one has only these weights."""
-        reference, first = self.names[name], self.weights()
+        reference = self.names[name]
         self.note("a new run")
-        first_update(self.trainers[name], first, warned)
+        first, count = self.first_update(self.trainers[name], warned)
         if reference.current and not reference.current.newest.updates and reference.current.newest.has("ema", weights):
             reference.change_profiles(profiles)
         else:
             reference.start(Version(0, 0, dict.fromkeys(profiles, weights)))
-        reference.push(first)
+        reference.push(first, count)
         self.train(name)
 
     @for_jobs
     def start(self, name):
         weights, profiles = self.weights(), self.random.choice(PROFILE_CHOICES)
-        with self.job(name, weights, profiles, self.random.choice([None, 0]), **self.random.choice([{}, {"resume": "never"}])) as (_, warned):
+        steps, options = self.random.choice([None, 0]), self.random.choice([{}, {"resume": "never"}])
+        with self.job(name, weights, profiles, steps, lambda job: job.update(weights + 1), **options) as (_, warned):
             self.begin_run(name, weights, profiles, warned)
 
     @for_jobs
@@ -186,39 +236,57 @@ class JobEpisode(Episode):
         run = self.idle_run(name)
         require(run.newest in run.pushed)
         with self.job(name, run.newest.weights, profiles, self.random.choice([None, 0, run.newest.step])) as (job, warned):
-            weights = self.weights()
-            first_update(job, weights, warned)
+            weights, count = self.first_update(job, warned)
         assert not resume_warnings(warned)
         self.take_profiles(name, profiles)
-        self.names[name].push(weights)
+        self.names[name].push(weights, run.newest.step + count)
 
     @contextlib.contextmanager
-    def loading(self, name, saved):
+    def loading(self, name, saved, profiles):
         """Yields a job that is to load a saved state, its warnings, and the run that the state belongs in."""
         version, run = saved.version, self.names[name].nearest_run(saved.version, saved.origin)
         steps = self.random.choice([None, version.step])
-        with self.job(name, version.weights, list(version.values), steps) as (job, warned), self.bringing_back(name, run, warned):
+        with self.job(name, version.weights, profiles, steps, saved.load_into) as (job, warned), self.bringing_back(name, run, warned):
             yield job, warned, run
+
+    def profiles_for(self, saved):
+        return self.random.choice(PROFILE_CHOICES) if self.random.random() < 0.3 else list(saved.version.values)
+
+    def note_variants(self, run, profiles, latest):
+        """A profile that a state lacks keeps the run's latest values. Without any, it starts from the state's "ema"."""
+        version = run.newest
+        if profiles == list(version.values) and not version.variants:
+            return
+        pairs = [(own, old) for own in (version.values, *version.variants) for old in ([latest.values, *latest.variants] if latest else [{}])]
+        variants = [{name: own.get(name, old.get(name, own["ema"])) for name in profiles} for own, old in pairs]
+        run.loaded = {version: variants}
+        version.variants[:] = distinct(version.variants + variants, version.values)
 
     @for_jobs
     def resume_from_state(self, name, may_train=True):
         """It is exact, whatever has happened under the name since, and continues the run that has most of the checkpoint's past."""
         reference, saved = self.names[name], self.checkpoint_of_a_job(name)
-        with self.loading(name, saved) as (job, warned, run):
-            job.ema.load_state_dict(copy.deepcopy(saved.state))
+        profiles = self.profiles_for(saved)
+        with self.loading(name, saved, profiles) as (job, warned, run):
+            saved.load_into(job)
         if self.is_archive_stuck(warned):
             run = replace(reference, archived=[]).nearest_run(saved.version, saved.origin)
         else:
-            assert not resume_warnings(warned)
+            lacks = not set(profiles) <= set(saved.version.values)
+            assert ["lacks the profiles" in text for text in resume_warnings(warned)] == [True] * lacks, resume_warnings(warned)
         if run:
             before = set(run.versions)
-            self.take_profiles(name, list(saved.version.values))
+            self.take_profiles(name, profiles)
+            latest = run.newest
             reference.restore(saved.version)
+            self.note_variants(reference.current, profiles, latest)
             reference.current.pushed &= before
             self.follow_marks(name, run)
         else:
             self.note("a new run")
-            reference.start(replace(saved.version, parent=None, scores=set(), skipped=()))
+            reference.start(replace(saved.version, parent=None, scores=set(), skipped=(), variants=list(saved.version.variants)))
+            reference.current.profiles = profiles
+            self.note_variants(reference.current, profiles, None)
         if self.random.random() < 0.8 and may_train:
             self.train(name)
 
@@ -253,8 +321,9 @@ class JobEpisode(Episode):
                 raise Died
             return seed(*arguments, **options)
 
-        with self.loading(name, saved) as (job, warned, run), mock.patch.object(emad.Trainer, "seed", seed_or_die), contextlib.suppress(Died):
-            job.ema.load_state_dict(copy.deepcopy(saved.state))
+        loading = self.loading(name, saved, list(saved.version.values))
+        with loading as (job, warned, run), mock.patch.object(emad.Trainer, "seed", seed_or_die), contextlib.suppress(Died):
+            saved.load_into(job)
         self.end_job(name)
         if self.is_archive_stuck(warned):
             run = replace(reference, archived=[]).nearest_run(saved.version, saved.origin)
@@ -287,7 +356,7 @@ class JobEpisode(Episode):
         """A job without a state, by the table in the guide to resuming. It warns unless it has the EMA of its very weights."""
         reference, current = self.names[name], self.names[name].current
         is_trained = current and current.newest.updates
-        is_initial = is_trained and current.versions[0].step == 0 and current.versions[0].has("ema", weights)
+        is_initial = is_trained and not current.versions[0].updates and current.versions[0].has("ema", weights)
         run = None if is_initial else reference.recognizing_run(weights)
         known = run and run.recognize(weights)
         with self.job(name, weights, profiles, steps) as (job, warned):
@@ -298,10 +367,9 @@ class JobEpisode(Episode):
             else:
                 self.begin_run(name, weights, profiles, warned)
                 return
-            weights = self.weights()
             with self.bringing_back(name, run, warned):
-                first_update(job, weights, warned)
-            base, weights, step = self.pass_the_ema(name, job, weights, profiles, step + 1)
+                weights, count = self.first_update(job, warned)
+            base, weights, step = self.pass_the_ema(name, job, weights, profiles, step + count)
         self.note(f"from the EMA of step {base.step}")
         assert bool(resume_warnings(warned)) == (base is not known), f"{name} resumed from step {base.step}: {resume_warnings(warned)}"
         is_copied = self.take_profiles(name, profiles)
@@ -341,19 +409,26 @@ class JobEpisode(Episode):
 
     @for_jobs
     def outlive_memory(self, name):
-        """The daemon starts from a checkpoint. The job pushes its newest step again, which counts for all that were lost."""
+        """The daemon starts from a checkpoint. The job pushes its newest step again, which counts for all that were lost.
+
+        If the run has no checkpoint yet, it restarts from the weights of that step.
+        """
         require(name in self.trainers)
-        self.checkpoint(name)
+        if self.random.random() < 0.5:
+            self.checkpoint(name)
         self.train(name)
         reference, job = self.names[name], self.trainers.pop(name)
-        last = reference.current.newest
+        run, last = reference.current, reference.current.newest
         try:
             self.kill_daemon(name)
         finally:
             self.trainers[name] = job
-        lost = last.past[len(reference.current.versions) :]
-        if lost:
-            reference.push(last.weights, last.step, skipped=tuple(lost[:-1]))
+        if not reference.current or reference.current.writer is not run.writer:
+            self.note("restarted")
+            reference.restart(run)
+        elif lost := last.trained - reference.current.newest.trained:
+            self.take_profiles(name, run.profiles)
+            reference.push(last.weights, last.step, skipped=tuple(lost - {last}))
         self.train(name)
 
     @for_jobs

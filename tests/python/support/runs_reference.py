@@ -18,8 +18,16 @@ FORMER_BESTS_KEPT = 3
 GAMMAS = {name: np.roots([1, 7, 16 - std**-2, 12 - std**-2]).real.max() for name, std in POWER_STDS.items()}
 
 
-def decay(profile: str, step_before: int, step: int) -> float:
-    return DECAYS[profile] ** (step - step_before) if profile in DECAYS else (step_before / step) ** (GAMMAS[profile] + 1)
+def decay(profile: str, before: Version, step: int) -> float:
+    if profile in DECAYS:
+        return DECAYS[profile] ** (step - before.step)
+    return (before.step / step) ** (GAMMAS[profile] + 1) if before.updates else 0.0  # the first update copies
+
+
+def distinct(variants: list[dict[str, np.ndarray]], known: dict[str, np.ndarray]) -> list[dict[str, np.ndarray]]:
+    """Without repetitions, and without the known values."""
+    by_content = {tuple((name, *value) for name, value in values.items()): values for values in (known, *variants)}
+    return list(by_content.values())[1:]
 
 
 @dataclass(frozen=True, eq=False)
@@ -37,6 +45,8 @@ class Version:
     """Of the push that has made it."""
     skipped: tuple[Version, ...] = field(default=(), repr=False)
     """The steps since its parent, if the daemon has lost them and their trainer has gone on."""
+    variants: list[dict[str, np.ndarray]] = field(default_factory=list, repr=False)
+    """Its values in jobs that have loaded it with other profiles, and those that follow from a parent's."""
 
     @property
     def past(self) -> list[Version]:
@@ -48,15 +58,27 @@ class Version:
         """Its past with the skipped steps, which may have scores and snapshot= files too."""
         return {one for version in self.past for one in (version, *version.skipped)}
 
-    def after(self, weights: np.ndarray, profiles: list[str], step: int | None = None) -> Version:
-        """The next version. A new profile starts with the pushed weights, and a later step counts for those before it."""
+    def after(self, weights: np.ndarray, profiles: list[str], step: int | None = None, loaded: list[dict] | None = None) -> Version:
+        """The next version. A new profile starts with the pushed weights, and a later step counts for those before it.
+
+        loaded: the variants from which it may follow, if that is known.
+        """
         step = step or self.step + 1
-        decays = {name: decay(name, self.step, step) for name in profiles}
-        values = {name: decays[name] * self.values.get(name, weights) + (1 - decays[name]) * weights for name in profiles}
-        return Version(step, self.updates + step - self.step, values, self, weights=weights)
+        updates = self.updates + step - self.step
+        decays = {name: decay(name, self, step) for name in profiles}
+        values, *variants = (
+            {name: decays[name] * before.get(name, weights) + (1 - decays[name]) * weights for name in profiles}
+            for before in loaded or (self.values, *self.variants)
+        )
+        return Version(step, updates, values, self, weights=weights, variants=distinct(variants, values))
 
     def has(self, profile: str, weights) -> bool:
-        return profile in self.values and np.allclose(self.values[profile], weights, rtol=0, atol=1e-5)
+        return any(profile in values and np.allclose(values[profile], weights, rtol=0, atol=1e-5) for values in (self.values, *self.variants))
+
+    @property
+    def profiles(self) -> list[str]:
+        """Those that it has in every job."""
+        return [name for name in self.values if all(name in values for values in self.variants)]
 
 
 @dataclass(eq=False)
@@ -83,6 +105,8 @@ class Run:
     """The snapshot= files that the daemon has listed. Those of lost steps are owed until they are computed again."""
     pushed: set[Version] = field(default_factory=set)
     """The versions whose weights it recognizes."""
+    loaded: dict[Version, list[dict]] = field(default_factory=dict)
+    """The variants of the version that its job has just loaded with other profiles."""
     is_remnant: bool = False
     """Only its marked checkpoints are left, and it has not been current since. They have the scores of their time."""
     is_ordered: bool = True
@@ -132,6 +156,7 @@ class Run:
             newest=newest,
             profiles=list(self.profiles),
             records=list(self.records),
+            loaded={},
             **{name: {one: value for one, value in getattr(self, name).items() if one in past} for name in ("scores", "marks")},
             **{name: getattr(self, name) & past for name in ("unwritten_scores", "unkept", "snapshots", "pushed")},
         )
@@ -150,7 +175,7 @@ class Run:
         versions += [("marked", version) for version in self.marks]
         if self.best is not None and self.best not in self.unkept:
             versions.append(("best", self.best))
-        owed = [(why, version, list(version.values)) for why, version in versions]
+        owed = [(why, version, version.profiles) for why, version in versions]
         return owed + [("snapshot", version, snapshot_profiles(version)) for version in self.snapshots]
 
 
@@ -193,10 +218,17 @@ class Name:
 
     def push(self, weights: np.ndarray, step: int | None = None, skipped: tuple[Version, ...] = ()) -> Version:
         run = self.current
-        run.advance(replace(run.newest.after(weights, run.profiles, step), skipped=skipped))
+        run.advance(replace(run.newest.after(weights, run.profiles, step, run.loaded.pop(run.newest, None)), skipped=skipped))
         run.pushed.add(run.newest)
         self.tree.append(run.newest)
         return run.newest
+
+    def restart(self, lost: Run) -> None:
+        """A trainer has outlived a run that was not on disk. Whatever has the name gives way."""
+        last = lost.newest
+        first = Version(last.step, 0, dict.fromkeys(lost.profiles, last.weights))
+        replaced, self.current = self.current, Run(first, lost.profiles, lost.origin, lost.writer)
+        self.archive(replaced)
 
     def go_back(self, version: Version) -> bool:
         """Resumes or rolls back: the run keeps everything up to the version, and later steps are archived (rule 3)."""

@@ -267,12 +267,12 @@ class JobEpisode(Episode):
         """It is exact, whatever has happened under the name since, and continues the run that has most of the checkpoint's past."""
         reference, saved = self.names[name], self.checkpoint_of_a_job(name)
         profiles = self.profiles_for(saved)
+        lacks = not set(profiles) <= set(saved.version.values)
         with self.loading(name, saved, profiles) as (job, warned, run):
             saved.load_into(job)
         if self.is_archive_stuck(warned):
             run = replace(reference, archived=[]).nearest_run(saved.version, saved.origin)
         else:
-            lacks = not set(profiles) <= set(saved.version.values)
             assert ["lacks the profiles" in text for text in resume_warnings(warned)] == [True] * lacks, resume_warnings(warned)
         if run:
             before = set(run.versions)
@@ -281,6 +281,8 @@ class JobEpisode(Episode):
             reference.restore(saved.version)
             self.note_variants(reference.current, profiles, latest)
             reference.current.pushed &= before
+            if lacks:
+                self.train(name)  # until its first update, the resume is as incomplete as one that has died
             self.follow_marks(name, run)
         else:
             self.note("a new run")
@@ -321,7 +323,8 @@ class JobEpisode(Episode):
                 raise Died
             return seed(*arguments, **options)
 
-        loading = self.loading(name, saved, list(saved.version.values))
+        profiles = self.profiles_for(saved)
+        loading = self.loading(name, saved, profiles)
         with loading as (job, warned, run), mock.patch.object(emad.Trainer, "seed", seed_or_die), contextlib.suppress(Died):
             saved.load_into(job)
         self.end_job(name)
@@ -331,9 +334,11 @@ class JobEpisode(Episode):
             checks.recovered(self, name)  # the seeds have overwritten a run that the full disk has not taken
             return
         if run:
-            self.take_profiles(name, list(saved.version.values))
+            self.take_profiles(name, profiles)
             if saved.version is run.newest:
                 reference.restore(saved.version)  # the daemon has these values already, so the resume is complete
+                self.note_variants(run, profiles, run.newest)
+                run.loaded = {}  # the job may have died before its first seed
             elif run.newest not in saved.version.past:
                 # The files of steps that a crash has lost are kept apart with the steps that the job has abandoned (rule 3).
                 run.snapshots &= {*run.versions, *saved.version.past}

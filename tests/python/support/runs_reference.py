@@ -272,6 +272,9 @@ class Name:
         """A script that no longer names a profile has not asked to delete it (rule 1): the newest version is archived."""
         run = self.current
         drops = not set(run.profiles) <= set(profiles)
+        if set(profiles) & set(run.newest.values) - set(run.profiles):
+            # A profile that was dropped starts anew, even if it comes back before the next update.
+            run.newest.variants.append({name: value for name, value in run.newest.values.items() if name in run.profiles})
         run.newest.next_profiles.append(run.profiles)
         run.profiles = profiles
         return drops and self.archive_copy()

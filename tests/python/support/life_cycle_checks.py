@@ -79,6 +79,11 @@ def id_of(episode, run):
     return episode.ids.get(run.writer)
 
 
+def new_copies(episode, name):
+    """How many copies of a run the daemon has archived since its runs were last compared with the reference."""
+    return sum(row["id"] == row["origin"] and row["id"] not in episode.ids.values() for row in history_of(episode, name)["archived"])
+
+
 def has_lost_unwritten(episode, name, run):
     """Whether the daemon lacks steps or scores of the run that were not on disk."""
     history = history_of(episode, name)

@@ -276,6 +276,8 @@ class JobEpisode(Episode):
             assert ["lacks the profiles" in text for text in resume_warnings(warned)] == [True] * lacks, resume_warnings(warned)
         if run:
             before = set(run.versions)
+            if self.is_interrupted and checks.new_copies(self, name) == 2:
+                reference.archive_copy()  # the power failed after a dropped profile was archived, and before it was dropped
             self.take_profiles(name, profiles)
             latest = run.newest
             reference.restore(saved.version)
@@ -432,7 +434,8 @@ class JobEpisode(Episode):
             self.note("restarted")
             reference.restart(run)
         elif lost := last.trained - reference.current.newest.trained:
-            self.take_profiles(name, run.profiles)
+            reference.current.newest.next_profiles.append(reference.current.profiles)
+            reference.current.profiles = run.profiles  # one that the job has dropped was archived then
             reference.push(last.weights, last.step, skipped=tuple(lost - {last}))
         self.train(name)
 

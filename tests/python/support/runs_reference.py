@@ -290,7 +290,7 @@ class Name:
         replaced, self.current = self.current, run
         run.is_ordered = True
         if replaced is not None and replaced.origin is run.origin:
-            common = replaced.snapshots & set(run.versions)
+            common = replaced.snapshots & set(run.versions) & set(replaced.versions)  # a file of a lost step stays with its run
             replaced.snapshots -= common
             run.snapshots |= common
         self.archive(replaced)

@@ -31,7 +31,8 @@ class Saved:
     state: dict
     version: Version
     origin: object
-    """Of the run that the job had."""
+    writer: object
+    """Both of the run that the job had."""
 
     def load_into(self, job):
         job.ema.load_state_dict(copy.deepcopy(self.state))
@@ -244,7 +245,7 @@ class JobEpisode(Episode):
     @contextlib.contextmanager
     def loading(self, name, saved, profiles):
         """Yields a job that is to load a saved state, its warnings, and the run that the state belongs in."""
-        version, run = saved.version, self.names[name].nearest_run(saved.version, saved.origin)
+        version, run = saved.version, self.names[name].nearest_run(saved.version, saved.origin, saved.writer)
         steps = self.random.choice([None, version.step])
         with self.job(name, version.weights, profiles, steps, saved.load_into) as (job, warned), self.bringing_back(name, run, warned):
             yield job, warned, run
@@ -271,7 +272,7 @@ class JobEpisode(Episode):
         with self.loading(name, saved, profiles) as (job, warned, run):
             saved.load_into(job)
         if self.is_archive_stuck(warned):
-            run = replace(reference, archived=[]).nearest_run(saved.version, saved.origin)
+            run = replace(reference, archived=[]).nearest_run(saved.version, saved.origin, saved.writer)
         else:
             assert ["lacks the profiles" in text for text in resume_warnings(warned)] == [True] * lacks, resume_warnings(warned)
         if run:
@@ -331,12 +332,13 @@ class JobEpisode(Episode):
             saved.load_into(job)
         self.end_job(name)
         if self.is_archive_stuck(warned):
-            run = replace(reference, archived=[]).nearest_run(saved.version, saved.origin)
+            run = replace(reference, archived=[]).nearest_run(saved.version, saved.origin, saved.writer)
         if run and self.is_full and checks.has_lost_unwritten(self, name, run):
             checks.recovered(self, name)  # the seeds have overwritten a run that the full disk has not taken
             return
         if run:
-            self.take_profiles(name, profiles)
+            if not self.is_full or checks.profiles_of(self, name) == profiles:  # a full disk has not taken new profiles either
+                self.take_profiles(name, profiles)
             if saved.version is run.newest:
                 reference.restore(saved.version)  # the daemon has these values already, so the resume is complete
                 self.note_variants(run, profiles, run.newest)
@@ -411,7 +413,8 @@ class JobEpisode(Episode):
                 job.update(weights)
                 version = self.names[name].push(weights)
                 if self.random.random() < 0.4:
-                    self.saved[name].append(Saved(copy.deepcopy(job.ema.state_dict()), version, self.names[name].current.origin))
+                    run = self.names[name].current
+                    self.saved[name].append(Saved(copy.deepcopy(job.ema.state_dict()), version, run.origin, run.writer))
         self.note(f"to step {version.step}")
 
     @for_jobs

@@ -226,7 +226,7 @@ class Name:
     def restart(self, lost: Run) -> None:
         """A trainer has outlived a run that was not on disk. Whatever has the name gives way."""
         last = lost.newest
-        first = Version(last.step, 0, dict.fromkeys(lost.profiles, last.weights))
+        first = Version(last.step, 0, dict.fromkeys(lost.profiles, last.weights), skipped=tuple(last.trained))
         replaced, self.current = self.current, Run(first, lost.profiles, lost.origin, lost.writer)
         self.archive(replaced)
 
@@ -243,20 +243,30 @@ class Name:
 
     def restore(self, version: Version) -> bool:
         """The run takes a saved EMA of its own tree. Returns whether it has abandoned steps for that."""
-        abandons = self.go_back(self.current.shared(version))
+        whole, shared = self.current, self.current.shared(version)
+        if not shared and version.step < whole.newest.step:
+            self.current = Run(version, list(whole.profiles), whole.origin)
+            return self.archive(whole)
+        abandons = bool(shared) and self.go_back(shared)
         if version is not self.current.newest or abandons:
             self.current.advance(version)
         self.current.scores = {one: value for one, value in self.current.scores.items() if one in version.trained}
         self.current.snapshots &= set(version.past)
         return abandons
 
-    def nearest_run(self, version: Version, origin: object) -> Run | None:
+    def nearest_run(self, version: Version, origin: object, writer: object) -> Run | None:
         """The branch of its own run that shares most steps with a saved EMA; of equal ones the current one, or the newest.
 
-        If there is none, it is a copy of that run which recognizes the weights.
+        A run that has restarted from its weights shares none, so the one that has saved the EMA comes first. Without any branch, it is a
+        copy of that run which recognizes the weights.
         """
-        related = [run for run in self.runs if run.origin is origin and run.shared(version)]
-        return max(related, key=lambda run: run.shared(version).step, default=self.recognizing_run(version.weights))
+        related = [run for run in self.runs if run.origin is origin]
+
+        def nearness(run: Run) -> tuple[int, bool]:
+            shared = run.shared(version)
+            return (shared.step, False) if shared else (-1, run.writer is writer)
+
+        return max(related, key=nearness, default=self.recognizing_run(version.weights))
 
     def recognizing_run(self, weights: np.ndarray) -> Run | None:
         return next((run for run in self.runs if run.recognize(weights)), None)

@@ -250,6 +250,7 @@ class Episode:
         require(run.newest.updates)
         profiles = self.random.choice([one for one in (["ema"], ["ema", "slow"], ["ema", "fast"]) if one != run.profiles])
         self.note(profiles)
+        checks.listed(self, name)
         is_told = self.register(name, self.weights(), profiles, resume="adapt", start_step=run.newest.step)
         assert not self.take_profiles(name, profiles) or is_told, "the script was not told that a profile was archived"
         self.train(name)
@@ -257,7 +258,9 @@ class Episode:
     def take_profiles(self, name, profiles):
         """Returns whether a copy of the run is archived for that."""
         reference = self.names[name]
-        is_archived = reference.change_profiles(profiles)
+        # A version need not be archived twice, and a marked checkpoint may name the profiles that were to follow it.
+        is_open = reference.current.copied is reference.current.newest or reference.current.is_remnant
+        is_archived = reference.change_profiles(profiles, checks.new_copies(self, name) > 0 if is_open else None)
         if is_archived and self.is_full and reference.current.written_step < 0:
             # Abandoned steps that a full disk keeps in place may be archived before or after the dropped profile.
             reference.archived[0].is_ordered = False
@@ -402,6 +405,9 @@ class Episode:
         back = self.ask(lambda: self.client.rollback(name, aside=True, run=None if is_default else checks.id_of(self, run)))
         assert back.step == run.newest.step
         self.names[name].bring_back(run)
+        if run.is_remnant:  # a marked checkpoint may name the profiles that were to follow it
+            checks.wait_for_profiles(self, name)
+            run.profiles = checks.profiles_of(self, name)
         checks.follow_marks(self, name, run)
         self.disturb_evaluation(name)
 

@@ -350,6 +350,11 @@ class JobEpisode(Episode):
             reference.current = None
         if run:
             self.follow_marks(name, run)
+        if run and any(earlier != profiles for earlier in run.newest.next_profiles):
+            # After a first seed the run is as it was on disk, which the job's profiles may not have reached.
+            checks.wait_for_profiles(self, name)
+            run.profiles = checks.profiles_of(self, name)
+            assert run.profiles in [profiles, *run.newest.next_profiles], f"{name} has the profiles {run.profiles}"
 
     @for_jobs
     def resume_from_weights(self, name):
@@ -382,7 +387,7 @@ class JobEpisode(Episode):
         self.note(f"from the EMA of step {base.step}")
         assert bool(resume_warnings(warned)) == (base is not known), f"{name} resumed from step {base.step}: {resume_warnings(warned)}"
         is_copied = self.take_profiles(name, profiles)
-        if not reference.go_back(base) and not known and not is_copied:
+        if not reference.go_back(base) and not known and not is_copied and run.copied is not run.newest:
             reference.archive_copy()
         reference.push(weights, step)
         self.follow_marks(name, run)

@@ -107,6 +107,8 @@ class Run:
     """The versions whose weights it recognizes."""
     loaded: dict[Version, list[dict]] = field(default_factory=dict)
     """The variants of the version that its job has just loaded with other profiles."""
+    copied: Version | None = None
+    """The version of which a copy was archived last."""
     is_remnant: bool = False
     """Only its marked checkpoints are left, and it has not been current since. They have the scores of their time."""
     is_ordered: bool = True
@@ -278,8 +280,11 @@ class Name:
             self.current.marks.update(lost.marks)
             self.current.snapshots |= lost.snapshots & set(self.current.versions)
 
-    def change_profiles(self, profiles: list[str]) -> bool:
-        """A script that no longer names a profile has not asked to delete it (rule 1): the newest version is archived."""
+    def change_profiles(self, profiles: list[str], archives: bool | None = None) -> bool:
+        """A script that no longer names a profile has not asked to delete it (rule 1): the newest version is archived.
+
+        archives: what the daemon has done, where the rules allow both.
+        """
         run = self.current
         drops = not set(run.profiles) <= set(profiles)
         if set(profiles) & set(run.newest.values) - set(run.profiles):
@@ -287,10 +292,11 @@ class Name:
             run.newest.variants.append({name: value for name, value in run.newest.values.items() if name in run.profiles})
         run.newest.next_profiles.append(run.profiles)
         run.profiles = profiles
-        return drops and self.archive_copy()
+        return (drops if archives is None else archives) and self.archive_copy()
 
     def archive_copy(self) -> bool:
         run = self.current
+        run.copied = run.newest
         copy = replace(run.up_to(run.newest), origin=object(), writer=object(), profiles=list(run.newest.values), marks={}, snapshots=set())
         return self.archive(copy)
 

@@ -44,9 +44,15 @@ static enum training_phase phase_of(const struct model *model)
 
 static enum layout_change change_of(const struct model *model)
 {
+	const struct manifest *before;
+
 	if (!model_newest_is_old(model))
 		return LAYOUT_SAME;
-	return model->old_average.geometry->manifest == model->manifest ? LAYOUT_OTHER_PROFILES : LAYOUT_OTHER_TENSORS;
+	/* After a restart of the daemon, the same tensors are in two manifests. */
+	before = model->old_average.geometry->manifest;
+	if (before == model->manifest || manifest_compare(before, model->manifest, NULL) == 0)
+		return LAYOUT_OTHER_PROFILES;
+	return LAYOUT_OTHER_TENSORS;
 }
 
 static bool has_same_files(const struct checkpoint *checkpoint, const struct geometry *geometry)

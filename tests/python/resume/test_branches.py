@@ -76,6 +76,21 @@ def test_earlier_weights_with_other_profiles_go_back_to_a_version_that_is_still_
     checks.served(script.episode, "net")
 
 
+def test_a_score_is_written_after_new_profiles_and_a_restart_of_the_daemon(script):
+    script.train(4)
+    script.do("end_trainer")
+    episode, profiles = script.episode, ["ema", "slow", *PROFILES[1:]]
+    job = Job(episode.client, "net", script.reference.current.newest.weights, profiles, resume="adapt")
+    try:
+        episode.daemon.kill()
+        episode.daemon.start()
+        with heard() as warned, episode.client.view("net", "ema") as view:
+            view.score(accuracy=1, lower=False)
+        assert not warned and checks.profiles_of(episode, "net") == profiles
+    finally:
+        job.close()
+
+
 def test_a_state_of_lost_steps_keeps_their_snapshots_and_late_scores(script):
     script.train(2)
     script.do("checkpoint")

@@ -355,7 +355,9 @@ class Episode:
         self.checkpoint(name)
         run = self.names[name].current
         self.client.keep_checkpoint(name, run.newest.step)
-        run.marks[run.newest] = run.writer
+        writers = run.marks.get(run.newest, ())
+        if not writers or checks.mark_counts(self, name)[run.newest.step] > len(writers):
+            run.marks[run.newest] = (*writers, run.writer)
 
     def go_back(self, name, ask):
         """ask(step) takes the run to the newest version up to that step; it returns whether the user knows what happened."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import Counter
 from dataclasses import replace
 
 import emad
@@ -125,15 +126,23 @@ def listed(episode, name):
     return history
 
 
+def mark_counts(episode, model):
+    """How many marked checkpoints a run has of each step."""
+    return Counter(row["step"] for row in checkpoints_of(history_of(episode, model)) if row["keep"])
+
+
 def follow_marks(episode, name, run):
     """A marked checkpoint of a step that two branches of a run have in common may have moved to the one that was restored."""
     reference = episode.names[name]
-    history = history_of(episode, name if run is reference.current else f"{name}@run-{id_of(episode, run)}")
-    marked = {run.at(row["step"]) for row in checkpoints_of(history) if row["keep"]}
-    for version in marked - run.marks.keys():
-        owner = next((other for other in reference.archived if version in other.marks), None)
-        assert owner, f"{name} has a mark at {version} that nobody has set"
-        run.marks[version] = owner.marks.pop(version)
+    for step, count in mark_counts(episode, name if run is reference.current else f"{name}@run-{id_of(episode, run)}").items():
+        version = run.at(step)
+        while len(run.marks.get(version, ())) < count:
+            owner = next((other for other in reference.archived if other is not run and version in other.marks), None)
+            assert owner, f"{name} has a mark at {version} that nobody has set"
+            oldest, *rest = owner.marks.pop(version)
+            run.marks[version] = (oldest, *run.marks.get(version, ()))
+            if rest:
+                owner.marks[version] = tuple(rest)
 
 
 def check_version(episode, name, version, **options):

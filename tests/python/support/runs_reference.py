@@ -99,8 +99,8 @@ class Run:
     """Scored versions that need not be on disk."""
     records: list[Version] = field(default_factory=list)
     """All versions whose scores were the best when they came."""
-    marks: dict[Version, object] = field(default_factory=dict)
-    """The marked checkpoints, each with its writer."""
+    marks: dict[Version, tuple[object, ...]] = field(default_factory=dict)
+    """The writers of each version's marked checkpoints, oldest first. A run that has gone back to a version writes it again."""
     snapshots: set[Version] = field(default_factory=set)
     """The snapshot= files that the daemon has listed. Those of lost steps are owed until they are computed again."""
     pushed: set[Version] = field(default_factory=set)
@@ -168,7 +168,7 @@ class Run:
         if not self.marks:
             return None
         newest = max(self.marks, key=lambda version: version.step)
-        left = replace(self.up_to(newest), profiles=list(newest.values), writer=self.marks[newest], scores={}, snapshots=set())
+        left = replace(self.up_to(newest), profiles=list(newest.values), writer=self.marks[newest][-1], scores={}, snapshots=set())
         return replace(left, written_step=newest.step, unkept=newest.trained, is_remnant=True, is_ordered=False)
 
     def owed(self) -> list[tuple[str, Version, list[str]]]:

@@ -281,8 +281,10 @@ faults_needs := $(faults_programs) $(scarce_programs)
 network_jobs := $(patsubst %,python:%,$(call marked,network))
 mounts_jobs := python:tests/python/storage/test_network_mount.py
 released_files := $(wildcard tests/python/*/test_released*.py)
-# Files that have a target of their own run there.
-long_jobs := $(call shares,$(filter-out $(call marked,kill) $(call marked,network) $(released_files),$(call marked,long)) -m long)
+# Files that have a target of their own run there. The longest file runs in two processes.
+resume_matrix := tests/python/resume/test_resume_matrix.py
+long_jobs := $(foreach k,one_process several_ranks,share:$(resume_matrix):-m:long:-k:$(k)) \
+	$(call shares,$(filter-out $(call marked,kill) $(call marked,network) $(released_files) $(resume_matrix),$(call marked,long)) -m long)
 released_jobs := $(call shares,$(released_files) -m long)
 stop_jobs := integration:$(B)/tests/integration/test_stop
 python_files := $(if $(USES),$(shell grep -l '$(USES)' $(python_tests)),$(python_tests))
@@ -413,7 +415,7 @@ check-gpu: $(products) ## the same tests and a benchmark on real CUDA GPUs; PYTH
 	@$(test_environment) PYTHON=$(or $(PYTHON),python3) tests/check_gpu.sh
 deb: ## makes Debian packages, into build/deb
 	@tests/setup.sh build deb && systemd/debian/build.sh
-check-distributions: wheel deb ## installs wheel and packages on fresh systems, and tests there; needs root, 7 GB
+check-distributions: wheel deb ## installs wheel and packages on fresh systems, and averages there; needs root, 7 GB
 	@tests/setup.sh distributions && tests/distributions.sh
 check-jobs: wheel ## runs the examples of systemd/jobs with Slurm and in a container, on a fresh Debian 13; needs root, 5 GB
 	@tests/setup.sh distributions && tests/jobs/all.sh

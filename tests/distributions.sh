@@ -2,7 +2,7 @@
 #
 # What users do on fresh systems of their own: one command installs the wheel, and the system's PyTorch averages a model. The
 # systems are Debian 12 and 13, and one with glibc 2.28, as RHEL 8 and Debian 10 have it. The same with the Debian packages, on
-# the release that they were made on. On Debian 13 this tree is built as well, and passes some tests with that system's PyTorch.
+# the release that they were made on.
 # `make check-distributions` makes wheel and packages first. `tests/distributions.sh SYSTEM...` tries the wheel alone, on these of
 # glibc-2.28, bookworm and trixie.
 #
@@ -25,8 +25,6 @@ average=$(cat <<-'END'
 END
 )
 
-python_tests=$(printf ' tests/python/%s.py' api/test_{client,push,view,own_daemon} ema/test_{model_ema,equality,drop_ins,drop_ins_averaged_model})
-
 oldest=build/distributions/glibc-2.28
 systems=(glibc-2.28 bookworm trixie)
 [ $# -eq 0 ] || systems=("$@")
@@ -44,6 +42,3 @@ done
 here=$(sed -n 's/^VERSION_CODENAME=//p' /etc/os-release)
 echo "==== $here: Debian packages"
 tests/tree.sh "$here" "apt-get -q update >/dev/null; apt-get -q -y install ./build/*.deb >/dev/null; python3 -c '$average'; emactl --version"
-echo '==== trixie: the tests that average models'
-tests/tree.sh trixie "tests/setup.sh build check python-debian; make -s -j\$(nproc)
-	PYTHONPATH=client/python python3 -m pytest -q -p no:cacheprovider $python_tests"

@@ -138,7 +138,7 @@ def ci_of(folder, commit="00000000"):
     )
     write(os.path.join(folder, "bin", "git"), f"#!/bin/sh\necho {commit}\n")
     write(os.path.join(folder, "tests", "setup.sh"), "#!/bin/sh\n")
-    write(os.path.join(folder, "tests", "bare", "readme.sh"), '#!/bin/sh\n[ "$1" = bookworm ] && exec make check\nmake other\n')
+    write(os.path.join(folder, "tests", "bare", "readme.sh"), '#!/bin/sh\n[ "$2" = emad ] && exec make check\nmake other\n')
     with open(CI, encoding="utf-8") as file:
         ci = write(os.path.join(folder, ".ci", "run"), file.read())
     return lambda *words: output_of([ci, *words], folder, PATH=os.path.join(folder, "bin") + os.pathsep + os.environ["PATH"])

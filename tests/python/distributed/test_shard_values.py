@@ -47,3 +47,43 @@ dist.destroy_process_group()
 @pytest.mark.skipif(torch.__version__ < (2, 5), reason="this torch has no public DTensor")
 def test_shards_on_the_cpu_are_gathered_without_a_backend_for_it(daemon):
     run_ranks(daemon, ["-c", WITHOUT_CPU_BACKEND], world=4)
+
+
+UNEVEN_STRIDES = """
+import sys
+import emad.torch
+import torch
+import torch.distributed as dist
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import init_device_mesh
+from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
+
+dist.init_process_group("gloo")
+mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("fsdp", "tp"))
+
+
+def net():
+    return torch.nn.Sequential(*(torch.nn.Linear(1, rows, bias=False) for rows in (7, 10, 12, 14)))
+
+
+model = net()
+expected = {key: value.clone() for key, value in model.state_dict().items()}
+for value in (*expected.values(), *model.state_dict().values()):
+    value.copy_(torch.arange(1.0, len(value) + 1)[:, None])
+fully_shard(parallelize_module(model, mesh["tp"], {"*": ColwiseParallel()}), mesh=mesh["fsdp"])
+with emad.torch.ModelEMA(model, name=f"{sys.argv[1]}/saved") as ema:
+    state = ema.state_dict()
+with emad.torch.ModelEMA(fully_shard(net()), name=sys.argv[1]) as ema, emad.Client() as client:
+    ema.load_state_dict(state)
+    dist.barrier()
+    with client.view(sys.argv[1]) as view:
+        torch.testing.assert_close(view.state_dict(), expected, rtol=0, atol=0)
+    dist.barrier()
+dist.destroy_process_group()
+"""
+
+
+@need_gloo
+@pytest.mark.skipif(torch.__version__ < (2, 8), reason="this PyTorch cannot shard unevenly with FSDP2 and tensor parallelism")
+def test_a_state_of_fsdp2_with_tensor_parallelism_and_uneven_shards_loads_in_another_layout(daemon, name):
+    run_ranks(daemon, ["-c", UNEVEN_STRIDES, name], world=4)

@@ -55,6 +55,10 @@ def is_dtensor(tensor: Any) -> bool:
     return hasattr(tensor, "to_local")
 
 
+def is_strided(tensor: Any) -> bool:
+    return any(hasattr(placement, "split_factor") for placement in tensor.placements)
+
+
 def local_of(tensor: Any) -> torch.Tensor:
     """What this process has of a DTensor: the memory itself, of which autograd hears nothing."""
     if torch.is_grad_enabled():
@@ -93,7 +97,7 @@ def _shard_order(tensor: Any) -> list[int]:
     """The dimensions of the mesh in the order in which they cut the tensor. Strided shards have their order in the placement."""
     default = list(range(len(tensor.placements)))
     entries = getattr(getattr(tensor, "_spec", None), "shard_order", None)
-    if not entries or any(hasattr(placement, "split_factor") for placement in tensor.placements):
+    if not entries or is_strided(tensor):
         return default
     ordered = [dimension for entry in entries for dimension in entry.mesh_dims]
     return ordered + [dimension for dimension in default if dimension not in ordered]

@@ -14,7 +14,7 @@ from .._errors import ManifestError
 from .._models.modules import Places, is_fixed, unwrap
 from .._models.swap import Swap
 from . import rendezvous
-from .boxes import Box, boxes_of, is_dtensor, local_of
+from .boxes import Box, boxes_of, is_dtensor, is_strided, local_of
 from .held import Held, held_of, reshard
 from .node_boxes import NodeBox, Parts, cut, parts_of, values_in
 
@@ -133,13 +133,15 @@ def rows_of(held: Held, parts: Parts) -> torch.Tensor:
 
 
 def whole_of(tensor: Any) -> torch.Tensor:
-    """A collective: all values of a DTensor. Its shards may be on the CPU although its groups have only NCCL."""
+    """A collective: all values of a DTensor, on its device or the CPU. Its shards may be on the CPU although its groups have only NCCL."""
     mesh, own = tensor.device_mesh, local_of(tensor)
     groups = [mesh.get_group(dimension) for dimension, placement in enumerate(tensor.placements) if not placement.is_replicate()]
-    if own.device.type != "cpu" or {rendezvous.device(group) for group in groups} == {"cpu"}:
+    has_backend = own.device.type != "cpu" or {rendezvous.device(group) for group in groups} == {"cpu"}
+    # PyTorch 2.8's full_tensor() loses rows of uneven strided shards, which FSDP2 makes together with tensor parallelism.
+    if has_backend and not is_strided(tensor):
         whole: torch.Tensor = tensor.full_tensor()
         return whole
-    parts = [(box, box.in_own(own).clone()) for box in boxes_of(tensor)]
+    parts = [(box, box.in_own(own).to("cpu", copy=True)) for box in boxes_of(tensor)]
     for group in groups:  # collectives of objects work with every backend
         every: list[Any] = [None] * group.size()
         torch.distributed.all_gather_object(every, parts, group=group)

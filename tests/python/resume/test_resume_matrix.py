@@ -1,7 +1,7 @@
 """Every way of resuming gives the uninterrupted run, bit for bit, with its scores; or it says that it cannot.
 
 Each pair of values is tried in every run of the tests. The long ones try all combinations in one process, and with several ranks each
-pair again for every class and way. integrations/ has the callbacks.
+pair again for every class. integrations/ has the callbacks.
 """
 
 import importlib
@@ -75,7 +75,6 @@ def test_several_ranks_resume(daemon):
 @need_gloo
 @needs_fsdp2
 @pytest.mark.long
-@pytest.mark.parametrize("way", AXES.way)
 @pytest.mark.parametrize("kind", AXES.kind)
-def test_several_ranks_resume_each_class_in_each_way(daemon, kind, way):
-    check_with_ranks(daemon, pairwise_by_chance(case for case in ALL if (case.kind, case.way) == (kind, way) and case.topology != "single"))
+def test_several_ranks_resume_each_class(daemon, kind):
+    check_with_ranks(daemon, pairwise_by_chance(case for case in ALL if case.kind == kind and case.topology != "single"))

@@ -283,8 +283,10 @@ mounts_jobs := python:tests/python/storage/test_network_mount.py
 released_files := $(wildcard tests/python/*/test_released*.py)
 # Files that have a target of their own run there. The longest file runs in two processes.
 resume_matrix := tests/python/resume/test_resume_matrix.py
+# check-cuda runs every test of these files. Only test_device.py has a long test that needs the simulated device.
+cuda_files := $(wildcard tests/python/*/test_device_*.py)
 long_jobs := $(foreach k,one_process several_ranks,share:$(resume_matrix):-m:long:-k:$(k)) \
-	$(call shares,$(filter-out $(call marked,kill) $(call marked,network) $(released_files) $(resume_matrix),$(call marked,long)) -m long)
+	$(call shares,$(filter-out $(call marked,kill) $(call marked,network) $(released_files) $(cuda_files) $(resume_matrix),$(call marked,long)) -m long)
 released_jobs := $(call shares,$(released_files) -m long)
 stop_jobs := integration:$(B)/tests/integration/test_stop
 python_files := $(if $(USES),$(shell grep -l '$(USES)' $(python_tests)),$(python_tests))
@@ -298,7 +300,8 @@ integrations_jobs := share:$(subst $(space),:,$(together)) \
 classes_jobs := $(call shares,$(wildcard $(patsubst %,tests/python/%/test_*.py,api distributed ema files resume)))
 callbacks_jobs := share:$(subst $(space),:,$(patsubst %,tests/python/integrations/test_%.py,accelerate callback_resume callbacks_zoo \
 	every_in_checkpoints lightning missing_frameworks transformers))
-long_integrations_jobs := $(patsubst %,share:%:-m:long,$(shell grep -l 'pytest\.mark\.long\b' tests/python/integrations/test_*.py))
+long_integrations_jobs := $(patsubst %,share:%:-m:long, \
+	$(filter-out $(cuda_files),$(shell grep -l 'pytest\.mark\.long\b' tests/python/integrations/test_*.py)))
 lint_jobs := $(patsubst %,lint:%,$(filter-out %/lint.py,$(wildcard tests/lint/*.py)))
 unit_needs := $(unit_programs)
 integration_needs := $(integration_programs)

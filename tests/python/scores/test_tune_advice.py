@@ -1,6 +1,7 @@
 """A run with the argument that tune advises makes the tensors that tune has evaluated, with every class and model."""
 
 import contextlib
+import itertools
 import re
 import time
 import warnings
@@ -37,7 +38,9 @@ CLASSES = {
     "ExponentialMovingAverage": (with_parameters(emad.torch.ExponentialMovingAverage, 0.9), lambda ema, model, step: ema.update()),
 }
 QUICK = ("ModelEMA", "batch-norm")
-CASES = [pytest.param(kind, model, marks=() if (kind, model) == QUICK else pytest.mark.long) for kind in CLASSES for model in zoo.ZOO]
+# ema/test_zoo.py has each class with each model. Here each class has the model with buffers, and the classes share out the others.
+PAIRS = sorted({*itertools.product(CLASSES, ["batch-norm"]), *zip(itertools.cycle(CLASSES), zoo.ZOO)})
+CASES = [pytest.param(*pair, marks=() if pair == QUICK else pytest.mark.long) for pair in PAIRS]
 
 
 def pasted(advice):

@@ -484,6 +484,8 @@ static int dispatch(struct call *call, const struct web_path *path, const struct
 		answer_json(answer, 200, report_status(service, call->now));
 		return 0;
 	case WEB_MODELS:
+		if (!stored_are_listed(call))
+			return CALL_WAIT;
 		answer_json(answer, 200, report_list(service));
 		return 0;
 	case WEB_MODEL:

@@ -61,16 +61,7 @@ int status_handle(struct call *call)
 
 int list_handle(struct call *call)
 {
-	enum { ROWS_AT_ONCE = 50 }; /* about a millisecond of work */
-
-	call->waits = NULL;
-	if (!call->expired && !catalog_knows_all(call->service, call->now))
-		return CALL_WAIT;
-	if (!call->expired && !call->service->stopping && report_list_prepare(call->service, ROWS_AT_ONCE) == -EAGAIN) {
-		catalog_wake_later(call->service, call->now);
-		return CALL_WAIT;
-	}
-	return call_reply_json(call, report_list(call->service));
+	return stored_are_listed(call) ? call_reply_json(call, report_list(call->service)) : CALL_WAIT;
 }
 
 int show_handle(struct call *call)

@@ -3,6 +3,7 @@
  */
 #include "daemon/core/requests/stored.h"
 
+#include <errno.h>
 #include <inttypes.h>
 #include <string.h>
 
@@ -10,6 +11,7 @@
 #include "daemon/core/catalog/load_note.h"
 #include "daemon/core/catalog/model_list.h"
 #include "daemon/core/model/generation_text.h"
+#include "daemon/core/report/report.h"
 #include "daemon/core/store/catalog_scan.h"
 #include "daemon/core/store/job.h"
 
@@ -181,4 +183,19 @@ int stored_scores(struct call *call, const struct generation **ret_manifest)
 	if (!code)
 		*ret_manifest = open->manifest;
 	return code;
+}
+
+bool stored_are_listed(struct call *call)
+{
+	enum { ROWS_AT_ONCE = 50 }; /* about a millisecond of work */
+
+	call->waits = NULL;
+	if (call->expired)
+		return true;
+	if (!catalog_knows_all(call->service, call->now))
+		return false;
+	if (call->service->stopping || report_list_prepare(call->service, ROWS_AT_ONCE) != -EAGAIN)
+		return true;
+	catalog_wake_later(call->service, call->now);
+	return false;
 }

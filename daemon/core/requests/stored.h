@@ -30,3 +30,6 @@ int stored_view(struct call *call);
 
 /* The manifest of the request's model, for its scores. Borrowed until the request is answered. */
 int stored_scores(struct call *call, const struct generation **ret_manifest);
+
+/* Whether report_list would be whole and quick now. If not, the request is handled again later. */
+bool stored_are_listed(struct call *call);

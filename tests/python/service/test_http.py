@@ -80,6 +80,23 @@ def test_models_are_shown_as_emactl_shows_them(web, served, trainer, emactl, nam
     assert short["tensors"] == 2 and short["step"] == 2
 
 
+def test_the_list_has_the_runs_on_disk_right_after_a_start(tmp_path):
+    process = DaemonProcess(tmp_path, HTTP_SETTINGS)
+    process.start()
+    with emad.Client(process.url) as client, client.trainer("net", values(1), profiles=PROFILES) as trainer:
+        trainer.push(1, values(1), wait=True)
+        with client.view("net") as view:
+            view.score(accuracy=0.625)
+    process.kill()
+    process.start()
+    first = Web(process).json("/v1/models")
+    with emad.Client(process.url) as client:
+        listed = client.list()
+    assert process.stop() == 0
+    assert first == listed
+    assert [(row["state"], row["step"], row["best"]["value"]) for row in first["models"]] == [("disk", 1, 0.625)]
+
+
 def test_the_tensors_that_moved_most_come_first(web, trainer, name):
     trainer.push(3, values(2))
     trainer.flush()

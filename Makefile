@@ -268,6 +268,9 @@ marked = $(shell grep -l 'pytest\.mark\.$(1)\b' $(python_tests))
 # Several pytests that share these files out.
 shares = $(foreach n,$(shell seq $$((2 * $(JOBS))) | head -n 8),share:$(subst $(space),:,$(strip $(1))))
 kill_jobs := $(patsubst %,share:%,$(call marked,kill))
+# Its tests make build/wheel anew, which check-jobs and check-distributions install. So they never run beside these targets.
+wheel_file := tests/python/release/test_wheel.py
+wheel_jobs := share:$(wheel_file)
 # Sweeps of which `make check` takes samples.
 faults_programs := $(patsubst %.c,$(B)/%,$(shell grep -l '"tests/unit/sweep.h"' tests/unit/*/test_*.c))
 faults_longest := %/test_service_recovery %/test_power_cut
@@ -275,7 +278,7 @@ faults_longest := %/test_service_recovery %/test_power_cut
 faults_jobs := $(patsubst %,faults:%,$(filter $(faults_longest),$(faults_programs))) \
 	$(foreach k,once forever,share:tests/python/faults/test_scarce_memory.py:-k:$(k)) \
 	$(foreach k,half0 half1,share:tests/python/ema/test_interrupts.py:-k:$(k)) \
-	$(patsubst %,share:%:-m:sweep,$(filter-out %/test_scarce_memory.py %/test_interrupts.py,$(call marked,sweep))) \
+	$(patsubst %,share:%:-m:sweep,$(filter-out %/test_scarce_memory.py %/test_interrupts.py $(wheel_file),$(call marked,sweep))) \
 	$(patsubst %,faults:%,$(filter-out $(faults_longest),$(faults_programs)))
 faults_needs := $(faults_programs) $(scarce_programs)
 network_jobs := $(patsubst %,python:%,$(call marked,network))
@@ -286,10 +289,11 @@ resume_matrix := tests/python/resume/test_resume_matrix.py
 # check-cuda runs every test of these files. Only test_device.py has a long test that needs the simulated device.
 cuda_files := $(wildcard tests/python/*/test_device_*.py)
 long_jobs := $(foreach k,one_process several_ranks,share:$(resume_matrix):-m:long:-k:$(k)) \
-	$(call shares,$(filter-out $(call marked,kill) $(call marked,network) $(released_files) $(cuda_files) $(resume_matrix),$(call marked,long)) -m long)
+	$(call shares,$(filter-out $(call marked,kill) $(call marked,network) $(released_files) $(cuda_files) $(resume_matrix) $(wheel_file), \
+		$(call marked,long)) -m long)
 released_jobs := $(call shares,$(released_files) -m long)
 stop_jobs := integration:$(B)/tests/integration/test_stop
-python_files := $(if $(USES),$(shell grep -l '$(USES)' $(python_tests)),$(python_tests))
+python_files := $(if $(USES),$(shell grep -l '$(USES)' $(filter-out $(wheel_file),$(python_tests))),$(python_tests))
 python_jobs := $(call shares,$(python_files))
 # Importing Lightning and Transformers takes longer than the tests of most files, so these files run in one process.
 together := $(patsubst %,tests/python/integrations/test_%.py,callback_metrics callbacks_zoo diffusers every_in_checkpoints export_like \
@@ -418,7 +422,9 @@ check-gpu: $(products) ## the same tests and a benchmark on real CUDA GPUs; PYTH
 	@$(test_environment) PYTHON=$(or $(PYTHON),python3) tests/check_gpu.sh
 deb: ## makes Debian packages, into build/deb
 	@tests/setup.sh build deb && systemd/debian/build.sh
-check-distributions: wheel deb ## installs wheel and packages on fresh systems, and averages there; needs root, 7 GB
+check-distributions: wheel deb ## tests the wheel, installs it and the packages on fresh systems, and averages there; needs root, 7 GB
+	$(call set_up)
+	$(call run_with_python,wheel,EMAD_TEST_ALL=1)
 	@tests/setup.sh distributions && tests/distributions.sh
 check-jobs: wheel ## runs the examples of systemd/jobs with Slurm and in a container, on a fresh Debian 13; needs root, 5 GB
 	@tests/setup.sh distributions && tests/jobs/all.sh

@@ -1,6 +1,6 @@
 """Exponential moving averages (EMAs) of model weights, kept by the emad daemon.
 
-A trainer pushes snapshots of its weights; the daemon keeps their EMAs in shared memory; any process on the
+A trainer pushes its weights; the daemon keeps their EMAs in shared memory; any process on the
 host can open a consistent version as a view, and read it zero-copy::
 
     client = emad.Client()

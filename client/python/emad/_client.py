@@ -156,14 +156,14 @@ class Client(Connection):
                 "back" rolls back to the newest version up to that step that the daemon has in memory or on disk. "aside" does so too,
                 needs start_step, and archives the present state. "restore" archives it, and the caller supplies the EMA of start_step
                 with Trainer.seed.
-            policy: What a push does while the daemon has no room for another snapshot. "block" waits, at most for the push's timeout.
-                "skip" returns at once with the outcome "skipped". "coalesce" drops an older snapshot. The next snapshot that is applied
+            policy: What a push does while the daemon has no room for another one. "block" waits, at most for the push's timeout.
+                "skip" returns at once with the outcome "skipped". "coalesce" drops an older push. The next push that is applied
                 also counts for the skipped ones.
             stride: Steps from one call of the schedules to the next: 10 for a trainer that pushes every 10th step, the batch size for one
                 that counts images. A distance of k strides counts as k calls. By default that of the daemon's settings, else 1.
-            guards: What a snapshot must satisfy, as "nonfinite=skip-tensor,loss_max=10,norm_jump=5" or as a mapping. nonfinite is refuse
+            guards: What a push must satisfy, as "nonfinite=skip-tensor,loss_max=10,norm_jump=5" or as a mapping. nonfinite is refuse
                 (the default), skip-tensor (those tensors keep their EMA) or apply. loss_max is the largest loss that a push may carry.
-                norm_jump is the largest relative change of a tensor's L2 norm from one snapshot to the next.
+                norm_jump is the largest relative change of a tensor's L2 norm from one push to the next.
             rank: This process among those that hold shards of the model.
             world: How many these are.
             pieces: For each tensor of which this rank holds a shard, where that shard is. For several shards of a tensor, pieces and
@@ -175,13 +175,13 @@ class Client(Connection):
                 are. It has no effect where memory is shared.
             unnamed: The program has made the name up. Once the model has no trainer and no reader, the daemon removes it with its
                 checkpoints if another model needs the room.
-            device: A GPU writes the snapshots, as for the classes of emad.torch. It gets room for two at once.
+            device: A GPU writes the weights, as for the classes of emad.torch. It gets room for two pushes at once.
             trained: For each tensor, how many more of its size the first training step allocates: 3 with Adam, for the gradient and two
                 moments. The container must have room for these, too.
             marked: The names of the tensors that the pattern @marked matches, for a rule such as "copy=@marked".
 
         Returns:
-            The trainer, which pushes snapshots.
+            The trainer, which pushes the weights.
 
         Raises:
             ManifestError, ProfileError: The existing model differs. The message names the first difference.
@@ -633,7 +633,7 @@ class Client(Connection):
     ) -> RolledBack:
         """Rolls the EMA back to the newest version up to a step, in memory or on disk.
 
-        That becomes a new version of all profiles at once, and snapshots that were waiting are dropped ("incomplete"). A trainer may
+        That becomes a new version of all profiles at once, and pushes that were waiting are dropped ("incomplete"). A trainer may
         resume from that step. If it simply continues, its next push counts for all steps since. Repeating the call changes nothing.
 
         Args:
@@ -680,7 +680,7 @@ class Client(Connection):
     def set_profiles(self, model: str, profiles: Profiles, timeout: Optional[float] = None) -> str:
         """Adds profiles to a model, or changes those of the same names, from its next update on.
 
-        A new profile starts from the next snapshot, and a known one keeps its values and counts. Training and reading continue meanwhile.
+        A new profile starts from the next push, and a known one keeps its values and counts. Training and reading continue meanwhile.
         Later registrations take the profiles as they are, unless they say resume="adapt".
 
         Args:

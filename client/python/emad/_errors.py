@@ -152,7 +152,7 @@ class ProfileError(Error, ValueError):
 
 
 class RefusedError(Error):
-    """A guard has rejected a snapshot."""
+    """A guard has rejected a push."""
 
     code, name = -10022, "refused"
     result: Optional[tuple] = None
@@ -160,7 +160,7 @@ class RefusedError(Error):
 
 
 class ChangedError(RefusedError):
-    """Tensors were changed before their values had been copied: that snapshot is skipped."""
+    """Tensors were changed before their values had been copied: that push is skipped."""
 
 
 class InternalError(Error):

@@ -458,6 +458,7 @@ def checkpointed():
 
 def restored():
     """Flat parts have no DTensors, and take their averages back nevertheless."""
+    torch.use_deterministic_algorithms(True)  # torch.empty() then gives NaN, as it otherwise does only by chance
     for make in (flat_parameters, partitioned):
         model = make()
         with emad.torch.ModelEMA(model, name=f"shards/restored/{make.__name__}", client=client) as ema:
@@ -469,6 +470,7 @@ def restored():
             ema.update(model)
             ema.load_state_dict(saved)
             assert_equal(whole(ema.state_dict()["ema"]), expected)
+    torch.use_deterministic_algorithms(False)
 
 
 def continued():

@@ -273,7 +273,7 @@ class Plan:
         start: dict[str, Any] = {}
         for name, (shape, dtype, _) in self.tensors.items():
             boxes = values.get(name, [])
-            absent = torch.empty((), dtype=dtype, device="cpu").expand(shape)
+            absent = torch.zeros((), dtype=dtype, device="cpu").expand(shape)
             start[name] = boxes[0] if len(boxes) == 1 else boxes or absent
         return start
 

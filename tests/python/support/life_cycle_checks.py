@@ -256,6 +256,7 @@ def recovered(episode, name):
     with episode.client.view(name) as view:
         assert run.written_step <= view.step <= run.newest.step, f"{name} is at step {view.step}; {run.written_step} was written"
         reference.current = left = replace(run.up_to(run.at(view.step)), snapshots=run.snapshots)
+    left.lost = (run.lost | run.newest.trained) - left.newest.trained
     if not run.is_remnant:
         scores = scores_of(episode, name)
         left.scores = {version: scores[version.step] for version in run.scores if scores.get(version.step) in version.scores}

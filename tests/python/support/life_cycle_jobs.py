@@ -389,7 +389,8 @@ class JobEpisode(Episode):
         is_copied = self.take_profiles(name, profiles)
         if not reference.go_back(base) and not known and not is_copied and run.copied is not run.newest:
             reference.archive_copy()
-        reference.push(weights, step)
+        # A lost step that the first accepted update skips is not computed again, so its scores count: PROTOCOL.md, "Scores".
+        reference.push(weights, step, skipped=tuple(one for one in reference.current.lost if one.step < step))
         self.follow_marks(name, run)
 
     def pass_the_ema(self, name, job, weights, profiles, step):

@@ -44,7 +44,7 @@ class Version:
     weights: np.ndarray | None = field(default=None, repr=False)
     """Of the push that has made it."""
     skipped: tuple[Version, ...] = field(default=(), repr=False)
-    """The steps since its parent, if the daemon has lost them and their trainer has gone on."""
+    """The steps since its parent, if the daemon has lost them and a trainer has gone on after them."""
     variants: list[dict[str, np.ndarray]] = field(default_factory=list, repr=False)
     """Its values in jobs that have loaded it with other profiles, and those that follow from a parent's."""
 
@@ -93,6 +93,8 @@ class Run:
     """The newest step that is known to be on disk."""
     scores: dict[Version, float] = field(default_factory=dict)
     """Of its own versions, and of lost ones that it has not computed again yet."""
+    lost: set[Version] = field(default_factory=set)
+    """The versions after the newest one that a crash has lost."""
     unwritten_scores: set[Version] = field(default_factory=set)
     """Scores for which the script was warned that they are not on disk, and that no checkpoint has followed."""
     unkept: set[Version] = field(default_factory=set)
@@ -140,7 +142,7 @@ class Run:
     def advance(self, version: Version) -> None:
         """Goes on to a later version, and keeps of lost steps only those in its past."""
         past, best = version.trained, self.best
-        self.newest = version
+        self.newest, self.lost = version, set()
         self.scores = {one: value for one, value in self.scores.items() if one in past}
         self.snapshots &= past
         self.expect_best(best)
@@ -159,6 +161,7 @@ class Run:
             profiles=list(self.profiles),
             records=list(self.records),
             loaded={},
+            lost=set(),
             **{name: {one: value for one, value in getattr(self, name).items() if one in past} for name in ("scores", "marks")},
             **{name: getattr(self, name) & past for name in ("unwritten_scores", "unkept", "snapshots", "pushed")},
         )

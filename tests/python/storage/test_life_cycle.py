@@ -18,7 +18,11 @@ from life_cycle import NAMES, Episode
 from life_cycle_jobs import JobEpisode
 from state_files import stored_weights
 
-EPISODES = (1, 2, 3, 4, 2806770248)  # the last one scores a lost step that the resumed run has skipped
+EPISODES = (
+    *range(1, 5),
+    2806770248,  # scores a lost step that the resumed run has skipped
+    3745796903,  # removes a run with marked checkpoints whose rollback a full disk has not taken
+)
 SEARCH_SECONDS_MIN = 60  # a shorter soak belongs to each commit's checks, whose verdict must not depend on the machine's speed
 OPERATIONS = 80
 

@@ -421,7 +421,9 @@ class Episode:
 
     def remove(self, name):
         require(self.names[name].runs and name not in self.trainers)
-        checks.listed(self, name)
+        history = checks.listed(self, name)
+        if self.is_full and history["run"] and not history["owned"]:
+            self.names[name].return_marks()
         self.ask(lambda: self.client.remove(name), if_repeated=emad.NoModelError)
         self.names[name].delete(self.names[name].runs)
         self.disturb_evaluation(name)

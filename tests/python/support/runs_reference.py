@@ -283,6 +283,13 @@ class Name:
             self.current.marks.update(lost.marks)
             self.current.snapshots |= lost.snapshots & set(self.current.versions)
 
+    def return_marks(self) -> None:
+        """Until a resumed run is written, the disk has the run from before the resume, with all marked checkpoints (rule 6)."""
+        run = self.current
+        if run.marks:
+            next(whole for whole in self.archived if whole.origin is run.origin).marks.update(run.marks)
+            run.marks = {}
+
     def change_profiles(self, profiles: list[str], archives: bool | None = None) -> bool:
         """A script that no longer names a profile has not asked to delete it (rule 1): the newest version is archived.
 

@@ -29,6 +29,7 @@ def loader() -> DataLoader[tuple[torch.Tensor, ...]]:
     return DataLoader(TensorDataset(inputs, inputs.sum(1, keepdim=True)), batch_size=8)
 
 
+torch.manual_seed(0)
 callbacks = [EMACallback("examples/lightning", decay=0.9, tau=5), ModelCheckpoint("checkpoints", monitor="val_loss", save_last=True)]
 trainer = lightning.Trainer(max_epochs=3, accelerator="cpu", logger=False, callbacks=callbacks)
 trainer.fit(Regression(), loader(), loader(), ckpt_path="last")  # resumes if there is a checkpoint

@@ -17,6 +17,7 @@ from devices import DEVICE, KIND, cuda_only, emulated_only
 from emad._adapters.for_callbacks import CallbackEMA
 from emad._device import model as choices
 from emad._device import pieces
+from pages import examples, missing_output
 from test_zoo import CASES
 
 client, device = devices.client, devices.device
@@ -171,6 +172,19 @@ def test_the_documented_limits_hold_at_their_real_size(device, own_daemon, name,
         pinned = check_each_call(device, CASES[kind], MIB, tmp_path, name=name, url=own_daemon.url)
     # item() takes a few bytes, and PyTorch rounds each of two stages up to a power of two.
     assert pinned < (65 + 2 * 256 * is_refused) * MIB
+
+
+@cuda_only
+@pytest.mark.long
+def test_the_guide_s_script_prints_what_the_guide_shows(device, own_daemon, tmp_path, monkeypatch, capsys):
+    section = "client/docs/gpu.md", "## Keep the EMA off the GPU"
+    ((_, script),) = examples(*section)
+    monkeypatch.setenv("EMAD_SOCKET", own_daemon.url)
+    monkeypatch.chdir(tmp_path)
+    with Usage(device):
+        exec(script, {})  # noqa: S102
+    printed = capsys.readouterr().out
+    assert missing_output(*section, printed) == [], printed
 
 
 @pytest.mark.long

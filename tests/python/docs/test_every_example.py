@@ -15,11 +15,14 @@ RUN_BY = {
     "client/docs/install.md": {
         "tests/python/release/test_wheel.py": ["From a git URL"],
         "tests/systemd/guide.py": ["A system daemon for all users"],
-        "tests/python/docs/test_pages.py": ["The per-user daemon"],
+        "tests/python/docs/test_pages.py": ["Check the installation", "The per-user daemon"],
     },
     "client/docs/quickstart.md": {"tests/python/docs/test_pages.py": ["Train", "Validate and export", "What stays on disk"]},
     "client/docs/resume.md": {"tests/python/docs/test_pages.py": ["From your checkpoint", "With torch.distributed.checkpoint"]},
-    "client/docs/gpu.md": {"tests/python/docs/test_pages.py": ["Asynchronous copies"]},
+    "client/docs/gpu.md": {
+        "tests/python/device/test_device_memory.py": ["Keep the EMA off the GPU"],
+        "tests/python/docs/test_pages.py": ["Asynchronous copies"],
+    },
     "client/docs/profiles.md": {
         "tests/python/docs/test_pages.py": ["Several EMAs of one model", "Rules, guards and weights"],
         "tests/python/docs/test_readme.py": ["Without ModelEMA", "Change profiles or the model"],
@@ -38,7 +41,8 @@ RUN_BY = {
         "tests/python/docs/test_pages.py": ["One node", "Multi-node: a daemon per node", "Shards without PyTorch"],
     },
     "client/docs/integrations.md": {
-        "tests/python/integrations/test_framework_pages.py": ["Lightning", "Hugging Face Trainer", "Accelerate", "LoRA"],
+        "tests/python/integrations/test_framework_examples.py": ["Lightning"],
+        "tests/python/integrations/test_framework_pages.py": ["Hugging Face Trainer", "Accelerate", "LoRA"],
         "tests/python/integrations/test_own_tests.py": ["timm"],
     },
     "client/docs/migrating.md": {"tests/python/docs/test_pages.py": ["From a hand-written EMA", "Import an existing EMA"]},

@@ -33,7 +33,11 @@ def test_the_readme_quotes_the_quickstart():
 
 @pytest.mark.parametrize(
     ("script", "page", "heading"),
-    [("evaluate.py", "client/docs/evaluation.md", "## From the shell"), ("ddp.py", "client/docs/distributed.md", "## DistributedDataParallel")],
+    [
+        ("evaluate.py", "client/docs/evaluation.md", "## From the shell"),
+        ("ddp.py", "client/docs/distributed.md", "## DistributedDataParallel"),
+        ("lightning_callback.py", "client/docs/integrations.md", "## Lightning"),
+    ],
 )
 def test_a_guide_quotes_its_script(script, page, heading):
     ((_, quoted), *_) = examples(page, heading)

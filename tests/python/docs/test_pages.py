@@ -26,9 +26,10 @@ torch.save({"ema": model.state_dict(), "updates": 5}, "last.pt")
 EVALUATE = examples("client/docs/evaluation.md", "## From the shell")[0]
 RUN = [
     ("client/docs/quickstart.md", None, YOURS),
+    ("client/docs/install.md", "## Check the installation", ""),
     ("client/docs/install.md", "## The per-user daemon", YOURS + FIRST),
     ("client/docs/resume.md", None, YOURS + FIRST),
-    ("client/docs/gpu.md", None, YOURS + FIRST),
+    ("client/docs/gpu.md", "## Asynchronous copies", YOURS + FIRST),
     ("client/docs/profiles.md", "## Several EMAs of one model", FIRST.partition("ema = ")[0]),
     ("client/docs/profiles.md", "## Rules, guards and weights", YOURS + "import emad.torch"),
     ("client/docs/evaluation.md", "## Evaluate in another process", TRAINED),

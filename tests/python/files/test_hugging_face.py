@@ -3,6 +3,7 @@
 import http.server
 import json
 import os
+import re
 import signal
 import subprocess
 import threading
@@ -13,7 +14,7 @@ import emad
 import numpy
 import pytest
 from conftest import WAIT_SECONDS
-from pages import examples
+from pages import examples, missing_output
 
 save_file = pytest.importorskip("safetensors.numpy").save_file
 
@@ -140,8 +141,7 @@ def engine():
 
 def manual_lines() -> dict[str, str]:
     """The lines of the user guide that tell an inference server, by the server."""
-    ((_, text),) = examples("client/docs/serving.md", "## On the same node")
-    lines = text.replace("\\\n", "").splitlines()
+    lines = [text.replace("\\\n", "").strip() for _, text in examples("client/docs/serving.md", "## On the same node")]
     return {"sglang" if "update_weights_from_disk" in line else "vllm": line for line in lines}
 
 
@@ -185,6 +185,19 @@ def test_inference_servers_get_each_average_by_the_manuals_line(engine, emactl, 
         expected = view["model.embed.weight"].astype(numpy.float16).tobytes()
     assert seen[2]["model.embed.weight"][3] == expected != seen[1]["model.embed.weight"][3]
     assert emad.__version__
+
+
+def test_the_guide_s_first_line_prints_what_the_guide_shows(engine, emactl, daemon, client, name, tmp_path):
+    like = Folder(tmp_path / "like")
+    line = manual_lines()["sglang"].replace("emactl", str(emactl)).replace("~/models/Qwen3-0.6B", str(like.path)).replace("run42/net", name)
+    line = line.replace("localhost:30000", f"127.0.0.1:{engine.server_port}") + " --until-step 1000"
+    state = like.state()
+    with client.trainer(name, state) as trainer:
+        for step in range(1, 1001):
+            trainer.push(step, state, wait=True)
+    environment = {**os.environ, "EMAD_SOCKET": daemon.url, "NO_PROXY": "*"}
+    printed = subprocess.run(["sh", "-c", line], env=environment, cwd=tmp_path, check=True, capture_output=True, text=True).stdout
+    assert missing_output("client/docs/serving.md", "## On the same node", re.sub("after .*", "after 30 ms", printed)) == [], printed
 
 
 def test_the_guide_s_lines_publish_for_engines(engine, emactl, own_daemon, tmp_path, monkeypatch):

@@ -4,6 +4,7 @@ import emad
 import pytest
 import torch
 from example_scripts import environment_of, run_example
+from pages import missing_output
 
 # The script, the library that it needs, its EMA's name and last step, and the file in which it leaves the EMA.
 SCRIPTS = [
@@ -17,7 +18,8 @@ SCRIPTS = [
 @pytest.mark.parametrize(("script", "library", "name", "step", "file"), SCRIPTS, ids=[row[1] for row in SCRIPTS])
 def test_the_example_runs(own_daemon, emactl, tmp_path, script, library, name, step, file):
     pytest.importorskip(library)
-    run_example(script, environment_of(own_daemon, emactl), tmp_path / "work")
+    printed = "\n".join(run_example(script, environment_of(own_daemon, emactl), tmp_path / "work"))
+    assert library != "lightning" or missing_output("client/docs/integrations.md", "## Lightning", printed) == [], printed
     with emad.Client(own_daemon.url) as client, client.view(name) as view:
         assert view.step == step
         if file:

@@ -12,14 +12,6 @@ import emad
 import pytest
 from pages import YOURS, examples, program
 
-LIGHTNING = """
-import functools, lightning, torch
-from lightning_runs import Net
-lightning.Trainer = functools.partial(lightning.Trainer, max_epochs=1, accelerator="cpu", logger=False, enable_progress_bar=False)
-module = Net()
-rows = torch.utils.data.TensorDataset(torch.randn(4, 4), torch.zeros(4, dtype=torch.long))
-module.train_dataloader = lambda: torch.utils.data.DataLoader(rows, 4)
-"""
 LLAMA = """
 import torch
 from test_transformers import CONFIG, texts
@@ -41,7 +33,6 @@ model = peft.get_peft_model(model, peft.LoraConfig(target_modules=["q_proj"]))
 opt = torch.optim.SGD(model.parameters(), lr=0.1)
 """
 RUN = {
-    "lightning": ("client/docs/integrations.md", "## Lightning", LIGHTNING, 1),
     "transformers": ("client/docs/integrations.md", "## Hugging Face Trainer", LLAMA + TRAINER, 2),
     "accelerate": ("client/docs/integrations.md", "## Accelerate", YOURS + ACCELERATE, 1),
     "peft": ("client/docs/integrations.md", "## LoRA", LLAMA + ADAPTER, 0),

@@ -69,8 +69,14 @@ static int history_submit(struct call *call, const struct model *model)
 
 	if (job && directory)
 		strcpy(job->directory, directory->name);
-	for (uint32_t p = 0; job && p < model->geometry->profile_count; p++)
-		strcpy(job->history.profiles[job->history.profile_count++], model->geometry->profiles[p].name);
+	for (uint32_t p = 0; job && p < model->geometry->profile_count; p++) {
+		const struct snapshot_profile *kept = on_disk_snapshots(model, model->geometry->profiles[p].name);
+
+		if (!kept || (!kept->has_step && kept->begun_step == 0))
+			continue;
+		job->history.first_steps[job->history.profile_count] = kept->has_step ? 0 : kept->begun_step;
+		strcpy(job->history.profiles[job->history.profile_count++], kept->profile);
+	}
 	return store_submit_for(call, job);
 }
 

@@ -148,6 +148,8 @@ struct job_mark {
 struct job_history {
 	uint32_t profile_count;
 	char profiles[PROFILE_COUNT_MAX][PROFILE_NAME_BYTES_MAX + 1];
+	/* For each profile. Earlier snapshot= files are another EMA's, and stay until this one writes its first. */
+	uint64_t first_steps[PROFILE_COUNT_MAX];
 	struct listing *listing; /* result; owned */
 };
 

@@ -204,7 +204,7 @@ struct listed_item {
 	const struct files_place *place;
 	int directory;
 	uint32_t index;
-	struct listing *listing;
+	const struct job_history *history;
 };
 
 static int snapshot_take(void *context, const char *name)
@@ -212,16 +212,16 @@ static int snapshot_take(void *context, const char *name)
 	const struct listed_item *item = context;
 	struct listed_snapshot one = { .item = item->index };
 
-	if (retention_name_parse(name, &one.step) &&
+	if (retention_name_parse(name, &one.step) && one.step >= item->history->first_steps[item->index] &&
 	    files_file_look(item->place, item->directory, name, &one.bytes, &one.wall_us))
-		snapshot_add(item->listing, &one);
+		snapshot_add(item->history->listing, &one);
 	return 0;
 }
 
 static int snapshots_list(const struct files_place *place, struct store_job *job, uint32_t index)
 {
 	char path[MODEL_NAME_BYTES_MAX + PROFILE_NAME_BYTES_MAX + 16];
-	struct listed_item item = { .place = place, .index = index, .listing = job->history.listing };
+	struct listed_item item = { .place = place, .index = index, .history = &job->history };
 	struct files_directory directory;
 	int code;
 

@@ -8,6 +8,7 @@ import emad
 import numpy as np
 import pytest
 from conftest import WAIT_SECONDS, DaemonProcess
+from life_cycle import heard
 from life_cycle_checks import wait_until
 from state_files import stored_weights
 from trainer_process import TrainerProcess
@@ -122,6 +123,37 @@ def test_the_files_of_lost_steps_are_kept_apart_and_listed(process, client):
     assert (row["profile"], row["step"]) == ("ema", 2)
     assert list(stored_weights(Path(row["directory"])).values()) == [(102,)]
     assert list(stored_weights(process.directory / "state/snapshots/m/ema").values()) == [(202,)]
+
+
+@pytest.mark.parametrize("how", ["lost", "replaced", "profile removed"])
+def test_an_ema_that_starts_anew_does_not_list_the_files_of_the_one_before(process, client, how):
+    def listed():
+        return [row["step"] for row in client.history("m")["snapshots"]]
+
+    profiles = {**RAW, "kept": "constant:decay=0.5,snapshot=10"}
+    trainer = client.trainer("m", weights(0), profiles=profiles)
+    trainer.push(10, weights(10), wait=True)
+    wait_until(lambda: listed() == [10], "the file")
+    trainer.push(11, weights(11), wait=True)
+    if how == "lost":
+        cut_power(process)
+    elif how == "replaced":
+        trainer.close()
+        trainer = client.trainer("m", weights(0), profiles=profiles, resume="never", start_step=11)
+    else:
+        client.remove_profile("m", "kept")
+        trainer.push(12, weights(12), wait=True)
+        client.set_profiles("m", profiles)
+    with trainer, heard():
+        trainer.push(13, weights(13), wait=True)
+        assert listed() == []
+        client.checkpoint("m")
+    cut_power(process)
+    assert listed() == []
+    with client.trainer("m", weights(0), profiles=profiles) as trainer:
+        trainer.push(20, weights(20), wait=True)
+        wait_until(listed, "the file")
+        assert listed() == [20]
 
 
 @pytest.mark.parametrize("is_alive", [False, True])

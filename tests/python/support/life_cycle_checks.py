@@ -311,7 +311,10 @@ def limit_followed_the_rules(episode, setting, log):
         history = history_of(episode, name)
         rows = {row["id"]: row for row in filter(None, [history["run"], *history["archived"]])}
         trimmed = [run for run in reference.runs if run.marks and id_of(episode, run) in log]
-        missing = [run for run in reference.runs if id_of(episode, run) not in rows and run not in trimmed]
+        # A marked checkpoint that stays is listed under its writer's id, even if another branch had it and the writer is deleted.
+        writers = {run.only_marks().writer for run in trimmed + reference.hidden}
+        reused = {id_of(episode, run) for run in reference.runs if run.writer in writers and id_of(episode, run) in log}
+        missing = [run for run in reference.runs if id_of(episode, run) not in rows.keys() - reused and run not in trimmed]
         longest = set(reference.longest_archived())
         if name != "unnamed" and (reference.current in missing + trimmed or (longest and longest <= set(missing + trimmed))):
             assert setting.startswith("ended"), f"{setting} has taken the current or the longest archived run of {name}"

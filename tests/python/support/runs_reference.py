@@ -308,7 +308,8 @@ class Name:
         run = self.current
         run.copied = run.newest
         copy = replace(run.up_to(run.newest), origin=object(), writer=object(), profiles=list(run.newest.values), marks={}, snapshots=set())
-        return self.archive(copy)
+        # The scores of lost steps count until those are computed again (PROTOCOL.md, "Scores"), and are archived too (rule 4).
+        return self.archive(replace(copy, scores=dict(run.scores), unkept=set(run.unkept), lost=set(run.lost)))
 
     def bring_back(self, run: Run) -> None:
         """The snapshot= files that two branches have in common follow the current one."""

@@ -164,6 +164,8 @@ static void state_set(struct name_claim *claim, enum name_state state)
 
 static void claim_lose(struct service *service, struct name_claim *claim, const struct store_job *job)
 {
+	if (claim->state != NAME_HELD)
+		return;
 	state_set(claim, NAME_LOST);
 	service_event(service, EVENT_ERROR, claim->name, STATUS_EBUSY,
 		      "%s: a daemon on %s has taken over the name: this daemon writes its own run no more", claim->name,
@@ -173,6 +175,14 @@ static void claim_lose(struct service *service, struct name_claim *claim, const 
 		checkpoint_hasten(service, model);
 		service_mark_changed(service, model);
 	}
+}
+
+void claims_job_done(struct service *service, const struct store_job *job)
+{
+	struct name_claim *claim = job->kind == JOB_SAVE && job->is_taken_over ? claim_find(service, job->name) : NULL;
+
+	if (claim)
+		claim_lose(service, claim, job);
 }
 
 /* Whether a renewal may have taken this daemon's own new checkpoint for another daemon's. The next renewal decides. */

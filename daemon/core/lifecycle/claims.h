@@ -29,11 +29,15 @@
 struct call;
 struct instant;
 struct service;
+struct store_job;
 
 enum claim_purpose { CLAIM_TO_LIST, CLAIM_TO_READ, CLAIM_TO_CHANGE, CLAIM_TO_TRAIN };
 
 /* Comes before a request's handler. 0: go on; CALL_WAIT; STATUS_EBUSY: another daemon writes under the name. */
 int claims_admit(struct call *call, struct text model, enum claim_purpose purpose);
+
+/* A refused checkpoint shows that the name is lost. Until the next renewal, a new trainer would join the stale run. */
+void claims_job_done(struct service *service, const struct store_job *job);
 
 /* Whether a request waits for another daemon's claim on the base name to end. */
 bool claims_are_awaited(const struct service *service, const char *base);

@@ -189,6 +189,7 @@ void service_applied(struct service *service, const struct instant *now, struct 
 void service_job_done(struct service *service, const struct instant *now, struct store_job *job)
 {
 	store_complete(service, now, job);
+	claims_job_done(service, job);
 	service_process_changes(service, now);
 	store_sweep(service);
 }

@@ -252,6 +252,7 @@ struct store_job {
 	int status; /* with 0 the message is a warning */
 	struct reason reason;
 	struct claim_holder holder;   /* result: another daemon that was found to have the name */
+	bool is_taken_over;           /* result: it has not begun, because another daemon has or has had the name */
 	struct inventory directories; /* result: those that the job has changed, as they are now */
 	struct moved_files moved;     /* result */
 	bool is_incomplete;           /* result: `directories` lacks some, for want of memory */

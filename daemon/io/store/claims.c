@@ -549,6 +549,7 @@ int files_claims_enter(struct files_place *place, struct store_job *job, struct 
 	if (code != STATUS_EBUSY)
 		return 0;
 	job->holder = claim.holder;
+	job->is_taken_over = true;
 	if (job->kind == JOB_FIND || job->kind == JOB_READ)
 		return code;
 	return reason_set(&job->reason, code, "a daemon on %s has taken over the name '%s'",

@@ -221,6 +221,8 @@ def test_a_node_whose_claim_has_gone_writes_again_unless_another_has_advanced_th
         with pytest.raises(emad.BusyError, match="taken over"):
             one.client.checkpoint(NAME)
     assert sorted((state / "checkpoints").rglob("*")) == files
+    one.train([3])  # usually before the next renewal of the claim, so the refused checkpoint must have shown the loss
+    assert one.read() == (3, average_after([1, 2, 3]))
 
 
 @pytest.mark.long

@@ -5,6 +5,7 @@
 
 #include "client/emactl/requests/ask.h"
 
+#include <errno.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/stat.h>
@@ -50,6 +51,32 @@ static int show_ask(const struct emactl *emactl, struct snapshots *snapshots)
 	return status;
 }
 
+/* Takes only the directories of those power profiles that have written a file in this run. */
+static int own_directories_find(const struct emactl *emactl, const char *parent, struct snapshots *snapshots)
+{
+	const json_t *profiles = json_object_get(snapshots->show, "profiles");
+
+	for (size_t i = 0; i < json_array_size(profiles) && i < PROFILE_COUNT_MAX; i++) {
+		const json_t *profile = json_array_get(profiles, i);
+		const char *name = json_string_value(json_object_get(profile, "name"));
+		const char *schedule = json_string_value(json_object_get(profile, "schedule"));
+		char *directory;
+
+		if (!name || !schedule || strncmp(schedule, "power", strlen("power")) != 0 ||
+		    !json_is_number(json_object_get(profile, "snapshot_step")))
+			continue;
+		if (asprintf(&directory, "%s/%s", parent, name) < 0)
+			return output_error(emactl, EMAD_EMEMORY, "not enough memory for a path");
+		snapshots->directories[snapshots->path_count++] = directory;
+	}
+	if (snapshots->path_count == 0)
+		return output_error(emactl, -ENOENT,
+				    "there is no snapshot of a profile of schedule power in this run of %s: wait "
+				    "for the first, train with posthoc=1000, or say where others are with --from DIR",
+				    snapshots->model);
+	return 0;
+}
+
 int snapshots_find(const struct emactl *emactl, const char *from, bool are_files, struct snapshots *snapshots)
 {
 	if (are_files && from)
@@ -74,14 +101,18 @@ int snapshots_find(const struct emactl *emactl, const char *from, bool are_files
 			                    "the daemon keeps no snapshots of %s: say where they are with --from DIR, or train with "
 			                    "posthoc=1000 or a profile such as power:std=0.1,snapshot=1000", snapshots->model);
 	}
-	snapshots->directory = directory_choose(from, snapshots->model);
-	snapshots->paths = (const char *const *)&snapshots->directory;
+	snapshots->paths = (const char *const *)snapshots->directories;
+	/* The files of a run that was lost in a crash stay in place until the next run's first checkpoint. */
+	if (json_is_null(json_object_get(json_object_get(snapshots->show, "checkpoint"), "step")))
+		return own_directories_find(emactl, from, snapshots);
+	snapshots->directories[0] = directory_choose(from, snapshots->model);
 	snapshots->path_count = 1;
-	return snapshots->directory ? 0 : output_error(emactl, EMAD_EMEMORY, "not enough memory for a path");
+	return snapshots->directories[0] ? 0 : output_error(emactl, EMAD_EMEMORY, "not enough memory for a path");
 }
 
 void snapshots_finish(struct snapshots *snapshots)
 {
-	free(snapshots->directory);
+	for (size_t i = 0; i < PROFILE_COUNT_MAX; i++)
+		free(snapshots->directories[i]);
 	json_decref(snapshots->show);
 }

@@ -4,6 +4,7 @@
 #pragma once
 
 #include "client/emactl/emactl.h"
+#include "proto/wire/limits.h"
 
 enum { SNAPSHOTS_PATH_COUNT_MAX = 10000 };
 
@@ -11,8 +12,8 @@ struct snapshots {
 	const char *model; /* NULL with --files */
 	const char *const *paths;
 	size_t path_count;
-	char *directory; /* owned, like the next member; NULL with --files */
-	json_t *show;    /* what the daemon has said about the model; NULL: it was not asked */
+	char *directories[PROFILE_COUNT_MAX]; /* owned, like the next member; none with --files */
+	json_t *show;                         /* what the daemon has said about the model; NULL: it was not asked */
 };
 
 /*

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import functools
 import inspect
 import logging
@@ -19,7 +20,7 @@ from typing import Any
 from . import _library, _posthoc, _scores
 from ._abi import EMAD_SCORE_BY_NAME, CTrial, CTuneInfo, CTuneOptions
 from ._connection import Connection
-from ._errors import ArgumentError, Error, ManifestError, NoVersionError
+from ._errors import ArgumentError, Error, ManifestError, NoVersionError, error_from
 from ._files.torch_files import map_safetensors, written_as_called
 from ._warn import MetricWarning, warn
 
@@ -105,7 +106,7 @@ class Run:
     export: Callable[..., Any]
     """Client.export."""
     model: str
-    snapshots: Path
+    directories: list[Path]
     shown: Mapping[str, Any]
     """What the daemon says of the run. Empty if the caller has named the snapshots, so that no daemon is needed."""
 
@@ -154,8 +155,23 @@ def find_run(client: Connection, export: Callable[..., Any], model: str, snapsho
         shown = client.show(model)
     if not shown.get("snapshot_dir"):
         raise NoVersionError(f"the daemon keeps no snapshots of '{model}': train with posthoc=1000, or pass their directory as snapshots=")
-    directory = Path(shown["snapshot_dir"])
-    return Run(export, model, directory / model if (directory / model).is_dir() else directory, shown if snapshots is None else {})
+    return Run(export, model, _directories(model, shown), shown if snapshots is None else {})
+
+
+def _directories(model: str, shown: Mapping[str, Any]) -> list[Path]:
+    parent = Path(shown["snapshot_dir"])
+    if not shown.get("checkpoint") or shown["checkpoint"]["step"] is not None:
+        return [parent / model if (parent / model).is_dir() else parent]
+    # The files of a run that was lost in a crash stay in place until the next run's first checkpoint.
+    own = [row for row in shown["profiles"] if row["schedule"].startswith("power") and row["snapshot_step"] is not None]
+    if not own:
+        raise error_from(
+            -errno.ENOENT,
+            "ENOENT",
+            f"there is no snapshot of a profile of schedule power in this run of '{model}': wait for the first, "
+            "train with posthoc=1000, or pass the directory of others as snapshots=",
+        )
+    return [parent / row["name"] for row in own]
 
 
 def search(run: Run, objective: Objective, options: CTuneOptions, output: str | os.PathLike[str] | None) -> Tuned:
@@ -172,7 +188,8 @@ def search(run: Run, objective: Objective, options: CTuneOptions, output: str | 
 
     options.evaluation = objective.identity().encode(errors="replace").replace(b"\0", b"")
     options.progress = _library.progress_callback(None, interrupts)  # lets Ctrl-C stop a long write
-    check(library.emad_tune_open((c_char_p * 1)(os.fsencode(run.snapshots)), 1, byref(options), byref(handle)))
+    paths = (c_char_p * len(run.directories))(*map(os.fsencode, run.directories))
+    check(library.emad_tune_open(paths, len(paths), byref(options), byref(handle)))
     is_finished, evaluator = False, _Evaluator(objective)
     try:
         if resumed := _info(handle).resumed_count:

@@ -1,7 +1,9 @@
 """What the daemon has answered survives a power failure, and belongs to the version that it is said of."""
 
 import contextlib
+import json
 import shutil
+import subprocess
 from pathlib import Path
 
 import emad
@@ -154,6 +156,38 @@ def test_an_ema_that_starts_anew_does_not_list_the_files_of_the_one_before(proce
         trainer.push(20, weights(20), wait=True)
         wait_until(listed, "the file")
         assert listed() == [20]
+
+
+@pytest.mark.filterwarnings("ignore::emad.MetricWarning")
+@pytest.mark.parametrize("profile", ["same", "other"])
+@pytest.mark.parametrize("reader", ["emactl", "python"])
+def test_a_post_hoc_ema_has_nothing_of_a_lost_run(process, client, emactl, reader, profile):
+    def begin(name, std):
+        profiles = {"ema": "constant:decay=0,snapshot=10", name: f"power:std={std},snapshot=10"}
+        return client.trainer("m", weights(0), profiles=profiles)
+
+    def reconstructed_step():
+        if reader == "python":
+            with contextlib.suppress(emad.SystemCallError):
+                return client.tune("m", lambda _: 1, lower=True, files=True, directory=process.directory).step
+            return None
+        command = [emactl, "--socket", process.url, "posthoc", "m", "--std", "0.08", "--dry-run", "--json"]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        assert done.returncode in (0, 66), done.stderr
+        return None if done.returncode else json.loads(done.stdout)["step"]
+
+    with begin("same", 0.1) as lost:
+        lost.push(30, weights(1), wait=True)
+        assert reconstructed_step() == 30
+        process.kill()
+    cut_power(process)
+    with begin(profile, 0.05) as trainer:
+        trainer.push(1, weights(2), wait=True)
+        assert reconstructed_step() is None
+        trainer.push(10, weights(2), wait=True)
+        assert reconstructed_step() == 10
+        client.checkpoint("m")
+        assert reconstructed_step() == 10
 
 
 @pytest.mark.parametrize("is_alive", [False, True])

@@ -4,7 +4,6 @@
 #include "client/connection/client.h"
 
 #include "client/connection/attach.h"
-#include "client/connection/daemon_start.h"
 #include "client/connection/patience.h"
 #include "client/connection/wait.h"
 #include "proto/util/name.h"
@@ -242,19 +241,18 @@ int client_ask(struct emad_client *client, const struct request *request, int64_
 	return client_ask_with(client, request, NULL, 0, deadline_ms, ret_answer, reason);
 }
 
-int client_attach_open(const struct emad_client *client, int64_t deadline_ms, int *ret_connection,
+int client_attach_open(struct emad_client *client, int64_t deadline_ms, int *ret_connection,
                        struct reason *reason)
 {
 	int code;
 
-	if (!client->attach_path)
+	if (!client->address->attach_path)
 		return reason_set(reason, STATUS_EARGUMENT,
-		                  "%s: memory can be shared only with a daemon on this host, by an ipc:// url", client->url);
+		                  "%s: memory can be shared only with a daemon on this host, by an ipc:// url", client->address->url);
 	deadline_ms = client_bound(client, deadline_ms);
-	code = attach_open(client->attach_path, deadline_ms, ret_connection, reason);
-	if (code == STATUS_EAWAY && client->is_found && daemon_start_again(client->socket_path) &&
-	    link_wait(client->link, deadline_ms, reason) == 0)
-		code = attach_open(client->attach_path, deadline_ms, ret_connection, reason);
+	code = attach_open(client->address->attach_path, deadline_ms, ret_connection, reason);
+	if (code == STATUS_EAWAY && address_restart(client) && link_wait(client->link, deadline_ms, reason) == 0)
+		code = attach_open(client->address->attach_path, deadline_ms, ret_connection, reason);
 	return code;
 }
 

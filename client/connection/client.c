@@ -5,8 +5,6 @@
 
 #include "client/connection/error.h"
 #include "client/connection/gather.h"
-#include "client/connection/own_daemon.h"
-#include "client/connection/url.h"
 #include "client/connection/wait.h"
 
 #include <errno.h>
@@ -15,15 +13,11 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/random.h>
-#include <sys/un.h>
 #include <unistd.h>
 
 #ifndef EMAD_VERSION
 #define EMAD_VERSION "0.1.0"
 #endif
-
-static const char URL_IPC[] = "ipc://";
-static const char ATTACH_NAME[] = "attach.sock";
 
 enum { TIMEOUT_DEFAULT_MS = 10000 };
 
@@ -32,49 +26,9 @@ const char *emad_version(void)
 	return EMAD_VERSION;
 }
 
-/* A client reaches the daemons of other jobs only beside a daemon of its own, which answers for all other names. */
-static void own_daemon_ensure(const struct emad_client *client)
+static const char *link_daemon_restart(void *client)
 {
-	struct own_daemon own;
-
-	if (!system_daemon_admits() && own_daemon_find(&own, NULL) == 0 && !own_daemon_pid(&own) && neighbours_exist(own.runtime_dir))
-		(void)emad_daemon_start(client->is_patient ? -1 : client->timeout_ms + WAIT_MARGIN_MS);
-}
-
-/* Sets url, and for an ipc url the paths of the two sockets. */
-static int client_locate(struct emad_client *client, const char *url, const struct emad_client_options *options,
-                         struct reason *reason)
-{
-	const size_t path_bytes_max = sizeof(((struct sockaddr_un *)0)->sun_path) - 1;
-	struct own_daemon own;
-	const char *path;
-	size_t directory_bytes;
-
-	client->is_found = !daemon_url_named(url);
-	if (client->is_found) {
-		own_daemon_ensure(client);
-		url = daemon_url_found(&own);
-	}
-	if (url == own.socket_path) {
-		(void)own_daemon_use(&own, false, NULL); /* if the daemon is ending, connecting says so */
-		strcpy(client->runtime_dir, own.runtime_dir);
-	}
-	client->url = url_complete(url, options ? options->tls_ca : NULL);
-	if (!client->url)
-		return -ENOMEM;
-	if (strncmp(client->url, URL_IPC, strlen(URL_IPC)) != 0)
-		return 0;
-
-	path = client->url + strlen(URL_IPC);
-	directory_bytes = strrchr(path, '/') ? (size_t)(strrchr(path, '/') + 1 - path) : 0;
-	if (strlen(path) > path_bytes_max || directory_bytes + strlen(ATTACH_NAME) > path_bytes_max)
-		return reason_set(reason, STATUS_EARGUMENT,
-		                  "the socket path %s has %zu bytes, with %s beside it; the limit is %zu", path, strlen(path),
-		                  ATTACH_NAME, path_bytes_max);
-	client->socket_path = strdup(path);
-	if (asprintf(&client->attach_path, "%.*s%s", (int)directory_bytes, path, ATTACH_NAME) < 0)
-		client->attach_path = NULL;
-	return client->socket_path && client->attach_path ? 0 : -ENOMEM;
+	return address_restart(client);
 }
 
 static void client_destroy(struct emad_client *client)
@@ -85,9 +39,7 @@ static void client_destroy(struct emad_client *client)
 	credentials_finish(&client->credentials);
 	pthread_mutex_destroy(&client->work_lock);
 	free(client->greeting);
-	free(client->url);
-	free(client->socket_path);
-	free(client->attach_path);
+	address_destroy(client->address);
 	free(client);
 }
 
@@ -117,8 +69,8 @@ static int greeting_make(struct emad_client *client, struct reason *reason)
 
 static int client_connect(struct emad_client *client, const struct emad_client_options *options, struct reason *reason)
 {
-	struct link_options link = {.url = client->url, .socket_path = client->socket_path, .credentials = &client->credentials};
-	int code = credentials_init(&client->credentials, client->url, options, reason);
+	struct link_options link = {.url = client->address->url, .socket_path = client->address->socket_path, .credentials = &client->credentials};
+	int code = credentials_init(&client->credentials, client->address->url, options, reason);
 
 	if (code == 0)
 		code = greeting_make(client, reason);
@@ -128,6 +80,8 @@ static int client_connect(struct emad_client *client, const struct emad_client_o
 	link.greeting_bytes = client->greeting_bytes;
 	link.greeted = client_greeted;
 	link.is_found = client->is_found;
+	link.restart = link_daemon_restart;
+	link.context = client;
 	return link_open(&link, &client->link, reason);
 }
 
@@ -152,7 +106,7 @@ static int client_open(const char *url, int timeout_ms, const struct emad_client
 			goto fail;
 		}
 	}
-	code = client_locate(client, url, options, reason);
+	code = address_find(client, url, options, reason);
 	if (code)
 		goto fail;
 	deadline_ms = client_deadline(client->timeout_ms);
@@ -189,7 +143,7 @@ int emad_client_open_with(const char *url, int timeout_ms, const struct emad_cli
 
 bool client_is_remote(const struct emad_client *client)
 {
-	return !client->attach_path;
+	return !client->address->attach_path;
 }
 
 int emad_client_progress(struct emad_client *client, emad_progress *progress, void *context)
@@ -254,7 +208,7 @@ int client_hello(struct emad_client *client, int64_t deadline_ms, struct emad_da
 		code = reason_set(reason, STATUS_EVERSION,
 		                  "the daemon at %s speaks protocol version %" PRIu64 ", this library %d: install the same "
 		                  "version of both",
-		                  client->url, answer.reply.v, PROTOCOL_VERSION);
+		                  client->address->url, answer.reply.v, PROTOCOL_VERSION);
 	if (code == 0) {
 		hello_learn(client, &answer.reply);
 		if (ret_daemon) {

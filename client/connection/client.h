@@ -10,6 +10,7 @@
 #include <sys/types.h>
 
 #include "client/emad.h"
+#include "client/connection/address.h"
 #include "client/connection/credentials.h"
 #include "client/connection/link.h"
 #include "client/connection/route.h"
@@ -19,11 +20,8 @@
 struct emad_client {
 	pid_t pid;         /* the process that opened it; no other may use it */
 	struct link *link; /* owned */
-	char *url;         /* owned */
+	struct client_address *_Atomic address; /* owned */
 	bool is_found;     /* the user has not named the url */
-	char *socket_path; /* owned; the file behind an ipc url, else NULL */
-	char *attach_path; /* owned; the attach socket beside socket_path, else NULL */
-	char runtime_dir[RUNTIME_DIR_BYTES]; /* of a per-user daemon that the client has found by itself, else "" (route.h) */
 	struct credentials credentials;
 	uint8_t *greeting; /* owned; an encoded hello; NULL: none */
 	size_t greeting_bytes;
@@ -141,7 +139,7 @@ int client_exchange_on(struct emad_client *client, int connection, const struct 
 		       int64_t deadline_ms, struct client_answer *ret_answer, struct reason *reason);
 
 /* Opens a connection to the attach socket. STATUS_EARGUMENT when the url is not ipc. */
-int client_attach_open(const struct emad_client *client, int64_t deadline_ms, int *ret_connection,
+int client_attach_open(struct emad_client *client, int64_t deadline_ms, int *ret_connection,
                        struct reason *reason);
 
 /* As client_exchange, over a new connection to the attach socket of the daemon that has the model. The caller closes it. */

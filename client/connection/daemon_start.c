@@ -440,20 +440,26 @@ void daemon_start_want(const char *runtime_dir)
 		atomic_store(&is_wanted, true);
 }
 
-bool daemon_start_again(const char *socket_path)
+bool daemon_start_again(const char *runtime_dir, struct own_daemon *ret_own)
 {
-	struct own_daemon own;
-	char mark[sizeof(own.runtime_dir) + 16];
+	char mark[RUNTIME_DIR_BYTES + 16], user_dir[RUNTIME_DIR_BYTES], own_user_dir[RUNTIME_DIR_BYTES];
+	bool is_same;
 	int code;
 
-	if (!atomic_load(&is_wanted) || own_daemon_find(&own, NULL) != 0 || strcmp(socket_path, own.socket_path) != 0)
+	if (!atomic_load(&is_wanted) || own_daemon_find(ret_own, NULL) != 0)
 		return false;
+	/* The process may have chosen another state directory since. */
+	(void)user_directory_of(runtime_dir, user_dir);
+	(void)user_directory_of(ret_own->runtime_dir, own_user_dir);
+	if (strcmp(user_dir, own_user_dir) != 0)
+		return false;
+	is_same = strcmp(runtime_dir, ret_own->runtime_dir) == 0;
 	/* A daemon that ends in order removes this file. */
-	snprintf(mark, sizeof(mark), "%s/emad.pid", own.runtime_dir);
-	if (access(mark, F_OK) != 0)
+	snprintf(mark, sizeof(mark), "%s/emad.pid", runtime_dir);
+	if (access(mark, F_OK) != 0 && (is_same || !own_daemon_pid(ret_own)))
 		return false;
 	/* The killed daemon is still ending, or another process has started the next one. */
-	code = own_daemon_pid(&own) ? 0 : daemon_start(&own, false, wait_now_ms(), NULL);
+	code = is_same && own_daemon_pid(ret_own) ? 0 : daemon_start(ret_own, false, wait_now_ms(), NULL);
 	if (code != STATUS_EAWAY)
 		return code == 0 || code == STATUS_ETIMEOUT;
 	/* The daemon cannot start any more. Without the file nobody tries again and again. */

@@ -19,10 +19,11 @@ int daemon_start(const struct own_daemon *own, bool stays, int64_t deadline_ms, 
 void daemon_start_want(const char *runtime_dir);
 
 /*
- * The daemon at this socket, where emad_daemon_start has made sure of it for this process: if it was killed, starts it again.
- * One that has ended in order stays away. Whether one is on its way.
+ * Starts the daemon of this runtime directory again if it was killed, and emad_daemon_start has made sure of it for this process.
+ * One that has ended in order stays away. Returns whether one is on its way, and where: a daemon that several jobs or steps have
+ * shared is replaced by one for each.
  */
-bool daemon_start_again(const char *socket_path);
+bool daemon_start_again(const char *runtime_dir, struct own_daemon *ret_own);
 
 /*
  * Becomes the daemon, for a service manager, and returns only when that fails. STATUS_EAWAY: there is one already, or no

@@ -97,7 +97,9 @@ int gather_list(struct emad_client *client, char **json)
 {
 	struct gathering gathering = {.client = client, .json = json};
 
-	return client->runtime_dir[0] ? neighbours_visit_models(client->runtime_dir, row_gather, &gathering) : 0;
+	return client->address->runtime_dir[0]
+		       ? neighbours_visit_models(client->address->runtime_dir, row_gather, &gathering)
+		       : 0;
 }
 
 static int checkpoint_ask(const struct gathering *gathering, const struct neighbour *neighbour)
@@ -117,7 +119,7 @@ static int checkpoint_ask(const struct gathering *gathering, const struct neighb
 static int checkpoint_gather(void *context, const struct neighbour *neighbour)
 {
 	const struct gathering *gathering = context;
-	const char *own = gathering->client->runtime_dir;
+	const char *own = gathering->client->address->runtime_dir;
 	const size_t bytes = strlen(own);
 
 	/* The user's directory contains "/job-17", and "job-17.0" is a step of that. */
@@ -133,7 +135,9 @@ int gather_checkpoints(struct emad_client *client, const struct request *request
 	struct gathering gathering = {
 		.client = client, .request = request, .deadline_ms = deadline_ms, .reason = reason};
 
-	return client->runtime_dir[0] ? neighbours_visit(client->runtime_dir, checkpoint_gather, &gathering) : 0;
+	return client->address->runtime_dir[0]
+		       ? neighbours_visit(client->address->runtime_dir, checkpoint_gather, &gathering)
+		       : 0;
 }
 
 void gather_handover(struct emad_client *client, const char *model, int64_t deadline_ms)

@@ -5,7 +5,6 @@
  */
 #include "client/connection/link.h"
 
-#include "client/connection/daemon_start.h"
 #include "client/connection/link_inner.h"
 #include "client/connection/threads.h"
 #include "client/connection/wait.h"
@@ -224,6 +223,15 @@ void link_close(struct link *link)
 	free(link);
 }
 
+static bool daemon_comes(struct link *link)
+{
+	const char *url = link->options.restart ? link->options.restart(link->options.context) : NULL;
+
+	if (url)
+		link->address.url = url;
+	return url != NULL;
+}
+
 /*
  * Connects. If nobody listens, it tries again until patience_ms. If the last attempt runs out of time, it reports why the one
  * before has failed, which says more.
@@ -244,8 +252,7 @@ static int connect_patiently(struct link *link, int64_t deadline_ms, int64_t pat
 			return before;
 		if (code && reason && latest.text[0])
 			*reason = latest;
-		if (code == STATUS_EAWAY && link->options.is_found && link->options.socket_path &&
-		    daemon_start_again(link->options.socket_path) && wait_left_ms(patience_ms) < LINK_GRACE_MS)
+		if (code == STATUS_EAWAY && daemon_comes(link) && wait_left_ms(patience_ms) < LINK_GRACE_MS)
 			patience_ms = wait_deadline(LINK_GRACE_MS);
 		/* Over a network something else than the daemon may have cut the connection: the next attempt may work. */
 		if (broke && link->address.wire == SP_WIRE_TCP && patience_ms < grace_ms)

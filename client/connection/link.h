@@ -35,6 +35,9 @@ struct link_options {
 	size_t greeting_bytes;
 	/* Reads the answer to it: a code with a sentence where the connection is of no use. */
 	int (*greeted)(const uint8_t *bytes, size_t count, struct reason *reason);
+	/* Called when nobody listens. Returns the ipc url of a daemon that is coming, or NULL. It may be NULL itself. */
+	const char *(*restart)(void *context);
+	void *context;
 };
 
 /*

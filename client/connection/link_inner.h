@@ -18,7 +18,7 @@
 struct credentials;
 
 struct link_address {
-	const char *url; /* borrowed */
+	const char *_Atomic url; /* borrowed */
 	enum sp_wire wire;
 	nng_tls_config *tls; /* owned; NULL: without */
 };

@@ -191,10 +191,10 @@ static void job_daemon_choose(struct own_daemon *own, bool may_leave_job)
 		return;
 	if (may_leave_job)
 		strcpy(choices[count++], own->runtime_dir);
-	/* A process keeps its daemon, whichever others start or end later. */
+	/* A process keeps its daemon, whichever others start later. It never restarts a shared one, which would then end with it. */
 	for (size_t i = 0; i < count; i++) {
 		own_daemon_move(own, choices[i]);
-		if (is_used(own))
+		if (is_used(own) && (i == 0 || own_daemon_pid(own)))
 			return;
 	}
 	for (size_t i = 0; i < count; i++) {

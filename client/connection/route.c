@@ -11,9 +11,9 @@
 
 void route_pin(struct emad_client *client, struct route_pin *pin, const char *model)
 {
-	if (pin->model || !client->runtime_dir[0])
+	if (pin->model || !client->address->runtime_dir[0])
 		return;
-	daemon_start_want(client->runtime_dir);
+	daemon_start_want(client->address->runtime_dir);
 	pthread_mutex_lock(&client->work_lock);
 	pin->model = model;
 	LIST_INSERT_HEAD(&client->pins, pin, link);
@@ -67,12 +67,13 @@ enum route route_find(struct emad_client *client, const struct request *request,
 {
 	char model[MODEL_NAME_BYTES_MAX + 1];
 
-	if (!client->runtime_dir[0] || !(request->present & REQUEST_HAS(model)) || is_of_trainer(request->operation) ||
-	    text_copy(request->model, model, sizeof(model)) != 0 || is_pinned(client, model))
+	if (!client->address->runtime_dir[0] || !(request->present & REQUEST_HAS(model)) ||
+	    is_of_trainer(request->operation) || text_copy(request->model, model, sizeof(model)) != 0 ||
+	    is_pinned(client, model))
 		return ROUTE_OWN;
-	if (!neighbour_of_model(client->runtime_dir, model, ret_neighbour))
+	if (!neighbour_of_model(client->address->runtime_dir, model, ret_neighbour))
 		return ROUTE_UNCLAIMED;
-	if (strcmp(ret_neighbour->runtime_dir, client->runtime_dir) == 0)
+	if (strcmp(ret_neighbour->runtime_dir, client->address->runtime_dir) == 0)
 		return ROUTE_OWN;
 	return route_is_suspended(ret_neighbour) ? ROUTE_UNCLAIMED : ROUTE_NEIGHBOUR;
 }
@@ -96,7 +97,7 @@ int route_source_check(struct emad_client *client, const struct request *request
 	struct own_daemon own;
 
 	/* A kept version, NAME@STEP, says nothing about the live run. */
-	if (!client->runtime_dir[0] || memchr(request->model.bytes, '@', request->model.count))
+	if (!client->address->runtime_dir[0] || memchr(request->model.bytes, '@', request->model.count))
 		return 0;
 	pthread_mutex_lock(&client->work_lock);
 	source = client->source;

@@ -55,8 +55,8 @@ char *http_route_list(struct emad_client *client, const char *request)
 {
 	char *json, *answer;
 
-	if (strncmp(request, MODELS, strlen(MODELS)) != 0 || !client->runtime_dir[0] ||
-	    !neighbours_exist(client->runtime_dir) || emad_list_json(client, client->timeout_ms, &json) != 0)
+	if (strncmp(request, MODELS, strlen(MODELS)) != 0 || !client->address->runtime_dir[0] ||
+	    !neighbours_exist(client->address->runtime_dir) || emad_list_json(client, client->timeout_ms, &json) != 0)
 		return NULL;
 	if (asprintf(&answer,
 		     "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Type: application/json\r\n"

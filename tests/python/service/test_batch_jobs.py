@@ -195,6 +195,32 @@ def test_a_trainer_restarts_its_killed_daemon_in_its_own_job(node):
     assert training.push().daemon not in (killed, outside["pid"])
 
 
+@long
+@pytest.mark.parametrize(("shared", "one", "two"), [(SHELL, slurm(1), slurm(2)), (slurm(1), slurm(1, 0), slurm(1, 1))], ids=["jobs", "steps"])
+def test_a_shared_daemon_that_is_killed_is_replaced_by_one_for_each_job(node, shared, one, two):
+    (started,) = node.emactl(shared, "start")
+    first, second = node.train(one, "a"), node.train(two, "b")
+    node.emactl(shared, "checkpoint")
+    os.kill(started["pid"], signal.SIGKILL)
+    daemon = second.push().daemon
+    assert first.push().daemon not in (daemon, started["pid"])
+    node.kill(two)
+    assert first.daemon == first.push().daemon
+    assert node.emactl(SHELL, "show", "a")[0]["step"] == 3
+
+
+@long
+def test_a_job_does_not_start_a_shared_daemon_that_was_stopped(node):
+    node.emactl(SHELL, "start")
+    program = "import emad; old = emad.Client(); print(flush=True); input(); print(emad.Client().ping().pid == old.ping().pid, flush=True); input()"
+    process = node.python(slurm(1), program)
+    line_of(process)
+    node.emactl(SHELL, "stop")
+    print(file=process.stdin, flush=True)
+    assert line_of(process) == "True\n"
+    assert node.emactl(SHELL, "stop") == [] and node.emactl(slurm(1), "stop")
+
+
 RANK = """
 import signal, sys, torch, emad.torch
 rank, world = map(int, sys.argv[1:3])

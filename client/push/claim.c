@@ -328,7 +328,8 @@ void claim_end(struct registration *registration, bool has_finished)
 	enum { LEAVE_TIMEOUT_MS = 1000 };
 
 	/* On this host the end of the connection releases the stages, but it looks the same after a crash. */
-	if (registration->claim == ATTACHED && registration->client && (has_finished || client_is_remote(registration->client))) {
+	if (registration->claim == ATTACHED && registration->client &&
+	    (has_finished || registration->has_fallback || client_is_remote(registration->client))) {
 		struct request request = registration_request(registration, OP_RELEASE);
 		struct client_answer answer;
 		struct reason ignored;

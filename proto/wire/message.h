@@ -185,7 +185,8 @@ enum reply_field {
 				X(CHUNK, chunk) X(LEASE, lease) X(FETCH, fetch) X(RELEASE, release) X(ENGINE, engine)  \
 					X(VOTERS, voters) X(VERDICT, verdict) X(VOTE, vote) X(RECOGNIZE, recognize)    \
 						X(SCORE, score) X(NAME_ASK, name_ask)                                  \
-							X(RECOGNIZE_ASIDE, recognize_aside) X(RESCHEDULE, reschedule)
+							X(RECOGNIZE_ASIDE, recognize_aside) X(RESCHEDULE, reschedule)  \
+								X(FALLBACK, fallback)
 enum operation {
 #define X(operation, name) OP_##operation,
 	OPERATIONS(X)

@@ -326,6 +326,16 @@ const struct message_operation message_operations[OPERATION_COUNT] = {
 			.waits_for = WAITS_FOR_PROFILES,
 			.text = "change the schedules of a trainer's profiles, from the next update on",
 		},
+	[OP_FALLBACK] =
+		{
+			.name = "fallback",
+			.access = ACCESS_PUSH,
+			.whose = WHOSE_REGISTRATION,
+			.required = HAS(model) | HAS(rank) | HAS(epoch) | HAS(run),
+			.optional = HAS(timeout_ms) | HAS(agent) | HAS(client),
+			.waits_for = WAITS_FOR_CHANGE,
+			.text = "restore an archived run if the trainer dies before its next push",
+		},
 };
 
 #undef HAS

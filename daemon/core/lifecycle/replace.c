@@ -8,11 +8,13 @@
 #include <string.h>
 
 #include "daemon/core/catalog/catalog.h"
+#include "daemon/core/catalog/load_note.h"
 #include "daemon/core/catalog/model_list.h"
 #include "daemon/core/model/average_id.h"
 #include "daemon/core/model/ranks/rank.h"
 #include "daemon/core/state/call_state.h"
 #include "daemon/core/store/checkpoint.h"
+#include "daemon/core/store/cleanup.h"
 #include "daemon/core/store/save.h"
 
 /* ---- a copy ------------------------------------------------------------------------------------------------------ */
@@ -166,13 +168,54 @@ bool replace_undo_restore(struct service *service, struct model *model)
 	return true;
 }
 
-void replace_sweep(struct service *service, struct model *model)
+static void restored(struct service *service, const struct instant *now, struct model *model, struct store_job *job)
+{
+	(void)model;
+	cleanup_schedule(service, now);
+	if (job->status != 0)
+		return;
+	load_note_forget(service, job->name);
+	service_event(service, job->reason.text[0] ? EVENT_WARNING : EVENT_NOTICE, job->name, 0, "%s: run %016" PRIx64 " is restored, at step %"
+	              PRIu64 "%s%s", job->name, job->restore.run_id, job->restore.step, job->reason.text[0] ? ", but " : "", job->reason.text);
+}
+
+struct store_job *replace_restore_job(const char *name, uint64_t run)
+{
+	struct store_job *job = store_job_create(JOB_RESTORE, name, NULL);
+
+	if (job) {
+		job->restore.run_id = run;
+		job->done = restored;
+	}
+	return job;
+}
+
+/* The run that a dead trainer has named comes back once the one in its place is written. */
+static void fallback_restore(struct service *service, const struct instant *now, struct model *model)
+{
+	struct store_job *job;
+	uint64_t run = 0;
+
+	for (uint32_t r = 0; run == 0 && r < model->world; r++)
+		run = model->ranks[r].trainer.fallback_run;
+	if (run == 0 || model->successor || on_disk_busy(model) || checkpoint_is_behind(service, model) ||
+	    !(job = replace_restore_job(model->name, run)))
+		return;
+	service_event(service, EVENT_NOTICE, model->name, 0, "%s: its trainer has died before its first update", model->name);
+	service_remove(service, model);
+	store_submit(service, now, job);
+}
+
+void replace_sweep(struct service *service, const struct instant *now, struct model *model)
 {
 	const bool has_failed = model->checkpoint.failure_count > 0;
 
-	if (!model_is_available(model) || !model_awaits_seed(model) || model_has_trainer(model) ||
-	    model_is_updating(model) || !checkpoint_possible(service))
+	if (!model_is_available(model) || model_has_trainer(model) || model_is_updating(model) || !checkpoint_possible(service))
 		return;
+	if (!model_awaits_seed(model)) {
+		fallback_restore(service, now, model);
+		return;
+	}
 	/* If the disk has failed, memory may have the only copy of the newest steps. A seed has spoilt that copy. */
 	if (has_failed && replace_undo_restore(service, model))
 		return;

@@ -14,9 +14,11 @@
 #include <stdint.h>
 
 struct call;
+struct instant;
 struct model;
 struct notice;
 struct service;
+struct store_job;
 
 /* Has all of a run written that is about to be replaced, and fences its trainers. 0, CALL_WAIT, or why it cannot be written. */
 int replace_flush(struct call *call, struct model *model);
@@ -36,5 +38,8 @@ uint64_t replace_fork(struct service *service, struct model *model, uint64_t ste
 /* Takes back the restore of an EMA that is ahead of the run, if none of its seeds has come. Returns whether it has. */
 bool replace_undo_restore(struct service *service, struct model *model);
 
-/* Unloads a model whose trainers have left without seeding it. The run that it was is still on disk, and current again. */
-void replace_sweep(struct service *service, struct model *model);
+/* A job that makes an archived run the current one, which must have left memory by then. NULL: no memory. */
+struct store_job *replace_restore_job(const char *name, uint64_t run);
+
+/* Unloads a model whose trainers have left without seeding it, or have died with a fallback. The run that it was is current again. */
+void replace_sweep(struct service *service, const struct instant *now, struct model *model);

@@ -1,6 +1,6 @@
 /*
- * Requests about the runs of a name: history, remove, recognize_aside, and rollback with `aside`. None of them needs the current run in
- * memory.
+ * Requests about the runs of a name: history, remove, recognize_aside, fallback, and rollback with `aside`. None of them loads the current
+ * run into memory.
  */
 #include <errno.h>
 #include <inttypes.h>
@@ -163,17 +163,6 @@ int recognize_aside_handle(struct call *call)
 
 /* ---- restoring --------------------------------------------------------------------------------------------------- */
 
-static void restored(struct service *service, const struct instant *now, struct model *model, struct store_job *job)
-{
-	(void)model;
-	cleanup_schedule(service, now);
-	if (job->status != 0)
-		return;
-	load_note_forget(service, job->name);
-	service_event(service, job->reason.text[0] ? EVENT_WARNING : EVENT_NOTICE, job->name, 0, "%s: run %016" PRIx64 " is restored, at step %"
-	              PRIu64 "%s%s", job->name, job->restore.run_id, job->restore.step, job->reason.text[0] ? ", but " : "", job->reason.text);
-}
-
 static int restore_reply(struct call *call, uint64_t id, uint64_t step)
 {
 	struct reply reply = { 0 };
@@ -249,15 +238,32 @@ int runs_restore(struct call *call)
 	code = restore_choose(call, name, model, &id);
 	if (code)
 		return code;
-	job = store_job_create(JOB_RESTORE, name, NULL);
+	job = replace_restore_job(name, id);
 	code = !job ? -ENOMEM : model ? current_unload(call, model) : 0;
 	if (code) {
 		store_job_destroy(job);
 		return code;
 	}
-	job->restore.run_id = id;
-	job->done = restored;
 	return store_submit_for(call, job);
+}
+
+int fallback_handle(struct call *call)
+{
+	struct reply reply = { 0 };
+	struct model *model;
+	uint32_t rank;
+	uint64_t id = 0;
+	int code = call_held_rank(call, &model, &rank);
+
+	if (!code && run_asked(call) != 0)
+		code = catalog_wait(call, model->name);
+	if (!code && run_asked(call) != 0)
+		code = restore_choose(call, model->name, model, &id);
+	if (code)
+		return code;
+	trainer_fall_back(&model->ranks[rank].trainer, id);
+	call_reply(call, &reply, NULL);
+	return 0;
 }
 
 /* ---- removing ---------------------------------------------------------------------------------------------------- */

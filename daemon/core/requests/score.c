@@ -126,6 +126,8 @@ static int score_take(struct call *call, struct model *model, const struct score
 		return code;
 	if (call->reason.text[0])
 		service_event(call->service, EVENT_NOTICE, model->name, 0, "%s: %s", model->name, call->reason.text);
+	for (uint32_t r = 0; r < model->world; r++)
+		trainer_fall_back(&model->ranks[r].trainer, 0);
 	if (has_changed) {
 		scored_settle(call->service, call->now, model);
 		saved_state_change(model);

@@ -86,7 +86,7 @@ static void model_process(struct service *service, const struct instant *now, st
 	growth_sweep(service, now, model);
 	checkpoint_settle(service, now, model);
 	eviction_advance(service, now, model);
-	replace_sweep(service, model);
+	replace_sweep(service, now, model);
 	for (uint32_t r = 0; model_has_memory(model) && r < model->world; r++)
 		segments_stage_sweep(model, r, &service->host);
 	if (model->successor && !model->update.applying)

@@ -82,12 +82,18 @@ bool trainer_is_present(const struct trainer *trainer)
 	return trainer->attached_peer != 0 && trainer->attached_peer != PEER_AWAITED && trainer->attached_peer != PEER_AWAY;
 }
 
+void trainer_fall_back(struct trainer *trainer, uint64_t run)
+{
+	trainer->fallback_run = trainer->is_remote ? 0 : run;
+}
+
 void trainer_be_heard(struct trainer *trainer, uint64_t wall_us)
 {
 	if (trainer->heard_us > 0 && wall_us > trainer->heard_us && wall_us - trainer->heard_us > trainer->pause_us)
 		trainer->pause_us = wall_us - trainer->heard_us;
 	trainer->heard_us = wall_us;
 	trainer->is_late = false;
+	trainer->fallback_run = 0;
 }
 
 bool trainer_lost(struct trainer *trainer, uint64_t peer)

@@ -45,6 +45,7 @@ struct trainer {
 	bool holder_is_guessed;   /* the emad that took the registration did not write down whose it is */
 	bool is_unheard;          /* an earlier daemon took the registration, and this one has not seen its trainer come or go */
 	bool has_finished;        /* it has closed the run at the end of its training, and has not crashed */
+	uint64_t fallback_run;    /* the archived run that comes back if it dies before its next push; 0: none */
 	struct reason refusal;    /* why its latest snapshot was refused */
 	struct reason asked;      /* which other training waits for its name; "": none */
 	bool asked_told;          /* the trainer has heard of that */
@@ -89,6 +90,9 @@ bool trainer_has_left(const struct trainer *trainer);
 
 /* Whether somebody acts for the trainer now; not where it is only expected back. */
 bool trainer_is_present(const struct trainer *trainer);
+
+/* Sets fallback_run, except of a remote trainer, which may only be cut off when it seems dead. */
+void trainer_fall_back(struct trainer *trainer, uint64_t run);
 
 /* The trainer has pushed. */
 void trainer_be_heard(struct trainer *trainer, uint64_t wall_us);

@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
+import re
 import shlex
 import time
-from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Collection, Mapping
+from typing import TYPE_CHECKING, NamedTuple
 
+from . import _library
 from ._client import Client
 from ._closing import close_with
-from ._errors import Error, NoModelError
+from ._errors import Error, NoModelError, NoVersionError
 from ._ranks.copies import Copies
+
+if TYPE_CHECKING:
+    from ._ema.trainer import EngineTrainer
 
 _POLL_SECONDS = 0.01
 
@@ -44,22 +50,24 @@ class Undo:
         if before and after and before != after and not self.is_cancelled:
             _changes[after] = _Change(before, is_copy)
 
-    def schedule(self, name: str, run: str, rank: int, closes: Sequence[Callable[[], None]], replicas: Copies | None) -> None:
-        """Has the changes that led to this run undone by finish(), or when the EMA is collected or the program ends.
+    def schedule(self, trainer: EngineTrainer, rank: int, before_close: Callable[[], None], replicas: Copies | None) -> None:
+        """Has the changes that led to the trainer's run undone by finish(), when the EMA is collected, or when the process ends or dies.
 
-        closes: end this rank's registration. replicas: the processes that read its EMA, which must not change under them.
+        replicas: the processes that read its EMA, which must not change under them.
         """
 
         def leave() -> bool:
             have_left = replicas is None or replicas.have_left()
-            for close in closes:
-                close()
+            before_close()
+            trainer.close_for_successor()
             return have_left
 
         self._finalizer.detach()
+        name, run = trainer.model, trainer.run
         self._run = run
         if run in _changes and not self.is_cancelled:
             self._finalizer = close_with(self, _undo, self._client, name, run, rank, leave, self._client.scores(name), os.getpid())
+            trainer.fall_back(_changes_to(run)[-1][1].before)
 
     def cancel(self) -> None:
         """The job has updated, edited or scored the EMA, so the run is its own for good."""
@@ -76,13 +84,35 @@ class Undo:
         self._finalizer()
 
 
+def can_serve(stored: Mapping[str, str], wanted: Mapping[str, str], loaded: Collection[str] | None) -> bool:
+    """Whether a run with its stored profiles holds a loaded state as the script's would, so that an evaluation need not change them.
+
+    loaded: the profiles of a state that replaces all of them.
+    """
+
+    def storage(specification: str) -> tuple[list[str], list[str]]:
+        schedule, *rules = specification.replace(" ", "").split(";")
+        return re.findall(r"precision=\w+", _library.schedule(schedule)), rules
+
+    is_complete = loaded is None or stored.keys() <= set(loaded)
+    return is_complete and all(name in stored and storage(stored[name]) == storage(one) for name, one in wanted.items())
+
+
+def _changes_to(run: str) -> list[tuple[str, _Change]]:
+    """The latest comes first."""
+    found: dict[str, _Change] = {}
+    while run in _changes and run not in found:
+        found[run] = _changes[run]
+        run = found[run].before
+    return list(found.items())
+
+
 def _undo(client: Client, name: str, run: str, rank: int, leave: Callable[[], bool], scores: object, process: int) -> None:
     if os.getpid() != process:  # a forked child
         return
-    changes = []
-    while run in _changes:
-        changes.append((run, _changes.pop(run)))
-        run = changes[-1][1].before
+    changes = _changes_to(run)
+    for after, _ in changes:
+        run = _changes.pop(after).before
     try:
         if not leave():
             raise Error("other ranks are still reading the loaded EMA")
@@ -95,7 +125,8 @@ def _undo(client: Client, name: str, run: str, rank: int, leave: Callable[[], bo
         for after, change in changes:
             step = client.rollback(name, run=change.before).step
             if change.is_copy and any(row["id"] == after for row in client.history(name)["archived"]):
-                client.remove(name, run=after)
+                with contextlib.suppress(NoVersionError):  # ranks that leave at once may all get here
+                    client.remove(name, run=after)
         _log.warning("'%s': The job has made no update, so the run is at step %d again", name, step, extra={"reason": "undone"})
     except NoModelError:
         pass  # somebody has removed it

@@ -2,11 +2,14 @@
 
 import copy
 import gc
+import signal
 import subprocess
 
+import emad.torch
 import pytest
 import torch
-from conftest import WAIT_SECONDS
+from batch_node import BatchNode, line_of, slurm
+from conftest import WAIT_SECONDS, wait_gone
 from ema_classes import KINDS, Training, plain
 from users_script import said
 from warm_python import warm_python
@@ -25,9 +28,13 @@ def finished(kind, client, name):
     return states
 
 
+def specifications(client, name):
+    return [row["specification"] for row in client.show(name)["profiles"]]
+
+
 def stored(client, name):
     assert len(list(client.watch(name, until_end=True, timeout=WAIT_SECONDS))) == 1
-    history, versions = client.history(name), []
+    history, versions = client.history(name), specifications(client, name)
     for best in (None, "accuracy", "loss"):
         with client.view(name, best=best) as view:
             versions.append((view.step, plain(dict(view.state_dict()))))
@@ -54,18 +61,60 @@ def test_the_run_is_the_finished_one_again(client, name, caplog, kind, way):
 
 
 @pytest.mark.parametrize("index", [0, 2])
-def test_a_script_with_fewer_profiles_drops_them_only_when_it_trains(client, name, index):
-    state = finished("ModelEMA", client, name)[index]
+@pytest.mark.parametrize("has_header", [True, False])
+@pytest.mark.parametrize("options", [{}, {"schedule": "constant:decay=0.5"}, {"profiles": {"slow": "constant:decay=0.5"}}], ids=["fewer", "main", "further"])
+@pytest.mark.filterwarnings("ignore:.*lacks the profiles")
+def test_a_script_with_other_profiles_changes_them_only_when_it_trains(client, name, index, has_header, options):
+    def loaded(name):
+        model = torch.nn.Sequential(torch.nn.Linear(3, 3), torch.nn.BatchNorm1d(3))
+        model.load_state_dict({key: 2 * value for key, value in state["ema"].items()})
+        ema = emad.torch.ModelEMA(model, name=name, client=client, **options)
+        ema.load_state_dict(state if has_header else {"ema": dict(state["ema"]), "updates": state["updates"]})
+        return model, ema
+
+    state, trained = finished("ModelEMA", client, name)[index], []
     before = stored(client, name)
-    with Training("ModelEMA", name=name, client=client).ema as ema:
-        ema.load_state_dict(state)
+    with loaded(name)[1] as ema:
+        assert plain(dict(ema.state_dict()["ema"])) == plain(dict(state["ema"]))
     assert stored(client, name) == before
-    client.view(name, "slow").close()
-    training = Training("ModelEMA", name=name, client=client)
-    with training.ema:
-        training.ema.load_state_dict(state)
-        training.train(1).ema.flush()
-    assert [row["name"] for row in client.show(name)["profiles"]] == ["ema"]
+    for model, ema in map(loaded, (name, f"{name}/new")):
+        with ema:
+            ema.update(model)
+            trained.append((plain(dict(ema.state_dict()["ema"])), specifications(client, ema.name)))
+    assert trained[0] == trained[1]
+
+
+KILLED = f"""
+import sys, torch, emad.torch
+model = torch.nn.Sequential(torch.nn.Linear(3, 3), torch.nn.BatchNorm1d(3))
+ema = emad.torch.ModelEMA(model, 0.9, tau=2, profiles={PROFILES}, name="net", timeout={WAIT_SECONDS})
+states = []
+for step in range(9):
+    ema.update(model)
+    ema.score(accuracy=step)
+    states.append(ema.state_dict())
+ema.close()
+ema = emad.torch.ModelEMA(model, 0.9, tau=2, profiles={PROFILES}, name="net", timeout={WAIT_SECONDS})
+for index in (5, 7, 2):
+    ema.load_state_dict(states[index])
+exec(sys.argv[1])
+ema.state_dict()
+print(emad.Client().ping().pid, flush=True)
+input()
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("death", ["preempted", "killed"])
+@pytest.mark.parametrize(("use", "steps"), [("", [9, 9]), ("ema.update(model)", [4]), ("ema.score(loss=1)", [3]), ("ema.ema[0].bias.zero_()", [3])])
+def test_the_run_comes_back_if_a_job_dies_that_has_changed_nothing(tmp_path, death, use, steps):
+    with BatchNode(tmp_path) as node:
+        job = node.python(slurm(1), KILLED, use)
+        daemon = int(line_of(job))
+        node.signal(slurm(1), signal.SIGTERM) if death == "preempted" else job.kill()
+        wait_gone(daemon)
+        exports = ([], ["--best", "accuracy"]) if not use else ([],)
+        assert [node.emactl({}, "export", "net", "-o", "net.safetensors", *more)[0]["step"] for more in exports] == steps
 
 
 @pytest.mark.long

@@ -13,25 +13,31 @@ import torch.distributed as dist
 import emad.torch
 
 dist.init_process_group("gloo")
-name, layout = sys.argv[1:]
+name, layout, directory = sys.argv[1:]
 if layout == "shards":
-    from torch.distributed.fsdp import fully_shard
+    from torch.distributed.fsdp import fully_shard as wrap
+elif layout == "flat":
+    from torch.distributed.fsdp import FullyShardedDataParallel
+    wrap = lambda net: FullyShardedDataParallel(net, device_id=torch.device("cpu"), use_orig_params=True)
+else:
+    wrap = torch.nn.parallel.DistributedDataParallel
 
 
-def local(tensors):
-    return [getattr(one, "to_local", one.detach)().detach().clone() for one in tensors]
+def whole(tensors):
+    return [getattr(one, "full_tensor", one.detach)().detach().clone() for one in tensors]
 
 
 class Job:
     def __init__(self, seed):
         torch.manual_seed(seed)
         net = torch.nn.Sequential(torch.nn.Linear(16, 16), torch.nn.Tanh(), torch.nn.Linear(16, 16))
-        self.model = fully_shard(net) if layout == "shards" else torch.nn.parallel.DistributedDataParallel(net)
+        self.model = wrap(net)
         self.optimizer, self.ema = torch.optim.Adam(self.model.parameters(), 0.01), None
 
     def make(self, name=name, **options):
-        self.ema = emad.torch.ModelEMA(self.model, optimizer=self.optimizer, name=name, schedule="constant:decay=0.5", timeout=240, **options)
-        self.expected, self.count = local(self.model.parameters()), 0
+        options.setdefault("optimizer", self.optimizer)
+        self.ema = emad.torch.ModelEMA(self.model, name=name, schedule="constant:decay=0.5", timeout=240, **options)
+        self.expected, self.count = whole(self.model.state_dict().values()), 0
         return self
 
     def train(self):
@@ -41,19 +47,19 @@ class Job:
             self.optimizer.step()
             if self.ema is not None:
                 self.ema.update(self.model)
-                self.expected, self.count = [(a + w) / 2 for a, w in zip(self.expected, local(self.model.parameters()))], self.count + 1
+                self.expected, self.count = [(a + w) / 2 for a, w in zip(self.expected, whole(self.model.state_dict().values()))], self.count + 1
         return self
 
     def load(self, other, optimizer=True):
         self.model.load_state_dict(other.model.state_dict())
         if optimizer:
             self.optimizer.load_state_dict(copy.deepcopy(other.optimizer.state_dict()))
-            self.expected, self.count = (other.expected, other.count) if other.ema else (local(self.model.parameters()), 0)
+            self.expected, self.count = (other.expected, other.count) if other.ema else (whole(self.model.state_dict().values()), 0)
         return self
 
     def check(self):
         assert self.ema.updates == self.count, (self.ema.updates, self.count)
-        torch.testing.assert_close(local(self.ema.state_dict()["ema"].values()), self.expected)
+        torch.testing.assert_close(whole(self.ema.state_dict()["ema"].values()), self.expected)
         dist.barrier()
         return self
 
@@ -75,7 +81,7 @@ evaluation = Job(5).make()
 evaluation.ema.load_state_dict(early[0])
 dist.barrier()
 time.sleep(0.3 * dist.get_rank() * (layout == "replicas"))  # rank 0 closes first
-torch.testing.assert_close(local(evaluation.ema.state_dict()["ema"].values()), early[1])
+torch.testing.assert_close(whole(evaluation.ema.state_dict()["ema"].values()), early[1])
 evaluation.ema.close()
 dist.barrier()
 with emad.Client(timeout=240).view(name, tensors=[], part=True) as view:
@@ -92,22 +98,31 @@ for is_killed in (dist.get_rank() == 1, False):  # a resume fails before its fir
         job.ema._engine.resumer.undo.cancel()
     job.end()
 Job(7).train().make().check().train().end()  # another network whose EMA starts late
-for one in (name, name + "/new"):  # a checkpoint without an EMA
-    Job(8).make(one).load(Job(9).train()).train().end()
-if layout == "replicas":  # of a large model only the first rank at each daemon keeps the constructor's weights
-    emad._ema.replicas._COPY_BYTES_MAX = 0
-    job = Job(10).make().load(Job(11), optimizer=False)
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always", emad.ResumeWarning)
-        is_right = all(map(torch.equal, local(job.ema.state_dict()["ema"].values()), job.expected))
-        job.train().end()
-    assert is_right != any("current weights" in str(one.message) for one in caught), caught
+for one, options in ((name, {}), (name + "/new", {}), (name + "/auto", {"resume": "auto"})):  # a checkpoint without an EMA
+    job = Job(8).make(one, **options).load(Job(9).train())
+    if layout != "replicas":
+        job.ema.state_dict()  # shards compare their weights only together; until then the count is a guess, with a warning
+    job.check().train().end()
+for one in (name, name + "/untold"):  # the same without optimizer=
+    Job(10).make(one, optimizer=None).load(Job(11).train()).train().end()
+
+job = Job(12).make()
+if layout == "replicas":  # all ranks of a node map one copy of the constructor's weights
+    assert "emad-start-" in open("/proc/self/maps").read()
+with warnings.catch_warnings(record=True) as caught:
+    warnings.simplefilter("always", emad.ResumeWarning)
+    step = job.ema.save(f"{directory}/start.safetensors").step
+assert (step > 0) == any("previous run" in str(one.message) for one in caught), (step, caught)
+dist.barrier()
+job.train()
+assert "emad-start-" not in open("/proc/self/maps").read()
+job.end()
 dist.destroy_process_group()
 """
 
 
-@pytest.mark.parametrize("layout", ["replicas", pytest.param("shards", marks=need_dcp)])
+@pytest.mark.parametrize("layout", ["replicas", pytest.param("shards", marks=need_dcp), pytest.param("flat", marks=need_dcp)])
 @pytest.mark.parametrize("node_count", [1, 2])
 def test_all_ranks_have_the_script_s_own_ema(tmp_path, name, layout, node_count):
     with running_nodes(tmp_path, [HERE] * node_count) as nodes:
-        run_ranks(nodes[0], ["-c", PROGRAM, name, layout], nodes=nodes)
+        run_ranks(nodes[0], ["-c", PROGRAM, name, layout, tmp_path], nodes=nodes)

@@ -65,12 +65,17 @@ def all_to_cpu(tensors: Mapping[str, Any]) -> dict[str, Any]:
     return {name: move(value) for name, value in tensors.items()}
 
 
+def memory_key(tensor: torch.Tensor) -> tuple[Any, ...]:
+    """It is the same for equal views of the same memory."""
+    return tensor.data_ptr() or id(tensor), tensor.device, tensor.dtype, tensor.shape, tensor.stride()
+
+
 def copier() -> Callable[[torch.Tensor], torch.Tensor]:
     """Returns a function that copies tensors to the CPU, and equal views of the same memory only once."""
     made: dict[Any, tuple[torch.Tensor, torch.Tensor]] = {}  # with the original, so that no other tensor gets its address
 
     def copy(tensor: torch.Tensor) -> torch.Tensor:
-        key = tensor.data_ptr() or id(tensor), tensor.device, tensor.dtype, tensor.shape, tensor.stride()
+        key = memory_key(tensor)
         if key not in made:
             made[key] = tensor, to_cpu(tensor, copy=True)
         return made[key][1]

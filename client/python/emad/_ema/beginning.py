@@ -13,6 +13,7 @@ from typing import Any
 
 from .._device.pieces import copier
 from .._models import optimizers as optim
+from .._models.modules import by_canonical_names
 from .._models.replaced import Marks, Watch
 from .facts import parameters_of
 from .record import Phase
@@ -31,6 +32,7 @@ class Beginning:
         """The same tensors as a read gets them."""
         self.weights: Tensors | None = None
         """A copy from before the first step, by which a run is recognized."""
+        self._view: Tensors = {}  # the same as a read gets them
         self.has_stepped = self.is_optimizer_loaded = False
         self.steps = 0
         self.rewritten: Tensors | None = None
@@ -48,7 +50,10 @@ class Beginning:
         self.watch.reset()
         optim.call_after_steps(self._after_step)
         optim.call_after_loads(self._session.living_optimizers(), self._after_load)
-        if copies:
+        if copies and self._session.topology.replicas is not None:
+            self.start_view = self._session.topology.replicas.share(self._source.as_view())
+            self.start = self.start_view and self._source.seed_of_view(self.start_view)
+        elif copies:
             copy = copier()
             self.start, self.start_view = map_tensors(copy, self._source.named()), map_tensors(copy, self._source.as_view())
 
@@ -63,7 +68,8 @@ class Beginning:
             self._written = self.written()
             self.weights = None if self._written[0] else self.start
             if self.weights is None and (is_compared or (self.is_loaded_late() and not session.topology.follows)):
-                self.weights = cpu_copy(self.first_weights())
+                copy = copier()
+                self.weights, self._view = map_tensors(copy, self.first_weights()), map_tensors(copy, self.first_view())
         elif is_compared and self.rewritten is None and self.is_rewritten():
             self.rewritten = cpu_copy(self._source.named())
         self.has_stepped, self._after = True, None
@@ -81,6 +87,11 @@ class Beginning:
         if self.has_stepped and self.weights is not None:
             return self.weights
         return {**self._source.named(), **(self._loaded[1] if self._loaded[0] == self.watch.marks() else {})}
+
+    def first_view(self) -> Tensors:
+        if self.has_stepped:
+            return self._view
+        return by_canonical_names(self.first_weights()) if self._session.topology.plan is None else self._source.as_view()
 
     def written(self) -> tuple[bool, float]:
         """Whether the script has written parameters between the constructor and the first step, and the share with other values."""
@@ -105,7 +116,7 @@ class Beginning:
             if optimizer not in self._states or not self.has_stepped:
                 return
             if not self.steps and all(group.get("lr") == 0 for group in optimizer.param_groups):
-                self.has_stepped, self.weights = False, None
+                self.has_stepped, self.weights, self._view = False, None, {}
                 if not self._written[0]:
                     self.watch.reset(values=False)
             else:

@@ -13,7 +13,7 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Collection, Iterator, Mapping, MutableMapping
+from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
 from typing import Any, Optional, TypeVar
 
 import torch
@@ -40,6 +40,7 @@ from .._models.optimizers import (
     call_before_steps_of_others,
     optimizers_of,
     steps_are_known,
+    weakly,
 )
 from .._models.swap import Swap
 from .._push.every import Every
@@ -401,7 +402,9 @@ class Engine:
             topology.plan.await_all("save()", self.updates, client.timeout, is_renewed=link_of(client).timeout is None)
             topology.together(self.shadow.sync, "read its part of the average")
         self._settle_for_export()
-        return self.reader.save(path, profile, dtype, tied_once)
+        exported = self.reader.save(path, profile, dtype, tied_once)
+        self.resumer.note_export(exported.step)
+        return exported
 
     @_entry
     def score(self, scores: Mapping[str, Any], profile: str | None, lower: Any) -> None:
@@ -410,6 +413,7 @@ class Engine:
             self.resumer.undo.cancel()
             profile = profile or self._swapped_profile
             step = self.reader.score(scores, profile, lower)
+            self.resumer.note_export(step)
             self.score_feed.skip_own(step, scores, None if profile == self.session.options.profile else profile)
 
     @_entry
@@ -495,13 +499,13 @@ class Engine:
             _call_all(self._first_step_hooks)
 
     def _open(self, weights: WeightSource, options: Options, setup: Setup) -> None:
-        optimizers, reference = optimizers_of(options.optimizer), weakref.ref(self)
+        optimizers = optimizers_of(options.optimizer)
         options = dataclasses.replace(options, optimizer=None)  # its state need not live as long as the EMA
         self.session = session = open_session(weights, options, setup)
         self.lock, topology, source = session.lock, session.topology, session.source
         session.optimizers = [weakref.ref(optimizer) for optimizer in optimizers]
         self.pusher = pusher = Pusher(session)
-        session.before_close = _weakly(pusher.leave_device)
+        session.before_close = weakly(pusher.leave_device)
         self.reader = Reader(session, pusher, self.callers)
         self.resumer = resumer_of(session, pusher, self.reader, setup)
         self.shadow = ShadowModel(session, pusher, self.resumer, self.reader, setup.style, self.wake)
@@ -519,12 +523,12 @@ class Engine:
         if topology.plan is not None and source.attributes():
             rows()  # the run keeps its attributes beside those of the plan
         self.resumer.open()
-        self._hooks = call_before_steps(optimizers, functools.partial(_before_step, reference))
+        self._hooks = call_before_steps(optimizers, weakly(self.before_step))
         self.pusher.is_asynchronous = bool(self._hooks) and steps_are_known(optimizers)
         if self._hooks:
-            self._hooks += call_before_steps_of_others(self, functools.partial(_copied, reference), functools.partial(_before_step, reference))
+            self._hooks += call_before_steps_of_others(self, weakly(pusher.copied_addresses), weakly(self.before_step))
         else:
-            self._first_step_hooks = call_before_steps_of_any(functools.partial(_weights, reference), functools.partial(_before_step, reference))
+            self._first_step_hooks = call_before_steps_of_any(weakly(source.parameters), weakly(self.before_step))
         self.pusher.prepare()
         if setup.shadow is not None:
             self.replace_shadow(setup.shadow)
@@ -629,7 +633,7 @@ class Engine:
             raise ClosedError(f"the trainer of '{self.session.name}' is closed")
 
     @_entry
-    def before_step(self, optimizers: list[Any]) -> None:
+    def before_step(self, optimizers: Sequence[Any] = ()) -> None:
         """Called before an optimizer changes the weights."""
         if self.session.record.phase is not Phase.OPEN and not self.pusher.is_capturing():
             try:
@@ -677,32 +681,10 @@ class Engine:
         self._fill_shadow()
 
 
-def _weakly(method: Callable[[], Any]) -> Callable[[], Any]:
-    reference = weakref.WeakMethod(method)
-    return lambda: (reference() or (lambda: None))()
-
-
 def _call_all(calls: list[Callable[[], None]]) -> None:
     while calls:
         calls[-1]()
         calls.pop()
-
-
-def _before_step(reference: weakref.ref[Engine], optimizers: list[Any] | None = None) -> None:
-    engine = reference()
-    if engine is not None:
-        engine.before_step(optimizers or [])
-
-
-def _copied(reference: weakref.ref[Engine]) -> Collection[int]:
-    """It must never raise, because every optimizer of the process calls it."""
-    engine = reference()
-    return () if engine is None or engine.session.trainer is None else engine.session.trainer.copied_addresses
-
-
-def _weights(reference: weakref.ref[Engine]) -> Collection[Any]:
-    engine = reference()
-    return () if engine is None else list(engine.session.source.parameters())
 
 
 def _wake(reference: weakref.ref[Engine]) -> None:

@@ -60,7 +60,7 @@ def survey(session: Session, weights: Tensors, header: Header | None, values: Te
     # The states of earlier releases name no branches. One of steps that the run shares with abandoned ones has the id of those.
     if current.lineage == "related" and header is not None and _is_shared(current, rows, header):
         current = replace(current, lineage="same")
-    told = topology.gather((current, archived, 0 if session.trainer is None else _votes(session, values or weights)))
+    told = topology.gather((current, archived, 0 if session.trainer is None else resemblance_votes(session, values or weights)))
     return Runs(
         replace(_weakest(mine for mine, _, _ in told), resembles=sum(votes for _, _, votes in told) > 0),
         tuple(map(_weakest, zip(*(theirs for _, theirs, _ in told)))),
@@ -124,7 +124,7 @@ def _compare(session: Session, values: Tensors) -> resemblance.Likeness:
     return "other"
 
 
-def _votes(session: Session, values: Tensors) -> int:
+def resemblance_votes(session: Session, values: Tensors) -> int:
     """How many of a sample of this rank's tensors resemble the run's EMA, less those that do not."""
     names = resemblance.choose({name: boxes[0] for name, boxes in parameters_of(session).items()})
     only = list(map(canonical_name, names)) if session.topology.plan is None else None

@@ -5,6 +5,7 @@ The gradients come with that step, and what the optimizer keeps. Without the ref
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Mapping
 from typing import Any
 
@@ -22,10 +23,7 @@ def open_trainer(client: Client, name: str, start: Mapping[str, Any], made: Firs
 
     What the first step is only likely to need is no reason for a refusal: then there is a warning.
     """
-
-    def register(**told: Any) -> EngineTrainer:
-        return EngineTrainer(client, name, start, **options, **told)
-
+    register = functools.partial(EngineTrainer, client, name, start, **options)
     if made is None:
         return register()
     sizes = _sizes_of(start, options)

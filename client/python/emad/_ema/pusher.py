@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
 import torch
@@ -118,6 +118,10 @@ class Pusher:
             return self._device.memory
         trainer = self._session.trainer
         return None if trainer is None or trainer.is_closed else HostMemory(trainer.stages(), torch.device("cpu"))
+
+    def copied_addresses(self) -> Collection[int]:
+        """It must never raise, because every optimizer of the process calls it."""
+        return () if self._session.trainer is None else self._session.trainer.copied_addresses
 
     def is_capturing(self) -> bool:
         return self._accelerator is not None and is_recording(self._accelerator)

@@ -13,7 +13,7 @@ _log = logging.getLogger("emad")
 EXACT = "For an exact resume, save ema.state_dict() in your checkpoint and restore it with ema.load_state_dict()"
 _WAYS_OUT = "Pass resume='must' to continue the stored run, or resume='never' to start a new one"
 READ = f"Before its first update the EMA had the values and the count of a stored run, which may not be this job's. {_WAYS_OUT}"
-CURRENT = "Under a used name, this rank reads its current weights until the first update. Create the EMA after changing them, or use a new name"
+EXPORTED = "Before its first update this rank has saved or scored the previous run. Do that after the first update, or use a new name"
 
 _NEW_RUN = {
     Reason.MISMATCH: "the model has other tensors than the existing run; resume='adapt' keeps those that both have",
@@ -36,7 +36,7 @@ def tell(name: str, facts: Facts, decision: Decision, is_archived: bool) -> bool
         else "is gone, because the daemon has no state directory"
     )
     is_guess = decision.is_guess or (reason is Reason.PROBABLY_OWN_STATE and facts.loaded is not None and facts.loaded.updates is None)
-    is_exact = not is_guess
+    is_exact, text = not is_guess, ""
     if decision.action is Action.START_NEW and reason in _NEW_RUN:
         is_exact = is_exact and facts.optimizer != "stepped"
         text = f"Starting a new EMA: {_NEW_RUN[reason]}. {previous}" + (f". {EXACT}" if facts.optimizer == "stepped" else "")
@@ -70,8 +70,6 @@ def tell(name: str, facts: Facts, decision: Decision, is_archived: bool) -> bool
             text += ". The state does not say which run it is of, so emad assumes this one, and keeps its scores up to that step"
     elif reason is Reason.OTHER_STATE:
         text = f"The loaded EMA (step {updates}) is of another run. {previous}, with its scores"
-    else:
-        text = ""
     if facts.loaded is not None and facts.loaded.is_narrow and updates and decision.action in (Action.RESTORE, Action.START_NEW):
         # Not a warning: the originals keep a 16-bit model's EMA in 16 bits, and their states lose nothing here.
         text += f"{'. ' if text else ''}The loaded values have 16 bits, so a float32 EMA that was saved in them is rounded. {EXACT}"

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from .._models.optimizers import bytes_here
 from .._ranks.copies import Copies, Note
 from .._warn import ResumeWarning, warn
-from . import reasons
 from .decision import Action, Decision, Occasion, Reason
 from .pusher import Pusher
 from .reader import Reader
@@ -16,8 +14,6 @@ from .resumer import Resumer
 from .session import Session
 from .source import Tensors
 from .state import Count, Incoming
-
-_COPY_BYTES_MAX = 512 << 20  # a copy of a larger model in every process could exhaust the node's memory at each resume
 
 
 class Leader(Resumer):
@@ -69,8 +65,8 @@ class Follower(Resumer):
 
     def open(self) -> None:
         self._take(self._note, Phase.PENDING if self._note.is_open else Phase.FRESH)
-        self._supplied.beginning.note_construction(copies=self._note.is_open and sum(map(bytes_here, self._source.tensors())) <= _COPY_BYTES_MAX)
         self._stored_step, self._constructed = self._note.stored_step, Decision(Action.WAIT, Reason.UNDECIDED, self._note.updates)
+        self._note_construction()
 
     def settle(self) -> None:
         if self._record.phase is not Phase.OPEN:
@@ -81,11 +77,7 @@ class Follower(Resumer):
             self._hear()
         if self._record.phase is not Phase.PENDING:
             return super().peek()
-        beginning = self._supplied.beginning
-        starts_new = self._session.options.resume in ("never", "anew") or not self._expected().updates or not self._note.is_registered
-        if starts_new and beginning.start is None and (beginning.has_stepped or (beginning.written()[1] and not beginning.is_loaded_late())):
-            self.read_warning.defer(f"'{self._session.name}': {reasons.CURRENT}", ResumeWarning)
-        return starts_new
+        return self._session.options.resume in ("never", "anew") or not self._expected().updates or not self._note.is_registered
 
     def load(self, state: Incoming) -> None:
         if state.updates is None:
@@ -111,10 +103,6 @@ class Follower(Resumer):
     def adapt(self) -> None:
         if self._record.phase is Phase.OPEN:
             self._session.commit(mismatch="none")
-
-    def restart_schedule(self, values: Tensors, count: int) -> None:
-        before = self._record.count
-        self._session.commit(count=before._replace(uncounted=before.updates - count))
 
     def take_new_name(self) -> None:
         self._awaits = True

@@ -9,11 +9,10 @@ from typing import Any
 
 from .._errors import ArgumentError, Error, ManifestError, NoVersionError
 from .._interrupts import finish
-from .._models.modules import by_canonical_names
 from .._models.optimizers import furthest
 from .._models.replaced import warn_if_kept
 from .._models.resemblance import are_rounded, has_16_bits
-from .._undo import Undo
+from .._undo import Undo, can_serve
 from .._warn import Deferred, ResumeWarning, UsageWarning, warn
 from . import names, reasons
 from .beginning import Beginning
@@ -29,7 +28,7 @@ from .decision import (
     decide,
     is_provisional,
 )
-from .facts import Runs, survey
+from .facts import Runs, resemblance_votes, survey
 from .pusher import Pusher
 from .reader import Consume, Reader, Version
 from .record import Phase, Record
@@ -59,12 +58,12 @@ class Resumer:
     def __init__(self, session: Session, pusher: Pusher, reader: Reader, *, has_own_function: bool = False, is_callback: bool = False) -> None:
         self._session, self._pusher, self._reader, self._source = session, pusher, reader, session.source
         self._has_own_function, self._is_callback = has_own_function, is_callback
-        self._is_created = self._is_shard_lost = self._all_train = False
+        self._is_created = self._is_shard_lost = self._all_see_loads = False
         self._supplied = _Supplied(Beginning(session))
         self._peeked: tuple[Sequence[Any], bool] | None = None
         self._stored_step, self._constructed = 0, Decision(Action.WAIT, Reason.UNDECIDED)  # what the constructor has found and decided
         self.read_warning = Deferred()  # because a read may be the first half of a load
-        self._kept_profiles: dict[str, str] | None = None  # the run's, which a job with fewer drops only with its first update
+        self._kept_profiles: dict[str, str] | None = None  # the run's, which a job that has loaded a state changes only with its first update
         self.undo = Undo(session.client)
 
     @property
@@ -89,11 +88,13 @@ class Resumer:
             if not replaces:
                 raise
             session.commit(mismatch="tensors")  # a run that cannot be joined, such as a damaged one, can still be replaced
-        self._all_train = all(session.topology.gather(any(one.requires_grad for one in self._source.parameters())))
+        # A frozen pipeline stage has no optimizer state, nor may a rank's range of a flat parameter.
+        sees_loads = any(one.requires_grad for one in self._source.parameters()) and (bool(session.optimizers) or not self._source.is_flat)
+        self._all_see_loads = all(session.topology.gather(sees_loads))
         self._decide_at_construction()
         self._note_change("", False)  # an earlier EMA of this process may have left changes to undo
         is_settled = options.resume in ("auto", "must", "adapt") and options.rewind == "refuse" and self._record.mismatch == "none"
-        if is_settled and session.topology.has_other_nodes and not self._is_shard_lost:
+        if is_settled and session.topology.has_other_nodes and not self._is_shard_lost and self._record.phase is Phase.PENDING:
             self.settle()  # this replaces nothing, and no node then waits for the others in its first update
 
     def before_step(self, optimizers: Sequence[Any]) -> None:
@@ -110,8 +111,7 @@ class Resumer:
             if self._record.phase is Phase.DISPLACED:
                 self.take_new_name()
             elif self._record.phase is Phase.OPEN:
-                self._session.adapt()  # the last registration was interrupted, or has kept the run's profiles
-                self._kept_profiles = None
+                self._take_schedules(not self._kept_profiles)  # the last registration was interrupted, or has kept the run's profiles
             else:
                 self.settle()
             return True
@@ -129,9 +129,7 @@ class Resumer:
     def read(self, profile: str | None, consume: Consume, known: tuple[int, int] = (0, 0)) -> Version:
         """As Reader.read(), but it replaces no run: a state may be loaded next."""
         starts_new, beginning = not self._reader.is_interrupting() and self.peek(), self._supplied.beginning
-        start = beginning.start_view
-        if starts_new and beginning.is_loaded_late():
-            start = by_canonical_names(beginning.first_weights()) if self._session.topology.plan is None else None
+        start = beginning.first_view() if starts_new and beginning.is_loaded_late() else beginning.start_view
         return self._reader.peek(profile, consume, known, starts_new, start)
 
     def peek_count(self) -> None:
@@ -153,14 +151,21 @@ class Resumer:
         beginning, topology = self._supplied.beginning, self._session.topology
         beginning.forget_trial()
         if self._record.phase is not Phase.PENDING:
-            is_collective = topology.has_other_nodes or (topology.plan is not None and topology.plan.has_ranges)  # ranks could disagree
-            return self._record.phase is Phase.FRESH and not is_collective and beginning.is_loaded_late()
+            is_late = self._record.phase is Phase.FRESH and beginning.is_loaded_late()
+            if self._record.phase is Phase.FRESH and topology.plan is not None and (topology.has_other_nodes or topology.plan.has_ranges):
+                return self._all_see_loads and self._has_seen_load(is_late) and any(topology.gather(is_late))  # these ranks read together
+            return is_late
         marks = beginning.optimizer(), beginning.rewritten is None, (beginning.has_stepped and not beginning.is_rewritten()) or beginning.watch.marks()
         if any(topology.gather(self._peeked is None or self._peeked[0] != marks)):
             starts_new = self._resolve("peek").action is Action.WAIT_NEW
             self._commit_values()
             self._peeked = marks, starts_new
         return self._peeked is not None and self._peeked[1]
+
+    def note_export(self, step: int) -> None:
+        """A file or a score is of this step. A rank that may be alone in asking for it has not replaced a stored run first."""
+        if step and self._record.phase is Phase.PENDING and self._supplied.state is None and not self._expected().updates:
+            warn(f"'{self._session.name}': {reasons.EXPORTED}", ResumeWarning)
 
     def load(self, state: Incoming) -> None:
         """Takes a loaded state. One without a count waits for the next update or read, which may bring the count."""
@@ -213,7 +218,8 @@ class Resumer:
     def restart_schedule(self, values: Tensors, count: int) -> None:
         """Continues the main profile's schedule from another count, at the same step."""
         before = self._record.count
-        self._session.seed({self._session.options.profile: Seed(values, count)}, before.updates)
+        if not self._session.topology.follows:
+            self._session.seed({self._session.options.profile: Seed(values, count)}, before.updates)
         self._commit_values(count=before._replace(uncounted=before.updates - count))
 
     def displace(self, state: Incoming | None) -> None:
@@ -269,14 +275,19 @@ class Resumer:
         options = self._session.options
         return options.resume is not None or options.rewind != "refuse" or options.updates > 0
 
+    def _has_seen_load(self, is_late: bool) -> bool:
+        return self._supplied.beginning.is_optimizer_loaded or (is_late and not self._source.is_flat)
+
     def _expected(self) -> Decision:
-        """The constructor's decision. If other weights have been loaded since, they are taken to resemble the run."""
+        """The constructor's decision. Weights that were loaded since are only compared for resemblance, and shards not at all."""
         beginning = self._supplied.beginning
         beginning.forget_trial()
         is_fresh = beginning.optimizer()[0] == "fresh"
         if self._is_asked() or not self._stored_step or not (beginning.written()[0] or (beginning.has_stepped and is_fresh)):
             return self._constructed
-        return decide(Facts("peek", Run(self._stored_step, resembles=True), optimizer="fresh" if is_fresh else "stepped"))
+        is_compared = self._session.topology.plan is None and not is_fresh and beginning.optimizer()[0] != "absent"
+        run = Run(self._stored_step, resembles=not is_compared or resemblance_votes(self._session, self._source.named()) > 0)
+        return decide(Facts("peek", run, optimizer="fresh" if is_fresh else "stepped"))
 
     def _wait(self, decision: Decision) -> None:
         session = self._session
@@ -312,7 +323,10 @@ class Resumer:
         has_archive = self._is_created and not session.is_unnamed and session.options.resume is None and session.history().get("archived")
         if self._is_created and not any(session.topology.gather(bool(has_archive))):
             session.commit(phase=Phase.FRESH, ids=self._ids(is_new=True))
-        is_continued = session.options.resume in ("auto", "must", "adapt") and decision.action is Action.WAIT
+        self._note_construction()
+
+    def _note_construction(self) -> None:
+        is_continued = self._session.options.resume in ("auto", "must", "adapt") and self._constructed.action is Action.WAIT
         self._supplied.beginning.note_construction(copies=self._record.phase is Phase.PENDING and not is_continued)
 
     def _resolve(self, occasion: Occasion) -> Decision:
@@ -342,7 +356,7 @@ class Resumer:
                 self._is_shard_lost = session.topology.take_over(session.client, session.name, "adapt", None)
                 if not self._is_shard_lost:
                     session.adapt()
-            elif decision.action is Action.ROLL_BACK and self._record.mismatch == "profiles":
+            elif decision.action is Action.ROLL_BACK and self._record.mismatch == "profiles" and not self._keeps_profiles(state):
                 self._take_schedules(is_new=False)  # with other profiles the daemon keeps fewer versions to go back to
             elif decision.action is Action.ROLL_BACK and state is not None:
                 self._roll_back(decision.step, "aside")
@@ -362,7 +376,7 @@ class Resumer:
         trainer, topology = self._session.trainer, self._session.topology
         if trainer is not None:
             self.undo.note(before, trainer.run, is_copy)
-            self.undo.schedule(trainer.model, trainer.run, topology.rank, (self._session.before_close, trainer.close_for_successor), topology.replicas)
+            self.undo.schedule(trainer, topology.rank, self._session.before_close, topology.replicas)
 
     def _conclude(self, facts: Facts, decision: Decision, state: Incoming | None, weights: Tensors) -> None:
         """Opens the run, and then applies the counts that came while it was not."""
@@ -414,9 +428,9 @@ class Resumer:
         session, options, supplied = self._session, self._session.options, self._supplied
         is_training = supplied.is_updated or supplied.beginning.has_stepped or bool(session.optimizers) or supplied.assigned is not None
         is_late = occasion != "construction" and supplied.beginning.is_loaded_late()
-        # Under a new name the first update waits for no other rank, unless all of them know that a checkpoint was loaded.
-        is_known = self._all_train and (supplied.beginning.is_optimizer_loaded or (is_late and not self._source.is_flat))
-        is_local = self._record.phase is Phase.FRESH and state is None and session.topology.plan is not None and not is_known
+        # Under a new name the first update waits for no other rank, if each of them can tell that no checkpoint was loaded.
+        is_unloaded = self._all_see_loads and not self._has_seen_load(is_late)
+        is_local = self._record.phase is Phase.FRESH and state is None and session.topology.plan is not None and is_unloaded
         mine = supplied.beginning.optimizer(), is_training, is_late and not is_local
         told = [mine] if is_local else session.topology.gather(mine)
         optimizer, steps = furthest(one[0] for one in told)
@@ -454,13 +468,8 @@ class Resumer:
         session = self._session
         count, is_new = Count(decision.updates), decision.action is Action.START_NEW or facts.current.is_created
         self._kept_profiles = None
-        if decision.action is not Action.START_NEW and self._record.mismatch == "profiles":
-            stored = session.profiles_at_daemon() or {}
-            has_fewer = state is not None and session.profiles().keys() < stored.keys() <= state.profiles.keys()
-            if all(session.topology.gather(has_fewer and not self.undo.is_cancelled)):
-                self._kept_profiles = stored
-            else:
-                self._take_schedules(is_new)
+        if decision.action is not Action.START_NEW and self._record.mismatch == "profiles" and (is_new or not self._keeps_profiles(state)):
+            self._take_schedules(is_new)
         if state is not None and decision.action is not Action.CONTINUE:
             count = self._restore(state, decision)
         elif decision.action is Action.START_NEW:
@@ -484,8 +493,15 @@ class Resumer:
         self._is_shard_lost = False
         self._commit_values(count=count, phase=Phase.OPEN, ids=ids)
 
+    def _keeps_profiles(self, state: Incoming | None) -> bool:
+        stored = self._session.profiles_at_daemon() or {}
+        is_kept = state is not None and not self.undo.is_cancelled and can_serve(stored, self._session.profiles(), state.profiles if state.header else None)
+        self._kept_profiles = stored if all(self._session.topology.gather(is_kept)) else None
+        return self._kept_profiles is not None
+
     def _take_schedules(self, is_new: bool) -> None:
         self._session.adapt()
+        self._kept_profiles = None
         if not is_new:
             _log.warning("'%s': the run had other schedules, and continues with those of the script", self._session.name)
 
@@ -499,7 +515,7 @@ class Resumer:
         is_restored, takes_stored = decision.action is Action.RESTORE, session.options.resume not in ("never", "anew")
         complete = {**seeds, **dict.fromkeys(missing, Seed(seeds[main].values, step))}
         # With a lineage, even an empty one, the daemon waits for a seed of every profile.
-        lineage = state.header.lineage if state.header is not None else None if missing and takes_stored else ""
+        lineage = state.header.lineage if state.header is not None else None if (missing and takes_stored) or (self._kept_profiles or {}).keys() - complete.keys() else ""
         if is_restored:
             try:
                 session.register(self._source.named(), step, "must", "restore", self._kept_profiles, lineage)
@@ -515,7 +531,7 @@ class Resumer:
         return Count(decision.updates) if state.header is None else state.header.count
 
     def _roll_back(self, step: int, rewind: str) -> None:
-        self._session.register(self._source.named(), step, "must", rewind)
+        self._session.register(self._source.named(), step, "must", rewind, self._kept_profiles)
 
     def _rewind_as_asked(self, facts: Facts, step: int) -> None:
         try:

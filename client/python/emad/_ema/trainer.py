@@ -185,6 +185,11 @@ class EngineTrainer(Trainer):
             return False
         return True
 
+    def fall_back(self, run: str) -> None:
+        """Has the daemon restore an archived run if this process dies before its next push. Older daemons cannot, which is no error."""
+        with contextlib.suppress(Error), self._lock:
+            _library.check(self._library.emad_trainer_fallback(self._open_handle(), int(run, 16), milliseconds(None)))
+
     def recognize(self, tensors: Mapping[str, Any], seconds: float | None) -> Recognition:
         """Compares weights with the run's snapshots. The daemon answers when all ranks have asked."""
         found = CRecognition()

@@ -29,8 +29,9 @@ import torch
 
 from .._closing import close_with
 from .._connection import deadline_of
+from .._device.pieces import copier
 from .._errors import Error, NoModelError, NoVersionError, TimeoutError
-from . import rendezvous
+from . import rendezvous, shared_copy
 from .meeting import telling
 from .patience import Patience
 from .replica_check import ReplicaCheck
@@ -66,6 +67,8 @@ class Note(NamedTuple):
     """Whether the run had more updates before. The others must not wait for those steps."""
     stored_step: int = 0
     """Of the run that the name had."""
+    start: Sequence[str] = ()
+    """The address of the shared copy of the constructor's weights."""
 
 
 class Writer(NamedTuple):
@@ -160,8 +163,19 @@ class Copies:
         self._heard = self._key  # of the notes that this process reads
         self._store = rendezvous.store()  # a job may destroy its process group before it closes the EMA
         self._readers = ""  # the key under which the other processes at this daemon are counted
+        self._start: Sequence[str] = ()  # as Note.start
         self.leave: Callable[[], object] = lambda: None
         """Says that this process reads the EMA no more."""
+
+    def share(self, weights: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor] | None:
+        """A copy of the weights, which the first process makes before its first note. None: that has no more use for it."""
+        try:
+            if not self.is_first:
+                return shared_copy.attach(weights, self._start)
+            copy, self._start = shared_copy.create(weights)
+            return copy
+        except OSError:
+            return dict(zip(weights, map(copier(), weights.values())))
 
     def tell(self, client: Client, note: Note) -> None:
         """Says what the others have to know."""
@@ -171,7 +185,7 @@ class Copies:
             self._readers = f"{self._key_at(writer.instance)}/readers"
             for key in [self._key_at(writer.instance)] if self.elsewhere else [self._key, self._key_at(writer.instance)]:
                 numbered = _next(key)
-                store.set(numbered, json.dumps([note, writer]))
+                store.set(numbered, json.dumps([note._replace(start=self._start), writer]))
                 store.add(f"{numbered}/written", 1)  # unlike the note, a counter can be read without waiting
 
     def next_note(self, client: Client) -> Note:
@@ -197,6 +211,7 @@ class Copies:
         note, writer = self._read(client, self._heard)
         if writer.instance == instance:
             self._readers = f"{self._key_at(instance)}/readers"
+            self._start = note.start
             _add(self._store, self._readers, 1)
             self.leave = close_with(self, _leave, self._store, self._readers, os.getpid())
             return note

@@ -85,6 +85,8 @@ def check_experts(directory: str) -> None:
     model, rank = experts(0), dist.get_rank()
     with pytest.raises(ValueError, match="deepspeed_experts.*its own name"):
         emad.torch.ModelEMA(model, name="experts")
+    with pytest.raises(ValueError, match="its own name"):
+        emad.torch.EMAModel(model.parameters(), name="experts")  # it registers only at its first step
     options = {"name": f"experts-{rank}", "schedule": "constant:decay=0.75"}
     with emad.torch.ModelEMA(model, **options) as ema:
         saved = train_experts(model, ema, [one.detach().clone() for one in model.parameters()])

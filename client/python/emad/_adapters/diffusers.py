@@ -35,6 +35,7 @@ from .._models.modules import canonical_name, canonical_names, register_all, unw
 from .._models.optimizers import optimizers_of
 from .._models.selection import copying
 from .._models.swap import write_weights
+from .._ranks.split import refuse_early
 from .._warn import UsageWarning, warn
 from .shadow_list import ShadowList
 from .wrapping import LateAdapter, schedule_of, start_engine, unwrapped_extras
@@ -113,6 +114,7 @@ class EMAModel(LateAdapter):
         if _is_optimized(given, self._options.optimizer):
             self._register(given)
         else:
+            refuse_early(given, self._names, self._options.name)
             self._local = _Local(given, self._options.updates)
 
     @classmethod

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -56,6 +56,19 @@ def split_of(model: torch.nn.Module | None, places: Iterable[Place] = ()) -> Spl
     return Split(list(marked), replicas, torch.distributed.get_rank() if replicas is None else torch.distributed.get_global_rank(replicas, 0))
 
 
+def refuse_early(parameters: Sequence[torch.Tensor], names: Sequence[str] | None, name: str | None) -> None:
+    """As claim(), for an EMA that registers later. A mark alone is no reason yet: DDP may still prove the parameter to be replicated."""
+    table = {names[index] if names else str(index): one for index, one in enumerate(parameters) if _is_expert(one) or _megatron() is not None}
+    split = split_of(None, [Place(key, table, key, False) for key in table])
+    if split is not None:
+        claim(split, name)
+
+
+def _megatron() -> Any:
+    state = sys.modules.get("megatron.core.parallel_state")
+    return state if state is not None and state.model_parallel_is_initialized() else None
+
+
 def _is_expert(parameter: Any) -> bool:
     return getattr(parameter, "allreduce", True) is False and getattr(parameter, "group_name", None) != "ep_size_1"
 
@@ -64,8 +77,7 @@ def _is_slice(parameter: Any, layer: Any) -> bool:
     """Megatron and Transformer Engine also mark the layers of a job without tensor parallelism."""
     if not (getattr(parameter, "tensor_model_parallel", False) or getattr(parameter, "model_parallel", False)):
         return False
-    megatron = sys.modules.get("megatron.core.parallel_state")
-    if megatron is not None and megatron.model_parallel_is_initialized():
+    if (megatron := _megatron()) is not None:
         return bool(megatron.get_tensor_model_parallel_world_size() > 1)
     return getattr(layer, "tp_size", getattr(layer, "tp_world_size", None)) != 1
 

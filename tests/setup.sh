@@ -49,7 +49,7 @@ pytorch_source=pytorch_2.6.0+dfsg.orig.tar.xz
 pytorch_source_sha256=099a9601bc40d67656e75735c44abedb0fbe92d08817852ab7472eebb7e6ddff
 frameworks_venv=build/frameworks
 # The emulated CUDA runtime is compiled with the headers in NVIDIA's wheels. PyTorch's requirements lack one of these wheels.
-cuda_requirements=(torch==2.14.1 nvidia-cuda-crt==13.0.88 safetensors numpy pytest "${frameworks[@]:0:3}" "${sharder_needs[@]}")
+cuda_requirements=(torch==2.14.1 nvidia-cuda-crt==13.0.88 safetensors numpy pytest "${frameworks[@]:0:4}" "${sharder_needs[@]}")
 cuda_venv=build/cuda/python
 # The oldest PyTorch from conda-forge gets the oldest frameworks that client/python/pyproject.toml names.
 oldest_torch=2.3

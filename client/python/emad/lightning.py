@@ -28,6 +28,7 @@ from ._files.layouts import named
 from ._metric_choice import MetricChoice
 from ._models.loading import with_values
 from ._models.modules import is_extra, unwrap
+from ._models.saving import has_own_way_in_fsdp
 from ._models.validation import Validation, guarding_modes
 from ._ranks.boxes import is_dtensor
 from ._ranks.shard_values import fill_sharded
@@ -255,7 +256,7 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
             if "optimizer_states" not in checkpoint and self.ema is not None and not self._validation.is_running:
                 self._update(trainer)
                 with training_goes_on("this checkpoint has the raw weights"):
-                    checkpoint["state_dict"] = {**checkpoint["state_dict"], **self._average(trainer)}
+                    checkpoint["state_dict"] = {**checkpoint["state_dict"], **self._average(trainer, checkpoint["state_dict"])}
             own(checkpoint)
 
         def restore() -> None:
@@ -271,21 +272,25 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
         assert self.ema is not None
         current = checkpoint["state_dict"]
         is_directory = any(map(_is_shard, current.values()))
-        # The EMA of a sharded model gets into a single file by way of the module, and so in the module's dtype.
+        # A single file has the EMA of a sharded model in the module's dtype.
         is_rounded = self.ema.is_sharded and not is_directory and any(one.element_size() < 4 for one in trainer.strategy.model.parameters())
         extras = self._following(trainer).extras(trainer.is_global_zero, with_values=is_rounded or _is_deepspeed(trainer))
         if is_directory:
             average = self.ema.state_dict()["ema"]
             checkpoint["state_dict"] = with_values(current, {_BESIDE + name: tensor for name, tensor in average.items() if not is_extra(name)})
         elif not _is_deepspeed(trainer):
-            checkpoint["state_dict"] = with_values(current, self._average(trainer))
+            checkpoint["state_dict"] = with_values(current, self._average(trainer, current))
             checkpoint["current_model_state"] = current
         checkpoint["averaging_state"] = {"n_averaged": torch.tensor(self.ema.updates)}
         checkpoint[_EXTRAS] = extras
 
-    def _average(self, trainer: Any) -> Mapping[str, torch.Tensor]:
+    def _average(self, trainer: Any, raw: Mapping[str, Any]) -> Mapping[str, torch.Tensor]:
         """What this rank saves of the EMA: rank 0 has all of it."""
         assert self.ema is not None
+        if _is_deepspeed(trainer) and self.ema.is_sharded:
+            return {}
+        if self.ema.is_sharded and not has_own_way_in_fsdp(trainer.strategy.model):
+            return self._following(trainer).in_place_of(raw, is_gathered=not any(map(_is_shard, raw.values())))
         if self.ema.is_sharded:
             with self.ema.average_parameters(trainer.strategy.model):
                 state = trainer.strategy.lightning_module_state_dict()

@@ -15,8 +15,8 @@ import functools
 import inspect
 import os
 import shutil
-from collections.abc import Callable, Iterable
-from contextlib import ExitStack
+from collections.abc import Callable, Collection, Iterable
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
@@ -30,9 +30,9 @@ from ._ema.arguments import name_of, number
 from ._files.peft_checkpoints import checkpoint_without, has_adapter, link_raw_adapter
 from ._files.saved_names import convert
 from ._metric_choice import MetricChoice
-from ._models.modules import unwrap
+from ._models.modules import canonical_name, unwrap
 from ._models.validation import Validation, guarding_modes
-from ._ranks.shard_values import fill_sharded
+from ._ranks.shard_values import fill_sharded, gathered
 from ._score_feed import STEP, Row, row_of
 from ._scores import Lower
 from ._warn import UsageWarning, warn
@@ -151,7 +151,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
         parts = [getattr(model, "config", None), getattr(model, "generation_config", None), getattr(self._trainer, "processing_class", None)]
         if self._has_adapter:
             self._save_adapter(path)
-            parts = []
+            parts = parts[-1:] if self.ema.is_sharded and self._trainer.args.should_save else []
         for part in parts:
             if part is not None:
                 part.save_pretrained(path)
@@ -285,7 +285,14 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
         """Saves the averaged adapter as the Trainer saves one, so that PEFT loads it."""
         assert self.ema is not None
         with self.ema.average_parameters(self._trainer.model_wrapped):
-            self._save_model(str(folder), **({"_internal_call": True} if _marks_checkpoints() else {}))
+            if not self.ema.is_sharded:
+                self._save_model(str(folder), **({"_internal_call": True} if _marks_checkpoints() else {}))
+                return
+            # The Trainer would gather whole layers on the GPU.
+            model: Any = unwrap(self._trainer.model)
+            state = gathered(unwrap(self._trainer.model_wrapped), _saved_by_peft(model, self.ema.averaged_names), self._trainer.args.should_save)
+            if self._trainer.args.should_save:
+                model.save_pretrained(str(folder), state_dict=state)
 
     @property
     def _has_adapter(self) -> bool:
@@ -323,6 +330,16 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
         if self.ema is not None:
             ema, self.ema = self.ema, None
             ema.close()
+
+
+def _saved_by_peft(model: Any, trained: Collection[str]) -> Callable[[str], bool]:
+    """Tells which tensors PEFT may save: beside the trained ones, those of frozen adapters and the embeddings."""
+    layers = []
+    for getter in ("get_input_embeddings", "get_output_embeddings"):
+        with suppress(AttributeError, NotImplementedError):
+            layers.append(getattr(model, getter)())
+    embeddings = tuple(f"{canonical_name(path)}." for path, layer in model.named_modules() if layer in layers)
+    return lambda name: name in trained or name.startswith(embeddings) or any(adapter in name for adapter in model.peft_config)
 
 
 def _marks_checkpoints() -> bool:

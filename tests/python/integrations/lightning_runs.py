@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 import sys
@@ -25,6 +26,7 @@ warnings.filterwarnings("ignore", message=".*(num_workers|LeafSpec|tensorboard|i
 import emad.lightning
 import lightning
 import lightning.pytorch as pl
+from gathers import NoWholeTensors
 from lightning.pytorch.callbacks import Callback, ModelCheckpoint
 from lightning.pytorch.strategies import FSDPStrategy
 
@@ -62,6 +64,14 @@ class Sharded(Net):
     def configure_model(self) -> None:
         if not hasattr(self.layers, "reshard"):
             torch.distributed.fsdp.fully_shard(self.layers, mesh=self.device_mesh["data_parallel"])
+
+
+class Negated(Net):
+    """Saves other values than it has."""
+
+    def __init__(self) -> None:
+        super().__init__(with_buffers=False)
+        self._register_state_dict_hook(lambda _, state, *__: state.update({key: -value for key, value in state.items()}))
 
 
 def whole_state(module: nn.Module, world_size: int, rank0_only: bool = True) -> Any:
@@ -116,14 +126,34 @@ if ModelParallelStrategy is None:
     STRATEGIES = {"ddp": STRATEGIES["ddp"]}
 
 
+class Checked(emad.lightning.EMACallback):
+    """Saves what the framework would gather of a module with the EMA in it, and does without that gather."""
+
+    def _average(self, trainer: Any, raw: Any) -> Any:
+        with contextlib.nullcontext() if isinstance(trainer.lightning_module, Negated) else NoWholeTensors():
+            found = super()._average(trainer, raw)
+        with self.ema.average_parameters(trainer.strategy.model):
+            expected = trainer.strategy.lightning_module_state_dict()
+            if trainer.is_global_zero:
+                torch.testing.assert_close(local(found), local(expected), rtol=0, atol=0)
+        self.checked_count = getattr(self, "checked_count", 0) + 1
+        return found
+
+
+def local(state: Any) -> dict[str, torch.Tensor]:
+    return {key: one.local_tensor() if hasattr(one, "local_shards") else getattr(one, "to_local", one.detach)() for key, one in state.items()}
+
+
 def compare(kind: str, folder: Path) -> None:
     """Two epochs, and the second one again from the first one's checkpoint: with the same losses, and the same bits in each profile."""
     found, profiles = [], []
     for name, resume in (("whole", None), ("resumed", folder / "whole" / "epoch=0.ckpt")):
         torch.manual_seed(0)
         net, strategy = STRATEGIES[kind]()
-        callback = emad.lightning.EMACallback(f"{kind}/{name}", schedule=SCHEDULE, profiles={"slow": "constant:decay=0.99"})
-        train(folder / name, callback, 2, net, resume, strategy=strategy, devices=2)
+        callback = Checked(f"{kind}/{name}", schedule=SCHEDULE, profiles={"slow": "constant:decay=0.99"})
+        weights = ModelCheckpoint(folder / name / "weights", save_weights_only=True, every_n_train_steps=3)
+        train(folder / name, callback, 2, net, resume, [weights], strategy=strategy, devices=2)
+        assert callback.checked_count
         found.append(net.losses)
         profiles.append([values_of(f"{kind}/{name}", profile) for profile in ("ema", "slow")])
     assert found[1][REVALIDATED:] == found[0][BATCHES:], found
@@ -139,3 +169,6 @@ def values_of(name: str, profile: str) -> dict[str, Any]:
 if __name__ == "__main__":
     for one in STRATEGIES:
         compare(one, Path(sys.argv[1]) / one)
+    if "fsdp" in STRATEGIES:
+        train(Path(sys.argv[1]) / "negated", checked := Checked(schedule=SCHEDULE), 1, Negated(), strategy=OnProcessors(), devices=2)
+        assert checked.checked_count

@@ -28,6 +28,7 @@ import emad.lightning
 import emad.transformers
 from conftest import IMPORT_PATH
 from devices import DEVICE, KIND
+from gathers import NoWholeTensors
 from lightning import pytorch as pl
 from lightning.pytorch import strategies
 from lightning.pytorch.callbacks import ModelCheckpoint
@@ -131,7 +132,7 @@ def with_lightning(case: Case, folder: Path, dtype: torch.dtype, resumed: Path |
     return folder / f"step={SAVED}.ckpt"
 
 
-def with_trainer(case: Case, folder: Path, dtype: torch.dtype, resumed: Path | None, **options: Any) -> Path:
+def with_trainer(case: Case, folder: Path, dtype: torch.dtype, resumed: Path | None, adapt: Any = None, **options: Any) -> Path:
     from accelerate.state import AcceleratorState
 
     AcceleratorState._reset_state(reset_partial_state=True)  # it would keep the device and the plugins of the training before
@@ -151,7 +152,7 @@ def with_trainer(case: Case, folder: Path, dtype: torch.dtype, resumed: Path | N
         assert arguments.device.type == DEVICE
         arguments._n_gpu = 1  # with two GPUs one process would use DataParallel
         model = Words() if KIND == "simulated" else LlamaForCausalLM(LlamaConfig(**CONFIG, tie_word_embeddings=True, attn_implementation="eager"))
-        trainer = Trainer(model.to(dtype), arguments, train_dataset=texts(0), eval_dataset=texts(1)[:2])
+        trainer = Trainer((adapt(model) if adapt else model).to(dtype), arguments, train_dataset=texts(0), eval_dataset=texts(1)[:2])
         trainer.add_callback(emad.transformers.EMACallback(trainer, **options))
         trainer.train(resumed and str(resumed))
     AcceleratorState._reset_state(reset_partial_state=True)
@@ -195,6 +196,47 @@ def test_several_ranks_resume(device: Any, daemon: Any, kind: str) -> None:
         run_ranks(daemon, [__file__, IMPORT_PATH, directory, *cases], seconds=900)
 
 
+@pytest.mark.long
+def test_a_sharded_adapter_is_saved_without_the_trainer_s_gather(device: Any, daemon: Any, tmp_path: Path) -> None:
+    pytest.importorskip("peft")
+    if DEVICE != "cuda" or torch.accelerator.device_count() < 2:
+        pytest.skip("the Trainer shards only on CUDA, with a GPU for each rank")
+    run_ranks(daemon, [__file__, IMPORT_PATH, tmp_path], seconds=900)
+
+
+def check_adapters(directory: str) -> None:
+    import peft
+    from safetensors.torch import load_file
+
+    def adapt(model: Any) -> Any:
+        whole = None if topology == "fsdp" else ["model.norm"]  # PEFT would start a gather of FSDP on rank 0 alone
+        return peft.get_peft_model(model, peft.LoraConfig(target_modules=["q_proj", "v_proj"], modules_to_save=whole))
+
+    def save_twice(callback: Any, folder: Path) -> None:
+        with NoWholeTensors():
+            save(callback, folder)
+        with callback.ema.average_parameters(callback._trainer.model_wrapped):
+            callback._save_model(str(folder / "gathered"))
+        if torch.distributed.get_rank() == 0:
+            assert states[-1]
+            torch.testing.assert_close(states[-2], states[-1], rtol=0, atol=0)
+
+    def note_state(model: Any, folder: str, state_dict: Any, **options: Any) -> None:
+        states.append({key: value.cpu().clone() for key, value in state_dict.items() if "lora_" in key})
+        save_pretrained(model, folder, state_dict=state_dict, **options)
+
+    devices.join_ranks(DEVICE)
+    states, save_pretrained, peft.PeftModel.save_pretrained = [], peft.PeftModel.save_pretrained, note_state
+    save, emad.transformers.EMACallback._save_adapter = emad.transformers.EMACallback._save_adapter, save_twice
+    for topology in TOPOLOGIES["trainer"][2:]:
+        case = Case("trainer", "float32", 1, 1, "state", "kept", topology)
+        folder = with_trainer(case, Path(directory, topology), torch.float32, None, adapt, schedule="constant:decay=0.5") / "ema"
+        if torch.distributed.get_rank() == 0:
+            found, expected = (load_file(one / "adapter_model.safetensors") for one in (folder, folder / "gathered"))
+            torch.testing.assert_close(found, expected, rtol=0, atol=0)
+            assert found or topology == "fsdp"  # PEFT 0.21 finds no layers inside FSDP's wrappers, nor does it for the raw adapter
+
+
 def main(directory: str, *names: str) -> None:
     devices.join_ranks(DEVICE)
     made = DeviceBench(directory)
@@ -208,4 +250,4 @@ def main(directory: str, *names: str) -> None:
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    (main if sys.argv[2:] else check_adapters)(*sys.argv[1:])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import torch
@@ -12,8 +12,15 @@ from .._ema import state as states
 from .._ema.module_source import ModuleSource
 from .._ema.options import Options
 from .._ema.setup import Setup
-from .._models.modules import Place, Places, unwrap
-from .._ranks.boxes import is_dtensor
+from .._models.modules import (
+    Place,
+    Places,
+    by_canonical_names,
+    canonical_names,
+    is_extra,
+    unwrap,
+)
+from .._ranks.boxes import is_dtensor, local_of
 from .._ranks.held import held_of
 from .._ranks.shard_values import whole_of
 from .._score_feed import ScoreFeed
@@ -34,6 +41,10 @@ class CallbackEMA(ModelEMA):
     def score_feed(self) -> ScoreFeed:
         """What new_scores() has returned, for a checkpoint."""
         return self._engine.score_feed
+
+    @property
+    def averaged_names(self) -> Collection[str]:
+        return self._registered.shapes.keys()
 
     @property
     def auto_every(self) -> int | None:
@@ -58,6 +69,16 @@ class CallbackEMA(ModelEMA):
         if with_values:
             extras["values"] = _unsharded(state.values, is_saved)
         return extras if is_saved else {}
+
+    def in_place_of(self, raw: Mapping[str, Any], is_gathered: bool) -> dict[str, torch.Tensor]:
+        """The EMA of a sharded model in the names and dtypes of a state that a framework has made of the raw weights. All ranks call it."""
+        keys, found = {name: key for key, name in canonical_names(raw).items()}, {}
+        for name, value in by_canonical_names(self.state_dict()["ema"]).items():
+            if not is_extra(name) and type(local_of(value) if is_dtensor(value) else value) is torch.Tensor:  # others are not averaged
+                value = whole_of(value) if is_gathered and is_dtensor(value) else value
+                if name in keys:
+                    found[keys[name]] = value.to(raw[keys[name]].dtype)
+        return found
 
     def resume(self, values: Mapping[str, Any], updates: int | None, extras: Mapping[str, Any] | None) -> None:
         """Resumes from a checkpoint, in the run that it is of. Those of earlier releases and of other libraries have no extras."""
@@ -96,13 +117,13 @@ class _Tensors:
 
     def __init__(self, model: torch.nn.Module, trainable_only: bool) -> None:
         self._trainable_only = trainable_only
-        self._shapes = self._walk(model)
+        self.shapes = self._walk(model)
 
     def changed_in(self, model: torch.nn.Module) -> list[str]:
         """The tensors that are new, gone or of another shape. The model is walked only if a quick look finds a difference."""
         if self._places.module is unwrap(model) and self._places.are_current() and self._looks() == self._seen:
             return []
-        return sorted({name for name, _ in self._walk(model).items() ^ self._shapes.items()})
+        return sorted({name for name, _ in self._walk(model).items() ^ self.shapes.items()})
 
     def _walk(self, model: torch.nn.Module) -> dict[str, tuple[int, ...]]:
         self._places, averaged = Places(unwrap(model)), Places(unwrap(model))

@@ -98,7 +98,17 @@ def has_own_way(module: torch.nn.Module) -> bool:
     layers = list(module.modules())
     if any(isinstance(layer, torch.jit.ScriptModule) or type(layer).__name__ == "FullyShardedDataParallel" for layer in layers):
         return False
-    methods = ("state_dict", "_save_to_state_dict", "get_extra_state")
+    return _changes_state(layers, ("state_dict", "_save_to_state_dict", "get_extra_state"))
+
+
+def has_own_way_in_fsdp(module: torch.nn.Module) -> bool:
+    """Whether the user's code takes part in saving the parameters of FullyShardedDataParallel. It then needs FSDP to gather them."""
+    layers = list(module.modules())
+    own = [one for one in layers if not any(kind.__module__.startswith(("torch.distributed.", "torchmetrics.")) for kind in type(one).__mro__)]
+    return any(type(one).__name__ == "FullyShardedDataParallel" for one in layers) and _changes_state(own, ("state_dict", "_save_to_state_dict"))
+
+
+def _changes_state(layers: list[torch.nn.Module], methods: tuple[str, ...]) -> bool:
     kinds = {type(layer) for layer in layers}
     overrides = any(getattr(kind, method) is not getattr(torch.nn.Module, method) for kind in kinds for method in methods)
     return overrides or any(layer._state_dict_hooks for layer in layers)

@@ -145,6 +145,19 @@ def whole_of(tensor: Any) -> torch.Tensor:
     return whole
 
 
+def gathered(module: torch.nn.Module, is_needed: Callable[[str], bool], is_kept: bool) -> dict[str, torch.Tensor]:
+    """A collective of all ranks: some tensors of a sharded module, whole and on the CPU. is_kept: this rank gets them."""
+    found = {}
+    for name, one in held_of(Places(module)).items():
+        if is_needed(name):
+            own = [(NodeBox(name, one.shape, box.offset, box.extent), box.in_own(one.own().detach())) for box in one.boxes]
+            parts = transfer.share(own, None, lambda _: is_kept)
+            if is_kept:
+                whole = put_together(torch.empty(one.shape, dtype=one.own().dtype, device="cpu"), parts)
+                found[name] = torch.view_as_complex(whole) if one.is_complex else whole
+    return found
+
+
 def has_boxes(given: Any, boxes: list[Box]) -> bool:
     """Whether this process has these boxes of a state's tensor."""
     if not is_dtensor(given):

@@ -400,7 +400,7 @@ check-faults: ## every allocation of a start fails, every bit of a checkpoint tu
 check-mounts: ## runs on two nodes, and the file commands, on a mount that behaves like NFS; needs root
 	$(call set_up,,mounts)
 	$(call run_with_python,mounts,EMAD_TEST_MOUNTS=1)
-check-cluster: ## jobs on real NFS 4.2 and 3 and in cgroups, in virtual machines on x86-64; ten minutes or more
+check-cluster: ## jobs on real NFS 4.2 and 3 and in cgroups, in virtual machines on x86-64; twelve minutes
 	$(call set_up,,cluster)
 	+@$(inner) all && tests/cluster/all.sh
 check-network: ## cuts the network for a second and for half a minute, slows it and loses packets; needs root

@@ -88,7 +88,7 @@ class Registration:
             "model": "net", "client": self.client, "sequence": 3, "rank": 0, "world": 1, "epoch": self.epoch, "step": 1,
             "stage": 0, "attributes": "{}", "profiles": ["more=swa"], "profile": "other", "keep": True, "offset": 0,
             "count": 1, "lease": self.client, "engine": "gpu1:30000", "voters": 1, "ballot": self.client, "voter": 0, "weights": 7,
-            "asker": "4711 on gpu1", "timeout_ms": 1000,
+            "asker": "4711 on gpu1", "timeout_ms": 1000, "run": 0,
         }
         if operation in ("verdict", "vote"):
             voters = {"voters": 1, "ballot": self.client}

@@ -150,7 +150,7 @@ START_TEST(every_operation_goes_there_and_back_with_and_without_its_options)
 		ck_assert_int_eq((int)back.operation, _i);
 		ck_assert_uint_eq(back.present, request.present | envelope);
 		ck_assert_uint_eq(back.v, optional & REQUEST_HAS(refine_bytes) ? PROTOCOL_VERSION_REFINE
-		                          : optional & REQUEST_HAS(run)        ? PROTOCOL_VERSION_RUN
+		                          : request.present & REQUEST_HAS(run) ? PROTOCOL_VERSION_RUN
 		                          : optional & REQUEST_HAS(weight)     ? PROTOCOL_VERSION_WEIGHT
 		                                                               : PROTOCOL_VERSION);
 		ck_assert(text_equal(back.op, operation->name));

@@ -96,7 +96,7 @@ class Registration:
         needed = re.findall(r"`(\w+)`", OPERATIONS[operation][1])
         if operation == "release":
             needed = ["model", "client", "rank", "epoch"]
-        fields = {name: values[name] for name in needed}
+        fields = {name: values[name] for name in needed} | ({"v": 3} if "run" in needed else {})
         if operation == "register":
             fields |= {"client": self.client + 500000, "profiles": ["ema=swa", "other=swa"]}
         return fields, {"register": WEIGHTS, "chunk": bytes(40)}.get(operation, b"")

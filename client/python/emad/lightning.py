@@ -22,13 +22,11 @@ import torch
 from ._adapters.for_callbacks import CallbackEMA
 from ._adapters.warm_up import DECAY, Default
 from ._callbacks import check_alone, check_version, training_goes_on
-from ._device.pieces import to_cpu
 from ._ema.arguments import name_of, number
 from ._files.layouts import named
 from ._metric_choice import MetricChoice
 from ._models.loading import with_values
 from ._models.modules import is_extra, unwrap
-from ._models.saving import has_own_way_in_fsdp
 from ._models.validation import Validation, guarding_modes
 from ._ranks.boxes import is_dtensor
 from ._ranks.shard_values import fill_sharded
@@ -289,13 +287,10 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
         assert self.ema is not None
         if _is_deepspeed(trainer) and self.ema.is_sharded:
             return {}
-        if self.ema.is_sharded and not has_own_way_in_fsdp(trainer.strategy.model):
-            return self._following(trainer).in_place_of(raw, is_gathered=not any(map(_is_shard, raw.values())))
-        if self.ema.is_sharded:
-            with self.ema.average_parameters(trainer.strategy.model):
-                state = trainer.strategy.lightning_module_state_dict()
-                return {name: tensor.clone() if hasattr(tensor, "local_shards") else to_cpu(tensor, copy=True) for name, tensor in state.items()}
         ema = self._following(trainer)
+        if ema.is_sharded:
+            is_gathered = not any(map(_is_shard, raw.values()))
+            return ema.in_place_of(raw if trainer.is_global_zero or not is_gathered else {}, trainer.strategy.model, is_gathered)
         state = ema.state_dict()["ema"] if trainer.is_global_zero else {}
         return {**state, **self._validation.with_own_buffers(trainer.strategy.model, state)}
 

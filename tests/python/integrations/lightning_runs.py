@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import os
 import sys
@@ -12,6 +11,9 @@ from typing import Any
 
 import torch
 from torch import nn
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import (
+    checkpoint_wrapper,
+)
 from torch.distributed.fsdp import (
     FullOptimStateDictConfig,
     FullStateDictConfig,
@@ -74,6 +76,23 @@ class Negated(Net):
         self._register_state_dict_hook(lambda _, state, *__: state.update({key: -value for key, value in state.items()}))
 
 
+class Renamed(Net):
+    """Wraps its layers by itself, and saves some of them under other names."""
+
+    def __init__(self, use_orig_params: bool) -> None:
+        super().__init__()
+        self.options = {"device_id": torch.device("cpu"), "use_orig_params": use_orig_params}
+
+    def configure_model(self) -> None:
+        if isinstance(self.layers, nn.Sequential):
+            self.layers[0] = FullyShardedDataParallel(checkpoint_wrapper(self.layers[0]), **self.options)
+            self.layers[1] = checkpoint_wrapper(self.layers[1])
+            self.layers = FullyShardedDataParallel(self.layers, **self.options)
+
+    def state_dict(self, **options: Any) -> Any:
+        return {f"net.{key}": value for key, value in super().state_dict(**options).items() if "3.bias" not in key}
+
+
 def whole_state(module: nn.Module, world_size: int, rank0_only: bool = True) -> Any:
     """Lightning's own has PyTorch copy weights from a GPU, and free them there. Without a GPU that crashes."""
     options = {"offload_to_cpu": False, "rank0_only": rank0_only}
@@ -89,8 +108,8 @@ for module in (lightning.fabric.strategies.fsdp, lightning.pytorch.strategies.fs
 class OnProcessors(FSDPStrategy):
     """Lightning's own wants a GPU."""
 
-    def _setup_model(self, model: nn.Module) -> FullyShardedDataParallel:
-        return FullyShardedDataParallel(model, device_id=torch.device("cpu"), use_orig_params=True)
+    def _setup_model(self, model: nn.Module) -> nn.Module:
+        return model if isinstance(model, Renamed) else FullyShardedDataParallel(model, device_id=torch.device("cpu"), use_orig_params=True)
 
 
 def batches() -> torch.utils.data.DataLoader:
@@ -100,11 +119,11 @@ def batches() -> torch.utils.data.DataLoader:
 
 
 def train(folder: Path, callback: Callback, epochs: int, net: Net | None = None, resume: Any = None, more: Any = (),
-          **options: Any) -> Net:  # fmt: skip
+          weights_only: bool = False, **options: Any) -> Net:  # fmt: skip
     """Leaves a checkpoint for each epoch, epoch=N.ckpt."""
     torch.manual_seed(0)
     net = net or Net()
-    saver = ModelCheckpoint(folder, "{epoch}", save_top_k=-1, save_on_train_epoch_end=False)
+    saver = ModelCheckpoint(folder, "{epoch}", save_top_k=-1, save_on_train_epoch_end=False, save_weights_only=weights_only)
     settings = {"accelerator": "cpu", "devices": 1, "logger": False, "num_sanity_val_steps": 0, **options}
     trainer = pl.Trainer(
         max_epochs=epochs, callbacks=[saver, callback, *more], accumulate_grad_batches=ACCUMULATED, enable_progress_bar=False,
@@ -130,7 +149,7 @@ class Checked(emad.lightning.EMACallback):
     """Saves what the framework would gather of a module with the EMA in it, and does without that gather."""
 
     def _average(self, trainer: Any, raw: Any) -> Any:
-        with contextlib.nullcontext() if isinstance(trainer.lightning_module, Negated) else NoWholeTensors():
+        with NoWholeTensors():
             found = super()._average(trainer, raw)
         with self.ema.average_parameters(trainer.strategy.model):
             expected = trainer.strategy.lightning_module_state_dict()
@@ -169,6 +188,8 @@ def values_of(name: str, profile: str) -> dict[str, Any]:
 if __name__ == "__main__":
     for one in STRATEGIES:
         compare(one, Path(sys.argv[1]) / one)
-    if "fsdp" in STRATEGIES:
-        train(Path(sys.argv[1]) / "negated", checked := Checked(schedule=SCHEDULE), 1, Negated(), strategy=OnProcessors(), devices=2)
-        assert checked.checked_count
+    for kind in ("full", "sharded") if "fsdp" in STRATEGIES else ():
+        for number, net in enumerate((Negated(), Renamed(True), Renamed(False))):
+            folder, checked = Path(sys.argv[1]) / f"own-{kind}-{number}", Checked(schedule=SCHEDULE)
+            train(folder, checked, 1, net, weights_only=number > 0 or kind == "sharded", strategy=OnProcessors(state_dict_type=kind), devices=2)
+            assert checked.checked_count

@@ -20,6 +20,7 @@ from .._models.modules import (
     is_extra,
     unwrap,
 )
+from .._models.saving import as_fsdp_saves, has_own_way_in_fsdp
 from .._ranks.boxes import is_dtensor, local_of
 from .._ranks.held import held_of
 from .._ranks.shard_values import whole_of
@@ -70,14 +71,20 @@ class CallbackEMA(ModelEMA):
             extras["values"] = _unsharded(state.values, is_saved)
         return extras if is_saved else {}
 
-    def in_place_of(self, raw: Mapping[str, Any], is_gathered: bool) -> dict[str, torch.Tensor]:
+    def in_place_of(self, raw: Mapping[str, Any], model: torch.nn.Module, is_gathered: bool) -> dict[str, torch.Tensor]:
         """The EMA of a sharded model in the names and dtypes of a state that a framework has made of the raw weights. All ranks call it."""
         keys, found = {name: key for key, name in canonical_names(raw).items()}, {}
+        held = held_of(Places(model)) if raw and has_own_way_in_fsdp(model) else {}
         for name, value in by_canonical_names(self.state_dict()["ema"]).items():
             if not is_extra(name) and type(local_of(value) if is_dtensor(value) else value) is torch.Tensor:  # others are not averaged
                 value = whole_of(value) if is_gathered and is_dtensor(value) else value
-                if name in keys:
+                if name in held:
+                    found[held[name].name] = value if value.is_complex() else value.to(held[name].dtype)
+                elif name in keys and not held:
                     found[keys[name]] = value.to(raw[keys[name]].dtype)
+        if held:
+            saved = by_canonical_names(as_fsdp_saves(model, found))
+            return {key: saved[name].to(raw[key].dtype) for name, key in keys.items() if isinstance(saved.get(name), torch.Tensor)}
         return found
 
     def resume(self, values: Mapping[str, Any], updates: int | None, extras: Mapping[str, Any] | None) -> None:

@@ -96,16 +96,36 @@ def as_model_saves(module: torch.nn.Module, values: OrderedDict[str, Any]) -> Or
 def has_own_way(module: torch.nn.Module) -> bool:
     """Whether the state_dict of a module may be more than its parameters and buffers, and can be had without other processes."""
     layers = list(module.modules())
-    if any(isinstance(layer, torch.jit.ScriptModule) or type(layer).__name__ == "FullyShardedDataParallel" for layer in layers):
+    if any(isinstance(layer, torch.jit.ScriptModule) or _is_fsdp(layer) for layer in layers):
         return False
     return _changes_state(layers, ("state_dict", "_save_to_state_dict", "get_extra_state"))
 
 
 def has_own_way_in_fsdp(module: torch.nn.Module) -> bool:
-    """Whether the user's code takes part in saving the parameters of FullyShardedDataParallel. It then needs FSDP to gather them."""
+    """Whether the user's code takes part in saving the parameters of FullyShardedDataParallel."""
     layers = list(module.modules())
     own = [one for one in layers if not any(kind.__module__.startswith(("torch.distributed.", "torchmetrics.")) for kind in type(one).__mro__)]
-    return any(type(one).__name__ == "FullyShardedDataParallel" for one in layers) and _changes_state(own, ("state_dict", "_save_to_state_dict"))
+    return any(map(_is_fsdp, layers)) and _changes_state(own, ("state_dict", "_save_to_state_dict"))
+
+
+def as_fsdp_saves(module: torch.nn.Module, values: Mapping[str, Any]) -> Any:
+    """Returns the state_dict that a module with FullyShardedDataParallel would have with these tensors, by their paths. FSDP gathers nothing."""
+    given: list[tuple[Place, Any]] = [(place, None) for place in Places(module).places]
+    for name, value in values.items():
+        path, _, key = name.rpartition(".")
+        layer = _inside_fsdp(module.get_submodule(path))
+        while not (key in layer._buffers or key in layer._parameters or key in vars(layer)):  # a wrapper forwards the name
+            layer = _inside_fsdp(next(layer.children()))
+        given.append((Place(name, layer._buffers if key in layer._buffers else layer._parameters, key, key in layer._buffers), value))
+    return state_with(module, given)
+
+
+def _is_fsdp(layer: torch.nn.Module) -> bool:
+    return type(layer).__name__ == "FullyShardedDataParallel"
+
+
+def _inside_fsdp(layer: Any) -> torch.nn.Module:
+    return _inside_fsdp(layer.module) if _is_fsdp(layer) else layer
 
 
 def _changes_state(layers: list[torch.nn.Module], methods: tuple[str, ...]) -> bool:
@@ -114,27 +134,30 @@ def _changes_state(layers: list[torch.nn.Module], methods: tuple[str, ...]) -> b
     return overrides or any(layer._state_dict_hooks for layer in layers)
 
 
-def state_with(module: torch.nn.Module, values: Iterable[tuple[Place, Any]] = (), keep_vars: bool = False) -> Any:
+def state_with(module: torch.nn.Module, values: Collection[tuple[Place, Any]] = (), keep_vars: bool = False) -> Any:
     """Returns the state_dict of a module without its own EMAs, as if it had these values. state_dict() skips None.
 
     The module is not changed meanwhile, because another thread may be training it, and Ctrl-C may come at any time. A twin of each
     layer shares all of the layer's attributes but for its tables.
     """
     layers = {id(layer): layer for layer in module.modules()}
-    if any(isinstance(layer, torch.jit.ScriptModule) or type(layer).__name__ == "FullyShardedDataParallel" for layer in layers.values()):
+    if any(isinstance(layer, torch.jit.ScriptModule) or (_is_fsdp(layer) and not values) for layer in layers.values()):
         return module.state_dict(keep_vars=keep_vars)
     twins: dict[int, Any] = {key: None if is_average_of(layer, module) else object.__new__(type(layer)) for key, layer in layers.items()}
-    tables: dict[int, dict[str, Any]] = {}
+    twins = {key: twins[id(_inside_fsdp(layer))] for key, layer in layers.items()}
+    tables: dict[int, tuple[dict[str, Any], str]] = {}
     for key, twin in twins.items():
-        if twin is not None:
+        if twin is not None and not _is_fsdp(layers[key]):
             own = vars(layers[key])
             vars(twin).update((name, rebind(value, twins)) for name, value in own.items())
             for name in ("_modules", "_state_dict_hooks"):
                 twin.__dict__[name] = OrderedDict((entry, rebind(value, twins)) for entry, value in own[name].items())
             for name in ("_parameters", "_buffers"):
-                twin.__dict__[name] = tables[id(own[name])] = dict(own[name].items())
+                twin.__dict__[name], tables[id(own[name])] = dict(own[name].items()), (vars(twin), name)
     for place, value in values:
-        tables[id(getattr(place.table, "raw", place.table))][place.key] = value
+        owner, name = tables[id(getattr(place.table, "raw", place.table))]
+        owner[name][place.key] = value
+        owner.pop(place.key, None)  # FSDP keeps views of its flat parameter as plain attributes
     try:
         state = twins[id(module)].state_dict(**({"keep_vars": True} if keep_vars else {}))
     finally:

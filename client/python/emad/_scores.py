@@ -54,7 +54,7 @@ def named(view: c_void_p) -> CScore:
 
 def give(versions: Sequence[Version], scores: Mapping[str, Any], lower: Lower) -> None:
     """Sends scores to each daemon that has the version. One that is not kept costs a warning, and neither the others nor the loop."""
-    values = _values(scores)
+    values = as_floats(scores)
     if not values:
         return
     said = {name: lower.get(name) if isinstance(lower, Mapping) else lower for name in values}
@@ -123,7 +123,7 @@ def best_of(client: Connection, model: str, name: str) -> dict[str, Any]:
     return dict(best)
 
 
-def _values(scores: Mapping[str, Any]) -> dict[str, float]:
+def as_floats(scores: Mapping[str, Any]) -> dict[str, float]:
     values = {}
     for name, value in scores.items():
         try:

@@ -2,6 +2,7 @@
 
 import copy
 import gc
+import itertools
 import signal
 import subprocess
 
@@ -60,9 +61,17 @@ def test_the_run_is_the_finished_one_again(client, name, caplog, kind, way):
     assert stored(client, name) == before
 
 
-@pytest.mark.parametrize("index", [0, 2])
+SERVED = [{}, {"schedule": "constant:decay=0.5"}, {"profiles": {"slow": "constant:decay=0.5"}}]
+STORED_OTHERWISE = [
+    {"profiles": {**PROFILES, "fast": "constant:decay=0.5"}},
+    {"profiles": {"fast": "constant:decay=0.5"}},
+    {"precision": "f64"},
+    {"schedule": "constant:decay=0.5;copy=*.bias"},
+]
+
+
+@pytest.mark.parametrize(("index", "options"), [*itertools.product((0, 2), SERVED), *itertools.product((0, 1), STORED_OTHERWISE)])
 @pytest.mark.parametrize("has_header", [True, False])
-@pytest.mark.parametrize("options", [{}, {"schedule": "constant:decay=0.5"}, {"profiles": {"slow": "constant:decay=0.5"}}], ids=["fewer", "main", "further"])
 @pytest.mark.filterwarnings("ignore:.*lacks the profiles")
 def test_a_script_with_other_profiles_changes_them_only_when_it_trains(client, name, index, has_header, options):
     def loaded(name):
@@ -75,7 +84,7 @@ def test_a_script_with_other_profiles_changes_them_only_when_it_trains(client, n
     state, trained = finished("ModelEMA", client, name)[index], []
     before = stored(client, name)
     with loaded(name)[1] as ema:
-        assert plain(dict(ema.state_dict()["ema"])) == plain(dict(state["ema"]))
+        torch.testing.assert_close(ema.state_dict()["ema"], state["ema"], rtol=0, atol=0, check_dtype="precision" not in options)
     assert stored(client, name) == before
     for model, ema in map(loaded, (name, f"{name}/new")):
         with ema:

@@ -1,19 +1,22 @@
 """Replicas and shards, on one node and on two: the EMA is that of a loop in the script, whatever the name held before."""
 
+import emad
 import pytest
+from conftest import WAIT_SECONDS
 from nodes import HERE, running_nodes
 from ranks import need_dcp, need_gloo, run_ranks
 
 pytestmark = [need_gloo, pytest.mark.long]
 
 PROGRAM = """
-import copy, sys, time, warnings
+import copy, os, sys, time, warnings
 import torch
 import torch.distributed as dist
 import emad.torch
+from emad._files.torch_files import map_safetensors
 
 dist.init_process_group("gloo")
-name, layout, directory = sys.argv[1:]
+name, layout, directory, node_count = sys.argv[1:]
 if layout == "shards":
     from torch.distributed.fsdp import fully_shard as wrap
 elif layout == "flat":
@@ -28,9 +31,11 @@ def whole(tensors):
 
 
 class Job:
-    def __init__(self, seed):
+    def __init__(self, seed, is_tied=False):
         torch.manual_seed(seed)
         net = torch.nn.Sequential(torch.nn.Linear(16, 16), torch.nn.Tanh(), torch.nn.Linear(16, 16))
+        if is_tied:
+            net[2].weight = net[0].weight
         self.model = wrap(net)
         self.optimizer, self.ema = torch.optim.Adam(self.model.parameters(), 0.01), None
 
@@ -40,8 +45,8 @@ class Job:
         self.expected, self.count = whole(self.model.state_dict().values()), 0
         return self
 
-    def train(self):
-        for _ in range(3):
+    def train(self, steps=3):
+        for _ in range(steps):
             self.optimizer.zero_grad()
             self.model(torch.randn(4, 16)).square().mean().backward()
             self.optimizer.step()
@@ -106,18 +111,57 @@ for one, options in ((name, {}), (name + "/new", {}), (name + "/auto", {"resume"
 for one in (name, name + "/untold"):  # the same without optimizer=
     Job(10).make(one, optimizer=None).load(Job(11).train()).train().end()
 
-job = Job(12).make()
-if layout == "replicas":  # all ranks of a node map one copy of the constructor's weights
-    assert "emad-start-" in open("/proc/self/maps").read()
-with warnings.catch_warnings(record=True) as caught:
-    warnings.simplefilter("always", emad.ResumeWarning)
-    step = job.ema.save(f"{directory}/start.safetensors").step
-assert (step > 0) == any("previous run" in str(one.message) for one in caught), (step, caught)
+for one in (name, name + "/late"):  # the same with an EMA that is read after some steps, and updated still later
+    job = Job(12).make(one).load(Job(13).train())
+    ema, job.ema = job.ema, None
+    job.train().ema = ema
+    ema.state_dict()
+    job.check().train().end()
+
+warnings.simplefilter("error", emad.ResumeWarning)
+if layout == "replicas" and node_count == "1":  # all ranks make and read the EMA, and rank 0 alone updates it
+    for one in (name, name + "/first"):
+        job = Job(15).make(one).check()
+        if dist.get_rank():
+            job.ema.update = lambda _: None
+        job.train().ema.flush()
+        dist.barrier()
+        torch.testing.assert_close(whole(job.ema.state_dict()["ema"].values()), job.expected)
+        assert job.ema.save(f"{directory}/{dist.get_rank()}.safetensors").step == 3
+        dist.barrier()
+        job.ema.close()
+
+client = emad.Client(timeout=240)
+is_asking = dist.get_rank() == 1 or node_count == "2"  # on one node a rank may save and score alone
+for options, saving in (({}, {}), ({"resume": "never"}, {"dtype": "bf16"}), ({"precision": "f64"}, {"tied_once": True})):
+    found = []
+    for number, one in enumerate((name, f"{name}/fresh{''.join(options)}")):
+        job, path = Job(14, is_tied=True).make(one, **options), f"{directory}/start{number}.safetensors"
+        if node_count == "1" and one == name and options:  # the ranks of a node map one copy of the constructor's weights
+            assert "emad-start-" in open("/proc/self/maps").read()
+        job.expected = [value.double() if "precision" in options else value for value in job.expected]
+        if is_asking:
+            assert job.ema.save(path, **saving).step == 0
+            job.ema.score(loss=7)
+        dist.barrier()
+        job.train(1)
+        dist.barrier()
+        assert "emad-start-" not in open("/proc/self/maps").read()
+        job.end()
+        found.append((map_safetensors(path)[0], client.scores(one)["loss"]["best"]))
+    torch.testing.assert_close(found[0][0], found[1][0], rtol=0, atol=0)
+    assert [(best["step"], best["value"]) for _, best in found] == [(0, 7)] * 2, found
+    dist.barrier()
+
+job = Job(16).make().train()
+state = copy.deepcopy(job.ema.state_dict())
+job.train().end()
+evaluation = Job(17).make()
+evaluation.ema.load_state_dict(state)
+assert client.show(name)["step"] == 3
 dist.barrier()
-job.train()
-assert "emad-start-" not in open("/proc/self/maps").read()
-job.end()
 dist.destroy_process_group()
+os._exit(0)  # the daemons have to restore the run
 """
 
 
@@ -125,4 +169,45 @@ dist.destroy_process_group()
 @pytest.mark.parametrize("node_count", [1, 2])
 def test_all_ranks_have_the_script_s_own_ema(tmp_path, name, layout, node_count):
     with running_nodes(tmp_path, [HERE] * node_count) as nodes:
-        run_ranks(nodes[0], ["-c", PROGRAM, name, layout, tmp_path], nodes=nodes)
+        run_ranks(nodes[0], ["-c", PROGRAM, name, layout, tmp_path, str(node_count)], nodes=nodes)
+        for node in nodes:
+            with emad.Client(node.url, WAIT_SECONDS) as client, client.view(name, min_step=6, tensors=[], part=True) as view:
+                assert view.step == 6
+
+
+FROZEN_STAGE = """
+import sys, warnings
+import torch
+import torch.distributed as dist
+import emad.torch
+
+dist.init_process_group("gloo")
+warnings.simplefilter("ignore", emad.ResumeWarning)
+
+
+def stage(seed):
+    torch.manual_seed(seed)
+    net = torch.nn.ModuleDict({f"stage{dist.get_rank()}": torch.nn.Linear(16, 16)}).requires_grad_(dist.get_rank() == 1)
+    return net, torch.optim.Adam(net.parameters()) if dist.get_rank() else None
+
+
+for seed, validates in ((0, True), (2, False), (4, True)):  # under a new name, and under a used one
+    (model, optimizer), (saved, saved_optimizer) = stage(seed), stage(seed + 1)
+    with emad.torch.ModelEMA(model, name=sys.argv[1], optimizer=optimizer, group=dist.group.WORLD, schedule="constant:decay=0.5", timeout=240) as ema:
+        if optimizer:
+            saved["stage1"](torch.ones(16)).sum().backward()
+            saved_optimizer.step()
+            optimizer.load_state_dict(saved_optimizer.state_dict())
+        model.load_state_dict(saved.state_dict())
+        if validates:
+            with ema.average_parameters(model):
+                dist.barrier()
+        ema.update(model)
+        torch.testing.assert_close(ema.state_dict()["ema"], saved.state_dict())
+    dist.barrier()
+dist.destroy_process_group()
+"""
+
+
+def test_a_frozen_pipeline_stage_starts_from_the_checkpoint_that_the_others_resume(daemon, name):
+    run_ranks(daemon, ["-c", FROZEN_STAGE, name])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Union
 
 import torch
@@ -70,9 +70,9 @@ def memory_key(tensor: torch.Tensor) -> tuple[Any, ...]:
     return tensor.data_ptr() or id(tensor), tensor.device, tensor.dtype, tensor.shape, tensor.stride()
 
 
-def copier() -> Callable[[torch.Tensor], torch.Tensor]:
-    """Returns a function that copies tensors to the CPU, and equal views of the same memory only once."""
-    made: dict[Any, tuple[torch.Tensor, torch.Tensor]] = {}  # with the original, so that no other tensor gets its address
+def copier(known: Iterable[tuple[torch.Tensor, torch.Tensor]] = ()) -> Callable[[torch.Tensor], torch.Tensor]:
+    """Returns a function that copies tensors to the CPU, and equal views of the same memory only once. known: tensors and their copies."""
+    made = {memory_key(pair[0]): pair for pair in known}  # with the original, so that no other tensor gets its address
 
     def copy(tensor: torch.Tensor) -> torch.Tensor:
         key = memory_key(tensor)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from .._device.pieces import copier
@@ -29,7 +29,7 @@ class Beginning:
         self.start: Tensors | None = None
         """A copy from the constructor, with which a new run starts. Under a new name the daemon has it."""
         self.start_view: Tensors | None = None
-        """The same tensors as a read gets them."""
+        """The same tensors as a read gets them, and on a single node the other ranks' shards."""
         self.weights: Tensors | None = None
         """A copy from before the first step, by which a run is recognized."""
         self._view: Tensors = {}  # the same as a read gets them
@@ -50,14 +50,11 @@ class Beginning:
         self.watch.reset()
         optim.call_after_steps(self._after_step)
         optim.call_after_loads(self._session.living_optimizers(), self._after_load)
-        if copies and self._session.topology.replicas is not None:
-            self.start_view = self._session.topology.replicas.share(self._source.as_view())
-            self.start = self.start_view and self._source.seed_of_view(self.start_view)
-        elif copies:
-            copy = copier()
-            self.start, self.start_view = map_tensors(copy, self._source.named()), map_tensors(copy, self._source.as_view())
+        if copies and (shared := self._session.topology.share(view := self._source.as_view())) is not None:
+            copy = copier((one, shared[name]) for name, one in view.items() if name in shared)
+            self.start, self.start_view = map_tensors(copy, self._source.named()), {**shared, **map_tensors(copy, view)}
 
-    def before_step(self, optimizers: Sequence[Any]) -> None:
+    def before_step(self, optimizers: Sequence[Any], may_start_new: Callable[[], bool]) -> None:
         """Keeps what the first step is about to change. optimizers: those that step, if the engine was not given any."""
         session, optimizers = self._session, [*self._session.living_optimizers(), *optimizers]
         self.forget_trial()
@@ -67,7 +64,7 @@ class Beginning:
         if not self.has_stepped:
             self._written = self.written()
             self.weights = None if self._written[0] else self.start
-            if self.weights is None and (is_compared or (self.is_loaded_late() and not session.topology.follows)):
+            if self.weights is None and (is_compared or (self.is_loaded_late() and may_start_new())):
                 copy = copier()
                 self.weights, self._view = map_tensors(copy, self.first_weights()), map_tensors(copy, self.first_view())
         elif is_compared and self.rewritten is None and self.is_rewritten():

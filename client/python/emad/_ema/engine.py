@@ -22,9 +22,9 @@ from .. import _posthoc
 from .._callbacks import training_goes_on
 from .._client import Client, Exported
 from .._closing import program_ends
-from .._connection import link_of
 from .._device.accelerator import free_cached
 from .._errors import ClosedError, LimitError, RefusedError, ScheduleError
+from .._exporter import Exporter
 from .._interrupts import finish
 from .._models import live, modules
 from .._models.compiled import (
@@ -185,6 +185,7 @@ class Engine:
         """Hands the target's weights over. It does nothing while a GPU captures a graph. The adapter's method is `in_each_step`."""
         self._thread = threading.get_ident()
         if not self.pusher.is_recorded() and self._prepare(target):
+            self.exporter.before_push()
             self.topology.check.update(self.name, self.updates, self.session.source.replicated, target)
             self.pusher.push(loss, metadata, weight)
             if self.shadow.mirror.module is not None and not live.is_supported():
@@ -246,7 +247,7 @@ class Engine:
         """A copy of all profiles with all that a resume needs."""
         self.shadow.sync()
         state = self.reader.state(self.resumer.read, with_values)
-        if not self.session.optimizers and "torch.distributed.checkpoint" not in sys.modules:  # which loads into such a state
+        if not self.session.has_optimizer and "torch.distributed.checkpoint" not in sys.modules:  # which loads into such a state
             self.resumer.read_warning.emit()
         return state
 
@@ -263,7 +264,7 @@ class Engine:
         That is the template for loading a distributed checkpoint, which must have each of its keys. Checkpoints of earlier releases
         have no extra state, and loading does not need it, because it is the model's.
         """
-        if self.is_pending and self.session.optimizers and self.session.topology.plan is not None:
+        if self.is_pending and self.session.has_optimizer and self.session.topology.plan is not None:
             for key in [key for key in values if key.startswith(prefix) and modules.is_extra(key)]:
                 del values[key]
 
@@ -396,24 +397,13 @@ class Engine:
 
     @_entry
     def save(self, path: str | os.PathLike[str], profile: str | None, dtype: Any, tied_once: bool) -> Exported:
-        topology = self.session.topology
-        if topology.plan is not None and topology.has_other_nodes:
-            client = self.session.client
-            topology.plan.await_all("save()", self.updates, client.timeout, is_renewed=link_of(client).timeout is None)
-            topology.together(self.shadow.sync, "read its part of the average")
-        self._settle_for_export()
-        exported = self.reader.save(path, profile, dtype, tied_once)
-        self.resumer.note_export(exported.step)
-        return exported
+        return self.exporter.save(path, profile, dtype, tied_once)
 
     @_entry
     def score(self, scores: Mapping[str, Any], profile: str | None, lower: Any) -> None:
         with training_goes_on("this score is not kept"):
-            self._settle_for_export()
-            self.resumer.undo.cancel()
             profile = profile or self._swapped_profile
-            step = self.reader.score(scores, profile, lower)
-            self.resumer.note_export(step)
+            step = self.exporter.score(scores, profile, lower)
             self.score_feed.skip_own(step, scores, None if profile == self.session.options.profile else profile)
 
     @_entry
@@ -503,12 +493,13 @@ class Engine:
         options = dataclasses.replace(options, optimizer=None)  # its state need not live as long as the EMA
         self.session = session = open_session(weights, options, setup)
         self.lock, topology, source = session.lock, session.topology, session.source
-        session.optimizers = [weakref.ref(optimizer) for optimizer in optimizers]
+        session.optimizers, session.has_optimizer = list(map(weakref.ref, optimizers)), any(topology.gather(bool(optimizers)))
         self.pusher = pusher = Pusher(session)
         session.before_close = weakly(pusher.leave_device)
         self.reader = Reader(session, pusher, self.callers)
         self.resumer = resumer_of(session, pusher, self.reader, setup)
         self.shadow = ShadowModel(session, pusher, self.resumer, self.reader, setup.style, self.wake)
+        self.exporter = Exporter(session, self.reader, self.resumer, self.shadow.sync)
         if not topology.follows and not session.is_unnamed:
             topology.together(lambda: names.await_free(session.client, session.name, topology.rank, topology.world), "take the name")
 
@@ -615,18 +606,8 @@ class Engine:
     def _settle_for_read(self) -> None:
         """A script without an optimizer may only want to read the run, and a DDP replica cannot make rank 0 decide."""
         self.shadow.sync()
-        if self.session.optimizers and not self.session.topology.follows and self.session.record.phase is Phase.PENDING and not self.reader.is_interrupting():
+        if self.session.has_optimizer and not self.session.topology.follows and self.session.record.phase is Phase.PENDING and not self.reader.is_interrupting():
             self.resumer.settle()
-
-    def _settle_for_export(self) -> None:
-        """Files and scores come from the daemon. One rank of a node may ask for them alone, and must then start no collective."""
-        topology, resumer = self.session.topology, self.resumer
-        self.shadow.sync()
-        is_alone = topology.follows or (topology.plan is not None and not topology.has_other_nodes)
-        may_decide = self.is_pending and not is_alone and not self.reader.is_interrupting()
-        if may_decide and (resumer.peek() or (self.session.optimizers and self.session.record.phase is Phase.PENDING)):
-            resumer.settle()
-        resumer.read_warning.emit()
 
     def _check_open(self) -> None:
         if self.session.is_closed:

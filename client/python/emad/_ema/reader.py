@@ -272,7 +272,7 @@ class Reader:
     def _is_rolled_back(self) -> bool:
         """Whether rank 0 has gone back from this DDP replica's latest step, as it does when it is the first to load a state."""
         topology = self._session.topology
-        if not topology.follows or topology.replicas is None or not topology.replicas.has_rolled_back(self._session.client):
+        if not topology.follows or topology.replicas is None or not any(note.is_rollback for note in topology.replicas.unread(self._session.client)):
             return False
         self._session.commit(pushed_step=0)  # so that further reads do not wait at all
         return True

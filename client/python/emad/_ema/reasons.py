@@ -13,7 +13,6 @@ _log = logging.getLogger("emad")
 EXACT = "For an exact resume, save ema.state_dict() in your checkpoint and restore it with ema.load_state_dict()"
 _WAYS_OUT = "Pass resume='must' to continue the stored run, or resume='never' to start a new one"
 READ = f"Before its first update the EMA had the values and the count of a stored run, which may not be this job's. {_WAYS_OUT}"
-EXPORTED = "Before its first update this rank has saved or scored the previous run. Do that after the first update, or use a new name"
 
 _NEW_RUN = {
     Reason.MISMATCH: "the model has other tensors than the existing run; resume='adapt' keeps those that both have",

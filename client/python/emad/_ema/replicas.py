@@ -77,6 +77,9 @@ class Follower(Resumer):
             self._hear()
         if self._record.phase is not Phase.PENDING:
             return super().peek()
+        if self._peeked or any(self._replicas.unread(self._session.client)):  # rank 0 has chosen the run, and may be the only one to update it
+            self._peeked = (), False
+            return False
         return self._session.options.resume in ("never", "anew") or not self._expected().updates or not self._note.is_registered
 
     def load(self, state: Incoming) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -102,7 +103,7 @@ class Resumer:
         if self._record.is_undecided or self._supplied.state is None:
             if self.read_warning and not self._supplied.beginning.has_stepped:
                 self._commit_values()  # the shadow model has the stored run's values, which a training may not get
-            self._supplied.beginning.before_step(optimizers)
+            self._supplied.beginning.before_step(optimizers, lambda: self._record.phase is Phase.FRESH or self.start_if_new() is not None)
 
     def before_update(self) -> bool:
         """Returns whether the update can be pushed. A failure is a warning, and the next update tries again."""
@@ -162,10 +163,20 @@ class Resumer:
             self._peeked = marks, starts_new
         return self._peeked is not None and self._peeked[1]
 
+    def start_if_new(self) -> Tensors | None:
+        """The constructor's weights, if this rank can tell by itself that a new run is going to replace the stored one. A loaded shard cannot."""
+        if self._record.phase is not Phase.PENDING or self._supplied.state is not None:
+            return None
+        beginning = self._supplied.beginning
+        is_sure = self._is_asked() or not self._stored_step or not (beginning.written()[1] or beginning.is_optimizer_loaded)
+        is_new = self.peek() if self._session.topology.follows else self._peeked[1] if self._peeked else is_sure and self._expected().action is Action.WAIT_NEW
+        return (beginning.start_view or {}) if is_new else None
+
     def note_export(self, step: int) -> None:
-        """A file or a score is of this step. A rank that may be alone in asking for it has not replaced a stored run first."""
-        if step and self._record.phase is Phase.PENDING and self._supplied.state is None and not self._expected().updates:
-            warn(f"'{self._session.name}': {reasons.EXPORTED}", ResumeWarning)
+        """A file or a score is of this step. A rank that may be alone in asking for it has not chosen the run first."""
+        is_unasked = self._record.phase is Phase.PENDING and self._supplied.state is None and not (self._is_asked() and self._constructed.updates)
+        if step and is_unasked and (self._peeked[1] if self._peeked else (expected := self._expected()).is_guess or step != expected.updates):
+            warn(f"'{self._session.name}': {reasons.READ}", ResumeWarning)
 
     def load(self, state: Incoming) -> None:
         """Takes a loaded state. One without a count waits for the next update or read, which may bring the count."""
@@ -356,7 +367,7 @@ class Resumer:
                 self._is_shard_lost = session.topology.take_over(session.client, session.name, "adapt", None)
                 if not self._is_shard_lost:
                     session.adapt()
-            elif decision.action is Action.ROLL_BACK and self._record.mismatch == "profiles" and not self._keeps_profiles(state):
+            elif decision.action is Action.ROLL_BACK and self._record.mismatch == "profiles" and state is None:
                 self._take_schedules(is_new=False)  # with other profiles the daemon keeps fewer versions to go back to
             elif decision.action is Action.ROLL_BACK and state is not None:
                 self._roll_back(decision.step, "aside")
@@ -410,7 +421,7 @@ class Resumer:
         weights = beginning.first_weights()
         runs = survey(session, weights, header, values)
         is_unknown = runs.current.match is Match.NONE and not any(run.match in (Match.NEWEST, Match.EARLIER) for run in runs.archived)
-        may_be_stepped = self._supplied.is_updated and not session.optimizers and state is None and self._record.is_undecided
+        may_be_stepped = self._supplied.is_updated and not session.has_optimizer and state is None and self._record.is_undecided
         if is_unknown and may_be_stepped and not any(session.topology.gather(beginning.has_stepped)):
             weights = beginning.start or weights  # no optimizer has told of a step, so the script has changed the weights by itself
             runs = survey(session, weights, None, None)
@@ -426,7 +437,7 @@ class Resumer:
 
     def _facts(self, occasion: Occasion, runs: Runs, state: Incoming | None = None, weights: Tensors | None = None) -> Facts:
         session, options, supplied = self._session, self._session.options, self._supplied
-        is_training = supplied.is_updated or supplied.beginning.has_stepped or bool(session.optimizers) or supplied.assigned is not None
+        is_training = supplied.is_updated or supplied.beginning.has_stepped or session.has_optimizer or supplied.assigned is not None
         is_late = occasion != "construction" and supplied.beginning.is_loaded_late()
         # Under a new name the first update waits for no other rank, if each of them can tell that no checkpoint was loaded.
         is_unloaded = self._all_see_loads and not self._has_seen_load(is_late)
@@ -469,6 +480,9 @@ class Resumer:
         count, is_new = Count(decision.updates), decision.action is Action.START_NEW or facts.current.is_created
         self._kept_profiles = None
         if decision.action is not Action.START_NEW and self._record.mismatch == "profiles" and (is_new or not self._keeps_profiles(state)):
+            if state is not None and decision.action is Action.RESTORE and (step := self._step_of(state, decision.updates) or 0) < facts.current.step:
+                with contextlib.suppress(ArgumentError):  # archives the later steps with their own profiles; the first releases cannot
+                    session.register(self._source.named(), step, "must", "restore", session.profiles_at_daemon(), state.header.lineage if state.header else None)
             self._take_schedules(is_new)
         if state is not None and decision.action is not Action.CONTINUE:
             count = self._restore(state, decision)
@@ -531,7 +545,7 @@ class Resumer:
         return Count(decision.updates) if state.header is None else state.header.count
 
     def _roll_back(self, step: int, rewind: str) -> None:
-        self._session.register(self._source.named(), step, "must", rewind, self._kept_profiles)
+        self._session.register(self._source.named(), step, "must", rewind, self._session.profiles_at_daemon() if self._record.mismatch == "profiles" else None)
 
     def _rewind_as_asked(self, facts: Facts, step: int) -> None:
         try:

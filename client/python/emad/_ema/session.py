@@ -64,6 +64,7 @@ class Session:
         """None also after a registration that was interrupted, which may or may not have replaced the one before."""
         self.attributes = dict(options.attributes or {})
         self.optimizers: list[weakref.ref[Any]] = []
+        self.has_optimizer = False  # on any rank: a frozen pipeline stage has none, and must still make the same collectives
         self.before_close: Callable[[], None] = lambda: None
         """Called before a registration ends."""
         self.is_closed = False

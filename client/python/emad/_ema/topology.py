@@ -8,11 +8,12 @@ from typing import TypeVar
 from .._client import Client
 from .._interrupts import finish
 from .._models.optimizers import FirstStep
-from .._ranks import new_layout, together
+from .._ranks import new_layout, shared_copy, together
 from .._ranks.copies import Copies
 from .._ranks.node_boxes import MARK
 from .._ranks.replica_check import ReplicaCheck
 from .._ranks.shards import Plan
+from .source import Tensors
 from .trainer import EngineTrainer
 
 T = TypeVar("T")
@@ -37,11 +38,8 @@ class Topology:
     """Whether other daemons have shards of this EMA."""
     follows = False
     """Whether another process pushes the weights, and this one only reads the EMA."""
-
-    @property
-    def is_first(self) -> bool:
-        """Whether this is the first of all processes that make the EMA."""
-        return True
+    is_first = True
+    """Whether this is the first of all processes that make the EMA."""
 
     @property
     def is_alone(self) -> bool:
@@ -59,6 +57,10 @@ class Topology:
     def together(self, work: Callable[[], T], what: str) -> T:
         """A collective: does the work on each rank. If it fails on one, it fails on all."""
         return work()
+
+    def share(self, weights: Tensors) -> Tensors | None:
+        """A collective: the copies of these weights that the ranks of a node share. None: rank 0 has no more use for them."""
+        return {}
 
     def agree_on_every(self, mine: int, timeout: float) -> int:
         """A collective: the value of every="auto" for all processes."""
@@ -89,8 +91,11 @@ class Replicated(Topology):
         return not self.replicas.is_first
 
     @property
-    def is_first(self) -> bool:
+    def is_first(self) -> bool:  # type: ignore[override]
         return self.replicas.is_first and self.replicas.elsewhere is None
+
+    def share(self, weights: Tensors) -> Tensors | None:
+        return self.replicas.share(weights)
 
     def agree_on_every(self, mine: int, timeout: float) -> int:
         return self.replicas.of_first("every", mine, timeout)
@@ -105,13 +110,12 @@ class Sharded(Topology):
     plan: Plan
 
     def __init__(self, plan: Plan, former_urls: Iterable[str]) -> None:
-        self.plan, self.check, self.further = plan, plan.check, plan.further
+        self.plan, self.check, self.further, self.is_first = plan, plan.check, plan.further, plan.is_first
         self.rank, self.world, self.has_other_nodes = self.plan.rank, self.plan.world, self.plan.node_count > 1
         self._former_urls = list(former_urls)
 
-    @property
-    def is_first(self) -> bool:
-        return self.plan.is_first
+    def share(self, weights: Tensors) -> Tensors:
+        return {} if self.has_other_nodes else shared_copy.of_all(weights, self.gather)
 
     def gather(self, mine: T) -> list[T]:
         return self.plan.tell_all(mine)

@@ -22,14 +22,13 @@ import os
 import socket
 import time
 import zlib
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 
 from .._closing import close_with
 from .._connection import deadline_of
-from .._device.pieces import copier
 from .._errors import Error, NoModelError, NoVersionError, TimeoutError
 from . import rendezvous, shared_copy
 from .meeting import telling
@@ -168,14 +167,14 @@ class Copies:
         """Says that this process reads the EMA no more."""
 
     def share(self, weights: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor] | None:
-        """A copy of the weights, which the first process makes before its first note. None: that has no more use for it."""
+        """A copy of the weights, which the first process makes before its first note. None: that has no more use for it. Empty: it is out of reach."""
         try:
             if not self.is_first:
                 return shared_copy.attach(weights, self._start)
             copy, self._start = shared_copy.create(weights)
             return copy
         except OSError:
-            return dict(zip(weights, map(copier(), weights.values())))
+            return {}
 
     def tell(self, client: Client, note: Note) -> None:
         """Says what the others have to know."""
@@ -192,16 +191,15 @@ class Copies:
         """Waits for the next note of the process that averages at this daemon."""
         return self._read(client, self._heard)[0]
 
-    def has_rolled_back(self, client: Client) -> bool:
-        """Whether a note that this process has not read yet reports a rollback. It does not wait, and leaves the notes unread."""
+    def unread(self, client: Client) -> Iterator[Note]:
+        """The notes that this process has not read yet. It does not wait, and leaves them unread."""
         store, number = rendezvous.store(), _counts.get(self._heard, 0) + 1
         with contextlib.suppress(RuntimeError):  # the store has ended with rank 0
             while store is not None and store.add(f"{self._heard}/{number}/written", 0):
                 note, writer = _note_at(store, f"{self._heard}/{number}")
-                if note.is_rollback and writer.is_there(client, note.model):
-                    return True
+                if writer.is_there(client, note.model):
+                    yield note
                 number += 1
-        return False
 
     def first_note(self, client: Client) -> Note | None:
         """What the process that averages at this daemon says. None: this one is the first on its host, whose daemon is another one."""

@@ -8,7 +8,7 @@ import contextlib
 import json
 import math
 import os
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
 import torch
@@ -19,7 +19,7 @@ from .._errors import ArgumentError
 from .._files.torch_files import written_as_called
 from .._models.tied import as_attribute
 from .._safetensors import TIED, header_bytes
-from .._tensors import DTYPES
+from .._tensors import DTYPES, describe
 from .._view import View, stored_in
 from .node_boxes import MARK, STEPS, NodeBox, Parts, batches, box_of, cut, within
 from .transfer import bytes_of
@@ -102,6 +102,27 @@ def save(plan: Plan, views: tuple[View, View] | None, path: str | os.PathLike[st
     )
 
 
+def save_parts(parts: Mapping[str, Parts], dtype_of: Callable[[torch.dtype], torch.dtype], path: str | os.PathLike[str], metadata: dict[str, str]) -> dict[str, int]:
+    """Writes tensors of which this process has all parts. Returns how many values have overflowed in each that has any."""
+    firsts = ((name, box.shape, values.new_empty(0, dtype=dtype_of(values.dtype))) for name, ((box, values), *_) in parts.items())
+    tensors = sorted((_Tensor(name, shape, describe(name, like)[0], []) for name, shape, like in firsts), key=_file_order)
+    file, overflows = _File(path, metadata, tensors), {}
+    with contextlib.ExitStack() as stack:
+        stack.callback(file.drop)
+        for tensor in (one for one in tensors if one.bytes):
+            before = cut((0,) * len(tensor.shape), tensor.shape, [(box, values.cpu()) for box, values in parts[tensor.name]])
+            file.write(values := before.to(dtype_of(before.dtype)))
+            overflows[tensor.name] = _overflow_count(values, before)
+        if failure := file.finish():
+            raise failure
+    return {name: count for name, count in overflows.items() if count}
+
+
+def _file_order(tensor: _Tensor) -> tuple[int, str]:
+    """Tensors with the longest elements come first, so that all are aligned."""
+    return -DTYPES[tensor.dtype][1], tensor.name
+
+
 def _image_of(view: View) -> _Image:
     stored = {name: stored_in(view, name) for name in view if name != STEPS}
     tensors = {name: (one.shape, one.served_dtype) for name, one in stored.items()}
@@ -122,7 +143,7 @@ def _with_ties(metadata: dict[str, str], tied: Mapping[str, str], names: Collect
 
 
 def _tensors_of(images: dict[int, _Image]) -> list[_Tensor]:
-    """The tensors in the order of the file. Those with the longest elements come first, so that all are aligned."""
+    """The tensors in the order of the file."""
     found: dict[str, _Tensor] = {}
     for rank, image in images.items():
         for key, (shape, dtype) in image.tensors.items():
@@ -130,7 +151,7 @@ def _tensors_of(images: dict[int, _Image]) -> list[_Tensor]:
             tensor = found.setdefault(box.tensor, _Tensor(box.tensor, box.shape, dtype, []))
             if not any(other.has(box.offset, box.extent) for _, _, other in tensor.parts):
                 tensor.parts.append((rank, key, box))
-    return sorted(found.values(), key=lambda tensor: (-DTYPES[tensor.dtype][1], tensor.name))
+    return sorted(found.values(), key=_file_order)
 
 
 def _pieces_of(tensor: _Tensor, rank: int, views: tuple[View, View] | None) -> Iterator[_Piece]:

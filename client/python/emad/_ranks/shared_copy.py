@@ -1,4 +1,4 @@
-"""A copy of the weights that DDP's replicas on a node share. One in each process could exhaust the node's memory at every resume."""
+"""A copy of the weights that the ranks of a node share. One in each of DDP's replicas could exhaust the node's memory at every resume."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ import secrets
 import socket
 import weakref
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
 import torch
 
@@ -44,7 +45,24 @@ def create(weights: Mapping[str, torch.Tensor]) -> tuple[Tensors, Sequence[str]]
 
 def attach(weights: Mapping[str, torch.Tensor], address: Sequence[str]) -> Tensors | None:
     """Maps another replica's copy. None: that has freed it already. Raises OSError if it is out of reach."""
-    layout = _Layout(weights)
+    return _attach(_Layout(weights), address)
+
+
+def of_all(shards: Mapping[str, torch.Tensor], gather: Callable[[Any], list[Any]]) -> Tensors:
+    """A collective: each rank copies its shards. Returns the copies of all ranks that are within reach."""
+    try:
+        own, address = create(shards)
+    except OSError:
+        own, address = {}, ()
+    others: Tensors = {}
+    for layout, its_address in gather((_Layout(shards), address)):
+        with contextlib.suppress(OSError):
+            others.update(_attach(layout, its_address) or {})
+    gather(None)  # no rank frees its copy before all have mapped it
+    return {**others, **own}
+
+
+def _attach(layout: _Layout, address: Sequence[str]) -> Tensors | None:
     if not address or address[0] != layout.scope():
         raise OSError("the copy is in another container, or of other tensors")
     _, path, label = address

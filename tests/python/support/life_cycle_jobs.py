@@ -287,9 +287,14 @@ class JobEpisode(Episode):
             before = set(run.versions)
             if self.is_interrupted and checks.new_copies(self, name) == 2:
                 reference.archive_copy()  # the power failed after a dropped profile was archived, and before it was dropped
-            self.take_profiles(name, profiles)
-            latest = run.newest
+            latest, stored, goes_back = run.newest, run.profiles, saved.version.step < run.newest.step
+            if goes_back:
+                reference.change_profiles(profiles, archives=False)
+            else:
+                self.take_profiles(name, profiles)
             reference.restore(saved.version)
+            if goes_back:
+                run.profiles = stored  # the abandoned steps are archived as they were, because the job may only evaluate
             self.note_variants(reference.current, profiles, latest)
             reference.current.pushed &= before
             if lacks:
@@ -345,7 +350,9 @@ class JobEpisode(Episode):
             checks.recovered(self, name)  # the seeds have overwritten a run that the full disk has not taken
             return
         if run:
-            if not self.is_full or checks.profiles_of(self, name) == profiles:  # a full disk has not taken new profiles either
+            if saved.version.step < run.newest.step:
+                profiles = run.profiles  # the job's are only for the steps that replace these
+            elif not self.is_full or checks.profiles_of(self, name) == profiles:  # a full disk has not taken new profiles either
                 self.take_profiles(name, profiles)
             if saved.version is run.newest:
                 reference.restore(saved.version)  # the daemon has these values already, so the resume is complete

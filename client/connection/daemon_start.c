@@ -26,6 +26,7 @@
 #include "client/connection/error.h"
 #include "client/connection/neighbours.h"
 #include "client/connection/patience.h"
+#include "client/connection/state_directory.h"
 #include "client/connection/wait.h"
 #include "proto/system/filesystem.h"
 
@@ -48,7 +49,7 @@ enum {
  * because a process takes the handed socket only if LISTEN_PID names it.
  */
 static const char COMMAND[] =
-	"cd /; command -v \"$0\" >/dev/null || exit 127; sh -c 'export LISTEN_PID=$$; exec \"$0\" \"$@\"' \"$0\" \"$@\" &";
+	"command -v \"$0\" >/dev/null || exit 127; sh -c 'export LISTEN_PID=$$; exec \"$0\" \"$@\"' \"$0\" \"$@\" &";
 
 /* ---- waiting ---------------------------------------------------------------------------------------------------- */
 
@@ -68,15 +69,16 @@ static struct start_wait start_wait_begin(const struct own_daemon *own, int64_t 
 /* Waits a moment, and tells the caller what for. -ECANCELED as patience_report. */
 static int start_wait_pause(struct start_wait *wait, struct reason *reason)
 {
-	struct filesystem filesystem;
-
 	poll(NULL, 0, LOOK_EVERY_MS);
 	if (wait_left_ms(wait->report_ms) > 0)
 		return 0;
 	if (!wait->work.text[0]) {
-		filesystem_find(wait->own->state_dir, &filesystem);
-		strcpy(wait->work.text, filesystem.is_local ? "waiting for the daemon to start" : "waiting for the file server");
-		if (filesystem.is_local && wait_is_never(wait->deadline_ms))
+		const int is_local = state_directory_is_local(wait->own, reason);
+
+		if (is_local < 0)
+			return is_local;
+		strcpy(wait->work.text, is_local ? "waiting for the daemon to start" : STATE_DIRECTORY_WAITING);
+		if (is_local && wait_is_never(wait->deadline_ms))
 			wait->deadline_ms = wait_deadline(TIMEOUT_DEFAULT_MS);
 	}
 	wait->report_ms = wait_deadline(REPORT_EVERY_MS);
@@ -86,36 +88,6 @@ static int start_wait_pause(struct start_wait *wait, struct reason *reason)
 }
 
 /* ---- folders ---------------------------------------------------------------------------------------------------- */
-
-/* Makes a folder, and the folders above it. */
-static int folder_make(const char *path, struct reason *reason)
-{
-	char part[PATH_MAX];
-	size_t bytes = 0;
-	int error;
-
-	do {
-		bytes += 1 + strcspn(path + bytes + 1, "/");
-		snprintf(part, sizeof(part), "%.*s", (int)bytes, path);
-		error = mkdir(part, 0700) == 0 ? 0 : errno;
-		if (error && access(part, F_OK) != 0)
-			return reason_set(reason, -error, "the state directory '%s' cannot be created: %s: set EMAD_STATE_DIR to "
-			                  "another one",
-			                  path, strerrordesc_np(error));
-	} while (path[bytes]);
-	return 0;
-}
-
-/* Makes the state directory, unless the last daemon had it on a mount that is missing now, and would hide it later. */
-static int state_directory_make(const struct own_daemon *own, struct reason *reason)
-{
-	char mount_point[PATH_MAX];
-
-	if (access(own->state_dir, F_OK) != 0 && filesystem_recall(own->runtime_dir, own->state_dir, mount_point) &&
-	    !filesystem_is_mounted(mount_point))
-		return 0;
-	return folder_make(own->state_dir, reason);
-}
 
 /* Creates and opens a directory for sockets, which must be this user's alone. */
 static int private_directory_open(const char *path, int *ret_fd, struct reason *reason)
@@ -220,11 +192,15 @@ static int page_listen(const struct own_daemon *own)
 	return page;
 }
 
-/* This process's environment, except what a service manager has said to this process alone. The caller frees it. */
+/*
+ * This process's environment, except what a service manager has said to this process alone, and the working directories, for
+ * which the shell would wait if their file server does not answer. The caller frees it.
+ */
 static char **environment_make(bool has_page)
 {
 	static char count_handed[] = "LISTEN_FDS=1", name_handed[] = "LISTEN_FDNAMES=http";
-	static const char *const LEFT_OUT[] = {"NOTIFY_SOCKET=", "LISTEN_", "WATCHDOG_", "CREDENTIALS_DIRECTORY=", "JOURNAL_STREAM="};
+	static const char *const LEFT_OUT[] = {"NOTIFY_SOCKET=", "LISTEN_", "WATCHDOG_", "CREDENTIALS_DIRECTORY=", "JOURNAL_STREAM=",
+	                                       "PWD=", "OLDPWD="};
 	size_t count = 0;
 	char **made;
 
@@ -268,6 +244,7 @@ static int shell_run(const char *log, int life, int page, char *const *arguments
 	/* In a session of its own the daemon gets no Ctrl-C. */
 	posix_spawnattr_setflags(&attributes, POSIX_SPAWN_SETSIGMASK | POSIX_SPAWN_SETSIGDEF | POSIX_SPAWN_SETSID);
 	posix_spawn_file_actions_init(&actions);
+	posix_spawn_file_actions_addchdir_np(&actions, "/");
 	posix_spawn_file_actions_adddup2(&actions, life, life_there);
 	if (page >= 0)
 		posix_spawn_file_actions_adddup2(&actions, page, HANDED_FD);

@@ -223,11 +223,6 @@ int own_daemon_find_in_job(struct own_daemon *ret_own, struct reason *reason)
 	return code;
 }
 
-bool own_daemon_has_run(const struct own_daemon *own)
-{
-	return access(own->state_dir, F_OK) == 0;
-}
-
 bool own_daemon_serves(const struct own_daemon *own)
 {
 	char user_dir[RUNTIME_DIR_BYTES];

@@ -54,9 +54,6 @@ bool own_daemon_stays(const struct own_daemon *own);
 /* Whether neither the daemon nor any of its users is left. */
 bool own_daemon_is_abandoned(const struct own_daemon *own);
 
-/* Whether the daemon has run before, so that there may be averages. */
-bool own_daemon_has_run(const struct own_daemon *own);
-
 /* Whether the daemon has opened its socket. */
 bool own_daemon_serves(const struct own_daemon *own);
 

@@ -5,6 +5,7 @@
 
 #include "client/connection/link.h"
 #include "client/connection/own_daemon.h"
+#include "client/connection/state_directory.h"
 #include "client/connection/url.h"
 #include "client/emactl/requests/ask.h"
 #include "client/emactl/requests/user_daemons.h"
@@ -146,7 +147,7 @@ static int doctor_run(struct emactl *emactl)
 	if (facts.connect_code)
 		snprintf(facts.connect_sentence, sizeof(facts.connect_sentence), "%s", emad_error());
 	facts.is_needless = facts.is_own && facts.connect_code == EMAD_EAWAY && own_daemon_find(&own, NULL) == 0 &&
-	                    !own_daemon_has_run(&own);
+	                    state_directory_exists(&own, NULL) == 0;
 	user_daemons_describe(emactl, facts.daemons, sizeof(facts.daemons));
 	doctor_host_look(&facts);
 	doctor_network_look(&facts);

@@ -146,11 +146,9 @@ class Connection:
 
     def _connect(self, url: str | None, files: Sequence[str | os.PathLike[str] | None]) -> None:
         """files: the members of struct emad_client_options."""
-        if url is None and self._link.timeout is None:
+        if url is None:
             with reported(self._library):
-                _library.check(self._library.emad_daemon_start(milliseconds(None)))
-        elif url is None:
-            in_slices(self._library.emad_daemon_start, max(self.timeout, START_SECONDS), _library.check)
+                _library.check(self._library.emad_daemon_start(milliseconds(None if self._link.timeout is None else max(self.timeout, START_SECONDS))))
         options = CClientOptions(*(None if file is None else os.fsencode(file) for file in files))
         self._link.open(None if url is None else _library.text(url, "url"), options)
 

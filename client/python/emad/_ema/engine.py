@@ -549,6 +549,8 @@ class Engine:
     def _prepare(self, target: Any) -> bool:
         if not self.resumer.undo.is_cancelled:
             self.resumer.undo.cancel()
+            if self.topology.replicas is not None:
+                self.topology.replicas.leave(is_training=True)
         if self.session.is_closed:
             self._check_open()
         if self.shadow.mirror.is_read:
@@ -560,8 +562,7 @@ class Engine:
         if not self.session.topology.follows:
             if source.is_untied():
                 self._untie(target)
-            bind = source.follow(target)
-            if bind is not None:
+            if (bind := source.follow(target)) is not None:
                 self.pusher.fence()
                 bind()
         record = self.session.record

@@ -21,6 +21,7 @@ import math
 import os
 import socket
 import time
+import weakref
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -163,8 +164,8 @@ class Copies:
         self._store = rendezvous.store()  # a job may destroy its process group before it closes the EMA
         self._readers = ""  # the key under which the other processes at this daemon are counted
         self._start: Sequence[str] = ()  # as Note.start
-        self.leave: Callable[[], object] = lambda: None
-        """Says that this process reads the EMA no more."""
+        self._model = ""  # as in the latest note that was read
+        self._at_exit: weakref.finalize[..., Any] | None = None
 
     def share(self, weights: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor] | None:
         """A copy of the weights, which the first process makes before its first note. None: that has no more use for it. Empty: it is out of reach."""
@@ -195,7 +196,7 @@ class Copies:
         """The notes that this process has not read yet. It does not wait, and leaves them unread."""
         store, number = rendezvous.store(), _counts.get(self._heard, 0) + 1
         with contextlib.suppress(RuntimeError):  # the store has ended with rank 0
-            while store is not None and store.add(f"{self._heard}/{number}/written", 0):
+            while store is not None and _has_trainer(client, self._model) and store.add(f"{self._heard}/{number}/written", 0):
                 note, writer = _note_at(store, f"{self._heard}/{number}")
                 if writer.is_there(client, note.model):
                     yield note
@@ -211,7 +212,7 @@ class Copies:
             self._readers = f"{self._key_at(instance)}/readers"
             self._start = note.start
             _add(self._store, self._readers, 1)
-            self.leave = close_with(self, _leave, self._store, self._readers, os.getpid())
+            self._at_exit = close_with(self, _leave, client, note.model, self._store, self._readers, os.getpid())
             return note
         if local_rank is None:
             raise NoModelError(
@@ -221,8 +222,17 @@ class Copies:
         self.is_first, self.elsewhere = True, (note, writer)
         return None
 
+    def leave(self, is_training: bool = False) -> None:
+        """Says that the first process need not wait for this one. A training says so at once, because the store may end before it does."""
+        if self._at_exit is None:
+            return
+        if not is_training:
+            self._at_exit()
+        elif self._at_exit.detach():
+            _add(self._store, self._readers, -1)
+
     def have_left(self) -> bool:
-        """Waits a while for the other processes at this daemon to close the EMA. Returns whether they have."""
+        """Waits a while for the other processes at this daemon to update or close the EMA. Returns whether they have."""
         deadline = time.monotonic() + _LEAVE_SECONDS
         while (count := _add(self._store, self._readers, 0)) and time.monotonic() < deadline:
             time.sleep(_NOTE_LOOK_SECONDS)
@@ -259,7 +269,9 @@ class Copies:
                 "alone, and read it elsewhere with Client.view"
             )
         with telling("the average", lambda: "the first process of DistributedDataParallel, which has to make it, too"):
-            return _await_note(client, store, key, seconds)
+            note, writer = _await_note(client, store, key, seconds)
+        self._model = note.model
+        return note, writer
 
 
 def _add(store: Any, key: str, amount: int) -> int:
@@ -268,8 +280,15 @@ def _add(store: Any, key: str, amount: int) -> int:
     return 0
 
 
-def _leave(store: Any, key: str, process: int) -> None:
-    if os.getpid() == process:  # a forked child shares the store's connection
+def _has_trainer(client: Client, model: str) -> bool:
+    """Without one the store may have ended with rank 0, and PyTorch prints a C++ stack trace for each request to it."""
+    with contextlib.suppress(Error):
+        return _first_of(client, model) is not None
+    return False
+
+
+def _leave(client: Client, model: str, store: Any, key: str, process: int) -> None:
+    if os.getpid() == process and _has_trainer(client, model):  # a forked child shares the store's connection
         _add(store, key, -1)
 
 

@@ -1,7 +1,7 @@
 """Warns if ranks that share an EMA as replicas have different parameters, as with a library that splits a model without marking it.
 
 At the first updates each rank compares a digest of its parameters with the one that the fastest rank has left in the store. No rank waits
-for another one, so the fastest hears of a difference at its next comparison, or when it reads the EMA.
+for another one, so the fastest hears of a difference at a later update, or when it reads the EMA.
 """
 
 from __future__ import annotations
@@ -33,15 +33,18 @@ class ReplicaCheck:
         self._next = 0 if key is None or torch.distributed.get_world_size() == 1 else 1  # 0: the check is over
         self._digests: dict[str, int] | None = None
         self._is_unheard = False
+        self._last = -1  # the update of the last comparison
         if self._next:
-            self._key += f"/{torch.distributed.get_world_size()}"
-            self._rank = torch.distributed.get_rank()
+            self._rank, self._world = torch.distributed.get_rank(), torch.distributed.get_world_size()
+            self._key += f"/{self._world}"
             # torchrun keeps the store when it restarts the ranks, and the digests of an earlier start must not count.
             self._start = rendezvous.ask(lambda store: store.add(f"{self._key}/starts/{self._rank}", 1), _ANSWER_SECONDS)
 
     def update(self, name: str, step: int, replicated: Callable[[Any], Replicated], target: Any) -> None:
         """Call it before the target's weights are pushed."""
         self._count += 1
+        if self._count == self._last + 1 and self._is_unheard and self._count_finished(0) == self._world:
+            self.hear(name)  # the first read may come after the store has ended with rank 0
         if self._count != self._next:
             return
         before, digests = self._digests, {label: _digest(tensors) for label, tensors in replicated(target).items()}
@@ -49,12 +52,18 @@ class ReplicaCheck:
         self._next = 2 * self._count if digests and before in (None, digests) and self._count < _UPDATES_MAX else 0
         if digests:
             self._compare(name, {f"{self._count}/{step}/{label}": digest for label, digest in digests.items()})
+            if not self._next:
+                self._last = self._count
+                self._count_finished(1)
 
     def hear(self, name: str) -> None:
         """Warns of what slower ranks have found. Call it when the daemon has the latest update."""
         if self._is_unheard:
             self._is_unheard = False
             self._compare(name, {})
+
+    def _count_finished(self, amount: int) -> int | None:
+        return rendezvous.ask(lambda store: store.add(f"{self._key}/{self._start}/finished", amount), _ANSWER_SECONDS)
 
     def _compare(self, name: str, digests: Mapping[str, int]) -> None:
         def differences(store: Any) -> int:

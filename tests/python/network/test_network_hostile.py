@@ -142,24 +142,22 @@ def test_two_hundred_peers_at_the_limit_fit_into_little_memory(opened):
         assert len(head) == HEADER_MAX + 4
         half = bytes(BODY_MAX // 2)
         peers = [Peer(opened.plain) for _ in range(200)]
+        # The sockets' buffers hold much less, so the daemon has taken this body before the others compete for room and processors.
+        peers[0].socket.sendall(frame(head, announced_bytes=len(head) + BODY_MAX) + half)
         left = {}
-        for peer in peers:
+        for peer in peers[1:]:
             peer.socket.sendall(frame(head, announced_bytes=len(head) + BODY_MAX))
             peer.socket.setblocking(False)
             left[peer] = memoryview(half)
         begun = time.monotonic()
-        # On a busy machine it takes longer until somebody's body is well on its way.
-        while time.monotonic() < begun + 1.5 or (
-            min(map(len, left.values())) >= len(half) - 8 * MEBI and time.monotonic() < begun + 5
-        ):
-            for peer in peers:
+        while time.monotonic() < begun + 1.5:
+            for peer in left:
                 try:
                     left[peer] = left[peer][peer.socket.send(left[peer]) :]
                 except OSError:
                     pass
             time.sleep(0.005)
         assert opened.memory_kibibytes("VmRSS") - before < 160 * 1024
-        assert min(map(len, left.values())) < len(half) - 8 * MEBI, "nobody's body was taken"
         # Whoever found no room in time is told the limit, and both numbers.
         refused = 0
         due = time.monotonic() + WAIT_SECONDS

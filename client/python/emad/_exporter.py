@@ -15,6 +15,7 @@ from ._callbacks import training_goes_on
 from ._client import Exported, tell_overflow
 from ._connection import link_of
 from ._models.modules import canonical_name
+from ._models.selection import drops
 from ._ranks.node_boxes import gap_in, parts_of
 from ._ranks.nodes_save import save_parts
 from ._tensors import served_name, served_number, torch_dtype
@@ -86,7 +87,9 @@ def _save_start(session: Session, start: Mapping[str, torch.Tensor], path: str |
         return None
     ties = getattr(getattr(source, "found", None), "ties", ())
     tied = plan.tied if plan is not None else {canonical_name(tie.place.name): canonical_name(tie.known.name) for tie in ties}
-    parts = {name: parts[tied.get(name, name)] for name in (*parts, *tied) if not (tied_once and name in tied)}
+    marked = {*session.options.marked, *session.record.schedule.marked}
+    parts = {name: held for name, held in parts.items() if not drops(specification, name, name in marked, held[0][1].is_floating_point())}
+    parts = {name: parts[first] for name in (*parts, *tied) if (first := tied.get(name, name)) in parts and not (tied_once and name in tied)}
 
     def dtype_of(own: torch.dtype) -> Any:
         if not own.is_floating_point or (served is None and (own is torch.float64 or "precision=model" in specification)):

@@ -153,6 +153,19 @@ for options, saving in (({}, {}), ({"resume": "never"}, {"dtype": "bf16"}), ({"p
     assert [(best["step"], best["value"]) for _, best in found] == [(0, 7)] * 2, found
     dist.barrier()
 
+for rules, dropped in {"drop=0.*": "0.bias", "copy=0.bias;drop=*.bias": "2.bias", "drop=2.*": "2.bias", "drop=@marked": "2.bias"}.items():
+    found = []
+    for number, one in enumerate((name, f"{name}/rules{rules.encode().hex()}")):
+        job = Job(14, is_tied=True).make(one, profiles={"part": f"constant:decay=0.5;{rules}"}, marked=["2.bias"])
+        if is_asking:
+            job.ema.save(f"{directory}/part{number}.safetensors", profile="part")
+        dist.barrier()
+        job.train(1).ema.close()
+        found.append(map_safetensors(f"{directory}/part{number}.safetensors")[0])
+    torch.testing.assert_close(*found, rtol=0, atol=0)
+    assert {"0.bias", "2.bias"} - found[0].keys() == {dropped}, rules
+    dist.barrier()
+
 job = Job(16).make().train()
 state = copy.deepcopy(job.ema.state_dict())
 job.train().end()

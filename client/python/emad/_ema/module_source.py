@@ -7,7 +7,6 @@ import dataclasses
 import functools
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Mapping
-from fnmatch import fnmatchcase
 from typing import Any
 
 import torch
@@ -32,7 +31,7 @@ from .._models.modules import (
 )
 from .._models.saved_as import saved_as
 from .._models.saving import as_model_saves, carry_unaveraged, check_shapes, lacking
-from .._models.selection import Selection, copying, power_iteration_vectors
+from .._models.selection import Selection, copying, drops, power_iteration_vectors
 from .._models.swap import Swap
 from .._models.template import Template
 from .._models.tied import as_attribute, further_names, names_alike, ties_of
@@ -240,8 +239,7 @@ def _is_provided_for(name: str, options: Options) -> bool:
     if b"nonfinite=apply" in (guards_text(options.guards) or b"").replace(b" ", b""):
         return True
     specifications = {options.profile: options.schedule or "", **(options.profiles or {})}.values()
-    rules = ([rule.partition("=")[::2] for rule in specification.split(";")[1:]] for specification in specifications)
-    return all(next((action.strip() for action, pattern in own if fnmatchcase(name, pattern.strip())), "") == "drop" for own in rules)
+    return all(drops(specification, name) for specification in specifications)
 
 
 def without_counters(view: Tensors) -> dict[str, Any]:

@@ -307,7 +307,8 @@ class Session:
         self.before_close()
         registration, marked = self.source.registration(), self.record.schedule.marked
         if marked:
-            registration["marked"] = [name for name in start if canonical_name(name) in marked] + registration["marked"]
+            shapes = self.source.shapes()
+            registration["marked"] = [name for name in start if canonical_name(box_of(name, shapes.get(name, ())).tensor) in marked] + registration["marked"]
         try:
             self.trainer = None
             self.trainer = open_trainer(

@@ -141,8 +141,8 @@ class ShardedSource(WeightSource):
         return as_module_state(state, self.module, self.found.left_out)
 
     def registration(self) -> dict[str, Any]:
-        marked = self._whole.selection(self.shapes()).marked
-        return {**self._plan.options(), "marked": [name for name in self._plan.tensors if name in marked]}
+        marked = self._whole.selection(self._plan.whole_shapes()).marked
+        return {**self._plan.options(), "marked": [name for name in self._plan.tensors if self._plan.boxes[name].tensor in marked]}
 
     def shapes(self) -> dict[str, tuple[int, ...]]:
         return {name: tuple(shape) for name, (shape, _, _) in self._plan.tensors.items()}
@@ -152,7 +152,7 @@ class ShardedSource(WeightSource):
         return {key: value for key, value in found.items() if value and (key != MARK or self._plan.node_count > 1)}
 
     def rules(self) -> list[str]:
-        return self._whole.selection(self.shapes()).rules
+        return self._whole.selection(self._plan.whole_shapes()).rules
 
     def parameters(self) -> Iterable[Any]:
         return self.module.parameters()

@@ -1,4 +1,4 @@
-"""Tells the daemon which tensors to copy instead of averaging them. Callers choose these by what they are, never by name."""
+"""The rules that take tensors out of averaging. Callers choose the tensors to copy by what they are, never by name."""
 
 from __future__ import annotations
 
@@ -41,6 +41,15 @@ def copying(chosen: Collection[str], names: Collection[str]) -> Selection:
             return Selection(["copy=@marked"], frozenset(chosen))
         patterns.append(pattern)
     return Selection([f"copy={pattern}" for pattern in sorted(patterns)])
+
+
+def drops(specification: str, name: str, is_marked: bool = False, is_float: bool = True) -> bool:
+    """Whether the first rule that applies to a tensor drops it, as SCHEDULES.md defines that."""
+    for rule in specification.split(";")[1:]:
+        action, _, pattern = (part.strip() for part in rule.partition("="))
+        if (is_marked if pattern == "@marked" else fnmatchcase(name, pattern)) and (is_float or not action.startswith("average")):
+            return action == "drop"
+    return False
 
 
 def _patterns_for(name: str) -> Iterator[str]:

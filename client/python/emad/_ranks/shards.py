@@ -155,6 +155,10 @@ class Plan:
         self.is_whole_module = every[rank].tensors.keys() == whole.keys()
         """Whether this rank's module has every tensor of the model. A stage of a pipeline does not."""
 
+    def whole_shapes(self) -> dict[str, tuple[int, ...]]:
+        """The tensors of which this node has shards, by the names that rules and marks refer to."""
+        return {self.boxes[key].tensor: self.boxes[key].shape for key in self.tensors}
+
     def _name_tied(self) -> None:
         if self.tied:
             boxes = [(name, key, box) for name, first in self.tied.items() for key, box in self.boxes.items() if box.tensor == first]

@@ -9,7 +9,9 @@ from emad._files import saved_names
 from emad._files.weight_files import read_safetensors
 from emad._models.saved_as import Trace, rules_of, saved_as
 from emad._safetensors import SAVED_AS
+from nodes import running_nodes
 from peers import library
+from ranks import need_dcp, run_ranks
 from safetensors.torch import load_file, save_file
 
 USAGE = 64
@@ -51,6 +53,35 @@ def test_transformers_loads_the_average(run, client, name, tmp_path, case, wrapp
     assert done.returncode == 0, done.stderr
     assert ("score.weight" in done.stderr) if saving is not loading else not done.stderr
     assert_has(saving.from_pretrained(tmp_path / "out"), state, ("net." if wrapped else "") + ("" if saving is loading else "model."))
+
+
+SHARDED = """
+import sys, torch, transformers, emad.torch
+from torch.distributed.fsdp import fully_shard
+
+torch.distributed.init_process_group("gloo")
+model = fully_shard(transformers.MixtralForCausalLM.from_pretrained(sys.argv[2]))
+with emad.torch.ModelEMA(model, name=sys.argv[1], schedule="constant:decay=0", timeout=240) as ema:
+    with torch.no_grad():
+        for parameter in model.parameters():
+            parameter.mul_(2)
+    ema.update(model)
+    ema.save(sys.argv[3])
+torch.distributed.destroy_process_group()
+"""
+
+
+@need_dcp
+def test_transformers_loads_the_average_of_two_nodes(run, name, tmp_path):
+    kind = library("transformers").MixtralForCausalLM
+    model = kind(kind.config_class(num_local_experts=4, **TEXT))
+    model.save_pretrained(tmp_path / "base")
+    with running_nodes(tmp_path) as nodes:
+        run_ranks(None, ["-c", SHARDED, name, tmp_path / "base", tmp_path / "ema.safetensors"], nodes=nodes)
+    for command in (("import", name, tmp_path / "ema.safetensors"), ("export", name, "--like", tmp_path / "base", "-o", tmp_path / "out")):
+        done = run(*command)
+        assert done.returncode == 0, done.stderr
+    assert_has(kind.from_pretrained(tmp_path / "out"), {key: 2 * value for key, value in model.state_dict().items()})
 
 
 def test_the_rules_of_a_large_model_are_short():

@@ -148,7 +148,7 @@ class ShardedSource(WeightSource):
         return {name: tuple(shape) for name, (shape, _, _) in self._plan.tensors.items()}
 
     def attributes(self) -> dict[str, Any]:
-        found = {**self._plan.attributes, SAVED_AS: saved_as(self.module, self.shapes()), LACKS: lacking(self.module, self.found.left_out)}
+        found = {**self._plan.attributes, SAVED_AS: saved_as(self.module, self._plan.whole_shapes()), LACKS: lacking(self.module, self.found.left_out)}
         return {key: value for key, value in found.items() if value and (key != MARK or self._plan.node_count > 1)}
 
     def rules(self) -> list[str]:

@@ -49,7 +49,7 @@ enum {
  * because a process takes the handed socket only if LISTEN_PID names it.
  */
 static const char COMMAND[] =
-	"command -v \"$0\" >/dev/null || exit 127; sh -c 'export LISTEN_PID=$$; exec \"$0\" \"$@\"' \"$0\" \"$@\" &";
+	"cd /; command -v \"$0\" >/dev/null || exit 127; sh -c 'export LISTEN_PID=$$; exec \"$0\" \"$@\"' \"$0\" \"$@\" &";
 
 /* ---- waiting ---------------------------------------------------------------------------------------------------- */
 
@@ -192,15 +192,11 @@ static int page_listen(const struct own_daemon *own)
 	return page;
 }
 
-/*
- * This process's environment, except what a service manager has said to this process alone, and the working directories, for
- * which the shell would wait if their file server does not answer. The caller frees it.
- */
+/* This process's environment, except what a service manager has said to this process alone. The caller frees it. */
 static char **environment_make(bool has_page)
 {
 	static char count_handed[] = "LISTEN_FDS=1", name_handed[] = "LISTEN_FDNAMES=http";
-	static const char *const LEFT_OUT[] = {"NOTIFY_SOCKET=", "LISTEN_", "WATCHDOG_", "CREDENTIALS_DIRECTORY=", "JOURNAL_STREAM=",
-	                                       "PWD=", "OLDPWD="};
+	static const char *const LEFT_OUT[] = {"NOTIFY_SOCKET=", "LISTEN_", "WATCHDOG_", "CREDENTIALS_DIRECTORY=", "JOURNAL_STREAM="};
 	size_t count = 0;
 	char **made;
 
@@ -244,7 +240,6 @@ static int shell_run(const char *log, int life, int page, char *const *arguments
 	/* In a session of its own the daemon gets no Ctrl-C. */
 	posix_spawnattr_setflags(&attributes, POSIX_SPAWN_SETSIGMASK | POSIX_SPAWN_SETSIGDEF | POSIX_SPAWN_SETSID);
 	posix_spawn_file_actions_init(&actions);
-	posix_spawn_file_actions_addchdir_np(&actions, "/");
 	posix_spawn_file_actions_adddup2(&actions, life, life_there);
 	if (page >= 0)
 		posix_spawn_file_actions_adddup2(&actions, page, HANDED_FD);

@@ -113,6 +113,9 @@ int emad_recognize(struct emad_trainer *trainer, const void *const *data, int ti
 		code = reason_set(&reason, STATUS_EARGUMENT, "%s is NULL", data ? "ret_recognition" : "data");
 	if (code == 0)
 		code = recognize(trainer, data, timeout_ms, ret_recognition, NULL, &reason);
+	/* A remote trainer learns only from an answer that the daemon has lost its registration. It now registers again. */
+	if (code == STATUS_ENOMODEL && client_is_remote(trainer->client))
+		code = recognize(trainer, data, timeout_ms, ret_recognition, NULL, &reason);
 	return error_report(code, &reason);
 }
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from . import _library
 from ._client import Client
 from ._closing import close_with
-from ._errors import Error, NoModelError, NoVersionError
+from ._errors import Error, NoModelError
 from ._ranks.copies import Copies
 
 if TYPE_CHECKING:
@@ -125,7 +125,7 @@ def _undo(client: Client, name: str, run: str, rank: int, leave: Callable[[], bo
         for after, change in changes:
             step = client.rollback(name, run=change.before).step
             if change.is_copy and any(row["id"] == after for row in client.history(name)["archived"]):
-                with contextlib.suppress(NoVersionError):  # ranks that leave at once may all get here
+                with contextlib.suppress(Error):  # another rank may be first, and a job that may only push cannot delete
                     client.remove(name, run=after)
         _log.warning("'%s': The job has made no update, so the run is at step %d again", name, step, extra={"reason": "undone"})
     except NoModelError:

@@ -205,6 +205,8 @@ int run_summary_make(const struct generation *manifest, struct run_summary *ret_
 		.owner = metadata->owner,
 		.unnamed = metadata->unnamed,
 		.closed = metadata->closed,
+		.fallback = metadata->fallback,
+		.fell_back = metadata->fell_back,
 		.scored = metadata->scored,
 		.lacks_id = metadata->average_id == 0,
 		.is_blank = manifest->step == 0 && scores_are_empty(metadata->scores) && !metadata->scored,

@@ -42,6 +42,8 @@ struct run_summary {
 	uint64_t step, version, updates;
 	uint64_t published_us; /* since 1970 */
 	struct owner owner;
+	uint64_t fallback; /* and fell_back: as in facts.h */
+	bool fell_back;
 	bool unnamed;
 	bool closed;   /* its trainers have finished */
 	bool scored;   /* a version of another model, kept for its score */

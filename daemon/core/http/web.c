@@ -15,6 +15,7 @@
 #include "daemon/core/http/web_page.h"
 #include "daemon/core/http/web_path.h"
 #include "daemon/core/lifecycle/claims.h"
+#include "daemon/core/lifecycle/fallback.h"
 #include "daemon/core/lifecycle/loader.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/report/metrics.h"
@@ -463,9 +464,9 @@ static int dispatch(struct call *call, const struct web_path *path, const struct
 {
 	struct service *service = call->service;
 	const struct text model = {.bytes = path->model, .count = path->model_bytes};
-	const int code = claims_admit(call, model, path->resource == WEB_MODELS ? CLAIM_TO_LIST : CLAIM_TO_READ);
+	int code = claims_admit(call, model, path->resource == WEB_MODELS ? CLAIM_TO_LIST : CLAIM_TO_READ);
 
-	if (code)
+	if (code || (model.count > 0 && (code = fallback_admit(call, model)) != 0))
 		return code;
 	switch (path->resource) {
 	case WEB_PAGE:

@@ -190,32 +190,14 @@ struct store_job *replace_restore_job(const char *name, uint64_t run)
 	return job;
 }
 
-/* The run that a dead trainer has named comes back once the one in its place is written. */
-static void fallback_restore(struct service *service, const struct instant *now, struct model *model)
-{
-	struct store_job *job;
-	uint64_t run = 0;
-
-	for (uint32_t r = 0; run == 0 && r < model->world; r++)
-		run = model->ranks[r].trainer.fallback_run;
-	if (run == 0 || model->successor || on_disk_busy(model) || checkpoint_is_behind(service, model) ||
-	    !(job = replace_restore_job(model->name, run)))
-		return;
-	service_event(service, EVENT_NOTICE, model->name, 0, "%s: its trainer has died before its first update", model->name);
-	service_remove(service, model);
-	store_submit(service, now, job);
-}
-
-void replace_sweep(struct service *service, const struct instant *now, struct model *model)
+void replace_sweep(struct service *service, struct model *model)
 {
 	const bool has_failed = model->checkpoint.failure_count > 0;
 
 	if (!model_is_available(model) || model_has_trainer(model) || model_is_updating(model) || !checkpoint_possible(service))
 		return;
-	if (!model_awaits_seed(model)) {
-		fallback_restore(service, now, model);
+	if (!model_awaits_seed(model))
 		return;
-	}
 	/* If the disk has failed, memory may have the only copy of the newest steps. A seed has spoilt that copy. */
 	if (has_failed && replace_undo_restore(service, model))
 		return;

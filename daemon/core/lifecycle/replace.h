@@ -14,7 +14,6 @@
 #include <stdint.h>
 
 struct call;
-struct instant;
 struct model;
 struct notice;
 struct service;
@@ -41,5 +40,5 @@ bool replace_undo_restore(struct service *service, struct model *model);
 /* A job that makes an archived run the current one, which must have left memory by then. NULL: no memory. */
 struct store_job *replace_restore_job(const char *name, uint64_t run);
 
-/* Unloads a model whose trainers have left without seeding it, or have died with a fallback. The run that it was is current again. */
-void replace_sweep(struct service *service, const struct instant *now, struct model *model);
+/* Unloads a model whose trainers have left without seeding it. The run that it was is current again. */
+void replace_sweep(struct service *service, struct model *model);

@@ -31,10 +31,12 @@ struct json_t;
  *     trained_as     the average_id that its trainers have heard, if it has got another one since; else 0
  *     unseeded       bits by index: the profiles that a resuming trainer has yet to seed. Until it has, nothing is written
  *     closed         the trainers of all ranks have finished and closed the run, and none has pushed another step
+ *     fallback       the archived run that comes back if the trainers die before their next push; 0: none (lifecycle/fallback.h)
+ *     fell_back      that run has come back, and does not do so again
  */
 #define NAMED_FACTS(X) X(FLAG, unnamed) X(COUNT, voters) X(NUMBER, ballot) X(NUMBER, trained_since) \
 	X(FLAG, scored) X(NUMBER, origin) X(NUMBER, parent) X(NUMBER, fork_step) X(NUMBER, trained_as) X(COUNT, unseeded) \
-	X(FLAG, closed)
+	X(FLAG, closed) X(NUMBER, fallback) X(FLAG, fell_back)
 
 #define FACT_FLAG(name) bool name;
 #define FACT_COUNT(name) uint32_t name;

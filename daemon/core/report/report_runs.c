@@ -102,6 +102,8 @@ static json_t *archived_row(bool *whole, const struct service *service, const st
 	report_put(whole, row, "updates", report_number(summary->updates));
 	if (first_step != NO_STEP)
 		report_put(whole, row, "first_step", report_number(first_step));
+	if (summary->fell_back)
+		report_put(whole, row, "fallback", id_value(summary->fallback));
 	report_put(whole, row, "written_us", report_number(directory->written_us));
 	report_put(whole, row, "archived_us", report_number(directory->archived_s ? directory->archived_s * 1000000 : directory->written_us));
 	report_put(whole, row, "bytes", report_number(run->bytes));

@@ -9,6 +9,8 @@
 
 #include "daemon/core/catalog/inventory.h"
 #include "daemon/core/lifecycle/claims.h"
+#include "daemon/core/lifecycle/fallback.h"
+#include "daemon/core/requests/register_again.h"
 #include "daemon/core/requests/resolve.h"
 #include "daemon/core/requests/rights.h"
 
@@ -109,14 +111,17 @@ static int claim_check(struct call *call)
 {
 	const struct request *request = call->request;
 	const struct message_operation *operation = &message_operations[request->operation];
+	int code;
 
 	if (request->operation == OP_LIST)
 		return request->present & REQUEST_HAS(model) ? 0 : claims_admit(call, text_of(""), CLAIM_TO_LIST);
 	if (!(request->present & REQUEST_HAS(model)) || operation->whose == WHOSE_REGISTRATION)
 		return 0;
 	if (operation->access <= ACCESS_READ)
-		return claims_admit(call, request->model, CLAIM_TO_READ);
-	return claims_admit(call, request->model, request->operation == OP_REGISTER ? CLAIM_TO_TRAIN : CLAIM_TO_CHANGE);
+		code = claims_admit(call, request->model, CLAIM_TO_READ);
+	else
+		code = claims_admit(call, request->model, request->operation == OP_REGISTER ? CLAIM_TO_TRAIN : CLAIM_TO_CHANGE);
+	return code || (request->operation == OP_REGISTER && average_named(call)) ? code : fallback_admit(call, request->model);
 }
 
 int dispatch_request(struct call *call, const uint8_t *header, size_t header_bytes)

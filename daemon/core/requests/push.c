@@ -5,6 +5,7 @@
 #include <math.h>
 
 #include "daemon/core/common/attributes.h"
+#include "daemon/core/lifecycle/fallback.h"
 #include "daemon/core/lifecycle/growth_orders.h"
 #include "daemon/core/model/memory/growth.h"
 #include "daemon/core/model/memory/saved_state.h"
@@ -330,6 +331,7 @@ int push_handle(struct call *call)
 	if (code)
 		return code;
 	trainer_be_heard(&model->ranks[rank].trainer, call->now->wall_us);
+	fallback_set(call->service, model, rank, 0);
 	push.sequence_min = model->ranks[rank].trainer.sequence_min;
 	if (!rank_answer(&model->segments.records[rank], push.sequence, &answer))
 		code = push_take(call, model, rank, &push, &answer);

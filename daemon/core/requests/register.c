@@ -10,7 +10,9 @@
 
 #include "daemon/core/catalog/catalog.h"
 #include "daemon/core/catalog/load_note.h"
+#include "daemon/core/catalog/model_list.h"
 #include "daemon/core/lifecycle/admit.h"
+#include "daemon/core/lifecycle/fallback.h"
 #include "daemon/core/lifecycle/loader.h"
 #include "daemon/core/lifecycle/replace.h"
 #include "daemon/core/model/average_id.h"
@@ -307,6 +309,17 @@ static int run_replace(struct call *call, struct wish *wish, struct model *model
 	return code ? code : model_start(call, wish, model, false);
 }
 
+/* Restores the run of a trainer that was taken for dead. */
+static int run_return(struct call *call, const struct wish *wish, struct model *model)
+{
+	int code = rights_check_discard(call, model->name, &model->facts.owner, "this trainer's run would replace another one");
+
+	if (code || (code = replace_flush(call, model)) != 0)
+		return code;
+	service_remove(call->service, model);
+	return store_submit_for(call, replace_restore_job(wish->name, call->request->average_id));
+}
+
 static int wish_grant(struct call *call, struct wish *wish)
 {
 	struct model *model = service_find(call->service, wish->name, strlen(wish->name));
@@ -320,6 +333,9 @@ static int wish_grant(struct call *call, struct wish *wish)
 		return CALL_WAIT;
 	if (register_is_repeated(call, model, wish))
 		return register_join(call, model, wish);
+	if (average_named(call) && !store_earlier_result(call, JOB_RESTORE) &&
+	    fallback_has_displaced(call->service, model, call->request->average_id, call->request->average_epoch))
+		return run_return(call, wish, model);
 	code = average_check(call, model, &gives_way);
 	if (code)
 		return code;

@@ -9,6 +9,7 @@
 #include <string.h>
 
 #include "daemon/core/failpoint.h"
+#include "daemon/core/lifecycle/fallback.h"
 #include "daemon/core/lifecycle/replace.h"
 #include "daemon/core/lifecycle/rollback.h"
 #include "daemon/core/model/memory/saved_state.h"
@@ -75,6 +76,7 @@ static void registration_take(struct call *call, struct model *model, struct wis
 	if (call->request->present & REQUEST_HAS(first_step) && !average_named(call))
 		trainer_need(&model->ranks[wish->rank].trainer, call->request->first_step * model->world);
 	average_trained(model);
+	fallback_set(service, model, wish->rank, average_named(call) ? model->facts.fallback : 0);
 	/* Somebody who gives the model a name wants to keep it. */
 	facts_register(&model->facts, &wish->guards, wish->stride, wish->coalesces,
 	               call->request->present & REQUEST_HAS(unnamed) && call->request->unnamed, wish->attributes);

@@ -7,6 +7,7 @@
 #include <inttypes.h>
 #include <string.h>
 
+#include "daemon/core/lifecycle/fallback.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/model/ranks/seal.h"
 
@@ -221,7 +222,7 @@ int remote_release(struct call *call)
 	if (code)
 		return code;
 	trainer_leave(&model->ranks[index].trainer);
-	trainer_fall_back(&model->ranks[index].trainer, 0);
+	fallback_set(call->service, model, index, 0);
 	/* A preempted script often saves and exits with 0. The evaluator of the requeued job must not take that for the end. */
 	if (call->request->finished && !call->service->stopping && call->now->monotonic_ms >= call->service->preempted_until_ms)
 		finished_note(model, index);

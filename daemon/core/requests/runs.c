@@ -11,6 +11,7 @@
 #include "daemon/core/catalog/load_note.h"
 #include "daemon/core/catalog/model_list.h"
 #include "daemon/core/failpoint.h"
+#include "daemon/core/lifecycle/fallback.h"
 #include "daemon/core/lifecycle/loader.h"
 #include "daemon/core/lifecycle/replace.h"
 #include "daemon/core/report/report.h"
@@ -261,7 +262,7 @@ int fallback_handle(struct call *call)
 		code = restore_choose(call, model->name, model, &id);
 	if (code)
 		return code;
-	trainer_fall_back(&model->ranks[rank].trainer, id);
+	fallback_set(call->service, model, rank, id);
 	call_reply(call, &reply, NULL);
 	return 0;
 }

@@ -1,6 +1,7 @@
 /*
  * Scores: what an evaluation says of a version, and whether that version stays on disk.
  */
+#include "daemon/core/lifecycle/fallback.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/requests/call.h"
 
@@ -127,7 +128,7 @@ static int score_take(struct call *call, struct model *model, const struct score
 	if (call->reason.text[0])
 		service_event(call->service, EVENT_NOTICE, model->name, 0, "%s: %s", model->name, call->reason.text);
 	for (uint32_t r = 0; r < model->world; r++)
-		trainer_fall_back(&model->ranks[r].trainer, 0);
+		fallback_set(call->service, model, r, 0);
 	if (has_changed) {
 		scored_settle(call->service, call->now, model);
 		saved_state_change(model);

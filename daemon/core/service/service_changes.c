@@ -3,6 +3,7 @@
  */
 #include "daemon/core/catalog/catalog.h"
 #include "daemon/core/catalog/model_list.h"
+#include "daemon/core/lifecycle/fallback.h"
 #include "daemon/core/model/memory/growth.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/state/service_state.h"
@@ -86,7 +87,8 @@ static void model_process(struct service *service, const struct instant *now, st
 	growth_sweep(service, now, model);
 	checkpoint_settle(service, now, model);
 	eviction_advance(service, now, model);
-	replace_sweep(service, now, model);
+	replace_sweep(service, model);
+	fallback_sweep(service, now, model);
 	for (uint32_t r = 0; model_has_memory(model) && r < model->world; r++)
 		segments_stage_sweep(model, r, &service->host);
 	if (model->successor && !model->update.applying)

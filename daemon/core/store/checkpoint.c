@@ -306,6 +306,7 @@ static void begin(struct service *service, const struct instant *now, struct mod
 	}
 	state_set(checkpoint, is_former ? CHECKPOINT_WRITING_FORMER : CHECKPOINT_WRITING);
 	checkpoint->writing = job;
+	checkpoint->fallback = model->facts.fallback;
 	if (as == SAVE_CHECKPOINT)
 		retention_set(&service->settings, model, input, &job->save);
 	for (uint32_t p = 0; as == SAVE_MANIFEST && p < job->save.file_count; p++)
@@ -336,10 +337,16 @@ static void step_note(const struct service *service, const struct instant *now, 
 void checkpoint_settle(struct service *service, const struct instant *now, struct model *model)
 {
 	struct checkpoint *checkpoint = &model->checkpoint;
-	const enum checkpoint_purpose demand = checkpoint_demand(checkpoint);
+	enum checkpoint_purpose demand = checkpoint_demand(checkpoint);
 	struct checkpoint_decision decision;
 	struct checkpoint_input input;
 
+	/* The fallback on disk decides which run has the name after a crash. It is written as a score is. */
+	if (checkpoint->fallback != model->facts.fallback && checkpoint->state == CHECKPOINT_IDLE &&
+	    demand == CHECKPOINT_UNASKED) {
+		demand = CHECKPOINT_FOR_SCORE;
+		checkpoint->asked[demand] = ++service->asks;
+	}
 	if (checkpoint->since_ms == 0 && versions_newest(&model->versions))
 		checkpoint->since_ms = now->monotonic_ms;
 	step_note(service, now, model);
@@ -424,10 +431,13 @@ int checkpoint_flush(struct call *call, struct model *model)
 	const uint64_t ticket = call_ticket(call);
 	const bool is_updating = model->rollback.holds ? model->update.applying : model_is_updating(model);
 	const struct slot_header *newest = versions_newest(&model->versions);
-	/* Evaluators may go on changing the metadata, so one write is enough for that. */
-	const bool is_saved = has_newest(model) || (checkpoint_has_written_for(call, model) && newest &&
-						    checkpoint->version >= newest->version);
+	bool is_saved;
 
+	/* The run may be archived next. Whoever restores it later wants it to stay. */
+	saved_state_fall_back(model, 0);
+	/* Evaluators may go on changing the metadata, so one write is enough for that. */
+	is_saved = has_newest(model) ||
+		   (checkpoint_has_written_for(call, model) && newest && checkpoint->version >= newest->version);
 	call->waits = model;
 	if (!checkpoint_possible(call->service))
 		return 0;

@@ -52,6 +52,7 @@ static void manifest_make(struct service *service, const struct model *model, ui
 	if (job->save.as == SAVE_ARCHIVED_RUN)
 		copy_detach(manifest, average_id_new(&service->host, GIVEN_UP_NONE));
 	if (job->save.as == SAVE_VERSION || job->save.as == SAVE_ARCHIVED_RUN) {
+		manifest->facts.fallback = 0;
 		manifest->next_count = 0;
 		generation_drop_snapshots(manifest);
 	}

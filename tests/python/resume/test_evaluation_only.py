@@ -114,13 +114,19 @@ input()
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("death", ["preempted", "killed"])
+@pytest.mark.parametrize("death", ["preempted", "killed", "killed with its daemon"])
 @pytest.mark.parametrize(("use", "steps"), [("", [9, 9]), ("ema.update(model)", [4]), ("ema.score(loss=1)", [3]), ("ema.ema[0].bias.zero_()", [3])])
 def test_the_run_comes_back_if_a_job_dies_that_has_changed_nothing(tmp_path, death, use, steps):
     with BatchNode(tmp_path) as node:
         job = node.python(slurm(1), KILLED, use)
         daemon = int(line_of(job))
-        node.signal(slurm(1), signal.SIGTERM) if death == "preempted" else job.kill()
+        if death == "killed with its daemon":
+            node.emactl(slurm(1), "checkpoint", "net")
+            node.kill(slurm(1))
+        elif death == "preempted":
+            node.signal(slurm(1), signal.SIGTERM)
+        else:
+            job.kill()
         wait_gone(daemon)
         exports = ([], ["--best", "accuracy"]) if not use else ([],)
         assert [node.emactl({}, "export", "net", "-o", "net.safetensors", *more)[0]["step"] for more in exports] == steps

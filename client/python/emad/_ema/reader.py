@@ -279,7 +279,8 @@ class Reader:
 
     def _flush(self, timeout: float | None) -> None:
         session = self._session
-        if session.topology.follows:
+        if session.topology.follows and session.topology.replicas is not None:
+            session.topology.replicas.reclaim(session.client, session.record.ids[0])
             await_step(session.client, session.name, session.record.pushed_step, timeout, self._is_rolled_back)
             return
         trainer = session.registered()

@@ -112,6 +112,7 @@ class Resumer:
             if self._record.phase is Phase.DISPLACED:
                 self.take_new_name()
             elif self._record.phase is Phase.OPEN:
+                self._reader.flush()  # after an outage the name may have another run until the trainer reconnects
                 self._take_schedules(not self._kept_profiles)  # the last registration was interrupted, or has kept the run's profiles
             else:
                 self.settle()
@@ -301,10 +302,9 @@ class Resumer:
         return decide(Facts("peek", run, optimizer="fresh" if is_fresh else "stepped"))
 
     def _wait(self, decision: Decision) -> None:
-        session = self._session
-        session.commit(count=Count(decision.updates, uncounted=self._uncounted(decision.action is Action.WAIT and decision.updates > 0)))
-        if decision.is_guess and session.topology.is_first:
-            self.read_warning.defer(f"'{session.name}': {reasons.READ}", ResumeWarning)
+        self._session.commit(count=Count(decision.updates, uncounted=self._uncounted(decision.action is Action.WAIT and decision.updates > 0)))
+        if decision.is_guess and self._session.topology.is_first:
+            self.read_warning.defer(f"'{self._session.name}': {reasons.READ}", ResumeWarning)
 
     def _commit_values(self, **changes: Any) -> None:
         """Commits a change that goes with other values of the EMA."""

@@ -231,6 +231,19 @@ class Copies:
         elif self._at_exit.detach():
             _add(self._store, self._readers, -1)
 
+    def reclaim(self, client: Client, runs: Sequence[str]) -> None:
+        """Before a read: restores the loaded run if an outage has made the daemon take the first process for dead.
+
+        That process would do so with its next call, but it may be waiting for this one.
+        """
+        if self._at_exit is None or not self._at_exit.alive:
+            return
+        with contextlib.suppress(NoModelError):  # the first process is starting a new run
+            history = client.history(self._model)
+            for row in history.get("archived", ()):
+                if row["id"] in runs and row.get("fallback", "") == (history.get("run") or {}).get("id"):
+                    client.rollback(self._model, run=row["id"])
+
     def have_left(self) -> bool:
         """Waits a while for the other processes at this daemon to update or close the EMA. Returns whether they have."""
         deadline = time.monotonic() + _LEAVE_SECONDS

@@ -84,7 +84,7 @@ bool trainer_is_present(const struct trainer *trainer)
 
 void trainer_fall_back(struct trainer *trainer, uint64_t run)
 {
-	trainer->fallback_run = trainer->is_remote ? 0 : run;
+	trainer->fallback_run = run;
 }
 
 void trainer_be_heard(struct trainer *trainer, uint64_t wall_us)
@@ -93,7 +93,6 @@ void trainer_be_heard(struct trainer *trainer, uint64_t wall_us)
 		trainer->pause_us = wall_us - trainer->heard_us;
 	trainer->heard_us = wall_us;
 	trainer->is_late = false;
-	trainer->fallback_run = 0;
 }
 
 bool trainer_lost(struct trainer *trainer, uint64_t peer)

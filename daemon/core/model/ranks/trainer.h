@@ -91,7 +91,7 @@ bool trainer_has_left(const struct trainer *trainer);
 /* Whether somebody acts for the trainer now; not where it is only expected back. */
 bool trainer_is_present(const struct trainer *trainer);
 
-/* Sets fallback_run, except of a remote trainer, which may only be cut off when it seems dead. */
+/* Sets fallback_run. */
 void trainer_fall_back(struct trainer *trainer, uint64_t run);
 
 /* The trainer has pushed. */

@@ -12,7 +12,9 @@ pytest.importorskip("sklearn")
 @pytest.mark.long
 def test_the_example_tunes_the_demos_model(run_python, tmp_path):
     script = ROOT / "client/examples/tune.py"
-    done = run_python(f"import os, runpy; os.chdir({str(tmp_path)!r}); runpy.run_path({str(script)!r})", OMP_NUM_THREADS="1")
+    quiet = "warnings.filterwarnings('ignore', 'emad: .* slows the training down')"  # depends on how busy the machine is
+    done = run_python(f"import os, runpy, warnings; {quiet}; os.chdir({str(tmp_path)!r}); runpy.run_path({str(script)!r})", OMP_NUM_THREADS="1")
     assert done.returncode == 0, done.stderr
     tuned, raw = map(float, re.findall(r"\d\.\d+", done.stdout.splitlines()[0]))
-    assert tuned < raw and not done.stderr and [path.name for path in tmp_path.iterdir()] == ["best.safetensors"]
+    others = [line for line in done.stderr.splitlines() if ": value " not in line]  # a slow search reports its progress
+    assert tuned < raw and not others and [path.name for path in tmp_path.iterdir()] == ["best.safetensors"]

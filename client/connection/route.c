@@ -94,6 +94,7 @@ int route_source_check(struct emad_client *client, const struct request *request
 		       int status, struct reason *reason)
 {
 	struct route_source source;
+	struct neighbour holder;
 	struct own_daemon own;
 
 	/* A kept version, NAME@STEP, says nothing about the live run. */
@@ -109,6 +110,10 @@ int route_source_check(struct emad_client *client, const struct request *request
 	pthread_mutex_unlock(&client->work_lock);
 	if (status != STATUS_ENOMODEL || request->min_step == 0 || !text_equal(request->model, source.model))
 		return 0;
+	if (!neighbour && neighbour_of_model(client->address->runtime_dir, source.model, &holder) &&
+	    holder.pid == source.neighbour.pid)
+		return reason_set(reason, STATUS_EAWAY,
+				  "the job that trains '%s' is suspended, and has no checkpoint yet", source.model);
 	own_daemon_move(&own, source.neighbour.runtime_dir);
 	if (own_daemon_pid(&own) == source.neighbour.pid)
 		return 0;

@@ -92,6 +92,17 @@ def test_a_reader_that_waits_for_a_step_follows_the_run_into_the_next_job(node):
 
 
 @long
+def test_a_watch_waits_for_a_job_that_is_suspended_before_its_first_checkpoint(node):
+    training = node.train(slurm(1), "net")
+    command = f"test {{step}} = 2 || (kill -STOP {training.daemon}; until grep -q ') T ' /proc/{training.daemon}/stat; do :; done)"
+    watch = node.start(SHELL, BUILD / "emactl", "watch", "net", "--every", 1, "--until-step", 2, "--exec", command)
+    assert any("waiting" in line for line in watch.stderr)
+    node.signal(slurm(1), signal.SIGCONT)
+    training.push()
+    end_of(watch)
+
+
+@long
 def test_a_watch_outlives_a_job_that_is_killed_before_its_first_checkpoint(node):
     node.train(slurm(1), "net")
     watch = node.start(SHELL, BUILD / "emactl", "watch", "net", "--every", 1, "--until-step", 2, "--exec", "touch seen{step}")

@@ -189,7 +189,9 @@ void plan_put_in_place(struct store_plan *plan, const char *name, uint64_t repla
 	stored_name_write(name, NULL, place);
 	stored_name_write(name, STORED_SWAP, swap);
 	there = plan_find(plan, place);
-	if (!there) {
+	/* A crash after an exchange would leave a blank run under the source's name, and so among the archived ones. */
+	if (!there || (source.archived_s > 0 && is_worthless(there, 0))) {
+		plan_archive(plan, there, 0);
 		plan_add(plan, (struct plan_step){.kind = PLAN_RENAME}, name, place);
 		return;
 	}
@@ -197,7 +199,7 @@ void plan_put_in_place(struct store_plan *plan, const char *name, uint64_t repla
 	plan_identify(plan, there);
 	plan_add(plan, (struct plan_step){.kind = PLAN_EXCHANGE}, name, place);
 	/* What was in place has the source's name now, and may keep it if that is an archived one. */
-	if (source.archived_s > 0 && !is_worthless(there, replacer))
+	if (source.archived_s > 0)
 		return;
 	archived_name_write(plan, there, archived);
 	plan_add(plan,

@@ -249,6 +249,9 @@ static const struct row {
 	    DIR("m", A, "3", .best_writer = A), DIR("m@20", B, "2", .is_trained_on = true), DIR("m@20%%old-3", A, "2")),
 
 	ROW("a restore", restore, RESTORE(A), "rename m%%old-3 m%%old-9; exchange m%%old-9 m", DIR("m", B, "1"), DIR("m%%old-3", A, "12")),
+	ROW("over a blank run, which never has an archived name", restore, RESTORE(A),
+	    "rename m%%old-3 m%%old-9; discard m m%%old-9-2; rename m%%old-9 m",
+	    DIR("m", B, "0", .is_blank = true), DIR("m%%old-3", A, "12")),
 	ROW("into a free place", restore, RESTORE(A), "identify m%%old-3/2 as A; rename m%%old-3 m",
 	    DIR("m%%old-3", A, "12", .lacks_id = true)),
 	ROW("of a staged run", restore, RESTORE(B), "exchange m%%new m; try rename m%%new m%%old-9", DIR("m", A, "12"), DIR("m%%new", B, "1")),

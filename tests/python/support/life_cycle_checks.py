@@ -34,6 +34,11 @@ def checkpoints_of(history):
     return [row for row in history["generations"] if row["state"] == "whole" and history["owned"]]
 
 
+def oldest_step(episode, name):
+    history = history_of(episode, name)
+    return min((row["step"] for row in history["versions"] + checkpoints_of(history)), default=0)
+
+
 def row_of(episode, name):
     return next((row for row in episode.client.list()["models"] if row["model"] == name), None)
 

@@ -179,7 +179,7 @@ class JobEpisode(Episode):
             error = self.interrupt(work, also_kill=end).exception()
         assert error is None or isinstance(error, emad.Error), error
 
-    def first_update(self, job, warned):
+    def first_update(self, job, warned, when_freed=lambda: None):
         """Returns the first weights that are averaged, and how many updates they count for.
 
         A job that a full disk keeps from starting either ends with that error, or trains on until there is room.
@@ -193,6 +193,7 @@ class JobEpisode(Episode):
             raise refusal
         self.note("refused until the disk has room")
         self.free_disk(None)
+        when_freed()
         warned.clear()
         return self.first_update(job, warned)[0], 2
 
@@ -227,9 +228,11 @@ class JobEpisode(Episode):
 
     def begin_run(self, name, weights, profiles, warned):
         """The job's first update starts a new run."""
-        reference = self.names[name]
         self.note("a new run")
-        first, count = self.first_update(self.trainers[name], warned)
+        self.follow_new_run(name, weights, profiles, *self.first_update(self.trainers[name], warned))
+
+    def follow_new_run(self, name, weights, profiles, first, count):
+        reference = self.names[name]
         reference.start(Version(0, 0, dict.fromkeys(profiles, weights)))
         reference.push(first, count)
         self.train(name)
@@ -402,18 +405,21 @@ class JobEpisode(Episode):
         run = None if is_initial else reference.recognizing_run(weights)
         known = run and run.recognize(weights)
         with self.job(name, weights, profiles, steps) as (job, warned):
-            history = checks.history_of(self, name)
-            oldest = min((row["step"] for row in history["versions"] + checks.checkpoints_of(history)), default=0)
+            oldest = [checks.oldest_step(self, name)]
             if known and (steps != 0 or known is run.newest):
                 step = known.step
-            elif steps and is_trained and not is_initial and resembles(weights, current.newest) and steps >= oldest:
+            elif steps and is_trained and not is_initial and resembles(weights, current.newest) and steps >= oldest[0]:
                 run, step = current, min(steps, current.newest.step)
             else:
                 self.begin_run(name, weights, profiles, warned)
                 return
             with self.bringing_back(name, run, warned):
-                weights, count = self.first_update(job, warned)
-            base, weights, step = self.pass_the_ema(name, job, weights, profiles, step + count)
+                first, count = self.first_update(job, warned, lambda: oldest.append(checks.oldest_step(self, name)))
+            if not known and steps < oldest[-1]:
+                # The job decides when the disk has room again, and the checkpoint of that moment replaces the oldest.
+                self.follow_new_run(name, weights, profiles, first, count)
+                return
+            base, weights, step = self.pass_the_ema(name, job, first, profiles, step + count)
         self.note(f"from the EMA of step {base.step}")
         assert bool(resume_warnings(warned)) == (base is not known or steps == 0), f"{name} resumed from step {base.step}: {resume_warnings(warned)}"
         is_copied = self.take_profiles(name, profiles)

@@ -176,6 +176,22 @@ static const struct stored_run *unlabeled_owner(const struct run_list *runs, con
 	return snapshots->is_in_place && runs->count > 0 && runs->items[0].kind == RUN_CURRENT ? runs->items : NULL;
 }
 
+/*
+ * A resume labels the snapshot= files that it keeps before its branch has a checkpoint. If another run replaced the
+ * branch before it got one, they are still those of its parent.
+ */
+static const struct stored_run *labeled_owner(const struct inventory *inventory, const struct run_list *runs,
+					      const char *model, const struct stored_directory *directory)
+{
+	const struct run_identity *label = &directory->summary.run;
+	const struct stored_run *owner = run_by_id(inventory, runs, model, label->id);
+
+	if (!owner && directory->kind == STORED_SNAPSHOTS && !directory->is_in_place && label->parent != 0 &&
+	    directory->summary.step <= label->fork_step)
+		return run_by_id(inventory, runs, model, label->parent);
+	return owner;
+}
+
 static void owners_set(const struct inventory *inventory, const char *model, struct run_list *runs)
 {
 	for (const struct stored_run *run = runs->items; run < runs->items + runs->count; run++) {
@@ -195,7 +211,7 @@ static void owners_set(const struct inventory *inventory, const char *model, str
 		if (!*owner && !is_snapshots && !is_version_of(at, model))
 			continue;
 		if (!*owner)
-			*owner = at->summary.run.id ? run_by_id(inventory, runs, model, at->summary.run.id) : unlabeled_owner(runs, at);
+			*owner = at->summary.run.id ? labeled_owner(inventory, runs, model, at) : unlabeled_owner(runs, at);
 		runs->bytes += at->bytes;
 		if (*owner) {
 			runs->items[*owner - runs->items].bytes += at->bytes;

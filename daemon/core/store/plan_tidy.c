@@ -188,6 +188,20 @@ static bool is_place_readable(const struct inventory *inventory, const char *pro
 	return true;
 }
 
+/* Whether the inventory's directory at this index is the run's. Files with the label of its branch may be. */
+static bool owns_snapshots(struct store_plan *plan, const struct run_summary *run, size_t index)
+{
+	const struct run_identity *label = &plan->survey->inventory.items[index]->summary.run;
+	struct run_list runs;
+	bool owns;
+
+	if (label->parent != run->run.id || !plan_runs(plan, &runs))
+		return label->id == run->run.id;
+	owns = runs.owners[index].run && runs.owners[index].run->directory->summary.run.id == run->run.id;
+	run_list_finish(&runs);
+	return owns;
+}
+
 void plan_tidy_snapshots(struct store_plan *plan)
 {
 	const struct inventory *inventory = &plan->survey->inventory;
@@ -210,7 +224,7 @@ void plan_tidy_snapshots(struct store_plan *plan)
 		const char *profile = at->summary.profiles[0];
 
 		if (at->kind == STORED_SNAPSHOTS && at->state == STORED_KNOWN && !at->is_in_place &&
-		    at->summary.run.id == run->run.id && is_place_readable(inventory, profile))
+		    owns_snapshots(plan, run, i) && is_place_readable(inventory, profile))
 			plan_add(plan, (struct plan_step){PLAN_MERGE, .run = run->run}, at->name, profile);
 	}
 }

@@ -22,6 +22,8 @@ from state_files import stored_weights
 
 EPISODES = (
     *range(1, 5),
+    18,  # a power failure interrupts a restore that replaces a run without an update
+    30,  # an unrelated state replaces a resume that has no checkpoint yet, and is undone
     2806770248,  # scores a lost step that the resumed run has skipped
     3745796903,  # removes a run with marked checkpoints whose rollback a full disk has not taken
     2899607014,  # archives a dropped profile while a lost step has the best score

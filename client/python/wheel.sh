@@ -78,6 +78,7 @@ get_tools
 if [ "$machine" = "$(uname -m)" ]; then
 	compile "$folder/built"
 	make_wheel "$folder/built" "$toolchain/bin/strip" "$toolchain/libraries/lib" conda-forge "$toolchain/libraries"
+	rm -f "$folder"/emad-*.tar.gz # of an earlier version
 	"$tools/bin/pyproject-build" --no-isolation --sdist --outdir "$folder" client/python
 else
 	root=$PWD/build/$machine/sysroot

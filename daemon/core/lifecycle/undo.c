@@ -18,6 +18,7 @@
 #include "daemon/core/store/checkpoint.h"
 #include "daemon/core/store/cleanup.h"
 #include "daemon/core/store/job.h"
+#include "daemon/core/store/snapshots.h"
 #include "proto/util/name.h"
 
 struct undo_hold {
@@ -199,6 +200,8 @@ void undo_cancel(struct service *service, const struct instant *now, const char 
 	if (model && model->facts.provisional)
 		service_mark_changed(service, model);
 	provisional_set(model, false);
+	if (model)
+		snapshots_rewind_if_due(service, now, model);
 	holds_end(service, name);
 	if (!note || note->is_dropped)
 		return;

@@ -126,6 +126,8 @@ struct snapshots {
 	bool writing;
 	struct snapshots_waiting waiting;
 	uint64_t skipped_count; /* versions that were not archived since one was */
+	bool is_rewind_due;     /* to rewind_step, once the loads of the model's job are final */
+	uint64_t rewind_step;
 	struct snapshot_profile profiles[PROFILE_COUNT_MAX];
 };
 

@@ -17,6 +17,6 @@ struct snapshot_decision {
 	bool disowns_rest;
 };
 
-/* label: of the directory; id 0: it has none. first_step: of its oldest file, or NO_STEP. */
+/* label: of the directory; id 0: it has none. first_step, last_step: of its files, or NO_STEP. */
 struct snapshot_decision snapshot_decide(const struct job_snapshots *job, const struct snapshot_file *item,
-					 struct run_identity label, uint64_t first_step);
+					 struct run_identity label, uint64_t first_step, uint64_t last_step);

@@ -265,6 +265,11 @@ void snapshots_rewind(struct service *service, const struct instant *now, struct
 		skip(service, model, snapshots->waiting.profiles);
 		waiting_clear(model);
 	}
+	/* A branch gives the files to its parent. Otherwise no run would own them, and no undo could return them. */
+	snapshots->is_rewind_due = model->facts.provisional && !model_is_forking(model);
+	snapshots->rewind_step = step;
+	if (snapshots->is_rewind_due)
+		return;
 	profiles_sync(model);
 	/* Without memory for the job, the files are moved when the next one is written. */
 	job = has_directory(service) ? job_create(JOB_REWIND, model, step) : NULL;
@@ -280,6 +285,12 @@ void snapshots_rewind(struct service *service, const struct instant *now, struct
 	}
 	job->done = rewound;
 	store_submit(service, now, job);
+}
+
+void snapshots_rewind_if_due(struct service *service, const struct instant *now, struct model *model)
+{
+	if (model->snapshots.is_rewind_due)
+		snapshots_rewind(service, now, model, model->snapshots.rewind_step);
 }
 
 bool snapshots_are_pending(const struct service *service, const struct model *model)

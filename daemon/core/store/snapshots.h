@@ -45,6 +45,9 @@ void snapshots_resume(struct service *service, const struct instant *now, struct
 /* Has the files moved aside that are of later steps, or not in the run's lineage. None of those is written any more. */
 void snapshots_rewind(struct service *service, const struct instant *now, struct model *model, uint64_t step);
 
+/* While a load may still be undone, snapshots_rewind leaves the files of lost steps alone. This makes up for it. */
+void snapshots_rewind_if_due(struct service *service, const struct instant *now, struct model *model);
+
 /* "snapshots/MODEL" */
 enum { SNAPSHOTS_DIRECTORY_BYTES_MAX = 16 + MODEL_NAME_BYTES_MAX };
 void snapshots_directory(const struct model *model, char ret_directory[SNAPSHOTS_DIRECTORY_BYTES_MAX]);

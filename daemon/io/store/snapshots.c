@@ -63,8 +63,10 @@ static int others_move(struct snapshot_directory *directory, const struct job_sn
 		       const struct snapshot_file *item)
 {
 	const struct run_identity nobody = {.id = NO_RUN};
-	const struct snapshot_decision decision = snapshot_decide(
-		job, item, directory->owner, directory->steps.count > 0 ? directory->steps.items[0].step : NO_STEP);
+	const size_t count = directory->steps.count;
+	const struct snapshot_decision decision =
+		snapshot_decide(job, item, directory->owner, count > 0 ? directory->steps.items[0].step : NO_STEP,
+				count > 0 ? directory->steps.items[count - 1].step : NO_STEP);
 	uint64_t own_step = NO_STEP;
 	int code = snapshot_directory_clean(directory);
 

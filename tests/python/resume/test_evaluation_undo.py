@@ -174,6 +174,28 @@ def test_a_state_that_is_ahead_of_the_run_is_undone(own_daemon, client):
 
 
 @pytest.mark.long
+def test_the_files_of_lost_steps_are_moved_only_once_a_load_is_final(own_daemon, client):
+    def snapshots():
+        return {row["step"] for row in client.history("net")["snapshots"]}
+
+    training = job(client).train(3)
+    training.ema.flush()
+    client.checkpoint("net")
+    ahead = training.train(2).saved()
+    training.train(1).ema.flush()
+    wait_until(lambda: 6 in snapshots())
+    own_daemon.kill()
+    own_daemon.start()
+    before = state_of(client, "net")
+    with evaluating(own_daemon, [ahead]) as process:
+        process.communicate(b"\n")
+    assert state_of(client, "net") == before and 6 in snapshots()
+    with load(job(client), ahead) as ema:
+        ema.score(accuracy=1)
+        wait_until(lambda: 6 not in snapshots())
+
+
+@pytest.mark.long
 def test_no_limit_deletes_a_run_while_it_is_displaced(tmp_path):
     daemon = DaemonProcess(tmp_path)
     daemon.start()

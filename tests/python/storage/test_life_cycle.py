@@ -24,6 +24,8 @@ EPISODES = (
     *range(1, 5),
     18,  # a power failure interrupts a restore that replaces a run without an update
     30,  # an unrelated state replaces a resume that has no checkpoint yet, and is undone
+    54,  # evaluates a state that is ahead of a run whose lost steps have snapshot= files
+    62,  # an evaluation goes back twice before its branch has a checkpoint
     2806770248,  # scores a lost step that the resumed run has skipped
     3745796903,  # removes a run with marked checkpoints whose rollback a full disk has not taken
     2899607014,  # archives a dropped profile while a lost step has the best score

@@ -37,11 +37,23 @@ START_TEST(decides_as_the_table_says)
 					  .is_first = row->is_new_run};
 	const struct snapshot_file item = {.is_first = row->is_new_profile, .begun_step = row->begun_step};
 	const struct snapshot_decision decision =
-		snapshot_decide(&job, &item, (struct run_identity){.id = row->label}, row->first_step);
+		snapshot_decide(&job, &item, (struct run_identity){.id = row->label}, row->first_step, 30);
 
 	ck_assert_msg(decision.other.id == row->other && decision.common_step == row->common_step &&
 			      decision.keeps_past == row->keeps_past && decision.disowns_rest == row->disowns_rest,
 		      "%s", row->what);
+}
+END_TEST
+
+START_TEST(a_run_that_goes_back_further_returns_its_parents_files)
+{
+	const struct job_snapshots job = {.run = {.id = RUN, .parent = PARENT, .fork_step = 20}, .is_first = true};
+	const struct run_identity label = {.id = RUN, .parent = PARENT, .fork_step = 40};
+	const struct snapshot_file item = {.is_first = false};
+	const struct snapshot_decision decision = snapshot_decide(&job, &item, label, 10, 40);
+
+	ck_assert(decision.other.id == PARENT && decision.common_step == 20);
+	ck_assert_uint_eq(snapshot_decide(&job, &item, label, 10, 50).other.id, NONE);
 }
 END_TEST
 
@@ -50,5 +62,6 @@ int main(void)
 	TCase *tcase = tcase_create("snapshot_policy");
 
 	tcase_add_loop_test(tcase, decides_as_the_table_says, 0, COUNT(rows));
+	tcase_add_test(tcase, a_run_that_goes_back_further_returns_its_parents_files);
 	return run_suite(suite_of(tcase));
 }

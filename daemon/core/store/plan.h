@@ -41,7 +41,7 @@ enum plan_action {
 	/* They are below "snapshots/MODEL". */
 	PLAN_LABEL, /* says that the files belong to `run` */
 	PLAN_SPLIT, /* moves the files after `last_step`, or all if that is NO_STEP, into a new directory of `run` */
-	PLAN_MERGE, /* moves all files into `target`, as those of `run` */
+	PLAN_MERGE, /* moves the files up to `last_step`, or all if that is NO_STEP, into `target`, as those of `run` */
 	PLAN_DELETE_SNAPSHOTS,
 };
 

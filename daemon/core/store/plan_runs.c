@@ -5,6 +5,7 @@
 
 #include <errno.h>
 #include <inttypes.h>
+#include <stdio.h>
 #include <string.h>
 
 void plan_recognize(struct store_plan *plan)
@@ -156,6 +157,52 @@ static void place_vacate(struct store_plan *plan)
 		plan_rename_archived(plan, current, name);
 }
 
+static bool is_snapshots_name_taken(const struct store_plan *plan, const char *name)
+{
+	const struct inventory *inventory = &plan->survey->inventory;
+
+	for (size_t i = 0; i < inventory->count; i++)
+		if (inventory->items[i]->kind == STORED_SNAPSHOTS && strcmp(inventory->items[i]->name, name) == 0)
+			return true;
+	for (size_t i = 0; i < plan->count; i++)
+		if (strcmp(plan->steps[i].target, name) == 0)
+			return true;
+	return false;
+}
+
+/* Leaves the snapshot= files of common steps to the archived branch that shares most of them and is not deleted. */
+static void snapshots_hand_over(struct store_plan *plan, const struct stored_directory *directory)
+{
+	struct plan_step step = {.last_step = 0};
+	uint64_t time_s = plan->job->wall_us / 1000000;
+	char name[STORED_NAME_BYTES];
+	struct run_list runs;
+
+	if (directory->state != STORED_KNOWN || directory->first_step == NO_STEP || !plan_runs(plan, &runs))
+		return;
+	for (const struct stored_run *run = runs.items; run < runs.items + runs.count; run++) {
+		const struct stored_directory *heir = run->directory;
+		uint64_t common;
+
+		if (heir->state != STORED_KNOWN || heir->is_in_place || run->is_shadowed ||
+		    is_selected(plan->job, heir))
+			continue;
+		common = run_list_common_step(&runs, heir->summary.run, directory->summary.run);
+		if (common != NO_STEP && common >= directory->first_step && common > step.last_step &&
+		    heir->summary.run.id != directory->summary.run.id)
+			step = (struct plan_step){PLAN_MERGE, .run = heir->summary.run, .last_step = common};
+	}
+	run_list_finish(&runs);
+	if (step.run.id == 0)
+		return;
+	do
+		(void)snprintf(name, sizeof name, "%s.old-%" PRIu64, directory->summary.profiles[0], time_s++);
+	while (is_snapshots_name_taken(plan, name));
+	/* Deleting must work on a full disk, where the new directory cannot be made. */
+	step.is_optional = true;
+	plan_add(plan, step, directory->name, name);
+}
+
 static void selected_delete(struct store_plan *plan)
 {
 	const struct inventory *inventory = &plan->survey->inventory;
@@ -171,6 +218,8 @@ static void selected_delete(struct store_plan *plan)
 
 			if (pass_of(at) != pass || !is_selected(plan->job, at))
 				continue;
+			if (pass == 0)
+				snapshots_hand_over(plan, at);
 			strcpy(name, plan_name_after(plan, at));
 			plan_add(plan, pass == 0 ? snapshots : (struct plan_step){.kind = PLAN_DELETE}, name, NULL);
 		}

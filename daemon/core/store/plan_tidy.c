@@ -188,18 +188,25 @@ static bool is_place_readable(const struct inventory *inventory, const char *pro
 	return true;
 }
 
-/* Whether the inventory's directory at this index is the run's. Files with the label of its branch may be. */
-static bool owns_snapshots(struct store_plan *plan, const struct run_summary *run, size_t index)
+/*
+ * Brings the run's own files back from an archived directory. A restored run also gets those of the steps that it has
+ * in common with their owner: they went with whichever branch was current last, even one without a checkpoint.
+ */
+static void snapshots_gather(struct store_plan *plan, const struct stored_directory *directory,
+			     const struct run_summary *run)
 {
-	const struct run_identity *label = &plan->survey->inventory.items[index]->summary.run;
-	struct run_list runs;
-	bool owns;
+	const struct run_identity owner = directory->summary.run;
+	const bool is_restored = plan->job->kind == JOB_RESTORE || plan->job->kind == JOB_UNDO;
+	struct plan_step step = {PLAN_MERGE, .run = run->run, .last_step = NO_STEP};
 
-	if (label->parent != run->run.id || !plan_runs(plan, &runs))
-		return label->id == run->run.id;
-	owns = runs.owners[index].run && runs.owners[index].run->directory->summary.run.id == run->run.id;
-	run_list_finish(&runs);
-	return owns;
+	if (owner.id != run->run.id) {
+		if (!is_restored || owner.id == 0 || owner.id == NO_RUN)
+			return;
+		step.last_step = common_step(plan, run->run, owner);
+		if (step.last_step == NO_STEP || directory->first_step > step.last_step)
+			return;
+	}
+	plan_add(plan, step, directory->name, directory->summary.profiles[0]);
 }
 
 void plan_tidy_snapshots(struct store_plan *plan)
@@ -221,11 +228,10 @@ void plan_tidy_snapshots(struct store_plan *plan)
 	}
 	for (size_t i = 0; gathers(plan->job) && i < inventory->count; i++) {
 		const struct stored_directory *at = inventory->items[i];
-		const char *profile = at->summary.profiles[0];
 
 		if (at->kind == STORED_SNAPSHOTS && at->state == STORED_KNOWN && !at->is_in_place &&
-		    owns_snapshots(plan, run, i) && is_place_readable(inventory, profile))
-			plan_add(plan, (struct plan_step){PLAN_MERGE, .run = run->run}, at->name, profile);
+		    is_place_readable(inventory, at->summary.profiles[0]))
+			snapshots_gather(plan, at, run);
 	}
 }
 

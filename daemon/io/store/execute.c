@@ -197,7 +197,7 @@ static int snapshots_merge(struct snapshot_directory *directory, const struct pl
 	if (!code)
 		code = snapshot_directory_label(&target, &step->run);
 	if (!code)
-		code = snapshot_directory_merge(directory, &target);
+		code = snapshot_directory_merge(directory, step->last_step, &target);
 	snapshot_directory_close(&target);
 	return code;
 }
@@ -211,7 +211,9 @@ static int snapshots_change(struct workspace *workspace, const struct plan_step 
 	if (code)
 		return code;
 	code = snapshot_directory_open(workspace, step->directory, false, reason, &directory);
-	if (!code && step->kind == PLAN_LABEL)
+	if (code == -ENOENT && step->kind == PLAN_DELETE_SNAPSHOTS) /* a merge has taken all its files */
+		code = reason_set(reason, 0, "%s", "");
+	else if (!code && step->kind == PLAN_LABEL)
 		code = snapshot_directory_label(&directory, &step->run);
 	else if (!code && step->kind == PLAN_SPLIT)
 		code = snapshot_directory_split(&directory, step->last_step, step->run.id ? &step->run : NULL);

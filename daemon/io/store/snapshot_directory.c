@@ -255,11 +255,17 @@ int snapshot_directory_split(struct snapshot_directory *directory, uint64_t step
 	return code;
 }
 
-int snapshot_directory_merge(struct snapshot_directory *directory, const struct snapshot_directory *into)
+int snapshot_directory_merge(struct snapshot_directory *directory, uint64_t step, const struct snapshot_directory *into)
 {
-	const int code = files_move(directory, 0, into);
+	const size_t before = directory->steps.count;
+	bool takes_all;
+	int code;
 
-	return code ? code : snapshot_directory_delete(directory);
+	while (directory->steps.count > 0 && directory->steps.items[directory->steps.count - 1].step > step)
+		directory->steps.count--;
+	takes_all = directory->steps.count == before;
+	code = files_move(directory, 0, into);
+	return code || !takes_all ? code : snapshot_directory_delete(directory);
 }
 
 int snapshot_directory_delete(struct snapshot_directory *directory)

@@ -37,8 +37,12 @@ int snapshot_directory_label(struct snapshot_directory *directory, const struct 
  */
 int snapshot_directory_split(struct snapshot_directory *directory, uint64_t step, const struct run_identity *owner);
 
-/* Moves all files into another directory, whose list of steps is then out of date, and removes the empty one. */
-int snapshot_directory_merge(struct snapshot_directory *directory, const struct snapshot_directory *into);
+/*
+ * Moves the files up to a step, or all if it is NO_STEP, into another directory, and removes this one if that empties
+ * it. Both lists of steps are then out of date.
+ */
+int snapshot_directory_merge(struct snapshot_directory *directory, uint64_t step,
+			     const struct snapshot_directory *into);
 
 /* Removes the files, the label, and the directory unless somebody else has put something into it. */
 int snapshot_directory_delete(struct snapshot_directory *directory);

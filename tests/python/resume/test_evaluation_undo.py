@@ -84,6 +84,19 @@ def test_any_states_of_any_attempt_leave_no_trace(own_daemon, client, states, lo
     assert (state_of(client, "net"), directories(own_daemon)) == before
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("deletes", [False, True])
+def test_a_restored_branch_gets_the_snapshot_files_of_common_steps(client, states, deletes):
+    """They were archived with another branch when a new run replaced that one, and outlast it."""
+    (abandoned,) = (row["id"] for row in client.history("net")["archived"] if row["kind"] == "abandoned")
+    replaced = client.history("net")["run"]["id"]
+    attempt(client, 4, epochs=1)
+    if deletes:
+        client.remove("net", run=replaced)
+    client.rollback("net", aside=True, run=abandoned)
+    assert sorted(row["step"] for row in client.history("net")["snapshots"]) == [2, 4, 6, 8]
+
+
 EVALUATION = f"""
 import sys, torch, emad.torch
 model = torch.nn.Sequential(torch.nn.Linear(3, 3), torch.nn.BatchNorm1d(3))

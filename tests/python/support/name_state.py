@@ -29,18 +29,29 @@ def _run(client, model):
     }
 
 
-def _files(rows):
-    """The snapshot= files of an archived run get another directory whenever it is archived."""
-    paths = ((row["profile"], path) for row in rows for path in Path(row["directory"]).glob("*.safetensors"))
-    return sorted((profile, path.name, path.read_bytes()) for profile, path in paths)
+def _files(archived):
+    """The snapshot= files of archived runs, by owner. Their directory changes whenever a run is archived.
+
+    A file of a step that branches have in common is all of theirs: whichever is restored gets it.
+    """
+
+    def owner(row, step):
+        for entry in row["lineage"].split(","):
+            branch, _, last = entry.partition(":")
+            if not last or step <= int(last):
+                return row["origin"], branch
+
+    return sorted(
+        (owner(row, int(path.stem)), directory["profile"], path.name, path.read_bytes())
+        for row in archived
+        for directory in row["snapshot_directories"]
+        for path in Path(directory["directory"]).glob("*.safetensors")
+    )
 
 
 def state_of(client, name):
     """Waits for an undo that is due."""
     history = client.history(name)
     members = "id", "kind", "step", "updates", "archived_us", "best"
-    archived = [
-        ([row[key] for key in members], _run(client, row["model"]), _files(row["snapshot_directories"]))
-        for row in history["archived"]
-    ]
-    return {"run": history["run"], **_run(client, name), "archived": archived}
+    archived = [([row[key] for key in members], _run(client, row["model"])) for row in history["archived"]]
+    return {"run": history["run"], **_run(client, name), "archived": archived, "files": _files(history["archived"])}

@@ -144,6 +144,8 @@ static char *step_write(const struct plan_step *step, char *text)
 		text += sprintf(text, " %s", step->target);
 	if (step->kind == PLAN_SPLIT && step->last_step != NO_STEP)
 		text += sprintf(text, " after %d", (int)step->last_step);
+	if (step->kind == PLAN_MERGE && step->last_step != NO_STEP)
+		text += sprintf(text, " up to %d", (int)step->last_step);
 	if (step->run.id && step->kind != PLAN_DELETE_SNAPSHOTS)
 		text += sprintf(text, " as %X", (unsigned)(step->run.id >> 16));
 	return text;
@@ -241,10 +243,13 @@ static const struct row {
 	ROW("others, without a label", tidy_snapshots, LOAD, "split ema; delete files ema", DIR("m", A, "2"), DIR("/ema", 0, "12")),
 	ROW("its own come back", tidy_snapshots, RESTORE(A), "split ema as B; delete files ema; merge ema.old-3 ema as A",
 	    DIR("m", A, "2"), DIR("/ema", B, "1"), DIR("/ema.old-3", A, "12"), DIR("/ema.old-4", D, "1")),
-	ROW("also from a branch that never got a checkpoint", tidy_snapshots, RESTORE(A), "merge ema.old-3 ema as A",
+	ROW("also from a branch that never got a checkpoint", tidy_snapshots, RESTORE(A),
+	    "merge ema.old-3 ema up to 20 as A",
 	    DIR("m", A, "3"), DIR("/ema.old-3", B, "12", FORK(A, 20))),
-	ROW("unless that has trained on", tidy_snapshots, RESTORE(A), "", DIR("m", A, "3"),
-	    DIR("/ema.old-3", B, "123", FORK(A, 20))),
+	ROW("and those of common steps from an archived one", tidy_snapshots, RESTORE(A),
+	    "merge ema.old-3 ema up to 20 as A",
+	    DIR("m", A, "3"), DIR("m%%old-3", B, "4", FORK(A, 20)), DIR("/ema.old-3", B, "123", FORK(A, 20)),
+	    DIR("/ema.old-4", B, "4", FORK(A, 20))),
 	ROW("but not among files of unknown origin", tidy_snapshots, LOAD, "split slow as B; delete files slow", DIR("m", A, "2"),
 	    DIR("/ema", 0, "", .error = -EACCES), DIR("/ema.old-3", A, "12"), DIR("/slow", B, "1")),
 	ROW("a best version comes back", tidy_versions, LOAD, "exchange m@20%%old-3 m@20",
@@ -330,6 +335,22 @@ START_TEST(a_deletion_takes_only_what_the_catalog_has_seen)
 }
 END_TEST
 
+START_TEST(a_deleted_branch_leaves_the_files_of_common_steps_to_another)
+{
+	static const struct directory seen[] = {
+		DIR("m%%old-4", B, "3", FORK(A, 20)), DIR("/ema.old-9", B, "123", FORK(A, 20)), {0}};
+	static const struct row row =
+		ROW("shared", delete, {0},
+		    "try merge ema.old-9 ema.old-10 up to 20 as A; delete files ema.old-9; delete m%%old-4",
+		    DIR("m", D, "1"), DIR("m%%old-3", A, "4"), DIR("m%%old-4", B, "3", FORK(A, 20)),
+		    DIR("/ema.old-9", B, "123", FORK(A, 20)));
+	struct store_job job = JOB(DELETE, .deletion.expected = disk_make(seen));
+
+	plan_check(&row, &job);
+	inventory_finish(&job.deletion.expected);
+}
+END_TEST
+
 START_TEST(a_limit_frees_the_name_first_so_that_a_marked_checkpoint_does_not_become_current)
 {
 	static const struct row row =
@@ -398,6 +419,7 @@ int main(void)
 	tcase_add_loop_test(tcase, plans_as_the_table_says, 0, sizeof rows / sizeof rows[0]);
 	tcase_add_loop_test(tcase, a_deletion_takes_only_what_the_catalog_has_seen, 0, 4);
 	tcase_add_loop_test(tcase, a_shared_version_goes_with_the_last_run_that_keeps_it, 0, 8);
+	tcase_add_test(tcase, a_deleted_branch_leaves_the_files_of_common_steps_to_another);
 	tcase_add_test(tcase, a_limit_frees_the_name_first_so_that_a_marked_checkpoint_does_not_become_current);
 	tcase_add_loop_test(tcase, a_run_is_archived_if_its_only_branch_is_blank_and_being_replaced, 0, 2);
 	tcase_add_test(tcase, a_scan_undoes_only_an_exchange_that_has_left_its_place_empty);

@@ -13,7 +13,8 @@ import emad.torch
 import pytest
 import torch
 from conftest import WAIT_SECONDS, DaemonProcess, stand_still
-from emad._ema import first_step, names
+from emad._ema import first_step
+from emad._ema.resume import names
 from emad._models import optimizers
 from ports import free_port
 from users_script import HALF, Script, bring_back, reasons, said, same, whole

@@ -5,7 +5,7 @@ import pytest
 import simulated_device
 import torch
 from conftest import WAIT_SECONDS
-from emad._ema import names
+from emad._ema.resume import names
 from nodes import running_nodes
 from ranks import need_dcp, need_gloo, run_ranks
 

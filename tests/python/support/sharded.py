@@ -325,7 +325,7 @@ def flat_shards_are_no_replicas():
     parameters, options = list(flat_parameters_alone().parameters()), {"name": "shards/no_replicas", "client": client}
     first = emad.torch.ExponentialMovingAverage(parameters, 0.5, **options) if rank == 0 else contextlib.nullcontext()
     dist.barrier()
-    with first, unittest.mock.patch("emad._ema.names.PATIENCE_SECONDS", 0):
+    with first, unittest.mock.patch("emad._ema.resume.names.PATIENCE_SECONDS", 0):
         if rank:
             with pytest.raises(emad.ExistsError):
                 emad.torch.ExponentialMovingAverage(parameters, 0.5, **options)

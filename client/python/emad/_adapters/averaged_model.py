@@ -115,7 +115,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         self._show_count()
         self.register_load_state_dict_post_hook(AveragedModel._end_loading)  # type: ignore[no-untyped-call]
         self._modules.setdefault("module", None)  # until somebody asks for it
-        self.__dict__["_modules"] = self._children = Table(self._modules.items(), self._engine.wake)
+        self.__dict__["_modules"] = self._children = Table(self._modules.items(), self._engine.averaged.wake)
 
     @in_each_step
     def update_parameters(self, model: torch.nn.Module) -> None:
@@ -147,7 +147,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
 
         Converting it does not convert the average. Values that are written into it, as by ``update_bn``, become the average.
         """
-        return self._engine.current_shadow()
+        return self._engine.averaged.current()
 
     def __getattr__(self, name: str) -> Any:
         found = super().__getattr__(name)
@@ -159,7 +159,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
     def __setattr__(self, name: str, value: Any) -> None:
         if name == "module":
             self._changes.clear()
-            self._engine.replace_shadow(value)
+            self._engine.averaged.replace(value)
         else:
             super().__setattr__(name, value)
 
@@ -179,7 +179,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
     def _changed(self, later: Callable[[torch.nn.Module], Any], now: Callable[[], Any], kind: object) -> AveragedModel:
         """now: changes this module and its children. later: the same for `.module`, if that has not been made."""
         try:
-            if self._engine.existing_shadow is None:
+            if self._engine.averaged.existing is None:
                 self._changes[kind] = later
                 self.__dict__["_modules"] = dict(dict.items(self._children))  # reading the table itself would make it
             now()
@@ -216,8 +216,8 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         is_beside = not engine.is_between_updates
         if not is_beside:
             self._hear_count()
-        temporary = engine.temporary_shadow()
-        shadow = temporary if temporary is not None else engine.stale_shadow() if is_beside else self.module
+        temporary = engine.averaged.temporary()
+        shadow = temporary if temporary is not None else engine.averaged.stale() if is_beside else self.module
         precision = engine.options.precision
         is_read = is_beside or may_be_merged(shadow)
         state = engine.state(with_values=is_read or precision == "f64" or (precision != "model" and _is_narrow(shadow)))
@@ -270,7 +270,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
     def _load_whole(self, state_dict: Mapping[str, Any], extras: Mapping[str, Any] | None, strict: bool, assign: bool) -> Any:
         try:
             self._is_strict = strict
-            if not self._adopt(self._engine.temporary_shadow()):
+            if not self._adopt(self._engine.averaged.temporary()):
                 _module_of(self)
             here = torch.nn.Module.state_dict(self)
             given = named_as_here(state_dict, here)
@@ -281,7 +281,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
             try:
                 return torch.nn.Module.load_state_dict(self, given, strict, **({"assign": True} if assign else {}))
             except Exception as error:
-                self._engine.discard_writes()
+                self._engine.averaged.discard_writes()
                 self._show_count()
                 if isinstance(error, RuntimeError):
                     raise StateError(str(error)) from None
@@ -313,7 +313,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
     def _load_from_state_dict(self, state_dict: Any, prefix: str, local_metadata: Any, *others: Any) -> None:
         """PyTorch calls this first when a module around this one loads a state."""
         if self._loading is None:
-            self._adopt(self._engine.temporary_shadow())
+            self._adopt(self._engine.averaged.temporary())
             values = _inside(state_dict, prefix)
             self._loading = values, state_dict.pop(prefix + states.KEY, None) or states.attached(local_metadata, values.values())
         self._errors = others[-1]
@@ -326,10 +326,10 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         (given, extras), self._loading = self._loading or ({}, None), None
         children, self.__dict__["_modules"] = self._modules, self._children
         if self._errors or (self._is_strict and (keys.missing_keys or keys.unexpected_keys)):  # PyTorch is going to raise
-            self._engine.discard_writes()
+            self._engine.averaged.discard_writes()
             self._show_count()
             return
-        loaded = self._engine.shadow_tensors(None if children is self._children else children["module"])
+        loaded = self._engine.averaged.tensors(None if children is self._children else children["module"])
         names = {canonical: name for name, canonical in canonical_names(given).items()}
         if {_MODULE + name for name in loaded} <= set(keys.missing_keys):
             check_overlap(names, canonical_names(loaded).values())
@@ -377,9 +377,10 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         elif (not engine.is_pending or engine.prepare(model)) and engine.prepare(own.module):  # the raw weights decide on a resume
             is_skipped = False
             if self._own_generation != engine.generation and engine.counted:
-                engine.shadow_module()
-                own.take(engine.shadow_tensors())
-                is_skipped = engine.shadow_step > engine.updates  # the daemon skips updates until training has caught up
+                engine.averaged.refreshed()
+                own.take(engine.averaged.tensors())
+                # The daemon skips updates until training has caught up.
+                is_skipped = engine.averaged.step > engine.updates
             self._own_generation = -1  # after Ctrl-C the function may have averaged some tensors and not others
             with torch.set_grad_enabled(torch.is_grad_enabled()):  # Ctrl-C may keep the torch.no_grad() inside from ending
                 own.update(model, engine.counted)

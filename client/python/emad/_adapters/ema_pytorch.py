@@ -176,7 +176,7 @@ class EMA(LateAdapter, torch.nn.Module):
         engine = self._engine
 
         def replace() -> None:
-            engine.replace_shadow(module)
+            engine.averaged.replace(module)
             self._shadow.take(module)
 
         engine.topology.finish(replace)
@@ -535,9 +535,9 @@ class _Shadow:
 
     def get(self, engine: Engine) -> torch.nn.Module:
         if self._module is None or engine.is_pending:
-            self._module = engine.shadow_module()
+            self._module = engine.averaged.refreshed()
         else:
-            engine.wake()
+            engine.averaged.wake()
         return self._module
 
     def change(self, change: Callable[[torch.nn.Module], Any], kind: object) -> None:

@@ -182,11 +182,11 @@ class ModelEMA(ModuleAverage):
         It may be kept: it has the latest values whenever it is called or read, and what is written into it becomes the EMA. Of a sharded
         model it has DTensors, and all ranks call it. With FSDP1 and ZeRO-3 use ``average_parameters()`` instead.
         """
-        return self._engine.shadow_module()
+        return self._engine.averaged.refreshed()
 
     @ema.setter
     def ema(self, module: torch.nn.Module) -> None:
-        self._engine.replace_shadow(module)
+        self._engine.averaged.replace(module)
 
     def update_attr(self, model: torch.nn.Module, include: Iterable[str] = (), exclude: Iterable[str] = ("process_group", "reducer")) -> None:
         """Copies plain attributes of the model (names, nc, stride, ...) to ``.ema``, and those that are JSON to the daemon.
@@ -200,9 +200,9 @@ class ModelEMA(ModuleAverage):
         found = attributes_of(model, included)
         found = {key: value for key, value in found.items() if (key in included or not included) and key[:1] != "_" and key not in excluded}
         self._attributes.update(found)
-        if self._engine.existing_shadow is not None:
+        if self._engine.averaged.existing is not None:
             for key, value in found.items():
-                setattr(self._engine.existing_shadow, key, value)
+                setattr(self._engine.averaged.existing, key, value)
         plain = {key: plain_attribute(value) for key, value in found.items()}
         self._engine.set_attributes({key: value for key, value in plain.items() if value is not None})
 

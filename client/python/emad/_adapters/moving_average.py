@@ -207,7 +207,7 @@ class ExponentialMovingAverage(Adapter):
             dtype: For floating-point tensors.
         """
         self._shadows = ShadowList()
-        self._engine.convert_shadow(device_of(device), dtype)
+        self._engine.averaged.convert(device_of(device), dtype)
         if self._collected is not None:
             self._collected = [one.to(dtype=dtype if one.is_floating_point() else None) for one in self._collected]
 

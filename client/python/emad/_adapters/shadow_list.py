@@ -17,8 +17,9 @@ class ShadowList:
         self._kept: tuple[tuple[int, int], list[torch.Tensor]] | None = None
 
     def of(self, engine: Engine, names: Sequence[str]) -> list[torch.Tensor]:
-        if self._kept is None or self._kept[0] != (engine.updates, engine.generation) or not engine.is_shadow_current:
-            engine.shadow_module()
-            tensors = engine.shadow_tensors()
-            self._kept = (engine.updates, engine.generation), Tensors([tensors[name] for name in names], engine.wake)
+        if self._kept is None or self._kept[0] != (engine.updates, engine.generation) or not engine.averaged.is_current:
+            engine.averaged.refreshed()
+            tensors = engine.averaged.tensors()
+            listed = Tensors([tensors[name] for name in names], engine.averaged.wake)
+            self._kept = (engine.updates, engine.generation), listed
         return self._kept[1]

@@ -1,7 +1,7 @@
 """The engine under the classes of emad.torch (../_adapters/).
 
     engine      wires the parts below, each of which uses only those that follow it; setup.py chooses them
-    shadow      the EMA as a module that users may keep, read and write
+    shadow      the EMA as a module that users may keep, read and write; the adapters use shadow_access.py
     resumer     lets decision.py decide, and carries that out with seeding.py and undo.py; reasons.py has the messages,
                 and replicas.py what DDP adds
     inquiry     makes the facts of each rank's observation.py, which beginning.py fills, and of the runs (facts.py);

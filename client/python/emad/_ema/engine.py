@@ -14,7 +14,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
-from typing import Any, Optional, TypeVar
+from typing import Any
 
 import torch
 
@@ -23,16 +23,8 @@ from .._base.interrupts import finish
 from .._calls import posthoc as _posthoc
 from .._client import Client, Exported
 from .._device.accelerator import free_cached
-from .._errors import ClosedError, LimitError, RefusedError, ScheduleError
+from .._errors import ClosedError, LimitError, ScheduleError
 from .._models import live, modules
-from .._models.compiled import (
-    is_compiling,
-    is_dynamo_compiling,
-    is_exporting,
-    uncompiled,
-    untraced,
-)
-from .._models.loading import StateError, tensors_in
 from .._models.members import parameters_in
 from .._models.modes import Modes, TrainedModes
 from .._models.optimizers import (
@@ -44,13 +36,11 @@ from .._models.optimizers import (
     weakly,
 )
 from .._models.param_gather import ParamGather, check_gathered
-from .._models.selection import action_for
 from .._models.swap import Swap
 from .._push.every import Every
 from .._push.fences import fence_all
 from .._ranks.shard_values import unsharded
-from .._warn import DaemonWarning, ResumeWarning, UsageWarning, warn
-from . import names
+from .._warn import UsageWarning, warn
 from .callbacks import training_goes_on
 from .exporter import Exporter
 from .missing_update import MissingUpdate
@@ -58,52 +48,23 @@ from .options import Options
 from .pusher import Pusher
 from .reader import Reader
 from .record import Phase, Schedule
+from .resume import loading, names
+from .resume.handover import Handover
 from .score_feed import Row, ScoreFeed
 from .session import Seed, names_in
 from .setup import Setup, open_session, resumer_of
 from .shadow import ShadowModel
-from .source import WeightSource, boxes_in, cpu_copy
+from .shadow_access import ShadowAccess
+from .source import WeightSource
 from .state import Incoming, State
 from .topology import Topology
-
-Method = TypeVar("Method", bound=Callable[..., Any])
-Kept = tuple[Phase, Optional[Incoming]]
-
-
-def _marking_busy(method: Method) -> Method:
-    """Locks the engine and marks it as busy, so that a call from a signal handler knows what it has interrupted."""
-
-    @functools.wraps(method)
-    def call(self: Engine, *arguments: Any, **options: Any) -> Any:
-        with self.lock:
-            callers, has_grad, is_at_work = self.callers, torch.is_grad_enabled(), self.shadow.mirror.is_at_work
-            depth = len(callers)
-            try:
-                callers.append(threading.get_ident())
-                result = method(self, *arguments, **options)
-                del callers[depth:]
-            except BaseException:  # Ctrl-C may also come in a finally block, or keep a with block from ending
-                del callers[depth:]
-                self.shadow.mirror.is_at_work = is_at_work
-                torch.set_grad_enabled(has_grad)
-                raise
-        return result
-
-    return call  # type: ignore[return-value]
-
-
-def _entry(method: Method) -> Method:
-    """Also keeps torch.compile from tracing the method."""
-    return uncompiled(_marking_busy(method))
+from .turns import Turns, entry, in_turn
 
 
 class Engine:
     """One EMA: its registration, its updates and its reads."""
 
     def __init__(self, source: WeightSource, options: Options, setup: Setup) -> None:
-        self.callers: list[int] = []
-        """The thread that holds the lock, once for each call that is under way."""
-        self._thread = threading.get_ident()  # the one that trains
         self._hooks: list[Callable[[], None]] = []
         self._first_step_hooks: list[Callable[[], None]] = []
         self._swapped_profile: str | None = None
@@ -112,11 +73,8 @@ class Engine:
         self._gather: ParamGather | None = None
         self._missing_update = MissingUpdate(self, options.name)
         self.score_feed = ScoreFeed()
-        self._failed_read = -1  # the count at which the shadow model could last not be filled
-        self.wake: live.Wake = functools.partial(_wake, weakref.ref(self))
-        """What the shadow model calls before it is read. Like the hooks it is weak, so that the engine ends with its adapter."""
         with torch.set_grad_enabled(torch.is_grad_enabled()):  # Ctrl-C may keep a torch.no_grad() inside from ending
-            names.take(options.name, self, lambda: self._open(source, options, setup))
+            names.take(options.name, lambda: self._open(source, options, setup), self.abandon)
 
     @property
     def name(self) -> str:
@@ -174,12 +132,7 @@ class Engine:
     @property
     def is_between_updates(self) -> bool:
         """Whether the caller is the training itself: no other thread, and no signal handler that has interrupted the engine."""
-        return threading.get_ident() == self._thread and not self.is_busy
-
-    @property
-    def is_busy(self) -> bool:
-        """Whether the caller has interrupted the engine, as a signal handler does."""
-        return threading.get_ident() in self.callers
+        return self.turns.is_between_updates
 
     @property
     def report(self) -> str:
@@ -190,10 +143,10 @@ class Engine:
         text = "the existing run has other tensors" if session.trainer is None else session.trainer.report
         return text + ("; the weights with which training begins decide whether it does" if is_open else "") + session.source.report()
 
-    @_marking_busy
+    @in_turn
     def update(self, target: Any, loss: float | None = None, metadata: Mapping[str, Any] | None = None, weight: float = 1) -> None:
         """Hands the target's weights over. It does nothing while a GPU captures a graph. The adapter's method is `in_each_step`."""
-        self._thread, target = threading.get_ident(), modules.as_module(target)
+        self.turns.training_thread, target = threading.get_ident(), modules.as_module(target)
         self.expect_no_update()
         if not self.pusher.is_recorded() and self._prepare(target):
             self._gather = self._gather or ParamGather(self.session.source.parameters())  # the wrapper exists by now
@@ -213,7 +166,7 @@ class Engine:
         """The script has not forgotten its updates, even if none follows."""
         self._missing_update.cancel()
 
-    @_entry
+    @entry
     def prepare(self, target: Any) -> bool:
         """Does what an update does before it pushes. Returns whether it could."""
         self.expect_no_update()
@@ -254,14 +207,14 @@ class Engine:
         return self.session.source.advice()
 
     def fence(self) -> None:
-        if threading.get_ident() not in self.callers:
+        if not self.turns.is_busy:
             self._fence()
 
-    @_entry
+    @entry
     def flush(self, timeout: float | None = None) -> None:
         self.reader.flush(timeout)
 
-    @_entry
+    @entry
     def state(self, with_values: bool = True) -> State:
         """A copy of all profiles with all that a resume needs."""
         self._missing_update.hear_copy()
@@ -293,14 +246,14 @@ class Engine:
             for key in [key for key in values if key.startswith(prefix) and modules.is_extra(key)]:
                 del values[key]
 
-    @_entry
+    @entry
     def reconfigure(self, schedule: Schedule | None = None, state: State | None = None, updates: int | None = None, is_loaded: bool = False) -> None:
         """Changes the schedule, and loads a state or takes an assigned count. All of it is validated before anything is changed.
 
         is_loaded: a copy of the model has loaded the state's main profile already, so that it has the model's names.
         """
         self._check_open()
-        incoming = None if state is None else self._incoming(state, is_loaded)
+        incoming = None if state is None else loading.incoming_of(self.session, state, is_loaded, self._is_callback)
         self.pusher.fence()
 
         def register() -> None:
@@ -314,15 +267,12 @@ class Engine:
         if incoming is not None:
             self._missing_update.hear_load()
 
-    @_entry
+    @entry
     def is_load_refused(self, problems: Sequence[str]) -> bool:
         """A collective before a load that PyTorch checks. Raises on the ranks where it is not going to raise itself."""
-        for rank, theirs in enumerate(self.session.topology.gather(list(problems[:1]))):
-            if theirs and not problems:
-                raise StateError(f"rank {rank} cannot load its part of the state: {theirs[0]}")
-        return bool(problems)
+        return loading.is_refused(self.session, problems)
 
-    @_entry
+    @entry
     def restart_schedule(self, count: int, keeps_values: bool) -> None:
         """Continues the schedule from another count, as torch's AveragedModel does when n_averaged is set."""
         self.shadow.sync()
@@ -330,74 +280,6 @@ class Engine:
         profile = self.session.options.profile
         is_read = keeps_values and not self.session.topology.follows
         self.resumer.restart_schedule(self.reader.incoming().profiles[profile] if is_read else self.session.source.named(), count)
-
-    def shadow_module(self) -> torch.nn.Module:
-        """The shadow model, brought up to date."""
-        return self._exported_shadow() if is_exporting() else self._refreshed_shadow()
-
-    def current_shadow(self) -> torch.nn.Module:
-        """The same. No other process updates this EMA, so without a new update the daemon is not asked again."""
-        return self._exported_shadow() if is_exporting() else self._current_shadow()
-
-    @uncompiled
-    def _exported_shadow(self) -> torch.nn.Module:
-        """torch.export may have put fake tensors into the shadow model, after it has read the real ones. They must not be looked at."""
-        module = self.shadow.mirror.module
-        return module if module is not None and self.shadow.is_current else untraced(self._refreshed_shadow)
-
-    @_entry
-    def _refreshed_shadow(self) -> torch.nn.Module:
-        return self.shadow.refresh()
-
-    @_entry
-    def _current_shadow(self) -> torch.nn.Module:
-        mirror = self.shadow.mirror
-        with mirror.at_work():
-            if mirror.module is None or not self.is_shadow_current or self.is_pending or mirror.is_converted():
-                return self.shadow.refresh()
-        mirror.is_read = True
-        return mirror.module
-
-    @property
-    def is_shadow_current(self) -> bool:
-        return self.shadow.is_current and self.session.record.phase is not Phase.PENDING
-
-    @property
-    def shadow_step(self) -> int:
-        return self.shadow.mirror.key[1]
-
-    @property
-    def existing_shadow(self) -> torch.nn.Module | None:
-        """The shadow model as it is, if somebody has asked for it."""
-        return self.shadow.mirror.module
-
-    @_entry
-    def stale_shadow(self) -> torch.nn.Module:
-        """The shadow model, with whatever values it has."""
-        return self.shadow.module()
-
-    @_entry
-    def temporary_shadow(self) -> torch.nn.Module | None:
-        return self.shadow.temporary()
-
-    @_entry
-    def shadow_tensors(self, module: torch.nn.Module | None = None) -> dict[str, torch.Tensor]:
-        """The averaged tensors of the shadow model as they are, or of a temporary one, by their names in a state."""
-        return {place.state_name: place.raw().detach() for place in (self.shadow.mirror.places() if module is None else modules.Places(module).places)}
-
-    @_entry
-    def replace_shadow(self, module: Any) -> None:
-        """Takes the user's module as the shadow model, and its values as the EMA."""
-        self.shadow.replace(module)
-
-    @_entry
-    def convert_shadow(self, device: torch.device | None, dtype: Any) -> None:
-        self.shadow.convert(device, dtype)
-
-    @_entry
-    def discard_writes(self) -> None:
-        """Forgets what was written into the shadow model, as by a load that has failed."""
-        self.shadow.overruled(lambda: None)
 
     @contextlib.contextmanager
     def swapped(self, target: Any, profile: str | None = None, on_change: Callable[[bool], None] = lambda _: None) -> Iterator[Any]:
@@ -407,7 +289,7 @@ class Engine:
         self._missing_update.check()
         self._settle_for_read()
         has_grad = torch.is_grad_enabled()
-        before, swap = self._swapped_profile, Swap(None if self.is_busy else self.pusher.stages())
+        before, swap = self._swapped_profile, Swap(None if self.turns.is_busy else self.pusher.stages())
         modes = self.modes_of(target)
 
         def end() -> None:
@@ -455,26 +337,26 @@ class Engine:
 
         self.session.topology.finish(copy)
 
-    @_entry
+    @entry
     def save(self, path: str | os.PathLike[str], profile: str | None, dtype: Any, tied_once: bool) -> Exported:
         self._missing_update.check()
         return self.exporter.save(path, profile, dtype, tied_once)
 
-    @_entry
+    @entry
     def score(self, scores: Mapping[str, Any], profile: str | None, lower: Any) -> None:
         with training_goes_on("this score is not kept"):
             profile = profile or self._swapped_profile
             step = self.exporter.score(scores, profile, lower)
             self.score_feed.skip_own(step, scores, None if profile == self.session.options.profile else profile)
 
-    @_entry
+    @entry
     def new_scores(self) -> list[Row]:
         session = self.session
         if not session.record.is_own:
             return []  # the name may hold another run's scores
         return self.score_feed.poll(session.client, session.name, session.options.profile)
 
-    @_entry
+    @entry
     def set_attributes(self, attributes: Mapping[str, Any]) -> None:
         """Adds to what readers find with the EMA. A run that may not be this training's does not get them yet."""
         self.pusher.fence()  # the library would wait for the copy too, but a Ctrl-C would then be raised by a later call
@@ -490,7 +372,7 @@ class Engine:
 
     def close(self) -> None:
         with self.lock:
-            self._leave_shadow()
+            self.averaged.leave()
             self.resumer.undo.finish()
             finish(self.abandon)
         free_cached()
@@ -505,53 +387,12 @@ class Engine:
         if hasattr(self, "session"):
             self.session.close()
 
-    def holds(self, name: str) -> bool:
-        session = self.session
-        return session.name == name and not session.is_closed and not (session.trainer is not None and session.trainer.is_closed)
-
-    def epoch(self) -> int | None:
-        return None if self.session.trainer is None else self.session.trainer.info().epoch
-
-    def keep(self) -> Kept:
-        record = self.session.record
-        if record.is_own and not self.session.topology.follows and not self.session.is_removed():
-            try:
-                self._leave_shadow()
-                return record.phase, self.reader.incoming()
-            except Exception as error:  # noqa: BLE001  # training continues
-                self.pusher.fail(error)
-        return record.phase, None
-
-    def displace(self, kept: Kept) -> None:
-        if kept[0] is Phase.DISPLACED:
-            return
-        self.expect_no_update()
-        self.resumer.displace(kept[1])
-        # A training in another thread may read its EMA before it makes another update.
-        others = {thread.ident for thread in threading.enumerate()} - {threading.get_ident()}
-        if kept[1] is not None and self._thread in others and self.session.topology.is_alone:
-            self.attempt(self.resumer.take_new_name)
-
-    def reclaim(self, kept: Kept, failure: BaseException) -> None:
-        session, topology = self.session, self.session.topology
-        if kept[0] is Phase.DISPLACED or not (topology.is_alone or isinstance(failure, Exception)) or (topology.is_alone and session.is_removed()):
-            return
-
-        def register() -> None:
-            epochs = [row["epoch"] for row in (session.show() or {}).get("ranks", ())]
-            if any(topology.gather(session.trainer is not None and self.epoch() not in epochs)):
-                self.resumer.reclaim(kept[1])
-
-        if session.record.phase is Phase.DISPLACED:
-            self.resumer.undo_displace(kept[0])
-        self.attempt(register)
-
     def __del__(self, has_ended: Callable[[], bool] = sys.is_finalizing) -> None:  # the module loses its names when Python ends
         if hasattr(self, "shadow") and not has_ended() and not program_ends():
-            self._leave_shadow()
+            self.averaged.leave()
             _call_all(self._first_step_hooks)
 
-    def _open(self, weights: WeightSource, options: Options, setup: Setup) -> None:
+    def _open(self, weights: WeightSource, options: Options, setup: Setup) -> Handover:
         optimizers = optimizers_of(options.optimizer)
         options = dataclasses.replace(options, optimizer=None)  # its state need not live as long as the EMA
         self.session = session = open_session(weights, options, setup)
@@ -559,12 +400,16 @@ class Engine:
         session.optimizers, session.has_optimizer = list(map(weakref.ref, optimizers)), any(topology.gather(bool(optimizers)))
         self.pusher = pusher = Pusher(session)
         session.before_close = weakly(pusher.leave_device)
-        self.reader = Reader(session, pusher, self.callers)
+        self.turns = Turns(session.lock)
+        self.reader = Reader(session, pusher, self.turns.callers)
         self.resumer = resumer_of(session, pusher, self.reader, setup)
         # Fabric saves an EMA's state from rank 0 alone, so shards would be lost.
         self._is_saved_whole = topology.plan is not None and modules.is_fabric(getattr(weights, "model", None))
         self._modes = TrainedModes(weights.parameters() if weights.module is None else weights.module)
-        self.shadow = ShadowModel(session, pusher, self.resumer, self.reader, setup.style, self.wake, self._modes)
+        shadow = functools.partial(ShadowModel, session, pusher, self.resumer, self.reader, setup.style, self._modes)
+        self.averaged = ShadowAccess(session, pusher, self.turns, self._missing_update, shadow)
+        """The shadow model, for the adapters."""
+        self.shadow = self.averaged.shadow
         self.exporter = Exporter(session, self.reader, self.resumer, self.shadow.sync)
         if not topology.follows and not session.is_unnamed:
             topology.together(lambda: names.await_free(session.client, session.name, topology.rank, topology.world), "take the name")
@@ -589,68 +434,11 @@ class Engine:
             self._first_step_hooks = call_before_steps_of_any(weakly(source.parameters), weakly(self.before_step))
         self.pusher.prepare()
         if setup.shadow is not None:
-            self.replace_shadow(setup.shadow)
-
-    def _incoming(self, state: State, is_loaded: bool) -> Incoming:
-        """A user's state by the registered names. Raises if the model or the daemon would not take it."""
-        session = self.session
-        main, source = session.options.profile, session.source
-        told = session.topology.gather((state.header is not None, state.updates is not None))
-        if state.header is not None and not all(has_header for has_header, _ in told):
-            # A rank whose tensors were edited has lost the header, and all ranks must make the same collectives.
-            updates = state.updates if all(has_count for _, has_count in told) else None
-            state = dataclasses.replace(state, header=None, others={}, updates=updates)
-        given = {main if state.header is None else state.header.profile: state.values, **state.others}
-        profiles = {
-            name: source.seed_of(modules.by_canonical_names(values))
-            if is_loaded and values is state.values
-            else self._seed_of(state, name, values)
-            for name, values in {main: state.values, **given}.items()
-        }
-        header = state.header
-        if header is not None and main not in given:
-            header = dataclasses.replace(header, counters={**header.counters, main: header.counters[header.profile]})
-        if state.updates is None or is_loaded:  # they are kept until the count is known, and the shadow model may be refilled
-            profiles = {name: cpu_copy(values) for name, values in profiles.items()}
-        # The daemon would refuse NaN only when the run has been rolled back already.
-        if session.options.guards is None and not session.topology.has_other_nodes and "drop=" not in ";".join(session.profiles(rules=()).values()):
-            boxes = ((name, box) for values in profiles.values() for name in values for box in boxes_in({name: values[name]}))
-            spoiled = (name for name, box in boxes if (any(box.stride()) or box.numel() == 1) and not modules.is_finite(box))  # no placeholders
-            for name in filter(None, session.topology.gather(next(spoiled, None))):
-                raise RefusedError(f"the state is not loaded into '{session.name}': its tensor '{name}' holds NaN or infinity")
-        return Incoming(profiles, state.updates, state.calls, header)
-
-    def _seed_of(self, state: State, profile: str, values: Mapping[str, Any]) -> dict[str, Any]:
-        """One profile of a state as Trainer.seed takes it. If it lacks a tensor, all ranks raise."""
-        session, source = self.session, self.session.source
-        # Nothing is known of the rules of a profile that a command has added.
-        rules, marked = session.profiles(rules=()).get(profile, ";drop=*"), session.options.marked
-        needed = [
-            name
-            for name, keys in source.needed().items()
-            if any(action_for(rules, key, key in marked) not in ("drop", "freeze") for key in keys)
-        ]
-
-        def accounted() -> dict[str, Any]:
-            found = source.values_in(values, set(needed), is_as_saved=state.is_as_saved and values is state.values)
-            lacking = [name for name in needed if name not in found]
-            plan = session.topology.plan
-            if needed and lacking == needed and (plan is None or plan.is_whole_module):
-                modules.check_overlap(tensors_in(values), found.keys() | needed)
-            if lacking and state.is_strict and session.options.resume != "adapt":
-                self._tell_lacking(lacking)
-            return found
-
-        found = session.topology.together(accounted, "load its part of the state")
-        return session.topology.together(lambda: source.seed_of(found), "load its part of the state")
-
-    def _tell_lacking(self, names: Sequence[str]) -> None:
-        """A framework has accepted its checkpoint by its own rules, so a callback must not end the training."""
-        others = f", nor {len(names) - 1} other tensors" if len(names) > 1 else ""
-        text = f"the state has no values for '{names[0]}' of the model{others}"
-        if not self._is_callback:
-            raise StateError(f"{text}. Pass resume='adapt' to start their EMA from the model's values")
-        warn(f"'{self.name}': {text}, so their EMA starts from the model's values", ResumeWarning)
+            self.averaged.replace(setup.shadow)
+        self._handover = Handover(
+            session, pusher, self.reader, self.resumer, self.turns, self.averaged.leave, self._missing_update.cancel
+        )
+        return self._handover
 
     def _prepare(self, target: Any) -> bool:
         if not self.session.has_updated.is_set():
@@ -702,16 +490,16 @@ class Engine:
 
         session.topology.finish(register)
 
-    @_marking_busy
+    @in_turn
     def _fence(self) -> None:
         self.pusher.fence()
 
-    @_entry
+    @entry
     def _read(self, profile: str | None, consume: Callable[[Mapping[str, Any]], None]) -> None:
         self.resumer.read(profile, consume)
         self.resumer.read_warning.emit()
 
-    @_entry
+    @entry
     def _settle_for_read(self) -> None:
         """A script without an optimizer may only want to read the run, and a DDP replica cannot make rank 0 decide."""
         self.shadow.sync()
@@ -722,7 +510,7 @@ class Engine:
         if self.session.is_closed:
             raise ClosedError(f"the trainer of '{self.session.name}' is closed")
 
-    @_entry
+    @entry
     def before_step(self, optimizers: Sequence[Any] = ()) -> None:
         """Called before an optimizer changes the weights."""
         is_beginning = self.session.record.phase is not Phase.OPEN or self.resumer.assumed is not None
@@ -736,56 +524,8 @@ class Engine:
             self._missing_update.hear_step()
         self.pusher.hear_step()
 
-    def wake_shadow(self, is_forward: bool = False) -> None:
-        """Brings the shadow model up to date because somebody reads it. Another thread than the training's gets it as it is."""
-        thread = threading.get_ident()
-        if thread in self.callers or (thread != self._thread and self.shadow.mirror.module is not None):
-            return
-        self._missing_update.hear_copy()
-        if is_forward:
-            self._missing_update.check()
-        if is_exporting():
-            self._exported_shadow()
-            return
-        with self.lock:
-            self._fill_shadow()
-
-    def _fill_shadow(self) -> None:
-        mirror = self.shadow.mirror
-        if mirror.is_at_work or self.is_busy:
-            return
-        mirror.is_read = True
-        if self.shadow.is_current or self.updates == self._failed_read or self.pusher.is_recorded():
-            return
-        try:
-            self.shadow_module()
-        except Exception as error:  # noqa: BLE001  # training continues
-            self._failed_read = self.updates
-            if not self.pusher.trouble.is_told:
-                self.pusher.trouble.is_told = True
-                warn(f"the averaged module of '{self.session.name}' is not of update {self.updates}, but an earlier one: {error}", DaemonWarning)
-
-    def _leave_shadow(self) -> None:
-        """Before the engine is closed or loses its name: takes what was written into the shadow model, and fills that a last time."""
-        if self.shadow.mirror.module is None or self.pusher.trouble.is_told or self.session.record.phase is Phase.DISPLACED or not self.holds(self.session.name):
-            return
-        if not self.shadow.is_current and self.session.is_removed():
-            return
-        try:
-            self.shadow.sync()
-        except Exception as error:  # noqa: BLE001  # closing continues
-            self.pusher.fail(error)
-        self._fill_shadow()
-
 
 def _call_all(calls: list[Callable[[], None]]) -> None:
     while calls:
         calls[-1]()
         calls.pop()
-
-
-def _wake(reference: weakref.ref[Engine], is_forward: bool = False) -> None:
-    # torch.compile would make its graph again for each update. When the graph runs, the hook before the forward pass does this.
-    engine = None if is_dynamo_compiling() or (is_compiling() and not is_exporting()) else reference()
-    if engine is not None:
-        engine.wake_shadow(is_forward)

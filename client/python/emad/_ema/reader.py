@@ -25,9 +25,9 @@ from .._group.copies import await_step
 from .._ranks.patience import Patience
 from .._tensors import served_name, served_number
 from .._warn import DaemonWarning, warn
-from . import names
 from .pusher import Pusher
 from .record import Phase
+from .resume import names
 from .session import Session
 from .signals import in_signal_handler
 from .source import Tensors, cpu_copy

@@ -16,7 +16,7 @@ from .._base.interrupts import finish
 from .._errors import ArgumentError, Error, ManifestError, NoVersionError
 from .._models.replaced import warn_if_kept
 from .._warn import Deferred, ResumeWarning, UsageWarning, warn
-from . import inquiry, names, outlook, reasons, seeding
+from . import inquiry, outlook, reasons, seeding
 from .beginning import Beginning
 from .decision import (
     Action,
@@ -37,6 +37,7 @@ from .observation import Observation
 from .pusher import Pusher
 from .reader import Consume, Reader, Version
 from .record import Phase, Record
+from .resume import names
 from .session import Seed, Session
 from .source import Tensors
 from .state import Count, Incoming

@@ -78,6 +78,11 @@ class Session:
     def name(self) -> str:
         return self.record.name
 
+    @property
+    def is_open(self) -> bool:
+        """Closing the client closes the registration, too."""
+        return not self.is_closed and not (self.trainer is not None and self.trainer.is_closed)
+
     def commit(self, **changes: Any) -> None:
         """Changes fields of the record, all at once."""
         self.record = self.record._replace(**changes)

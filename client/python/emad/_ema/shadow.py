@@ -55,8 +55,8 @@ class ShadowModel:
     """Makes the copy when it is first asked for, and keeps it up to date."""
 
     def __init__(
-        self, session: Session, pusher: Pusher, resumer: Resumer, reader: Reader, style: ShadowStyle, wake: Wake,
-        modes: TrainedModes,
+        self, session: Session, pusher: Pusher, resumer: Resumer, reader: Reader, style: ShadowStyle,
+        modes: TrainedModes, wake: Wake,
     ) -> None:  # fmt: skip
         """wake: the copy calls it before it is read."""
         self._session, self._source, self._resumer, self._reader, self._style = session, session.source, resumer, reader, style

@@ -16,8 +16,8 @@ import weakref
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from .._client import Client, announce_waiting
-from .._errors import Error, ExistsError, FencedError, NoModelError, error_from
+from ..._client import Client, announce_waiting
+from ..._errors import Error, ExistsError, FencedError, NoModelError, error_from
 
 PATIENCE_SECONDS = 30.0
 _POLL_SECONDS = 0.2
@@ -47,9 +47,6 @@ class Holder(Protocol):
     def reclaim(self, kept: Any, failure: BaseException) -> None:
         """The other EMA has failed, perhaps after it had registered."""
 
-    def abandon(self) -> None:
-        """Frees what its failed constructor has made."""
-
 
 _holders: weakref.WeakValueDictionary[int, Holder] = weakref.WeakValueDictionary()
 _locks: weakref.WeakValueDictionary[str | None, Any] = weakref.WeakValueDictionary()  # of the names that constructors are taking
@@ -57,8 +54,11 @@ _promised: weakref.WeakValueDictionary[str, object] = weakref.WeakValueDictionar
 _lock = threading.RLock()  # of these tables
 
 
-def take(name: str | None, holder: Holder, register: Callable[[], None]) -> None:
-    """Registers a new EMA, and only then displaces those of this process that have the name. None: it makes up a name."""
+def take(name: str | None, register: Callable[[], Holder], abandon: Callable[[], None]) -> None:
+    """Registers a new EMA, and only then displaces those of this process that have the name.
+
+    name: None if it makes one up. abandon: frees what a failed constructor has made.
+    """
     with _lock:
         lock = threading.RLock() if name is None else _locks.setdefault(name, threading.RLock())
     with lock, contextlib.ExitStack() as locks:
@@ -67,12 +67,12 @@ def take(name: str | None, holder: Holder, register: Callable[[], None]) -> None
             locks.enter_context(other.lock)
         kept = [(other, other.keep()) for other in others if other.holds(str(name))]
         try:
-            register()
+            holder = register()
             _holders[id(holder)] = holder
             for other, its_own in kept:
                 other.displace(its_own)
         except BaseException as failure:
-            holder.abandon()
+            abandon()
             for other, its_own in kept:
                 other.reclaim(its_own, failure)
             raise

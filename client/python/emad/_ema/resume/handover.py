@@ -1,0 +1,77 @@
+"""What an EMA does when a later one of the same process takes its name."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from typing import Optional
+
+from ..pusher import Pusher
+from ..reader import Reader
+from ..record import Phase
+from ..resumer import Resumer
+from ..session import Session
+from ..state import Incoming
+from ..turns import Turns
+
+Kept = tuple[Phase, Optional[Incoming]]
+
+
+class Handover:
+    """A names.Holder."""
+
+    def __init__(
+        self, session: Session, pusher: Pusher, reader: Reader, resumer: Resumer, turns: Turns,
+        before_keeping: Callable[[], None], on_displacement: Callable[[], None],
+    ) -> None:  # fmt: skip
+        self._session, self._pusher, self._reader, self._resumer, self._turns = session, pusher, reader, resumer, turns
+        self._before_keeping, self._on_displacement = before_keeping, on_displacement
+        self.lock = turns.lock
+
+    def holds(self, name: str) -> bool:
+        return self._session.name == name and self._session.is_open
+
+    def epoch(self) -> int | None:
+        return None if self._session.trainer is None else self._session.trainer.info().epoch
+
+    def keep(self) -> Kept:
+        session, record = self._session, self._session.record
+        if record.is_own and not session.topology.follows and not session.is_removed():
+            try:
+                self._before_keeping()
+                return record.phase, self._reader.incoming()
+            except Exception as error:  # noqa: BLE001  # training continues
+                self._pusher.fail(error)
+        return record.phase, None
+
+    def displace(self, kept: Kept) -> None:
+        if kept[0] is Phase.DISPLACED:
+            return
+        self._on_displacement()
+        self._resumer.displace(kept[1])
+        # A training in another thread may read its EMA before it makes another update.
+        others = {thread.ident for thread in threading.enumerate()} - {threading.get_ident()}
+        if kept[1] is not None and self._turns.training_thread in others and self._session.topology.is_alone:
+            self._attempt(self._resumer.take_new_name)
+
+    def reclaim(self, kept: Kept, failure: BaseException) -> None:
+        session, topology = self._session, self._session.topology
+        if kept[0] is Phase.DISPLACED or not (topology.is_alone or isinstance(failure, Exception)):
+            return
+        if topology.is_alone and session.is_removed():
+            return
+
+        def register() -> None:
+            epochs = [row["epoch"] for row in (session.show() or {}).get("ranks", ())]
+            if any(topology.gather(session.trainer is not None and self.epoch() not in epochs)):
+                self._resumer.reclaim(kept[1])
+
+        if session.record.phase is Phase.DISPLACED:
+            self._resumer.undo_displace(kept[0])
+        self._attempt(register)
+
+    def _attempt(self, work: Callable[[], None]) -> None:
+        try:
+            work()
+        except Exception as error:  # noqa: BLE001  # training continues
+            self._pusher.fail(error)

@@ -1,0 +1,163 @@
+"""What the adapters do with the shadow model, and when it is filled."""
+
+from __future__ import annotations
+
+import functools
+import threading
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+import torch
+
+from .._models.compiled import (
+    is_compiling,
+    is_dynamo_compiling,
+    is_exporting,
+    uncompiled,
+    untraced,
+)
+from .._models.live import Wake
+from .._models.modules import Places
+from .._warn import DaemonWarning, warn
+from .missing_update import MissingUpdate
+from .pusher import Pusher
+from .record import Phase
+from .session import Session
+from .shadow import ShadowModel
+from .turns import Turns, entry
+
+
+class ShadowAccess:
+    """The entry points of a ShadowModel."""
+
+    def __init__(
+        self, session: Session, pusher: Pusher, turns: Turns, missing: MissingUpdate,
+        make: Callable[[Wake], ShadowModel],
+    ) -> None:  # fmt: skip
+        self._session, self._pusher, self.turns, self._missing_update = session, pusher, turns, missing
+        self._failed_read = -1  # the count at which the shadow model could last not be filled
+        self.wake: Wake = functools.partial(_wake, weakref.ref(self))
+        """What the shadow model calls before it is read. It is weak, so that the engine ends with its adapter."""
+        self.shadow = make(self.wake)
+
+    @property
+    def is_current(self) -> bool:
+        return self.shadow.is_current and self._session.record.phase is not Phase.PENDING
+
+    @property
+    def step(self) -> int:
+        return self.shadow.mirror.key[1]
+
+    @property
+    def existing(self) -> torch.nn.Module | None:
+        """The shadow model as it is, if somebody has asked for it."""
+        return self.shadow.mirror.module
+
+    def refreshed(self) -> torch.nn.Module:
+        """The shadow model, brought up to date."""
+        return self._exported() if is_exporting() else self._refreshed()
+
+    def current(self) -> torch.nn.Module:
+        """The same. No other process updates this EMA, so without a new update the daemon is not asked again."""
+        return self._exported() if is_exporting() else self._current()
+
+    @entry
+    def stale(self) -> torch.nn.Module:
+        """The shadow model, with whatever values it has."""
+        return self.shadow.module()
+
+    @entry
+    def temporary(self) -> torch.nn.Module | None:
+        return self.shadow.temporary()
+
+    @entry
+    def tensors(self, module: torch.nn.Module | None = None) -> dict[str, torch.Tensor]:
+        """The averaged tensors of the shadow model as they are, or of a temporary one, by their names in a state."""
+        places = self.shadow.mirror.places() if module is None else Places(module).places
+        return {place.state_name: place.raw().detach() for place in places}
+
+    @entry
+    def replace(self, module: Any) -> None:
+        """Takes the user's module as the shadow model, and its values as the EMA."""
+        self.shadow.replace(module)
+
+    @entry
+    def convert(self, device: torch.device | None, dtype: Any) -> None:
+        self.shadow.convert(device, dtype)
+
+    @entry
+    def discard_writes(self) -> None:
+        """Forgets what was written into the shadow model, as by a load that has failed."""
+        self.shadow.overruled(lambda: None)
+
+    def hear_read(self, is_forward: bool) -> None:
+        """Fills the shadow model because somebody reads it. Another thread than the training's gets it as it is."""
+        is_other_thread = threading.get_ident() != self.turns.training_thread
+        if self.turns.is_busy or (is_other_thread and self.shadow.mirror.module is not None):
+            return
+        self._missing_update.hear_copy()
+        if is_forward:
+            self._missing_update.check()
+        if is_exporting():
+            self._exported()
+            return
+        with self.turns.lock:
+            self._fill()
+
+    def leave(self) -> None:
+        """Before the EMA is closed or loses its name: takes what was written into the shadow model, and fills that."""
+        session = self._session
+        if self.shadow.mirror.module is None or self._pusher.trouble.is_told:
+            return
+        if session.record.phase is Phase.DISPLACED or not session.is_open:
+            return
+        if not self.shadow.is_current and session.is_removed():
+            return
+        try:
+            self.shadow.sync()
+        except Exception as error:  # noqa: BLE001  # closing continues
+            self._pusher.fail(error)
+        self._fill()
+
+    @uncompiled
+    def _exported(self) -> torch.nn.Module:
+        """torch.export may have put fake tensors into the shadow model, after it has read the real ones."""
+        module = self.shadow.mirror.module
+        return module if module is not None and self.shadow.is_current else untraced(self._refreshed)
+
+    @entry
+    def _refreshed(self) -> torch.nn.Module:
+        return self.shadow.refresh()
+
+    @entry
+    def _current(self) -> torch.nn.Module:
+        mirror, is_pending = self.shadow.mirror, self._session.record.is_undecided
+        with mirror.at_work():
+            if mirror.module is None or not self.is_current or is_pending or mirror.is_converted():
+                return self.shadow.refresh()
+        mirror.is_read = True
+        return mirror.module
+
+    def _fill(self) -> None:
+        mirror, trouble, updates = self.shadow.mirror, self._pusher.trouble, self._session.record.count.updates
+        if mirror.is_at_work or self.turns.is_busy:
+            return
+        mirror.is_read = True
+        if self.shadow.is_current or updates == self._failed_read or self._pusher.is_recorded():
+            return
+        try:
+            self.refreshed()
+        except Exception as error:  # noqa: BLE001  # training continues
+            self._failed_read = updates = self._session.record.count.updates
+            if not trouble.is_told:
+                trouble.is_told = True
+                text = f"the averaged module of '{self._session.name}' is not of update {updates}, but an earlier one"
+                warn(f"{text}: {error}", DaemonWarning)
+
+
+def _wake(reference: weakref.ref[ShadowAccess], is_forward: bool = False) -> None:
+    # torch.compile would make its graph again for each update. The hook before the forward pass runs with the graph.
+    access = None if is_dynamo_compiling() or (is_compiling() and not is_exporting()) else reference()
+    if access is not None:
+        access.hear_read(is_forward)

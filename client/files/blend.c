@@ -28,6 +28,8 @@ enum {
 	WIDE_ELEMENTS = 2048, /* so few that the doubles stay in the first cache between reading and adding */
 };
 
+static const uint64_t ABSENT = UINT64_MAX; /* the offset of a tensor in a shard that does not have it */
+
 struct input {
 	struct input_file source;
 	bool is_open;
@@ -70,11 +72,16 @@ static uint64_t entry_offset(const struct blender *blender, uint32_t input, uint
 	return offsets ? offsets[entry] : blender->contents->entries[entry].offset - blender->contents->data_offset;
 }
 
-static int entry_compare(const struct blender *blender, uint32_t input, const struct safetensors_entry *wanted,
-                         const struct safetensors_entry *found, struct reason *reason)
+/* Whether an input takes part in the sum of an entry. */
+static bool is_added(const struct blender *blender, uint32_t input, uint32_t entry)
 {
-	const char *path = input_file_name(blender->blend->inputs[input].path);
+	return blender->blend->inputs[input].weight != 0 && entry_offset(blender, input, entry) != ABSENT;
+}
 
+int blend_tensor_check(const char *path, const struct safetensors_entry *wanted, const struct safetensors_entry *found,
+                       struct reason *reason)
+{
+	path = input_file_name(path);
 	if (!found)
 		return reason_set(reason, STATUS_EMANIFEST,
 		                  "%s has no tensor '%.*s': only files with the same tensors can be averaged", path,
@@ -102,16 +109,17 @@ static int input_compare(struct blender *blender, uint32_t index, const struct s
 		const struct safetensors_entry *entry = &wanted->entries[i];
 		const struct safetensors_entry *found = safetensors_find(contents, entry->name);
 
-		code = entry_compare(blender, index, entry, found, reason);
+		if (found || !blender->blend->are_shards)
+			code = blend_tensor_check(blender->blend->inputs[index].path, entry, found, reason);
 		if (code == 0) {
-			offsets[i] = found->offset - contents->data_offset;
+			offsets[i] = found ? found->offset - contents->data_offset : ABSENT;
 			is_elsewhere |= offsets[i] != entry->offset - wanted->data_offset;
 		}
 	}
 	for (uint32_t i = 0; i < contents->entry_count && code == 0 && contents->entry_count > wanted->entry_count; i++) {
 		const char *name = contents->entries[i].name;
 
-		if (!safetensors_find(wanted, name))
+		if (!safetensors_find(wanted, name) && !blender->blend->are_shards)
 			code = reason_set(reason, STATUS_EMANIFEST,
 			                  "%s has a tensor '%.*s', the newest file has none: only files with the same tensors "
 			                  "can be averaged",
@@ -215,14 +223,16 @@ static int entries_sort_out(struct blender *blender, struct reason *reason)
 
 /* ---- runs ----------------------------------------------------------------------------------------------------- */
 
-/* Whether tensor `next` of the layout begins where the one before it ends, in every input. */
+/* Whether tensor `next` of the layout begins where the one before it ends, in every input that has either. */
 static bool is_behind(const struct blender *blender, uint32_t next)
 {
 	const uint32_t a = blender->layout->tensors[next - 1].index, b = blender->layout->tensors[next].index;
 	const uint64_t bytes = blender->contents->entries[a].bytes;
 
 	for (uint32_t i = 0; i < blender->blend->input_count; i++) {
-		if (entry_offset(blender, i, a) + bytes != entry_offset(blender, i, b))
+		const uint64_t offset = entry_offset(blender, i, a);
+
+		if (entry_offset(blender, i, b) != (offset == ABSENT ? ABSENT : offset + bytes))
 			return false;
 	}
 	return true;
@@ -277,11 +287,13 @@ static int chunk_read(struct blender *blender, uint32_t input, const struct run 
                       struct reason *reason)
 {
 	const uint64_t element_bytes = dtype_bytes(run->from);
-	int code = entry_read(blender, input, blender->layout->tensors[run->first].index, begin * element_bytes,
-	                      blender->raw, count * element_bytes, reason);
+	const uint32_t entry = blender->layout->tensors[run->first].index;
+	const uint64_t first = blender->inputs[input].data_offset + entry_offset(blender, input, entry);
+	int code = entry_read(blender, input, entry, begin * element_bytes, blender->raw, count * element_bytes, reason);
 
 	if (code)
 		return code;
+	input_file_prefetch(&blender->inputs[input].source, first + (begin + count) * element_bytes, count * element_bytes);
 	blender->done_bytes += count * element_bytes;
 	return progress_tell(blender, reason);
 }
@@ -289,14 +301,15 @@ static int chunk_read(struct blender *blender, uint32_t input, const struct run 
 /* sums += weight * the chunk that was read last. */
 static void chunk_add(struct blender *blender, enum dtype dtype, double weight, size_t count)
 {
-	double wide[WIDE_ELEMENTS];
+	double wide[WIDE_ELEMENTS] = {0};
 
 	for (size_t done = 0; done < count; done += WIDE_ELEMENTS) {
 		const size_t piece = count - done < WIDE_ELEMENTS ? count - done : WIDE_ELEMENTS;
 		double *sums = blender->sums + done;
 
 		convert_elements(dtype, blender->raw + done * dtype_bytes(dtype), DTYPE_F64, wide, piece);
-		for (size_t i = 0; i < piece; i++)
+		/* The compiler makes vectors only of a constant count. Nobody reads the sums beyond the piece. */
+		for (size_t i = 0; i < WIDE_ELEMENTS; i++)
 			sums[i] += weight * wide[i];
 	}
 }
@@ -312,7 +325,7 @@ static int chunk_blame(struct blender *blender, const struct run *run, uint64_t 
 	for (uint32_t i = 0; i < blend->input_count; i++) {
 		int code;
 
-		if (blend->inputs[i].weight == 0)
+		if (!is_added(blender, i, blender->layout->tensors[run->first].index))
 			continue;
 		code = entry_read(blender, i, blender->layout->tensors[run->first].index, begin * dtype_bytes(run->from),
 		                  blender->raw, count * dtype_bytes(run->from), reason);
@@ -339,9 +352,9 @@ static int chunk_sum(struct blender *blender, const struct run *run, uint64_t be
 	const struct blend *blend = blender->blend;
 	int code;
 
-	memset(blender->sums, 0, count * sizeof(*blender->sums));
+	memset(blender->sums, 0, (count + WIDE_ELEMENTS - 1) / WIDE_ELEMENTS * WIDE_ELEMENTS * sizeof(*blender->sums));
 	for (uint32_t i = 0; i < blend->input_count; i++) {
-		if (blend->inputs[i].weight == 0)
+		if (!is_added(blender, i, blender->layout->tensors[run->first].index))
 			continue;
 		code = chunk_read(blender, i, run, begin, count, reason);
 		if (code)
@@ -380,6 +393,8 @@ static int run_write(struct blender *blender, const struct output_file *target, 
 			code = output_file_write(target, blender->result, count * dtype_bytes(run->to), reason);
 		if (code)
 			return code;
+		if (count == CHUNK_ELEMENTS)
+			output_file_start_writeback(target);
 	}
 	return 0;
 }
@@ -388,12 +403,13 @@ static int run_write(struct blender *blender, const struct output_file *target, 
 
 static void total_count(struct blender *blender)
 {
-	uint32_t read_count = 0;
+	for (uint32_t i = 0; i < blender->contents->entry_count; i++) {
+		uint32_t read_count = 0;
 
-	for (uint32_t i = 0; i < blender->blend->input_count; i++)
-		read_count += blender->blend->inputs[i].weight != 0;
-	for (uint32_t i = 0; i < blender->contents->entry_count; i++)
+		for (uint32_t input = 0; input < blender->blend->input_count; input++)
+			read_count += is_added(blender, input, i);
 		blender->total_bytes += blender->contents->entries[i].bytes * (blender->is_copied[i] ? 1 : read_count);
+	}
 }
 
 static int blender_prepare(struct blender *blender, struct reason *reason)

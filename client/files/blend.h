@@ -7,6 +7,7 @@
  */
 #pragma once
 
+#include <stdbool.h>
 #include <stdint.h>
 
 #include "client/emad.h"
@@ -27,6 +28,7 @@ struct blend {
 	uint32_t newest;       /* index of the input from which tensors are copied */
 	uint32_t twin;         /* index of the other input of the same step; UINT32_MAX: there is none */
 	enum dtype dtype;      /* of the floating-point tensors; DTYPE_COUNT: as in the inputs */
+	bool are_shards;       /* each input adds to those tensors of the newest that it has, and may have others */
 	uint32_t open_count;   /* how many inputs stay open; the others are opened for each read; 0: BLEND_OPEN_COUNT */
 	const struct safetensors_metadata *metadata; /* see blend_metadata_create */
 	uint32_t metadata_count;
@@ -35,9 +37,14 @@ struct blend {
 };
 
 /*
- * Writes the sum to path, whole or not at all. All inputs must have the same tensors. ret_file_bytes may be NULL.
+ * Writes the sum to path, whole or not at all. All inputs but shards must have the same tensors. ret_file_bytes may be NULL.
  * STATUS_EMANIFEST (names the first difference), STATUS_ECORRUPT (a damaged input, or a value that is not finite: names tensor
  * and file), STATUS_ELIMIT (a sum that the chosen dtype cannot hold), STATUS_EARGUMENT (a dtype that cannot be added up),
  * -ECANCELED (progress said so), -ENOMEM, -errno.
  */
-int blend_write(const struct blend *blend, const char *path, uint64_t *ret_file_bytes, struct reason *reason);
+typedef int blend_writer(const struct blend *blend, const char *path, uint64_t *ret_file_bytes, struct reason *reason);
+blend_writer blend_write;
+
+/* STATUS_EMANIFEST with a sentence, unless `path` has a tensor with the dtype and shape of `wanted`. found: NULL if it has none. */
+int blend_tensor_check(const char *path, const struct safetensors_entry *wanted, const struct safetensors_entry *found,
+                       struct reason *reason);

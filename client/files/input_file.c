@@ -146,6 +146,12 @@ int input_file_read(struct input_file *file, uint64_t offset, void *bytes, size_
 	return code;
 }
 
+void input_file_prefetch(const struct input_file *file, uint64_t offset, size_t byte_count)
+{
+	if (file->fd >= 0)
+		(void)posix_fadvise(file->fd, (off_t)offset, (off_t)byte_count, POSIX_FADV_WILLNEED);
+}
+
 /* first: what has been read of it. */
 static int header_take(struct input_file *file, const uint8_t first[8], uint64_t header_bytes,
                        struct safetensors **ret_contents, struct reason *reason)

@@ -52,5 +52,8 @@ int input_file_begin_pipe(int fd, const char *path, struct input_file *ret_file,
  */
 int input_file_read(struct input_file *file, uint64_t offset, void *bytes, size_t byte_count, struct reason *reason);
 
+/* Lets the disk read bytes that are needed next while the caller computes, if the file is open. It does not wait. */
+void input_file_prefetch(const struct input_file *file, uint64_t offset, size_t byte_count);
+
 /* For "%s" in a sentence: the end of a path, where it differs from others. */
 const char *input_file_name(const char *path);

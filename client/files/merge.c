@@ -1,11 +1,10 @@
 /*
  * emad_merge: adds up checkpoints with the weights that a decay of the learning rate would have given them.
  */
-#include "client/emad.h"
+#include "client/files/merge.h"
 
 #include "client/connection/error.h"
 #include "client/files/merge_weights.h"
-#include "client/files/parts.h"
 #include "client/files/sum.h"
 
 #include <errno.h>
@@ -148,13 +147,23 @@ static int parts_weigh(struct parts *parts, enum merge_shape shape)
 	return 0;
 }
 
-static int options_check(const char *const *paths, size_t path_count, const struct emad_merge_options *options,
-                         enum merge_shape *ret_shape, struct reason *reason)
+static int shape_read(const struct emad_merge_options *options, enum merge_shape *ret_shape, struct reason *reason)
 {
 	const char *shape = options->shape ? options->shape : merge_shape_name(MERGE_LINEAR);
+
+	if (merge_shape_parse(shape, ret_shape))
+		return 0;
+	return reason_set(reason, STATUS_EARGUMENT, "the shape '%.40s' is not one of linear, minus-sqrt, uniform", shape);
+}
+
+static int options_check(const char *const *paths, size_t path_count, const struct emad_merge_options *options,
+                         struct reason *reason)
+{
 	const struct sum_request request = {
 		.profile = options->profile ? options->profile : "merged", .dtype = options->dtype,
 	};
+	enum merge_shape shape;
+	int code;
 
 	if (!paths || path_count == 0)
 		return reason_set(reason, STATUS_EARGUMENT, "there are no files; name the checkpoints, oldest first");
@@ -162,14 +171,12 @@ static int options_check(const char *const *paths, size_t path_count, const stru
 		if (!paths[i])
 			return reason_set(reason, STATUS_EARGUMENT, "path %zu is NULL", i + 1);
 	}
-	if (!merge_shape_parse(shape, ret_shape))
-		return reason_set(reason, STATUS_EARGUMENT,
-		                  "the shape '%.40s' is not one of linear, minus-sqrt, uniform", shape);
-	return sum_request_check(&request, reason);
+	code = shape_read(options, &shape, reason);
+	return code ? code : sum_request_check(&request, reason);
 }
 
-static int merge_make(struct parts *parts, enum merge_shape shape, const char *output,
-                      const struct emad_merge_options *options, struct emad_sum **ret_sum, struct reason *reason)
+int merge_parts(struct parts *parts, struct merge_output output, const struct emad_merge_options *options,
+                struct emad_sum **ret_sum, struct reason *reason)
 {
 	const bool is_by_step = parts_sort(parts);
 	char schedule[SCHEDULE_BYTES];
@@ -177,14 +184,17 @@ static int merge_make(struct parts *parts, enum merge_shape shape, const char *o
 		.parts = parts, .newest = parts->count - 1, .twin = UINT32_MAX, .schedule = schedule,
 		.profile = options->profile ? options->profile : "merged", .dtype = options->dtype,
 		.error = (double)NAN, .open_files_max = options->open_files_max, .progress = options->progress,
-		.context = options->context,
+		.context = options->context, .write = output.write,
 	};
-	int code;
+	enum merge_shape shape;
+	int code = shape_read(options, &shape, reason);
 
+	if (code)
+		return code;
 	code = parts_weigh(parts, shape);
 	snprintf(schedule, sizeof(schedule), "merge:shape=%s,n=%u", merge_shape_name(shape), parts->count);
 	if (code == 0)
-		code = sum_make(&request, output, ret_sum, reason);
+		code = sum_make(&request, output.path, ret_sum, reason);
 	if (code == 0 && ret_sum)
 		(*ret_sum)->is_by_step = is_by_step;
 	return code;
@@ -196,16 +206,15 @@ int emad_merge(const char *const *paths, size_t path_count, const char *output,
 	static const struct emad_merge_options DEFAULTS;
 	struct reason reason = {.text = ""};
 	struct parts parts = {0};
-	enum merge_shape shape;
 	int code;
 
 	if (!options)
 		options = &DEFAULTS;
-	code = options_check(paths, path_count, options, &shape, &reason);
+	code = options_check(paths, path_count, options, &reason);
 	for (size_t i = 0; i < path_count && code == 0; i++)
 		code = parts_add(&parts, paths[i], &reason);
 	if (code == 0)
-		code = merge_make(&parts, shape, output, options, ret_sum, &reason);
+		code = merge_parts(&parts, (struct merge_output){output, blend_write}, options, ret_sum, &reason);
 	parts_finish(&parts);
 	return error_report(code, &reason);
 }

@@ -75,6 +75,11 @@ int output_file_write(const struct output_file *file, const void *bytes, size_t 
 	return 0;
 }
 
+void output_file_start_writeback(const struct output_file *file)
+{
+	(void)sync_file_range(file->fd, 0, 0, SYNC_FILE_RANGE_WRITE);
+}
+
 int output_file_sync(const struct output_file *file, struct reason *reason)
 {
 	if (fsync(file->fd) < 0)

@@ -33,6 +33,9 @@ int output_file_begin(struct output_file *file, struct reason *reason);
 /* Writes all of the bytes at the end. */
 int output_file_write(const struct output_file *file, const void *bytes, size_t byte_count, struct reason *reason);
 
+/* Lets the disk work while the caller computes. It does not wait, and output_file_sync reports what fails. */
+void output_file_start_writeback(const struct output_file *file);
+
 int output_file_sync(const struct output_file *file, struct reason *reason);
 int output_file_commit(struct output_file *file, struct reason *reason);
 void output_file_abandon(struct output_file *file);

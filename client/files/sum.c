@@ -3,7 +3,6 @@
  */
 #include "client/files/sum.h"
 
-#include "client/files/blend.h"
 #include "client/files/output_dtype.h"
 #include "client/files/posthoc_weights.h"
 #include "proto/util/name.h"
@@ -96,7 +95,7 @@ static int sum_write(const struct sum_request *request, const char *output, uint
 	}
 	code = dtype_choose(request->dtype, &blend.dtype, reason);
 	if (code == 0)
-		code = blend_write(&blend, output, ret_file_bytes, reason);
+		code = (request->write ? request->write : blend_write)(&blend, output, ret_file_bytes, reason);
 	free(inputs);
 	return code;
 }

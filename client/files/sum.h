@@ -6,6 +6,7 @@
 #include <stdint.h>
 
 #include "client/emad.h"
+#include "client/files/blend.h"
 #include "client/files/parts.h"
 #include "proto/tensor/dtype.h"
 #include "proto/wire/status.h"
@@ -21,6 +22,7 @@ struct sum_request {
 	uint32_t open_files_max;
 	emad_progress *progress;
 	void *context;
+	blend_writer *write; /* NULL: blend_write */
 };
 
 /* Checks what a caller may get wrong: the profile's name and the dtype. */

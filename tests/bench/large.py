@@ -3,9 +3,9 @@ Takes a model of a given size through a day with default settings, and prints ea
 
     large.py MILLIONS [--dtype float32] [--tune MILLIONS] [--dir DIR]
 
-The day: construct, train, checkpoint, score from another process, kill the daemon, read the best version, resume, export, tune. A
-training step changes the weights and then sleeps, as a CPU does beside a GPU. Checkpoints are written on request, not by the
-clock. The exit status is 1 if a phase has failed.
+The day: construct, train, checkpoint, score from another process, kill the daemon, read the best version, resume,
+export, merge, tune. A training step changes the weights and then sleeps, as a CPU does beside a GPU. Checkpoints are
+written on request, not by the clock. The exit status is 1 if a phase has failed.
 """
 
 import argparse
@@ -25,6 +25,7 @@ from pathlib import Path
 
 import emad.torch
 import numpy
+import safetensors.torch
 import torch
 from rows_memory import shared_bytes
 from stand import BUILD, Daemon
@@ -32,6 +33,7 @@ from stand import BUILD, Daemon
 NAME = "large"
 LAYER = 1000 * 1000
 STEP_SHARE = 4  # a step takes so many times as long as its update
+SHARDS = 4  # files of a checkpoint that is merged
 EVERY = 3  # steps between two evaluations
 POSTHOC_BYTES = 56  # for each parameter: the daemon, the model, and a candidate
 COOLING_SECONDS = 5  # a virtual machine gives free memory to its host, and is several times faster at touching what was freed just now
@@ -255,6 +257,27 @@ def tune(day: Day) -> None:
     day.row(f"tune at {day.count // LAYER} M, 3 trials", timed(lambda: day.run(*command)), "3 reads of the snapshots", 3 * read)
 
 
+def merge(day: Day) -> None:
+    """Three checkpoints in the layout of a language model's, none of them cached."""
+    tensors = {f"layers.{number}.weight": weight.detach() for number, weight in enumerate(day.model)}
+    folders = [day.daemon.folder / f"checkpoint-{step}" for step in (500, 1000, 1500)]
+    for folder in folders:
+        folder.mkdir()
+        for shard in range(SHARDS):
+            own = dict(list(tensors.items())[shard::SHARDS])
+            safetensors.torch.save_file(own, folder / f"model-{shard + 1:05}-of-{SHARDS:05}.safetensors")
+    os.sync()
+    files = [file for folder in folders for file in folder.iterdir()]
+    baseline = sum(map(read_seconds, files))
+    baseline += write_seconds(day.daemon.folder / "baseline", day.count * day.model[0].element_size())
+    for file in files:
+        uncache(file)
+    seconds = timed(lambda: day.run(BUILD / "emactl", "merge", *folders, "-o", "merged"))
+    day.row("merge 3 directories", seconds, "read 3, write 1", baseline)
+    for folder in (*folders, day.daemon.folder / "merged"):
+        shutil.rmtree(folder)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("millions", type=int, help="of parameters")
@@ -276,6 +299,7 @@ def main() -> None:
         with day.sampling():
             train(day)
             recover(day)
+            merge(day)
     del day
     free = 1024 * int(re.search(r"MemAvailable:\s+(\d+)", Path("/proc/meminfo").read_text())[1])
     with Daemon(keeps=True) as daemon:

@@ -1,9 +1,10 @@
 /*
- * merge: makes one file of the checkpoints of a training with a constant learning rate.
+ * merge: makes one file or directory of the checkpoints of a training with a constant learning rate.
  */
 #include "client/emactl/emactl.h"
 
 #include "client/emactl/commands/sum_report.h"
+#include "client/emactl/files/folder_merge.h"
 #include "client/emactl/files/foreign_file.h"
 #include "client/emactl/files/weights_name.h"
 #include "client/emactl/terminal/file_progress.h"
@@ -12,6 +13,7 @@
 
 #include <stdio.h>
 #include <string.h>
+#include <sys/stat.h>
 
 enum { MERGE_SHAPE, MERGE_OUTPUT, MERGE_DTYPE, MERGE_DRY_RUN };
 
@@ -19,11 +21,23 @@ enum { FILE_COUNT_MAX = 10000 };
 
 static const struct command_option MERGE_OPTIONS[] = {
 	[MERGE_SHAPE] = {"shape", 0, "SHAPE", "of the decay: linear, minus-sqrt or uniform (default: linear)"},
-	[MERGE_OUTPUT] = {"output", 'o', "FILE", "the file to write; replaced if it exists (required)"},
+	[MERGE_OUTPUT] = {"output", 'o', "FILE", "the file to write or replace, or a new directory (required)"},
 	[MERGE_DTYPE] = {"dtype", 'd', "DTYPE", "f64, f32, f16, bf16, f8_e4m3 or f8_e5m2 (default: as in the files)"},
 	[MERGE_DRY_RUN] = {"dry-run", 'n', NULL, "only show the weights, write nothing"},
 	{0},
 };
+
+static bool is_directory(const char *path)
+{
+	struct stat facts;
+
+	return stat(path, &facts) == 0 && S_ISDIR(facts.st_mode);
+}
+
+static const char *inputs_word(const struct emactl *emactl)
+{
+	return is_directory(emactl->arguments[0]) ? "directories" : "files";
+}
 
 static int merge_report(const struct emactl *emactl, const char *shape, const struct sum_report *report)
 {
@@ -40,7 +54,7 @@ static int merge_report(const struct emactl *emactl, const char *shape, const st
 		return status;
 	putchar('\n');
 	table_write_safe(stdout, report->file);
-	printf(": %s, %zu files, in %s\n", format_bytes(sum->file_bytes).text, sum->part_count,
+	printf(": %s, %zu %s, in %s\n", format_bytes(sum->file_bytes).text, sum->part_count, inputs_word(emactl),
 	       format_duration_us(report->elapsed_us).text);
 	return 0;
 }
@@ -50,25 +64,26 @@ static int merge_make(const struct emactl *emactl, const struct emad_merge_optio
 	struct emad_merge_options options = *wanted;
 	struct sum_report report = {.file = emactl->values[MERGE_DRY_RUN] ? NULL : emactl->values[MERGE_OUTPUT]};
 	const char *const *paths = (const char *const *)emactl->arguments;
+	__typeof__(emad_merge) *const merge = is_directory(paths[0]) ? folder_merge : emad_merge;
 	struct emad_sum *sum = NULL;
 	struct file_progress copying;
 	int code, status;
 
 	/* The first call writes no file. So its errors are about the inputs, and those of the second about the output. */
-	code = emad_merge(paths, emactl->argument_count, NULL, &options, &sum);
+	code = merge(paths, emactl->argument_count, NULL, &options, &sum);
 	if (code)
 		return output_library_error(emactl, code);
 	if (sum->is_by_step)
-		output_note(emactl, "the files are taken in the order of their steps");
+		output_note(emactl, "the %s are taken in the order of their steps", inputs_word(emactl));
 	if (foreign_file_is_part(paths[0]) && report.file && !foreign_file_is_part(report.file))
-		output_note(emactl, "%s is one of several files of a model: merge the others, too, and keep their file names", paths[0]);
+		output_note(emactl, "%s is one of several files of a model: pass the directories to merge all of it", paths[0]);
 	if (report.file) {
 		emad_sum_free(sum);
 		sum = NULL;
 		file_progress_begin(&copying, emactl);
 		options.progress = file_progress_progress;
 		options.context = &copying;
-		code = emad_merge(paths, emactl->argument_count, report.file, &options, &sum);
+		code = merge(paths, emactl->argument_count, report.file, &options, &sum);
 		file_progress_end(&copying, code);
 		if (code)
 			return file_progress_error(emactl, code);
@@ -91,7 +106,9 @@ static int merge_run(struct emactl *emactl)
 	if (output && strcmp(output, "-") == 0)
 		return output_error(emactl, EMAD_EARGUMENT,
 		                    "merge writes its file atomically, so it cannot write to standard output");
-	status = weights_name_check(emactl, output);
+	if (is_directory(emactl->arguments[0]) && options.dtype)
+		return output_error(emactl, EMAD_EARGUMENT, "a merged directory keeps the dtypes that its configuration names: omit --dtype");
+	status = is_directory(emactl->arguments[0]) ? 0 : weights_name_check(emactl, output);
 	return status ? status : merge_make(emactl, &options);
 }
 
@@ -109,10 +126,14 @@ const struct command COMMAND_MERGE = {
 		"  minus-sqrt  as 1-sqrt(x): older checkpoints weigh more\n"
 		"  uniform     the plain mean\n"
 		"Integers come from the newest file. Large files take no more memory than small ones.\n"
+		"\nFILEs may instead be directories of Hugging Face models or PEFT adapters, with any number of safetensors\n"
+		"files each. The result is then a directory like the newest, with its configuration, tokenizer and dtypes,\n"
+		"and without the optimizer's files. It appears whole or not at all.\n"
 		"\nJSON: one object: shape, is_by_step, step, file (null when none was written), file_bytes,\n"
 		"elapsed_us, parts (file, profile, step, weight; oldest first).\n",
 	.options = MERGE_OPTIONS,
 	.examples = "  emactl merge --shape minus-sqrt step-*.safetensors -o merged.safetensors\n"
+		    "  emactl merge out/checkpoint-* -o merged\n"
 		    "  emactl merge a.safetensors b.safetensors --dry-run\n",
 	.exits = "  0   written\n"
 		 "  64  the command line is wrong\n"

@@ -325,7 +325,7 @@ static int publish_begin(struct publish *publish, uint64_t until)
 
 	if (status)
 		return status;
-	code = weights_folder_open_any(emactl->values[PUBLISH_LIKE], &publish->like, &reason);
+	code = weights_folder_open_served(emactl->values[PUBLISH_LIKE], &publish->like, &reason);
 	if (!code && publish->like->components)
 		code = reason_set(&reason, -ENOENT, "%s is a diffusers pipeline: pass the directory of the component that is trained",
 		                  input_file_name(publish->like->path));

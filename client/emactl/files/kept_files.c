@@ -30,15 +30,21 @@ struct kept_files {
 
 bool kept_files_is_weights(const char *name)
 {
-	static const char *const ENDINGS[] = {".safetensors", ".bin",     ".pt",     ".pth",       ".ckpt",
-					      ".h5",          ".msgpack", ".gguf",   ".onnx",      ".onnx_data",
-					      ".npz",         ".ot",      ".tflite", ".index.json"};
+	static const char *const ENDINGS[] = {".safetensors", ".bin",     ".pt",     ".pth",        ".ckpt",
+					      ".h5",          ".msgpack", ".gguf",   ".onnx",       ".onnx_data",
+					      ".npz",         ".ot",      ".tflite", ".index.json", ".distcp"};
 
 	for (size_t i = 0; i < sizeof(ENDINGS) / sizeof(ENDINGS[0]); i++) {
 		if (name_ends(name, ENDINGS[i]))
 			return true;
 	}
 	return false;
+}
+
+bool kept_files_is_training_state(const char *name)
+{
+	return strncmp(name, "optimizer", strlen("optimizer")) == 0 ||
+	       strncmp(name, "random_states_", strlen("random_states_")) == 0;
 }
 
 static int weights_filter(const struct dirent *entry)
@@ -108,7 +114,8 @@ static int entries_keep(const char *path, bool with_weights, int depth, struct k
 	for (int i = 0; i < count; i++) {
 		const char *name = entries[i]->d_name;
 
-		if (!code && name[0] != '.' && (with_weights || !kept_files_is_weights(name)))
+		if (!code && name[0] != '.' && !kept_files_is_training_state(name) &&
+		    (with_weights || !kept_files_is_weights(name)))
 			code = entry_keep(path, name, depth, list, reason);
 		free(entries[i]);
 	}

@@ -14,13 +14,16 @@ struct kept_files;
 /* Whether a file of this name holds weights, or says where they are, in any format. */
 bool kept_files_is_weights(const char *name);
 
-/* Whether such a file lies directly in a directory. */
+/* Whether a file or directory of this name has the state of an optimizer or of random number generators. */
+bool kept_files_is_training_state(const char *name);
+
+/* Whether a file of weights lies directly in a directory. */
 bool kept_files_has_weights(const char *path);
 
 /*
- * Keeps configuration, tokenizer and code, also from directories below, but not hidden names or directories with
- * weights of their own. with_weights: also keeps the weights that lie directly in the directory. -errno with a
- * sentence, -ENOMEM.
+ * Keeps configuration, tokenizer and code, also from directories below, but not hidden names, the training's state,
+ * or directories with weights of their own. with_weights: also keeps the weights that lie directly in the directory.
+ * -errno with a sentence, -ENOMEM.
  */
 int kept_files_create(const char *path, bool with_weights, struct kept_files **ret_files, struct reason *reason);
 void kept_files_destroy(struct kept_files *files);

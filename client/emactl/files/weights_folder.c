@@ -107,7 +107,8 @@ static int parts_by_name(struct weights_folder *folder, struct dirent *const *en
 	for (int i = 0; i < entry_count && !code; i++) {
 		const char *name = entries[i]->d_name;
 
-		if (name[0] != '.' && name_ends(name, SUFFIX) && !is_variant(name, entries, entry_count))
+		if (name[0] != '.' && name_ends(name, SUFFIX) && !is_variant(name, entries, entry_count) &&
+		    !kept_files_is_training_state(name))
 			code = part_add(folder, name, reason);
 	}
 	if (!code && folder->part_count == 0)
@@ -169,6 +170,44 @@ static int folder_fill(struct weights_folder *folder, struct reason *reason)
 	return code;
 }
 
+static bool has_file(const struct weights_folder *folder, const char *name)
+{
+	char path[PATH_MAX];
+
+	snprintf(path, sizeof(path), "%s/%s", folder->path, name);
+	return access(path, F_OK) == 0;
+}
+
+/* Other files beside an index are mostly copies of the model, such as consolidated.safetensors. */
+static int head_filter(const struct dirent *entry)
+{
+	return entry->d_name[0] != '.' && strstr(entry->d_name, "head") && name_ends(entry->d_name, SUFFIX);
+}
+
+/* Adds the files of heads that the folder's index does not name. */
+static int heads_add(struct weights_folder *folder, struct reason *reason)
+{
+	struct dirent **entries = NULL;
+	const int entry_count = folder->index ? scandir(folder->path, &entries, head_filter, alphasort) : 0;
+	int code = 0;
+
+	if (entry_count < 0)
+		return reason_set(reason, -errno, "cannot list %s: %s", input_file_name(folder->path), strerrordesc_np(errno));
+	for (int i = 0; i < entry_count; i++) {
+		bool is_new = !code;
+
+		for (uint32_t k = 0; k < folder->part_count && is_new; k++)
+			is_new = strcmp(folder->parts[k].name, entries[i]->d_name) != 0;
+		if (is_new)
+			code = part_add(folder, entries[i]->d_name, reason);
+		if (is_new && !code)
+			folder->parts[folder->part_count - 1].is_unlisted = true;
+		free(entries[i]);
+	}
+	free(entries);
+	return code || entry_count == 0 ? code : twins_refuse(folder, reason);
+}
+
 /* Adds an entry of a pipeline's folder, if it is a folder with weights. pipeline->components has room for it. */
 static int component_add(struct weights_folder *pipeline, const char *name, struct reason *reason)
 {
@@ -180,7 +219,9 @@ static int component_add(struct weights_folder *pipeline, const char *name, stru
 		free(component);
 		return -ENOMEM;
 	}
-	if (name[0] == '.' || !kept_files_has_weights(component->path)) {
+	/* The callback for Hugging Face's Trainer writes the last two into checkpoints. */
+	if (name[0] == '.' || !kept_files_has_weights(component->path) ||
+	    (pipeline->is_checkpoint && (strcmp(name, "ema") == 0 || strcmp(name, "default") == 0))) {
 		weights_folder_close(component);
 		return 0;
 	}
@@ -218,6 +259,7 @@ static int folder_open(const char *path, int (*fill)(struct weights_folder *, st
 	if (!folder)
 		return -ENOMEM;
 	folder->path = strdup(path);
+	folder->is_checkpoint = folder->path && has_file(folder, "trainer_state.json");
 	code = folder->path ? fill(folder, reason) : -ENOMEM;
 	if (code)
 		weights_folder_close(folder);
@@ -231,14 +273,20 @@ int weights_folder_open(const char *path, struct weights_folder **ret_folder, st
 	return folder_open(path, folder_fill, ret_folder, reason);
 }
 
-/* Takes hold of what an export copies from a folder. */
-static int folder_keep(struct weights_folder *folder, struct reason *reason)
+static void config_read(struct weights_folder *folder)
 {
 	char config[PATH_MAX];
-	int code = kept_files_create(folder->path, folder->is_component, &folder->files, reason);
 
 	snprintf(config, sizeof(config), "%s/config.json", folder->path);
 	folder->config = json_load_file(config, 0, NULL);
+}
+
+/* Takes hold of what an export copies from a folder. */
+static int folder_keep(struct weights_folder *folder, struct reason *reason)
+{
+	int code = kept_files_create(folder->path, folder->is_component, &folder->files, reason);
+
+	config_read(folder);
 	for (uint32_t i = 0; i < folder->part_count && !code; i++) {
 		/* The empty read opens the file again, and checks that it is still the one whose header was read. */
 		folder->parts[i].input.is_kept = true;
@@ -249,17 +297,61 @@ static int folder_keep(struct weights_folder *folder, struct reason *reason)
 	return code;
 }
 
-static int like_fill(struct weights_folder *folder, struct reason *reason)
+static int model_fill(struct weights_folder *folder, struct reason *reason)
 {
-	char index[PATH_MAX];
-	int code;
+	return has_file(folder, "model_index.json") ? pipeline_fill(folder, reason) : folder_fill(folder, reason);
+}
 
-	snprintf(index, sizeof(index), "%s/model_index.json", folder->path);
-	code = access(index, F_OK) == 0 ? pipeline_fill(folder, reason) : folder_fill(folder, reason);
+static int served_fill(struct weights_folder *folder, struct reason *reason)
+{
+	const int code = model_fill(folder, reason);
+
 	return code ? code : folder_keep(folder, reason);
 }
 
-int weights_folder_open_any(const char *path, struct weights_folder **ret_folder, struct reason *reason)
+static int like_fill(struct weights_folder *folder, struct reason *reason)
+{
+	int code = model_fill(folder, reason);
+
+	if (!code)
+		code = heads_add(folder, reason);
+	return code ? code : folder_keep(folder, reason);
+}
+
+/* Refuses a folder or a component whose weights cannot be added up. */
+static int mergeable_check(struct weights_folder *folder, struct reason *reason)
+{
+	int code = 0;
+
+	config_read(folder);
+	if (json_is_object(json_object_get(folder->config, "quantization_config")))
+		return reason_set(reason, STATUS_EARGUMENT, "%s has quantized weights, which cannot be averaged: merge first, then quantize",
+		                  input_file_name(folder->path));
+	if (folder->part_count == 0 && folder->component_count == 0)
+		return reason_set(reason, -ENOENT, "%s has no safetensors file", input_file_name(folder->path));
+	for (uint32_t i = 0; i < folder->component_count && !code; i++)
+		code = mergeable_check(folder->components[i], reason);
+	return code;
+}
+
+static int checkpoint_fill(struct weights_folder *folder, struct reason *reason)
+{
+	int code = model_fill(folder, reason);
+
+	if (!code)
+		code = heads_add(folder, reason);
+	if (!code && !folder->components && has_file(folder, "modules.json"))
+		code = pipeline_fill(folder, reason);
+	return code ? code : mergeable_check(folder, reason);
+}
+
+int weights_folder_open_checkpoint(const char *path, struct weights_folder **ret_folder, struct reason *reason)
+{
+	return folder_open(path, checkpoint_fill, ret_folder, reason);
+}
+
+static int like_open(const char *path, int (*fill)(struct weights_folder *, struct reason *), struct weights_folder **ret_folder,
+                     struct reason *reason)
 {
 	const bool may_be_hub_name = !strchr("/.~", path[0]) && strchr(path, '/') == strrchr(path, '/');
 
@@ -268,7 +360,22 @@ int weights_folder_open_any(const char *path, struct weights_folder **ret_folder
 		                  "there is no directory %s. For a model on the Hugging Face Hub, pass the directory that "
 		                  "'hf download %s' prints",
 		                  input_file_name(path), input_file_name(path));
-	return folder_open(path, like_fill, ret_folder, reason);
+	return folder_open(path, fill, ret_folder, reason);
+}
+
+int weights_folder_open_any(const char *path, struct weights_folder **ret_folder, struct reason *reason)
+{
+	return like_open(path, like_fill, ret_folder, reason);
+}
+
+int weights_folder_open_served(const char *path, struct weights_folder **ret_folder, struct reason *reason)
+{
+	return like_open(path, served_fill, ret_folder, reason);
+}
+
+const char *weights_folder_advice(const struct weights_folder *folder, const char *usual)
+{
+	return folder->is_checkpoint ? "export without --like, and load that file into the trained model" : usual;
 }
 
 static int index_write(int to_folder, const char *name, const json_t *index, struct reason *reason)
@@ -294,7 +401,7 @@ int weights_folder_write_index(const struct weights_folder *folder, int to_folde
 	for (uint32_t i = 0; i < folder->part_count; i++) {
 		const struct weights_part *part = &folder->parts[i];
 
-		for (uint32_t k = 0; k < part->contents->entry_count; k++) {
+		for (uint32_t k = 0; k < part->contents->entry_count && !part->is_unlisted; k++) {
 			if (!is_there || *is_there++)
 				json_object_set_new(map, part->contents->entries[k].name, json_string(part->name));
 		}

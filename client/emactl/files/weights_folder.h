@@ -13,6 +13,7 @@ struct weights_part {
 	char *path;
 	struct safetensors *contents; /* the file's header */
 	struct input_file input;      /* closed between two reads, unless weights_folder_open_any has opened it */
+	bool is_unlisted;             /* it has a head that is saved apart from the model, and the index does not name it */
 };
 
 struct weights_folder {
@@ -20,14 +21,14 @@ struct weights_folder {
 	char *index;      /* owned; the name of the index, or NULL */
 	json_t *metadata; /* owned; those of the index, or NULL */
 	uint32_t part_count;
-	struct weights_part *parts; /* owned; sorted by name; no tensor is in two of them */
+	struct weights_part *parts; /* owned; sorted by name, the unlisted ones last; no tensor is in two of them */
 	/* A diffusers pipeline has no parts, but folders with weights. One without parts has them in another format. */
 	uint32_t component_count;
 	struct weights_folder **components; /* owned */
 	bool is_component;
-	/* Only after weights_folder_open_any. */
-	struct kept_files *files; /* owned; those of a component include its weights */
-	json_t *config;           /* owned; the contents of config.json, or NULL */
+	bool is_checkpoint; /* Hugging Face's Trainer has written it */
+	struct kept_files *files; /* owned; only for --like; those of a component include its weights */
+	json_t *config;           /* owned; the contents of config.json, or NULL; weights_folder_open does not read it */
 };
 
 /*
@@ -38,9 +39,22 @@ int weights_folder_open(const char *path, struct weights_folder **ret_folder, st
 
 /*
  * Opens the folder of --like. As weights_folder_open, but one with a model_index.json is read as a pipeline, and all that an export
- * needs stays available if the folder is deleted.
+ * needs stays available if the folder is deleted. Heads beside an index, such as value_head.safetensors, are parts, too.
  */
 int weights_folder_open_any(const char *path, struct weights_folder **ret_folder, struct reason *reason);
+
+/* As weights_folder_open_any, without the heads beside an index: inference engines read only the files that it names. */
+int weights_folder_open_served(const char *path, struct weights_folder **ret_folder, struct reason *reason);
+
+/*
+ * Opens a checkpoint that is to be merged. As weights_folder_open, with the heads beside an index, and with the components of a
+ * pipeline or of a model of Sentence Transformers. The folder or its first component has a part. STATUS_EARGUMENT: the weights
+ * are quantized.
+ */
+int weights_folder_open_checkpoint(const char *path, struct weights_folder **ret_folder, struct reason *reason);
+
+/* What to do if an EMA does not fit the folder of --like: `usual`, unless that may mean the folder itself. */
+const char *weights_folder_advice(const struct weights_folder *folder, const char *usual);
 
 void weights_folder_close(struct weights_folder *folder);
 

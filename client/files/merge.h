@@ -1,0 +1,18 @@
+/*
+ * The part of emad_merge that emactl shares to merge directories.
+ */
+#pragma once
+
+#include "client/files/blend.h"
+#include "client/files/parts.h"
+
+/* Where a merge goes. */
+struct merge_output {
+	const char *path; /* NULL: nothing is written */
+	blend_writer *write;
+};
+
+/* Sorts and weighs at least one checkpoint, and has their sum written. Options, report and codes are those of
+ * emad_merge. */
+int merge_parts(struct parts *parts, struct merge_output output, const struct emad_merge_options *options,
+		struct emad_sum **ret_sum, struct reason *reason);

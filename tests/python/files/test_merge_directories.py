@@ -1,0 +1,134 @@
+"""emactl merge with directories, as Hugging Face's libraries save checkpoints."""
+
+import json
+import subprocess
+
+import numpy
+import pytest
+from conftest import WAIT_SECONDS
+
+safetensors = pytest.importorskip("safetensors.numpy")
+
+USAGE, DATA, CANNOT_CREATE = 64, 65, 73
+NAMES = [f"layers.{number}.weight" for number in range(7)]
+INDEX = "model.safetensors.index.json"
+
+
+def values_of(seed, names=NAMES, size=5):
+    random = numpy.random.default_rng(seed)
+    return {name: random.standard_normal((3, size)).astype(numpy.float32) for name in names}
+
+
+def save(folder, values, shards=1, stem="model"):
+    """Writes a checkpoint whose tensors are dealt to the files in turn."""
+    folder.mkdir(parents=True, exist_ok=True)
+    files = [f"{stem}-{number + 1:05}-of-{shards:05}.safetensors" for number in range(shards)]
+    files = files if shards > 1 else [f"{stem}.safetensors"]
+    places = {name: files[number % shards] for number, name in enumerate(values)}
+    for file in files:
+        own = {name: value for name, value in values.items() if places[name] == file}
+        safetensors.save_file(own, folder / file, {"format": "pt"})
+    if shards > 1:
+        (folder / INDEX).write_text(json.dumps({"metadata": {"total_size": 1}, "weight_map": places}))
+    (folder / "config.json").write_text(json.dumps({"of": folder.name}))
+    return folder
+
+
+def load(folder):
+    return {name: value for file in folder.glob("*.safetensors") for name, value in safetensors.load_file(file).items()}
+
+
+def listing(folder):
+    return {str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file()}
+
+
+def assert_mean(merged, folders):
+    states = list(map(load, folders))
+    assert load(merged).keys() == states[0].keys()
+    for name, value in load(merged).items():
+        numpy.testing.assert_allclose(value, numpy.mean([state[name] for state in states], 0), atol=1e-6)
+
+
+@pytest.mark.parametrize("shards", [(1, 1, 1), (3, 3, 3), (2, 1, 3), (4, 3, 1)])
+def test_directories_give_what_single_files_give_however_they_are_divided(run, tmp_path, shards):
+    for step, count in zip((500, 1000, 1500), shards):
+        values = {**values_of(step), "count": numpy.array([step])}
+        save(tmp_path / f"checkpoint-{step}", values, count)
+        safetensors.save_file(values, tmp_path / f"step-{step}.safetensors")
+    for inputs, output in ((["checkpoint-1000/", "checkpoint-1500", "checkpoint-500"], "merged"),
+                           (sorted(tmp_path.glob("step-*")), "merged.safetensors")):  # fmt: skip
+        done = run("merge", "--shape", "minus-sqrt", *inputs, "-o", output, cwd=tmp_path)
+        assert done.returncode == 0, done.stderr
+    merged, newest = tmp_path / "merged", tmp_path / "checkpoint-1500"
+    numpy.testing.assert_equal(load(merged), safetensors.load_file(tmp_path / "merged.safetensors"))
+    assert listing(merged) == listing(newest)
+    for file in newest.glob("*.json"):
+        assert json.loads((merged / file.name).read_text()) == json.loads(file.read_text())
+
+
+@pytest.mark.parametrize(("stem", "shards"), [("model", 2), ("adapter_model", 1)])
+def test_heads_are_merged_and_the_training_state_is_left_out(run, tmp_path, stem, shards):
+    folders = [save(tmp_path / f"checkpoint-{step}", values_of(step), shards, stem) for step in (1, 2)]
+    for seed, folder in enumerate(folders):
+        safetensors.save_file(values_of(seed, ["v_head.weight"]), folder / "value_head.safetensors")
+        (folder / "tokenizer.json").write_text("{}")
+    wanted = listing(folders[1])
+    for file in ("optimizer.pt", "optimizer.safetensors", "optimizer_0/__0_0.distcp", "random_states_0.pkl",
+                 "rng_state.pth", "global_step2/optim_states.pt", "ema/model.safetensors"):  # fmt: skip
+        (folders[1] / file).parent.mkdir(exist_ok=True)
+        (folders[1] / file).write_text("state")
+    assert run("merge", *folders, "-o", tmp_path / "merged").returncode == 0
+    assert listing(tmp_path / "merged") == wanted
+    (folders[1] / "optimizer.safetensors").unlink()
+    assert_mean(tmp_path / "merged", folders)
+
+
+@pytest.mark.parametrize(("mark", "parts"), [("modules.json", ["", "2_Dense"]), ("model_index.json", ["unet", "vae"])])
+def test_the_components_of_a_model_are_merged(run, tmp_path, mark, parts):
+    folders = [tmp_path / "a", tmp_path / "b"]
+    for seed, folder in enumerate(folders):
+        for number, part in enumerate(parts):
+            save(folder / part, values_of(10 * seed + number))
+        (folder / mark).write_text("{}")
+    assert run("merge", *folders, "-o", tmp_path / "merged").returncode == 0
+    assert listing(tmp_path / "merged") == listing(folders[1])
+    for part in parts:
+        assert_mean(tmp_path / "merged" / part, [folder / part for folder in folders])
+
+
+LAST = NAMES[-1]
+ODD = {
+    "fewer": values_of(0, NAMES[:-1]),
+    "more": values_of(0, [*NAMES, f"more.{LAST}"]),
+    "shape": {**values_of(0), LAST: numpy.zeros(2, numpy.float32)},
+    "dtype": {**values_of(0), LAST: numpy.zeros((3, 5), numpy.float16)},
+    "nan": {**values_of(0), LAST: numpy.full((3, 5), numpy.nan, numpy.float32)},
+}
+
+
+@pytest.mark.parametrize("kind", ODD)
+@pytest.mark.parametrize("odd", range(3))
+def test_a_tensor_that_does_not_fit_is_named_and_nothing_is_left(run, tmp_path, kind, odd):
+    folders = [save(tmp_path / f"step-{step}", ODD[kind] if step == odd else values_of(step), 4) for step in range(3)]
+    done = run("merge", *folders, "-o", tmp_path / "merged")
+    assert done.returncode == DATA and f"{LAST}'" in done.stderr
+    assert sorted(tmp_path.iterdir()) == folders
+
+
+def test_what_cannot_be_merged_or_written_is_refused(run, tmp_path):
+    a, b = (save(tmp_path / name, values_of(0)) for name in "ab")
+    assert run("merge", a, b, "--dry-run").returncode == 0
+    assert run("merge", a, b, "-o", b).returncode == CANNOT_CREATE
+    assert run("merge", a, b / "model.safetensors", "-o", tmp_path / "merged").returncode != 0
+    assert run("merge", a, b, "--dtype", "f16", "-o", tmp_path / "merged").returncode == USAGE
+    (b / "config.json").write_text(json.dumps({"quantization_config": {"quant_method": "fp8"}}))
+    assert run("merge", a, b, "-o", tmp_path / "merged").returncode == USAGE
+    assert sorted(tmp_path.iterdir()) == [a, b]
+
+
+@pytest.mark.long
+def test_a_model_that_is_larger_than_the_memory_is_merged(emactl, tmp_path):
+    folders = [save(tmp_path / f"step-{step}", values_of(step, NAMES[:2], 5_000_000), 2) for step in range(2)]
+    limited = ["sh", "-c", f'ulimit -v {48 << 10}; exec "$0" "$@"', emactl, "merge", *folders, "-o", tmp_path / "out"]
+    subprocess.run(limited, check=True, timeout=WAIT_SECONDS)
+    assert_mean(tmp_path / "out", folders)

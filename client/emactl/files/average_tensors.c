@@ -108,9 +108,10 @@ static int tensor_check(const struct average_tensor *tensor, const struct weight
 		                  dtype_name(from->dtype));
 	if (!has_shape(from, as))
 		return reason_set(reason, STATUS_EARGUMENT,
-		                  "tensor '%.*s' has the shape %s in %s, and %s in the EMA: pass a directory that the trained model has saved",
+		                  "tensor '%.*s' has the shape %s in %s, and %s in the EMA: %s",
 		                  name_bytes, as->name, sentence_shape(as->extents, as->dimension_count).text, input_file_name(folder->path),
-		                  sentence_shape(from->extents, from->dimension_count).text);
+		                  sentence_shape(from->extents, from->dimension_count).text,
+		                  weights_folder_advice(folder, "pass a directory that the trained model has saved"));
 	return 0;
 }
 
@@ -309,6 +310,51 @@ static int tie_match(struct search *search, struct average_tensor *tensor)
 	return 0;
 }
 
+/*
+ * Finds the tensor of a head that the trained model has beside its body, and that the folder has under a shorter name.
+ * is_used: the average's tensors that have a place. If one without a place may be meant, the folder's own values are never taken.
+ */
+static int ending_match(struct search *search, struct average_tensor *tensor, const bool *is_used)
+{
+	const struct safetensors_entry *alike = NULL, *fitting = NULL;
+	const char *saved = tensor->as->name;
+	const int name_bytes = sentence_name_bytes(saved);
+	uint32_t fitting_count = 0;
+
+	for (uint32_t i = 0; i < search->average->entry_count; i++) {
+		const struct safetensors_entry *entry = &search->average->entries[i];
+		const struct recipe recipe = recipe_of_tensor(entry);
+
+		if (is_used[i] || !dtype_is_float(entry->dtype))
+			continue;
+		if (ends_with(entry->name, saved) && has_shape(&recipe, tensor->as)) {
+			alike = fitting = entry;
+			fitting_count++;
+		} else if (ends_with(entry->name, saved) ||
+		           (ends_with(saved, without_body(entry->name, search->prefix)) && has_shape(&recipe, tensor->as))) {
+			alike = entry;
+		}
+	}
+	if (fitting_count == 1) {
+		tensor->from = recipe_of_tensor(fitting);
+		tensor->is_copied = false;
+		search->tensors.found_count++;
+		return tensor_check(tensor, search->folder, &search->reason);
+	}
+	if (!alike)
+		return 0;
+	return reason_set(&search->reason, STATUS_EARGUMENT,
+	                  "tensor '%.*s' of %s may be '%.*s' of the EMA, but their names and shapes leave that open: export without "
+	                  "--like, and load that file into the trained model",
+	                  name_bytes, saved, input_file_name(search->folder->path), sentence_name_bytes(alike->name), alike->name);
+}
+
+static void used_mark(const struct search *search, bool *is_used)
+{
+	for (uint32_t i = 0; i < search->tensors.count; i++)
+		recipe_mark(&search->tensors.tensors[i].from, search->average, is_used);
+}
+
 /* Decides on the tensors of the folder that the average lacks. */
 static int missing_resolve(struct search *search)
 {
@@ -320,20 +366,24 @@ static int missing_resolve(struct search *search)
 
 	if (!is_used)
 		return -ENOMEM;
-	for (uint32_t i = 0; i < tensors->count; i++)
-		recipe_mark(&tensors->tensors[i].from, search->average, is_used);
+	used_mark(search, is_used);
+	/* What one component of a pipeline leaves over belongs to the others. */
+	for (uint32_t i = 0; i < tensors->count && !code && !search->folder->is_component; i++)
+		code = tensors->tensors[i].is_copied ? ending_match(search, &tensors->tensors[i], is_used) : 0;
+	used_mark(search, is_used);
 	missing = unused_tensors_check(tensors, search->folder, search->average, search->prefix, is_used);
 	free(is_used);
 	if (missing && !search->is_adapter && adapter_is_among(search->average))
 		return reason_set(&search->reason, STATUS_EARGUMENT,
-		                  "the EMA is of a PEFT adapter such as LoRA, but %s has a whole model: pass the adapter's directory instead, "
-		                  "which has adapter_config.json: a checkpoint of this run, or what save_pretrained wrote", folder);
+		                  "the EMA is of a PEFT adapter such as LoRA, but %s has a whole model: %s", folder,
+		                  weights_folder_advice(search->folder, "pass the adapter's directory instead, which has "
+		                                        "adapter_config.json: a checkpoint of this run, or what save_pretrained wrote"));
 	if (missing)
 		return reason_set(&search->reason, STATUS_EARGUMENT,
-		                  "%s has a tensor '%.*s', which the EMA lacks: pass the same model's directory, such as a checkpoint of this "
-		                  "run (%u of the directory's %u tensors cannot be written)",
-		                  folder, sentence_name_bytes(missing->as->name), missing->as->name, tensors->count - tensors->found_count,
-		                  tensors->count);
+		                  "%s has a tensor '%.*s', which the EMA lacks: %s (%u of the directory's %u tensors cannot be written)",
+		                  folder, sentence_name_bytes(missing->as->name), missing->as->name,
+		                  weights_folder_advice(search->folder, "pass the same model's directory, such as a checkpoint of this run"),
+		                  tensors->count - tensors->found_count, tensors->count);
 	for (struct average_tensor *tensor = tensors->tensors; tensor < tensors->tensors + tensors->count && !code; tensor++) {
 		if (tensor->is_copied && tensor->as->dimension_count == 2 && name_ends(tensor->as->name, ".weight"))
 			code = tie_match(search, tensor);

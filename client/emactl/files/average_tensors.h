@@ -24,7 +24,8 @@ struct average_tensors {
 
 /*
  * Finds each tensor of the folder in the average: under its name, behind a prefix that all have ("module.", "model."), by the rules
- * of saved_as.h, or as PEFT calls it while an adapter is trained. Those that the model never had are copied (unused_tensors.h).
+ * of saved_as.h, or as PEFT calls it while an adapter is trained. A head may have a prefix of its own.
+ * Those that the model never had are copied (unused_tensors.h).
  * STATUS_EARGUMENT with a sentence: other tensors are missing, or have another shape or kind; only found_count is set then. -ENOMEM.
  */
 int average_tensors_match(const struct safetensors *average, const struct weights_folder *folder, struct average_tensors *ret_tensors,

@@ -322,9 +322,10 @@ static void left_out_describe(struct job *job, const struct left_out *left_out)
 		used += (size_t)snprintf(names + used, sizeof(names) - used, "%s'%.80s'", i == 0 ? "" : i == 1 ? ", then " : ", ",
 		                         left_out->names[i]);
 	snprintf(job->result.warning, sizeof(job->result.warning),
-	         "tensors of the EMA that %s does not have were skipped: %u, the first is %s. To keep them, give --like a checkpoint "
-	         "of this run, or a directory that the trained model's save_pretrained wrote",
-	         input_file_name(job->like->path), left_out->count, names);
+	         "tensors of the EMA that %s does not have were skipped: %u, the first is %s. To keep them, %s",
+	         input_file_name(job->like->path), left_out->count, names,
+	         weights_folder_advice(job->like, "give --like a directory that has them, as the trained model's save_pretrained "
+	                                          "may write one, or export without --like"));
 }
 
 /* Finds the average's tensors for the folder, or for the components of a pipeline, and counts them. */

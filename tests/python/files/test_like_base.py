@@ -71,6 +71,40 @@ def test_a_head_that_is_tied_in_the_base_gets_the_ema(base, export):
     numpy.testing.assert_equal(written["head.weight"], values[0])
 
 
+HEAD = ["v_head.summary.weight", "v_head.summary.bias"]
+
+
+@pytest.mark.parametrize("layout", ["single", "indexed", "adapter"])
+@pytest.mark.parametrize("saved", [HEAD, ["summary.weight", "summary.bias"]])
+def test_a_head_in_a_file_of_its_own_gets_the_ema(base, export, tmp_path, layout, saved):
+    body = ADAPTER if layout == "adapter" else BODY
+    file = "adapter_model.safetensors" if layout == "adapter" else "model.safetensors"
+    base([name.replace(".default", "") for name in body], file)
+    index = {"metadata": {}, "weight_map": dict.fromkeys(BODY, file)}
+    if layout == "indexed":
+        (tmp_path / "base/model.safetensors.index.json").write_text(json.dumps(index))
+    safetensors.save_file(values_of(saved, 2), tmp_path / "base/value_head.safetensors")
+    values, done, _ = export([*HEAD, *under("pretrained_model.", body)])
+    assert (done.returncode, done.stderr) == (0, "")
+    numpy.testing.assert_equal(safetensors.load_file(tmp_path / "out/value_head.safetensors"), dict(zip(saved, values)))
+    assert all(json.loads(path.read_text()) == index for path in tmp_path.glob("out/*.index.json"))
+
+
+@pytest.mark.parametrize("heads", [["a.head.score.weight", "b.head.score.weight"], ["score.weight"]])
+def test_a_head_that_may_be_averaged_is_never_copied(base, export, heads):
+    base([*BODY, "head.score.weight"])
+    _, done, written = export([*under("body.", BODY), *heads])
+    assert done.returncode == USAGE and "'head.score.weight'" in done.stderr and written is None
+
+
+@pytest.mark.parametrize("trained", [[*BODY, "score.weight"], BODY[:-1], ADAPTER])
+def test_the_advice_for_a_checkpoint_is_not_to_pass_a_checkpoint(base, export, tmp_path, trained):
+    base(BODY)
+    (tmp_path / "base/trainer_state.json").write_text("{}")
+    said = export(trained)[1].stderr.replace(str(tmp_path), "")
+    assert "without --like" in said and "checkpoint" not in said
+
+
 OTHER_MODELS = {
     "deeper": [*BODY, "layers.2.attn.q.weight"],
     "shallower": [*BODY[:5], "pooler.weight"],

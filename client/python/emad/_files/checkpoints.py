@@ -41,6 +41,9 @@ _KEYS = (
     "params_ema", "ema_state",
 )  # fmt: skip
 
+BESIDE = "emad_average/"
+"""Stands before the names of the EMA's tensors where emad's callback saves them among Lightning's raw weights."""
+
 _COUNTS = ("updates", "num_updates")
 _STEPS = ("global_step", "step", "iteration", "iter")
 
@@ -139,15 +142,30 @@ def _first_count(state: Mapping[str, Any], keys: tuple[str, ...]) -> int | None:
 def _mmengine_read(state: Mapping[str, Any]) -> Loaded | None:
     """EMAHook of mmengine: the average has taken the place of the weights, and these that of the average."""
     weights, other = state.get("state_dict"), state.get("ema_state_dict")
-    if not (isinstance(weights, Mapping) and isinstance(other, Mapping) and "steps" in other):
+    if not (isinstance(weights, Mapping) and isinstance(other, Mapping)):
         return None
-    names = [name[len("module.") :] for name in other if name.startswith("module.")]
+    names = [name[len("module.") :] for name in other if str(name).startswith("module.")]
+    if "steps" not in other and not (names and _is_of_mmengine(state)):  # "steps" is the count of mmengine's classes
+        return None
     prefixes = [name[: -len(names[0])] for name in weights if names and name.endswith(names[0])]
     for prefix in sorted(prefixes, key=len):  # of the part that is averaged, if that is not the whole
         if all(prefix + name in weights for name in names):
             tensors = named({name: weights[prefix + name] for name in names})
-            return Loaded(tensors, "mmengine", int(other["steps"]))
+            return Loaded(tensors, "mmengine", _first_count(other, ("steps", "n_averaged")))
     raise ArgumentError("'ema_state_dict' of mmengine has the weights, and 'state_dict' lacks their averages: key= (--key) takes either")
+
+
+def _is_of_mmengine(state: Mapping[str, Any]) -> bool:
+    """Whether its Runner has written a checkpoint. The hook exchanges the values of any class that it is given."""
+    meta = state["meta"] if isinstance(state.get("meta"), Mapping) else {}
+    if "message_hub" in state or "mmengine_version" in meta:
+        return True
+    if "iter" in meta:
+        raise ArgumentError(
+            "it may be a checkpoint of mmengine, whose hook exchanges the EMA and the raw weights. If it is, "
+            "key='state_dict' (--key) takes the EMA, and otherwise key='ema_state_dict'"
+        )
+    return False
 
 
 def _twins(weights: Mapping[Any, Any]) -> dict[str, str]:
@@ -231,7 +249,12 @@ def _lightning_read(state: Mapping[str, Any], module: torch.nn.Module | None) ->
         return None
     loaded = None
     averaging = state.get("averaging_state")
-    if isinstance(averaging, Mapping):  # WeightAveraging: the average has taken the place of the weights
+    extras = state["emad"] if isinstance(state.get("emad"), Mapping) else {}
+    # With sharding strategies emad's callback leaves the raw weights in their place, also once they are consolidated.
+    apart = {} if "current_model_state" in state else named(weights, BESIDE) or named(extras.get("values", {}))
+    if apart:
+        loaded = Loaded(apart, "lightning", _first_count(averaging or extras, ("n_averaged", "updates")))
+    elif isinstance(averaging, Mapping):  # WeightAveraging: the average has taken the place of the weights
         loaded = Loaded(named(weights), "lightning", int(averaging.get("n_averaged", 0)))
     for callback in (state.get("callbacks") or {}).values():
         part = callback.get("average_model_state") if isinstance(callback, Mapping) else None

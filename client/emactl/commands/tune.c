@@ -306,6 +306,26 @@ static int own_run(struct tune *tune)
 	return status;
 }
 
+/* Finds the run's best score of the metric. Scores for which the other direction is better have none to compare. */
+static struct tune_stored stored_find(const struct tune *tune)
+{
+	const json_t *scores = json_object_get(json_object_get(tune->snapshots.show, "scores"), tune->evaluation.metrics[0].name);
+	const json_t *best = json_object_get(scores, "best"), *fallback = json_object_get(best, "fallback");
+	const json_t *row = fallback ? fallback : best;
+	const uint64_t step = (uint64_t)json_integer_value(json_object_get(row, "step"));
+
+	if (!json_is_object(row) || json_is_true(json_object_get(scores, "lower")) != (bool)tune->options.is_lower_better)
+		return (struct tune_stored){0};
+	return (struct tune_stored){
+		.profile = json_string_value(json_object_get(row, "profile")),
+		.model = json_string_value(json_object_get(row, "model")),
+		.is_best = !fallback,
+		.step = step,
+		.tune_step = snapshots_nearest(&tune->snapshots, step),
+		.value = json_number_value(json_object_get(row, "value")),
+	};
+}
+
 /* The results are printed also if the weights cannot be written: they may have taken hours. */
 static int results_give(struct tune *tune)
 {
@@ -315,6 +335,8 @@ static int results_give(struct tune *tune)
 		.score = tune->evaluation.metrics[0].name,
 		.is_lower = tune->options.is_lower_better,
 		.own = tune->own,
+		.stored = stored_find(tune),
+		.like = emactl->values[TUNE_LIKE],
 		.advice = emad_tune_advice(tune->search),
 		.warnings = tune->evaluation.warnings,
 	};
@@ -486,6 +508,8 @@ const struct command COMMAND_TUNE = {
 		"  DECAY  the constant decay per step that averages over as many steps; only for comparison\n"
 		"  ERROR  how well the snapshots reconstruct that length; above 5 % they are too few\n"
 		"Then follow the argument with which the next run makes the best EMA, and the gain over the run's own.\n"
+		"If the run has scores of the metric, the best one is named, too. If that is better than the result, tune\n"
+		"prints the command that exports its version, and the --step of the snapshot that is nearest to it.\n"
 		"The search ends early if the lengths that are left could not be told apart. It warns if the best length\n"
 		"is at the edge of the range, or the snapshots are too few for it. If all trials have the same value, it\n"
 		"recommends nothing, and -o writes the middle length.\n"
@@ -494,11 +518,12 @@ const struct command COMMAND_TUNE = {
 		"trial again, and starts afresh if the value is clearly another.\n"
 		"\nJSON: one object: model, score, lower, step, snapshots, best and trials (std, decay, error, value; null: the\n"
 		"evaluation failed), own (profile, step, decay, value; null with --from or --files), gain, advice (empty:\n"
-		"none), resumed (trials of an interrupted search), at_edge, few_snapshots, file, warnings.\n",
+		"none), resumed (trials of an interrupted search), at_edge, few_snapshots, file, warnings, stored (the run's\n"
+		"best score: profile, step, value, model, is_better, tune_step; null: it has none).\n",
 	.options = TUNE_OPTIONS,
-	.examples = "  emactl tune run42/net --score fid --exec 'python3 evaluate.py {file}' -o best.safetensors\n"
+	.examples = "  emactl tune run42/net --score fid --exec 'python3 evaluate.py {file}' -o tuned.safetensors\n"
 		    "  emactl tune run42/net --score accuracy=max -x 'python3 evaluate.py {file}' --trials 20 --step 80000\n"
-		    "  emactl tune run42/net --score hellaswag/acc_norm --like ~/models/Qwen3-0.6B -o best \\\n"
+		    "  emactl tune run42/net --score hellaswag/acc_norm --like ~/models/Qwen3-0.6B -o tuned \\\n"
 		    "    -x 'lm_eval --model_args pretrained={dir} --tasks hellaswag'\n",
 	.exits = "  0   the search has ended\n"
 		 "  1   every evaluation failed, or the first one printed only other metrics\n"

@@ -7,6 +7,7 @@
 #include "client/emactl/terminal/format_number.h"
 #include "client/emactl/terminal/table.h"
 
+#include <ctype.h>
 #include <inttypes.h>
 #include <math.h>
 #include <string.h>
@@ -35,6 +36,25 @@ static json_t *own_answer(const struct tune_own *own)
 			 "decay", answer_real(own->decay), "value", answer_real(own->value));
 }
 
+static bool is_stored_better(const struct tune_report *report)
+{
+	const double stored = report->stored.value, best = report->info.best->value;
+
+	return report->is_lower ? stored < best : stored > best;
+}
+
+static json_t *stored_answer(const struct tune_report *report)
+{
+	const struct tune_stored *stored = &report->stored;
+
+	if (!stored->profile)
+		return json_null();
+	return json_pack("{s:o, s:o, s:o, s:o, s:b, s:o}", "profile", answer_text(stored->profile), "step",
+			 answer_number(stored->step), "value", answer_real(stored->value), "model",
+			 answer_text(stored->model), "is_better", is_stored_better(report), "tune_step",
+			 stored->tune_step ? answer_number(stored->tune_step) : json_null());
+}
+
 static json_t *report_answer(const struct tune_report *report)
 {
 	const struct emad_tune_info *info = &report->info;
@@ -42,14 +62,14 @@ static json_t *report_answer(const struct tune_report *report)
 
 	for (uint32_t i = 0; i < info->trial_count; i++)
 		answer_append(&trials, trial_answer(&info->trials[i]));
-	return json_pack("{s:o, s:o, s:b, s:o, s:o, s:o, s:o, s:o, s:b, s:b, s:o, s:O, s:o, s:o, s:o}", "model",
+	return json_pack("{s:o, s:o, s:b, s:o, s:o, s:o, s:o, s:o, s:b, s:b, s:o, s:O, s:o, s:o, s:o, s:o}", "model",
 			 answer_text(report->model), "score", answer_text(report->score), "lower", report->is_lower,
 			 "step", answer_number(info->step), "snapshots", answer_number(info->snapshot_count), "best",
 			 trial_answer(info->best), "trials", trials, "resumed", answer_number(info->resumed_count),
 			 "at_edge", *info->edge_warning != '\0', "few_snapshots", *info->snapshot_warning != '\0',
 			 "file", answer_text(report->file), "warnings", report->warnings, "own",
 			 own_answer(&report->own), "gain", answer_real(gain_of(report)), "advice",
-			 answer_text(report->advice));
+			 answer_text(report->advice), "stored", stored_answer(report));
 }
 
 /* With three digits of 1 - decay, which is what matters: "0.999812". */
@@ -167,6 +187,56 @@ static void verdict_print(const struct tune_report *report)
 	printf(" in place of the decay and warm-up (error %.1f %%).\n", 100 * best->error);
 }
 
+/* Prints a space and one argument of a command, in quotes if a shell needs them. */
+static void argument_print(const char *text)
+{
+	static const char PLAIN[] = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789@%+=:,./_-";
+	const char *quote = text[strspn(text, PLAIN)] ? "'" : "";
+
+	printf(" %s", quote);
+	for (const char *at = text; *at; at++) {
+		if (*at == '\'')
+			printf("'\\''");
+		else
+			putchar(iscntrl((unsigned char)*at) ? '?' : *at);
+	}
+	printf("%s", quote);
+}
+
+static void export_print(const struct tune_report *report)
+{
+	const struct tune_stored *stored = &report->stored;
+
+	printf(" To export it: emactl export");
+	argument_print(stored->is_best ? report->model : stored->model);
+	if (stored->is_best)
+		printf(" --best");
+	argument_print(stored->is_best ? report->score : stored->profile);
+	if (report->like) {
+		printf(" --like");
+		argument_print(report->like);
+	}
+	printf(" -o step-%" PRIu64 "%s", stored->step, report->like ? "" : ".safetensors");
+}
+
+static void stored_print(const struct tune_report *report)
+{
+	const struct tune_stored *stored = &report->stored;
+
+	if (!stored->profile)
+		return;
+	printf("The run's best score is %s %s, of %s at step %" PRIu64 ".\n", report->score,
+	       format_real(stored->value, DIGITS).text, stored->profile, stored->step);
+	if (!is_stored_better(report))
+		return;
+	printf("That version is better than this result.");
+	if (stored->model)
+		export_print(report);
+	putchar('\n');
+	if (stored->tune_step && stored->tune_step != report->info.step)
+		printf("To tune near it, pass --step %" PRIu64 ".\n", stored->tune_step);
+}
+
 int tune_report_print(const struct emactl *emactl, const struct tune_report *report)
 {
 	if (emactl->is_json)
@@ -189,5 +259,6 @@ int tune_report_print(const struct emactl *emactl, const struct tune_report *rep
 	}
 	if (*report->advice)
 		gain_print(report);
+	stored_print(report);
 	return 0;
 }

@@ -97,6 +97,28 @@ int snapshots_find(const struct emactl *emactl, const char *from, bool are_files
 	return snapshots->directories[0] ? 0 : output_error(emactl, EMAD_EMEMORY, "not enough memory for a path");
 }
 
+static uint64_t distance(uint64_t a, uint64_t b)
+{
+	return a > b ? a - b : b - a;
+}
+
+uint64_t snapshots_nearest(const struct snapshots *snapshots, uint64_t step)
+{
+	/* The sum for any length lists all snapshots. */
+	const struct emad_posthoc_options options = {.std = 0.1, .model = snapshots->model};
+	struct emad_sum *sum;
+	uint64_t nearest = 0;
+
+	if (emad_posthoc(snapshots->paths, snapshots->path_count, NULL, &options, &sum))
+		return 0;
+	for (size_t i = 0; i < sum->part_count; i++) {
+		if (i == 0 || distance(sum->parts[i].step, step) < distance(nearest, step))
+			nearest = sum->parts[i].step;
+	}
+	emad_sum_free(sum);
+	return nearest;
+}
+
 void snapshots_finish(struct snapshots *snapshots)
 {
 	for (size_t i = 0; i < PROFILE_COUNT_MAX; i++)

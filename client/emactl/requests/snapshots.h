@@ -22,3 +22,6 @@ struct snapshots {
  */
 int snapshots_find(const struct emactl *emactl, const char *from, bool are_files, struct snapshots *snapshots);
 void snapshots_finish(struct snapshots *snapshots);
+
+/* Returns the step of the snapshot that is nearest to a step; 0 if the snapshots cannot be read. */
+uint64_t snapshots_nearest(const struct snapshots *snapshots, uint64_t step);

@@ -9,15 +9,16 @@ import inspect
 import logging
 import math
 import os
+import shlex
 import time
 import traceback
 from collections.abc import Callable, Mapping
 from ctypes import byref, c_char_p, c_void_p
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from . import _library, _scores
+from . import _library, _scores, _sums
 from ._base.abi import EMAD_SCORE_BY_NAME, CTrial, CTuneInfo, CTuneOptions
 from ._calls import posthoc as _posthoc
 from ._connection import Connection
@@ -64,6 +65,9 @@ class Tuned:
             It is empty if all trials have the same value; `best` is then the middle one.
         own: The run's own EMA, in its newest version. None if `snapshots` was given, or the daemon could not serve it.
         own_step: The step of that version.
+        stored: The run's best score of this metric, with "step", "profile", "value" and "model" as in `Client.scores`.
+            None if it has none. If that version is no longer on disk, it is the best one that is.
+        stored_advice: How to export that version and at which step to tune, if it is better than `best`; else empty.
     """
 
     best: Trial
@@ -75,6 +79,8 @@ class Tuned:
     advice: str = ""
     own: Trial | None = None
     own_step: int | None = None
+    stored: Mapping[str, Any] | None = field(default=None, hash=False)
+    stored_advice: str = ""
 
     @property
     def gain(self) -> float | None:
@@ -91,14 +97,22 @@ class Tuned:
             mark = " (best)" if trial == self.best and self.advice else ""
             lines.append(f"{trial.std:<8g}{trial.decay:<12.7g}{trial.error:7.1%}  {_value_text(trial)}{mark}")
         if not self.advice:
-            return "\n".join([*lines, "All trials have the same value, so no length is recommended."])
+            lines.append("All trials have the same value, so no length is recommended.")
+            return "\n".join([*lines, *self._stored_lines()])
         error = f"error {100 * self.best.error:.1f} %"
         lines.append(f"For the next run, pass {self.advice} in place of the decay and warm-up ({error}).")
         if self.own is not None and self.gain is not None:
             own = "the run's own EMA" + ("" if self.own_step == self.step else f" of step {self.own_step}")
             verdict = f"The gain over {own} is {self.gain:.3g}" if self.gain > 0 else f"There is no gain over {own}"
             lines.append(f"{verdict}: {_value_text(self.best)} against {_value_text(self.own)}.")
-        return "\n".join(lines)
+        return "\n".join([*lines, *self._stored_lines()])
+
+    def _stored_lines(self) -> list[str]:
+        if self.stored is None:
+            return []
+        value, profile, step = (self.stored[key] for key in ("value", "profile", "step"))
+        line = f"The run's best score is {value:.6g}, of {profile} at step {step}."
+        return [line, self.stored_advice] if self.stored_advice else [line]
 
 
 def _value_text(trial: Trial) -> str:
@@ -133,6 +147,11 @@ class Objective:
             result = result[self.score]
         return float(result)
 
+    @property
+    def name(self) -> str:
+        """Of the metric."""
+        return self.score or str(getattr(self.evaluate, "__name__", ""))
+
     def identity(self) -> str:
         """Tells this evaluation from others, so that a search never resumes from another function's results."""
         return f"{self.score}\n{_describe(self.evaluate)}"
@@ -141,7 +160,7 @@ class Objective:
         """Decides where the caller has not. known: the run's scores."""
         if self.score is not None and self.score in known:
             return bool(known[self.score]["lower"])
-        name = self.score or getattr(self.evaluate, "__name__", "")
+        name = self.name
         if self.score is None and _scores.guess(name) == EMAD_SCORE_BY_NAME:
             warn("assuming that lower values of evaluate() are better, as for a loss; pass lower=True or lower=False", MetricWarning)
             return True
@@ -219,7 +238,8 @@ def search(run: Run, objective: Objective, options: CTuneOptions, output: str | 
         advice = library.emad_tune_advice(handle).decode(errors="replace")
         if not advice:
             warn("all trials have the same value: check that evaluate() uses the weights that it gets", MetricWarning)
-        return replace(_result(info, bool(options.is_lower_better)), advice=advice, own=own, own_step=own_step)
+        tuned = replace(_result(info, bool(options.is_lower_better)), advice=advice, own=own, own_step=own_step)
+        return _with_stored(tuned, run, objective.name)
     finally:
         library.emad_tune_close(handle, is_finished)
 
@@ -270,6 +290,28 @@ def _own_trial(run: Run, evaluator: _Evaluator, directory: Path, options: CTuneO
     value = evaluator.value_of(path, "the run's own EMA")
     path.unlink(missing_ok=True)
     return Trial(std, 1 - 1 / length, 0.0, None if math.isnan(value) else value), step
+
+
+def _with_stored(tuned: Tuned, run: Run, metric: str) -> Tuned:
+    """Adds the run's best score of a metric, and warns if the search has not reached it."""
+    scores = run.shown.get("scores", {}).get(metric)
+    if not scores or not scores["best"] or scores["lower"] != tuned.lower:
+        return tuned
+    stored = scores["best"].get("fallback") or scores["best"]
+    step, value = stored["step"], stored["value"]
+    if tuned.best.value is None or (value >= tuned.best.value if tuned.lower else value <= tuned.best.value):
+        return replace(tuned, stored=stored)
+    advice = "That version is better than this result."
+    if stored["model"]:
+        version = [run.model, "--best", metric] if stored is scores["best"] else [stored["model"], stored["profile"]]
+        advice += f" To export it: {shlex.join(['emactl', 'export', *version, '-o', f'step-{step}.safetensors'])}"
+    with contextlib.suppress(Error, OSError):  # the search has taken hours, and its result does not depend on this
+        parts = _sums.posthoc(run.directories, None, std=tuned.best.std, model=run.model).parts
+        nearest = min((part.step for part in parts), key=lambda one: abs(one - step))
+        if nearest != tuned.step:
+            advice += f"\nTo tune near it, pass step={nearest} (--step {nearest})."
+    warn(f"'{run.model}' has {metric}={value:.6g} at step {step}. {advice}", MetricWarning)
+    return replace(tuned, stored=stored, stored_advice=advice)
 
 
 def _info(handle: c_void_p) -> CTuneInfo:

@@ -2,6 +2,8 @@
 
 import json
 import math
+import re
+import shlex
 import signal
 import time
 import warnings
@@ -113,6 +115,37 @@ def test_people_get_progress_a_table_and_a_curve(trained, run, tmp_path):
     assert done.returncode == 0 and [f"{number}/5" in done.stderr for number in range(1, 6)] == [True] * 5
     assert done.stdout.count(" % ") == 5 and done.stdout.count("* ") == 1 and "█" in done.stdout and "in 3 s" not in done.stdout
     assert (tmp_path / "seen").read_text().count(".safetensors") == 6  # one at a time, and the run's own EMA
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("stored", "is_better"), [(0.25, True), (20.0, False)])
+def test_the_runs_best_score_is_named_with_the_commands_that_reach_it(client, run, name, tmp_path, stored, is_better):
+    metric = "it's loss"
+    with client.trainer(name, {"w": np.zeros(2)}, profiles=PROFILES) as trainer:
+        for step in range(1, 4 * EVERY + 1):
+            trainer.push(step, {"w": np.full(2, float(step))}, wait=True)
+            while step % EVERY == 0 and client.show(name)["snapshot_pending"]:
+                time.sleep(0.002)
+            if step == 2 * EVERY + 5:
+                with client.view(name, "long") as view:
+                    view.score({metric: stored}, lower=True)
+                    weights = view["w"].copy()
+    arguments = ("tune", name, "--score", metric, "--trials", 3, "-x", "echo 1{std}")
+    answer = json.loads(run(*arguments, "--json", cwd=tmp_path).stdout)["stored"]
+    assert (answer["value"], answer["step"], answer["is_better"]) == (stored, 2 * EVERY + 5, is_better)
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", emad.MetricWarning)
+        options = {"score": metric, "trials": 3, "files": True, "directory": tmp_path}
+        tuned = client.tune(name, lambda path: 1 + 0.1 / (1 + abs(peak(path))), **options)
+        assert client.tune(name, peak, lower=False, **options).stored is None
+    assert (tuned.stored["value"], tuned.stored["profile"]) == (stored, "long")
+    for printed in (run(*arguments, cwd=tmp_path).stdout, str(tuned)):
+        assert f"step {2 * EVERY + 5}" in printed
+        assert (f"--step {2 * EVERY}" in printed, "emactl export" in printed) == (is_better, is_better)
+        for command in re.findall("emactl (export .*)", printed):
+            *_, file = words = shlex.split(command)
+            assert run(*words, cwd=tmp_path).returncode == 0
+            np.testing.assert_equal(safetensors_numpy.load_file(tmp_path / file)["w"], weights)
 
 
 def test_the_runs_own_ema_is_the_first_row_and_the_last_line_has_the_gain(trained, tune, client, run, tmp_path):

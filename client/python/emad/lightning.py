@@ -13,18 +13,20 @@ import copy
 import functools
 import json
 import os
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import ExitStack
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 import torch
 
+from ._adapters.final_weights import FinalWeights
 from ._adapters.for_callbacks import CallbackEMA, callback_options
 from ._adapters.metric_choice import MetricChoice
-from ._ema.callbacks import check_alone, check_version, training_goes_on
+from ._ema.callbacks import check_alone, check_version, surrounding, training_goes_on
 from ._ema.decision import Resume
 from ._ema.score_feed import STEP
+from ._files.checkpoints import BESIDE as _BESIDE
 from ._files.layouts import named
 from ._models.loading import with_values
 from ._models.members import parameters_in
@@ -57,7 +59,6 @@ except ImportError:
 
 check_version("lightning", __version__)
 
-_BESIDE = "emad_average/"  # before the names of the EMA's tensors in a distributed checkpoint
 _LOGGED = "emad_logged_scores"  # in a checkpoint
 _EXTRAS = "emad"  # in a checkpoint; not in averaging_state, which Lightning's own callback loads strictly
 _RAW = "current_model_state"  # in a checkpoint whose "state_dict" is the EMA
@@ -86,7 +87,8 @@ class _Finished(NamedTuple):
 class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see the frameworks
     """Keeps an EMA of the module while a Trainer fits it.
 
-    Validation during ``fit()`` sees the EMA weights, and so does code that uses the module afterwards. What the module logs in a
+    Validation during ``fit()`` sees the EMA weights. So do all hooks from ``on_train_end()`` on, whatever the order of
+    the callbacks, and code that uses the module afterwards. What the module logs in a
     validation is stored as scores (see ``emad.View.score``), and the daemon keeps the best versions. Scores from other processes appear
     in the Trainer's loggers as "ema/NAME", with the evaluated step as "ema/step".
 
@@ -119,7 +121,8 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
         **arguments: The other options of ``emad.torch.ModelEMA``, except for the model, ``optimizer`` and ``updates``.
 
     Raises:
-        ValueError: From ``fit()``, if the Trainer has a second ``EMACallback`` or a ``WeightAveraging``. Use ``profiles=`` for further decays.
+        ValueError: From ``fit()``, if the Trainer has a second ``EMACallback``, a ``WeightAveraging`` or a
+            ``StochasticWeightAveraging``. Use ``profiles=`` for further decays.
     """
 
     def __init__(
@@ -151,12 +154,14 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
         self._finished: _Finished | None = None
         self._stopped: tuple[int, _Restored | None] = 0, None  # the step and the EMA of a fit() that was interrupted
         self._validation = Validation()
+        self._final: FinalWeights | None = None  # from the end of training until fit() returns
         self._hooks: ExitStack | None = None  # undoes what the callback has attached to the optimizers
-        self._module_hooks = ExitStack()  # and to the module
+        self._module_hooks = ExitStack()  # and to the module and the Trainer
         self._step = 0
         self._choice = MetricChoice(metrics, lower)
         self._logged: list[dict[str, float]] = []  # scores that were logged before the checkpoint that is resumed
         self._metrics: dict[str, Any] = {}  # the Trainer's, as they were before a validation
+        self._is_scored = False  # the validation is over, but for the hooks of later callbacks
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         if stage == "fit":
@@ -172,12 +177,24 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
         # Callbacks hear too late of a load, and not at all of a checkpoint with the weights alone.
         self._module_hooks.callback(_surround(trainer, pl_module, "on_save_checkpoint", self._save))
         self._module_hooks.callback(_surround(trainer, pl_module, "on_load_checkpoint", self._load))
+        if stage == "fit":
+            # Until the file is written, because a checkpoint shares its tensors with the module.
+            self._module_hooks.enter_context(surrounding(trainer, "save_checkpoint", lambda: self._saving(trainer)))
+            # No hook comes before the on_train_end() of all callbacks. run() skips it if there is nothing to train.
+            loop = trainer.fit_loop
+            self._module_hooks.enter_context(surrounding(loop, "on_run_end", lambda: self._finishing_first(trainer)))
+            self._module_hooks.enter_context(surrounding(loop, "run", lambda: self._finishing_last(trainer)))
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         if self.ema is None:
             self._begin(trainer)
-        self._hooks = ExitStack()
-        self._hooks.enter_context(guarding_modes(trainer.optimizers, self._validation, self._fence))
+        if self._hooks is not None:  # the script runs the loop once more within one fit()
+            self._hooks.close()
+        self._hooks, self._final = ExitStack(), None
+        self._hooks.enter_context(guarding_modes(trainer.optimizers, self._raw_weights, self._fence))
+        # These hooks of the module come before and after those of all callbacks, so that their order does not matter.
+        self._hooks.callback(_surround(trainer, pl_module, "on_validation_model_eval", self._begin_validation))
+        self._hooks.callback(_surround(trainer, pl_module, "on_validation_end", self._end_validation))
         self._step = trainer.global_step
 
     def on_train_batch_end(self, trainer: Any, pl_module: Any, *_: Any) -> None:
@@ -188,7 +205,9 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
 
     def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
         self._metrics = dict(trainer.callback_metrics)
-        self._show(trainer)
+        if not trainer.validating:  # the script runs the validation loop by itself
+            self._is_scored = False
+            self._show(trainer)
 
     def on_validation_end(self, trainer: Any, pl_module: Any) -> None:
         # A metric that the validation has not logged is the same object as before.
@@ -203,19 +222,13 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
             scores, lower = self._choice.choose(scores, monitored)
             self._choice.check()
             self.ema.score(scores, lower=lower)
-        self._hide()
+        self._is_scored = True
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         self._hide()
 
     def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
-        # Not in on_train_end(), when checkpoints are still to be saved.
-        if self.ema is None and self._restored is not None:  # the checkpoint has left nothing to train
-            self._begin(trainer)
-        if self.ema is not None:
-            with training_goes_on("the module keeps the weights of the last step"), self._validation.keeping_own_buffers(trainer.strategy.model):
-                self._following(trainer).copy_to(trainer.strategy.model)
-                self._finished = _Finished(trainer.global_step, self.ema.updates, self.ema.auto_every, self.ema.score_feed.seen)
+        self._finish(trainer)  # for a callback that was added too late for setup()
 
     def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
         self._close()
@@ -223,7 +236,7 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
     def on_save_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
         if self.ema is None:
             return
-        if self._validation.is_running:  # somebody saves in the midst of a validation
+        if self._validation.is_running:  # somebody makes a checkpoint without Trainer.save_checkpoint()
             self._hide()
             checkpoint["state_dict"] = trainer.strategy.lightning_module_state_dict()
             self.on_save_checkpoint(trainer, pl_module, checkpoint)
@@ -308,6 +321,59 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
             self.ema.resume({} if self.ema.is_sharded else unwrap(trainer.strategy.model).state_dict(), finished.updates, None)
         self._stopped = 0, None
 
+    def _finish(self, trainer: Any) -> None:
+        """Gives the module the EMA for good, unless it has it already."""
+        if self not in trainer.callbacks:  # Lightning's tuner runs the loop without the callbacks
+            return
+        if self.ema is None and self._restored is not None:  # the checkpoint has left nothing to train
+            self._begin(trainer)
+        if self.ema is None or self._final is not None:
+            return
+        self._hide()
+        model = trainer.strategy.model
+        with training_goes_on("the module keeps the weights of the last step"):
+            ema = self._following(trainer)
+            self._final = FinalWeights(ema, model, keeps_raw=ema.is_sharded or trainer.local_rank == 0)
+            with self._validation.keeping_own_buffers(model):
+                ema.copy_to(model)
+            self._finished = _Finished(trainer.global_step, ema.updates, ema.auto_every, ema.score_feed.seen)
+
+    @contextmanager
+    def _finishing_first(self, trainer: Any) -> Iterator[None]:
+        self._finish(trainer)
+        yield
+
+    @contextmanager
+    def _finishing_last(self, trainer: Any) -> Iterator[None]:
+        yield
+        self._finish(trainer)
+
+    def _begin_validation(self, trainer: Any, own: Callable[[], None]) -> None:
+        own()
+        if trainer.validating and self in trainer.callbacks:
+            self._is_scored = False
+            self._show(trainer)
+
+    def _end_validation(self, trainer: Any, own: Callable[[], None]) -> None:
+        self._hide()
+        own()
+
+    @contextmanager
+    def _saving(self, trainer: Any) -> Iterator[None]:
+        """Surrounds Trainer.save_checkpoint(). ModelCheckpoint comes last, so the EMA need not return after it."""
+        is_validating = self._validation.is_running and not self._is_scored
+        self._hide()
+        with self._raw_weights():
+            yield
+        if is_validating:
+            self._show(trainer)
+
+    @contextmanager
+    def _raw_weights(self) -> Iterator[None]:
+        """The module has its raw weights inside the with block."""
+        with self._validation.paused(), nullcontext() if self._final is None else self._final.paused():
+            yield
+
     def _update(self, trainer: Any) -> None:
         """Updates once for each step of the optimizer, which may take several batches."""
         if self.ema is None or self._hooks is None or trainer.global_step == self._step:
@@ -379,6 +445,7 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
     def _close(self) -> None:
         self._hide()
         self._module_hooks.close()
+        self._final = None
         if self._hooks is not None:
             self._hooks.close()
             self._hooks = None
@@ -401,18 +468,16 @@ class _Hook:
         return functools.partial, self._original
 
 
-def _surround(
-    trainer: Any, pl_module: Any, name: str, around: Callable[[Any, Hook, dict[str, Any]], None]
-) -> Callable[[], None]:
-    """Puts a function in the place of a checkpoint hook of the module, which it is given. Returns what undoes that."""
+def _surround(trainer: Any, pl_module: Any, name: str, around: Callable[..., None]) -> Callable[[], None]:
+    """Puts a function in the place of a hook of the module, which it is given. Returns what undoes that."""
     attributes, own = vars(pl_module), getattr(pl_module, name)
     before = attributes.get(name)
 
-    def hook(checkpoint: dict[str, Any]) -> None:
+    def hook(*arguments: Any) -> None:
         if pl_module.trainer is trainer:
-            around(trainer, own, checkpoint)
+            around(trainer, own, *arguments)
         else:  # an error has kept that Trainer from tearing its callbacks down
-            own(checkpoint)
+            own(*arguments)
 
     def restore() -> None:
         if before is None:
@@ -499,7 +564,8 @@ def _load_instead(model: torch.nn.Module, checkpoint: dict[str, Any], stored: _R
 
 def _swaps_weights(callback: Any) -> bool:
     """Lightning has WeightAveraging since 2.6 only, and in two packages."""
-    return isinstance(callback, EMACallback) or any(kind.__name__ == "WeightAveraging" for kind in type(callback).__mro__)
+    kinds = {kind.__name__ for kind in type(callback).__mro__}
+    return isinstance(callback, EMACallback) or not kinds.isdisjoint(("WeightAveraging", "StochasticWeightAveraging"))
 
 
 def _has_save_hook(pl_module: Any) -> bool:

@@ -17,7 +17,7 @@ import os
 import random
 import shutil
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any, Literal
 
@@ -25,14 +25,15 @@ import numpy
 import torch
 
 from . import migrate
+from ._adapters.final_weights import FinalWeights
 from ._adapters.for_callbacks import CallbackEMA, callback_options
 from ._adapters.metric_choice import MetricChoice
-from ._ema.callbacks import check_alone, check_version, training_goes_on
+from ._ema.callbacks import check_alone, check_version, surrounding, training_goes_on
 from ._ema.decision import Resume
 from ._ema.score_feed import STEP, Row, row_of
 from ._files.mounts import move_directory, on_any_mount
 from ._files.peft_checkpoints import checkpoint_without, has_adapter, link_raw_adapter
-from ._files.saved_names import convert
+from ._files.saved_names import convert, layout_difference
 from ._models.modules import by_canonical_names, canonical_name, unwrap
 from ._models.validation import Validation, guarding_modes
 from ._push.arguments import Guards
@@ -82,7 +83,8 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
     other processes appear in the Trainer's loggers as "ema/NAME", with the evaluated step as "ema/step".
 
     Each checkpoint has the EMA in its directory "ema", which loads as the checkpoint does. If that cannot be
-    written, there is a warning. After ``train()`` the model holds the EMA, so
+    written, or would not load so, there is a warning. In every callback's ``on_train_end()`` and after ``train()`` the
+    model holds the EMA, so
     ``save_model()`` saves it: that of the best checkpoint with ``load_best_model_at_end``, else the last one. Of a model with a PEFT
     adapter the trained parameters are averaged, and PEFT loads that directory. If Ctrl-C or an error ends ``train()``, the model keeps its
     raw weights so that training can continue, while ``evaluate()`` and ``save_model()`` both use the EMA.
@@ -147,7 +149,9 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
         self._resumed: str | bool | None = None
         self._is_stopped = False  # Ctrl-C or an error has ended train()
         self._validation = Validation()
-        self._hooks = ExitStack()  # undoes what the callback has attached to the optimizer
+        self._final: FinalWeights | None = None  # while the callbacks hear of the end of training
+        self._has_warned_of_layout = False
+        self._hooks = ExitStack()  # undoes what the callback has attached to the optimizer and the Trainer
         self._choice = MetricChoice(metrics, lower, prefix="eval_")
         self._unlogged: list[Row] = []
         self._saved: Path | None = None  # the latest checkpoint with its EMA
@@ -202,7 +206,11 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
         self._is_stopped = False
         kind = _TrainedEMA if self._has_adapter else CallbackEMA
         self.ema = kind(self._trainer.model_wrapped, optimizer=self._trainer.optimizer, **self._arguments)
-        self._hooks.enter_context(guarding_modes([self._trainer.optimizer], self._validation, lambda: self._running().fence()))
+        trainer = self._trainer
+        self._hooks.enter_context(guarding_modes([trainer.optimizer], self._raw_weights, self._fence))
+        # These surround all callbacks, so that their order does not matter.
+        self._hooks.enter_context(surrounding(trainer.callback_handler, "on_save", self._checking_layout))
+        self._hooks.enter_context(surrounding(trainer.callback_handler, "on_train_end", self._ending))
         self._unlogged, self._saved, self._step = [], None, state.global_step
         # After a resume the history has the evaluators' scores and the Trainer's own evaluations that were logged.
         self.ema.score_feed.skip(line if STEP in line else row_of(line.get("step", 0), line) for line in state.log_history)
@@ -226,7 +234,8 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
         self.ema.fence()  # the Trainer may load the best weights next
 
     def on_evaluate(self, args: Any, state: Any, control: Any, metrics: Any = None, **_: Any) -> None:
-        if self.ema is not None and self._validation.is_running and metrics:
+        has_newest = self._validation.is_running or (self._final is not None and not self._best_checkpoint)
+        if self.ema is not None and has_newest and metrics:
             monitored = {args.metric_for_best_model: not args.greater_is_better} if args.metric_for_best_model else {}
             numbers = {name: value for name, value in metrics.items() if isinstance(value, (int, float))}
             scores, lower = self._choice.choose(numbers, monitored)
@@ -238,20 +247,71 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
             self._save_average(folder)
             self._complete(folder)
             if args.should_save and not any(path for pattern in _USUAL_WEIGHTS for path in folder.glob(pattern)):
-                _warn_of_layout(f"{type(self._trainer).__name__} writes its checkpoints without save_model()")
+                self._warn_of_layout(f"{type(self._trainer).__name__} writes its checkpoints without save_model()")
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        if self._final is None:  # the event has not come through the handler's on_train_end()
+            with self._ending():
+                pass
+
+    @contextmanager
+    def _ending(self) -> Iterator[None]:
+        """Gives the model the EMA for good before the with block, and closes the EMA after it."""
+        trainer = self._trainer
+        if self.ema is None or self not in trainer.callback_handler.callbacks:
+            yield
+            return
+        for row in self._unlogged + (self.ema.new_scores() if trainer.state.is_world_process_zero else []):
+            self._log(row, trainer.args, trainer.state, trainer.control)
+        # The callbacks of transformers save no checkpoint at the end, so they are not worth a copy of the weights.
+        may_save = not all(_is_usual(one.on_train_end) for one in trainer.callback_handler.callbacks)
+        has_part = self.ema.is_sharded or trainer.args.should_save
+        self._final = FinalWeights(self.ema, trainer.model_wrapped, keeps_raw=may_save and has_part)
+        if hasattr(trainer, "_save_checkpoint"):  # FSDP and DeepSpeed save the weights outside of save_model()
+            self._hooks.enter_context(surrounding(trainer, "_save_checkpoint", self._raw_weights))
+        try:
+            self._load_final()
+            yield
+        finally:
+            self._close()
+
+    def _load_final(self) -> None:
         assert self.ema is not None
-        for row in self._unlogged + (self.ema.new_scores() if state.is_world_process_zero else []):
-            self._log(row, args, state, control)
-        best = args.load_best_model_at_end and state.best_model_checkpoint
+        best = self._best_checkpoint
         if not best:
             with training_goes_on("the model keeps the weights of the last step"), self._validation.keeping_own_buffers(self._trainer.model):
                 self._following().copy_to(self._trainer.model_wrapped)
         elif (stored := _stored_in(best)) is not None:  # if not, there was a warning when the checkpoint was saved
             with self.ema.modes_of(self._trainer.model).training(), torch.no_grad():
                 fill_sharded(unwrap(self._trainer.model), by_canonical_names(stored[0]))
-        self._close()
+
+    @contextmanager
+    def _raw_weights(self) -> Iterator[None]:
+        """The model has its raw weights inside the with block."""
+        with self._validation.paused(), nullcontext() if self._final is None else self._final.paused():
+            yield
+
+    @contextmanager
+    def _checking_layout(self) -> Iterator[None]:
+        """Compares the EMA's directory with its checkpoint, after the callbacks that may rewrite that."""
+        yield
+        checkpoint = self._saved
+        if self.ema is None or checkpoint is None or self._has_warned_of_layout or not self._trainer.args.should_save:
+            return
+        with training_goes_on(f"{checkpoint / _FOLDER} may not load as its checkpoint does", Exception):
+            folder = checkpoint / _FOLDER
+            difference = layout_difference(folder, checkpoint, self.ema.averaged_names) if folder.is_dir() else ""
+            self._has_warned_of_layout = bool(difference)
+        if self._has_warned_of_layout:
+            remedy = f"emactl export {self.ema.name} --like {checkpoint} -o DIR"
+            text = f"{folder} does not load as its checkpoint does, because {difference}"
+            warn(f"{text}. '{remedy}' writes the newest EMA in the checkpoint's layout", UsageWarning)
+
+    def _warn_of_layout(self, cause: str) -> None:
+        text = f"'{_FOLDER}' may not load as its checkpoint does. Its {_WEIGHTS} has the names of the model in memory"
+        if not self._has_warned_of_layout:
+            self._has_warned_of_layout = True
+            warn(f"{cause}, so the directory {text}, for load_state_dict()", UsageWarning)
 
     def _update(self) -> None:
         """Updates once for each step. Earlier callbacks may save or evaluate, as that for SIGTERM does."""
@@ -286,7 +346,8 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
         if checkpoint is not None:
             self._save_average(checkpoint)
         save = functools.partial(self._save_model, output_dir, *arguments, **options)
-        result = self._with_average(save, "this saves the raw weights") if self._is_stopped else save()
+        with self._raw_weights() if checkpoint is not None else nullcontext():
+            result = self._with_average(save, "this saves the raw weights") if self._is_stopped else save()
         if checkpoint is not None:
             self._complete(checkpoint)
         return result
@@ -313,7 +374,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
         self._saved = checkpoint
         self._update()
         if self._saves_in_own_way and self.ema.is_sharded:
-            _warn_of_layout(f"{type(self._trainer).__name__} saves a sharded model in its own way")
+            self._warn_of_layout(f"{type(self._trainer).__name__} saves a sharded model in its own way")
         with training_goes_on(f"{checkpoint} has no EMA", Exception), ExitStack() as failure:
             for written in (partial, folder) if is_first else ():
                 failure.callback(shutil.rmtree, written, ignore_errors=True)  # the Trainer may need the room
@@ -373,6 +434,11 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
         return self._saves_in_own_way and not self._running().is_sharded
 
     @property
+    def _best_checkpoint(self) -> str | None:
+        """The checkpoint that the Trainer loads at the end of training, if any."""
+        return self._trainer.state.best_model_checkpoint if self._trainer.args.load_best_model_at_end else None
+
+    @property
     def _has_adapter(self) -> bool:
         return hasattr(unwrap(self._trainer.model), "peft_config")
 
@@ -381,7 +447,8 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
 
     def _with_average(self, call: Callable[[], Any], otherwise: str) -> Any:
         """Makes a call while the model has the EMA's weights. otherwise: what the warning says if the EMA cannot be read."""
-        if self.ema is None or self._validation.is_running:  # evaluate() calls itself for each of several datasets
+        # evaluate() calls itself for each of several datasets.
+        if self.ema is None or self._validation.is_running or self._final is not None:
             return call()
         self._update()
         model = self._trainer.model_wrapped
@@ -396,6 +463,9 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
         self._choice.check()
         return result
 
+    def _fence(self) -> None:
+        self._running().fence()
+
     def _running(self) -> CallbackEMA:
         assert self.ema is not None
         return self.ema
@@ -406,6 +476,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
 
     def _close(self) -> None:
         self._hooks.close()
+        self._final = None
         if self.ema is not None:
             ema, self.ema = self.ema, None
             ema.close()
@@ -426,11 +497,6 @@ def _stored_in(checkpoint: Any) -> tuple[Mapping[str, Any], int | None, Mapping[
 def _is_usual(method: Any) -> bool:
     """Whether it is a method of transformers, or what an earlier callback has put in its place."""
     return str(getattr(method, "__module__", "")).startswith(("transformers.", "emad."))
-
-
-def _warn_of_layout(cause: str) -> None:
-    text = f"'{_FOLDER}' may not load as its checkpoint does. Its {_WEIGHTS} has the names of the model in memory"
-    warn(f"{cause}, so the directory {text}, for load_state_dict()", UsageWarning)
 
 
 @contextmanager

@@ -163,6 +163,30 @@ def local(state: Any) -> dict[str, torch.Tensor]:
     return {key: one.local_tensor() if hasattr(one, "local_shards") else getattr(one, "to_local", one.detach)() for key, one in state.items()}
 
 
+class SavesAtEnd(Callback):
+    """Checks that the module has the EMA in on_train_end(), and its raw weights while a checkpoint is saved there."""
+
+    def __init__(self, path: Path) -> None:
+        self.path, self.raw, self.saved = path, {}, {}
+
+    def weights(self, trainer: Any) -> dict[str, torch.Tensor]:
+        return {key: one.clone() for key, one in local(dict(trainer.strategy.model.named_parameters())).items()}
+
+    def on_train_epoch_end(self, trainer: Any, _module: Any) -> None:
+        self.raw = self.weights(trainer)
+
+    def on_save_checkpoint(self, trainer: Any, *_: Any) -> None:
+        self.saved = self.weights(trainer)
+
+    def on_train_end(self, trainer: Any, _module: Any) -> None:
+        average, self.saved = self.weights(trainer), {}
+        assert not all(torch.equal(average[key], self.raw[key]) for key in average)
+        trainer.save_checkpoint(self.path)
+        torch.testing.assert_close(self.weights(trainer), average, rtol=0, atol=0)
+        if trainer.is_global_zero or type(trainer.strategy) is not pl.strategies.DDPStrategy:  # replicas save nothing
+            torch.testing.assert_close(self.saved, self.raw, rtol=0, atol=0)
+
+
 def compare(kind: str, folder: Path) -> None:
     """Two epochs, and the second one again from the first one's checkpoint: with the same losses, and the same bits in each profile."""
     found, profiles = [], []
@@ -171,7 +195,8 @@ def compare(kind: str, folder: Path) -> None:
         net, strategy = STRATEGIES[kind]()
         callback = Checked(f"{kind}/{name}", schedule=SCHEDULE, profiles={"slow": "constant:decay=0.99"})
         weights = ModelCheckpoint(folder / name / "weights", save_weights_only=True, every_n_train_steps=3)
-        train(folder / name, callback, 2, net, resume, [weights], strategy=strategy, devices=2)
+        more = [weights, SavesAtEnd(folder / name / "end.ckpt")]
+        train(folder / name, callback, 2, net, resume, more, strategy=strategy, devices=2)
         assert callback.checked_count
         found.append(net.losses)
         profiles.append([values_of(f"{kind}/{name}", profile) for profile in ("ema", "slow")])

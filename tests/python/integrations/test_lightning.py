@@ -67,7 +67,11 @@ def test_lightning_s_own_callback_runs_with_emad_s_class(daemon: Any, name: str,
         assert_close(checkpoint(tmp_path / "ours", epoch)["state_dict"], checkpoint(tmp_path / "theirs", epoch)["state_dict"])
 
 
-@pytest.mark.parametrize("second", [EMACallback, EMAWeightAveraging])
+def swa() -> Callback:
+    return callbacks.StochasticWeightAveraging(0.1)
+
+
+@pytest.mark.parametrize("second", [EMACallback, EMAWeightAveraging, swa])
 def test_a_second_averaging_callback_is_refused_before_the_first_step(callback: EMACallback, tmp_path: Path, second: Any) -> None:
     net = Net()
     before = net.layers[0].weight.detach().clone()

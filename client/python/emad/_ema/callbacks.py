@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
 
 from .._errors import Error
 from .._warn import UsageWarning, warn
@@ -30,6 +32,26 @@ def check_alone(callback: object, others: Iterable[object]) -> None:
                 "can be validated and saved as the model. Keep one callback, and give it further decays with "
                 "profiles={'slow': 'constant:decay=0.9999'}"
             )
+
+
+@contextlib.contextmanager
+def surrounding(owner: object, name: str, around: Callable[[], Any]) -> Iterator[None]:
+    """Inside the with block, each call of an object's method runs in the context manager that around() returns."""
+    attributes, method = vars(owner), getattr(owner, name)
+    before = attributes.get(name)
+
+    @functools.wraps(method)
+    def call(*arguments: Any, **options: Any) -> Any:
+        with around():
+            return method(*arguments, **options)
+
+    attributes[name] = call
+    try:
+        yield
+    finally:
+        if attributes.get(name) is call:  # else somebody has put another method around this one, and keeps it
+            del attributes[name]
+            attributes.update({name: before} if before else {})
 
 
 @contextlib.contextmanager

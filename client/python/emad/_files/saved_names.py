@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 
 import torch
@@ -20,6 +20,7 @@ from .._warn import ModelWarning, warn
 from .torch_files import map_safetensors
 
 _CONVERTED = "emad.converted"  # in the metadata: {"rules": as in saved_as.h, "shapes": of the tensors in memory that were cut or joined}
+_MODEL_FILES = "model*.safetensors"
 _UNSAVED = "emad_unsaved.pt"  # beside the file: tensors that save_pretrained() leaves out, such as fixed position embeddings
 
 
@@ -66,6 +67,25 @@ def as_in_memory(path: Path, saved: dict[str, torch.Tensor], metadata: Mapping[s
             tensors.update({source: values.new_zeros(converted["shapes"][source]) for source in _sources(recipe) if source not in tensors})
             _scatter(recipe, values, tensors)
     return tensors
+
+
+def layout_difference(ema: Path, checkpoint: Path, averaged: Collection[str]) -> str:
+    """Says what an EMA's directory lacks to load as its checkpoint does; empty if it lacks nothing.
+
+    averaged: the names of the model's tensors. They tell further files of weights from other safetensors files.
+    """
+    if (checkpoint / "config.json").exists() and not (ema / "config.json").exists():
+        return "it has no config.json"
+    in_model = {name: shape for file in ema.glob(_MODEL_FILES) for name, shape in _shapes_in(file).items()}
+    for file in sorted(checkpoint.glob("*.safetensors")):
+        wanted, own = _shapes_in(file), ema / file.name
+        if file.match(_MODEL_FILES) or own.exists():
+            found = in_model if file.match(_MODEL_FILES) else _shapes_in(own)
+            if lacking := [name for name, shape in wanted.items() if found.get(name) != shape]:
+                return f"it lacks '{lacking[0]}' of {file.name}"
+        elif any(f".{name}".endswith(f".{saved}") for saved in wanted for name in averaged):
+            return f"it has no {file.name}"
+    return ""
 
 
 def _shapes_in(path: Path) -> dict[str, list[int]]:

@@ -112,14 +112,14 @@ def _write(values: Iterable[tuple[Place, torch.Tensor]]) -> None:
 
 
 @contextlib.contextmanager
-def guarding_modes(optimizers: Iterable[Any], validation: Validation, fence: Callable[[], None]) -> Iterator[None]:
+def guarding_modes(optimizers: Iterable[Any], raw_weights: Swap, fence: Callable[[], None]) -> Iterator[None]:
     """Lets the train() and eval() of schedule-free optimizers, which move the weights, see the model's own weights only."""
 
     def guarded(switch: Callable[[], None]) -> Callable[[], None]:
         @functools.wraps(switch)
         def call() -> None:
             fence()
-            with validation.paused():
+            with raw_weights():
                 switch()
 
         return call

@@ -1,0 +1,62 @@
+"""The end of a training, when the model has got the EMA for good and other hooks may still save checkpoints."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+
+import torch
+
+from .._device.pieces import to_cpu
+from .._models.modules import Places, is_fixed, unwrap
+from .._models.swap import Swap
+from .._ranks.held import held_of, reshard
+from .for_callbacks import CallbackEMA
+
+
+class FinalWeights:
+    """Keeps the raw weights of a model in host memory, and lends them back to it.
+
+    This is no swap that is undone at the end, because what the hooks do to the EMA's weights, such as pruning, stays.
+    """
+
+    def __init__(self, ema: CallbackEMA, model: torch.nn.Module, keeps_raw: bool) -> None:
+        """Must be made before the model gets the EMA. keeps_raw: False on a rank that saves none of the weights."""
+        self._model, self._names, self._modes = model, set(ema.averaged_names), ema.modes_of(model)
+        self._raw: dict[str, torch.Tensor] = {}
+        self._is_paused = False
+        if keeps_raw:
+            ema.fence()
+            with self._modes.training():
+                self._raw = {name: to_cpu(own, copy=True) for name, own in self._tensors().items()}
+
+    @contextlib.contextmanager
+    def paused(self) -> Iterator[None]:
+        """The model has its raw weights inside the with block, and what the block writes goes into those."""
+        if self._is_paused:
+            yield
+            return
+        swap = Swap()
+        try:
+            self._is_paused = True
+            with self._modes.training():
+                tensors = self._tensors()
+                kept = (name for name in tensors if name in self._raw and self._raw[name].shape == tensors[name].shape)
+                pairs = [(tensors[name], self._raw[name]) for name in kept]
+                swap.save(tensors.values())
+                swap.put(pairs)
+            yield
+            with self._modes.training(), torch.inference_mode():
+                for own, raw in pairs:
+                    raw.copy_(own)
+        finally:
+            self._is_paused = False
+            reshard(unwrap(self._model))
+            with self._modes.training():
+                swap.restore()
+
+    def _tensors(self) -> dict[str, torch.Tensor]:
+        """What this rank has of the averaged tensors."""
+        held = held_of(Places(unwrap(self._model)))
+        tensors = {name: one.own() for name, one in held.items() if name in self._names and one.boxes}
+        return {name: own.detach() for name, own in tensors.items() if not is_fixed(own)}

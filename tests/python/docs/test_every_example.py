@@ -33,6 +33,7 @@ RUN_BY = {
             "Evaluate in another process", "From the shell", "Tune the EMA length after the run", "Inspect and combine",
         ],
         "tests/python/integrations/test_lm_eval.py": ["Hugging Face models"],
+        "tests/python/integrations/test_framework_pages.py": ["Merge checkpoints"],
     },
     "client/docs/distributed.md": {
         "tests/python/distributed/test_torchrun.py": [
@@ -44,7 +45,10 @@ RUN_BY = {
     },
     "client/docs/integrations.md": {
         "tests/python/integrations/test_framework_examples.py": ["Lightning"],
-        "tests/python/integrations/test_framework_pages.py": ["Fabric", "Hugging Face Trainer", "Accelerate"],
+        "tests/python/integrations/test_framework_pages.py": [
+            "Fabric", "Hugging Face Trainer", "Accelerate",
+            "Raw weights with Lightning", "Raw weights with Hugging Face",
+        ],
         "tests/python/integrations/test_lightning_world.py": ["LightningCLI"],
         "tests/python/integrations/test_own_tests.py": ["timm"],
     },

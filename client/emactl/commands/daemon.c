@@ -236,7 +236,7 @@ const struct command COMMAND_STATUS = {
 		"disconnected trainer.\n"
 		"\nJSON: the daemon's answer as one object: agent, pid, instance, uptime_ms, runtime_dir, state_dir,\n"
 		"segments_dir, http_listen, workers, kernel, connections, waiting, models (in memory), memory_bytes,\n"
-		"work_bytes (how far allocations and disk jobs under way are),\n"
+		"work_bytes (how far allocations and disk jobs under way are), stores_infinite_buffers,\n"
 		"memory_bytes_max, counters; users, whose models these are: uid (null: none), owner_token (a token that\n"
 		"maps to no user), models, memory_bytes (what their registrations have allocated); left_on_disk, models\n"
 		"that could not be loaded from disk: model, error; state_dir_error, why the models on disk cannot be\n"

@@ -16,6 +16,7 @@
 #include "client/emactl/terminal/format_number.h"
 #include "client/emactl/terminal/table.h"
 #include "client/emactl/terminal/transfer.h"
+#include "proto/schedule/profile.h"
 #include "proto/tensor/dtype.h"
 
 #include <inttypes.h>
@@ -144,15 +145,47 @@ static void lacks_tell(const struct emactl *emactl, struct emad_view *view)
 {
 	const char *text = emad_view_metadata(view, "emad.attributes");
 	json_t *attributes = text ? json_loads(text, 0, NULL) : NULL;
-	const char *first;
+	/* Earlier releases gave no reason. */
+	const char *first, *why = "they are not averaged; ema.save() in the training script writes them, too";
 	int count;
 
-	if (json_unpack(attributes, "{s:{s:i, s:s}}", "emad.lacks", "count", &count, "first", &first) == 0)
-		output_note(emactl,
-		            "warning: the file will lack %d entries of the model's state_dict that are not averaged, such as '%s'; "
-		            "ema.save() in the training script writes them, too",
-		            count, first);
+	if (json_unpack(attributes, "{s:{s:i, s:s, s?s}}", "emad.lacks", "count", &count, "first", &first, "why", &why) == 0)
+		output_note(emactl, "warning: the file will lack %d entries of the model's state_dict, such as '%s': %s",
+		            count, first, why);
 	json_decref(attributes);
+}
+
+/* Warns of tensors that the profile does not hold. The daemon is asked only if it may drop any, because that loads the run. */
+static void dropped_tell(const struct emactl *emactl, struct emad_client *client, const char *model, struct emad_view *view)
+{
+	const char *name = emad_view_metadata(view, "emad.profile"), *rules = emad_view_metadata(view, "emad.rules");
+	const char *schedule = emad_view_metadata(view, "emad.schedule"), *first = NULL;
+	char specification[PROFILE_BYTES_MAX + 1], *text = NULL;
+	struct profile profile;
+	struct reason reason;
+	json_t *shown, *row;
+	size_t index, count = 0;
+	bool drops_buffers;
+
+	if (!name || !schedule)
+		return;
+	snprintf(specification, sizeof specification, "%s=%s%s%s", name, schedule, rules ? ";" : "", rules ? rules : "");
+	drops_buffers = profile_parse(specification, strlen(specification), &profile, &reason) == 0 &&
+	                schedule_entry_default(&profile.schedule, true, true) == ENTRY_DROP;
+	if (!(drops_buffers || strstr(specification, ";drop=")) || emad_show_json(client, model, emactl->timeout_ms, &text))
+		return;
+	shown = json_loads(text, 0, NULL);
+	json_array_foreach(json_object_get(shown, "tensors"), index, row) {
+		const char *entry = json_string_value(json_object_get(json_object_get(row, "entries"), name));
+
+		if (entry && strcmp(entry, "drop") == 0 && count++ == 0)
+			first = json_string_value(json_object_get(row, "name"));
+	}
+	if (first)
+		output_note(emactl, "warning: the file will lack %zu entries of the model's state_dict, such as '%s': the profile '%s' drops them%s",
+		            count, first, specification, drops_buffers ? ", and its schedule holds no buffers" : "");
+	json_decref(shown);
+	emad_free(text);
 }
 
 /* Checks that this daemon has the whole model. Waits for the version as the export would. */
@@ -171,8 +204,10 @@ static int whole_check(const struct emactl *emactl, struct emad_client *client, 
 	if (code)
 		return file_progress_error(emactl, code);
 	status = model_or_file_check_whole(emactl, view, wanted->model, false);
-	if (!status && !emactl->values[EXPORT_LIKE])
+	if (!status && !emactl->values[EXPORT_LIKE]) {
 		lacks_tell(emactl, view);
+		dropped_tell(emactl, client, wanted->model, view);
+	}
 	emad_view_close(view);
 	return status;
 }

@@ -441,10 +441,16 @@ static int tensors_choose(const struct emactl *emactl, struct import *import)
 	                    import->source.path, contents->entry_count, import->prefix, contents->entries[0].name);
 }
 
-/* The daemon would refuse NaN and infinity too, but only when a model of that name has already been replaced. */
-static int entry_read(struct import *import, const struct safetensors_entry *entry, uint8_t *values,
+/*
+ * The daemon would refuse NaN and infinity too, but only when a model of that name has already been replaced. Infinity in
+ * a file that a daemon has written is a buffer's, such as an attention mask.
+ */
+static int entry_read(struct import *import, const struct safetensors_entry *entry, struct emad_tensor *tensor,
                       uint64_t before_bytes, struct progress *progress, struct reason *reason)
 {
+	const bool has_passed_guards = safetensors_metadata_get(import->contents, "emad.model") &&
+	                               !safetensors_metadata_get(import->contents, "emad.nonfinite");
+	uint8_t *values = import->values + before_bytes;
 	uint64_t done_bytes = 0;
 	struct nonfinite scan = {0};
 
@@ -459,7 +465,9 @@ static int entry_read(struct import *import, const struct safetensors_entry *ent
 		done_bytes += bytes;
 		progress_update(progress, before_bytes + done_bytes, import->value_bytes);
 	}
-	if (scan.nan_count + scan.infinite_count > 0)
+	if (has_passed_guards && scan.nan_count == 0 && scan.infinite_count > 0)
+		tensor->flags |= EMAD_TENSOR_BUFFER;
+	else if (scan.nan_count + scan.infinite_count > 0)
 		return reason_set(reason, STATUS_ECORRUPT,
 		                  "%s: tensor '%.200s' holds %" PRIu64 " NaN and %" PRIu64 " infinite values, which would spoil "
 		                  "every EMA that resumes from them; --profile 'ema=yolo;drop=NAME' skips a tensor",
@@ -496,8 +504,8 @@ int import_read_values(const struct emactl *emactl, struct import *import, struc
 
 		if (taken == import->tensor_count || import->tensors[taken].shape != entry->extents)
 			continue;
-		import->data[taken++] = import->values + done_bytes;
-		code = entry_read(import, entry, import->values + done_bytes, done_bytes, progress, &reason);
+		import->data[taken] = import->values + done_bytes;
+		code = entry_read(import, entry, &import->tensors[taken++], done_bytes, progress, &reason);
 		done_bytes += entry->bytes;
 	}
 	progress_end(progress);

@@ -22,7 +22,8 @@ int apply_init(struct apply *apply, const struct plan *plan)
 	apply->kernels = kernel_best();
 	apply->runs = calloc((size_t)plan->run_count + 1, sizeof *apply->runs);
 	apply->drifts = calloc((size_t)plan->run_count * plan->geometry->profile_count + 1, sizeof *apply->drifts);
-	if (!apply->runs || !apply->drifts ||
+	apply->infinite = calloc((size_t)plan->geometry->manifest->tensor_count + 1, sizeof *apply->infinite);
+	if (!apply->runs || !apply->drifts || !apply->infinite ||
 	    decays_init(&apply->decays, plan->geometry->profiles, plan->geometry->profile_count) != 0) {
 		apply_finish(apply);
 		return -ENOMEM;
@@ -34,9 +35,11 @@ void apply_finish(struct apply *apply)
 {
 	free(apply->runs);
 	free(apply->drifts);
+	free(apply->infinite);
 	decays_finish(&apply->decays);
 	apply->runs = NULL;
 	apply->drifts = NULL;
+	apply->infinite = NULL;
 }
 
 /* A stretch of one tensor that lies dense both in the stage and in the slots. */
@@ -431,6 +434,7 @@ static void run_update(struct apply *apply, uint32_t index, struct stretch *stre
 	for (uint32_t i = 0; i < run->repeat; i++, stretch_advance(stretch, run))
 		stretch_apply(apply, stretch, &sums);
 	result->nonfinite = 0;
+	result->is_infinite = false;
 	result->value_squares = sums.counted ? kernel_lanes_sum(&sums.value_squares) : SQUARES_UNKNOWN;
 	for (uint32_t p = 0; p < profile_count; p++)
 		apply->drifts[(size_t)index * profile_count + p] = kernel_lanes_sum(&sums.drift[p]);
@@ -439,13 +443,61 @@ static void run_update(struct apply *apply, uint32_t index, struct stretch *stre
 		nonfinite_note(run, stretch->dtype, source, result);
 }
 
+/* Whether a run that has met NaN or infinity is of a buffer that began infinite: in the old slot, or else in this snapshot. */
+static bool run_began_infinite(const struct apply *apply, uint32_t index, struct stretch stretch)
+{
+	const struct run *run = &apply->plan->runs[index];
+	const uint32_t profile_count = apply->plan->geometry->profile_count;
+	const struct placement *old = NULL;
+	bool has_met = apply->runs[index].nonfinite > 0;
+	struct nonfinite found = {0};
+
+	if (!apply->plan->geometry->manifest->tensors[run->tensor].is_buffer)
+		return false;
+	for (uint32_t p = 0; p < profile_count; p++) {
+		has_met |= !isfinite(apply->drifts[(size_t)index * profile_count + p]);
+		if (!old && continues(apply, &stretch.sources[p]))
+			old = &stretch.sources[p];
+	}
+	for (uint32_t i = 0; has_met && i < run->repeat; i++, stretch_advance(&stretch, run))
+		nonfinite_add(&found, old ? old->dtype : stretch.dtype,
+		              old ? shadow_at(apply, old, stretch.first) : stretch.source, stretch.count);
+	return found.infinite_count > 0 && found.nan_count == 0;
+}
+
+/* Gives the profiles that would average a run the snapshot's values instead. */
+static void run_copy(struct apply *apply, uint32_t index, struct stretch stretch)
+{
+	const struct run *run = &apply->plan->runs[index];
+	const uint32_t profile_count = apply->plan->geometry->profile_count;
+
+	for (uint32_t i = 0; i < run->repeat; i++, stretch_advance(&stretch, run)) {
+		for (uint32_t p = 0; p < profile_count; p++) {
+			const struct placement *at = &stretch.placements[p], *from = &stretch.sources[p];
+
+			if (at->entry == ENTRY_DROP)
+				continue;
+			if (at->entry != ENTRY_AVERAGE)
+				carry(apply, at, from, takes_value(apply, at->entry, p), &stretch);
+			else if (continues(apply, from) && !takes_value(apply, ENTRY_COPY, p))
+				keep(apply, at, from, &stretch);
+			else
+				(void)convert_elements(stretch.dtype, stretch.source, at->dtype,
+				                       apply->target + at->offset + stretch.first * dtype_bytes(at->dtype),
+				                       stretch.count);
+		}
+	}
+	apply->runs[index] = (struct run_result){ .value_squares = SQUARES_UNKNOWN, .is_infinite = true };
+	memset(&apply->drifts[(size_t)index * profile_count], 0, profile_count * sizeof apply->drifts[0]);
+}
+
 static void run_apply(struct apply *apply, uint32_t index)
 {
 	const struct plan *plan = apply->plan;
 	const struct geometry *geometry = plan->geometry;
 	const struct run *run = &plan->runs[index];
 	size_t row = (size_t)run->tensor * geometry->profile_count;
-	struct stretch stretch = {
+	const struct stretch first = {
 		.placements = &geometry->placements[row],
 		.sources = &apply->sources[row],
 		.dtype = geometry->manifest->tensors[run->tensor].dtype,
@@ -455,11 +507,17 @@ static void run_apply(struct apply *apply, uint32_t index)
 		.origin = geometry->origins[run->tensor],
 		.count = run->count,
 	};
+	struct stretch stretch = first;
 
-	if (!apply->kept)
+	if (apply->kept) {
+		if (apply->kept[run->tensor])
+			run_keep(apply, index, &stretch);
+		return;
+	}
+	if (!apply->infinite[run->tensor])
 		run_update(apply, index, &stretch);
-	else if (apply->kept[run->tensor])
-		run_keep(apply, index, &stretch);
+	if (apply->infinite[run->tensor] || run_began_infinite(apply, index, first))
+		run_copy(apply, index, first);
 }
 
 void apply_copy(struct apply *apply, const uint8_t *from, uint8_t *to, uint64_t bytes)
@@ -512,7 +570,7 @@ void apply_block(struct apply *apply, uint32_t block)
 	}
 }
 
-void apply_results(const struct apply *apply, struct tensor_result *results)
+void apply_results(struct apply *apply, struct tensor_result *results)
 {
 	const struct plan *plan = apply->plan;
 	uint32_t profile_count = plan->geometry->profile_count;
@@ -528,6 +586,7 @@ void apply_results(const struct apply *apply, struct tensor_result *results)
 			result->bad_value = apply->runs[i].bad_value;
 		}
 		result->nonfinite += apply->runs[i].nonfinite;
+		apply->infinite[plan->runs[i].tensor] |= apply->runs[i].is_infinite;
 		if (result->value_squares == SQUARES_UNKNOWN)
 			result->value_squares = apply->runs[i].value_squares;
 		else

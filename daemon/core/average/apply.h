@@ -33,6 +33,7 @@ struct run_result {
 	uint64_t nonfinite;   /* NaN or infinite values */
 	uint64_t bad_element; /* the index in the tensor of the first such value */
 	double bad_value;
+	bool is_infinite;     /* see apply->infinite */
 };
 
 /* What the workers do with the blocks. */
@@ -74,6 +75,11 @@ struct apply {
 	const bool *kept;                  /* by tensor; not NULL: a second pass gives these tensors their old shadow back */
 	struct run_result *runs;           /* owned; by run */
 	double *drifts;                    /* owned; [run * profile_count + profile] sum (x-s)^2 */
+	/*
+	 * Owned; by tensor: a buffer that has been infinite from its start, such as an attention mask. Averaging would make NaN
+	 * of it, so it is copied, and no guard looks at it. It is not stored: a new plan finds such buffers in the old slot.
+	 */
+	bool *infinite;
 	void *owner;                       /* the model */
 
 	/* For the workers alone. */
@@ -107,4 +113,4 @@ struct tensor_result {
 };
 
 /* Adds up the runs of each tensor; results has one entry a tensor. Loop thread, after the last block. */
-void apply_results(const struct apply *apply, struct tensor_result *results);
+void apply_results(struct apply *apply, struct tensor_result *results);

@@ -6,6 +6,8 @@
  *     loss_max=NUMBER                      a push that carries a higher loss, or NaN, is refused
  *     norm_jump=NUMBER                     refused when a tensor's L2 norm differs from that of the snapshot before by
  *                                          more than this part of it
+ *
+ * A buffer that is infinite from its start passes them all: see apply.h.
  */
 #pragma once
 

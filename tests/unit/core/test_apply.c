@@ -4,6 +4,7 @@
  */
 #include "daemon/core/average/apply.h"
 
+#include "proto/tensor/nonfinite.h"
 #include "tests/run_suite.h"
 #include "tests/unit/apply_bench.h"
 #include "tests/unit/failing_heap.h"
@@ -180,13 +181,18 @@ START_TEST(counts_what_is_not_finite_wherever_it_is)
 	static const uint64_t places[] = { 0, 1500, 777 };
 	static const char *const profiles[] = { "a=yolo", "a=k-diffusion" }; /* averages float buffers; copies them */
 	uint64_t counts[3];
+	struct nonfinite kind = {0};
 
+	nonfinite_add(&kind, bad_values[_i].dtype, &bad_values[_i].bits, 1);
 	for (int profile = 0; profile < 2; profile++) {
 		for (int start = 0; start < 2; start++) {
+			/* A buffer may be infinite from its start. */
+			const uint64_t expected = start && kind.infinite_count > 0 ? 0 : 1;
+
 			for (int i = 0; i < 3; i++) {
 				bad_find(&bad_values[_i], true, profiles[profile], &places[i], 1, start, counts);
 				ck_assert_uint_eq(counts[0], 0);
-				ck_assert_msg(counts[1] == 1, "%lu found at %lu, profile %d, start %d",
+				ck_assert_msg(counts[1] == expected, "%lu found at %lu, profile %d, start %d",
 				              (unsigned long)counts[1], (unsigned long)places[i], profile, start);
 				ck_assert_uint_eq(counts[2], 0);
 			}
@@ -245,7 +251,7 @@ START_TEST(room_for_what_is_worked_out_is_all_that_is_allocated)
 	struct apply_bench bench;
 
 	bench_init(&bench, &state);
-	ck_assert_uint_eq(failing_heap_sweep(init_and_finish, bench.out.plan), 3);
+	ck_assert_uint_eq(failing_heap_sweep(init_and_finish, bench.out.plan), 4);
 	failing_heap_arm(1, true);
 	for (uint32_t b = 0; b < bench.out.plan->block_count; b++)
 		apply_block(&bench.apply, b);

@@ -74,7 +74,7 @@ static struct finding bad_value_find(const struct model *model, bool *ret_bad)
 	for (uint32_t t = 0; t < model->manifest->tensor_count; t++) {
 		uint64_t values = model->update.results_next[t].nonfinite;
 
-		ret_bad[t] = values > 0 || overflows(model, t);
+		ret_bad[t] = values > 0 || (!model->update.apply.infinite[t] && overflows(model, t));
 		if (!ret_bad[t])
 			continue;
 		if (finding.tensors == 0) {
@@ -229,7 +229,7 @@ uint64_t verdict_nonfinite(const struct model *model, uint32_t p, uint64_t befor
 		bool may_hold = result->nonfinite > 0 || !isfinite(result->drift_squares[p]) ||
 		                (before > 0 && !is_blended(model, t, p));
 
-		if (at->entry != ENTRY_DROP && dtype_is_float(at->dtype))
+		if (at->entry != ENTRY_DROP && dtype_is_float(at->dtype) && !model->update.apply.infinite[t])
 			count += (may_hold && target_nonfinite(model, t, at) > 0) || narrowing_overflows(model, t, p);
 	}
 	return count;

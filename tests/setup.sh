@@ -45,9 +45,9 @@ others=(jax==0.10.2 jaxlib==0.10.2 ml_dtypes==0.7.0 opt_einsum==3.4.0 schedulefr
 # A Trainer that saves in its own way, layers that merge weights in eval(), and what LightningCLI needs.
 others+=(sentence-transformers==6.3.0 loralib==0.1.2 jsonargparse==4.55.0 docstring_parser==0.18.0 typeshed_client==2.15.0)
 # Libraries whose own tests run on emad's classes, too. Those tests are in their sources alone; PyTorch's sources are Debian 13's.
-# All of it has a folder to itself, because Transformers uses torchvision and torchao where it finds them.
+# All of it has a folder to itself, because Transformers uses torchvision and the quantizers where it finds them.
 tested=(timm==1.0.31 pytorch-ignite==0.5.5 ema-pytorch==0.8.3)
-tested_needs=(torchvision==0.28.0 expecttest==0.3.0 torchao==0.18.0)
+tested_needs=(torchvision==0.28.0 expecttest==0.3.0 torchao==0.18.0 bitsandbytes==0.51.0)
 pytorch_source=pytorch_2.6.0+dfsg.orig.tar.xz
 pytorch_source_sha256=099a9601bc40d67656e75735c44abedb0fbe92d08817852ab7472eebb7e6ddff
 frameworks_venv=build/frameworks

@@ -29,7 +29,8 @@ FOLDERS = {
 PACKAGE = "client/python/emad/"
 # The folders and the root's modules, from the lowest to the highest.
 PACKAGE_LAYERS = (
-    "_errors", "_warn", "_programs", "_base", "_library", "_tensors", "_push", "_device", "_models", "_files", "_ranks",
+    "_errors", "_warn", "_programs", "_base", "_library", "_lacks", "_tensors", "_push", "_device", "_models", "_files",
+    "_ranks",
     "_connection", "_scores", "_sums", "_view", "_watch", "_publish", "_trainer", "_calls", "_tune", "_client",
     "_group", "_ema", "_adapters", "_drop_ins", "migrate", "torch", "lightning", "transformers", "__init__",
 )

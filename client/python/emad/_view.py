@@ -243,10 +243,11 @@ class View(Mapping):
         """Copies the EMA into a torch module, in place; with a sharded module, each rank copies its shard.
 
         strict: ManifestError where the module or the view has a tensor that the other one does not have.
+        It says why the EMA lacks a tensor. For a quantized base and other entries that are never averaged, it warns.
         """
         from ._ranks.shard_values import load
 
-        load(self, self._values, module, strict)
+        load(self, self._values, module, strict, self.image_metadata)
         self.check()
 
     def score(self, scores: Any = None, *, lower: _scores.Lower = None, **named: Any) -> None:

@@ -251,10 +251,12 @@ def start(
     calls = loaded.calls if is_own and updates is None and loaded.calls != count else None
     if step is None:
         step = count if loaded.step is None else loaded.step
-    # Masks of minus infinity have no average, and the model has them anyway. The drop-ins leave them out, too.
+    # The daemon stores masks of minus infinity, unless it is of an earlier release. The model has what it would refuse.
     infinite = {name for name in loaded.buffers if not is_finite(loaded.tensors[name])}
-    tensors = {name: tensor for name, tensor in loaded.tensors.items() if name not in infinite}
-    _check_finite(tensors, profile)
+    is_stored = bool(infinite) and client.status().get("stores_infinite_buffers")
+    refused = {name for name in infinite if not is_stored or loaded.tensors[name].isnan().any()}
+    tensors = {name: tensor for name, tensor in loaded.tensors.items() if name not in refused}
+    _check_finite({name: tensor for name, tensor in tensors.items() if name not in infinite}, profile)
     _warn_if_unnamed(loaded)
     with client.trainer(
         model,
@@ -263,7 +265,7 @@ def start(
         attributes=attributes,
         start_step=step,
         resume=resume,
-        buffers=loaded.buffers - infinite,
+        buffers=loaded.buffers - refused,
     ) as trainer:
         trainer.seed(profile.partition("=")[0].strip(), tensors, updates=count, step=step, calls=calls)
     return step

@@ -97,6 +97,8 @@ def test_a_name_in_the_place_of_the_model_is_told_where_it_belongs(client: Any) 
 class Distillation(nn.Module):
     """As in Ultralytics, whose ModelEMA sets .ema.teacher_model to None."""
 
+    __module__ = "ultralytics.nn"
+
     def __init__(self) -> None:
         super().__init__()
         self.teacher_model = nn.Linear(64, 64).requires_grad_(False)

@@ -497,6 +497,8 @@ def test_an_average_with_a_mask_of_minus_infinity_goes_on(client, name, model):
     model.register_buffer("mask", torch.full((2, 2), -math.inf).triu(1))
     loaded = emad.migrate.load({"ema": copy.deepcopy(model.state_dict()), "updates": 5}, module=model)
     emad.migrate.start(client, name, loaded)
+    with client.view(name) as view:
+        assert torch.equal(view.tensor("mask"), model.mask)
     with emad.torch.ModelEMA(model, name=name, client=client, resume="adapt") as ema:
         assert ema.updates == 5
         assert_same(ema.ema.state_dict(), model.state_dict())

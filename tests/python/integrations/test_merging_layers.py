@@ -2,8 +2,6 @@
 
 import contextlib
 import copy
-import io
-import threading
 
 import emad.torch
 import pytest
@@ -215,26 +213,16 @@ def test_a_frozen_layer_that_stays_merged_is_not_merged_again(options):
         torch.testing.assert_close(ema.ema(X), expected)
 
 
-def test_eval_waits_for_the_copy_in_the_background(options):
-    job, fenced = Job("cached"), threading.Event()
-
-    class Copier:
-        def fence(self):
-            assert job.model[0].kept is None
-            fenced.set()
-
-    with emad.torch.ModelEMA(job.model, optimizer=job.optimizer, **options):
-        file, copier = io.BytesIO(), Copier()
-        torch.save(job.model, file)
-        assert b"emad" not in file.getvalue()
-        assert not copy.deepcopy(job.model).eval()[0].training
-        assert job.model[0].training
-        emad._push.fences.add(copier)
-        job.model.train()
-        assert not fenced.is_set()
-        job.model.eval()
-        assert fenced.is_set()
-        del copier
+@pytest.mark.parametrize("kind", MODELS)
+def test_eval_right_after_an_update_does_not_reach_the_ema(options, kind):
+    job = Job(kind)
+    with emad.torch.ModelEMA(job.model, optimizer=job.optimizer, **options) as ema:
+        assert not ema._engine.pusher.is_asynchronous
+        for _ in range(3):
+            job.step()
+            ema.update(job.model)
+            job.model.eval()
+        job.check(ema.ema)
 
 
 @pytest.mark.parametrize("call", ["copy_to", "average_parameters", "load_into"])

@@ -23,6 +23,7 @@ from .._ema.record import Schedule
 from .._ema.schedules import Fixed, with_key
 from .._ema.setup import Setup
 from .._ema.shadow import ShadowStyle
+from .._ema.unaveraged import base_entries
 from .._errors import RefusedError, ScheduleError
 from .._models.compiled import in_each_step, is_compiling, is_exporting, uncompiled
 from .._models.live import Table
@@ -112,6 +113,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         self._engine = Engine(source, given, setup)
         self.register_buffer("n_averaged", torch.tensor(0, dtype=torch.long, device=device))
         self._errors: list[str] = []  # PyTorch's, of the state that is being loaded
+        self._prefix = _MODULE  # of `.module` in that state
         self._show_count()
         self.register_load_state_dict_post_hook(AveragedModel._end_loading)  # type: ignore[no-untyped-call]
         self._modules.setdefault("module", None)  # until somebody asks for it
@@ -319,12 +321,19 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         self._errors = others[-1]
         if (module := self._modules["module"]) is not None:
             add_wrapper_parts(state_dict, module, f"{prefix}module")
+            for key in base_entries(module, _inside(state_dict, prefix)):  # a quantized base follows the model
+                del state_dict[prefix + _MODULE + key]
+            self._prefix = prefix + _MODULE
         super()._load_from_state_dict(state_dict, prefix, local_metadata, *others)
 
     def _end_loading(self, keys: Any) -> None:
         """PyTorch calls this when load_state_dict() of this module has ended, or that of a module around it."""
         (given, extras), self._loading = self._loading or ({}, None), None
         children, self.__dict__["_modules"] = self._modules, self._children
+        if (module := dict.get(children, "module")) is not None:
+            own = [key[len(self._prefix) :] for key in keys.missing_keys if key.startswith(self._prefix)]
+            for key in base_entries(module, own):
+                keys.missing_keys.remove(self._prefix + key)
         if self._errors or (self._is_strict and (keys.missing_keys or keys.unexpected_keys)):  # PyTorch is going to raise
             self._engine.averaged.discard_writes()
             self._show_count()

@@ -20,7 +20,6 @@ from typing import Any, NamedTuple
 import torch
 
 from .._base.interrupts import finish
-from .._device.pieces import to_cpu
 from .._ema import state as states
 from .._ema.engine import Engine
 from .._ema.missing_update import MissingUpdate, watch_steps
@@ -29,12 +28,19 @@ from .._ema.record import Schedule
 from .._ema.schedules import warmup_decay
 from .._ema.setup import Setup
 from .._ema.shadow import ShadowStyle
+from .._ema.unaveraged import for_state, lacking_in_list
 from .._errors import ManifestError, NoModelError
 from .._group.split import refuse_early
 from .._models.compiled import in_each_step
 from .._models.loading import foreign_state
 from .._models.members import named_parameters_in
-from .._models.modules import canonical_name, canonical_names, register_all, unwrap
+from .._models.modules import (
+    canonical_name,
+    canonical_names,
+    is_unreadable,
+    register_all,
+    unwrap,
+)
 from .._models.optimizers import optimizers_of, trained_by
 from .._models.selection import copying
 from .._models.swap import stored_weights, write_weights
@@ -83,6 +89,7 @@ class EMAModel(LateAdapter):
     _module_name = "ParameterList"  # names a run that has neither name= nor model_cls=
     _uncalled = ("get_decay",)
     _shadows: ShadowList
+    _lacks: Mapping[str, Any] | None = None  # pickles of earlier releases do not have it
 
     def __init__(
         self,
@@ -110,7 +117,7 @@ class EMAModel(LateAdapter):
         self.temp_stored_params: list[torch.Tensor] | None = None
         given = _list_of(parameters)
         self._options = options_of(self, options)
-        self._names = _names_in(module, given)
+        self._names, self._lacks = _names_in(module, given), lacking_in_list(module, given)
         if module is not None:
             self._module_name = type(unwrap(module)).__name__
         self._shapes = [parameter.shape for parameter in given]
@@ -240,7 +247,7 @@ class EMAModel(LateAdapter):
         if self._local is None:
             with self._engine.modes_of(given).training():
                 # As with the original, autograd does not see the writes.
-                self._engine.copy_to(self._module_of([parameter.data for parameter in given]))
+                self._engine.copy_to(self._module_of([one if is_unreadable(one) else one.data for one in given]))
         else:
             self._tell_unregistered(MissingUpdate.check)
             write_weights(given, self._local.values)
@@ -285,7 +292,10 @@ class EMAModel(LateAdapter):
         self._tell_unregistered(MissingUpdate.hear_copy)
         state = self._engine.state() if self._local is None else self._local.state(self._all_names())
         layout: Any = OrderedDict((key, getattr(self, key)) for key in _SCALARS)
-        layout.update(optimization_step=state.updates, shadow_params=[state.values[name] for name in self._all_names()])
+        own = () if self._trained is None else self._trained.parameters
+        dropped = {name: for_state(one) for name, one in zip(self._all_names(), own) if name not in state.values}
+        values = {**state.values, **dropped}
+        layout.update(optimization_step=state.updates, shadow_params=[values[name] for name in self._all_names()])
         states.store(layout, layout, state, layout["shadow_params"])
         return layout
 
@@ -359,12 +369,13 @@ class EMAModel(LateAdapter):
     def _register(self, parameters: Sequence[torch.Tensor]) -> None:
         trained = _Trained(self._module_of(parameters), parameters, _are_trained(parameters), _specification(self))
         setup = Setup(self._schedule_of(trained), ShadowStyle(lambda module: module.requires_grad_(False)))
-        engine = start_engine(trained.module, self, self._options, setup, getattr(self.model_cls, "__name__", self._module_name))
+        kind = getattr(self.model_cls, "__name__", self._module_name)
+        engine = start_engine(trained.module, self, self._options, setup, kind, self._lacks)
         vars(self).update(_shadows=ShadowList(), _started=engine, _trained=trained)
 
     def _schedule_of(self, trained: _Trained) -> Schedule:
         names = [] if all(trained.are_trained) else list(map(canonical_name, self._all_names()))
-        frozen = {name for name, is_trained in zip(names, trained.are_trained) if not is_trained}
+        frozen = {name for name, one in zip(names, trained.parameters) if not (one.requires_grad or is_unreadable(one))}
         return schedule_of(self._options.own_schedule or trained.specification, copying(frozen, names))
 
     def _module_of(self, parameters: Sequence[torch.Tensor]) -> torch.nn.Module:
@@ -394,7 +405,7 @@ class _Local:
     """The EMA while this process holds it."""
 
     def __init__(self, values: Parameters, updates: int, extras: Mapping[str, Any] | None = None, *, is_loaded: bool = False) -> None:
-        self.values = [to_cpu(value, copy=True) for value in values]
+        self.values = list(map(for_state, values))
         self.updates, self.extras, self.is_loaded = updates, extras, is_loaded
 
     def state(self, names: Sequence[str]) -> states.State:

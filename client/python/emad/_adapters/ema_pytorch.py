@@ -18,6 +18,7 @@ from .._ema.options import options_of, takes_options
 from .._ema.record import Schedule
 from .._ema.setup import Setup
 from .._ema.shadow import ShadowStyle
+from .._ema.unaveraged import base_entries
 from .._errors import ManifestError
 from .._models.compiled import in_each_step
 from .._models.loading import foreign_state, problems_of
@@ -28,6 +29,7 @@ from .._models.modules import (
     canonical_name,
     check_overlap,
     is_fabric,
+    is_unreadable,
     unwrap,
     without_fabric,
 )
@@ -471,6 +473,8 @@ class EMA(LateAdapter, torch.nn.Module):
         if self._started is not None or self._can_start():
             own, given = {canonical_name(name): name for name in state_with(unwrap(self.model))}, set(map(canonical_name, values))
             lacking, surplus = [own[name] for name in own if name not in given], [name for name in values if canonical_name(name) not in own]
+            optional = {*base_entries(unwrap(self.model), [*lacking, *surplus]), *self._dropped(lacking)}
+            lacking, surplus = ([name for name in names if name not in optional] for names in (lacking, surplus))
             missing += [prefix + self._prefix() + name for name in lacking]
             rest[0].extend(start + name for name in surplus)
             if lacking and values and not self._is_strict:
@@ -481,6 +485,11 @@ class EMA(LateAdapter, torch.nn.Module):
         fence_all()
         super()._load_from_state_dict(state, prefix, metadata, strict, missing, *rest)
         self._loaded = _Loaded(states.with_extras(values, int(self.step), None, extras), surplus, rest[1]) if values else None
+
+    def _dropped(self, names: Sequence[str]) -> list[str]:
+        """Those of these entries that the schedule keeps out of the EMA's own states."""
+        dropped = self._engine.dropped() if names else ()
+        return [name for name in names if canonical_name(name) in dropped]
 
     def _finish_loading(self, keys: Any) -> None:
         loaded, self._loaded = self._loaded, None
@@ -556,4 +565,4 @@ class _Shadow:
 def _floats(module: torch.nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
     """The tensors that the original averages."""
     tensors = (*named_parameters_in(module), *named_buffers_in(module))
-    return ((name, tensor) for name, tensor in tensors if tensor.is_floating_point() or tensor.is_complex())
+    return (one for one in tensors if (one[1].is_floating_point() or one[1].is_complex()) and not is_unreadable(one[1]))

@@ -21,11 +21,12 @@ from .._ema.parameter_source import ParameterSource
 from .._ema.record import Schedule
 from .._ema.schedules import fixed_error
 from .._ema.setup import Setup
+from .._ema.unaveraged import for_state, lacking_in_list
 from .._errors import ManifestError
 from .._models.compiled import in_each_step
 from .._models.loading import foreign_state
 from .._models.members import named_parameters_in
-from .._models.modules import canonical_names, register_all, unwrap
+from .._models.modules import canonical_names, is_unreadable, register_all, unwrap
 from .._models.stages import is_stage_list
 from .._models.swap import raw_values, stored_weights, write_weights
 from .._push.arguments import whole_number
@@ -88,7 +89,7 @@ class ExponentialMovingAverage(Adapter):
         self._module = weakref.ref(unwrap(module)) if is_held and module is not None else None
         with source.holding(chosen):
             held = source if self._holder is None else ModuleSource(self._holder, type(self).__name__, given)
-            held.kind = kind
+            held.kind, held.lacks = kind, lacking_in_list(module, chosen)
             self._engine = Engine(held, given, Setup(Schedule(given.own_schedule or _schedule_of(self._decay, self._counts))))
         release = weakref.WeakMethod(self._engine.release_dead)
         source.on_death = lambda: (release() or (lambda: None))()
@@ -218,7 +219,10 @@ class ExponentialMovingAverage(Adapter):
             "decay", "num_updates", "shadow_params" and "collected_params". "emad" has the further profiles, if there are any.
         """
         state = self._engine.state()
-        shadows = [state.values[name] for name in self._names]
+        shadows = [
+            state.values[name] if name in state.values else for_state(self.shadow_params[index] if own is None else own)
+            for index, (name, own) in enumerate(zip(self._names, self._parameters.alive()))
+        ]
         count = state.updates if self._counts else None
         layout = OrderedDict(decay=self._decay, num_updates=count, shadow_params=shadows, collected_params=self.collected_params)
         states.store(layout, layout, state, shadows)
@@ -244,7 +248,10 @@ class ExponentialMovingAverage(Adapter):
         collected = state_dict["collected_params"]
         if collected is not None:
             stored = self._as_many(collected, "stored parameters in the state")
-            collected = [to_cpu(one, like.dtype, copy=True) for one, like in zip(stored, chosen)]
+            collected = [
+                like.detach() if is_unreadable(like) else to_cpu(one, like.dtype, copy=True)
+                for one, like in zip(stored, chosen)
+            ]
         extras = states.stored(state_dict, state_dict, shadows)
         if extras is not None:  # the state may have been saved with other names
             extras = {**extras, "profiles": {key: self._renamed(values) for key, values in extras.get("profiles", {}).items()}}
@@ -259,7 +266,7 @@ class ExponentialMovingAverage(Adapter):
 
     def _check_shapes(self, given: Sequence[torch.Tensor], own: Sequence[torch.Tensor], what: str) -> None:
         for name, one, other in zip(self._names, given, own):
-            if one.shape != other.shape:
+            if not is_unreadable(other) and one.shape != other.shape:
                 raise ManifestError(f"'{name}' has shape {list(one.shape)} in {what}, but {list(other.shape)} here")
 
     def _renamed(self, values: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -303,6 +310,8 @@ def _schedule_of(decay: float, counts: bool) -> str:
 
 def _raw_copy(parameter: torch.Tensor) -> torch.Tensor:
     """A copy on the CPU of what a parameter had before it was swapped."""
+    if is_unreadable(parameter):
+        return parameter.detach()
     made = to_cpu(parameter, copy=True)
     local, target = (one.to_local() if is_dtensor(one) else one for one in (parameter.detach(), made))  # type: ignore[attr-defined]
     raw = raw_values(local)

@@ -60,15 +60,18 @@ def schedule_of(specification: str, copied: Selection) -> Schedule:
     return Schedule(with_rules(specification, [*copied.rules, "average=*"]), marked=frozenset(copied.marked))
 
 
-def start_engine(model: torch.nn.Module, adapter: Adapter, options: Options, setup: Setup, kind: str | None = None) -> Engine:
+def start_engine(
+    model: torch.nn.Module, adapter: Adapter, options: Options, setup: Setup, kind: str | None = None,
+    lacks: Mapping[str, Any] | None = None,
+) -> Engine:  # fmt: skip
     """Starts an engine whose main profile has the setup's schedule, by whichever option the user has given one.
 
-    kind: what the model is called in a made-up name, if not by its class.
+    kind: what the model is called in a made-up name, if not by its class. lacks: as WeightSource.lacks.
     """
     profiles = {name: one for name, one in (options.profiles or {}).items() if name != options.profile}
     options = dataclasses.replace(options, schedule=setup.schedule.specification, profiles=profiles)
     source = ModuleSource(model, type(adapter).__name__, options)
-    source.holder, source.kind = weakref.ref(adapter), kind or source.kind
+    source.holder, source.kind, source.lacks = weakref.ref(adapter), kind or source.kind, lacks or {}
     return Engine(source, options, setup)
 
 

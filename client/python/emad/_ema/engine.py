@@ -57,6 +57,7 @@ from .shadow import ShadowModel
 from .shadow_access import ShadowAccess
 from .source import WeightSource
 from .state import Incoming, State
+from .swap_watch import SwapWatch, warn_of_writes
 from .topology import Topology
 from .turns import Turns, entry, in_turn
 
@@ -68,6 +69,7 @@ class Engine:
         self._hooks: list[Callable[[], None]] = []
         self._first_step_hooks: list[Callable[[], None]] = []
         self._swapped_profile: str | None = None
+        self._is_write_told = False
         self._untold_posthoc = options.posthoc
         self._is_callback = setup.is_callback
         self._gather: ParamGather | None = None
@@ -155,7 +157,8 @@ class Engine:
             if not self._gather.is_late(self.name):  # otherwise replicas differ, of which the user has been warned
                 self.topology.check.update(self.name, self.updates, self.session.source.replicated, target)
             self.pusher.push(loss, metadata, weight)
-            if self.shadow.mirror.module is not None and not live.is_supported():
+            # A layer that merges its weights in eval() must not be filled in the midst of that.
+            if self.shadow.mirror.module is not None and (self._modes.may_write or not live.is_supported()):
                 self.attempt(self.shadow.refresh)
             if self._untold_posthoc is not None:  # only now does the name surely have this run's profiles
                 interval, self._untold_posthoc = self._untold_posthoc, None
@@ -313,12 +316,22 @@ class Engine:
                     swap.save(merging)
                 self.session.source.swap_in(target, functools.partial(self._read, profile), swap)
             on_change(True)
+            is_watched = not (self._is_write_told or self.session.source.is_flat)
+            watch = SwapWatch(target, swap) if is_watched else None
             yield given
+            is_written = watch is not None and watch.is_written()
             end()
         except BaseException:  # unlike a finally block, this also runs after Ctrl-C in end()
             finish(end)
             torch.set_grad_enabled(has_grad)
             raise
+        if is_written and not self._is_write_told:
+            self._is_write_told = True
+            warn_of_writes(self.name)
+
+    def dropped(self) -> set[str]:
+        """The tensors of which the main profile holds nothing."""
+        return self.session.dropped(self.options.profile)
 
     def modes_of(self, target: Any) -> Modes:
         """The modes in which the target's layers take the EMA's values."""
@@ -426,10 +439,9 @@ class Engine:
             rows()  # the run keeps its attributes beside those of the plan
         self.resumer.open()
         self._hooks = call_before_steps(optimizers, weakly(self.before_step))
-        self.pusher.is_asynchronous = bool(self._hooks) and steps_are_known(optimizers)
+        self.pusher.is_asynchronous = bool(self._hooks) and steps_are_known(optimizers) and not self._modes.may_write
         if self._hooks:
             self._hooks += call_before_steps_of_others(self, weakly(pusher.copied_addresses), weakly(self.before_step))
-            self._hooks += self._modes.fence_switches()
         else:
             self._first_step_hooks = call_before_steps_of_any(weakly(source.parameters), weakly(self.before_step))
         self.pusher.prepare()

@@ -14,7 +14,6 @@ from .._client import Exported, tell_overflow
 from .._connection import link_of
 from .._group.nodes_save import save_parts
 from .._models.modules import canonical_name
-from .._models.selection import drops
 from .._push.arguments import json_text
 from .._ranks.node_boxes import gap_in, parts_of
 from .._tensors import served_name, served_number, torch_dtype
@@ -87,8 +86,8 @@ def _save_start(session: Session, start: Mapping[str, torch.Tensor], path: str |
         return None
     ties = getattr(getattr(source, "found", None), "ties", ())
     tied = plan.tied if plan is not None else {canonical_name(tie.place.name): canonical_name(tie.known.name) for tie in ties}
-    marked = {*session.options.marked, *session.record.schedule.marked}
-    parts = {name: held for name, held in parts.items() if not drops(specification, name, name in marked, held[0][1].is_floating_point())}
+    dropped = session.dropped(profile)
+    parts = {name: held for name, held in parts.items() if name not in dropped}
     parts = {name: parts[first] for name in (*parts, *tied) if (first := tied.get(name, name)) in parts and not (tied_once and name in tied)}
 
     def dtype_of(own: torch.dtype) -> Any:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy as copies
 import dataclasses
 import functools
 from collections import OrderedDict
@@ -13,7 +14,6 @@ import torch
 
 from .._base.safetensors import LACKS, SAVED_AS, TIED
 from .._device import upload
-from .._device.pieces import to_cpu
 from .._files.completing import completed_file, needs_completing
 from .._models.loading import (
     copy_to_load,
@@ -39,30 +39,37 @@ from .._models.modules import (
     is_fabric,
     is_fixed,
     is_frozen,
+    is_of_ultralytics,
+    is_unreadable,
     unwrap,
     without_fabric,
 )
 from .._models.saved_as import saved_as
-from .._models.saving import (
-    as_model_saves,
-    carry_unaveraged,
-    check_shapes,
-    converting_layers,
-    lacking,
-)
-from .._models.selection import Selection, copying, drops, power_iteration_vectors
+from .._models.saving import as_model_saves, check_shapes, converting_layers, is_dense
+from .._models.selection import Selection, copying, power_iteration_vectors
 from .._models.stages import is_stage_list
 from .._models.swap import Swap
 from .._models.template import Template
 from .._models.tied import as_attribute, further_names, names_alike, ties_of, with_ties
-from .._push.arguments import check_count, guards_text
+from .._push.arguments import check_count
 from .._ranks.placement import Placement
 from .._tensors import kind_text
 from .._warn import ModelWarning, warn
 from .options import Options
 from .source import Read, Tensors, WeightSource
-
-_TEACHER = "teacher_model"
+from .unaveraged import (
+    TEACHER,
+    Choice,
+    base_entries,
+    carry_extra_state,
+    choose,
+    following,
+    for_state,
+    infinite_buffers,
+    lacking,
+    name_of,
+    pairs_of,
+)
 
 
 class ModuleSource(WeightSource):
@@ -80,7 +87,10 @@ class ModuleSource(WeightSource):
         trainable_only: bool = False,
         skips_teacher: bool = False,
     ) -> None:
-        """is_copied: a tensor is the model's latest instead of an average. skips_teacher: nor is a frozen `teacher_model` averaged."""
+        """is_copied: a tensor is the model's latest instead of an average.
+
+        skips_teacher: the class takes the place of Ultralytics', which leaves out a frozen `teacher_model`.
+        """
         self.module = unwrap(model)
         super().__init__(type(self.module).__name__, owner)
         self.model: torch.nn.Module = as_module(model)
@@ -88,6 +98,10 @@ class ModuleSource(WeightSource):
         self.is_pipeline = is_stage_list(model)
         self.holder: Callable[[], object] = lambda: None
         """Returns the adapter. The model may have it as an attribute, and it cannot be copied."""
+        self.stores_infinity: Callable[[], bool] = lambda: True
+        """Returns whether the daemon takes infinite buffers, which those of earlier releases refuse."""
+        self._choice = Choice()
+        self._infinite: dict[str, bool] | None = None  # as choose() takes them; training may change them later
         self._masters = None if options.weights is None else Masters(options.weights)
         self._is_copied, self._marked = is_copied, frozenset(options.marked)
         self._trainable_only, self._skips_teacher = trainable_only, skips_teacher
@@ -100,13 +114,28 @@ class ModuleSource(WeightSource):
 
     def all_places(self, module: torch.nn.Module) -> Places:
         """The places of all tensors that are averaged, tied ones under each of their names."""
-        places = Places(module, self._teacher_of(module))
-        places.leave_out(self.left_out)
+        choice = self._choice
+        places = Places(module, self._teacher_of(module), choice.stored)
+        places.leave_out(choice.left_out)
+        for kept in (places.places, places.left_out) if choice.omitted else ():
+            kept[:] = [place for place in kept if name_of(place) not in choice.omitted]
         if self._masters is not None:
             self._masters.replace(places)
         if self._trainable_only:
             places.places = [place for place in places.places if not place.is_buffer and place.raw().requires_grad]
+            places.left_out = [place for place in places.left_out if not is_unreadable(place.raw())]
         return places
+
+    def choose(self, names_at_daemon: Callable[[], Collection[str] | None]) -> None:
+        """Decides which tensors all_places() has."""
+        known, teacher = functools.cache(lambda: names_at_daemon() or ()), self._frozen_teacher(self.module)
+        self._has_teacher = teacher is not None and any(name.startswith(f"{TEACHER}.") for name in known())
+        found = Places(self.module, self._teacher_of(self.module))
+        own = [name for name in map(name_of, found.all) if teacher is not None and name.startswith(f"{TEACHER}.")]
+        if self._infinite is None:
+            buffers = infinite_buffers(found, self._options).items()
+            self.infinite = self._infinite = {name: has_nan or not self.stores_infinity() for name, has_nan in buffers}
+        self._choice = choose(found, self._options, self._infinite, own, known)
 
     def refresh_masters(self) -> None:
         if self._masters is not None:
@@ -116,13 +145,10 @@ class ModuleSource(WeightSource):
         if any(map(is_fabric, layers_in(self.model))):
             for name in sorted(name for name in names_at_daemon() or () if without_fabric(name) != name):
                 self._former.setdefault(without_fabric(name), []).append(name)
+        self.choose(names_at_daemon)
         self._bind(self._places_of(self.module))
-        # Masks of minus infinity and the like have no average.
-        infinite = frozenset(name for name in self.found.infinite() if not _is_provided_for(name, self._options))
-        if infinite or self.found.ties or self._teacher_of(self.module) is not None:
+        if self.found.ties:
             self._known = names_at_daemon() or ()
-            self._has_teacher = any(name.startswith(f"{_TEACHER}.") for name in self._known)
-            self.left_out = infinite - set(self._known)
             self._bind(self._places_of(self.module))
         self._known = {canonical_name(place.name) for place in self.places}
         for name, parameter in named_parameters_in(self.module):
@@ -132,7 +158,8 @@ class ModuleSource(WeightSource):
                 break
 
     def reset(self) -> None:
-        self._known, self._has_teacher, self._former = (), False, {}
+        self._known, self._former = (), {}
+        self.choose(lambda: None)
         self._bind(self._places_of(self.module))
 
     def follow(self, target: Any) -> Callable[[], None] | None:
@@ -154,8 +181,16 @@ class ModuleSource(WeightSource):
     def attributes(self) -> dict[str, Any]:
         ties = {canonical_name(tie.place.name): canonical_name(tie.known.name) for tie in self.found.ties}
         found = {TIED: as_attribute(ties, [canonical_name(place.name) for place in self.places]), SAVED_AS: saved_as(self.module, self._whole_shapes())}
-        found[LACKS] = lacking(self.module, self.found.left_out)
+        found[LACKS] = self.lacks or self.lacking(self.found, self.module)
         return {key: value for key, value in found.items() if value}
+
+    def lacking(self, found: Places, module: torch.nn.Module | None) -> dict[str, Any]:
+        """The attribute ``emad.lacks``. module: the one whose extra state counts."""
+        registered = {*map(name_of, found.places), *(name_of(tie.place) for tie in found.ties)}
+        why = "they are not averaged; ema.save() in the training script writes them, too"
+        if self._trainable_only or self._choice.omitted:
+            why = "they are frozen, and the EMA was made without them"
+        return lacking(following(found.all, registered), module, why)
 
     def registration(self) -> dict[str, Any]:
         marked = self.selection(self._whole_shapes()).marked
@@ -168,23 +203,39 @@ class ModuleSource(WeightSource):
         return parameters_in(self.module)
 
     def report(self) -> str:
-        return left_out_report(self.found.left_out)
+        infinite = (place for place in self.places if name_of(place) in self.infinite)
+        return left_out_report([*infinite, *self.found.left_out])
 
     def seed_of(self, values: Tensors) -> dict[str, Any]:
         former = {name: values[own] for own, names in self._former.items() if own in values for name in names}
         return super().seed_of({**values, **former} if former else values)
 
     def needed(self) -> dict[str, list[str]]:
-        names = (without_fabric(canonical_name(place.name)) for place in self.places)
-        return {name: [name] for name in trained_names(self.module, names)}
+        names = (name_of(place) for place in self.places if not is_unreadable(place.found()))
+        return {name: [name] for name in trained_names(self.module, names) if name not in self.infinite}
 
     def values_in(self, state: Tensors, needed: Collection[str], is_as_saved: bool) -> dict[str, Any]:
+        return with_ties(self._loaded(self.without_base(state), needed, is_as_saved), self.found.ties)
+
+    def without_base(self, state: Tensors) -> Tensors:
+        """A state without the entries of unreadable tensors, which follow the model whatever a state has."""
+        base = {*base_entries(self.module, state), *(key for key, value in state.items() if is_unreadable(value))}
+        kept: Any = copies.copy(state) if base else state  # with its _metadata
+        for key in base:
+            del kept[key]
+        return kept  # type: ignore[no-any-return]
+
+    def _loaded(self, state: Tensors, needed: Collection[str], is_as_saved: bool) -> dict[str, Any]:
+        found: dict[str, Any] = {}
+        # The states of earlier releases lack the teacher of any model.
+        if self._frozen_teacher(self.module) is not None and not any(TEACHER in key.split(".") for key in state):
+            found = {name_of(one): one.raw() for one in self.places if name_of(one).startswith(f"{TEACHER}.")}
         if self._trainable_only or (not is_as_saved and is_by_path(state, self.module)):
-            return with_ties(tensors_in(state), self.found.ties)
+            return {**found, **tensors_in(state)}
         if all(map(is_plain, state.values())) and not converting_layers(self.module) and is_by_path(state, self.module):
-            return with_ties({name: widened(value) for name, value in tensors_in(state).items()}, self.found.ties)
+            return {**found, **{name: widened(value) for name, value in tensors_in(state).items()}}
         copied = copy_to_load(self.module, state, self._not_copied())
-        return with_ties(loaded_by(copied, self.module, state, needed), self.found.ties)
+        return {**found, **loaded_by(copied, self.module, state, needed)}
 
     def state_of(self, read: Read, copy: Callable[[torch.Tensor], torch.Tensor]) -> OrderedDict[str, Any]:
         state = super().state_of(read, copy)
@@ -193,31 +244,49 @@ class ModuleSource(WeightSource):
             for place in Places(self.module).places:  # in the order of the model's own state_dict()
                 if place.state_name in state:
                     state.move_to_end(place.state_name)
-        return as_module_state(state, self.module, self.found.left_out)
+        infinite = [place for place in self.found.all if name_of(place) in self.infinite and not self._trainable_only]
+        return as_module_state(state, self.module, [*self.found.left_out, *infinite])
 
     def as_saved(self, state: Any) -> Any:
-        return as_model_saves(self.module, state)
+        saved = as_model_saves(self.module, state)
+        # Distributed checkpoints are loaded by their keys, and have never had entries such as "weight.absmax".
+        below = tuple(f"{place.state_name}." for place in self.found.all if is_unreadable(place.raw()))
+        for key in [key for key in saved if key.startswith(below)] if below else ():
+            del saved[key]
+        return saved
 
     def completing(self, path: Any, tied_once: bool) -> contextlib.AbstractContextManager[Any]:
         return completed_file(path, self.found, tied_once) if needs_completing(self.found) else contextlib.nullcontext(path)
 
     def swap_in(self, target: Any, read: Read, swap: Swap) -> None:
-        places = Places(unwrap(target)).places
-        self._check_target(places)
-        read(lambda view: swap.put_places(self._values_at(places, view)))
+        found = Places(unwrap(target))
+        self._check_target(found.places)
+
+        def put(view: Tensors) -> None:
+            pairs = pairs_of(self.following(view), found) if found.module is not self.module else []
+            own = [(there, here.raw().detach()) for there, here in pairs if _are_alike(there.raw(), here.raw())]
+            swap.put_places([*self._values_at(found.places, view), *own])
+
+        read(put)
 
     def copy_to(self, target: Any, read: Read) -> None:
         found = Places(unwrap(target))
         self._check_target(found.places)
-        read(lambda view: self.fill_shadow(found.module, found.places, without_counters(view) if found.module is self.module else view))
-        carry_unaveraged(self.module, self.found.left_out, found.module, [*found.places, *found.left_out])
+
+        def fill(view: Tensors) -> None:
+            is_own = found.module is self.module
+            self.fill_shadow(found.module, found.places, without_counters(view) if is_own else view)
+            self.carry([] if is_own else self.following(view), found.module)
+
+        read(fill)
+        carry_extra_state(self.module, found.module)
 
     def fill_shadow(self, shadow: torch.nn.Module, places: Iterable[Place], view: Tensors) -> None:
         upload.fill((place.table[place.key], value) for place, value in self._values_at(list(places), view))
 
     def carry_into(self, mirror: Mirror, takes_passing: bool) -> None:
         assert mirror.module is not None
-        carry_unaveraged(self.module, self.found.left_out, mirror.module, mirror.carried())
+        carry_extra_state(self.module, mirror.module)
         if takes_passing:
             with torch.no_grad():
                 mirror.take_passing(self.found.passing)
@@ -234,6 +303,9 @@ class ModuleSource(WeightSource):
         found = copying(chosen & shapes.keys(), shapes)
         return found._replace(marked=found.marked | self._marked)
 
+    def _marks(self) -> Collection[str]:
+        return self.selection(self._whole_shapes()).marked
+
     def _check_target(self, places: list[Place]) -> None:
         own = (*self.places, *(tie.place for tie in self.found.ties))
         names = dict.fromkeys(without_fabric(canonical_name(place.name)) for place in own)
@@ -242,7 +314,8 @@ class ModuleSource(WeightSource):
     def _values_at(self, places: list[Place], view: Tensors) -> list[tuple[Place, torch.Tensor]]:
         view = {without_fabric(name): value for name, value in view.items()} if self._former else view
         check_shapes(places, view, self.advice())
-        found = ((place, view.get(canonical_name(place.name))) for place in places)
+        averaged = (place for place in places if not self.infinite or name_of(place) not in self.infinite)
+        found = ((place, view.get(canonical_name(place.name))) for place in averaged)
         return [(place, value) for place, value in found if value is not None and not is_fixed(place.table[place.key])]
 
     def _whole_shapes(self) -> dict[str, Any]:
@@ -255,7 +328,7 @@ class ModuleSource(WeightSource):
         return self._template[0].module(self.module, self._not_copied(), device)
 
     def _bind(self, found: Places, model: torch.nn.Module | None = None) -> None:
-        self.found, self.module = found, found.module
+        self.found, self.module, self.all = found, found.module, found.all
         self.model = self.model if model is None else model
         self._use(found.places)
         shapes = self._whole_shapes()
@@ -273,9 +346,13 @@ class ModuleSource(WeightSource):
         check_count(len(places.places))
         return places
 
-    def _teacher_of(self, module: torch.nn.Module) -> torch.nn.Module | None:
-        teacher: torch.nn.Module | None = child(module, _TEACHER) if self._skips_teacher and not self._has_teacher else None
+    def _frozen_teacher(self, module: torch.nn.Module) -> torch.nn.Module | None:
+        teacher: torch.nn.Module | None = child(module, TEACHER) if self._skips_teacher else None
         return teacher if teacher is not None and is_frozen(teacher) else None
+
+    def _teacher_of(self, module: torch.nn.Module) -> torch.nn.Module | None:
+        """The child that is no part of the EMA's module, as with Ultralytics' own class."""
+        return self._frozen_teacher(module) if is_of_ultralytics(module) and not self._has_teacher else None
 
     def _not_copied(self) -> dict[int, Any]:
         holder, teacher = self.holder(), self._teacher_of(self.module)
@@ -283,12 +360,9 @@ class ModuleSource(WeightSource):
         return {id(holder): holder, **averages, **({} if teacher is None else {id(teacher): None})}
 
 
-def _is_provided_for(name: str, options: Options) -> bool:
-    """Whether the daemon takes infinity in a tensor, because the user's guards allow that or the user's rules drop it."""
-    if b"nonfinite=apply" in (guards_text(options.guards) or b"").replace(b" ", b""):
-        return True
-    specifications = {options.profile: options.schedule or "", **(options.profiles or {})}.values()
-    return all(drops(specification, name) for specification in specifications)
+def _are_alike(one: torch.Tensor, other: torch.Tensor) -> bool:
+    """Whether a swap can put one's values into the other."""
+    return is_dense(one) and is_dense(other) and one.shape == other.shape
 
 
 def without_counters(view: Tensors) -> dict[str, Any]:
@@ -298,7 +372,7 @@ def without_counters(view: Tensors) -> dict[str, Any]:
 
 def as_module_state(state: OrderedDict[str, Any], module: torch.nn.Module, left_out: Iterable[Place]) -> OrderedDict[str, Any]:
     """Adds what the module needs to load the state: the tensors that are not averaged, and the versions of its layers."""
-    state.update((place.state_name, to_cpu(place.table[place.key], copy=True)) for place in left_out)
+    state.update((place.state_name, for_state(place.raw())) for place in left_out)
     vars(state)["_metadata"] = versions_of(module)
     return state
 

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import sys
 import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
 
+from .._base.safetensors import LACKS
 from .._device import upload
 from .._errors import ManifestError
-from .._models.modules import AsReal, Place, canonical_name, register_all
+from .._models.modules import AsReal, Place, canonical_name, is_unreadable, register_all
 from .._models.swap import Swap
 from .._tensors import as_real
-from .source import Read, WeightSource
+from .source import Read, Tensors, WeightSource
 
 
 class _Table(dict[int, Any]):
@@ -55,7 +57,21 @@ class ParameterSource(WeightSource):
         self._references = [weakref.ref(one, lambda _, index=index: bury(index)) for index, one in enumerate(parameters)]  # type: ignore[misc]
         self._table = _Table(self._references)
         tables = [AsReal(self._table) if parameter.is_complex() else self._table for parameter in parameters]  # type: ignore[arg-type]
-        self._use([Place(name, table, index, False) for index, (name, table) in enumerate(zip(names, tables))])  # type: ignore[arg-type]
+        indexed: Any = enumerate(zip(names, tables))
+        self.all = [Place(name, table, index, False) for index, (name, table) in indexed]
+        self._unreadable = {name for name, parameter in zip(names, parameters) if is_unreadable(parameter)}
+        self.reset()
+
+    def adopt(self, names_at_daemon: Callable[[], Collection[str] | None]) -> None:
+        """Earlier releases registered the bytes of bitsandbytes' tensors."""
+        known = (names_at_daemon() if self._unreadable else None) or ()
+        self._use([one for one in self.all if one.name not in self._unreadable or canonical_name(one.name) in known])
+
+    def reset(self) -> None:
+        self.adopt(lambda: None)
+
+    def attributes(self) -> dict[str, Any]:
+        return {LACKS: self.lacks} if self.lacks else {}
 
     @contextlib.contextmanager
     def holding(self, parameters: Sequence[torch.Tensor]) -> Iterator[None]:
@@ -78,8 +94,8 @@ class ParameterSource(WeightSource):
     def died(self) -> Sequence[int]:
         if self._table or not self._died:
             return ()
-        died, self._died = self._died, []
-        return died
+        died, self._died = set(self._died), []
+        return [index for index, place in enumerate(self.places) if place.key in died]
 
     def named(self, step: int | None = None) -> dict[str, Any]:
         return {name: tensor.detach() for name, tensor in super().named().items()}
@@ -94,16 +110,25 @@ class ParameterSource(WeightSource):
         return f"make a new {self.owner} with module=model, so that they have names, and copy the averages of those that remain into its shadow_params"
 
     def swap_in(self, target: Any, read: Read, swap: Swap) -> None:
-        names = [canonical_name(place.name) for place in self.places]
-        read(lambda view: swap.put((parameter, view[name]) for parameter, name in zip(target, names)))
+        read(lambda view: swap.put(self._pairs(target, view)))
 
     def copy_to(self, target: Any, read: Read) -> None:
-        names = [canonical_name(place.name) for place in self.places]
-        read(lambda view: upload.fill((as_real(parameter.data), view[name]) for parameter, name in zip(target, names)))
+        read(lambda view: upload.fill((as_real(one.data), value) for one, value in self._pairs(target, view)))
 
     def new_shadow(self, read: Read, device: torch.device | None, fence: Callable[[], None]) -> torch.nn.Module:
-        devices = {place.state_name: one.device for place, one in zip(self.places, self.alive()) if one is not None}
-        shadow = torch.nn.Module()
-        values = self.state_of(read, torch.clone).items()
-        register_all(shadow, {name: torch.nn.Parameter(value.to(device or devices.get(name) or "cpu"), requires_grad=False) for name, value in values})
+        shadow, state, tensors = torch.nn.Module(), self.state_of(read, torch.clone), {}
+        for place, own in zip(self.all, self.alive()):
+            if is_unreadable(own):
+                tensors[place.state_name] = copy.deepcopy(own)
+            elif (value := state.get(place.state_name, own)) is not None:
+                where = device or ("cpu" if own is None else own.device)
+                tensors[place.state_name] = torch.nn.Parameter(value.detach().to(where, copy=value is own), False)
+        register_all(shadow, tensors)
         return shadow
+
+    def _pairs(self, target: Sequence[torch.Tensor], view: Tensors) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+        """Each of the target's parameters with its average, or else with the value of the one that it follows."""
+        for place, parameter in zip(self.all, target):
+            value = view.get(canonical_name(place.name), place.found())
+            if value is not None and value is not parameter and not (is_unreadable(parameter) or is_unreadable(value)):
+                yield parameter, as_real(value).detach()

@@ -22,6 +22,7 @@ from .._errors import (
 )
 from .._group import together
 from .._group.copies import await_step
+from .._ranks.node_boxes import box_of
 from .._ranks.patience import Patience
 from .._tensors import served_name, served_number
 from .._warn import DaemonWarning, warn
@@ -112,6 +113,10 @@ class Reader:
             with torch.no_grad():
                 weights = self._session.source.as_view()
                 weights.update(start or {})
+                # A distributed checkpoint is loaded into this state, and must have each of its keys.
+                dropped = self._session.dropped(profile or self._session.options.profile)
+                for name in [name for name in weights if box_of(name, tuple(weights[name].shape)).tensor in dropped]:
+                    del weights[name]
                 consume(self._widened(weights))
         return version
 

@@ -26,6 +26,7 @@ from .._errors import (
     ProfileError,
 )
 from .._group.together import common_step
+from .._lacks import drops_buffers
 from .._models.modules import canonical_name, without_fabric
 from .._models.optimizers import made_in_first_step
 from .._ranks.node_boxes import MARK, box_of
@@ -126,6 +127,13 @@ class Session:
         rules = [*(self.source.rules() if rules is None else rules), *schedule.rules]
         profiles = {name: with_rules(specification, rules) for name, specification in profiles.items()}
         return {**profiles, **_posthoc.profiles(options.posthoc, profiles[options.profile])}
+
+    def dropped(self, profile: str) -> set[str]:
+        """The tensors of which one of the script's profiles holds nothing, by the names that rules know them by."""
+        own = self.profiles(rules=()).get(profile)
+        if own is None or not ("drop" in own or drops_buffers(own)):
+            return set()
+        return self.source.dropped_by(self.profiles()[profile], {*self.options.marked, *self.record.schedule.marked})
 
     def registered(self) -> EngineTrainer:
         """The trainer. Raises ClosedError if there is none."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import os
 from collections.abc import Collection
 from typing import Any
@@ -63,11 +64,19 @@ def open_session(source: WeightSource, options: Options, setup: Setup) -> Sessio
                 return instance, names_in(connect().show(options.name)["tensors"])
         return instance, ()
 
+    @functools.cache
+    def stores_infinity() -> bool:
+        return bool(connect().status().get("stores_infinite_buffers"))
+
     topology = Topology()
     try:
+        if isinstance(source, ModuleSource):
+            source.stores_infinity = stores_infinity
         placement = _placement(source, options, setup, daemon) if isinstance(source, ModuleSource) else None
         split = None if placement is not None else _split(source, setup)
         if isinstance(source, ModuleSource) and (placement is not None or _is_sharded(source, options, split)):
+            with contextlib.suppress(Error):  # the plan reports it on all ranks
+                source.choose(lambda: daemon()[1])
             places = source.all_places(source.module)
             plan = Plan(places, options.group, default_name(source.kind), daemon, split, placement)
             topology = Sharded(plan, options.former_urls)

@@ -7,9 +7,7 @@ are the EMA from then on.
 from __future__ import annotations
 
 import contextlib
-import functools
-import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -19,8 +17,9 @@ from .._device.pieces import to_cpu
 from .._device.push import device_of
 from .._errors import ManifestError
 from .._models.live import Wake, is_supported
+from .._models.members import buffers_in, parameters_in
 from .._models.mirror import Mirror
-from .._models.modes import TrainedModes, own_layers, surround_switches
+from .._models.modes import TrainedModes, is_rounded, writing_layers
 from .._models.modules import (
     Place,
     Places,
@@ -36,6 +35,7 @@ from .reader import Reader
 from .resumer import Resumer
 from .session import Session
 from .source import Tensors, cpu_copy
+from .unaveraged import marks_of
 
 
 @dataclass(frozen=True)
@@ -63,12 +63,19 @@ class ShadowModel:
         self.mirror = Mirror()
         self.wake, self.fence, self._modes = wake, pusher.fence, modes
         self._generation = -1
+        self._watched: list[Place] = []  # the model's places that show whether its unaveraged tensors have changed
+        self._marks = marks_of(self._watched)
         self._device, self._dtype = style.device, None
 
     @property
     def is_current(self) -> bool:
         """Whether the copy was filled after the last change of the EMA."""
         return self.mirror.updates == self._session.record.count.updates and self._generation == self._session.record.generation
+
+    @property
+    def lags_model(self) -> bool:
+        """Whether tensors that follow the model have changed there since the copy was filled."""
+        return bool(self._watched) and not self._session.is_closed and marks_of(self._watched) != self._marks
 
     def module(self) -> torch.nn.Module:
         """The copy, with whatever values it has."""
@@ -79,9 +86,8 @@ class ShadowModel:
                     text = "emad cannot tell when the averaged module is read, so from now on every update waits for the daemon and fills it"
                     warn(f"with PyTorch {torch.__version__} {text}", PerformanceWarning)
                 self.fence()
-                mirror.left_out = source.left_out
                 with torch.inference_mode(False):  # what is made in that mode could not be written to outside of it
-                    self._take(source.new_shadow(self._read, self._device, self.fence))
+                    mirror.take(source.new_shadow(self._read, self._device, self.fence), self._style.prepare, self.wake)
                     if self._dtype is not None:
                         self.convert(None, self._dtype)
             assert mirror.module is not None
@@ -105,9 +111,12 @@ class ShadowModel:
             return None
         with torch.inference_mode(False):
             module = source.new_shadow(self._read, torch.device("cpu"), self.fence)
-        found = Places(module)
-        found.leave_out(source.left_out)
-        self._read(lambda view: source.fill_shadow(module, found.places, view))
+
+        def fill(view: Tensors) -> None:
+            source.fill_shadow(module, Places(module).places, view)
+            source.carry(source.following(view), module)
+
+        self._read(fill)
         return module
 
     def refresh(self) -> torch.nn.Module:
@@ -118,16 +127,21 @@ class ShadowModel:
                 if (self.is_current and mirror.is_other()) or (is_pending and mirror.written()):
                     mirror.is_read = True
                     return mirror.module
-                if not self.is_current and not self._reader.is_interrupting():
+                if (lags := self.lags_model or not self.is_current) and not self._reader.is_interrupting():
                     self._take_written(self._style.keeps_buffers)  # through tensors that somebody has kept
+                if lags and self.is_current:
+                    mirror.forget()
             module = self.module()
             mirror.look_again()
 
             def fill(view: Tensors) -> None:
                 mirror.is_filling = True  # if copying fails, what it has written is not the user's, and the next read fills it again
                 mirror.forget()
+                following = self._source.following(view)
+                mirror.leave_out({canonical_name(place.name) for place in following})
                 with self._as_trained(module):
                     self._source.fill_shadow(module, mirror.places(), view)
+                    self._carry(following, module)
 
             before = mirror.key if self._generation == self._session.record.generation else (0, 0)
             key = self._resumer.read(None, fill, before)[:2]
@@ -146,7 +160,7 @@ class ShadowModel:
     def take_written(self, take: Callable[[Mapping[str, Tensors]], None], buffers: bool = True) -> bool:
         """Hands over the EMA with what was written into the copy. Returns whether anything was. buffers: also if only buffers were."""
         with self.mirror.at_work():
-            written = self.mirror.written()
+            written = self._beyond_switches(self.mirror.written())
             if all(place.is_buffer for place in written) and not (buffers and written):
                 return False
             with self._as_trained(self.mirror.module):
@@ -174,7 +188,7 @@ class ShadowModel:
         if module is self.mirror.module:
             return  # values that were written into it are taken with the next update
         source = self._source
-        own = {canonical_name(place.name): place.raw() for place in Places(module).places}
+        own = {canonical_name(place.name): place.raw() for place in Places(module).all}
         for place in source.places:
             name = canonical_name(place.name)
             if name not in own or own[name].shape != place.raw().shape:
@@ -187,18 +201,46 @@ class ShadowModel:
 
         def take() -> None:
             mirror = self.mirror = Mirror()
-            mirror.left_out = source.left_out
             with mirror.at_work():
-                self._take(module)
+                mirror.take(module, self._style.prepare, self.wake)
                 mirror.remember()
                 self._resumer.write(values, is_partial=False)
 
         self._session.topology.finish(take)
 
-    def _take(self, module: torch.nn.Module) -> None:
-        module = self.mirror.take(module, self._style.prepare, self.wake)
-        if layers := [layer for _, layer in own_layers(module)]:
-            surround_switches([module, *layers], functools.partial(_switching, weakref.ref(self.mirror), self.wake))
+    def _carry(self, following: list[Place], module: torch.nn.Module) -> None:
+        """Gives the copy the tensors that follow the model, as they are while that trains."""
+        source = self._source
+        may_be_merged = self._modes.may_write and source.module is not None and bool(following)
+        modes = self._modes.of(source.module if may_be_merged else [], self._session.record.count.updates)
+        modes.remember()
+        with modes.training():
+            source.carry(following, module)
+        modes.unround()
+        # PyTorch does not count the writes into BatchNorm's statistics, but those into the counter beside them.
+        tables = {id(place.table) for place in following if place.is_buffer}
+        self._watched = [*following, *(place for place in source.all if id(place.table) in tables)]
+        self._marks = marks_of(self._watched)
+
+    def _beyond_switches(self, written: list[Place]) -> list[Place]:
+        """Without what the copy's layers have written in train() and eval(), which does not become the EMA."""
+        module = self.mirror.module
+        if not (written and self._modes.may_write) or module is None:
+            return written
+        layers = writing_layers(module)
+        merging = {id(one) for layer in layers for one in (*parameters_in(layer), *buffers_in(layer))}
+        names = {place.name for place in written if id(place.raw()) in merging}
+        kept = self._source.state_of(self._read, lambda value: to_cpu(value, copy=True)) if names else {}
+
+        def is_switched(place: Place) -> bool:
+            now, before = to_cpu(place.raw()), kept.get(place.state_name)
+            return before is not None and now.is_floating_point() and is_rounded(now, before.to(now.dtype))
+
+        with self._as_trained(module):
+            others = [place for place in written if not (place.name in names and is_switched(place))]
+        if not others:
+            self.mirror.remember()
+        return others
 
     def _as_trained(self, module: torch.nn.Module | None) -> contextlib.AbstractContextManager[None]:
         """Inside the with block the module's weights are such as the EMA has."""
@@ -231,21 +273,6 @@ class ShadowModel:
             if name in changed or name not in values or not _is_rounded(values[name], value):
                 values[name] = value
         return cpu_copy(source.seed_of(values))
-
-
-@contextlib.contextmanager
-def _switching(reference: weakref.ref[Mirror], wake: Wake) -> Iterator[None]:
-    """What the copy's layers write in train() and eval() does not become the EMA."""
-    mirror = reference()
-    if mirror is None or mirror.is_at_work:
-        yield
-        return
-    wake()
-    with mirror.at_work():
-        is_written = bool(mirror.written())
-        yield
-        if not is_written:
-            mirror.remember()
 
 
 def _is_rounded(precise: torch.Tensor, value: torch.Tensor) -> bool:

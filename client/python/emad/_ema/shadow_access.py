@@ -43,7 +43,7 @@ class ShadowAccess:
 
     @property
     def is_current(self) -> bool:
-        return self.shadow.is_current and self._session.record.phase is not Phase.PENDING
+        return self.shadow.is_current and self._session.record.phase is not Phase.PENDING and not self.shadow.lags_model
 
     @property
     def step(self) -> int:
@@ -73,9 +73,10 @@ class ShadowAccess:
 
     @entry
     def tensors(self, module: torch.nn.Module | None = None) -> dict[str, torch.Tensor]:
-        """The averaged tensors of the shadow model as they are, or of a temporary one, by their names in a state."""
-        places = self.shadow.mirror.places() if module is None else Places(module).places
-        return {place.state_name: place.raw().detach() for place in places}
+        """The tensors of the shadow model as they are, or of a temporary one, by their names in a state."""
+        module = self.shadow.mirror.module if module is None else module
+        assert module is not None
+        return {place.state_name: place.raw().detach() for place in Places(module).all}
 
     @entry
     def replace(self, module: Any) -> None:
@@ -103,7 +104,7 @@ class ShadowAccess:
             self._exported()
             return
         with self.turns.lock:
-            self._fill()
+            self._fill(is_forward)
 
     def leave(self) -> None:
         """Before the EMA is closed or loses its name: takes what was written into the shadow model, and fills that."""
@@ -118,7 +119,7 @@ class ShadowAccess:
             self.shadow.sync()
         except Exception as error:  # noqa: BLE001  # closing continues
             self._pusher.fail(error)
-        self._fill()
+        self._fill(True)
 
     @uncompiled
     def _exported(self) -> torch.nn.Module:
@@ -139,12 +140,14 @@ class ShadowAccess:
         mirror.is_read = True
         return mirror.module
 
-    def _fill(self) -> None:
+    def _fill(self, follows: bool) -> None:
+        """follows: also looks for changes in the model, which would take too long for each read of a tensor."""
         mirror, trouble, updates = self.shadow.mirror, self._pusher.trouble, self._session.record.count.updates
         if mirror.is_at_work or self.turns.is_busy:
             return
         mirror.is_read = True
-        if self.shadow.is_current or updates == self._failed_read or self._pusher.is_recorded():
+        is_current = self.shadow.is_current and not (follows and self.shadow.lags_model)
+        if is_current or updates == self._failed_read or self._pusher.is_recorded():
             return
         try:
             self.refreshed()

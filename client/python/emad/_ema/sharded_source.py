@@ -5,18 +5,18 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from copy import deepcopy
 from typing import Any
 
 import torch
 
 from .._base.safetensors import LACKS, SAVED_AS
-from .._client import tell_lacking
 from .._device.pieces import to_cpu
 from .._errors import ManifestError
 from .._files.completing import completed_file, needs_completing
 from .._group.shards import Plan, ShardPlaces
+from .._lacks import tell_lacking
 from .._models.loading import (
     is_by_path,
     loaded_by,
@@ -35,18 +35,12 @@ from .._models.modules import (
     unwrap,
 )
 from .._models.saved_as import saved_as
-from .._models.saving import (
-    carry_unaveraged,
-    converting_layers,
-    has_own_way,
-    lacking,
-    with_extra_state,
-)
+from .._models.saving import converting_layers, has_own_way, with_extra_state
 from .._models.swap import Swap
 from .._models.tied import with_ties
 from .._ranks.held import by_key, held_of, reshard
 from .._ranks.hooks import saved_by_model, twin_to_load
-from .._ranks.node_boxes import MARK, NodeBox
+from .._ranks.node_boxes import MARK, NodeBox, parts_of
 from .._ranks.placement import Placement, is_placeable, placement_of
 from .._ranks.shard_values import Overwritten, averages, fill_sharded, rows_of
 from .._ranks.sharded_copy import ShardedCopy, hooks_of
@@ -57,6 +51,7 @@ from .module_source import (
     without_counters,
 )
 from .source import Read, Tensors, WeightSource
+from .unaveraged import carry_extra_state, following
 
 
 class _OwnBoxes(dict[str, Any]):
@@ -73,6 +68,7 @@ class ShardedSource(WeightSource):
         super().__init__(whole.kind, whole.owner)
         self._whole, self._plan, self._await_all = whole, plan, await_all
         self._model, self.module, self._hooks = whole.model, whole.module, hooks_of(whole.module)
+        self.infinite = whole.infinite
         self.found: ShardPlaces
         self._bind(self._places_of(whole.module), whole.model)
 
@@ -106,13 +102,14 @@ class ShardedSource(WeightSource):
     def needed(self) -> dict[str, list[str]]:
         held = self.found.held
         names = (name for name, one in held.items() if one.dtype.is_floating_point and name not in self._plan.tied)
-        return {name: held[name].keys(name) for name in trained_names(self.module, names)}
+        return {name: held[name].keys(name) for name in trained_names(self.module, names) if name not in self.infinite}
 
     def values_in(self, state: Tensors, needed: Collection[str], is_as_saved: bool) -> dict[str, Any]:
         held, plan = self.found.held, self._plan
         reshard(self.module)
         left_out = {canonical_name(place.name) for place in self.found.left_out}
-        values: dict[str, Any] = OrderedDict(item for item in tensors_in(state).items() if item[0] not in left_out)
+        given = tensors_in(self._whole.without_base(state))
+        values: dict[str, Any] = OrderedDict(item for item in given.items() if item[0] not in left_out)
         vars(values)["_metadata"] = getattr(state, "_metadata", None) or versions_of(self.module)
         is_converted = not plan.has_ranges and plan.placement is None and converting_layers(self.module)
         if is_converted and (is_as_saved or not is_by_path(values, self.module)):
@@ -137,7 +134,7 @@ class ShardedSource(WeightSource):
             reshard(self.module)
             found = self._whole.all_places(self.module)
             return completed_file(path, found, tied_once) if needs_completing(found) else contextlib.nullcontext(path)
-        tell_lacking(self._lacking(), path, "ema.state_dict() has them")
+        tell_lacking({**self._lacking(), "why": "they are not averaged; ema.state_dict() has them"}, path)
         return contextlib.nullcontext(path)
 
     def state_of(self, read: Read, copy: Callable[[torch.Tensor], torch.Tensor]) -> OrderedDict[str, Any]:
@@ -151,7 +148,8 @@ class ShardedSource(WeightSource):
         def take(view: Tensors) -> None:
             nonlocal scattered
             if isinstance(view, _OwnBoxes) and plan.has_ranges:  # a rank's rows of a tensor are not its range of the flat parameter
-                scattered = plan.named_by_any([name for name, one in held.items() if one.kind is None and not one.is_whole and 0 not in one.shape])
+                ranges = (name for name in parts_of(view) if name in held and held[name].is_flat)
+                scattered = plan.named_by_any([name for name in ranges if 0 not in held[name].shape])
             found, parts = averages(held, view, scattered)
             state.update(found)
             own.update(parts)
@@ -182,6 +180,18 @@ class ShardedSource(WeightSource):
 
     def rules(self) -> list[str]:
         return self._whole.selection(self._plan.whole_shapes(), self._plan.placement).rules
+
+    def following(self, view: Tensors) -> list[Place]:
+        reshard(self.module)
+        keys = parts_of(view).keys()
+        averaged = {name for name, one in self.found.held.items() if all(key in keys for key in one.keys(name))}
+        return following(self.all, averaged.difference(self.infinite))
+
+    def carry(self, places: Sequence[Place], target: torch.nn.Module) -> None:
+        if not self.is_flat:
+            super().carry(places, target)
+        else:  # the parameters are ranges, which another module may cut elsewhere
+            super().carry([place for place in places if place.is_buffer], target)
 
     def parameters(self) -> Iterable[Any]:
         return parameters_in(self.module)
@@ -216,7 +226,8 @@ class ShardedSource(WeightSource):
         module = unwrap(target)
         held = held_of(Places(module), self._placement_for(module))
         check_overlap(by_key(self.found.held), by_key(held))
-        read(lambda view: Overwritten(swap).put(held, view))
+        averaged = {name: one for name, one in held.items() if name not in self.infinite}
+        read(lambda view: Overwritten(swap).put(averaged, view))
 
     def before_restore(self, target: Any) -> None:
         reshard(unwrap(target))  # a forward pass has gathered whole tensors of the EMA
@@ -224,9 +235,13 @@ class ShardedSource(WeightSource):
     def copy_to(self, target: Any, read: Read) -> None:
         module = unwrap(target)
         placement, is_own = self._placement_for(module), module is self.module
-        read(lambda view: fill_sharded(module, without_counters(view) if is_own else view, placement))
-        found = Places(module)
-        carry_unaveraged(self.module, self.found.left_out, found.module, [*found.places, *found.left_out])
+
+        def fill(view: Tensors) -> None:
+            fill_sharded(module, without_counters(view) if is_own else view, placement)
+            self.carry([] if is_own else self.following(view), module)
+
+        read(fill)
+        carry_extra_state(self.module, module)
 
     def new_shadow(self, read: Read, device: torch.device | None, fence: Callable[[], None]) -> torch.nn.Module:
         if self.is_flat:
@@ -248,7 +263,15 @@ class ShardedSource(WeightSource):
 
     def _lacking(self) -> dict[str, Any]:
         """Megatron's checkpoints have the layers' extra state apart from the tensors."""
-        return lacking(self.module if self._plan.placement is None else torch.nn.Module(), self.found.left_out)
+        module = self.module if self._plan.placement is None else None
+        return self._whole.lacking(self._whole.all_places(self.module), module)
+
+    def _kinds(self) -> Iterable[tuple[str, bool, bool]]:
+        boxes, tensors = self._plan.boxes, self._plan.tensors.items()
+        return ((boxes[key].tensor, dtype.is_floating_point, is_buffer) for key, (_, dtype, is_buffer) in tensors)
+
+    def _marks(self) -> Collection[str]:
+        return self._whole.selection(self._plan.whole_shapes(), self._plan.placement).marked
 
     def _placement_for(self, module: torch.nn.Module) -> Placement | None:
         """Another Megatron model may be split in another way."""
@@ -261,6 +284,6 @@ class ShardedSource(WeightSource):
     def _bind(self, found: ShardPlaces, model: torch.nn.Module) -> None:
         if found.module is not self.module:
             self._hooks = hooks_of(found.module)
-        self.found, self.module, self._model = found, found.module, model
+        self.found, self.module, self._model, self.all = found, found.module, model, found.all
         self.is_flat = any(one.is_flat for one in found.held.values())
         self._use(found.places)

@@ -16,9 +16,11 @@ from .._device.pieces import to_cpu
 from .._errors import ManifestError
 from .._group.replica_check import Replicated, all_parameters
 from .._models.mirror import Mirror
-from .._models.modules import AsReal, Place, canonical_name
+from .._models.modules import AsReal, Place, canonical_name, without_fabric
+from .._models.selection import drops
 from .._models.swap import Swap
 from .._tensors import as_real
+from .unaveraged import Carrier, following
 
 Tensors = Mapping[str, Any]
 Read = Callable[[Callable[[Tensors], None]], object]
@@ -36,8 +38,8 @@ class WeightSource(abc.ABC):
     """The model without its wrappers, if the EMA is one of a module."""
     is_flat = False
     """Whether the model is sharded in flat ranges, as by FSDP and ZeRO-3. There can be no shadow model then."""
-    left_out: Collection[str] = ()
-    """The canonical names of tensors that could be averaged and are not."""
+    infinite: Collection[str] = ()
+    """The canonical names of buffers that have held infinity or NaN from the start."""
 
     def __init__(self, kind: str, owner: str) -> None:
         """kind: what the model is called in a made-up name. owner: the name of the public class, for messages."""
@@ -45,6 +47,11 @@ class WeightSource(abc.ABC):
         self.name = ""
         """The EMA's name, for messages."""
         self.places: list[Place] = []
+        self.all: list[Place] = []
+        """The places of all of the model's tensors, also of those that are not pushed."""
+        self.lacks: Mapping[str, Any] = {}
+        """For a list of parameters: the attribute ``emad.lacks``, if their module is known and has more."""
+        self._carrier = Carrier()
         self._tables: list[Any] = []
         self._keys: list[Any] = []
 
@@ -106,6 +113,16 @@ class WeightSource(abc.ABC):
         """Rules for tensors that no schedule may average."""
         return []
 
+    def dropped_by(self, specification: str, marked: Collection[str]) -> set[str]:
+        """The tensors of which a profile holds nothing, by the names that rules know them by."""
+        marked = {*marked, *self._marks()}
+        return {name for name, *kind in self._kinds() if drops(specification, name, name in marked, *kind)}
+
+    def following(self, view: Tensors) -> list[Place]:
+        """The model's places for which an EMA with these tensors has no average. They follow the model."""
+        averaged = set(map(without_fabric, view)).difference(self.infinite)
+        return following(self.all, averaged)
+
     def parameters(self) -> Iterable[Any]:
         """The parameters of which this process may have a gradient."""
         return [found for place in self.places if not place.is_buffer and (found := place.found()) is not None]
@@ -161,8 +178,12 @@ class WeightSource(abc.ABC):
         """What state_of() gives, as the model's own state_dict() would have it."""
         return state
 
+    def carry(self, places: Sequence[Place], target: torch.nn.Module) -> None:
+        """Gives another module the model's values at these places, which following() has returned."""
+        self._carrier.carry(self.module, places, target)
+
     def carry_into(self, mirror: Mirror, takes_passing: bool) -> None:
-        """Copies what is not averaged from the model into the shadow model. takes_passing: non-persistent buffers, too."""
+        """Copies the layers' extra state into the shadow model. takes_passing: non-persistent buffers, too."""
 
     def has_other_ties(self, mirror: Mirror) -> bool:
         """Whether the shadow model ties weights that the model no longer does."""
@@ -203,6 +224,14 @@ class WeightSource(abc.ABC):
         """Copies the EMA into a module that new_shadow() has made."""
         values = ((place.table[place.key], view.get(canonical_name(place.name))) for place in places)
         upload.fill((tensor, value) for tensor, value in values if value is not None)
+
+    def _kinds(self) -> Iterable[tuple[str, bool, bool]]:
+        """The name of each registered tensor, whether it has floating-point values, and whether it is a buffer."""
+        found = (place for place in self.places if place.found() is not None)
+        return ((canonical_name(one.name), one.table[one.key].is_floating_point(), one.is_buffer) for one in found)
+
+    def _marks(self) -> Collection[str]:
+        return ()
 
     def _use(self, places: list[Place]) -> None:
         self.places = places

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from .._models.modules import is_unreadable
 from .._warn import UsageWarning, warn
 
 KEY = "emad"
@@ -169,7 +170,7 @@ def stored(layout: Mapping[str, Any], carrier: Any, tensors: Iterable[Any]) -> M
 
 def _fingerprint(tensors: Iterable[Any]) -> int:
     total = 0
-    for tensor in tensors:
+    for tensor in (one for one in tensors if not is_unreadable(one)):
         if isinstance(tensor, torch.Tensor) and tensor.is_floating_point() and tensor.layout is torch.strided:
             local = (tensor.to_local() if hasattr(tensor, "to_local") else tensor).flatten()
             if not local.is_meta:

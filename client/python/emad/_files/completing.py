@@ -13,7 +13,7 @@ import torch
 
 from .._base.safetensors import header_bytes
 from .._device.pieces import to_cpu
-from .._models.modules import AsReal, Places, canonical_name
+from .._models.modules import AsReal, Places, canonical_name, is_unreadable
 from .._models.saving import as_model_saves, has_own_way, is_dense
 from .._tensors import describe
 from .._warn import ModelWarning, warn
@@ -59,13 +59,17 @@ def completed_file(path: str | os.PathLike[str], found: Places, tied_once: bool)
 
 def _values_of(found: Places, tensors: Mapping[str, torch.Tensor]) -> OrderedDict[str, Any]:
     values: OrderedDict[str, Any] = OrderedDict()
-    for place in Places(found.module).places:
+    for place in Places(found.module).all:
         value = tensors.get(canonical_name(place.name))
         if value is not None:
             is_complex = isinstance(place.table, AsReal) and value.element_size() >= 4
             values[place.state_name] = torch.view_as_complex(value) if is_complex else value
-    values.update((place.state_name, to_cpu(place.raw())) for place in found.left_out)
+    values.update((place.state_name, _on_host(place.raw())) for place in found.left_out)
     return values
+
+
+def _on_host(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.detach() if is_unreadable(tensor) else to_cpu(tensor)
 
 
 def _without_ties(state: Mapping[str, Any]) -> dict[str, Any]:

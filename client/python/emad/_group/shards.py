@@ -295,7 +295,7 @@ class ShardPlaces:
         self.held = held_of(whole, plan.placement)
         self._plan = plan
         self._whole = whole
-        self.left_out = whole.left_out
+        self.left_out, self.all = whole.left_out, whole.all
         self.ties = ties_of(whole.places, plan.tied)
         averaged = {**self.held, **plan.further}
         self._by_key = by_key(averaged)

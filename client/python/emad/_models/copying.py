@@ -14,8 +14,8 @@ from typing import Any
 
 import torch
 
-from .._tensors import is_opaque
 from .members import buffers_in, layers_in, parameters_in
+from .modules import is_unreadable
 
 _WRAPPERS_MAX = 16  # around a function
 
@@ -28,7 +28,7 @@ def copy_module(module: torch.nn.Module, known: dict[int, Any]) -> torch.nn.Modu
     with torch.no_grad():  # otherwise copied weights of scripted modules would be results of a computation, and no weights
         made = copy_structure(module, known)
     for tensor in itertools.chain(parameters_in(made), buffers_in(made)):
-        if tensor.layout is torch.strided and 0 in tensor.stride() and not is_opaque(tensor):
+        if not is_unreadable(tensor) and tensor.layout is torch.strided and 0 in tensor.stride():
             tensor.data = tensor.detach().clone()  # the elements of an expanded tensor share memory, and cannot be written to
     return made
 

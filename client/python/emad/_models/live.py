@@ -21,8 +21,7 @@ from .members import layers_in
 from .modules import canonical_name
 
 Wake = Callable[..., None]
-"""Called without arguments, or with True before a forward pass."""
-"""Brings a module up to date. It is called before something of the module is read."""
+"""Brings a module up to date. It is called before something of the module is read: with True before a forward pass."""
 
 _Plain: Any = type(torch.nn.Module()._parameters)  # a dict, and in earlier versions of PyTorch an OrderedDict
 

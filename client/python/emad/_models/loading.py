@@ -19,6 +19,7 @@ from .._device.pieces import memory_key, to_cpu
 from .._errors import ManifestError
 from .._warn import ResumeWarning, warn
 from .copying import copy_module
+from .members import layers_in
 from .modules import (
     WRAPPER_PARTS,
     Places,
@@ -27,6 +28,7 @@ from .modules import (
     canonical_name,
     canonical_names,
     is_extra,
+    is_unreadable,
 )
 from .saving import is_dense
 
@@ -103,8 +105,7 @@ def tensors_in(state: Mapping[str, Any]) -> dict[str, Any]:
 
 def is_by_path(state: Mapping[str, Any], module: torch.nn.Module) -> bool:
     """Whether each tensor of a state has the name and the shape of one in the module, so that no hook need load it."""
-    found = Places(module)
-    shapes = {canonical_name(place.name): place.raw().shape for place in (*found.places, *found.left_out)}
+    shapes = {canonical_name(place.name): place.raw().shape for place in Places(module).all}
     return all(shapes.get(name, "absent") == getattr(value, "shape", None) for name, value in tensors_in(state).items())
 
 
@@ -210,10 +211,19 @@ def _local(tensor: Any) -> Any:
 
 
 def copy_to_load(module: torch.nn.Module, state: Mapping[str, Any], known: Mapping[int, Any]) -> torch.nn.Module:
-    """A copy of a model in host memory, precise enough for the state. known: as of copy_module."""
+    """A copy in host memory, precise enough for the state. known: as of copy_module.
+
+    A layer with unreadable tensors becomes a plain module without them, because its own code would look for them.
+    """
     dtype = precision_for(state)
-    on_host = {id(place.raw()): _on_host(place.raw(), dtype) for place in Places(module).places}
-    return copy_module(module, {**known, **on_host})
+    memo = {**known, **{id(place.raw()): _on_host(place.raw(), dtype) for place in Places(module).places}}
+    for layer in reversed(list(layers_in(module))):
+        if any(map(is_unreadable, (*layer._parameters.values(), *layer._buffers.values()))):
+            plain = torch.nn.Module()
+            for table in ("_parameters", "_buffers", "_modules"):
+                vars(plain)[table].update(one for one in vars(layer)[table].items() if not is_unreadable(one[1]))
+            memo[id(layer)] = copy_module(plain, memo)
+    return copy_module(module, memo)
 
 
 def precision_for(state: Mapping[str, Any]) -> torch.dtype:
@@ -226,8 +236,8 @@ def with_precision_of(given: Mapping[str, Any], loaded: Mapping[str, Any]) -> di
     """Values that a module has loaded, each replaced by the given one if the module has only rounded that."""
 
     def best(name: str, value: torch.Tensor) -> Any:
-        wider = given.get(name)
-        if not isinstance(wider, torch.Tensor) or wider.shape != value.shape or wider.element_size() <= value.element_size():
+        wider: Any = given.get(name)
+        if not is_dense(wider) or wider.shape != value.shape or wider.element_size() <= value.element_size():
             return value
         return wider if wider.dtype.is_floating_point and are_equal(to_cpu(wider, value.dtype), to_cpu(value)) else value
 

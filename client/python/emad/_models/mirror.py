@@ -15,7 +15,7 @@ from typing import Any
 import torch
 
 from .live import Wake, enliven
-from .modules import Place, Places
+from .modules import Place, Places, canonical_name
 from .samples import Samples
 
 _version = operator.attrgetter("_version")
@@ -23,9 +23,6 @@ _version = operator.attrgetter("_version")
 
 class Mirror:
     """The copy, once somebody has asked for it, and the version of the average that it holds."""
-
-    left_out: Collection[str] = ()
-    """The names of tensors that could be averaged, and are not. Set before there is a copy."""
 
     def __init__(self) -> None:
         self.module: torch.nn.Module | None = None
@@ -39,7 +36,8 @@ class Mirror:
         """Whether emad itself reads the copy at present."""
         self.is_filling = False
         """Whether emad has written into the copy since remember()."""
-        self._shape: list[tuple[str, torch.dtype]] = []
+        self._left_out: Collection[str] = ()
+        self._dtypes: dict[str, torch.dtype] = {}  # of all readable tensors when the copy was taken
         self._addresses: list[int] = []
         self._buffers: list[torch.Tensor] = []  # kept alive, so that buffers which a conversion makes get other addresses
         self._places: Places | None = None
@@ -71,7 +69,7 @@ class Mirror:
         enliven(self.module, wake)
         self._places = self._quick = None
         self.forget()
-        self._shape = [(place.name, place.table[place.key].dtype) for place in self.places()]
+        self._dtypes = {place.name: place.table[place.key].dtype for place in Places(self.module).places}
         return self.module
 
     def forget(self) -> None:
@@ -82,14 +80,13 @@ class Mirror:
         assert self.module is not None
         if self._places is None or not self._places.are_current():
             self._places = Places(self.module)
-            self._places.leave_out(self.left_out)
+            self._places.leave_out(self._left_out)
         return self._places.places
 
-    def carried(self) -> list[Place]:
-        """The places in the copy that are not averaged."""
-        self.places()
-        assert self._places is not None
-        return self._places.left_out
+    def leave_out(self, names: Collection[str]) -> None:
+        """These tensors follow the model, so what is written into them is not the EMA. remember() must follow."""
+        if names != self._left_out:
+            self._left_out, self._places = names, None
 
     def take_passing(self, own: list[Place]) -> None:
         """Copies buffers that are no part of the state from the model, where they still have the same size.
@@ -122,7 +119,10 @@ class Mirror:
 
     def is_other(self) -> bool:
         """Whether the copy has other tensors than the model, as after fuse()."""
-        return [place.name for place in self.places()] != [name for name, _ in self._shape]
+        return [place.name for place in self.places()] != self._names()
+
+    def _names(self) -> list[str]:
+        return [name for name in self._dtypes if not self._left_out or canonical_name(name) not in self._left_out]
 
     def ties_others(self, places: list[Place]) -> bool:
         """Whether the copy has one tensor under two names, under which the model has two by now."""
@@ -149,7 +149,7 @@ class Mirror:
         return moved and self._has_own_dtypes(tensors) and not self.written()
 
     def _has_own_dtypes(self, tensors: list[torch.Tensor]) -> bool:
-        return [tensor.dtype for tensor in tensors] == [dtype for _, dtype in self._shape]
+        return [tensor.dtype for tensor in tensors] == [self._dtypes[name] for name in self._names()]
 
     def written(self) -> list[Place]:
         """The places in the copy into which somebody has put other values."""

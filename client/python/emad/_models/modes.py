@@ -2,18 +2,19 @@
 
 An EMA is one of the weights as they are in training. So other values are written while such layers are in training
 mode, and the layers' own eval() derives the rest from them. Nothing here touches a model whose layers all have
-PyTorch's train() and eval().
+PyTorch's train() and eval(), or only set flags in theirs.
 """
 
 from __future__ import annotations
 
 import contextlib
+import dis
 import functools
 import gc
+import inspect
 import types
 import weakref
-from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import AbstractContextManager
+from collections.abc import Collection, Iterator
 from itertools import compress
 from typing import Any
 
@@ -21,16 +22,20 @@ import torch
 
 from .._device.pieces import to_cpu
 from .._push.fences import fence_all
+from .._warn import ModelWarning, warn
 from .compiled import uncompiled
 from .modules import canonical_name, is_average_of, unwrap
 
 _SWITCHES = ("train", "eval")
 _FLAGS_ONLY = ("torch", "transformers", "deepspeed", "emad")  # their train() and eval() leave the weights alone
+_FLAGS = ("training", "requires_grad", "requires_grad_")
+_WRITING = frozenset(("data", "detach", "no_grad", "inference_mode", "load_state_dict", "weight"))
+_STORING = frozenset(("setattr", "delattr", "clear", "cache_clear", "pop"))
+_ADAPTER_LAYERS_MAX = 4  # with parameters: a base, two factors and a scale
 _ROUNDINGS_MAX = 4  # by which merging and unmerging move a weight
 
 Target = Any
 """A module, or parameters without their module."""
-Around = Callable[[], AbstractContextManager[Any]]
 
 _holders: dict[tuple[int, int], list[weakref.ref[torch.nn.Module]]] = {}  # by the first parameter's id and the count
 
@@ -40,7 +45,9 @@ class Modes:
 
     def __init__(self, target: Target, kept: Collection[str] = ()) -> None:
         """kept: the paths of layers that stay in eval mode, because the values to be written are of that mode."""
-        self._layers = [(path, layer) for path, layer in own_layers(target) if path not in kept]
+        found = [(path, layer, path not in kept) for path, layer in own_layers(target)]
+        self._layers = [one for one in found if _may_switch(one[0], one[1])]
+        self._skipped = [one for one in found if not _may_switch(one[0], one[1]) and _may_write(one[1])]
         self._flags: list[tuple[torch.nn.Module, bool]] = []  # to come back to
         self._merged: list[tuple[torch.nn.Module, torch.Tensor, torch.Tensor]] = []  # layer, tensor and values
 
@@ -56,49 +63,50 @@ class Modes:
     @uncompiled
     def tensors(self) -> list[torch.Tensor]:
         """The tensors that switching is likely to write."""
-        return [tensor for _, layer in self._layers for tensor in _merging_tensors(layer)]
+        return [tensor for _, layer, _ in self._layers for tensor in _merging_tensors(layer)]
 
     @uncompiled
     def remember(self) -> None:
         """Copies the tensors of the layers that are in eval mode, for unround()."""
-        layers = (layer for _, layer in self._layers if not layer.training)
+        layers = (layer for _, layer, _ in self._layers if not layer.training)
         self._merged = [(layer, one, to_cpu(one, copy=True)) for layer in layers for one in _merging_tensors(layer)]
 
     @uncompiled
     def unround(self) -> None:
         """Gives these tensors their former bits, where unmerging and merging have only rounded them."""
         for layer, tensor, before in self._merged:
-            if not layer.training and _is_rounded(to_cpu(tensor), before):
+            if not layer.training and is_rounded(to_cpu(tensor), before):
                 with torch.inference_mode():
                     tensor.data.copy_(before)
         self._merged = []
 
     @uncompiled
     def _enter(self) -> None:
-        switched = [layer for _, layer in self._layers if not layer.training]
-        if not switched:
-            return
-        fence_all()
-        self._flags = self._flags or [(inner, inner.training) for layer in switched for _, inner in _walk(layer)]
-        with _unnoticed():
-            for layer in switched:
-                if not layer.training:  # else its parent has switched it
-                    layer.train(True)
+        for path in [path for path, layer, mode in self._skipped if layer.training != mode][:1]:
+            text = "may change its weights in train() or eval(), and is too large for emad to switch it"
+            warn(f"'{path or 'the model'}' {text}: use the EMA while it is in training mode", ModelWarning)
+        switched = [layer for _, layer, mode in self._layers if layer.training != mode]
+        if switched:
+            fence_all()
+            self._flags = self._flags or [(inner, inner.training) for layer in switched for _, inner in _walk(layer)]
+            self._switch({id(layer): mode for _, layer, mode in self._layers})
 
-    @uncompiled
-    def _leave(self) -> None:
-        if not self._flags:
-            return
-        wanted = {id(layer): mode for layer, mode in self._flags}
-        with _unnoticed():
-            for path, layer in self._layers:
+    def _switch(self, wanted: dict[int, bool]) -> None:
+        """Switches that the script has not asked for draw none of its random numbers, and make no inference tensors."""
+        with torch.random.fork_rng(devices=[]), torch.inference_mode(False), torch.no_grad():
+            for path, layer, _ in self._layers:
                 mode = wanted.get(id(layer), layer.training)
-                if mode == layer.training:
+                if mode == layer.training:  # its parent may have switched it
                     continue
                 if mode or path:
                     layer.train(mode)
                 else:  # eval() reaches the model itself only, which calls train(False) of its layers
                     layer.eval()
+
+    @uncompiled
+    def _leave(self) -> None:
+        if self._flags:
+            self._switch({id(layer): mode for layer, mode in self._flags})
         for layer, mode in self._flags:
             layer.training = mode
         self._flags = []
@@ -111,6 +119,8 @@ class TrainedModes:
         self._layers = [(path, weakref.ref(layer)) for path, layer in own_layers(target)]
         self._in_eval = _in_eval(self._layers)
         self._has_updates = False
+        self.may_write = bool(writing_layers(target))
+        """Whether a script may change the weights by switching the mode."""
 
     def note_update(self) -> None:
         if self._in_eval or not self._has_updates:
@@ -122,25 +132,18 @@ class TrainedModes:
         is_known = self._has_updates or updates == 0
         return Modes(target, {path for path, _ in self._in_eval} if is_known else ())
 
-    def fence_switches(self) -> list[Callable[[], None]]:
-        """Makes the layers wait for background copies before they change their mode. Returns what undoes that."""
-        layers = (reference() for _, reference in self._layers)
-        return surround_switches((layer for layer in layers if layer is not None), _fenced)
-
 
 @uncompiled
 def own_layers(target: Target) -> list[tuple[str, torch.nn.Module]]:
-    """The layers that have their own train() or eval(), by their paths, the outer ones first."""
+    """The layers whose own train() or eval() does more than set flags, by their paths, the outer ones first."""
     # The adapters keep lists of parameters in modules of their own.
     is_holder = type(target) is torch.nn.Module or type(target).__module__.startswith("emad._")
     if isinstance(target, torch.nn.Module) and not is_holder:
-        return [(canonical_name(path), layer) for path, layer in _walk(unwrap(target)) if _switches_itself(layer)]
+        return [(canonical_name(path), layer) for path, layer in _walk(unwrap(target)) if _derives(layer)]
     parameters = list(_parameters_in(target) if isinstance(target, torch.nn.Module) else target)
     ids = set(map(id, parameters))
-    found = (one for model in _models_of(parameters) for one in _walk(model) if _switches_itself(one[1]))
-    return [
-        (canonical_name(path), layer) for path, layer in found if not ids.isdisjoint(map(id, _parameters_in(layer)))
-    ]
+    found = (one for model in _models_of(parameters) for one in _walk(model) if _is_small(one[1]) and _derives(one[1]))
+    return [(canonical_name(path), one) for path, one in found if not ids.isdisjoint(map(id, _parameters_in(one)))]
 
 
 def may_be_merged(model: torch.nn.Module) -> bool:
@@ -148,73 +151,87 @@ def may_be_merged(model: torch.nn.Module) -> bool:
     return any(not layer.training for _, layer in own_layers(model))
 
 
-def surround_switches(layers: Iterable[torch.nn.Module], around: Around) -> list[Callable[[], None]]:
-    """Runs the layers' train() and eval() inside around() whenever they change the mode. Returns what undoes that."""
-    undo: list[Callable[[], None]] = []
-    for layer in layers:
-        for name in _SWITCHES:
-            found, method = vars(layer).get(name), getattr(type(layer), name)
-            is_replaced = found is not None and getattr(found, "__func__", None) is not method
-            if not isinstance(found, _Switch) and not is_replaced:
-                found = vars(layer)[name] = _Switch(layer, name)
-            if isinstance(found, _Switch):
-                found.arounds.append(around)
-                undo.append(functools.partial(found.remove, around))
-    return undo
-
-
-class _Switch:
-    """Stands in for train() or eval() of one layer. A pickle or a copy of the layer gets the method instead."""
-
-    def __init__(self, layer: torch.nn.Module, name: str) -> None:
-        self._layer, self._name = weakref.ref(layer), name
-        self.arounds: list[Around] = []
-
-    def __call__(self, *arguments: Any, **options: Any) -> Any:
-        layer: Any = self._layer()
-        mode = arguments[0] if arguments else options.get("mode", self._name == "train")
-        with contextlib.ExitStack() as stack:
-            for around in self.arounds if mode is not layer.training else ():
-                stack.enter_context(around())
-            return getattr(type(layer), self._name)(layer, *arguments, **options)
-
-    def remove(self, around: Around) -> None:
-        layer = self._layer()
-        if around in self.arounds:
-            self.arounds.remove(around)
-        if layer is not None and not self.arounds and vars(layer).get(self._name) is self:
-            del vars(layer)[self._name]
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        # The copy has no attributes of its own yet, so this finds its class's method.
-        return getattr, (self._layer(), self._name)
-
-
-@contextlib.contextmanager
-def _fenced() -> Iterator[None]:
-    fence_all()
-    yield
-
-
-@contextlib.contextmanager
-def _unnoticed() -> Iterator[None]:
-    """Switches that the script has not asked for draw none of its random numbers, and make no inference tensors."""
-    with torch.random.fork_rng(devices=[]), torch.inference_mode(False), torch.no_grad():
-        yield
+def writing_layers(target: Target) -> list[torch.nn.Module]:
+    """The layers that may write their weights in train() or eval()."""
+    return [layer for _, layer in own_layers(target) if _may_write(layer)]
 
 
 def _in_eval(layers: list[tuple[str, weakref.ref[torch.nn.Module]]]) -> list[tuple[str, weakref.ref[torch.nn.Module]]]:
     return [(path, reference) for path, reference in layers if not getattr(reference(), "training", True)]
 
 
-def _switches_itself(layer: torch.nn.Module) -> bool:
-    return _defines_switch(type(layer).__mro__)
+def _may_switch(path: str, layer: torch.nn.Module) -> bool:
+    """A wrapper's train() may start a training. Of large layers, only a given model that writes is called."""
+    takes_mode = list(inspect.signature(layer.train).parameters) == ["mode"]
+    return _is_small(layer) or (not path and takes_mode and _may_write(layer))
+
+
+def _is_small(layer: torch.nn.Module) -> bool:
+    """Whether it is at most an adapter with its base, and no wrapper around a model."""
+    children = list(_table(layer, "_modules").values())
+    if not any(_table(child, "_modules") for child in children):
+        return True
+    is_wrapper = len(children) == 1 and not _table(layer, "_parameters")
+    return not is_wrapper and sum(bool(_table(one, "_parameters")) for _, one in _walk(layer)) <= _ADAPTER_LAYERS_MAX
+
+
+def _derives(layer: torch.nn.Module) -> bool:
+    return bool(_own_switches(layer.__class__)) and (_may_write(layer) or not _STORING.isdisjoint(_names_used(layer)))
+
+
+def _may_write(layer: torch.nn.Module) -> bool:
+    names = _names_used(layer)
+    is_in_place = any(name[-1] == "_" != name[0] and hasattr(torch.Tensor, name) for name in names)
+    return is_in_place or not names.isdisjoint({*_WRITING, *_table(layer, "_parameters")})
 
 
 @functools.lru_cache(maxsize=1024)
-def _defines_switch(classes: tuple[type, ...]) -> bool:
-    own = (base for base in classes if base.__module__.partition(".")[0] not in _FLAGS_ONLY)
-    return any(isinstance(vars(base).get(name), types.FunctionType) for base in own for name in _SWITCHES)
+def _own_switches(kind: Any) -> list[Any]:
+    return list(filter(_is_own, (vars(base).get(name) for base in kind.__mro__ for name in _SWITCHES)))
+
+
+def _is_own(function: Any) -> bool:
+    return isinstance(function, types.FunctionType) and str(function.__module__).partition(".")[0] not in _FLAGS_ONLY
+
+
+def _names_used(layer: torch.nn.Module) -> frozenset[str]:
+    helpers = (*(inner for _, inner in _walk(layer)), *vars(layer).values())
+    return _names_in_switches(layer.__class__, frozenset(map(type, helpers)))
+
+
+@functools.lru_cache(maxsize=1024)
+def _names_in_switches(kind: Any, helpers: frozenset[type]) -> frozenset[str]:
+    """The names that train() and eval() use, and the functions that they name. The code is read, and not called."""
+    scopes: list[Any] = [vars(base) for helper in helpers for base in helper.__mro__]
+    waiting, seen, names = list(_own_switches(kind)), set(), set()
+    while waiting:
+        function = waiting.pop()
+        function = function.__func__ if isinstance(function, (staticmethod, classmethod)) else function
+        if not _is_own(function) or function in seen:
+            continue
+        seen.add(function)
+        outer = {**function.__globals__, **inspect.getclosurevars(function).nonlocals}
+        waiting.append(vars(function).get("__wrapped__"))
+        for name in _names_in(function.__code__):
+            names.add(name)
+            scopes += [vars(outer[name])] if isinstance(outer.get(name), types.ModuleType) else []
+            waiting += [scope.get(name) for scope in (outer, *scopes) if name not in _SWITCHES]
+    return frozenset(names)
+
+
+def _names_in(code: types.CodeType) -> Iterator[str]:
+    """Without flags, and what is only looked up for its flag or compared with None. An assignment is "setattr"."""
+    steps = list(dis.get_instructions(code))
+    for step, after in zip(steps, steps[1:]):
+        is_flag = after.argval in _FLAGS[1:] or after.argrepr == "None" or "NONE" in after.opname
+        if isinstance(step.argval, types.CodeType):
+            yield from _names_in(step.argval)
+        elif step.argval in _FLAGS:
+            continue
+        elif step.opname in ("STORE_ATTR", "DELETE_ATTR"):
+            yield from (step.argval, "setattr")
+        elif step.opcode in (*dis.hasname, *dis.hasfree) and not (is_flag and "ATTR" in step.opname):
+            yield step.argval
 
 
 def _table(layer: torch.nn.Module, name: str) -> dict[str, Any]:
@@ -240,16 +257,15 @@ def _parameters_in(model: torch.nn.Module) -> Iterator[torch.Tensor]:
 
 def _merging_tensors(layer: torch.nn.Module) -> list[torch.Tensor]:
     """The weights of a layer as small as an adapter with its base layer. A whole model would take too much memory."""
-    children = _table(layer, "_modules").values()
-    if any(_table(child, "_modules") for child in children):
-        return []
-    plain = (one for one in _parameters_in(layer) if type(one) is torch.nn.Parameter and one.layout is torch.strided)
+    found = _parameters_in(layer) if _is_small(layer) else ()
+    plain = (one for one in found if type(one) is torch.nn.Parameter and one.layout is torch.strided)
     return [
         one for one in plain if one.is_floating_point() and one.element_size() > 1 and one.numel() and not one.is_meta
     ]
 
 
-def _is_rounded(now: torch.Tensor, before: torch.Tensor) -> bool:
+def is_rounded(now: torch.Tensor, before: torch.Tensor) -> bool:
+    """Whether two tensors differ by no more than merging and unmerging makes them."""
     if (now.shape, now.dtype) != (before.shape, before.dtype):
         return False
     return bool((now - before).abs().max() <= _ROUNDINGS_MAX * torch.finfo(now.dtype).eps * before.abs().max())
@@ -271,12 +287,9 @@ def _models_of(parameters: list[torch.Tensor]) -> list[torch.nn.Module]:
 
 
 def _all_modules() -> list[torch.nn.Module]:
-    kinds: set[Any] = set()
-    waiting = [torch.nn.Module]
-    while waiting:
-        found = set(type.__subclasses__(waiting.pop())) - kinds
-        kinds |= found
-        waiting += found
+    kinds = [torch.nn.Module]
+    for kind in kinds:  # the list grows meanwhile
+        kinds += type.__subclasses__(kind)
     ids, objects = set(map(id, kinds)), gc.get_objects()
     # No Python code runs here, so that no other thread finds its half-built objects referred to by the list.
     return list(compress(objects, map(ids.__contains__, map(id, map(type, objects)))))

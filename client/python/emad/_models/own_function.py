@@ -11,7 +11,7 @@ import torch
 from torch.optim import swa_utils
 
 from .._errors import ManifestError
-from .._tensors import as_real
+from .._tensors import as_real, is_opaque
 from .copying import copy_module
 from .modules import Place, Places, canonical_name, canonical_names, unwrap
 
@@ -85,7 +85,7 @@ class OwnFunction:
 
 def _are_finite(tensors: Iterable[torch.Tensor]) -> bool:
     """Whether no tensor has NaN or infinity. It looks at sums, which these spoil, so that an accelerator is waited for only once."""
-    real = (torch.view_as_real(tensor) if tensor.is_complex() else tensor for tensor in tensors)
+    real = (as_real(tensor) for tensor in tensors if not is_opaque(tensor))
     wide = [tensor for tensor in real if tensor.is_floating_point() and tensor.element_size() > 1]
     sums = [tensor.sum(dtype=torch.promote_types(tensor.dtype, torch.float32)) for tensor in wide]
     return not sums or bool(torch.stack([one.to(sums[0].device, torch.float64) for one in sums]).isfinite().all())

@@ -11,16 +11,16 @@ import copy
 import functools
 import inspect
 from collections import OrderedDict
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 import torch
 
 from .._errors import ManifestError
-from .._tensors import is_opaque, unaveraged_kind
+from .._tensors import unaveraged_kind
 from .copying import rebind
 from .members import layers_in
-from .modules import Place, Places, canonical_name, is_average_of
+from .modules import Place, Places, canonical_name, is_average_of, is_unreadable
 
 _HIDDEN_PARTS = ("", "_checkpoint_wrapped_module", "_fsdp_wrapped_module")  # these wrappers take themselves out of the keys
 _LOAD_HOOKS = ("_load_state_dict_pre_hooks", "_load_state_dict_post_hooks")
@@ -38,39 +38,10 @@ def check_shapes(places: Collection[Place], view: Mapping[str, Any], advice: str
             raise ManifestError(f"tensor '{place.name}' has shape {list(own.shape)} in the model, but {list(value.shape)} in its EMA: {advice}")
 
 
-def lacking(module: torch.nn.Module, left_out: Collection[Place]) -> dict[str, Any]:
-    """Returns the attribute ``emad.lacks`` for the tensors that are not averaged and for extra state; empty if there are none."""
-    names = [*(place.state_name for place in left_out), *with_extra_state(module)]
-    return {"count": len(names), "first": names[0]} if names else {}
-
-
 def with_extra_state(module: torch.nn.Module) -> dict[str, torch.nn.Module]:
     """Returns the layers that have extra state, by the key of that in a state_dict without wrappers."""
     layers = ((path, layer) for path, layer in module.named_modules() if type(layer).get_extra_state is not torch.nn.Module.get_extra_state)
     return {".".join(part for part in (*path.split("."), "_extra_state") if part not in _HIDDEN_PARTS): layer for path, layer in layers}
-
-
-def carry_unaveraged(source: torch.nn.Module, left_out: Iterable[Place], target: torch.nn.Module, places: Iterable[Place]) -> None:
-    """Gives a copy of a model what the EMA does not have: the model's extra state, and its tensors that cannot be averaged.
-
-    Args:
-        source: The model.
-        left_out: The places of these tensors in it.
-        target: The copy.
-        places: Places in the copy, among them those of the same names.
-    """
-    own = {canonical_name(place.name): place.raw() for place in left_out}
-    with torch.no_grad():
-        for place in places:
-            value = own.get(canonical_name(place.name))
-            if value is not None and value is not place.raw():
-                if place.raw().shape != value.shape:  # buffers of quantization grow with the first values that it sees
-                    place.raw().resize_(value.shape)
-                place.raw().copy_(value)
-    layers = with_extra_state(source)
-    for key, layer in with_extra_state(target).items() if layers else ():
-        if layers.get(key, layer) is not layer and type(layer).set_extra_state is not torch.nn.Module.set_extra_state:
-            layer.set_extra_state(copy.deepcopy(layers[key].get_extra_state()))
 
 
 def as_model_saves(module: torch.nn.Module, values: OrderedDict[str, Any]) -> OrderedDict[str, Any]:
@@ -82,14 +53,15 @@ def as_model_saves(module: torch.nn.Module, values: OrderedDict[str, Any]) -> Or
     """
     if not has_own_way(module) or _is_nested():
         return values
-    found = Places(module)
-    state = state_with(module, [(place, values.get(place.state_name)) for place in (*found.places, *found.left_out)])
+    # A quantized layer finds its scales in the attributes of its own tensor.
+    places = (one for one in Places(module).all if not (is_unreadable(one.raw()) and one.state_name in values))
+    state = state_with(module, [(place, values.get(place.state_name)) for place in places])
     given = {_address(value) for value in values.values() if is_dense(value)}
     made = copy.copy(state) if isinstance(state, OrderedDict) else OrderedDict(state)
     for name, value in state.items():
         if not isinstance(value, torch.Tensor):
             made[name] = copy.deepcopy(value)
-        elif not (is_dense(value) and _address(value) in given):
+        elif not is_unreadable(value) and not (is_dense(value) and _address(value) in given):
             made[name] = value.detach().clone()
     return made
 
@@ -221,4 +193,4 @@ def _address(tensor: torch.Tensor) -> int:
 
 
 def is_dense(value: Any) -> bool:
-    return isinstance(value, torch.Tensor) and not is_opaque(value) and not unaveraged_kind(value)
+    return isinstance(value, torch.Tensor) and not is_unreadable(value) and not unaveraged_kind(value)

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 import torch
 
+from .._lacks import drops_buffers
 from .members import layers_in, named_buffers_in, named_parameters_in
 
 _RULES_MAX = 10  # of the 16 that a profile may have; the others are for the user's own
@@ -45,9 +46,10 @@ def copying(chosen: Collection[str], names: Collection[str]) -> Selection:
     return Selection([f"copy={pattern}" for pattern in sorted(patterns)])
 
 
-def drops(specification: str, name: str, is_marked: bool = False, is_float: bool = True) -> bool:
-    """Whether the first rule that applies to a tensor drops it."""
-    return action_for(specification, name, is_marked, is_float) == "drop"
+def drops(schedule: str, name: str, is_marked: bool = False, is_float: bool = True, is_buffer: bool = False) -> bool:
+    """Whether the first rule that applies to a tensor drops it, or else the schedule itself."""
+    action = action_for(schedule, name, is_marked, is_float)
+    return action == "drop" or (not action and is_buffer and drops_buffers(schedule))
 
 
 def action_for(specification: str, name: str, is_marked: bool = False, is_float: bool = True) -> str:

@@ -22,7 +22,7 @@ from .._errors import Error
 from .._push.fences import fence_all
 from .compiled import uncompiled
 from .modes import Modes
-from .modules import Place
+from .modules import Place, is_unreadable
 from .param_gather import check_gathered
 
 
@@ -167,7 +167,7 @@ class Swap:
 
 def write_weights(parameters: Iterable[torch.Tensor], values: Iterable[torch.Tensor]) -> None:
     """Overwrites parameters for good, as through `.data`. Ctrl-C is raised when all are written."""
-    pairs = list(zip(parameters, values))
+    pairs = [pair for pair in zip(parameters, values) if not is_unreadable(pair[0])]
     modes = Modes(parameter for parameter, _ in pairs)
     fence_all()
 
@@ -183,7 +183,7 @@ def stored_weights(parameters: Iterable[torch.Tensor]) -> list[torch.Tensor]:
     given = list(parameters)
     check_gathered(given)
     with Modes(given).training():
-        return [to_cpu(parameter, copy=True) for parameter in given]
+        return [one.detach() if is_unreadable(one) else to_cpu(one, copy=True) for one in given]
 
 
 def raw_values(tensor: torch.Tensor) -> torch.Tensor | None:

@@ -4,19 +4,31 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import json
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
 import torch
 
+from .._base.safetensors import LACKS
 from .._device import upload
 from .._device.host_memory import HostMemory
 from .._device.pieces import to_cpu
 from .._errors import ManifestError
 from .._models.modes import Modes
-from .._models.modules import Places, check_overlap, is_fixed, without_fabric
+from .._models.modules import (
+    Places,
+    canonical_name,
+    check_overlap,
+    is_fixed,
+    is_unreadable,
+    unwrap,
+    without_fabric,
+)
+from .._models.selection import drops
 from .._models.swap import Swap
+from .._warn import ModelWarning, warn
 from . import transfer
 from .boxes import Box, boxes_of, is_dtensor, local_of
 from .held import Held, by_key, held_for, held_of, reshard
@@ -50,20 +62,44 @@ def overwriting(module: torch.nn.Module, stages: HostMemory | None = None, *, on
             reshard(module)  # a forward pass has gathered whole tensors of the averages, which must go
 
 
-def load(view: Collection[str], parts_in: Callable[[str], Parts], module: torch.nn.Module, strict: bool) -> None:
-    """Copies a view's averages into the parts of the module that this process holds. parts_in: reads a tensor of the view."""
+def load(
+    view: Collection[str], parts_in: Callable[[str], Parts], module: torch.nn.Module, strict: bool,
+    metadata: Mapping[str, str],
+) -> None:  # fmt: skip
+    """Copies a view's averages into the parts of the module that this process holds.
+
+    parts_in: reads a tensor of the view. metadata: that of its image.
+    """
     names = {without_fabric(name): name for name in view}
     held = held_for(module, names)
     keys = by_key(held).keys()
     check_overlap(names, keys)
     # A stage of Megatron's pipeline has only some of the whole model's tensors.
     unknown = keys - names.keys() if any(one.placed for one in held.values()) else keys ^ names.keys()
-    if strict and unknown:
-        name = min(unknown)
-        here, there = ("module", "view") if name in keys else ("view", "module")
-        raise ManifestError(f"tensor '{name}' is in the {here}, but not in the {there}; strict=False leaves it out")
+    unreadable = [canonical_name(one.name) for one in Places(unwrap(module)).left_out if is_unreadable(one.raw())]
+    if strict and (surplus := unknown - keys - set(unreadable)):
+        name = min(surplus)
+        raise ManifestError(f"tensor '{name}' is in the view, but not in the module; strict=False leaves it out")
+    lacks = json.loads(metadata.get("emad.attributes") or "{}").get(LACKS, {})
+    if strict and (absent := sorted(unknown & keys)):
+        is_buffer = absent[0] in held and held[absent[0]].is_buffer
+        more = f", nor are {len(absent) - 1} others" if absent[1:] else ""
+        text = f"tensor '{absent[0]}' is in the module, but not in the view{more}"
+        why = _why_dropped(absent[0], is_buffer, metadata) or lacks.get("why", "the EMA was made without them")
+        raise ManifestError(f"{text}: {why}. With strict=False the module keeps its own values for them")
+    if strict and lacks:
+        text = f"the EMA lacks {lacks['count']} entries of the model's state_dict, such as '{lacks['first']}'"
+        warn(f"{text}, so the module keeps its own: {lacks.get('why', 'they are not averaged')}", ModelWarning)
     with Modes(module).training():
         _fill(held, {name: parts_in(names[name]) for name in keys if name in names})
+
+
+def _why_dropped(name: str, is_buffer: bool, metadata: Mapping[str, str]) -> str:
+    specification = ";".join(filter(None, (metadata.get("emad.schedule"), metadata.get("emad.rules"))))
+    if drops(specification, name):
+        return f"a drop= rule of '{specification}' leaves them out"
+    is_dropped = bool(specification) and drops(specification, name, is_buffer=is_buffer)
+    return f"the schedule '{specification}' holds no buffers" if is_dropped else ""
 
 
 def fill_sharded(module: torch.nn.Module, state: Mapping[str, Any], placement: Placement | None = None) -> None:

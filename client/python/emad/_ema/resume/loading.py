@@ -41,7 +41,9 @@ def incoming_of(session: Session, state: State, is_loaded: bool, is_callback: bo
         profiles = {name: cpu_copy(values) for name, values in profiles.items()}
     # The daemon would refuse NaN only when the run has been rolled back already.
     if session.options.guards is None and not session.topology.has_other_nodes and "drop=" not in ";".join(session.profiles(rules=()).values()):
-        boxes = ((name, box) for values in profiles.values() for name in values for box in boxes_in({name: values[name]}))
+        guarded = (item for values in profiles.values() for item in values.items())
+        guarded = (item for item in guarded if modules.canonical_name(item[0]) not in source.infinite)
+        boxes = ((name, box) for name, value in guarded for box in boxes_in({name: value}))
         spoiled = (name for name, box in boxes if (any(box.stride()) or box.numel() == 1) and not modules.is_finite(box))  # no placeholders
         for name in filter(None, session.topology.gather(next(spoiled, None))):
             raise RefusedError(f"the state is not loaded into '{session.name}': its tensor '{name}' holds NaN or infinity")
@@ -61,10 +63,11 @@ def _seed_of(session: Session, state: State, profile: str, values: Tensors, is_c
     source = session.source
     # Nothing is known of the rules of a profile that a command has added.
     rules, marked = session.profiles(rules=()).get(profile, ";drop=*"), session.options.marked
+    dropped = session.dropped(profile)
     needed = [
         name
         for name, keys in source.needed().items()
-        if any(action_for(rules, key, key in marked) not in ("drop", "freeze") for key in keys)
+        if any(key not in dropped and action_for(rules, key, key in marked) not in ("drop", "freeze") for key in keys)
     ]
 
     def accounted() -> dict[str, Any]:

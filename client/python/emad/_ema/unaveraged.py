@@ -1,0 +1,215 @@
+"""The one rule for tensors: each is averaged, or it follows the model.
+
+A tensor follows the model if the EMA has no value for it, whatever the reason: a rule or the schedule drops it, emad
+cannot read it, or it was not given. Buffers that are infinite from the start follow it, too. The daemon stores those
+for readers in other processes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import weakref
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from .._device import upload
+from .._device.pieces import to_cpu
+from .._models.members import layers_in
+from .._models.modules import (
+    Place,
+    Places,
+    canonical_name,
+    is_finite,
+    is_fixed,
+    is_unreadable,
+    unwrap,
+    without_fabric,
+)
+from .._models.saving import with_extra_state
+from .._models.selection import drops
+from .._push.arguments import guards_text
+from .._tensors import is_opaque
+from .options import Options
+
+TEACHER = "teacher_model"
+"""The child that Ultralytics leaves out of its EMA. Earlier releases did so with any model."""
+
+_MODULE_ATTRIBUTES = frozenset(vars(torch.nn.Module()))
+
+
+@dataclass(frozen=True)
+class Choice:
+    """The exceptions to registering exactly the readable tensors, by their canonical names."""
+
+    left_out: frozenset[str] = frozenset()
+    """The daemon does not get these. States have the model's values of them."""
+    omitted: frozenset[str] = frozenset()
+    """Neither the daemon nor a state has these."""
+    stored: frozenset[str] = frozenset()
+    """Unreadable tensors whose bytes an earlier release has registered."""
+
+
+def infinite_buffers(found: Places, options: Options) -> dict[str, bool]:
+    """The buffers that hold infinity or NaN, each with whether it holds NaN, unless the user has provided for that."""
+    if b"nonfinite=apply" in (guards_text(options.guards) or b"").replace(b" ", b""):
+        return {}
+    buffers = {name_of(place): place.table[place.key] for place in found.places if place.is_buffer}
+    names = (name for name, tensor in buffers.items() if not hasattr(tensor, "to_local") and not is_finite(tensor))
+    return {name: bool(buffers[name].isnan().any()) for name in names if not _is_dropped(name, options)}
+
+
+def choose(
+    found: Places, options: Options, infinite: Mapping[str, bool], teacher: Collection[str],
+    known: Callable[[], Collection[str]],
+) -> Choice:  # fmt: skip
+    """Chooses the tensors to register. A run of an earlier release goes on with those that it has.
+
+    Args:
+        found: All tensors of the model.
+        options: The user's.
+        infinite: The buffers that were not finite at the start, each with whether the daemon would refuse it.
+        teacher: The tensors of a frozen child that earlier releases left out for its name.
+        known: Returns the names that the run has. That loads the run, so it is called only if the answer matters.
+    """
+    packed = {name_of(place) for place in found.left_out if is_unreadable(place.raw()) and not is_opaque(place.raw())}
+    names = set(map(without_fabric, known())) if infinite or packed or teacher else set()
+    is_kept = bool(names) and options.resume != "adapt" and not names.isdisjoint(map(name_of, found.places))
+    left_out = {name for name, is_refused in infinite.items() if name not in names and (is_refused or is_kept)}
+    omitted = {name for name in packed - names if _is_dropped(name, options)}
+    if is_kept and names.isdisjoint(teacher):
+        omitted.update(teacher)
+    return Choice(frozenset(left_out), frozenset(omitted), frozenset(packed & names))
+
+
+def _is_dropped(name: str, options: Options) -> bool:
+    specifications = {options.profile: options.schedule or "", **(options.profiles or {})}.values()
+    return all(drops(specification, name) for specification in specifications)
+
+
+def name_of(place: Place) -> str:
+    return without_fabric(canonical_name(place.name))
+
+
+def following(places: Iterable[Place], averaged: Collection[str]) -> list[Place]:
+    """The places whose tensors follow the model. averaged: the others' names; of tied weights one name is enough."""
+    tensors = [(place, tensor) for place in places if (tensor := place.found()) is not None]
+    ids = {id(tensor) for place, tensor in tensors if name_of(place) in averaged}
+    return [place for place, tensor in tensors if id(tensor) not in ids]
+
+
+def marks_of(places: Iterable[Place]) -> list[tuple[int, int]]:
+    """They change when one of the tensors is replaced, or written other than through `.data`."""
+    tensors = (tensor for tensor in map(Place.found, places) if tensor is not None)
+    return [(id(tensor), 0 if tensor.is_inference() else tensor._version) for tensor in tensors]
+
+
+def for_state(tensor: torch.Tensor) -> torch.Tensor:
+    """What a state has of a model's tensor: a copy on the CPU. An unreadable one is shared with the model."""
+    return tensor.detach() if is_unreadable(tensor) else to_cpu(tensor, copy=True)
+
+
+def lacking(places: Sequence[Place], module: torch.nn.Module | None, why: str) -> dict[str, Any]:
+    """The attribute ``emad.lacks`` for unregistered places and a module's extra state; empty if there are none.
+
+    why: the reason, unless the places are those of a quantized base.
+    """
+    quantized = [place for place in places if is_unreadable(place.raw())]
+    extra = () if module is None else with_extra_state(module)
+    names = [*(place.state_name for place in quantized or places), *extra]
+    why = "they are of a quantized base, which is not averaged" if quantized else why
+    count = len({*names, *(place.state_name for place in places)})
+    return {"count": count, "first": names[0], "why": why} if names else {}
+
+
+def lacking_in_list(module: torch.nn.Module | None, parameters: Iterable[torch.Tensor]) -> dict[str, Any]:
+    """The same for the EMA of some parameters of a module."""
+    given = {id(parameter) for parameter in parameters if not is_unreadable(parameter)}
+    others = [] if module is None else [one for one in Places(unwrap(module)).all if id(one.raw()) not in given]
+    return lacking(others, None, "the EMA is one of a list of parameters, and they are not in it")
+
+
+def base_entries(module: torch.nn.Module, keys: Iterable[str]) -> set[str]:
+    """Those keys of a module's state that a layer saves for its unreadable tensors: these, their scales and formats."""
+    paths = {name_of(place).rpartition(".")[0] for place in Places(module).all if is_unreadable(place.raw())}
+    if not paths:
+        return set()
+    layers = {canonical_name(f"{path}.x".lstrip("."))[:-2] for path, _ in module.named_modules(remove_duplicate=False)}
+    readable = {name_of(place) for place in Places(module).all if not is_unreadable(place.raw())}
+
+    def layer_of(name: str) -> str:
+        while name and name not in layers:
+            name = name.rpartition(".")[0]
+        return name
+
+    names = {key: without_fabric(canonical_name(key)) for key in keys}
+    return {key for key, name in names.items() if name not in readable and layer_of(name) in paths}
+
+
+def pairs_of(own: Iterable[Place], target: Places) -> list[tuple[Place, Place]]:
+    """The model's places, each behind the place of the same name in another module, if that has another tensor."""
+    theirs = {name_of(place): place for place in target.all}
+    pairs = ((theirs.get(name_of(place)), place) for place in own)
+    return [(there, here) for there, here in pairs if there is not None and there.raw() is not here.raw()]
+
+
+class Carrier:
+    """Gives other modules the model's current values of the tensors that follow it."""
+
+    def __init__(self) -> None:
+        # By the layer that has got it: the marks of an unreadable tensor and of its copy.
+        self._copied: weakref.WeakKeyDictionary[Any, dict[str, Any]] = weakref.WeakKeyDictionary()
+
+    def carry(self, model: torch.nn.Module | None, own: Sequence[Place], target: torch.nn.Module) -> None:
+        """own: the places of these tensors in the model, or in a list of parameters."""
+        if not own:
+            return
+        pairs, dense = pairs_of(own, Places(target)), []
+        layers = {
+            id(table): layer
+            for module in ([target] if model is None else [model, target])
+            for layer in layers_in(module)
+            for table in (layer._parameters, layer._buffers)
+        }
+        with torch.no_grad():
+            for there, here in pairs:
+                tensor, value = there.raw(), here.raw()
+                if is_unreadable(tensor) and is_unreadable(value):
+                    self._copy_unreadable(there, here, layers)
+                elif is_unreadable(tensor) or is_unreadable(value):
+                    continue
+                elif tensor.layout is not torch.strided or tensor.is_quantized:
+                    tensor.copy_(value)
+                elif there.is_buffer and (tensor.shape != value.shape or tensor.is_inference() or is_fixed(tensor)):
+                    with torch.inference_mode(False):  # the buffers of quantization grow with the first batch
+                        there.keep(value.to(tensor.device, tensor.dtype, copy=True))
+                elif tensor.shape == value.shape:
+                    dense.append((tensor, value))
+        upload.fill(dense)
+
+    def _copy_unreadable(self, there: Place, here: Place, layers: Mapping[int, torch.nn.Module]) -> None:
+        """Only the tensor's own library can copy it. bitsandbytes moves its scales between it and its layer."""
+        layer, own = layers[id(there.table)], layers.get(id(here.table))
+        copied = self._copied.setdefault(layer, {})
+        if copied.get(there.key) == marks_of([there, here]):
+            return
+        memo: dict[int, Any] = {id(own): layer} if own is not None else {}
+        device = there.raw().device
+        with torch.inference_mode(False):
+            made = copy.deepcopy(here.raw(), memo)
+            there.keep(made if made.device == device else made.to(device))
+            for key, value in vars(own).items() if own is not None and not is_opaque(made) else ():
+                if key not in _MODULE_ATTRIBUTES and not callable(value):
+                    with contextlib.suppress(Exception):  # the layer keeps what it has instead of an uncopyable object
+                        vars(layer)[key] = copy.deepcopy(value, memo)
+        copied[there.key] = marks_of([there, here])
+
+
+def carry_extra_state(model: torch.nn.Module, target: torch.nn.Module) -> None:
+    layers = with_extra_state(model)
+    for key, layer in with_extra_state(target).items() if layers else ():
+        if layers.get(key, layer) is not layer and type(layer).set_extra_state is not torch.nn.Module.set_extra_state:
+            layer.set_extra_state(copy.deepcopy(layers[key].get_extra_state()))

@@ -346,10 +346,36 @@ static int chunk_blame(struct blender *blender, const struct run *run, uint64_t 
 	                  sentence_name_bytes(name), name, dtype_name(run->to));
 }
 
+/* Whether the sums are infinite just where all of several inputs are, as in an attention mask. */
+static int chunk_is_mask(struct blender *blender, const struct run *run, uint64_t begin, size_t count, bool *ret_is_mask,
+                         struct reason *reason)
+{
+	const uint32_t entry = blender->layout->tensors[run->first].index;
+	const uint64_t element_bytes = dtype_bytes(run->from);
+	struct nonfinite sums = {0};
+	bool is_mask;
+
+	nonfinite_add(&sums, run->to, blender->result, count);
+	is_mask = sums.nan_count == 0 && blender->blend->input_count > 1;
+	for (uint32_t i = 0; i < blender->blend->input_count && is_mask; i++) {
+		int code;
+
+		if (!is_added(blender, i, entry))
+			continue;
+		code = entry_read(blender, i, entry, begin * element_bytes, blender->raw, count * element_bytes, reason);
+		if (code)
+			return code;
+		is_mask = nonfinite_count(run->from, blender->raw, count) == sums.infinite_count;
+	}
+	*ret_is_mask = is_mask;
+	return 0;
+}
+
 static int chunk_sum(struct blender *blender, const struct run *run, uint64_t begin, size_t count,
                      struct reason *reason)
 {
 	const struct blend *blend = blender->blend;
+	bool is_mask = false;
 	int code;
 
 	memset(blender->sums, 0, (count + WIDE_ELEMENTS - 1) / WIDE_ELEMENTS * WIDE_ELEMENTS * sizeof(*blender->sums));
@@ -362,10 +388,12 @@ static int chunk_sum(struct blender *blender, const struct run *run, uint64_t be
 		chunk_add(blender, run->from, blend->inputs[i].weight, count);
 	}
 	/* F8_E4M3 clips values that are too large instead of making them infinite. That counts as well. */
-	if (convert_elements(DTYPE_F64, blender->sums, run->to, blender->result, count) > 0 ||
-	    nonfinite_count(run->to, blender->result, count) > 0)
+	if (convert_elements(DTYPE_F64, blender->sums, run->to, blender->result, count) > 0)
 		return chunk_blame(blender, run, begin, count, reason);
-	return 0;
+	if (nonfinite_count(run->to, blender->result, count) == 0)
+		return 0;
+	code = chunk_is_mask(blender, run, begin, count, &is_mask, reason);
+	return code || is_mask ? code : chunk_blame(blender, run, begin, count, reason);
 }
 
 static int chunk_copy(struct blender *blender, const struct run *run, uint64_t begin, size_t count,

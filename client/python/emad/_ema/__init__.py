@@ -10,7 +10,7 @@
     pusher      counts updates and hands the weights over
     session     owns the client, the registration, and the run's state (record.py)
     topology    which processes hold the model: one, DDP replicas, or shards
-    source      which tensors are averaged, and where they are
+    source      which tensors are averaged, and where they are; unaveraged.py has the rule for all others
 
 options.py defines the keyword options of all classes and callbacks, and state.py what a checkpoint holds.
 """

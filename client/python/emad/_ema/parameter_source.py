@@ -94,7 +94,8 @@ class ParameterSource(WeightSource):
     def died(self) -> Sequence[int]:
         if self._table or not self._died:
             return ()
-        died, self._died = set(self._died), []
+        died: set[object] = set(self._died)
+        self._died = []
         return [index for index, place in enumerate(self.places) if place.key in died]
 
     def named(self, step: int | None = None) -> dict[str, Any]:
@@ -118,7 +119,7 @@ class ParameterSource(WeightSource):
     def new_shadow(self, read: Read, device: torch.device | None, fence: Callable[[], None]) -> torch.nn.Module:
         shadow, state, tensors = torch.nn.Module(), self.state_of(read, torch.clone), {}
         for place, own in zip(self.all, self.alive()):
-            if is_unreadable(own):
+            if own is not None and is_unreadable(own):
                 tensors[place.state_name] = copy.deepcopy(own)
             elif (value := state.get(place.state_name, own)) is not None:
                 where = device or ("cpu" if own is None else own.device)

@@ -205,12 +205,12 @@ def _names_in_switches(kind: Any, helpers: frozenset[type]) -> frozenset[str]:
     scopes: list[Any] = [vars(base) for helper in helpers for base in helper.__mro__]
     waiting, seen, names = list(_own_switches(kind)), set(), set()
     while waiting:
-        function = waiting.pop()
-        function = function.__func__ if isinstance(function, (staticmethod, classmethod)) else function
+        function = one.__func__ if isinstance(one := waiting.pop(), (staticmethod, classmethod)) else one
         if not _is_own(function) or function in seen:
             continue
         seen.add(function)
-        outer = {**function.__globals__, **inspect.getclosurevars(function).nonlocals}
+        cells = zip(function.__code__.co_freevars, map(gc.get_referents, function.__closure__ or ()))
+        outer = {**function.__globals__, **{name: held[0] for name, held in cells if held}}  # a cell may be empty
         waiting.append(vars(function).get("__wrapped__"))
         for name in _names_in(function.__code__):
             names.add(name)

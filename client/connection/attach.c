@@ -4,6 +4,7 @@
  */
 #include "client/connection/attach.h"
 
+#include "client/connection/fork.h"
 #include "client/connection/wait.h"
 
 #include <errno.h>
@@ -213,6 +214,7 @@ void attach_close(int connection)
 {
 	if (connection < 0)
 		return;
+	fork_forget(connection);
 	(void)shutdown(connection, SHUT_RDWR);
 	close(connection);
 }

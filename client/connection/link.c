@@ -5,6 +5,7 @@
  */
 #include "client/connection/link.h"
 
+#include "client/connection/fork.h"
 #include "client/connection/link_inner.h"
 #include "client/connection/threads.h"
 #include "client/connection/wait.h"
@@ -91,6 +92,21 @@ static int introduce(struct link *link, struct connection *connection, int64_t d
 	return stream_end(connection, code);
 }
 
+static uint16_t port_of(nng_stream *stream, const char *option)
+{
+	nng_sockaddr address;
+
+	if (nng_stream_get_addr(stream, option, &address) != 0)
+		return 0;
+	return address.s_family == NNG_AF_INET6 ? address.s_in6.sa_port : address.s_in.sa_port;
+}
+
+/* Keeps the stream's socket from forked children. NNG does not give out its descriptor, so it is found by its ports. */
+static int stream_exclude(nng_stream *stream)
+{
+	return fork_exclude_tcp(port_of(stream, NNG_OPT_LOCADDR), port_of(stream, NNG_OPT_REMADDR));
+}
+
 /*
  * Makes a connection. STATUS_EAWAY, -EACCES: nobody listens, or the daemon took the connection and hung up (*ret_broke).
  * STATUS_ETIMEOUT.
@@ -104,7 +120,7 @@ static int connection_open(struct link *link, int64_t deadline_ms, struct connec
 	if (!connection)
 		return -ENOMEM;
 	connection->is_secret = link->address.tls;
-	connection->fd = -1;
+	connection->fd = connection->stream_fd = -1;
 	code = link->address.wire == SP_WIRE_TCP ? nng_aio_alloc(&connection->aio, NULL, NULL) : 0;
 	if (code == 0)
 		code = dial(&link->address, deadline_ms, connection);
@@ -115,6 +131,8 @@ static int connection_open(struct link *link, int64_t deadline_ms, struct connec
 		return refusal;
 	}
 	if (code == 0) {
+		if (connection->stream)
+			connection->stream_fd = stream_exclude(connection->stream);
 		*ret_connection = connection;
 		return 0;
 	}

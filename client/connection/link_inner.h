@@ -36,6 +36,7 @@ struct connection {
 	struct connection *next; /* guarded by the link's lock */
 	int fd;             /* owned; a socket on this host; -1: NNG's stream */
 	nng_stream *stream; /* owned, like its aio; NULL: the socket */
+	int stream_fd;      /* borrowed from the stream, for fork_forget; -1: not known */
 	nng_aio *aio;
 	bool is_secret;       /* by TLS */
 	bool has_ended;       /* of no use for another request */

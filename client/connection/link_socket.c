@@ -11,6 +11,7 @@
 #include <sys/un.h>
 #include <unistd.h>
 
+#include "client/connection/fork.h"
 #include "client/connection/wait.h"
 
 static int code_of(int error)
@@ -55,6 +56,7 @@ int socket_dial(const char *path, int *ret_fd)
 		(void)close(fd);
 		return code;
 	}
+	fork_exclude(fd);
 	*ret_fd = fd;
 	return 0;
 }

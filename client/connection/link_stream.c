@@ -8,6 +8,7 @@
 #include <string.h>
 #include <unistd.h>
 
+#include "client/connection/fork.h"
 #include "client/connection/wait.h"
 
 /* Waits for the operation that has begun. Returns NNG's code. */
@@ -187,8 +188,11 @@ void stream_close(struct connection *connection)
 {
 	if (!connection)
 		return;
-	if (connection->fd >= 0)
+	if (connection->fd >= 0) {
+		fork_forget(connection->fd);
 		(void)close(connection->fd);
+	}
+	fork_forget(connection->stream_fd);
 	if (connection->stream)
 		nng_stream_close(connection->stream);
 	nng_aio_free(connection->aio);

@@ -7,6 +7,7 @@
 #include "client/emactl/requests/ask.h"
 #include "client/emactl/requests/fields.h"
 #include "client/emactl/tensors/model_or_file.h"
+#include "client/emactl/terminal/format_number.h"
 
 #include <inttypes.h>
 #include <string.h>
@@ -131,6 +132,27 @@ static bool is_absent(int code)
 	return code == EMAD_EAWAY || code == EMAD_ESHUTDOWN || code == EMAD_ENOMODEL;
 }
 
+/* Whether a trainer is connected, here or on another node. */
+static bool is_attached(const json_t *row)
+{
+	return json_integer_value(json_object_get(row, "ranks_attached")) > 0 || json_is_string(json_object_get(row, "node"));
+}
+
+/* Whoever starts the command before a second experiment under a name would take the first one for it. */
+static void past_tell(const struct version_wait *versions, uint64_t until)
+{
+	json_t *row = model_ask(versions);
+	const bool is_closed = json_is_true(json_object_get(row, "closed"));
+	json_int_t step, published_us;
+
+	if (json_unpack(row, "{s:I, s:I}", "step", &step, "last_update_us", &published_us) == 0 &&
+	    (is_closed || ((uint64_t)step >= until && !is_attached(row))))
+		output_note(versions->emactl, "the run of %s had %s before this command began: its last update, step %lld, was %s",
+		            versions->model, is_closed ? "finished" : "ended", step,
+		            format_age_us(fields_now_us(), (uint64_t)published_us).text);
+	json_decref(row);
+}
+
 int version_wait_begin(struct version_wait *versions, const struct emactl *emactl, uint64_t every, uint64_t until)
 {
 	const int64_t deadline_ms = wait_deadline(emactl->is_timeout_given ? emactl->timeout_ms
@@ -157,6 +179,8 @@ int version_wait_begin(struct version_wait *versions, const struct emactl *emact
 			output_note(emactl, "with --timeout SECONDS this command may be started before the training job");
 		return status;
 	}
+	if (versions->takes_last && !told)
+		past_tell(versions, until);
 	emad_due_begin(&versions->due, every, until, info.step);
 	return 0;
 }
@@ -179,12 +203,6 @@ static int absence_judge(struct version_wait *versions, int code)
 		return 0;
 	}
 	return output_error(versions->emactl, code, "model '%s' or its profile has been removed", versions->model);
-}
-
-/* Whether a trainer is connected, here or on another node. */
-static bool is_attached(const json_t *row)
-{
-	return json_integer_value(json_object_get(row, "ranks_attached")) > 0 || json_is_string(json_object_get(row, "node"));
 }
 
 /* Whether a trainer has the model, or is expected back after a restart of the daemon. */

@@ -8,6 +8,7 @@ ended, and Ctrl-C.
 from __future__ import annotations
 
 import contextlib
+import datetime
 import logging
 import time
 from ctypes import byref
@@ -91,6 +92,8 @@ def follow(
         if timeout is None and not until_end:
             raise
         instance = None  # the model's training may begin yet
+    if newest:
+        _tell_past(daemons, model, until_step)
     library.emad_due_begin(byref(due), every, _NO_END if until_step is None else until_step, newest)
 
     def open_due(left: float) -> View:
@@ -120,6 +123,19 @@ def follow(
                 break
             with contextlib.closing(opened):
                 yield opened
+
+
+def _tell_past(daemons: Sequence[Connection], model: str, until_step: Optional[int]) -> None:
+    """An evaluator that starts before a second experiment under a name would take the first one for it."""
+    rows = [row for daemon in daemons if (row := _row(daemon, model)) and row["step"] is not None]
+    if len(rows) < len(daemons) or any(row["ranks_attached"] or row.get("node") for row in rows):
+        return
+    step, is_closed = min(row["step"] for row in rows), all(row.get("closed") for row in rows)
+    if is_closed or (until_step is not None and step >= until_step):
+        seconds = max(0, round(time.time() - max(row["last_update_us"] for row in rows) / 1e6))
+        text = "the run of '%s' had %s before this watch began: its last update, step %d, was %s ago"
+        age = f"{seconds} s" if seconds < 60 else datetime.timedelta(seconds=seconds)
+        _log.warning(text, model, "finished" if is_closed else "ended", step, age)
 
 
 def _keep(view: View, versions: List[_scores.Version]) -> Optional[str]:

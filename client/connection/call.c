@@ -166,9 +166,11 @@ int client_exchange_on(struct emad_client *client, int connection, const struct 
 	patience_begin(&patience, client, message->request, deadline_ms);
 	sent.request = &patience.request;
 	do {
-		code = connection < 0
-			       ? link_exchange(client, &sent, patience.deadline_ms, &answer, reason)
-			       : client_attach_exchange(connection, &sent, patience.deadline_ms, &answer, reason);
+		do
+			code = connection < 0
+				       ? link_exchange(client, &sent, patience.deadline_ms, &answer, reason)
+				       : client_attach_exchange(connection, &sent, patience.deadline_ms, &answer, reason);
+		while (code == STATUS_ETIMEOUT && connection < 0 && patience_was_suspended(&patience));
 		if (code || !(answer.reply.present & REPLY_HAS(work)))
 			break;
 		code = patience_go_on(&patience, &answer.reply, reason);

@@ -221,18 +221,6 @@ int client_hello(struct emad_client *client, int64_t deadline_ms, struct emad_da
 	return code;
 }
 
-bool client_answers(struct emad_client *client, int64_t deadline_ms)
-{
-	struct request request;
-	struct client_answer answer;
-
-	hello_request(client, &request);
-	if (client_call(client, &request, NULL, 0, deadline_ms, &answer, NULL) != 0)
-		return false;
-	client_answer_finish(&answer);
-	return true;
-}
-
 int emad_hello(struct emad_client *client, int timeout_ms, struct emad_daemon *ret_daemon)
 {
 	struct reason reason = {.text = ""};

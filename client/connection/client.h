@@ -158,9 +158,3 @@ void client_text_copy(struct text text, char *target, size_t capacity);
 /* Exchanges versions and limits. ret_daemon may be NULL. */
 int client_hello(struct emad_client *client, int64_t deadline_ms, struct emad_daemon *ret_daemon,
                  struct reason *reason);
-
-/*
- * Whether the daemon answers anything at all by then. Takes nothing over from the answer, because other threads may be in the
- * midst of calls.
- */
-bool client_answers(struct emad_client *client, int64_t deadline_ms);

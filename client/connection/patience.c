@@ -92,6 +92,14 @@ int patience_go_on(struct patience *patience, const struct reply *report, struct
 	return code;
 }
 
+bool patience_was_suspended(struct patience *patience)
+{
+	if (!patience->is_renewed || wait_left_ms(patience->deadline_ms + WAIT_MARGIN_MS) > 0)
+		return false;
+	patience->deadline_ms = client_deadline(patience->client->timeout_ms);
+	return true;
+}
+
 void patience_end(const struct patience *patience)
 {
 	if (patience->has_reported)

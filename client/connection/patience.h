@@ -29,6 +29,12 @@ void patience_begin(struct patience *patience, struct emad_client *client, const
 /* Takes note of a progress report, and prepares the next request. -ECANCELED as patience_report. */
 int patience_go_on(struct patience *patience, const struct reply *report, struct reason *reason);
 
+/*
+ * After a timeout: whether this process has slept through the deadline, as a suspended batch job does. Its daemon was
+ * probably suspended with it, so a request without a deadline of the caller's gets the client's timeout anew.
+ */
+bool patience_was_suspended(struct patience *patience);
+
 void patience_end(const struct patience *patience);
 
 /* Calls the thread's emad_on_work function, if it has one. NULL: the wait is over. -ECANCELED. */

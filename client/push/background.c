@@ -15,6 +15,7 @@ enum {
 	PATIENCE_MS = 500, /* a write to a tensor that was under way during the copy has ended after this time */
 	SPARE_MS = 500,    /* the daemon averages a snapshot in less, unless it has gone */
 	FINISH_MS = 1000,
+	RETRY_MS = 100, /* a daemon that is back from a stall mostly answers within this time */
 };
 
 /* ---- the thread -------------------------------------------------------------------------------------------------- */
@@ -111,14 +112,22 @@ static int push_finish(struct background *background, struct background_push *be
 {
 	struct emad_trainer *trainer = background->trainer;
 	struct push *push = &begun->push;
-	int code = values_await(background, begun, reason);
+	int code;
 
+	if (begun->only_reserves)
+		return push_reserve(trainer, wait_deadline(client_timeout(trainer->client, -1)), reason);
+	code = values_await(background, begun, reason);
 	push->until_ms = wait_deadline(client_timeout(trainer->client, -1));
 	if (code == 0)
 		code = push_tell(trainer, push, NULL, reason);
-	code = push_forget(trainer, push, code, NULL);
-	/* From emad_fence, STATUS_ETIMEOUT means that values are still being copied. */
-	return code == STATUS_ETIMEOUT ? STATUS_EAWAY : code;
+	return push_forget(trainer, push, code, NULL);
+}
+
+/* Whether a push that has failed with this code has waited for the daemon. On this host, one that finds no daemon fails at once. */
+static bool has_waited(const struct emad_trainer *trainer, int code)
+{
+	return code == STATUS_ETIMEOUT || code == STATUS_EBUSY || code == STATUS_ENOMODEL ||
+	       (code == STATUS_EAWAY && client_is_remote(trainer->client));
 }
 
 /*
@@ -158,8 +167,11 @@ static void *background_main(void *argument)
 		code = push_finish(background, &begun, &reason);
 
 		pthread_mutex_lock(&background->lock);
+		if (code || !begun.only_reserves)
+			background->is_stalled = has_waited(background->trainer, code);
 		if (code) {
-			background->failure = code;
+			/* From emad_fence, STATUS_ETIMEOUT means that values are still being copied. */
+			background->failure = code == STATUS_ETIMEOUT ? STATUS_EAWAY : code;
 			background->reason = reason;
 		}
 		background->count--;
@@ -237,6 +249,14 @@ static int failure_take(struct background *background, struct reason *reason)
 	return code;
 }
 
+/* Under the lock. The caller wakes the thread. */
+static void push_add(struct background *background, const struct background_push *push)
+{
+	background->pushes[background->count++] = *push;
+	background->is_awaited = false;
+	background->begun_ms = wait_now_ms();
+}
+
 int background_begin(struct background *background, const struct background_push *push, struct reason *reason)
 {
 	int code;
@@ -245,16 +265,72 @@ int background_begin(struct background *background, const struct background_push
 	code = failure_take(background, reason);
 	if (code == 0 && background->count == sizeof(background->pushes) / sizeof(background->pushes[0]))
 		code = reason_set(reason, STATUS_EBUSY, "%u pushes are in progress", background->count);
-	if (code == 0) {
-		background->pushes[background->count++] = *push;
-		background->is_awaited = false;
-	}
+	if (code == 0)
+		push_add(background, push);
 	pthread_mutex_unlock(&background->lock);
 	if (code == 0) {
 		thread_place(background, sched_getcpu());
 		pthread_cond_broadcast(&background->changed);
 	}
 	return code;
+}
+
+static const struct background_push RESERVE = {.push = {.state = PUSH_FILLED}, .only_reserves = true};
+
+/* Under the lock: whether the thread is idle, and the next push would have to ask the daemon for a stage. */
+static bool lacks_stage(struct background *background)
+{
+	return background->count == 0 && !push_is_ready(background->trainer);
+}
+
+int background_reserve(struct background *background, struct reason *reason)
+{
+	bool is_needed;
+
+	pthread_mutex_lock(&background->lock);
+	is_needed = lacks_stage(background);
+	pthread_mutex_unlock(&background->lock);
+	return is_needed ? background_begin(background, &RESERVE, reason) : 0;
+}
+
+/* Under the lock: whether a push can begin without waiting for a stalled daemon. Each attempt to reach that costs RETRY_MS at most. */
+static bool stall_retry(struct background *background, int64_t deadline_ms)
+{
+	if (lacks_stage(background)) {
+		push_add(background, &RESERVE);
+		pthread_cond_broadcast(&background->changed);
+	}
+	if (deadline_ms > background->begun_ms + RETRY_MS)
+		deadline_ms = background->begun_ms + RETRY_MS;
+	return background_wait(background, false, deadline_ms) && !(background->is_stalled && lacks_stage(background));
+}
+
+int background_await(struct background *background, int64_t deadline_ms, struct reason *reason)
+{
+	int code = 0;
+
+	if (!background->trainer)
+		return 0;
+	pthread_mutex_lock(&background->lock);
+	/* Several pushes may be under way, and the first one that finds the daemon stalled ends the wait. */
+	while (!background->is_stalled && wait_left_ms(deadline_ms) > RETRY_MS &&
+	       !background_wait(background, false, wait_deadline(RETRY_MS)))
+		continue;
+	if (background->is_stalled && !stall_retry(background, deadline_ms))
+		code = reason_set(reason, STATUS_EBUSY, "%s", background->reason.text);
+	else if (!background_wait(background, false, deadline_ms))
+		code = reason_set(reason, STATUS_ETIMEOUT, "a push is still in progress");
+	pthread_mutex_unlock(&background->lock);
+	return code;
+}
+
+void background_unstall(struct background *background)
+{
+	if (!background->trainer)
+		return;
+	pthread_mutex_lock(&background->lock);
+	background->is_stalled = false;
+	pthread_mutex_unlock(&background->lock);
 }
 
 static int wait_and_take(struct background *background, bool until_copied, bool takes_failure, int64_t deadline_ms,

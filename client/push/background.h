@@ -12,6 +12,10 @@
  * A failure is kept until background_begin, background_fence or background_drain returns it. background_begin then begins
  * nothing.
  *
+ * The thread waits for the daemon as every call does (patience.h). When it has waited in vain, the daemon counts as stalled until
+ * it answers a push or a flush. Meanwhile background_await keeps the caller from waiting a second time: it lets a push begin only
+ * if the thread is idle and a stage is free, and that push finds out whether the daemon is back.
+ *
  * Used by one thread at a time, beside the library's.
  */
 #pragma once
@@ -26,6 +30,7 @@ struct background_push {
 	struct push push;
 	emad_filled *filled; /* returns when the program has filled the stage; NULL: it is full, or the thread fills it */
 	void *context;
+	bool only_reserves; /* there is no snapshot: the thread waits for a free stage */
 };
 
 struct background {
@@ -40,6 +45,8 @@ struct background {
 	uint32_t count;
 	bool stops;
 	bool is_awaited;      /* somebody waits for a push */
+	bool is_stalled;
+	int64_t begun_ms;     /* when the latest push was handed to the thread */
 	int failure;          /* of an earlier push, kept until a call returns it; 0 for none */
 	struct reason reason; /* of failure */
 };
@@ -52,6 +59,15 @@ void background_finish(struct background *background);
 
 /* Hands a push to the thread. If there is a kept failure, returns that and begins nothing. */
 int background_begin(struct background *background, const struct background_push *push, struct reason *reason);
+
+/* Has the thread wait for a free stage, unless there is one, or a push is under way. Returns as background_begin. */
+int background_reserve(struct background *background, struct reason *reason);
+
+/* As background_settle, but STATUS_EBUSY if the daemon is stalled, and the next push would have to wait for it. */
+int background_await(struct background *background, int64_t deadline_ms, struct reason *reason);
+
+/* Notes that the daemon has answered a flush. */
+void background_unstall(struct background *background);
 
 /* Waits until no push needs the caller's memory any more. Returns the kept failure, STATUS_ETIMEOUT, or 0. */
 int background_fence(struct background *background, int64_t deadline_ms, struct reason *reason);

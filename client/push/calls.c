@@ -6,16 +6,11 @@
 
 #include "client/connection/error.h"
 #include "client/connection/wait.h"
+#include "client/push/claim.h"
 #include "client/push/trainer.h"
 
 #include <math.h>
 #include <string.h>
-
-enum {
-	GLANCE_MS = 100,      /* to wait for what is mostly there already */
-	SILENCE_MS_MIN = 1000, /* on a busy host, a daemon that is well answers within this time */
-	SILENCE_PART = 10,     /* a daemon without an answer for 1/10 of the client's timeout is silent */
-};
 
 int push_data_check(const struct emad_trainer *trainer, const void *const *data, struct reason *reason)
 {
@@ -214,41 +209,71 @@ int emad_fence(struct emad_trainer *trainer, int timeout_ms)
 	return error_report(code, &reason);
 }
 
-static int64_t sooner(int64_t a_ms, int64_t b_ms)
-{
-	return a_ms < b_ms ? a_ms : b_ms;
-}
-
-static int trainer_await(struct emad_trainer *trainer, int64_t deadline_ms, struct reason *reason)
-{
-	int silence_ms = trainer->client->timeout_ms / SILENCE_PART;
-
-	if (silence_ms < SILENCE_MS_MIN)
-		silence_ms = SILENCE_MS_MIN;
-	for (;;) {
-		int64_t glance_ms = trainer->is_silent ? 0 : sooner(deadline_ms, wait_deadline(GLANCE_MS));
-		int code = background_settle(&trainer->background, glance_ms, reason);
-
-		if (code == 0)
-			break;
-		/* Asked twice: if the whole host was suspended, the first wait ends at once, and the daemon answers right after. */
-		trainer->is_silent = trainer->is_silent || (!client_answers(trainer->client, wait_deadline(silence_ms)) &&
-		                                            !client_answers(trainer->client, wait_deadline(GLANCE_MS)));
-		if (trainer->is_silent)
-			return reason_set(reason, STATUS_EBUSY, "the daemon does not answer, and the previous push is still in progress");
-		if (wait_left_ms(deadline_ms) == 0)
-			return code;
-	}
-	trainer->is_silent = trainer->is_silent && !client_answers(trainer->client, wait_deadline(GLANCE_MS));
-	return trainer->is_silent ? reason_set(reason, STATUS_EBUSY, "the daemon does not answer") : 0;
-}
-
 int emad_settle(struct emad_trainer *trainer, int timeout_ms)
 {
 	struct reason reason = {.text = ""};
 	int code = trainer_check(trainer, &reason);
 
-	if (code == 0 && trainer->background.trainer)
-		code = trainer_await(trainer, wait_deadline(client_timeout(trainer->client, timeout_ms)), &reason);
+	if (code == 0)
+		code = background_await(&trainer->background, wait_deadline(client_timeout(trainer->client, timeout_ms)), &reason);
 	return error_report(code, &reason);
+}
+
+int emad_reserve_begin(struct emad_trainer *trainer)
+{
+	struct reason reason = {.text = ""};
+	int code = trainer_check(trainer, &reason);
+
+	if (code == 0)
+		code = background_start(trainer);
+	if (code == 0)
+		code = background_reserve(&trainer->background, &reason);
+	return error_report(code, &reason);
+}
+
+/* ---- updates that are not averaged ------------------------------------------------------------------------------- */
+
+int emad_push_omit(struct emad_trainer *trainer, uint64_t step)
+{
+	struct reason reason = {.text = ""};
+	int code = trainer_check(trainer, &reason);
+
+	if (code == 0)
+		info_omitted(&trainer->info, step, trainer->registration.policy == EMAD_POLICY_SKIP);
+	return error_report(code, &reason);
+}
+
+/* As a flush, but it registers nothing again, so that a trainer that is about to close does not bring a removed model back. */
+static void verdicts_await(struct emad_trainer *trainer, int64_t until_ms)
+{
+	struct request request;
+	struct client_answer answer;
+
+	if (background_await(&trainer->background, until_ms, NULL) != 0 || !claim_stands(&trainer->registration) ||
+	    trainer->newest.push.state != PUSH_ACCEPTED)
+		return;
+	request = registration_request(&trainer->registration, OP_FLUSH);
+	request_set(&request, timeout_ms, (uint64_t)wait_left_ms(until_ms));
+	if (client_ask(trainer->client, &request, until_ms + WAIT_MARGIN_MS, &answer, NULL) != 0)
+		return;
+	info_answered(&trainer->info, &answer.reply);
+	client_answer_finish(&answer);
+}
+
+int emad_trainer_missed(struct emad_trainer *trainer, int timeout_ms, uint64_t *ret_refused_count, uint64_t *ret_lost_count)
+{
+	struct reason reason = {.text = ""};
+	int code = trainer_check(trainer, &reason);
+
+	if (code == 0 && (!ret_refused_count || !ret_lost_count))
+		code = reason_set(&reason, STATUS_EARGUMENT, "%s is NULL", ret_lost_count ? "ret_refused_count" : "ret_lost_count");
+	if (code)
+		return error_report(code, &reason);
+	if (timeout_ms != 0)
+		verdicts_await(trainer, wait_deadline(client_timeout(trainer->client, timeout_ms)));
+	pthread_mutex_lock(&trainer->info.lock);
+	*ret_refused_count = trainer->info.refused_count;
+	*ret_lost_count = trainer->info.lost_count;
+	pthread_mutex_unlock(&trainer->info.lock);
+	return 0;
 }

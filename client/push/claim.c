@@ -4,6 +4,7 @@
 #include "client/push/claim.h"
 
 #include "client/connection/attach.h"
+#include "client/connection/fork.h"
 #include "client/connection/gather.h"
 #include "client/connection/wait.h"
 #include "client/push/remote.h"
@@ -202,6 +203,7 @@ static int attach_here(struct registration *registration, int64_t deadline_ms, s
 
 	if (code)
 		return code;
+	fork_exclude(connection);
 	code = attach_map(registration, connection, deadline_ms, &map, reason);
 	if (code) {
 		attach_close(connection);
@@ -245,8 +247,7 @@ static int claim_attach(struct registration *registration, int64_t deadline_ms, 
 
 /* ---- keeping the claim ------------------------------------------------------------------------------------------- */
 
-/* Whether the daemon still has the claim, as far as the trainer can tell without asking. */
-static bool claim_stands(const struct registration *registration)
+bool claim_stands(const struct registration *registration)
 {
 	if (registration->claim != ATTACHED || client_is_remote(registration->client))
 		return registration->claim == ATTACHED;

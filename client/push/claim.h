@@ -11,6 +11,9 @@
  */
 int claim_keep(struct registration *registration, int64_t deadline_ms, struct reason *reason);
 
+/* Whether the daemon still has the claim, as far as the trainer can tell without asking. */
+bool claim_stands(const struct registration *registration);
+
 /* For an average that is to go back, if nobody has said to which step: it goes back to before the first step that is pushed. */
 int claim_rewind(struct registration *registration, uint64_t step, int64_t deadline_ms, struct reason *reason);
 

@@ -18,6 +18,8 @@ void info_claimed(struct info *info, const struct registration *registration, bo
 	info->facts.epoch = registration->epoch;
 	info->facts.payload_bytes = registration->manifest->stage_bytes;
 	info->facts.restart_count += is_again;
+	info->refused_before = info->refused_count;
+	info->reported_count = 0;
 	memcpy(info->facts.report, registration->report, sizeof(info->facts.report));
 	memcpy(info->warning, registration->warning, sizeof(info->warning));
 	pthread_mutex_unlock(&info->lock);
@@ -43,23 +45,69 @@ void info_report(struct info *info, const char *format, ...)
 	pthread_mutex_unlock(&info->lock);
 }
 
-void info_lost(struct info *info)
+/* Under the lock. */
+static void miss(struct info *info, uint64_t *count, uint64_t step)
+{
+	++*count;
+	if (step > info->missed_step)
+		info->missed_step = step;
+}
+
+void info_lost(struct info *info, uint64_t step)
 {
 	pthread_mutex_lock(&info->lock);
 	info->facts.lost_count++;
+	info->failed_step = step;
+	miss(info, &info->lost_count, step);
 	pthread_mutex_unlock(&info->lock);
 }
 
-void info_skipped(struct info *info)
+void info_skipped(struct info *info, uint64_t step)
 {
 	pthread_mutex_lock(&info->lock);
-	info->facts.skipped_count++;
+	miss(info, &info->facts.skipped_count, step);
 	pthread_mutex_unlock(&info->lock);
 }
 
-void info_coalesced(struct info *info, uint64_t count)
+void info_omitted(struct info *info, uint64_t step, bool is_skipped)
 {
 	pthread_mutex_lock(&info->lock);
-	info->facts.coalesced_count = count;
+	if (step != info->failed_step)
+		miss(info, is_skipped ? &info->facts.skipped_count : &info->lost_count, step);
+	info->failed_step = 0;
+	pthread_mutex_unlock(&info->lock);
+}
+
+void info_forgotten(struct info *info, uint64_t count)
+{
+	pthread_mutex_lock(&info->lock);
+	info->lost_count += count;
+	pthread_mutex_unlock(&info->lock);
+}
+
+void info_answered(struct info *info, const struct reply *reply)
+{
+	pthread_mutex_lock(&info->lock);
+	info->facts.coalesced_count = reply->coalesced;
+	info->refused_count = info->refused_before + reply->refused;
+	pthread_mutex_unlock(&info->lock);
+}
+
+bool info_unreported(struct info *info, struct request *request)
+{
+	bool is_unreported;
+
+	pthread_mutex_lock(&info->lock);
+	request_set(request, count, info->lost_count + info->facts.skipped_count);
+	request_set(request, step, info->missed_step);
+	is_unreported = request->count != info->reported_count;
+	pthread_mutex_unlock(&info->lock);
+	return is_unreported;
+}
+
+void info_reported(struct info *info, const struct request *request)
+{
+	pthread_mutex_lock(&info->lock);
+	info->reported_count = request->count;
 	pthread_mutex_unlock(&info->lock);
 }

@@ -13,6 +13,14 @@ struct info {
 	struct emad_trainer_info facts; /* guarded by lock */
 	uint64_t run;                   /* guarded by lock; the average_id of the latest claim */
 	char warning[256];              /* guarded by lock; the daemon's latest since the latest registration */
+
+	/* Updates that are not in the average; guarded by lock. */
+	uint64_t refused_count;  /* by the daemon, under all claims */
+	uint64_t refused_before; /* of these, under earlier claims */
+	uint64_t lost_count;     /* facts.lost_count, what the program has left out, and what a daemon has lost */
+	uint64_t missed_step;    /* the newest one that was lost or skipped */
+	uint64_t failed_step;    /* of the latest failed push, until the program says that it has left it out; 0: none */
+	uint64_t reported_count; /* of the lost and skipped ones, as the daemon of the latest claim knows it */
 };
 
 /* Notes the facts of a new claim. is_again: the daemon had lost the claim before. */
@@ -25,8 +33,18 @@ void info_warning(struct info *info, struct text warning);
 __attribute__((format(printf, 2, 3))) void info_report(struct info *info, const char *format, ...);
 
 /* Count a push that the daemon, as far as is known, never heard of; one that was not sent, because no stage was free. */
-void info_lost(struct info *info);
-void info_skipped(struct info *info);
+void info_lost(struct info *info, uint64_t step);
+void info_skipped(struct info *info, uint64_t step);
 
-/* Notes how many snapshots gave way to newer ones, as the daemon's latest answer says. */
-void info_coalesced(struct info *info, uint64_t count);
+/* Counts a step that the program has left out, unless its failed push has counted. */
+void info_omitted(struct info *info, uint64_t step, bool is_skipped);
+
+/* Counts snapshots that a daemon had accepted, and has lost with its memory. */
+void info_forgotten(struct info *info, uint64_t count);
+
+/* Notes how many snapshots were refused, and how many gave way to newer ones, as the daemon's latest answer says. */
+void info_answered(struct info *info, const struct reply *reply);
+
+/* Adds the lost and skipped updates to a request. False: the daemon knows of them. info_reported: now it does. */
+bool info_unreported(struct info *info, struct request *request);
+void info_reported(struct info *info, const struct request *request);

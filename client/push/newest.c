@@ -93,7 +93,7 @@ static int tell_once(struct emad_trainer *trainer, struct emad_push_result *ret_
 	}
 	code = claim_heed(registration, answer_read(push, &answer, ret_result, reason));
 	if (code == 0)
-		info_coalesced(&trainer->info, answer.reply.coalesced);
+		info_answered(&trainer->info, &answer.reply);
 	if (code == 0 && answer.reply.present & REPLY_HAS(warning))
 		info_warning(&trainer->info, answer.reply.warning);
 	client_answer_finish(&answer);
@@ -115,8 +115,10 @@ static void forget(struct newest *newest)
 {
 	struct push *push = &newest->push;
 
-	if (push->state == PUSH_ACCEPTED && (!newest->has_earlier || push->step > newest->earlier_step))
+	if (push->state == PUSH_ACCEPTED && (!newest->has_earlier || push->step > newest->earlier_step)) {
+		newest->earlier_gap = newest->has_earlier ? push->step - newest->earlier_step : 0;
 		newest->earlier_step = push->step;
+	}
 	newest->has_earlier = newest->has_earlier || push->state == PUSH_ACCEPTED;
 	enclosure_destroy(push->enclosure);
 	*push = (struct push){.stage = STAGE_NONE};
@@ -181,6 +183,9 @@ static void loss_note(struct emad_trainer *trainer, uint64_t accepted_step)
 	newest->lost_step = accepted_step;
 	if (!registration->was_removed) {
 		newest->has_lost = true;
+		/* The trainer remembers no earlier steps, so it assumes that they were evenly spaced. */
+		if (newest->earlier_gap > 0 && newest->earlier_step > registration->last_step)
+			info_forgotten(&trainer->info, (newest->earlier_step - registration->last_step) / newest->earlier_gap);
 		info_report(&trainer->info, "; lost with the daemon's memory: the updates after "
 		            "step %" PRIu64 ", up to step %" PRIu64 "; the next one counts for "
 		            "them", registration->last_step, newest->earlier_step);
@@ -278,7 +283,7 @@ int newest_ready(struct emad_trainer *trainer, int64_t until_ms, struct reason *
 	code = tell(trainer, &result, reason);
 	/* A daemon that is ending refuses the snapshot, and the next daemon takes it. Any other refusal would repeat itself for ever. */
 	if (push->state == PUSH_REFUSED && code != STATUS_ESHUTDOWN) {
-		info_lost(&trainer->info);
+		info_lost(&trainer->info, push->step);
 		drop(trainer);
 		return 0;
 	}

@@ -18,6 +18,7 @@ struct newest {
 	struct push push;
 	bool has_earlier;
 	uint64_t earlier_step;  /* of the newest snapshot that was accepted before this one */
+	uint64_t earlier_gap;   /* from the step before that one; 0: not known */
 	uint64_t epoch;         /* of the claim that was looked at last */
 	uint64_t stages_number; /* of the stages that were looked at last, as in struct stages */
 	bool has_lost;          /* a daemon has lost accepted snapshots, and no flush has said so yet */

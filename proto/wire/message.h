@@ -65,7 +65,7 @@ struct text_list {
 	X(BOOL, before_change, "of the version from before the latest change of tensors, ranks or profiles alone")      \
 	X(BOOL, chunked, "the snapshot came by `chunk`: take it only when every byte of it is there")                 \
 	X(U64, offset, "first byte, in the snapshot or in the image")                                                 \
-	X(U64, count, "how many bytes are wanted")                                                                    \
+	X(U64, count, "how many bytes are wanted; of `lost`: how many updates")                                       \
 	X(U64, lease, "random number that the reader draws for one lease")                                            \
 	X(TEXT, dtype, "floating-point values that are wider travel in this one: F32, BF16, ...")                      \
 	X(BOOL, unnamed, "nobody chose the model's name: it may give way where another model needs room")              \
@@ -212,7 +212,8 @@ enum reply_field {
 	X(RECOGNIZE_ASIDE, recognize_aside) \
 	X(RESCHEDULE, reschedule) \
 	X(FALLBACK, fallback) X(UNDO_HOLD, undo_hold)          \
-									X(UNDO_RELEASE, undo_release) X(UNDO_CANCEL, undo_cancel)
+									X(UNDO_RELEASE, undo_release) X(UNDO_CANCEL, undo_cancel) \
+	X(LOST, lost)
 /* clang-format on */
 
 enum operation {

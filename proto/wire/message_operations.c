@@ -366,6 +366,15 @@ const struct message_operation message_operations[OPERATION_COUNT] = {
 			.waits_for = WAITS_FOR_CHANGE,
 			.text = "make the loads so far final",
 		},
+	[OP_LOST] =
+		{
+			.name = "lost",
+			.access = ACCESS_PUSH,
+			.whose = WHOSE_REGISTRATION,
+			.required = HAS(model) | HAS(rank) | HAS(epoch) | HAS(count) | HAS(step),
+			.optional = HAS(agent) | HAS(client),
+			.text = "how many of the trainer's updates were lost or skipped so far, and the newest step of them",
+		},
 };
 
 #undef HAS

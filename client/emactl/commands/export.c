@@ -188,6 +188,26 @@ static void dropped_tell(const struct emactl *emactl, struct emad_client *client
 	emad_free(text);
 }
 
+/* Warns if training went on after the newest version, and none of those updates was averaged. */
+static void missed_tell(const struct emactl *emactl, struct emad_client *client, const char *model)
+{
+	json_int_t step, missed_step, refused, lost;
+	json_error_t complaint;
+	json_t *shown = NULL;
+	char *json = NULL;
+
+	if (emad_show_json(client, model, emactl->timeout_ms, &json) == 0)
+		shown = fields_parse(json, &complaint);
+	emad_free(json);
+	if (json_unpack(shown, "{s:I, s:I, s:I, s:I}", "step", &step, "missed_step", &missed_step, "refused", &refused,
+	                "lost", &lost) == 0 && missed_step > step)
+		output_note(emactl,
+		            "warning: the run's last updates were not averaged: the EMA is of step %lld, and training reached "
+		            "step %lld (%lld refused, %lld lost)",
+		            step, missed_step, refused, lost);
+	json_decref(shown);
+}
+
 /* Checks that this daemon has the whole model. Waits for the version as the export would. */
 static int whole_check(const struct emactl *emactl, struct emad_client *client, const struct wanted *wanted)
 {
@@ -282,6 +302,8 @@ static int export_run(struct emactl *emactl)
 		status = whole_check(emactl, client, &wanted);
 	if (!status)
 		status = emactl->values[EXPORT_LIKE] ? folder_copy(emactl, client, &wanted) : export_copy(emactl, client, &wanted);
+	if (!status && !emactl->values[EXPORT_BEST])
+		missed_tell(emactl, client, wanted.model);
 	emad_client_close(client);
 	return status;
 }
@@ -294,7 +316,8 @@ const struct command COMMAND_EXPORT = {
 	.summary = "write an EMA to a safetensors file",
 	.text = "Writes the newest version of an EMA to a file that any safetensors reader can load. Name the profile as\n"
 		"PROFILE or as MODEL:PROFILE; otherwise emactl takes the model's first one. The file has one consistent\n"
-		"version, even while training continues. If writing fails, FILE stays as it was.\n"
+		"version, even while training continues. If writing fails, FILE stays as it was. A warning says\n"
+		"if the run's last updates were not averaged, as after its weights have become NaN.\n"
 		"\n--dtype converts all floating-point tensors, and rounds each value once, to the nearest. Integers\n"
 		"stay as they are. Write the dtype as safetensors or PyTorch (bfloat16) do. A value that is too large\n"
 		"for the dtype becomes infinite, or 448 in f8_e4m3, which has no infinity. A warning then says how\n"

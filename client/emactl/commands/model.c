@@ -152,7 +152,8 @@ const struct command COMMAND_LIST = {
 		"aside_bytes (null: the daemon keeps nothing on disk), aside_us (since 1970), node (another node that\n"
 		"shares the state directory is training it), job (another daemon of this node has it: its batch job, or\n"
 		"empty), best (name, value, step and profile of the first score; null: none), marked_bytes (of checkpoints\n"
-		"that are marked as kept), closed (its trainers have finished and closed it).\n",
+		"that are marked as kept), closed (its trainers have finished and closed it), lost (updates that its trainer\n"
+		"has lost or skipped), missed_step (the newest step that was refused, lost or skipped; null: none).\n",
 	.examples = "  emactl list\n"
 		    "  emactl list --quiet | while read -r m; do emactl export \"$m\" -o \"${m##*/}\"; done\n"
 		    "  emactl list --json | jq -r 'select(.refused > 0).model'\n",
@@ -183,6 +184,7 @@ static const struct field SHOW_FACTS[] = {
 	{"lag", "lag", FIELD_INTEGER, TABLE_PLAIN},
 	{"waits for", "waits_for", FIELD_TEXT, TABLE_PLAIN},
 	{"refused", "refused", FIELD_INTEGER, TABLE_BAD},
+	{"lost", "lost", FIELD_INTEGER, TABLE_BAD},
 	{"leases", "leases", FIELD_INTEGER, TABLE_PLAIN},
 	{"ranks attached", NULL, FIELD_RANKS, TABLE_WARN},
 	{"tensors", "tensors", FIELD_INTEGER, TABLE_PLAIN},

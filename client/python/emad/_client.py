@@ -24,6 +24,7 @@ from ._connection import Connection, link_of
 from ._errors import ArgumentError, NoVersionError
 from ._files.torch_files import written_as_called
 from ._library import milliseconds
+from ._push.missed import tell_missed
 from ._push.pieces import Pieces
 from ._base.safetensors import LACKS
 from ._tensors import served_name, served_number
@@ -409,7 +410,8 @@ class Client(Connection):
     ) -> Exported:
         """Writes a profile to a safetensors file, atomically.
 
-        A ModelWarning names entries of the model's state_dict that the daemon does not have, such as extra state.
+        A ModelWarning names entries of the model's state_dict that the daemon does not have, such as extra state. A
+        DaemonWarning says if the run's last updates were not averaged.
 
         Args:
             model: The model's name.
@@ -465,6 +467,8 @@ class Client(Connection):
         )
         tell_overflow(exported, model, served_name(served), path)
         tell_lacking(lacks, path, "ema.save() in the training script writes them, too")
+        if not part and not self.nodes:
+            tell_missed(self.show(model, timeout))
         return exported
 
     def remove(self, model: str, timeout: Optional[float] = None, *, run: Optional[str] = None) -> int:

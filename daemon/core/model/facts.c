@@ -57,6 +57,7 @@ void facts_register(struct model_facts *facts, const struct guards *guards, uint
 	facts->coalesces = coalesces;
 	facts->unnamed = unnamed;
 	facts->scored = false; /* a trainer has the model: it is more than a version of another one */
+	facts->refused = facts->lost = 0;
 	facts_ballot(facts, 0, 0);
 	if (attributes)
 		facts_take_attributes(facts, attributes);
@@ -79,6 +80,12 @@ void facts_step(struct model_facts *facts, uint64_t step)
 	facts->step = step;
 }
 
+void facts_miss(struct model_facts *facts, uint64_t step)
+{
+	if (step > facts->missed_step)
+		facts->missed_step = step;
+}
+
 void facts_begin_at(struct model_facts *facts, uint64_t start_step, uint64_t stride)
 {
 	facts->has_step = start_step >= stride;
@@ -89,6 +96,8 @@ void facts_fork(struct model_facts *facts, const struct host *host, uint64_t ste
 {
 	/* The id fits JSON's signed integers, and is not 0. */
 	lineage_fork(&facts->lineage, host->random(host->context) % INT64_MAX + 1, step, end_version);
+	if (end_version != 0)
+		facts->missed_step = 0;
 }
 
 bool facts_are_back_at(const struct model_facts *facts, uint64_t version)

@@ -34,10 +34,14 @@ struct json_t;
  *     fallback       the archived run that comes back if the trainers die before their next push; 0: none (lifecycle/fallback.h)
  *     fell_back      that run has come back, and does not do so again
  *     provisional    its trainers have made no update since they loaded a state, and that may be undone (lifecycle/undo.h)
+ *     refused        how many pushes of the latest trainers were refused. The ranks' records, which count them, end with the memory
+ *     lost           how many updates those trainers have lost or skipped: the most that a rank has reported
+ *     missed_step    the newest step that was refused, lost or skipped; 0: none, or training has gone back since
  */
 #define NAMED_FACTS(X) X(FLAG, unnamed) X(COUNT, voters) X(NUMBER, ballot) X(NUMBER, trained_since) \
 	X(FLAG, scored) X(NUMBER, origin) X(NUMBER, parent) X(NUMBER, fork_step) X(NUMBER, trained_as) X(COUNT, unseeded) \
-	X(FLAG, closed) X(NUMBER, fallback) X(FLAG, fell_back) X(FLAG, provisional)
+	X(FLAG, closed) X(NUMBER, fallback) X(FLAG, fell_back) X(FLAG, provisional) \
+	X(NUMBER, refused) X(NUMBER, lost) X(NUMBER, missed_step)
 
 #define FACT_FLAG(name) bool name;
 #define FACT_COUNT(name) uint32_t name;
@@ -92,6 +96,9 @@ bool facts_are_voted_on(const struct model_facts *facts, uint64_t ballot);
 
 /* Notes that a step was averaged, or that the average goes on from it. */
 void facts_step(struct model_facts *facts, uint64_t step);
+
+/* Notes that a step was refused, lost or skipped. */
+void facts_miss(struct model_facts *facts, uint64_t step);
 
 /* Notes that the trainer begins again at a step, as if the average had come to the step a stride before. */
 void facts_begin_at(struct model_facts *facts, uint64_t start_step, uint64_t stride);

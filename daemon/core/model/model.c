@@ -7,6 +7,7 @@
 #include <string.h>
 
 #include "daemon/core/model/ranks/rank.h"
+#include "daemon/core/model/ranks/seal.h"
 #include "daemon/core/model/scores.h"
 
 /* JSON quoting at most doubles compact JSON; the rest is names, numbers and a specification. */
@@ -52,6 +53,15 @@ bool model_is_updating(const struct model *model)
 	const struct update *update = &model->update;
 
 	return update->applying || update->awaits_votes || update->room_due_ms != 0 || (model->world == 1 && model_lag(model) > 0);
+}
+
+uint64_t model_refused_count(const struct model *model)
+{
+	uint64_t count = 0;
+
+	for (uint32_t r = 0; model_has_memory(model) && r < model->world; r++)
+		count += seal_counted(&model->segments.records[r].refused);
+	return count > 0 ? count : model->facts.refused;
 }
 
 bool model_is_closed(const struct model *model)

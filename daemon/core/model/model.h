@@ -166,6 +166,9 @@ bool model_has_known_trainer(const struct model *model);
 /* Whether an update is under way or due. Snapshots of a model with several ranks do not count: their step may never be complete. */
 bool model_is_updating(const struct model *model);
 
+/* How many pushes of the latest trainers were refused, of all ranks together. */
+uint64_t model_refused_count(const struct model *model);
+
 /* Whether all trainers have finished and closed the run, and its last version is published. */
 bool model_is_closed(const struct model *model);
 

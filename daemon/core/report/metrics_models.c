@@ -120,12 +120,15 @@ MODEL_VALUE(ranks_attached)
 
 MODEL_VALUE(refused)
 {
-	uint64_t count = 0;
-
 	(void)service;
-	for (uint32_t r = 0; model_has_memory(model) && r < model->world; r++)
-		count += seal_counted(&model->segments.records[r].refused);
-	*ret_value = (double)count;
+	*ret_value = (double)model_refused_count(model);
+	return true;
+}
+
+MODEL_VALUE(lost)
+{
+	(void)service;
+	*ret_value = (double)model->facts.lost;
 	return true;
 }
 
@@ -179,6 +182,7 @@ static const struct model_metric model_metrics[] = {
 	{ GAUGE, "emad_model_ranks", "", "ranks that push the model", ranks },
 	{ GAUGE, "emad_model_ranks_attached", "", "ranks whose trainer is connected", ranks_attached },
 	{ COUNTER, "emad_model_refused", "", "pushes of the model that were refused", refused },
+	{ COUNTER, "emad_model_lost", "", "updates that the model's trainer has lost or skipped", lost },
 	{ COUNTER, "emad_model_coalesced", "", "pushes of the model that were superseded by a newer one", coalesced },
 	{ GAUGE, "emad_model_leases", "", "versions that readers, downloads and the daemon itself hold, each by itself",
 	  leases },

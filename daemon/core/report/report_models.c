@@ -25,12 +25,10 @@ enum { MOVER_COUNT_MAX = 10 };
 static void model_members(bool *whole, const struct model *model, json_t *row)
 {
 	const struct slot_header *newest = versions_newest(&model->versions);
-	uint64_t attached = 0, refused = 0, parameters = 0;
+	uint64_t attached = 0, parameters = 0;
 
-	for (uint32_t r = 0; model_has_memory(model) && r < model->world; r++) {
+	for (uint32_t r = 0; model_has_memory(model) && r < model->world; r++)
 		attached += model->ranks[r].trainer.attached_peer != 0 && model->ranks[r].trainer.attached_peer != PEER_AWAITED;
-		refused += seal_counted(&model->segments.records[r].refused);
-	}
 	for (uint32_t t = 0; t < model->manifest->tensor_count; t++)
 		if (!model->manifest->tensors[t].is_buffer)
 			parameters += model->manifest->tensors[t].element_count;
@@ -50,7 +48,9 @@ static void model_members(bool *whole, const struct model *model, json_t *row)
 	report_put(whole, row, "lag", report_number(model_lag(model)));
 	report_put(whole, row, "last_update_us", newest ? report_number(newest->published_us) : json_null());
 	report_put(whole, row, "leases", report_number(model->versions.lease_count));
-	report_put(whole, row, "refused", report_number(refused));
+	report_put(whole, row, "refused", report_number(model_refused_count(model)));
+	report_put(whole, row, "lost", report_number(model->facts.lost));
+	report_put(whole, row, "missed_step", model->facts.missed_step ? report_number(model->facts.missed_step) : json_null());
 }
 
 /* One score is enough for a row, and keeps the list of thousands of models short. */

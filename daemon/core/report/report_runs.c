@@ -250,7 +250,7 @@ void report_disk_members(bool *whole, const struct service *service, const char 
 /* A model that is only on disk has the same members as one in memory. */
 static json_t *stored_row(bool *whole, const struct service *service, const char *name)
 {
-	static const char *const nothing[] = { "memory_bytes", "ranks_attached", "lag", "leases", "refused" };
+	static const char *const nothing[] = { "memory_bytes", "ranks_attached", "lag", "leases" };
 	static const struct run_summary none = { .owner.uid = OWNER_UNKNOWN };
 	const struct stored_directory *directory = inventory_in_place(catalog_inventory(service, name), name);
 	const struct load_note *note = load_note_find(service, name);
@@ -274,6 +274,9 @@ static json_t *stored_row(bool *whole, const struct service *service, const char
 	report_put(whole, row, "updates", report_number(stored->updates));
 	report_put(whole, row, "version", report_number(stored->version));
 	report_put(whole, row, "last_update_us", is_known ? report_number(stored->published_us) : json_null());
+	report_put(whole, row, "refused", report_number(stored->refused));
+	report_put(whole, row, "lost", report_number(stored->lost));
+	report_put(whole, row, "missed_step", stored->missed_step ? report_number(stored->missed_step) : json_null());
 	for (size_t i = 0; i < sizeof nothing / sizeof nothing[0]; i++)
 		report_put(whole, row, nothing[i], report_number(0));
 	report_put(whole, row, "best",

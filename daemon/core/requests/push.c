@@ -1,5 +1,5 @@
 /*
- * Answers a trainer's requests: push, reserve, flush and attributes.
+ * Answers a trainer's requests: push, reserve, flush, lost and attributes.
  */
 #include <inttypes.h>
 #include <math.h>
@@ -216,6 +216,7 @@ static bool loss_refuses(struct call *call, struct model *model, uint32_t rank, 
 	}
 	model->ranks[rank].trainer.refusal = reason;
 	rank_refuse(&model->segments.records[rank], push, OUTCOME_LOSS, ret_answer);
+	update_note_refusal(model, push->step);
 	service_mark_changed(call->service, model);
 	return true;
 }
@@ -277,6 +278,10 @@ static int push_take(struct call *call, struct model *model, uint32_t rank, cons
 		                  rank, model->name);
 	if (is_update(model, push)) {
 		model->ranks[rank].trainer.push_count++;
+		if (push->step < model->facts.missed_step) {
+			model->facts.missed_step = 0;
+			saved_state_change(model);
+		}
 		if (model->facts.provisional)
 			undo_cancel(call->service, call->now, model->name);
 	}
@@ -491,6 +496,24 @@ int flush_handle(struct call *call)
 	reply_set(&reply, coalesced, seal_counted(&model->segments.records[rank].coalesced));
 	if (model->ranks[rank].trainer.refusal.text[0])
 		reply_set(&reply, refusal, text_of(model->ranks[rank].trainer.refusal.text));
+	call_reply(call, &reply, NULL);
+	return 0;
+}
+
+int lost_handle(struct call *call)
+{
+	struct reply reply = { 0 };
+	struct model *model;
+	uint32_t rank;
+	int code = call_held_rank(call, &model, &rank);
+
+	if (code)
+		return code;
+	if (call->request->count > model->facts.lost)
+		model->facts.lost = call->request->count;
+	facts_miss(&model->facts, call->request->step);
+	saved_state_change(model);
+	service_mark_changed(call->service, model);
 	call_reply(call, &reply, NULL);
 	return 0;
 }

@@ -21,6 +21,7 @@ static void version_detach(struct generation *manifest, const char *name)
 	manifest->facts.scored = true;
 	manifest->facts.scores = NULL;
 	manifest->facts.unnamed = false;
+	manifest->facts.refused = manifest->facts.lost = manifest->facts.missed_step = 0;
 	manifest->facts.parent = manifest->facts.fork_step = 0;
 	facts_ballot(&manifest->facts, 0, 0);
 }

@@ -1,15 +1,14 @@
-"""Pushes in the background: training goes on with weights that stay where they are, and a daemon that stands still holds up nobody."""
+"""Pushes in the background: training goes on with weights that stay where they are."""
 
 import signal
 import threading
-import time
 import warnings
 
 import emad
-import emad._push.background
 import pytest
 import torch
 from conftest import WAIT_SECONDS, in_time
+from emad._ema.write_check import CHECKED_STEPS
 from emad.torch import AveragedModel, ExponentialMovingAverage, ModelEMA, ModelEmaV3
 from proxy import SocketProxy
 
@@ -78,14 +77,14 @@ def training(daemon, name):
         warnings.simplefilter("error")
         training = Training(name, daemon.url, timeout=WAIT_SECONDS)
         with training.ema:
-            training.train(2)
+            training.train(CHECKED_STEPS + 1)
             yield training
 
 
 def test_weights_train_as_ever_and_stay_where_they_are(training):
     model, plain = training.model, model_of()
     optimizer = torch.optim.SGD(plain.parameters(), lr=0.1, momentum=0.9)
-    for _ in range(2):
+    for _ in range(CHECKED_STEPS + 1):
         step(plain, optimizer)
     places = [parameter.data_ptr() for parameter in model.parameters()]
     torch.manual_seed(1)
@@ -169,7 +168,7 @@ def test_what_was_changed_while_it_was_read_is_left_out(training):
     with pytest.warns(RuntimeWarning, match=r"'2.weight' was changed before .* from now on update\(\) copies"):
         training.ema.fence()
     with emad.Client(training.ema._engine.session.client.url) as client, client.view(training.ema.name) as view:
-        assert view.step == 2
+        assert view.step == training.ema.updates - 1
     training.train()
     training.check()
     training.optimizer.step()
@@ -179,7 +178,7 @@ def test_what_was_changed_while_it_was_read_is_left_out(training):
 
 def test_an_optimizer_of_another_thread_waits_for_the_copy(own_daemon, name):
     training = Training(name, own_daemon.url, timeout=WAIT_SECONDS)
-    training.train(2)
+    training.train(CHECKED_STEPS + 1)
     training.check()
     own_daemon.signal(signal.SIGSTOP)
     training.train()
@@ -232,57 +231,6 @@ def test_training_outlives_the_daemon(own_daemon, name):
     with pytest.warns(RuntimeWarning, match="the daemon had lost"):
         training.train_until_found()
     training.train(2)
-    training.check()
-    training.ema.close()
-
-
-@pytest.mark.long
-@pytest.mark.parametrize(("how", "seconds"), [("is stopped", 20), ("gets on no more", WAIT_SECONDS)])
-def test_a_daemon_that_stands_still_holds_up_no_training(own_daemon, name, tmp_path, monkeypatch, how, seconds):
-    """A training waits for such a daemon once and briefly, and then no more: neither for a push nor for its copy.
-
-    seconds: how long a push may take. A training that waited for the daemon would make no step in this time.
-    """
-    monkeypatch.setattr(emad._push.background, "_PATIENCE_PART", seconds)
-    way = SocketProxy(own_daemon.directory, tmp_path / "way")
-    kinds = {"later": {}, "at once": {"optimizer": None}}
-    trainings = [Training(f"{name}/{kind}", way.url, timeout=seconds, **options) for kind, options in kinds.items()]
-    for training in trainings:
-        training.train(2)
-        training.ema.flush()
-    if how == "is stopped":
-        own_daemon.signal(signal.SIGSTOP)
-    else:
-        way.swallows = b"push"
-    for training in trainings:
-        began = time.monotonic()
-        with pytest.warns(RuntimeWarning, match="could not be averaged: .*; training continues"):
-            training.train(50)
-        assert time.monotonic() - began < seconds
-    way.swallows = None
-    way.cut()  # so that the client sends again what was swallowed
-    own_daemon.signal(signal.SIGCONT)
-    for training in trainings:
-        while not training.is_averaged():
-            training.train()
-        training.check()
-        training.ema.close()
-    way.close()
-
-
-def test_what_was_given_up_is_left_out_though_nothing_was_written_yet(daemon, name):
-    """An optimizer may be in the midst of a tensor: PyTorch counts the write only when it is done."""
-    training = Training(name, daemon.url, timeout=WAIT_SECONDS)
-    for _ in range(50):  # the library may have looked at the tensors before give_up()
-        training.train()
-        training.ema._engine.session.trainer._reading.writes.give_up()
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")
-            if not training.is_averaged():
-                break
-    else:
-        raise AssertionError("each was averaged")
-    training.train()
     training.check()
     training.ema.close()
 

@@ -26,6 +26,7 @@ from devices import (
 from emad._device import pieces
 from emad._device.accelerator import new_stream, using
 from emad._device.snapshot import CopyStream
+from emad._ema.write_check import CHECKED_STEPS
 
 client, device = devices.client, devices.device
 
@@ -225,6 +226,29 @@ def test_another_write_brings_one_warning_and_the_full_copy(device, client, name
             assert wrong_tensors(ema, wanted) == [], turn  # at first the snapshot of the start, which is the same
         assert memory.now() >= 4096
     assert [issubclass(warning.category, emad.EmadWarning) for warning in caught] == [True]
+
+
+@not_real
+@pytest.mark.parametrize("writes", [False, True])
+def test_the_first_steps_decide_on_the_overlap_and_take_no_full_copy(device, client, name, monkeypatch, writes):
+    monkeypatch.setattr(emad._device.model, "_FULL_BYTES_MAX", 4096)
+    monkeypatch.setattr(emad._device.model, "_PASSING_BYTES", 4096)
+    training = training_of(*torch.randn(4, 128, 128))
+    memory, options = Memory(), {"optimizer": training.optimizer, "checked_steps": CHECKED_STEPS}
+    with warnings.catch_warnings(), snapshots_of(training, client, name, **options) as ema:
+        warnings.simplefilter("error")
+        for turn in range(CHECKED_STEPS + 3):
+            wanted = {key: tensor.cpu() for key, tensor in training.model.state_dict().items()}
+            with device.host_never_waits() if turn > CHECKED_STEPS else contextlib.nullcontext():
+                training.optimizer.step()
+            with device.downloads_held():
+                ema.update(training.model)
+                if writes:
+                    training.model[3].data.add_(1)
+                elif turn >= CHECKED_STEPS:
+                    torch.accelerator.current_stream().synchronize()  # it would never end if it waited for the copy
+            assert wrong_tensors(ema, wanted) == [], turn
+        assert memory.peak() < 128 * 128 * 4
 
 
 def test_ctrl_c_in_the_middle_of_an_update_costs_no_stage(device, client, name, monkeypatch):

@@ -51,7 +51,7 @@ def test_a_slow_daemon_brings_one_warning(request, own_daemon, name, place, monk
     if place != "cpu":
         request.getfixturevalue("device")
     monkeypatch.setattr(pace, "_WINDOW_SECONDS", 0.0)
-    monkeypatch.setattr(pace, "_SMALL_LOST_SECONDS", 0.0)
+    monkeypatch.setattr(pace, "_LOST_SECONDS_MIN", 0.0)
     model = torch.nn.Linear(4, 4).to(place)
     deadline = time.monotonic() + WAIT_SECONDS
     with emad.Client(own_daemon.url, timeout=WAIT_SECONDS) as client, emad.torch.ModelEMA(model, name=name, client=client, every=1) as ema:

@@ -31,15 +31,15 @@ def first_finding(step, every, cost_of, steps=20_000):
     return None
 
 
-def test_brief_waits_of_a_small_model_must_add_up_first():
-    waiting = Cost(queue=0.003, work=0.0004)
-    assert first_finding(0.002, 1, lambda _: waiting, steps=4000) is None
-    assert first_finding(0.002, 1, lambda _: waiting) is not None
+@pytest.mark.parametrize("cost", [Cost(queue=0.003), Cost(queue=0.3), Cost(copy=0.05), Cost(work=0.05)])
+def test_half_a_minute_must_be_lost_first_whatever_the_cause(cost):
+    assert first_finding(0.002, 1, lambda _: cost, steps=int(29 / sum(cost))) is None
+    assert first_finding(0.002, 1, lambda _: cost, steps=int(40 / sum(cost))) is not None
 
 
 @pytest.mark.parametrize(("cost", "warns"), [(Cost(queue=0.005), False), (Cost(queue=0.006), True), (Cost(0.002, 0.002, 0.002), True)])
 def test_the_warning_comes_above_five_percent(cost, warns):
-    found = first_finding(0.1, 1, lambda _: cost, steps=200)
+    found = first_finding(0.1, 1, lambda _: cost, steps=6000)
     assert (found is not None) == warns
     if found:
         assert (found.step_seconds, *found.cost, found.share) == pytest.approx((0.1, *cost, 0.006 / 0.106))
@@ -55,10 +55,11 @@ def test_the_advice_ends_the_warning():
     for _ in range(40):
         step, every = 10 ** draw.uniform(-2, 0), draw.choice([1, 1, 4])
         busy, copy = step * draw.uniform(0, 12), step * draw.choice([0, draw.uniform(0, 0.5)])
-        found = first_finding(step, every, lambda _: cost_at(every, step, busy, copy), steps=1000)  # noqa: B023
+        found = first_finding(step, every, lambda _: cost_at(every, step, busy, copy), steps=5000)  # noqa: B023
         if found:
             warned += 1
-            assert first_finding(step, found.every, lambda _: cost_at(found.every, step, busy, copy), steps=2000) is None  # noqa: B023
+            cost = cost_at(found.every, step, busy, copy)
+            assert first_finding(step, found.every, lambda _: cost, steps=5000) is None  # noqa: B023
             assert copy or found.every <= 1.25 * busy / step + 1
     assert warned > 20
 

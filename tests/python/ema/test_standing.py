@@ -6,6 +6,7 @@ import emad
 import pytest
 import torch
 from conftest import WAIT_SECONDS
+from emad._ema.write_check import CHECKED_STEPS
 from emad.torch import ModelEMA
 from torch.nn import BatchNorm1d, Linear, Parameter, Sequential
 
@@ -86,6 +87,8 @@ def test_an_update_counts_once_where_ctrl_c_comes_right_behind_its_push(client, 
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     schedule = "constant:decay=0"
     with ModelEMA(model, client=client, name=name, optimizer=optimizer, schedule=schedule) as ema:
+        for _ in range(CHECKED_STEPS):
+            step(ema, model)
         library = ema._engine.session.trainer._library
         with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
             patch.setattr(library, "emad_push_begin", interrupted(library.emad_push_begin))
@@ -97,7 +100,7 @@ def test_an_update_counts_once_where_ctrl_c_comes_right_behind_its_push(client, 
             step(ema, model)
             assert torch.equal(ema.ema[0].weight, model[0].weight)
         with client.view(name) as view:
-            assert view.step == ema.updates == 2
+            assert view.step == ema.updates == CHECKED_STEPS + 2
 
 
 def test_an_update_after_close_raises(client, name):

@@ -81,7 +81,6 @@ class Training:
             for _ in range(count):
                 self.model(torch.ones(1, 3)).sum().backward()
                 self.optimizer.step()
-                self.ema._engine.pusher.trouble.pause_until = 0.0  # as if the pause after a failure had passed
                 self.ema.update(self.model)
             self.ema.fence()
         return [str(warning.message) for warning in caught if "emad" in str(warning.message)]

@@ -1,9 +1,12 @@
 """One rank of trainings with DeepSpeed, of which test_deepspeed.py starts two. Prints the stages of ZeRO that were right."""
 
+import contextlib
 import os
 import sys
 import warnings
+from pathlib import Path
 
+sys.path.append(str(Path(__file__).parents[1] / "support"))
 os.environ.update(DS_ACCELERATOR="cpu", TORCHDYNAMO_DISABLE="1", LOCAL_RANK=os.environ["RANK"])
 
 import deepspeed
@@ -14,6 +17,7 @@ import torch.distributed as dist
 from accelerate import Accelerator
 from accelerate.utils.deepspeed import DeepSpeedOptimizerWrapper
 from deepspeed.moe.layer import MoE
+from overlap import STEPS, copies_overlap
 from torch import nn
 
 deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # DeepSpeed would compile this operator first
@@ -44,12 +48,14 @@ def check(stage: int, seed: int) -> None:
     expected = whole(net)
     generator = torch.Generator().manual_seed(dist.get_rank())
     with emad.torch.ModelEMA(model, optimizer=optimizer, name=f"zero{stage}", schedule="constant:decay=0.75") as ema:
-        for _ in range(3):
-            model.backward(model(torch.randn(4, 5, generator=generator)).square().mean())
-            model.step()
-            ema.update(model)
-            for name, tensor in whole(net).items():
-                expected[name] += (tensor - expected[name]) * 0.25
+        # Without shards of the weights only rank 0 copies them.
+        with copies_overlap() if stage == 3 or dist.get_rank() == 0 else contextlib.nullcontext():
+            for _ in range(STEPS):
+                model.backward(model(torch.randn(4, 5, generator=generator)).square().mean())
+                model.step()
+                ema.update(model)
+                for name, tensor in whole(net).items():
+                    expected[name] += (tensor - expected[name]) * 0.25
         raw = whole(net)
         with ema.average_parameters(model):
             averaged = whole(net)

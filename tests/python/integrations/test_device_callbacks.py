@@ -5,12 +5,14 @@ The frameworks allow some of these ways on CUDA only. As a program this file is 
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import importlib.util
 import itertools
 import os
 import sys
 import tempfile
+import time
 from pathlib import Path
 from typing import Any
 
@@ -26,8 +28,9 @@ pytest.importorskip("transformers")
 import devices
 import emad.lightning
 import emad.transformers
-from conftest import IMPORT_PATH
+from conftest import IMPORT_PATH, WAIT_SECONDS
 from devices import DEVICE, KIND
+from emad._ema.write_check import CHECKED_STEPS
 from gathers import NoWholeTensors
 from lightning import pytorch as pl
 from lightning.pytorch import strategies
@@ -172,6 +175,50 @@ def test_one_process_resumes(device: Any, kind: str) -> None:
             bench.check(Case(kind, "float32", 2, 4, "state", "restarted", "single"))
         finally:
             bench.close()
+
+
+class Overlapping(pl.LightningModule):
+    """From the first background copy on, it holds each copy to the host back until the next backward pass has ended."""
+
+    def __init__(self, held: Any) -> None:
+        super().__init__()
+        self.layer, self._held, self._holding = torch.nn.Linear(64, 64), held, contextlib.ExitStack()
+        self.overlapped = 0
+
+    def training_step(self, batch: torch.Tensor) -> torch.Tensor:
+        return self.layer(batch).square().mean()
+
+    def on_after_backward(self) -> None:
+        if self.global_step > CHECKED_STEPS:
+            training = torch.accelerator.current_stream().record_event()
+            due = time.monotonic() + WAIT_SECONDS
+            while not training.query() and time.monotonic() < due:
+                time.sleep(0.001)
+            self.overlapped += training.query()
+        self._holding.close()
+
+    def optimizer_step(self, *arguments: Any) -> None:
+        super().optimizer_step(*arguments)
+        if CHECKED_STEPS < self.global_step < self.trainer.max_steps:
+            self._holding.enter_context(self._held())
+
+    def configure_optimizers(self) -> torch.optim.Optimizer:
+        return torch.optim.SGD(self.parameters(), lr=0.1)
+
+
+@devices.not_real
+def test_under_lightning_the_stream_waits_after_the_backward_pass(device: Any, daemon: Any, name: str) -> None:
+    net, steps = Overlapping(device.downloads_held), CHECKED_STEPS + 4
+    callback = emad.lightning.EMACallback(name, schedule="swa", url=daemon.url, device_buffer=1024, every=1)
+    trainer = pl.Trainer(
+        accelerator="cuda" if DEVICE == "cuda" else Simulated(), devices=1, max_steps=steps, callbacks=[callback],
+        strategy=strategies.SingleDeviceStrategy(torch.device(DEVICE, 0)), logger=False, enable_checkpointing=False,
+        enable_progress_bar=False, enable_model_summary=False,
+    )  # fmt: skip
+    trainer.fit(net, list(torch.randn(steps, 2, 64).to(DEVICE)))
+    assert net.overlapped == steps - CHECKED_STEPS - 1
+    with emad.Client(daemon.url) as client, client.view(name) as view:
+        assert view.step == steps and client.show(name)["lost"] == 0
 
 
 @pytest.mark.long

@@ -256,6 +256,7 @@ def run(folder, case):
                 assert_same(evaluator.weights(), job.weights())
 
     def other_uses():
+        check_overlap(case, folder.name)
         check_other_classes(case, folder.name)
         check_a_name_for_each_shard(case, folder)
         if not case:
@@ -265,6 +266,20 @@ def run(folder, case):
 
     for job in (without_emad, killed, resumed, other_uses):
         start(job, folder, is_killed=job is killed)
+
+
+def check_overlap(case, name):
+    from overlap import STEPS, copies_overlap
+
+    job = Job(**case)
+    with emad.torch.ModelEMA(job.model, optimizer=job.optimizer, name=f"{name}/overlap") as ema:
+        # A rank that has only replicas of others' weights copies nothing.
+        with copies_overlap() if dist.get_rank() == 0 else contextlib.nullcontext():
+            for step in range(STEPS):
+                job.step(step)
+                ema.update(job.model)
+        ema.flush()
+        dist.barrier()
 
 
 def check_other_classes(case, name):

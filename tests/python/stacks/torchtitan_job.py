@@ -191,7 +191,15 @@ def run(folder, case):
         check(trainer)
         check_scores(folder.name)
 
-    for job in (without_emad, killed, resumed):
+    def overlapping():
+        from overlap import STEPS, copies_overlap
+
+        config, names["NAME"] = config_of(case, folder / "overlap"), f"{folder.name}/overlap"
+        config.training.steps, config.checkpoint.interval = STEPS, STEPS
+        with copies_overlap():
+            train(names["TrainerWithEMA"](config), lambda: None)
+
+    for job in (without_emad, killed, resumed, overlapping):
         start(job, folder, is_killed=job is killed)
 
 

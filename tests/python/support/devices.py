@@ -10,6 +10,7 @@ import copy
 import functools
 import os
 import warnings
+from unittest import mock
 
 import emad.torch
 import emulated_cuda
@@ -181,12 +182,13 @@ class Training:
         return {name: tensor.detach().clone() for name, tensor in self.model.state_dict().items()}
 
 
-def snapshots_of(training, client, name, **options):
-    """An average that keeps nothing of the snapshots before."""
+def snapshots_of(training, client, name, checked_steps=0, **options):
+    """An average that keeps nothing of the snapshots before. By default it acts as after its first steps."""
     _clients[name] = client
-    return emad.torch.ModelEMA(
-        training.model, schedule="constant:decay=0;copy=*", name=name, client=client, resume="never", **options
-    )
+    with mock.patch("emad._ema.write_check.CHECKED_STEPS", checked_steps):
+        return emad.torch.ModelEMA(
+            training.model, schedule="constant:decay=0;copy=*", name=name, client=client, resume="never", **options
+        )
 
 
 def differences(found, wanted):

@@ -157,9 +157,9 @@ class Snapshots:
                     self.report += f"\n{device}: the weights, {need} bytes, pass through {passing.byte_count} bytes"
 
     @property
-    def reads_later(self) -> bool:
-        """Whether a snapshot reads parameters after update() has returned."""
-        return any(part.read_later for part in self._parts)
+    def read_later(self) -> list[int]:
+        """The indices of the parameters that a snapshot reads after update() has returned."""
+        return [index for part in self._parts for index in part.read_later]
 
     def fit(self, tensors: Sequence[torch.Tensor]) -> bool:
         """Whether the same tensors are still what this was made for. Models move as a whole, so it checks only a few."""

@@ -13,13 +13,13 @@ from typing import Any, NamedTuple, Protocol
 
 import torch
 
+from .. import _library
 from .._base import abi as _abi
 from .._base.closing import program_ends
-from .._errors import BusyError, Error, RefusedError, TimeoutError
+from .._errors import Error, RefusedError, TimeoutError
 from .._library import SLICE_SECONDS
 from .._push import fences
 from .._push.arguments import Enclosure
-from .._push.background import patience_seconds
 from .._push.layout import layout_of
 from .._push.pace import Cost
 from .._push.stages import Stages
@@ -35,6 +35,9 @@ _PAUSE_SECONDS = 0.0005  # between two looks for a stage
 # A second stage takes as much host memory as the weights, for good. So the daemon is asked for one only after the device has been idle
 # for want of a stage in this many pushes in a row. By then the start is over, and every="auto" has been chosen.
 _STALLS_MAX = 28
+# It is also asked when one push has kept the device idle for longer than averaging can take, because it may be gone.
+_IDLE_SECONDS_MAX = 1.0
+_BYTES_PER_SECOND_MIN = 250e6
 
 
 class Registration(Protocol):
@@ -123,7 +126,7 @@ class DevicePusher:
         """Hands over tensors as they are. They may change at once.
 
         may_wait: whoever changes a weight that is no buffer calls fence() before. This is only relied on if hear_step() has been
-        called since the push before. BusyError: the daemon lags.
+        called since the push before. BusyError: the daemon has stalled.
         """
         with self._stages.lock:
             if may_wait != self._may_wait:
@@ -133,6 +136,7 @@ class DevicePusher:
             try:
                 copy = self._copy_free(stage)
                 if copy is None:
+                    self._stages.omit(step)
                     return  # the next snapshot stands for this one too
                 assert self._snapshots is not None
                 may_wait, self._hears_steps = may_wait and self._hears_steps, False
@@ -151,6 +155,10 @@ class DevicePusher:
                     self.memory.undo_take(stage)
                 raise
             self._cost = self._cost.plus(launches.cost())
+
+    def read_later(self) -> list[int]:
+        """The indices of the tensors that are read after push() has returned."""
+        return [] if self._snapshots is None else self._snapshots.read_later
 
     def fence(self) -> None:
         """From now on the weights that were handed over may change: the device itself waits for the copy."""
@@ -255,7 +263,7 @@ class DevicePusher:
         before = self._snapshots = None  # its buffers make room for the new ones
         self._snapshots = Snapshots(sources, tensors, self._layout, self._buffers, self._device_buffer, is_fenced=self._may_wait)
         self._trainer.report_memory(self._snapshots.report)
-        if self._snapshots.reads_later and not self._watch:
+        if self._snapshots.read_later and not self._watch:
             self._watch = self._trainer.fence_before_steps(self)
 
     @property
@@ -279,24 +287,24 @@ class DevicePusher:
     def _await_stage(self, stage: c_uint32) -> tuple[HostCopy | None, float]:
         """Waits for a stage. Also returns for how long the device was idle meanwhile: until then waiting costs the step nothing."""
         training, idle = current_stream(self._device), 0.0
-        patience = min(patience_seconds(self._timeout, self._layout.byte_count), self._timeout / 2)
-        before = time.monotonic()
-        deadline = before + self._timeout
+        idle_max = min(_IDLE_SECONDS_MAX + self._layout.byte_count / _BYTES_PER_SECOND_MIN, self._timeout / 2)
+        before, is_asked = time.monotonic(), False
         while True:
-            # Asking the daemon makes it allocate a second stage. But only by asking does the library notice that it has gone.
-            if idle > patience:
-                self._stalls = _STALLS_MAX
-            copy = self.memory.take(SLICE_SECONDS if self._stalls >= _STALLS_MAX else 0, stage)
+            code = self._stages.settle(0)
+            if code != _abi.EMAD_ETIMEOUT:
+                _library.check(code)
+            copy = self.memory.take(SLICE_SECONDS if self._skips else 0, stage)
             now = time.monotonic()
-            if training.query():
-                idle += now - before
-            elif self._stalls < _STALLS_MAX:  # the host is ahead of a long step, which is no fault of the daemon's
-                deadline += now - before
+            idle += now - before if training.query() else 0.0
             before = now
             if copy is not None or self._skips:
                 return copy, idle
-            if now >= deadline:
-                raise BusyError(f"the pushes before are not averaged yet, after {self._timeout:g} s")
+            if idle > idle_max:
+                self._stalls = _STALLS_MAX
+            if code == 0 and self._stalls >= _STALLS_MAX:  # asking makes the daemon allocate a second stage
+                if is_asked:
+                    self._stages.check()
+                self._failure, is_asked = self._known(self._stages.reserve()) or self._failure, True
             time.sleep(_PAUSE_SECONDS)
             self._abandon()
 

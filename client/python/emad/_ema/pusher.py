@@ -28,6 +28,7 @@ from .session import Session
 from .state import Count
 from .trainer import EngineTrainer
 from .trouble import Trouble
+from .write_check import WriteCheck
 
 # An update whose weight is a whole number below this counts as so many steps. More could lead beyond 2^64 steps in all.
 _STEPS_MAX = 2.0**40
@@ -45,6 +46,7 @@ class Pusher:
         self.trouble = Trouble()
         self.is_asynchronous = False
         """Whether weights may be copied after an update has returned, because the optimizer waits for that."""
+        self._write_check = WriteCheck()
         self.are_attributes_unsent = False
         self._phase = phase_of(options.own_schedule, self.every.value)
         self._may_keep = not isinstance(session.source, ParameterSource)  # which holds its parameters weakly
@@ -72,7 +74,7 @@ class Pusher:
         enclosure = None if loss is None and metadata is None else enclosure_of(loss, metadata)
         every = self.every.value
         is_due = (count.updates - count.extra - self._phase) // every != (before.updates - before.extra - self._phase) // every
-        if not is_due or time.monotonic() < self.trouble.pause_until:  # the next snapshot counts for this update too
+        if not is_due:  # the next snapshot counts for this update too
             session.commit(count=count)
         else:
             if count.is_weighted:
@@ -88,13 +90,8 @@ class Pusher:
 
     def fence(self) -> None:
         """Waits until the weights of the last update may change."""
-        trainer = self._session.trainer
-        if trainer is not None and trainer.is_copying:
-            with self._stopwatch:
-                if not trainer.abandons_copy():
-                    self._collect(trainer)
-        elif self._device is not None:
-            self._device.fence()
+        self._await_copy()
+        self._write_check.fence()
 
     def hear_step(self) -> None:
         """Called before an optimizer changes the weights."""
@@ -104,10 +101,8 @@ class Pusher:
 
     def drain(self, timeout: float | None) -> None:
         """Waits until the daemon has been told of all snapshots."""
-        self.fence()
+        self._await_copy()
         trainer = self._session.trainer
-        if trainer is not None and trainer.is_copying:
-            self._collect(trainer)
         if trainer is not None and self._device is not None:
             self._device.drain(timeout)
             self._hear_device(trainer, self._device)
@@ -121,7 +116,8 @@ class Pusher:
 
     def copied_addresses(self) -> Collection[int]:
         """It must never raise, because every optimizer of the process calls it."""
-        return () if self._session.trainer is None else self._session.trainer.copied_addresses
+        trainer = self._session.trainer
+        return self._write_check.addresses or (() if trainer is None else trainer.copied_addresses)
 
     def is_capturing(self) -> bool:
         return self._accelerator is not None and is_recording(self._accelerator)
@@ -141,9 +137,12 @@ class Pusher:
         trainer = self._session.trainer
         if trainer is not None and not trainer.is_copying:
             for index in self._source.died():
+                self._write_check.cancel()
                 trainer.release(index)
 
     def leave_device(self) -> None:
+        """Lets go of the weights and the GPU, before a registration ends."""
+        self._write_check.cancel()
         if self._device is not None:
             self._close_device()
             self._device = None
@@ -173,6 +172,14 @@ class Pusher:
             self.are_attributes_unsent = True
             self.fail(error)
 
+    def _await_copy(self) -> None:
+        trainer = self._session.trainer
+        if trainer is not None and trainer.is_copying:
+            with self._stopwatch:
+                self._collect(trainer)
+        elif self._device is not None:
+            self._device.fence()
+
     def _measure(self, is_due: bool) -> None:
         session, cost = self._session, (self._device or self._stopwatch).take_cost()
         if self.every.chosen is None and (self._device is not None or (session.topology.follows and device_of(self._source.tensors()[:1]))):
@@ -187,19 +194,17 @@ class Pusher:
 
     def _snapshot(self, trainer: EngineTrainer, count: Count, enclosure: Enclosure | None, is_again: bool = False) -> None:
         """The count is committed last, so that a signal handler never sees one whose weights are not on their way."""
-        began, step, tensors = time.monotonic(), count.updates, None
+        step, tensors = count.updates, None
         try:
             tensors = self._checked_tensors(trainer, step)
-            if self._device is None:
-                trainer.push_taken(step, tensors, enclosure, self.is_asynchronous)
-            else:
-                self._device.push(step, tensors, enclosure, may_wait=self.is_asynchronous)
+            self._hand_over(trainer, step, tensors, enclosure)
             self._session.commit_push(count)
         except Exception as error:
             if tensors is None and isinstance(error, (TypeError, ValueError)):  # the caller gives other tensors than were registered
                 raise
             self._session.commit_push(count)
-            self.fail(error, time.monotonic() - began)
+            trainer.omit(step)
+            self.fail(error)
         except BaseException:
             # Nobody knows whether the library has got the weights. So it gets them again: the daemon ignores a step that it has.
             if tensors is not None and self._session.record.count is not count:
@@ -209,6 +214,18 @@ class Pusher:
                 finally:
                     self._session.commit_push(count)
             raise
+
+    def _hand_over(self, trainer: EngineTrainer, step: int, tensors: list[Any], enclosure: Enclosure | None) -> None:
+        check, device = self._write_check, self._device
+        if self.is_asynchronous and check.is_due and (indices := (device or trainer).read_later()):
+            check.begin(self._session.name, {trainer.sources[index].name: tensors[index] for index in indices})
+        if device is None:
+            trainer.push_taken(step, tensors, enclosure, self.is_asynchronous and check.has_passed)
+            return
+        # With an optimizer the GPU's buffer stays small even if the copy cannot overlap. Its stream then waits for it.
+        device.push(step, tensors, enclosure, may_wait=self.is_asynchronous)
+        if not check.has_passed:
+            device.fence()
 
     def _checked_tensors(self, trainer: EngineTrainer, step: int) -> list[Any]:
         """Waits for the push before, and returns the tensors of this one."""
@@ -282,14 +299,13 @@ class Pusher:
 
     def _collect(self, trainer: EngineTrainer) -> None:
         """Waits for the end of a background copy."""
-        began = time.monotonic()
         try:
             trainer.fence()
             self.succeed()
         except ChangedError as error:
             self._copy_at_once(error)
         except Exception as error:  # noqa: BLE001  # training continues
-            self.fail(error, time.monotonic() - began)
+            self.fail(error)
         self.release_dead()
 
     def _copy_at_once(self, error: ChangedError) -> None:

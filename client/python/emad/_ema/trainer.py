@@ -19,6 +19,7 @@ from .._library import milliseconds
 from .._push.arguments import Enclosure, specifications_of
 from .._push.checksum import Checksum
 from .._push.fences import Copier
+from .._push.missed import Missed
 from .._push.stages import Stages
 from .._tensors import Source
 from .._trainer import Trainer
@@ -127,8 +128,11 @@ class EngineTrainer(Trainer):
         return str(self._client.show(self.model)["waits_for"] or "")
 
     def finish_if(self, has_updated: threading.Event) -> None:
-        """Lets closing finish the run only once the job has updated, under this registration or an earlier one."""
         self._ending.has_updated = has_updated
+
+    def continue_job(self, has_updated: threading.Event, missed: Missed) -> None:
+        """Shares what counts for all of a job's registrations. Closing finishes the run only if it has updated."""
+        self._ending.has_updated, self._ending.missed = has_updated, missed
 
     def close_for_successor(self) -> None:
         """Closes without waiting for the disk, because the run is registered again."""
@@ -140,12 +144,24 @@ class EngineTrainer(Trainer):
         return Checksum(self._open_handle(), len(self._sources))
 
     def settle(self) -> None:
-        """Waits until the last push has ended. Raises BusyError or TimeoutError if the daemon lags."""
+        """Waits until the last push has ended. Raises BusyError if the daemon has stalled."""
         self._background.settle()
 
-    def abandons_copy(self) -> bool:
-        """Waits for the background copy, but not for a daemon that lags. Returns whether the snapshot is skipped for that."""
-        return self._background.gives_up()
+    def is_stalled(self) -> bool:
+        """Whether a push has waited for the daemon in vain, and the daemon is not back yet."""
+        with self._lock:
+            return bool(self._handle) and self._library.emad_settle(self._handle, 0) == _abi.EMAD_EBUSY
+
+    def omit(self, step: int) -> None:
+        """Counts an update that is not pushed."""
+        with self._lock:
+            self._library.emad_push_omit(self._handle, step)
+
+    def read_later(self) -> list[int]:
+        """The indices of the tensors that a background copy on the CPU reads after the update has returned."""
+        if self._background.are_small:
+            return []
+        return [index for index, source in enumerate(self._sources) if source.is_direct and not source.is_buffer]
 
     def flush_quietly(self) -> None:
         """Waits until all snapshots are decided, whether they are averaged or refused."""
@@ -174,8 +190,9 @@ class EngineTrainer(Trainer):
             self._background.push(step, tensors, may_wait)
 
     def tell_warning(self) -> None:
-        """Passes on a new warning of the daemon."""
+        """Passes on a new warning of the daemon, and tells of new refusals."""
         self._tell_warning()
+        self._tell_refusals()
 
     def tell_restart(self) -> bool:
         """Passes on the daemon's warnings. Returns whether it has lost the registration since the last call."""

@@ -8,8 +8,8 @@ import time
 from .._errors import Error, FencedError, ForkedError
 from .._warn import DaemonWarning, warn
 
-# If the daemon does not answer, each push waits in vain. From the second such wait in a row on, no push is tried for 2, 4, 8, ... times
-# as long as the last one has waited. Pushes that fail at once, as while the daemon is down, cost nothing, and are tried each time.
+# The library keeps pushes from waiting for a stalled daemon twice. Other work of a step, such as a change of the
+# schedule, is paused from the second wait in a row on, for 2, 4, 8, ... times as long as the last one took.
 _WAIT_SECONDS_MIN = 0.1
 _PAUSE_SECONDS_MAX = 60.0
 
@@ -41,4 +41,4 @@ class Trouble:
 
     def end(self) -> None:
         self.is_told = False
-        self._failed_waits = 0
+        self.pause_until, self._failed_waits = 0.0, 0

@@ -10,15 +10,10 @@ from typing import Any
 
 from .. import _library
 from .._base import abi as _abi
-from .._errors import BusyError, Error, RefusedError
+from .._errors import Error, RefusedError
 from .._library import SLICE_SECONDS, milliseconds
 from . import fences
 from .reading import Reading
-
-# A daemon that does not get on holds up a training once, for a quarter of the timeout or a second, and longer for large weights.
-_PATIENCE_SECONDS_MIN = 1.0
-_PATIENCE_PART = 4
-_BYTES_PER_SECOND = 250e6  # that are copied and averaged at least, also where all processors are busy
 
 _MANY_TENSORS = 256
 _SMALL_BYTES = 2048  # of a tensor, on average
@@ -26,11 +21,6 @@ _SMALL_BYTES = 2048  # of a tensor, on average
 _SLICE_MS = milliseconds(SLICE_SECONDS)
 
 _FAILURES_MAX = 4  # two are expected, of the push before and of this one; the limit keeps a faulty library from repeating one for ever
-
-
-def patience_seconds(timeout: float, byte_count: int) -> float:
-    """How long a training waits for a daemon that makes no progress."""
-    return max(_PATIENCE_SECONDS_MIN, timeout / _PATIENCE_PART) + byte_count / _BYTES_PER_SECOND
 
 
 class Loan:
@@ -64,20 +54,17 @@ def begin_push(begin: Callable[[], int]) -> Error | None:
 class Background:
     """The pushes of a trainer, one after the other. Used under the trainer's lock."""
 
-    def __init__(self, library: ctypes.CDLL, handle: c_void_p, lock: Any, reading: Reading, timeout: float, is_alone: bool):
-        """timeout: the client's. is_alone: no push waits for other ranks, or for a network."""
+    def __init__(self, library: ctypes.CDLL, handle: c_void_p, lock: Any, reading: Reading, skips: bool):
+        """skips: the training does not wait for a daemon that lags."""
         self.in_flight = False
         """A copy may still be reading the tensors, or its failure has not been collected."""
         self.loan = Loan()
         self._library, self._handle, self._lock = library, handle, lock
         self._reading = reading
-        self._is_alone = is_alone
+        self._skips = skips
         count, total = len(reading.sources), sum(source.bytes for source in reading.sources)
-        self._are_small = count >= _MANY_TENSORS and total <= count * _SMALL_BYTES
-        seconds = patience_seconds(timeout, total)
-        self._wait_ms = milliseconds(min(seconds, timeout) if is_alone else timeout)  # at most, for a daemon that gets on
-        self._is_given_up = False  # whether nobody waits for the copy any more
-        self._is_behind = False  # whether the daemon was behind when somebody last waited for it
+        self.are_small = count >= _MANY_TENSORS and total <= count * _SMALL_BYTES
+        self._is_behind = False  # the push before is still under way, and the policy is to skip
         self._failure: Error | None = None  # of a push, and nobody has been told of it
         fences.add(self)
 
@@ -86,7 +73,7 @@ class Background:
 
         Many small tensors are copied at once all the same: that takes less time than looking for changes in each of them.
         """
-        if may_wait and not self._are_small:
+        if may_wait and not self.are_small and not self._is_behind:
             self.push_later(step, tensors)
         else:
             self._push_now(step)
@@ -97,36 +84,35 @@ class Background:
         self._begin(lambda: int(self._library.emad_push_begin(self._handle, step, self._reading.pointers)))
 
     def _push_now(self, step: int) -> None:
-        """Copies the tensors in this thread. BusyError: the daemon is behind."""
-        timeout_ms = self._patience_ms()
-        try:
-            self._begin(lambda: int(self._library.emad_push_copy(self._handle, step, self._reading.pointers, timeout_ms)))
-        except BusyError:
-            self._is_behind = True
-            raise
+        """Copies the tensors in this thread. The library's thread waits for a stage, so that Ctrl-C is noticed."""
+        self.loan.recall()
+        self._failure = begin_push(lambda: int(self._library.emad_reserve_begin(self._handle))) or self._failure
+        self.settle()
+        if self._is_behind:
+            self._library.emad_push_omit(self._handle, step)
+        else:
+            self._begin(lambda: int(self._library.emad_push_copy(self._handle, step, self._reading.pointers, -1)))
 
     def _begin(self, begin: Callable[[], int]) -> None:
         self.loan.recall()
-        before = self.in_flight, self._is_given_up
-        self.in_flight, self._is_given_up = True, False  # before the library's call, as Ctrl-C may come right after it
+        before, self.in_flight = self.in_flight, True  # before the library's call, as Ctrl-C may come right after it
         try:
             self._failure = begin_push(begin) or self._failure
         except Exception:
-            self.in_flight, self._is_given_up = before
+            self.in_flight = before
             raise
 
     def settle(self) -> None:
-        """Waits until the push begun last has ended. BusyError, TimeoutError: it goes on, or the daemon answers nothing."""
-        patience_ms = self._patience_ms()
-        code = self._library.emad_settle(self._handle, min(_SLICE_MS, patience_ms))
-        # Slices are counted, and not seconds: where the whole host stood still, the daemon has done nothing either.
-        for _slice in range(patience_ms // _SLICE_MS):
+        """Waits until the push begun last has ended. BusyError: the daemon has stalled, and is not back yet."""
+        while True:
+            code = self._library.emad_settle(self._handle, 0 if self._is_behind else _SLICE_MS)
+            self._reading.writes.raise_interrupt()
+            self._is_behind = self._skips and code == _abi.EMAD_ETIMEOUT
+            if self._is_behind:
+                return
             if code != _abi.EMAD_ETIMEOUT:
-                break
-            code = self._library.emad_settle(self._handle, _SLICE_MS)
-        self._is_behind = code != 0
-        self._reading.writes.raise_interrupt()
-        _library.check(code)
+                _library.check(code)
+                return
 
     @property
     def addresses(self) -> Collection[int]:
@@ -136,19 +122,8 @@ class Background:
     def fence(self) -> None:
         """From now on the tensors may change."""
         if self.in_flight:
-            self.gives_up()
-
-    def gives_up(self) -> bool:
-        """Waits for the copy, but not for a daemon that is behind. True: the values may change although they are not copied."""
-        with self._lock:
-            waited_ms = 0
-            while self.in_flight and not self._is_given_up and self._fence(_SLICE_MS) != 0:
-                waited_ms += _SLICE_MS
-                is_over = self._is_alone and waited_ms > self._patience_ms()
-                if is_over or self._library.emad_settle(self._handle, 0) == _abi.EMAD_EBUSY:
-                    self._reading.writes.give_up()
-                    self._is_given_up = self._is_behind = True
-            return self.in_flight
+            with self._lock:
+                self.wait_copied(None)
 
     def wait_copied(self, timeout: float | None) -> None:
         """Waits for the copy that is under way, and keeps its failure. TimeoutError while it goes on."""
@@ -184,7 +159,3 @@ class Background:
         """The failure of the latest pushes, once."""
         failure, self._failure = self._failure, None
         return failure
-
-    def _patience_ms(self) -> int:
-        """How long a training waits for the daemon: not at all if the daemon was behind, until it has caught up."""
-        return 0 if self._is_behind and self._is_alone else self._wait_ms

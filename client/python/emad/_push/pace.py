@@ -17,9 +17,7 @@ _MARGIN = 1.25  # of the time between snapshots, over what the copy and the daem
 # A window ends when it has both. The warning takes several slow ones in a row, so that one checkpoint or one pause does not bring it.
 _WINDOW_SECONDS, _WINDOW_SNAPSHOTS, _SLOW_WINDOWS = 1.0, 10, 3
 
-# A small model's updates wait some milliseconds whenever the host has no processor free for the daemon. That is worth a warning only once
-# it has added up.
-_SMALL_STEP_SECONDS, _SMALL_WORK_SECONDS, _SMALL_LOST_SECONDS = 0.05, 0.002, 30.0
+_LOST_SECONDS_MIN = 30.0  # less is not worth a warning, however large a part of a short script it is
 
 TRIAL_UPDATES = 24
 """every="auto" is chosen with this update of a process."""
@@ -98,11 +96,7 @@ class Pace:
         self._lost += sum(total) if found else 0.0
         self._open(now)
         self._slow_windows = self._slow_windows + 1 if found else 0
-        if found is None or self._slow_windows < _SLOW_WINDOWS:
-            return None
-        cost = found.cost
-        is_small = max(found.step_seconds, cost.queue) < _SMALL_STEP_SECONDS and cost.copy + cost.work < _SMALL_WORK_SECONDS
-        return None if is_small and self._lost < _SMALL_LOST_SECONDS else found
+        return found if self._slow_windows >= _SLOW_WINDOWS and self._lost >= _LOST_SECONDS_MIN else None
 
 
 class Trial:

@@ -52,6 +52,15 @@ class Stages:
         handle = self._open_handle()
         return begin_push(lambda: int(self.library.emad_stage_push_begin(handle, step, byref(mapped), stage, fill, context)))
 
+    def reserve(self) -> Error | None:
+        """Has the library's thread wait for a free stage. Returns the failure of an earlier push."""
+        handle = self._open_handle()
+        return begin_push(lambda: int(self.library.emad_reserve_begin(handle)))
+
+    def omit(self, step: int) -> None:
+        """Counts a step that is not pushed."""
+        self.library.emad_push_omit(self._open_handle(), step)
+
     def check(self) -> None:
         """Raises the failure of a push that has ended, without waiting."""
         with self.lock:

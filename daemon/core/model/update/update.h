@@ -94,6 +94,9 @@ int update_replan(struct model *model, const struct geometry *geometry, struct r
 void update_begin(struct model *model, const struct settings *settings, const struct instant *now,
                   struct counters *counters, bool *ret_begun);
 
+/* Keeps a refusal that a rank's record has counted in the model's facts, which outlive that record. */
+void update_note_refusal(struct model *model, uint64_t step);
+
 /* Records what became of a snapshot, and frees its stage. */
 void update_settle(struct model *model, uint32_t rank, uint32_t stage, enum outcome outcome, uint64_t version,
                    uint64_t calls);

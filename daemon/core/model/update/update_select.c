@@ -6,8 +6,16 @@
 #include <inttypes.h>
 #include <string.h>
 
+#include "daemon/core/model/memory/saved_state.h"
 #include "daemon/core/model/model.h"
 #include "daemon/core/model/ranks/seal.h"
+
+void update_note_refusal(struct model *model, uint64_t step)
+{
+	model->facts.refused = model_refused_count(model);
+	facts_miss(&model->facts, step);
+	saved_state_change(model);
+}
 
 void update_settle(struct model *model, uint32_t rank, uint32_t stage, enum outcome outcome, uint64_t version,
                    uint64_t calls)
@@ -15,6 +23,8 @@ void update_settle(struct model *model, uint32_t rank, uint32_t stage, enum outc
 	enclosure_clear(&model->ranks[rank].enclosures[stage]);
 	rank_settle(&model->segments.records[rank], stage, outcome, version, calls);
 	segments_mirror_stage(model, rank, stage);
+	if (outcome_refuses(outcome))
+		update_note_refusal(model, model->segments.records[rank].stages[stage].step);
 }
 
 /* Drops a snapshot as incomplete. The caller writes into the trainer's `refusal` why. */

@@ -1,0 +1,83 @@
+"""Tells the user of updates that are not in the EMA: when refusals begin, and the total at the end."""
+
+from __future__ import annotations
+
+import ctypes
+import logging
+from collections.abc import Callable, Mapping
+from ctypes import byref, c_uint64, c_void_p
+from typing import Any, NamedTuple
+
+from .._warn import DaemonWarning, warn
+
+# A diverged run has every update refused. So a further refusal is told only after about this many good updates.
+_QUIET_UPDATES = 100
+
+_log = logging.getLogger("emad")
+
+
+class Counts(NamedTuple):
+    """Updates that are not in the EMA."""
+
+    refused: int = 0
+    lost: int = 0
+
+
+def counts_of(library: ctypes.CDLL, trainer: c_void_p, timeout_ms: int = 0) -> Counts:
+    """The counts of one registration. timeout_ms: as for emad_trainer_missed."""
+    refused, lost = c_uint64(), c_uint64()
+    library.emad_trainer_missed(trainer, timeout_ms, byref(refused), byref(lost))
+    return Counts(refused.value, lost.value)
+
+
+class Missed:
+    """The counts of one EMA, over all of its registrations."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self._total = Counts()  # of closed registrations
+        self._skipped = 0  # by them, as their policy asked for
+        self._refused = 0  # of the open registration, as last seen
+        self._quiet = _QUIET_UPDATES  # updates since the last refusal
+
+    def tell_refused(self, refused: int, cause: Callable[[], str]) -> None:
+        """Call it after each update, with the count of the open registration."""
+        if refused <= self._refused:
+            self._quiet += 1
+            return
+        is_news = self._quiet >= _QUIET_UPDATES
+        self.note_told(refused)
+        if is_news:
+            text = cause() or "an update was refused"
+            warn(f"'{self.name}': {text}; training continues, and the total is logged at its end", DaemonWarning)
+
+    def note_told(self, refused: int) -> None:
+        """The user needs no warning of so many refusals."""
+        self._refused, self._quiet = refused, 0
+
+    def add(self, counts: Counts, skipped: int = 0) -> None:
+        """Adds the counts of a registration that has been closed."""
+        self._total = Counts(self._total.refused + counts.refused, self._total.lost + counts.lost)
+        self._skipped += skipped
+        self._refused = 0
+
+    def tell_total(self) -> None:
+        """Logs it, because a warning that the user has made an error would interrupt the closing."""
+        total, skipped = self._total, self._skipped
+        self._total, self._skipped = Counts(), 0
+        if skipped:
+            _log.warning("'%s': %d of its updates were skipped because the daemon lagged", self.name, skipped)
+        if any(total):
+            text = "'%s': %d of its updates were not averaged (%d refused, %d lost)"
+            _log.warning(text, self.name, sum(total), total.refused, total.lost)
+
+
+def tell_missed(shown: Mapping[str, Any]) -> None:
+    """Warns a reader if training went on after the newest version. shown: the result of Client.show()."""
+    step, reached = shown["step"] or 0, shown.get("missed_step") or 0
+    if reached > step:
+        warn(
+            f"the last updates of '{shown['model']}' were not averaged: the EMA is of step {step}, and training "
+            f"reached step {reached} ({shown['refused']} refused, {shown['lost']} lost)",
+            DaemonWarning,
+        )

@@ -1,0 +1,105 @@
+"""optimizer= does not change the EMA, whatever else writes to the weights between an update and the next step."""
+
+import logging
+
+import pytest
+import torch
+from ema_classes import KINDS, Training
+from emad.torch import ModelEMA
+from overlap import STEPS, copies_overlap
+
+pytestmark = pytest.mark.filterwarnings("error::emad.EmadWarning")
+
+
+def in_place(weight):
+    with torch.no_grad():
+        weight.mul_(0.9)
+
+
+def without_effect(weight):
+    with torch.no_grad():
+        weight.clamp_(-9, 9)
+
+
+def through_numpy(weight):
+    weight.detach().numpy()[1, 1] = 0.25
+
+
+WRITES = {
+    "in place": in_place,
+    "without effect": without_effect,
+    "through data": lambda weight: weight.data.clamp_(-0.1, 0.1),
+    "one element through NumPy": through_numpy,
+}
+
+
+def averages(kind, write, client, name, fences=False):
+    """The EMA with optimizer=, and without."""
+    found = []
+    for gives_optimizer in (True, False):
+        training = Training(kind, gives_optimizer=gives_optimizer, client=client, name=f"{name}/{gives_optimizer}")
+        for _ in range(STEPS):
+            training.train(1)
+            if fences:
+                training.ema.fence()
+            write(training.model[0].weight)
+        found.append(training.shown())
+        training.ema.close()
+    return found
+
+
+@pytest.mark.parametrize(("kind", "write"), [*zip(KINDS, [*WRITES] * 2)])
+def test_a_training_that_writes_gets_copies_at_once_and_a_log_line(client, name, caplog, kind, write):
+    with caplog.at_level(logging.INFO, "emad"), copies_overlap(0):
+        with_optimizer, without = averages(kind, WRITES[write], client, name)
+    assert with_optimizer == without
+    assert len([record for record in caplog.records if record.funcName == "fence"]) == 1
+
+
+def test_a_write_after_fence_does_not_count(client, name, caplog):
+    with_optimizer, without = averages("ModelEMA", in_place, client, name, fences=True)
+    assert with_optimizer == without
+    assert not caplog.records
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32, torch.float64, torch.complex64])
+@pytest.mark.parametrize("shape", [(), (3,), (2, 3, 2, 2)])
+def test_a_write_to_the_last_element_is_seen_in_any_tensor(client, name, caplog, dtype, shape):
+    model = torch.nn.ParameterList([torch.ones(shape, dtype=dtype)])
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    with ModelEMA(model, optimizer=optimizer, client=client, name=name) as ema:
+        ema.update(model)
+        model[0].data.view(-1)[-1] = 2
+        optimizer.step()
+    assert len(caplog.records) == 1
+
+
+class WritesFirst(torch.optim.SGD):
+    """As SAM, from a late step on: it moves the weights, and then calls the closure."""
+
+    count = 0
+
+    def step(self, closure):
+        self.count += 1
+        if self.count > STEPS // 2:
+            in_place(self.param_groups[0]["params"][0])
+        return super().step(closure)
+
+
+@pytest.mark.parametrize(("kind", "overlaps"), [(torch.optim.LBFGS, True), (WritesFirst, False)])
+def test_a_step_waits_after_its_closure_unless_it_may_write_before(client, name, kind, overlaps):
+    model = torch.nn.Linear(4, 1)
+    optimizer = kind(model.parameters(), lr=0.1)
+
+    def closure():
+        optimizer.zero_grad()
+        loss = model(torch.randn(8, 4)).square().mean()
+        loss.backward()
+        return loss
+
+    options = {"optimizer": optimizer, "schedule": "constant:decay=0", "client": client, "name": name}
+    with copies_overlap() if overlaps else copies_overlap(0), ModelEMA(model, **options) as ema:
+        for _ in range(STEPS):
+            assert optimizer.step(closure) is not None
+            ema.update(model)
+        torch.testing.assert_close(ema.ema.weight, model.weight)

@@ -231,7 +231,8 @@ $(fuzz_programs): private SANITIZE_fuzz += -fsanitize=fuzzer
 $(unit_programs) $(integration_programs) $(bench_programs): %: %.o $(B)/emad.a
 	$(linked)
 # What the fuzz targets need is compiled for them alone, and therefore no more than that.
-parsers := $(proto) $(call objects_of,daemon/core/common/% daemon/core/config/% daemon/core/http/web_% daemon/io/config_file.c)
+parsers := $(proto) $(call objects_of,daemon/core/common/% daemon/core/config/% daemon/core/http/web_% daemon/io/config_file.c \
+	daemon/core/store/undo_note.c)
 $(fuzz_programs): %: %.o $(parsers)
 	$(linked)
 

@@ -41,8 +41,16 @@ bool lineage_has(const struct lineage *lineage, uint64_t branch, uint64_t step)
 
 bool lineage_may_have(const struct lineage *lineage, uint64_t branch, uint64_t step)
 {
-	return lineage->count == 0 || lineage_has(lineage, branch, step) ||
-	       step < lineage->branches[index_at(lineage, step)].first_step;
+	const struct branch *left = find(lineage, branch), *last;
+
+	if (lineage->count == 0 || lineage_has(lineage, branch, step))
+		return true;
+	last = &lineage->branches[index_at(lineage, step)];
+	/* Once the run has left a branch and computed a step of its own, no later step of that branch is in its past. */
+	for (const struct branch *at = left ? left + 1 : last; at < last; at++)
+		if (at->first_step <= step)
+			return false;
+	return step < last->first_step;
 }
 
 uint64_t lineage_shared(const struct lineage *one, const struct lineage *other, uint64_t step)

@@ -11,22 +11,44 @@
 #include <stdlib.h>
 #include <sys/wait.h>
 
-enum { KEPT = 102, ABANDONED = 103, SECOND = 201, RUN_ID_BYTES = 17 };
+enum { KEPT = 102, ABANDONED = 103, SECOND = 201, LOADED = 301, RUN_ID_BYTES = 17 };
 
-static int train(struct emad_client *client, enum emad_resume resume, uint64_t step, float value, int timeout_ms)
+static int trainer_open(struct emad_client *client, enum emad_resume resume, int timeout_ms,
+			struct emad_trainer **ret_trainer)
 {
 	static const uint64_t one = 1;
 	static const char *const profiles[] = {"ema=constant:decay=0"};
 	const struct emad_tensor tensor = {.name = "w", .dtype = EMAD_F32, .dimension_count = 1, .shape = &one};
 	const struct emad_trainer_options options = {.timeout_ms = timeout_ms, .resume = resume, .profiles = profiles, .profile_count = 1};
+
+	return emad_trainer_open(client, "net", &tensor, 1, &options, ret_trainer);
+}
+
+static int train(struct emad_client *client, enum emad_resume resume, uint64_t step, float value, int timeout_ms)
+{
 	struct emad_trainer *trainer;
-	int code = emad_trainer_open(client, "net", &tensor, 1, &options, &trainer);
+	int code = trainer_open(client, resume, timeout_ms, &trainer);
 
 	if (code)
 		return code;
 	code = emad_push(trainer, step, (const void *[]){&value}, EMAD_PUSH_WAIT, timeout_ms, NULL);
 	emad_trainer_close(trainer);
 	return code ? code : emad_checkpoint(client, "net", timeout_ms, NULL);
+}
+
+static int load(struct emad_client *client, float value, int timeout_ms)
+{
+	const struct emad_seed_options seed = {.profile = "ema", .step = 2, .updates = 2};
+	struct emad_trainer *trainer;
+	int code = trainer_open(client, EMAD_RESUME_NEVER, timeout_ms, &trainer);
+
+	if (code)
+		return code;
+	code = emad_seed(trainer, &seed, (const void *[]){&value}, timeout_ms, NULL);
+	if (!code)
+		code = emad_checkpoint(client, "net", timeout_ms, NULL);
+	emad_trainer_close(trainer);
+	return code;
 }
 
 static int value_of(struct emad_client *client, const char *model)
@@ -89,6 +111,17 @@ static int delete(struct emad_client *client, const char *run, int timeout_ms)
 	return code == EMAD_ENOVERSION ? 0 : code;
 }
 
+/* A job loads the state of another training, and ends without an update. */
+static int evaluate(struct emad_client *client, const char *run, int timeout_ms)
+{
+	int code = emad_undo(client, "net", EMAD_UNDO_BEGIN, 0, timeout_ms, NULL, NULL);
+
+	(void)run;
+	if (!code)
+		code = load(client, LOADED, timeout_ms);
+	return code ? code : emad_undo(client, "net", EMAD_UNDO_RELEASE, 0, timeout_ms, NULL, NULL);
+}
+
 static const struct act {
 	const char *failpoint;
 	int (*play)(struct emad_client *client, const char *run, int timeout_ms);
@@ -99,6 +132,7 @@ static const struct act {
 	{"abandoned-moved", roll_back, 0, KEPT, {ABANDONED}},
 	{"run-exchanged", replace, 0, SECOND, {KEPT, ABANDONED}},
 	{"run-restored", restore, KEPT, KEPT, {KEPT, ABANDONED, SECOND}},
+	{"undo-task", evaluate, 0, KEPT, {KEPT, ABANDONED, SECOND}},
 	{"directory-deleted", delete, ABANDONED, KEPT, {KEPT, SECOND}},
 };
 enum { ACT_COUNT = sizeof(ACTS) / sizeof(ACTS[0]) };
@@ -159,6 +193,7 @@ void run_story_play(struct stand *stand, const char *failpoint)
 		survivors_check(client, act);
 	}
 	ck_assert(!run_find(client, ABANDONED, run));
+	ck_assert(!run_find(client, LOADED, run));
 	emad_client_close(client);
 	stand->good = true;
 }

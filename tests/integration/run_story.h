@@ -1,6 +1,6 @@
 /*
  * Deaths while runs are archived, restored and deleted, which a crew never brings about. One model is trained, rolled back,
- * replaced, restored, and loses an archived run. Each of these acts passes a failpoint of its own.
+ * replaced, restored, evaluated, and loses an archived run. Each of these acts passes a failpoint of its own.
  */
 #pragma once
 

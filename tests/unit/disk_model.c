@@ -56,7 +56,8 @@ struct inode {
 
 /* A descriptor; also a list. */
 struct opened {
-	bool is_open, is_list, is_locked;
+	bool is_open, is_list;
+	int lock; /* LOCK_SH, LOCK_EX or 0 */
 	int inode, flags, at;
 	struct dirent entry;
 };
@@ -481,15 +482,17 @@ static int model_fstat(int fd, struct stat *ret_facts)
 
 static int model_flock(int fd, int operation)
 {
+	const int lock = operation & (LOCK_SH | LOCK_EX);
 	int inode;
 
 	if (fails("flock"))
 		return -1;
 	inode = opened_of(fd)->inode;
-	for (int i = 0; i < OPEN_COUNT_MAX && !(operation & LOCK_UN); i++)
-		if (disk->opened[i].is_open && disk->opened[i].is_locked && disk->opened[i].inode == inode)
+	for (const struct opened *other = disk->opened; lock && other < disk->opened + OPEN_COUNT_MAX; other++)
+		if (other != opened_of(fd) && other->is_open && other->lock && other->inode == inode &&
+		    (lock == LOCK_EX || other->lock == LOCK_EX))
 			return wrong(EWOULDBLOCK);
-	opened_of(fd)->is_locked = !(operation & LOCK_UN);
+	opened_of(fd)->lock = lock;
 	return 0;
 }
 

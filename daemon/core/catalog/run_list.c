@@ -128,6 +128,15 @@ static bool is_version_of(const struct stored_directory *directory, const char *
 	return stored_is_version(directory) && version_name_parse(directory->model, of, &step) && strcmp(of, model) == 0;
 }
 
+bool run_list_may_keep(const struct stored_directory *run, const struct stored_directory *directory)
+{
+	if (run->kind != STORED_CHECKPOINTS || run->is_for_undo || !is_version_of(directory, run->model) ||
+	    (run->state != STORED_LISTED && run->state != STORED_UNREADABLE))
+		return false;
+	/* Otherwise one damaged run would keep all that later ones write, for ever. */
+	return run->archived_s == 0 || directory->summary.published_us / 1000000 <= run->archived_s;
+}
+
 /* The index of the run's directory of checkpoints. */
 static size_t index_of(const struct inventory *inventory, const struct stored_run *run)
 {

@@ -51,5 +51,8 @@ const struct stored_run *run_list_find_archived(const struct run_list *runs, uin
  * other's parent. */
 uint64_t run_list_common_step(const struct run_list *runs, struct run_identity one, struct run_identity other);
 
+/* Whether a run that cannot be read, or has not been yet, may keep a directory as one of its versions. */
+bool run_list_may_keep(const struct stored_directory *run, const struct stored_directory *directory);
+
 /* Whether the model is a version of another one that has runs in the inventory. Lists show only that other one. */
 bool run_list_own_version(const struct inventory *inventory, const struct stored_directory *directory);

@@ -57,6 +57,13 @@ static bool is_in_past(const struct past *past, const struct run_summary *versio
 	return version->run.origin == past->run.origin && lineage_has(past->lineage, branch, version->step);
 }
 
+bool steps_is_superseded(const struct model *model, const struct run_summary *version)
+{
+	const struct past past = {.run = run_identity_of(&model->facts), .lineage = &model->facts.lineage};
+
+	return version->run.id == past.run.id && !is_in_past(&past, version);
+}
+
 const struct stored_directory *steps_version(const struct service *service, const char *run, uint64_t step)
 {
 	const struct inventory *inventory = catalog_inventory(service, run);

@@ -16,6 +16,9 @@ struct service;
 /* The version that a model keeps for the scores of a step, or NULL. */
 const struct stored_directory *steps_kept(const struct service *service, const struct model *model, uint64_t step);
 
+/* Whether the model's run has written a version, and has computed its step again since, or gone past it another way. */
+bool steps_is_superseded(const struct model *model, const struct run_summary *version);
+
 /* The run's version of a step that was written for a score, or NULL. */
 const struct stored_directory *steps_version(const struct service *service, const char *run, uint64_t step);
 

@@ -10,6 +10,7 @@
 
 #include "daemon/core/catalog/catalog.h"
 #include "daemon/core/catalog/load_note.h"
+#include "daemon/core/catalog/steps.h"
 #include "daemon/core/common/retention.h"
 #include "daemon/core/state/service_state.h"
 #include "daemon/core/store/plan.h"
@@ -140,6 +141,18 @@ void cleanup_drop_version(struct service *service, const struct model *model, co
 
 enum keeper { KEEPER_NONE, KEEPER_FOR_NOW, KEEPER_FOR_GOOD };
 
+/*
+ * Whether a crash has lost the step of a version, and the model has computed it again since the checkpoint `run`.
+ * Another crash would make the version the run's again.
+ */
+static bool is_recomputed(const struct model *model, const struct run_summary *run, const struct run_summary *version)
+{
+	const uint64_t branch = lineage_branch(&version->lineage, version->step);
+
+	return !lineage_has(&run->lineage, branch, version->step) &&
+	       lineage_may_have(&run->lineage, branch, version->step) && steps_is_superseded(model, version);
+}
+
 /* Who needs the version with that index, which is of that model and step. */
 static enum keeper keeper_of(const struct service *service, const struct inventory *inventory, size_t index,
 			     const char *name, uint64_t step)
@@ -162,13 +175,15 @@ static enum keeper keeper_of(const struct service *service, const struct invento
 	for (size_t i = inventory_seek(inventory, name, 0); i < end; i++) {
 		const struct run_summary *run = &inventory->items[i]->summary;
 
+		if (run_list_may_keep(inventory->items[i], version))
+			keeper = KEEPER_FOR_NOW;
 		for (size_t k = 0; k < run->kept_count; k++) {
 			if (run->kept[k].step != step ||
 			    inventory_version(inventory, name, &run->run, &run->kept[k]) != index)
 				continue;
 			if (!model || run->run.id != model->facts.average_id)
 				return KEEPER_FOR_GOOD;
-			if (run->kept[k].is_best)
+			if (run->kept[k].is_best && !is_recomputed(model, run, &version->summary))
 				keeper = KEEPER_FOR_NOW;
 		}
 	}
@@ -210,19 +225,18 @@ void cleanup_versions(struct service *service, const struct instant *now, const 
 static void leftover_versions_collect(struct service *service, const struct instant *now,
 				      const struct inventory *inventory, const struct run_list *runs)
 {
-	/* A run that cannot be read may keep any of them. */
-	for (size_t r = 0; r < runs->count; r++)
-		if (runs->items[r].directory->state != STORED_KNOWN && runs->items[r].directory->state != STORED_EMPTY)
-			return;
 	for (size_t i = 0; runs->count > 0 && i < inventory->count; i++) {
 		const struct stored_directory *at = inventory->items[i];
 		char name[MODEL_NAME_BYTES_MAX + 1];
+		const struct model *model;
 		uint64_t step;
 
-		if (stored_is_version(at) && version_name_parse(at->model, name, &step) &&
-		    strcmp(name, runs->items[0].directory->model) == 0 &&
-		    (at->is_dropped ||
-		     (runs->owners[i].keeper_count == 0 && at->summary.published_us + GRACE_US <= now->wall_us)))
+		if (!stored_is_version(at) || !version_name_parse(at->model, name, &step) ||
+		    strcmp(name, runs->items[0].directory->model) != 0)
+			continue;
+		model = service_find(service, name, strlen(name));
+		if (at->is_dropped || (model && steps_is_superseded(model, &at->summary)) ||
+		    (runs->owners[i].keeper_count == 0 && at->summary.published_us + GRACE_US <= now->wall_us))
 			version_collect(service, now, inventory, i);
 	}
 }

@@ -86,6 +86,21 @@ bool plan_runs(struct store_plan *plan, struct run_list *ret_runs)
 	return !plan->error;
 }
 
+bool plan_runs_strictly(struct store_plan *plan, struct run_list *ret_runs)
+{
+	const struct inventory *inventory = &plan->survey->inventory;
+
+	if (!plan_knows(plan, STORED_CHECKPOINTS) || !plan_knows(plan, STORED_SNAPSHOTS))
+		return false;
+	for (size_t i = 0; i < inventory->count; i++) {
+		const struct stored_directory *at = inventory->items[i];
+
+		if (at->error != -EACCES && at->error != -EPERM && plan_fail_unreadable(plan, at))
+			return false;
+	}
+	return plan_runs(plan, ret_runs);
+}
+
 /* ---- steps ------------------------------------------------------------------------------------------------------- */
 
 void plan_add(struct store_plan *plan, struct plan_step step, const char *directory, const char *target)

@@ -127,7 +127,7 @@ void plan_repair(struct store_plan *plan);
 void plan_repair_name(struct store_plan *plan);
 
 /*
- * Selects what goes with some runs: all that they own, but for versions that a run which stays keeps too. goes: by the
- * index of the run. ret_selected: by the index in the inventory.
+ * Selects what goes with some runs: all that they own, but for versions that a run which stays keeps too, or may keep
+ * because it cannot be read. goes: by the index of the run. ret_selected: by the index in the inventory.
  */
 void plan_select(const struct inventory *inventory, const struct run_list *runs, const bool *goes, bool *ret_selected);

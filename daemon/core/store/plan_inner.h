@@ -20,6 +20,12 @@ bool plan_knows(struct store_plan *plan, enum stored_kind kind);
 /* The runs of the job's model. run_list_finish must follow true. */
 bool plan_runs(struct store_plan *plan, struct run_list *ret_runs);
 
+/*
+ * As plan_runs, for a plan that deletes what no run needs: it fails after a read error. A directory that the daemon may
+ * not read does not count, because that does not pass.
+ */
+bool plan_runs_strictly(struct store_plan *plan, struct run_list *ret_runs);
+
 /* Fails the plan with the error of a directory that could not be inspected. False: it has none, or is NULL. */
 bool plan_fail_unreadable(struct store_plan *plan, const struct stored_directory *directory);
 void plan_fail_memory(struct store_plan *plan);

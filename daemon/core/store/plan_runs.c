@@ -116,6 +116,8 @@ void plan_select(const struct inventory *inventory, const struct run_list *runs,
 			if (index != SIZE_MAX)
 				ret_selected[index] = false;
 		}
+		for (size_t i = 0; !goes[r] && run->state != STORED_KNOWN && i < inventory->count; i++)
+			ret_selected[i] = ret_selected[i] && !run_list_may_keep(run, inventory->items[i]);
 	}
 }
 
@@ -178,7 +180,9 @@ static void snapshots_hand_over(struct store_plan *plan, const struct stored_dir
 	char name[STORED_NAME_BYTES];
 	struct run_list runs;
 
-	if (directory->state != STORED_KNOWN || directory->first_step == NO_STEP || !plan_runs(plan, &runs))
+	/* If the whole name goes, no branch is left to inherit. */
+	if (plan->job->kind != JOB_DELETE || directory->state != STORED_KNOWN || directory->first_step == NO_STEP ||
+	    !plan_runs_strictly(plan, &runs))
 		return;
 	for (const struct stored_run *run = runs.items; run < runs.items + runs.count; run++) {
 		const struct stored_directory *heir = run->directory;
@@ -220,6 +224,8 @@ static void selected_delete(struct store_plan *plan)
 				continue;
 			if (pass == 0)
 				snapshots_hand_over(plan, at);
+			if (plan->error)
+				return;
 			strcpy(name, plan_name_after(plan, at));
 			plan_add(plan, pass == 0 ? snapshots : (struct plan_step){.kind = PLAN_DELETE}, name, NULL);
 		}

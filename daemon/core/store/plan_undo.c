@@ -70,7 +70,7 @@ void plan_undo_note(struct store_plan *plan)
 {
 	struct run_list runs;
 
-	if (!plan_runs(plan, &runs))
+	if (!plan_runs_strictly(plan, &runs))
 		return;
 	if (runs.count > 0 && runs.items[0].kind == RUN_CURRENT && is_listed(runs.items) &&
 	    !summary_of(runs.items)->is_blank)
@@ -197,7 +197,7 @@ void plan_undo_tasks(struct store_plan *plan)
 	struct job_undo *undo = &plan->job->undo;
 	struct run_list runs;
 
-	if (!plan_runs(plan, &runs))
+	if (!plan_runs_strictly(plan, &runs))
 		return;
 	for (size_t i = 0; i < runs.count && !run_find(&runs, undo->noted[0].id); i++)
 		(void)plan_fail_unreadable(plan, runs.items[i].directory);
@@ -275,7 +275,7 @@ void plan_undo_task(struct store_plan *plan)
 	const struct stored_run *run;
 	struct run_list runs;
 
-	if (!plan_runs(plan, &runs))
+	if (!plan_runs_strictly(plan, &runs))
 		return;
 	run = run_find(&runs, task->run_id);
 	/* A copy without an update is deleted as soon as another run takes its place. */

@@ -264,8 +264,36 @@ void scored_settle(struct service *service, const struct instant *now, struct mo
 	cleanup_versions(service, now, model);
 }
 
+/*
+ * Drops the versions of lost steps that have no score yet, or whose score the crash has lost too. Returns whether there
+ * may be any: a directory that has not been inspected yet is left to the cleanup that follows its inspection.
+ */
+static bool unscored_drop(struct service *service, const struct model *model, uint64_t step)
+{
+	const struct inventory *inventory = catalog_inventory(service, model->name);
+	bool has_any = false;
+
+	for (size_t i = 0; i < inventory->count; i++) {
+		struct stored_directory *at = inventory->items[i];
+		char name[MODEL_NAME_BYTES_MAX + 1];
+		uint64_t at_step;
+
+		if (!version_name_parse(at->model, name, &at_step) || strcmp(name, model->name) != 0 ||
+		    at_step <= lineage_fork_step(&model->facts.lineage) || at == steps_kept(service, model, at_step))
+			continue;
+		if (at->state == STORED_LISTED || at->state == STORED_UNREADABLE)
+			has_any = true;
+		else if (stored_is_version(at) && at->summary.run.id == model->facts.average_id &&
+			 (at_step > step || steps_is_superseded(model, &at->summary)))
+			has_any = at->is_dropped = true;
+	}
+	return has_any;
+}
+
 void scored_follow(struct service *service, const struct instant *now, struct model *model, uint64_t step)
 {
+	/* A load that may still be undone costs no evaluator its version. The first update comes here again. */
+	bool has_dropped = !catalog_undo_note(service, model->name) && unscored_drop(service, model, step);
 	struct kept_version version;
 	struct score at;
 
@@ -277,10 +305,15 @@ void scored_follow(struct service *service, const struct instant *now, struct mo
 		service_event(service, EVENT_NOTICE, model->name, 0,
 			      "%s: deleting the scores of step %" PRIu64 ": a crash lost it, and it is computed again",
 			      model->name, at.step);
-		saved_state_change(model);
-		cleanup_versions(service, now, model);
+		has_dropped = true;
 		i = SIZE_MAX; /* the rows have moved: start again */
 	}
+	if (!has_dropped)
+		return;
+	/* After another crash nothing else would show that these steps were computed again. */
+	saved_state_change(model);
+	model->checkpoint.asked[CHECKPOINT_FOR_SCORE] = ++service->asks;
+	cleanup_versions(service, now, model);
 }
 
 void scored_rewind(struct service *service, const struct instant *now, struct model *model, uint64_t step)

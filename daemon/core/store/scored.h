@@ -54,7 +54,10 @@ bool scored_is_displaced(const struct service *service, const struct model *mode
 /* Drops the versions that a model need not keep any longer. */
 void scored_settle(struct service *service, const struct instant *now, struct model *model);
 
-/* Drops the scores of steps that a crash has lost, and that are not in the past of the run's new version at `step`. */
+/*
+ * Drops the scores and versions of steps that a crash has lost, and that are not in the past of the run's new version
+ * at `step`. A checkpoint follows at once, and the versions are deleted even if it fails.
+ */
 void scored_follow(struct service *service, const struct instant *now, struct model *model, uint64_t step);
 
 /* Drops the scores and versions after a step. Those that an archived run keeps stay on disk. */

@@ -8,6 +8,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "daemon/core/failpoint.h"
 #include "daemon/core/store/undo_note.h"
 #include "daemon/io/store/execute.h"
 #include "daemon/io/store/read.h"
@@ -135,6 +136,7 @@ static int apply(struct workspace *workspace, struct reason *reason)
 			code = restore(workspace, plan_undo_task, reason);
 		else
 			code = files_plan_run(workspace, plan_undo_task, reason);
+		FAILPOINT("undo-task");
 	}
 	if (code)
 		return code;

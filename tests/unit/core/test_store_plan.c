@@ -351,6 +351,20 @@ START_TEST(a_deleted_branch_leaves_the_files_of_common_steps_to_another)
 }
 END_TEST
 
+START_TEST(a_branch_is_not_deleted_while_the_heir_of_its_files_cannot_be_read)
+{
+	static const struct directory seen[] = {
+		DIR("m%%old-4", B, "3", FORK(A, 20)), DIR("/ema.old-9", B, "123", FORK(A, 20)), {0}};
+	static const struct row row =
+		FAILS("unreadable", delete, {0}, -EIO, DIR("m", D, "1"), DIR("m%%old-3", 0, "4", .error = -EIO),
+		      DIR("m%%old-4", B, "3", FORK(A, 20)), DIR("/ema.old-9", B, "123", FORK(A, 20)));
+	struct store_job job = JOB(DELETE, .deletion.expected = disk_make(seen));
+
+	plan_check(&row, &job);
+	inventory_finish(&job.deletion.expected);
+}
+END_TEST
+
 START_TEST(a_limit_frees_the_name_first_so_that_a_marked_checkpoint_does_not_become_current)
 {
 	static const struct row row =
@@ -380,6 +394,28 @@ START_TEST(a_shared_version_goes_with_the_last_run_that_keeps_it)
 	for (size_t i = 0; i < 4; i++)
 		ck_assert(selected[i] == (stored_is_version(disk.items[i]) ? goes[1] && goes[2]
 									   : goes[runs.owners[i].run - runs.items]));
+	run_list_finish(&runs);
+	inventory_finish(&disk);
+}
+END_TEST
+
+/* _i: the run that stays is the current one, was archived after the version was written, or before. */
+START_TEST(a_version_stays_if_a_run_that_cannot_be_read_may_keep_it)
+{
+	static const char *const names[] = {"m", "m%%old-7", "m%%old-3"};
+	const struct directory directories[] = {
+		DIR(names[_i], 0, "5", .error = -EIO), DIR("m%%old-6", A, "3", .best_writer = A), DIR("m@20", A, "2"), {0}};
+	struct inventory disk = disk_make(directories);
+	struct run_list runs;
+	bool goes[2], selected[3];
+
+	disk.items[2]->summary.published_us = 5000000;
+	ck_assert_int_eq(run_list_make(&disk, "m", NULL, &runs), 0);
+	for (size_t r = 0; r < 2; r++)
+		goes[r] = runs.items[r].directory->summary.run.id == A;
+	plan_select(&disk, &runs, goes, selected);
+	ck_assert(!selected[0] && selected[1]);
+	ck_assert(selected[2] == (_i == 2));
 	run_list_finish(&runs);
 	inventory_finish(&disk);
 }
@@ -420,6 +456,8 @@ int main(void)
 	tcase_add_loop_test(tcase, a_deletion_takes_only_what_the_catalog_has_seen, 0, 4);
 	tcase_add_loop_test(tcase, a_shared_version_goes_with_the_last_run_that_keeps_it, 0, 8);
 	tcase_add_test(tcase, a_deleted_branch_leaves_the_files_of_common_steps_to_another);
+	tcase_add_test(tcase, a_branch_is_not_deleted_while_the_heir_of_its_files_cannot_be_read);
+	tcase_add_loop_test(tcase, a_version_stays_if_a_run_that_cannot_be_read_may_keep_it, 0, 3);
 	tcase_add_test(tcase, a_limit_frees_the_name_first_so_that_a_marked_checkpoint_does_not_become_current);
 	tcase_add_loop_test(tcase, a_run_is_archived_if_its_only_branch_is_blank_and_being_replaced, 0, 2);
 	tcase_add_test(tcase, a_scan_undoes_only_an_exchange_that_has_left_its_place_empty);

@@ -430,6 +430,7 @@ demo: ## trains a small model with a daemon beside it
 	+@PYTHON=$$(tests/setup.sh demo) && export PYTHON && $(inner) demo-run
 bench: ## measures, into build/bench/; QUICK=1 only tries whether everything runs
 	$(call set_up,,bench)
+	@tests/setup.sh frameworks >/dev/null
 	$(call run_with_python,,,bench-run)
 bench-large: ## takes a model of MILLIONS=100 parameters through a day; OPTIONS= as tests/bench/large.py --help says
 	$(call set_up)

@@ -33,6 +33,7 @@ import emad  # noqa: E402
 import torch  # noqa: E402
 
 import rows_http  # noqa: E402
+import rows_lightning  # noqa: E402
 import rows_memory  # noqa: E402
 import rows_publish  # noqa: E402
 import rows_ranks  # noqa: E402
@@ -47,6 +48,7 @@ from stand import Daemon, Row  # noqa: E402
 
 GROUPS: Dict[str, Callable[[bool], List[Row]]] = {
     "steps": rows_steps.rows,
+    "lightning": rows_lightning.rows,
     "trainer": rows_trainer.rows,
     "teacher": rows_teacher.rows,
     "tensors": rows_tensors.rows,
@@ -69,6 +71,7 @@ GROUPS: Dict[str, Callable[[bool], List[Row]]] = {
 
 TITLES = {
     "steps": "Whole training steps", "trainer": "What a training step pays", "host": "Host memory",
+    "lightning": "Whole training steps under Lightning",
     "teacher": "A training that needs the average in each step", "tensors": "Processor time with many tensors",
     "throughput": "Updates", "visible": "Until readers see it",
     "checkpoints": "Checkpoints", "views": "Views", "recovery": "Starts", "memory": "Memory", "fair": "Several models",

@@ -199,7 +199,7 @@ class Overlapping(pl.LightningModule):
 
     def optimizer_step(self, *arguments: Any) -> None:
         super().optimizer_step(*arguments)
-        if CHECKED_STEPS < self.global_step < self.trainer.max_steps:
+        if CHECKED_STEPS < self.global_step + 1 < self.trainer.max_steps:  # Lightning counts this step afterwards
             self._holding.enter_context(self._held())
 
     def configure_optimizers(self) -> torch.optim.Optimizer:
@@ -215,7 +215,7 @@ def test_under_lightning_the_stream_waits_after_the_backward_pass(device: Any, d
         strategy=strategies.SingleDeviceStrategy(torch.device(DEVICE, 0)), logger=False, enable_checkpointing=False,
         enable_progress_bar=False, enable_model_summary=False,
     )  # fmt: skip
-    trainer.fit(net, list(torch.randn(steps, 2, 64).to(DEVICE)))
+    trainer.fit(net, torch.utils.data.DataLoader(list(torch.randn(steps, 2, 64).to(DEVICE)), batch_size=None))
     assert net.overlapped == steps - CHECKED_STEPS - 1
     with emad.Client(daemon.url) as client, client.view(name) as view:
         assert view.step == steps and client.show(name)["lost"] == 0

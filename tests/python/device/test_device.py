@@ -495,7 +495,8 @@ def interrupted():
 ema._engine.pusher._device.drain = interrupted
 """
     done = run_python(program, name)
-    assert (done.returncode, done.stdout, done.stderr) == (0, "ended\n", "")
+    assert (done.returncode, done.stdout) == (0, "ended\n")
+    assert len(done.stderr.splitlines()) == 1  # the total of lost updates
 
 
 @pytest.mark.long

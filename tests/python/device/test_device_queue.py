@@ -15,6 +15,7 @@ import emad.torch
 from devices import DEVICE, emulated_only, not_real
 from emad._device import model as choices
 from emad._device import pieces
+from emad._ema.write_check import CHECKED_STEPS
 from emad._push import pace
 from torch.utils._python_dispatch import TorchDispatchMode
 
@@ -70,8 +71,9 @@ def test_an_update_of_a_large_model_fits_into_the_queue(device, client, name, mo
     model = model_of([math.ceil(size / SCALE) for size in sizes])
     optimizer, before = torch.optim.SGD(model.parameters(), 0.1), devices.Memory()
     with emad.torch.ModelEMA(model, optimizer=optimizer, schedule="constant:decay=0;copy=*", name=name, client=client) as ema:
-        optimizer.step()
-        ema.update(model)
+        for _ in range(CHECKED_STEPS):
+            optimizer.step()
+            ema.update(model)
         ema.flush()
         optimizer.step()
         torch._foreach_neg_([one.data for one in model])

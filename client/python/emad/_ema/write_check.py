@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Mapping
-from typing import NamedTuple
 
 import torch
 
@@ -22,19 +21,26 @@ _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 _log = logging.getLogger("emad")
 
 
-class _Weight(NamedTuple):
-    """A weight as it was at an update."""
+class _Weights:
+    """The weights of one device as they were at an update."""
 
-    tensor: torch.Tensor
-    address: int
-    version: int
-    checksum: torch.Tensor
+    def __init__(self, device: torch.device, weights: Mapping[str, torch.Tensor]) -> None:
+        self.device = device
+        self._tensors = {name: tensor.detach() for name, tensor in weights.items()}
+        self._marks = list(map(_mark_of, self._tensors.values()))
+        self.addresses = {address for address, _ in self._marks}
+        with torch.inference_mode(False):
+            self._checksums = torch.zeros(len(weights), dtype=torch.int64, device=device)
+        for index, tensor in enumerate(self._tensors.values()):
+            self._checksums[index].copy_(_checksum_of(tensor))
 
-    def was_written(self) -> bool:
-        """A write that PyTorch has counted may have changed nothing yet, as clamp_() early in a training."""
-        if self.tensor.data_ptr() != self.address or _version_of(self.tensor) != self.version:
-            return True
-        return not torch.equal(_checksum_of(self.tensor), self.checksum)
+    def written(self) -> str | None:
+        """The name of one that has been written to. A write that PyTorch counts may have changed nothing so far."""
+        for (name, tensor), mark in zip(self._tensors.items(), self._marks):
+            if _mark_of(tensor) != mark:
+                return name
+        before = zip(self._tensors.items(), self._checksums.tolist())
+        return next((name for (name, tensor), checksum in before if int(_checksum_of(tensor)) != checksum), None)
 
 
 class WriteCheck:
@@ -44,7 +50,7 @@ class WriteCheck:
         self._name = ""
         self._steps_left = CHECKED_STEPS
         self._is_written = False
-        self._weights: dict[str, _Weight] = {}
+        self._weights: list[_Weights] = []
         fences.add(self)
 
     @property
@@ -59,38 +65,38 @@ class WriteCheck:
     @property
     def addresses(self) -> Collection[int]:
         """Of the weights that are watched."""
-        return {weight.address for weight in self._weights.values()}
+        return {address for weights in self._weights for address in weights.addresses}
 
     def begin(self, name: str, weights: Mapping[str, torch.Tensor]) -> None:
         """Remembers the weights that a background copy would read later. name: of the EMA."""
         self._name = name
-        self._weights = {
-            key: _Weight(tensor.detach(), tensor.data_ptr(), _version_of(tensor), _checksum_of(tensor))
-            for key, tensor in weights.items()
-        }
+        by_device: dict[torch.device, dict[str, torch.Tensor]] = {}
+        for key, tensor in weights.items():
+            by_device.setdefault(tensor.device, {})[key] = tensor
+        self._weights = [_Weights(*group) for group in by_device.items()]
 
     def fence(self) -> None:
         """From now on the weights may change. On a GPU the host waits for the comparison."""
         weights = self._weights
         if not weights:
             return
-        devices = {weight.tensor.device for weight in weights.values()}
-        if any(has_streams(device) and is_recording(device) for device in devices):  # a graph cannot wait for the host
+        if any(has_streams(one.device) and is_recording(one.device) for one in weights):  # a graph allows no wait
             self.cancel()
             return
-        written = next((key for key, weight in weights.items() if weight.was_written()), None)
-        self._is_written, self._steps_left, self._weights = written is not None, self._steps_left - 1, {}
+        written = next(filter(None, map(_Weights.written, weights)), None)
+        self._is_written, self._steps_left, self._weights = written is not None, self._steps_left - 1, []
         if written is not None:
             text = "'%s': every update copies the weights at once, because '%s' changes before the next optimizer step"
             _log.warning(text, self._name, written)
 
     def cancel(self) -> None:
         """Lets go of the weights. A later update is checked instead."""
-        self._weights = {}
+        self._weights = []
 
 
-def _version_of(tensor: torch.Tensor) -> int:
-    return 0 if tensor.is_inference() else int(tensor._version)
+def _mark_of(tensor: torch.Tensor) -> tuple[int, int]:
+    """Where the tensor is, and how often PyTorch has written to it."""
+    return tensor.data_ptr(), 0 if tensor.is_inference() else tensor._version
 
 
 def _checksum_of(tensor: torch.Tensor) -> torch.Tensor:

@@ -4,6 +4,7 @@
 #include "client/files/parts.h"
 
 #include "client/files/input_file.h"
+#include "client/files/posthoc_history.h"
 #include "proto/util/name.h"
 
 #include <dirent.h>
@@ -87,6 +88,7 @@ static int part_fill(struct part *part, const struct safetensors *contents)
 	if (code == 0)
 		code = value_copy(contents, "emad.updates", &part->updates);
 	part->has_step = step && number_parse(step, &part->step);
+	part->break_step = posthoc_history_break(safetensors_metadata_get(contents, "emad.history"));
 	return code;
 }
 

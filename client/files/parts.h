@@ -16,6 +16,7 @@ struct part {
 	char *updates;
 	bool has_step;
 	uint64_t step;
+	uint64_t break_step; /* posthoc_history_break */
 	double exponent; /* of its average, once it is known */
 	double weight;
 	uint32_t given; /* its place among those that were named, for merging */

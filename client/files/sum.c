@@ -20,6 +20,7 @@ enum { NUMBER_BYTES = 48, PAIR_COUNT_MAX = 8 };
 struct sum {
 	struct emad_sum public;
 	struct emad_sum_part *parts; /* owned, with their strings */
+	struct reason warning;
 };
 
 static int dtype_choose(const char *name, enum dtype *ret_dtype, struct reason *reason)
@@ -114,6 +115,26 @@ void emad_sum_free(struct emad_sum *sum)
 	free(whole);
 }
 
+const char *sum_warning(const struct emad_sum *sum)
+{
+	return ((const struct sum *)sum)->warning.text;
+}
+
+static void break_warn(const struct parts *parts, struct reason *warning)
+{
+	uint64_t step = UINT64_MAX;
+
+	for (uint32_t i = 0; i < parts->count; i++)
+		if (parts->items[i].break_step != 0 && parts->items[i].break_step < step)
+			step = parts->items[i].break_step;
+	if (step != UINT64_MAX)
+		reason_set(warning, 0,
+		           "the post-hoc EMAs did not continue from step %" PRIu64 ": the run went on from there without their "
+		           "values. The result may be further from the requested EMA than its error says, most of all soon "
+		           "after that step. To avoid this, save the EMA's whole state_dict() in checkpoints",
+		           step);
+}
+
 static int report_make(const struct sum_request *request, struct emad_sum **ret_sum)
 {
 	const struct parts *parts = request->parts;
@@ -128,6 +149,8 @@ static int report_make(const struct sum_request *request, struct emad_sum **ret_
 	sum->public.part_count = parts->count;
 	sum->public.step = parts->items[request->newest].step;
 	sum->public.error = isnan(request->error) ? 0 : request->error;
+	if (!isnan(request->error))
+		break_warn(parts, &sum->warning);
 	for (uint32_t i = 0; i < parts->count; i++) {
 		const struct part *part = &parts->items[i];
 

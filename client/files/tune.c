@@ -10,6 +10,7 @@
 #include "client/connection/error.h"
 #include "client/files/input_file.h"
 #include "client/files/posthoc_weights.h"
+#include "client/files/sum.h"
 #include "client/files/tune_journal.h"
 #include "client/files/tune_search.h"
 #include "proto/format/json_read.h"
@@ -380,6 +381,11 @@ static void warnings_write(struct emad_tune *tune, const struct emad_trial *best
 			"score is that of the reconstructed weights, and a true EMA may score differently. Take snapshots more often "
 			"in the next run",
 			tune->step_count, worst->std, 100 * worst->error, worst == best ? "the best" : "next to the best");
+}
+
+const char *tune_warning(struct emad_tune *tune)
+{
+	return sum_warning(tune->snapshots);
 }
 
 void emad_tune_info(struct emad_tune *tune, struct emad_tune_info *ret_info)

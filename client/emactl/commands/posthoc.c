@@ -13,6 +13,7 @@
 #include "client/emactl/terminal/format_number.h"
 #include "client/emactl/terminal/table.h"
 #include "client/files/posthoc_weights.h"
+#include "client/files/sum.h"
 #include "proto/util/number.h"
 #include "proto/util/quantity.h"
 
@@ -54,6 +55,9 @@ struct posthoc {
 
 static void notes_print(const struct emactl *emactl, const struct emad_sum *sum)
 {
+	/* Also with --quiet and --json, because the error that those report does not show it. */
+	if (*sum_warning(sum))
+		(void)fprintf(stderr, "warning: %s\n", sum_warning(sum));
 	if (sum->later_count)
 		output_note(emactl, "%zu snapshots after step %" PRIu64 " are skipped", sum->later_count, sum->step);
 	if (sum->error > POSTHOC_ERROR_NOTED)

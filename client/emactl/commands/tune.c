@@ -15,6 +15,7 @@
 #include "client/emactl/watch/evaluation.h"
 #include "client/files/output_file.h"
 #include "client/files/posthoc_weights.h"
+#include "client/files/sum.h"
 #include "client/files/tune_search.h"
 #include "proto/util/number.h"
 
@@ -452,6 +453,8 @@ static int search_open(struct tune *tune)
 	tune->options.is_lower_better = evaluation_is_lower(&tune->evaluation, metric, json_object_get(tune->snapshots.show, "scores"));
 	code = emad_tune_open(tune->snapshots.paths, tune->snapshots.path_count, &tune->options, &tune->search);
 	free(evaluation);
+	if (!code && *tune_warning(tune->search))
+		evaluation_warn(&tune->evaluation, "%s", tune_warning(tune->search));
 	return code ? output_library_error(emactl, code) : 0;
 }
 

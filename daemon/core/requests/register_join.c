@@ -282,6 +282,8 @@ static void model_restore(struct call *call, struct model *model, const struct w
 		archived_id = replace_fork(service, model, shared);
 	if (is_news)
 		steps_repeat(call, model, wish);
+	else if (model->facts.step < step) /* the profiles that get no seed skip the steps in between */
+		average_continued(model, step);
 	if (abandons || is_news)
 		scored_rewind(service, call->now, model, shared);
 	/* An EMA that is ahead of the run displaces lost steps only with its last seed: the trainer may die before. */

@@ -1,0 +1,10 @@
+/*
+ * Whether a snapshot is still the EMA that its schedule describes. A post-hoc sum assumes that it has averaged each
+ * step of the run once. Its "emad.history" (PROTOCOL.md) shows if a resume has not restored its values. Pure.
+ */
+#pragma once
+
+#include <stdint.h>
+
+/* The earliest step from which the EMA did not continue with its own values. 0: there is none. history may be NULL. */
+uint64_t posthoc_history_break(const char *history);

@@ -1,18 +1,12 @@
-# emad: one Makefile for everything; `make help` lists the targets.
+# Builds emad. `make help` lists the targets, also those of tests/tests.mk.
 #
-# Sources are found by their place: whatever lies in daemon/ is the daemon's, in client/ the library's, in client/emactl/
-# the tool's, and each tests/*/test_*.c, fuzz_*.c and bench_*.c is a program. A new file needs no line here.
+# Sources are found by their place: whatever lies in daemon/ is the daemon's, in client/ the library's, and in
+# client/emactl/ the tool's. A new file needs no line here.
 #
 #   BUILD=release|debug|asan|tsan|failpoints   what is built, into build/$(BUILD)
 #   CC CPPFLAGS CFLAGS LDFLAGS      yours; CFLAGS replaces the optimisation and debugging flags
 #   SYSTEMD=link|dlopen             links libsystemd (the default where its headers are), or loads it under a service manager
 #   PREFIX DESTDIR sysconfdir       where `make install` puts things
-#   PYTHON                          interpreter with PyTorch, instead of one that tests/setup.sh prepares
-#   USES=torch                      leaves the files out of `make check-python` that do not use it
-#   EMAD_TEST_WITHOUT=lint,long     leaves tests out: suites of `make check` (lint, unit, integration, replay, python), the sample of
-#                                   long tests, those in a browser, the slowest programs (long, browser, slowest).
-#                                   `make check` always leaves out the long tests and the slowest programs
-#   EMAD_TEST_BASE_SEED=1           decides the samples and random inputs of all tests; CI takes it from the commit
 #   V=1                             shows the commands
 
 VERSION := $(shell sed -n 's/^__version__ = "\(.*\)"$$/\1/p' client/python/emad/__init__.py)
@@ -23,11 +17,6 @@ SONAME := libemad.so.0
 BUILD ?= release
 B := build/$(BUILD)
 JOBS ?= $(shell nproc)
-FUZZ_SECONDS ?= 60
-CRASH_KILLS ?= 500
-SOAK_SECONDS ?= 60
-FAULTS_ROUNDS ?= 10
-EMAD_TEST_BASE_SEED ?= 1
 
 # ---- flags -----------------------------------------------------------------------------------------------------------
 
@@ -73,9 +62,8 @@ msgpack := $(or $(shell $(PKG_CONFIG) --exists msgpack-c 2>/dev/null && echo msg
 libraries := libuv=libuv1-dev $(msgpack)=libmsgpack-dev libxxhash=libxxhash-dev jansson=libjansson-dev \
 	libmicrohttpd=libmicrohttpd-dev ncursesw=libncurses-dev libzstd=libzstd-dev libsystemd=libsystemd-dev
 
-setting_up := check check-unit check-integration check-python check-long check-stop check-kill check-faults check-network check-mounts check-cluster crash soak \
-	check-systemd check-asan check-tsan fuzz bench bench-large demo lint wheel deb check-distributions check-jobs check-aarch64 \
-	wheel-aarch64 release check-build check-released check-debian-python check-versions check-hub check-cuda check-stacks api-reference
+setting_up := demo wheel wheel-aarch64 release api-reference \
+	$(shell sed -n 's/^\([a-z0-9-]*\):[a-z ]*\x23\x23 .*/\1/p' tests/tests.mk 2>/dev/null)
 building := $(filter-out $(setting_up) help clean uninstall,$(or $(MAKECMDGOALS),all))
 # libsystemd alone is optional. RHEL 8 has version 239.
 systemd := $(or $(SYSTEMD),$(shell $(PKG_CONFIG) --atleast-version=239 libsystemd 2>/dev/null && echo link),dlopen)
@@ -110,7 +98,7 @@ endif
 
 # ---- programs --------------------------------------------------------------------------------------------------------
 
-sources := $(sort $(shell find proto daemon client tests -path client/python -prune -o -path client/examples -prune -o -name '*.c' -print))
+sources := $(sort $(shell find proto daemon client $(wildcard tests) -path client/python -prune -o -path client/examples -prune -o -name '*.c' -print))
 objects_of = $(patsubst %.c,$(B)/%.o,$(filter $(1),$(sources)))
 
 mains := $(B)/daemon/main.o $(B)/client/emactl/emactl.o
@@ -126,9 +114,9 @@ products := $(B)/emad $(B)/emactl $(B)/libemad.so
 .SECONDARY:
 .SUFFIXES:
 .DEFAULT_GOAL := all
-.PHONY: all FORCE tests-build tests-run fuzz-run demo-run bench-run bench-large-run manuals schedules install uninstall clean help $(setting_up)
+.PHONY: all FORCE demo-run manuals schedules install uninstall clean help $(setting_up)
 
-all: $(products) ## builds the daemon, emactl and libemad.so into build/release
+all: $(products) ## First steps: builds the daemon, emactl and libemad.so into build/release
 
 define linked
 $(call say,LD,$@)
@@ -192,298 +180,39 @@ $(if $(filter clean,$(MAKECMDGOALS)),$(eval .NOTPARALLEL:)) # `make clean all`: 
 
 -include $(patsubst %.c,$(B)/%.d,$(sources))
 
-# ---- test programs ---------------------------------------------------------------------------------------------------
-
-programs_of = $(patsubst %.c,$(B)/%,$(filter $(1),$(sources)))
-with = $(foreach w,$(2),$(if $(findstring $(1),$(w)),$(w)))
-omitted := $(subst $(comma), ,$(EMAD_TEST_WITHOUT))
-slowest := $(addprefix %/test_,generation_faults power_cut service_kill service_recovery demo.py lm_eval.py own_tests.py)
-unless_slow = $(filter-out $(if $(filter slowest,$(omitted)),$(slowest)),$(1))
-unit_programs := $(call unless_slow,$(call with,/test_,$(call programs_of,tests/unit/%)))
-integration_programs := $(call with,/test_,$(call programs_of,tests/integration/%))
-bench_programs := $(call programs_of,tests/bench/%)
-fuzz_programs := $(call programs_of,tests/fuzz/fuzz_%)
-fuzz_names := $(fuzz_programs:$(B)/tests/fuzz/fuzz_%=%)
-replay_programs := $(fuzz_names:%=$(B)/tests/fuzz/replay_%)
-ifeq ($(BUILD),tsan)
-# The other modules have no threads, and nothing in common with any that have.
-threaded := $(shell grep -rl --include='*.[ch]' '#include <pthread.h>\|/work_queue.h"\|"client/memory/copy_threads.h"' client daemon/io tests/unit)
-unit_programs := $(filter $(addprefix %/test_,$(patsubst test_%,%,$(notdir $(basename $(threaded))))),$(unit_programs))
-endif
-scarce_programs := $(addprefix $(B)/tests/integration/, emad_scarce emad_scarce_all)
-
-# Tests take longer to be compiled than to run, and a debugger wants BUILD=debug. The sanitizers' builds see the warnings that
-# need optimisation.
-$(addsuffix .o,$(unit_programs) $(integration_programs)): CFLAGS += $(if $(SANITIZE_$(BUILD)),,-O0 -U_FORTIFY_SOURCE $(if $(filter release,$(BUILD)),-g0))
-
-$(unit_programs) $(integration_programs): private LDFLAGS += $(if $(filter release,$(BUILD)),-Wl$(comma)--strip-debug)
-
-# What the tests of a folder share is in an archive of their own.
-without = $(foreach w,$(2),$(if $(findstring $(1),$(w)),,$(w)))
-$(B)/tests/unit.a: $(call without,/test_,$(call objects_of,tests/unit/%))
-$(B)/tests/integration.a: $(call without,/scarce,$(call without,/test_,$(call objects_of,tests/integration/%)))
-$(B)/tests/unit.a $(B)/tests/integration.a: $(B)/sources
-	$(archived)
-
-$(unit_programs): $(B)/tests/unit/check_changes.o $(B)/tests/unit.a
-$(integration_programs): $(B)/tests/integration.a
-$(fuzz_programs): private SANITIZE_fuzz += -fsanitize=fuzzer
-$(unit_programs) $(integration_programs) $(bench_programs): %: %.o $(B)/emad.a
-	$(linked)
-# What the fuzz targets need is compiled for them alone, and therefore no more than that.
-parsers := $(proto) $(call objects_of,daemon/core/common/% daemon/core/config/% daemon/core/http/web_% daemon/io/config_file.c \
-	daemon/core/store/undo_note.c)
-$(fuzz_programs): %: %.o $(parsers)
-	$(linked)
-
-$(replay_programs): $(B)/tests/fuzz/replay_%: $(B)/tests/fuzz/replay.o $(B)/tests/fuzz/fuzz_%.o $(B)/emad.a
-	$(linked)
-
-# Daemons whose memory ends where a test says: see tests/integration/scarce.h.
-$(B)/tests/integration/emad_scarce: $(B)/tests/integration/scarce_own.o
-$(B)/tests/integration/emad_scarce_all: $(B)/tests/integration/scarce_all.o
-$(scarce_programs): $(B)/daemon/main.o $(B)/tests/integration/scarce.o $(B)/emad.a
-	$(linked)
-
-# A source that uses __real_NAME intercepts the calls of NAME, in each test that includes its header.
-intercepted = $(patsubst __real_%,-Wl$(comma)--wrap=%,$(sort $(shell grep -o '__real_[a-z_]*' $(1))))
-$(foreach s,$(shell grep -l '__real_' tests/unit/*.c),$(eval $(patsubst %.c,$(B)/%,$(shell \
-	grep -l '"$(s:.c=.h)"' tests/unit/*/test_*.c)): private INTERCEPTED += $$(call intercepted,$(s))))
-$(unit_programs): private INTERCEPTED += $(call intercepted,tests/unit/check_changes.c)
-$(B)/tests/integration/emad_scarce: private INTERCEPTED = $(call intercepted,tests/integration/scarce_own.c)
-
-# ---- running tests: the targets that people call set up the machine, and run `tests-run` with the suites they mean ---
-
-failpoint_names = $(sort $(shell sed -n 's/.*[^a-zA-Z]FAILPOINT("\([a-z0-9-]*\)").*/\1/p' $(filter daemon/%,$(sources))))
-
-# Under the thread sanitizer it computes for minutes.
-left_out_tsan := %/test_crash
-
-unit_jobs := $(unit_programs:%=unit:%)
-integration_jobs := $(filter-out %/test_soak $(left_out_$(BUILD)),$(integration_programs:%=integration:%)) integration:tests/systemd/install.py \
-	$(patsubst %,integration:%,$(filter-out tests/run%.py,$(wildcard tests/*.py)))
-replay_jobs := $(foreach n,$(fuzz_names),replay:$(B)/tests/fuzz/replay_$(n):tests/fuzz/corpus/$(n))
-crash_jobs := crash:$(B)/tests/integration/test_crash \
-	$(failpoint_names:%=crash:$(B)/tests/integration/test_crash:--failpoints:build/failpoints/emad:%)
-soak_jobs := crash:$(B)/tests/integration/test_soak share:tests/python/storage/test_life_cycle.py
-systemd_jobs := $(patsubst %,systemd:%,$(shell grep -l '^import machine' tests/systemd/*.py))
-python_tests := $(filter-out tests/python/integrations/% tests/python/stacks/%,$(wildcard tests/python/*/test_*.py))
-marked = $(shell grep -l 'pytest\.mark\.$(1)\b' $(python_tests))
-# Several pytests that share these files out.
-shares = $(foreach n,$(shell seq $$((2 * $(JOBS))) | head -n 8),share:$(subst $(space),:,$(strip $(1))))
-kill_jobs := $(patsubst %,share:%,$(call marked,kill))
-# Its tests make build/wheel anew, which check-jobs and check-distributions install. So they never run beside these targets.
-wheel_file := tests/python/release/test_wheel.py
-wheel_jobs := share:$(wheel_file)
-# Sweeps of which `make check` takes samples.
-faults_programs := $(patsubst %.c,$(B)/%,$(shell grep -l '"tests/unit/sweep.h"' tests/unit/*/test_*.c))
-faults_longest := %/test_service_recovery %/test_power_cut
-# The longest Python tests run in two processes each.
-faults_jobs := $(patsubst %,faults:%,$(filter $(faults_longest),$(faults_programs))) \
-	$(foreach k,once forever,share:tests/python/faults/test_scarce_memory.py:-k:$(k)) \
-	$(foreach k,half0 half1,share:tests/python/ema/test_interrupts.py:-k:$(k)) \
-	$(patsubst %,share:%:-m:sweep,$(filter-out %/test_scarce_memory.py %/test_interrupts.py $(wheel_file),$(call marked,sweep))) \
-	$(patsubst %,faults:%,$(filter-out $(faults_longest),$(faults_programs)))
-faults_needs := $(faults_programs) $(scarce_programs)
-network_jobs := $(patsubst %,python:%,$(call marked,network))
-mounts_jobs := python:tests/python/storage/test_network_mount.py
-released_files := $(wildcard tests/python/*/test_released*.py)
-# Files that have a target of their own run there. The longest file runs in two processes.
-resume_matrix := tests/python/resume/test_resume_matrix.py
-# check-cuda runs every test of these files. Only test_device.py has a long test that needs the simulated device.
-cuda_files := $(wildcard tests/python/*/test_device_*.py)
-long_jobs := $(foreach k,one_process several_ranks,share:$(resume_matrix):-m:long:-k:$(k)) \
-	$(call shares,$(filter-out $(call marked,kill) $(call marked,network) $(released_files) $(cuda_files) $(resume_matrix) $(wheel_file), \
-		$(call marked,long)) -m long)
-released_jobs := $(call shares,$(released_files) -m long)
-stop_jobs := integration:$(B)/tests/integration/test_stop
-python_files := $(if $(USES),$(shell grep -l '$(USES)' $(filter-out $(wheel_file),$(python_tests))),$(python_tests))
-python_jobs := $(call shares,$(python_files))
-# Importing Lightning and Transformers takes longer than the tests of most files, so these files run in one process.
-together := $(patsubst %,tests/python/integrations/test_%.py,callback_metrics callbacks_zoo checkpoint_files diffusers every_in_checkpoints export_like \
-	framework_examples framework_originals framework_pages lightning onnx peft transformers trl)
-hub_file := tests/python/integrations/test_published_models.py
-stacks_jobs := $(patsubst %,python:%,$(wildcard tests/python/stacks/test_*.py))
-hub_jobs := python:$(hub_file)
-checkpoints_jobs := python:tests/python/integrations/test_checkpoint_files.py
-integrations_jobs := share:$(subst $(space),:,$(together)) \
-	$(patsubst %,share:%,$(call unless_slow,$(filter-out $(together) $(hub_file),$(wildcard tests/python/integrations/test_*.py))))
-# What depends on the versions of PyTorch and of the frameworks.
-classes_jobs := $(call shares,$(wildcard $(patsubst %,tests/python/%/test_*.py,api distributed ema files resume)))
-callbacks_jobs := share:$(subst $(space),:,$(patsubst %,tests/python/integrations/test_%.py,accelerate callback_resume callbacks_zoo \
-	every_in_checkpoints lightning missing_frameworks transformers))
-long_integrations_jobs := $(patsubst %,share:%:-m:long, \
-	$(filter-out $(cuda_files),$(shell grep -l 'pytest\.mark\.long\b' tests/python/integrations/test_*.py)))
-lint_jobs := $(patsubst %,lint:%,$(filter-out %/lint.py,$(wildcard tests/lint/*.py)))
-unit_needs := $(unit_programs)
-integration_needs := $(integration_programs)
-replay_needs := $(replay_programs)
-$(foreach s,crash soak stop,$(eval $(s)_needs := $(B)/tests/integration/test_$(s)))
-systemd_needs := $(crash_needs) $(stop_needs)
-python_needs := $(B)/tests/integration/emad_scarce
-
-# The thread sanitizer wants addresses where it expects them.
-fixed_addresses_tsan := setarch -R
-# A fork takes longer than most unit tests: those that need one say so.
-test_environment = EMAD_TEST_BASE_SEED=$(EMAD_TEST_BASE_SEED) BUILD=$(BUILD) CK_FORK=no EMAD_DAEMON=$(abspath $(B)/emad) EMAD_LIBRARY=$(abspath $(B)/libemad.so) \
-	PYTHONPATH=$(abspath client/python) \
-	ASAN_OPTIONS=detect_stack_use_after_return=1 \
-	REPLAY_VERBOSE=1 UBSAN_OPTIONS=print_stacktrace=1 TSAN_OPTIONS="halt_on_error=1 suppressions=$(abspath tests/tsan.supp)"
-
-tests-build: $(products) $(foreach s,$(SUITES),$($(s)_needs))
-tests-run: tests-build
-	@$(test_environment) $(fixed_addresses_$(BUILD)) $(or $(PYTHON),python3) tests/run.py --jobs $(JOBS) \
-		$(foreach s,$(SUITES),$($(s)_jobs))
+# ---- the demo, and generated pages -----------------------------------------------------------------------------------
 
 inner = $(MAKE) --no-print-directory $(if $(filter -j%,$(MAKEFLAGS)),,-j$(JOBS))
-# Installs the packages of these purposes; those that only root can use, for root alone.
-set_up = @tests/setup.sh build check $(1) && { [ "$$(id -u)" -ne 0 ] || $(if $(2),tests/setup.sh $(2),true); }
-run = +@$(2) $(inner) tests-run SUITES='$(1)'
-run_with_python = +@PYTHON=$$(tests/setup.sh python) && export PYTHON && $(2) $(inner) $(or $(3),tests-run) SUITES='$(1)'
+tree_environment = BUILD=$(BUILD) EMAD_DAEMON=$(abspath $(B)/emad) EMAD_LIBRARY=$(abspath $(B)/libemad.so) \
+	PYTHONPATH=$(abspath client/python)
 
-check: ## installs missing packages, builds, and runs the quick tests and lints
-	@echo "make check installs what is missing of Debian's build and test tools (up to 2 GB; as root, with Chromium and Prometheus),"
-	@echo "and of PyTorch and pytest in .venv (up to 6 GB). That and the build take about 5 minutes the first time."
-	@echo "The tests then take about 5 minutes on 2 cores, with the seed $(EMAD_TEST_BASE_SEED)."
-	$(call set_up,lint,web network $(filter-out $(omitted),browser))
-	$(call run_with_python,$(filter-out $(omitted),python lint integration unit replay),EMAD_TEST_WITHOUT=long$(comma)slowest$(comma)$(EMAD_TEST_WITHOUT))
-check-build: ## installs missing packages and builds what the tests of the running daemon share, but runs nothing
-	$(call set_up,lint,network systemd)
-	$(call run_with_python,python crash soak stop,,tests-build)
-check-unit: ## the unit tests
-	$(call set_up)
-	$(call run,unit)
-check-integration: ## the tests with real processes
-	$(call set_up)
-	$(call run,integration)
-check-python: ## the tests of the Python package
-	$(call set_up,,web network browser)
-	$(call run_with_python,python)
-check-debian-python: ## the tests that use PyTorch, and the demo, with Debian's older PyTorch
-	@tests/setup.sh python-debian
-	+@$(inner) check-python PYTHON=/usr/bin/python3 USES=torch
-	+@$(inner) demo PYTHON=/usr/bin/python3
-check-versions: ## the quick tests of PyTorch's classes with PyTorch 2.3 and 2.8, and of the callbacks with the oldest frameworks
-	$(call set_up)
-	+@PYTHON=$$(tests/setup.sh torch 2.3) && export PYTHON && $(inner) tests-run SUITES='classes callbacks' EMAD_TEST_WITHOUT=long
-	+@PYTHON=$$(tests/setup.sh torch 2.8) && export PYTHON && $(inner) tests-run SUITES=classes EMAD_TEST_WITHOUT=long
-	+@PYTHON=$$(tests/setup.sh transformers 4.46) && export PYTHON && PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 $(inner) tests-run SUITES=checkpoints
-	+@PYTHON=$$(tests/setup.sh transformers 4.57) && export PYTHON && PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 $(inner) tests-run SUITES=checkpoints
-check-hub: ## exports like published checkpoints, and the fine-tuning guide; downloads 3 GB from the Hugging Face Hub
-	$(call set_up)
-	+@PYTHON=$$(tests/setup.sh frameworks) && export PYTHON && EMAD_TEST_HUB=1 $(inner) tests-run SUITES=hub
-check-stacks: ## trains, kills and resumes torchtitan and megatron-core on the CPU, which it installs; ten minutes
-	$(call set_up)
-	+@PYTHON=$$(tests/setup.sh stacks) && export PYTHON && $(inner) tests-run SUITES=stacks
-check-released: ## this tree together with the last release, which it builds
-	$(call set_up)
-	$(call run_with_python,released)
-check-integrations: ## the Python package with Lightning, Hugging Face's Trainer and Accelerate, which it installs; no long tests
-	$(call set_up)
-	+@PYTHON=$$(tests/setup.sh frameworks) && export PYTHON && $(inner) tests-run SUITES=integrations EMAD_TEST_WITHOUT=long,$(EMAD_TEST_WITHOUT)
-crash: ## kills the daemon CRASH_KILLS (500) times under load, and at every failpoint, and compares with a reference
-	$(call set_up)
-	+@$(inner) BUILD=failpoints all
-	$(call run,crash,EMAD_CRASH_KILLS=$(CRASH_KILLS))
-soak: ## a random fault every moment for SOAK_SECONDS (60), and random life cycles of runs, compared with references
-	$(call set_up)
-	$(call run_with_python,soak,EMAD_SOAK_SECONDS=$(SOAK_SECONDS))
-check-stop: ## ends the daemon under load a hundred times
-	$(call set_up)
-	$(call run,stop,EMAD_STOP_ROUNDS=100)
-check-kill: ## kills the daemon at every system call of a checkpoint and of a recovery, and ranks at any moment; all layouts of shards
-	$(call set_up)
-	$(call run_with_python,kill,EMAD_TEST_ALL=1)
-check-long: ## the longest tests of the Python package, which `make check` leaves out
-	$(call set_up,,web network browser)
-	$(call run_with_python,long)
-	+@PYTHON=$$(tests/setup.sh frameworks) && export PYTHON && $(inner) tests-run SUITES=long_integrations
-check-faults: ## every allocation of a start fails, every bit of a checkpoint turns, and long walks through deaths
-	$(call set_up)
-	+@$(inner) BUILD=asan build/asan/tests/integration/emad_scarce
-	$(call run_with_python,faults,EMAD_TEST_ALL=1 EMAD_TEST_ROUNDS=$(FAULTS_ROUNDS))
-check-mounts: ## runs on two nodes, and the file commands, on a mount that behaves like NFS; needs root
-	$(call set_up,,mounts)
-	$(call run_with_python,mounts,EMAD_TEST_MOUNTS=1)
-check-cluster: ## jobs on real NFS 4.2 and 3 and in cgroups, in virtual machines on x86-64; twelve minutes
-	$(call set_up,,cluster)
-	+@$(inner) all && tests/cluster/all.sh
-check-network: ## cuts the network for a second and for half a minute, slows it and loses packets; needs root
-	$(call set_up,,network)
-	$(call run_with_python,network,EMAD_CUT_SECONDS='1 30')
-check-systemd: ## the service in a systemd of its own, in namespaces; needs root
-	$(call set_up,,systemd network)
-	$(call run_with_python,systemd)
-check-asan: ## everything in C under the address and undefined-behaviour sanitizers
-	$(call set_up)
-	$(call run,unit replay integration,BUILD=asan)
-check-tsan: ## everything in C that has threads under the thread sanitizer
-	$(call set_up)
-	$(call run,unit integration,BUILD=tsan)
-lint: ## the order of folders, sizes, text, and what other people's checkers say
-	@tests/setup.sh build check lint lint-c
-	@python=$$(tests/setup.sh python) && EMAD_TEST_ALL=1 "$$python" tests/run.py --jobs $(JOBS) $(lint_jobs)
-fuzz: ## fuzzes every parser for FUZZ_SECONDS (60) each, from FUZZ_SEED or by chance
-	$(call set_up,fuzz)
-	+@$(inner) fuzz-run BUILD=fuzz CC=clang
-demo: ## trains a small model with a daemon beside it
+demo: ## First steps: trains a small model with a daemon beside it
 	+@PYTHON=$$(tests/setup.sh demo) && export PYTHON && $(inner) demo-run
-bench: ## measures, into build/bench/; QUICK=1 only tries whether everything runs
-	$(call set_up,,bench)
-	@tests/setup.sh frameworks >/dev/null
-	$(call run_with_python,,,bench-run)
-bench-large: ## takes a model of MILLIONS=100 parameters through a day; OPTIONS= as tests/bench/large.py --help says
-	$(call set_up)
-	$(call run_with_python,,,bench-large-run)
-check-cuda: ## the device tests on PyTorch's CUDA backend over an emulated runtime; needs no GPU, installs 6 GB
-	$(call set_up)
-	+@$(inner) all
-	@PYTHON=$$(tests/setup.sh cuda) && export PYTHON && $(test_environment) tests/check_gpu.sh emulated
-check-gpu: $(products) ## the same tests and a benchmark on real CUDA GPUs; PYTHON= is the one that you train with
-	@$(test_environment) PYTHON=$(or $(PYTHON),python3) tests/check_gpu.sh
-deb: ## makes Debian packages, into build/deb
-	@tests/setup.sh build deb && systemd/debian/build.sh
-check-distributions: wheel deb ## tests the wheel, installs it and the packages on fresh systems, and averages there; needs root, 7 GB
-	$(call set_up)
-	$(call run_with_python,wheel,EMAD_TEST_ALL=1)
-	@tests/setup.sh distributions && tests/distributions.sh
-check-jobs: wheel ## runs the examples of systemd/jobs with Slurm and in a container, on a fresh Debian 13; needs root, 5 GB
-	@tests/setup.sh distributions && tests/jobs/all.sh
-check-aarch64: ## builds for aarch64, and tests what depends on the processor under an emulator
-	+@tests/setup.sh build aarch64 && tests/aarch64.sh
-
-fuzz-run: $(fuzz_programs)
-	@tests/fuzz/run.sh $(B)/tests/fuzz $(FUZZ_SECONDS) $(or $(FUZZ_SEED),0) $(fuzz_names)
 demo-run: $(products)
-	@$(test_environment) $(PYTHON) client/demo/digits.py
-bench-run: $(products) $(bench_programs)
-	@mkdir -p build/bench
-	@$(test_environment) $(PYTHON) tests/bench/bench.py $(if $(QUICK),--quick)
-	@echo
-	@$(B)/tests/bench/bench_kernel $(if $(QUICK),--rounds 1 --mebi-elements 4,--rounds 2) >build/bench/kernel.txt
-	@cat build/bench/kernel.txt
+	@$(tree_environment) $(PYTHON) client/demo/digits.py
 
-bench-large-run: $(products)
-	@$(test_environment) $(PYTHON) tests/bench/large.py $(or $(MILLIONS),100) $(OPTIONS)
-
-manuals: $(B)/emad $(B)/emactl $(B)/tests/unit/proto/test_protocol_doc ## writes the texts of the code into manual pages, PROTOCOL.md, emad.conf and the Python package
+manuals: $(B)/emad $(B)/emactl $(B)/tests/unit/proto/test_protocol_doc ## Generated pages: writes the texts of the code into manual pages, PROTOCOL.md, emad.conf and the Python package
 	@python3 tests/manuals.py --write
 	@tests/lint/abi.py --write
 	@$(B)/emad --default-config >systemd/emad.conf
 
-api-reference: ## writes client/docs/api.md from the Python package's docstrings
+api-reference: ## Generated pages: writes client/docs/api.md from the Python package's docstrings
 	@mkdir -p build && PYTHON=$$(tests/setup.sh python) && $$PYTHON tests/python/support/api_reference.py >build/api.md
 	@mv build/api.md client/docs/api.md
 
-schedules: $(B)/emactl ## writes proto/SCHEDULES.md from the table of schedules
+schedules: $(B)/emactl ## Generated pages: writes proto/SCHEDULES.md from the table of schedules
 	@$(B)/emactl explain --reference >build/SCHEDULES.md
 	@mv build/SCHEDULES.md proto/SCHEDULES.md
 
 include systemd/install.mk
 include client/python/release.mk
+# The sdist has no tests.
+-include tests/tests.mk
 
-clean: ## removes everything that was built
+clean: ## Build and package: removes everything that was built
 	rm -rf build
 
-help: ## shows this list
-	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/\1\t\2/p' $(MAKEFILE_LIST) | sort | awk -F'\t' '{ printf "  %-19s %s\n", $$1, $$2 }'
+help: ## Build and package: shows this list
+	@for group in 'First steps' 'Build and package' 'Quick tests' 'Long tests' 'Compatibility tests' Benchmarks 'Generated pages'; do \
+		echo "$$group:"; sed -n "s/^\([a-z0-9-]*\):.*## $$group: /\1\t/p" $(filter-out %.d,$(MAKEFILE_LIST)) | \
+		awk -F'\t' '{ printf "  %-20s %s\n", $$1, $$2 }'; done

@@ -52,7 +52,7 @@ fill_in := sed -e '/^@service@$$/{r systemd/service.conf' -e 'd;}' -e 's|@PREFIX
 	-e 's|@LIBDIR@|$(libdir)|g' -e 's|@INCLUDEDIR@|$(includedir)|g' -e 's|@bindir@|$(bindir)|g' \
 	-e 's|@docdir@|$(docdir)|g' -e 's|@VERSION@|$(VERSION)|g'
 
-install: $(products) ## installs under DESTDIR and PREFIX (/usr/local); the Python package: pip install client/python
+install: $(products) ## First steps: installs under DESTDIR and PREFIX (/usr/local); the Python package: pip install client/python
 	$(call say,INSTALL,$(DESTDIR)$(PREFIX))
 	$(Q)made=$$(LC_ALL=C install -vd $(folders)) && $(if $(DESTDIR),true,\
 		printf '%s\n' "$$made" | sed -n "s/.*creating directory '\(.*\)'/\1/p" >>$(made_folders))
@@ -67,7 +67,7 @@ install: $(products) ## installs under DESTDIR and PREFIX (/usr/local); the Pyth
 		install -m 644 systemd/emad.conf $(DESTDIR)$(sysconfdir)/emad/emad.conf
 	$(Q)$(if $(DESTDIR)$(is_own),true,ldconfig || true)
 
-uninstall: ## removes what install put there, but for the settings in sysconfdir
+uninstall: ## Build and package: removes what install put there, but for the settings in sysconfdir
 	$(call say,REMOVE,$(DESTDIR)$(PREFIX))
 	$(Q)rm -f $(addprefix $(DESTDIR),$(installed))
 	$(Q)$(if $(DESTDIR),cd $(DESTDIR) && rmdir -p --ignore-fail-on-non-empty $(folders:$(DESTDIR)/%=%) 2>/dev/null || true,\

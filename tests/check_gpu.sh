@@ -1,5 +1,5 @@
 #!/bin/sh
-# Runs the device tests on PyTorch's CUDA backend. The Makefile calls it, with the build's paths in the environment.
+# Runs the device tests on PyTorch's CUDA backend. tests/tests.mk calls it, with the build's paths in the environment.
 #
 #   tests/check_gpu.sh emulated   `make check-cuda`: on tests/python/emulated_cuda, with the PYTHON of `tests/setup.sh cuda`
 #   tests/check_gpu.sh            `make check-gpu`: on real GPUs, and then the benchmark. PYTHON must have a PyTorch for CUDA, 2.9 or

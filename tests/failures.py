@@ -22,6 +22,7 @@ NOISE = "".join(f"echo line {number}\n" for number in range(1000))
 PROGRAMS = {
     "good": ("echo '3 passed, 0 failed'", None),
     "left_out": ("echo 'skipped: no such thing here'; exit 77", None),
+    "needs_root": ("echo 'SKIPPED adds_up: only root can'; echo '100%: Checks: 1, Failures: 0, Errors: 0'", None),
     "check": (
         f"{NOISE}echo '66%: Checks: 3, Failures: 1, Errors: 0'\n"
         "echo \"tests/x.c:12:F:core:adds_up:0: Assertion 'sum == 4' failed: sum == 5, 4 == 4\"\nexit 1",
@@ -92,7 +93,7 @@ def nothing_is_added_when_all_is_well(folder):
 
 def every_way_to_fail_is_told_in_the_last_lines(folder):
     status, lines = run(plant(folder, PROGRAMS), folder)
-    assert status == 1 and lines[-1] == "7 passed, 5 failed, 1 skipped", lines[-1]
+    assert status == 1 and lines[-1] == "7 passed, 5 failed, 2 skipped", lines[-1]
     for name, (_, wanted) in PROGRAMS.items():
         told = [number for number, line in enumerate(lines) if re.match(rf"failed: integration \S+/{name}: ", line)]
         assert bool(told) == bool(wanted) and len(told) <= 1, (name, told)

@@ -48,6 +48,7 @@ SILENT_SECONDS = 2400  # Check's programs say nothing until their end
 LAST_WORDS_SECONDS = 10
 
 CHECK_SUMMARY = re.compile(r"^\d+%: Checks: (\d+), Failures: (\d+), Errors: (\d+)", re.M)
+CHECK_SKIP = re.compile(r"^SKIPPED \w+: ", re.M)  # test_skip() of run_suite.h
 PLAIN_SUMMARY = re.compile(r"^(\d+) passed, (\d+) failed(?:, (\d+) skipped)?$", re.M)
 REPLAY_SUMMARY = re.compile(r"^(\d+) inputs replayed$", re.M)
 PYTEST_SUMMARY = re.compile(r"^=*\s*((?:\d+ \w+(?:, )?)+) in [\d.]+s.*$", re.M)
@@ -90,6 +91,8 @@ def count(output, status, may_be_none=False):
     for match in CHECK_SUMMARY.finditer(output):
         checks, failures, errors = map(int, match.groups())
         counts += Counts(checks - failures - errors, failures + errors)
+    skipped = min(len(CHECK_SKIP.findall(output)), counts.passed)  # Check has counted them as passed
+    counts += Counts(-skipped, 0, skipped)
     for match in PLAIN_SUMMARY.finditer(output):
         counts += Counts(*(int(group or 0) for group in match.groups()))
     for match in REPLAY_SUMMARY.finditer(output):

@@ -5,10 +5,18 @@
 
 #include <check.h>
 #include <errno.h>
+#include <stdio.h>
 #include <stdlib.h>
 
 /* How many items an array has. */
 #define COUNT(array) ((int)(sizeof(array) / sizeof((array)[0])))
+
+/* Says that the running test cannot run here, which then returns. Check knows no skips: tests/run.py counts these lines. */
+static inline void test_skip(const char *why)
+{
+	printf("\nSKIPPED %s: %s\n", tcase_name(), why);
+	(void)fflush(stdout);
+}
 
 /* A suite of these test cases. */
 #define suite_of(...) suite_make((TCase *[]){__VA_ARGS__, NULL})

@@ -12,7 +12,7 @@
 #   -d FOLDER  leaves the system in FOLDER; if there is one, uses it as it is, and neither clones nor installs
 #
 #   BARE_CACHE=FOLDER   keeps the bare system's archive there: the next run begins half a minute earlier
-#   EMAD_TEST_WITHOUT   is set inside, too, and so is EMAD_TEST_BASE_SEED: see the Makefile
+#   EMAD_TEST_WITHOUT   is set inside, too, and so is EMAD_TEST_BASE_SEED: see tests/tests.mk
 #   BARE_BIND=FOLDERS   are seen inside at the same place, read-only, one a line: for example local packages that pip uses
 #
 # Needs root, mmdebstrap and git. Nothing is installed but what Debian calls essential, apt and ca-certificates. Inside

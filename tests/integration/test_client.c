@@ -46,8 +46,10 @@ START_TEST(a_user_who_may_not_connect_is_named)
 	struct emad_client *none = NULL;
 	char path[96];
 
-	if (geteuid() == 0)
-		return; /* root may everything */
+	if (geteuid() == 0) {
+		test_skip("root may connect to any socket");
+		return;
+	}
 	snprintf(path, sizeof(path), "%s/emad.sock", shared.directory);
 	ck_assert_int_eq(chmod(path, 0), 0);
 	FAILS(-EACCES, emad_client_open(path, 500, &none));

@@ -586,7 +586,7 @@ START_TEST(another_user_is_let_into_what_the_lists_say)
 	char text[256];
 
 	if (geteuid() != 0) {
-		puts("only root can be another user: skipped");
+		test_skip("only root can become another user");
 		return;
 	}
 	conf_write("conf", "[access]\nsocket-mode=0666\n");

@@ -280,7 +280,7 @@ START_TEST(a_client_can_change_nothing_that_it_is_given)
 	size_t before = process_fd_count(harness.pid, "memfd:");
 
 	if (_i && geteuid() != 0) {
-		printf("skipped: only root can become another user\n");
+		test_skip("only root can become another user");
 		return;
 	}
 	ck_assert_int_eq(process_wait(process_spawn(PROCESS_SELF, arguments, NULL), CALL_MAX_MS), 0);

@@ -304,7 +304,7 @@ START_TEST(a_trainer_of_another_user_is_told_what_to_do)
 	const char *arguments[] = {"--stranger", harness.directory, NULL};
 
 	if (getuid() != 0) {
-		printf("skipped: only root can become another user\n");
+		test_skip("only root can become another user");
 		return;
 	}
 	harness_kill(&harness);

@@ -379,6 +379,7 @@ static bool hang(pid_t *ret_trainer)
 		hanging = 0;
 		kill(*ret_trainer, SIGKILL);
 		(void)process_wait(*ret_trainer, TIMEOUT_MS);
+		test_skip("threads may not be traced here");
 		return false;
 	}
 	OK(emad_client_open(harness.url, TIMEOUT_MS, &client));
@@ -454,7 +455,11 @@ START_TEST(ends_in_time_with_a_thread_that_hangs)
 {
 	pid_t trainer;
 
-	if (round_count() < FULL_ROUND_COUNT || !hang(&trainer))
+	if (round_count() < FULL_ROUND_COUNT) {
+		test_skip("it takes long, so only make check-stop runs it");
+		return;
+	}
+	if (!hang(&trainer))
 		return;
 	kill(harness.pid, SIGTERM);
 	ck_assert(process_thread_reap(hanging, TIMEOUT_MS));

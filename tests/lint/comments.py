@@ -11,7 +11,7 @@ import lint
 # Strings are matched so that nothing in them begins a comment.
 COMMENT = re.compile(r'"(?:\\.|[^"\\\n])*"|(?P<comment>/\*.*?\*/|//[^\n]*)', re.S)
 NAME = re.compile(r"\b[a-z][a-z0-9]*(?:_[a-z0-9]+)+\b|\b\w+\.[ch]\b")
-CODE = (".c", ".h", ".cpp", ".py", ".sh", "Makefile")
+CODE = (".c", ".h", ".cpp", ".py", ".sh", "Makefile", ".mk")
 # Of other projects and manuals, and made up for an example.
 OTHERS = {
     "Float8_e4m3fn.h", "advanced_features", "api_router", "decode_head", "global_step800", "local_checkpoint", "msgpack_unpack",

@@ -14,7 +14,7 @@ FUNCTION_LINES_MAX = 70
 FILE_LINES_NAMED = 500
 PYTHON_COLUMNS_MAX = 120
 LAST_COMMIT_WITHOUT_COLUMNS_MAX = "9789a231"
-CODE = (".c", ".h", ".py", ".sh", "Makefile", ".ci/run")
+CODE = (".c", ".h", ".py", ".sh", "Makefile", ".mk", ".ci/run")
 # Spelled so that this file is not its own finding.
 MARKERS = re.compile(r"\b(" + "|".join(("TO" + "DO", "FIX" + "ME", "X" + "XX", "HA" + "CK")) + r")\b")
 

@@ -110,7 +110,7 @@ def test_no_page_is_forgotten():
 def test_commands_that_run_tests_are_those_of_the_makefile(page):
     text = (ROOT / page).read_text()
     named = set(re.findall(r"\bmake ([a-z][\w-]+)(?![\w/-])", text))
-    rules = (ROOT / "Makefile").read_text() + (ROOT / "systemd/install.mk").read_text()
+    rules = "".join((ROOT / file).read_text() for file in ("Makefile", "systemd/install.mk", "tests/tests.mk"))
     targets = set(re.findall(r"^([\w-]+):", rules, re.M))
     assert named and named <= targets, named - targets
     programs = re.findall(r"\bmake build/release/(\S+)", text)  # each is built from the C file of its name

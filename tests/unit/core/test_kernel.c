@@ -90,6 +90,13 @@ static const struct kernel_set *set_at(int index)
 	return (size_t)index < count ? sets[index] : NULL;
 }
 
+static const struct kernel_set *set_or_skip(int index)
+{
+	if (!set_at(index))
+		test_skip("this processor lacks the instructions of that set");
+	return set_at(index);
+}
+
 enum { SETS_MAX = 7 };
 
 /* One update or assignment, by either work type. */
@@ -188,7 +195,7 @@ static void compare_f64(const struct kernel_set *set, const struct call *call, u
 
 START_TEST(every_set_returns_the_bits_of_the_scalar_one)
 {
-	const struct kernel_set *set = set_at(_i);
+	const struct kernel_set *set = set_or_skip(_i);
 	if (!set)
 		return;
 	unsigned turn = 0;
@@ -289,7 +296,7 @@ END_TEST
 
 START_TEST(a_constant_input_is_a_fixed_point_of_lerp_and_sub)
 {
-	const struct kernel_set *set = set_at(_i);
+	const struct kernel_set *set = set_or_skip(_i);
 	if (!set)
 		return;
 	static float values[1000], target[1000];
@@ -308,7 +315,7 @@ END_TEST
 
 START_TEST(the_sums_do_not_depend_on_where_a_run_is_cut)
 {
-	const struct kernel_set *set = set_at(_i);
+	const struct kernel_set *set = set_or_skip(_i);
 	if (!set)
 		return;
 	static float shadow[700], value[700], target[700];
@@ -332,7 +339,7 @@ END_TEST
 
 START_TEST(a_nonfinite_value_always_shows_in_the_squares)
 {
-	const struct kernel_set *set = set_at(_i);
+	const struct kernel_set *set = set_or_skip(_i);
 	if (!set)
 		return;
 	static const float bad[] = {INFINITY, -INFINITY, NAN};
@@ -372,7 +379,7 @@ static double narrow_value(enum dtype dtype, unsigned bits)
 
 START_TEST(widens_every_narrow_float_exactly)
 {
-	const struct kernel_set *set = set_at(_i);
+	const struct kernel_set *set = set_or_skip(_i);
 	if (!set)
 		return;
 	for (unsigned d = 0; d < sizeof NARROW / sizeof NARROW[0]; d++) {
@@ -403,7 +410,7 @@ END_TEST
 
 START_TEST(widens_from_any_byte_and_of_any_count)
 {
-	const struct kernel_set *set = set_at(_i);
+	const struct kernel_set *set = set_or_skip(_i);
 	if (!set)
 		return;
 	uint64_t state = 3;
@@ -441,7 +448,7 @@ START_TEST(narrows_doubles_to_the_nearest_float)
 		0x1p-149, 0x1p-150, 0x1.8p-149, -0.0,
 	};
 	const size_t count = sizeof doubles / sizeof doubles[0];
-	const struct kernel_set *set = set_at(_i);
+	const struct kernel_set *set = set_or_skip(_i);
 	float f32[sizeof doubles / sizeof doubles[0] + 1];
 
 	if (!set)
@@ -458,7 +465,7 @@ END_TEST
 
 START_TEST(has_a_widening_exactly_where_one_is_needed)
 {
-	const struct kernel_set *set = set_at(_i);
+	const struct kernel_set *set = set_or_skip(_i);
 	if (!set)
 		return;
 	for (enum dtype dtype = 0; dtype < DTYPE_COUNT; dtype++) {
@@ -471,7 +478,7 @@ END_TEST
 
 START_TEST(moves_bytes_of_any_alignment_and_count)
 {
-	const struct kernel_set *set = set_at(_i);
+	const struct kernel_set *set = set_or_skip(_i);
 	if (!set)
 		return;
 	static const size_t counts[] = {0, 1, 5, 63, 64, 65, 127, 128, 130, 1000};
@@ -536,7 +543,7 @@ static void touch_edges(const struct kernel_set *set, char *pages[3], size_t pag
 
 START_TEST(touches_nothing_outside_of_the_arrays)
 {
-	const struct kernel_set *set = set_at(_i);
+	const struct kernel_set *set = set_or_skip(_i);
 	if (!set)
 		return;
 	size_t page_bytes = (size_t)sysconf(_SC_PAGESIZE);

@@ -495,8 +495,10 @@ START_TEST(a_directory_of_somebody_else_is_refused)
 {
 	char path[200];
 
-	if (geteuid() != 0)
-		return; /* giving a directory away needs root */
+	if (geteuid() != 0) {
+		test_skip("only root can give a directory away");
+		return;
+	}
 	directory_plant("");
 	directory_plant("a");
 	snprintf(path, sizeof path, "%s/snapshots/a", state_dir);

@@ -225,8 +225,10 @@ END_TEST
 
 START_TEST(a_large_file_goes_past_the_page_cache_but_for_its_end)
 {
-	if (!has_direct())
+	if (!has_direct()) {
+		test_skip("this file system has no O_DIRECT");
 		return;
+	}
 	ck_assert_int_eq(file_write(0, 20 * MEBI + 100), 0);
 	file_check(0, 20 * MEBI + 100);
 	ck_assert_uint_eq(fake.direct_bytes, 20 * MEBI);
@@ -236,8 +238,10 @@ END_TEST
 
 START_TEST(where_the_file_system_refuses_it_goes_through_the_page_cache)
 {
-	if (!has_direct())
+	if (!has_direct()) {
+		test_skip("this file system has no O_DIRECT");
 		return;
+	}
 	fake.error = EINVAL;
 	fake.fails = "open direct";
 	ck_assert_int_eq(file_write(0, 9 * MEBI), 0);
@@ -270,8 +274,10 @@ START_TEST(what_is_another_failure_is_one)
 {
 	static const char *const names[] = { "open direct", "write direct", "write" };
 
-	if (!has_direct())
+	if (!has_direct()) {
+		test_skip("this file system has no O_DIRECT");
 		return;
+	}
 	for (size_t i = 0; i < 3; i++) {
 		fake.fails = names[i];
 		fake.count = 0;

@@ -303,7 +303,8 @@ START_TEST(a_reader_of_another_uid_cannot_open_it_for_writing)
 
 	if (getuid() != 0) {
 		memory_drop(maker, memory);
-		return; /* only root can become another */
+		test_skip("only root can become another user");
+		return;
 	}
 	child = fork();
 	if (child == 0)

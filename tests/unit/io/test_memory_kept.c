@@ -370,7 +370,8 @@ START_TEST(a_descriptor_that_is_not_what_it_must_be_is_refused)
 
 	if (bad[_i].uid && getuid() != 0) {
 		close(fd);
-		return; /* only root can give files away */
+		test_skip("only root can give files away");
+		return;
 	}
 	ck_assert_int_eq(fchmod(fd, bad[_i].mode), 0);
 	ck_assert_int_eq(bad[_i].is_sparse || bad[_i].bytes == 0 ? ftruncate(fd, bad[_i].bytes)
@@ -660,8 +661,10 @@ START_TEST(a_full_file_system_is_an_error_with_both_numbers)
 
 	started_in_directory();
 	ck_assert_int_eq(statvfs(directory, &system), 0);
-	if (system.f_blocks == 0)
-		return; /* a tmpfs without a size */
+	if (system.f_blocks == 0) {
+		test_skip("this tmpfs has no size");
+		return;
+	}
 	make(1, 2, (uint64_t)(system.f_blocks + 1) * system.f_frsize / 2 / PAGE * PAGE + PAGE);
 	ck_assert_int_eq(made->status, STATUS_EMEMORY);
 	snprintf(part, sizeof part, "%lu MB are needed and ", 2 * (unsigned long)made->memory[0].bytes / 1000000);
@@ -678,7 +681,7 @@ START_TEST(a_disk_is_warned_of)
 	ck_assert_ptr_nonnull(mkdtemp(path));
 	ck_assert_int_eq(start(path, NULL), 0);
 	if (said_count == 0)
-		printf("skipped: /var/tmp is a tmpfs here\n");
+		test_skip("/var/tmp is a tmpfs here");
 	else
 		says("is not on a tmpfs: the kernel writes");
 	memory = made_well(1, 1, PAGE);

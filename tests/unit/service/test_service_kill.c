@@ -404,7 +404,7 @@ START_TEST(a_planted_bug_is_found)
 	int status;
 
 	if (fault->target && !can_trace()) {
-		printf("%s: not tried, because processes may not be traced here\n", fault->name);
+		test_skip("processes may not be traced here");
 		return;
 	}
 	setenv("EMAD_KILL_FAULT", fault->name, 1);

@@ -288,7 +288,9 @@ int background_reserve(struct background *background, struct reason *reason)
 	bool is_needed;
 
 	pthread_mutex_lock(&background->lock);
-	is_needed = lacks_stage(background);
+	is_needed = background->count > 0 || lacks_stage(background);
+	for (uint32_t i = 0; i < background->count; i++)
+		is_needed = is_needed && !background->pushes[i].only_reserves;
 	pthread_mutex_unlock(&background->lock);
 	return is_needed ? background_begin(background, &RESERVE, reason) : 0;
 }

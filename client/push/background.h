@@ -41,7 +41,7 @@ struct background {
 	pthread_cond_t changed; /* pairs with lock; training threads signal it after unlocking, else they would wake this thread twice */
 
 	/* Guarded by lock. */
-	struct background_push pushes[STAGE_COUNT_MAX + 1]; /* under way, oldest first: the thread works at this one */
+	struct background_push pushes[STAGE_COUNT_MAX + 2]; /* under way, oldest first: the thread works at this one */
 	uint32_t count;
 	bool stops;
 	bool is_awaited;      /* somebody waits for a push */
@@ -60,7 +60,7 @@ void background_finish(struct background *background);
 /* Hands a push to the thread. If there is a kept failure, returns that and begins nothing. */
 int background_begin(struct background *background, const struct background_push *push, struct reason *reason);
 
-/* Has the thread wait for a free stage, unless there is one, or a push is under way. Returns as background_begin. */
+/* Has the thread wait for a free stage after the pushes that are under way, unless it does so already. Returns as background_begin. */
 int background_reserve(struct background *background, struct reason *reason);
 
 /* As background_settle, but STATUS_EBUSY if the daemon is stalled, and the next push would have to wait for it. */

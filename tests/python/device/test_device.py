@@ -2,6 +2,7 @@
 
 import contextlib
 import gc
+import signal
 import subprocess
 import threading
 import time
@@ -9,7 +10,7 @@ import warnings
 from pathlib import Path
 
 import pytest
-from conftest import WAIT_SECONDS
+from conftest import WAIT_SECONDS, in_time
 from ports import free_port
 from test_network import running
 from warm_python import warm_python
@@ -176,6 +177,31 @@ def test_an_average_may_be_let_go_of_by_the_thread_that_pushes(device, client, n
     is_dropped.set()
     with client.view(name, min_step=1, timeout=WAIT_SECONDS) as view:
         assert view.step == 1
+
+
+@pytest.mark.long
+def test_a_training_that_always_waits_for_a_stage_loses_no_update(device, client, name):
+    model = torch.nn.Linear(256, 256).to(DEVICE)
+    with emad.torch.ModelEMA(model, name=name, client=client, every=1) as ema:
+        for _ in range(300):
+            ema.update(model)
+    assert (client.show(name)["step"], client.show(name)["lost"]) == (300, 0)
+
+
+@pytest.mark.long
+def test_a_stopped_daemon_costs_a_device_one_wait(device, own_daemon, name):
+    model, steps, timeout = torch.nn.Linear(4, 4).to(DEVICE), 1000, 1
+    with in_time(lambda: emad.torch.ModelEMA(model, name=name, url=own_daemon.url, timeout=timeout, every=1)) as ema:
+        own_daemon.signal(signal.SIGSTOP)
+        began = time.monotonic()
+        with pytest.warns(emad.DaemonWarning) as told:
+            for _ in range(steps):
+                ema.update(model)
+        assert time.monotonic() - began < steps * timeout / 10 and len(told) == 1
+        own_daemon.signal(signal.SIGCONT)
+        with emad.Client(own_daemon.url) as client:
+            while client.show(name)["step"] <= steps:
+                ema.update(model)
 
 
 @pytest.mark.long

@@ -301,7 +301,8 @@ class DevicePusher:
                 return copy, idle
             if idle > idle_max:
                 self._stalls = _STALLS_MAX
-            if code == 0 and self._stalls >= _STALLS_MAX:  # asking makes the daemon allocate a second stage
+            may_ask = self._stalls >= _STALLS_MAX  # asking makes the daemon allocate a second stage
+            if may_ask and (code == 0 or not is_asked):
                 if is_asked:
                     self._stages.check()
                 self._failure, is_asked = self._known(self._stages.reserve()) or self._failure, True

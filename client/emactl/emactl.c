@@ -10,6 +10,7 @@
 #include "client/daemon_leave.h"
 #include "client/emactl/complete.h"
 #include "client/emactl/terminal/work_progress.h"
+#include "proto/util/nearest.h"
 
 #include <fcntl.h>
 #include <signal.h>
@@ -130,7 +131,7 @@ static int unknown_command(const struct emactl *emactl, const char *name)
 
 	for (size_t i = 0; i < COMMAND_COUNT; i++)
 		names[i] = commands[i]->name;
-	nearest = arguments_nearest(name, names);
+	nearest = nearest_close(name, names);
 	if (nearest)
 		return output_error(emactl, EMAD_EARGUMENT, "unknown command '%s'; did you mean '%s'?", name, nearest);
 	return output_error(emactl, EMAD_EARGUMENT, "unknown command '%s'; 'emactl --help' lists all", name);

@@ -95,9 +95,6 @@ int arguments_time(const struct emactl *emactl, const char *what, const char *te
 /* How long to wait for something that reports no progress. */
 int arguments_limit_ms(const struct emactl *emactl);
 
-/* The one of some names that is nearest to a mistyped one; NULL: none is near. names: ended by NULL. */
-const char *arguments_nearest(const char *name, const char *const *names);
-
 /* ---- output.c ------------------------------------------------------------------------------------------------- */
 
 /*

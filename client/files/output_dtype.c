@@ -57,7 +57,7 @@ static bool is_for_wire(enum emad_served_dtype served)
 
 static int name_unknown(const char *given, const char *word, bool travels, struct reason *reason)
 {
-	const char *names[NAME_COUNT + 1] = {NULL};
+	const char *names[NAME_COUNT + 1] = {NULL}, *nearest;
 	char list[256];
 	size_t used = 0;
 	unsigned count = 0;
@@ -68,9 +68,10 @@ static int name_unknown(const char *given, const char *word, bool travels, struc
 		used += (size_t)snprintf(list + used, sizeof(list) - used, "%s%s", count ? ", " : "", NAMES[i].name);
 		names[count++] = NAMES[i].name;
 	}
-	return reason_set(reason, STATUS_EARGUMENT, "%s '%.*s'; the nearest is '%s', all are %s",
+	nearest = nearest_close(word, names);
+	return reason_set(reason, STATUS_EARGUMENT, "%s '%.*s'; %s%s%sall are %s",
 	                  travels ? "pushes cannot be sent as" : "EMAs cannot be read as", NAME_BYTES_MAX, given,
-	                  nearest_name(word, names), list);
+	                  nearest ? "the nearest is '" : "", nearest ? nearest : "", nearest ? "', " : "", list);
 }
 
 static int name_parse(const char *name, bool travels, enum emad_served_dtype *ret_dtype, struct reason *reason)

@@ -118,8 +118,11 @@ static void section_begin(struct reading *reading, char *name)
 	memset(reading->lines, 0, sizeof reading->lines);
 	if (!section) {
 		nearest = config_section_nearest(name);
-		fault(reading, "[%.80s] is not a section; the nearest is [%s%s]", name, nearest,
-		      strcmp(nearest, "model") == 0 ? " PATTERN" : "");
+		if (!nearest)
+			fault(reading, "[%.80s] is not a section; 'emad --default-config' lists all", name);
+		else
+			fault(reading, "[%.80s] is not a section; the nearest is [%s%s]", name, nearest,
+			      strcmp(nearest, "model") == 0 ? " PATTERN" : "");
 		return;
 	}
 	snprintf(whole, sizeof whole, "%s%s", section, pattern ? pattern : ""); /* as it was typed */
@@ -157,7 +160,9 @@ static void key_unknown(struct reading *reading, const char *name)
 {
 	const struct config_key *key = config_key_nearest(reading->section, name);
 
-	if (!reading->section)
+	if (!key)
+		fault(reading, "%.60s is not a key; 'emad --default-config' lists all", name);
+	else if (!reading->section)
 		fault(reading, "%.60s stands before the first [section]; the nearest key is '%s' in [%s%s]", name, key->name,
 		      key->section, config_is_default(key) ? " PATTERN" : "");
 	else

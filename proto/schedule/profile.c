@@ -134,9 +134,9 @@ static int action_parse(const char *action, const struct place *place, enum sche
 		}
 	}
 	return reason_set(reason, STATUS_ESCHEDULE,
-			  "profile '%s', rule %u: action '%s' is unknown; did you mean '%s'? known: average, "
+			  "profile '%s', rule %u: action '%s' is unknown;%s known: average, "
 			  "average@DECAY, copy, freeze, drop",
-			  place->profile, place->rule, action, nearest_name(action, names));
+			  place->profile, place->rule, action, nearest_hint(nearest_close(action, names)).text);
 }
 
 /* The DECAY of average@DECAY: one that the schedule can take. */

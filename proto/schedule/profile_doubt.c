@@ -67,8 +67,13 @@ static bool rule_is_hidden(const struct profile *profile, uint32_t rule, struct 
 			continue;
 		if (before->entry == hidden->entry && before->decay == hidden->decay)
 			return false;
-		reason_set(ret_why, 0, "%s: rule %u (%.40s) is never used, because rule %u (%.40s) takes all its tensors: put it first",
-		           profile->name, rule + 1, hidden->pattern, i + 1, before->pattern);
+		/* `average` leaves integers to later rules. */
+		if (before->entry == ENTRY_AVERAGE && hidden->entry != ENTRY_AVERAGE)
+			reason_set(ret_why, 0, "%s: rule %u (%.40s) gets only integer tensors, because rule %u (%.40s) averages the "
+			           "others: put it first to apply it to all", profile->name, rule + 1, hidden->pattern, i + 1, before->pattern);
+		else
+			reason_set(ret_why, 0, "%s: rule %u (%.40s) is never used, because rule %u (%.40s) takes all its tensors: put it first",
+			           profile->name, rule + 1, hidden->pattern, i + 1, before->pattern);
 		return true;
 	}
 	return false;

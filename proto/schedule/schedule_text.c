@@ -144,7 +144,7 @@ static void suggestion_consider(struct suggestion *suggestion, const char *word,
 {
 	unsigned distance = edit_distance(word, candidate);
 
-	if (suggestion->nearest[0] == '\0' || distance < suggestion->distance) {
+	if (nearest_is_close(word, candidate) && (suggestion->nearest[0] == '\0' || distance < suggestion->distance)) {
 		suggestion->distance = distance;
 		snprintf(suggestion->nearest, sizeof(suggestion->nearest), "%s", candidate);
 	}
@@ -182,8 +182,8 @@ static int fail_name(const char *name, struct reason *reason)
 		suggestion_list(&suggestion, name, kinds[i].name);
 	if (name[0] == '\0')
 		return reason_set(reason, STATUS_ESCHEDULE, "the schedule has no name; known: %s", suggestion.list);
-	return reason_set(reason, STATUS_ESCHEDULE, "schedule '%.*s' is unknown; did you mean '%s'? known: %s",
-			  WORD_BYTES_MAX, name, suggestion.nearest, suggestion.list);
+	return reason_set(reason, STATUS_ESCHEDULE, "schedule '%.*s' is unknown;%s known: %s",
+			  WORD_BYTES_MAX, name, nearest_hint(suggestion.nearest).text, suggestion.list);
 }
 
 static int fail_key(const struct schedule_kind *kind, const char *key, struct reason *reason)
@@ -200,8 +200,8 @@ static int fail_key(const struct schedule_kind *kind, const char *key, struct re
 	}
 	for (size_t i = 0; i < COMMON_COUNT; i++)
 		suggestion_list(&suggestion, key, COMMON_KEYS[i].name);
-	return reason_set(reason, STATUS_ESCHEDULE, "schedule '%s' has no key '%.*s'; did you mean '%s'? known: %s",
-			  kind->name, WORD_BYTES_MAX, key, suggestion.nearest, suggestion.list);
+	return reason_set(reason, STATUS_ESCHEDULE, "schedule '%s' has no key '%.*s';%s known: %s",
+			  kind->name, WORD_BYTES_MAX, key, nearest_hint(suggestion.nearest).text, suggestion.list);
 }
 
 static int fail_word(const struct schedule_key *key, const char *text, struct reason *reason)
@@ -214,8 +214,8 @@ static int fail_word(const struct schedule_key *key, const char *text, struct re
 		if (value >= key->minimum)
 			suggestion_list(&suggestion, text, word);
 	}
-	return reason_set(reason, STATUS_ESCHEDULE, "%s '%.*s' is unknown; did you mean '%s'? known: %s", key->name,
-			  WORD_BYTES_MAX, text, suggestion.nearest, suggestion.list);
+	return reason_set(reason, STATUS_ESCHEDULE, "%s '%.*s' is unknown;%s known: %s", key->name,
+			  WORD_BYTES_MAX, text, nearest_hint(suggestion.nearest).text, suggestion.list);
 }
 
 static const struct schedule_kind *kind_find(const char *name)

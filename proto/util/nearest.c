@@ -3,7 +3,9 @@
  */
 #include "proto/util/nearest.h"
 
+#include <ctype.h>
 #include <limits.h>
+#include <stdio.h>
 #include <string.h>
 
 unsigned edit_distance(const char *a, const char *b)
@@ -28,7 +30,22 @@ unsigned edit_distance(const char *a, const char *b)
 	return row[b_bytes];
 }
 
-const char *nearest_name(const char *word, const char *const *names)
+bool nearest_is_close(const char *word, const char *name)
+{
+	const size_t bytes = strlen(word);
+	size_t same = 0;
+
+	while (word[same] && tolower((unsigned char)word[same]) == tolower((unsigned char)name[same]))
+		same++;
+	if (same == bytes)
+		return bytes > 0;
+	if (name[same] && word[same] == name[same + 1] && word[same + 1] == name[same] &&
+	    strcmp(word + same + 2, name + same + 2) == 0)
+		return true;
+	return edit_distance(word, name) <= (bytes < NEAREST_BYTES_MAX ? bytes : NEAREST_BYTES_MAX) / 3;
+}
+
+static const char *nearest_find(const char *word, const char *const *names, bool must_be_close)
 {
 	unsigned nearest_distance = UINT_MAX;
 	const char *nearest = NULL;
@@ -36,10 +53,29 @@ const char *nearest_name(const char *word, const char *const *names)
 	for (; *names; names++) {
 		unsigned distance = word[0] && strncmp(word, *names, strlen(word)) == 0 ? 0 : edit_distance(word, *names);
 
-		if (distance < nearest_distance) {
+		if (distance < nearest_distance && (!must_be_close || nearest_is_close(word, *names))) {
 			nearest_distance = distance;
 			nearest = *names;
 		}
 	}
 	return nearest;
+}
+
+const char *nearest_name(const char *word, const char *const *names)
+{
+	return nearest_find(word, names, false);
+}
+
+const char *nearest_close(const char *word, const char *const *names)
+{
+	return nearest_find(word, names, true);
+}
+
+struct nearest_hint nearest_hint(const char *name)
+{
+	struct nearest_hint hint = {""};
+
+	if (name && *name)
+		(void)snprintf(hint.text, sizeof hint.text, " did you mean '%.*s'?", NEAREST_BYTES_MAX, name);
+	return hint;
 }

@@ -3,6 +3,7 @@
  */
 #pragma once
 
+#include <stdbool.h>
 #include <stddef.h>
 
 enum { NEAREST_BYTES_MAX = 64 }; /* of a word; what is behind is not compared */
@@ -12,3 +13,15 @@ unsigned edit_distance(const char *a, const char *b);
 
 /* The nearest of some names, ended by NULL; a name that begins with the word counts as nearest of all. NULL for none. */
 const char *nearest_name(const char *word, const char *const *names);
+
+/* Whether a name begins with the word in any case, or differs by two swapped letters, or in at most a third of them. */
+bool nearest_is_close(const char *word, const char *name);
+
+/* As nearest_name, among the names that are close. */
+const char *nearest_close(const char *word, const char *const *names);
+
+/* " did you mean 'NAME'?", or "" if the name is NULL or empty. */
+struct nearest_hint {
+	char text[NEAREST_BYTES_MAX + 24];
+};
+struct nearest_hint nearest_hint(const char *name);

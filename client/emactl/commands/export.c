@@ -329,6 +329,7 @@ const struct command COMMAND_EXPORT = {
 		"tensors on loading, name the directory that the model came from: emad.torch has recorded the mapping.\n"
 		"Tensors of BASE that the model never had, such as a pretraining head, are copied. A trained tensor that\n"
 		"BASE lacks, such as a new head, is named in a warning. The directory of another model is refused.\n"
+		"A head in a file of its own, such as value_head.safetensors, gets the EMA too.\n"
 		"\n--best SCORE writes the version that evaluations found best ('emactl scores'). If you name no profile, it\n"
 		"writes the one that earned the score, and prints its name. That may be 'raw', the weights without an EMA.\n"
 		"\n--run RUN writes the last version of an archived run, or with --best its best one. The run stays\n"

@@ -5,6 +5,7 @@
 
 #include "client/emactl/requests/ask.h"
 #include "client/emactl/terminal/table.h"
+#include "proto/util/nearest.h"
 
 #include <stdio.h>
 #include <string.h>
@@ -54,7 +55,7 @@ static int profile_run(struct emactl *emactl)
 	int code, status;
 
 	if (!sets && strcmp(verb, "remove") != 0) {
-		nearest = arguments_nearest(verb, VERBS);
+		nearest = nearest_close(verb, VERBS);
 		return output_error(emactl, EMAD_EARGUMENT, "profile does not know '%s'; %s%s%s", verb,
 		                    nearest ? "did you mean '" : "it knows ", nearest ? nearest : "set and remove",
 		                    nearest ? "'?" : "");

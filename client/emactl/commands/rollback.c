@@ -22,6 +22,13 @@
 
 /* ---- history -------------------------------------------------------------------------------------------------- */
 
+enum { HISTORY_ALL };
+
+static const struct command_option HISTORY_OPTIONS[] = {
+	[HISTORY_ALL] = {"all", 'a', NULL, "list every snapshot on a terminal, too"},
+	{0},
+};
+
 static const struct field VERSION_FACTS[] = {
 	{"S", "letter", FIELD_TEXT, TABLE_PLAIN},
 	{"STEP", "step", FIELD_INTEGER, TABLE_PLAIN},
@@ -63,6 +70,14 @@ static const struct field ABANDONED_FACTS[] = {
 	{"PROFILE", "profile", FIELD_TEXT, TABLE_PLAIN},
 	{"SIZE", "bytes", FIELD_BYTES, TABLE_PLAIN},
 	{"DIRECTORY", "directory", FIELD_TEXT, TABLE_PLAIN},
+};
+
+static const struct field SUMMARY_FACTS[] = {
+	{"PROFILE", "profile", FIELD_TEXT, TABLE_PLAIN},
+	{"FILES", "count", FIELD_INTEGER, TABLE_PLAIN},
+	{"FIRST STEP", "first", FIELD_INTEGER, TABLE_PLAIN},
+	{"LAST STEP", "last", FIELD_INTEGER, TABLE_PLAIN},
+	{"SIZE", "bytes", FIELD_BYTES, TABLE_PLAIN},
 };
 
 static const struct field CHANGE_FACTS[] = {
@@ -111,6 +126,41 @@ static int rows_print(const struct emactl *emactl, const char *heading, json_t *
 			return EMAD_EMEMORY;
 	printf("\n%s\n", heading);
 	return fields_print_rows(rows, fields, field_count, emactl->is_colour, stdout);
+}
+
+static json_int_t integer_of(const json_t *row, const char *key)
+{
+	return json_integer_value(json_object_get(row, key));
+}
+
+/* Adds a snapshot to the row of its profile. False: out of memory. */
+static bool summary_add(json_t *summaries, const json_t *snapshot)
+{
+	json_t *profile = json_object_get(snapshot, "profile"), *row;
+	const json_int_t step = integer_of(snapshot, "step");
+	size_t i = 0;
+
+	while ((row = json_array_get(summaries, i)) && !json_equal(json_object_get(row, "profile"), profile))
+		i++;
+	row = json_pack("{s:O?, s:I, s:I, s:I, s:I}", "profile", profile, "count", integer_of(row, "count") + 1,
+	                "first", row && integer_of(row, "first") < step ? integer_of(row, "first") : step,
+	                "last", integer_of(row, "last") > step ? integer_of(row, "last") : step,
+	                "bytes", integer_of(row, "bytes") + integer_of(snapshot, "bytes"));
+	return (i < json_array_size(summaries) ? json_array_set_new(summaries, i, row) : json_array_append_new(summaries, row)) == 0;
+}
+
+/* Prints a line for each profile instead of one for each snapshot. */
+static int summary_print(const struct emactl *emactl, const char *heading, const json_t *snapshots)
+{
+	json_t *summaries = json_array();
+	int code = summaries ? 0 : EMAD_EMEMORY;
+
+	for (size_t i = 0; !code && i < json_array_size(snapshots); i++)
+		code = summary_add(summaries, json_array_get(snapshots, i)) ? 0 : EMAD_EMEMORY;
+	if (!code)
+		code = rows_print(emactl, heading, summaries, SUMMARY_FACTS, COUNT_OF(SUMMARY_FACTS));
+	json_decref(summaries);
+	return code;
 }
 
 static void left_out_print(const json_t *answer, const char *key)
@@ -176,8 +226,9 @@ static void title_print(const struct emactl *emactl, const json_t *run)
 	printf("\nS: c newest, m in memory; d on disk, k on disk and marked to stay, x damaged, a quarantined; s snapshot\n");
 }
 
-static int history_print(const struct emactl *emactl, json_t *answer)
+static int history_print(const struct emactl *emactl, json_t *answer, bool is_brief)
 {
+	json_t *snapshots = json_object_get(answer, "snapshots"), *abandoned = json_object_get(answer, "abandoned_snapshots");
 	const char *directory = json_string_value(json_object_get(answer, "directory"));
 	int code;
 
@@ -195,12 +246,14 @@ static int history_print(const struct emactl *emactl, json_t *answer)
 		code = rows_print(emactl, "best and recently evaluated versions", json_object_get(answer, "scored"), SCORED_FACTS,
 		                  COUNT_OF(SCORED_FACTS) - !isatty(STDOUT_FILENO));
 	if (!code)
-		code = rows_print(emactl, "EMA snapshots on disk (snapshot=)", json_object_get(answer, "snapshots"),
-		                  SNAPSHOT_FACTS, COUNT_OF(SNAPSHOT_FACTS));
+		code = is_brief ? summary_print(emactl, "EMA snapshots on disk ('emactl history --all' lists them)", snapshots)
+		                : rows_print(emactl, "EMA snapshots on disk (snapshot=)", snapshots, SNAPSHOT_FACTS,
+		                             COUNT_OF(SNAPSHOT_FACTS));
 	left_out_print(answer, "snapshots_left_out");
 	if (!code)
-		code = rows_print(emactl, "EMA snapshots of abandoned steps", json_object_get(answer, "abandoned_snapshots"),
-		                  ABANDONED_FACTS, COUNT_OF(ABANDONED_FACTS));
+		code = is_brief ? summary_print(emactl, "EMA snapshots of abandoned steps", abandoned)
+		                : rows_print(emactl, "EMA snapshots of abandoned steps", abandoned, ABANDONED_FACTS,
+		                             COUNT_OF(ABANDONED_FACTS));
 	if (!code)
 		code = rows_print(emactl, "changes", json_object_get(answer, "changes"), CHANGE_FACTS,
 		                  COUNT_OF(CHANGE_FACTS));
@@ -211,16 +264,22 @@ static int history_print(const struct emactl *emactl, json_t *answer)
 	return code ? output_error(emactl, code, "not enough memory to print the answer") : 0;
 }
 
-static int history_run(struct emactl *emactl)
+static int history_show(struct emactl *emactl, bool lists_all)
 {
 	json_t *answer;
 	int status = ask_model_json(emactl, emad_history_json, emactl->arguments[0], &answer);
 
 	if (status)
 		return status;
-	status = emactl->is_json ? output_answer(emactl, json_incref(answer)) : history_print(emactl, answer);
+	status = emactl->is_json ? output_answer(emactl, json_incref(answer))
+	                         : history_print(emactl, answer, !lists_all && isatty(STDOUT_FILENO));
 	json_decref(answer);
 	return status;
+}
+
+static int history_run(struct emactl *emactl)
+{
+	return history_show(emactl, emactl->values[HISTORY_ALL] != NULL);
 }
 
 const struct command COMMAND_HISTORY = {
@@ -236,7 +295,7 @@ const struct command COMMAND_HISTORY = {
 		"               right and the files have their sizes; 'emactl verify' reads all of them. Damaged (x) and\n"
 		"               quarantined (a) ones come with the reason\n"
 		"  best         the versions that are kept for scores, and the metrics in which each is the best\n"
-		"  snapshots    EMAs kept on disk by snapshot=\n"
+		"  snapshots    EMAs kept on disk by snapshot=; a terminal gets one line for each profile\n"
 		"  changes      made while the profiles ran: started, schedule, rewound, continued, rolled back, and\n"
 		"               state loaded (seeded in a pipe and in JSON)\n"
 		"  archived     earlier runs under this name (run), and steps that a resume from an older checkpoint\n"
@@ -250,6 +309,7 @@ const struct command COMMAND_HISTORY = {
 		"abandoned_snapshots (of steps that were lost or rolled back: profile, step, bytes, directory),\n"
 		"run (id, origin; null: there is no current run), archived (id, origin, kind, step, updates, written_us,\n"
 		"archived_us, bytes, marked_bytes, best, snapshot_directories, and model: the name under which it can be read).\n",
+	.options = HISTORY_OPTIONS,
 	.examples = "  emactl history run42/net\n"
 		    "  emactl history run42/net --json | jq -r '.generations[] | select(.state == \"whole\") | .step'\n"
 		    "  emactl history run42/net --json | jq -r '.archived[].id'\n",
@@ -332,7 +392,7 @@ static int rollback_run(struct emactl *emactl)
 	int status = 0;
 
 	if (emactl->values[ROLLBACK_LIST])
-		return history_run(emactl);
+		return history_show(emactl, false);
 	if (!emactl->values[ROLLBACK_STEP] == !is_aside)
 		return output_error(emactl, EMAD_EARGUMENT, "rollback needs --step N or --aside or --run RUN; see 'emactl history'");
 	if (is_aside && emactl->values[ROLLBACK_DRY_RUN])

@@ -237,8 +237,8 @@ const struct command COMMAND_SCORES = {
 		"\nWith --csv, a name that a spreadsheet would run as a formula gets a ' in front. A missing score is an empty\n"
 		"cell, and one that is not finite is NaN.\n"
 		"\nThe daemon keeps up to 512 scores of a model. Beyond that it thins them out, and keeps the best. There\n"
-		"can be 32 metrics. A 33rd replaces the one that was scored longest ago, if that was in the first half of\n"
-		"the run, and is rejected otherwise.\n"
+		"can be 32 metrics. A further one is rejected, unless a metric has had no score in the second half of the\n"
+		"run so far: that metric is then dropped to make room.\n"
 		"\nJSON: one object a line, for each name: name, lower (whether lower ones are better), best (step,\n"
 		"profile, value, model; null: no value is finite), scores (step, profile, value; null: not finite).\n",
 	.options = SCORES_OPTIONS,

@@ -10,6 +10,7 @@
 #include "client/emactl/terminal/format_number.h"
 #include "client/emactl/terminal/table.h"
 #include "client/emactl/terminal/terminal.h"
+#include "proto/util/nearest.h"
 
 #include <stdio.h>
 #include <stdlib.h>
@@ -399,7 +400,7 @@ static int options_read(struct show *show)
 	int status;
 
 	if (sort && !top_key_parse(sort, &show->key)) {
-		nearest = arguments_nearest(sort, top_key_titles());
+		nearest = nearest_close(sort, top_key_titles());
 		return output_error(emactl, EMAD_EARGUMENT, "--sort does not know '%s'; %s%s%s", sort,
 		                    nearest ? "did you mean '" : "'emactl top --help' lists all", nearest ? nearest : "",
 		                    nearest ? "'?" : "");

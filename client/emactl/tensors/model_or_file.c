@@ -8,6 +8,7 @@
 #include "client/emactl/terminal/transfer.h"
 #include "client/view/view.h"
 #include "proto/util/name.h"
+#include "proto/util/nearest.h"
 #include "proto/util/sentence.h"
 
 #include <errno.h>
@@ -197,7 +198,7 @@ const struct safetensors_entry *model_or_file_find(const struct emactl *emactl, 
 	for (uint32_t i = 0; names && i < contents->entry_count; i++)
 		names[i] = contents->entries[i].name;
 	if (names)
-		nearest = arguments_nearest(name, names);
+		nearest = nearest_close(name, names);
 	*ret_status = output_error(emactl, -ENOENT, "%s holds no tensor '%s'%s%s%s", operand->text, name,
 	                           nearest ? "; did you mean '" : "", nearest ? nearest : "", nearest ? "'?" : "");
 	free(names);

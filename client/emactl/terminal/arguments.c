@@ -81,17 +81,6 @@ static const struct command_option *option_find(const struct command *command, i
 	return NULL;
 }
 
-const char *arguments_nearest(const char *name, const char *const *names)
-{
-	const char *nearest = nearest_name(name, names);
-	const size_t bytes = strlen(name);
-
-	/* Suggests no name that is too far from what was typed. */
-	if (!nearest || strncmp(name, nearest, bytes) == 0)
-		return *name ? nearest : NULL;
-	return edit_distance(name, nearest) <= 1 + bytes / 2 ? nearest : NULL;
-}
-
 static int unknown_option(const struct emactl *emactl, const struct getopt_tables *tables, const char *given)
 {
 	const char *command = emactl->command ? emactl->command->name : NULL, *nearest;
@@ -102,7 +91,7 @@ static int unknown_option(const struct emactl *emactl, const struct getopt_table
 	snprintf(name, sizeof(name), "%.*s", (int)(bytes < NAME_BYTES_MAX ? bytes : NAME_BYTES_MAX), given + 2);
 	for (unsigned i = 0; i < tables->count; i++)
 		matches += strncmp(name, tables->names[i], strlen(name)) == 0;
-	nearest = arguments_nearest(name, tables->names);
+	nearest = nearest_close(name, tables->names);
 	if (matches > 1)
 		return output_error(emactl, EMAD_EARGUMENT, "option '--%s' may mean several; '--%s' is one of them",
 		                    name, nearest);

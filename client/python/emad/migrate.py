@@ -332,11 +332,11 @@ def _load_state(state: Any, wanted: _Wanted) -> Loaded:
         return loaded
     keys = [str(key) for key in list(state)[:12]]
     more = f" and {len(state) - len(keys)} more" if len(state) > len(keys) else ""
-    known = "; ".join(f"{one.kind}: {one.text}" for one in ([layout] if layout else LAYOUTS))
+    known = f"{layout.kind}: {layout.text}" if layout else ", ".join(one.kind for one in LAYOUTS)
     parts = checkpoints.parts_text(state, wanted.key)
     raise ArgumentError(
         f"the layout of the state is not {'that of ' + layout.kind if layout else 'known'}: its keys are "
-        f"{', '.join(keys) or 'none'}{more}; {parts}{'; ' if parts else ''}known is {known}"
+        f"{', '.join(keys) or 'none'}{more}; {parts}{'; ' if parts else ''}it takes {known}"
     )
 
 

@@ -3,6 +3,7 @@
  */
 #include "daemon/core/config/config_nearest.h"
 
+#include <stdio.h>
 #include <string.h>
 
 #include "proto/util/nearest.h"
@@ -10,10 +11,12 @@
 const char *config_section_nearest(const char *name)
 {
 	const char *names[CONFIG_KEY_COUNT_MAX + 1] = { NULL };
+	char word[NEAREST_BYTES_MAX + 1];
 
+	snprintf(word, sizeof word, "%.*s", (int)strcspn(name, " \t"), name); /* a pattern may follow */
 	for (int i = 0; i < config_key_count; i++)
 		names[i] = config_keys[i].section;
-	return nearest_name(name, names);
+	return nearest_close(word, names);
 }
 
 const struct config_key *config_key_nearest(const char *section, const char *name)
@@ -23,8 +26,8 @@ const struct config_key *config_key_nearest(const char *section, const char *nam
 
 	for (int i = 0; i < config_key_count; i++)
 		names[i] = config_keys[i].name;
-	nearest = nearest_name(name, names);
-	for (int i = 0; i < config_key_count; i++)
+	nearest = nearest_close(name, names);
+	for (int i = 0; nearest && i < config_key_count; i++)
 		if (strcmp(config_keys[i].name, nearest) == 0 && (!key || (section && strcmp(config_keys[i].section, section) == 0)))
 			key = &config_keys[i];
 	return key;

@@ -52,14 +52,13 @@ static int number_read(const char *key, const char *value, double minimum, doubl
 
 static int key_fail(const char *key, struct reason *reason)
 {
-	int best = 0;
+	const char *nearest = NULL;
 
-	for (int i = 1; i < KEY_COUNT; i++)
-		if (edit_distance(key, KEYS[i]) < edit_distance(key, KEYS[best]))
-			best = i;
+	for (int i = 0; i < KEY_COUNT && !nearest; i++)
+		nearest = nearest_is_close(key, KEYS[i]) ? KEYS[i] : NULL;
 	return reason_set(reason, STATUS_EARGUMENT,
-	                  "guard '%.40s' is unknown; did you mean '%s'? known: nonfinite, loss_max, norm_jump", key,
-	                  KEYS[best]);
+	                  "guard '%.40s' is unknown;%s known: nonfinite, loss_max, norm_jump", key,
+	                  nearest_hint(nearest).text);
 }
 
 static int value_parse(struct guards *guards, const char *key, const char *value, struct reason *reason)

@@ -182,7 +182,7 @@ def test_one_grammar_for_all_commands(run):
         (["watch", "m", "--every", "0"], "--every takes a whole number from 1"),
         (["watch", "m", "--keep", "3"], "--keep goes with --exec"),
         (["watch", "m", "--until-step", "x"], "--until-step takes a whole number"),
-        (["top", "--sort", "sped"], "--sort does not know 'sped'; did you mean 'step'?"),
+        (["top", "--sort", "stpe"], "--sort does not know 'stpe'; did you mean 'step'?"),
         (["top", "--interval", "0"], "--interval takes seconds from 0.1 to 3600, not '0'"),
         (["verify"], "verify needs PATH"),
         (["explain"], "explain needs SCHEDULE"),

@@ -56,6 +56,20 @@ START_TEST(finds_what_was_meant)
 }
 END_TEST
 
+START_TEST(suggests_only_what_is_close)
+{
+	static const char *const names[] = { "tune", "dtype", "run", "set", "timeout", NULL };
+	static const char *const far[] = { "prune", "step", "dry-run", "", "x" };
+
+	for (int i = 0; i < COUNT(far); i++)
+		ck_assert_ptr_null(nearest_close(far[i], names));
+	ck_assert_str_eq(nearest_close("ste", names), "set");
+	ck_assert_str_eq(nearest_close("tun", names), "tune");
+	ck_assert_str_eq(nearest_close("timeuot", names), "timeout");
+	ck_assert_str_eq(nearest_close("dtypes", names), "dtype");
+}
+END_TEST
+
 int main(void)
 {
 	TCase *tcase = tcase_create("nearest");
@@ -63,5 +77,6 @@ int main(void)
 	tcase_add_loop_test(tcase, counts_changed_added_and_dropped_letters, 0, sizeof pairs / sizeof pairs[0]);
 	tcase_add_test(tcase, looks_at_the_first_letters_only);
 	tcase_add_test(tcase, finds_what_was_meant);
+	tcase_add_test(tcase, suggests_only_what_is_close);
 	return run_suite(suite_of(tcase));
 }

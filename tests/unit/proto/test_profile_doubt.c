@@ -14,6 +14,7 @@ static const struct {
 	{ "ema=yolo;copy=*.bias;drop=*.bias", "ema: rule 2 (*.bias) is never used, because rule 1 (*.bias) takes all its tensors: put it first" },
 	{ "ema=yolo;freeze=head.*;copy=*;drop=fc.*", "rule 3 (fc.*) is never used, because rule 2 (*)" },
 	{ "ema=yolo;average@0.9=*.bias;average@0.99=*.bias", "rule 2 (*.bias) is never used" },
+	{ "ema=yolo;average=*;copy=*", "integer" },
 	{ "ema=yolo:decay=0.0001", "ema: decay=0.0001 keeps only that share of the EMA" },
 	{ "ema=yolo:decay=0.0001", "write decay=0.9999" },
 	{ "ema=yolo:tau=2.000", "ema: the point in 2.000 was not taken for one between thousands" },

@@ -125,8 +125,8 @@ START_TEST(the_keys_of_all_schedules_stand_behind_their_own)
 	assert_refused("swa:keep=1.5", "keep=1.5 is not a whole number", false);
 	assert_refused("swa:keep=2.000", "write it without a point", false);
 	assert_refused("swa:snapshot=9.1e15", "is outside [0, 9e+15]", false);
-	assert_refused("swa:precision=auto", "precision 'auto' is unknown; did you mean 'f32'? known: f32, f64, model", true);
-	assert_refused("swa:precision=float64", "did you mean 'f64'? known: f32, f64", false);
+	assert_refused("swa:precision=auto", "precision 'auto' is unknown; known: f32, f64, model", true);
+	assert_refused("swa:precision=float64", "unknown; known: f32, f64", false);
 	assert_refused("swa:cadense=2", "did you mean 'cadence'?", false);
 	assert_refused("swa:begin=1,begin=1", "key 'begin' of schedule 'swa' is given twice", true);
 	assert_refused("paddle:mode=treshold",

@@ -126,23 +126,26 @@ def run(scripts: Scripts, epochs: int, epoch_steps: int, checkpoint: Path) -> Re
 
 
 def plot(results: Results, best: dict[str, Any], epoch_steps: int, path: Path) -> None:
+    import numpy as np
     from matplotlib.figure import Figure
 
-    figure = Figure(figsize=(7, 3), layout="constrained")
+    figure = Figure(figsize=(7.5, 3), layout="constrained")
     axes = figure.subplots()
     for profile, color, label in (("raw", "tab:gray", "raw weights"), ("ema", "tab:blue", "EMA")):
         points = sorted(results.accuracy[profile].items())
         axes.plot([step / epoch_steps for step, _ in points], [100 * value for _, value in points], "o-", color=color, label=label)
-    axes.axvline(results.killed_at / epoch_steps, color="tab:red", linestyle="--", label="trainer killed, and resumed")
+    axes.axvline(results.killed_at / epoch_steps, color="tab:red", linestyle="--", label="trainer killed,\nand resumed")
     axes.plot(
         best["step"] / epoch_steps, 100 * best["value"], "*", color="tab:orange", markeredgecolor="black", markersize=16,
-        label=f"best, kept on disk: {best['value']:.1%}",
+        label=f"best, kept on\ndisk: {best['value']:.1%}",
     )
     axes.set(xlabel="epoch", ylabel="test accuracy, %", title="Evaluated by a second process while training runs")
-    # The low values of the first epochs would take most of the height.
-    axes.set_ylim(100 * min(min(second_half(values)) for values in results.accuracy.values()) - 4, 100)
+    # On a linear axis the low values of the first epochs would take most of the height.
+    axes.set_yscale("function", functions=(lambda value: -np.log(101 - value), lambda height: 101 - np.exp(-height)))
+    axes.set_yticks([0, 50, 80, 90, 95, 98, 99, 100])
+    axes.set_ylim(0, 100)
     axes.grid(alpha=0.3)
-    axes.legend(loc="lower right", ncol=2)
+    axes.legend(loc="center left", bbox_to_anchor=(1, 0.5), frameon=False)
     figure.savefig(path, dpi=100, pil_kwargs={"optimize": True})
 
 

@@ -51,7 +51,7 @@ if [ -n "$next" ]; then
 fi
 
 type_them() {
-	tests/bare/bare.sh "${as_user[@]}" -i "$there" -d "$work/root" "$release" . "set -ex; $typed" 2>&1 | tee "$work/log"
+	tests/bare/bare.sh "${as_user[@]}" -i "$there" -d "$work/root" "$release" . "set -ex; URL=\$PWD; $typed" 2>&1 | tee "$work/log"
 }
 
 status=0

@@ -27,9 +27,11 @@ class Daemon(NamedTuple):
     """The daemon that has answered."""
 
     agent: str
+    """The program and its version."""
     instance: int
     """Differs after every start of the daemon."""
     pid: int
+    """Its process ID."""
     uptime: float
     """Seconds."""
     round_trip: float
@@ -40,9 +42,13 @@ class ImagePart(NamedTuple):
     """A byte range of a version's safetensors image, and the version that it belongs to."""
 
     data: bytes
+    """The requested bytes."""
     version: int
+    """The version's number."""
     step: int
+    """Its step."""
     updates: int
+    """How many updates it has had."""
     image_bytes: int
     """The size of the whole image."""
 

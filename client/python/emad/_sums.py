@@ -19,6 +19,7 @@ class Part(NamedTuple):
     """One input file of `posthoc` or `merge`."""
 
     path: str
+    """The file."""
     profile: str
     """As the file says, or ""."""
     std: float

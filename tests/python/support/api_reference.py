@@ -1,5 +1,7 @@
 """Prints client/docs/api.md, made of the Python package's signatures and docstrings: `make api-reference`."""
 
+import ast
+import dataclasses
 import importlib
 import inspect
 import re
@@ -38,7 +40,8 @@ def members_of(cls):
     for base in filter(is_ours, cls.__mro__):
         for name, value in vars(base).items():
             is_code = inspect.isfunction(value) or isinstance(value, (property, classmethod, staticmethod))
-            if is_code and name[0] != "_" and cls.__name__ != "EMACallback":
+            is_borrowed = inspect.isfunction(value) and not is_ours(value)  # its docstring is PyTorch's
+            if is_code and not is_borrowed and name[0] != "_" and cls.__name__ != "EMACallback":
                 found.setdefault(name, value)
     return dict(sorted(found.items()))
 
@@ -75,19 +78,37 @@ def shared_options():
     return textwrap.dedent(Options.__doc__.partition("\n\n")[2]).strip()
 
 
-def entry(level, path, thing, first):
-    if first != path and level == 4:
-        return f"{'#' * level} {path}\n\nAs [{first.split('.', 1)[1].removeprefix('torch.')}](#{first.replace('.', '').lower()}).\n"
+def fields_of(cls):
+    """The fields of a class that have a docstring below them, as a section of its own docstring."""
+    lines = []
+    body = ast.parse(inspect.getsource(cls)).body[0].body
+    for field, below in zip(body, body[1:]):
+        if isinstance(field, ast.AnnAssign) and isinstance(below, ast.Expr):
+            text = f"{field.target.id}: {' '.join(below.value.value.split())}"
+            lines += textwrap.wrap(text, WIDTH, initial_indent=" " * 4, subsequent_indent=" " * 8)
+    return "\n".join(["Attributes:", *lines]) if lines else ""
+
+
+def link(path):
+    return f"[`{path.rpartition('.')[2]}`](#{path.replace('.', '').lower()})"
+
+
+def entry(level, path, thing, shared):
+    """shared: the entries of other classes that describe further members of this one."""
     thing = getattr(thing, "__func__", thing)
     parts = [] if isinstance(thing, property) else [signature_of(path.rpartition(".")[2], thing)]
     if inspect.isclass(thing) and issubclass(thing, BaseException):
         parts = [f"Derives from {', '.join(base.__name__ for base in thing.__bases__)}."]
     own, has_options, _ = inspect.cleandoc(thing.__doc__ or "").partition(shared_options())
     parts.append(own.strip())
+    if dataclasses.is_dataclass(thing) or hasattr(thing, "_fields"):
+        parts.append(fields_of(thing))
     body = "\n\n".join(filter(None, parts))
-    link = f"\nIt also takes the [keyword options](#{OPTIONS.lower().replace(' ', '-')}).\n" if has_options else ""
+    more = f"\nIt also takes the [keyword options](#{OPTIONS.lower().replace(' ', '-')}).\n" if has_options else ""
+    if shared:
+        more += f"\nIt shares these with the classes above: {', '.join(map(link, shared))}.\n"
     # Docstrings are plain text with indented sections, which Markdown would reflow.
-    return f"{'#' * level} {path}\n" + (f"\n```\n{body}\n```\n" if body else "") + link
+    return f"{'#' * level} {path}\n" + (f"\n```\n{body}\n```\n" if body else "") + more
 
 
 def entries():
@@ -111,7 +132,13 @@ def main():
         sys.modules[name] = types.ModuleType(name)
         vars(sys.modules[name]).update({attribute: type(attribute, (), {}) for attribute in attributes}, __version__="999")
     first = {}  # the entry that describes each method which several classes share
-    found = [entry(level, path, thing, first.setdefault(id(thing), path)) for level, path, thing in list(entries())]
+    kept = []
+    for level, path, thing in list(entries()):
+        if level == 4 and first.setdefault(id(thing), path) != path:
+            next(shared for level, *_, shared in reversed(kept) if level == 3).append(first[id(thing)])
+        else:
+            kept.append((level, path, thing, []))
+    found = [entry(*arguments) for arguments in kept]
     found.insert(1, f"### {OPTIONS}\n\nAll classes of `emad.torch` and both callbacks take these.\n\n```\n{shared_options()}\n```\n")
     contents = [f"- [{module}](#{module.replace('.', '')})" for module in MODULES]
     print("\n".join([INTRODUCTION, *contents, "", *found]), end="")

@@ -248,7 +248,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         return layout
 
     def load_state_dict(self, state_dict: Mapping[str, Any], strict: bool = True, assign: bool = False) -> Any:
-        """Resumes from a state of this class or of torch's, in the run that it is of.
+        """Loads a state of this class or of torch's, and resumes the run that saved it.
 
         Args:
             state_dict: The state. The module's own ``load_state_dict()`` reads it, so older layouts of the model work as well.

@@ -300,7 +300,7 @@ class EMAModel(LateAdapter):
         return layout
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
-        """Resumes from a state of this class or of the original, in the run that it is of.
+        """Loads a state of this class or of the original, and resumes the run that saved it.
 
         Args:
             state_dict: The state. What it does not have stays as it is.

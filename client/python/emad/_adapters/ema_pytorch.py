@@ -297,7 +297,7 @@ class EMA(LateAdapter, torch.nn.Module):
         self.ema_model.to(self.initted.device)
 
     def load_state_dict(self, state_dict: Mapping[str, Any], strict: bool = True, assign: bool = False) -> Any:
-        """Resumes from a state of this class or of the original, in the run that it is of. If it raises, the EMA is as before.
+        """Loads a state of this class or the original, and resumes the run that saved it. An error changes nothing.
 
         Args:
             state_dict: The state.

@@ -94,7 +94,7 @@ class CallbackEMA(ModelEMA):
         return found
 
     def resume(self, values: Mapping[str, Any], updates: int | None, extras: Mapping[str, Any] | None) -> None:
-        """Resumes from a checkpoint, in the run that it is of. Those of earlier releases and of other libraries have no extras."""
+        """Resumes the run that saved a checkpoint. Those of earlier releases and of other libraries have no extras."""
         state = states.with_extras((extras or {}).get("values", values), updates, None, extras)
         # Without values the EMA is to start from the model's.
         state = dataclasses.replace(state, is_as_saved="values" not in (extras or {}), is_strict=bool(state.values))

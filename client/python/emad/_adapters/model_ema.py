@@ -210,8 +210,8 @@ class ModelEMA(ModuleAverage):
         """Returns all that an exact resume needs. It may be called in a signal handler.
 
         Returns:
-            "ema" has the values in their own precision, and "updates" the count. That is a pair, with how far the schedule has come,
-            where updates were weighted by fractions. "emad" has the further profiles, if there are any.
+            "ema" has the values in their own precision, and "updates" the count. If updates had fractional weights,
+            "updates" is a pair of the count and the sum of the weights. "emad" has any further profiles.
 
         Raises:
             emad.Error: The EMA cannot be read.
@@ -223,7 +223,7 @@ class ModelEMA(ModuleAverage):
         return layout
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
-        """Resumes from a state, in the run that it is of. That run keeps its scores up to the state's step.
+        """Loads a saved state, and resumes the run that saved it. That run keeps its scores up to the state's step.
 
         Args:
             state_dict: What ``state_dict()`` has returned, in this or an earlier release.

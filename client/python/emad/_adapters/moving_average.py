@@ -229,7 +229,7 @@ class ExponentialMovingAverage(Adapter):
         return layout
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
-        """Resumes from a state of this class or of torch_ema's, with its decay, in the run that it is of.
+        """Loads a state of this class or of torch_ema's, with its decay, and resumes the run that saved it.
 
         Args:
             state_dict: The state.

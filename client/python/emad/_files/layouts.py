@@ -45,6 +45,7 @@ class Loaded:
     tensors: Dict[str, torch.Tensor]
     """By canonical names. Where the state has a list of parameters and no module told their names, param.0, ..."""
     kind: str
+    """The layout in which it was found, such as "averaged-model"."""
     updates: Optional[int] = None
     """How often it was updated; None where the state does not tell."""
     step: Optional[int] = None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import socket
 from ctypes import byref, c_char_p, c_uint64, c_void_p
@@ -23,15 +22,15 @@ from ._push.arguments import Guards, Profiles, count_number, specifications_of, 
 from ._connection import Connection, link_of
 from ._errors import ArgumentError, NoVersionError
 from ._files.torch_files import written_as_called
+from ._lacks import lacks_of, tell_lacking
 from ._library import milliseconds
 from ._push.missed import tell_missed
 from ._push.pieces import Pieces
-from ._base.safetensors import LACKS
 from ._tensors import served_name, served_number
 from ._trainer import Trainer
 from ._view import View, open_view
 from ._base.waiting import reported
-from ._warn import ModelWarning, warn
+from ._warn import warn
 
 
 class Exported(NamedTuple):
@@ -435,11 +434,11 @@ class Client(Connection):
         """
         if run is not None:
             model = _runs.find_version(self._runs_of(model, timeout), run, None).model
-        lacks = None
+        lacks: List[Any] = []
         if not part and not self.nodes:
             with self.view(model, profile, min_step, timeout, tensors=[]) as view:
                 iter(view)  # ManifestError: this daemon has only a shard
-                lacks = json.loads(view.image_metadata.get("emad.attributes") or "{}").get(LACKS)
+                lacks = lacks_of(view.image_metadata, lambda: self.show(model, timeout))
         raised: List[BaseException] = []
         served = served_number(dtype)
         callback = _library.progress_callback(progress, raised)
@@ -466,7 +465,8 @@ class Client(Connection):
             info.overflow_tensor.decode() or None,
         )
         tell_overflow(exported, model, served_name(served), path)
-        tell_lacking(lacks, path, "ema.save() in the training script writes them, too")
+        for one in lacks:
+            tell_lacking(one, path)
         if not part and not self.nodes:
             tell_missed(self.show(model, timeout))
         return exported
@@ -783,13 +783,6 @@ def announce_waiting(client: Client, model: str, rank: int, patience: float) -> 
     """Has the daemon tell the trainer of a rank that this process waits for the model's name, for so many seconds."""
     name, asker = _library.text(model, "model"), _library.text(f"{os.getpid()} on {socket.gethostname()}", "asker")
     _library.check(_library.load().emad_name_ask(link_of(client).pointer(), name, rank, asker, milliseconds(patience)))
-
-
-def tell_lacking(lacks: Optional[Mapping[str, Any]], path: Union[str, "os.PathLike[str]"], advice: str) -> None:
-    """Warns of entries of the model's state_dict that a file does not have. lacks: the attribute emad.lacks."""
-    if lacks:
-        text = f"lacks {lacks['count']} entries of the model's state_dict that are not averaged, such as '{lacks['first']}'"
-        warn(f"{os.fspath(path)!r} {text}; {advice}", ModelWarning)
 
 
 def tell_overflow(exported: Exported, model: str, dtype: Optional[str], path: Union[str, "os.PathLike[str]"]) -> None:

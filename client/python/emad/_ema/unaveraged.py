@@ -75,7 +75,7 @@ def choose(
         teacher: The tensors of a frozen child that earlier releases left out for its name.
         known: Returns the names that the run has. That loads the run, so it is called only if the answer matters.
     """
-    packed = {name_of(place) for place in found.left_out if is_unreadable(place.raw()) and not is_opaque(place.raw())}
+    packed = {name_of(place) for place in found.left_out if _is_packed(place.raw())}
     names = set(map(without_fabric, known())) if infinite or packed or teacher else set()
     is_kept = bool(names) and options.resume != "adapt" and not names.isdisjoint(map(name_of, found.places))
     left_out = {name for name, is_refused in infinite.items() if name not in names and (is_refused or is_kept)}
@@ -83,6 +83,11 @@ def choose(
     if is_kept and names.isdisjoint(teacher):
         omitted.update(teacher)
     return Choice(frozenset(left_out), frozenset(omitted), frozenset(packed & names))
+
+
+def _is_packed(tensor: torch.Tensor) -> bool:
+    """Whether it is unreadable and yet has plain bytes, as those of bitsandbytes. Earlier releases registered these."""
+    return is_unreadable(tensor) and not is_opaque(tensor)
 
 
 def _is_dropped(name: str, options: Options) -> bool:
@@ -98,7 +103,8 @@ def following(places: Iterable[Place], averaged: Collection[str]) -> list[Place]
     """The places whose tensors follow the model. averaged: the others' names; of tied weights one name is enough."""
     tensors = [(place, tensor) for place in places if (tensor := place.found()) is not None]
     ids = {id(tensor) for place, tensor in tensors if name_of(place) in averaged}
-    return [place for place, tensor in tensors if id(tensor) not in ids]
+    # A run of an earlier release may hold the bytes of a packed tensor, which are of no use without its scales.
+    return [place for place, tensor in tensors if id(tensor) not in ids or _is_packed(tensor)]
 
 
 def marks_of(places: Iterable[Place]) -> list[tuple[int, int]]:

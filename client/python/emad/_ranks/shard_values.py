@@ -82,10 +82,10 @@ def load(
         raise ManifestError(f"tensor '{name}' is in the view, but not in the module; strict=False leaves it out")
     lacks = json.loads(metadata.get("emad.attributes") or "{}").get(LACKS, {})
     if strict and (absent := sorted(unknown & keys)):
-        is_buffer = absent[0] in held and held[absent[0]].is_buffer
+        first = held.get(absent[0]) or held[by_key(held)[absent[0]][0][0]]
         more = f", nor are {len(absent) - 1} others" if absent[1:] else ""
         text = f"tensor '{absent[0]}' is in the module, but not in the view{more}"
-        why = _why_dropped(absent[0], is_buffer, metadata) or lacks.get("why", "the EMA was made without them")
+        why = _why_dropped(absent[0], first, metadata) or lacks.get("why", "the EMA was made without them")
         raise ManifestError(f"{text}: {why}. With strict=False the module keeps its own values for them")
     if strict and lacks:
         text = f"the EMA lacks {lacks['count']} entries of the model's state_dict, such as '{lacks['first']}'"
@@ -94,11 +94,12 @@ def load(
         _fill(held, {name: parts_in(names[name]) for name in keys if name in names})
 
 
-def _why_dropped(name: str, is_buffer: bool, metadata: Mapping[str, str]) -> str:
+def _why_dropped(name: str, held: Held, metadata: Mapping[str, str]) -> str:
     specification = ";".join(filter(None, (metadata.get("emad.schedule"), metadata.get("emad.rules"))))
-    if drops(specification, name):
+    is_float = held.dtype.is_floating_point
+    if drops(specification, name, is_float=is_float):
         return f"a drop= rule of '{specification}' leaves them out"
-    is_dropped = bool(specification) and drops(specification, name, is_buffer=is_buffer)
+    is_dropped = bool(specification) and drops(specification, name, is_float=is_float, is_buffer=held.is_buffer)
     return f"the schedule '{specification}' holds no buffers" if is_dropped else ""
 
 

@@ -1,0 +1,93 @@
+"""LoRA on a frozen base that bitsandbytes or torchao has quantized: train, validate, checkpoint and resume."""
+
+import sys
+from pathlib import Path
+
+import emad.torch
+import pytest
+import torch
+from ema_classes import KINDS
+from peers import library
+from torch import nn
+from whole_models import Job, check_every_way
+
+HALF = "constant:decay=0.5"
+pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore:emad. beside", "ignore:torch.distributed is disa")]
+
+
+@pytest.fixture(autouse=True)
+def quantizers(monkeypatch):
+    monkeypatch.syspath_prepend(Path(sys.prefix) / "tested")  # tests/setup.sh gets them
+
+
+def eight_bits():
+    return library("bitsandbytes").nn.Linear8bitLt(256, 64, has_fp16_weights=False).to("cpu")
+
+
+def four_bits(**options):
+    return library("bitsandbytes").nn.Linear4bit(256, 64, compute_dtype=torch.float32, **options).to("cpu")
+
+
+def by_torchao(config):
+    quantization, layer = library("torchao.quantization"), nn.Linear(256, 64)
+    quantization.quantize_(layer, getattr(quantization, config)())
+    return layer
+
+
+class NF4Linear(nn.Linear):
+    def __init__(self):
+        super().__init__(256, 64, bias=False)
+        self.weight = nn.Parameter(library("torchao.quantization").to_nf4(self.weight.detach()), requires_grad=False)
+
+    def forward(self, x):
+        return sys.modules[type(self.weight).__module__].linear_nf4(x, self.weight)
+
+
+BASES = {
+    "bitsandbytes-8": eight_bits,
+    "bitsandbytes-4": lambda: four_bits(quant_type="nf4"),
+    "bitsandbytes-4-in-bfloat16": lambda: four_bits(quant_storage=torch.bfloat16),
+    "torchao-int8": lambda: by_torchao("Int8WeightOnlyConfig"),
+    "torchao-float8": lambda: by_torchao("Float8WeightOnlyConfig"),
+    "torchao-nf4": NF4Linear,
+}
+
+
+class LoRA(nn.Module):
+    def __init__(self, base):
+        super().__init__()
+        self.base, self.down, self.up = base.requires_grad_(False), nn.Linear(256, 2), nn.Linear(2, 64)
+
+    def forward(self, x):
+        x = x.repeat(1, 32) / 4
+        return self.base(x) + self.up(self.down(x))
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("base", BASES)
+def test_every_way_out_gives_a_whole_model(client, run, name, tmp_path, base, kind):
+    # torch.distributed.checkpoint cannot load all of torchao's tensors, also without emad.
+    options = {"client": client, "run": run, "name": name, "folder": tmp_path, "is_distributed": "torchao" not in base}
+    check_every_way(kind, lambda: LoRA(BASES[base]()), HALF, (), ("base.weight",), **options)
+
+
+@pytest.mark.parametrize("base", BASES)
+def test_the_module_gets_a_base_that_is_exchanged_later(client, name, base):
+    job = Job("ModelEMA", lambda: LoRA(BASES[base]()), HALF, (), client=client, name=name)
+    with job.ema:
+        kept, other = job.module(), BASES[base]()
+        job.model.base.weight = other.weight
+        job.train(1, 2).check(kept)
+
+
+def test_a_run_in_which_an_earlier_release_stored_the_base_resumes(client, name):
+    model = LoRA(eight_bits())
+    state = {key: value.detach() for key, value in model.named_parameters()}
+    with client.trainer(name, state, profiles={"ema": HALF}) as trainer:
+        trainer.push(1, state, wait=True)
+    with emad.torch.ModelEMA(model, schedule=HALF, name=name, client=client) as ema:
+        expected = model.eval()(Job.batch(0))
+        ema.update(model)
+        assert ema.updates == 2
+        ema.load_state_dict(ema.state_dict())
+        torch.testing.assert_close(ema.ema(Job.batch(0)), expected)

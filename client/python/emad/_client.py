@@ -37,10 +37,15 @@ class Exported(NamedTuple):
     """What an export has written."""
 
     version: int
+    """The number of the version that was written."""
     step: int
+    """Its step."""
     updates: int
+    """How many updates it has had."""
     decay: float
+    """The decay of its last update."""
     bytes: int
+    """The size of the file."""
     overflow_count: int = 0
     """Values that were finite and, too large for the dtype asked for, are infinite now, or 448 in F8_E4M3."""
     overflow_tensor: Optional[str] = None
@@ -53,7 +58,9 @@ class RolledBack(NamedTuple):
     version: int
     """Its new number, which makes it the newest version."""
     step: int
+    """Its step."""
     updates: int
+    """How many updates it has had."""
     step_before: int
     """The step of the version that was the newest before."""
     taken: int
@@ -597,7 +604,7 @@ class Client(Connection):
                 model.load_state_dict(weights)
                 return validation_loss(model)
 
-            tuned = client.tune("run42/net", evaluate, lower=True, output="best.safetensors")
+            tuned = client.tune("run42/net", evaluate, lower=True, output="tuned.safetensors")
             print(tuned.gain, tuned.advice)
 
         It reconstructs EMAs from the run's snapshots: first a coarse range of lengths, then around the best. The run's own EMA
@@ -622,6 +629,8 @@ class Client(Connection):
 
         Returns:
             The best trial and all others, the gain over the run's own EMA, and the argument for the next run.
+            `Tuned.stored` is the run's best earlier score of the same metric, or None. If that is better than the best
+            trial, as in a run that has begun to overfit, a MetricWarning says how to export its version.
 
         Raises:
             NoModelError: There is no such model.

@@ -795,7 +795,7 @@ def test_the_vectors_of_spectral_norm_are_not_averaged(client, name):
     # If the user has a rule for all tensors, emad adds none for the vectors: it would never be used, and the daemon would warn of that.
     for rule in ("freeze", "average"):
         schedule = f"constant:decay=0.5;{rule}=*"
-        with pytest.warns(RuntimeWarning, match="never used"):  # earlier versions of the package added such rules
+        with pytest.warns(emad.DaemonWarning, match=r"\*_u"):  # earlier versions of the package added such rules
             client.trainer(f"{name}/{rule}", model.state_dict(), profiles=[f"ema={schedule};copy=*_u"], buffers=vectors).close()
         with warnings.catch_warnings():
             warnings.simplefilter("error")

@@ -6,6 +6,7 @@
 #include "client/connection/error.h"
 #include "proto/schedule/profile.h"
 #include "proto/schedule/schedule_text.h"
+#include "proto/util/name.h"
 #include "proto/util/quantity.h"
 #include "proto/wire/limits.h"
 
@@ -69,6 +70,32 @@ int emad_profile_decay(const char *profile, uint64_t update, double *ret_decay)
 			*ret_decay = decay;
 	}
 	return error_report(code, &reason);
+}
+
+int emad_profile_dtype(const char *profile, const char *name, int dtype, uint32_t flags, int *ret_dtype)
+{
+	char canonical[TENSOR_NAME_BYTES_MAX + 1];
+	const struct tensor tensor = {
+		.name = canonical,
+		.dtype = (enum dtype)dtype,
+		.is_buffer = flags & EMAD_TENSOR_BUFFER,
+		.is_marked = flags & EMAD_TENSOR_MARKED,
+	};
+	struct reason reason = {.text = ""};
+	struct profile parsed = {0};
+	struct profile_choice choice;
+	int code;
+
+	if (!profile || !name || !ret_dtype || (unsigned)dtype >= DTYPE_COUNT)
+		code = reason_set(&reason, STATUS_EARGUMENT, "an argument is NULL, or there is no dtype %d", dtype);
+	else if ((code = tensor_name_check(name, strlen(name), &reason)) == 0)
+		code = profile_parse(profile, strlen(profile), &parsed, &reason);
+	if (code)
+		return error_report(code, &reason);
+	strcpy(canonical, name);
+	choice = profile_choose(&parsed, &tensor);
+	*ret_dtype = choice.entry == ENTRY_DROP ? -1 : (int)choice.dtype;
+	return error_report(0, &reason);
 }
 
 int emad_schedule_parse(const char *text, char *schedule, size_t capacity)

@@ -66,25 +66,20 @@ static enum emad_recognized result_of(struct text text)
 	return EMAD_RECOGNIZED_NOTHING;
 }
 
-/* data: NULL to ask about the average that was set aside. */
-static int recognize(struct emad_trainer *trainer, const void *const *data, int timeout_ms,
+/* checksum: NULL to ask about the archived runs. */
+static int recognize(struct emad_trainer *trainer, const uint64_t *checksum, int timeout_ms,
                      struct emad_recognition *ret_recognition, uint64_t *ret_run, struct reason *reason)
 {
-	int64_t until_ms = wait_deadline(client_timeout(trainer->client, timeout_ms));
+	const int64_t until_ms = wait_deadline(client_timeout(trainer->client, timeout_ms));
 	struct request request;
 	struct client_answer answer;
-	uint64_t sum = 0;
 	int code = trainer_ready(trainer, until_ms, reason);
 
-	until_ms -= wait_now_ms();
-	if (code == 0 && data)
-		code = sum_make(&trainer->registration, data, &sum);
-	until_ms += wait_now_ms(); /* the sum took this time, not the daemon */
 	if (code)
 		return code;
-	request = registration_request(&trainer->registration, data ? OP_RECOGNIZE : OP_RECOGNIZE_ASIDE);
-	if (data)
-		request_set(&request, weights, sum);
+	request = registration_request(&trainer->registration, checksum ? OP_RECOGNIZE : OP_RECOGNIZE_ASIDE);
+	if (checksum)
+		request_set(&request, weights, *checksum);
 	request_set(&request, timeout_ms, (uint64_t)wait_left_ms(until_ms));
 	code = claim_ask(&trainer->registration, &request, until_ms + WAIT_MARGIN_MS, &answer, reason);
 	/* A daemon of an earlier release does not know this request. */
@@ -103,20 +98,41 @@ static int recognize(struct emad_trainer *trainer, const void *const *data, int 
 	return 0;
 }
 
-int emad_recognize(struct emad_trainer *trainer, const void *const *data, int timeout_ms,
-                   struct emad_recognition *ret_recognition)
+int emad_checksum(struct emad_trainer *trainer, const void *const *data, uint64_t *ret_checksum)
 {
 	struct reason reason = {.text = ""};
 	int code = trainer_check(trainer, &reason);
 
-	if (code == 0 && (!data || !ret_recognition))
-		code = reason_set(&reason, STATUS_EARGUMENT, "%s is NULL", data ? "ret_recognition" : "data");
+	if (code == 0 && (!data || !ret_checksum))
+		code = reason_set(&reason, STATUS_EARGUMENT, "%s is NULL", data ? "ret_checksum" : "data");
 	if (code == 0)
-		code = recognize(trainer, data, timeout_ms, ret_recognition, NULL, &reason);
+		code = sum_make(&trainer->registration, data, ret_checksum);
+	return error_report(code, &reason);
+}
+
+int emad_recognize_checksum(struct emad_trainer *trainer, uint64_t checksum, int timeout_ms,
+                            struct emad_recognition *ret_recognition)
+{
+	struct reason reason = {.text = ""};
+	int code = trainer_check(trainer, &reason);
+
+	if (code == 0 && !ret_recognition)
+		code = reason_set(&reason, STATUS_EARGUMENT, "ret_recognition is NULL");
+	if (code == 0)
+		code = recognize(trainer, &checksum, timeout_ms, ret_recognition, NULL, &reason);
 	/* A remote trainer learns only from an answer that the daemon has lost its registration. It now registers again. */
 	if (code == STATUS_ENOMODEL && client_is_remote(trainer->client))
-		code = recognize(trainer, data, timeout_ms, ret_recognition, NULL, &reason);
+		code = recognize(trainer, &checksum, timeout_ms, ret_recognition, NULL, &reason);
 	return error_report(code, &reason);
+}
+
+int emad_recognize(struct emad_trainer *trainer, const void *const *data, int timeout_ms,
+                   struct emad_recognition *ret_recognition)
+{
+	uint64_t checksum = 0;
+	const int code = emad_checksum(trainer, data, &checksum);
+
+	return code ? code : emad_recognize_checksum(trainer, checksum, timeout_ms, ret_recognition);
 }
 
 int emad_recognize_archived(struct emad_trainer *trainer, int timeout_ms, struct emad_recognition *ret_recognition, uint64_t *ret_run)

@@ -61,7 +61,7 @@ struct text_list {
 	X(TEXT, attributes, "JSON object of plain model attributes")                                                  \
 	X(BOOL, dry_run, "only say what would happen")                                                                \
 	X(BOOL, keep, "whether the checkpoint is to stay; of a reader: no version that may be undone; of `undo_hold`: "  \
-	  "note what the name is")                                                                                    \
+	  "note what the name is; of `name_lock`: take the lock, or else end it")                                     \
 	X(BOOL, before_change, "of the version from before the latest change of tensors, ranks or profiles alone")      \
 	X(BOOL, chunked, "the snapshot came by `chunk`: take it only when every byte of it is there")                 \
 	X(U64, offset, "first byte, in the snapshot or in the image")                                                 \
@@ -213,7 +213,8 @@ enum reply_field {
 	X(RESCHEDULE, reschedule) \
 	X(FALLBACK, fallback) X(UNDO_HOLD, undo_hold)          \
 									X(UNDO_RELEASE, undo_release) X(UNDO_CANCEL, undo_cancel) \
-	X(LOST, lost)
+	X(LOST, lost) \
+	X(NAME_LOCK, name_lock)
 /* clang-format on */
 
 enum operation {

@@ -375,6 +375,15 @@ const struct message_operation message_operations[OPERATION_COUNT] = {
 			.optional = HAS(agent) | HAS(client),
 			.text = "how many of the trainer's updates were lost or skipped so far, and the newest step of them",
 		},
+	[OP_NAME_LOCK] =
+		{
+			.name = "name_lock",
+			.access = ACCESS_PUSH,
+			.whose = WHOSE_ALL,
+			.required = HAS(model) | HAS(client) | HAS(keep),
+			.optional = HAS(timeout_ms) | HAS(agent),
+			.text = "let one of a user's jobs at a time look whether a name is free, and register",
+		},
 };
 
 #undef HAS

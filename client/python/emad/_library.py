@@ -218,6 +218,13 @@ def schedule(typed: str) -> str:
     return found.value.decode()
 
 
+def kept_dtype(profile: str, name: str, dtype: int, is_buffer: bool, is_marked: bool) -> Optional[int]:
+    """The number of the dtype in which a profile keeps a tensor. None: it drops the tensor."""
+    found, flags = ctypes.c_int(), is_buffer * _abi.EMAD_TENSOR_BUFFER | is_marked * _abi.EMAD_TENSOR_MARKED
+    check(load().emad_profile_dtype(text(profile, "the profile"), text(name, "name"), dtype, flags, ctypes.byref(found)))
+    return None if found.value < 0 else found.value
+
+
 def progress_callback(progress: Optional[Callable[[int, int], Any]], raised: List[BaseException]) -> Any:
     """A caller's function as the library calls it. What it raises stops the work, and is put into `raised`."""
     if progress is None:

@@ -24,7 +24,7 @@ from ._adapters.final_weights import FinalWeights
 from ._adapters.for_callbacks import CallbackEMA, callback_options
 from ._adapters.metric_choice import MetricChoice
 from ._ema.callbacks import check_alone, check_version, surrounding, training_goes_on
-from ._ema.decision import Resume
+from ._ema.resume.decision import Resume
 from ._ema.score_feed import STEP
 from ._files.checkpoints import BESIDE as _BESIDE
 from ._files.layouts import named

@@ -29,7 +29,7 @@ from ._adapters.final_weights import FinalWeights
 from ._adapters.for_callbacks import CallbackEMA, callback_options
 from ._adapters.metric_choice import MetricChoice
 from ._ema.callbacks import check_alone, check_version, surrounding, training_goes_on
-from ._ema.decision import Resume
+from ._ema.resume.decision import Resume
 from ._ema.score_feed import STEP, Row, row_of
 from ._files.mounts import move_directory, on_any_mount
 from ._files.peft_checkpoints import checkpoint_without, has_adapter, link_raw_adapter

@@ -118,6 +118,9 @@ static int claim_check(struct call *call)
 		return request->present & REQUEST_HAS(model) ? 0 : claims_admit(call, text_of(""), CLAIM_TO_LIST);
 	if (!(request->present & REQUEST_HAS(model)) || operation->whose == WHOSE_REGISTRATION)
 		return 0;
+	/* The lock is this daemon's own. Between nodes, the claim that a registration takes decides. */
+	if (request->operation == OP_NAME_LOCK)
+		return 0;
 	if (operation->access <= ACCESS_READ)
 		code = claims_admit(call, request->model, CLAIM_TO_READ);
 	else

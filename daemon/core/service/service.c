@@ -20,6 +20,7 @@
 #include "daemon/core/model/model.h"
 #include "daemon/core/requests/call.h"
 #include "daemon/core/requests/dispatch.h"
+#include "daemon/core/requests/name_lock.h"
 #include "daemon/core/requests/remote_lease.h"
 #include "daemon/core/requests/remote_push.h"
 #include "daemon/core/requests/waiting.h"
@@ -70,6 +71,7 @@ void service_destroy(struct service *service)
 	remote_lease_finish(service);
 	claims_finish(service);
 	undo_finish(service);
+	name_lock_finish(service);
 	loader_finish(service);
 	catalog_finish(service);
 	store_finish(service);
@@ -168,6 +170,7 @@ void service_peer_gone(struct service *service, const struct instant *now, uint6
 		LIST_EACH (model, &service->models, link)
 			peer_leave(service, now, model, peer);
 	undo_peer_gone(service, now, peer);
+	name_lock_peer_gone(service, peer);
 	service_process_changes(service, now);
 }
 

@@ -93,6 +93,7 @@ struct service {
 	struct claims claims;
 	struct catalog *catalog; /* owned */
 	LIST_HEAD(, undo_hold) undo_holds; /* owned (lifecycle/undo.h) */
+	LIST_HEAD(, name_lock) name_locks; /* owned (requests/name_lock.h) */
 	struct loader *loader;   /* owned */
 	LIST_HEAD(, remote_lease) remote_leases; /* owned */
 	uint64_t remote_leases_due_ms; /* when to look whether a lease has ended */

@@ -10,14 +10,14 @@ import copy, sys, time
 import torch
 import torch.distributed as dist
 import emad.torch
-from emad._ema import facts
+from emad._ema.resume import runs
 
 if "shards" in sys.argv:
     from torch.distributed.fsdp import fully_shard
 
 dist.init_process_group("gloo")
 rank = dist.get_rank()
-decide = facts._recognize
+decide = runs._recognize
 
 
 def decide_late(*arguments):
@@ -25,7 +25,7 @@ def decide_late(*arguments):
     return decide(*arguments)
 
 
-facts._recognize = decide_late
+runs._recognize = decide_late
 
 
 def whole(tensor):
@@ -98,16 +98,12 @@ from emad._ema.trainer import EngineTrainer
 
 warnings.filterwarnings("error", "emad")
 dist.init_process_group("gloo")
-rank, kept, recognize, timeouts = dist.get_rank(), None, EngineTrainer.recognize, []
+rank, kept, recognize = dist.get_rank(), None, EngineTrainer.recognize
 
 
-def recognize_late(trainer, weights, seconds):
-    timeouts.append(seconds)
-    if timeouts[-2:] == [0, None]:  # now the other stage's time runs out while the frozen one sums its weights again
-        time.sleep((1 - rank) * 0.3)
-        return recognize(trainer, weights, 0 if rank else None)
+def recognize_late(trainer, checksum, seconds):
     time.sleep(rank * 0.1)  # the frozen stage asks first
-    return recognize(trainer, weights, seconds)
+    return recognize(trainer, checksum, seconds)
 
 
 EngineTrainer.recognize = recognize_late

@@ -1,7 +1,7 @@
 """The one function that decides what becomes of the run under a name."""
 
 import pytest
-from emad._ema.decision import Action, Facts, Loaded, Match, Reason, Run, decide
+from emad._ema.resume.decision import Action, Facts, Loaded, Match, Reason, Run, decide
 
 CREATED = Run(0, is_created=True)
 NEWEST = Run(8, Match.NEWEST, 8)

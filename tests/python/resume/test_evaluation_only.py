@@ -12,7 +12,6 @@ import torch
 from batch_node import BatchNode, line_of, slurm
 from conftest import WAIT_SECONDS, wait_gone
 from ema_classes import KINDS, Training, plain
-from users_script import said
 from warm_python import warm_python
 
 PROFILES = {"slow": "power:std=0.1,snapshot=2"}
@@ -44,7 +43,7 @@ def stored(client, name):
 
 @pytest.mark.parametrize("kind", [pytest.param(kind, marks=[pytest.mark.long] * (kind != "ModelEMA")) for kind in KINDS])
 @pytest.mark.parametrize("way", ["one EMA", "an EMA for each", "collected", "never"])
-def test_the_run_is_the_finished_one_again(client, name, caplog, kind, way):
+def test_the_run_is_the_finished_one_again(client, name, kind, way):
     states, training = finished(kind, client, name), None
     before = stored(client, name)
     for index in (1, 0, 2, 0):
@@ -52,7 +51,7 @@ def test_the_run_is_the_finished_one_again(client, name, caplog, kind, way):
             training = Training(kind, 1, name=name, client=client, profiles=PROFILES, resume="never" if way == "never" else None)
         training.ema.load_state_dict(copy.deepcopy(states[index]))
         training.shown()
-    assert "from step 7 to 9 is archived" in said(caplog)
+    assert stored(client, name) == before
     if way == "collected":
         del training
         gc.collect()

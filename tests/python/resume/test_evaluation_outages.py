@@ -35,6 +35,7 @@ class Site:
         model.load_state_dict({key: 2 * value for key, value in self.states[0]["ema"].items()})
         ema = emad.torch.ModelEMA(model, name=name, url=self.url, timeout=WAIT_SECONDS, profiles=PROFILES, **(options or {"decay": 0.9, "tau": 2}))
         ema.load_state_dict(copy.deepcopy(self.states[0]))
+        ema.flush()
         return model, ema
 
     def interrupt(self):
@@ -70,6 +71,7 @@ import os, sys, torch, emad.torch
 model = torch.nn.Sequential(torch.nn.Linear(3, 3), torch.nn.BatchNorm1d(3))
 ema = emad.torch.ModelEMA(model, 0.9, tau=2, profiles={PROFILES}, name="net", url=sys.argv[1], timeout={WAIT_SECONDS})
 ema.load_state_dict(torch.load(sys.argv[2]))
+ema.flush()
 os._exit(0)
 """
 
@@ -114,6 +116,7 @@ def test_a_job_that_outlives_an_outage_is_still_undone(site):
         assert site.step() == 9
         for index in (1, 0):
             ema.load_state_dict(copy.deepcopy(site.states[index]))
+            ema.flush()
     assert site.step() == 9
 
 
@@ -147,6 +150,7 @@ model = torch.nn.Sequential(torch.nn.Linear(3, 3), torch.nn.BatchNorm1d(3))
 wrapper, state = torch.nn.parallel.DistributedDataParallel(model), torch.load(sys.argv[1])
 with emad.torch.ModelEMA(wrapper, 0.9, tau=2, profiles={PROFILES}, name="net", timeout={WAIT_SECONDS}) as ema:
     ema.load_state_dict(torch.load(sys.argv[1]))
+    ema.flush()
     dist.barrier()
     if dist.get_rank() == 1:
         open(sys.argv[2]).read()

@@ -1,4 +1,4 @@
-"""The daemon undoes the loads of a job that makes no update, whatever it has loaded and however it ends."""
+"""flush() shows a loaded state under the name. The daemon undoes that if no update follows, however the job ends."""
 
 import contextlib
 import copy
@@ -39,6 +39,7 @@ def job(client, seed=0, name="net", **options):
 def load(training, *states):
     for state in states:
         training.ema.load_state_dict(copy.deepcopy(state))
+        training.ema.flush()
         assert plain(dict(training.ema.state_dict()["ema"])) == plain(dict(state["ema"]))
     return training.ema
 
@@ -103,6 +104,7 @@ model = torch.nn.Sequential(torch.nn.Linear(3, 3), torch.nn.BatchNorm1d(3))
 ema = emad.torch.ModelEMA(model, 0.9, tau=2, profiles={PROFILES}, name="net", url=sys.argv[1], timeout={WAIT_SECONDS})
 for state in torch.load(sys.argv[2]):
     ema.load_state_dict(state)
+    ema.flush()
 print(flush=True)
 input()
 """
@@ -167,6 +169,7 @@ def test_a_model_in_another_dtype_is_undone(client):
     model = torch.nn.Sequential(torch.nn.Linear(3, 3), torch.nn.BatchNorm1d(3)).bfloat16()
     with emad.torch.ModelEMA(model, 0.9, tau=2, profiles=PROFILES, name="net", client=client) as ema:
         ema.load_state_dict(first)
+        ema.flush()
     assert state_of(client, "net") == before
 
 
@@ -347,15 +350,15 @@ def test_a_job_that_trains_on_after_a_warning_finishes_its_run(own_daemon, clien
 
 
 REPLICAS = f"""
-import sys, torch, emad.torch, emad._group.copies
+import sys, torch, emad.torch
 import torch.distributed as dist
 
-emad._group.copies._LEAVE_SECONDS = 0
 dist.init_process_group("gloo")
 model = torch.nn.Sequential(torch.nn.Linear(3, 3), torch.nn.BatchNorm1d(3))
 wrapper, state = torch.nn.parallel.DistributedDataParallel(model), torch.load(sys.argv[1])
 with emad.torch.ModelEMA(wrapper, 0.9, tau=2, profiles={PROFILES}, name="net", timeout={WAIT_SECONDS}) as ema:
     ema.load_state_dict(torch.load(sys.argv[1]))
+    ema.flush()
     dist.barrier()
     if dist.get_rank() == 0:
         ema.close()

@@ -99,8 +99,9 @@ for is_killed in (dist.get_rank() == 1, False):  # a resume fails before its fir
     job = Job(5).make()
     job.ema.load_state_dict(early[0])
     job.expected, job.count = early[1], 3
+    job.ema.flush()
     if is_killed:
-        job.ema._engine.resumer.undo.cancel()
+        job.ema._engine.resumer.keep_changes()
     job.end()
 Job(7).train().make().check().train().end()  # another network whose EMA starts late
 for one, options in ((name, {}), (name + "/new", {}), (name + "/auto", {"resume": "auto"})):  # a checkpoint without an EMA
@@ -138,7 +139,7 @@ for options, saving in (({}, {}), ({"resume": "never"}, {"dtype": "bf16"}), ({"p
     for number, one in enumerate((name, f"{name}/fresh{''.join(options)}")):
         job, path = Job(14, is_tied=True).make(one, **options), f"{directory}/start{number}.safetensors"
         if node_count == "1" and one == name and options:  # the ranks of a node map one copy of the constructor's weights
-            assert "emad-start-" in open("/proc/self/maps").read()
+            assert "emad-copy-" in open("/proc/self/maps").read()
         job.expected = [value.double() if "precision" in options else value for value in job.expected]
         if is_asking:
             assert job.ema.save(path, **saving).step == 0
@@ -146,7 +147,7 @@ for options, saving in (({}, {}), ({"resume": "never"}, {"dtype": "bf16"}), ({"p
         dist.barrier()
         job.train(1)
         dist.barrier()
-        assert "emad-start-" not in open("/proc/self/maps").read()
+        assert "emad-copy-" not in open("/proc/self/maps").read()
         job.end()
         found.append((map_safetensors(path)[0], client.scores(one)["loss"]["best"]))
     torch.testing.assert_close(found[0][0], found[1][0], rtol=0, atol=0)
@@ -171,6 +172,7 @@ state = copy.deepcopy(job.ema.state_dict())
 job.train().end()
 evaluation = Job(17).make()
 evaluation.ema.load_state_dict(state)
+evaluation.ema.flush()
 assert client.show(name)["step"] == 3
 dist.barrier()
 dist.destroy_process_group()

@@ -38,6 +38,8 @@ class Saved:
 
     def load_into(self, job):
         job.ema.load_state_dict(copy.deepcopy(self.state))
+        if job.is_final:
+            job.ema.flush()
 
 
 class Died(BaseException):
@@ -46,7 +48,7 @@ class Died(BaseException):
 
 class Job:
     def __init__(self, client, name, weights, profiles=PROFILES, steps=None, is_final=True, **options):
-        """steps: that its optimizer has made; None: it has none. is_final: its loads are never undone."""
+        """steps: that its optimizer has made; None: it has none. is_final: its loads are applied at once, and never undone."""
         import emad.torch
         import torch
 
@@ -59,8 +61,9 @@ class Job:
         schedules = {name: f"constant:decay={DECAYS[name]}" for name in profiles if name in DECAYS}
         options.update(schedule=schedules.pop("ema"), profiles=schedules or None, optimizer=self.optimizer)
         self.ema = emad.torch.ModelEMA(self.model, posthoc=3, every=1, name=name, client=client, **options)
+        self.is_final = is_final
         if is_final:
-            self.ema._engine.resumer.undo.cancel()
+            self.ema._engine.resumer.keep_changes()
 
     def update(self, weights):
         def write():
@@ -81,9 +84,9 @@ class Job:
         """The daemon sees its connections end, and nothing else."""
         engine = self.ema._engine
         engine.resumer.undo.hand_over()
-        engine.session.trainer.close_for_successor()
+        engine.session.leave_name()
         engine.abandon()
-        emad._ema.undo._notes.clear()
+        emad._ema.resume.undo._notes.clear()
 
 
 def for_jobs(operation):

@@ -15,11 +15,6 @@ def begin(client: Connection, name: str) -> str:
     return _ask(client, name, abi.EMAD_UNDO_BEGIN)[0]
 
 
-def hold(client: Connection, name: str, run: str = "0") -> None:
-    """Holds the note if there is one. run: the job's, which comes back if an outage has made the daemon undo it."""
-    _ask(client, name, abi.EMAD_UNDO_HOLD, int(run, 16))
-
-
 def release(client: Connection, name: str) -> tuple[str, int]:
     """Lets go of the note, and waits for an undo that is due. Returns the run and its step; "" if the note stays."""
     return _ask(client, name, abi.EMAD_UNDO_RELEASE)
@@ -30,9 +25,9 @@ def cancel(client: Connection, name: str, timeout: float | None) -> None:
     _ask(client, name, abi.EMAD_UNDO_CANCEL, timeout=timeout)
 
 
-def _ask(client: Connection, name: str, action: int, run: int = 0, timeout: float | None = None) -> tuple[str, int]:
+def _ask(client: Connection, name: str, action: int, timeout: float | None = None) -> tuple[str, int]:
     library, found, step = _library.load(), c_uint64(), c_uint64()
-    arguments = link_of(client).pointer(), _library.text(name, "model"), action, run, _library.milliseconds(timeout)
+    arguments = link_of(client).pointer(), _library.text(name, "model"), action, 0, _library.milliseconds(timeout)
     with reported(library):
         _library.check(library.emad_undo(*arguments, byref(found), byref(step)))
     return f"{found.value:016x}" if found.value else "", step.value

@@ -2,10 +2,7 @@
 
     engine      wires the parts below, each of which uses only those that follow it; setup.py chooses them
     shadow      the EMA as a module that users may keep, read and write; the adapters use shadow_access.py
-    resumer     lets decision.py decide, and carries that out with seeding.py and undo.py; reasons.py has the messages,
-                and replicas.py what DDP adds
-    inquiry     makes the facts of each rank's observation.py, which beginning.py fills, and of the runs (facts.py);
-                outlook.py says what a rank can tell alone
+    resume/     what becomes of the run under the name when the job starts, or loads a state
     reader      waits for updates, and reads, saves and scores the EMA
     pusher      counts updates and hands the weights over
     session     owns the client, the registration, and the run's state (record.py)

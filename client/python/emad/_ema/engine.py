@@ -142,7 +142,8 @@ class Engine:
         if session.topology.follows:
             return "averaged by the first process of DistributedDataParallel" + session.source.report()
         is_open = session.record.phase is Phase.PENDING and session.options.resume is None
-        text = "the existing run has other tensors" if session.trainer is None else session.trainer.report
+        absent = "the existing run has other tensors" if session.has_name else "not registered until the next update"
+        text = absent if session.trainer is None else session.trainer.report
         return text + ("; the weights with which training begins decide whether it does" if is_open else "") + session.source.report()
 
     @in_turn
@@ -215,6 +216,7 @@ class Engine:
 
     @entry
     def flush(self, timeout: float | None = None) -> None:
+        self.resumer.show()
         self.reader.flush(timeout)
 
     @entry
@@ -222,7 +224,7 @@ class Engine:
         """A copy of all profiles with all that a resume needs."""
         self._missing_update.hear_copy()
         self.shadow.sync()
-        state = self.reader.state(self.resumer.read, with_values)
+        state = self.resumer.state(with_values)
         if not self.session.has_optimizer and "torch.distributed.checkpoint" not in sys.modules:  # which loads into such a state
             self.resumer.read_warning.emit()
         return self._gathered(state) if self._is_saved_whole else state
@@ -279,7 +281,7 @@ class Engine:
     def restart_schedule(self, count: int, keeps_values: bool) -> None:
         """Continues the schedule from another count, as torch's AveragedModel does when n_averaged is set."""
         self.shadow.sync()
-        self.resumer.settle()
+        self.resumer.settle("edited")
         profile = self.session.options.profile
         is_read = keeps_values and not self.session.topology.follows
         self.resumer.restart_schedule(self.reader.incoming().profiles[profile] if is_read else self.session.source.named(), count)
@@ -377,7 +379,7 @@ class Engine:
         session.attributes = {**before, **attributes}
         self.pusher.are_attributes_unsent = True
         try:
-            if session.record.phase is not Phase.PENDING:
+            if session.record.phase not in (Phase.PENDING, Phase.LOADED):
                 self.pusher.send_attributes()
         except LimitError as error:
             session.attributes = before
@@ -410,7 +412,8 @@ class Engine:
         options = dataclasses.replace(options, optimizer=None)  # its state need not live as long as the EMA
         self.session = session = open_session(weights, options, setup)
         self.lock, topology, source = session.lock, session.topology, session.source
-        session.optimizers, session.has_optimizer = list(map(weakref.ref, optimizers)), any(topology.gather(bool(optimizers)))
+        session.optimizers = list(map(weakref.ref, optimizers))
+        session.has_optimizer = any(topology.gather("who has an optimizer", bool(optimizers)))
         self.pusher = pusher = Pusher(session)
         session.before_close = weakly(pusher.leave_device)
         self.turns = Turns(session.lock)
@@ -424,20 +427,9 @@ class Engine:
         """The shadow model, for the adapters."""
         self.shadow = self.averaged.shadow
         self.exporter = Exporter(session, self.reader, self.resumer, self.shadow.sync)
-        if not topology.follows and not session.is_unnamed:
-            topology.together(lambda: names.await_free(session.client, session.name, topology.rank, topology.world), "take the name")
-
-        # Asking loads the run from disk, so it is done only for a source that needs the answer.
-        @functools.cache
-        def rows() -> list[dict[str, Any]]:
-            return [] if session.is_unnamed else list((session.show() or {}).get("tensors", []))
-
-        source.adopt(lambda: None if session.options.resume == "never" else names_in(rows()))
-        if session.options.resume == "adapt" and rows():
-            source.check_adaptable({row["name"]: tuple(row["shape"]) for row in rows()})
-        if topology.plan is not None and source.attributes():
-            rows()  # the run keeps its attributes beside those of the plan
-        self.resumer.open()
+        with names.taking(session):
+            self._adopt_tensors()
+            self.resumer.open()
         self._hooks = call_before_steps(optimizers, weakly(self.before_step))
         self.pusher.is_asynchronous = bool(self._hooks) and steps_are_known(optimizers) and not self._modes.may_write
         if self._hooks:
@@ -452,14 +444,29 @@ class Engine:
         )
         return self._handover
 
+    def _adopt_tensors(self) -> None:
+        """Chooses the tensors as the stored run has them."""
+        session, source, topology = self.session, self.session.source, self.session.topology
+
+        # Asking loads the run from disk, so it is done only for a source that needs the answer.
+        @functools.cache
+        def rows() -> list[dict[str, Any]]:
+            return [] if session.is_unnamed else list((session.show() or {}).get("tensors", []))
+
+        source.adopt(lambda: None if session.options.resume == "never" else names_in(rows()))
+        if session.options.resume == "adapt" and rows():
+            source.check_adaptable({row["name"]: tuple(row["shape"]) for row in rows()})
+        if topology.plan is not None and source.attributes():
+            rows()  # the run keeps its attributes beside those of the plan
+
     def _prepare(self, target: Any) -> bool:
         if not self.session.has_updated.is_set():
-            self.resumer.undo.cancel(is_update=True)
-            if self.topology.replicas is not None:
-                self.topology.replicas.leave(is_training=True)
+            self.resumer.keep_changes(is_update=True)
             self.session.has_updated.set()
         if self.session.is_closed:
             self._check_open()
+        if self.session.record.phase is not Phase.OPEN:
+            self.resumer.hear_update()
         if self.shadow.mirror.is_read:
             try:
                 self.shadow.sync(is_update=True)
@@ -473,8 +480,8 @@ class Engine:
                 self.pusher.fence()
                 bind()
         record = self.session.record
-        is_registered = self.session.trainer is not None and record.mismatch == "none" and self.resumer.assumed is None
-        if record.phase is Phase.OPEN and (is_registered or self.session.topology.follows):
+        is_registered = self.session.trainer is not None and record.mismatch == "none"
+        if record.phase is Phase.OPEN and self.resumer.held is None and (is_registered or self.session.topology.follows):
             if self._first_step_hooks:
                 _call_all(self._first_step_hooks)
             return True
@@ -483,7 +490,7 @@ class Engine:
     def _untie(self, target: Any) -> None:
         """Weights that were tied get EMAs of their own, which continue from the shared one."""
         session, source = self.session, self.session.source
-        self.resumer.settle()
+        self.resumer.settle("edited")
         state = self.reader.state(self.resumer.read)
         header, undos = state.header, []
         assert header is not None
@@ -513,10 +520,9 @@ class Engine:
 
     @entry
     def _settle_for_read(self) -> None:
-        """A script without an optimizer may only want to read the run, and a DDP replica cannot make rank 0 decide."""
+        """Before a swap borrows the stages, which end with the registration if the name is given back."""
         self.shadow.sync()
-        if self.session.has_optimizer and not self.session.topology.follows and self.session.record.phase is Phase.PENDING and not self.reader.is_interrupting():
-            self.resumer.settle()
+        self.resumer.prepare_read("use" if self.session.has_optimizer else "peek")
 
     def _check_open(self) -> None:
         if self.session.is_closed:
@@ -525,8 +531,7 @@ class Engine:
     @entry
     def before_step(self, optimizers: Sequence[Any] = ()) -> None:
         """Called before an optimizer changes the weights."""
-        is_beginning = self.session.record.phase is not Phase.OPEN or self.resumer.assumed is not None
-        if is_beginning and not self.pusher.is_capturing():
+        if self.session.record.phase is not Phase.OPEN and not self.pusher.is_capturing():
             try:
                 self.resumer.before_step(optimizers)
             except Exception as error:  # noqa: BLE001  # training continues

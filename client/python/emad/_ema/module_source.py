@@ -178,8 +178,11 @@ class ModuleSource(WeightSource):
         self._bind(self._places_of(unwrap(target)), target)
         return undo
 
+    def tied(self) -> dict[str, str]:
+        return {canonical_name(tie.place.name): canonical_name(tie.known.name) for tie in self.found.ties}
+
     def attributes(self) -> dict[str, Any]:
-        ties = {canonical_name(tie.place.name): canonical_name(tie.known.name) for tie in self.found.ties}
+        ties = self.tied()
         found = {TIED: as_attribute(ties, [canonical_name(place.name) for place in self.places]), SAVED_AS: saved_as(self.module, self._whole_shapes())}
         found[LACKS] = self.lacks or self.lacking(self.found, self.module)
         return {key: value for key, value in found.items() if value}

@@ -15,7 +15,7 @@ from .._client import Client
 from .._device.model import check_device_buffer
 from .._push.arguments import Guards, check_in_place, whole_number
 from .arguments import name_of
-from .decision import Resume, Rewind
+from .resume.decision import Resume, Rewind
 
 Policy = Literal["block", "skip", "coalesce"]
 Weights = Mapping[str, torch.Tensor]

@@ -285,8 +285,7 @@ class Reader:
 
     def _flush(self, timeout: float | None) -> None:
         session = self._session
-        if session.topology.follows and session.topology.replicas is not None:
-            session.topology.replicas.reclaim(session.client, session.record.ids[0])
+        if session.topology.follows:
             await_step(session.client, session.name, session.record.pushed_step, timeout, self._is_rolled_back)
             return
         trainer = session.registered()
@@ -353,7 +352,8 @@ class Reader:
                 opened, file = session.topology.together(lambda: (views(), target()), "read its shard of the EMA")
                 exported = nodes_save.save(plan, opened, file, tied_once)
                 session.topology.together(completion.close, "save the EMA")
-        exported = exported._replace(bytes=plan.tell_all(plan.is_first and os.path.getsize(path))[0])
+        sizes = plan.tell_all("the size of the file", plan.is_first and os.path.getsize(path))
+        exported = exported._replace(bytes=sizes[0])
         if plan.is_first:
             tell_overflow(exported, session.name, served_name(served_number(dtype)), path)
         return exported

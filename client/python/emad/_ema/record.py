@@ -7,18 +7,21 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from .._errors import Error
-from .decision import Mismatch
+from .resume.decision import Mismatch
 from .state import Count
 
 
 class Phase(Enum):
     """
-    FRESH, PENDING --first update, read or loaded state--> OPEN --another EMA of this process takes the name--> DISPLACED
-                                                             ^--------------next update, under a new name------------'
+    FRESH, PENDING --first update--> OPEN --another EMA of this process takes the name--> DISPLACED
+              |                      ^ | ^------------next update, under a new name-----------'
+              |          next update | | a state is loaded
+              '--a state is loaded-> LOADED
     """
 
     FRESH = auto()  # the constructor has created the first run under the name, so the daemon need not be asked about it
     PENDING = auto()  # the name had a run, and nothing of it has been changed
+    LOADED = auto()  # the job has a state of its own, of which the daemon knows nothing
     OPEN = auto()
     DISPLACED = auto()
 

@@ -29,11 +29,12 @@ from .._group.together import common_step
 from .._lacks import drops_buffers
 from .._models.modules import canonical_name, without_fabric
 from .._models.optimizers import made_in_first_step
+from .._push.arguments import Guards
 from .._ranks.node_boxes import MARK, box_of
-from .decision import Mismatch
 from .first_step import open_trainer
 from .options import Options
 from .record import Record, Schedule
+from .resume.decision import Mismatch
 from .schedules import with_key, with_rules
 from .source import Tensors, WeightSource, boxes_in, map_tensors
 from .state import Count
@@ -70,6 +71,8 @@ class Session:
         self.before_close: Callable[[], None] = lambda: None
         """Called before a registration ends."""
         self.has_updated = threading.Event()
+        self.has_name = True
+        """False: the job has given its name back, and has no registration until it takes the name again."""
         self.is_closed = False
         self._registered_marks: frozenset[str] = frozenset()
         self._registered_rules: list[str] | None = None  # the source's, which walks the model for them
@@ -88,6 +91,10 @@ class Session:
         """Changes fields of the record, all at once."""
         self.record = self.record._replace(**changes)
         self.source.name = self.record.name
+
+    def commit_values(self, **changes: Any) -> None:
+        """Commits a change that goes with other values of the EMA."""
+        self.commit(generation=self.record.generation + 1, **changes)
 
     def commit_push(self, count: Count) -> None:
         """As commit(count=count, pushed_step=count.updates), but faster, because each update calls it."""
@@ -135,6 +142,11 @@ class Session:
             return set()
         return self.source.dropped_by(self.profiles()[profile], {*self.options.marked, *self.record.schedule.marked})
 
+    def guards(self) -> Guards:
+        """With several nodes, a NaN at one of them must not refuse a step."""
+        is_default = self.options.guards is None and self.topology.has_other_nodes
+        return "nonfinite=skip-tensor" if is_default else self.options.guards
+
     def registered(self) -> EngineTrainer:
         """The trainer. Raises ClosedError if there is none."""
         if self.trainer is None or self.is_closed:
@@ -167,7 +179,8 @@ class Session:
         self._close_trainer()
         first_step = self._first_step()
         specification, mine, refusal = self.topology.together(lambda: self._join(resume, updates, first_step), "register its part of the model")
-        mismatch, text = max(self.topology.gather((mine, str(refusal))), key=lambda told: _WORST_LAST.index(told[0]))
+        told = self.topology.gather("how the run differs", (mine, str(refusal)))
+        mismatch, text = max(told, key=lambda one: _WORST_LAST.index(one[0]))
         if mismatch in ("layout", "tensors"):
             self._close_trainer()
             self.commit(specification=specification, mismatch=mismatch, refusal=refusal or ManifestError(text))
@@ -202,7 +215,8 @@ class Session:
             if self._registered_rules is None:
                 self._registered_rules = self.source.rules()
             profiles = self.profiles(rules=self._registered_rules)
-            if all(self.topology.gather(self.topology.together(lambda: trainer.reschedule(profiles), "change the schedule"))):
+            is_changed = self.topology.together(lambda: trainer.reschedule(profiles), "change the schedule")
+            if all(self.topology.gather("who has changed the schedule", is_changed)):
                 self.commit(mismatch="none")
                 return
         self.adapt()
@@ -231,7 +245,7 @@ class Session:
         """A collective: makes these values the EMA of a step. Profiles that the run does not have are skipped."""
         for profile, seed in seeds.items():
             boxes = boxes_in({name: value for name, value in seed.values.items() if name not in self.topology.further})
-            is_double = any(self.topology.gather(any(box.dtype is torch.float64 for box in boxes)))
+            is_double = any(self.topology.gather("the dtype", any(box.dtype is torch.float64 for box in boxes)))
             self.topology.together(lambda: self._seed(profile, seed, step, is_double), "load its part of the EMA")  # noqa: B023
 
     def bring_back(self, run: str | None) -> None:
@@ -251,12 +265,23 @@ class Session:
     def send_attributes(self) -> None:
         self.registered().set_attributes({**self.attributes, **self.source.attributes()})
 
+    def leave_name(self) -> None:
+        self.has_name = False
+        self._close_trainer()
+
+    def registration(self, weights: Tensors) -> dict[str, Any]:
+        """What Client.trainer needs to know of the tensors, with the marks of the schedule."""
+        found, marked = self.source.registration(), self.record.schedule.marked
+        if marked:
+            shapes = self.source.shapes()
+            own = [name for name in weights if canonical_name(box_of(name, shapes.get(name, ())).tensor) in marked]
+            found["marked"] = own + found["marked"]
+        return found
+
     def close(self) -> None:
         if self.trainer is not None:
             self.before_close()
             self.trainer.close()
-        if self.topology.replicas is not None:
-            self.topology.replicas.leave()
         self.is_closed = True
         if self.options.client is None:
             self.client.close()
@@ -301,7 +326,8 @@ class Session:
         """Rolls nodes back that are ahead of others, because the job ended while a step was being published."""
         while self.topology.has_other_nodes:
             trainer = self.registered()
-            step = common_step(self.topology.gather(trainer.last_step if trainer.resumed and trainer.version else None))
+            mine = trainer.last_step if trainer.resumed and trainer.version else None
+            step = common_step(self.topology.gather("the steps of the runs", mine))
             if step is None:
                 break
             first_step = self._first_step()
@@ -326,10 +352,7 @@ class Session:
         options, before = self.options, self.trainer
         is_on_device = device_of(boxes_in(self.source.named(step))) is not None
         self.before_close()
-        registration, marked = self.source.registration(), self.record.schedule.marked
-        if marked:
-            shapes = self.source.shapes()
-            registration["marked"] = [name for name in start if canonical_name(box_of(name, shapes.get(name, ())).tensor) in marked] + registration["marked"]
+        registration, marked = self.registration(start), self.record.schedule.marked
         try:
             self.trainer = None
             self.trainer = open_trainer(
@@ -359,11 +382,10 @@ class Session:
                 before.close_for_successor()
 
     def _choices(self) -> dict[str, Any]:
-        policy, guards = self.options.policy, self.options.guards
-        if not self.topology.has_other_nodes:
-            return {"policy": policy, "guards": guards}
-        # The daemons decide separately and must come to the same steps, so a NaN at one node must not refuse a step.
-        return {"policy": "coalesce" if policy == "skip" else policy, "guards": "nonfinite=skip-tensor" if guards is None else guards}
+        policy = self.options.policy
+        # The daemons of several nodes decide separately, and must come to the same steps.
+        is_coalesced = policy == "skip" and self.topology.has_other_nodes
+        return {"policy": "coalesce" if is_coalesced else policy, "guards": self.guards()}
 
     def _close_trainer(self) -> None:
         if self.trainer is not None:

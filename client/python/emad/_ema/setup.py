@@ -26,8 +26,8 @@ from .options import Options
 from .pusher import Pusher
 from .reader import Reader
 from .record import Schedule
-from .replicas import Follower, Leader
-from .resumer import Resumer
+from .resume.replicas import Follower, Leader
+from .resume.resumer import Resumer
 from .session import Session, names_in
 from .shadow import ShadowStyle
 from .sharded_source import ShardedSource

@@ -32,7 +32,8 @@ from .._warn import PerformanceWarning, warn
 from .arguments import refusal
 from .pusher import Pusher
 from .reader import Reader
-from .resumer import Resumer
+from .record import Phase
+from .resume.resumer import Resumer
 from .session import Session
 from .source import Tensors, cpu_copy
 from .unaveraged import marks_of
@@ -126,6 +127,7 @@ class ShadowModel:
             if mirror.module is not None:
                 if (self.is_current and mirror.is_other()) or (is_pending and mirror.written()):
                     mirror.is_read = True
+                    self.hear_use()
                     return mirror.module
                 if (lags := self.lags_model or not self.is_current) and not self._reader.is_interrupting():
                     self._take_written(self._style.keeps_buffers)  # through tensors that somebody has kept
@@ -151,6 +153,14 @@ class ShadowModel:
             mirror.key, mirror.updates, mirror.is_read = key, self._session.record.count.updates, True
             self._generation = self._session.record.generation
             return module
+
+    def hear_use(self) -> None:
+        """Somebody uses the copy as it is. If all of it was written before the first update, that is a loaded state."""
+        session = self._session
+        if session.record.phase is Phase.PENDING and session.has_name and self.mirror.module is not None:
+            with self.mirror.at_work():
+                if not self._is_partly_written():
+                    self._resumer.give_back()
 
     def sync(self, is_update: bool = False) -> None:
         """Makes what was written into the copy the EMA. is_update: one follows, which may overwrite the buffers."""
@@ -253,11 +263,14 @@ class ShadowModel:
         mirror = self.mirror
 
         def write(values: Mapping[str, Tensors]) -> None:
-            changed = sum(not place.is_buffer for place in mirror.written())
-            self._resumer.write(values, is_partial=changed < sum(not place.is_buffer for place in mirror.places()))
+            self._resumer.write(values, self._is_partly_written())
 
         self.take_written(write, buffers)
         mirror.is_read = False
+
+    def _is_partly_written(self) -> bool:
+        changed = sum(not place.is_buffer for place in self.mirror.written())
+        return changed < sum(not place.is_buffer for place in self.mirror.places())
 
     def _values(self, written: list[Place]) -> Tensors:
         """The daemon's values are kept wherever the copy has only rounded them, so that the EMA of a bfloat16 model stays float32."""

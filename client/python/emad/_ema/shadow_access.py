@@ -105,6 +105,8 @@ class ShadowAccess:
             return
         with self.turns.lock:
             self._fill(is_forward)
+            if is_forward and not self.shadow.mirror.is_at_work:
+                self.shadow.hear_use()
 
     def leave(self) -> None:
         """Before the EMA is closed or loses its name: takes what was written into the shadow model, and fills that."""

@@ -101,6 +101,10 @@ class WeightSource(abc.ABC):
         """The shapes as the daemon has them, by the registered names."""
         return {place.name: tuple(place.table[place.key].shape) for place in self.places}
 
+    def tied(self) -> dict[str, str]:
+        """The further canonical names of tied weights, each with the one that is registered."""
+        return {}
+
     def registration(self) -> dict[str, Any]:
         """What Client.trainer needs to know of the tensors."""
         return {"buffers": [place.name for place in self.places if place.is_buffer]}

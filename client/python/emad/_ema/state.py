@@ -106,6 +106,8 @@ class Incoming:
     header: Header | None = None
     is_own: bool = False
     """It was read from the current run."""
+    is_copy: bool = False
+    """Nobody else has its tensors, and they are on the CPU."""
 
 
 def extras_of(state: State) -> dict[str, Any]:

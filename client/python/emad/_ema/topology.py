@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import TypeVar
+
+import torch
 
 from .._base.interrupts import finish
 from .._client import Client
@@ -36,6 +38,8 @@ class Topology:
     world = 1
     has_other_nodes = False
     """Whether other daemons have shards of this EMA."""
+    has_other_hosts = False
+    """Whether replicas run on other hosts."""
     follows = False
     """Whether another process pushes the weights, and this one only reads the EMA."""
     is_first = True
@@ -50,21 +54,25 @@ class Topology:
         """Does work so that Ctrl-C does not leave half of it. With several ranks Ctrl-C ends the job, and none can repeat a collective."""
         return finish(work) if self.is_alone else work()
 
-    def gather(self, mine: T) -> list[T]:
-        """A collective: what each rank that holds a shard says."""
+    def gather(self, label: str, mine: T) -> list[T]:
+        """A collective: what each rank that holds a shard says. Raises if their labels differ."""
         return [mine]
 
     def together(self, work: Callable[[], T], what: str) -> T:
         """A collective: does the work on each rank. If it fails on one, it fails on all."""
         return work()
 
-    def share(self, weights: Tensors) -> Tensors | None:
-        """A collective: the copies of these weights that the ranks of a node share. None: rank 0 has no more use for them."""
-        return {}
+    def share(self, values: Tensors) -> tuple[Tensors, Sequence[str]]:
+        """A collective: copies values for the processes of a node. Returns those of all, and this one's address."""
+        return {}, ()
+
+    def share_start(self, weights: Tensors) -> Tensors | None:
+        """The same for the constructor's weights, which replicas get from rank 0. None: that has freed them."""
+        return {} if self.has_other_nodes else self.share(weights)[0]
 
     def agree_on_every(self, mine: int, timeout: float) -> int:
         """A collective: the value of every="auto" for all processes."""
-        return max(self.gather(mine))
+        return max(self.gather("every", mine))
 
     def first_step(self, mine: FirstStep) -> FirstStep:
         """The memory that the first training step takes, as a registration reports it. A collective."""
@@ -94,7 +102,14 @@ class Replicated(Topology):
     def is_first(self) -> bool:  # type: ignore[override]
         return self.replicas.is_first and self.replicas.elsewhere is None
 
-    def share(self, weights: Tensors) -> Tensors | None:
+    @property
+    def has_other_hosts(self) -> bool:  # type: ignore[override]
+        return self._local_count < torch.distributed.get_world_size()
+
+    def share(self, values: Tensors) -> tuple[Tensors, Sequence[str]]:
+        return ({}, ()) if self.follows else shared_copy.create(values)
+
+    def share_start(self, weights: Tensors) -> Tensors | None:
         return self.replicas.share(weights)
 
     def agree_on_every(self, mine: int, timeout: float) -> int:
@@ -114,11 +129,11 @@ class Sharded(Topology):
         self.rank, self.world, self.has_other_nodes = self.plan.rank, self.plan.world, self.plan.node_count > 1
         self._former_urls = list(former_urls)
 
-    def share(self, weights: Tensors) -> Tensors:
-        return {} if self.has_other_nodes else shared_copy.of_all(weights, self.gather)
+    def share(self, values: Tensors) -> tuple[Tensors, Sequence[str]]:
+        return shared_copy.of_all(values, self.gather), ()
 
-    def gather(self, mine: T) -> list[T]:
-        return self.plan.tell_all(mine)
+    def gather(self, label: str, mine: T) -> list[T]:
+        return self.plan.tell_all(label, mine)
 
     def together(self, work: Callable[[], T], what: str) -> T:
         try:
@@ -132,7 +147,7 @@ class Sharded(Topology):
     def first_step(self, mine: FirstStep) -> FirstStep:
         """The daemon takes all ranks of its node to need the same. Stages of a pipeline do not, so each reports the mean."""
         node = self.plan.attributes[MARK]["node"]
-        here = [other for its_node, other in self.gather((node, mine)) if its_node == node]
+        here = [other for its_node, other in self.gather("the first step", (node, mine)) if its_node == node]
         return FirstStep(*(sum(parts) // len(here) for parts in zip(*here)))
 
     def registered(self, trainer: EngineTrainer, timeout: float) -> None:

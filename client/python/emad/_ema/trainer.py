@@ -23,7 +23,7 @@ from .._push.missed import Missed
 from .._push.stages import Stages
 from .._tensors import Source
 from .._trainer import Trainer
-from .decision import Match
+from .resume.decision import Match
 
 _NO_STEP = 2**64 - 1
 
@@ -208,17 +208,20 @@ class EngineTrainer(Trainer):
             return False
         return True
 
-    def fall_back(self, run: str) -> None:
-        """Has the daemon restore an archived run if this process dies before its next push. Older daemons cannot, which is no error."""
-        with contextlib.suppress(Error), self._lock:
-            _library.check(self._library.emad_trainer_fallback(self._open_handle(), int(run, 16), milliseconds(None)))
+    def checksum_of(self, tensors: Mapping[str, Any]) -> int:
+        """By which the daemon recognizes these weights. It makes no request."""
+        found = c_uint64()
+        with self._lock:
+            handle = self._begin(all_to_cpu(tensors))
+            _library.check(self._library.emad_checksum(handle, self._reading.pointers, byref(found)))
+        return found.value
 
-    def recognize(self, tensors: Mapping[str, Any], seconds: float | None) -> Recognition:
+    def recognize(self, checksum: int, seconds: float | None) -> Recognition:
         """Compares weights with the run's snapshots. The daemon answers when all ranks have asked."""
         found = CRecognition()
         with self._lock:
-            handle = self._begin(all_to_cpu(tensors))
-            _library.check(self._library.emad_recognize(handle, self._reading.pointers, milliseconds(seconds), byref(found)))
+            arguments = self._open_handle(), checksum, milliseconds(seconds), byref(found)
+            _library.check(self._library.emad_recognize_checksum(*arguments))
         return Recognition(_MATCHES[found.recognized], found.step, found.last_step)
 
     def recognize_archived(self) -> Recognition:

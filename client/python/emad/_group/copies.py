@@ -5,10 +5,11 @@ a note in the store by which the processes have found each other. The others rea
 
 On several hosts with a daemon each, the first process of each host averages for those there: all of them hold the same weights.
 
-Where it is still open whether an average is resumed (_ema/decision.py), the note says so. The first process
-decides that with its first update, and leaves another note, which the others read with their first update.
+The first process leaves a further note whenever reads get something else: after a load, and when it has decided what
+becomes of the run (_ema/resume/replicas.py).
 
-The store may be older than the job: torchrun keeps it while it starts the processes again. A note counts while its writer is registered.
+The store may be older than the job: torchrun keeps it while it starts the processes again. A note counts while its
+writer has the EMA.
 """
 
 from __future__ import annotations
@@ -21,15 +22,12 @@ import math
 import os
 import socket
 import time
-import weakref
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 
-from .._base.closing import close_with
-from .._calls import undo_calls
 from .._connection import deadline_of
 from .._errors import Error, NoModelError, NoVersionError, TimeoutError
 from .._models.members import parameters_in
@@ -44,7 +42,6 @@ if TYPE_CHECKING:
 
 _NOTE_SECONDS_MIN = 60.0  # for the first one to come, and from then on for the daemon to make progress
 _OTHER_SECONDS = 5.0  # how much longer a rank waits for its EMA when rank 0 has made as many others
-_LEAVE_SECONDS = 20.0
 _LOOK_SECONDS = 0.5
 _NOTE_LOOK_SECONDS = 0.05  # between two looks at a note whose writer is not there
 _BEGIN_SECONDS = 0.02  # between two looks at an average that has just been registered, and has no version yet
@@ -60,8 +57,8 @@ class Note(NamedTuple):
     updates: int
     """Where it begins."""
     schedule: str
-    is_open: bool
-    """Whether it is resumed is not decided: another note follows."""
+    phase: str
+    """The name of a Phase."""
     ids: Sequence[Sequence[str]]
     """The run's ids and origins."""
     is_registered: bool
@@ -70,6 +67,14 @@ class Note(NamedTuple):
     """Whether the run had more updates before. The others must not wait for those steps."""
     stored_step: int = 0
     """Of the run that the name had."""
+    loads: int = 0
+    """How many states the first process has loaded."""
+    starts_new: bool | None = None
+    """Whether it has found for a read that a new run will start. None: it has not read."""
+    held: Mapping[str, Any] | None = None
+    """The address of the EMA that it holds in its own memory."""
+    may_be_undone: bool = False
+    """The daemon has the loaded EMA only as long as the first process is there."""
     start: Sequence[str] = ()
     """The address of the shared copy of the constructor's weights."""
 
@@ -82,11 +87,18 @@ class Writer(NamedTuple):
     host: str
     process: int
     """As that daemon knows it; -1: it does not."""
+    token: Sequence[str]
+    """The address of shared memory that lives as long as its EMA. That may have given the name back."""
 
     def is_there(self, client: Client, model: str) -> bool:
-        """Whether it averages the model now, as far as this process' daemon knows: that of an earlier start has ended."""
+        """Whether it has the EMA now, as far as this process can tell: that of an earlier start has ended."""
         if client.ping().instance != self.instance:
             return True
+        with contextlib.suppress(OSError):
+            try:
+                return bool(shared_copy.attach(self.token))
+            except LookupError:
+                return False
         try:
             return _first_of(client, model) == self.process
         except NoModelError:
@@ -164,27 +176,31 @@ class Copies:
         self._distance = abs(torch.distributed.get_rank() - before)  # from the replica before; the ranks between them have other shards
         self._heard = self._key  # of the notes that this process reads
         self._store = rendezvous.store()  # a job may destroy its process group before it closes the EMA
-        self._readers = ""  # the key under which the other processes at this daemon are counted
         self._start: Sequence[str] = ()  # as Note.start
-        self._model = ""  # as in the latest note that was read
-        self._at_exit: weakref.finalize[..., Any] | None = None
+        self._last: tuple[Note, Writer] | None = None  # that was read
+        self._token: tuple[object, Sequence[str]] | None = None  # as Writer.token, with what keeps it alive
 
     def share(self, weights: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor] | None:
         """A copy of the weights, which the first process makes before its first note. None: that has no more use for it. Empty: it is out of reach."""
-        try:
-            if not self.is_first:
-                return shared_copy.attach(weights, self._start)
+        if self.is_first:
             copy, self._start = shared_copy.create(weights)
             return copy
+        try:
+            copy = shared_copy.attach(self._start)
         except OSError:
             return {}
+        except LookupError:
+            return None
+        alike = (name for name, one in weights.items() if name in copy and copy[name].dtype == one.dtype)
+        return {name: copy[name] for name in alike if copy[name].shape == weights[name].shape}
 
     def tell(self, client: Client, note: Note) -> None:
         """Says what the others have to know."""
-        store = rendezvous.store()
+        store = self._store
         if store is not None:
-            writer = Writer(client.ping().instance, socket.gethostname(), note.is_registered and _first_of(client, note.model) or -1)
-            self._readers = f"{self._key_at(writer.instance)}/readers"
+            self._token = self._token or shared_copy.create({"": torch.empty(1, device="cpu")}, "token")
+            process = note.is_registered and _first_of(client, note.model) or -1
+            writer = Writer(client.ping().instance, socket.gethostname(), process, self._token[1])
             for key in [self._key_at(writer.instance)] if self.elsewhere else [self._key, self._key_at(writer.instance)]:
                 numbered = _next(key)
                 store.set(numbered, json.dumps([note._replace(start=self._start), writer]))
@@ -196,13 +212,22 @@ class Copies:
 
     def unread(self, client: Client) -> Iterator[Note]:
         """The notes that this process has not read yet. It does not wait, and leaves them unread."""
-        store, number = rendezvous.store(), _counts.get(self._heard, 0) + 1
-        with contextlib.suppress(RuntimeError):  # the store has ended with rank 0
-            while store is not None and _has_trainer(client, self._model) and store.add(f"{self._heard}/{number}/written", 0):
+        store, number = self._store, _counts.get(self._heard, 0) + 1
+        # The store ends with rank 0, and PyTorch would then print a C++ stack trace for each request to it.
+        with contextlib.suppress(RuntimeError, Error):
+            is_there = store is not None and self._last is not None and self._last[1].is_there(client, self._last[0].model)
+            while is_there and store.add(f"{self._heard}/{number}/written", 0):
                 note, writer = _note_at(store, f"{self._heard}/{number}")
-                if writer.is_there(client, note.model):
-                    yield note
+                if not self._is_same_writer(writer):  # of an earlier start
+                    return
+                yield note
                 number += 1
+
+    def take_unread(self, client: Client) -> list[Note]:
+        """The same notes, which then count as read."""
+        notes = list(self.unread(client))
+        _counts[self._heard] += len(notes)
+        return notes
 
     def first_note(self, client: Client) -> Note | None:
         """What the process that averages at this daemon says. None: this one is the first on its host, whose daemon is another one."""
@@ -211,10 +236,7 @@ class Copies:
         self._heard = self._key if is_first_here else self._key_at(instance)
         note, writer = self._read(client, self._heard)
         if writer.instance == instance:
-            self._readers = f"{self._key_at(instance)}/readers"
             self._start = note.start
-            _add(self._store, self._readers, 1)
-            self._at_exit = close_with(self, _leave, client, note.model, self._store, self._readers, os.getpid())
             return note
         if local_rank is None:
             raise NoModelError(
@@ -223,39 +245,6 @@ class Copies:
             )
         self.is_first, self.elsewhere = True, (note, writer)
         return None
-
-    def leave(self, is_training: bool = False) -> None:
-        """Says that the first process need not wait for this one. A training says so at once, because the store may end before it does."""
-        if self._at_exit is None:
-            return
-        if not is_training:
-            self._at_exit()
-        elif self._at_exit.detach():
-            _add(self._store, self._readers, -1)
-
-    def reclaim(self, client: Client, runs: Sequence[str]) -> None:
-        """Before a read: restores the loaded run if an outage has made the daemon take the first process for dead.
-
-        That process would do so with its next call, but it may be waiting for this one.
-        """
-        if self._at_exit is None or not self._at_exit.alive:
-            return
-        with contextlib.suppress(NoModelError):  # the first process is starting a new run
-            history = client.history(self._model)
-            if (history.get("run") or {}).get("id") not in runs and _first_of(client, self._model) is None:
-                for run in runs:
-                    with contextlib.suppress(Error):  # older daemons list the run instead
-                        undo_calls.hold(client, self._model, run)
-            for row in history.get("archived", ()):
-                if row["id"] in runs and row.get("fallback", "") == (history.get("run") or {}).get("id"):
-                    client.rollback(self._model, run=row["id"])
-
-    def have_left(self) -> bool:
-        """Waits a while for the other processes at this daemon to update or close the EMA. Returns whether they have."""
-        deadline = time.monotonic() + _LEAVE_SECONDS
-        while (count := _add(self._store, self._readers, 0)) and time.monotonic() < deadline:
-            time.sleep(_NOTE_LOOK_SECONDS)
-        return not count
 
     def of_first(self, topic: str, mine: int, seconds: float) -> int:
         """The number that the first process of all gives for a topic. The first one does not wait, for it may be the only one here."""
@@ -275,6 +264,9 @@ class Copies:
                 if not patience.renew():
                     raise
 
+    def _is_same_writer(self, writer: Writer) -> bool:
+        return self._last is not None and bool(writer.token) and writer.token == self._last[1].token
+
     def _key_at(self, instance: int) -> str:
         """Of the notes for the processes that talk to one daemon."""
         return f"{self._key}/{instance}"
@@ -288,30 +280,14 @@ class Copies:
                 "alone, and read it elsewhere with Client.view"
             )
         with telling("the average", lambda: "the first process of DistributedDataParallel, which has to make it, too"):
-            note, writer = _await_note(client, store, key, seconds)
-        self._model = note.model
+            note, writer = _await_note(client, store, key, seconds, self._is_same_writer)
+        self._last = note, writer
         return note, writer
 
 
-def _add(store: Any, key: str, amount: int) -> int:
-    with contextlib.suppress(RuntimeError):  # the store has ended with rank 0
-        return 0 if store is None else int(store.add(key, amount))
-    return 0
-
-
-def _has_trainer(client: Client, model: str) -> bool:
-    """Without one the store may have ended with rank 0, and PyTorch prints a C++ stack trace for each request to it."""
-    with contextlib.suppress(Error):
-        return _first_of(client, model) is not None
-    return False
-
-
-def _leave(client: Client, model: str, store: Any, key: str, process: int) -> None:
-    if os.getpid() == process and _has_trainer(client, model):  # a forked child shares the store's connection
-        _add(store, key, -1)
-
-
-def _await_note(client: Client, store: Any, key: str, seconds: float) -> tuple[Note, Writer]:
+def _await_note(
+    client: Client, store: Any, key: str, seconds: float, is_known: Callable[[Writer], bool] = lambda _: False
+) -> tuple[Note, Writer]:
     patience, work = Patience(seconds), _work_of(client)
     deadline = patience.deadline
     while True:
@@ -332,7 +308,8 @@ def _await_note(client: Client, store: Any, key: str, seconds: float) -> tuple[N
                 f"the first process of DistributedDataParallel has made no such average in {seconds:g} s; it averages for all"
             ) from error
         note, writer = _note_at(store, key)
-        if not note.is_registered or writer.is_there(client, note.model) or time.monotonic() >= deadline:
+        is_checked = note.is_registered and not is_known(writer)
+        if not is_checked or writer.is_there(client, note.model) or time.monotonic() >= deadline:
             return note, writer
         time.sleep(_NOTE_LOOK_SECONDS)
 

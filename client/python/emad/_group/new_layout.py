@@ -187,7 +187,7 @@ def _look_for_common_step(plan: Plan, clients: Mapping[int, Client], model: str,
         except Exception as error:  # noqa: BLE001  # the others wait, and must hear of it
             failure = error
         plan.hear_failures(failure, "look for a step that all nodes have")
-        steps = {step for told in plan.tell_all(list(own.values())) for step in told}
+        steps = {step for told in plan.tell_all("the stored steps", list(own.values())) for step in told}
 
 
 def _before_change(client: Client, model: str, average: Average | None) -> Average | None:
@@ -206,7 +206,7 @@ def _before_change(client: Client, model: str, average: Average | None) -> Avera
 def _told(plan: Plan, own: dict[int, Node], failure: Exception | None) -> dict[int, Node]:
     """A collective: all nodes, by the numbers of their first processes."""
     plan.hear_failures(failure, "read its part of the average")
-    return {number: node for told in plan.tell_all(own) for number, node in told.items()}
+    return {number: node for told in plan.tell_all("the former nodes", own) for number, node in told.items()}
 
 
 def _average_of(client: Client, model: str) -> Average | None:
@@ -273,7 +273,7 @@ class _Move:
             failure = error
         try:
             plan.hear_failures(failure, "register for its part of the average")
-            rounds = max(plan.tell_all(0 if carrier is None else carrier.round_count))
+            rounds = max(plan.tell_all("the rounds", 0 if carrier is None else carrier.round_count))
             for number in range(rounds):
                 for act in ("push", "follow"):
                     try:

@@ -8,7 +8,7 @@ import contextlib
 import json
 import math
 import os
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
 import torch
@@ -73,7 +73,8 @@ class _Piece(NamedTuple):
 
 def save(plan: Plan, views: tuple[View, View] | None, path: str | os.PathLike[str], tied_once: bool) -> Exported:
     """A collective. views: of the first process of each node, as the file is to be and as the average is kept."""
-    images: dict[int, _Image] = {rank: image for rank, image in enumerate(plan.tell_all(views and _image_of(views[0]))) if image}
+    told = plan.tell_all("the tensors to save", views and _image_of(views[0]))
+    images: dict[int, _Image] = {rank: image for rank, image in enumerate(told) if image}
     first = images[0]
     tensors = _tensors_of(images)
     if tied_once:
@@ -104,25 +105,43 @@ def save(plan: Plan, views: tuple[View, View] | None, path: str | os.PathLike[st
     elif file is not None:
         file.drop()
     plan.hear_failures(failure, "save the average")
-    lost = [(name, count) for told in plan.tell_all(overflows) for name, count in told if count]
-    byte_count, facts = plan.tell_all((file and file.byte_count, views and (views[0].version, views[0].decay)))[0]
+    lost = [(name, count) for some in plan.tell_all("the overflows", overflows) for name, count in some if count]
+    mine = file and file.byte_count, views and (views[0].version, views[0].decay)
+    byte_count, facts = plan.tell_all("the file", mine)[0]
     return Exported(
         facts[0], first.step, first.updates, facts[1], byte_count, sum(count for _, count in lost), lost[0][0] if lost else None
     )
 
 
-def save_parts(parts: Mapping[str, Parts], dtype_of: Callable[[torch.dtype], torch.dtype], path: str | os.PathLike[str], metadata: dict[str, str]) -> dict[str, int]:
-    """Writes tensors of which this process has all parts. Returns how many values have overflowed in each that has any."""
-    firsts = ((name, box.shape, values.new_empty(0, dtype=dtype_of(values.dtype))) for name, ((box, values), *_) in parts.items())
-    tensors = sorted((_Tensor(name, shape, describe(name, like)[0], []) for name, shape, like in firsts), key=_file_order)
-    file, overflows = _File(path, metadata, tensors), {}
+def save_parts(
+    parts: Mapping[str, Parts], dtype: torch.dtype | None, path: str | os.PathLike[str], metadata: dict[str, str],
+    plan: Plan | None,
+) -> dict[str, int]:  # fmt: skip
+    """Writes tensors that are in this process. Returns how many values have overflowed in each that has any.
+
+    dtype: of floating-point tensors in the file. plan: makes it a collective, in which the first rank gets all parts.
+    """
+    kinds = {name: (box.shape, values.dtype) for name, ((box, values), *_) in parts.items()}
+    if plan is not None:
+        kinds = {name: kind for told in plan.tell_all("the tensors to save", kinds) for name, kind in told.items()}
+    dtypes = {name: dtype if dtype is not None and own.is_floating_point else own for name, (_, own) in kinds.items()}
+    likes = ((name, shape, torch.empty(0, dtype=dtypes[name], device="cpu")) for name, (shape, _) in kinds.items())
+    tensors = sorted((_Tensor(name, shape, describe(name, like)[0], []) for name, shape, like in likes), key=_file_order)
+    file = _File(path, metadata, tensors) if plan is None or plan.is_first else None
+    overflows, failure = {}, None
     with contextlib.ExitStack() as stack:
-        stack.callback(file.drop)
+        stack.callback(lambda: file and file.drop())
         for tensor in (one for one in tensors if one.bytes):
-            before = cut((0,) * len(tensor.shape), tensor.shape, [(box, values.cpu()) for box, values in parts[tensor.name]])
-            file.write(values := before.to(dtype_of(before.dtype)))
-            overflows[tensor.name] = _overflow_count(values, before)
-        if failure := file.finish():
+            own = parts.get(tensor.name, ())
+            own = own if plan is None else plan.share(own, lambda _: plan.is_first)
+            if file is not None and failure is None:
+                before = cut((0,) * len(tensor.shape), tensor.shape, own)
+                overflows[tensor.name] = _overflow_count(values := before.to(dtypes[tensor.name]), before)
+                try:
+                    file.write(values)
+                except OSError as error:  # the others keep sending until the end
+                    failure = error
+        if failure := failure or (file and file.finish()):
             raise failure
     return {name: count for name, count in overflows.items() if count}
 

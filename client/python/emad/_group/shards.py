@@ -190,12 +190,21 @@ class Plan:
         """Before collectives that a script may begin on some ranks alone: TimeoutError for all of these, and no hang."""
         self._meeting.await_all(what, step, seconds, is_renewed)
 
-    def tell_all(self, mine: Any) -> list[Any]:
-        """A collective: what each process says. It is not for weights, because its buffers have no limit."""
+    def tell_all(self, label: str, mine: Any) -> list[Any]:
+        """A collective: what each process says. It is not for weights, because its buffers have no limit.
+
+        label: what the exchange is about. With different labels each rank would misread what the others say.
+        """
         every: list[Any] = [None] * self._all
         with self._meeting.collective():
-            torch.distributed.all_gather_object(every, mine, group=self._group)
-        return every
+            torch.distributed.all_gather_object(every, (label, mine), group=self._group)
+        labels = [one[0] if isinstance(one, tuple) and len(one) == 2 else "something else" for one in every]
+        for rank, other in ((rank, other) for rank, other in enumerate(labels) if other != label):
+            raise Error(
+                f"rank {self.number} has come to the exchange '{label}', and rank {rank} to '{other}'. All ranks must "
+                "load, read and update a sharded EMA in the same order"
+            )
+        return [told for _, told in every]
 
     def share(self, own: Parts, is_wanted: Callable[[NodeBox], bool]) -> list[tuple[NodeBox, torch.Tensor]]:
         """A collective for weights, as transfer.share()."""
@@ -219,7 +228,7 @@ class Plan:
 
     def hear_failures(self, error: Exception | None, what: str) -> None:
         """A collective: a failure of one process is one of all."""
-        every = self.tell_all(error and (str(error), isinstance(error, LostError)))
+        every = self.tell_all(what, error and (str(error), isinstance(error, LostError)))
         if error is not None:
             raise error
         for rank, (text, is_lost) in ((rank, told) for rank, told in enumerate(every) if told is not None):
@@ -227,7 +236,7 @@ class Plan:
 
     def named_by_any(self, names: list[str]) -> list[str]:
         """A collective: what the processes name, in the same order everywhere."""
-        return sorted({name for named in self.tell_all(names) for name in named})
+        return sorted({name for named in self.tell_all("names of tensors", names) for name in named})
 
     @property
     def has_scattered(self) -> bool:
@@ -371,7 +380,7 @@ class ShardPlaces:
                 given, own = (one.detach().flatten()[:_SAMPLE_COUNT].tolist() for one in (state[name], held.own()))
                 if given != own and len(set(given)) > 1:  # layers may be initialized alike
                     mine[name] = [(part.key, part.box.offset) for part in held.placed], given
-        for other in self._plan.tell_all(mine):
+        for other in self._plan.tell_all("samples of the shards", mine):
             names = [name for name in mine if name in other and mine[name][0] != other[name][0]]
             if names and all(mine[name][1] == other[name][1] for name in names):
                 raise ManifestError(

@@ -1,16 +1,16 @@
-"""A copy of the weights that the ranks of a node share. One in each of DDP's replicas could exhaust the node's memory at every resume."""
+"""A copy of tensors that the ranks of a node share. One in each of DDP's replicas could exhaust the node's memory."""
 
 from __future__ import annotations
 
 import contextlib
 import ctypes
 import itertools
+import json
 import mmap
 import os
 import secrets
 import socket
 import weakref
-import zlib
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -24,71 +24,66 @@ _MFD_CLOEXEC = 1
 Tensors = dict[str, torch.Tensor]
 
 
-def create(weights: Mapping[str, torch.Tensor]) -> tuple[Tensors, Sequence[str]]:
-    """Returns the copy, and its address for attach(). Raises OSError if there is no shared memory for it."""
-    layout, label = _Layout(weights), f"emad-start-{secrets.token_hex(8)}"
+def create(values: Mapping[str, torch.Tensor], kind: str = "copy") -> tuple[Tensors, Sequence[str]]:
+    """Returns the copy, and its address for attach(). Both are empty if there is no shared memory for it.
+
+    The memory has the tensors, and behind them a JSON list of where each is. Tied weights share their place.
+    """
+    sizes = {memory_key(one): one.numel() * one.element_size() for one in values.values()}
+    *starts, end = itertools.accumulate((size + -size % _ALIGNMENT for size in sizes.values()), initial=0)
+    spans = {key: (start, start + size) for (key, size), start in zip(sizes.items(), starts)}
+    rows = [(name, *spans[memory_key(one)], str(one.dtype), one.shape) for name, one in values.items()]
+    layout, label = json.dumps(rows).encode(), f"emad-{kind}-{secrets.token_hex(8)}"
     descriptor = ctypes.CDLL(None, use_errno=True).memfd_create(label.encode(), _MFD_CLOEXEC)  # conda's Python may lack os.memfd_create
-    if descriptor < 0:
-        raise OSError(ctypes.get_errno(), "memfd_create")
-    with contextlib.ExitStack() as opened:
-        opened.callback(os.close, descriptor)
+    with contextlib.suppress(OSError), contextlib.ExitStack() as opened:
         os.fchmod(descriptor, 0o600)
-        os.posix_fallocate(descriptor, 0, layout.byte_count)
-        memory = mmap.mmap(descriptor, layout.byte_count)
+        opened.callback(os.close, descriptor)
+        os.posix_fallocate(descriptor, 0, end + len(layout))
+        memory = mmap.mmap(descriptor, end + len(layout))
+        memory[end:] = layout
+        copy = _tensors_in(memory, end)
+        for name, tensor in values.items():
+            for target, value in in_pieces(copy[name], tensor.detach()):
+                target.copy_(value)
+        address = _scope(), f"/proc/{os.getpid()}/fd/{descriptor}", label, str(end)
         weakref.finalize(memory, opened.pop_all().close)
-    copy = layout.tensors_in(memory)
-    for name, tensor in weights.items():
-        for target, value in in_pieces(copy[name], tensor):
-            target.copy_(value)
-    return copy, (layout.scope(), f"/proc/{os.getpid()}/fd/{descriptor}", label)
+        return copy, address
+    return {}, ()
 
 
-def attach(weights: Mapping[str, torch.Tensor], address: Sequence[str]) -> Tensors | None:
-    """Maps another replica's copy. None: that has freed it already. Raises OSError if it is out of reach."""
-    return _attach(_Layout(weights), address)
-
-
-def of_all(shards: Mapping[str, torch.Tensor], gather: Callable[[Any], list[Any]]) -> Tensors:
-    """A collective: each rank copies its shards. Returns the copies of all ranks that are within reach."""
-    try:
-        own, address = create(shards)
-    except OSError:
-        own, address = {}, ()
-    others: Tensors = {}
-    for layout, its_address in gather((_Layout(shards), address)):
-        with contextlib.suppress(OSError):
-            others.update(_attach(layout, its_address) or {})
-    gather(None)  # no rank frees its copy before all have mapped it
-    return {**others, **own}
-
-
-def _attach(layout: _Layout, address: Sequence[str]) -> Tensors | None:
-    if not address or address[0] != layout.scope():
-        raise OSError("the copy is in another container, or of other tensors")
-    _, path, label = address
+def attach(address: Sequence[str]) -> Tensors:
+    """Maps another process' copy. Raises OSError if it is out of reach, and LookupError if it has been freed."""
+    if not address or address[0] != _scope():
+        raise OSError("the copy is on another host, or in another container")
+    _, path, label, end = address
     with contextlib.suppress(FileNotFoundError), contextlib.ExitStack() as opened:
         descriptor = os.open(path, os.O_PATH)  # the number may belong to another file by now, which must not be opened
         opened.callback(os.close, descriptor)
         if label in os.readlink(own := f"/proc/self/fd/{descriptor}"):
             with open(own, "rb") as file:
-                return layout.tensors_in(mmap.mmap(file.fileno(), layout.byte_count, access=mmap.ACCESS_COPY))
-    return None
+                return _tensors_in(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY), int(end))
+    raise LookupError("the copy has been freed")
 
 
-class _Layout:
-    """Where each tensor is in the copy. Tied weights share their place."""
+def of_all(shards: Mapping[str, torch.Tensor], gather: Callable[[str, Any], list[Any]]) -> Tensors:
+    """A collective: each rank copies its shards. Returns the copies of all ranks that are within reach."""
+    own, address = create(shards)
+    others: Tensors = {}
+    for its_address in gather("the addresses of the copies", address):
+        with contextlib.suppress(OSError, LookupError):
+            others.update(attach(its_address))
+    gather("the copies are mapped", None)  # no rank frees its own before that
+    return {**others, **own}
 
-    def __init__(self, weights: Mapping[str, torch.Tensor]) -> None:
-        sizes = {memory_key(one): one.numel() * one.element_size() for one in weights.values()}
-        *starts, end = itertools.accumulate((size + -size % _ALIGNMENT for size in sizes.values()), initial=0)
-        spans = {key: slice(start, start + size) for (key, size), start in zip(sizes.items(), starts)}
-        self._rows = [(name, spans[memory_key(one)], one.dtype, one.shape) for name, one in weights.items()]
-        self.byte_count = max(1, end)
 
-    def scope(self) -> str:
-        """It is the same in the processes that can share a copy."""
-        return f"{socket.gethostname()} {os.readlink('/proc/self/ns/pid')} {zlib.crc32(repr(self._rows).encode())}"
+def _scope() -> str:
+    """It is the same in the processes that can share a copy."""
+    return f"{socket.gethostname()} {os.readlink('/proc/self/ns/pid')}"
 
-    def tensors_in(self, memory: mmap.mmap) -> Tensors:
-        data = torch.frombuffer(memory, dtype=torch.uint8)
-        return {name: data[span].view(dtype).view(shape) for name, span, dtype, shape in self._rows}
+
+def _tensors_in(memory: mmap.mmap, end: int) -> Tensors:
+    data = torch.frombuffer(memory, dtype=torch.uint8)
+    return {
+        name: data[start:stop].view(getattr(torch, dtype.removeprefix("torch."))).view(shape)
+        for name, start, stop, dtype, shape in json.loads(memory[end:])
+    }

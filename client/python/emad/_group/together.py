@@ -65,7 +65,8 @@ def choose_step(plan: Plan, client: Client, model: str, profile: str, refusal: s
                 mine = Standing(mine.node, view.step, view.updates, tuple(view.tensor(STEPS).tolist()), refusal)
         except Exception as error:  # noqa: BLE001  # the others wait, and must hear of it
             failure = error
-    every: list[tuple[Standing, str]] = plan.tell_all((mine, "" if failure is None else str(failure) or type(failure).__name__))
+    text = "" if failure is None else str(failure) or type(failure).__name__
+    every: list[tuple[Standing, str]] = plan.tell_all("the steps of the nodes", (mine, text))
     if failure is not None:
         raise failure
     for part, text in every:

@@ -9,10 +9,10 @@ from typing import Optional
 from ..pusher import Pusher
 from ..reader import Reader
 from ..record import Phase
-from ..resumer import Resumer
 from ..session import Session
 from ..state import Incoming
 from ..turns import Turns
+from .resumer import Resumer
 
 Kept = tuple[Phase, Optional[Incoming]]
 
@@ -29,7 +29,10 @@ class Handover:
         self.lock = turns.lock
 
     def holds(self, name: str) -> bool:
-        return self._session.name == name and self._session.is_open
+        return self._session.name == name and self._session.has_name and self._session.is_open
+
+    def is_displaced(self) -> bool:
+        return self._session.record.phase is Phase.DISPLACED
 
     def epoch(self) -> int | None:
         return None if self._session.trainer is None else self._session.trainer.info().epoch
@@ -63,7 +66,8 @@ class Handover:
 
         def register() -> None:
             epochs = [row["epoch"] for row in (session.show() or {}).get("ranks", ())]
-            if any(topology.gather(session.trainer is not None and self.epoch() not in epochs)):
+            is_fenced = session.trainer is not None and self.epoch() not in epochs
+            if any(topology.gather("who has lost its registration", is_fenced)):
                 self._resumer.reclaim(kept[1])
 
         if session.record.phase is Phase.DISPLACED:

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from ..._errors import RefusedError
 from ..._models import modules
 from ..._models.loading import StateError, tensors_in
 from ..._models.selection import action_for
+from ..._push.arguments import guards_text
 from ..._warn import ResumeWarning, warn
 from ..session import Session
 from ..source import Tensors, boxes_in, cpu_copy
 from ..state import Incoming, State
+from .held import kept_dtypes, tensor_of
+
+_NOT_FINITE = "holds NaN or infinity"
 
 
 def incoming_of(session: Session, state: State, is_loaded: bool, is_callback: bool) -> Incoming:
@@ -22,7 +26,7 @@ def incoming_of(session: Session, state: State, is_loaded: bool, is_callback: bo
     is_loaded: a copy of the model has loaded the main profile already, so that it has the model's names.
     """
     main, source = session.options.profile, session.source
-    told = session.topology.gather((state.header is not None, state.updates is not None))
+    told = session.topology.gather("what the state has", (state.header is not None, state.updates is not None))
     if state.header is not None and not all(has_header for has_header, _ in told):
         # A rank whose tensors were edited has lost the header, and all ranks must make the same collectives.
         updates = state.updates if all(has_count for _, has_count in told) else None
@@ -37,25 +41,38 @@ def incoming_of(session: Session, state: State, is_loaded: bool, is_callback: bo
     header = state.header
     if header is not None and main not in given:
         header = dataclasses.replace(header, counters={**header.counters, main: header.counters[header.profile]})
-    if state.updates is None or is_loaded:  # they wait for the count, and the shadow model may be refilled
+    for text in filter(None, session.topology.gather("the tensors of the state", _flaw_in(session, profiles))):
+        raise (RefusedError if text.endswith(_NOT_FINITE) else StateError)(text)
+    if is_loaded:  # the shadow model may be filled again before they are used
         profiles = {name: cpu_copy(values) for name, values in profiles.items()}
-    # The daemon would refuse NaN only when the run has been rolled back already.
-    if session.options.guards is None and not session.topology.has_other_nodes and "drop=" not in ";".join(session.profiles(rules=()).values()):
-        guarded = (item for values in profiles.values() for item in values.items())
-        guarded = (item for item in guarded if modules.canonical_name(item[0]) not in source.infinite)
-        boxes = ((name, box) for name, value in guarded for box in boxes_in({name: value}))
-        spoiled = (name for name, box in boxes if (any(box.stride()) or box.numel() == 1) and not modules.is_finite(box))  # no placeholders
-        for name in filter(None, session.topology.gather(next(spoiled, None))):
-            raise RefusedError(f"the state is not loaded into '{session.name}': its tensor '{name}' holds NaN or infinity")
-    return Incoming(profiles, state.updates, state.calls, header)
+    return Incoming(profiles, state.updates, state.calls, header, is_copy=is_loaded)
 
 
 def is_refused(session: Session, problems: Sequence[str]) -> bool:
     """A collective before a load that PyTorch checks. Raises on the ranks where that is not going to raise itself."""
-    for rank, theirs in enumerate(session.topology.gather(list(problems[:1]))):
+    for rank, theirs in enumerate(session.topology.gather("what is wrong with the state", list(problems[:1]))):
         if theirs and not problems:
             raise StateError(f"rank {rank} cannot load its part of the state: {theirs[0]}")
     return bool(problems)
+
+
+def _flaw_in(session: Session, profiles: Mapping[str, Tensors]) -> str:
+    """Why the daemon would refuse these values, which it gets only with the next update; "" if it would not."""
+    weights, infinite = session.source.named(), session.source.infinite
+    guards = (guards_text(session.guards()) or b"").replace(b" ", b"")
+    is_guarded = b"nonfinite=apply" not in guards and b"nonfinite=skip-tensor" not in guards
+    for profile, values in profiles.items():
+        dtypes = kept_dtypes(session, profile)
+        for name, value in values.items():
+            text = f"the state is not loaded into '{session.name}': its tensor '{name}'"
+            is_kept = dtypes.get(tensor_of(session, name)) is not None and modules.canonical_name(name) not in infinite
+            for box, weight in zip(boxes_in({name: value}), boxes_in({name: weights[name]})):
+                if box.shape != weight.shape:
+                    return f"{text} has the shape {list(box.shape)}, and the model's {list(weight.shape)}"
+                is_placeholder = box.numel() != 1 and not any(box.stride())
+                if is_guarded and is_kept and not is_placeholder and not modules.is_finite(box):
+                    return f"{text} {_NOT_FINITE}"
+    return ""
 
 
 def _seed_of(session: Session, state: State, profile: str, values: Tensors, is_callback: bool) -> dict[str, Any]:

@@ -2,25 +2,40 @@
 
 The other process is given time to end, because a restarted job may meet its own predecessor. Of two EMAs in one process the later one
 takes the name, as when a notebook's cell is run again. If the earlier one is updated all the same, it continues under a new name.
-A constructor that fails leaves the name where it was.
+A constructor that fails leaves the name where it was. Of several jobs that wait, the daemon lets one at a time look
+whether the name is free, and register.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import logging
+import os
 import threading
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from typing import Any, Protocol
 
+from ..._calls import name_calls
 from ..._client import Client, announce_waiting
-from ..._errors import Error, ExistsError, FencedError, NoModelError, error_from
+from ..._errors import (
+    BusyError,
+    Error,
+    ExistsError,
+    FencedError,
+    NoModelError,
+    error_from,
+)
+from ..._warn import UsageWarning, warn
+from ..record import Phase
+from ..session import Session
 
 PATIENCE_SECONDS = 30.0
-_POLL_SECONDS = 0.2
+_POLL_SECONDS, _LEAVING_POLL_SECONDS = 0.2, 0.01
 _PAUSES = 3  # a job may be silent for so many times its own longest pause
 
 _log = logging.getLogger("emad")
@@ -35,6 +50,9 @@ class Holder(Protocol):
     def holds(self, name: str) -> bool:
         """Whether it is open under this name."""
 
+    def is_displaced(self) -> bool:
+        """Whether a later EMA has taken the name."""
+
     def epoch(self) -> int | None:
         """Of its registration, if it has one."""
 
@@ -48,6 +66,15 @@ class Holder(Protocol):
         """The other EMA has failed, perhaps after it had registered."""
 
 
+@dataclass
+class Use:
+    """What the EMAs of this process have done under a name."""
+
+    is_trained: bool = False
+    is_loaded: bool = False
+
+
+_uses: dict[tuple[int, str], Use] = {}  # by process, because a forked child is another job
 _holders: weakref.WeakValueDictionary[int, Holder] = weakref.WeakValueDictionary()
 _locks: weakref.WeakValueDictionary[str | None, Any] = weakref.WeakValueDictionary()  # of the names that constructors are taking
 _promised: weakref.WeakValueDictionary[str, object] = weakref.WeakValueDictionary()  # free names, and the displaced EMAs that got them
@@ -83,22 +110,104 @@ def _holders_of(name: str) -> list[Holder]:
     return [holder for holder in alive if holder is not None and holder.holds(name)]
 
 
-def await_free(client: Client, name: str, rank: int, world: int) -> None:
-    """Raises ExistsError if another process keeps averaging under the name."""
-    users = first = _users(client, name, rank, world)
-    if users:
-        _log.warning("'%s' is in use: waiting up to %g s for the job that has it to end", name, PATIENCE_SECONDS)
-        _ask(client, name, users)
-    due = time.monotonic() + PATIENCE_SECONDS
-    while users and time.monotonic() < due:
+def _is_held_here(name: str) -> bool:
+    return not all(holder.is_displaced() for holder in _holders_of(name))
+
+
+def use_of(name: str) -> Use:
+    return _uses.setdefault((os.getpid(), name), Use())
+
+
+@contextlib.contextmanager
+def locked(session: Session) -> Iterator[None]:
+    """A collective: inside the with block no other job takes the name, which this one has."""
+    with _waiting(session, PATIENCE_SECONDS, list):
+        yield
+
+
+def taking(session: Session, waits: bool = True) -> contextlib.AbstractContextManager[None]:
+    """The same for a name that this job is about to register for. Raises ExistsError if another one keeps using it."""
+    users = functools.partial(_users, session.client, session.name, session.topology.rank, session.topology.world)
+    return _waiting(session, PATIENCE_SECONDS if waits else 0, users)
+
+
+@contextlib.contextmanager
+def taking_again(session: Session, waits: bool, leave: Callable[[], None], join: Callable[[], None]) -> Iterator[bool]:
+    """A collective that yields whether the job has its name. If a rank has given that back, all leave and join again."""
+    topology, has_name = session.topology, True
+    is_given_back = not all(topology.gather("who has the name", session.has_name))
+    is_unregistered = session.record.mismatch in ("layout", "tensors")
+    with contextlib.ExitStack() as stack:
+        if is_given_back:
+            leave()
+            has_name = not any(topology.gather("who has another EMA of the name", _is_held_here(session.name)))
+        if has_name and (is_given_back or (waits and is_unregistered)):
+            try:
+                stack.enter_context(taking(session, waits))
+                if is_given_back:
+                    join()
+                    session.has_name = True
+            except Error as error:  # BusyError: the daemon of another node has the run
+                if not any(topology.gather("why the name is refused", isinstance(error, (ExistsError, BusyError)))):
+                    raise
+                has_name = False
+        yield has_name
+
+
+def choose_another(session: Session) -> str:
+    """A collective: finds a free name for an EMA that has lost its own, and tells the user."""
+    before, topology = session.name, session.topology
+    free = topology.together(lambda: free_name(session.client, before, session), "find a free name")
+    name = topology.gather("a free name", free)[0]
+    if topology.is_first:
+        is_here = session.record.phase is Phase.DISPLACED or (_is_held_here(before) and not session.has_name)
+        taker = "another EMA in this process" if is_here else "another job"
+        warn(f"{taker} has taken the name '{before}', so this one continues as '{name}'", UsageWarning)
+    return name
+
+
+def await_leaving(client: Client, name: str, rank: int) -> None:
+    """Waits until the daemon has seen this rank leave."""
+    due = time.monotonic() + client.timeout
+
+    def is_present() -> bool:
+        rows = [row for row in client.show(name)["ranks"] if row["rank"] == rank and not row.get("remote")]
+        return any(row.get("present", row["attached"]) and row["pid"] == os.getpid() for row in rows)
+
+    while is_present() and time.monotonic() < due:
+        time.sleep(_LEAVING_POLL_SECONDS)
+
+
+@contextlib.contextmanager
+def _waiting(session: Session, seconds: float, users_now: Callable[[], list[dict[str, Any]]]) -> Iterator[None]:
+    client, name, topology = session.client, session.name, session.topology
+    if topology.follows or session.is_unnamed:
+        yield
+        return
+    due, first = time.monotonic() + seconds, None
+    while True:
+        try:
+            is_locked = topology.together(lambda: topology.rank != 0 or name_calls.lock(client, name), "take the name")
+            users = topology.together(users_now, "take the name")
+            if users and first is None and seconds:
+                _log.warning("'%s' is in use: waiting up to %g s for the job that has it to end", name, seconds)
+                _ask(client, name, first := users)
+            mine = is_locked and not users, is_locked and _are_lost(first or [], users), time.monotonic() >= due
+            are_free, are_lost, are_over = zip(*topology.gather("whether the name is free", mine))
+            if all(are_free) or (all(are_lost) and any(are_over)):
+                yield
+                return
+        finally:
+            if topology.rank == 0:
+                name_calls.unlock(client, name)
+        if any(are_over):
+            raise error_from(
+                ExistsError.code, ExistsError.name,
+                f"'{name}' is in use: another job is running and averages under this name. Let it end, or give this "
+                f"one another name, for example name='{free_name(client, name)}'. A job that only evaluates a "
+                "checkpoint can leave name= out",
+            )  # fmt: skip
         time.sleep(_POLL_SECONDS)
-        users = _users(client, name, rank, world)
-    if users and not _are_lost(first, users):
-        raise error_from(
-            ExistsError.code, ExistsError.name,
-            f"'{name}' is in use: another job is running and averages under this name. Let it end, or give this one "
-            f"another name, for example name='{free_name(client, name)}'",
-        )  # fmt: skip
 
 
 def taken_error(name: str) -> Error:

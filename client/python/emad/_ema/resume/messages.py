@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import shlex
 
-from .._warn import ResumeWarning, warn
+from ..._warn import ResumeWarning, warn
 from .decision import Action, Decision, Facts, Reason
 
 _log = logging.getLogger("emad")
@@ -14,6 +14,16 @@ EXACT = "For an exact resume, save ema.state_dict() in your checkpoint and resto
 _LATE = "To start an EMA late, create it with the model, with begin= in its schedule, as in 'yolo:begin=1000'"
 _WAYS_OUT = "Pass resume='must' to continue the stored run, or resume='never' to start a new one"
 READ = f"Before its first update the EMA had the values and the count of a stored run, which may not be this job's. {_WAYS_OUT}"
+NOT_COMPARED = "Another job has the name by now, so the weights that were loaded cannot be compared with its runs"
+FLUSHED_ALONE = "Other processes do not see the loaded state yet. After a load, call flush() on all ranks"
+OUT_OF_REACH = (
+    "Rank 0 has loaded a state, and shares no memory with this process. Load the state on all ranks, or call flush() "
+    "on rank 0"
+)
+_RERUN = (
+    "This process has trained an EMA under this name before, and the new one continues it from step {}, while the "
+    "original class would start anew. Pass resume='never' to start anew, or resume='must' to continue"
+)
 
 _NEW_RUN = {
     Reason.MISMATCH: "the model has other tensors than the existing run; resume='adapt' keeps those that both have",
@@ -26,14 +36,28 @@ _NEW_RUN = {
 }
 
 
-def tell(name: str, facts: Facts, decision: Decision, is_archived: bool) -> bool:
-    """Reports a decision that has been carried out, and returns whether it has warned. is_archived: the daemon archives what is replaced."""
+def of_read(facts: Facts, decision: Decision) -> str:
+    """The warning for a read that gets a stored run before the first update; "" if there is none."""
+    return READ if decision.is_guess else _RERUN.format(decision.updates) if _is_rerun(facts, decision) else ""
+
+
+def of_lacking(facts: Facts, decision: Decision, profiles: list[str]) -> str:
+    is_kept = decision.action is not Action.START_NEW and not facts.replaces
+    stored = "keep the daemon's latest values, or else " if is_kept else ""
+    return f"the loaded state lacks the profiles {profiles}, which {stored}start from the main one's values. {EXACT}"
+
+
+def tell(name: str, facts: Facts, decision: Decision, cause: str) -> bool:
+    """Reports a decision that has been carried out, and returns whether it has warned.
+
+    cause: what the job has done with the EMA, if it was no update.
+    """
     before, reason, updates = facts.current.step, decision.reason, decision.updates
     kept = decision.step if decision.action is Action.ROLL_BACK else min(updates, updates if facts.current.shared is None else facts.current.shared)
     goes_back = decision.action in (Action.ROLL_BACK, Action.RESTORE) and kept < before
     previous = (f"The part of the run from step {kept + 1} to {before} " if goes_back else f"The run as it was at step {before} ") + (
         f"is archived; `emactl rollback {shlex.quote(name)} --aside` restores it"
-        if is_archived
+        if facts.is_archiving
         else "is gone, because the daemon has no state directory"
     )
     is_guess = decision.is_guess or (reason is Reason.PROBABLY_OWN_STATE and facts.loaded is not None and facts.loaded.updates is None)
@@ -68,7 +92,11 @@ def tell(name: str, facts: Facts, decision: Decision, is_archived: bool) -> bool
     elif reason is Reason.ARCHIVED_RUN:
         text = "Restored the archived run that this checkpoint belongs to" + (f". The run of step {before} is archived instead" if before else "")
     elif reason in (Reason.OWN_STATE, Reason.PROBABLY_OWN_STATE):
-        text = f"Resuming the EMA at step {updates} from the loaded state" + (f". {previous}" if goes_back else "")
+        text = f"Resuming the EMA at step {updates} from the loaded state"
+        if goes_back and facts.is_archiving and not cause:  # as after any crash, so it needs no advice
+            text += f"; the steps from {kept + 1} to {before} are archived"
+        elif goes_back:
+            text += f". {previous}"
         if reason is Reason.PROBABLY_OWN_STATE:
             text += ". The state does not say which run it is of, so emad assumes this one, and keeps its scores up to that step"
     elif reason is Reason.OTHER_STATE:
@@ -76,6 +104,10 @@ def tell(name: str, facts: Facts, decision: Decision, is_archived: bool) -> bool
     if facts.loaded is not None and facts.loaded.is_narrow and updates and decision.action in (Action.RESTORE, Action.START_NEW):
         # Not a warning: the originals keep a 16-bit model's EMA in 16 bits, and their states lose nothing here.
         text += f"{'. ' if text else ''}The loaded values have 16 bits, so a float32 EMA that was saved in them is rounded. {EXACT}"
+    if _is_rerun(facts, decision):
+        is_exact, text = False, _RERUN.format(updates)
+    if cause and (goes_back or (reason is Reason.OTHER_STATE and facts.loaded is not None)):
+        is_exact, text = False, f"The job has {cause} the EMA that it had loaded, so the run changes for good. {text}"
     if not text:
         return False
     if is_exact:
@@ -83,6 +115,13 @@ def tell(name: str, facts: Facts, decision: Decision, is_archived: bool) -> bool
     else:
         warn(f"'{name}': {text}" + (f". {_WAYS_OUT}" if is_guess else ""), ResumeWarning)
     return not is_exact
+
+
+def _is_rerun(facts: Facts, decision: Decision) -> bool:
+    """Whether a class that was only constructed again continues its predecessor."""
+    is_supplied = facts.loaded is not None or facts.assigned is not None or facts.is_asked
+    is_continued = decision.action in (Action.CONTINUE, Action.ROLL_BACK) and decision.updates > 0
+    return facts.is_rerun and is_continued and not (is_supplied or decision.is_guess)
 
 
 def _position(facts: Facts, decision: Decision) -> str:

@@ -8,11 +8,11 @@ user is warned. All else behaves as under a new name. Constructors never replace
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import Literal
 
-from .._models.optimizers import Progress
+from ..._models.optimizers import Progress
 
 Resume = Literal["auto", "must", "adapt", "never", "anew"]
 Rewind = Literal["refuse", "continue", "back", "aside", "restore"]
@@ -58,6 +58,9 @@ class Run:
     """The last step that it has in common with a loaded state. None: the state names none of its branches."""
     resembles: bool = False
     """Its EMA is of the same network as a loaded state, or else as the weights."""
+    id: str | None = field(default=None, compare=False)
+    """Of an archived run at this rank's daemon, like the read-only name under which it is read."""
+    model: str | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True)
@@ -111,8 +114,23 @@ class Facts:
     """After the constructor the script has loaded weights, with an optimizer that has stepped. A new run starts from those."""
     may_load_weights: bool = False
     """Some weights are still the constructor's, so the script may load the checkpoint's after the EMA's state."""
-    is_final: bool = False
-    """The decision will not be checked at the first update, so what is only assumed until then does not count."""
+    is_rerun: bool = False
+    """An earlier EMA of this process has trained under the name, and no weights were loaded since the constructor."""
+    is_archiving: bool = True
+    """The daemon has a state directory. Only messages depend on this and on is_rerun."""
+
+    @property
+    def runs(self) -> tuple[Run, ...]:
+        return self.current, *self.archived
+
+    @property
+    def is_asked(self) -> bool:
+        """Whether the script has said what is to become of the run."""
+        return self.resume is not None or self.rewind != "refuse" or self.updates > 0
+
+    @property
+    def replaces(self) -> bool:
+        return self.resume in ("never", "anew")
 
 
 class Action(Enum):
@@ -130,7 +148,7 @@ class Action(Enum):
 
 
 class Reason(Enum):
-    """Why. reasons.py has a message for each that users need to know."""
+    """Why. messages.py has a message for each that users need to know."""
 
     UNDECIDED = auto()
     ASKED = auto()
@@ -183,36 +201,28 @@ def decide(facts: Facts) -> Decision:
     return _for_peek(facts, decision) if facts.occasion == "peek" else decision
 
 
-def is_provisional(facts: Facts, decision: Decision) -> bool:
-    """Whether the decision changes a run, and is undone if the job ends without an update. What was asked for stays."""
+def is_private(facts: Facts, decision: Decision) -> bool:
+    """Whether a decision about weights waits for the job's next update. What the script has asked for does not."""
+    if facts.current.step == 0 and facts.mismatch not in ("layout", "tensors"):  # with these the step is not known
+        return False
+    if _is_proven(facts, decision):
+        return True
     is_untouched = facts.mismatch == "none" and decision.reason is not Reason.UNKNOWN_WEIGHTS
-    if decision.reason is Reason.ASKED or (decision.action is Action.CONTINUE and is_untouched):
-        return False
+    return decision.reason is not Reason.ASKED and not (decision.action is Action.CONTINUE and is_untouched)
+
+
+def is_import(facts: Facts, decision: Decision) -> bool:
+    """Whether the script gives the name the EMA of an unrelated training."""
     is_unrelated = facts.current.lineage == "other" and not facts.current.resembles
-    if decision.reason is Reason.OTHER_STATE and is_unrelated and facts.loaded and facts.loaded.has_other_name:
-        return False  # the script gives the name another training's EMA
-    return facts.current.step > 0 or facts.mismatch in ("layout", "tensors")  # such a run's step may not be known
+    has_other_name = facts.loaded is not None and facts.loaded.has_other_name
+    return decision.reason is Reason.OTHER_STATE and is_unrelated and has_other_name
 
 
-def needs_check(facts: Facts) -> bool:
-    """Whether the weights with which training begins may show that a loaded state is of another run than it seems."""
-    loaded, runs = facts.loaded, [run for run in (facts.current, *facts.archived) if run.step]
-    if loaded is None or not runs or not _is_checked_later(facts, loaded):
-        return False
-    if _evidence(facts.current, facts, loaded) >= _Evidence.WEIGHTS:
-        return False
-    return facts.may_load_weights or _has_later_weights(facts.current, loaded)
-
-
-def is_refuted(facts: Facts, current: Run, archived: tuple[Run, ...]) -> bool:
-    """The check that needs_check() has asked for. facts: at the load. The runs are compared with the first weights."""
-    if _has_weights(current):
-        return False
-    return any(map(_has_weights, archived)) or decide(facts) != decide(replace(facts, is_final=True))
-
-
-def _is_checked_later(facts: Facts, loaded: Loaded) -> bool:
-    return bool(loaded.step) and not loaded.has_header and not facts.is_final
+def is_identified(facts: Facts) -> bool:
+    """Whether other weights could not tell better which run the job belongs to."""
+    if facts.loaded is None:
+        return has_weights_after(facts.runs, 0)
+    return any(_evidence(run, facts, facts.loaded) >= _Evidence.WEIGHTS for run in facts.runs)
 
 
 def starts_from_constructor(facts: Facts, decision: Decision) -> bool:
@@ -230,21 +240,18 @@ def _has_weights(run: Run) -> bool:
     return run.match in (Match.NEWEST, Match.EARLIER) and run.match_step > 0
 
 
-def _has_later_weights(run: Run, loaded: Loaded) -> bool:
-    """Of steps with equal weights the daemon names the last, so these may also be those of the state's step."""
-    return _has_weights(run) and run.match_step > (loaded.updates or 0)
-
-
-def _replaces(facts: Facts) -> bool:
-    return facts.resume in ("never", "anew")
+def _is_proven(facts: Facts, decision: Decision) -> bool:
+    """Whether the run continues only because the model has its latest weights."""
+    is_newest = facts.current.match is Match.NEWEST and facts.current.step > 0
+    return is_newest and decision.action is Action.CONTINUE and not (facts.is_asked or decision.is_guess)
 
 
 def _at_construction(facts: Facts) -> Decision:
     if facts.mismatch == "none" or facts.is_shard_lost:
         return _held_back(_without_state(facts))
-    if _replaces(facts):
+    if facts.replaces:
         return Decision(Action.START_NEW, Reason.ASKED, facts.updates)
-    if facts.resume is not None or facts.updates or facts.rewind != "refuse":
+    if facts.is_asked:
         return Decision(Action.REFUSE, Reason.MISMATCH)
     if facts.mismatch == "layout" and not facts.is_sharded:
         return Decision(Action.ADAPT, Reason.MISMATCH)
@@ -258,9 +265,10 @@ def _at_construction(facts: Facts) -> Decision:
 
 
 def _for_peek(facts: Facts, decision: Decision) -> Decision:
-    """Holds back whatever a state that is loaded next would have to undo."""
+    """A read gets only what the weights prove, or what the script has asked for."""
     is_exact_rollback = decision.action is Action.ROLL_BACK and not decision.is_guess
-    if is_exact_rollback or decision.action is Action.BRING_BACK or (decision.reason is Reason.ASKED and facts.rewind != "refuse"):
+    is_rewind = decision.reason is Reason.ASKED and facts.rewind != "refuse"
+    if is_exact_rollback or is_rewind or decision.action is Action.BRING_BACK or _is_proven(facts, decision):
         return decision
     return _held_back(decision)
 
@@ -275,7 +283,7 @@ def _without_state(facts: Facts) -> Decision:
     run, is_asked = facts.current, facts.resume is not None or facts.rewind != "refuse"
     count = facts.updates if facts.assigned is None else facts.assigned
     new = Action.CONTINUE if run.is_created and not facts.is_loaded_late else Action.START_NEW
-    if _replaces(facts):
+    if facts.replaces:
         return Decision(new, Reason.ASKED, count)
     if facts.is_shard_lost:
         return Decision(Action.START_NEW, Reason.SHARD_LOST, count)
@@ -322,7 +330,7 @@ def _by_weights(facts: Facts, count: int) -> Decision:
         return _continued(facts, Reason.FRESH_OPTIMIZER if is_fresh else Reason.NEWEST_WEIGHTS, run.match_step)
     if run.match is Match.INITIAL:
         return Decision(Action.START_NEW, Reason.INITIAL_WEIGHTS, count)
-    if is_fresh and any(one.match is Match.EARLIER for one in (run, *facts.archived)):
+    if is_fresh and any(one.match is Match.EARLIER for one in facts.runs):
         return Decision(Action.START_NEW, Reason.FRESH_OPTIMIZER)
     if run.match is Match.EARLIER:
         return Decision(Action.ROLL_BACK, Reason.EARLIER_WEIGHTS, run.match_step, step=_nearest(run, run.match_step))
@@ -373,7 +381,7 @@ def _kinship(run: Run, facts: Facts, loaded: Loaded) -> tuple[_Evidence, int]:
 def _for_state(facts: Facts, loaded: Loaded) -> Decision:
     run = facts.current
     count = loaded.updates if loaded.updates is not None else facts.updates
-    if loaded.step == 0 or (loaded.updates is None and _replaces(facts)):  # the count would be the stored run's
+    if loaded.step == 0 or (loaded.updates is None and facts.replaces):  # the count would be the stored run's
         return Decision(Action.START_NEW, Reason.OTHER_STATE if run.step else Reason.NO_RUN, count)
     is_usable = facts.mismatch != "tensors" and not facts.is_shard_lost
     evidence = _evidence(run, facts, loaded) if is_usable else _Evidence.NONE
@@ -387,7 +395,7 @@ def _for_state(facts: Facts, loaded: Loaded) -> Decision:
     decision = Decision(Action.RESTORE, Reason.OWN_STATE if evidence > _Evidence.POSSIBLE else Reason.PROBABLY_OWN_STATE, count)
     if loaded.updates is None:
         decision = replace(decision, updates=_count_of(run, facts))
-    if loaded.has_header or _replaces(facts):
+    if loaded.has_header or facts.replaces:
         return decision
     # The state may be rounded to the model's dtype, or lack profiles. If the daemon has the same version, it has all of it.
     step = decision.updates if loaded.step is None else loaded.step
@@ -407,8 +415,9 @@ def _evidence(run: Run, facts: Facts, loaded: Loaded) -> _Evidence:
         return _Evidence.WEIGHTS
     if run.lineage == "related":
         return _Evidence.RELATED
-    if _is_checked_later(facts, loaded) and (loaded.step or 0) < run.step:
-        if _has_later_weights(run, loaded):
+    if not loaded.has_header and 0 < (loaded.step or 0) < run.step:
+        # Of steps with equal weights the daemon names the last, so these may also be those of the state's step.
+        if has_weights_after([run], loaded.updates or 0):
             return _Evidence.RELATED
         if facts.may_load_weights and run.resembles and facts.mismatch == "none":
             return _Evidence.POSSIBLE

@@ -1,0 +1,241 @@
+"""Carries a decision out. Every method is a collective."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Mapping, Sequence
+
+from ..._errors import ArgumentError, Error, ManifestError, NoVersionError
+from ..._warn import ResumeWarning, warn
+from ..pusher import Pusher
+from ..reader import Reader
+from ..record import Phase
+from ..session import Seed, Session
+from ..source import Tensors
+from ..state import Count, Incoming
+from . import names, runs
+from .decision import Action, Decision, Facts, Reason
+
+_log = logging.getLogger("emad")
+
+
+class Actions:
+    """What a job does to the runs under its name."""
+
+    def __init__(self, session: Session, pusher: Pusher, reader: Reader) -> None:
+        self._session, self._pusher, self._reader = session, pusher, reader
+        self.is_created = False
+        """The current run is one that this job has created, and has no update."""
+        self.is_shard_lost = False
+
+    def join(self, resume: str) -> None:
+        """Registers for the run as it is, or creates one. If it does not fit the script, the record says why."""
+        session, options, topology = self._session, self._session.options, self._session.topology
+        replaces = options.resume in ("never", "anew")
+        try:
+            if not session.is_unnamed and not replaces:
+                latest = options.updates if options.rewind == "back" else None
+                self.is_shard_lost = topology.take_over(session.client, session.name, resume, latest)
+            if session.is_unnamed or (replaces and topology.has_other_nodes):
+                session.commit(mismatch="tensors")
+            elif not self.is_shard_lost:
+                session.join(resume, options.updates)
+        except ManifestError as refusal:
+            session.commit(mismatch="layout", refusal=refusal)
+        except Error:
+            if not replaces:
+                raise
+            session.commit(mismatch="tensors")  # a run that cannot be joined, such as a damaged one, can be replaced
+
+    def begin(self, decision: Decision, has_archive: bool) -> None:
+        """Carries out the constructor's decision."""
+        session = self._session
+        if decision.action is Action.REFUSE:
+            assert session.record.refusal is not None
+            raise session.record.refusal
+        if decision.action is Action.START_NEW:
+            session.start_new(session.source.named(), decision.updates, {})
+            self.is_created = True
+        is_resumed = decision.updates > 0 and not self.is_created
+        session.commit(count=Count(decision.updates, uncounted=self.uncounted() if is_resumed else 0))
+        if self.is_created and not has_archive:  # otherwise a checkpoint may be of an archived run
+            session.commit(phase=Phase.FRESH, ids=self._ids(is_new=True))
+
+    def reclaim(self) -> bool:
+        """Registers again, because another EMA has tried to. Returns whether the run is still the same."""
+        session, run = self._session, self._session.registered().run
+        session.join("auto", 0)
+        is_same = session.record.mismatch == "none" and session.registered().run == run
+        is_same = all(session.topology.gather("whether the run is the same", is_same))
+        self.is_created &= is_same
+        return is_same
+
+    def rejoin_if_lost(self) -> None:
+        """An earlier attempt may have failed, or been interrupted, between two registrations."""
+        session = self._session
+        fits = session.record.mismatch in ("none", "profiles") and not self.is_shard_lost
+        if session.trainer is None and fits and session.has_name:
+            self._rejoin()
+
+    def prepare(self, facts: Facts, decision: Decision) -> bool:
+        """Carries out an action that is followed by a further decision. Returns whether it has worked."""
+        session = self._session
+        if decision.action is Action.BRING_BACK:
+            return self._bring_back(facts.archived[decision.run].id)
+        if decision.action is Action.ADAPT:
+            self.is_shard_lost = session.topology.take_over(session.client, session.name, "adapt", None)
+            if not self.is_shard_lost:
+                session.adapt()
+        elif facts.loaded is not None:
+            self._roll_back(decision.step, "aside")
+        else:
+            self._take_schedules(is_new=False)  # with other profiles the daemon keeps fewer versions to go back to
+        return True
+
+    def conclude(self, facts: Facts, decision: Decision, state: Incoming | None, start: Tensors) -> list[str]:
+        """Opens the run. start: the values of a new one. Returns the profiles of which no exact values were found."""
+        session, action, inexact = self._session, decision.action, []
+        count, is_new = Count(decision.updates), action is Action.START_NEW or facts.current.is_created
+        if state is not None and action is not Action.CONTINUE:
+            inexact = self._restore(facts, decision, state)
+            count = count if state.header is None else state.header.count
+        elif action is Action.START_NEW:
+            session.start_new(start, decision.updates, {})
+        else:
+            count = self._continue(facts, decision)
+        is_counted = action is Action.START_NEW and session.record.schedule.takes_updates
+        if is_new and state is None and facts.assigned and not is_counted:
+            # The schedules of a new run have counted nothing yet, and must continue from the assigned count.
+            profiles = self._reader.incoming().profiles
+            session.seed({name: Seed(values, facts.assigned) for name, values in profiles.items()}, facts.assigned)
+        if not is_new and (state is None or action is Action.CONTINUE):
+            count = count._replace(uncounted=self.uncounted())
+        has_ids = session.record.phase is Phase.FRESH and action is not Action.START_NEW
+        ids = session.record.ids if has_ids else self._ids(is_new)
+        self.is_created = self.is_shard_lost = False
+        session.commit_values(count=count, phase=Phase.OPEN, ids=ids)
+        return inexact
+
+    def reseed(self, profiles: Mapping[str, Tensors]) -> None:
+        """Replaces the values of an open run's profiles, and keeps their counts."""
+        session = self._session
+        self._pusher.drain(None)
+        session.registered().flush_quietly()
+        for profile, values in profiles.items():
+            with session.client.view(session.name, profile, tensors=[], part=True) as view:
+                step, counter = view.step, (view.updates, float(view.image_metadata.get("emad.calls", 0)))
+            session.seed({profile: _seed_of(values, counter, step, None)}, step)
+        session.commit_values()
+
+    def uncounted(self) -> int:
+        """As Count.uncounted, of the run that is continued. It is no collective."""
+        trainer = self._session.trainer
+        return trainer.last_step - trainer.updates if trainer is not None and trainer.resumed else 0
+
+    def _ids(self, is_new: bool) -> tuple[tuple[str, ...], tuple[str, ...]]:
+        """As Record.ids."""
+        session = self._session
+        run = session.registered().run
+        origin: str | None = run
+        if not is_new:
+            history = session.topology.together(session.history, "ask the daemon about the run")
+            origin = (history.get("run") or {}).get("origin")
+        told = session.topology.gather("the run's ids", (run, origin))
+        return tuple(sorted({run for run, _ in told if run})), tuple(sorted({origin for _, origin in told if origin}))
+
+    def _continue(self, facts: Facts, decision: Decision) -> Count:
+        if self._session.record.mismatch == "profiles":
+            self._take_schedules(facts.current.is_created)
+        if decision.action is Action.ROLL_BACK and decision.reason is Reason.ASKED:
+            try:
+                self._roll_back(decision.step, facts.rewind)
+            except NoVersionError:
+                if facts.rewind != "back":
+                    raise
+                self._roll_back(min(facts.current.versions | {facts.current.step}), "aside")
+            return Count(decision.updates or self._session.registered().last_step)
+        if decision.action is Action.ROLL_BACK and decision.step != facts.current.step:
+            self._roll_back(decision.step, "aside")
+        elif decision.reason is Reason.UNKNOWN_WEIGHTS:  # the guess may be wrong, so a copy is archived first
+            try:
+                self._roll_back(facts.current.step, "archive")
+            except ArgumentError:  # older daemons cannot archive a copy
+                self._roll_back(facts.current.step, "aside")
+        return Count(decision.updates)
+
+    def _restore(self, facts: Facts, decision: Decision, state: Incoming) -> list[str]:
+        """Seeds all profiles, in the current run or in a new one."""
+        session, main, header = self._session, self._session.options.profile, state.header
+        step = self._pusher.step_of(decision.updates) if header is None else header.step
+        counters = {} if header is None else header.counters
+        seeds = {
+            name: _seed_of(values, counters.get(name), step, state.calls if name == main else None)
+            for name, values in state.profiles.items()
+        }
+        is_same_run = decision.action is Action.RESTORE
+        missing = [name for name in session.profiles(rules=()) if name not in seeds]
+        if missing and is_same_run and not facts.replaces and facts.current.shared in (None, step):
+            seeds.update(runs.version_of(session, facts.current, step, missing))
+            missing = [name for name in missing if name not in seeds]
+        complete = {**seeds, **dict.fromkeys(missing, Seed(seeds[main].values, step))}
+        lineage = None if header is None else header.lineage
+        if is_same_run and session.record.mismatch == "profiles":
+            if step < facts.current.step:
+                with contextlib.suppress(ArgumentError):  # this archives the later steps with their own profiles
+                    stored = session.profiles_at_daemon()
+                    session.register(session.source.named(), step, "must", "restore", stored, lineage)
+            self._take_schedules(facts.current.is_created)
+        if is_same_run:
+            if lineage is None and (facts.replaces or not missing):
+                lineage = ""  # with a lineage, even an empty one, the daemon waits for a seed of every profile
+            try:
+                session.register(session.source.named(), step, "must", "restore", None, lineage)
+            except ArgumentError:  # the first releases cannot restore
+                is_same_run = False
+        if is_same_run:
+            session.seed(complete if facts.replaces else seeds, step)
+        else:
+            session.start_new(seeds[main].values, step, complete)
+        return missing if step else []
+
+    def _take_schedules(self, is_new: bool) -> None:
+        self._session.adapt()
+        if not is_new:
+            text = "'%s': the run had other schedules, and continues with those of the script"
+            _log.warning(text, self._session.name)
+
+    def _roll_back(self, step: int, rewind: str) -> None:
+        session = self._session
+        profiles = session.profiles_at_daemon() if session.record.mismatch == "profiles" else None
+        session.register(session.source.named(), step, "must", rewind, profiles)
+
+    def _bring_back(self, run: str | None) -> bool:
+        session = self._session
+        with names.locked(session):  # the job has no registration meanwhile
+            try:
+                session.bring_back(run)
+            except Error as error:
+                command = f"emactl rollback {session.name} --aside" + (f" --run {run}" if run else "")
+                text = f"this checkpoint is of an archived run, which cannot be restored now: {error}. Try `{command}`"
+                warn(f"'{session.name}': {text}", ResumeWarning)
+                return False
+            finally:
+                self._rejoin()
+        return True
+
+    def _rejoin(self) -> None:
+        session = self._session
+        session.join("auto", 0)
+        trainer, is_fresh = session.trainer, session.record.phase is Phase.FRESH
+        is_blank = trainer is not None and trainer.last_step <= session.options.updates
+        if not all(session.topology.gather("whether the run is blank", is_fresh and is_blank)):
+            self.is_created = False
+            if is_fresh:
+                session.commit(phase=Phase.PENDING)
+
+
+def _seed_of(values: Tensors, counter: Sequence[float] | None, step: int, calls: float | None) -> Seed:
+    if counter is None:
+        return Seed(values, step, calls)
+    return Seed(values, int(counter[0]), None if counter[1] == counter[0] else counter[1])

@@ -1,0 +1,195 @@
+"""An EMA that the job keeps in its own memory until its next update, and reads as it would read the daemon's.
+
+The processes of a node share the copy, because DDP's replicas all need it, and one rank may save all shards.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from operator import sub
+from typing import Any, NamedTuple
+
+import torch
+
+from ... import _library
+from ..._device.pieces import copier, to_cpu
+from ..._errors import NoProfileError, error_from
+from ..._group import shared_copy
+from ..._models.modules import canonical_name
+from ..._ranks.node_boxes import gap_in, parts_of
+from ..._tensors import DTYPES, describe, torch_dtype
+from ..reader import Consume, Version
+from ..session import Session
+from ..source import Tensors, boxes_in, map_tensors
+from ..state import Header, Incoming, State
+from . import runs
+from .decision import Run
+
+_DTYPES = {number: name for name, (number, _) in DTYPES.items()}
+
+
+class Held(NamedTuple):
+    """A copy of a state. Only the methods that say so are collectives."""
+
+    state: Incoming
+    step: int
+    views: Mapping[str, Tensors]
+    """Each profile by the names that a view has."""
+    addresses: Mapping[str, Sequence[str]]
+    """Of the views' shared memory."""
+    is_complete: bool = True
+    """False: it is rounded or lacks profiles, and the daemon may have more of it."""
+
+    def view(self, session: Session, profile: str | None) -> Tensors:
+        """What the daemon would serve of a profile. One that the state lacks starts from the main one."""
+        main, known = session.options.profile, self._profiles(session)
+        if profile is not None and profile not in known:
+            text = f"'{session.name}' has no profile '{profile}'; it has: {', '.join(known)}"
+            raise error_from(NoProfileError.code, NoProfileError.name, text)
+        return as_served(session, profile or main, self.views.get(profile or main, self.views[main]))
+
+    def read(self, session: Session, profile: str | None, consume: Consume, known: tuple[int, int]) -> Version:
+        """As Reader.read()."""
+        version = Version(-1 - session.record.generation, self.step)
+        if version[:2] != known:
+            with torch.no_grad():
+                consume(self.view(session, profile))
+        return version
+
+    def as_state(self, session: Session, every: int | None, with_values: bool) -> State:
+        """A copy for a checkpoint. It names the run that the loaded state is of."""
+        main, header = session.options.profile, self.state.header
+
+        def values_of(profile: str) -> Any:
+            read = functools.partial(self.read, session, profile, known=(0, 0))
+            return session.source.state_of(read, lambda value: to_cpu(value, copy=True))
+
+        values = values_of(main) if with_values else {}
+        others = {profile: values_of(profile) for profile in self._profiles(session) if profile != main}
+        header = header and replace(header, profile=main, every=every)
+        return State(values, session.record.count.updates, self.state.calls, header, others)
+
+    def at(self, updates: int, step: int) -> Held:
+        """The same values with another count."""
+        return self._replace(state=replace(self.state, updates=updates, calls=None, header=None), step=step)
+
+    def completed(self, session: Session, run: Run) -> Held:
+        """A collective: with what a run's version of the step adds. If that is the same EMA, it is all of it."""
+        state, main = self.state, session.options.profile
+        wanted = [name for name in session.profiles(rules=()) if state.header is None or name not in state.profiles]
+        found = {name: seed.values for name, seed in runs.version_of(session, run, self.step, wanted).items()}
+        is_same = main in found and runs.likeness_of(session, found[main], state.profiles[main]) == "same"
+        if not all(session.topology.gather("whether the daemon has the state", is_same)):
+            found = {name: values for name, values in found.items() if name not in state.profiles}
+        return of_state(session, replace(state, profiles={**state.profiles, **found}), self.step) if found else self
+
+    def is_within_reach(self, session: Session, is_loaded: bool) -> bool:
+        """A collective: whether all processes at the daemon can read it. Those on other hosts share no memory.
+
+        is_loaded: each DDP replica may have loaded it by itself.
+        """
+        plan = session.topology.plan
+        if plan is None:
+            return is_loaded or not (session.client.is_remote and session.topology.has_other_hosts)
+        is_whole = all(has_node(session, view) for view in self.views.values())
+        return all(session.topology.gather("who has all shards of its node", is_whole))
+
+    def address(self) -> dict[str, Any]:
+        """For attach(), as JSON values."""
+        header = self.state.header and self.state.header.to_json()
+        return {"views": self.addresses, "step": self.step, "header": header, "calls": self.state.calls}
+
+    def _profiles(self, session: Session) -> list[str]:
+        return list({**session.profiles(rules=()), **self.views})
+
+
+def of_state(session: Session, state: Incoming, step: int) -> Held:
+    """A collective: copies a state."""
+    profiles, views, addresses = {}, {}, {}
+    for profile, values in state.profiles.items():
+        view = _view_of(session, values)
+        shared, addresses[profile] = session.topology.share(view)
+        copy = copier((view[name], shared[name]) for name in view.keys() & shared.keys())
+        profiles[profile] = values if state.is_copy and not shared else map_tensors(copy, values)
+        views[profile] = {**shared, **_view_of(session, profiles[profile])}
+    return Held(replace(state, profiles=profiles, is_copy=True), step, views, addresses)
+
+
+def of_version(session: Session, run: Run, step: int) -> Held | None:
+    """A collective: copies a stored version. None: the daemon does not serve its main profile."""
+    stored = runs.version_of(session, run, step, session.profiles(rules=()))
+    if (main := stored.get(session.options.profile)) is None:
+        return None
+    session.commit(count=session.record.count._replace(uncounted=step - main.updates))
+    profiles = {name: seed.values for name, seed in stored.items()}
+    return of_state(session, Incoming(profiles, session.record.count.updates, main.calls, is_copy=True), step)
+
+
+def attach(session: Session, address: Mapping[str, Any]) -> Held | None:
+    """For a DDP replica: maps rank 0's copy. None: it is out of reach. Raises LookupError if it has been freed."""
+    try:
+        views = {profile: shared_copy.attach(one) for profile, one in address["views"].items()}
+    except OSError:
+        return None
+    profiles = {profile: session.source.seed_of_view(view) for profile, view in views.items()}
+    header = Header.from_json(address["header"]) if address["header"] else None
+    return Held(Incoming(profiles, None, address["calls"], header), address["step"], views, {})
+
+
+def as_served(session: Session, profile: str, view: Tensors) -> dict[str, Any]:
+    """Values in the profile's dtypes, without those that it drops, and with tied weights under all their names."""
+    dtypes, plan = kept_dtypes(session, profile), session.topology.plan
+    kept = [(box, one, dtypes.get(box.tensor, one.dtype)) for parts in parts_of(view).values() for box, one in parts]
+    served = {box.name: to_cpu(value, dtype) for box, value, dtype in kept if dtype is not None}
+    parts = parts_of(served)
+    for name, first in (session.source.tied() if plan is None else plan.tied).items():
+        served.update((box._replace(tensor=name).name, value) for box, value in parts.get(first, ()))
+    return served
+
+
+def has_node(session: Session, view: Tensors) -> bool:
+    """Whether values have all that this node's daemon would have."""
+    plan, parts = session.topology.plan, parts_of(view)
+    for box in () if plan is None else (box for name, box in plan.boxes.items() if name not in plan.further):
+        shared = filter(None, (part.shared_with(box.offset, box.extent) for part, _ in parts.get(box.tensor, ())))
+        if gap_in(box.extent, tuple((tuple(map(sub, offset, box.offset)), extent) for offset, extent in shared)):
+            return False
+    return True
+
+
+def _view_of(session: Session, values: Tensors) -> dict[str, torch.Tensor]:
+    """This rank's values of a seed by the names that a view has."""
+    plan = session.topology.plan
+    if plan is None:
+        return {canonical_name(name): value for name, value in values.items()}
+    view = {}
+    for name, part in plan.boxes.items():
+        if name not in plan.further:
+            own = plan.own.get(name, [(part.offset, part.extent)] if 0 in part.extent else [])
+            boxes = (part._replace(offset=offset, extent=extent) for offset, extent in own)
+            view.update((box.name, value) for box, value in zip(boxes, boxes_in({name: values[name]})))
+    return view
+
+
+def kept_dtypes(session: Session, profile: str) -> dict[str, torch.dtype | None]:
+    """How one of the script's profiles keeps each tensor, by the daemon's own rule. None: it drops the tensor."""
+    specification, found = session.profiles().get(profile), {}
+    if specification is None:
+        return {}
+    weights = session.source.named()
+    registration = session.registration(weights)
+    buffers, marked = set(registration["buffers"]), set(registration.get("marked", ()))
+    for name, value in weights.items():
+        dtype = DTYPES[describe(name, boxes_in({name: value})[0])[0]][0]
+        own = canonical_name(name)
+        kept = _library.kept_dtype(f"{profile}={specification}", own, dtype, name in buffers, name in marked)
+        found[tensor_of(session, name)] = None if kept is None else torch_dtype(_DTYPES[kept])
+    return found
+
+
+def tensor_of(session: Session, name: str) -> str:
+    """The name in the whole model of a registered tensor, which may be a node's box of it."""
+    plan = session.topology.plan
+    return canonical_name(name) if plan is None else plan.boxes[name].tensor

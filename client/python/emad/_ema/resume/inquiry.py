@@ -1,0 +1,168 @@
+"""Puts what the ranks know (script.py) and what the daemon has (runs.py) together as the facts of a decision.
+
+Whether a collective is made depends only on what is the same on all ranks: the options, the phase, the job's combined
+observation and the decision. The two exceptions are here, and keep a new run free of collectives.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from ..._models.resemblance import has_16_bits
+from ..pusher import Pusher
+from ..record import Phase
+from ..session import Session
+from ..source import Tensors, boxes_in
+from ..state import Incoming
+from . import runs
+from .actions import Actions
+from .decision import (
+    Action,
+    Decision,
+    Facts,
+    Loaded,
+    Match,
+    Occasion,
+    Reason,
+    Run,
+    decide,
+    has_weights_after,
+    is_identified,
+)
+from .script import Observation, Script, exchange
+
+
+class Inquiry:
+    """Methods are collectives unless they say otherwise."""
+
+    def __init__(self, session: Session, pusher: Pusher, actions: Actions, **facts: Any) -> None:
+        self._session, self._pusher, self._actions, options = session, pusher, actions, session.options
+        facts.update(resume=options.resume, rewind=options.rewind, updates=options.updates)
+        self.opening = Facts("construction", Run(0), is_sharded=session.topology.plan is not None, **facts)
+        """The options, and the step of the run that the constructor has found."""
+        self.first = Decision(Action.WAIT, Reason.UNDECIDED)
+        """The constructor's."""
+        self._all_see_loads = False  # a frozen pipeline stage has no optimizer state to notice a load by
+
+    def decide_at_construction(self, script: Script) -> bool:
+        """Sets `first`. Returns whether the registration has created a run beside archived ones."""
+        session, topology, trainer = self._session, self._session.topology, self._session.trainer
+        is_created = trainer is not None and not (trainer.resumed and trainer.version)
+        may_restore = is_created and not session.is_unnamed and session.options.resume is None
+        is_trained = any(one.requires_grad for one in session.source.parameters())
+        sees_loads = is_trained and (bool(session.optimizers) or not session.source.is_flat)
+        mine = is_created, may_restore and bool(session.history().get("archived")), sees_loads
+        are_created, have_archives, see_loads = zip(*topology.gather("how the registration went", mine))
+        self._actions.is_created, self._all_see_loads = all(are_created), all(see_loads)
+        facts = self._facts("construction", script, exchange(session, Observation(*script.optimizer())))
+        step = None if trainer is None or all(are_created) else trainer.last_step
+        # Ranks compare their weights now, because later one of them may read the count alone.
+        is_compared = step is not None and not (self.opening.is_asked or topology.is_alone)
+        if is_compared or session.record.mismatch == "profiles":
+            facts = runs.survey(session, facts, None, session.source.named())
+        else:
+            facts = replace(facts, current=Run(step or 0, is_created=all(are_created)))
+        self.opening, self.first = replace(self.opening, current=Run(facts.current.step)), decide(facts)
+        return any(have_archives)
+
+    def observe_job(self, script: Script) -> Observation:
+        """Under a new name this is no collective if each rank can tell that no checkpoint was loaded."""
+        mine = script.observe()
+        is_new_name = self._session.record.phase is Phase.FRESH and script.state is None
+        if is_new_name and self.opening.is_sharded and self._all_see_loads and not script.has_seen_load(mine):
+            return mine._replace(is_loaded_late=False)
+        return exchange(self._session, mine)
+
+    def is_loaded_late(self, script: Script) -> bool:
+        """For a read under a new name. It is a collective only for ranks that read together, and have seen a load."""
+        topology, mine = self._session.topology, script.observe()
+        if topology.plan is None or not (topology.has_other_nodes or topology.plan.has_ranges):
+            return mine.is_loaded_late
+        return self._all_see_loads and script.has_seen_load(mine) and exchange(self._session, mine).is_loaded_late
+
+    def facts(self, occasion: Occasion, script: Script, job: Observation, state: Incoming | None) -> tuple[Facts, Tensors]:
+        """The facts as they are now, and the weights with which training begins."""
+        session, weights = self._session, script.first_weights()
+        known = replace(self._facts(occasion, script, job, state), loaded=state and self._loaded(state))
+        if session.record.phase is Phase.FRESH:
+            return replace(known, current=Run(0, is_created=True)), weights
+        facts = runs.survey(session, known, state, weights, script.first)
+        is_step_unseen = self._is_step_unseen(job)
+        if job.is_rewritten and not has_weights_after(facts.runs, 0):
+            # A run that has these weights at a step that this training has not reached proves that they were loaded.
+            others = runs.survey(session, known, state, script.rewritten_weights())
+            if has_weights_after(others.runs, job.steps):
+                facts, weights = others, script.rewritten_weights()
+        is_unknown = is_step_unseen and not has_weights_after(facts.runs, 0)
+        if not (is_identified(facts) or job.lacks_earlier) and (job.is_written or is_step_unseen):
+            others = runs.survey(session, known, state, weights, script.earlier)
+            facts = others if is_identified(others) or is_unknown else facts
+        elif is_unknown and state is None and facts.current.match is Match.NONE:
+            weights = script.start or weights
+            facts = runs.survey(session, known, None, weights)
+        return replace(facts, current=replace(facts.current, is_created=self._actions.is_created)), weights
+
+    def is_narrow(self, state: Incoming) -> bool:
+        """As Loaded.is_narrow. It is no collective."""
+        session, options = self._session, self._session.options
+        if state.header is not None or state.is_own or options.precision == "model":
+            return False
+        return has_16_bits(boxes_in(state.profiles[options.profile]), boxes_in(session.source.named()))
+
+    def expected(self, script: Script) -> Decision:
+        """What a rank goes by that reads the count, saves or scores alone. It is no collective.
+
+        That is the constructor's decision, or the one for weights that were loaded since and match no step of the run.
+        """
+        mine, opening = script.observe(), self.opening
+        is_fresh = mine.optimizer == "fresh"
+        if opening.is_asked or not opening.current.step or not (mine.is_written or (mine.has_stepped and is_fresh)):
+            return self.first
+        is_compared = not opening.is_sharded and mine.optimizer not in ("fresh", "absent")  # a shard cannot tell
+        resembles = not is_compared or runs.resemblance_votes(self._session, self._session.source.named()) > 0
+        run = Run(opening.current.step, resembles=resembles)
+        return decide(Facts("peek", run, optimizer="fresh" if is_fresh else "stepped"))
+
+    def surely_starts_new(self, script: Script) -> bool:
+        """Whether the ranks will start a new run, as far as one can tell: only together do they recognize weights."""
+        mine = script.observe()
+        is_unchanged = not (mine.has_other_values or mine.is_optimizer_loaded)
+        is_sure = self.opening.is_asked or not self.opening.current.step or is_unchanged
+        return is_sure and self.expected(script).action is Action.WAIT_NEW
+
+    def _facts(self, occasion: Occasion, script: Script, job: Observation, state: Incoming | None = None) -> Facts:
+        session = self._session
+        has_loaded_weights = job.has_other_values and not self._is_step_unseen(job)
+        return replace(
+            self.opening,
+            occasion=occasion,
+            mismatch=session.record.mismatch,
+            resume="never" if session.is_unnamed and state is None else session.options.resume,
+            assigned=script.assigned,
+            every=self._pusher.every.value,
+            optimizer=job.optimizer,
+            optimizer_steps=job.optimizer_steps,
+            is_training=job.is_updated or job.has_stepped or job.is_assigned or session.has_optimizer,
+            is_edited=script.is_edited,
+            is_shard_lost=self._actions.is_shard_lost,
+            is_loaded_late=job.is_loaded_late,
+            may_load_weights=state is not None and job.may_load_weights and not job.is_updated,
+            is_rerun=self.opening.is_rerun and not has_loaded_weights,
+        )
+
+    def _is_step_unseen(self, job: Observation) -> bool:
+        """Whether the script has changed the weights by itself, without an optimizer."""
+        return job.is_updated and not (job.has_stepped or self._session.has_optimizer)
+
+    def _loaded(self, state: Incoming) -> Loaded:
+        header, replicas = state.header, self._session.topology.replicas
+        is_copy = replicas is not None and replicas.elsewhere is not None  # the state has the ids of rank 0's node
+        return Loaded(
+            state.updates,
+            header.step if header is not None else state.updates and self._pusher.step_of(state.updates),
+            has_header=header is not None or state.is_own,
+            has_ids=header is not None and bool(header.runs) and not is_copy,
+            is_narrow=self.is_narrow(state),
+            has_other_name=header is not None and header.name not in ("", self._session.name),
+        )

@@ -1,0 +1,197 @@
+"""The life cycle under DistributedDataParallel. The first process at each daemon decides, and leaves notes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+
+from ..._errors import Error
+from ..._group.copies import Copies, Note
+from ..._warn import ResumeWarning, warn
+from ..pusher import Pusher
+from ..reader import Reader
+from ..record import Phase
+from ..session import Session
+from ..source import Tensors
+from ..state import Count, Incoming
+from . import held, messages
+from .decision import Action, Decision, Occasion, Reason, Run
+from .resumer import Resumer
+
+
+class Leader(Resumer):
+    """A Resumer that tells the replicas what it has decided."""
+
+    def __init__(self, session: Session, pusher: Pusher, reader: Reader, replicas: Copies, **facts: bool) -> None:
+        super().__init__(session, pusher, reader, **facts)
+        self._replicas = replicas
+        self._loads = 0
+        self._highest = 0  # of the counts in the notes since the run was last open
+
+    def open(self) -> None:
+        super().open()
+        self._announce()
+        elsewhere, updates = self._replicas.elsewhere, self._record.count.updates
+        if elsewhere is not None and elsewhere[0].updates != updates:
+            warn(
+                f"'{self._session.name}': the average on this host begins at step {updates}, and that on {elsewhere[1].host} at step "
+                f"{elsewhere[0].updates}: until they have come near each other, the hosts evaluate different ones",
+                ResumeWarning,
+            )
+
+    def load(self, state: Incoming) -> None:
+        self._loads += 1
+        super().load(state)
+
+    def keep_changes(self, is_update: bool = False) -> None:
+        was_due = self.undo.is_due
+        super().keep_changes(is_update)
+        if was_due and self._record.phase is Phase.OPEN:
+            self._announce()
+
+    def _announce(self) -> None:
+        session, record = self._session, self._record
+        is_open = record.phase is Phase.OPEN
+        note = Note(
+            session.name,
+            record.count.updates,
+            record.specification,
+            record.phase.name,
+            record.ids,
+            is_registered=session.trainer is not None,
+            is_rollback=is_open and record.count.updates < max(record.pushed_step, self._highest),
+            stored_step=self._inquiry.opening.current.step,
+            loads=self._loads,
+            starts_new=None if self._peeked is None else self._peeked.starts_new,
+            held=None if self.held is None else self.held.address(),
+            may_be_undone=self.undo.is_due,
+        )
+        self._highest = 0 if is_open else max(self._highest, note.updates)
+        self._replicas.tell(session.client, note)
+
+
+class Follower(Resumer):
+    """Stands in for the Resumer in a process that only reads. It changes nothing at the daemon.
+
+    Rank 0 may load and update alone, so the notes are looked at before each read. Only this process' own calls change
+    its phase.
+    """
+
+    def __init__(self, session: Session, pusher: Pusher, reader: Reader, replicas: Copies, note: Note) -> None:
+        super().__init__(session, pusher, reader)
+        self._replicas, self._note = replicas, note
+        self._loads = 0
+        self._is_own_copy = False  # of what it holds
+
+    def open(self) -> None:
+        self._session.commit(phase=Phase.FRESH if self._note.phase == Phase.FRESH.name else Phase.PENDING)
+        self._follow(self._note)
+        self._inquiry.first = Decision(Action.WAIT, Reason.UNDECIDED, self._note.updates)
+        self._inquiry.opening = replace(self._inquiry.opening, current=Run(self._note.stored_step))
+        self._watch_script()
+
+    def peek(self, occasion: Occasion = "peek") -> bool:
+        for note in self._replicas.take_unread(self._session.client)[-1:]:
+            self._follow(note)
+        note = self._note
+        if self.held is None and note.phase == Phase.LOADED.name:
+            raise Error(f"'{self._session.name}': {messages.OUT_OF_REACH}")
+        if self.held is not None or not self._record.is_undecided or note.phase == Phase.OPEN.name:
+            return False
+        if self._record.phase is Phase.FRESH:
+            return self._inquiry.is_loaded_late(self._script)
+        if note.starts_new is not None:
+            return note.starts_new
+        is_replaced = self._inquiry.opening.replaces or not note.is_registered
+        return is_replaced or not self._inquiry.expected(self._script).updates
+
+    def peek_count(self) -> None:
+        if self._note.starts_new is None and self._note.phase == Phase.PENDING.name:
+            super().peek_count()
+
+    def note_export(self, step: int) -> None:
+        if self._note.starts_new is None and self._note.phase == Phase.PENDING.name:
+            super().note_export(step)
+
+    def give_back(self) -> None:
+        """Rank 0 has the name."""
+
+    def load(self, state: Incoming) -> None:
+        self._loads += 1
+        self._script.start = self._script.start_view = None
+        if state.header is not None:
+            self._pusher.every.load(state.header.every)
+        if state.updates is None and self._record.is_undecided:
+            self._keep_copy(state)
+            return
+        self._is_own_copy = False
+        self._follow(self._await(lambda note: True), is_load=True)
+        if state.updates is not None:
+            self._session.commit(count=Count(state.updates) if state.header is None else state.header.count)
+        is_open = self._note.phase == Phase.OPEN.name
+        if self.held is None and state.profiles and (self._note.may_be_undone or not is_open):
+            self._keep_copy(state)
+        self._script.assigned = None
+        self._session.commit(phase=Phase.OPEN if is_open else Phase.LOADED, mismatch="none")
+
+    def write(self, profiles: Mapping[str, Tensors], is_partial: bool) -> None:
+        is_waiting = self._record.phase is not Phase.OPEN and not self._session.has_updated.is_set()
+        if is_waiting and not is_partial:
+            self._keep_copy(Incoming(profiles, is_copy=True))
+
+    def adapt(self) -> None:
+        if self._record.phase is Phase.OPEN:
+            self._session.commit(mismatch="none")
+
+    def take_new_name(self) -> None:
+        self._open_run()
+
+    def _own_values(self) -> Mapping[str, Tensors]:
+        return {}
+
+    def _surely_starts_new(self) -> bool:
+        return self.peek()
+
+    def _open_run(self, cause: str = "", is_provisional: bool = False) -> None:
+        """Waits until rank 0 has done that. Under a new name it says so only if something was loaded."""
+        if self._record.phase is Phase.DISPLACED:
+            self._note = self._replicas.next_note(self._session.client)
+        done = [Phase.OPEN.name] if self._script.assigned else [Phase.OPEN.name, Phase.FRESH.name]
+        note = self._await(lambda note: note.phase in done)
+        if note.phase == Phase.OPEN.name:
+            self._follow(note)
+        copy = self.held if is_provisional else None
+        self._forget()
+        self.held, self._is_own_copy = copy, self._is_own_copy and copy is not None
+        self._session.commit_values(phase=Phase.OPEN, mismatch="none")
+
+    def _await(self, is_wanted: Callable[[Note], bool]) -> Note:
+        """The first such note that rank 0 has left after as many loads as this process has made."""
+        note = self._note
+        while note.loads < self._loads or not is_wanted(note):
+            note = self._replicas.next_note(self._session.client)
+        return note
+
+    def _keep_copy(self, state: Incoming) -> None:
+        step = self._pusher.step_of(self._record.count.updates) if state.header is None else state.header.step
+        self.held, self._is_own_copy = held.of_state(self._session, state, step), True
+        self._session.commit_values()
+
+    def _follow(self, note: Note, is_load: bool = False) -> None:
+        session, record, is_open = self._session, self._record, note.phase == Phase.OPEN.name
+        is_news = record.phase is not Phase.OPEN or self.held is not None or note.loads != self._note.loads
+        is_kept = (note.may_be_undone and not is_load) if is_open else self._is_own_copy
+        try:
+            if not is_kept:
+                self.held, self._is_own_copy = None, False
+                self.held = None if note.held is None else held.attach(session, note.held)
+        except LookupError:  # rank 0 has freed it, and its next note says why
+            if not is_load:
+                self._follow(self._replicas.next_note(session.client))
+                return
+        self._note, session.has_name = note, True
+        session.commit(name=note.model, specification=note.schedule, ids=(tuple(note.ids[0]), tuple(note.ids[1])))
+        if is_news and (is_open or self._script.assigned is None):
+            # Until the run is open, rank 0 may roll it back at any time, and a read must not wait for its step.
+            pushed_step = self._pusher.step_of(note.updates) if is_open else 0
+            session.commit_values(count=Count(note.updates), pushed_step=pushed_step)

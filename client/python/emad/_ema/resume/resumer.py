@@ -1,0 +1,607 @@
+"""The life cycle of an EMA up to the update that opens its run, and again after each load (record.py has the phases).
+
+A read changes no run. It gets what the decision would give: a loaded state, a copy of the stored version that the
+weights belong to, the first values of a new run, or else the stored run as it is.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from ..._base.interrupts import finish
+from ..._errors import Error, TimeoutError
+from ..._models.replaced import warn_if_kept
+from ..._warn import Deferred, ResumeWarning, UsageWarning, warn
+from ..pusher import Pusher
+from ..reader import Consume, Reader, Version
+from ..record import Phase, Record
+from ..session import Seed, Session
+from ..source import Tensors, cpu_copy
+from ..state import Count, Incoming, State
+from . import held, messages, names, runs
+from .actions import Actions
+from .decision import (
+    Action,
+    Decision,
+    Facts,
+    Occasion,
+    Reason,
+    Run,
+    decide,
+    is_import,
+    is_private,
+    starts_from_constructor,
+)
+from .inquiry import Inquiry
+from .script import Script
+from .undo import Undo
+
+
+class Peeked(NamedTuple):
+    """What was decided for reads. It holds until the script changes the weights or the optimizer."""
+
+    marks: object
+    """None: it holds until the first update."""
+    starts_new: bool
+    version: tuple[Run, int] | None = None
+    """The stored run and the step that the weights belong to."""
+
+
+class Resumer:
+    """Takes what a script supplies, has decision.py decide, and lets actions.py carry that out when it may."""
+
+    def __init__(self, session: Session, pusher: Pusher, reader: Reader, **facts: bool) -> None:
+        """facts: what the adapter says of its original, as in Facts."""
+        self._session, self._pusher, self._reader = session, pusher, reader
+        self._script, self._actions = Script(session), Actions(session, pusher, reader)
+        self._use = names.use_of(session.name)
+        self._inquiry = Inquiry(session, pusher, self._actions, is_rerun=self._use.is_trained, **facts)
+        self._peeked: Peeked | None = None
+        self.held: held.Held | None = None
+        """What reads get instead of the daemon's values."""
+        self.read_warning = Deferred()  # because a read may be the first half of a load
+        self.undo = Undo(session)
+
+    @property
+    def _record(self) -> Record:
+        return self._session.record
+
+    # ---- the constructor, steps and updates ----
+
+    def open(self) -> None:
+        """Registers for the run as it is. A collective."""
+        session, options, actions = self._session, self._session.options, self._actions
+        actions.join(options.resume if options.resume in ("must", "adapt") else "auto")
+        with self.undo.holding():
+            has_archive = self._inquiry.decide_at_construction(self._script)
+            if self._inquiry.first.action in (Action.ADAPT, Action.START_NEW):
+                self.undo.begin(is_provisional=not session.is_unnamed)
+            if self._inquiry.first.action is Action.ADAPT:
+                session.adapt(keeps_profiles=True)
+                session.join("must", 0)
+                has_archive = self._inquiry.decide_at_construction(self._script)
+            actions.begin(self._inquiry.first, has_archive)
+        self._watch_script()
+        is_asked_for = options.resume in ("auto", "must", "adapt") and options.rewind == "refuse"
+        fits = self._record.mismatch == "none" and not actions.is_shard_lost
+        if is_asked_for and fits and self._record.phase is Phase.PENDING and session.topology.has_other_nodes:
+            self._resolve()  # this replaces nothing, and no node then waits for the others in its first update
+
+    def before_step(self, optimizers: Sequence[Any]) -> None:
+        """Called before an optimizer changes the weights, while the run is not open."""
+        if self._record.phase is not Phase.DISPLACED or self._script.state is None:
+            if self.read_warning and not self._script.has_stepped:
+                self._session.commit_values()  # the shadow model has the stored values, which a training may not get
+            is_fresh = self._record.phase is Phase.FRESH
+            self._script.before_step(optimizers, lambda: is_fresh or self.start_if_new() is not None)
+
+    def hear_update(self) -> None:
+        """An update begins, and the run is not open."""
+        self._script.is_updated = True
+
+    def before_update(self) -> bool:
+        """Returns whether the update can be pushed. A failure is a warning, and the next update tries again."""
+        self.hear_update()
+        try:
+            if self._record.phase is not Phase.OPEN or self.held is not None:
+                self._open_run()
+            elif self._session.trainer is None or self._record.mismatch != "none":  # a registration was interrupted
+                self._reader.flush()  # after an outage the name may have another run until the trainer reconnects
+                self._session.adapt()
+            return True
+        except Exception as error:  # noqa: BLE001  # training continues
+            self._pusher.fail(error, updates=self._record.count.updates + 1)
+            if self._record.phase not in (Phase.OPEN, Phase.DISPLACED):
+                self._script.missed += 1
+            return self._record.phase is Phase.OPEN and self._session.trainer is not None
+
+    def keep_changes(self, is_update: bool = False) -> None:
+        """The job makes its first update, or edits or scores the EMA. What it has changed under the name stays."""
+        self._use.is_trained |= is_update
+        self.undo.cancel(is_update)
+
+    def settle(self, cause: str) -> None:
+        """Opens the run before the next update. cause: what the job does with the EMA, for a warning."""
+        self.keep_changes()
+        if self._record.phase not in (Phase.OPEN, Phase.DISPLACED):
+            self._open_run("" if self._script.is_updated else cause)
+
+    def before_score(self) -> None:
+        """Opens the run, unless a script without an optimizer only scores the stored one."""
+        is_chosen = self.peek() or (self._peeked is not None and self._peeked.version is not None)
+        phase = self._record.phase
+        if is_chosen or phase is Phase.LOADED or (phase is Phase.PENDING and self._session.has_optimizer):
+            self.settle("scored")
+
+    def show(self) -> None:
+        """Lets other processes read what the job has loaded. Unless it has trained, that ends with the job."""
+        session, plan = self._session, self._session.topology.plan
+        is_loaded = self.held is not None or self._script.state is not None
+        if not is_loaded or self._record.phase in (Phase.OPEN, Phase.DISPLACED) or self._reader.is_interrupting():
+            return
+        try:
+            if plan is not None:
+                plan.await_all("flush()", self._record.count.updates, session.client.timeout, is_renewed=False)
+        except TimeoutError:
+            warn(f"'{session.name}': {messages.FLUSHED_ALONE}", UsageWarning)
+        else:
+            self._open_run(is_provisional=True)
+
+    # ---- reads ----
+
+    def read(self, profile: str | None, consume: Consume, known: tuple[int, int] = (0, 0)) -> Version:
+        """As Reader.read()."""
+        starts_new = self.prepare_read()
+        if self.held is None:
+            return self._reader.peek(profile, consume, known, starts_new, self.start(starts_new))
+        return self.held.read(self._session, profile, consume, known)
+
+    def state(self, with_values: bool) -> State:
+        """As Reader.state()."""
+        self.prepare_read()
+        if self.held is None:
+            return self._reader.state(self.read, with_values)
+        return self.held.as_state(self._session, self._pusher.every.chosen, with_values)
+
+    def prepare_read(self, occasion: Occasion = "peek") -> bool:
+        """Finds out what reads get. Returns whether that is the first values of a new run."""
+        if self._reader.is_interrupting():
+            return False
+        starts_new = self.peek(occasion)
+        if self.held is None and self._peeked is not None and self._peeked.version is not None:
+            self._serve(held.of_version(self._session, *self._peeked.version))
+        elif self.held is not None and not self.held.is_complete:
+            self._complete(self.held)
+        if self.held is not None:
+            self.give_back()
+        return starts_new
+
+    def peek(self, occasion: Occasion = "peek") -> bool:
+        """The same without copying a stored version."""
+        topology, script = self._session.topology, self._script
+        if script.state is not None and self._record.is_undecided:
+            self._take(script.state)
+        if self._record.phase is Phase.FRESH and topology.plan is None and not topology.follows:
+            self._actions.rejoin_if_lost()
+        if self._record.phase is Phase.FRESH:
+            return self._inquiry.is_loaded_late(self._script)
+        return self._record.phase is Phase.PENDING and self._peek_at_stored_run(occasion)
+
+    def peek_count(self) -> None:
+        """Prepares a read of the count. One rank may make that alone, so with several no weights are recognized."""
+        script, opening = self._script, self._inquiry.opening
+        if script.state is not None or script.assigned is not None or script.is_updated or opening.is_asked:
+            return
+        if self._session.topology.is_alone:
+            self.peek()
+        elif self._peeked is None:
+            self._wait(opening, self._inquiry.expected(script))
+
+    def start(self, starts_new: bool = True) -> Tensors | None:
+        """The first values of a new run, where they are not the model's."""
+        script = self._script
+        return script.first_view() if starts_new and script.is_loaded_late() else script.start_view
+
+    def start_if_new(self) -> Tensors | None:
+        """The same, if this rank can tell by itself that a new run will replace the stored one."""
+        if self._record.phase is not Phase.PENDING or self._script.state is not None:
+            return None
+        return (self.start() or {}) if self._surely_starts_new() else None
+
+    def note_export(self, step: int) -> None:
+        """A file or a score is of this step. A rank that may be alone in asking for it has not chosen the run first."""
+        is_chosen = self._inquiry.opening.is_asked and self._inquiry.first.updates
+        if not step or is_chosen or self._record.phase is not Phase.PENDING or self._script.state is not None:
+            return
+        if self._peeked is not None:
+            is_doubtful = self._peeked.starts_new
+        else:
+            expected = self._inquiry.expected(self._script)
+            is_doubtful = expected.is_guess or step != expected.updates
+        if is_doubtful:
+            warn(f"'{self._session.name}': {messages.READ}", ResumeWarning)
+
+    def give_back(self) -> None:
+        """The job reads what it has loaded. Unless it has trained, it may only evaluate, and needs no name for that."""
+        session = self._session
+        is_waiting = self._record.phase in (Phase.PENDING, Phase.LOADED) and not session.has_updated.is_set()
+        if is_waiting and self._has_run() and not (session.is_unnamed or self._reader.is_interrupting()):
+            self._leave_name()
+
+    # ---- loads and edits ----
+
+    def load(self, state: Incoming) -> None:
+        """Takes a loaded state. One without a count waits for the next update or read, which may bring the count."""
+        script, phase = self._script, self._record.phase
+        self.read_warning.cancel()
+        script.start = script.start_view = None  # a resume needs their memory
+        if phase is Phase.DISPLACED:
+            script.state = state
+            self.take_new_name()
+            return
+        self._take_name_again()
+        if state.updates is not None:
+            self._take(state)
+        elif self._record.is_undecided:
+            copies = (one if state.is_copy else cpu_copy(one) for one in state.profiles.values())
+            self._await_count(dict(zip(state.profiles, copies)))
+        else:
+            self._replace_values(state)
+
+    def write(self, profiles: Mapping[str, Tensors], is_partial: bool) -> None:
+        """Takes a copy of values that the script has written into the EMA. is_partial: into some of its tensors.
+
+        A job that has not trained loads a checkpoint by writing all of them.
+        """
+        script = self._script
+        if not is_partial:
+            self.read_warning.cancel()
+        if self._record.is_undecided:
+            is_edit = self._record.phase is Phase.FRESH or (is_partial and not (self._peeked and self._peeked.starts_new))
+            script.is_edited = is_edit and self.held is None
+            if not is_edit or script.assigned is not None:
+                self._await_count({**(script.state.profiles if script.state else {}), **profiles})
+                return
+        elif self._record.phase is Phase.LOADED and not (is_partial or self._session.has_updated.is_set()):
+            self._replace_values(Incoming(profiles, is_copy=True))
+            return
+        self.settle("edited")
+        self._session.topology.finish(lambda: self._actions.reseed(profiles))
+
+    def assign(self, updates: int) -> None:
+        """Takes a count that the script has assigned."""
+        script, state, is_loaded = self._script, self._script.state, self._record.phase is Phase.LOADED
+
+        def note() -> None:
+            script.assigned = updates
+            if is_loaded and self.held is not None:
+                script.state = state and replace(state, updates=updates, calls=None, header=None)
+                self.held = self.held.at(updates, self._pusher.step_of(updates))
+            self._session.commit(count=Count(updates))
+
+        if self._record.is_undecided and self._session.topology.plan is None:
+            self._take_name_again()
+        if self._record.is_undecided or (is_loaded and (state is None or updates != state.updates)):
+            finish(note)
+        elif not is_loaded and (updates != self._record.count.updates or self._record.mismatch == "profiles"):
+            self.load(Incoming(self._own_values(), updates, is_own=True, is_copy=True))
+
+    def adapt(self) -> None:
+        """Gives an open run the script's schedule from the next update on."""
+        if self._record.phase is Phase.OPEN and self._record.mismatch == "profiles":
+            self._reader.flush()
+            self._session.topology.finish(self._session.reschedule)
+            self._pusher.prepare()
+
+    def restart_schedule(self, values: Tensors, count: int) -> None:
+        """Continues the main profile's schedule from another count, at the same step."""
+        before = self._record.count
+        if not self._session.topology.follows:
+            self._session.seed({self._session.options.profile: Seed(values, count)}, before.updates)
+        self._session.commit_values(count=before._replace(uncounted=before.updates - count))
+
+    # ---- the name ----
+
+    def displace(self, state: Incoming | None) -> None:
+        """Another EMA of this process has taken the name. state: this one, if the run had its values."""
+        self.undo.hand_over()
+        if self.held is not None:
+            self._session.leave_name()
+        else:
+            self._script.state = state or self._script.state
+            self._session.commit(phase=Phase.DISPLACED)
+
+    def undo_displace(self, phase: Phase) -> None:
+        self._session.commit(phase=phase)
+        if phase is not Phase.PENDING:
+            self._script.state = None
+
+    def reclaim(self, state: Incoming | None) -> None:
+        """Takes the registration back from a constructor that has failed. state: the EMA, if the run has changed."""
+        if not self._actions.reclaim() and state is not None:
+            self._resolve_with(state)
+        self._pusher.prepare()
+
+    def take_new_name(self) -> None:
+        session, script, name = self._session, self._script, names.choose_another(self._session)
+        state = script.state or (self.held and self.held.state)
+        updates = (state and state.updates) or script.assigned or 0
+        updates = updates if self.held is None else self._record.count.updates
+        facts, decision = Facts("use", Run(0)), Decision(Action.START_NEW, Reason.NO_RUN, updates)
+
+        def start() -> None:
+            session.commit(name=name, mismatch="none")
+            session.has_name = True
+            self._actions.conclude(facts, decision, state, script.start or script.first_weights())
+            self._forget()
+
+        session.topology.finish(start)
+        self._announce()
+
+    def _leave_name(self) -> None:
+        if self._session.has_name and self._session.is_open:
+            self.undo.finish()
+            self._session.leave_name()
+            with contextlib.suppress(Error):
+                names.await_leaving(self._session.client, self._session.name, self._session.topology.rank)
+
+    def _named(self, waits: bool) -> contextlib.AbstractContextManager[bool]:
+        def join() -> None:
+            state = self._script.state
+            self._script.state = state and replace(state, is_own=False)  # the name may have another run by now
+            self._actions.is_created = False
+            self._actions.join("adapt" if self._session.options.resume == "adapt" else "auto")
+
+        return names.taking_again(self._session, waits, self._leave_name, join)
+
+    def _take_name_again(self) -> None:
+        """Called at a load. If a read has given the name back before, that was only the first half of this load."""
+        if self._peeked is not None and self._peeked.version is not None:
+            with contextlib.suppress(Error), self._named(waits=False):
+                self._forget_read()
+
+    # ---- what reads get ----
+
+    def _watch_script(self) -> None:
+        is_joined = self._session.options.resume in ("auto", "must", "adapt")
+        is_continued = is_joined and self._inquiry.first.action is Action.WAIT
+        self._script.watch(copies=self._record.phase is Phase.PENDING and not is_continued)
+
+    def _peek_at_stored_run(self, occasion: Occasion) -> bool:
+        session, peeked = self._session, self._peeked
+        if peeked is not None and peeked.marks is None:
+            return False
+        self._script.forget_trial()
+        marks = self._script.marks()
+        is_stale = any(session.topology.gather("who has loaded weights", peeked is None or peeked.marks != marks))
+        if is_stale or (occasion == "use" and self.held is None):
+            with self._named(waits=False) as has_name:
+                if has_name:
+                    self._decide_for_read(occasion, marks)
+                elif not self._script.has_stepped:
+                    warn(f"'{session.name}': {messages.NOT_COMPARED}", ResumeWarning)
+        if occasion == "use" and self._peeked is not None and self._peeked.version is not None:
+            self._peeked = self._peeked._replace(marks=None)  # a swap writes the weights, too
+        return self._peeked is not None and self._peeked.starts_new
+
+    def _decide_for_read(self, occasion: Occasion, marks: object) -> None:
+        facts, decision = self._preview(occasion, None)
+        is_waiting = decision.action in (Action.WAIT, Action.WAIT_NEW)
+        if not (is_waiting or facts.current.model is not None or is_private(facts, decision)):
+            self._resolve()
+            return
+        step = decision.step if decision.action is Action.ROLL_BACK else facts.current.step
+        version = (facts.current, step) if decision.action in (Action.CONTINUE, Action.ROLL_BACK) else None
+        if version is not None:
+            self._script.earlier = runs.fingerprint_of(self._session, self._script.rewritten_weights())
+        self._forget_read()
+        self._peeked = Peeked(marks, decision.action in (Action.WAIT_NEW, Action.START_NEW), version)
+        self._wait(facts, decision)
+        self._announce()
+
+    def _preview(self, occasion: Occasion, state: Incoming | None) -> tuple[Facts, Decision]:
+        """A collective: what would be decided in the end, without the changes that lead there."""
+        self._actions.rejoin_if_lost()
+        facts = self._inquiry.facts(occasion, self._script, self._inquiry.observe_job(self._script), state)[0]
+        decision = decide(facts)
+        if decision.action is Action.ADAPT and self._session.has_name:  # as the constructor does for a whole model
+            with self.undo.holding():
+                self.undo.begin(is_provisional=True)
+                self._actions.prepare(facts, decision)
+            return self._preview(occasion, state)
+        if decision.action is Action.BRING_BACK:
+            facts = replace(runs.as_if_restored(self._session, facts, decision.run), occasion="use")
+        return facts, decide(facts)
+
+    def _wait(self, facts: Facts, decision: Decision) -> None:
+        is_resumed = decision.action not in (Action.WAIT_NEW, Action.START_NEW) and decision.updates > 0
+        self._session.commit(count=Count(decision.updates, uncounted=self._actions.uncounted() if is_resumed else 0))
+        if is_resumed and self._session.topology.is_first and (text := messages.of_read(facts, decision)):
+            self.read_warning.defer(f"'{self._session.name}': {text}", ResumeWarning)
+
+    def _surely_starts_new(self) -> bool:
+        return self._inquiry.surely_starts_new(self._script) if self._peeked is None else self._peeked.starts_new
+
+    def _has_run(self) -> bool:
+        """Whether the name has a run that a load could harm."""
+        record = self._record
+        stored = record.count.updates if record.phase is Phase.OPEN else self._inquiry.opening.current.step
+        is_unknown = record.mismatch in ("layout", "tensors") or self._actions.is_shard_lost
+        return record.phase is Phase.LOADED or stored > 0 or is_unknown or self.undo.is_due
+
+    def _await_count(self, profiles: Mapping[str, Tensors]) -> None:
+        self._script.state = Incoming(profiles, is_copy=True)
+        self._forget_read()
+
+    def _replace_values(self, state: Incoming) -> None:
+        """Loads a state without a count into an EMA that has one."""
+        before = self._script.state or replace(self._reader.incoming(), is_own=True)
+        if before.is_own:
+            self._take(replace(before, profiles={**before.profiles, **state.profiles}, is_copy=state.is_copy))
+        else:
+            self._take(replace(state, updates=before.updates))
+
+    def _own_values(self) -> Mapping[str, Tensors]:
+        return self._reader.incoming().profiles
+
+    def _take(self, state: Incoming) -> None:
+        """Holds a loaded state, or applies it at once if it can harm no run, or is an import."""
+        session, header = self._session, state.header
+        if state.updates is None and self._record.is_undecided and self._script.assigned is not None:
+            state = replace(state, updates=self._script.assigned)
+        if header is not None:
+            self._pusher.every.load(header.every)
+        # Only a job's first state can be an import. A loop over checkpoints may come to anybody's.
+        is_first = self._record.phase is Phase.PENDING and not (self._use.is_loaded or self.undo.is_due)
+        may_import = is_first and session.has_name and header is not None and header.name not in ("", session.name)
+        is_final = not self._has_run()
+        if not is_final and all(session.topology.gather("whose state it is", may_import)):
+            facts = self._inquiry.facts("use", self._script, self._inquiry.observe_job(self._script), state)[0]
+            is_final = is_import(facts, decide(facts))
+        session.topology.finish(lambda: self._resolve_with(state) if is_final else self._hold(state))
+
+    def _hold(self, state: Incoming) -> None:
+        session, before = self._session, self._script
+        before.forget_trial()
+        earlier = runs.fingerprint_of(session, before.rewritten_weights())
+        if state.updates is None:  # the weights tell the count
+            script, count = before, Count(self._preview("use", state)[1].updates)
+        else:
+            script, count = Script(session), Count(state.updates) if state.header is None else state.header.count
+            script.watch(copies=False)
+        mine = not session.profiles(rules=()).keys() <= state.profiles.keys(), self._inquiry.is_narrow(state)
+        is_lacking, is_narrow = map(any, zip(*session.topology.gather("what the state lacks", mine)))
+        step = self._pusher.step_of(count.updates) if state.header is None else state.header.step
+        copy = held.of_state(session, state, step)._replace(is_complete=not is_narrow)
+        script.state, script.earlier, script.start, script.start_view = copy.state, earlier, None, None
+        self._script, self._peeked, self._use.is_loaded = script, None, True
+        session.commit(count=count, phase=Phase.LOADED)
+        if is_lacking or (is_narrow and not session.topology.is_alone):  # later one rank may read alone
+            self._complete(copy)
+        else:
+            self._serve(copy)
+
+    def _complete(self, copy: held.Held) -> None:
+        session, script = self._session, self._script
+        facts, decision = self._preview("use", script.state)
+        if decision.action in (Action.CONTINUE, Action.ROLL_BACK, Action.RESTORE) and not facts.replaces:
+            copy = copy.completed(session, facts.current)
+        self._serve(copy._replace(is_complete=True))
+        if lacking := [name for name in session.profiles(rules=()) if copy.step and name not in copy.views]:
+            script.is_lack_told = True
+            self._tell_lacking(facts, decision, lacking)
+
+    def _serve(self, copy: held.Held | None) -> None:
+        self.held = copy
+        self._session.commit_values()
+        if copy is None or not copy.is_within_reach(self._session, self._record.phase is Phase.LOADED):
+            self._open_run(is_provisional=True)  # only the daemon can serve these values
+        else:
+            self._announce()
+
+    def _forget_read(self) -> None:
+        self.held = self._peeked = None
+        self._session.commit_values()
+
+    def _forget(self) -> None:
+        self._script, self._peeked, self.held = Script(self._session), None, None
+
+    # ---- opening the run ----
+
+    def _open_run(self, cause: str = "", is_provisional: bool = False) -> None:
+        """cause: what the job has done instead of an update, if it is to be warned."""
+        phase = self._record.phase
+        is_waiting = phase in (Phase.PENDING, Phase.LOADED)
+        with self._named(waits=True) if is_waiting else contextlib.nullcontext(phase is Phase.FRESH) as has_name:
+            if not has_name:
+                self.take_new_name()
+            elif phase is Phase.LOADED:
+                self._session.topology.finish(lambda: self._resolve(cause, is_provisional))
+            else:
+                self._resolve(cause, is_provisional)
+
+    def _resolve_with(self, state: Incoming) -> None:
+        script, before = self._script, (self._script.state, self._script.assigned)
+        try:
+            script.state, script.assigned = state, None
+            self._resolve()
+        except BaseException:
+            script.state, script.assigned = before
+            raise
+
+    def _resolve(self, cause: str = "", is_provisional: bool = False) -> None:
+        """Decides, and carries that out. Some actions only prepare the name for the next decision."""
+        session, script, state = self._session, self._script, self._script.state
+        if self._record.phase is Phase.OPEN and state is None:  # Ctrl-C has repeated a call that had come this far
+            return
+        if state is not None and state.updates is None and script.assigned is not None:
+            state = replace(state, updates=script.assigned)
+        is_awaited = self._record.phase is not Phase.FRESH or bool(script.assigned) or state is not None
+        with self.undo.holding():
+            self._actions.rejoin_if_lost()
+            job, may_bring_back, rollback = self._inquiry.observe_job(script), True, None
+            while True:
+                facts, weights = self._inquiry.facts("use", script, job, state)
+                facts = facts if may_bring_back else replace(facts, archived=())
+                decision = decide(facts)
+                self.undo.begin(is_provisional)
+                is_rollback = decision.action is Action.ROLL_BACK and (state or facts.mismatch == "profiles")
+                if decision.action not in (Action.BRING_BACK, Action.ADAPT) and not is_rollback:
+                    break
+                may_bring_back = may_bring_back and decision.action is not Action.BRING_BACK
+                if self._actions.prepare(facts, decision) and decision.action is Action.BRING_BACK:
+                    self._tell(facts, decision, state, cause)
+                rollback = (facts, decision) if is_rollback and state else rollback
+            inexact = self._conclude(facts, decision, state, weights)
+        if is_awaited:
+            self._announce()
+        self._tell(*(rollback or (facts, decision)), state, cause)
+        if inexact and not script.is_lack_told:
+            self._tell_lacking(facts, decision, inexact)
+        if starts_from_constructor(facts, decision) and session.topology.is_first and script.is_replaced():
+            warn_if_kept(session.name, session.profiles().values(), decision.updates)
+
+    def _conclude(self, facts: Facts, decision: Decision, state: Incoming | None, weights: Tensors) -> list[str]:
+        """Opens the run, and then applies the counts that came while it was not."""
+        session, script, generation = self._session, self._script, self._record.generation
+        assigned = script.assigned if state is None and script.assigned != decision.updates else None
+
+        def catch_up() -> None:
+            if self._record.generation != generation:
+                self._forget()
+                if assigned not in (None, self._record.count.updates):
+                    self._resolve_with(Incoming(self._own_values(), assigned, is_own=True))
+                if script.missed:
+                    updates = (assigned or decision.updates) + script.missed
+                    session.commit(count=self._record.count._replace(updates=updates))
+
+        try:
+            start = weights if facts.is_loaded_late else script.start or weights
+            inexact = self._actions.conclude(facts, decision, state, start)
+            catch_up()
+        except (KeyboardInterrupt, SystemExit):
+            if session.topology.is_alone:
+                catch_up()
+            raise
+        self._pusher.prepare()
+        return inexact
+
+    def _tell(self, facts: Facts, decision: Decision, state: Incoming | None, cause: str) -> None:
+        topology, stored_step = self._session.topology, self._inquiry.opening.current.step
+        if (state is None or not state.is_own or cause) and (topology.plan is None or topology.is_first):
+            has_warned = messages.tell(self._session.name, facts, decision, cause)
+            was_right = decision.reason is Reason.NEWEST_WEIGHTS and decision.updates == stored_step
+            if was_right or (has_warned and messages.of_read(facts, decision)):
+                self.read_warning.cancel()
+            if decision.action is not Action.BRING_BACK:
+                self.read_warning.emit()
+
+    def _tell_lacking(self, facts: Facts, decision: Decision, profiles: list[str]) -> None:
+        if self._session.topology.is_first:
+            warn(f"'{self._session.name}': {messages.of_lacking(facts, decision, profiles)}", ResumeWarning)
+
+    def _announce(self) -> None:
+        """Under DDP the replicas learn what reads get now."""

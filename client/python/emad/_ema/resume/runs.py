@@ -1,0 +1,228 @@
+"""What the daemon has under a name. The functions that ask it are collectives, and change nothing."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Literal, NamedTuple
+
+import torch
+
+from ..._errors import Error
+from ..._files.torch_files import map_safetensors
+from ..._models import resemblance
+from ..._models.modules import canonical_name
+from ..session import Seed, Session
+from ..source import Tensors, boxes_in, cpu_copy
+from ..state import Header, Incoming
+from ..trainer import Recognition, shared_step
+from .decision import Facts, Match, Run
+
+# The nodes may know different things of their shards. The last of these counts: a frozen shard matches every step.
+_WEAKEST_LAST = (Match.UNTRACKED, Match.NEWEST, Match.EARLIER, Match.INITIAL, Match.NONE)
+_ASKING = "ask the daemon about the run"
+
+
+class Fingerprint(NamedTuple):
+    """All that is needed to recognize this rank's weights later."""
+
+    checksum: int
+    is_rounded: bool
+    """The weights look as if a checkpoint had stored them in 16 bits."""
+
+
+def fingerprint_of(session: Session, weights: Tensors) -> Fingerprint | None:
+    """None without a registration. It is no collective."""
+    if session.trainer is None:
+        return None
+    return Fingerprint(session.trainer.checksum_of(weights), resemblance.are_rounded(boxes_in(weights)))
+
+
+def survey(
+    session: Session, facts: Facts, state: Incoming | None, weights: Tensors, fingerprint: Fingerprint | None = None
+) -> Facts:
+    """Adds the runs to the facts, compared with a loaded state and with weights. fingerprint: instead of theirs."""
+    topology, trainer = session.topology, session.trainer
+    header = None if state is None else state.header
+    values = None if state is None or state.is_own else state.profiles[session.options.profile]
+    history = topology.together(session.history, _ASKING)
+    given = fingerprint
+    fingerprint = topology.together(lambda: given or fingerprint_of(session, weights), "sum up its weights")
+    found = former = Recognition()
+    if all(topology.gather("who is registered", trainer is not None)) and trainer is not None and fingerprint:
+        found = _recognize(session, fingerprint.checksum)
+        former = trainer.recognize_archived() if history.get("archived", True) else former
+    steps = _steps_in(history)
+    newest = max(history.get("versions", ()), key=lambda row: row["version"], default=None)
+    step = newest["step"] if newest is not None else max(steps, default=0) if trainer is None else trainer.last_step
+    is_readable = session.record.mismatch in ("none", "profiles") and not facts.is_shard_lost
+    likeness: resemblance.Likeness = "other"
+    if values is not None and header is None and is_readable:
+        likeness = topology.together(lambda: _compare(session, values) if step else "other", "read its part of the EMA")
+    current = _run_of({**history, **(history.get("run") or {})}, step, header)
+    has_gaps = newest is not None and newest["version"] < step
+    current = replace(current, match=found.match, match_step=found.step, versions=steps, values=likeness)
+    # Older daemons list no archived runs, and have one at most.
+    rows = history.get("archived", [{"id": None, "step": former.last_step}] if former.match is not Match.NONE else [])
+    archived = [_run_of(row, row["step"] or 0, header) for row in rows]
+    archived = [
+        replace(run, match=former.match, match_step=former.step) if row["id"] == former.run else run
+        for run, row in zip(archived, rows)
+    ]
+    # The states of earlier releases name no branches. One of steps that abandoned ones share has the id of those.
+    is_shared = current.lineage == "related" and header is not None and _is_shared(current, rows, header)
+    if is_shared or (state is not None and state.is_own):
+        current = replace(current, lineage="same")
+    votes = resemblance_votes(session, values or weights) if is_readable else 0
+    is_rounded = values is not None and fingerprint is not None and fingerprint.is_rounded
+    mine = replace(current, has_gaps=has_gaps), archived, votes, is_rounded
+    currents, archives, all_votes, are_rounded = zip(*topology.gather("the runs under the name", mine))
+    return replace(
+        facts,
+        current=replace(_weakest(currents), resembles=sum(all_votes) > 0),
+        archived=tuple(
+            replace(_weakest(told), id=row["id"], model=row.get("model")) for told, row in zip(zip(*archives), rows)
+        ),
+        are_weights_rounded=all(are_rounded),
+        is_archiving=history.get("directory", "") is not None,
+    )
+
+
+def as_if_restored(session: Session, facts: Facts, index: int) -> Facts:
+    """The facts as they would be if an archived run were the current one."""
+    run, steps = facts.archived[index], frozenset[int]()
+    with contextlib.suppress(Error):
+        steps = _steps_in(session.client.history(run.model)) if run.model else steps
+    steps = frozenset.intersection(*session.topology.gather("the steps of an archived run", steps))
+    return replace(facts, current=replace(run, versions=steps), archived=(), mismatch="none")
+
+
+def version_of(session: Session, run: Run, step: int, profiles: Iterable[str]) -> dict[str, Seed]:
+    """A copy of those of the profiles that a run has at a step, in memory, in a checkpoint or in a snapshot= file."""
+    found: dict[str, Seed] = {}
+    for profile in profiles if step <= run.step else ():
+        for read in (_served, _snapshot):
+            with contextlib.suppress(Error, LookupError, ValueError, OSError):
+                found[profile] = found.get(profile) or read(session, run.model or session.name, profile, step)
+    everywhere = set.intersection(*session.topology.gather("the stored profiles", set(found)))
+    return {profile: seed for profile, seed in found.items() if profile in everywhere}
+
+
+def likeness_of(session: Session, stored: Tensors, values: Tensors) -> resemblance.Likeness:
+    """How loaded values compare with stored ones. It is no collective."""
+    weights = session.source.named()
+    return resemblance.likeness([
+        (kept, given, weight.dtype)
+        for name in weights.keys() - session.topology.further
+        for kept, given, weight in zip(*(boxes_in({name: tensors[name]}) for tensors in (stored, values, weights)))
+        if weight.is_floating_point() and (any(weight.stride()) or weight.numel() <= 1)
+    ])
+
+
+def has_version(session: Session, state: Incoming, step: int) -> bool:
+    """Whether a loaded state is the current run's version of a step. It is no collective."""
+    if state.header is not None:
+        shown = session.show() or {}
+        shared = shared_step(shown.get("lineage", ""), state.header.lineage, step)
+        return shared == step and step <= (shown.get("step") or 0)
+    with contextlib.suppress(Error, LookupError):
+        is_reached = step <= ((session.show() or {}).get("step") or 0)
+        return is_reached and _compare(session, state.profiles[session.options.profile], step) != "other"
+    return False
+
+
+def resemblance_votes(session: Session, values: Tensors) -> int:
+    """How many of a sample of this rank's tensors resemble the run's EMA, less those that do not. No collective."""
+    names = resemblance.choose({name: boxes[0] for name, boxes in parameters_of(session).items()})
+    only = list(map(canonical_name, names)) if session.topology.plan is None else None
+    with contextlib.suppress(Error, LookupError, ValueError), session.client.view(session.name, tensors=only if session.client.is_remote else None, part=True) as view:
+        ours = session.source.seed_of_view({name: view.tensor(name) for name in only or view if name in view})
+        votes = sum(resemblance.vote(*(boxes_in({name: one[name]})[0] for one in (ours, values))) for name in names if canonical_name(name) in view)
+        ours.clear()  # closing a view copies the tensors that are still referred to
+        return votes
+    return 0
+
+
+def parameters_of(session: Session) -> dict[str, list[torch.Tensor]]:
+    """The boxes that this rank has of each parameter."""
+    others = {place.name for place in session.source.places if place.is_buffer}.union(session.topology.further)
+    found = ((name, boxes_in({name: value})) for name, value in session.source.named().items() if name not in others)
+    return {name: boxes for name, boxes in found if any(boxes[0].stride()) or not boxes[0].dim()}
+
+
+def _recognize(session: Session, checksum: int) -> Recognition:
+    trainer, topology = session.registered(), session.topology
+    # A rank whose weights have not changed, like a frozen pipeline stage, would get the previous answer at once, and
+    # the others would wait for it in vain. So all ranks first name their weights without waiting.
+    if topology.world > 1:
+        with contextlib.suppress(Error):
+            trainer.recognize(checksum, 0)
+    topology.gather("the weights are named", None)
+    return topology.together(lambda: trainer.recognize(checksum, None), "ask the daemon about its weights")
+
+
+def _steps_in(history: Mapping[str, Any]) -> frozenset[int]:
+    stored = (row for row in history.get("generations", ()) if row["state"] == "whole" and history["owned"])
+    return frozenset(row["step"] for row in (*history.get("versions", ()), *stored))
+
+
+def _run_of(row: Mapping[str, Any], step: int, header: Header | None) -> Run:
+    """A run at `step`, and how it is related to a state."""
+    if header is None:
+        return Run(step)
+    is_related = row.get("origin") in header.origins
+    lineage: Literal["same", "related", "other"] = "related" if is_related else "other"
+    shared = shared_step(row.get("lineage", ""), header.lineage, min(step, header.step)) if is_related else None
+    return Run(step, lineage="same" if row.get("id") in header.runs else lineage, shared=shared)
+
+
+def _is_shared(current: Run, rows: Iterable[Mapping[str, Any]], header: Header) -> bool:
+    is_matched = current.match in (Match.NEWEST, Match.EARLIER) and current.match_step == header.count.updates
+    return is_matched or not any(row["id"] in header.runs and (row["step"] or 0) >= header.step for row in rows)
+
+
+def _compare(session: Session, values: Tensors, step: int | None = None) -> resemblance.Likeness:
+    """How loaded values compare with the run's newest ones, or those of a step."""
+    client, profile = session.client, session.options.profile
+    with contextlib.suppress(LookupError, ValueError), client.view(session.name, profile, step=step, part=True) as view:
+        return likeness_of(session, session.source.seed_of_view(view.state_dict()), values)
+    return "other"
+
+
+def _served(session: Session, model: str, profile: str, step: int) -> Seed:
+    with session.client.view(model, profile, step=step, part=True) as view:
+        seed = _seed_in(session, view.state_dict(), view.image_metadata)
+        view.check()
+        return seed
+
+
+def _snapshot(session: Session, model: str, profile: str, step: int) -> Seed:
+    shown = session.client.show(model)
+    if session.client.is_remote or not shown["snapshot_dir"]:
+        raise LookupError(profile)
+    tensors, metadata = map_safetensors(Path(shown["snapshot_dir"], profile, f"{step:020d}.safetensors"))
+    if shared_step(shown["lineage"], metadata["emad.branch"], step) != step:  # an attempt that a crash has lost
+        raise LookupError(profile)
+    return _seed_in(session, tensors, metadata)
+
+
+def _seed_in(session: Session, tensors: Tensors, metadata: Mapping[str, str]) -> Seed:
+    updates = int(metadata["emad.updates"])
+    calls = float(metadata.get("emad.calls", updates))
+    return Seed(cpu_copy(session.source.seed_of_view(tensors)), updates, None if calls == updates else calls)
+
+
+def _weakest(runs: Sequence[Run]) -> Run:
+    """What holds for a run on all ranks."""
+    matched = max(runs, key=lambda run: (_WEAKEST_LAST.index(run.match), -run.match_step))
+    return replace(
+        matched,
+        step=min(run.step for run in runs),
+        versions=frozenset.intersection(*(run.versions for run in runs)),
+        lineage=max((run.lineage for run in runs), key=("same", "related", "other").index),
+        values=max((run.values for run in runs), key=("same", "rounded", "other").index),
+        shared=None if any(run.shared is None for run in runs) else min(run.shared or 0 for run in runs),
+        has_gaps=any(run.has_gaps for run in runs),
+    )

@@ -1,0 +1,212 @@
+"""What this rank knows of a script before the update that opens its run. Only exchange() is a collective.
+
+The decision needs the weights and the optimizer state with which training begins, after steps have changed both. A
+step does not prove that training has begun: torch.distributed.checkpoint makes one with a learning rate of zero before
+it loads a checkpoint, and scripts make trial steps. So such a step does not count, nor do steps before a load.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import weakref
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+from ..._device.pieces import copier
+from ..._models import optimizers as optim
+from ..._models.modules import by_canonical_names
+from ..._models.replaced import Marks, Watch
+from ..record import Phase
+from ..session import Session
+from ..source import Tensors, boxes_in, cpu_copy, map_tensors
+from ..state import Incoming
+from .runs import Fingerprint, fingerprint_of, parameters_of
+
+
+class Observation(NamedTuple):
+    """What the script has done on one rank. After exchange(): what it has done on any rank."""
+
+    optimizer: optim.Progress = "absent"
+    """Before the first step, as is optimizer_steps."""
+    optimizer_steps: int | None = None
+    is_optimizer_loaded: bool = False
+    has_stepped: bool = False
+    steps: int = 0
+    """Of the optimizer since the constructor, up to a rewrite."""
+    is_written: bool = False
+    """The script has written into parameters between the constructor and the first step."""
+    has_other_values: bool = False
+    """That has changed some of them."""
+    may_load_weights: bool = False
+    """Some weights are still the constructor's. A distributed checkpoint fills some at once."""
+    is_loaded_late: bool = False
+    """The script has written them with an optimizer that has stepped."""
+    is_rewritten: bool = False
+    """It has written into parameters after a step. It may have loaded them, or only clipped them."""
+    is_updated: bool = False
+    is_assigned: bool = False
+    lacks_earlier: bool = True
+    """Script.earlier is None."""
+
+
+def exchange(session: Session, mine: Observation) -> Observation:
+    """A collective, and the only one in which the ranks tell each other what they have seen."""
+    ranks = session.topology.gather("what the script has done", mine)
+    optimizer, optimizer_steps = optim.furthest((one.optimizer, one.optimizer_steps) for one in ranks)
+    return Observation(optimizer, optimizer_steps, *map(max, list(zip(*ranks))[2:]))
+
+
+class Script:
+    """Watches the weights and the optimizers, and keeps what the script has given to the EMA."""
+
+    def __init__(self, session: Session) -> None:
+        self._session, self._source = session, session.source
+        self.state: Incoming | None = None
+        self.assigned: int | None = None
+        """A count that the script has assigned."""
+        self.is_edited = self.is_updated = self.is_lack_told = False
+        self.missed = 0
+        """Updates during which the decision could not be carried out."""
+        self.start: Tensors | None = None
+        """A copy from the constructor, with which a new run starts. Under a new name the daemon has it."""
+        self.start_view: Tensors | None = None
+        """The same tensors as a read gets them, and on a single node the other ranks' shards."""
+        self.earlier: Fingerprint | None = None
+        """Of the weights when a state was loaded, or a read chose a run."""
+        self.first: Fingerprint | None = None
+        """Of the weights before the first step. Beside a loaded state it takes the place of their copy."""
+        self.has_stepped = self._is_optimizer_loaded = False
+        self._weights: Tensors | None = None  # a copy from before the first step
+        self._view: Tensors = {}  # the same as a read gets them
+        self._steps = 0
+        self._rewritten: Tensors | None = None  # the weights as the script has first written them between two steps
+        self._optimizer: optim.OptimizerFacts | None = None  # from before the first step
+        # A load gives an optimizer a new `state`. It gets new `param_groups` too, but so it does in each step of ZeRO.
+        self._states: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
+        self._loaded: tuple[Marks, Tensors] = [], {}  # marks and buffers at that time: a forward pass changes buffers
+        self._watch = Watch(lambda: boxes_in(parameters_of(session)))
+        self._written = False, 0.0  # _find_writes() before the first step
+        self._after: Marks | None = None  # the marks after the latest step, if its end was seen
+
+    def watch(self, copies: bool) -> None:
+        """Begins to watch. copies: a new run may have to start from these weights later."""
+        self._watch.reset()
+        optim.call_after_steps(self._after_step)
+        optim.call_after_loads(self._session.living_optimizers(), self._after_load)
+        if copies and (shared := self._session.topology.share_start(view := self._source.as_view())) is not None:
+            copy = copier((one, shared[name]) for name, one in view.items() if name in shared)
+            self.start, self.start_view = map_tensors(copy, self._source.named()), {**shared, **map_tensors(copy, view)}
+
+    def before_step(self, optimizers: Sequence[Any], may_start_new: Callable[[], bool]) -> None:
+        """Keeps what the first step is about to change. optimizers: those that step, if the EMA was not given any."""
+        session, optimizers = self._session, [*self._session.living_optimizers(), *optimizers]
+        self.forget_trial()
+        self._states.update((one, optim.state_of(one)) for one in optim.innermost(optimizers))
+        self._optimizer = self._optimizer or optim.optimizer_facts(optimizers)
+        is_compared = session.record.phase is not Phase.FRESH and not session.topology.follows
+        if not self.has_stepped:
+            self._written = self._find_writes()
+            self._weights = None if self._written[0] else self.start
+            if session.record.phase is Phase.LOADED:
+                self.first = fingerprint_of(session, self.first_weights()) if self._written[0] else self.earlier
+            is_needed = is_compared or (self.is_loaded_late() and may_start_new())
+            if self._weights is None and self.first is None and is_needed:
+                copy = copier()
+                self._weights = map_tensors(copy, self.first_weights())
+                self._view = map_tensors(copy, self.first_view())
+        elif is_compared and self._rewritten is None and self._is_rewritten():
+            self._rewritten = cpu_copy(self._source.named())
+        self.has_stepped, self._after = True, None
+
+    def forget_trial(self) -> None:
+        """Forgets the steps so far if a checkpoint of the optimizer, and of the weights, has been loaded since."""
+        is_loaded = any(optim.state_of(one) is not state for one, state in self._states.items())
+        if is_loaded and (not self.has_stepped or self._is_rewritten()):
+            self.has_stepped, self._steps, self._rewritten, self._optimizer, self._after = False, 0, None, None, None
+            self.first = None
+            self._states.clear()
+
+    def observe(self) -> Observation:
+        self.forget_trial()
+        progress, steps = self.optimizer()
+        # Looking at the weights may wait for a GPU, and under a new name only a loaded checkpoint matters.
+        matters = self._session.record.phase is not Phase.FRESH or progress == "stepped"
+        is_written, share = self._find_writes() if matters else (False, 0.0)
+        return Observation(
+            progress,
+            steps,
+            self._is_optimizer_loaded,
+            self.has_stepped,
+            self._steps,
+            is_written,
+            has_other_values=share > 0,
+            may_load_weights=not self.has_stepped and share < 1,
+            is_loaded_late=progress == "stepped" and is_written,
+            is_rewritten=self._rewritten is not None or self._is_rewritten(),
+            is_updated=self.is_updated,
+            is_assigned=self.assigned is not None,
+            lacks_earlier=self.earlier is None,
+        )
+
+    def has_seen_load(self, mine: Observation) -> bool:
+        """Whether a checkpoint was loaded. Ranges of flat parameters need not be written on all ranks alike."""
+        return mine.is_optimizer_loaded or (mine.is_loaded_late and not self._source.is_flat)
+
+    def marks(self) -> object:
+        """Changes when the script loads or writes something, but not with the steps of a training."""
+        is_training = self.has_stepped and not self._is_rewritten()
+        return self.optimizer(), self._rewritten is None, is_training or self._watch.marks()
+
+    def optimizer(self) -> optim.OptimizerFacts:
+        return self._optimizer or optim.optimizer_facts(self._session.living_optimizers())
+
+    def first_weights(self) -> Tensors:
+        """The weights with which training begins."""
+        if self.has_stepped and self._weights is not None:
+            return self._weights
+        return {**self._source.named(), **(self._loaded[1] if self._loaded[0] == self._watch.marks() else {})}
+
+    def first_view(self) -> Tensors:
+        if self.has_stepped:
+            return self._view
+        is_whole = self._session.topology.plan is None
+        return by_canonical_names(self.first_weights()) if is_whole else self._source.as_view()
+
+    def rewritten_weights(self) -> Tensors:
+        """The weights that the script has written after a step, or else the first ones."""
+        return self._rewritten or (self._source.named() if self._is_rewritten() else self.first_weights())
+
+    def is_replaced(self) -> bool:
+        """Whether most weights got other values before the first step. Without an optimizer that step is not seen."""
+        return self.optimizer()[0] != "absent" and self._find_writes()[1] > 0.5
+
+    def is_loaded_late(self) -> bool:
+        """As Facts.is_loaded_late."""
+        return self.optimizer()[0] == "stepped" and self._find_writes()[0]
+
+    def _find_writes(self) -> tuple[bool, float]:
+        """Whether the script has written parameters before the first step, and the share that has other values."""
+        may_resume = self._session.record.phase is not Phase.FRESH or self._is_optimizer_loaded
+        return self._written if self.has_stepped else self._watch.written(may_wait=may_resume)
+
+    def _is_rewritten(self) -> bool:
+        """Whether somebody has written into the parameters since the latest step."""
+        return self._after is not None and self._watch.marks() != self._after
+
+    def _after_step(self, optimizer: Any) -> None:
+        # This runs inside the optimizer's step, which must not fail. The step then counts as the beginning.
+        with self._session.lock, contextlib.suppress(Exception):
+            if optimizer not in self._states or not self.has_stepped:
+                return
+            if not self._steps and optim.is_idle(optimizer):
+                self.has_stepped, self._weights, self._view, self.first = False, None, {}, None
+                if not self._written[0]:
+                    self._watch.reset(values=False)
+            else:
+                self._steps, self._after = self._steps + (self._rewritten is None), self._watch.marks()
+
+    def _after_load(self) -> None:
+        with self._session.lock, contextlib.suppress(Exception):  # nor must a load fail
+            self._is_optimizer_loaded, weights = True, self._source.named()
+            buffers = self._source.registration()["buffers"]
+            self._loaded = self._watch.marks(), cpu_copy({name: weights[name] for name in buffers})

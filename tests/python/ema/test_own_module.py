@@ -65,6 +65,7 @@ def test_each_tensor_has_its_own_average(client, name, model):
         average.update(model)
         average.load_state_dict(state)
         assert_same(average.ema.state_dict(), reference.ema.state_dict())
+        average.flush()
         with client.view(name) as view:
             change(model)
             view.load_into(model)

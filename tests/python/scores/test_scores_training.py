@@ -80,6 +80,7 @@ def test_a_training_that_loads_its_own_checkpoint_keeps_the_scores_up_to_there(o
         for _ in range(2):  # the job is killed once more before it has made a step
             training.average.close()
             training = Training(client, name, kind, checkpoint)
+            training.average.flush()
             steps, best, state = scored()
             assert (steps, best) == earlier[:2]
             assert all(torch.equal(state[key], earlier[2][key]) for key in state)

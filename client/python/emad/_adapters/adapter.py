@@ -107,7 +107,11 @@ class Adapter:
         return self._engine.new_scores()
 
     def close(self) -> None:
-        """Ends the registration and frees its memory. The daemon keeps the EMA."""
+        """Ends the registration and frees its memory. It logs how many updates were not averaged, if any.
+
+        The daemon keeps the EMA, and this object can still read, swap and save it. If the daemon no longer has that
+        version, a read raises ``emad.NoVersionError``. Updates and loads raise ``emad.ClosedError``.
+        """
         self._engine.close()
 
     def __enter__(self: Self) -> Self:  # noqa: PYI019  # typing.Self needs Python 3.11

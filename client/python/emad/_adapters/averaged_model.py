@@ -382,7 +382,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         engine.fence()
         spoiled = own.spoiled_by(model)
         if spoiled:  # what the daemon would refuse must not get into the average here either
-            engine.fail(RefusedError(f"'{spoiled}' of the model holds NaN or infinity"))
+            engine.omit_update(RefusedError(f"'{spoiled}' of the model holds NaN or infinity"))
         elif (not engine.is_pending or engine.prepare(model)) and engine.prepare(own.module):  # the raw weights decide on a resume
             is_skipped = False
             if self._own_generation != engine.generation and engine.counted:

@@ -130,6 +130,7 @@ class ModelEmaV3(AveragedModel):
         if (step is not None and not self._is_counting) or (is_other and not (engine.is_pending and step is None)):
             updates = engine.updates if step is None else max(step, 1) - 1
         if (schedule, updates) != (None, None) and not engine.attempt(lambda: engine.reconfigure(schedule, updates=updates)):
+            engine.omit_update()
             return  # the next update tries again
         self.__dict__["_is_counting"] = True  # torch.nn.Module's __setattr__() is slow
         self.update_parameters(model)

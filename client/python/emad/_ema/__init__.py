@@ -5,7 +5,7 @@
     resume/     what becomes of the run under the name when the job starts, or loads a state
     reader      waits for updates, and reads, saves and scores the EMA
     pusher      counts updates and hands the weights over
-    session     owns the client, the registration, and the run's state (record.py)
+    session     owns the client, the registration, and the run's state (record.py); closed.py finds a closed EMA
     topology    which processes hold the model: one, DDP replicas, or shards
     source      which tensors are averaged, and where they are; unaveraged.py has the rule for all others
 

@@ -151,7 +151,7 @@ class Engine:
         """Hands the target's weights over. It does nothing while a GPU captures a graph. The adapter's method is `in_each_step`."""
         self.turns.training_thread, target = threading.get_ident(), modules.as_module(target)
         self.expect_no_update()
-        if not self.pusher.is_recorded() and self._prepare(target):
+        if not self.pusher.is_recorded() and self._prepare_or_omit(target):
             self._gather = self._gather or ParamGather(self.session.source.parameters())  # the wrapper exists by now
             self._modes.note_update()
             self.exporter.before_push()
@@ -174,29 +174,31 @@ class Engine:
     def prepare(self, target: Any) -> bool:
         """Does what an update does before it pushes. Returns whether it could."""
         self.expect_no_update()
-        return self._prepare(modules.as_module(target))
+        return self._prepare_or_omit(modules.as_module(target))
 
     def checksum(self, weights_at: Callable[[Any], list[torch.Tensor]]) -> dict[str, str]:
         """The metadata by which the daemon recognizes other weights than those that an update pushes."""
         return self.session.registered().checksum.metadata(weights_at(self.session.source.places))
 
     def attempt(self, work: Callable[[], object]) -> bool:
-        """Does work that belongs to a training step, where only an invalid schedule is raised. Returns whether it is done."""
+        """Does work of a training step, where only the caller's mistakes raise. Returns whether it is done."""
         began = time.monotonic()
-        if began < self.pusher.trouble.pause_until:
+        if self.pusher.is_paused():
             return False
         try:
             work()
-        except ScheduleError:
+        except (ClosedError, ScheduleError):
             raise
         except Exception as error:  # noqa: BLE001  # training continues
             self.pusher.fail(error, time.monotonic() - began)
             return False
         return True
 
-    def fail(self, error: Exception) -> None:
-        """Reports a failure that training outlives."""
-        self.pusher.fail(error)
+    def omit_update(self, cause: Exception | None = None) -> None:
+        """Counts an update that an adapter leaves out. cause: unless attempt() has reported it."""
+        self.pusher.omit()
+        if cause is not None:
+            self.pusher.fail(cause)
 
     def is_recorded(self) -> bool:
         """Whether the GPU is capturing a graph, which can contain no update."""
@@ -415,7 +417,7 @@ class Engine:
         session.optimizers = list(map(weakref.ref, optimizers))
         session.has_optimizer = any(topology.gather("who has an optimizer", bool(optimizers)))
         self.pusher = pusher = Pusher(session)
-        session.before_close = weakly(pusher.leave_device)
+        session.before_close = weakly(pusher.leave)
         self.turns = Turns(session.lock)
         self.reader = Reader(session, pusher, self.turns.callers)
         self.resumer = resumer_of(session, pusher, self.reader, setup)
@@ -459,12 +461,17 @@ class Engine:
         if topology.plan is not None and source.attributes():
             rows()  # the run keeps its attributes beside those of the plan
 
+    def _prepare_or_omit(self, target: Any) -> bool:
+        is_prepared = self._prepare(target)
+        if not is_prepared:
+            self.pusher.omit()
+        return is_prepared
+
     def _prepare(self, target: Any) -> bool:
+        self._check_open()
         if not self.session.has_updated.is_set():
             self.resumer.keep_changes(is_update=True)
             self.session.has_updated.set()
-        if self.session.is_closed:
-            self._check_open()
         if self.session.record.phase is not Phase.OPEN:
             self.resumer.hear_update()
         if self.shadow.mirror.is_read:

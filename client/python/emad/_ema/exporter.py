@@ -63,7 +63,7 @@ class Exporter:
         if start is not None and profile in session.profiles(rules=()):
             start = {**session.source.as_view(), **start}
             if topology.has_other_nodes or held.has_node(session, start):
-                values, step = held.as_served(session, profile, start), session.options.updates
+                values, step = held.as_served(session, held.kept_dtypes(session)[profile], start), session.options.updates
                 return _save_values(session, values, step, path, profile, dtype, tied_once)
         exported = self._reader.save(path, profile, dtype, tied_once)
         resumer.note_export(exported.step)

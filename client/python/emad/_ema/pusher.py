@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import math
+import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
@@ -19,6 +20,7 @@ from .._device.push import DevicePusher, device_of
 from .._errors import ChangedError, LimitError, ManifestError
 from .._push.arguments import Enclosure, enclosure_of
 from .._push.every import Every, Stopwatch, auto_decay
+from .._push.missed import Counts
 from .._tensors import torch_dtype
 from .._warn import ModelWarning, UsageWarning, warn
 from .parameter_source import ParameterSource
@@ -98,6 +100,19 @@ class Pusher:
         if self._device is not None:
             self._device.hear_step()
 
+    def omit(self) -> None:
+        """Counts an update as lost that has failed before push()."""
+        session = self._session
+        if session.trainer is not None and session.record.is_own:
+            session.trainer.omit(session.record.count.updates + 1)
+        elif not session.topology.follows:
+            session.missed.add(Counts(lost=1))
+
+    def is_paused(self) -> bool:
+        """Whether a call of the daemon would probably wait in vain, as one has before."""
+        trainer = self._session.trainer
+        return time.monotonic() < self.trouble.pause_until or (trainer is not None and trainer.is_stalled())
+
     def drain(self, timeout: float | None) -> None:
         """Waits until the daemon has been told of all snapshots."""
         self._await_copy()
@@ -139,7 +154,7 @@ class Pusher:
                 self._write_check.cancel()
                 trainer.release(index)
 
-    def leave_device(self) -> None:
+    def leave(self) -> None:
         """Lets go of the weights and the GPU, before a registration ends."""
         self._write_check.cancel()
         if self._device is not None:

@@ -26,6 +26,7 @@ from .._ranks.node_boxes import box_of
 from .._ranks.patience import Patience
 from .._tensors import served_name, served_number
 from .._warn import DaemonWarning, warn
+from .closed import Location
 from .pusher import Pusher
 from .record import Phase
 from .resume import names
@@ -70,6 +71,8 @@ class Reader:
         session = self._session
         if self._session.record.phase is Phase.DISPLACED:
             raise names.taken_error(session.name)
+        if not session.is_open:
+            return
         if self._is_in_handler():
             self._flush_in_handler(timeout)
             return
@@ -151,17 +154,28 @@ class Reader:
             return self._save_together(path, profile, dtype, tied_once)
         self.flush()
         with session.source.completing(path, tied_once) as file:
+            name = self._locate().version
             # This daemon has all of the EMA. With part=True the client does not warn of what the source is about to add.
-            exported = session.client.export(session.name, profile, file, dtype=dtype, part=True, tied_once=tied_once)
+            exported = session.client.export(name, profile, file, dtype=dtype, part=True, tied_once=tied_once)
         return exported if file is path else exported._replace(bytes=os.path.getsize(path))
 
     def score(self, scores: Mapping[str, Any], profile: str | None, lower: Any) -> int:
         """Returns the step that was scored."""
         session = self._session
         self.flush()
-        with session.client.view(session.name, profile or session.options.profile, tensors=[], part=True) as view:
+        name = self._locate().version
+        with session.client.view(name, profile or session.options.profile, tensors=[], part=True) as view:
             view.score(scores, lower=lower)
             return view.step
+
+    def _locate(self) -> Location:
+        """Call it before using the session's client, which it may replace."""
+        return self._session.locate(self._pusher.step_of(self._session.record.count.updates))
+
+    def _show(self) -> dict[str, Any]:
+        """What the daemon says of the run; empty if it has none."""
+        session, name = self._session, self._locate().run
+        return (session.show() or {}) if session.is_open else session.client.show(name)
 
     def _lacks(self, profile: str | None) -> bool:
         """Whether the run that the name has so far cannot be read as this profile."""
@@ -170,7 +184,9 @@ class Reader:
             return False
         if session.trainer is None and not session.topology.follows:
             return True
-        return session.record.mismatch == "profiles" and all(row["name"] != (profile or session.options.profile) for row in (session.show() or {}).get("profiles", ()))
+        if session.record.mismatch != "profiles":
+            return False
+        return all(row["name"] != (profile or session.options.profile) for row in self._show().get("profiles", ()))
 
     def _widened(self, weights: dict[str, Any]) -> Tensors:
         """In the dtype of an EMA, so that a distributed checkpoint can be loaded into them without loss."""
@@ -205,7 +221,7 @@ class Reader:
         if not self._session.record.is_own:
             return {}
         self.flush()
-        return self._session.show() or {}
+        return self._show()
 
     def _header(self, versions: Mapping[str, Version], shown: Mapping[str, Any]) -> Header:
         pusher, main = self._pusher, self._session.options.profile
@@ -214,13 +230,13 @@ class Reader:
             # The interrupted update has been applied and not counted, or the last one has not reached the daemon from all ranks.
             count = count._replace(updates=step if step > count.updates else step + pusher.every.value - 1)
         counters = {name: (version.updates, version.calls) for name, version in versions.items()}
-        lineage = (shown or self._session.show() or {}).get("lineage", "")
+        lineage = (shown or (self._show() if self._session.is_open else {})).get("lineage", "")
         record = self._session.record
         return Header(count, step, pusher.every.chosen, main, counters, *record.ids, lineage, record.name)
 
     def _read(self, profile: str, step: int | None, consume: Consume, known: tuple[int, int]) -> Version:
-        session = self._session
-        with session.client.view(session.name, profile, step=step, part=True) as view:
+        session, name = self._session, self._locate().version
+        with session.client.view(name, profile, step=step, part=True) as view:
             metadata = view.image_metadata
             calls = float(metadata.get("emad.calls", 0))
             version = Version(view.version, view.step, view.updates, calls, "cadence=" in metadata["emad.schedule"])
@@ -235,12 +251,12 @@ class Reader:
             return version
 
     def _dropped(self, profile: str) -> Collection[str]:
-        return {row["name"] for row in self._session.client.show(self._session.name)["tensors"] if row["entries"].get(profile) == "drop"}
+        return {row["name"] for row in self._show()["tensors"] if row["entries"].get(profile) == "drop"}
 
     def _settle(self, profile: str) -> int | None:
         """Waits until all updates are in the EMA. Returns the step that all nodes have; None: read the newest."""
         session, plan = self._session, self._session.topology.plan
-        if plan is None or not session.topology.has_other_nodes:
+        if plan is None or not session.topology.has_other_nodes or not session.is_open:
             self.flush()
             return None
         plan.await_all("the average", session.record.count.updates, OTHERS_SECONDS)
@@ -342,7 +358,8 @@ class Reader:
         with contextlib.ExitStack() as stack:
 
             def views() -> Any:
-                opened = (session.client.view(session.name, profile, dtype=served, step=step, part=True) for served in (dtype, None))
+                name = self._locate().version
+                opened = (session.client.view(name, profile, dtype=one, step=step, part=True) for one in (dtype, None))
                 return tuple(map(stack.enter_context, opened)) if plan.rank == 0 else None
 
             def target() -> Any:

@@ -14,6 +14,7 @@ import torch
 from .. import _library
 from .._calls import posthoc as _posthoc
 from .._client import Client
+from .._connection import link_of
 from .._device.pieces import to_cpu
 from .._device.push import device_of
 from .._errors import (
@@ -30,7 +31,9 @@ from .._lacks import drops_buffers
 from .._models.modules import canonical_name, without_fabric
 from .._models.optimizers import made_in_first_step
 from .._push.arguments import Guards
+from .._push.missed import Missed
 from .._ranks.node_boxes import MARK, box_of
+from .closed import LastVersion, Location
 from .first_step import open_trainer
 from .options import Options
 from .record import Record, Schedule
@@ -42,6 +45,7 @@ from .topology import Topology
 from .trainer import EngineTrainer
 
 _POLL_SECONDS = 0.01
+_CLOSING_SECONDS = 1.0  # that closing waits for the daemon to name the last version
 _WORST_LAST = ("none", "profiles", "layout", "tensors")
 
 
@@ -73,7 +77,10 @@ class Session:
         self.has_updated = threading.Event()
         self.has_name = True
         """False: the job has given its name back, and has no registration until it takes the name again."""
+        self.missed = Missed(name)
         self.is_closed = False
+        self._last_run = ""  # the run's id when it was closed
+        self._last_step: int | None = None  # of its last version, if the daemon could say so then
         self._registered_marks: frozenset[str] = frozenset()
         self._registered_rules: list[str] | None = None  # the source's, which walks the model for them
         self._former_attributes: Mapping[str, Any] = {}  # of the existing run, which keeps them until the script gives others
@@ -278,13 +285,35 @@ class Session:
             found["marked"] = own + found["marked"]
         return found
 
+    def locate(self, due_step: int) -> Location:
+        """Where the EMA is read. For a closed one this connects again. due_step: the last one that was due."""
+        if self.is_open:
+            return Location(self.name, self.name)
+        if (link := link_of(self.client)).is_closed:
+            self.client = Client(self.client.url, link.timeout)
+        runs, step = frozenset((*self.record.ids[0], self._last_run)), self._last_step
+        return LastVersion(self.name, runs, due_step if step is None else step, step is not None).locate(self.client)
+
     def close(self) -> None:
         if self.trainer is not None:
             self.before_close()
+            was_open = self.is_open
+            if was_open:
+                with contextlib.suppress(Error):  # a forked child cannot ask
+                    self._last_run = self.trainer.run
             self.trainer.close()
+            if was_open:
+                self._note_last_step()
+        self.missed.tell_total()
         self.is_closed = True
-        if self.options.client is None:
+        if self.client is not self.options.client:
             self.client.close()
+
+    def _note_last_step(self) -> None:
+        with contextlib.suppress(Error):
+            shown = self.client.show(self.name, _CLOSING_SECONDS)
+            if shown["world"] == 1 and not shown["lag"] and not self.topology.has_other_nodes:
+                self._last_step = shown["step"]
 
     def _seed(self, profile: str, seed: Seed, step: int, is_double: bool) -> None:
         trainer, dtype = self.registered(), torch.float64 if is_double else torch.float32
@@ -372,7 +401,8 @@ class Session:
                 **self._choices(),
                 **registration,
             )
-            self.trainer.finish_if(self.has_updated)
+            self.missed.name = self.name
+            self.trainer.continue_job(self.has_updated, self.missed)
             self._registered_marks, self._registered_rules = marked, None
         except Exception:
             self.trainer = before

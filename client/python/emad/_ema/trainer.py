@@ -127,9 +127,6 @@ class EngineTrainer(Trainer):
         """What the daemon is waiting for before it can publish a version; "" if nothing."""
         return str(self._client.show(self.model)["waits_for"] or "")
 
-    def finish_if(self, has_updated: threading.Event) -> None:
-        self._ending.has_updated = has_updated
-
     def continue_job(self, has_updated: threading.Event, missed: Missed) -> None:
         """Shares what counts for all of a job's registrations. Closing finishes the run only if it has updated."""
         self._ending.has_updated, self._ending.missed = has_updated, missed

@@ -178,7 +178,7 @@ class Actions:
         if missing and is_same_run and not facts.replaces and facts.current.shared in (None, step):
             seeds.update(runs.version_of(session, facts.current, step, missing))
             missing = [name for name in missing if name not in seeds]
-        complete = {**seeds, **dict.fromkeys(missing, Seed(seeds[main].values, step))}
+        complete = {**seeds, **{name: _first_seed(name, seeds[main].values, step) for name in missing}}
         lineage = None if header is None else header.lineage
         if is_same_run and session.record.mismatch == "profiles":
             if step < facts.current.step:
@@ -239,3 +239,8 @@ def _seed_of(values: Tensors, counter: Sequence[float] | None, step: int, calls:
     if counter is None:
         return Seed(values, step, calls)
     return Seed(values, int(counter[0]), None if counter[1] == counter[0] else counter[1])
+
+
+def _first_seed(profile: str, values: Tensors, step: int) -> Seed:
+    """For a profile that starts at a later step. A post-hoc one counts one update, so that `posthoc` can warn."""
+    return Seed(values, 1, step) if step and profile.startswith("posthoc-") else Seed(values, step)

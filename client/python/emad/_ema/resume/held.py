@@ -9,7 +9,7 @@ import functools
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from operator import sub
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Optional
 
 import torch
 
@@ -27,6 +27,7 @@ from ..state import Header, Incoming, State
 from . import runs
 from .decision import Run
 
+Dtypes = Mapping[str, Optional[torch.dtype]]
 _DTYPES = {number: name for name, (number, _) in DTYPES.items()}
 
 
@@ -39,6 +40,8 @@ class Held(NamedTuple):
     """Each profile by the names that a view has."""
     addresses: Mapping[str, Sequence[str]]
     """Of the views' shared memory."""
+    dtypes: Mapping[str, Dtypes]
+    """By profile. They are found at the load, because a list's parameters may have been collected before a read."""
     is_complete: bool = True
     """False: it is rounded or lacks profiles, and the daemon may have more of it."""
 
@@ -48,7 +51,8 @@ class Held(NamedTuple):
         if profile is not None and profile not in known:
             text = f"'{session.name}' has no profile '{profile}'; it has: {', '.join(known)}"
             raise error_from(NoProfileError.code, NoProfileError.name, text)
-        return as_served(session, profile or main, self.views.get(profile or main, self.views[main]))
+        profile = profile or main
+        return as_served(session, self.dtypes.get(profile, {}), self.views.get(profile, self.views[main]))
 
     def read(self, session: Session, profile: str | None, consume: Consume, known: tuple[int, int]) -> Version:
         """As Reader.read()."""
@@ -114,7 +118,7 @@ def of_state(session: Session, state: Incoming, step: int) -> Held:
         copy = copier((view[name], shared[name]) for name in view.keys() & shared.keys())
         profiles[profile] = values if state.is_copy and not shared else map_tensors(copy, values)
         views[profile] = {**shared, **_view_of(session, profiles[profile])}
-    return Held(replace(state, profiles=profiles, is_copy=True), step, views, addresses)
+    return Held(replace(state, profiles=profiles, is_copy=True), step, views, addresses, kept_dtypes(session))
 
 
 def of_version(session: Session, run: Run, step: int) -> Held | None:
@@ -135,12 +139,12 @@ def attach(session: Session, address: Mapping[str, Any]) -> Held | None:
         return None
     profiles = {profile: session.source.seed_of_view(view) for profile, view in views.items()}
     header = Header.from_json(address["header"]) if address["header"] else None
-    return Held(Incoming(profiles, None, address["calls"], header), address["step"], views, {})
+    return Held(Incoming(profiles, None, address["calls"], header), address["step"], views, {}, kept_dtypes(session))
 
 
-def as_served(session: Session, profile: str, view: Tensors) -> dict[str, Any]:
-    """Values in the profile's dtypes, without those that it drops, and with tied weights under all their names."""
-    dtypes, plan = kept_dtypes(session, profile), session.topology.plan
+def as_served(session: Session, dtypes: Dtypes, view: Tensors) -> dict[str, Any]:
+    """Values in a profile's dtypes, without those that it drops, and with tied weights under all their names."""
+    plan = session.topology.plan
     kept = [(box, one, dtypes.get(box.tensor, one.dtype)) for parts in parts_of(view).values() for box, one in parts]
     served = {box.name: to_cpu(value, dtype) for box, value, dtype in kept if dtype is not None}
     parts = parts_of(served)
@@ -173,20 +177,21 @@ def _view_of(session: Session, values: Tensors) -> dict[str, torch.Tensor]:
     return view
 
 
-def kept_dtypes(session: Session, profile: str) -> dict[str, torch.dtype | None]:
-    """How one of the script's profiles keeps each tensor, by the daemon's own rule. None: it drops the tensor."""
-    specification, found = session.profiles().get(profile), {}
-    if specification is None:
-        return {}
+def kept_dtypes(session: Session) -> dict[str, Dtypes]:
+    """How each of the script's profiles keeps each tensor, by the daemon's own rule. None: it drops the tensor."""
     weights = session.source.named()
     registration = session.registration(weights)
     buffers, marked = set(registration["buffers"]), set(registration.get("marked", ()))
-    for name, value in weights.items():
-        dtype = DTYPES[describe(name, boxes_in({name: value})[0])[0]][0]
-        own = canonical_name(name)
-        kept = _library.kept_dtype(f"{profile}={specification}", own, dtype, name in buffers, name in marked)
-        found[tensor_of(session, name)] = None if kept is None else torch_dtype(_DTYPES[kept])
-    return found
+
+    def kept(profile: str, name: str) -> torch.dtype | None:
+        dtype = DTYPES[describe(name, boxes_in({name: weights[name]})[0])[0]][0]
+        found = _library.kept_dtype(profile, canonical_name(name), dtype, name in buffers, name in marked)
+        return None if found is None else torch_dtype(_DTYPES[found])
+
+    return {
+        profile: {tensor_of(session, name): kept(f"{profile}={specification}", name) for name in weights}
+        for profile, specification in session.profiles().items()
+    }
 
 
 def tensor_of(session: Session, name: str) -> str:

@@ -58,11 +58,11 @@ def is_refused(session: Session, problems: Sequence[str]) -> bool:
 
 def _flaw_in(session: Session, profiles: Mapping[str, Tensors]) -> str:
     """Why the daemon would refuse these values, which it gets only with the next update; "" if it would not."""
-    weights, infinite = session.source.named(), session.source.infinite
+    weights, infinite, kept = session.source.named(), session.source.infinite, kept_dtypes(session)
     guards = (guards_text(session.guards()) or b"").replace(b" ", b"")
     is_guarded = b"nonfinite=apply" not in guards and b"nonfinite=skip-tensor" not in guards
     for profile, values in profiles.items():
-        dtypes = kept_dtypes(session, profile)
+        dtypes = kept.get(profile, {})
         for name, value in values.items():
             text = f"the state is not loaded into '{session.name}': its tensor '{name}'"
             is_kept = dtypes.get(tensor_of(session, name)) is not None and modules.canonical_name(name) not in infinite

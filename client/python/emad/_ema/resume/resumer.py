@@ -139,7 +139,7 @@ class Resumer:
     def show(self) -> None:
         """Lets other processes read what the job has loaded. Unless it has trained, that ends with the job."""
         session, plan = self._session, self._session.topology.plan
-        is_loaded = self.held is not None or self._script.state is not None
+        is_loaded = session.is_open and (self.held is not None or self._script.state is not None)
         if not is_loaded or self._record.phase in (Phase.OPEN, Phase.DISPLACED) or self._reader.is_interrupting():
             return
         try:
@@ -170,6 +170,10 @@ class Resumer:
         """Finds out what reads get. Returns whether that is the first values of a new run."""
         if self._reader.is_interrupting():
             return False
+        if not self._session.is_open:  # nothing is decided any more
+            if self.held is None and self._script.state is not None:
+                self._hold_closed(self._script.state)
+            return self.held is None and self.start_if_new() is not None
         starts_new = self.peek(occasion)
         if self.held is None and self._peeked is not None and self._peeked.version is not None:
             self._serve(held.of_version(self._session, *self._peeked.version))
@@ -257,6 +261,10 @@ class Resumer:
         A job that has not trained loads a checkpoint by writing all of them.
         """
         script = self._script
+        if not self._session.is_open:
+            before = self.held.state if self.held else self._reader.incoming() if self._record.is_own else Incoming({})
+            self._hold_closed(replace(before, profiles={**before.profiles, **profiles}, is_copy=True))
+            return
         if not is_partial:
             self.read_warning.cancel()
         if self._record.is_undecided:
@@ -501,6 +509,11 @@ class Resumer:
             self._open_run(is_provisional=True)  # only the daemon can serve these values
         else:
             self._announce()
+
+    def _hold_closed(self, state: Incoming) -> None:
+        """A closed EMA changes no run, so its own values stay in the process."""
+        self.held = held.of_state(self._session, state, self._pusher.step_of(self._record.count.updates))
+        self._session.commit_values()
 
     def _forget_read(self) -> None:
         self.held = self._peeked = None

@@ -1,0 +1,155 @@
+"""A closed EMA can be read as one in the process can."""
+
+import emad
+import pytest
+import safetensors.torch
+import torch
+from ema_classes import KINDS, Training, plain
+from ranks import need_gloo, run_ranks
+
+pytestmark = pytest.mark.filterwarnings("error::emad.EmadWarning")
+
+
+def swapped(training):
+    ema = training.ema
+    takes_model = not isinstance(ema, (emad.torch.EMA, emad.torch.ExponentialMovingAverage, emad.torch.EMAModel))
+    with ema.average_parameters(training.model) if takes_model else ema.average_parameters():
+        return plain(list(training.model.parameters()))
+
+
+def copied(training):
+    ema, model = training.ema, training.model
+    if isinstance(ema, emad.torch.EMA):
+        ema.copy_params_from_ema_to_model()
+    else:
+        ema.copy_to(model.parameters() if hasattr(ema, "restore") else model)
+    return plain(list(model.parameters()))
+
+
+def reads(training, path):
+    """What each way of reading gives. The last one overwrites the model."""
+    training.ema.flush()
+    step = training.ema.save(path).step
+    found = [step, plain(safetensors.torch.load_file(path)), plain(training.saved())]
+    if not isinstance(training.ema, emad.torch.EMAModel):
+        found.append(swapped(training))
+    return [*found, training.shown(), copied(training)]
+
+
+@pytest.mark.parametrize("is_named", [False, True])
+@pytest.mark.parametrize("kind", KINDS)
+def test_each_read_gives_what_it_gives_of_an_open_ema(daemon, name, tmp_path, kind, is_named):
+    closed = Training(kind, url=daemon.url, name=name if is_named else None).train(5)
+    closed.ema.close()
+    with pytest.raises(emad.ClosedError):
+        closed.update()
+    twin = Training(kind, url=daemon.url).train(5)
+    assert reads(closed, tmp_path / "closed.safetensors") == reads(twin, tmp_path / "open.safetensors")
+    twin.ema.close()
+    closed.ema.close()
+
+
+def resumed(training, client):
+    later = Training("ModelEMA", client=client, name=training.ema.name)
+    later.model.load_state_dict(training.model.state_dict())
+    later.ema.load_state_dict(training.saved())
+    later.train(3).ema.close()
+
+
+def replaced(training, client):
+    Training("ModelEMA", seed=1, client=client, name=training.ema.name, resume="never").train(5).ema.close()
+
+
+@pytest.mark.parametrize("change", [resumed, replaced])
+def test_it_keeps_its_version_when_another_job_takes_the_name(client, name, tmp_path, change):
+    closed, twin = (Training("ModelEMA", client=client, name=one).train(5) for one in (name, f"{name}/twin"))
+    closed.ema.close()
+    client.checkpoint(name)
+    change(closed, client)
+    assert reads(closed, tmp_path / "closed.safetensors") == reads(twin, tmp_path / "open.safetensors")
+    twin.ema.close()
+
+
+@pytest.mark.parametrize("is_retrained", [False, True])
+def test_a_version_that_is_gone_is_an_error(client, name, tmp_path, is_retrained):
+    closed = Training("ModelEMA", client=client, name=name).train(5)
+    closed.ema.close()
+    client.remove(name)
+    if is_retrained:
+        replaced(closed, client)
+    for read in (Training.saved, Training.shown, swapped, copied, lambda one: one.ema.save(tmp_path / "ema.pt")):
+        with pytest.raises(emad.NoVersionError):
+            read(closed)
+
+
+def test_it_outlives_its_client_and_a_restart_of_the_daemon(own_daemon):
+    with emad.Client(own_daemon.url) as client:
+        closed = Training("ModelEMA", client=client, name="net").train(5)
+        wanted = plain(closed.saved())
+    assert own_daemon.stop() == 0
+    own_daemon.start()
+    assert plain(closed.saved()) == wanted
+
+
+@pytest.mark.filterwarnings("ignore::emad.DaemonWarning")
+def test_after_refused_updates_it_has_the_last_good_version(client, name):
+    closed = Training("ModelEMA", client=client, name=name).train(5)
+    wanted = plain(closed.saved())["ema"]
+    closed.model[0].weight.data.fill_(float("nan"))
+    closed.train(3).ema.close()
+    assert plain(closed.saved())["ema"] == wanted
+
+
+@pytest.mark.parametrize("has_run", [False, True])
+def test_without_an_update_it_has_the_first_weights_or_the_loaded_state(client, name, has_run):
+    other = Training("ModelEMA", seed=1, client=client, name=name if has_run else f"{name}/other").train(3)
+    state = other.saved()
+    other.ema.close()
+    fresh = Training("ModelEMA", client=client, name=name)
+    fresh.ema.close()
+    assert fresh.shown() == plain(list(fresh.model.parameters()))
+    loaded = Training("ModelEMA", client=client, name=name)
+    loaded.ema.load_state_dict(state)
+    loaded.ema.close()
+    assert plain(loaded.saved()) == plain(state)
+
+
+def test_what_is_written_into_its_module_is_in_its_state(client, name):
+    closed = Training("ModelEMA", client=client, name=name).train(5)
+    closed.ema.close()
+    with torch.no_grad():
+        closed.ema.ema[0].weight.fill_(3)
+    assert (closed.saved()["ema"]["0.weight"] == 3).all()
+
+
+ON_RANKS = """
+import sys, warnings
+import emad.torch, torch, torch.distributed as dist
+from torch.distributed.fsdp import fully_shard
+
+warnings.simplefilter("error", emad.EmadWarning)
+dist.init_process_group("gloo")
+for wrap in (torch.nn.parallel.DistributedDataParallel, fully_shard):
+    torch.manual_seed(0)
+    model = wrap(torch.nn.Linear(4, 4))
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    name = f"{sys.argv[1]}/{wrap.__name__}"
+    with emad.torch.ModelEMA(model, schedule="constant:decay=0", optimizer=optimizer, name=name) as ema:
+        for _ in range(5):
+            model(torch.randn(2, 4)).sum().backward()
+            optimizer.step()
+            ema.update(model)
+    wanted = [one.detach().clone() for one in model.parameters()]
+    optimizer.step()
+    with ema.average_parameters(model):
+        assert all(map(torch.equal, model.parameters(), wanted))
+    assert ema.state_dict()["updates"] == ema.save(f"{sys.argv[2]}/{dist.get_rank()}.safetensors").step == 5
+    dist.barrier()
+"""
+
+
+@pytest.mark.long
+@need_gloo
+@pytest.mark.skipif(torch.__version__ < (2, 6), reason="this PyTorch has no fully_shard")
+def test_each_rank_reads_it(daemon, name, tmp_path):
+    run_ranks(daemon, ["-c", ON_RANKS, name, tmp_path])

@@ -115,7 +115,7 @@ void emad_sum_free(struct emad_sum *sum)
 	free(whole);
 }
 
-const char *sum_warning(const struct emad_sum *sum)
+const char *emad_sum_warning(const struct emad_sum *sum)
 {
 	return ((const struct sum *)sum)->warning.text;
 }

@@ -30,7 +30,3 @@ int sum_request_check(const struct sum_request *request, struct reason *reason);
 
 /* Writes output (NULL: nothing) and makes *ret_sum (if ret_sum is not NULL), with error 0 where it is NAN. */
 int sum_make(const struct sum_request *request, const char *output, struct emad_sum **ret_sum, struct reason *reason);
-
-/* "", unless the run was resumed without the values of the post-hoc EMAs. It is valid as long as the sum. */
-const char *sum_warning(const struct emad_sum *sum);
-const char *tune_warning(struct emad_tune *tune);

@@ -383,9 +383,9 @@ static void warnings_write(struct emad_tune *tune, const struct emad_trial *best
 			tune->step_count, worst->std, 100 * worst->error, worst == best ? "the best" : "next to the best");
 }
 
-const char *tune_warning(struct emad_tune *tune)
+const char *emad_tune_warning(struct emad_tune *tune)
 {
-	return sum_warning(tune->snapshots);
+	return emad_sum_warning(tune->snapshots);
 }
 
 void emad_tune_info(struct emad_tune *tune, struct emad_tune_info *ret_info)

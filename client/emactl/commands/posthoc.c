@@ -56,8 +56,8 @@ struct posthoc {
 static void notes_print(const struct emactl *emactl, const struct emad_sum *sum)
 {
 	/* Also with --quiet and --json, because the error that those report does not show it. */
-	if (*sum_warning(sum))
-		(void)fprintf(stderr, "warning: %s\n", sum_warning(sum));
+	if (*emad_sum_warning(sum))
+		(void)fprintf(stderr, "warning: %s\n", emad_sum_warning(sum));
 	if (sum->later_count)
 		output_note(emactl, "%zu snapshots after step %" PRIu64 " are skipped", sum->later_count, sum->step);
 	if (sum->error > POSTHOC_ERROR_NOTED)

@@ -453,8 +453,8 @@ static int search_open(struct tune *tune)
 	tune->options.is_lower_better = evaluation_is_lower(&tune->evaluation, metric, json_object_get(tune->snapshots.show, "scores"));
 	code = emad_tune_open(tune->snapshots.paths, tune->snapshots.path_count, &tune->options, &tune->search);
 	free(evaluation);
-	if (!code && *tune_warning(tune->search))
-		evaluation_warn(&tune->evaluation, "%s", tune_warning(tune->search));
+	if (!code && *emad_tune_warning(tune->search))
+		evaluation_warn(&tune->evaluation, "%s", emad_tune_warning(tune->search));
 	return code ? output_library_error(emactl, code) : 0;
 }
 

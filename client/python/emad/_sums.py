@@ -10,6 +10,7 @@ from typing import Any, Callable, Iterable, List, NamedTuple, Optional, Union
 from . import _library
 from ._base.abi import CMergeOptions, CPosthocOptions, CSum
 from ._files.torch_files import written_as_called
+from ._warn import ResumeWarning, warn
 
 Path = Union[str, "os.PathLike[str]"]
 Progress = Callable[[int, int], Any]
@@ -69,6 +70,8 @@ def posthoc(
     profile: the name in the new file; None: "posthoc".
     dtype: of its floating-point tensors: "F32", "bfloat16", ...; None: as in the files.
     progress: called periodically with the bytes read and the bytes in all; what it raises stops the writing.
+
+    A `ResumeWarning` says if the run was resumed without the values of the snapshots' profiles.
 
     Karras et al., "Analyzing and Improving the Training Dynamics of Diffusion Models", section 3.
     """
@@ -136,9 +139,11 @@ def _make(
         arguments = array, len(names), None if file is None else _path(file), byref(options), byref(found)
         _library.call_with_progress(getattr(library, name), arguments, raised)
         try:
-            made = _sum(found.contents)
+            made, warning = _sum(found.contents), library.emad_sum_warning(found)
         finally:
             library.emad_sum_free(found)
+    if warning:
+        warn(warning.decode(), ResumeWarning)
     return made if output is None else made._replace(bytes=os.path.getsize(output))
 
 

@@ -12,6 +12,7 @@ import os
 import shlex
 import time
 import traceback
+import warnings
 from collections.abc import Callable, Mapping
 from ctypes import byref, c_char_p, c_void_p
 from dataclasses import dataclass, field, replace
@@ -24,7 +25,7 @@ from ._calls import posthoc as _posthoc
 from ._connection import Connection
 from ._errors import ArgumentError, Error, ManifestError, NoVersionError, error_from
 from ._files.torch_files import map_safetensors, written_as_called
-from ._warn import MetricWarning, warn
+from ._warn import MetricWarning, ResumeWarning, warn
 
 _log = logging.getLogger("emad")
 _POLL_SECONDS = 0.2
@@ -215,6 +216,8 @@ def search(run: Run, objective: Objective, options: CTuneOptions, output: str | 
     check(library.emad_tune_open(paths, len(paths), byref(options), byref(handle)))
     is_finished, evaluator = False, _Evaluator(objective)
     try:
+        if warning := library.emad_tune_warning(handle):
+            warn(warning.decode(), ResumeWarning)
         if resumed := _info(handle).resumed_count:
             _log.warning("Resuming an interrupted search after %d trials; restart=True discards them", resumed)
         while True:
@@ -305,7 +308,9 @@ def _with_stored(tuned: Tuned, run: Run, metric: str) -> Tuned:
     if stored["model"]:
         version = [run.model, "--best", metric] if stored is scores["best"] else [stored["model"], stored["profile"]]
         advice += f" To export it: {shlex.join(['emactl', 'export', *version, '-o', f'step-{step}.safetensors'])}"
-    with contextlib.suppress(Error, OSError):  # the search has taken hours, and its result does not depend on this
+    # The search has taken hours, and its result does not depend on this.
+    with contextlib.suppress(Error, OSError), warnings.catch_warnings():
+        warnings.simplefilter("ignore", ResumeWarning)  # the search has warned
         parts = _sums.posthoc(run.directories, None, std=tuned.best.std, model=run.model).parts
         nearest = min((part.step for part in parts), key=lambda one: abs(one - step))
         if nearest != tuned.step:

@@ -2,6 +2,7 @@
 
 import json
 
+import emad
 import numpy as np
 import pytest
 from life_cycle_checks import wait_until
@@ -64,3 +65,10 @@ def test_a_seed_of_one_update_continues_the_schedule_from_its_calls(client, name
         with client.view(f"{name}-{index}", "long") as view:
             values.append(view["w"].tolist())
     assert values[0] == values[1]
+
+
+@pytest.mark.parametrize(("seed", "warns"), [(None, True), ({"updates": RESUMED}, False)])
+def test_python_warns_too(client, name, recwarn, tmp_path, seed, warns):
+    resume(client, name, 17, seed)
+    emad.posthoc(client.show(name)["snapshot_dir"], tmp_path / "sum.safetensors", std=0.075)
+    assert [one.category for one in recwarn] == [emad.ResumeWarning] * warns

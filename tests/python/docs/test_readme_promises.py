@@ -106,7 +106,7 @@ class User:
         return job, int(job.stdout.readline()) if event in ("pause", "fork") else None
 
     def emactl(self, *arguments):
-        done = self._run(*arguments, url=self.daemon.url)
+        done = self._run(*arguments, url=self.daemon.url, cwd=self.daemon.directory)
         assert done.returncode == 0, done.stderr
         return done
 

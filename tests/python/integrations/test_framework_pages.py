@@ -11,7 +11,7 @@ os.environ["HF_HUB_OFFLINE"] = "1"
 import emad
 import pytest
 import torch
-from pages import YOURS, examples, program
+from pages import ROOT, YOURS, examples, program
 
 LLAMA = """
 import torch
@@ -68,7 +68,7 @@ def test_the_examples_run_as_typed(typed: Any, library: str) -> None:
 def test_lightning_validates_the_raw_weights_too(typed: Any) -> None:
     pytest.importorskip("lightning")
     page = "client/docs/integrations.md"
-    before = examples(page, "## Lightning")[0][1].partition("torch.manual_seed")[0]
+    before = (ROOT / "client/examples/lightning_callback.py").read_text().partition("torch.manual_seed")[0]
     made = typed(page, "### Raw weights with Lightning", before)
     inputs, targets = made["trainer"].val_dataloaders.dataset.tensors
     average = made["Regression"].load_from_checkpoint(made["best"].best_model_path)

@@ -39,14 +39,29 @@ static const char *inputs_word(const struct emactl *emactl)
 	return is_directory(emactl->arguments[0]) ? "directories" : "files";
 }
 
+/* Warns of the newest checkpoint's files of weights that the result lacks, and returns their paths. */
+static json_t *omitted_tell(const struct emactl *emactl, const struct sum_report *report)
+{
+	json_t *paths = json_array(), *path;
+	size_t index;
+
+	if (report->file && is_directory(emactl->arguments[0]))
+		folder_merge_omitted(report->sum->parts[report->sum->part_count - 1].path, report->file, paths);
+	json_array_foreach(paths, index, path)
+		output_note(emactl, "warning: %s was not merged, and is not in the result", json_string_value(path));
+	return paths;
+}
+
 static int merge_report(const struct emactl *emactl, const char *shape, const struct sum_report *report)
 {
 	const struct emad_sum *sum = report->sum;
+	json_t *omitted = omitted_tell(emactl, report);
 	int status;
 
 	if (emactl->is_json)
-		return output_answer(emactl, sum_report_add(json_pack("{s:o, s:b}", "shape", answer_text(shape), "is_by_step", sum->is_by_step),
-		                                            report, false));
+		return output_answer(emactl, sum_report_add(json_pack("{s:o, s:b, s:o}", "shape", answer_text(shape), "is_by_step",
+		                                                      sum->is_by_step, "omitted", omitted), report, false));
+	json_decref(omitted);
 	if (emactl->is_quiet && report->file)
 		return 0;
 	status = sum_report_table(emactl, report, false);
@@ -128,9 +143,10 @@ const struct command COMMAND_MERGE = {
 		"Integers come from the newest file. Large files take no more memory than small ones.\n"
 		"\nFILEs may instead be directories of Hugging Face models or PEFT adapters, with any number of safetensors\n"
 		"files each. The result is then a directory like the newest, with its configuration, tokenizer and dtypes,\n"
-		"and without the optimizer's files. It appears whole or not at all.\n"
+		"and without the optimizer's files. It appears whole or not at all. A warning names each file of weights\n"
+		"that is left out: those in other formats or in subdirectories, and second copies of the model.\n"
 		"\nJSON: one object: shape, is_by_step, step, file (null when none was written), file_bytes,\n"
-		"elapsed_us, parts (file, profile, step, weight; oldest first).\n",
+		"elapsed_us, parts (file, profile, step, weight; oldest first), omitted (the files left out).\n",
 	.options = MERGE_OPTIONS,
 	.examples = "  emactl merge --shape minus-sqrt step-*.safetensors -o merged.safetensors\n"
 		    "  emactl merge out/checkpoint-* -o merged\n"

@@ -9,6 +9,7 @@
 #include "client/emactl/files/weights_folder.h"
 #include "client/files/merge.h"
 
+#include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <limits.h>
@@ -281,4 +282,44 @@ int folder_merge(const char *const *paths, size_t path_count, const char *output
 		code = merge_parts(&parts, (struct merge_output){output, folder_write}, options, ret_sum, &reason);
 	parts_finish(&parts);
 	return error_report(code, &reason);
+}
+
+/* ---- what is not merged --------------------------------------------------------------------------------------- */
+
+static int model_filter(const struct dirent *entry)
+{
+	/* Of Hugging Face's Trainer, Accelerate and DeepSpeed. Their endings are those of weights. */
+	static const char *const STATES[] = {".",       "rng_state",      "scheduler.", "scaler.",
+					     "sampler", "training_args.", "global_step"};
+
+	for (size_t i = 0; i < sizeof(STATES) / sizeof(STATES[0]); i++) {
+		if (strncmp(entry->d_name, STATES[i], strlen(STATES[i])) == 0)
+			return false;
+	}
+	return !kept_files_is_training_state(entry->d_name);
+}
+
+void folder_merge_omitted(const char *checkpoint, const char *merged, json_t *paths)
+{
+	struct dirent **entries = NULL;
+	const int count = scandir(checkpoint, &entries, model_filter, alphasort);
+
+	for (int i = 0; i < count; i++) {
+		const char *name = entries[i]->d_name;
+		char *from = NULL, *to = NULL;
+		struct stat facts;
+
+		if (asprintf(&from, "%s/%s", checkpoint, name) < 0)
+			from = NULL;
+		else if (asprintf(&to, "%s/%s", merged, name) < 0)
+			to = NULL;
+		else if (lstat(from, &facts) == 0 && S_ISDIR(facts.st_mode))
+			folder_merge_omitted(from, to, paths);
+		else if ((kept_files_is_weights(name) || kept_files_has_weights(from)) && access(to, F_OK) < 0)
+			json_array_append_new(paths, answer_text(from));
+		free(from);
+		free(to);
+		free(entries[i]);
+	}
+	free(entries);
 }

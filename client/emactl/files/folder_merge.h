@@ -5,6 +5,8 @@
 
 #include "client/emad.h"
 
+#include <jansson.h>
+
 /*
  * As emad_merge, with directories as paths and as output, where there must be nothing or an empty directory. The output
  * appears whole or not at all. The directories must have the same tensors, in whichever of their files. That is checked
@@ -12,3 +14,9 @@
  */
 int folder_merge(const char *const *paths, size_t path_count, const char *output,
 		 const struct emad_merge_options *options, struct emad_sum **ret_sum);
+
+/*
+ * Appends to an array the path of each file of weights in or below a checkpoint that the merged directory
+ * does not have, such as those in other formats. The training's state does not count.
+ */
+void folder_merge_omitted(const char *checkpoint, const char *merged, json_t *paths);

@@ -118,10 +118,10 @@ static int parts_by_name(struct weights_folder *folder, struct dirent *const *en
 	return code;
 }
 
-/* Refuses a folder with two copies of a tensor, because nobody can say which one is meant. */
-static int twins_refuse(const struct weights_folder *folder, struct reason *reason)
+/* Refuses a folder with two copies of a tensor, because nobody can say which one is meant. first: the first part to check. */
+static int twins_refuse(const struct weights_folder *folder, uint32_t first, struct reason *reason)
 {
-	for (uint32_t i = 1; i < folder->part_count; i++) {
+	for (uint32_t i = first; i < folder->part_count; i++) {
 		const struct safetensors *contents = folder->parts[i].contents;
 
 		for (uint32_t k = 0; k < contents->entry_count; k++) {
@@ -161,7 +161,7 @@ static int folder_fill(struct weights_folder *folder, struct reason *reason)
 	if (!code)
 		code = index ? parts_by_index(folder, index, reason) : parts_by_name(folder, entries, entry_count, reason);
 	if (!code)
-		code = twins_refuse(folder, reason);
+		code = twins_refuse(folder, 0, reason);
 	folder->metadata = json_incref(json_object_get(index, "metadata"));
 	json_decref(index);
 	for (int i = 0; i < entry_count; i++)
@@ -178,17 +178,30 @@ static bool has_file(const struct weights_folder *folder, const char *name)
 	return access(path, F_OK) == 0;
 }
 
-/* Other files beside an index are mostly copies of the model, such as consolidated.safetensors. */
-static int head_filter(const struct dirent *entry)
+static int tensors_filter(const struct dirent *entry)
 {
-	return entry->d_name[0] != '.' && strstr(entry->d_name, "head") && name_ends(entry->d_name, SUFFIX);
+	return entry->d_name[0] != '.' && name_ends(entry->d_name, SUFFIX) && !kept_files_is_training_state(entry->d_name);
 }
 
-/* Adds the files of heads that the folder's index does not name. */
-static int heads_add(struct weights_folder *folder, struct reason *reason)
+/* Other files beside an index may be copies of the model under other names, such as consolidated.safetensors. */
+static int head_filter(const struct dirent *entry)
+{
+	return tensors_filter(entry) && strstr(entry->d_name, "head");
+}
+
+static void part_finish(struct weights_part *part)
+{
+	input_file_close(&part->input);
+	safetensors_destroy(part->contents);
+	free(part->name);
+	free(part->path);
+}
+
+/* Adds the files that the folder's index does not name, unless they repeat a tensor, as the model in another dtype does. */
+static int unlisted_add(struct weights_folder *folder, int (*filter)(const struct dirent *), struct reason *reason)
 {
 	struct dirent **entries = NULL;
-	const int entry_count = folder->index ? scandir(folder->path, &entries, head_filter, alphasort) : 0;
+	const int entry_count = folder->index ? scandir(folder->path, &entries, filter, alphasort) : 0;
 	int code = 0;
 
 	if (entry_count < 0)
@@ -200,12 +213,15 @@ static int heads_add(struct weights_folder *folder, struct reason *reason)
 			is_new = strcmp(folder->parts[k].name, entries[i]->d_name) != 0;
 		if (is_new)
 			code = part_add(folder, entries[i]->d_name, reason);
-		if (is_new && !code)
+		if (is_new && !code) {
 			folder->parts[folder->part_count - 1].is_unlisted = true;
+			if (twins_refuse(folder, folder->part_count - 1, NULL))
+				part_finish(&folder->parts[--folder->part_count]);
+		}
 		free(entries[i]);
 	}
 	free(entries);
-	return code || entry_count == 0 ? code : twins_refuse(folder, reason);
+	return code;
 }
 
 /* Adds an entry of a pipeline's folder, if it is a folder with weights. pipeline->components has room for it. */
@@ -314,7 +330,7 @@ static int like_fill(struct weights_folder *folder, struct reason *reason)
 	int code = model_fill(folder, reason);
 
 	if (!code)
-		code = heads_add(folder, reason);
+		code = unlisted_add(folder, head_filter, reason);
 	return code ? code : folder_keep(folder, reason);
 }
 
@@ -339,9 +355,11 @@ static int checkpoint_fill(struct weights_folder *folder, struct reason *reason)
 	int code = model_fill(folder, reason);
 
 	if (!code)
-		code = heads_add(folder, reason);
+		code = unlisted_add(folder, tensors_filter, reason);
 	if (!code && !folder->components && has_file(folder, "modules.json"))
 		code = pipeline_fill(folder, reason);
+	for (uint32_t i = 0; i < folder->component_count && !code; i++)
+		code = unlisted_add(folder->components[i], tensors_filter, reason);
 	return code ? code : mergeable_check(folder, reason);
 }
 
@@ -423,14 +441,8 @@ void weights_folder_close(struct weights_folder *folder)
 {
 	if (!folder)
 		return;
-	for (uint32_t i = 0; i < folder->part_count; i++) {
-		struct weights_part *part = &folder->parts[i];
-
-		input_file_close(&part->input);
-		safetensors_destroy(part->contents);
-		free(part->name);
-		free(part->path);
-	}
+	for (uint32_t i = 0; i < folder->part_count; i++)
+		part_finish(&folder->parts[i]);
 	for (uint32_t i = 0; i < folder->component_count; i++)
 		weights_folder_close(folder->components[i]);
 	kept_files_destroy(folder->files);

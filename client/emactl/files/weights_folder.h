@@ -13,7 +13,7 @@ struct weights_part {
 	char *path;
 	struct safetensors *contents; /* the file's header */
 	struct input_file input;      /* closed between two reads, unless weights_folder_open_any has opened it */
-	bool is_unlisted;             /* it has a head that is saved apart from the model, and the index does not name it */
+	bool is_unlisted;             /* it is saved apart from the model, as a head may be, and the index does not name it */
 };
 
 struct weights_folder {
@@ -47,9 +47,9 @@ int weights_folder_open_any(const char *path, struct weights_folder **ret_folder
 int weights_folder_open_served(const char *path, struct weights_folder **ret_folder, struct reason *reason);
 
 /*
- * Opens a checkpoint that is to be merged. As weights_folder_open, with the heads beside an index, and with the components of a
- * pipeline or of a model of Sentence Transformers. The folder or its first component has a part. STATUS_EARGUMENT: the weights
- * are quantized.
+ * Opens a checkpoint that is to be merged. As weights_folder_open, with the files beside an index that have other tensors, and
+ * with the components of a pipeline or of a model of Sentence Transformers. The folder or its first component has a part.
+ * STATUS_EARGUMENT: the weights are quantized.
  */
 int weights_folder_open_checkpoint(const char *path, struct weights_folder **ret_folder, struct reason *reason);
 

@@ -83,6 +83,29 @@ def test_heads_are_merged_and_the_training_state_is_left_out(run, tmp_path, stem
     assert_mean(tmp_path / "merged", folders)
 
 
+@pytest.mark.parametrize("component", ["", "unet"])
+def test_weights_beside_an_index_are_merged_or_named(run, tmp_path, component):
+    folders = [save(tmp_path / f"checkpoint-{step}" / component, values_of(step), 2) for step in (1, 2)]
+    checkpoints = sorted(tmp_path.iterdir())
+    omitted = ["model.fp16.safetensors", "mm_projector.bin", "adapters/style/adapter_model.safetensors"]
+    for seed, folder in enumerate(folders):
+        safetensors.save_file(values_of(seed, ["projector.weight"]), folder / "projector.safetensors")
+        (folder / "adapters/style").mkdir(parents=True)
+        for file in (*omitted, "optimizer.pt", "scheduler.pt", "rng_state_0.pth", "training_args.bin"):
+            safetensors.save_file(values_of(7), folder / file)
+        if component:
+            (folder.parent / "model_index.json").write_text("{}")
+    done = run("merge", *checkpoints, "-o", tmp_path / "merged")
+    assert done.returncode == 0, done.stderr
+    assert sorted(word for word in done.stderr.split() if "/" in word) == sorted(str(folders[1] / f) for f in omitted)
+    done = run("merge", *checkpoints, "-o", tmp_path / "again", "--json")
+    assert sorted(json.loads(done.stdout)["omitted"]) == sorted(str(folders[1] / file) for file in omitted)
+    for folder in folders:
+        (folder / omitted[0]).unlink()
+    assert_mean(tmp_path / "merged" / component, folders)
+    assert "projector" not in (tmp_path / "merged" / component / INDEX).read_text()
+
+
 @pytest.mark.parametrize(("mark", "parts"), [("modules.json", ["", "2_Dense"]), ("model_index.json", ["unet", "vae"])])
 def test_the_components_of_a_model_are_merged(run, tmp_path, mark, parts):
     folders = [tmp_path / "a", tmp_path / "b"]

@@ -48,10 +48,11 @@ class Died(BaseException):
 
 class Job:
     def __init__(self, client, name, weights, profiles=PROFILES, steps=None, is_final=True, **options):
-        """steps: that its optimizer has made; None: it has none. is_final: its loads are applied at once, and never undone."""
+        """steps: that its optimizer has made; None: it has none. is_final: its loads take effect at once."""
         import emad.torch
         import torch
 
+        emad._ema.resume.names._uses.clear()  # each job stands for a process of its own
         self.model = torch.nn.Module()
         self.model.w = torch.nn.Parameter(torch.tensor(weights))
         self.model.w.grad = torch.zeros(len(weights))
@@ -450,14 +451,18 @@ class JobEpisode(Episode):
 
     @for_jobs
     def evaluate_checkpoints(self, name):
-        """A job loads any states and makes no update. However it ends, the name is afterwards what it was."""
+        """A job loads any states and makes no update. However it ends, the name is afterwards what it was.
+
+        Meanwhile readers and scorers get what they would without the job, unless it shows its states with flush().
+        """
         require(self.idle_run(name).newest.updates and self.saved[name] and not self.is_full)
         self.require_room(name)
         is_alone = not (self.trainers or self.evaluations)
         endings = ["closed", "died"] + is_alone * ["power cut", "tight limit"]
         ending = self.random.choice(endings + (is_alone and self.can_interrupt) * 2 * ["power cut while closing"])
         states = [self.checkpoint_of_a_job(name) for _ in range(self.random.randint(1, 4))]
-        self.note(ending)
+        is_shown = self.random.random() < 0.4
+        self.note(ending, "shown" if is_shown else "private")
         self.checkpoint_all()
         checks.served(self, name)
         checks.wait_for_profiles(self, name)
@@ -466,12 +471,31 @@ class JobEpisode(Episode):
             job = Job(client, name, self.weights(), self.profiles_for(states[0]), is_final=False)
             for saved in states:
                 saved.load_into(job)
+                if is_shown:
+                    job.ema.flush()
+                else:
+                    checks.check_version(self, name, self.names[name].current.newest)
                 assert saved.version.has("ema", job.ema.state_dict()["ema"]["w"].numpy())
+                if not is_shown:
+                    before = self.read_and_score(name, before)
             self.check_watch(name, before)
             self.end_evaluation(name, job, ending)
         checks.wait_detached(self, name)
+        self.check_state(name, before)
+
+    def check_state(self, name, before):
         after = state_of(self.client, name)
         assert after == before, [(key, before[key], after[key]) for key in before if before[key] != after[key]]
+
+    def read_and_score(self, name, before):
+        """Returns what the name has afterwards."""
+        self.check_state(name, before)
+        if self.random.random() < 0.5:
+            self.score(name)
+            self.checkpoint_all()
+        self.last_read.clear()
+        checks.served(self, name)
+        return state_of(self.client, name)
 
     def check_watch(self, name, before):
         """A watch gets nothing of a loaded state. A state that the run has already changes nothing."""

@@ -221,7 +221,8 @@ def schedule(typed: str) -> str:
 def kept_dtype(profile: str, name: str, dtype: int, is_buffer: bool, is_marked: bool) -> Optional[int]:
     """The number of the dtype in which a profile keeps a tensor. None: it drops the tensor."""
     found, flags = ctypes.c_int(), is_buffer * _abi.EMAD_TENSOR_BUFFER | is_marked * _abi.EMAD_TENSOR_MARKED
-    check(load().emad_profile_dtype(text(profile, "the profile"), text(name, "name"), dtype, flags, ctypes.byref(found)))
+    texts = text(profile, "the profile"), text(name, "name")
+    check(load().emad_profile_dtype(*texts, dtype, flags, ctypes.byref(found)))
     return None if found.value < 0 else found.value
 
 

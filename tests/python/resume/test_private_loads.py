@@ -105,7 +105,8 @@ def test_a_job_that_tests_its_best_checkpoint_finishes_its_run_as_it_has_trained
     assert state_of(client, name) == before and is_in_use(client, name)
     training.ema.close()
     assert [view.step for view in client.watch(name, until_end=True, timeout=WAIT_SECONDS)] == [9]
-    assert {**state_of(client, name), "closed": None, "checkpoints": None} == {**before, "closed": None, "checkpoints": None}
+    ignored = {"closed": None, "checkpoints": None}
+    assert {**state_of(client, name), **ignored} == {**before, **ignored}
 
 
 def test_a_loop_over_checkpoints_writes_nothing(own_daemon):
@@ -171,7 +172,8 @@ def test_each_read_gives_what_the_daemon_would(client, name, tmp_path, dtype, st
 
     def reads():
         state = ema.state_dict()
-        found = [exact(state["ema"]), exact(state["emad"]["profiles"]["slow"]), state["updates"], exact(ema.ema.state_dict())]
+        found = [exact(state["ema"]), exact(state["emad"]["profiles"]["slow"]), state["updates"]]
+        found.append(exact(ema.ema.state_dict()))
         for profile in ("ema", "slow"):
             with ema.average_parameters(model, profile):
                 found.append(exact(model.state_dict()))
@@ -218,7 +220,8 @@ def test_a_state_without_a_header_gets_the_other_profiles_of_its_step(client, na
     state, before, evaluation = checkpoints[1][2], state_of(client, name), job(client, name, seed=1)
     with warnings.catch_warnings():
         warnings.simplefilter("error", emad.EmadWarning)
-        resume(evaluation, checkpoints[1], with_ema=False).ema.load_state_dict({"ema": dict(state["ema"]), "updates": 6})
+        ema = resume(evaluation, checkpoints[1], with_ema=False).ema
+        ema.load_state_dict({"ema": dict(state["ema"]), "updates": 6})
     assert plain(evaluation.saved()["emad"]["profiles"]) == plain(state["emad"]["profiles"])
     assert state_of(client, name) == before
 
@@ -293,14 +296,17 @@ def test_what_is_written_into_the_module_after_training_is_kept(client, name):
         assert (view.step, plain(dict(view.state_dict()))) == (9, plain(dict(checkpoints[0][2]["ema"])))
 
 
-@pytest.mark.parametrize("use", [lambda ema: ema.score(loss=1), lambda ema: (ema.ema[0].bias.zero_(), ema.state_dict())])
+@pytest.mark.parametrize(
+    "use", [lambda ema: ema.score(loss=1), lambda ema: (ema.ema[0].bias.zero_(), ema.state_dict())]
+)
 @pytest.mark.parametrize(("index", "warns"), [(0, True), (2, False)])
 def test_an_edit_or_a_score_applies_the_load_and_warns_of_a_rollback(client, name, recwarn, use, index, warns):
     checkpoints, _ = finished(client, name)
     with resume(job(client, name, seed=1), checkpoints[index]).ema as ema:
         use(ema)
     assert client.show(name)["step"] == 3 + 3 * index
-    assert [one.category for one in recwarn if issubclass(one.category, emad.EmadWarning)] == [emad.ResumeWarning] * warns
+    categories = [one.category for one in recwarn if issubclass(one.category, emad.EmadWarning)]
+    assert categories == [emad.ResumeWarning] * warns
 
 
 @pytest.mark.long

@@ -31,7 +31,8 @@ def wrap(net):
 
 
 def whole(state):
-    return {key.removeprefix("module."): getattr(one, "full_tensor", one.detach)().tolist() for key, one in state.items()}
+    whole = {key: getattr(one, "full_tensor", one.detach)() for key, one in state.items()}
+    return {key.removeprefix("module."): one.tolist() for key, one in whole.items()}
 
 
 class Job:

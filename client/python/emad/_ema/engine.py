@@ -488,7 +488,8 @@ class Engine:
                 bind()
         record = self.session.record
         is_registered = self.session.trainer is not None and record.mismatch == "none"
-        if record.phase is Phase.OPEN and self.resumer.held is None and (is_registered or self.session.topology.follows):
+        is_open = record.phase is Phase.OPEN and self.resumer.held is None
+        if is_open and (is_registered or self.session.topology.follows):
             if self._first_step_hooks:
                 _call_all(self._first_step_hooks)
             return True

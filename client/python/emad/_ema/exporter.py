@@ -63,8 +63,8 @@ class Exporter:
         if start is not None and profile in session.profiles(rules=()):
             start = {**session.source.as_view(), **start}
             if topology.has_other_nodes or held.has_node(session, start):
-                values, step = held.as_served(session, held.kept_dtypes(session)[profile], start), session.options.updates
-                return _save_values(session, values, step, path, profile, dtype, tied_once)
+                values = held.as_served(session, held.kept_dtypes(session)[profile], start)
+                return _save_values(session, values, session.options.updates, path, profile, dtype, tied_once)
         exported = self._reader.save(path, profile, dtype, tied_once)
         resumer.note_export(exported.step)
         return exported
@@ -116,8 +116,9 @@ class Exporter:
 
 
 def _save_values(
-    session: Session, values: Tensors, step: int, path: str | os.PathLike[str], profile: str, dtype: Any, tied_once: bool
-) -> Exported:
+    session: Session, values: Tensors, step: int, path: str | os.PathLike[str], profile: str, dtype: Any,
+    tied_once: bool,
+) -> Exported:  # fmt: skip
     """Writes values of this process as the daemon would. With several nodes it is a collective."""
     source, topology, served = session.source, session.topology, served_name(served_number(dtype))
     plan = topology.plan if topology.has_other_nodes else None

@@ -215,7 +215,8 @@ class Copies:
         store, number = self._store, _counts.get(self._heard, 0) + 1
         # The store ends with rank 0, and PyTorch would then print a C++ stack trace for each request to it.
         with contextlib.suppress(RuntimeError, Error):
-            is_there = store is not None and self._last is not None and self._last[1].is_there(client, self._last[0].model)
+            last = self._last
+            is_there = store is not None and last is not None and last[1].is_there(client, last[0].model)
             while is_there and store.add(f"{self._heard}/{number}/written", 0):
                 note, writer = _note_at(store, f"{self._heard}/{number}")
                 if not self._is_same_writer(writer):  # of an earlier start

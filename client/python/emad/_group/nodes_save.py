@@ -126,7 +126,8 @@ def save_parts(
         kinds = {name: kind for told in plan.tell_all("the tensors to save", kinds) for name, kind in told.items()}
     dtypes = {name: dtype if dtype is not None and own.is_floating_point else own for name, (_, own) in kinds.items()}
     likes = ((name, shape, torch.empty(0, dtype=dtypes[name], device="cpu")) for name, (shape, _) in kinds.items())
-    tensors = sorted((_Tensor(name, shape, describe(name, like)[0], []) for name, shape, like in likes), key=_file_order)
+    tensors = [_Tensor(name, shape, describe(name, like)[0], []) for name, shape, like in likes]
+    tensors.sort(key=_file_order)
     file = _File(path, metadata, tensors) if plan is None or plan.is_first else None
     overflows, failure = {}, None
     with contextlib.ExitStack() as stack:

@@ -81,7 +81,9 @@ class Inquiry:
             return mine.is_loaded_late
         return self._all_see_loads and script.has_seen_load(mine) and exchange(self._session, mine).is_loaded_late
 
-    def facts(self, occasion: Occasion, script: Script, job: Observation, state: Incoming | None) -> tuple[Facts, Tensors]:
+    def facts(
+        self, occasion: Occasion, script: Script, job: Observation, state: Incoming | None
+    ) -> tuple[Facts, Tensors]:
         """The facts as they are now, and the weights with which training begins."""
         session, weights = self._session, script.first_weights()
         known = replace(self._facts(occasion, script, job, state), loaded=state and self._loaded(state))

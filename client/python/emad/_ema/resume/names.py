@@ -133,7 +133,7 @@ def taking(session: Session, waits: bool = True) -> contextlib.AbstractContextMa
 
 @contextlib.contextmanager
 def taking_again(session: Session, waits: bool, leave: Callable[[], None], join: Callable[[], None]) -> Iterator[bool]:
-    """A collective that yields whether the job has its name. If a rank has given that back, all leave and join again."""
+    """A collective that yields whether the job has its name. If a rank has given it back, all register again."""
     topology, has_name = session.topology, True
     is_given_back = not all(topology.gather("who has the name", session.has_name))
     is_unregistered = session.record.mismatch in ("layout", "tensors")

@@ -268,7 +268,8 @@ class Resumer:
         if not is_partial:
             self.read_warning.cancel()
         if self._record.is_undecided:
-            is_edit = self._record.phase is Phase.FRESH or (is_partial and not (self._peeked and self._peeked.starts_new))
+            has_read_run = not (self._peeked and self._peeked.starts_new)
+            is_edit = self._record.phase is Phase.FRESH or (is_partial and has_read_run)
             script.is_edited = is_edit and self.held is None
             if not is_edit or script.assigned is not None:
                 self._await_count({**(script.state.profiles if script.state else {}), **profiles})

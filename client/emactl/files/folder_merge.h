@@ -3,9 +3,8 @@
  */
 #pragma once
 
+#include "client/emactl/terminal/answer.h"
 #include "client/emad.h"
-
-#include <jansson.h>
 
 /*
  * As emad_merge, with directories as paths and as output, where there must be nothing or an empty directory. The output

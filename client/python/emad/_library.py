@@ -71,11 +71,11 @@ def load() -> ctypes.CDLL:
     global _loaded
     if _loaded is None:
         library = _open_first(_candidates())
+        _version_check(library)
         for name, (result, arguments) in _abi.PROTOTYPES.items():
             function = getattr(library, name)
             function.restype = result
             function.argtypes = arguments
-        _version_check(library)
         _loaded = library
         close_with(library, _leave, library)  # Finalizers run newest first, so all trainers are closed by then.
     return _loaded
@@ -130,9 +130,16 @@ def _open_first(candidates: List[str]) -> ctypes.CDLL:
 
 
 def _version_check(library: ctypes.CDLL) -> None:
-    found = library.emad_release().decode()
-    if not found.startswith(INTERFACE + "."):
-        raise ImportError(f"this package is for libemad {INTERFACE}.x, the one that was found is {found}")
+    """Comes before any function is bound, because an older library lacks some, the first ones even emad_release."""
+    found = "of an unknown version"
+    if hasattr(library, "emad_release"):
+        library.emad_release.restype = ctypes.c_char_p
+        found = library.emad_release().decode()
+    if not found.startswith(INTERFACE + ".") or not all(hasattr(library, name) for name in _abi.PROTOTYPES):
+        raise ImportError(
+            f"{library._name} is libemad {found}, which does not have the functions of this package; install both "
+            "from the same release, or set EMAD_LIBRARY to the package's library"
+        )
 
 
 def fail(code: int, addition: str = "") -> NoReturn:

@@ -5,6 +5,7 @@ import copy
 import errno
 import math
 import pickle
+import subprocess
 
 import numpy as np
 import pytest
@@ -184,3 +185,11 @@ def test_neither_numpy_nor_torch_is_imported(run_python):
     program = "import sys, emad; emad.Client().ping(); assert not {'torch', 'numpy'} & set(sys.modules)"
     done = run_python(program)
     assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize("source", ["", 'char *emad_release() { return "0.1.7"; }'])
+def test_an_older_library_is_named_in_an_import_error(run_python, tmp_path, source):
+    library = tmp_path / "libemad.so"
+    subprocess.run(["cc", "-shared", "-fPIC", "-xc", "-", "-o", library], input=source, text=True, check=True)
+    error = run_python("import emad; emad.version()", EMAD_LIBRARY=str(library)).stderr.splitlines()[-1]
+    assert error.startswith("ImportError") and str(library) in error and ("0.1.7" in error) == bool(source)

@@ -1,10 +1,12 @@
 """optimizer= does not change the EMA, whatever else writes to the weights between an update and the next step."""
 
+import contextlib
 import logging
 
 import pytest
 import torch
 from ema_classes import KINDS, Training
+from emad._ema.write_check import CHECKED_STEPS
 from emad.torch import ModelEMA
 from overlap import STEPS, copies_overlap
 
@@ -53,13 +55,25 @@ def test_a_training_that_writes_gets_copies_at_once_and_a_log_line(client, name,
     with caplog.at_level(logging.INFO, "emad"), copies_overlap(0):
         with_optimizer, without = averages(kind, WRITES[write], client, name)
     assert with_optimizer == without
-    assert len([record for record in caplog.records if record.funcName == "fence"]) == 1
+    assert len([record for record in caplog.records if record.module == "write_check"]) == 1
 
 
 def test_a_write_after_fence_does_not_count(client, name, caplog):
     with_optimizer, without = averages("ModelEMA", in_place, client, name, fences=True)
     assert with_optimizer == without
     assert not caplog.records
+
+
+@pytest.mark.parametrize("call", ["average_parameters", "update_attr"])
+def test_calls_between_the_first_updates_and_their_passes_hide_no_write(client, name, call):
+    training = Training("ModelEMA", client=client, name=name)
+    training.model.register_forward_pre_hook(lambda model, _: through_numpy(model[0].weight))
+    with training.ema, copies_overlap(0):
+        for _ in range(CHECKED_STEPS):
+            training.train(1)
+            with getattr(training.ema, call)(training.model) or contextlib.nullcontext():
+                pass
+        training.train(STEPS)
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32, torch.float64, torch.complex64])

@@ -381,7 +381,7 @@ class Engine:
         session.attributes = {**before, **attributes}
         self.pusher.are_attributes_unsent = True
         try:
-            if session.record.phase not in (Phase.PENDING, Phase.LOADED):
+            if session.is_open and session.record.phase not in (Phase.PENDING, Phase.LOADED):
                 self.pusher.send_attributes()
         except LimitError as error:
             session.attributes = before
@@ -519,7 +519,7 @@ class Engine:
 
     @in_turn
     def _fence(self) -> None:
-        self.pusher.fence()
+        self.pusher.hear_write()
 
     @entry
     def _read(self, profile: str | None, consume: Callable[[Mapping[str, Any]], None]) -> None:

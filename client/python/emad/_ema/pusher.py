@@ -91,12 +91,21 @@ class Pusher:
 
     def fence(self) -> None:
         """Waits until the weights of the last update may change."""
-        self._await_copy()
-        self._write_check.fence()
+        trainer = self._session.trainer
+        if trainer is not None and trainer.is_copying:
+            with self._stopwatch:
+                self._collect(trainer)
+        elif self._device is not None:
+            self._device.fence()
+
+    def hear_write(self) -> None:
+        """Called before the script changes the weights."""
+        self.fence()
+        self._write_check.end()
 
     def hear_step(self) -> None:
         """Called before an optimizer changes the weights."""
-        self.fence()
+        self.hear_write()
         if self._device is not None:
             self._device.hear_step()
 
@@ -115,7 +124,7 @@ class Pusher:
 
     def drain(self, timeout: float | None) -> None:
         """Waits until the daemon has been told of all snapshots."""
-        self._await_copy()
+        self.fence()
         trainer = self._session.trainer
         if trainer is not None and self._device is not None:
             self._device.drain(timeout)
@@ -151,12 +160,12 @@ class Pusher:
         trainer = self._session.trainer
         if trainer is not None and not trainer.is_copying:
             for index in self._source.died():
-                self._write_check.cancel()
+                self._write_check.fence()
                 trainer.release(index)
 
     def leave(self) -> None:
         """Lets go of the weights and the GPU, before a registration ends."""
-        self._write_check.cancel()
+        self._write_check.fence()
         if self._device is not None:
             self._close_device()
             self._device = None
@@ -185,14 +194,6 @@ class Pusher:
         except Exception as error:  # noqa: BLE001  # training continues
             self.are_attributes_unsent = True
             self.fail(error)
-
-    def _await_copy(self) -> None:
-        trainer = self._session.trainer
-        if trainer is not None and trainer.is_copying:
-            with self._stopwatch:
-                self._collect(trainer)
-        elif self._device is not None:
-            self._device.fence()
 
     def _measure(self, is_due: bool) -> None:
         session, cost = self._session, (self._device or self._stopwatch).take_cost()

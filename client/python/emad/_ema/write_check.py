@@ -1,7 +1,8 @@
 """Finds out from a training's first updates whether its weights may be copied in the background.
 
 Some layers normalize their weights in forward(), and some scripts clip them. So the first updates are copied at once,
-and the weights are compared where a background copy would have had to end: at the next optimizer step or fence().
+and the weights are compared where a background copy would have had to end: at the next optimizer step, or
+at the script's own fence().
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ class _Weights:
 
 
 class WriteCheck:
-    """The check of one EMA. Call begin() after each update, and fence() before the weights may change."""
+    """The check of one EMA. Call begin() after each update, and end() before the script may change the weights."""
 
     def __init__(self) -> None:
         self._name = ""
@@ -75,13 +76,13 @@ class WriteCheck:
             by_device.setdefault(tensor.device, {})[key] = tensor
         self._weights = [_Weights(*group) for group in by_device.items()]
 
-    def fence(self) -> None:
-        """From now on the weights may change. On a GPU the host waits for the comparison."""
+    def end(self) -> None:
+        """Compares the weights. On a GPU the host waits for that."""
         weights = self._weights
         if not weights:
             return
         if any(has_streams(one.device) and is_recording(one.device) for one in weights):  # a graph allows no wait
-            self.cancel()
+            self.fence()
             return
         written = next(filter(None, map(_Weights.written, weights)), None)
         self._is_written, self._steps_left, self._weights = written is not None, self._steps_left - 1, []
@@ -89,8 +90,8 @@ class WriteCheck:
             text = "'%s': every update copies the weights at once, because '%s' changes before the next optimizer step"
             _log.warning(text, self._name, written)
 
-    def cancel(self) -> None:
-        """Lets go of the weights. A later update is checked instead."""
+    def fence(self) -> None:
+        """Lets go of the weights. A swap may come before the forward pass, so a later update is checked instead."""
         self._weights = []
 
 

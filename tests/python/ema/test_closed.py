@@ -1,5 +1,7 @@
 """A closed EMA can be read as one in the process can."""
 
+import warnings
+
 import emad
 import pytest
 import safetensors.torch
@@ -91,12 +93,13 @@ def test_it_outlives_its_client_and_a_restart_of_the_daemon(own_daemon):
     assert plain(closed.saved()) == wanted
 
 
-@pytest.mark.filterwarnings("ignore::emad.DaemonWarning")
 def test_after_refused_updates_it_has_the_last_good_version(client, name):
     closed = Training("ModelEMA", client=client, name=name).train(5)
     wanted = plain(closed.saved())["ema"]
     closed.model[0].weight.data.fill_(float("nan"))
-    closed.train(3).ema.close()
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", emad.DaemonWarning)  # whether it comes depends on how soon the daemon answers
+        closed.train(3).ema.close()
     assert plain(closed.saved())["ema"] == wanted
 
 
@@ -120,6 +123,35 @@ def test_what_is_written_into_its_module_is_in_its_state(client, name):
     with torch.no_grad():
         closed.ema.ema[0].weight.fill_(3)
     assert (closed.saved()["ema"]["0.weight"] == 3).all()
+
+
+def test_its_attributes_can_be_set(client, name):
+    closed = Training("ModelEMA", client=client, name=name).train(5)
+    closed.ema.close()
+    closed.model.names = ["cat"]
+    closed.ema.update_attr(closed.model)
+    assert closed.ema.ema.names == ["cat"]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_module_that_was_read_before_needs_no_daemon(client, name, kind):
+    closed = Training(kind, client=client, name=name).train(5)
+    wanted = closed.shown()
+    closed.ema.close()
+    client.remove(name)
+    assert closed.shown() == wanted
+
+
+def test_it_warns_if_the_daemon_has_died_with_its_last_updates(own_daemon):
+    with emad.Client(own_daemon.url) as client:
+        closed = Training("ModelEMA", client=client, name="net").train(4)
+        wanted = plain(closed.saved())["ema"]
+        client.checkpoint("net")
+        closed.train(4).ema.flush()
+        own_daemon.kill()
+    own_daemon.start()
+    with pytest.warns(emad.DaemonWarning):
+        assert plain(closed.saved())["ema"] == wanted
 
 
 ON_RANKS = """

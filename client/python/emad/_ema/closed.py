@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from .._client import Client
 from .._errors import NoModelError, NoVersionError, error_from
 from .._group.copies import await_step
+from .._warn import DaemonWarning, warn
 
 
 class Location(NamedTuple):
@@ -35,10 +36,14 @@ class LastVersion(NamedTuple):
         history = self._history(client)
         if (history.get("run") or {}).get("id") in self.runs:
             shown = self._shown(client)
-            is_newest = shown["step"] == self.step or (not self.is_exact and (shown["step"] or 0) < self.step)
+            is_behind = not self.is_exact and (shown["step"] or 0) < self.step
+            is_newest = shown["step"] == self.step or is_behind
             found = Location(self.name, self.name if is_newest else f"{self.name}@{self.step}")
             with contextlib.suppress(NoModelError, NoVersionError):
                 client.view(found.version, tensors=[], part=True).close()
+                if is_behind:
+                    text = f"the daemon has this closed EMA only up to step {shown['step'] or 0} of {self.step}"
+                    warn(f"'{self.name}': {text}", DaemonWarning)
                 return found
         for row in history.get("archived", ()):
             if row["id"] in self.runs and row["step"] == self.step and row["model"] is not None:

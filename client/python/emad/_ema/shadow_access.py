@@ -56,7 +56,7 @@ class ShadowAccess:
 
     def refreshed(self) -> torch.nn.Module:
         """The shadow model, brought up to date."""
-        return self._exported() if is_exporting() else self._refreshed()
+        return self.current() if is_exporting() or self._session.is_closed else self._refreshed()
 
     def current(self) -> torch.nn.Module:
         """The same. No other process updates this EMA, so without a new update the daemon is not asked again."""

@@ -44,11 +44,11 @@ class ResumeWarning(EmadWarning):
 
 
 class DaemonWarning(EmadWarning):
-    """The daemon is unreachable or has rejected an update. Training continues."""
+    """The daemon is unreachable, has rejected an update, or is short of memory or disk. Training continues."""
 
 
 class PerformanceWarning(EmadWarning):
-    """emad slows training down, or takes more memory than it needs to."""
+    """emad slows training down, and has cost it 30 s so far."""
 
 
 class UsageWarning(EmadWarning):

@@ -113,6 +113,7 @@ def update_with_a_full_queue(device, ema, model):
 def test_time_that_update_blocks_counts(device, client, name, monkeypatch, every):
     for constant, value in {"TRIAL_UPDATES": 8, "_WINDOW_SECONDS": 0.0, "_WINDOW_SNAPSHOTS": 1, "_SHARE_MAX": 1e-3}.items():
         monkeypatch.setattr(pace, constant, value)
+    monkeypatch.setattr(pace, "_LOST_SECONDS_MIN", 0.0)
     model = model_of([2] * 1100)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     ema = emad.torch.ModelEMA(model, optimizer=optimizer, device_buffer=0, every=every, name=name, client=client)

@@ -58,7 +58,7 @@ def test_a_strict_export_has_the_latest_ema(client, name, case):
     check_exports(client, name, case, "itself" if case.name == "AveragedModel" else "held", lambda module: torch.export.export(module, (X,), strict=True).module()(X))
 
 
-def test_a_pytorch_that_reads_modules_otherwise_gives_a_warning_and_no_stale_ema(client, name, monkeypatch, request):
+def test_a_pytorch_that_reads_modules_otherwise_gets_no_stale_ema(client, name, monkeypatch, request, caplog):
     assert live.is_supported()
     request.addfinalizer(live.is_supported.cache_clear)
     live.is_supported.cache_clear()
@@ -66,8 +66,8 @@ def test_a_pytorch_that_reads_modules_otherwise_gives_a_warning_and_no_stale_ema
         monkeypatch.delattr(live.Table, method)
     model = nn.Linear(1, 1)
     with emad.torch.ModelEMA(model, schedule="constant:decay=0", name=name, client=client) as ema:
-        with pytest.warns(emad.PerformanceWarning, match="every update"):
-            held = ema.ema
+        held = ema.ema
+        assert torch.__version__ in caplog.text
         nn.init.constant_(model.bias, 7)
         ema.update(model)
         assert held.bias.item() == 7

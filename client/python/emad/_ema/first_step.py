@@ -12,7 +12,7 @@ from typing import Any
 from .._client import Client
 from .._errors import OutOfMemoryError
 from .._models.optimizers import FirstStep, bytes_here
-from .._warn import PerformanceWarning, warn
+from .._warn import DaemonWarning, warn
 from .trainer import EngineTrainer
 
 _TIMES_MAX = 255  # that Client.trainer counts a tensor
@@ -34,7 +34,8 @@ def open_trainer(client: Client, name: str, start: Mapping[str, Any], made: Firs
     except OutOfMemoryError as error:
         doubt = str(error)
     opened = register(trained=in_sizes(made.sure, sizes))
-    warn(f"'{name}': the training may run out of memory in its first step. What its optimizer keeps is guessed: {doubt}", PerformanceWarning)
+    text = "the training may run out of memory in its first step. What its optimizer keeps is guessed"
+    warn(f"'{name}': {text}: {doubt}", DaemonWarning)
     return opened
 
 

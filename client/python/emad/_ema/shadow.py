@@ -7,6 +7,7 @@ are the EMA from then on.
 from __future__ import annotations
 
 import contextlib
+import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -28,7 +29,6 @@ from .._models.modules import (
     canonical_name,
     register_all,
 )
-from .._warn import PerformanceWarning, warn
 from .arguments import refusal
 from .pusher import Pusher
 from .reader import Reader
@@ -37,6 +37,8 @@ from .resume.resumer import Resumer
 from .session import Session
 from .source import Tensors, cpu_copy
 from .unaveraged import marks_of
+
+_log = logging.getLogger("emad")
 
 
 @dataclass(frozen=True)
@@ -85,7 +87,7 @@ class ShadowModel:
             if mirror.module is None or mirror.is_other() or source.has_other_ties(mirror):
                 if not is_supported():
                     text = "emad cannot tell when the averaged module is read, so from now on every update waits for the daemon and fills it"
-                    warn(f"with PyTorch {torch.__version__} {text}", PerformanceWarning)
+                    _log.warning("with PyTorch %s %s", torch.__version__, text)
                 self.fence()
                 with torch.inference_mode(False):  # what is made in that mode could not be written to outside of it
                     mirror.take(source.new_shadow(self._read, self._device, self.fence), self._style.prepare, self.wake)

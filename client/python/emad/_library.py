@@ -71,7 +71,6 @@ def load() -> ctypes.CDLL:
     global _loaded
     if _loaded is None:
         library = _open_first(_candidates())
-        _version_check(library)
         for name, (result, arguments) in _abi.PROTOTYPES.items():
             function = getattr(library, name)
             function.restype = result
@@ -121,15 +120,18 @@ def _open_first(candidates: List[str]) -> ctypes.CDLL:
     failures = []
     for candidate in candidates:
         try:
-            return ctypes.CDLL(candidate)
+            library = ctypes.CDLL(candidate)
         except OSError as error:
             failures.append(f"{candidate} ({error})")
+        else:
+            _version_check(library, candidate)
+            return library
     raise ImportError(
         f"libemad cannot be loaded: tried {', '.join(failures)}; install it, or set EMAD_LIBRARY to its file"
     )
 
 
-def _version_check(library: ctypes.CDLL) -> None:
+def _version_check(library: ctypes.CDLL, path: str) -> None:
     """Comes before any function is bound, because an older library lacks some, the first ones even emad_release."""
     found = "of an unknown version"
     if hasattr(library, "emad_release"):
@@ -137,7 +139,7 @@ def _version_check(library: ctypes.CDLL) -> None:
         found = library.emad_release().decode()
     if not found.startswith(INTERFACE + ".") or not all(hasattr(library, name) for name in _abi.PROTOTYPES):
         raise ImportError(
-            f"{library._name} is libemad {found}, which does not have the functions of this package; install both "
+            f"{path} is libemad {found}, which does not have the functions of this package; install both "
             "from the same release, or set EMAD_LIBRARY to the package's library"
         )
 

@@ -168,6 +168,7 @@ def test_a_replica_reads_the_loaded_ema_before_rank_0_has_reconnected(site, tmp_
     def interrupt():
         with open(tmp_path / "pause", "w"):
             site.interrupt()
+            site.step()  # the first request for the name makes the daemon undo the load
 
     torch.save(site.states[0], tmp_path / "early.pt")
     os.mkfifo(tmp_path / "pause")

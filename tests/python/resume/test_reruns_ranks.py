@@ -9,7 +9,7 @@ from ranks import need_dcp, need_gloo, run_ranks
 pytestmark = [need_gloo, pytest.mark.long]
 
 PROGRAM = """
-import copy, os, sys, time, warnings
+import copy, gc, os, sys, time, warnings
 import torch
 import torch.distributed as dist
 import emad.torch
@@ -92,6 +92,8 @@ dist.barrier()
 with emad.Client(timeout=240).view(name, tensors=[], part=True) as view:
     assert view.step == 6, view.step
 dist.barrier()
+del evaluation  # a closed EMA keeps its loaded state
+gc.collect()
 Job(6).make().load(job).train().end()
 
 warnings.simplefilter("ignore", emad.ResumeWarning)

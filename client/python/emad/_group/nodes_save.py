@@ -124,6 +124,7 @@ def save_parts(
     kinds = {name: (box.shape, values.dtype) for name, ((box, values), *_) in parts.items()}
     if plan is not None:
         kinds = {name: kind for told in plan.tell_all("the tensors to save", kinds) for name, kind in told.items()}
+        metadata = _with_ties(metadata, plan.tied, kinds)
     dtypes = {name: dtype if dtype is not None and own.is_floating_point else own for name, (_, own) in kinds.items()}
     likes = ((name, shape, torch.empty(0, dtype=dtypes[name], device="cpu")) for name, (shape, _) in kinds.items())
     tensors = [_Tensor(name, shape, describe(name, like)[0], []) for name, shape, like in likes]

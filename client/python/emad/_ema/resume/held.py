@@ -145,10 +145,12 @@ def attach(session: Session, address: Mapping[str, Any]) -> Held | None:
 def as_served(session: Session, dtypes: Dtypes, view: Tensors) -> dict[str, Any]:
     """Values in a profile's dtypes, without those that it drops, and with tied weights under all their names."""
     plan = session.topology.plan
-    kept = [(box, one, dtypes.get(box.tensor, one.dtype)) for parts in parts_of(view).values() for box, one in parts]
+    tied = session.source.tied() if plan is None else plan.tied
+    boxes = (part for name, parts in parts_of(view).items() if name not in tied for part in parts)
+    kept = [(box, one, dtypes.get(box.tensor, one.dtype)) for box, one in boxes]
     served = {box.name: to_cpu(value, dtype) for box, value, dtype in kept if dtype is not None}
     parts = parts_of(served)
-    for name, first in (session.source.tied() if plan is None else plan.tied).items():
+    for name, first in tied.items():
         served.update((box._replace(tensor=name).name, value) for box, value in parts.get(first, ()))
     return served
 

@@ -47,6 +47,7 @@ struct wanted {
 	char model[MODEL_NAME_BYTES_MAX + 1];
 	const char *profile; /* NULL: the first */
 	struct emad_export_options options;
+	char missed[256]; /* a warning of the run's last updates; empty: they were averaged */
 };
 
 static void export_report(const struct emactl *emactl, const struct wanted *wanted, const struct emad_export_info *info,
@@ -54,8 +55,14 @@ static void export_report(const struct emactl *emactl, const struct wanted *want
 {
 	const enum emad_served_dtype dtype = wanted->options.dtype;
 	const char *path = emactl->values[EXPORT_OUTPUT], *name = export_dtype_name(dtype);
+	const char *const warnings[] = {warning, wanted->missed};
 
 	if (emactl->is_json) {
+		json_t *listed = json_array();
+
+		for (size_t i = 0; i < 2; i++)
+			if (warnings[i][0])
+				json_array_append_new(listed, answer_text(warnings[i]));
 		output_answer(emactl, json_pack("{s:o, s:o, s:o, s:o, s:o, s:o, s:o, s:o, s:o, s:o, s:o, s:o, s:o, s:o, s:o, s:o}",
 		                                "model", answer_text(wanted->model),
 		                                "profile", answer_text(wanted->profile), "file", answer_text(path),
@@ -69,7 +76,7 @@ static void export_report(const struct emactl *emactl, const struct wanted *want
 		                                "overflows", answer_number(info->overflow_count),
 		                                "overflow_tensor", answer_text(info->overflow_count ? info->overflow_tensor : NULL),
 		                                "like", answer_text(emactl->values[EXPORT_LIKE]),
-		                                "warnings", warning[0] ? json_pack("[o]", answer_text(warning)) : json_array()));
+		                                "warnings", listed));
 	} else if (!emactl->is_quiet) {
 		table_write_safe(stdout, path);
 		fputs(": ", stdout);
@@ -79,8 +86,9 @@ static void export_report(const struct emactl *emactl, const struct wanted *want
 		       name ? name : "", name ? ", " : "", format_bytes(info->file_bytes).text, info->version,
 		       info->step, info->updates, format_duration_us(elapsed_us).text);
 	}
-	if (warning[0])
-		output_note(emactl, "warning: %s", warning);
+	for (size_t i = 0; i < 2; i++)
+		if (warnings[i][0])
+			output_note(emactl, "warning: %s", warnings[i]);
 	if (info->overflow_count)
 		output_note(emactl,
 		            "warning: %" PRIu64 " values are too large for %s and became %s, the first of them in "
@@ -188,23 +196,23 @@ static void dropped_tell(const struct emactl *emactl, struct emad_client *client
 	emad_free(text);
 }
 
-/* Warns if training went on after the newest version, and none of those updates was averaged. */
-static void missed_tell(const struct emactl *emactl, struct emad_client *client, const char *model)
+/* Finds out whether training went on after the newest version, and none of those updates was averaged. */
+static void missed_ask(const struct emactl *emactl, struct emad_client *client, struct wanted *wanted)
 {
 	json_int_t step, missed_step, refused, lost;
 	json_error_t complaint;
 	json_t *shown = NULL;
 	char *json = NULL;
 
-	if (emad_show_json(client, model, emactl->timeout_ms, &json) == 0)
+	if (emad_show_json(client, wanted->model, emactl->timeout_ms, &json) == 0)
 		shown = fields_parse(json, &complaint);
 	emad_free(json);
 	if (json_unpack(shown, "{s:I, s:I, s:I, s:I}", "step", &step, "missed_step", &missed_step, "refused", &refused,
 	                "lost", &lost) == 0 && missed_step > step)
-		output_note(emactl,
-		            "warning: the run's last updates were not averaged: the EMA is of step %lld, and training reached "
-		            "step %lld (%lld refused, %lld lost)",
-		            step, missed_step, refused, lost);
+		snprintf(wanted->missed, sizeof(wanted->missed),
+		         "the run's last updates were not averaged: the EMA is of step %lld, and training reached "
+		         "step %lld (%lld refused, %lld lost)",
+		         step, missed_step, refused, lost);
 	json_decref(shown);
 }
 
@@ -300,10 +308,10 @@ static int export_run(struct emactl *emactl)
 		status = stored_choose(emactl, client, &wanted, &best);
 	if (!status)
 		status = whole_check(emactl, client, &wanted);
+	if (!status && !emactl->values[EXPORT_BEST])
+		missed_ask(emactl, client, &wanted);
 	if (!status)
 		status = emactl->values[EXPORT_LIKE] ? folder_copy(emactl, client, &wanted) : export_copy(emactl, client, &wanted);
-	if (!status && !emactl->values[EXPORT_BEST])
-		missed_tell(emactl, client, wanted.model);
 	emad_client_close(client);
 	return status;
 }

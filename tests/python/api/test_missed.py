@@ -1,5 +1,6 @@
 """Whatever is not averaged is told to the training, and counted by the daemon."""
 
+import json
 import warnings
 
 import emad
@@ -40,12 +41,13 @@ def test_a_trainer_warns_again_after_many_good_pushes_and_not_of_what_it_returns
     assert [warning.category for warning in told] == [emad.DaemonWarning] * 2
 
 
-def test_an_export_warns_until_training_has_got_past_the_missing_updates(client, name, tmp_path):
+def test_an_export_warns_until_training_has_got_past_the_missing_updates(client, run, name, tmp_path):
     with client.trainer(name, GOOD) as trainer:
         for step, weights in ((1, GOOD), (2, BAD), (3, BAD)):
             trainer.push(step, weights, wait=True)
     with pytest.warns(emad.DaemonWarning):
         client.export(name, None, tmp_path / "ema.safetensors")
+    assert len(json.loads(run("export", name, "-o", tmp_path / "ema.safetensors", "--json").stdout)["warnings"]) == 1
     with client.trainer(name, GOOD, start_step=1) as trainer, warnings.catch_warnings():
         warnings.simplefilter("error")
         trainer.push(2, GOOD, wait=True)

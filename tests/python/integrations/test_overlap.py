@@ -3,10 +3,13 @@
 DeepSpeed, torchtitan and Megatron need processes of their own: their jobs use copies_overlap() too.
 """
 
+import warnings
+
 import emad.torch
 import pytest
 import torch
 from overlap import STEPS, copies_overlap
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 pl = pytest.importorskip("lightning.pytorch")
 transformers = pytest.importorskip("transformers")
@@ -118,3 +121,18 @@ def test_the_copy_overlaps_the_next_pass(daemon, name, tmp_path, kind):
         pytest.skip("this PyTorch has no scaler for the CPU")
     with copies_overlap():
         TRAININGS[kind]({"name": name, "url": daemon.url}, tmp_path)
+
+
+@pytest.mark.parametrize("kind", ["lightning-32-true", "trainer"])
+def test_a_callback_warns_of_refused_updates_before_training_ends(daemon, name, tmp_path, caplog, kind):
+    counts = []
+
+    def diverge(optimizer, *_):
+        optimizer.param_groups[0]["params"][0].data.fill_(float("nan"))
+        counts.append(sum(warning.category is emad.DaemonWarning for warning in told))
+
+    with warnings.catch_warnings(record=True) as told, register_optimizer_step_post_hook(diverge):
+        warnings.simplefilter("always")
+        TRAININGS[kind]({"name": name, "url": daemon.url}, tmp_path)
+    assert counts[-1] == 1
+    assert [record.args[1] for record in caplog.records if record.funcName == "tell_total"] == [STEPS]

@@ -184,6 +184,7 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
             loop = trainer.fit_loop
             self._module_hooks.enter_context(surrounding(loop, "on_run_end", lambda: self._finishing_first(trainer)))
             self._module_hooks.enter_context(surrounding(loop, "run", lambda: self._finishing_last(trainer)))
+            self._module_hooks.callback(_surround(trainer, pl_module, "teardown", self._tear_down))
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         if self.ema is None:
@@ -231,7 +232,15 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
         self._finish(trainer)  # for a callback that was added too late for setup()
 
     def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
-        self._close()
+        if not isinstance(vars(pl_module).get("teardown"), _Hook):
+            self._close()
+
+    def _tear_down(self, trainer: Any, own: Callable[..., None], stage: str) -> None:
+        """Surrounds the module's teardown(), which comes after those of the callbacks. Any of them may save."""
+        try:
+            own(stage=stage)
+        finally:
+            self._close()
 
     def on_save_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
         if self.ema is None:
@@ -461,8 +470,8 @@ class _Hook:
         """original: the arguments of a functools.partial that is the method."""
         self._function, self._original = function, original
 
-    def __call__(self, *arguments: Any) -> None:
-        self._function(*arguments)
+    def __call__(self, *arguments: Any, **options: Any) -> None:
+        self._function(*arguments, **options)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return functools.partial, self._original
@@ -473,11 +482,11 @@ def _surround(trainer: Any, pl_module: Any, name: str, around: Callable[..., Non
     attributes, own = vars(pl_module), getattr(pl_module, name)
     before = attributes.get(name)
 
-    def hook(*arguments: Any) -> None:
+    def hook(*arguments: Any, **options: Any) -> None:
         if pl_module.trainer is trainer:
-            around(trainer, own, *arguments)
+            around(trainer, own, *arguments, **options)
         else:  # an error has kept that Trainer from tearing its callbacks down
-            own(*arguments)
+            own(*arguments, **options)
 
     def restore() -> None:
         if before is None:

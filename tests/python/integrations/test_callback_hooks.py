@@ -87,7 +87,8 @@ def watched_fit(folder, callback, **options):
         accelerator="cpu", enable_progress_bar=False, enable_model_summary=False, num_sanity_val_steps=0,
     )  # fmt: skip
     trainer.fit(net, batches(), batches(), **options)
-    assert not {"on_validation_end", "save_checkpoint", "run"} & {*vars(net), *vars(trainer), *vars(trainer.fit_loop)}
+    attributes = {*vars(net), *vars(trainer), *vars(trainer.fit_loop)}
+    assert not {"on_validation_end", "teardown", "save_checkpoint", "run"} & attributes
     return seen
 
 
@@ -105,10 +106,10 @@ def test_every_hook_of_lightning_sees_the_same_weights_in_any_order(daemon, name
     assert [torch.equal(weight, average) for weight in finished.last("on_fit_end")] == [True] * 3
 
 
-@pytest.mark.parametrize("hook", ["on_validation_epoch_end", "on_validation_end", "on_train_end", "on_fit_end"])
+@pytest.mark.parametrize("hook", ["on_validation_epoch_end", "on_validation_end", *sorted(ENDING)])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_a_checkpoint_from_a_hook_that_sees_the_ema_has_both(daemon, name, tmp_path, hook, dtype):
-    def save(_self, trainer, module):
+    def save(_self, trainer, module, **_):
         before = copy.deepcopy(module.state_dict())
         trainer.save_checkpoint(tmp_path / "hook.ckpt")
         trainer.save_checkpoint(tmp_path / "weights.ckpt", weights_only=True)

@@ -288,9 +288,9 @@ int folder_merge(const char *const *paths, size_t path_count, const char *output
 
 static int model_filter(const struct dirent *entry)
 {
-	/* Of Hugging Face's Trainer, Accelerate and DeepSpeed. Their endings are those of weights. */
-	static const char *const STATES[] = {".",       "rng_state",      "scheduler.", "scaler.",
-					     "sampler", "training_args.", "global_step"};
+	/* Of Hugging Face's Trainer, Accelerate, DeepSpeed and emad's callback. Their endings are those of weights. */
+	static const char *const STATES[] = {".",       "rng_state",      "scheduler.",  "scaler.",
+					     "sampler", "training_args.", "emad_state.", "global_step"};
 
 	for (size_t i = 0; i < sizeof(STATES) / sizeof(STATES[0]); i++) {
 		if (strncmp(entry->d_name, STATES[i], strlen(STATES[i])) == 0)

@@ -120,7 +120,6 @@ def test_updates_that_were_missed_are_counted_by_the_next(own_daemon, name):
                     ema.update(model)
         finally:
             own_daemon.signal(signal.SIGCONT)
-        ema._engine.pusher.trouble.pause_until = 0.0  # as if the pause after the failure had passed
         ema._engine.session.client.timeout = WAIT_SECONDS  # the next update must not come too late on a busy machine
         ema.flush(timeout=WAIT_SECONDS)  # waits for the push under way
         ema.update(model)

@@ -11,7 +11,6 @@ import functools
 import os
 import sys
 import threading
-import time
 import weakref
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
 from typing import Any
@@ -182,7 +181,6 @@ class Engine:
 
     def attempt(self, work: Callable[[], object]) -> bool:
         """Does work of a training step, where only the caller's mistakes raise. Returns whether it is done."""
-        began = time.monotonic()
         if self.pusher.is_paused():
             return False
         try:
@@ -190,7 +188,7 @@ class Engine:
         except (ClosedError, ScheduleError):
             raise
         except Exception as error:  # noqa: BLE001  # training continues
-            self.pusher.fail(error, time.monotonic() - began)
+            self.pusher.fail(error)
             return False
         return True
 
@@ -381,7 +379,8 @@ class Engine:
         session.attributes = {**before, **attributes}
         self.pusher.are_attributes_unsent = True
         try:
-            if session.is_open and session.record.phase not in (Phase.PENDING, Phase.LOADED):
+            is_own = session.is_open and session.record.phase not in (Phase.PENDING, Phase.LOADED)
+            if is_own and not self.pusher.is_paused():
                 self.pusher.send_attributes()
         except LimitError as error:
             session.attributes = before

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 import math
-import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
@@ -48,6 +47,7 @@ class Pusher:
         self.is_asynchronous = False
         """Whether weights may be copied after an update has returned, because the optimizer waits for that."""
         self._write_check = WriteCheck()
+        self._early_lost = 0  # updates that were lost before the run was open, and that the daemon does not know of
         self.are_attributes_unsent = False
         self._phase = phase_of(options.own_schedule, self.every.value)
         self._may_keep = not isinstance(session.source, ParameterSource)  # which holds its parameters weakly
@@ -72,6 +72,10 @@ class Pusher:
         session = self._session
         before = session.record.count
         count = _advanced(before, weight)
+        while self._early_lost:  # from now on the registration counts them
+            self._early_lost -= 1
+            session.missed.add(Counts(lost=-1))
+            session.registered().omit(max(1, before.updates))
         enclosure = None if loss is None and metadata is None else enclosure_of(loss, metadata)
         every = self.every.value
         is_due = (count.updates - count.extra - self._phase) // every != (before.updates - before.extra - self._phase) // every
@@ -116,11 +120,12 @@ class Pusher:
             session.trainer.omit(session.record.count.updates + 1)
         elif not session.topology.follows:
             session.missed.add(Counts(lost=1))
+            self._early_lost += 1
 
     def is_paused(self) -> bool:
         """Whether a call of the daemon would probably wait in vain, as one has before."""
         trainer = self._session.trainer
-        return time.monotonic() < self.trouble.pause_until or (trainer is not None and trainer.is_stalled())
+        return self.trouble.is_stalled or (trainer is not None and trainer.is_stalled())
 
     def drain(self, timeout: float | None) -> None:
         """Waits until the daemon has been told of all snapshots."""
@@ -170,9 +175,11 @@ class Pusher:
             self._close_device()
             self._device = None
 
-    def fail(self, error: Exception, waited: float = 0.0, updates: int | None = None) -> None:
+    def fail(self, error: Exception, updates: int | None = None) -> None:
         """Reports a failure that training outlives."""
-        self.trouble.begin(self._session.name, self._session.record.count.updates if updates is None else updates, error, waited)
+        session = self._session
+        self.trouble.note_failure(session.client, error)
+        self.trouble.begin(session.name, session.record.count.updates if updates is None else updates, error)
 
     def succeed(self) -> None:
         """Notes that the daemon has taken something."""

@@ -149,12 +149,14 @@ class ShadowAccess:
             return
         mirror.is_read = True
         is_current = self.shadow.is_current and not (follows and self.shadow.lags_model)
-        if is_current or updates == self._failed_read or self._pusher.is_recorded():
+        is_stalled = trouble.is_stalled and self._session.topology.plan is None  # shards are read by all ranks or none
+        if is_current or is_stalled or updates == self._failed_read or self._pusher.is_recorded():
             return
         try:
             self.refreshed()
         except Exception as error:  # noqa: BLE001  # training continues
             self._failed_read = updates = self._session.record.count.updates
+            trouble.note_failure(self._session.client, error)
             if not trouble.is_told:
                 trouble.is_told = True
                 text = f"the averaged module of '{self._session.name}' is not of update {updates}, but an earlier one"

@@ -3,42 +3,69 @@
 from __future__ import annotations
 
 import logging
+import threading
 import time
+import weakref
 
-from .._errors import Error, FencedError, ForkedError
+from .. import _library
+from .._client import Client
+from .._connection import link_of
+from .._errors import AwayError, Error, FencedError, ForkedError, TimeoutError
 from .._warn import DaemonWarning, warn
 
-# The library keeps pushes from waiting for a stalled daemon twice. Other work of a step, such as a change of the
-# schedule, is paused from the second wait in a row on, for 2, 4, 8, ... times as long as the last one took.
-_WAIT_SECONDS_MIN = 0.1
-_PAUSE_SECONDS_MAX = 60.0
+_RETRY_SECONDS = 0.1
 
 _log = logging.getLogger("emad")
 
 
 class Trouble:
-    """Whether the EMA can be updated at present, and when to try again if not."""
+    """Whether the EMA can be updated at present.
+
+    The library keeps pushes from waiting twice for a daemon that hangs. For the other requests of a step, such as a
+    change of the schedule, a thread goes on waiting in the training's place.
+    """
 
     def __init__(self) -> None:
         self.is_told = False
         """Whether the user knows that the EMA cannot be updated."""
-        self.pause_until = 0.0
-        self._failed_waits = 0
+        self._waiting: threading.Thread | None = None
 
-    def begin(self, name: str, updates: int, error: Exception, waited: float = 0.0) -> None:
-        """Notes a failure that took so many seconds."""
+    @property
+    def is_stalled(self) -> bool:
+        """Whether a request has waited in vain, and the daemon has not answered since."""
+        return self._waiting is not None and self._waiting.is_alive()
+
+    def note_failure(self, client: Client, error: Exception) -> None:
+        if _has_waited(client, error) and not self.is_stalled:
+            arguments = client, weakref.ref(self)
+            self._waiting = threading.Thread(target=_await_answer, args=arguments, name="emad-stall", daemon=True)
+            self._waiting.start()
+
+    def begin(self, name: str, updates: int, error: Exception) -> None:
+        """Warns of a failure, unless the user knows."""
         if not self.is_told:
             self.is_told = True
             what = str(error) if isinstance(error, Error) else f"{type(error).__name__}: {error}"
             outlook = "without this EMA" if isinstance(error, (FencedError, ForkedError)) else "and averaging resumes when it can"
             _log.info("'%s' could not be averaged", name, exc_info=error)
             warn(f"at update {updates} '{name}' could not be averaged: {what}; training continues, {outlook}", DaemonWarning)
-        if waited < _WAIT_SECONDS_MIN:
-            return
-        if self._failed_waits:
-            self.pause_until = time.monotonic() + min(waited * 2 ** min(self._failed_waits, 16), _PAUSE_SECONDS_MAX)
-        self._failed_waits += 1
 
     def end(self) -> None:
-        self.is_told = False
-        self.pause_until, self._failed_waits = 0.0, 0
+        self.is_told, self._waiting = False, None
+
+
+def _has_waited(client: Client, error: Exception) -> bool:
+    """On this host, a request that finds no daemon fails at once."""
+    return isinstance(error, TimeoutError) or (isinstance(error, AwayError) and client.is_remote)
+
+
+def _await_answer(client: Client, trouble: weakref.ref[Trouble]) -> None:
+    """Uses a connection of its own, because the training may close the client meanwhile."""
+    while trouble() is not None and not link_of(client).is_closed:
+        try:
+            link_of(client).open_another().json(_library.load().emad_status_json, (), None)
+            return
+        except Error as error:
+            if not _has_waited(client, error):
+                return
+        time.sleep(_RETRY_SECONDS)

@@ -8,6 +8,7 @@ import emad
 import pytest
 import torch
 from conftest import WAIT_SECONDS
+from emad._ema.write_check import CHECKED_STEPS
 from emad._models import optimizers
 from emad.torch import ModelEMA
 
@@ -107,6 +108,9 @@ def test_an_average_holds_whole_snapshots_whoever_changes_weights(client, name, 
     }[changed_by]
     waits = "other" in changed_by and optimizers._register is not None  # PyTorch 1.13 does not tell of other optimizers' steps
     with ModelEMA(model, optimizer=given, schedule="constant:decay=0", name=name, client=client) as ema:
+        for _ in range(CHECKED_STEPS):  # the writes begin later
+            given.step()
+            ema.update(model)
         for step in range(4):
             given.step()
             before = [parameter.detach().clone() for parameter in model.parameters()]

@@ -1,0 +1,79 @@
+"""OnCpu: runs code that was written for DTensors on a GPU with shards in host memory.
+
+The DTensors keep their mesh and its process groups. If those take no tensors of the CPU, as NCCL's, the operands of a
+collective are on the GPU only while it runs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_flatten, tree_map
+
+from .._device import pieces
+from .boxes import is_dtensor
+
+
+class OnCpu(TorchDispatchMode):
+    """In the with block, what this thread would put on the device is put on the CPU."""
+
+    def __init__(self, device: str, takes_cpu: bool) -> None:
+        """device: the type of the mesh's. takes_cpu: its groups communicate on the CPU too."""
+        super().__init__()  # type: ignore[no-untyped-call]
+        self._device, self._takes_cpu = device, takes_cpu
+
+    def __torch_dispatch__(self, operator: Any, types: Any, arguments: Any = (), options: Any = None) -> Any:
+        if any(map(is_dtensor, types)):
+            return NotImplemented  # the DTensor then calls operators on its shard, and collectives, which come here
+        options = dict(options or {})
+        if _is_collective(operator, arguments) and not self._takes_cpu:
+            if operator.name() == "_c10d_functional::all_gather_into_tensor":
+                return self._gather(operator, *arguments)
+            return self._communicate(operator, arguments, options)
+        if getattr(options.get("device"), "type", None) == self._device:
+            options["device"] = torch.device("cpu")
+        tensors = _leaves(arguments, torch.Tensor)
+        is_in_place = operator.overloadpacket.__name__.endswith("_")
+        if any(one.is_cpu for one in tensors) and (not is_in_place or tensors[0].is_cpu):
+            # A hook may combine a shard with another tensor of its layer, such as an index.
+            arguments = _map(lambda one: one.cpu() if one.device.type == self._device else one, arguments)
+        return operator(*arguments, **options)
+
+    def _gather(self, operator: Any, shard: torch.Tensor, rank_count: int, group: Any) -> torch.Tensor:
+        """An all-gather in pieces, because a whole tensor may be large."""
+        own, whole = shard.reshape(-1), shard.new_empty(rank_count, shard.numel())
+        for index in pieces.split(own.shape, own.element_size() * (rank_count + 1)):
+            piece = self._communicate(operator, (own[index], rank_count, group), {})
+            whole.T[index] = piece.view(rank_count, -1).T
+        return whole.view(rank_count * len(shard), *shard.shape[1:]) if shard.dim() else whole.view(-1)
+
+    def _communicate(self, operator: Any, arguments: Any, options: dict[str, Any]) -> Any:
+        """Runs a collective on copies on the device, and waits for it."""
+        moved = _map(lambda one: one.to(self._device), arguments)
+        result = operator(*moved, **options)
+        pairs = list(zip(_leaves(moved, torch.Tensor), _leaves(arguments, torch.Tensor)))
+        if operator.namespace == "c10d":  # these write into their arguments, and return a handle
+            for work in _leaves(result, torch.ScriptObject):
+                torch.distributed.Work.unbox(work).wait()
+        else:
+            _map(torch.ops._c10d_functional.wait_tensor, result)
+            pairs = [pair for pair in pairs if any(pair[0] is one for one in _leaves(result, torch.Tensor))]
+        written = {id(copy): given.copy_(copy) for copy, given in pairs}
+        return _map(lambda one: written[id(one)] if id(one) in written else one.cpu(), result)
+
+
+def _is_collective(operator: Any, arguments: Any) -> bool:
+    """Of the operators in these namespaces, those that only wait or wrap take no group."""
+    is_distributed = "c10d" in operator.namespace or operator.namespace == "_dtensor"
+    return is_distributed and len(_leaves(arguments, object)) > len(_leaves(arguments, torch.Tensor))
+
+
+def _leaves(nested: Any, kind: type) -> list[Any]:
+    return [one for one in tree_flatten(nested)[0] if isinstance(one, kind)]
+
+
+def _map(function: Callable[[torch.Tensor], Any], nested: Any) -> Any:
+    return tree_map(lambda one: function(one) if isinstance(one, torch.Tensor) else one, nested)

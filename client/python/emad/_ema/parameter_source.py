@@ -14,7 +14,14 @@ import torch
 from .._base.safetensors import LACKS
 from .._device import upload
 from .._errors import ManifestError
-from .._models.modules import AsReal, Place, canonical_name, is_unreadable, register_all
+from .._models.modules import (
+    AsReal,
+    Place,
+    canonical_name,
+    is_unreadable,
+    refuse_megatron_fsdp,
+    register_all,
+)
 from .._models.swap import Swap
 from .._tensors import as_real
 from .source import Read, Tensors, WeightSource
@@ -43,6 +50,7 @@ class ParameterSource(WeightSource):
     def __init__(self, parameters: Sequence[torch.Tensor], names: Sequence[str], kind: str, owner: str, *, are_named: bool) -> None:
         """are_named: the names are those in a module, and not just positions."""
         super().__init__(kind, owner)
+        refuse_megatron_fsdp(parameters)
         self.on_death: Callable[[], None] = lambda: None
         """Called when a parameter has been garbage-collected."""
         self._are_named = are_named

@@ -340,7 +340,11 @@ class Client(Connection):
         if module is not None:
             from ._ranks.held import elements_of
 
-            elements = elements_of(module)
+            def shape_of(name: str) -> Optional[Tuple[int, ...]]:
+                with open_view(self, model, profile, min_step, timeout, None, None, step, [], part) as empty:
+                    return tuple(empty.tensor(name).shape) if name in empty else None
+
+            elements = elements_of(module, shape_of)
         return open_view(self, model, profile, min_step, timeout, dtype, texts, step, elements, part)
 
     def watch(

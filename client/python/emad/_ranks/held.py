@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import itertools
 import math
+import operator
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -34,7 +35,7 @@ from .boxes import (
     local_of,
     whole_box,
 )
-from .placement import Placed, Placement, is_placeable, placement_of
+from .placement import Padded, Placed, Placement, is_placeable, placement_of
 
 
 class Held(NamedTuple):
@@ -143,12 +144,23 @@ def reshard(module: torch.nn.Module) -> None:
             parameter.partition()  # type: ignore[operator]  # ZeRO-3's
 
 
-def elements_of(module: torch.nn.Module) -> list[tuple[str, int, int]]:
-    """What this process holds of a module: of each tensor where values begin, in its order, and how many there are."""
+def elements_of(module: torch.nn.Module, shape_in_ema: Callable[[str], Shape | None]) -> list[tuple[str, int, int]]:
+    """What this process holds of a module: of each tensor where values begin, in its order, and how many there are.
+
+    shape_in_ema: is asked about tensors that the EMA may have with another padding.
+    """
     module = unwrap(module)
     held = held_of(Places(module), _placement_if_known(module))
-    parts = (part for name, one in held.items() for part in one.parts(name))
-    return [(key, first, count) for key, shape, box in parts for first, count in box.runs(shape)]
+    found: list[tuple[str, int, int]] = []
+    for part in (part for name, one in held.items() for part in one.parts(name)):
+        key, shape, box = part
+        if isinstance(part, Padded) and (stored := shape_in_ema(key)) and len(stored) == len(shape):
+            extent = tuple(map(min, box.extent, map(operator.sub, stored, box.offset)))
+            if min(extent) <= 0:
+                continue
+            shape, box = stored, box._replace(extent=extent)
+        found += ((key, first, count) for first, count in box.runs(shape))
+    return found
 
 
 def _held(place: Place) -> Held:

@@ -26,6 +26,10 @@ class Placed(NamedTuple):
     box: Box
 
 
+class Padded(Placed):
+    """A part of a tensor whose padding depends on the parallelism, as the vocabulary's: `allow_shape_mismatch`."""
+
+
 Placement = Mapping[str, list[Placed]]
 """By the canonical names of this rank's tensors."""
 
@@ -38,12 +42,14 @@ def is_placeable(module: torch.nn.Module) -> bool:
 
 def placement_of(module: Any) -> Placement:
     """Raises TypeError unless each element of each tensor has a place."""
+    stages = [module] if hasattr(module, "sharded_state_dict") else module
+    # This comes first, because a router replaces its bfloat16 expert bias by a float32 tensor when it is saved.
+    entries = list(_entries([stage.sharded_state_dict() for stage in stages]))
     tensors = {canonical_name(place.name): place.raw().detach() for place in Places(module).places}
     by_address = {tensor.data_ptr(): tensor for tensor in tensors.values() if tensor.numel()}
     addresses = sorted(by_address)
     found: dict[int, dict[Placed, None]] = {}
-    stages = [module] if hasattr(module, "sharded_state_dict") else module
-    for entry in _entries([stage.sharded_state_dict() for stage in stages]):
+    for entry in entries:
         own = by_address[addresses[bisect(addresses, entry.data.data_ptr()) - 1]]
         if _is_view(entry.data, own):
             found.setdefault(own.data_ptr(), {}).update(dict.fromkeys(_parts(entry, own)))
@@ -86,7 +92,8 @@ def _placed(shard: Any, start: int, strides: Shape) -> Placed:
     stacked = len(shard.global_shape) - shard.data.dim()  # the axes of layers and experts
     extent = (1,) * stacked + tuple(shard.data.shape)
     box = Box(tuple(map(int, shard.global_offset)), extent, (), start, (0,) * stacked + tuple(strides))
-    return Placed(canonical_name(shard.key), tuple(map(int, shard.global_shape)), box)
+    kind = Padded if getattr(shard, "allow_shape_mismatch", False) else Placed
+    return kind(canonical_name(shard.key), tuple(map(int, shard.global_shape)), box)
 
 
 def _is_view(part: torch.Tensor, own: torch.Tensor) -> bool:

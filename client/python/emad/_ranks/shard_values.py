@@ -33,7 +33,7 @@ from . import transfer
 from .boxes import Box, boxes_of, is_dtensor, local_of
 from .held import Held, by_key, held_for, held_of, reshard
 from .node_boxes import NodeBox, Parts, cut, parts_of, put_together, values_in
-from .placement import Placement
+from .placement import Padded, Placement
 
 
 class Overwritten:
@@ -119,9 +119,15 @@ def _fill(held: Mapping[str, Held], parts: Mapping[str, Parts]) -> None:
 
 
 def _pairs(held: Held, name: str, own: Any, parts: Mapping[str, Parts]) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-    for key, shape, box in held.parts(name):
+    for part in held.parts(name):
+        key, shape, box = part
         if shape != (given := parts[key][0][0].shape):
-            raise ManifestError(f"tensor '{held.name}' has shape {list(shape)}, but its EMA {list(given)}")
+            if not isinstance(part, Padded) or len(shape) != len(given):
+                raise ManifestError(f"tensor '{held.name}' has shape {list(shape)}, but its EMA {list(given)}")
+            for axis, (begin, end) in enumerate(zip(box.offset, given)):  # Megatron fills further padding with zeros
+                beyond = box.in_own(own).movedim(axis, 0)[max(0, end - begin) :]
+                if beyond.numel():
+                    yield beyond, torch.zeros_like(beyond, device="cpu")
         for place, values in values_in(box.offset, box.extent, parts[key]):
             yield box.in_own(own)[place], values
 

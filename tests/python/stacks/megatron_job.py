@@ -37,7 +37,7 @@ from megatron.core.optimizer import OptimizerConfig, get_megatron_optimizer
 from megatron.core.pipeline_parallel.schedules import get_forward_backward_func
 from megatron.core.tensor_parallel.random import CudaRNGStatesTracker
 from megatron.core.transformer.module import Float16Module
-from megatron.core.transformer.moe import grouped_gemm_util, moe_utils
+from megatron.core.transformer.moe import moe_utils
 from megatron.core.transformer.transformer_config import TransformerConfig
 from stack_jobs import (
     KILLED,
@@ -61,7 +61,14 @@ CASES = {
     "experts": {"ep": 2, "gated": True},
     "grouped-experts": {"ep": 2, "gated": True, "grouped": True, "bf16": True},
     "overlap": {"tp": 2, "overlap": True},
+    "bias-experts": {"ep": 2, "gated": True, "bf16": True, "bias": True},
+    "bias-pipeline": {"pp": 2, "gated": True, "bf16": True, "bias": True},
+    "bias-replicas": {"gated": True, "bf16": True, "bias": True},
 }
+BIAS = {
+    "moe_router_enable_expert_bias": True, "moe_router_score_function": "sigmoid",
+    "moe_router_load_balancing_type": "none",
+}  # fmt: skip
 SEQUENCE, VOCABULARY = 8, 64
 
 
@@ -71,6 +78,7 @@ def use_the_cpu():
     torch.cuda.is_current_stream_capturing = lambda: False
     for name in ("synchronize", "set_device", "empty_cache", "current_stream", "default_stream", "stream", "Stream"):
         setattr(torch.cuda, name, mock.MagicMock())
+    torch.cuda.Event = mock.MagicMock()
     torch.Tensor.cuda = torch.nn.Module.cuda = lambda self, *_, **__: self
     CudaRNGStatesTracker.fork = lambda *_, **__: contextlib.nullcontext()
 
@@ -85,30 +93,41 @@ def use_the_cpu():
     def gmm(tokens, weights, counts, trans_b):
         return torch.cat([part @ weight for part, weight in zip(tokens.split(counts.tolist()), weights)])
 
-    grouped_gemm_util.grouped_gemm = grouped_gemm_util.ops = types.SimpleNamespace(gmm=gmm)
+    with contextlib.suppress(ImportError):  # newer releases group experts only with Transformer Engine
+        from megatron.core.transformer.moe import grouped_gemm_util
+
+        grouped_gemm_util.grouped_gemm = grouped_gemm_util.ops = types.SimpleNamespace(gmm=gmm)
+    exchange = dist.all_to_all_single
+
+    def with_listed_sizes(output, given, output_split_sizes=None, input_split_sizes=None, **options):
+        sizes = (one if one is None else list(map(int, one)) for one in (output_split_sizes, input_split_sizes))
+        return exchange(output, given, *sizes, **options)
+
+    dist.all_to_all_single = with_listed_sizes  # it moves them from the GPU to NumPy, but leaves tensors of the CPU
     moe_utils.te_general_gemm = None  # it is undefined without Transformer Engine
 
 
 class Job:
     def __init__(
         self, tp=1, pp=1, vp=None, ep=1, bf16=False, gated=False, tied=False, grouped=False, overlap=False, seed=1,
+        bias=False, vocabulary=VOCABULARY,
     ):  # fmt: skip
         if not parallel_state.model_parallel_is_initialized():
             parallel_state.initialize_model_parallel(tp, pp, vp, expert_model_parallel_size=ep)
         torch.manual_seed(seed + 10 * parallel_state.get_pipeline_model_parallel_rank())
-        dtype, experts = torch.bfloat16 if bf16 else torch.float32, 4 if ep > 1 else None
+        dtype, experts = torch.bfloat16 if bf16 else torch.float32, 4 if ep > 1 or bias else None
         self.config = config = TransformerConfig(
             num_layers=4, hidden_size=16, num_attention_heads=4, use_cpu_initialization=True, hidden_dropout=0,
             attention_dropout=0, params_dtype=dtype, pipeline_dtype=dtype, bf16=bf16, batch_p2p_comm=False,
             tensor_model_parallel_size=tp, pipeline_model_parallel_size=pp, virtual_pipeline_model_parallel_size=vp,
             expert_model_parallel_size=ep, num_moe_experts=experts, moe_grouped_gemm=grouped,
             add_bias_linear=not experts, gated_linear_unit=gated, activation_func=torch.nn.functional.silu,
-            finalize_model_grads_func=finalize_model_grads,
+            finalize_model_grads_func=finalize_model_grads, **(BIAS if bias else {}),
         )  # fmt: skip
         layer = get_gpt_layer_local_spec(num_experts=experts, moe_grouped_gemm=grouped)
         self.gpts = [
             GPTModel(
-                config, layer, VOCABULARY, SEQUENCE, share_embeddings_and_output_weights=tied, vp_stage=stage,
+                config, layer, vocabulary, SEQUENCE, share_embeddings_and_output_weights=tied, vp_stage=stage,
                 pre_process=parallel_state.is_pipeline_first_stage(stage is None, stage),
                 post_process=parallel_state.is_pipeline_last_stage(stage is None, stage),
             )
@@ -126,8 +145,13 @@ class Job:
         )  # fmt: skip
         self.optimizer, self.overlaps = get_megatron_optimizer(optimizing, self.model), overlap
 
+    def tensors(self):
+        chunks = torch.nn.ModuleList(self.gpts)
+        biases = {key: value for key, value in chunks.named_buffers() if key.endswith("expert_bias")}
+        return {**dict(chunks.named_parameters()), **biases}
+
     def weights(self):
-        return {key: value.detach() for key, value in torch.nn.ModuleList(self.gpts).named_parameters()}
+        return {key: value.detach() for key, value in self.tensors().items()}
 
     def forward(self, step, forward_only=False):
         def loss_of(losses):
@@ -177,18 +201,32 @@ class Job:
 
     def whole(self, values):
         """The tensors of Megatron's checkpoint of a model with these weights, put together by Megatron's own slices."""
-        for key, parameter in torch.nn.ModuleList(self.gpts).named_parameters():
-            parameter.data = values[key]
+        for key, tensor in self.tensors().items():
+            tensor.data = values[key]
         state = {number: gpt.sharded_state_dict() for number, gpt in enumerate(self.gpts)}
         apply_factories(state)
         shards = [one for one in nested_values(state) if isinstance(one, ShardedTensor)]
         shards = [one for one in shards if is_main_replica(one.replica_id)]
         everybody = [None] * dist.get_world_size()
-        dist.all_gather_object(everybody, [(one.key, one.global_shape, one.global_slice(), one.data) for one in shards])
+        # As lists, because Megatron 0.21 replaces the unpickling of tensors by a call that PyTorch 2.16 refuses.
+        own = [(one.key, one.global_shape, slices_of(one), one.data.tolist()) for one in shards]
+        dist.all_gather_object(everybody, own)
         found = {}
         for key, shape, where, data in itertools.chain(*everybody):
-            found.setdefault(key, torch.full(shape, math.nan))[where] = data.detach()
+            found.setdefault(key, torch.full(shape, math.nan))[where] = torch.tensor(data)
         return found
+
+
+def slices_of(shard):
+    stacked = shard.prepend_axis_num
+    runs = zip(shard.global_offset[stacked:], shard.local_shape)
+    return (*shard.global_offset[:stacked], *(slice(begin, begin + count) for begin, count in runs))
+
+
+def without_record(state):
+    """As an earlier release has saved it."""
+    del state["ema"]._metadata[""]["emad"]["placement"]
+    return state
 
 
 def run(folder, case):
@@ -205,7 +243,7 @@ def run(folder, case):
         """The raw weights are those without emad. The swapped ones and a reader's are the in-process EMA."""
         raw, averages, whole = torch.load(folder / f"expected-{step}-{rank}.pt")
         with ema.average_parameters(job.model), torch.no_grad():
-            assert_same(job.weights(), {key: value.to(job.config.params_dtype) for key, value in averages.items()})
+            assert_same(job.weights(), {key: value.to(raw[key].dtype) for key, value in averages.items()})
             job.forward(0, forward_only=True)
         assert_same(job.weights(), raw)
         check_reader(ema, folder, lambda: whole)
@@ -239,9 +277,12 @@ def run(folder, case):
         job = Job(**case, seed=2)
         ema, do = with_ema(job)
         job.load(folder / f"job-{rank}.pt")
-        if case:
+        if case.keys() & {"tp", "pp", "ep"}:
+            for other in (0, dist.get_world_size() - 1 - rank):
+                with pytest.raises(emad.Error, match="another rank"):
+                    ema.load_state_dict(torch.load(folder / f"ema-{other}.pt"))
             with pytest.raises(emad.Error, match="one rank's shard|of the state is not among|has no values for"):
-                ema.load_state_dict(torch.load(folder / "ema-0.pt"))
+                ema.load_state_dict(without_record(torch.load(folder / "ema-0.pt")))
         do(load)
         for step in range(SAVED + 1, LAST + 1):
             job.step(step)
@@ -305,11 +346,15 @@ def check_a_name_for_each_shard(case, folder):
     chunk = job.model[0].module
     options = {"decay": 0.9, "tau": 3, "optimizer": job.optimizer, "name": f"{folder.name}/rank-{rank}"}
     with emad.torch.ModelEMA(chunk, **options) as ema:
-        expected = InProcess(dict(job.gpts[0].named_parameters()))
+
+        def own():
+            return {key[2:]: value for key, value in job.tensors().items() if key.startswith("0.")}
+
+        expected = InProcess(own())
         for step in (1, 2):
             job.step(step)
             ema.update(chunk)
-            expected.update(dict(job.gpts[0].named_parameters()))
+            expected.update(own())
             ema.load_state_dict(ema.state_dict())
         with emad.Client() as client, client.view(ema.name) as view:
             assert_same({key: view.tensor(key) for key in expected.values}, expected.values)

@@ -14,6 +14,7 @@ import torch
 
 from .._base.safetensors import LACKS, SAVED_AS, TIED
 from .._device import upload
+from .._errors import ManifestError
 from .._files.completing import completed_file, needs_completing
 from .._models.loading import (
     copy_to_load,
@@ -52,6 +53,7 @@ from .._models.swap import Swap
 from .._models.template import Template
 from .._models.tied import as_attribute, further_names, names_alike, ties_of, with_ties
 from .._push.arguments import check_count
+from .._ranks.parallelism import renumbered
 from .._ranks.placement import Placement
 from .._tensors import kind_text
 from .._warn import ModelWarning, warn
@@ -156,6 +158,14 @@ class ModuleSource(WeightSource):
                 advice = "if a library keeps its values elsewhere, they are not averaged"
                 warn(f"parameter '{name}' of '{self.name}' has no elements: {advice}", ModelWarning)
                 break
+
+    def check_adaptable(self, shapes: Mapping[str, tuple[int, ...]]) -> None:
+        is_shard = bool(self.placement) and torch.distributed.get_world_size() > 1
+        if is_shard and (name := renumbered(shapes, [*map(name_of, self.places)])):
+            raise ManifestError(
+                f"'{self.name}' is the EMA of one rank's shard, which has gained or lost '{name}'. With another "
+                "parallelism the same names are other layers. Restart with the former one, or pass resume='never'"
+            )
 
     def reset(self) -> None:
         self._known, self._former = (), {}

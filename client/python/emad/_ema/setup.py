@@ -95,10 +95,15 @@ def open_session(source: WeightSource, options: Options, setup: Setup) -> Sessio
 
 
 def _placement(source: ModuleSource, options: Options, setup: Setup, daemon: Daemon) -> Placement | None:
-    """Where this rank's tensors belong, if the model is Megatron's and all ranks give its EMA the same name."""
-    if setup.is_callback or setup.has_own_function or not is_distributed():
+    """Gives the source of a Megatron model its placement. Returns that if all ranks give the EMA the same name."""
+    if setup.is_callback or not is_distributed() or not is_placeable(source.module) or is_spread(source.module):
         return None
-    if not is_placeable(source.module) or is_spread(source.module):
+    failure, is_older = "", False
+    try:
+        source.placement = placement_of(source.module)
+    except Exception as error:  # noqa: BLE001  # the other ranks wait, and must hear of it
+        failure = str(error) or repr(error)
+    if setup.has_own_function:
         return None
     world = torch.distributed.get_world_size()
     if options.group is not None:
@@ -107,12 +112,7 @@ def _placement(source: ModuleSource, options: Options, setup: Setup, daemon: Dae
         is_whole = options.name is not None and has_one_name(options.name)
     if not is_whole:
         return None
-    placement: Placement = {}
-    failure, is_older = "", False
-    try:
-        placement = placement_of(source.module)
-    except Exception as error:  # noqa: BLE001  # the other ranks wait, and must hear of it
-        failure = str(error) or repr(error)
+    placement = source.placement
     with contextlib.suppress(Error):  # the registration reports it
         # An earlier release has registered the replicas of an unsplit model by the names in the module.
         known, keys = set(daemon()[1]), {part.key for parts in placement.values() for part in parts}

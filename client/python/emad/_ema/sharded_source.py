@@ -68,7 +68,7 @@ class ShardedSource(WeightSource):
         super().__init__(whole.kind, whole.owner)
         self._whole, self._plan, self._await_all = whole, plan, await_all
         self._model, self.module, self._hooks = whole.model, whole.module, hooks_of(whole.module)
-        self.infinite = whole.infinite
+        self.infinite, self.placement = whole.infinite, whole.placement
         self.found: ShardPlaces
         self._bind(self._places_of(whole.module), whole.model)
 

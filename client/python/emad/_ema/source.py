@@ -19,6 +19,7 @@ from .._models.mirror import Mirror
 from .._models.modules import AsReal, Place, canonical_name, without_fabric
 from .._models.selection import drops
 from .._models.swap import Swap
+from .._ranks.placement import Placement
 from .._tensors import as_real
 from .unaveraged import Carrier, following
 
@@ -51,6 +52,8 @@ class WeightSource(abc.ABC):
         """The places of all of the model's tensors, also of those that are not pushed."""
         self.lacks: Mapping[str, Any] = {}
         """For a list of parameters: the attribute ``emad.lacks``, if their module is known and has more."""
+        self.placement: Placement = {}
+        """Of a Megatron model: where the tensors lie in the whole model, also if the EMA is of this shard alone."""
         self._carrier = Carrier()
         self._tables: list[Any] = []
         self._keys: list[Any] = []

@@ -94,6 +94,8 @@ class State:
     """Whether the model's own state_dict() has made `values`. The further profiles have the tensors by their paths."""
     is_strict: bool = True
     """False: tensors that it lacks take the model's values."""
+    placement: str = ""
+    """Of a Megatron model: where this rank's tensors lie in the whole model, as _ranks/parallelism.py records it."""
 
 
 @dataclass(frozen=True)
@@ -112,7 +114,11 @@ class Incoming:
 
 def extras_of(state: State) -> dict[str, Any]:
     """What the original's layout has no place for, in types that torch.load(weights_only=True) reads."""
+    # With further profiles these are keys of the layout, and a state without a header may be the template for a
+    # distributed checkpoint of an earlier release.
+    has_placement = state.placement and (state.header is not None or not state.others)
     return {
+        **({"placement": state.placement} if has_placement else {}),
         "updates": state.updates,
         "header": "" if state.header is None else state.header.to_json(),
         "profiles": {profile: dict(values) for profile, values in state.others.items()},
@@ -124,7 +130,8 @@ def with_extras(values: Values, updates: int | None, calls: float | None, extras
     if not extras or updates not in (None, extras["updates"]):
         return State(values, updates, calls)
     header = Header.from_json(extras["header"]) if extras["header"] else None
-    return State(values, updates if header is None else header.count.updates, calls, header, extras.get("profiles", {}))
+    updates = updates if header is None else header.count.updates
+    return State(values, updates, calls, header, extras.get("profiles", {}), placement=extras.get("placement", ""))
 
 
 def attach(state_dict: Any, extras: Mapping[str, Any], tensors: Iterable[Any], module: str = "") -> None:

@@ -3,21 +3,29 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, TypeVar
 
-from ..._errors import RefusedError
+from ..._errors import ManifestError, RefusedError
 from ..._models import modules
 from ..._models.loading import StateError, tensors_in
 from ..._models.selection import action_for
 from ..._push.arguments import guards_text
+from ..._ranks.parallelism import contradiction
 from ..._warn import ResumeWarning, warn
 from ..session import Session
 from ..source import Tensors, boxes_in, cpu_copy
 from ..state import Incoming, State
 from .held import kept_dtypes, tensor_of
 
+T = TypeVar("T")
+
 _NOT_FINITE = "holds NaN or infinity"
+_WITHOUT_FILES = (
+    "If the parallelism has changed, pass resume='adapt' and do not load the ranks' files: the daemon has the EMA of "
+    "the whole model"
+)
+_SAME_PARALLELISM = "Unless all ranks give the EMA one name, it can only be resumed with the same parallelism"
 
 
 def incoming_of(session: Session, state: State, is_loaded: bool, is_callback: bool) -> Incoming:
@@ -31,6 +39,8 @@ def incoming_of(session: Session, state: State, is_loaded: bool, is_callback: bo
         # A rank whose tensors were edited has lost the header, and all ranks must make the same collectives.
         updates = state.updates if all(has_count for _, has_count in told) else None
         state = dataclasses.replace(state, header=None, others={}, updates=updates)
+    if source.placement:
+        _together(session, lambda: _check_placement(session, state))
     given = {main if state.header is None else state.header.profile: state.values, **state.others}
     profiles = {
         name: source.seed_of(modules.by_canonical_names(values))
@@ -93,12 +103,35 @@ def _seed_of(session: Session, state: State, profile: str, values: Tensors, is_c
         plan = session.topology.plan
         if needed and lacking == needed and (plan is None or plan.is_whole_module):
             modules.check_overlap(tensors_in(values), found.keys() | needed)
+        if lacking and source.placement and not state.placement:
+            raise StateError(f"the state has no values for '{lacking[0]}', and does not say which layers it is of")
         if lacking and state.is_strict and session.options.resume != "adapt":
             _tell_lacking(session.name, lacking, is_callback)
         return found
 
-    found = session.topology.together(accounted, "load its part of the state")
-    return session.topology.together(lambda: source.seed_of(found), "load its part of the state")
+    found = _together(session, accounted)
+    return _together(session, lambda: source.seed_of(found))
+
+
+def _check_placement(session: Session, state: State) -> None:
+    if state.placement and (text := contradiction(state.placement, session.source.placement)):
+        raise StateError(f"the state is of another rank, or of another parallelism: {text}")
+
+
+def _together(session: Session, work: Callable[[], T]) -> T:
+    """A collective: a step of a load. If a Megatron model refuses the state, the error says what works instead."""
+
+    def advised() -> T:
+        try:
+            return work()
+        except ManifestError as error:
+            if not session.source.placement:
+                raise
+            plan = session.topology.plan
+            is_whole = plan is not None and plan.placement is not None
+            raise StateError(f"{error}. {_WITHOUT_FILES if is_whole else _SAME_PARALLELISM}") from None
+
+    return session.topology.together(advised, "load its part of the state")
 
 
 def _tell_lacking(name: str, lacking: Sequence[str], is_callback: bool) -> None:

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from ..._base.interrupts import finish
 from ..._errors import Error, TimeoutError
 from ..._models.replaced import warn_if_kept
+from ..._ranks.parallelism import record_of
 from ..._warn import Deferred, ResumeWarning, UsageWarning, warn
 from ..pusher import Pusher
 from ..reader import Consume, Reader, Version
@@ -163,8 +164,10 @@ class Resumer:
         """As Reader.state()."""
         self.prepare_read()
         if self.held is None:
-            return self._reader.state(self.read, with_values)
-        return self.held.as_state(self._session, self._pusher.every.chosen, with_values)
+            state = self._reader.state(self.read, with_values)
+        else:
+            state = self.held.as_state(self._session, self._pusher.every.chosen, with_values)
+        return replace(state, placement=record_of(self._session.source.placement))
 
     def prepare_read(self, occasion: Occasion = "peek") -> bool:
         """Finds out what reads get. Returns whether that is the first values of a new run."""

@@ -8,6 +8,7 @@ import emad.torch
 import peers
 import pytest
 import torch
+import torchscript
 import zoo
 from models import assert_same
 
@@ -58,7 +59,7 @@ def test_values_are_equal_and_states_load_both_ways(client, name, settings):
 
 
 def test_a_scripted_model_is_averaged(client, name):
-    model = torch.jit.script(zoo.build("batch-norm"))
+    model = torchscript.script(zoo.build("batch-norm"))
     theirs = peers.ema_pytorch_class()(model, **EARLY)
     with emad.torch.EMA(model, client=client, name=name, **EARLY) as ours:
         for _ in zoo.steps(model, 7):

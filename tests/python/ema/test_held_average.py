@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import emad.torch
 import pytest
 import torch
+import torchscript
 from torch import nn
 from torch.optim import swa_utils
 
@@ -68,10 +69,10 @@ READS = {
     "parameters()": lambda held, x: next(held.parameters()),
     "state_dict()": lambda held, x: held.state_dict()["inside.0.bias"],
     "a copy": lambda held, x: copy.deepcopy(held).cells.weight_hh_l0,
-    "a trace": lambda held, x: torch.jit.trace(held.eval(), x)(x),
+    "a trace": lambda held, x: torchscript.trace(held.eval(), x)(x),
 }
 if hasattr(torch, "func"):  # not in Debian's
-    READS["a script"] = lambda held, x: torch.jit.script(held.eval())(x)
+    READS["a script"] = lambda held, x: torchscript.script(held.eval())(x)
     READS["a functional call"] = lambda held, x: torch.func.functional_call(held.eval(), dict(held.named_parameters()), (x,))
 
 

@@ -14,6 +14,7 @@ import emad.torch
 import numpy as np
 import pytest
 import torch
+import torchscript
 from torch import nn
 from torch.nn.utils import prune
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -97,13 +98,15 @@ def with_shared_elements(*sizes):
 
 
 MODELS = {
-    "is scripted": lambda *sizes: torch.jit.script(nn.Linear(*sizes)),
-    "has a scripted part": lambda *sizes: nn.Sequential(torch.jit.script(nn.Linear(*sizes))),
-    "has a scripted part of several": lambda *sizes: nn.Sequential(torch.jit.script(nn.Sequential(nn.Linear(*sizes), nn.ReLU()))),
+    "is scripted": lambda *sizes: torchscript.script(nn.Linear(*sizes)),
+    "has a scripted part": lambda *sizes: nn.Sequential(torchscript.script(nn.Linear(*sizes))),
+    "has a scripted part of several": lambda *sizes: nn.Sequential(
+        torchscript.script(nn.Sequential(nn.Linear(*sizes), nn.ReLU()))
+    ),
     "has elements that share memory": with_shared_elements,
     "keeps its output": KeepsOutput,
     "has a lock": HasLock,
-    "has a lock beside a scripted part": lambda *sizes: nn.Sequential(HasLock(*sizes), torch.jit.script(nn.ReLU())),
+    "has a lock beside a scripted part": lambda *sizes: nn.Sequential(HasLock(*sizes), torchscript.script(nn.ReLU())),
     "has what refuses in its own way": HasSession,
     "is recurrent and keeps its output": Recurrent,
     "has a state_dict of its own": OwnState,

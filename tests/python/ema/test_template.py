@@ -7,6 +7,7 @@ import weakref
 import emad.torch
 import pytest
 import torch
+import torchscript
 from emad._models.template import Template
 from models import assert_same
 from torch import nn
@@ -22,7 +23,7 @@ def tensors_of_their_own():
 
 
 def heavy():
-    model = nn.Sequential(nn.Linear(LARGE, 2), torch.jit.script(nn.Linear(2, LARGE)), nn.LSTM(2, 128))
+    model = nn.Sequential(nn.Linear(LARGE, 2), torchscript.script(nn.Linear(2, LARGE)), nn.LSTM(2, 128))
     model.register_buffer("mask", torch.rand(LARGE), persistent=False)
     model.table, model.more, model.teacher = torch.rand(LARGE), {"rows": [torch.rand(LARGE)]}, [nn.Linear(LARGE, 2)]
     model.computed = model[0].weight * 2

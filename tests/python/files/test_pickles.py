@@ -19,6 +19,7 @@ import emad.migrate
 import numpy as np
 import pytest
 import torch
+import torchscript
 from conftest import WAIT_SECONDS
 from models import WithBuffers, assert_same
 from warm_python import warm_python
@@ -202,7 +203,7 @@ def test_an_old_pytorch_runs_nothing_either(tmp_path):
 
 
 def test_scripted_modules_need_trust(tmp_path):
-    torch.jit.script(torch.nn.Linear(2, 2)).save(tmp_path / "scripted.pt")
+    torchscript.script(torch.nn.Linear(2, 2)).save(tmp_path / "scripted.pt")
     with pytest.raises(emad.ArgumentError, match=r"scripted module.*trust=True"):
         emad.migrate.load(tmp_path / "scripted.pt")
     assert set(emad.migrate.load(tmp_path / "scripted.pt", trust=True).tensors) == {"weight", "bias"}

@@ -1,0 +1,16 @@
+"""TorchScript for tests. Where PyTorch has removed it, the test that calls for it is skipped."""
+
+import pytest
+import torch
+
+
+def script(module):
+    return _function("script")(module)
+
+
+def trace(module, example):
+    return _function("trace")(module, example)
+
+
+def _function(name):
+    return getattr(torch.jit, name, None) or pytest.skip(f"PyTorch {torch.__version__} has removed torch.jit.{name}")

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, Optional
 import torch
 
 from ... import _library
-from ..._device.pieces import copier, to_cpu
+from ..._device.pieces import copier, in_pieces, to_cpu
 from ..._errors import NoProfileError, error_from
 from ..._group import shared_copy
 from ..._models.modules import canonical_name
@@ -119,6 +119,22 @@ def of_state(session: Session, state: Incoming, step: int) -> Held:
         profiles[profile] = values if state.is_copy and not shared else map_tensors(copy, values)
         views[profile] = {**shared, **_view_of(session, profiles[profile])}
     return Held(replace(state, profiles=profiles, is_copy=True), step, views, addresses, kept_dtypes(session))
+
+
+def copied_into(spare: Tensors, state: Incoming) -> Incoming:
+    """Copies a state, as far as it fits into tensors that are no longer needed. New memory takes longer to fill."""
+    values, reused = next(iter(state.profiles.values())), {}
+    for name in spare.keys() & values.keys():
+        value, target = values[name], spare[name]
+        is_plain = type(target) is torch.Tensor and target.is_contiguous()  # an expanded tensor was not copied
+        if is_plain and (target.dtype, target.shape) == (value.dtype, value.shape):
+            reused[id(target)] = value, target  # tied weights have one copy
+    for value, target in reused.values():
+        for piece, source in in_pieces(target, value):
+            piece.copy_(source)
+    copy = copier(reused.values())
+    profiles = {profile: map_tensors(copy, tensors) for profile, tensors in state.profiles.items()}
+    return replace(state, profiles=profiles, is_copy=True)
 
 
 def of_version(session: Session, run: Run, step: int) -> Held | None:

@@ -244,7 +244,10 @@ class Resumer:
         """Takes a loaded state. One without a count waits for the next update or read, which may bring the count."""
         script, phase = self._script, self._record.phase
         self.read_warning.cancel()
+        spare = script.start if self._session.topology.is_alone and not (script.has_stepped or state.is_copy) else None
         script.start = script.start_view = None  # a resume needs their memory
+        if spare is not None:
+            state, spare = held.copied_into(spare, state), None
         if phase is Phase.DISPLACED:
             script.state = state
             self.take_new_name()

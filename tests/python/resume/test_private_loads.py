@@ -11,6 +11,7 @@ import pytest
 import torch
 from conftest import WAIT_SECONDS, DaemonProcess
 from ema_classes import KINDS, Training, plain
+from emad._calls import name_calls
 from emad._ema.resume import names
 from emad._files.torch_files import map_safetensors
 from name_state import state_of
@@ -390,6 +391,18 @@ def test_of_two_jobs_that_find_a_name_free_one_gets_it(daemon, name, monkeypatch
         finally:
             may_go_on.set()
     assert first.result().train(2).saved()["updates"] == 2
+
+
+def test_the_lock_of_a_name_ends_with_its_connection(daemon, client, name):
+    with emad.Client(daemon.url, WAIT_SECONDS) as other:
+        assert name_calls.lock(other, name) and name_calls.lock(other, name)
+        name_calls.unlock(client, name)
+        assert not name_calls.lock(client, name)
+        with pytest.raises(emad.LimitError):
+            for number in range(1000):
+                name_calls.lock(other, f"{name}-{number}")
+    wait_until(lambda: name_calls.lock(client, name))
+    name_calls.unlock(client, name)
 
 
 @pytest.mark.parametrize("kind", EACH_KIND)

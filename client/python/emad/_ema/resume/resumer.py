@@ -128,7 +128,8 @@ class Resumer:
         """Opens the run before the next update. cause: what the job does with the EMA, for a warning."""
         self.keep_changes()
         if self._record.phase not in (Phase.OPEN, Phase.DISPLACED):
-            self._open_run("" if self._script.is_updated else cause)
+            is_training = self._script.is_updated or self._inquiry.opening.is_callback  # it validates after a resume
+            self._open_run("" if is_training else cause)
 
     def before_score(self) -> None:
         """Opens the run, unless a script without an optimizer only scores the stored one."""

@@ -118,6 +118,14 @@ def is_complex(tensor: Any) -> bool:
     return _is_array(tensor) and tensor.dtype.kind == "c"
 
 
+def local_part(tensor: Any) -> Any:
+    """What this process has of a DTensor, unknown to autograd. Any other tensor is returned as it is."""
+    if not hasattr(tensor, "to_local"):
+        return tensor
+    with sys.modules["torch"].no_grad():
+        return tensor.to_local()
+
+
 def as_real(tensor: Any) -> Any:
     """A complex tensor as pairs of real numbers, which can be averaged: they are a further dimension behind the others."""
     if not is_complex(tensor):

@@ -45,14 +45,10 @@ def _disabled(function: Any) -> Any:
     if known is None:
         if "torch._dynamo" not in sys.modules:  # its import takes a second, for which programs that compile nothing need not wait
             return function
-        known = function._emad_uncompiled = _disable(function)
+        disable = torch.compiler.disable if hasattr(torch, "compiler") else torch._dynamo.disable
+        has_reason = "reason" in inspect.signature(disable).parameters  # since PyTorch 2.7
+        known = function._emad_uncompiled = disable(function, **({"reason": _REASON} if has_reason else {}))
     return known
-
-
-def _disable(function: Any) -> Any:
-    disable = torch.compiler.disable if hasattr(torch, "compiler") else torch._dynamo.disable
-    has_reason = "reason" in inspect.signature(disable).parameters  # since PyTorch 2.7
-    return disable(function, **({"reason": _REASON} if has_reason else {}))
 
 
 def at_trace_time(function: Callable[[], None]) -> Callable[[], None]:
@@ -70,6 +66,5 @@ def untraced(function: Callable[[], T]) -> T:
         return pool.submit(function).result()
 
 
-def in_each_step(update: Function) -> Function:
-    """Decorates the method by which a training hands over its weights, so that torch.compile leaves it out of its graphs."""
-    return uncompiled(update)
+in_each_step = uncompiled
+"""Decorates the method by which a training hands over its weights, which torch.compile must leave out of its graphs."""

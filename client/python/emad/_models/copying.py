@@ -189,11 +189,7 @@ def _state_of(module: torch.nn.Module) -> tuple[dict[str, Any], Callable[[Any, d
         state = None
     is_own = isinstance(state, dict)
     found = {name: value for name, value in (state if is_own else module.__dict__).items() if name != "_compiled_call_impl"}
-    return found, type(module).__setstate__ if is_own else _complete
-
-
-def _complete(made: torch.nn.Module, state: dict[str, Any]) -> None:
-    made.__dict__.update(state)
+    return found, type(module).__setstate__ if is_own else lambda made, given: vars(made).update(given)
 
 
 def rebind(value: Any, memo: dict[int, Any], depth: int = 0) -> Any:

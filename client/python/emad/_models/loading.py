@@ -17,6 +17,7 @@ import torch
 
 from .._device.pieces import memory_key, to_cpu
 from .._errors import ManifestError
+from .._tensors import local_part
 from .._warn import ResumeWarning, warn
 from .copying import copy_module
 from .members import layers_in
@@ -61,9 +62,9 @@ def versions_of(module: torch.nn.Module) -> dict[str, Any]:
     return OrderedDict((name, {"version": inner._version}) for name, inner in module.named_modules(remove_duplicate=False))
 
 
-def with_values(state: dict[str, Any], values: Mapping[str, Any]) -> dict[str, Any]:
+def with_values(state: Any, values: Mapping[str, Any]) -> dict[str, Any]:
     """A copy of a state_dict with other values."""
-    made = copy.copy(state)
+    made: dict[str, Any] = copy.copy(state)
     made.update(values)
     return made
 
@@ -120,7 +121,9 @@ def trained_names(module: torch.nn.Module, names: Iterable[str]) -> list[str]:
 
 
 def is_plain(value: Any) -> bool:
-    return type(value) in (torch.Tensor, torch.nn.Parameter) and value.layout is torch.strided and not value.is_meta
+    """Whether it is a tensor that has dense values in memory, and is of no subclass."""
+    is_ordinary = type(value) in (torch.Tensor, torch.nn.Parameter) and value.layout is torch.strided
+    return is_ordinary and not (value.is_quantized or value.is_nested or value.is_meta)
 
 
 def widened(tensor: torch.Tensor) -> torch.Tensor:
@@ -178,9 +181,9 @@ def _saved_unchanged(
     saved: Mapping[str, Any], module: torch.nn.Module, given: Mapping[str, Any]
 ) -> dict[str, tuple[str, Any]]:
     """The given entries under whose keys the module saves one of its tensors as it is, each with that tensor's name."""
-    names = {memory_key(_local(tensor)): name for name, tensor in _tensors_of(module).items()}
-    alike = (key for key, value in saved.items() if is_dense(value) and is_dense(given.get(key)))
-    found = {key: names.get(memory_key(_local(saved[key]))) for key in alike if saved[key].shape == given[key].shape}
+    names = {memory_key(local_part(tensor)): name for name, tensor in _tensors_of(module).items()}
+    alike = ((key, one) for key, one in saved.items() if is_dense(one) and is_dense(given.get(key)))
+    found = {key: names.get(memory_key(local_part(one))) for key, one in alike if one.shape == given[key].shape}
     return {key: (name, given[key]) for key, name in found.items() if name is not None}
 
 
@@ -197,17 +200,13 @@ def _unwritten(loaded: Mapping[str, Any], needed: Collection[str], given: Mappin
     """The tensors that have NaN of their own. NaN in the state is for the caller to judge."""
     spoiled = [name for name in loaded if name in needed and _has_nan(loaded[name])]
     if spoiled and any(map(_has_nan, given.values())):
-        return [name for name in spoiled if name not in given and _local(loaded[name]).isnan().all()]
+        return [name for name in spoiled if name not in given and local_part(loaded[name]).isnan().all()]
     return spoiled
 
 
 def _has_nan(value: Any) -> bool:
     is_wide = is_dense(value) and value.element_size() > 1
-    return bool(is_wide and _local(value).isnan().any())
-
-
-def _local(tensor: Any) -> Any:
-    return tensor.to_local() if hasattr(tensor, "to_local") else tensor
+    return bool(is_wide and local_part(value).isnan().any())
 
 
 def copy_to_load(module: torch.nn.Module, state: Mapping[str, Any], known: Mapping[int, Any]) -> torch.nn.Module:

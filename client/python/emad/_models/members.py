@@ -40,6 +40,16 @@ def buffers_in(model: torch.nn.Module, recurse: bool = True) -> Iterator[Any]:
     return (tensor for _, tensor in named_buffers_in(model, recurse))
 
 
+def entries_in(model: torch.nn.Module) -> Iterator[tuple[str, Any, str, torch.Tensor, bool]]:
+    """Each tensor of each layer: its name, its table, its key there, itself, and whether it is in the state_dict."""
+    for path, layer in model.named_modules(remove_duplicate=False):
+        for table in (layer._parameters, layer._buffers, vars(layer)):
+            for key, tensor in table.items():
+                if isinstance(tensor, torch.Tensor):
+                    is_state = table is not vars(layer) and key not in layer._non_persistent_buffers_set
+                    yield f"{path}.{key}" if path else key, table, key, tensor, is_state
+
+
 def _named(layers: Iterable[tuple[str, torch.nn.Module]], table: str) -> Named:
     seen: dict[int, torch.Tensor] = {}  # holds the tensors, so that no other one gets the same id
     for path, layer in layers:

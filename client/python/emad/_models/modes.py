@@ -24,6 +24,7 @@ from .._device.pieces import to_cpu
 from .._push.fences import fence_all
 from .._warn import ModelWarning, warn
 from .compiled import uncompiled
+from .loading import is_plain
 from .modules import canonical_name, is_average_of, unwrap
 
 _SWITCHES = ("train", "eval")
@@ -257,11 +258,8 @@ def _parameters_in(model: torch.nn.Module) -> Iterator[torch.Tensor]:
 
 def _merging_tensors(layer: torch.nn.Module) -> list[torch.Tensor]:
     """The weights of a layer as small as an adapter with its base layer. A whole model would take too much memory."""
-    found = _parameters_in(layer) if _is_small(layer) else ()
-    plain = (one for one in found if type(one) is torch.nn.Parameter and one.layout is torch.strided)
-    return [
-        one for one in plain if one.is_floating_point() and one.element_size() > 1 and one.numel() and not one.is_meta
-    ]
+    found = filter(is_plain, _parameters_in(layer) if _is_small(layer) else ())
+    return [one for one in found if one.is_floating_point() and one.element_size() > 1 and one.numel()]
 
 
 def is_rounded(now: torch.Tensor, before: torch.Tensor) -> bool:
@@ -278,7 +276,7 @@ def _models_of(parameters: list[torch.Tensor]) -> list[torch.nn.Module]:
         return []
     key = id(parameters[0]), len(parameters)
     if key not in _holders:
-        ids, modules = set(map(id, parameters)), _all_modules()
+        ids, modules = set(map(id, parameters)), all_modules()
         inner = {id(child) for module in modules for child in _table(module, "_modules").values()}
         outermost = (module for module in modules if id(module) not in inner)
         _holders[key] = [weakref.ref(one) for one in outermost if not ids.isdisjoint(map(id, _parameters_in(one)))]
@@ -286,7 +284,7 @@ def _models_of(parameters: list[torch.Tensor]) -> list[torch.nn.Module]:
     return [model for reference in _holders[key] if (model := reference()) is not None]
 
 
-def _all_modules() -> list[torch.nn.Module]:
+def all_modules() -> list[torch.nn.Module]:
     kinds = [torch.nn.Module]
     for kind in kinds:  # the list grows meanwhile
         kinds += type.__subclasses__(kind)

@@ -33,16 +33,10 @@ class OwnFunction:
         self, model: torch.nn.Module, device: Any, functions: Mapping[str, Callable[..., Any]], use_buffers: bool
     ):
         """functions: avg_fn or multi_avg_fn."""
-        module = copy_module(unwrap(model), {})
         self._average = new_original()
-        self._average.module = module
+        self.module = self._average.module = copy_module(unwrap(model), {})
         self._average.to(device)
         vars(self._average).update(functions, use_buffers=use_buffers)
-
-    @property
-    def module(self) -> torch.nn.Module:
-        module: torch.nn.Module = self._average.module
-        return module
 
     def update(self, model: torch.nn.Module, count: int) -> None:
         """count: the updates before this one."""

@@ -6,7 +6,6 @@ the EMA is swapped in, that gather is spent on the EMA, and training continues w
 
 from __future__ import annotations
 
-import gc
 import weakref
 from collections.abc import Iterable
 from typing import Any
@@ -16,6 +15,7 @@ import torch
 from .._errors import ArgumentError
 from .._warn import ModelWarning, warn
 from .members import parameters_in
+from .modes import all_modules
 
 _CAUSE = "With overlap_param_gather=True, Megatron gathers the new parameters only in the next forward pass"
 _SYNC = "start_param_sync(force_sync=True) of each DistributedDataParallel"
@@ -52,8 +52,7 @@ def _overlapping(parameters: Iterable[torch.Tensor]) -> list[Any]:
     own = {id(parameter) for parameter in parameters if hasattr(parameter, "main_grad")}  # the wrapper adds that
     if not own:
         return []
-    modules = (one for one in gc.get_objects() if issubclass(type(one), torch.nn.Module))
-    found = (one for one in modules if getattr(vars(one).get("ddp_config"), "overlap_param_gather", False))
+    found = (one for one in all_modules() if getattr(vars(one).get("ddp_config"), "overlap_param_gather", False))
     return [wrapper for wrapper in found if not own.isdisjoint(map(id, parameters_in(wrapper)))]
 
 

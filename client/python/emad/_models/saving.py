@@ -17,7 +17,7 @@ from typing import Any
 import torch
 
 from .._errors import ManifestError
-from .._tensors import unaveraged_kind
+from .._tensors import local_part, unaveraged_kind
 from .copying import rebind
 from .members import layers_in
 from .modules import Place, Places, canonical_name, is_average_of, is_unreadable
@@ -56,12 +56,12 @@ def as_model_saves(module: torch.nn.Module, values: OrderedDict[str, Any]) -> Or
     # A quantized layer finds its scales in the attributes of its own tensor.
     places = (one for one in Places(module).all if not (is_unreadable(one.raw()) and one.state_name in values))
     state = state_with(module, [(place, values.get(place.state_name)) for place in places])
-    given = {_address(value) for value in values.values() if is_dense(value)}
+    given = {local_part(value).data_ptr() for value in values.values() if is_dense(value)}
     made = copy.copy(state) if isinstance(state, OrderedDict) else OrderedDict(state)
     for name, value in state.items():
         if not isinstance(value, torch.Tensor):
             made[name] = copy.deepcopy(value)
-        elif not is_unreadable(value) and not (is_dense(value) and _address(value) in given):
+        elif not is_unreadable(value) and not (is_dense(value) and local_part(value).data_ptr() in given):
             made[name] = value.detach().clone()
     return made
 
@@ -186,10 +186,6 @@ def _is_nested() -> bool:
     while frame is not None and frame.f_code is not state_with.__code__:
         frame = frame.f_back
     return frame is not None
-
-
-def _address(tensor: torch.Tensor) -> int:
-    return int(getattr(tensor, "to_local", tensor.detach)().data_ptr())
 
 
 def is_dense(value: Any) -> bool:

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 
 from .._errors import ManifestError
-from .members import named_buffers_in, named_parameters_in
+from .members import entries_in
 
 _joined: weakref.WeakValueDictionary[tuple[int, ...], torch.nn.Module] = weakref.WeakValueDictionary()
 
@@ -95,7 +95,4 @@ class Stages(torch.nn.ModuleList):
 
 def _state_tensors(stage: torch.nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
     """Without the buffers that are no part of the state, of which each stage has a copy."""
-    for path, layer in stage.named_modules(remove_duplicate=False):
-        for key, tensor in (*named_parameters_in(layer, recurse=False), *named_buffers_in(layer, recurse=False)):
-            if key not in layer._non_persistent_buffers_set:
-                yield f"{path}.{key}" if path else key, tensor
+    return ((name, tensor) for name, _, _, tensor, is_state in entries_in(stage) if is_state)

@@ -17,7 +17,7 @@ from .._base.interrupts import finish
 from .._device import upload
 from .._device.accelerator import current_stream, has_streams
 from .._device.host_memory import HostCopy, HostMemory
-from .._device.pieces import in_pieces, to_cpu
+from .._device.pieces import in_pieces, memory_key, to_cpu
 from .._errors import Error
 from .._push.fences import fence_all
 from .compiled import uncompiled
@@ -85,7 +85,7 @@ class Swap:
         torch.clear_autocast_cache()  # inside torch.autocast it has converted copies of the weights
         new: dict[tuple[object, ...], torch.Tensor] = {}
         for tensor in tensors:
-            _, memory, key = self._tensors.setdefault(id(tensor), (tensor, tensor.data, _key(tensor)))
+            _, memory, key = self._tensors.setdefault(id(tensor), (tensor, tensor.data, memory_key(tensor)))
             if memory.numel() and key not in self._saved:
                 new[key] = _writable(memory, memory)[0]
         if new and self._stages is not None and not self._saved:
@@ -116,7 +116,7 @@ class Swap:
 
     def raw_of(self, tensor: torch.Tensor) -> torch.Tensor | None:
         """The raw values of a tensor that is swapped."""
-        return self._saved[_key(tensor)].raw if _key(tensor) in self._saved else None
+        return saved.raw if (saved := self._saved.get(memory_key(tensor))) is not None else None
 
     @uncompiled  # the compiler of PyTorch 2.3 fails on the keys of _saved
     def _write_back(self) -> None:
@@ -134,7 +134,7 @@ class Swap:
                 upload.fill((home(memory) if later else memory, raw) for memory, raw, _ in reversed(self._saved.values()))
             torch.clear_autocast_cache()
         for tensor, memory, key in self._tensors.values():
-            if _key(tensor) != key:  # the block has converted or moved the model
+            if memory_key(tensor) != key:  # the block has converted or moved the model
                 tensor.data = memory
         for place, tensor in self._places:
             place.keep(tensor)
@@ -193,11 +193,6 @@ def raw_values(tensor: torch.Tensor) -> torch.Tensor | None:
 
 def _open_swaps() -> list[Swap]:
     return [swap for reference in _open.valuerefs() if (swap := reference()) is not None]
-
-
-def _key(tensor: torch.Tensor) -> tuple[object, ...]:
-    """Equal for tensors that are the same view of the same memory."""
-    return tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
 
 
 def _writable(memory: torch.Tensor, value: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:

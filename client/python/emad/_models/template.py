@@ -7,7 +7,7 @@ module's. emad copies the structure at that moment too, and makes the tensors on
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -15,7 +15,8 @@ from torch.nn.utils import parametrize
 
 from .._device.pieces import to_cpu
 from .copying import copy_module, copy_structure
-from .members import layers_in
+from .loading import is_plain
+from .members import entries_in, layers_in
 from .modules import canonical_name
 
 _SMALL_BYTES = 1 << 16  # a larger tensor that is not in the state_dict is shared with the model until the module is made
@@ -26,8 +27,8 @@ class Template:
 
     def __init__(self, model: torch.nn.Module, known: Mapping[int, Any]) -> None:
         """known: what the copy has in the place of some parts, by the ids of these parts."""
-        entries = list(_entries(model))
-        state = {_storage_of(tensor) for _, _, _, tensor, is_state in entries if is_state and _is_plain(tensor)}
+        entries = list(entries_in(model))
+        state = {_storage_of(tensor) for _, _, _, tensor, is_state in entries if is_state and is_plain(tensor)}
         stand_ins = {id(tensor): _stand_in(tensor, state) for _, _, _, tensor, _ in entries}
         self._devices = {id(stand_ins[id(tensor)]): tensor.device for _, _, _, tensor, _ in entries}
         # A scripted module would copy its weights whatever stands in for them.
@@ -43,13 +44,13 @@ class Template:
             known: As for the constructor.
             device: Where the tensors are. None: where the model has each.
         """
-        now = {name: tensor for name, _, _, tensor, _ in _entries(model)}
+        now = {name: tensor for name, _, _, tensor, _ in entries_in(model)}
         now = {**{canonical_name(name): tensor for name, tensor in now.items()}, **now}
         memo: dict[int, Any] = {}  # views of one buffer stay views
         made: dict[tuple[int, int], torch.Tensor] = {}
         first: dict[int, torch.Tensor] = {}
         untied: dict[str, torch.Tensor] = {}  # the model has one tensor under these names no more
-        for name, _, _, stand_in, _ in _entries(self._module):
+        for name, _, _, stand_in, _ in entries_in(self._module):
             if id(stand_in) in self._devices:
                 own = now.get(name, now.get(canonical_name(name)))
                 key = id(stand_in), id(own)
@@ -59,7 +60,7 @@ class Template:
                 if first.setdefault(id(stand_in), made[key]) is not made[key] and own is not None:
                     untied[name] = made[key]
         module = copy_module(self._module, {**first, **known})
-        for name, table, entry, _, _ in list(_entries(module)) if untied else ():
+        for name, table, entry, _, _ in list(entries_in(module)) if untied else ():
             table[entry] = untied.get(name, table[entry])
         return module
 
@@ -69,24 +70,14 @@ class _SharingLarge(torch.overrides.TorchFunctionMode):
 
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         is_copy = function is torch.Tensor.__deepcopy__ or (function is torch.Tensor.clone and "memory_format" in (kwargs or {}))
-        if is_copy and _is_plain(args[0]) and not _is_small(args[0]):
+        if is_copy and is_plain(args[0]) and not _is_small(args[0]):
             return args[0].detach()
         return function(*args, **(kwargs or {}))
 
 
-def _entries(module: torch.nn.Module) -> Iterator[tuple[str, Any, str, torch.Tensor, bool]]:
-    """Each tensor of a module's layers: its name, its table and its key in that, the tensor, and whether it is in the state_dict."""
-    for path, layer in module.named_modules(remove_duplicate=False):
-        for table in (layer._parameters, layer._buffers, vars(layer)):
-            for key, tensor in table.items():
-                if isinstance(tensor, torch.Tensor):
-                    is_state = table is not vars(layer) and key not in layer._non_persistent_buffers_set
-                    yield f"{path}.{key}" if path else key, table, key, tensor, is_state
-
-
 def _stand_in(tensor: torch.Tensor, state: set[tuple[torch.device, int]]) -> torch.Tensor:
     """What the template has for a tensor. The values of weights, and of what is computed from them, are taken later."""
-    if not _is_plain(tensor):
+    if not is_plain(tensor):
         return tensor
     if tensor.grad_fn is not None or _storage_of(tensor) in state:
         value = torch.empty(tensor.shape, dtype=tensor.dtype, device="meta")
@@ -97,11 +88,11 @@ def _stand_in(tensor: torch.Tensor, state: set[tuple[torch.device, int]]) -> tor
 
 def _tensor_for(stand_in: torch.Tensor, own: torch.Tensor | None, device: torch.device, memo: dict[int, Any]) -> torch.Tensor:
     """The module's tensor for one of the template. own: what the model has under its name by now."""
-    if not _is_plain(stand_in) and not stand_in.is_meta:
+    if not is_plain(stand_in) and not stand_in.is_meta:
         kept: torch.Tensor = copy.deepcopy(own if own is not None and type(own) is type(stand_in) else stand_in, memo)
         return kept
     source = own if stand_in.is_meta else stand_in
-    if source is None or not _is_plain(source) or source.shape != stand_in.shape:
+    if source is None or not is_plain(source) or source.shape != stand_in.shape:
         value = torch.zeros(stand_in.shape, dtype=stand_in.dtype, device=device)
     elif type(source) is torch.Tensor and source.is_leaf and (source.device, source.dtype) == (device, stand_in.dtype):
         value = copy.deepcopy(source, memo)
@@ -114,12 +105,6 @@ def _tensor_for(stand_in: torch.Tensor, own: torch.Tensor | None, device: torch.
 
 def _of_kind(like: torch.Tensor, value: torch.Tensor) -> torch.Tensor:
     return torch.nn.Parameter(value, like.requires_grad) if isinstance(like, torch.nn.Parameter) else value
-
-
-def _is_plain(tensor: torch.Tensor) -> bool:
-    """Whether it has dense values in memory, and is of no subclass."""
-    is_ordinary = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout is torch.strided
-    return is_ordinary and not (tensor.is_quantized or tensor.is_nested or tensor.is_meta)
 
 
 def _is_small(tensor: torch.Tensor) -> bool:

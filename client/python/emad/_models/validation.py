@@ -13,6 +13,7 @@ import torch
 from .members import buffers_in
 from .modes import own_layers
 from .modules import Place, Places, are_equal, canonical_name, is_fixed, unwrap
+from .optimizers import with_inner
 
 Swap = Callable[[], AbstractContextManager[Any]]
 
@@ -58,8 +59,7 @@ class Validation:
 
     def with_own_buffers(self, model: torch.nn.Module, state: Mapping[str, Any]) -> dict[str, Any]:
         """Returns the entries of the EMA's state that are to have the model's own values instead."""
-        own = (place for place in _buffers_of(model) if self._stays(place) and place.state_name in state)
-        return {place.state_name: place.raw().detach().clone() for place in own}
+        return {place.state_name: value for place, value in self._own_buffers(model) if place.state_name in state}
 
     @contextlib.contextmanager
     def keeping_own_buffers(self, model: torch.nn.Module) -> Iterator[None]:
@@ -125,16 +125,10 @@ def guarding_modes(optimizers: Iterable[Any], raw_weights: Swap, fence: Callable
         return call
 
     with contextlib.ExitStack() as stack:
-        for optimizer in map(_innermost, optimizers):
+        # Accelerate's wrapper has train() and eval() whatever it wraps.
+        for optimizer in (one for one in with_inner(optimizers) if not type(one).__module__.startswith("accelerate.")):
             for name in ("train", "eval"):
                 if callable(getattr(type(optimizer), name, None)) and name not in vars(optimizer):
                     stack.callback(vars(optimizer).pop, name, None)
                     vars(optimizer)[name] = guarded(getattr(optimizer, name))
         yield
-
-
-def _innermost(optimizer: Any) -> Any:
-    """The optimizer inside Accelerate's wrapper, which has train() and eval() whatever it wraps."""
-    while type(optimizer).__module__.startswith("accelerate.") and hasattr(optimizer, "optimizer"):
-        optimizer = optimizer.optimizer
-    return optimizer

@@ -15,7 +15,7 @@ LAYOUTS = [
     "fsdp", "fsdp_mixed", "fsdp_bfloat16", "fsdp_compiled", "hybrid", "tensor_parallel", "tensor_parallel_sharded",
     "flat_parameters", "flat_parameters_alone", "summoned", "fused", "experts", "partitioned", "stages",
     "copies_of_tensor_parallel", "checkpointed", "restored", "continued", "refused", "unregistered", "flushed", "unnamed",
-    "evaluated_in_another_layout", "saved",
+    "evaluated_in_another_layout", "saved", "written_in_a_swap",
 ]  # fmt: skip
 NODES_LAYOUTS = [
     "fsdp", "hybrid", "tensor_parallel_sharded", "tensor_parallel_head", "flat_parameters", "partitioned", "fused", "stages",

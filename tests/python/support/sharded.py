@@ -320,6 +320,22 @@ def summoned():
         dist.barrier()
 
 
+def written_in_a_swap():
+    """A write into gathered parameters lasts only if the script has it written back into the shards."""
+    for model in (flat_parameters(), flat_parameters_alone()):
+        with emad.torch.ModelEMA(model, name="shards/written", client=client, resume="never") as ema:
+            for factor in (1, 2):
+                with warnings.catch_warnings(record=True) as heard:
+                    warnings.simplefilter("always")
+                    with ema.average_parameters(model), torch.no_grad():
+                        model(torch.arange(WORDS).to(PLACE))
+                        with FullyShardedDataParallel.summon_full_params(model):
+                            for parameter in model.parameters():
+                                parameter *= factor
+                assert sum(one.category is emad.ModelWarning for one in heard) == factor - 1
+        dist.barrier()
+
+
 def flat_shards_are_no_replicas():
     """Their shapes are the same on all ranks. A list of them is averaged by each rank for itself, so the ranks cannot share a name."""
     parameters, options = list(flat_parameters_alone().parameters()), {"name": "shards/no_replicas", "client": client}

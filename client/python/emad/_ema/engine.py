@@ -318,8 +318,7 @@ class Engine:
                     swap.save(merging)
                 self.session.source.swap_in(target, functools.partial(self._read, profile), swap)
             on_change(True)
-            is_watched = not (self._is_write_told or self.session.source.is_flat)
-            watch = SwapWatch(target, swap) if is_watched else None
+            watch = None if self._is_write_told else SwapWatch(target, swap, self.session.source.is_flat)
             yield given
             is_written = watch is not None and watch.is_written()
             end()

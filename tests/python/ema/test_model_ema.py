@@ -361,6 +361,7 @@ def test_wrappers_of_activation_checkpoints_do_not_show_in_names(client, name):
 
 
 def test_parameters_without_elements_are_told(client, name, model):
+    model.dummy_variable = torch.nn.Parameter()  # as modules have it that ask it for their device
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         ModelEMA(model, name=name, client=client).close()

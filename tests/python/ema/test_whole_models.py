@@ -1,6 +1,7 @@
 """Each class, each kind of tensor that is not averaged, and each way out, against a deep copy in the process."""
 
 import copy
+import functools
 import gc
 import io
 import itertools
@@ -47,9 +48,9 @@ class Masked(Net):
 
 
 class Taught(Net):
-    def __init__(self):
+    def __init__(self, last=nn.LayerNorm):
         super().__init__()
-        self.teacher_model = nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8)).requires_grad_(False)
+        self.teacher_model = nn.Sequential(nn.Linear(8, 8), last(8)).requires_grad_(False)
 
     def forward(self, x):
         return super().forward(x) - self.teacher_model(x)
@@ -183,6 +184,38 @@ def test_a_mask_is_in_the_files_of_the_commands(client, run, name, tmp_path):
         assert torch.equal(view.tensor("mask"), job.model.mask)
     for made in ("merged", "posthoc"):
         assert torch.equal(map_safetensors(tmp_path / f"{made}.safetensors")[0]["mask"], job.model.mask)
+
+
+def test_a_mask_survives_an_averaging_function_of_the_script(client, name):
+    model = Masked()
+    options = {"avg_fn": lambda old, new, _: old + (new - old) / 2, "use_buffers": True}
+    with emad.torch.AveragedModel(model, name=name, client=client, **options) as ema:
+        for _ in range(3):
+            ema.update_parameters(model)
+        ema.load_state_dict(ema.state_dict())
+        ema.update_parameters(model)
+        ema.flush()
+        with client.view(name) as view:
+            assert view.step == 4 and torch.equal(view.tensor("mask"), model.mask)
+        assert torch.equal(ema.module.mask, model.mask)
+
+
+def test_the_average_of_a_teacher_is_saved_without_keys(client, name, tmp_path):
+    """Distributed checkpoints of earlier releases have none for it."""
+    make, options = functools.partial(Taught, nn.BatchNorm1d), {"client": client, "profiles": {"mean": "swa"}}
+    job, resumed = (Job("ModelEMA", make, HALF, (), name=f"{name}/{one}", **options) for one in "ab")
+    with job.ema, resumed.ema:
+        torch.save(job.train(1, 3).ema.state_dict(), tmp_path / "state.pt")
+        state = torch.load(tmp_path / "state.pt")
+        assert "teacher" not in str(keys_of(state))
+        resumed.model.load_state_dict(job.model.state_dict())
+        resumed.ema.load_state_dict(state)
+        for one in (job, resumed):
+            one.train(4, 4).ema.flush()
+        job.check(resumed.module())
+        for profile in ("ema", "mean"):
+            with client.view(job.ema.name, profile) as expected, client.view(resumed.ema.name, profile) as found:
+                torch.testing.assert_close(found.state_dict(), expected.state_dict(), rtol=0, atol=0)
 
 
 @pytest.mark.parametrize("case", ["infinite", "teacher"])

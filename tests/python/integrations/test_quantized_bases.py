@@ -8,6 +8,7 @@ import pytest
 import torch
 from ema_classes import KINDS
 from peers import library
+from test_released import check_distributed_checkpoints, released  # noqa: F401
 from torch import nn
 from whole_models import Job, check_every_way
 
@@ -91,3 +92,20 @@ def test_a_run_in_which_an_earlier_release_stored_the_base_resumes(client, name)
         assert ema.updates == 2
         ema.load_state_dict(ema.state_dict())
         torch.testing.assert_close(ema.ema(Job.batch(0)), expected)
+
+
+EIGHT_BITS = """
+import bitsandbytes
+
+def make():
+    base = bitsandbytes.nn.Linear8bitLt(64, 8, has_fp16_weights=False).to("cpu").requires_grad_(False)
+    return torch.nn.Sequential(base, torch.nn.Linear(8, 2))
+
+options = ({}, {"profiles": {"mean": "swa"}}, {"schedule": "tf"}, {"schedule": "constant:decay=0.5;drop=0.*"})
+cases = [(kind, make, one) for kind in ("ModelEMA", "AveragedModel", "ModelEmaV3", "EMA") for one in options]
+"""
+
+
+def test_distributed_checkpoints_of_the_last_release_load(released, daemon, name, tmp_path):  # noqa: F811
+    library("bitsandbytes")
+    check_distributed_checkpoints(released, daemon.url, name, tmp_path, EIGHT_BITS)

@@ -24,6 +24,7 @@ from conftest import (
     CLAIMS,
     PACKAGE,
     ROOT,
+    TESTS,
     WAIT_SECONDS,
     DaemonProcess,
     wait_gone,
@@ -352,6 +353,107 @@ def test_a_state_dict_loads_in_the_other_release(trees, daemon, name, tmp_path, 
         done = subprocess.run(arguments, env=trees[tree].environment(daemon.url), capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stderr
     assert done.stdout.split() == ["4", "3.0625"]
+
+
+CHECKPOINT_JOB = """
+import sys, torch, torch.distributed.checkpoint as dcp
+
+path, name, first, last = sys.argv[1], sys.argv[2], int(sys.argv[3]), int(sys.argv[4])
+from ema_classes import KINDS
+exec(sys.argv[5])
+for number, (kind, make, options) in enumerate(cases):
+    torch.manual_seed(0)
+    model = make()
+    trained = [one for one in model.parameters() if one.requires_grad]
+    optimizer = torch.optim.SGD(trained, 0.1)
+    with KINDS[kind].make(model, optimizer=optimizer, name=f"{name}/{number}", timeout=240, **options) as ema:
+        def training_state():
+            return {"trained": [one.detach() for one in trained], "ema": ema.state_dict()}
+
+        if first:
+            state = training_state()
+            dcp.load(state, checkpoint_id=f"{path}/{number}")
+            ema.load_state_dict(state["ema"])
+        for step in range(first + 1, last + 1):
+            optimizer.zero_grad()
+            model(torch.arange(256.0).view(4, 64).mul(step).sin()).square().mean().backward()
+            optimizer.step()
+            KINDS[kind].update(ema, model)
+            if step == 3:
+                dcp.save(training_state(), checkpoint_id=f"{path}/{number}")
+        print(kind, options, ema.updates if hasattr(ema, "updates") else "", KINDS[kind].shown(ema)[-1].tolist())
+"""
+
+
+def check_distributed_checkpoints(released, url, name, folder, cases):
+    """The released package saves at step 3, and this one must end as that does, with the run and without it.
+
+    cases: code that makes a list of this name, each with a class, what makes a model, and options.
+    """
+    said = []
+    for tree, run, first in ((released, name, 0), (HERE, f"{name}-elsewhere", 3), (HERE, name, 3)):
+        environment = tree.environment(url)
+        environment["PYTHONPATH"] += f":{TESTS / 'support'}:{sys.prefix}/tested"
+        arguments = [sys.executable, "-c", CHECKPOINT_JOB, str(folder), run, str(first), "5", cases]
+        done = subprocess.run(arguments, env=environment, capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done.stderr
+        said.append(done.stdout.splitlines())
+    assert said[0] and said[0] == said[1] == said[2]
+
+
+UNAVERAGED = """
+from collections import OrderedDict
+from torch import nn
+
+def with_child(key, mask=0.0):
+    child = nn.Sequential(nn.Linear(64, 8), nn.BatchNorm1d(8)).requires_grad_(False)
+    child.register_buffer("mask", torch.full((2,), mask))
+    return nn.Sequential(OrderedDict({key: child, "head": nn.Linear(8, 2)}))
+
+models = (lambda: with_child("teacher_model"), lambda: with_child("base", -torch.inf))
+options = ({}, {"profiles": {"mean": "swa"}}, {"schedule": "tf"}, {"schedule": "constant:decay=0.5;drop=*.0.*"})
+cases = [(kind, make, one) for kind in ("ModelEMA", "AveragedModel", "EMA") for make in models for one in options]
+"""
+
+
+def test_distributed_checkpoints_of_the_release_load_whatever_is_not_averaged(released, daemon, name, tmp_path):
+    if not hasattr(pytest.importorskip("torch"), "accelerator"):
+        pytest.skip("this PyTorch saves no distributed checkpoint without a process group")
+    check_distributed_checkpoints(released, daemon.url, name, tmp_path, UNAVERAGED)
+
+
+MASK_JOB = """
+import sys, torch, emad.torch
+
+model, first = torch.nn.Linear(2, 2), int(sys.argv[1])
+model.register_buffer("mask", torch.tensor([0, -torch.inf]))
+for parameter in model.parameters():
+    torch.nn.init.constant_(parameter, first)
+with emad.torch.ModelEMA(model, schedule="constant:decay=0.5", name="net", timeout=240) as ema:
+    if first and sys.argv[3] == "load":
+        ema.load_state_dict(torch.load(sys.argv[2]))
+    for step in (first + 1, first + 2):
+        for parameter in model.parameters():
+            torch.nn.init.constant_(parameter, step)
+        ema.update(model)
+    torch.save(ema.state_dict(), sys.argv[2])
+    print(ema.updates, ema.ema.weight[0, 0].item(), *ema.ema.mask.tolist())
+"""
+
+
+@pytest.mark.parametrize("way", ["load", "name"])
+@pytest.mark.parametrize("order", [["released", "here"], ["here", "released", "here"]])
+def test_a_model_with_a_mask_trains_on_at_the_daemon_of_the_other_release(trees, daemon_of, tmp_path, order, way):
+    """Only this daemon stores a buffer that is infinite."""
+    pytest.importorskip("torch")
+    for number, server in enumerate(order):
+        daemon_of.start_of(trees[server])
+        arguments = [warm_python(), "-c", MASK_JOB, str(2 * number), str(tmp_path / "ema.pt"), way]
+        environment = HERE.environment(daemon_of.url)
+        done = subprocess.run(arguments, env=environment, capture_output=True, text=True, check=False)
+        step = 2 * number + 2
+        assert done.stdout.split() == [str(step), str(step - 1 + 0.5**step), "0.0", "-inf"], done.stderr
+        assert daemon_of.stop() == 0
 
 
 STEPS_JOB = """

@@ -23,7 +23,7 @@ from .._ema.record import Schedule
 from .._ema.schedules import Fixed, with_key
 from .._ema.setup import Setup
 from .._ema.shadow import ShadowStyle
-from .._ema.unaveraged import base_entries
+from .._ema.unaveraged import Carrier, base_entries, name_of, scales_in
 from .._errors import RefusedError, ScheduleError
 from .._models.compiled import in_each_step, is_compiling, is_exporting, uncompiled
 from .._models.live import Table
@@ -36,7 +36,7 @@ from .._models.loading import (
 )
 from .._models.members import buffers_in, parameters_in
 from .._models.modes import may_be_merged
-from .._models.modules import canonical_names, check_overlap, unwrap
+from .._models.modules import Places, canonical_names, check_overlap, unwrap
 from .._models.own_function import SCHEDULE, Original, OwnFunction, new_original
 from .._ranks.held import is_spread
 from .adapter import ModuleAverage
@@ -111,6 +111,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         source, setup = self._parts_of(model, given, Setup(Schedule(schedule or SCHEDULE), style, has_own_function=schedule is None))
         source.holder = weakref.ref(self)
         self._engine = Engine(source, given, setup)
+        self._infinite = source.infinite
         self.register_buffer("n_averaged", torch.tensor(0, dtype=torch.long, device=device))
         self._errors: list[str] = []  # PyTorch's, of the state that is being loaded
         self._prefix = _MODULE  # of `.module` in that state
@@ -232,6 +233,9 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
             self.__dict__["_modules"] = children
             raise
         engine.fit_template(layout, prefix + _MODULE)
+        for key, is_below_tensor in scales_in(shadow, _inside(layout, prefix)).items():
+            if not is_below_tensor:
+                del layout[prefix + _MODULE + key]
         keys = {canonical: prefix + _MODULE + name for name, canonical in canonical_names(_inside(layout, prefix)).items()}
         for name, canonical in canonical_names(state.values).items():
             own, value = layout.get(keys.get(canonical)), state.values[name]
@@ -393,6 +397,9 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
             self._own_generation = -1  # after Ctrl-C the function may have averaged some tensors and not others
             with torch.set_grad_enabled(torch.is_grad_enabled()):  # Ctrl-C may keep the torch.no_grad() inside from ending
                 own.update(model, engine.counted)
+            if self.use_buffers and self._infinite:  # the function has made NaN of them
+                masks = [place for place in Places(unwrap(model)).places if name_of(place) in self._infinite]
+                Carrier().carry(None, masks, own.module)
             engine.update(own.module, metadata=engine.checksum(functools.partial(own.weights_at, model)))
             self._own_generation = -1 if is_skipped else engine.generation
 

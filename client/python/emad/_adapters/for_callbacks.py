@@ -38,6 +38,7 @@ class CallbackEMA(ModelEMA):
 
     def __init__(self, model: torch.nn.Module, **options: Any) -> None:
         super().__init__(model, **options)
+        self._unlisted = ()  # the callbacks load a checkpoint by the keys that it has
         self._options, self._registered = options, _Tensors(model, self._trainable_only)
 
     @property

@@ -123,6 +123,8 @@ class ModelEMA(ModuleAverage):
         source.holder = weakref.ref(self)
         style = ShadowStyle(functools.partial(_prepared, self._attributes))
         self._engine = Engine(source, given, self._setup_of(Setup(self._schedule_of(unwrap(model), given), style)))
+        # Distributed checkpoints are loaded by their keys, and earlier releases saved none for a frozen teacher.
+        self._unlisted = source.unlisted
         self._warm_up = WarmUpCheck(self, self.name, self._decay, self.tau, has_decay=not isinstance(decay, Default))
         has_default_tau = isinstance(tau, Default) and given.own_schedule is None
         if not (has_default_tau and self._decay < 1 and self._engine.topology.is_first):
@@ -218,6 +220,7 @@ class ModelEMA(ModuleAverage):
         """
         state = self._engine.state()
         values = self._engine.as_saved(state)
+        states.unlist(values, state.others, self._unlisted)
         layout = {"ema": values, "updates": state.updates if state.calls is None else (state.updates, state.calls)}
         states.store(layout, values, state, values.values())
         return layout
@@ -235,7 +238,9 @@ class ModelEMA(ModuleAverage):
         if not {"ema", "updates"} <= state_dict.keys():
             raise foreign_state("ModelEMA", "'ema' and 'updates'", state_dict)
         values = state_dict["ema"]
-        self._engine.reconfigure(state=states.with_extras(values, *counts_of(state_dict["updates"]), states.stored(state_dict, values, values.values())))
+        extras = states.stored(state_dict, values, values.values())
+        state = states.with_extras(values, *counts_of(state_dict["updates"]), extras)
+        self._engine.reconfigure(state=states.with_unlisted(state))
 
     def __getstate__(self) -> Any:
         raise TypeError("a ModelEMA cannot be copied or pickled: use .state_dict(), or copy .ema")

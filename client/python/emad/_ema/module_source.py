@@ -71,6 +71,7 @@ from .unaveraged import (
     lacking,
     name_of,
     pairs_of,
+    scales_in,
 )
 
 
@@ -133,11 +134,13 @@ class ModuleSource(WeightSource):
         known, teacher = functools.cache(lambda: names_at_daemon() or ()), self._frozen_teacher(self.module)
         self._has_teacher = teacher is not None and any(name.startswith(f"{TEACHER}.") for name in known())
         found = Places(self.module, self._teacher_of(self.module))
-        own = [name for name in map(name_of, found.all) if teacher is not None and name.startswith(f"{TEACHER}.")]
+        self.unlisted = () if teacher is None else (f"{TEACHER}.",)
+        own = [name for name in map(name_of, found.all) if name.startswith(self.unlisted)]
         if self._infinite is None:
             buffers = infinite_buffers(found, self._options).items()
             self.infinite = self._infinite = {name: has_nan or not self.stores_infinity() for name, has_nan in buffers}
         self._choice = choose(found, self._options, self._infinite, own, known)
+        self.has_refused_masks = bool(self._infinite.keys() - self._choice.left_out) and not self.stores_infinity()
 
     def refresh_masters(self) -> None:
         if self._masters is not None:
@@ -154,7 +157,8 @@ class ModuleSource(WeightSource):
             self._bind(self._places_of(self.module))
         self._known = {canonical_name(place.name) for place in self.places}
         for name, parameter in named_parameters_in(self.module):
-            if parameter.numel() == 0:
+            # Other empty parameters are placeholders, by which a module finds its device.
+            if parameter.numel() == 0 and any(word in name.rpartition(".")[2] for word in ("weight", "bias")):
                 advice = "if a library keeps its values elsewhere, they are not averaged"
                 warn(f"parameter '{name}' of '{self.name}' has no elements: {advice}", ModelWarning)
                 break
@@ -239,16 +243,11 @@ class ModuleSource(WeightSource):
         return kept  # type: ignore[no-any-return]
 
     def _loaded(self, state: Tensors, needed: Collection[str], is_as_saved: bool) -> dict[str, Any]:
-        found: dict[str, Any] = {}
-        # The states of earlier releases lack the teacher of any model.
-        if self._frozen_teacher(self.module) is not None and not any(TEACHER in key.split(".") for key in state):
-            found = {name_of(one): one.raw() for one in self.places if name_of(one).startswith(f"{TEACHER}.")}
         if self._trainable_only or (not is_as_saved and is_by_path(state, self.module)):
-            return {**found, **tensors_in(state)}
+            return tensors_in(state)
         if all(map(is_plain, state.values())) and not converting_layers(self.module) and is_by_path(state, self.module):
-            return {**found, **{name: widened(value) for name, value in tensors_in(state).items()}}
-        copied = copy_to_load(self.module, state, self._not_copied())
-        return {**found, **loaded_by(copied, self.module, state, needed)}
+            return {name: widened(value) for name, value in tensors_in(state).items()}
+        return loaded_by(copy_to_load(self.module, state, self._not_copied()), self.module, state, needed)
 
     def state_of(self, read: Read, copy: Callable[[torch.Tensor], torch.Tensor]) -> OrderedDict[str, Any]:
         state = super().state_of(read, copy)
@@ -262,10 +261,10 @@ class ModuleSource(WeightSource):
 
     def as_saved(self, state: Any) -> Any:
         saved = as_model_saves(self.module, state)
-        # Distributed checkpoints are loaded by their keys, and have never had entries such as "weight.absmax".
-        below = tuple(f"{place.state_name}." for place in self.found.all if is_unreadable(place.raw()))
-        for key in [key for key in saved if key.startswith(below)] if below else ():
-            del saved[key]
+        layers = {place.state_name.rpartition(".")[0] for place in self.found.left_out if place.state_name in state}
+        for key, is_below_tensor in scales_in(self.module, saved).items():
+            if is_below_tensor or key.rpartition(".")[0] not in layers:
+                del saved[key]
         return saved
 
     def completing(self, path: Any, tied_once: bool) -> contextlib.AbstractContextManager[Any]:
@@ -301,8 +300,7 @@ class ModuleSource(WeightSource):
         assert mirror.module is not None
         carry_extra_state(self.module, mirror.module)
         if takes_passing:
-            with torch.no_grad():
-                mirror.take_passing(self.found.passing)
+            self.carry(self.found.passing, mirror.module)
 
     def has_other_ties(self, mirror: Mirror) -> bool:
         return self._masters is None and mirror.ties_others(self.places)

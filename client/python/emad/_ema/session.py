@@ -150,8 +150,8 @@ class Session:
         return self.source.dropped_by(self.profiles()[profile], {*self.options.marked, *self.record.schedule.marked})
 
     def guards(self) -> Guards:
-        """With several nodes, a NaN at one of them must not refuse a step."""
-        is_default = self.options.guards is None and self.topology.has_other_nodes
+        """With several nodes, a NaN at one of them must not refuse a step. Nor must a mask refuse every step."""
+        is_default = self.options.guards is None and (self.topology.has_other_nodes or self.source.has_refused_masks)
         return "nonfinite=skip-tensor" if is_default else self.options.guards
 
     def registered(self) -> EngineTrainer:

@@ -69,6 +69,8 @@ class ShardedSource(WeightSource):
         self._whole, self._plan, self._await_all = whole, plan, await_all
         self._model, self.module, self._hooks = whole.model, whole.module, hooks_of(whole.module)
         self.infinite, self.placement = whole.infinite, whole.placement
+        self.unlisted = whole.unlisted
+        self.has_refused_masks = whole.has_refused_masks
         self.found: ShardPlaces
         self._bind(self._places_of(whole.module), whole.model)
 

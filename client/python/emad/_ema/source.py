@@ -41,6 +41,10 @@ class WeightSource(abc.ABC):
     """Whether the model is sharded in flat ranges, as by FSDP and ZeRO-3. There can be no shadow model then."""
     infinite: Collection[str] = ()
     """The canonical names of buffers that have held infinity or NaN from the start."""
+    has_refused_masks = False
+    """Whether the run has infinite buffers, and is now at a daemon of an earlier release, which refuses them."""
+    unlisted: tuple[str, ...] = ()
+    """How the canonical names of the averaged tensors begin for which a state_dict has no keys."""
 
     def __init__(self, kind: str, owner: str) -> None:
         """kind: what the model is called in a made-up name. owner: the name of the public class, for messages."""

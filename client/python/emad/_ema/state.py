@@ -11,12 +11,13 @@ import json
 import zlib
 from collections import OrderedDict
 from collections.abc import Iterable, Mapping, MutableMapping
-from dataclasses import asdict, dataclass, field, fields
+from dataclasses import asdict, dataclass, field, fields, replace
 from typing import Any, NamedTuple
 
 import torch
 
-from .._models.modules import is_unreadable
+from .._models.loading import with_values
+from .._models.modules import canonical_name, is_extra, is_unreadable
 from .._warn import UsageWarning, warn
 
 KEY = "emad"
@@ -24,6 +25,7 @@ KEY = "emad"
 LOADS_ONLY_TENSORS = torch.__version__.startswith("2.3.")
 """Whether torch.distributed.checkpoint.load() leaves the numbers and strings of a plain dict as they were."""
 _TEMPLATE = "emad.template"  # in `_metadata`: a fingerprint that shows such a load
+_UNLISTED = "emad.unlisted"  # in `_metadata`: the tensors that unlist() has taken
 
 _SAMPLES = 4  # elements of each tensor in a fingerprint
 
@@ -150,6 +152,27 @@ def metadata_of(state_dict: Any) -> Mapping[str, Any]:
     """The metadata of the outermost module in a state_dict."""
     found: Mapping[str, Any] = getattr(state_dict, "_metadata", {}).get("", {})
     return found
+
+
+def unlist(values: Any, others: Mapping[str, Any], prefixes: tuple[str, ...]) -> None:
+    """Moves tensors of all profiles into the `_metadata` of the main one, by how their canonical names begin."""
+
+    def taken(profile: Any) -> dict[str, Any]:
+        keys = [key for key in profile if canonical_name(key).startswith(prefixes) and not is_extra(key)]
+        return {key: profile.pop(key) for key in keys}
+
+    moved = {"values": taken(values), "profiles": {name: taken(profile) for name, profile in others.items()}}
+    if moved["values"]:
+        attach(values, moved, values.values(), _UNLISTED)
+
+
+def with_unlisted(state: State) -> State:
+    """The state with what unlist() has moved, if it still has that."""
+    moved = attached(getattr(state.values, "_metadata", {}).get(_UNLISTED, {}), state.values.values())
+    if moved is None:
+        return state
+    others = {name: {**moved["profiles"].get(name, {}), **profile} for name, profile in state.others.items()}
+    return replace(state, values=with_values(state.values, {**moved["values"], **state.values}), others=others)
 
 
 def store(layout: MutableMapping[str, Any], carrier: Any, state: State, tensors: Iterable[Any]) -> None:

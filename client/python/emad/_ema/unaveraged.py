@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import weakref
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -48,7 +48,7 @@ class Choice:
     left_out: frozenset[str] = frozenset()
     """The daemon does not get these. States have the model's values of them."""
     omitted: frozenset[str] = frozenset()
-    """Neither the daemon nor a state has these."""
+    """Unreadable tensors that a profile drops. Neither the daemon nor a state has them."""
     stored: frozenset[str] = frozenset()
     """Unreadable tensors whose bytes an earlier release has registered."""
 
@@ -59,7 +59,7 @@ def infinite_buffers(found: Places, options: Options) -> dict[str, bool]:
         return {}
     buffers = {name_of(place): place.table[place.key] for place in found.places if place.is_buffer}
     names = (name for name, tensor in buffers.items() if not hasattr(tensor, "to_local") and not is_finite(tensor))
-    return {name: bool(buffers[name].isnan().any()) for name in names if not _is_dropped(name, options)}
+    return {name: bool(buffers[name].isnan().any()) for name in names if not all(_drops(options, name))}
 
 
 def choose(
@@ -75,14 +75,14 @@ def choose(
         teacher: The tensors of a frozen child that earlier releases left out for its name.
         known: Returns the names that the run has. That loads the run, so it is called only if the answer matters.
     """
-    packed = {name_of(place) for place in found.left_out if _is_packed(place.raw())}
+    packed = {name_of(one): one.raw().is_floating_point() for one in found.left_out if _is_packed(one.raw())}
     names = set(map(without_fabric, known())) if infinite or packed or teacher else set()
     is_kept = bool(names) and options.resume != "adapt" and not names.isdisjoint(map(name_of, found.places))
     left_out = {name for name, is_refused in infinite.items() if name not in names and (is_refused or is_kept)}
-    omitted = {name for name in packed - names if _is_dropped(name, options)}
     if is_kept and names.isdisjoint(teacher):
-        omitted.update(teacher)
-    return Choice(frozenset(left_out), frozenset(omitted), frozenset(packed & names))
+        left_out.update(teacher)
+    omitted = {name for name in packed.keys() - names if any(_drops(options, name, packed[name]))}
+    return Choice(frozenset(left_out), frozenset(omitted), frozenset(packed.keys() & names))
 
 
 def _is_packed(tensor: torch.Tensor) -> bool:
@@ -90,9 +90,10 @@ def _is_packed(tensor: torch.Tensor) -> bool:
     return is_unreadable(tensor) and not is_opaque(tensor)
 
 
-def _is_dropped(name: str, options: Options) -> bool:
-    specifications = {options.profile: options.schedule or "", **(options.profiles or {})}.values()
-    return all(drops(specification, name) for specification in specifications)
+def _drops(options: Options, name: str, is_float: bool = True) -> Iterator[bool]:
+    """Whether each profile drops a tensor. The schedules of the classes that take a module drop none."""
+    for one in {options.profile: options.schedule or "", **(options.profiles or {})}.values():
+        yield bool(one) and drops(one, name, is_float=is_float)
 
 
 def name_of(place: Place) -> str:
@@ -155,11 +156,28 @@ def base_entries(module: torch.nn.Module, keys: Iterable[str]) -> set[str]:
     return {key for key, name in names.items() if name not in readable and layer_of(name) in paths}
 
 
+def scales_in(module: torch.nn.Module, keys: Iterable[str]) -> dict[str, bool]:
+    """The base_entries() that are no parameters or buffers, each with whether its key is as "weight.absmax" is.
+
+    Distributed checkpoints are loaded by their keys, so each class has only the kind that it has always saved.
+    """
+    names = {key: without_fabric(canonical_name(key)) for key in base_entries(module, keys)}
+    own = set(map(name_of, Places(module).all)) if names else ()
+    return {key: name.rpartition(".")[0] in own for key, name in names.items() if name not in own}
+
+
 def pairs_of(own: Iterable[Place], target: Places) -> list[tuple[Place, Place]]:
     """The model's places, each behind the place of the same name in another module, if that has another tensor."""
     theirs = {name_of(place): place for place in target.all}
-    pairs = ((theirs.get(name_of(place)), place) for place in own)
-    return [(there, here) for there, here in pairs if there is not None and there.raw() is not here.raw()]
+    passing = {name_of(place): place for place in target.passing}
+    pairs = []
+    for here in own:
+        there, value = theirs.get(name_of(here)) or passing.get(name_of(here)), here.found()
+        if there is None or value is None or there.raw() is value:
+            continue
+        if name_of(here) in theirs or there.raw().shape == value.shape:  # a cache's layer remembers its size
+            pairs.append((there, here))
+    return pairs
 
 
 class Carrier:

@@ -88,23 +88,6 @@ class Mirror:
         if names != self._left_out:
             self._left_out, self._places = names, None
 
-    def take_passing(self, own: list[Place]) -> None:
-        """Copies buffers that are no part of the state from the model, where they still have the same size.
-
-        own: the model's places for them.
-        """
-        self.places()
-        assert self._places is not None
-        values = {place.name: place.found() for place in own}
-        for place in self._places.passing:
-            tensor, value = place.found(), values.get(place.name)
-            if tensor is None or value is None or tensor.shape != value.shape:
-                continue
-            if tensor.layout is torch.strided and not tensor.is_inference() and 0 not in tensor.stride():
-                tensor.copy_(value)
-            else:
-                place.keep(value.to(device=tensor.device, dtype=tensor.dtype, copy=True))
-
     def remember(self) -> None:
         """Remembers what the copy is like now, so that written() finds what is written from now on."""
         tensors = self._tensors()

@@ -49,7 +49,7 @@ def copying(chosen: Collection[str], names: Collection[str]) -> Selection:
 def drops(schedule: str, name: str, is_marked: bool = False, is_float: bool = True, is_buffer: bool = False) -> bool:
     """Whether the first rule that applies to a tensor drops it, or else the schedule itself."""
     action = action_for(schedule, name, is_marked, is_float)
-    return action == "drop" or (not action and is_buffer and drops_buffers(schedule))
+    return action == "drop" or (not action and (is_buffer or not is_float) and drops_buffers(schedule))
 
 
 def action_for(specification: str, name: str, is_marked: bool = False, is_float: bool = True) -> str:

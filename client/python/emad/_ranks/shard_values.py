@@ -26,7 +26,7 @@ from .._models.modules import (
     unwrap,
     without_fabric,
 )
-from .._models.selection import drops
+from .._models.selection import action_for, drops
 from .._models.swap import Swap
 from .._warn import ModelWarning, warn
 from . import transfer
@@ -97,7 +97,7 @@ def load(
 def _why_dropped(name: str, held: Held, metadata: Mapping[str, str]) -> str:
     specification = ";".join(filter(None, (metadata.get("emad.schedule"), metadata.get("emad.rules"))))
     is_float = held.dtype.is_floating_point
-    if drops(specification, name, is_float=is_float):
+    if action_for(specification, name, is_float=is_float) == "drop":
         return f"a drop= rule of '{specification}' leaves them out"
     is_dropped = bool(specification) and drops(specification, name, is_float=is_float, is_buffer=held.is_buffer)
     return f"the schedule '{specification}' holds no buffers" if is_dropped else ""

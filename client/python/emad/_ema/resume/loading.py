@@ -94,6 +94,7 @@ def _seed_of(session: Session, state: State, profile: str, values: Tensors, is_c
     needed = [
         name
         for name, keys in source.needed().items()
+        if not name.startswith(source.unlisted)
         if any(key not in dropped and action_for(rules, key, key in marked) not in ("drop", "freeze") for key in keys)
     ]
 

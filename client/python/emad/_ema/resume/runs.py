@@ -116,6 +116,7 @@ def likeness_of(session: Session, stored: Tensors, values: Tensors) -> resemblan
     return resemblance.likeness([
         (kept, given, weight.dtype)
         for name in weights.keys() - session.topology.further
+        if not canonical_name(name).startswith(session.source.unlisted)
         for kept, given, weight in zip(*(boxes_in({name: tensors[name]}) for tensors in (stored, values, weights)))
         if weight.is_floating_point() and (any(weight.stride()) or weight.numel() <= 1)
     ])

@@ -19,16 +19,16 @@ pytestmark = cuda_only
 
 
 @pytest.mark.parametrize(("queues", "count"), [("1", 1), ("8", 0)])
-def test_a_single_work_queue_brings_one_warning(device, client, name, monkeypatch, queues, count):
+def test_a_single_work_queue_is_logged_once(device, client, name, monkeypatch, caplog, queues, count):
     monkeypatch.setenv("CUDA_DEVICE_MAX_CONNECTIONS", queues)
-    snapshot._warn_of_one_queue.cache_clear()
+    snapshot._log_one_queue.cache_clear()
     model = torch.nn.Linear(4, 4, device=DEVICE)
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
+    with warnings.catch_warnings():
+        warnings.simplefilter("error", emad.PerformanceWarning)
         for options in ({}, {"optimizer": torch.optim.SGD(model.parameters(), 0.1)}):
             with emad.torch.ModelEMA(model, client=client, **options) as ema:
                 ema.update(model)
-    assert sum("CUDA_DEVICE_MAX_CONNECTIONS=1" in str(one.message) for one in caught) == count
+    assert caplog.text.count("CUDA_DEVICE_MAX_CONNECTIONS=1") == count
 
 
 @pytest.mark.long

@@ -10,6 +10,7 @@ goes to the host during the next step. passing.py has the other way, which needs
 from __future__ import annotations
 
 import functools
+import logging
 import os
 from collections.abc import Callable, Sequence
 from operator import itemgetter
@@ -19,10 +20,11 @@ import torch
 
 from .._push.layout import Layout, view_in
 from .._tensors import Source
-from .._warn import PerformanceWarning, warn
 from .accelerator import copy_each, copy_stream, current_stream, device_bytes, using
 from .launches import Launches
 from .pieces import in_pieces, piece_bytes_for
+
+_log = logging.getLogger("emad")
 
 
 class CopyStream:
@@ -32,7 +34,7 @@ class CopyStream:
         """byte_count: of all that an update copies from the device."""
         self.stream = copy_stream(device)
         if device.type == "cuda" and os.environ.get("CUDA_DEVICE_MAX_CONNECTIONS", "").strip() == "1":
-            _warn_of_one_queue()
+            _log_one_queue()
         self.piece_bytes = piece_bytes_for(byte_count)
         self._counter = device_bytes(device, 1)
         self._run_bytes = 0  # copied since the stream's last kernel
@@ -56,14 +58,13 @@ class CopyStream:
 
 
 @functools.cache
-def _warn_of_one_queue() -> None:
+def _log_one_queue() -> None:
     """With one work queue a GPU starts the kernels of all streams in the order of their launch (CUDA Programming Guide,
     "CUDA Environment Variables"). So the forward pass waits for the kernels between the pieces, and they for the copy.
     """
-    warn(
+    _log.warning(
         "with CUDA_DEVICE_MAX_CONNECTIONS=1 all streams share one work queue, so the step after an update may wait for "
-        'nearly the whole copy of the weights. every="auto" cannot see that wait: pass a number, such as every=10',
-        PerformanceWarning,
+        'nearly the whole copy of the weights. every="auto" cannot see that wait: pass a number, such as every=10'
     )
 
 

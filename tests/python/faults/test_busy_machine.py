@@ -143,6 +143,43 @@ def test_a_daemon_that_hangs_costs_one_wait(own_daemon, tmp_path, caplog, how, g
     way.close()
 
 
+def with_attributes(training):
+    training.model.epoch = training.steps
+    training.ema.update_attr(training.model)
+
+
+def as_teacher(training):
+    training.teacher(torch.ones(2, 3))
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore::emad.DaemonWarning")
+@pytest.mark.parametrize("each_step", [with_attributes, as_teacher, None], ids=["attributes", "teacher", "resume"])
+def test_other_requests_of_a_step_do_not_wait_again_either(own_daemon, caplog, each_step):
+    steps, timeout = 300, 1
+    training = in_time(lambda: Training("ModelEMA", name="net", url=own_daemon.url, timeout=timeout).train(5))
+    state, training.teacher = in_time(training.saved), in_time(lambda: training.ema.ema)
+    if each_step is None:
+        in_time(lambda: training.ema.load_state_dict(state))
+    own_daemon.signal(signal.SIGSTOP)
+    due = time.monotonic() + steps * timeout / 10
+    for _ in range(steps):
+        training.train(1)
+        if each_step is not None:
+            each_step(training)
+        assert time.monotonic() < due
+    own_daemon.signal(signal.SIGCONT)
+    with emad.Client(own_daemon.url) as client:
+        due = time.monotonic() + WAIT_SECONDS
+        while client.show("net")["step"] <= 5 + steps:
+            assert time.monotonic() < due
+            training.train(1)
+        training.ema.close()
+        lost = client.show("net")["lost"]
+    assert steps <= lost < training.ema.updates - 5
+    assert lost in caplog.records[-1].args
+
+
 @pytest.mark.long
 def test_a_training_that_skips_does_not_wait_for_a_stopped_daemon(own_daemon):
     training = Training("ModelEMA", name="net", url=own_daemon.url, timeout=4 * WAIT_SECONDS, policy="skip").train(5)

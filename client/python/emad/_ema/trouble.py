@@ -10,7 +10,14 @@ import weakref
 from .. import _library
 from .._client import Client
 from .._connection import link_of
-from .._errors import AwayError, Error, FencedError, ForkedError, TimeoutError
+from .._errors import (
+    AwayError,
+    BusyError,
+    Error,
+    FencedError,
+    ForkedError,
+    TimeoutError,
+)
 from .._warn import DaemonWarning, warn
 
 _RETRY_SECONDS = 0.1
@@ -34,6 +41,10 @@ class Trouble:
     def is_stalled(self) -> bool:
         """Whether a request has waited in vain, and the daemon has not answered since."""
         return self._waiting is not None and self._waiting.is_alive()
+
+    def check_stall(self) -> None:
+        if self.is_stalled:
+            raise BusyError("the daemon has not answered since a request timed out")
 
     def note_failure(self, client: Client, error: Exception) -> None:
         if _has_waited(client, error) and not self.is_stalled:

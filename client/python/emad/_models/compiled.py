@@ -66,5 +66,6 @@ def untraced(function: Callable[[], T]) -> T:
         return pool.submit(function).result()
 
 
-in_each_step = uncompiled
-"""Decorates the method by which a training hands over its weights, which torch.compile must leave out of its graphs."""
+def in_each_step(update: Function) -> Function:
+    """Decorates the method by which a training hands over its weights, so that torch.compile leaves it out of its graphs."""
+    return uncompiled(update)

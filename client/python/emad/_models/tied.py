@@ -31,10 +31,9 @@ class Tie(NamedTuple):
 
 def names_alike(places: Iterable[Place]) -> list[list[str]]:
     """The names of each tensor that has several."""
-    tensors = [(canonical_name(place.name), place.is_buffer, place.raw()) for place in places]
     alike: dict[tuple[int, bool], list[str]] = {}
-    for name, is_buffer, tensor in tensors:
-        alike.setdefault((id(tensor), is_buffer), []).append(name)
+    for place, tensor in [(place, place.raw()) for place in places]:  # the list keeps the ids apart
+        alike.setdefault((id(tensor), place.is_buffer), []).append(canonical_name(place.name))
     return [names for names in alike.values() if len(names) > 1]
 
 

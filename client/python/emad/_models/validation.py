@@ -72,11 +72,10 @@ class Validation:
             _write(own)
             raise
 
-    def _stays(self, place: Place) -> bool:
-        return canonical_name(place.name) in self._written or not (place.raw().is_floating_point() or place.raw().is_complex())
-
     def _own_buffers(self, model: torch.nn.Module) -> list[tuple[Place, torch.Tensor]]:
-        return [(place, place.raw().detach().clone()) for place in _buffers_of(model) if self._stays(place)]
+        found = ((place, place.table[place.key].is_floating_point()) for place in _buffers_of(model))
+        own = (place for place, is_float in found if not is_float or canonical_name(place.name) in self._written)
+        return [(place, place.raw().detach().clone()) for place in own]
 
     def _keeping_buffers(self, model: torch.nn.Module, swap: Swap) -> Generator[None, None, None]:
         own, written = self._own_buffers(model), []

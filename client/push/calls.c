@@ -250,7 +250,7 @@ static void verdicts_await(struct emad_trainer *trainer, int64_t until_ms)
 	struct client_answer answer;
 
 	if (background_await(&trainer->background, until_ms, NULL) != 0 || !claim_stands(&trainer->registration) ||
-	    trainer->newest.push.state != PUSH_ACCEPTED)
+	    trainer->newest.push.state != PUSH_ACCEPTED || trainer->newest.is_decided)
 		return;
 	request = registration_request(&trainer->registration, OP_FLUSH);
 	request_set(&request, timeout_ms, (uint64_t)wait_left_ms(until_ms));

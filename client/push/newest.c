@@ -101,6 +101,7 @@ static int tell_once(struct emad_trainer *trainer, struct emad_push_result *ret_
 	if (code)
 		return code;
 	push->state = is_accepted(ret_result->outcome) ? PUSH_ACCEPTED : PUSH_NONE;
+	trainer->newest.is_decided = ret_result->version != 0;
 	stages_answered(&registration->stages);
 	stages_use(&registration->stages, push->stages_number, push->stage, STAGE_UNUSED);
 	/* The step may be lower than the one before, if the average went back. The step of a seed says nothing. */
@@ -163,6 +164,7 @@ void newest_decided(struct emad_trainer *trainer, const struct emad_flush_result
 {
 	struct newest *newest = &trainer->newest;
 
+	newest->is_decided = true;
 	if (newest->push.state == PUSH_ACCEPTED && (result->version == 0 || newest->push.step > result->step))
 		forget(newest);
 	newest->has_earlier = newest->has_earlier && result->version != 0;

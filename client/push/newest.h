@@ -16,6 +16,7 @@
 
 struct newest {
 	struct push push;
+	bool is_decided; /* the daemon has said that it is averaged or refused, as all before it are */
 	bool has_earlier;
 	uint64_t earlier_step;  /* of the newest snapshot that was accepted before this one */
 	uint64_t earlier_gap;   /* from the step before that one; 0: not known */

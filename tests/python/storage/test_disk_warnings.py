@@ -78,7 +78,7 @@ def test_only_the_last_rank_says_it(process, caplog):
 @pytest.mark.parametrize("number", [signal.SIGSTOP, signal.SIGKILL])
 def test_close_neither_hangs_nor_raises_without_a_daemon(process, caplog, monkeypatch, number):
     monkeypatch.setattr("emad._base.on_disk._PATIENCE_SECONDS", 0.05)
-    with emad.Client(process.url) as client, client.trainer("m", WEIGHTS):
+    with emad.Client(process.url, 100 * WAIT_SECONDS) as client, client.trainer("m", WEIGHTS):
         process.signal(number)
     assert told(caplog) == []
 

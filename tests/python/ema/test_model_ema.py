@@ -315,6 +315,7 @@ def test_an_update_returns_long_before_the_copy_is_done_with_an_optimizer(client
                 ema.update(model)
                 times.append(time.perf_counter() - began)
                 ema.flush()
+                ema.fence()  # as the next step would; the first updates are copied at once
         return min(times)
 
     assert blocked(optimizer) < blocked(None) / 4  # typically 1/100, for 64 MiB
@@ -361,6 +362,7 @@ def test_wrappers_of_activation_checkpoints_do_not_show_in_names(client, name):
 
 
 def test_parameters_without_elements_are_told(client, name, model):
+    model._dummy_variable = torch.nn.Parameter()  # as diffusion_policy's modules have, to find their device
     model.dummy_variable = torch.nn.Parameter()  # as modules have it that ask it for their device
     with warnings.catch_warnings():
         warnings.simplefilter("error")

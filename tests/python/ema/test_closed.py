@@ -125,12 +125,27 @@ def test_what_is_written_into_its_module_is_in_its_state(client, name):
     assert (closed.saved()["ema"]["0.weight"] == 3).all()
 
 
-def test_its_attributes_can_be_set(client, name):
+@pytest.mark.parametrize("kind", KINDS)
+def test_it_loads_a_state_and_leaves_the_run_alone(client, name, tmp_path, kind):
+    closed, twin = (Training(kind, client=client, name=one).train(2) for one in (name, f"{name}/twin"))
+    best = closed.saved()
+    closed.train(3).ema.close()
+    closed.ema.load_state_dict(best)
+    closed.model.load_state_dict(twin.model.state_dict())
+    with pytest.raises(emad.ClosedError):
+        closed.update()
+    assert reads(closed, tmp_path / "closed.safetensors") == reads(twin, tmp_path / "open.safetensors")
+    assert client.show(name)["step"] == 5
+    twin.ema.close()
+
+
+def test_its_count_and_its_attributes_can_be_set(client, name):
     closed = Training("ModelEMA", client=client, name=name).train(5)
+    wanted = plain(closed.saved())
     closed.ema.close()
-    closed.model.names = ["cat"]
+    closed.model.names, closed.ema.updates = ["cat"], 20
     closed.ema.update_attr(closed.model)
-    assert closed.ema.ema.names == ["cat"]
+    assert closed.ema.ema.names == ["cat"] and plain(closed.saved()) == {**wanted, "updates": 20}
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -176,6 +191,9 @@ for wrap in (torch.nn.parallel.DistributedDataParallel, fully_shard):
     with ema.average_parameters(model):
         assert all(map(torch.equal, model.parameters(), wanted))
     assert ema.state_dict()["updates"] == ema.save(f"{sys.argv[2]}/{dist.get_rank()}.safetensors").step == 5
+    ema.load_state_dict({**ema.state_dict(), "updates": 9})
+    with ema.average_parameters(model):
+        assert ema.updates == 9 and all(map(torch.equal, model.parameters(), wanted))
     dist.barrier()
 """
 

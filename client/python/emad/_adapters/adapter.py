@@ -110,7 +110,8 @@ class Adapter:
         """Ends the registration and frees its memory. It logs how many updates were not averaged, if any.
 
         The daemon keeps the EMA, and this object can still read, swap and save it. If the daemon no longer has that
-        version, a read raises ``emad.NoVersionError``. Updates and loads raise ``emad.ClosedError``.
+        version, a read raises ``emad.NoVersionError``. A state that you load stays in this process, and updates raise
+        ``emad.ClosedError``.
         """
         self._engine.close()
 

@@ -181,6 +181,7 @@ class Engine:
 
     def attempt(self, work: Callable[[], object]) -> bool:
         """Does work of a training step, where only the caller's mistakes raise. Returns whether it is done."""
+        self._check_open()
         if self.pusher.is_paused():
             return False
         try:
@@ -257,11 +258,15 @@ class Engine:
 
         is_loaded: a copy of the model has loaded the state's main profile already, so that it has the model's names.
         """
-        self._check_open()
         incoming = None if state is None else loading.incoming_of(self.session, state, is_loaded, self._is_callback)
         self.pusher.fence()
 
         def register() -> None:
+            if not self.session.is_open:
+                if incoming is None:
+                    self.shadow.sync()
+                self.shadow.overruled(lambda: self.resumer.load_closed(incoming or Incoming({}, updates)))
+                return
             if incoming is not None:
                 self.shadow.overruled(lambda: self.resumer.load(incoming))
             elif updates is not None and (self.is_pending or not self.shadow.take_written(lambda values: self.resumer.load(Incoming(values, updates)))):

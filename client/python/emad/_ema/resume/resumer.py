@@ -270,7 +270,7 @@ class Resumer:
         """
         script = self._script
         if not self._session.is_open:
-            before = self.held.state if self.held else self._reader.incoming() if self._record.is_own else Incoming({})
+            before = self._closed_state()
             self._hold_closed(replace(before, profiles={**before.profiles, **profiles}, is_copy=True))
             return
         if not is_partial:
@@ -305,6 +305,12 @@ class Resumer:
             finish(note)
         elif not is_loaded and (updates != self._record.count.updates or self._record.mismatch == "profiles"):
             self.load(Incoming(self._own_values(), updates, is_own=True, is_copy=True))
+
+    def load_closed(self, state: Incoming) -> None:
+        """Takes a state, or a count alone, after the EMA was closed."""
+        if not state.profiles:
+            state = replace(self._closed_state(), updates=state.updates, calls=None, header=None)
+        self._hold_closed(state)
 
     def adapt(self) -> None:
         """Gives an open run the script's schedule from the next update on."""
@@ -521,8 +527,18 @@ class Resumer:
 
     def _hold_closed(self, state: Incoming) -> None:
         """A closed EMA changes no run, so its own values stay in the process."""
-        self.held = held.of_state(self._session, state, self._pusher.step_of(self._record.count.updates))
-        self._session.commit_values()
+        count = self._record.count
+        if state.updates not in (None, count.updates):
+            count = Count(state.updates) if state.header is None else state.header.count
+        self.held = held.of_state(self._session, state, self._pusher.step_of(count.updates))
+        self._session.commit_values(count=count)
+
+    def _closed_state(self) -> Incoming:
+        if self.held is not None:
+            return self.held.state
+        if self._record.is_own:
+            return self._reader.incoming()
+        return self._script.state or Incoming({self._session.options.profile: self._session.source.named()})
 
     def _forget_read(self) -> None:
         self.held = self._peeked = None

@@ -462,6 +462,8 @@ class JobEpisode(Episode):
         ending = self.random.choice(endings + (is_alone and self.can_interrupt) * 2 * ["power cut while closing"])
         states = [self.checkpoint_of_a_job(name) for _ in range(self.random.randint(1, 4))]
         is_shown = self.random.random() < 0.4
+        if ending == "tight limit" and not is_shown:  # limits spare only a name whose load may be undone
+            ending = "power cut"
         self.note(ending, "shown" if is_shown else "private")
         self.checkpoint_all()
         checks.served(self, name)

@@ -107,7 +107,8 @@ class Resumer:
         """Returns whether the update can be pushed. A failure is a warning, and the next update tries again."""
         self.hear_update()
         try:
-            self._session.topology.together(self._pusher.trouble.check_stall, "reach its daemon")
+            if self._record.phase is not Phase.FRESH:  # under a new name no rank waits for the others
+                self._session.topology.together(self._pusher.trouble.check_stall, "reach its daemon")
             if self._record.phase is not Phase.OPEN or self.held is not None:
                 self._open_run()
             elif self._session.trainer is None or self._record.mismatch != "none":  # a registration was interrupted

@@ -124,7 +124,7 @@ def test_double_precision_is_rounded_once_where_torch_rounds_twice(opened):
     values = torch.tensor([1 + 2**-8 + 2**-40, 1 + 2**-8, 1 + 3 * 2**-8 - 2**-40], dtype=torch.float64)
     with opened({"w": values})(dtype="bf16") as view:
         assert view.tensor("w").double().tolist() == [1 + 2**-7, 1, 1 + 2**-7]
-    assert values.to(torch.bfloat16)[0] == 1  # so the expectations of the other tests cannot come from there
+    assert values.float().bfloat16()[0] == 1  # as older PyTorch converts, so other tests cannot take their values there
 
 
 def test_what_is_too_large_becomes_infinite_or_the_largest_value_where_there_is_no_infinity(opened):

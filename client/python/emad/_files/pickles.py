@@ -56,6 +56,13 @@ def _new(kind: Any, *_: Any) -> Any:
     return kind.__new__(kind)
 
 
+def _storage_of(data: bytes) -> Any:
+    """pickle has a tensor's memory in torch.save's first format, which PyTorch 2.16 refuses with weights_only."""
+    if data.startswith(_TORCH_MAGIC) and torch_takes_unpickler():  # an archive might be a scripted module
+        return _torch_load(io.BytesIO(data))
+    return torch.load(io.BytesIO(data), weights_only=True)
+
+
 # Functions and classes that only make data of data.
 _PLAIN: dict[tuple[str, str], Any] = {
     ("collections", "OrderedDict"): collections.OrderedDict,
@@ -64,7 +71,7 @@ _PLAIN: dict[tuple[str, str], Any] = {
     ("torch", "Size"): torch.Size,
     ("torch", "device"): torch.device,
     ("torch.serialization", "_get_layout"): getattr(torch.serialization, "_get_layout", None),
-    ("torch.storage", "_load_from_bytes"): lambda data: torch.load(io.BytesIO(data), weights_only=True),
+    ("torch.storage", "_load_from_bytes"): _storage_of,
     # A tensor of a subclass becomes a plain tensor.
     ("torch._tensor", "_rebuild_from_type_v2"): lambda function, _, arguments, *__: function(*arguments),
     **{("torch._utils", name): getattr(torch._utils, name, None) for name in _REBUILDERS},

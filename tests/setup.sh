@@ -9,6 +9,7 @@
 #   tests/setup.sh demo         all that the demo needs, with any PyTorch that is there; prints the interpreter's path
 #   tests/setup.sh frameworks   the same with the frameworks that people train with, for `make check-integrations`
 #   tests/setup.sh stacks       the same with torchtitan and megatron-core, for `make check-stacks`
+#   tests/setup.sh newest       a newer Python with the newest PyTorch, stacks and frameworks, for `make check-newest`
 #   tests/setup.sh cuda         an interpreter with PyTorch's CUDA build, for `make check-cuda`; prints its path
 #   tests/setup.sh torch 2.3    an interpreter with an older PyTorch from conda-forge, for `make check-versions`
 #   tests/setup.sh transformers 4.57    the frameworks with an older transformers, and the PEFT and TRL of its time
@@ -56,6 +57,13 @@ stacks=(torchtitan==0.3.0 megatron-core==0.16.1)
 stacks_need=(torchdata==0.11.0 datasets==5.2.0 tokenizers==1.0.1 tyro==1.0.17 tensorboard==2.22.0 einops==0.8.2
 	spmd_types==0.2.3 torch_checkpointing==0.1.1)
 stacks_venv=build/stacks
+# The newest releases need a newer Python than Debian 12's. Only PyPI has that PyTorch, as a build for CUDA that runs on a CPU too.
+newest_python='python 3.12.*'
+newest=(torch==2.16.0 lightning==2.6.6 transformers==5.27.1 accelerate==1.16.0 peft==0.22.0 trl==1.20.0 tensorboard==2.22.0
+	safetensors numpy scikit-learn pytest)
+# What the stacks import on a CPU, and what is installed without its requirements, which would contradict those above.
+newest+=(tyro==1.0.17 typeguard==4.7.0 einops==0.8.2 grain==0.2.18 renderers==0.1.12 attn-gym==0.0.17 httpx pillow)
+newest_alone=(torchtitan==0.4.0 megatron-core==0.21.0 spmd_types==0.3.1 torch_checkpointing==0.1.1 torch_remat==0.2.2 "${peers[@]}")
 # The emulated CUDA runtime is compiled with the headers in NVIDIA's wheels. PyTorch's requirements lack one of these wheels.
 cuda_requirements=(torch==2.14.1 nvidia-cuda-crt==13.0.88 safetensors numpy pytest "${frameworks[@]:0:4}" "${sharder_needs[@]}")
 cuda_venv=build/cuda/python
@@ -369,24 +377,41 @@ cuda() {
 	echo "$PWD/$cuda_venv/bin/python"
 }
 
+conda_create() { # FOLDER PACKAGE...
+	local tools=build/conda-tools
+	rm -rf "$1"
+	ensure wheel
+	python3 -m venv $tools
+	$tools/bin/python -m pip -q install "$(grep -o 'py-rattler==[0-9.]*' client/python/wheel.sh)" >&2
+	$tools/bin/python - "$PWD/$1" "${@:2}" <<-'END'
+		import asyncio, os, rattler, sys
+		async def fill(folder, *packages):
+		    records = await rattler.solve(["conda-forge"], packages, virtual_packages=rattler.VirtualPackage.detect())
+		    await rattler.install(records, folder, show_progress=False)
+		asyncio.run(fill(*sys.argv[1:]))
+		os._exit(0)  # rattler's threads may abort an interpreter that ends in the ordinary way
+	END
+}
+
+newest() {
+	local folder=build/newest wanted="$newest_python ${newest[*]} ${newest_alone[*]}"
+	if [ "$(cat "$folder/complete" 2>/dev/null)" != "$wanted" ]; then
+		say "installing ${newest[0]}, the stacks and the frameworks into $folder: 3 GB to download, 7 GB on the disk, some minutes"
+		conda_create "$folder" "$newest_python" pip
+		"$folder/bin/python" -m pip -q install --no-compile "${newest[@]}" >&2 </dev/null
+		"$folder/bin/python" -m pip -q install --no-compile --no-deps "${newest_alone[@]}" >&2 </dev/null
+		echo "$wanted" >"$folder/complete"
+	fi
+	echo "$PWD/$folder/bin/python"
+}
+
 # conda-forge has builds for the CPU alone, which are a tenth of PyPI's in size.
 older_torch() { # VERSION
-	local folder=build/torch-$1 tools=build/conda-tools wanted=("${peers[@]}")
+	local folder=build/torch-$1 wanted=("${peers[@]}")
 	[ "$1" != $oldest_torch ] || wanted+=("${oldest_frameworks[@]}")
 	if [ "$(cat "$folder/complete" 2>/dev/null)" != "${wanted[*]}" ]; then
 		say "installing PyTorch $1 from conda-forge into $folder (a minute)"
-		rm -rf "$folder"
-		ensure wheel
-		python3 -m venv $tools
-		$tools/bin/python -m pip -q install "$(grep -o 'py-rattler==[0-9.]*' client/python/wheel.sh)" >&2
-		$tools/bin/python - "$PWD/$folder" "pytorch $1.* cpu_generic*" 'python 3.11.*' pip 'numpy <2' safetensors scikit-learn pytest <<-'END'
-			import asyncio, os, rattler, sys
-			async def fill(folder, *packages):
-			    records = await rattler.solve(["conda-forge"], packages, virtual_packages=rattler.VirtualPackage.detect())
-			    await rattler.install(records, folder, show_progress=False)
-			asyncio.run(fill(*sys.argv[1:]))
-			os._exit(0)  # rattler's threads may abort an interpreter that ends in the ordinary way
-		END
+		conda_create "$folder" "pytorch $1.* cpu_generic*" 'python 3.11.*' pip 'numpy <2' safetensors scikit-learn pytest
 		"$folder/bin/python" -m pip -q install --no-compile --no-deps "${peers[@]}" >&2
 		[ "$1" != $oldest_torch ] || "$folder/bin/python" -m pip -q install --no-compile "torch==$1.*" "${oldest_frameworks[@]}" >&2
 		echo "${wanted[*]}" >"$folder/complete"
@@ -455,8 +480,8 @@ demo() {
 }
 
 case ${1-} in
-'') die "usage: tests/setup.sh PURPOSE... | list PURPOSE | python | demo | frameworks | stacks | cuda | torch VERSION | transformers VERSION" ;;
-python | demo | frameworks | stacks | cuda) "$1" ;;
+'') die "usage: tests/setup.sh PURPOSE... | list PURPOSE | python | demo | frameworks | stacks | newest | cuda | torch VERSION | transformers VERSION" ;;
+python | demo | frameworks | stacks | newest | cuda) "$1" ;;
 torch) older_torch "$2" ;;
 transformers) older_transformers "$2" ;;
 list) packages "$2" ;;

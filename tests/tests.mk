@@ -136,6 +136,8 @@ integrations_jobs := share:$(subst $(space),:,$(together)) \
 classes_jobs := $(call shares,$(wildcard $(patsubst %,tests/python/%/test_*.py,api distributed ema files resume)))
 callbacks_jobs := share:$(subst $(space),:,$(patsubst %,tests/python/integrations/test_%.py,accelerate callback_resume callbacks_zoo \
 	every_in_checkpoints lightning missing_frameworks transformers))
+newest_jobs := share:$(subst $(space),:,$(patsubst %,tests/python/integrations/test_%.py,checkpoint_files peft trl)) \
+	$(callbacks_jobs) $(classes_jobs) $(stacks_jobs)
 long_integrations_jobs := $(patsubst %,share:%:-m:long, \
 	$(filter-out $(cuda_files),$(shell grep -l 'pytest\.mark\.long\b' tests/python/integrations/test_*.py)))
 lint_jobs := $(patsubst %,lint:%,$(filter-out %/lint.py,$(wildcard tests/lint/*.py)))
@@ -197,6 +199,11 @@ check-hub: ## Compatibility tests: exports like published checkpoints, and the f
 check-stacks: ## Compatibility tests: trains, kills and resumes torchtitan and megatron-core on the CPU, which it installs; ten minutes
 	$(call set_up)
 	+@PYTHON=$$(tests/setup.sh stacks) && export PYTHON && $(inner) tests-run SUITES=stacks
+check-newest: ## Compatibility tests: the stacks, and the quick tests of classes and callbacks, with the newest releases; installs 7 GB
+	$(call set_up)
+	@python=$$(tests/setup.sh newest) && $$python --version && \
+		$$python -m pip list | grep -E '^(torch|torchtitan|megatron-core|lightning|transformers|accelerate|peft|trl) '
+	+@PYTHON=$$(tests/setup.sh newest) && export PYTHON && $(inner) tests-run SUITES=newest EMAD_TEST_WITHOUT=long
 check-released: ## Compatibility tests: this tree together with the last release, which it builds
 	$(call set_up)
 	$(call run_with_python,released)

@@ -134,7 +134,7 @@ def _save_values(
 
     def write() -> Exported:
         with source.completing(path, tied_once) if is_writer else contextlib.nullcontext(path) as file:
-            lost = save_parts(parts, served and torch_dtype(served), file, metadata, plan)
+            lost = save_parts(parts, torch_dtype(served) if served else None, file, metadata, plan)
         size = os.path.getsize(path) if is_writer else 0
         return Exported(0, step, step, 0.0, size, sum(lost.values()), next(iter(lost), None))
 

@@ -130,9 +130,11 @@ def save_parts(
     tensors = [_Tensor(name, shape, describe(name, like)[0], []) for name, shape, like in likes]
     tensors.sort(key=_file_order)
     file = _File(path, metadata, tensors) if plan is None or plan.is_first else None
-    overflows, failure = {}, None
+    overflows: dict[str, int] = {}
+    failure: Exception | None = None
     with contextlib.ExitStack() as stack:
-        stack.callback(lambda: file and file.drop())
+        if file is not None:
+            stack.callback(file.drop)
         for tensor in (one for one in tensors if one.bytes):
             own = parts.get(tensor.name, ())
             own = own if plan is None else plan.share(own, lambda _: plan.is_first)
@@ -143,7 +145,7 @@ def save_parts(
                     file.write(values)
                 except OSError as error:  # the others keep sending until the end
                     failure = error
-        if failure := failure or (file and file.finish()):
+        if failure := failure or (None if file is None else file.finish()):
             raise failure
     return {name: count for name, count in overflows.items() if count}
 

@@ -186,7 +186,7 @@ def _view_of(session: Session, values: Tensors) -> dict[str, torch.Tensor]:
     plan = session.topology.plan
     if plan is None:
         return {canonical_name(name): value for name, value in values.items()}
-    view = {}
+    view: dict[str, torch.Tensor] = {}
     for name, part in plan.boxes.items():
         if name not in plan.further:
             own = plan.own.get(name, [(part.offset, part.extent)] if 0 in part.extent else [])

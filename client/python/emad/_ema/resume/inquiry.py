@@ -86,7 +86,8 @@ class Inquiry:
     ) -> tuple[Facts, Tensors]:
         """The facts as they are now, and the weights with which training begins."""
         session, weights = self._session, script.first_weights()
-        known = replace(self._facts(occasion, script, job, state), loaded=state and self._loaded(state))
+        loaded = None if state is None else self._loaded(state)
+        known = replace(self._facts(occasion, script, job, state), loaded=loaded)
         if session.record.phase is Phase.FRESH:
             return replace(known, current=Run(0, is_created=True)), weights
         facts = runs.survey(session, known, state, weights, script.first)

@@ -29,6 +29,7 @@ EPISODES = (
     2806770248,  # scores a lost step that the resumed run has skipped
     3745796903,  # removes a run with marked checkpoints whose rollback a full disk has not taken
     2899607014,  # archives a dropped profile while a lost step has the best score
+    2253616612,  # resumes twice from a state of steps that a full disk has lost
     1874443911,  # a limit deletes a run whose marked checkpoint another branch has
 )
 SEARCH_SECONDS_MIN = 60  # a shorter soak belongs to each commit's checks, whose verdict must not depend on the machine's speed

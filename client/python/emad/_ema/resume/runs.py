@@ -59,9 +59,12 @@ def survey(
     step = newest["step"] if newest is not None else max(steps, default=0) if trainer is None else trainer.last_step
     is_readable = session.record.mismatch in ("none", "profiles") and not facts.is_shard_lost
     likeness: resemblance.Likeness = "other"
-    if values is not None and header is None and is_readable:
-        likeness = topology.together(lambda: _compare(session, values) if step else "other", "read its part of the EMA")
     current = _run_of({**history, **(history.get("run") or {})}, step, header)
+    if values is not None and is_readable:
+        # A run that was restored from a state of a branch that the daemon had lost does not name that branch.
+        is_unplaced = current.lineage == "related" and current.shared is None
+        is_due = step and (header is None or (is_unplaced and step == header.step))
+        likeness = topology.together(lambda: _compare(session, values) if is_due else "other", "read its EMA")
     has_gaps = newest is not None and newest["version"] < step
     current = replace(current, match=found.match, match_step=found.step, versions=steps, values=likeness)
     # Older daemons list no archived runs, and have one at most.
@@ -181,6 +184,7 @@ def _run_of(row: Mapping[str, Any], step: int, header: Header | None) -> Run:
 
 def _is_shared(current: Run, rows: Iterable[Mapping[str, Any]], header: Header) -> bool:
     is_matched = current.match in (Match.NEWEST, Match.EARLIER) and current.match_step == header.count.updates
+    is_matched = is_matched or current.values == "same"
     return is_matched or not any(row["id"] in header.runs and (row["step"] or 0) >= header.step for row in rows)
 
 

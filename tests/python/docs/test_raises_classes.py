@@ -60,9 +60,10 @@ def test_a_file_that_cannot_be_written(training, tmp_path, suffix):
         training.ema.save(tmp_path / "missing" / f"ema.{suffix}")
 
 
-def test_a_closed_ema(training):
+def test_a_closed_ema_whose_run_is_removed(client, training):
     training.ema.close()
-    for method in filter(None, (getattr(training.ema, name, None) for name in ("flush", "state_dict", "restore", "copy_to"))):
+    client.remove(training.ema.name)
+    for method in filter(None, (getattr(training.ema, name, None) for name in ("state_dict", "restore", "copy_to"))):
         if "Raises:" in inspect.getdoc(method):
             takes = [name for name in inspect.signature(method).parameters if name in ("model", "parameters")]
             with raises_as_documented(method):

@@ -245,7 +245,9 @@ def test_a_registration_of_which_half_arrived_is_made_whole(own_daemon, name, tm
     way.swallows = b"push"
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
-        while training.ema._engine.session.trainer.info().lost_count == 0:
+        # On a busy machine the wait for a stage may time out first. No push is begun after that.
+        trainer = training.ema._engine.session.trainer
+        while trainer.info().lost_count == 0 and not trainer.is_stalled():
             training.train()
             training.ema.fence()
         way.swallows = None

@@ -31,18 +31,27 @@ static bool is_widened(const struct seeding *seeding, enum dtype registered)
 /* Takes `width` bytes of each value, as a float32 or float64 of `bytes` has them from `offset` on. */
 static void bits_take(enum dtype dtype, const uint8_t *values, uint64_t count, const struct enclosure *which, uint64_t width, uint8_t *bits)
 {
+	const uint64_t stride = dtype_bytes(dtype), offset = which->refine_offset;
+	const bool narrows = which->refine_bytes < stride;
+
+	/* The float32 EMA of a 16-bit model. With a constant width the copy of a value is one instruction. */
+	if (width == 2 && !narrows) {
+		for (uint64_t i = 0; i < count; i++)
+			memcpy(bits + i * 2, values + i * stride + offset, 2);
+		return;
+	}
 	for (uint64_t i = 0; i < count; i++) {
-		const uint8_t *value = values + i * dtype_bytes(dtype);
+		const uint8_t *value = values + i * stride;
 		double wide;
 		float narrow;
 
-		if (which->refine_bytes < dtype_bytes(dtype)) {
+		if (narrows) {
 			memcpy(&wide, value, sizeof(wide));
 			narrow = (float)wide;
 			value = (const uint8_t *)&narrow;
 		}
 		for (uint64_t b = 0; b < width; b++)
-			bits[i * width + b] = value[which->refine_offset + b];
+			bits[i * width + b] = value[offset + b];
 	}
 }
 

@@ -155,13 +155,42 @@ static bool names_folder(const char *prefix, const struct weights_folder *folder
 	return ends_with(prefix, end);
 }
 
-/* Looks for every tensor, also after one does not fit, so that searches can be compared by what they have found. */
+/* Looks for every tensor of a file, also after one does not fit, so that searches can be compared by what they find. */
+static int part_search(struct search *search, struct weights_part *part, int first_code)
+{
+	struct average_tensors *tensors = &search->tensors;
+
+	for (uint32_t i = 0; i < part->contents->entry_count && first_code != -ENOMEM; i++) {
+		const struct safetensors_entry *as = &part->contents->entries[i];
+		struct average_tensor *tensor = &tensors->tensors[tensors->count++];
+		int code;
+
+		*tensor = (struct average_tensor){.as = as, .part = part};
+		code = tensor_match(search, tensor, as->name, first_code ? NULL : &search->reason);
+		tensor->is_copied = code == -ENOENT;
+		tensors->found_count += code == 0;
+		if ((!first_code && !tensor->is_copied) || code == -ENOMEM)
+			first_code = code;
+	}
+	return first_code;
+}
+
+/* How many of a folder's files hold the model itself. The others lie beside its index. */
+static uint32_t listed_count(const struct weights_folder *folder)
+{
+	uint32_t count = 0;
+
+	while (count < folder->part_count && !folder->parts[count].is_unlisted)
+		count++;
+	return count;
+}
+
 static int search_run(struct search *search)
 {
 	const struct weights_folder *folder = search->folder;
 	struct average_tensors *tensors = &search->tensors;
 	size_t count = 1;
-	int first_code = 0;
+	int code = 0;
 
 	for (uint32_t i = 0; i < folder->part_count; i++)
 		count += folder->parts[i].contents->entry_count;
@@ -169,29 +198,16 @@ static int search_run(struct search *search)
 	tensors->tensors = calloc(count, sizeof(*tensors->tensors));
 	if (!tensors->tensors)
 		return -ENOMEM;
-	for (struct weights_part *part = folder->parts; part < folder->parts + folder->part_count; part++) {
-		for (uint32_t i = 0; i < part->contents->entry_count; i++) {
-			const struct safetensors_entry *as = &part->contents->entries[i];
-			struct average_tensor *tensor = &tensors->tensors[tensors->count++];
-			int code;
-
-			*tensor = (struct average_tensor){.as = as, .part = part};
-			code = tensor_match(search, tensor, as->name, first_code ? NULL : &search->reason);
-			if (code == -ENOMEM)
-				return code;
-			tensor->is_copied = code == -ENOENT;
-			tensors->found_count += code == 0;
-			if (!first_code && !tensor->is_copied)
-				first_code = code;
-		}
-	}
-	return first_code;
+	for (uint32_t i = 0, listed = listed_count(folder); i < listed; i++)
+		code = part_search(search, &folder->parts[i], code);
+	return code;
 }
 
 /* Returns one of SAMPLE_COUNT names from all over the folder. No single one will do, because the model may have ignored it. */
 static const char *name_sample(const struct weights_folder *folder, uint32_t index)
 {
-	const struct safetensors *contents = folder->part_count ? folder->parts[index % folder->part_count].contents : NULL;
+	const uint32_t count = listed_count(folder);
+	const struct safetensors *contents = count ? folder->parts[index % count].contents : NULL;
 
 	return contents && contents->entry_count ? contents->entries[(uint64_t)index * contents->entry_count / SAMPLE_COUNT].name : "";
 }
@@ -355,6 +371,40 @@ static void used_mark(const struct search *search, bool *is_used)
 		recipe_mark(&search->tensors.tensors[i].from, search->average, is_used);
 }
 
+/* Whether a file may have one of the average's tensors that have no place yet. */
+static bool has_unplaced(const struct search *search, const struct safetensors *contents, const bool *is_used)
+{
+	for (uint32_t i = 0; i < search->average->entry_count; i++) {
+		const struct safetensors_entry *entry = &search->average->entries[i];
+		const bool is_unplaced = !is_used[i] && dtype_is_float(entry->dtype);
+
+		for (uint32_t k = 0; k < contents->entry_count && is_unplaced; k++) {
+			if (ends_with(entry->name, contents->entries[k].name))
+				return true;
+		}
+	}
+	return false;
+}
+
+/*
+ * Adds those files beside the index that are heads, by their tensors or by their names. The others may be copies of the
+ * model with other names of tensors, as consolidated.safetensors is.
+ */
+static int unlisted_search(struct search *search)
+{
+	const struct weights_folder *folder = search->folder;
+	bool *is_used = calloc((size_t)search->average->entry_count + 1, sizeof(*is_used));
+	int code = is_used ? 0 : -ENOMEM;
+
+	for (uint32_t i = listed_count(folder); i < folder->part_count && !code; i++) {
+		used_mark(search, is_used);
+		if (has_unplaced(search, folder->parts[i].contents, is_used) || strstr(folder->parts[i].name, "head"))
+			code = part_search(search, &folder->parts[i], 0);
+	}
+	free(is_used);
+	return code;
+}
+
 /* Decides on the tensors of the folder that the average lacks. */
 static int missing_resolve(struct search *search)
 {
@@ -405,6 +455,8 @@ int average_tensors_match(const struct safetensors *average, const struct weight
 		if (best.code == -ENOMEM || best.tensors.found_count == best.tensors.count)
 			break;
 	}
+	if (!best.code)
+		best.code = unlisted_search(&best);
 	if (!best.code && best.tensors.found_count < best.tensors.count)
 		best.code = missing_resolve(&best);
 	json_decref(bodies);
@@ -507,15 +559,25 @@ static bool is_tied(const struct safetensors *average, const bool *is_used, cons
 	return false;
 }
 
+static void endings_add(json_t *endings, const char *name)
+{
+	json_object_set_new_nocheck(endings, name, json_string_nocheck(name));
+	for (const char *dot = strchr(name, '.'); dot; dot = strchr(dot + 1, '.'))
+		json_object_set_new_nocheck(endings, dot + 1, json_string_nocheck(name));
+}
+
 int average_tensors_left_out(const struct average_tensors *folders, uint32_t folder_count, const struct safetensors *average,
                              const uint8_t *image, struct left_out *ret_left_out)
 {
 	bool *is_used = calloc((size_t)average->entry_count + 1, sizeof(*is_used));
 	const struct adapter *adapter = NULL;
-	struct left_out left_out = {0};
+	struct left_out left_out = {.endings = json_object()};
 
-	if (!is_used)
+	if (!is_used || !left_out.endings) {
+		free(is_used);
+		json_decref(left_out.endings);
 		return -ENOMEM;
+	}
 	for (const struct average_tensors *tensors = folders; tensors < folders + folder_count; tensors++) {
 		if (tensors->adapter.name.bytes)
 			adapter = &tensors->adapter;
@@ -525,8 +587,12 @@ int average_tensors_left_out(const struct average_tensors *folders, uint32_t fol
 	for (uint32_t i = 0; i < average->entry_count; i++) {
 		const struct safetensors_entry *entry = &average->entries[i];
 
+		if (is_used[i] || is_tied(average, is_used, entry, image))
+			continue;
+		if (dtype_is_float(entry->dtype))
+			endings_add(left_out.endings, entry->name);
 		/* An adapter's folder is meant to lack the base model and other adapters. */
-		if (is_used[i] || (adapter && !adapter_has(adapter, entry->name)) || is_tied(average, is_used, entry, image))
+		if (adapter && !adapter_has(adapter, entry->name))
 			continue;
 		if (left_out.count < LEFT_OUT_NAMES_MAX)
 			left_out.names[left_out.count] = entry->name;

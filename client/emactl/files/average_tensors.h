@@ -25,6 +25,7 @@ struct average_tensors {
 /*
  * Finds each tensor of the folder in the average: under its name, behind a prefix that all have ("module.", "model."), by the rules
  * of saved_as.h, or as PEFT calls it while an adapter is trained. A head may have a prefix of its own.
+ * Files beside an index get no elements in ret_tensors unless they hold heads.
  * Those that the model never had are copied (unused_tensors.h).
  * STATUS_EARGUMENT with a sentence: other tensors are missing, or have another shape or kind; only found_count is set then. -ENOMEM.
  */
@@ -46,6 +47,7 @@ enum { LEFT_OUT_NAMES_MAX = 6 };
 struct left_out {
 	uint32_t count;
 	const char *names[LEFT_OUT_NAMES_MAX]; /* of the first ones; borrowed from the average */
+	json_t *endings; /* owned; each ending of the names of all unplaced floats, with a name that has it */
 };
 
 /* Counts the average's tensors that none of these folders gets. Tied ones, which `image` shows, do not count. -ENOMEM. */

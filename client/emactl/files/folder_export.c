@@ -6,6 +6,7 @@
 #include "client/emactl/files/average_tensors.h"
 #include "client/emactl/files/new_folder.h"
 #include "client/emactl/files/packing.h"
+#include "client/emactl/files/unplaced_tensors.h"
 #include "client/emactl/files/weights_file.h"
 #include "client/view/view.h"
 #include "proto/system/filesystem.h"
@@ -270,6 +271,10 @@ static int folder_fill(struct job *job, struct reason *reason)
 	int code = is_difference ? 0 : kept_files_write(like->files, false, job->folder.fd, reason);
 
 	for (uint32_t i = 0; i < like->part_count && !code; i++) {
+		const struct weights_part *next = first < job->tensors.count ? job->tensors.tensors[first].part : NULL;
+
+		if (like->parts[i].is_unlisted && next != &like->parts[i])
+			continue;
 		code = part_write(job, &like->parts[i], first, reason);
 		first += like->parts[i].contents->entry_count;
 	}
@@ -333,7 +338,7 @@ static int tensors_match(struct job *job, uint32_t *ret_count, struct reason *re
 {
 	const uint32_t folder_count = job->like->components ? job->like->component_count : 1;
 	const struct average_tensors *folders = &job->tensors;
-	struct left_out left_out;
+	struct left_out left_out = {0};
 	const char *copied = NULL;
 	uint32_t copied_count = 0;
 	int code;
@@ -346,6 +351,10 @@ static int tensors_match(struct job *job, uint32_t *ret_count, struct reason *re
 	}
 	if (!code)
 		code = average_tensors_left_out(folders, folder_count, job->average, job->facts.image, &left_out);
+	/* Inference engines read only the files that are published. */
+	if (!code && !job->publication)
+		code = unplaced_tensors_check(job->like, folders, left_out.endings, reason);
+	json_decref(left_out.endings);
 	if (code)
 		return code;
 	for (uint32_t f = 0; f < folder_count; f++) {

@@ -288,15 +288,7 @@ int folder_merge(const char *const *paths, size_t path_count, const char *output
 
 static int model_filter(const struct dirent *entry)
 {
-	/* Of Hugging Face's Trainer, Accelerate, DeepSpeed and emad's callback. Their endings are those of weights. */
-	static const char *const STATES[] = {".",       "rng_state",      "scheduler.",  "scaler.",
-					     "sampler", "training_args.", "emad_state.", "global_step"};
-
-	for (size_t i = 0; i < sizeof(STATES) / sizeof(STATES[0]); i++) {
-		if (strncmp(entry->d_name, STATES[i], strlen(STATES[i])) == 0)
-			return false;
-	}
-	return !kept_files_is_training_state(entry->d_name);
+	return kept_files_is_of_model(entry->d_name);
 }
 
 void folder_merge_omitted(const char *checkpoint, const char *merged, json_t *paths)

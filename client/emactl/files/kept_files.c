@@ -47,6 +47,19 @@ bool kept_files_is_training_state(const char *name)
 	       strncmp(name, "random_states_", strlen("random_states_")) == 0;
 }
 
+bool kept_files_is_of_model(const char *name)
+{
+	/* Of Hugging Face's Trainer, Accelerate, DeepSpeed and emad's callback. Their endings are those of weights. */
+	static const char *const STATES[] = {".",       "rng_state",      "scheduler.",  "scaler.",
+					     "sampler", "training_args.", "emad_state.", "global_step"};
+
+	for (size_t i = 0; i < sizeof(STATES) / sizeof(STATES[0]); i++) {
+		if (strncmp(name, STATES[i], strlen(STATES[i])) == 0)
+			return false;
+	}
+	return !kept_files_is_training_state(name);
+}
+
 static int weights_filter(const struct dirent *entry)
 {
 	return entry->d_name[0] != '.' && kept_files_is_weights(entry->d_name);

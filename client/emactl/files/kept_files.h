@@ -17,6 +17,9 @@ bool kept_files_is_weights(const char *name);
 /* Whether a file or directory of this name has the state of an optimizer or of random number generators. */
 bool kept_files_is_training_state(const char *name);
 
+/* Whether an entry of a checkpoint may belong to the model: it is neither hidden nor any of a trainer's states. */
+bool kept_files_is_of_model(const char *name);
+
 /* Whether a file of weights lies directly in a directory. */
 bool kept_files_has_weights(const char *path);
 

@@ -183,12 +183,6 @@ static int tensors_filter(const struct dirent *entry)
 	return entry->d_name[0] != '.' && name_ends(entry->d_name, SUFFIX) && !kept_files_is_training_state(entry->d_name);
 }
 
-/* Other files beside an index may be copies of the model under other names, such as consolidated.safetensors. */
-static int head_filter(const struct dirent *entry)
-{
-	return tensors_filter(entry) && strstr(entry->d_name, "head");
-}
-
 static void part_finish(struct weights_part *part)
 {
 	input_file_close(&part->input);
@@ -197,30 +191,37 @@ static void part_finish(struct weights_part *part)
 	free(part->path);
 }
 
-/* Adds the files that the folder's index does not name, unless they repeat a tensor, as the model in another dtype does. */
-static int unlisted_add(struct weights_folder *folder, int (*filter)(const struct dirent *), struct reason *reason)
+/*
+ * Adds the files that the index of a folder, or of its components, does not name, unless they repeat a tensor, as the
+ * model in another dtype does. may_skip: files that cannot be read are left out, too.
+ */
+static int unlisted_add(struct weights_folder *folder, bool may_skip, struct reason *reason)
 {
 	struct dirent **entries = NULL;
-	const int entry_count = folder->index ? scandir(folder->path, &entries, filter, alphasort) : 0;
+	const int entry_count = folder->index ? scandir(folder->path, &entries, tensors_filter, alphasort) : 0;
 	int code = 0;
 
 	if (entry_count < 0)
 		return reason_set(reason, -errno, "cannot list %s: %s", input_file_name(folder->path), strerrordesc_np(errno));
 	for (int i = 0; i < entry_count; i++) {
+		const uint32_t place = folder->part_count;
 		bool is_new = !code;
 
-		for (uint32_t k = 0; k < folder->part_count && is_new; k++)
+		for (uint32_t k = 0; k < place && is_new; k++)
 			is_new = strcmp(folder->parts[k].name, entries[i]->d_name) != 0;
 		if (is_new)
 			code = part_add(folder, entries[i]->d_name, reason);
-		if (is_new && !code) {
-			folder->parts[folder->part_count - 1].is_unlisted = true;
-			if (twins_refuse(folder, folder->part_count - 1, NULL))
+		if (folder->part_count > place) {
+			folder->parts[place].is_unlisted = true;
+			if (code || twins_refuse(folder, place, NULL))
 				part_finish(&folder->parts[--folder->part_count]);
 		}
+		code = may_skip && code != -ENOMEM ? 0 : code;
 		free(entries[i]);
 	}
 	free(entries);
+	for (uint32_t i = 0; i < folder->component_count && !code; i++)
+		code = unlisted_add(folder->components[i], may_skip, reason);
 	return code;
 }
 
@@ -330,7 +331,7 @@ static int like_fill(struct weights_folder *folder, struct reason *reason)
 	int code = model_fill(folder, reason);
 
 	if (!code)
-		code = unlisted_add(folder, head_filter, reason);
+		code = unlisted_add(folder, true, reason);
 	return code ? code : folder_keep(folder, reason);
 }
 
@@ -354,12 +355,10 @@ static int checkpoint_fill(struct weights_folder *folder, struct reason *reason)
 {
 	int code = model_fill(folder, reason);
 
-	if (!code)
-		code = unlisted_add(folder, tensors_filter, reason);
 	if (!code && !folder->components && has_file(folder, "modules.json"))
 		code = pipeline_fill(folder, reason);
-	for (uint32_t i = 0; i < folder->component_count && !code; i++)
-		code = unlisted_add(folder->components[i], tensors_filter, reason);
+	if (!code)
+		code = unlisted_add(folder, false, reason);
 	return code ? code : mergeable_check(folder, reason);
 }
 

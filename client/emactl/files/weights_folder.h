@@ -39,11 +39,11 @@ int weights_folder_open(const char *path, struct weights_folder **ret_folder, st
 
 /*
  * Opens the folder of --like. As weights_folder_open, but one with a model_index.json is read as a pipeline, and all that an export
- * needs stays available if the folder is deleted. Heads beside an index, such as value_head.safetensors, are parts, too.
+ * needs stays available if the folder is deleted. Files beside an index that have other tensors are parts, too.
  */
 int weights_folder_open_any(const char *path, struct weights_folder **ret_folder, struct reason *reason);
 
-/* As weights_folder_open_any, without the heads beside an index: inference engines read only the files that it names. */
+/* As weights_folder_open_any, without the files beside an index: inference engines read only those that it names. */
 int weights_folder_open_served(const char *path, struct weights_folder **ret_folder, struct reason *reason);
 
 /*

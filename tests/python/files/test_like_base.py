@@ -1,6 +1,7 @@
 """--like with the directory that a fine-tuning started from: what is copied, what is refused, and what is reported."""
 
 import json
+import pickle
 import shutil
 import subprocess
 
@@ -74,20 +75,72 @@ def test_a_head_that_is_tied_in_the_base_gets_the_ema(base, export):
 HEAD = ["v_head.summary.weight", "v_head.summary.bias"]
 
 
+def write_index(folder, file="model.safetensors"):
+    index = {"metadata": {}, "weight_map": dict.fromkeys(BODY, file)}
+    (folder / "model.safetensors.index.json").write_text(json.dumps(index))
+    return index
+
+
+@pytest.mark.parametrize("head", ["value_head.safetensors", "reward.safetensors"])
 @pytest.mark.parametrize("layout", ["single", "indexed", "adapter"])
 @pytest.mark.parametrize("saved", [HEAD, ["summary.weight", "summary.bias"]])
-def test_a_head_in_a_file_of_its_own_gets_the_ema(base, export, tmp_path, layout, saved):
+def test_a_head_in_a_file_of_its_own_gets_the_ema(base, export, tmp_path, layout, saved, head):
     body = ADAPTER if layout == "adapter" else BODY
     file = "adapter_model.safetensors" if layout == "adapter" else "model.safetensors"
     base([name.replace(".default", "") for name in body], file)
-    index = {"metadata": {}, "weight_map": dict.fromkeys(BODY, file)}
-    if layout == "indexed":
-        (tmp_path / "base/model.safetensors.index.json").write_text(json.dumps(index))
-    safetensors.save_file(values_of(saved, 2), tmp_path / "base/value_head.safetensors")
+    index = write_index(tmp_path / "base") if layout == "indexed" else None
+    safetensors.save_file(values_of(saved, 2), tmp_path / "base" / head)
     values, done, _ = export([*HEAD, *under("pretrained_model.", body)])
     assert (done.returncode, done.stderr) == (0, "")
-    numpy.testing.assert_equal(safetensors.load_file(tmp_path / "out/value_head.safetensors"), dict(zip(saved, values)))
+    numpy.testing.assert_equal(safetensors.load_file(tmp_path / "out" / head), dict(zip(saved, values)))
     assert all(json.loads(path.read_text()) == index for path in tmp_path.glob("out/*.index.json"))
+
+
+def save(names, path):
+    """In the format that the file's name suggests."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    if path.suffix in (".safetensors", ".sft"):
+        safetensors.save_file(values_of(names, 2), path)
+    elif path.suffix == ".pkl":
+        path.write_bytes(pickle.dumps(values_of(names, 2), protocol=4))
+    else:
+        torch = pytest.importorskip("torch")
+        tensors = {name: torch.from_numpy(value) for name, value in values_of(names, 2).items()}
+        torch.save(tensors, path, _use_new_zipfile_serialization=path.suffix != ".pth")
+
+
+@pytest.mark.parametrize("layout", ["model", "adapter"])
+@pytest.mark.parametrize("file", ["v.bin", "v.pt", "v.pth", "v.pth.tar", "v.pkl", "v.sft", "2_Dense/model.safetensors"])
+def test_a_head_that_cannot_be_written_is_neither_copied_nor_left_out(base, export, tmp_path, file, layout):
+    body = ADAPTER if layout == "adapter" else BODY
+    base([name.replace(".default", "") for name in body], f"{'adapter_' * (layout == 'adapter')}model.safetensors")
+    save(["summary.weight", "summary.bias"], tmp_path / "base" / file)
+    _, done, written = export([*HEAD, *under("pretrained_model.", body)])
+    assert done.returncode == USAGE and file in done.stderr and "v_head.summary" in done.stderr and written is None
+
+
+def test_other_copies_of_the_model_are_no_heads(base, export, tmp_path):
+    base(BODY)
+    write_index(tmp_path / "base")
+    (tmp_path / "base/not-downloaded.safetensors").write_text("version 1")
+    save(["tok.weight", "blocks.0.wq.weight"], tmp_path / "base/consolidated.safetensors")
+    save([*BODY, *HEAD], tmp_path / "base/pytorch_model.bin")
+    for file in ("optimizer.pt", "ema/head.pt", "checkpoint-1/head.pt"):
+        save(HEAD, tmp_path / "base" / file)
+    (tmp_path / "base/checkpoint-1/trainer_state.json").write_text("{}")
+    values, done, written = export([*BODY, *HEAD, *under("teacher.", BODY[:2])])
+    assert done.returncode == 0 and HEAD[0] in done.stderr
+    assert [path.name for path in tmp_path.glob("out/*.safetensors")] == ["model.safetensors"]
+    numpy.testing.assert_equal(written, dict(zip(BODY, values)))
+
+
+@pytest.mark.parametrize("file", ["model.bin", "model.safetensors"])
+def test_a_pipeline_gets_no_raw_component_that_the_ema_has(export, tmp_path, file):
+    save(BODY, tmp_path / "base/unet/model.safetensors")
+    save(["token.weight", "final.weight"], tmp_path / "base/text_encoder" / file)
+    (tmp_path / "base/model_index.json").write_text("{}")
+    _, done, _ = export([*under("unet.", BODY), "text_encoder.token.weight"])
+    assert done.returncode == USAGE and "text_encoder.token.weight" in done.stderr and not (tmp_path / "out").exists()
 
 
 @pytest.mark.parametrize("heads", [["a.head.score.weight", "b.head.score.weight"], ["score.weight"]])

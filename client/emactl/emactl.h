@@ -112,6 +112,9 @@ int output_exit_status(int code);
 /* Prints a remark for people on standard error; nothing with --quiet or --json. */
 void output_note(const struct emactl *emactl, const char *format, ...) __attribute__((format(printf, 2, 3)));
 
+/* As output_note, but with --json it prints a line of JSON: for what a program's answer has no place for. */
+void output_warning(const struct emactl *emactl, const char *format, ...) __attribute__((format(printf, 2, 3)));
+
 /* Whether standard output still reaches its reader. Long listings stop if it does not. */
 bool output_is_broken(void);
 

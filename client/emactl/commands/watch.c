@@ -491,7 +491,8 @@ const struct command COMMAND_WATCH = {
 		"\nJSON: one object a line, with event: \"version\" has model, profile, step, version, updates, decay,\n"
 		"drift, lag, published_us, missed; \"run\" has model, profile, step, version, file, exit (null when a\n"
 		"signal ended it), signal, elapsed_us, value (of the first --score, or null), scores (all, by name),\n"
-		"warnings. With --json, the output of COMMAND goes to standard error.\n",
+		"warnings. With --json, the output of COMMAND goes to standard error. So does a line\n"
+		"{\"warning\":{\"message\":...}} if the run had finished before the command began; --quiet omits that.\n",
 	.options = WATCH_OPTIONS,
 	.examples = "  emactl watch run42/net\n"
 		    "  emactl watch run42/net:slow --every 1000 --exec 'python3 evaluate.py {file} --step {step}'\n"

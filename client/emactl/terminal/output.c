@@ -82,6 +82,15 @@ int output_exit_status(int code)
 	}
 }
 
+/* Writes a value as one line on standard error, and frees it. */
+static void json_line_write(json_t *value)
+{
+	if (value)
+		answer_write(value, stderr);
+	fputc('\n', stderr);
+	json_decref(value);
+}
+
 int output_error(const struct emactl *emactl, int code, const char *format, ...)
 {
 	char sentence[SENTENCE_BYTES_MAX];
@@ -91,13 +100,8 @@ int output_error(const struct emactl *emactl, int code, const char *format, ...)
 	vsnprintf(sentence, sizeof(sentence), format, arguments);
 	va_end(arguments);
 	if (emactl->is_json) {
-		json_t *error = json_pack("{s:{s:i, s:s, s:o}}", "error", "code", code, "name", emad_code_name(code), "message",
-		                          answer_text(sentence));
-
-		if (error)
-			answer_write(error, stderr);
-		fputc('\n', stderr);
-		json_decref(error);
+		json_line_write(json_pack("{s:{s:i, s:s, s:o}}", "error", "code", code, "name", emad_code_name(code), "message",
+		                          answer_text(sentence)));
 	} else {
 		fputs("emactl: ", stderr);
 		table_write_safe(stderr, sentence);
@@ -125,6 +129,20 @@ void output_note(const struct emactl *emactl, const char *format, ...)
 	va_end(arguments);
 	table_write_safe(stderr, sentence);
 	fputc('\n', stderr);
+}
+
+void output_warning(const struct emactl *emactl, const char *format, ...)
+{
+	char sentence[SENTENCE_BYTES_MAX];
+	va_list arguments;
+
+	va_start(arguments, format);
+	vsnprintf(sentence, sizeof(sentence), format, arguments);
+	va_end(arguments);
+	if (emactl->is_json && !emactl->is_quiet)
+		json_line_write(json_pack("{s:{s:o}}", "warning", "message", answer_text(sentence)));
+	else
+		output_note(emactl, "%s", sentence);
 }
 
 int output_answer(const struct emactl *emactl, json_t *answer)

@@ -145,6 +145,10 @@ def test_another_process_evaluates_during_training_and_the_best_version_stays_on
     user.score()
     assert user.check_end(job) == ""
     assert re.search(r"\d.* ago", user.emactl("watch", NAME, "--until-end").stderr)  # it has come too late
+    late = user.emactl("watch", NAME, "--until-end", "--json")
+    assert re.search(r"\d.* ago", json.loads(late.stderr)["warning"]["message"])
+    assert [json.loads(line)["event"] for line in late.stdout.splitlines()] == ["version"]
+    assert user.emactl("watch", NAME, "--until-end", "--quiet").stderr == ""
     user.daemon.kill()
     user.daemon.start()
     user.export(100, "--best", "accuracy")

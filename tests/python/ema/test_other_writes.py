@@ -88,6 +88,18 @@ def test_a_write_to_the_last_element_is_seen_in_any_tensor(client, name, caplog,
     assert len(caplog.records) == 1
 
 
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32, torch.float64])
+@pytest.mark.parametrize("write", [torch.neg, torch.t, torch.flipud], ids=["signs", "transposed", "rows"])
+def test_writes_that_keep_the_sum_of_the_bits_are_seen(client, name, caplog, dtype, write):
+    model = torch.nn.ParameterList([torch.randn(128, 128).to(dtype)])
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    with ModelEMA(model, optimizer=optimizer, client=client, name=name) as ema:
+        ema.update(model)
+        model[0].data.copy_(write(model[0].data).clone())
+        optimizer.step()
+    assert len(caplog.records) == 1
+
+
 class WritesFirst(torch.optim.SGD):
     """As SAM, from a late step on: it moves the weights, and then calls the closure."""
 

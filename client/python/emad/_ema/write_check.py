@@ -17,6 +17,7 @@ from .._push import fences
 
 CHECKED_STEPS = 3
 
+_ROW_WORDS = 1021  # a prime, which is no period of a layer's weights
 _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 _log = logging.getLogger("emad")
@@ -101,9 +102,18 @@ def _mark_of(tensor: torch.Tensor) -> tuple[int, int]:
 
 
 def _checksum_of(tensor: torch.Tensor) -> torch.Tensor:
-    """The sum of the bits, in the widest integers that fit. It wraps around, because widening would take a copy."""
+    """A sum of the bits, in the widest integers that fit. It wraps around, because widening would take a copy.
+
+    Each word counts by its place in a row of _ROW_WORDS, so that values that were only moved are noticed too.
+    """
     tensor, size = tensor.detach(), tensor.element_size()
+    if not tensor.is_contiguous() or tensor.numel() <= 1:
+        return tensor.view(_INTEGERS[size]).sum(dtype=_INTEGERS[size])
     is_aligned = (tensor.numel() * size) % 8 == 0 and (tensor.storage_offset() * size) % 8 == 0
-    if is_aligned and tensor.numel() > 1 and tensor.is_contiguous():
-        tensor, size = tensor.view(-1), 8
-    return tensor.view(_INTEGERS[size]).sum(dtype=_INTEGERS[size])
+    words = tensor.view(-1).view(_INTEGERS[8 if is_aligned else size])
+    width = min(_ROW_WORDS, len(words))
+    rest = len(words) % width
+    columns = words[rest:].view(-1, width).sum(0, dtype=words.dtype).long()
+    columns[:rest] += words[:rest]
+    columns ^= columns >> 32  # otherwise an even number of flipped signs would cancel out
+    return (columns * torch.arange(1, 2 * width, 2, device=words.device)).sum()

@@ -72,6 +72,22 @@ def test_it_keeps_its_version_when_another_job_takes_the_name(client, name, tmp_
     twin.ema.close()
 
 
+@pytest.mark.filterwarnings("ignore::emad.ResumeWarning")
+def test_another_jobs_edit_of_its_step_is_not_taken_for_it(client, name, tmp_path):
+    closed = Training("ModelEMA", client=client, name=name).train(5)
+    state = closed.saved()
+    closed.ema.close()
+    with Training("ModelEMA", client=client, name=name).ema as later:
+        later.load_state_dict(state)
+        later.flush()
+        with pytest.warns(emad.DaemonWarning):  # nothing says whether the loaded state is this EMA's
+            assert plain(closed.saved()["ema"]) == plain(state["ema"])
+        later.ema[0].weight.detach().fill_(3)
+        later.save(tmp_path / "edited.safetensors")
+    with pytest.raises(emad.NoVersionError):
+        closed.saved()
+
+
 @pytest.mark.parametrize("is_retrained", [False, True])
 def test_a_version_that_is_gone_is_an_error(client, name, tmp_path, is_retrained):
     closed = Training("ModelEMA", client=client, name=name).train(5)

@@ -28,37 +28,36 @@ class LastVersion(NamedTuple):
     runs: frozenset[str]
     """The ids that its run may have."""
     step: int
-    is_exact: bool
-    """False: the step is the last one that was due, and other ranks may have yet to push it, or it was refused."""
+    number: int | None
+    """Of the version, because another job's edit has the same step. None: the step is the last one that was due, and
+    other ranks may have yet to push it, or it was refused."""
 
-    def locate(self, client: Client) -> Location:
+    def locate(self, client: Client, history: Mapping[str, Any]) -> Location:
         """Raises NoVersionError if the daemon no longer has the version."""
-        history = self._history(client)
+        candidates, shown = [], {}
         if (history.get("run") or {}).get("id") in self.runs:
             shown = self._shown(client)
-            is_behind = not self.is_exact and (shown["step"] or 0) < self.step
-            is_newest = shown["step"] == self.step or is_behind
-            found = Location(self.name, self.name if is_newest else f"{self.name}@{self.step}")
-            with contextlib.suppress(NoModelError, NoVersionError):
-                client.view(found.version, tensors=[], part=True).close()
-                if is_behind:
-                    text = f"the daemon has this closed EMA only up to step {shown['step'] or 0} of {self.step}"
-                    warn(f"'{self.name}': {text}", DaemonWarning)
-                return found
+            is_newest = shown["step"] == self.step or ((shown["step"] or 0) < self.step and self.number is None)
+            candidates.append(Location(self.name, self.name if is_newest else f"{self.name}@{self.step}"))
         for row in history.get("archived", ()):
             if row["id"] in self.runs and row["step"] == self.step and row["model"] is not None:
-                return Location(row["model"], row["model"])
+                candidates.append(Location(row["model"], row["model"]))
+        for found in candidates:
+            with contextlib.suppress(NoModelError, NoVersionError):
+                with client.view(found.version, tensors=[], part=True) as view:
+                    step, is_same = view.step, self.number in (None, view.version)
+                if is_same or shown.get("provisional"):  # a job that only evaluates has mostly loaded this very EMA
+                    if step < self.step or not is_same:
+                        text = f"only up to step {step} of {self.step}" if is_same else "as another job has loaded it"
+                        warn(f"'{self.name}': the daemon has this closed EMA {text}", DaemonWarning)
+                    return found
         text = f"this EMA is closed, and the daemon no longer has its version, step {self.step} of '{self.name}'"
         raise error_from(NoVersionError.code, NoVersionError.name, f"{text}: the run was removed or changed since")
 
-    def _history(self, client: Client) -> Mapping[str, Any]:
-        with contextlib.suppress(NoModelError):
-            return client.history(self.name)
-        return {}
-
-    def _shown(self, client: Client) -> Mapping[str, Any]:
+    def _shown(self, client: Client) -> dict[str, Any]:
         shown = client.show(self.name)
-        if self.is_exact or (shown["step"] or 0) >= self.step or not (shown["ranks_attached"] or shown["lag"]):
+        is_due = self.number is None and (shown["step"] or 0) < self.step
+        if not is_due or not (shown["ranks_attached"] or shown["lag"]):
             return shown
         await_step(client, self.name, self.step, None, lambda: False)
         return client.show(self.name)

@@ -80,7 +80,7 @@ class Session:
         self.missed = Missed(name)
         self.is_closed = False
         self._last_run = ""  # the run's id when it was closed
-        self._last_step: int | None = None  # of its last version, if the daemon could say so then
+        self._last: tuple[int, int] | None = None  # its version's step and number, if the daemon could say so then
         self._registered_marks: frozenset[str] = frozenset()
         self._registered_rules: list[str] | None = None  # the source's, which walks the model for them
         self._former_attributes: Mapping[str, Any] = {}  # of the existing run, which keeps them until the script gives others
@@ -93,6 +93,11 @@ class Session:
     def is_open(self) -> bool:
         """Closing the client closes the registration, too."""
         return not self.is_closed and not (self.trainer is not None and self.trainer.is_closed)
+
+    @property
+    def policy(self) -> str:
+        """The daemons of several nodes decide separately, and must come to the same steps, so none skips."""
+        return "coalesce" if self.options.policy == "skip" and self.topology.has_other_nodes else self.options.policy
 
     def commit(self, **changes: Any) -> None:
         """Changes fields of the record, all at once."""
@@ -291,29 +296,30 @@ class Session:
             return Location(self.name, self.name)
         if (link := link_of(self.client)).is_closed:
             self.client = Client(self.client.url, link.timeout)
-        runs, step = frozenset((*self.record.ids[0], self._last_run)), self._last_step
-        return LastVersion(self.name, runs, due_step if step is None else step, step is not None).locate(self.client)
+        runs = frozenset((*self.record.ids[0], self._last_run))
+        return LastVersion(self.name, runs, *(self._last or (due_step, None))).locate(self.client, self.history())
 
     def close(self) -> None:
         if self.trainer is not None:
             self.before_close()
+            with contextlib.suppress(Error):  # it is closed already, or this is a forked child
+                self._last_run = self.trainer.run
             was_open = self.is_open
-            if was_open:
-                with contextlib.suppress(Error):  # a forked child cannot ask
-                    self._last_run = self.trainer.run
             self.trainer.close()
             if was_open:
-                self._note_last_step()
+                self._note_last_version()
         self.missed.tell_total()
         self.is_closed = True
         if self.client is not self.options.client:
             self.client.close()
 
-    def _note_last_step(self) -> None:
+    def _note_last_version(self) -> None:
         with contextlib.suppress(Error):
             shown = self.client.show(self.name, _CLOSING_SECONDS)
-            if shown["world"] == 1 and not shown["lag"] and not self.topology.has_other_nodes:
-                self._last_step = shown["step"]
+            is_whole = shown["world"] == 1 and not self.topology.has_other_nodes
+            is_last = is_whole or shown["step"] == self.record.pushed_step
+            if is_last and not shown["lag"] and shown["step"] is not None:
+                self._last = shown["step"], shown["version"]
 
     def _seed(self, profile: str, seed: Seed, step: int, is_double: bool) -> None:
         trainer, dtype = self.registered(), torch.float64 if is_double else torch.float32
@@ -398,7 +404,8 @@ class Session:
                 unnamed=self.is_unnamed,
                 device=is_on_device,
                 wire=options.wire,
-                **self._choices(),
+                policy=self.policy,
+                guards=self.guards(),
                 **registration,
             )
             self.missed.name = self.name
@@ -410,12 +417,6 @@ class Session:
         finally:
             if before is not None and before is not self.trainer:
                 before.close_for_successor()
-
-    def _choices(self) -> dict[str, Any]:
-        policy = self.options.policy
-        # The daemons of several nodes decide separately, and must come to the same steps.
-        is_coalesced = policy == "skip" and self.topology.has_other_nodes
-        return {"policy": "coalesce" if is_coalesced else policy, "guards": self.guards()}
 
     def _close_trainer(self) -> None:
         if self.trainer is not None:

@@ -31,10 +31,14 @@ def test_a_single_work_queue_is_logged_once(device, client, name, monkeypatch, c
     assert caplog.text.count("CUDA_DEVICE_MAX_CONNECTIONS=1") == count
 
 
+def run_on_ranks(daemon, function):
+    program = f"import sys; sys.path += {[str(TESTS), *FOLDERS]}; import {__name__} as t; t.{function.__name__}()"
+    run_ranks(daemon, ["-c", program])
+
+
 @pytest.mark.long
 def test_hooks_communicate_in_a_group_that_takes_no_tensors_of_the_cpu(device, own_daemon):
-    program = f"import sys; sys.path += {[str(TESTS), *FOLDERS]}; import {__name__} as t; t.as_rank()"
-    run_ranks(own_daemon, ["-c", program])
+    run_on_ranks(own_daemon, as_rank)
 
 
 def as_rank():
@@ -87,8 +91,7 @@ WIDTH, LAYERS = 256, 64
 
 @pytest.mark.long
 def test_a_models_own_way_of_saving_takes_no_gpu_memory_that_grows_with_it(device, own_daemon):
-    program = f"import sys; sys.path += {[str(TESTS), *FOLDERS]}; import {__name__} as t; t.save_and_load()"
-    run_ranks(own_daemon, ["-c", program])
+    run_on_ranks(own_daemon, save_and_load)
 
 
 def save_and_load():

@@ -19,6 +19,7 @@ void info_claimed(struct info *info, const struct registration *registration, bo
 	info->facts.payload_bytes = registration->manifest->stage_bytes;
 	info->facts.restart_count += is_again;
 	info->refused_before = info->refused_count;
+	info->partial_before = info->partial_count;
 	info->reported_count = 0;
 	memcpy(info->facts.report, registration->report, sizeof(info->facts.report));
 	memcpy(info->warning, registration->warning, sizeof(info->warning));
@@ -78,6 +79,13 @@ void info_omitted(struct info *info, uint64_t step, bool is_skipped)
 	pthread_mutex_unlock(&info->lock);
 }
 
+void info_withheld(struct info *info, uint64_t step)
+{
+	pthread_mutex_lock(&info->lock);
+	miss(info, &info->withheld_count, step);
+	pthread_mutex_unlock(&info->lock);
+}
+
 void info_forgotten(struct info *info, uint64_t count)
 {
 	pthread_mutex_lock(&info->lock);
@@ -90,6 +98,7 @@ void info_answered(struct info *info, const struct reply *reply)
 	pthread_mutex_lock(&info->lock);
 	info->facts.coalesced_count = reply->coalesced;
 	info->refused_count = info->refused_before + reply->refused;
+	info->partial_count = info->partial_before + reply->partial;
 	pthread_mutex_unlock(&info->lock);
 }
 
@@ -100,7 +109,8 @@ bool info_unreported(struct info *info, struct request *request)
 	pthread_mutex_lock(&info->lock);
 	request_set(request, count, info->lost_count + info->facts.skipped_count);
 	request_set(request, step, info->missed_step);
-	is_unreported = request->count != info->reported_count;
+	request_set(request, updates, info->withheld_count);
+	is_unreported = request->count + request->updates != info->reported_count;
 	pthread_mutex_unlock(&info->lock);
 	return is_unreported;
 }
@@ -108,6 +118,6 @@ bool info_unreported(struct info *info, struct request *request)
 void info_reported(struct info *info, const struct request *request)
 {
 	pthread_mutex_lock(&info->lock);
-	info->reported_count = request->count;
+	info->reported_count = request->count + request->updates;
 	pthread_mutex_unlock(&info->lock);
 }

@@ -17,10 +17,13 @@ struct info {
 	/* Updates that are not in the average; guarded by lock. */
 	uint64_t refused_count;  /* by the daemon, under all claims */
 	uint64_t refused_before; /* of these, under earlier claims */
+	uint64_t partial_count;  /* averaged without some of their tensors, under all claims */
+	uint64_t partial_before; /* of these, under earlier claims */
+	uint64_t withheld_count; /* refused by the program, which has not pushed them */
 	uint64_t lost_count;     /* facts.lost_count, what the program has left out, and what a daemon has lost */
 	uint64_t missed_step;    /* the newest one that was lost or skipped */
 	uint64_t failed_step;    /* of the latest failed push, until the program says that it has left it out; 0: none */
-	uint64_t reported_count; /* of the lost and skipped ones, as the daemon of the latest claim knows it */
+	uint64_t reported_count; /* of the lost, skipped and withheld ones, as the daemon of the latest claim knows it */
 };
 
 /* Notes the facts of a new claim. is_again: the daemon had lost the claim before. */
@@ -39,12 +42,15 @@ void info_skipped(struct info *info, uint64_t step);
 /* Counts a step that the program has left out, unless its failed push has counted. */
 void info_omitted(struct info *info, uint64_t step, bool is_skipped);
 
+/* Counts a step that the program has refused. */
+void info_withheld(struct info *info, uint64_t step);
+
 /* Counts snapshots that a daemon had accepted, and has lost with its memory. */
 void info_forgotten(struct info *info, uint64_t count);
 
-/* Notes how many snapshots were refused, and how many gave way to newer ones, as the daemon's latest answer says. */
+/* Notes how many snapshots were refused, averaged in part, or gave way to newer ones, as the daemon's latest answer says. */
 void info_answered(struct info *info, const struct reply *reply);
 
-/* Adds the lost and skipped updates to a request. False: the daemon knows of them. info_reported: now it does. */
+/* Adds the lost, skipped and withheld updates to a request. False: the daemon knows of them. info_reported: now it does. */
 bool info_unreported(struct info *info, struct request *request);
 void info_reported(struct info *info, const struct request *request);

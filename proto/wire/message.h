@@ -56,7 +56,8 @@ struct text_list {
 	X(TEXT, guards, "what a snapshot must satisfy: nonfinite=refuse,loss_max=10,norm_jump=5")                     \
 	X(F64, loss, "the loss at this step")                                                                         \
 	X(TEXT, metadata, "JSON object that stays with the version")                                                  \
-	X(U64, updates, "the snapshot is the average itself, of the named profile, after that many updates")          \
+	X(U64, updates, "the snapshot is the average itself, of the named profile, after that many updates; "         \
+	  "of `lost`: how many the trainer itself has refused")                                                       \
 	X(LIST, profiles, "profile specifications, name=schedule;rules")                                              \
 	X(TEXT, attributes, "JSON object of plain model attributes")                                                  \
 	X(BOOL, dry_run, "only say what would happen")                                                                \
@@ -123,6 +124,7 @@ struct text_list {
 	X(U64, calls, "calls of the schedules that the applied snapshot stood for: 1, or more after a gap")           \
 	X(U64, coalesced, "snapshots of this registration that gave way to a newer one")                              \
 	X(U64, refused, "snapshots of this registration that were refused")                                           \
+	X(U64, partial, "snapshots of this registration of which tensors were skipped, by nonfinite=skip-tensor")     \
 	X(TEXT, refusal, "why the latest of them was refused")                                                        \
 	X(U64, segment, "identity of the attached segment")                                                           \
 	X(U64, fence, "value of the slot's fence word while the view is valid")                                       \

@@ -372,7 +372,7 @@ const struct message_operation message_operations[OPERATION_COUNT] = {
 			.access = ACCESS_PUSH,
 			.whose = WHOSE_REGISTRATION,
 			.required = HAS(model) | HAS(rank) | HAS(epoch) | HAS(count) | HAS(step),
-			.optional = HAS(agent) | HAS(client),
+			.optional = HAS(updates) | HAS(agent) | HAS(client),
 			.text = "how many of the trainer's updates were lost or skipped so far, and the newest step of them",
 		},
 	[OP_NAME_LOCK] =

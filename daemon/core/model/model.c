@@ -60,7 +60,7 @@ uint64_t model_refused_count(const struct model *model)
 	uint64_t count = 0;
 
 	for (uint32_t r = 0; model_has_memory(model) && r < model->world; r++)
-		count += seal_counted(&model->segments.records[r].refused);
+		count += seal_counted(&model->segments.records[r].refused) + model->ranks[r].trainer.refused_count;
 	return count > 0 ? count : model->facts.refused;
 }
 

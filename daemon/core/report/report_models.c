@@ -242,7 +242,9 @@ static json_t *rank_rows(bool *whole, const struct model *model)
 		report_put(whole, row, "pause_us", report_number(model->ranks[r].trainer.pause_us));
 		report_put(whole, row, "pid", json_integer(model->ranks[r].trainer.pid));
 		report_put(whole, row, "step", rank_newest_step(record, &step) ? report_number(step) : json_null());
-		report_put(whole, row, "refused", report_number(seal_counted(&record->refused)));
+		report_put(whole, row, "refused",
+			   report_number(seal_counted(&record->refused) + model->ranks[r].trainer.refused_count));
+		report_put(whole, row, "partial", report_number(model->ranks[r].trainer.partial_count));
 		report_put(whole, row, "coalesced", report_number(seal_counted(&record->coalesced)));
 		report_put(whole, row, "refusal", model->ranks[r].trainer.refusal.text[0]
 		                                       ? json_string(model->ranks[r].trainer.refusal.text)

@@ -67,6 +67,14 @@ static const char *disk_warning(const struct model *model, struct trainer *train
 	return ret_text->text;
 }
 
+/* Tells a trainer how many of its snapshots are not in the average, or only in part. */
+static void counts_set(struct reply *reply, const struct model *model, uint32_t rank)
+{
+	reply_set(reply, refused, seal_counted(&model->segments.records[rank].refused));
+	reply_set(reply, coalesced, seal_counted(&model->segments.records[rank].coalesced));
+	reply_set(reply, partial, model->ranks[rank].trainer.partial_count);
+}
+
 static void push_reply(struct call *call, struct model *model, uint32_t rank, const struct answer *answer)
 {
 	const char *warning = trainer_take_asked(&model->ranks[rank].trainer);
@@ -77,8 +85,7 @@ static void push_reply(struct call *call, struct model *model, uint32_t rank, co
 	reply_set(&reply, step, answer->step);
 	reply_set(&reply, version, answer->version);
 	reply_set(&reply, calls, answer->calls);
-	reply_set(&reply, refused, seal_counted(&model->segments.records[rank].refused));
-	reply_set(&reply, coalesced, seal_counted(&model->segments.records[rank].coalesced));
+	counts_set(&reply, model, rank);
 	if (answer->outcome == OUTCOME_READ)
 		reply_set(&reply, instance, call->service->instance);
 	if (outcome_refuses(answer->outcome))
@@ -492,8 +499,7 @@ int flush_handle(struct call *call)
 	}
 	reply_set(&reply, version, newest ? newest->version : 0);
 	reply_set(&reply, last_step, newest ? newest->step : 0);
-	reply_set(&reply, refused, seal_counted(&model->segments.records[rank].refused));
-	reply_set(&reply, coalesced, seal_counted(&model->segments.records[rank].coalesced));
+	counts_set(&reply, model, rank);
 	if (model->ranks[rank].trainer.refusal.text[0])
 		reply_set(&reply, refusal, text_of(model->ranks[rank].trainer.refusal.text));
 	call_reply(call, &reply, NULL);
@@ -511,8 +517,8 @@ int lost_handle(struct call *call)
 		return code;
 	if (call->request->count > model->facts.lost)
 		model->facts.lost = call->request->count;
-	facts_miss(&model->facts, call->request->step);
-	saved_state_change(model);
+	model->ranks[rank].trainer.refused_count = call->request->updates;
+	update_note_refusal(model, call->request->step);
 	service_mark_changed(call->service, model);
 	call_reply(call, &reply, NULL);
 	return 0;

@@ -1,5 +1,6 @@
 """Pushes in the background: training goes on with weights that stay where they are."""
 
+import contextlib
 import signal
 import threading
 import warnings
@@ -246,10 +247,12 @@ def test_a_registration_of_which_half_arrived_is_made_whole(own_daemon, name, tm
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         # On a busy machine the wait for a stage may time out first. No push is begun after that.
-        trainer = training.ema._engine.session.trainer
-        while trainer.info().lost_count == 0 and not trainer.is_stalled():
-            training.train()
-            training.ema.fence()
+        engine = training.ema._engine
+        with contextlib.suppress(emad.BusyError):
+            while engine.session.trainer.info().lost_count == 0:
+                training.train()
+                training.ema.fence()
+                engine.pusher.check_stall()
         way.swallows = None
         training.train_until_found()
         training.train(2)

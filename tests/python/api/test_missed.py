@@ -7,7 +7,7 @@ import emad
 import pytest
 import torch
 from conftest import WAIT_SECONDS
-from ema_classes import KINDS, Training
+from ema_classes import KINDS, Training, own_function
 
 GOOD, BAD = {"w": torch.ones(4)}, {"w": torch.full((4,), float("nan"))}
 
@@ -30,6 +30,38 @@ def test_each_class_warns_once_without_a_read_and_close_gives_the_total(client, 
         training.train(14).ema.close()
     assert len(told) == 1 and totals(caplog) == [(20, 0)]
     assert [client.show(name)[key] for key in ("step", "missed_step", "refused", "lost")] == [5, 25, 20, 0]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_skipped_tensors_are_told_and_counted(client, name, caplog, kind):
+    training = Training(kind, client=client, name=name, guards="nonfinite=skip-tensor").train(5)
+    training.ema.fence()
+    training.model[0].weight.data.fill_(float("nan"))
+    with pytest.warns(emad.DaemonWarning, match="NaN") as told:
+        training.train(20).ema.close()
+    assert len(told) == 1
+    assert [record.args for record in caplog.records if record.funcName == "tell_total"] == [(name, 20)]
+    shown = client.show(name)
+    assert (shown["step"], shown["refused"], shown["ranks"][0]["partial"]) == (25, 0, 20)
+
+
+@pytest.mark.parametrize("good_steps", [0, 5])
+def test_what_is_kept_from_an_own_function_counts_as_refused(client, name, caplog, good_steps):
+    Training("AveragedModel", client=client, name=name, seed=1).train(1).ema.close()  # so that the run opens late
+    training = Training("AveragedModel", client=client, name=name, avg_fn=own_function, resume="never")
+    weight = training.train(good_steps).model[0].weight.data
+    good = weight.clone()
+    with warnings.catch_warnings(record=True) as told:
+        warnings.simplefilter("always")
+        weight.fill_(float("nan"))
+        for _ in range(7):
+            training.update()
+        if good_steps:
+            assert client.show(name)["refused"] == 7  # while the run is diverged
+        weight.copy_(good)
+        training.train(3).ema.close()
+    assert [one.category for one in told] == [emad.DaemonWarning] and totals(caplog) == [(7, 0)]
+    assert [client.show(name)[key] for key in ("step", "refused", "lost")] == [good_steps + 3, 7, 0]
 
 
 def test_a_trainer_warns_again_after_many_good_pushes_and_not_of_what_it_returns(client, name):

@@ -77,21 +77,14 @@ for key, part, options in (("copies", model, {}), ("parts", parts, {"group": dis
     else:
         reader = late._engine.reader
 
-        def flush_briefly(timeout, late=late, reader=reader, flush=reader._flush):
-            del reader._flush
-            late._client.timeout = 0.1
-            try:
-                flush(timeout)
-            finally:
-                late._client.timeout = 240
-
-        def late_ranks(reader=reader, ask=reader._late_ranks, key=key):
-            del reader._late_ranks
+        def late_ranks(ask=reader._late_ranks, key=key):
             found = ask()
-            store.set(f"late/{key}", "1")
+            if told:
+                late._client.timeout = 240
+                store.set(f"late/{key}", "1")
             return found
 
-        reader._flush, reader._late_ranks = flush_briefly, late_ranks
+        reader._late_ranks, late._client.timeout = late_ranks, 1
     late.update(part)
     with warnings.catch_warnings(record=True) as told:
         warnings.simplefilter("always")

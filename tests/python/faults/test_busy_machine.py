@@ -16,6 +16,7 @@ from ema_classes import KINDS, Training
 from models import InProcess
 from peers import ema_pytorch_class, timm_class, torch_ema_class
 from proxy import SocketProxy
+from ranks import need_gloo, run_ranks
 from torch.optim import swa_utils
 
 STALL_SECONDS_MAX = 8
@@ -109,6 +110,20 @@ def test_every_class_equals_its_original_while_the_daemon_is_stopped_at_random(o
         assert client.status()["counters"]["calls_skipped"] == 0
 
 
+def check_recovery(daemon, training, steps, caplog):
+    """Lets the daemon go on that has hung for so many steps after the fifth. It must learn what was lost."""
+    daemon.signal(signal.SIGCONT)
+    with emad.Client(daemon.url) as client:
+        due = time.monotonic() + WAIT_SECONDS
+        while client.show("net")["step"] <= 5 + steps:
+            assert time.monotonic() < due
+            training.train(1)
+        training.ema.close()
+        lost = client.show("net")["lost"]
+    assert steps <= lost < training.ema.updates - 5
+    assert lost in caplog.records[-1].args
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("gives_optimizer", [True, False])
 @pytest.mark.parametrize("how", ["is stopped", "answers no push"])
@@ -130,54 +145,146 @@ def test_a_daemon_that_hangs_costs_one_wait(own_daemon, tmp_path, caplog, how, g
 
     way.swallows = None
     way.cut()
-    own_daemon.signal(signal.SIGCONT)
-    with emad.Client(own_daemon.url) as client:
-        due = time.monotonic() + WAIT_SECONDS
-        while client.show("net")["step"] < 5 + steps + 1:
-            assert time.monotonic() < due
-            training.train(1)
-        training.ema.close()
-        lost = client.show("net")["lost"]
-    assert steps <= lost < training.ema.updates - 5
-    assert lost in caplog.records[-1].args
+    check_recovery(own_daemon, training, steps, caplog)
     way.close()
-
-
-def with_attributes(training):
-    training.model.epoch = training.steps
-    training.ema.update_attr(training.model)
-
-
-def as_teacher(training):
-    training.teacher(torch.ones(2, 3))
 
 
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore::emad.DaemonWarning")
-@pytest.mark.parametrize("each_step", [with_attributes, as_teacher, None], ids=["attributes", "teacher", "resume"])
-def test_other_requests_of_a_step_do_not_wait_again_either(own_daemon, caplog, each_step):
+def test_a_run_that_is_not_open_yet_does_not_wait_again_either(own_daemon, caplog):
     steps, timeout = 300, 1
     training = in_time(lambda: Training("ModelEMA", name="net", url=own_daemon.url, timeout=timeout).train(5))
-    state, training.teacher = in_time(training.saved), in_time(lambda: training.ema.ema)
-    if each_step is None:
-        in_time(lambda: training.ema.load_state_dict(state))
+    state = in_time(training.saved)
+    in_time(lambda: training.ema.load_state_dict(state))
     own_daemon.signal(signal.SIGSTOP)
-    due = time.monotonic() + steps * timeout / 10
-    for _ in range(steps):
-        training.train(1)
-        if each_step is not None:
-            each_step(training)
-        assert time.monotonic() < due
-    own_daemon.signal(signal.SIGCONT)
-    with emad.Client(own_daemon.url) as client:
-        due = time.monotonic() + WAIT_SECONDS
-        while client.show("net")["step"] <= 5 + steps:
-            assert time.monotonic() < due
+    began = time.monotonic()
+    training.train(steps)
+    assert time.monotonic() - began < steps * timeout / 10
+    check_recovery(own_daemon, training, steps, caplog)
+
+
+def change_decay(training):
+    training.ema.decay = 0.5 + training.steps % 100 / 1000
+
+
+def reset_count(training):
+    training.ema.n_averaged.fill_(0)
+
+
+def set_attributes(training):
+    training.model.epoch = training.steps
+    training.ema.update_attr(training.model)
+
+
+def call_kept_module(training):
+    training.teacher = getattr(training, "teacher", None) or training.ema.ema
+    training.teacher(torch.ones(2, 3))
+
+
+def write_module(training):
+    training.ema.module.train()(torch.randn(2, 3))
+
+
+# What trainings do at every step besides an update.
+EACH_STEP = {
+    "decay": ("EMAModel", change_decay),
+    "n_averaged": ("AveragedModel", reset_count),
+    "step": ("ModelEmaV3", lambda training: training.ema.update(training.model, step=training.steps % 2)),
+    "attributes": ("ModelEMA", set_attributes),
+    "score": ("ModelEMA", lambda training: training.ema.score(accuracy=training.steps)),
+    "new scores": ("ModelEMA", lambda training: training.ema.new_scores()),
+    "kept teacher": ("ModelEMA", call_kept_module),
+    "teacher with statistics": ("AveragedModel", write_module),
+    **{f"teacher of {kind}": (kind, Training.shown) for kind in KINDS},
+}
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore::emad.EmadWarning")
+def test_whatever_a_step_asks_of_a_daemon_that_hangs_costs_one_wait(own_daemon, tmp_path):
+    """A wait takes a second more than the timeout. Only a busy machine needs a further attempt to stay below two."""
+    timeout = 4
+
+    def train(case, steps):
+        training, began = trainings[case], time.monotonic()
+        for _ in range(steps):
             training.train(1)
-        training.ema.close()
-        lost = client.show("net")["lost"]
-    assert steps <= lost < training.ema.updates - 5
-    assert lost in caplog.records[-1].args
+            EACH_STEP[case][1](training)
+        return time.monotonic() - began
+
+    slow, due = list(EACH_STEP), time.monotonic() + WAIT_SECONDS
+    while slow:
+        assert time.monotonic() < due, slow
+        options = {"url": own_daemon.url, "timeout": timeout}
+        trainings = {case: Training(EACH_STEP[case][0], **options) for case in slow}
+        with ThreadPoolExecutor(len(slow)) as threads:
+            list(threads.map(train, slow, [5] * len(slow)))
+            own_daemon.signal(signal.SIGSTOP)
+            seconds = list(threads.map(train, slow, [10] * len(slow)))
+        own_daemon.signal(signal.SIGCONT)
+        slow = [case for case, taken in zip(slow, seconds) if taken >= 2 * timeout]
+        for case, training in trainings.items():
+            training.ema.flush(WAIT_SECONDS)
+            train(case, 3)
+            assert training.ema.save(tmp_path / "ema.safetensors").step == training.ema._engine.updates, case
+            training.ema.close()
+
+
+ON_RANKS = """
+import os, signal, sys, time, warnings
+import emad.torch, torch, torch.distributed as dist
+from torch.distributed.fsdp import fully_shard
+
+warnings.simplefilter("ignore", emad.DaemonWarning)
+dist.init_process_group("gloo")
+steps, timeout = 100, 2
+wrap = fully_shard if sys.argv[1] == "shards" else torch.nn.parallel.DistributedDataParallel
+torch.manual_seed(0)
+model = wrap(torch.nn.Linear(4, 4))
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+ema = emad.torch.ModelEMA(model, schedule="constant:decay=0", optimizer=optimizer, name="net", timeout=timeout)
+inputs = torch.ones(2, 4)
+
+
+def train(count):
+    for _ in range(count):
+        model(inputs).sum().backward()
+        optimizer.step()
+        ema.update(model)
+        with torch.no_grad():
+            is_current = torch.tensor(int(torch.equal(ema.ema(inputs), model(inputs))))
+    dist.all_reduce(is_current)
+    return is_current == dist.get_world_size()
+
+
+def send(number):
+    dist.barrier()
+    if dist.get_rank() == 0:
+        os.kill(int(sys.argv[2]), number)
+    dist.barrier()
+
+
+train(5)
+send(signal.SIGSTOP)
+began = time.monotonic()
+try:
+    assert not train(steps)
+    print("waited", time.monotonic() - began)
+    assert time.monotonic() - began < steps * timeout / 4
+finally:
+    send(signal.SIGCONT)
+while not train(1):
+    pass
+ema.close()
+"""
+
+
+@pytest.mark.long
+@need_gloo
+@pytest.mark.skipif(torch.__version__ < (2, 6), reason="this PyTorch has no fully_shard")
+@pytest.mark.parametrize("layout", ["replicas", "shards"])
+def test_a_teacher_on_several_ranks_outlives_a_daemon_that_hangs(own_daemon, layout):
+    run_ranks(own_daemon, ["-c", ON_RANKS, layout, str(own_daemon.process.pid)])
 
 
 @pytest.mark.long

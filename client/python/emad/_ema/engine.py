@@ -22,7 +22,7 @@ from .._base.interrupts import finish
 from .._calls import posthoc as _posthoc
 from .._client import Client, Exported
 from .._device.accelerator import free_cached
-from .._errors import ClosedError, LimitError, ScheduleError
+from .._errors import ClosedError, Error, LimitError, ScheduleError
 from .._models import live, modules
 from .._models.members import parameters_in
 from .._models.modes import Modes, TrainedModes
@@ -106,7 +106,7 @@ class Engine:
         if self.session.record.phase is Phase.PENDING and self.is_between_updates and not self.session.is_closed:
             with self.lock, self.shadow.mirror.at_work():
                 if not self.shadow.mirror.written():  # otherwise the script is loading a state
-                    self.attempt(self.resumer.peek_count)
+                    self.pusher.attempt(self.resumer.peek_count)
         return self.updates
 
     @property
@@ -159,7 +159,7 @@ class Engine:
             self.pusher.push(loss, metadata, weight)
             # A layer that merges its weights in eval() must not be filled in the midst of that.
             if self.shadow.mirror.module is not None and (self._modes.may_write or not live.is_supported()):
-                self.attempt(self.shadow.refresh)
+                self.pusher.attempt(self.shadow.refresh)
             if self._untold_posthoc is not None:  # only now does the name surely have this run's profiles
                 interval, self._untold_posthoc = self._untold_posthoc, None
                 if self.session.topology.is_first:
@@ -180,24 +180,13 @@ class Engine:
         return self.session.registered().checksum.metadata(weights_at(self.session.source.places))
 
     def attempt(self, work: Callable[[], object]) -> bool:
-        """Does work of a training step, where only the caller's mistakes raise. Returns whether it is done."""
+        """Changes the EMA in a step, where only the caller's mistakes raise. Returns whether that is done."""
         self._check_open()
-        if self.pusher.is_paused():
-            return False
-        try:
-            work()
-        except (ClosedError, ScheduleError):
-            raise
-        except Exception as error:  # noqa: BLE001  # training continues
-            self.pusher.fail(error)
-            return False
-        return True
+        return self._reaches_daemon() and self.pusher.attempt(work, (ClosedError, ScheduleError))
 
-    def omit_update(self, cause: Exception | None = None) -> None:
-        """Counts an update that an adapter leaves out. cause: unless attempt() has reported it."""
-        self.pusher.omit()
-        if cause is not None:
-            self.pusher.fail(cause)
+    def omit_update(self, refusal: Error | None = None) -> None:
+        """Counts an update that an adapter leaves out: as refused, or else as lost, which attempt() has reported."""
+        self.pusher.omit(refusal)
 
     def is_recorded(self) -> bool:
         """Whether the GPU is capturing a graph, which can contain no update."""
@@ -365,14 +354,14 @@ class Engine:
     def score(self, scores: Mapping[str, Any], profile: str | None, lower: Any) -> None:
         with training_goes_on("this score is not kept"):
             profile = profile or self._swapped_profile
-            step = self.exporter.score(scores, profile, lower)
+            step = self.pusher.in_step(lambda: self.exporter.score(scores, profile, lower))
             self.score_feed.skip_own(step, scores, None if profile == self.session.options.profile else profile)
 
     @entry
     def new_scores(self) -> list[Row]:
         session = self.session
-        if not session.record.is_own:
-            return []  # the name may hold another run's scores
+        if not session.record.is_own or self.pusher.trouble.is_stalled:  # the name may hold another run's scores
+            return []
         return self.score_feed.poll(session.client, session.name, session.options.profile)
 
     @entry
@@ -383,8 +372,7 @@ class Engine:
         session.attributes = {**before, **attributes}
         self.pusher.are_attributes_unsent = True
         try:
-            is_own = session.is_open and session.record.phase not in (Phase.PENDING, Phase.LOADED)
-            if is_own and not self.pusher.is_paused():
+            if session.is_open and session.record.phase not in (Phase.PENDING, Phase.LOADED):
                 self.pusher.send_attributes()
         except LimitError as error:
             session.attributes = before
@@ -419,10 +407,10 @@ class Engine:
         self.lock, topology, source = session.lock, session.topology, session.source
         session.optimizers = list(map(weakref.ref, optimizers))
         session.has_optimizer = any(topology.gather("who has an optimizer", bool(optimizers)))
-        self.pusher = pusher = Pusher(session)
-        session.before_close = weakly(pusher.leave)
         self.turns = Turns(session.lock)
-        self.reader = Reader(session, pusher, self.turns.callers)
+        self.pusher = pusher = Pusher(session, self.turns)
+        session.before_close = weakly(pusher.leave)
+        self.reader = Reader(session, pusher, self.turns)
         self.resumer = resumer_of(session, pusher, self.reader, setup)
         # Fabric saves an EMA's state from rank 0 alone, so shards would be lost.
         self._is_saved_whole = topology.plan is not None and modules.is_fabric(getattr(weights, "model", None))
@@ -478,10 +466,7 @@ class Engine:
         if self.session.record.phase is not Phase.OPEN:
             self.resumer.hear_update()
         if self.shadow.mirror.is_read:
-            try:
-                self.shadow.sync(is_update=True)
-            except Exception as error:  # noqa: BLE001  # training continues
-                self.pusher.fail(error)
+            self.pusher.attempt(lambda: self.shadow.sync(is_update=True))
         source = self.session.source
         if not self.session.topology.follows:
             if source.is_untied():
@@ -519,6 +504,13 @@ class Engine:
                 session.seed({profile: Seed(seed, updates, None if calls == updates else calls)}, header.step)
 
         session.topology.finish(register)
+
+    @entry
+    def _reaches_daemon(self) -> bool:
+        """Before a change. The shards of an open run make it on all ranks or on none."""
+        if self.topology.plan is not None and self.session.record.phase is Phase.OPEN:
+            return self.pusher.attempt(lambda: self.topology.together(self.reader.flush, "reach its daemon"))
+        return self.pusher.attempt(self.pusher.check_stall)
 
     @in_turn
     def _fence(self) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 
@@ -16,7 +16,7 @@ from .._base.closing import close_with
 from .._device.accelerator import is_recording
 from .._device.host_memory import HostMemory
 from .._device.push import DevicePusher, device_of
-from .._errors import ChangedError, LimitError, ManifestError
+from .._errors import ChangedError, Error, LimitError, ManifestError
 from .._push.arguments import Enclosure, enclosure_of
 from .._push.every import Every, Stopwatch, auto_decay
 from .._push.missed import Counts
@@ -28,10 +28,13 @@ from .session import Session
 from .state import Count
 from .trainer import EngineTrainer
 from .trouble import Trouble
+from .turns import Turns
 from .write_check import WriteCheck
 
 # An update whose weight is a whole number below this counts as so many steps. More could lead beyond 2^64 steps in all.
 _STEPS_MAX = 2.0**40
+
+T = TypeVar("T")
 
 _log = logging.getLogger("emad")
 
@@ -39,15 +42,18 @@ _log = logging.getLogger("emad")
 class Pusher:
     """Pushes a source's tensors through a session's registration, from the CPU or from a GPU."""
 
-    def __init__(self, session: Session) -> None:
-        self._session, self._source = session, session.source
+    def __init__(self, session: Session, turns: Turns) -> None:
+        self._session, self._source, self._turns = session, session.source, turns
         options = session.options
         self.every = Every(None if options.every == "auto" else options.every)
         self.trouble = Trouble()
         self.is_asynchronous = False
         """Whether weights may be copied after an update has returned, because the optimizer waits for that."""
+        self.is_in_step = False
+        """Whether the caller is a training step, which must not wait twice for a daemon that hangs."""
+        self._failed_at = -2  # the count of updates at the latest failure
         self._write_check = WriteCheck()
-        self._early_lost = 0  # updates that were lost before the run was open, and that the daemon does not know of
+        self._early: list[bool] = []  # updates left out before the run was open: whether each was refused, or lost
         self.are_attributes_unsent = False
         self._phase = phase_of(options.own_schedule, self.every.value)
         self._may_keep = not isinstance(session.source, ParameterSource)  # which holds its parameters weakly
@@ -72,10 +78,10 @@ class Pusher:
         session = self._session
         before = session.record.count
         count = _advanced(before, weight)
-        while self._early_lost:  # from now on the registration counts them
-            self._early_lost -= 1
-            session.missed.add(Counts(lost=-1))
-            session.registered().omit(max(1, before.updates))
+        while self._early:  # from now on the registration counts them
+            is_refused = self._early.pop()
+            session.missed.add(Counts(refused=-1) if is_refused else Counts(lost=-1))
+            session.registered().omit(max(1, before.updates), is_refused)
         enclosure = None if loss is None and metadata is None else enclosure_of(loss, metadata)
         every = self.every.value
         is_due = (count.updates - count.extra - self._phase) // every != (before.updates - before.extra - self._phase) // every
@@ -113,19 +119,57 @@ class Pusher:
         if self._device is not None:
             self._device.hear_step()
 
-    def omit(self) -> None:
-        """Counts an update as lost that has failed before push()."""
-        session = self._session
+    def omit(self, refusal: Error | None = None) -> None:
+        """Counts an update that does not come to push(): as lost, or with a refusal as refused."""
+        session, is_refused = self._session, refusal is not None
         if session.trainer is not None and session.record.is_own:
-            session.trainer.omit(session.record.count.updates + 1)
+            session.trainer.omit(session.record.count.updates + 1, is_refused)
+            if is_refused:  # no push of a diverged run follows, with which the daemon would hear of it
+                self.attempt(session.trainer.flush_quietly)
         elif not session.topology.follows:
-            session.missed.add(Counts(lost=1))
-            self._early_lost += 1
+            session.missed.add(Counts(refused=1) if is_refused else Counts(lost=1))
+            self._early.append(is_refused)
+        if refusal is not None:
+            self.tell(refusal)
 
-    def is_paused(self) -> bool:
-        """Whether a call of the daemon would probably wait in vain, as one has before."""
-        trainer = self._session.trainer
-        return self.trouble.is_stalled or (trainer is not None and trainer.is_stalled())
+    @property
+    def is_recovering(self) -> bool:
+        """Whether this or the previous update has met a failure. Other ranks may then have left it out."""
+        return self._session.record.count.updates <= self._failed_at + 1
+
+    def check_stall(self) -> None:
+        """Waits for the latest push. Raises BusyError if a wait for the daemon was in vain, and it is not back yet."""
+        self.trouble.check_stall()
+        if self._session.trainer is not None and self._session.is_open and not self._turns.is_interrupting:
+            self._session.trainer.settle()
+
+    def in_step(self, work: Callable[[], T]) -> T:
+        """Does work of a training step that asks the daemon. It fails at once if that is known to hang."""
+        session = self._session
+        with session.lock:
+            before = self.is_in_step
+            try:
+                self.is_in_step = True
+                if session.topology.plan is None:  # a shard fails in its flush, where the other ranks hear of it
+                    self.check_stall()
+                return work()
+            except Exception as error:
+                self._failed_at = session.record.count.updates
+                self.trouble.note_failure(session.client, error)
+                raise
+            finally:
+                self.is_in_step = before
+
+    def attempt(self, work: Callable[[], object], mistakes: tuple[type[Exception], ...] = ()) -> bool:
+        """As in_step(), but only the caller's mistakes raise. Returns whether the work is done."""
+        try:
+            self.in_step(work)
+        except mistakes:
+            raise
+        except Exception as error:  # noqa: BLE001  # training continues
+            self.tell(error)
+            return False
+        return True
 
     def drain(self, timeout: float | None) -> None:
         """Waits until the daemon has been told of all snapshots."""
@@ -176,10 +220,14 @@ class Pusher:
             self._device = None
 
     def fail(self, error: Exception, updates: int | None = None) -> None:
-        """Reports a failure that training outlives."""
-        session = self._session
-        self.trouble.note_failure(session.client, error)
-        self.trouble.begin(session.name, session.record.count.updates if updates is None else updates, error)
+        """Reports the failure of a request that training outlives."""
+        self.trouble.note_failure(self._session.client, error)
+        self.tell(error, updates)
+
+    def tell(self, error: Exception, updates: int | None = None) -> None:
+        """The same for a push, of which the library knows whether it has waited."""
+        self._failed_at = self._session.record.count.updates if updates is None else updates
+        self.trouble.begin(self._session.name, self._failed_at, error)
 
     def succeed(self) -> None:
         """Notes that the daemon has taken something."""
@@ -193,14 +241,12 @@ class Pusher:
     def send_attributes(self) -> None:
         """Raises LimitError if they are too large. After other failures they go with the next update that works."""
         self.are_attributes_unsent = False
-        try:
-            if not self._session.topology.follows:
-                self._session.send_attributes()
-        except LimitError:
-            raise
-        except Exception as error:  # noqa: BLE001  # training continues
+        if not (self._session.topology.follows or self.attempt(self._send_attributes, (LimitError,))):
             self.are_attributes_unsent = True
-            self.fail(error)
+
+    def _send_attributes(self) -> None:
+        self.check_stall()
+        self._session.send_attributes()
 
     def _measure(self, is_due: bool) -> None:
         session, cost = self._session, (self._device or self._stopwatch).take_cost()
@@ -226,7 +272,7 @@ class Pusher:
                 raise
             self._session.commit_push(count)
             trainer.omit(step)
-            self.fail(error)
+            self.tell(error)
         except BaseException:
             # Nobody knows whether the library has got the weights. So it gets them again: the daemon ignores a step that it has.
             if tensors is not None and self._session.record.count is not count:
@@ -251,6 +297,7 @@ class Pusher:
 
     def _checked_tensors(self, trainer: EngineTrainer, step: int) -> list[Any]:
         """Waits for the push before, and returns the tensors of this one."""
+        self.trouble.check_stall()
         if self._device is None:
             trainer.settle()
         if trainer.is_copying:
@@ -299,7 +346,7 @@ class Pusher:
             tensors,
             frozenset(index for index, place in enumerate(self._source.places) if place.is_buffer),
             device_buffer=session.options.device_buffer,
-            policy="coalesce" if session.topology.has_other_nodes and session.options.policy == "skip" else session.options.policy,
+            policy=session.policy,
             timeout=session.client.timeout,
             may_wait=self.is_asynchronous,
         )
@@ -315,7 +362,7 @@ class Pusher:
         if isinstance(outcome.failure, ChangedError):
             self._copy_at_once(outcome.failure)
         elif outcome.failure is not None:
-            self.fail(outcome.failure)
+            self.tell(outcome.failure)
         elif self.trouble.is_told or self.are_attributes_unsent or outcome.restart_count != trainer.restarts_told:
             self.succeed()
 
@@ -327,7 +374,7 @@ class Pusher:
         except ChangedError as error:
             self._copy_at_once(error)
         except Exception as error:  # noqa: BLE001  # training continues
-            self.fail(error)
+            self.tell(error)
         self.release_dead()
 
     def _copy_at_once(self, error: ChangedError) -> None:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping
 from typing import Any, NamedTuple
 
 import torch
@@ -35,6 +36,7 @@ from .signals import in_signal_handler
 from .source import Tensors, cpu_copy
 from .state import Header, Incoming, State
 from .topology import OTHERS_SECONDS
+from .turns import Turns
 
 _ATTEMPTS = 8  # the daemon may revoke a view
 _LATE_SECONDS = 3.0  # how long a signal handler waits for other ranks to push this rank's latest step
@@ -56,15 +58,13 @@ class Version(NamedTuple):
 class Reader:
     """Reads the run of a session."""
 
-    def __init__(self, session: Session, pusher: Pusher, callers: Sequence[int]) -> None:
-        """callers: the engine's list of the calls that are under way."""
-        self._session, self._pusher, self._callers = session, pusher, callers
+    def __init__(self, session: Session, pusher: Pusher, turns: Turns) -> None:
+        self._session, self._pusher, self._turns = session, pusher, turns
         self._refusal = ""  # the latest one that all nodes have been told of
         self._abandoned_step = -1  # which other ranks had not pushed when a signal handler had waited for them
 
     def is_interrupting(self) -> bool:
-        """Whether a signal handler has interrupted the engine. The trainer must then not be called: it may be locked."""
-        return len(self._callers) > 1
+        return self._turns.is_interrupting
 
     def flush(self, timeout: float | None = None) -> None:
         """Waits until all updates are in the EMA. Warns of those that were refused or lost."""
@@ -84,7 +84,7 @@ class Reader:
         except TimeoutError:
             raise
         except Error as error:  # mostly of an earlier push, and raised once: so the second flush waits for the others
-            self._pusher.fail(error)
+            self._pusher.tell(error)
             self._flush(timeout)
         self._pusher.succeed()
         session.topology.check.hear(session.name)
@@ -271,8 +271,7 @@ class Reader:
 
     def _is_in_handler(self) -> bool:
         """Whether a signal may have stopped an update, here or on another rank of this node."""
-        topology = self._session.topology
-        has_peers = topology.follows or (topology.world > 1 and not topology.has_other_nodes)
+        has_peers = self._has_peers() and not self._session.topology.has_other_nodes
         return self.is_interrupting() or (has_peers and self._session.record.phase is Phase.OPEN and in_signal_handler())
 
     def _flush_in_handler(self, timeout: float | None) -> None:
@@ -301,6 +300,8 @@ class Reader:
 
     def _flush(self, timeout: float | None) -> None:
         session = self._session
+        if self._pusher.is_in_step:
+            self._pusher.check_stall()
         if session.topology.follows:
             await_step(session.client, session.name, session.record.pushed_step, timeout, self._is_rolled_back)
             return
@@ -315,38 +316,28 @@ class Reader:
 
     def _flush_with_others(self, timeout: float | None) -> None:
         """Without a timeout it waits longer for a rank that has not come to the latest step, and may be writing a checkpoint."""
-        patience: Patience | None = None
-        have_come = is_told = False
-        while True:
-            try:
-                self._flush(timeout)
-                return
-            except TimeoutError:
-                late = self._late_ranks()
-                # If the last rank has only just come to the step, the daemon gets its whole time once more.
-                if timeout is not None or late is None or (have_come and not late):
-                    raise
-                patience = patience or Patience(OTHERS_SECONDS)
-                if patience.is_over():
-                    raise
-                if late and not is_told:
-                    is_told = True
-                    ranks = ", ".join(f"rank {rank}" for rank in late)
-                    warn(f"'{self._session.name}' waits for {ranks}, up to {OTHERS_SECONDS:g} s", DaemonWarning)
-                have_come = not late
+        session, patience = self._session, None
+        warning_due = time.monotonic() + session.client.timeout
+        while timeout is None and self._has_peers() and not self._pusher.is_recovering:
+            with contextlib.suppress(TimeoutError):  # short: the next request finds out whether the daemon hangs
+                return self._flush(session.client.timeout / 10)
+            late, patience = self._late_ranks(), patience or Patience(OTHERS_SECONDS)
+            if not late or patience.is_over():
+                break
+            if time.monotonic() >= warning_due:
+                warning_due, ranks = math.inf, ", ".join(f"rank {rank}" for rank in late)
+                warn(f"'{session.name}' waits for {ranks}, up to {OTHERS_SECONDS:g} s", DaemonWarning)
+        return self._flush(timeout)
 
-    def _late_ranks(self) -> list[int] | None:
-        """The ranks that have not pushed the latest step yet. None: there is only one rank, or nobody knows."""
-        session, follows = self._session, self._session.topology.follows
-        try:
-            ranks = session.client.show(session.name)["ranks"]
-        except Error:
-            return None
-        if len(ranks) == 1 and not follows:
-            return None
-        steps = {row["rank"]: row["step"] or 0 for row in ranks if row["attached"]}
-        latest = session.record.pushed_step if follows else max(steps.values(), default=0)
-        return [rank for rank, step in steps.items() if step < latest]
+    def _late_ranks(self) -> list[int]:
+        """The other ranks that have not pushed the latest step yet."""
+        topology, latest = self._session.topology, self._session.record.pushed_step
+        others = (row for row in self._show().get("ranks", ()) if topology.follows or row["rank"] != topology.rank)
+        return [row["rank"] for row in others if row["attached"] and (row["step"] or 0) < latest]
+
+    def _has_peers(self) -> bool:
+        """Whether other processes push to this daemon what this one reads."""
+        return self._session.topology.follows or self._session.topology.world > 1
 
     def _save_together(self, path: str | os.PathLike[str], profile: str, dtype: Any, tied_once: bool) -> Exported:
         """A collective: no node has all of the EMA."""

@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 
+from .._errors import Error
 from .._models.compiled import (
     is_compiling,
     is_dynamo_compiling,
@@ -37,6 +38,7 @@ class ShadowAccess:
     ) -> None:  # fmt: skip
         self._session, self._pusher, self.turns, self._missing_update = session, pusher, turns, missing
         self._failed_read = -1  # the count at which the shadow model could last not be filled
+        self._last_read = -1, -1  # the generation and the count at which it was last asked for, and had values
         self.wake: Wake = functools.partial(_wake, weakref.ref(self))
         """What the shadow model calls before it is read. It is weak, so that the engine ends with its adapter."""
         self.shadow = make(self.wake)
@@ -56,11 +58,11 @@ class ShadowAccess:
 
     def refreshed(self) -> torch.nn.Module:
         """The shadow model, brought up to date."""
-        return self.current() if is_exporting() or self._session.is_closed else self._refreshed()
+        return self.current() if is_exporting() or self._session.is_closed else self._asked(self.shadow.refresh)
 
     def current(self) -> torch.nn.Module:
         """The same. No other process updates this EMA, so without a new update the daemon is not asked again."""
-        return self._exported() if is_exporting() else self._current()
+        return self._exported() if is_exporting() else self._asked(self._current)
 
     @entry
     def stale(self) -> torch.nn.Module:
@@ -117,23 +119,35 @@ class ShadowAccess:
             return
         if not self.shadow.is_current and session.is_removed():
             return
-        try:
-            self.shadow.sync()
-        except Exception as error:  # noqa: BLE001  # closing continues
-            self._pusher.fail(error)
+        self._pusher.attempt(self.shadow.sync)
         self._fill(True)
 
     @uncompiled
     def _exported(self) -> torch.nn.Module:
         """torch.export may have put fake tensors into the shadow model, after it has read the real ones."""
         module = self.shadow.mirror.module
-        return module if module is not None and self.shadow.is_current else untraced(self._refreshed)
+        if module is not None and self.shadow.is_current:
+            return module
+        return untraced(lambda: self._asked(self.shadow.refresh))
 
     @entry
-    def _refreshed(self) -> torch.nn.Module:
-        return self.shadow.refresh()
+    def _asked(self, read: Callable[[], torch.nn.Module], is_kept: bool = False) -> torch.nn.Module:
+        """Raises if the EMA cannot be read. But a training that reads it at every step, as a teacher, continues.
 
-    @entry
+        is_kept: the caller has the module already, so that it counts as a teacher in any case.
+        """
+        record, module = self._session.record, self.shadow.mirror.module
+        is_teacher = self._last_read in ((record.generation, record.count.updates - back) for back in (0, 1))
+        if module is not None and (is_kept or (is_teacher and record.phase is Phase.OPEN and self._session.is_open)):
+            try:
+                module = self._pusher.in_step(read)
+            except Error as error:
+                self._tell_stale(error)
+        else:
+            module = read()
+        self._last_read = self._session.record.generation, self._session.record.count.updates
+        return module
+
     def _current(self) -> torch.nn.Module:
         mirror, is_pending = self.shadow.mirror, self._session.record.is_undecided
         with mirror.at_work():
@@ -144,23 +158,24 @@ class ShadowAccess:
 
     def _fill(self, follows: bool) -> None:
         """follows: also looks for changes in the model, which would take too long for each read of a tensor."""
-        mirror, trouble, updates = self.shadow.mirror, self._pusher.trouble, self._session.record.count.updates
+        mirror, updates = self.shadow.mirror, self._session.record.count.updates
         if mirror.is_at_work or self.turns.is_busy:
             return
         mirror.is_read = True
         is_current = self.shadow.is_current and not (follows and self.shadow.lags_model)
-        is_stalled = trouble.is_stalled and self._session.topology.plan is None  # shards are read by all ranks or none
-        if is_current or is_stalled or updates == self._failed_read or self._pusher.is_recorded():
+        if is_current or updates == self._failed_read or self._pusher.is_recorded():
             return
         try:
-            self.refreshed()
+            self._asked(self.shadow.refresh, is_kept=True)
         except Exception as error:  # noqa: BLE001  # training continues
-            self._failed_read = updates = self._session.record.count.updates
-            trouble.note_failure(self._session.client, error)
-            if not trouble.is_told:
-                trouble.is_told = True
-                text = f"the averaged module of '{self._session.name}' is not of update {updates}, but an earlier one"
-                warn(f"{text}: {error}", DaemonWarning)
+            self._tell_stale(error)
+
+    def _tell_stale(self, error: Exception) -> None:
+        trouble, self._failed_read = self._pusher.trouble, self._session.record.count.updates
+        if not (trouble.is_told or self.shadow.is_current):
+            trouble.is_told = True
+            text = f"the averaged module of '{self._session.name}' is not of update {self._failed_read}"
+            warn(f"{text}, but an earlier one: {error}", DaemonWarning)
 
 
 def _wake(reference: weakref.ref[ShadowAccess], is_forward: bool = False) -> None:

@@ -113,7 +113,8 @@ class EngineTrainer(Trainer):
 
     def report_memory(self, text: str) -> None:
         """Adds to the report how much GPU memory is used."""
-        self._tell_memory(text)
+        self._memory_report = text
+        self.report = self.info().report
 
     def fence_before_steps(self, copier: Copier) -> list[Callable[[], None]]:
         """Makes every optimizer that has one of the weights wait for their copy. Returns what ends that."""
@@ -142,17 +143,15 @@ class EngineTrainer(Trainer):
 
     def settle(self) -> None:
         """Waits until the last push has ended. Raises BusyError if the daemon has stalled."""
-        self._background.settle()
-
-    def is_stalled(self) -> bool:
-        """Whether a push has waited for the daemon in vain, and the daemon is not back yet."""
         with self._lock:
-            return bool(self._handle) and self._library.emad_settle(self._handle, 0) == _abi.EMAD_EBUSY
+            self._background.settle()
 
-    def omit(self, step: int) -> None:
-        """Counts an update that is not pushed."""
+    def omit(self, step: int, is_refused: bool = False) -> None:
+        """Counts an update that is not pushed. is_refused: for a reason of which the user is told already."""
         with self._lock:
-            self._library.emad_push_omit(self._handle, step)
+            self._library.emad_push_omit(self._handle, step, is_refused)
+            if is_refused:
+                self._note_refusals()
 
     def read_later(self) -> list[int]:
         """The indices of the tensors that a background copy on the CPU reads after the update has returned."""
@@ -179,11 +178,7 @@ class EngineTrainer(Trainer):
 
     def push_taken(self, step: int, tensors: Sequence[Any], enclosure: Enclosure | None, may_wait: bool) -> None:
         """Pushes tensors on the CPU. may_wait: they do not change before fence() has returned."""
-        handle = self._open_handle()
-        if enclosure is None:
-            self._background.push(step, tensors, may_wait)
-            return
-        with self._enclosing(handle, enclosure):
+        with self.enclosing(enclosure):
             self._background.push(step, tensors, may_wait)
 
     def tell_warning(self) -> None:

@@ -28,8 +28,8 @@ _log = logging.getLogger("emad")
 class Trouble:
     """Whether the EMA can be updated at present.
 
-    The library keeps pushes from waiting twice for a daemon that hangs. For the other requests of a step, such as a
-    change of the schedule, a thread goes on waiting in the training's place.
+    When a push has waited for the daemon in vain, the library's thread goes on waiting in the training's place. After
+    any other request of a step, such as a change of the schedule, a thread of this class does.
     """
 
     def __init__(self) -> None:
@@ -51,6 +51,7 @@ class Trouble:
             arguments = client, weakref.ref(self)
             self._waiting = threading.Thread(target=_await_answer, args=arguments, name="emad-stall", daemon=True)
             self._waiting.start()
+            self._waiting.join(client.timeout / 10)  # the request may have waited for another rank, not for the daemon
 
     def begin(self, name: str, updates: int, error: Exception) -> None:
         """Warns of a failure, unless the user knows."""

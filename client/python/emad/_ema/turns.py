@@ -29,6 +29,11 @@ class Turns:
         return threading.get_ident() in self.callers
 
     @property
+    def is_interrupting(self) -> bool:
+        """Within a call: whether that has interrupted another. The trainer may then be locked."""
+        return len(self.callers) > 1
+
+    @property
     def is_between_updates(self) -> bool:
         """Whether the caller is the training itself: no other thread, and no signal handler inside of a call."""
         return threading.get_ident() == self.training_thread and not self.is_busy

@@ -348,7 +348,7 @@ def await_step(client: Client, model: str, step: int, timeout: float | None, is_
             client.view(model, min_step=step, timeout=_LOOK_SECONDS, tensors=[], part=True).close()
             return
         except TimeoutError:
-            first = client.show(model)["ranks"][0]
+            first = client.show(model, timeout)["ranks"][0]
             if first["step"] is not None and first["step"] >= step and all(stage["step"] is None for stage in first["stages"]):
                 return
         except (NoModelError, NoVersionError):  # the other process is starting a new run

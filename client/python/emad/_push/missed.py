@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import ctypes
 import logging
+import operator
 from collections.abc import Callable, Mapping
-from ctypes import byref, c_uint64, c_void_p
+from ctypes import byref, c_void_p
 from typing import Any, NamedTuple
 
+from .._base.abi import CMissed
 from .._warn import DaemonWarning, warn
 
 # A diverged run has every update refused. So a further refusal is told only after about this many good updates.
@@ -21,13 +23,20 @@ class Counts(NamedTuple):
 
     refused: int = 0
     lost: int = 0
+    partial: int = 0
+    """Averaged without the tensors that nonfinite=skip-tensor has skipped."""
+
+    @property
+    def guarded(self) -> int:
+        """Of which a guard has kept all or a part out."""
+        return self.refused + self.partial
 
 
 def counts_of(library: ctypes.CDLL, trainer: c_void_p, timeout_ms: int = 0) -> Counts:
     """The counts of one registration. timeout_ms: as for emad_trainer_missed."""
-    refused, lost = c_uint64(), c_uint64()
-    library.emad_trainer_missed(trainer, timeout_ms, byref(refused), byref(lost))
-    return Counts(refused.value, lost.value)
+    found = CMissed()
+    library.emad_trainer_missed(trainer, timeout_ms, byref(found))
+    return Counts(found.refused_count, found.lost_count, found.partial_count)
 
 
 class Missed:
@@ -41,7 +50,7 @@ class Missed:
         self._quiet = _QUIET_UPDATES  # updates since the last refusal
 
     def tell_refused(self, refused: int, cause: Callable[[], str]) -> None:
-        """Call it after each update, with the count of the open registration."""
+        """Call it after each update, with Counts.guarded of the open registration."""
         if refused <= self._refused:
             self._quiet += 1
             return
@@ -57,7 +66,7 @@ class Missed:
 
     def add(self, counts: Counts, skipped: int = 0) -> None:
         """Adds the counts of a registration that has been closed."""
-        self._total = Counts(self._total.refused + counts.refused, self._total.lost + counts.lost)
+        self._total = Counts(*map(operator.add, self._total, counts))
         self._skipped += skipped
         self._refused = 0
 
@@ -67,9 +76,11 @@ class Missed:
         self._total, self._skipped = Counts(), 0
         if skipped:
             _log.warning("'%s': %d of its updates were skipped because the daemon lagged", self.name, skipped)
-        if any(total):
+        if total.partial:
+            _log.warning("'%s': %d of its updates skipped tensors that were not finite", self.name, total.partial)
+        if total.refused or total.lost:
             text = "'%s': %d of its updates were not averaged (%d refused, %d lost)"
-            _log.warning(text, self.name, sum(total), total.refused, total.lost)
+            _log.warning(text, self.name, total.refused + total.lost, total.refused, total.lost)
 
 
 def tell_missed(shown: Mapping[str, Any]) -> None:

@@ -48,6 +48,8 @@ struct trainer {
 	bool has_released;        /* it has said that it leaves */
 	uint64_t push_count;      /* since it has registered, or the daemon was warned of preemption */
 	uint64_t fallback_run;    /* the archived run that comes back if it dies before its next push; 0: none */
+	uint64_t refused_count;   /* updates that the trainer itself has refused, and not pushed */
+	uint64_t partial_count;   /* its snapshots of which some tensors kept their old average */
 	struct reason refusal;    /* why its latest snapshot was refused */
 	struct reason asked;      /* which other training waits for its name; "": none */
 	bool asked_told;          /* the trainer has heard of that */

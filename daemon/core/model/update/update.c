@@ -333,6 +333,7 @@ static void decide(struct model *model, enum outcome outcome, uint64_t version, 
 	for (uint32_t r = 0; r < model->world; r++) {
 		if (reason->text[0])
 			model->ranks[r].trainer.refusal = *reason;
+		model->ranks[r].trainer.partial_count += outcome == OUTCOME_APPLIED && model->update.apply.kept;
 		update_settle(model, r, model->update.next.stages[r], outcome, version, calls);
 	}
 	enclosure_clear(&model->update.enclosure);

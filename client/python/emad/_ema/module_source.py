@@ -15,7 +15,7 @@ import torch
 from .._base.safetensors import LACKS, SAVED_AS, TIED
 from .._device import upload
 from .._errors import ManifestError
-from .._files.completing import completed_file, needs_completing
+from .._files.completing import completed_file
 from .._models.loading import (
     copy_to_load,
     is_by_path,
@@ -27,7 +27,7 @@ from .._models.loading import (
     widened,
 )
 from .._models.masters import Masters
-from .._models.members import layers_in, named_parameters_in, parameters_in
+from .._models.members import layers_in, named_parameters_in
 from .._models.mirror import Mirror
 from .._models.modules import (
     Place,
@@ -134,8 +134,8 @@ class ModuleSource(WeightSource):
         known, teacher = functools.cache(lambda: names_at_daemon() or ()), self._frozen_teacher(self.module)
         self._has_teacher = teacher is not None and any(name.startswith(f"{TEACHER}.") for name in known())
         found = Places(self.module, self._teacher_of(self.module))
-        self.unlisted = () if teacher is None else (f"{TEACHER}.",)
-        own = [name for name in map(name_of, found.all) if name.startswith(self.unlisted)]
+        own = [name for name in map(name_of, found.all) if teacher is not None and name.startswith(f"{TEACHER}.")]
+        self.unlisted = (f"{TEACHER}.",) if own else ()
         if self._infinite is None:
             buffers = infinite_buffers(found, self._options).items()
             self.infinite = self._infinite = {name: has_nan or not self.stores_infinity() for name, has_nan in buffers}
@@ -210,14 +210,8 @@ class ModuleSource(WeightSource):
         return lacking(following(found.all, registered), module, why)
 
     def registration(self) -> dict[str, Any]:
-        marked = self.selection(self._whole_shapes()).marked
+        marked = self.selection().marked
         return {**super().registration(), "marked": [place.name for place in self.places if canonical_name(place.name) in marked]}
-
-    def rules(self) -> list[str]:
-        return self.selection(self._whole_shapes()).rules
-
-    def parameters(self) -> Iterable[Any]:
-        return parameters_in(self.module)
 
     def report(self) -> str:
         infinite = (place for place in self.places if name_of(place) in self.infinite)
@@ -268,7 +262,7 @@ class ModuleSource(WeightSource):
         return saved
 
     def completing(self, path: Any, tied_once: bool) -> contextlib.AbstractContextManager[Any]:
-        return completed_file(path, self.found, tied_once) if needs_completing(self.found) else contextlib.nullcontext(path)
+        return completed_file(path, self.found, tied_once)
 
     def swap_in(self, target: Any, read: Read, swap: Swap) -> None:
         found = Places(unwrap(target))
@@ -305,8 +299,11 @@ class ModuleSource(WeightSource):
     def has_other_ties(self, mirror: Mirror) -> bool:
         return self._masters is None and mirror.ties_others(self.places)
 
-    def selection(self, shapes: Mapping[str, Any], placement: Placement | None = None) -> Selection:
-        """The tensors that are copied instead of averaged. shapes: of all tensors, by their canonical names."""
+    def selection(self) -> Selection:
+        return self.selection_among(self._whole_shapes())
+
+    def selection_among(self, shapes: Mapping[str, Any], placement: Placement | None = None) -> Selection:
+        """shapes: of all tensors of the whole model, by their canonical names."""
         vectors = set(map(id, power_iteration_vectors(self.module)))
         chosen = {canonical_name(place.name) for place in Places(self.module).places if id(place.raw()) in vectors or self._is_copied(place)}
         if placement is not None:
@@ -314,13 +311,9 @@ class ModuleSource(WeightSource):
         found = copying(chosen & shapes.keys(), shapes)
         return found._replace(marked=found.marked | self._marked)
 
-    def _marks(self) -> Collection[str]:
-        return self.selection(self._whole_shapes()).marked
-
     def _check_target(self, places: list[Place]) -> None:
         own = (*self.places, *(tie.place for tie in self.found.ties))
-        names = dict.fromkeys(without_fabric(canonical_name(place.name)) for place in own)
-        check_overlap(names, [canonical_name(place.name) for place in places])
+        check_overlap(dict.fromkeys(map(name_of, own)), [canonical_name(place.name) for place in places])
 
     def _values_at(self, places: list[Place], view: Tensors) -> list[tuple[Place, torch.Tensor]]:
         view = {without_fabric(name): value for name, value in view.items()} if self._former else view

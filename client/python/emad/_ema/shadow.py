@@ -114,12 +114,7 @@ class ShadowModel:
             return None
         with torch.inference_mode(False):
             module = source.new_shadow(self._read, torch.device("cpu"), self.fence)
-
-        def fill(view: Tensors) -> None:
-            source.fill_shadow(module, Places(module).places, view)
-            source.carry(source.following(view), module)
-
-        self._read(fill)
+        source.copy_to(module, self._read)
         return module
 
     def refresh(self) -> torch.nn.Module:

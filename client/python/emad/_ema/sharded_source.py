@@ -13,8 +13,7 @@ import torch
 
 from .._base.safetensors import LACKS, SAVED_AS
 from .._device.pieces import to_cpu
-from .._errors import ManifestError
-from .._files.completing import completed_file, needs_completing
+from .._files.completing import completed_file
 from .._group.shards import Plan, ShardPlaces
 from .._lacks import tell_lacking
 from .._models.loading import (
@@ -25,7 +24,6 @@ from .._models.loading import (
     trained_names,
     versions_of,
 )
-from .._models.members import parameters_in
 from .._models.modules import (
     Place,
     Places,
@@ -36,6 +34,7 @@ from .._models.modules import (
 )
 from .._models.saved_as import saved_as
 from .._models.saving import converting_layers, has_own_way, with_extra_state
+from .._models.selection import Selection
 from .._models.swap import Swap
 from .._models.tied import with_ties
 from .._ranks.held import by_key, held_of, reshard
@@ -126,7 +125,8 @@ class ShardedSource(WeightSource):
     def as_saved(self, state: Any) -> Any:
         if self._plan.placement is not None:  # Megatron's checkpoints, too, take the tensors as they are
             return OrderedDict(by_canonical_names(state))
-        if self._saves_by_itself():
+        if not self._plan.has_ranges and has_own_way(self.module):  # with ranges its state_dict() is a collective
+            reshard(self.module)
             return saved_by_model(self.module, state)
         state.update((key, deepcopy(layer.get_extra_state())) for key, layer in with_extra_state(self.module).items())
         return state
@@ -134,8 +134,7 @@ class ShardedSource(WeightSource):
     def completing(self, path: Any, tied_once: bool) -> contextlib.AbstractContextManager[Any]:
         if self._plan.is_whole_module and not self._plan.has_ranges:
             reshard(self.module)
-            found = self._whole.all_places(self.module)
-            return completed_file(path, found, tied_once) if needs_completing(found) else contextlib.nullcontext(path)
+            return completed_file(path, self._whole.all_places(self.module), tied_once)
         tell_lacking({**self._lacking(), "why": "they are not averaged; ema.state_dict() has them"}, path)
         return contextlib.nullcontext(path)
 
@@ -169,7 +168,7 @@ class ShardedSource(WeightSource):
         return as_module_state(state, self.module, self.found.left_out)
 
     def registration(self) -> dict[str, Any]:
-        marked = self._whole.selection(self._plan.whole_shapes(), self._plan.placement).marked
+        marked = self.selection().marked
         return {**self._plan.options(), "marked": [name for name in self._plan.tensors if self._plan.boxes[name].tensor in marked]}
 
     def shapes(self) -> dict[str, tuple[int, ...]]:
@@ -180,8 +179,8 @@ class ShardedSource(WeightSource):
         found[LACKS] = self._lacking()
         return {key: value for key, value in found.items() if value and (key != MARK or self._plan.node_count > 1)}
 
-    def rules(self) -> list[str]:
-        return self._whole.selection(self._plan.whole_shapes(), self._plan.placement).rules
+    def selection(self) -> Selection:
+        return self._whole.selection_among(self._plan.whole_shapes(), self._plan.placement)
 
     def following(self, view: Tensors) -> list[Place]:
         reshard(self.module)
@@ -195,9 +194,6 @@ class ShardedSource(WeightSource):
         else:  # the parameters are ranges, which another module may cut elsewhere
             super().carry([place for place in places if place.is_buffer], target)
 
-    def parameters(self) -> Iterable[Any]:
-        return parameters_in(self.module)
-
     def replicated(self, target: Any) -> dict[str, list[torch.Tensor]]:
         return self.found.replicated()
 
@@ -210,8 +206,7 @@ class ShardedSource(WeightSource):
         if target is self._model and self.found.seem_current():
             return None
         found = self._places_of(unwrap(target))
-        for name in sorted(found.held.keys() - self.found.held.keys()):  # the plan has no place for it, so it would be skipped in silence
-            raise ManifestError(f"tensor '{name}' of the model was not there when '{self.name}' began: {self.advice()}")
+        self._check_names(self.found.held, found.held)  # a new tensor has no place in the plan, and would be skipped
         found.places = self._in_registered_order(found.places)
         return functools.partial(self._bind, found, target)
 
@@ -256,13 +251,6 @@ class ShardedSource(WeightSource):
     def fill_shadow(self, shadow: torch.nn.Module, places: Iterable[Place], view: Tensors) -> None:
         fill_sharded(shadow, view, self._plan.placement)
 
-    def _saves_by_itself(self) -> bool:
-        """Whether the module's own state_dict() is needed, and can be called without the other ranks."""
-        if self._plan.has_ranges or not has_own_way(self.module):
-            return False
-        reshard(self.module)
-        return True
-
     def _lacking(self) -> dict[str, Any]:
         """Megatron's checkpoints have the layers' extra state apart from the tensors."""
         module = self.module if self._plan.placement is None else None
@@ -271,9 +259,6 @@ class ShardedSource(WeightSource):
     def _kinds(self) -> Iterable[tuple[str, bool, bool]]:
         boxes, tensors = self._plan.boxes, self._plan.tensors.items()
         return ((boxes[key].tensor, dtype.is_floating_point, is_buffer) for key, (_, dtype, is_buffer) in tensors)
-
-    def _marks(self) -> Collection[str]:
-        return self._whole.selection(self._plan.whole_shapes(), self._plan.placement).marked
 
     def _placement_for(self, module: torch.nn.Module) -> Placement | None:
         """Another Megatron model may be split in another way."""

@@ -15,9 +15,10 @@ from .._device import upload
 from .._device.pieces import to_cpu
 from .._errors import ManifestError
 from .._group.replica_check import Replicated, all_parameters
+from .._models.members import parameters_in
 from .._models.mirror import Mirror
 from .._models.modules import AsReal, Place, canonical_name, without_fabric
-from .._models.selection import drops
+from .._models.selection import Selection, drops
 from .._models.swap import Swap
 from .._ranks.placement import Placement
 from .._tensors import as_real
@@ -120,13 +121,16 @@ class WeightSource(abc.ABC):
         """What readers need to know of the tensors."""
         return {}
 
+    def selection(self) -> Selection:
+        """The tensors that every schedule copies instead of averaging them."""
+        return Selection([])
+
     def rules(self) -> list[str]:
-        """Rules for tensors that no schedule may average."""
-        return []
+        return self.selection().rules
 
     def dropped_by(self, specification: str, marked: Collection[str]) -> set[str]:
         """The tensors of which a profile holds nothing, by the names that rules know them by."""
-        marked = {*marked, *self._marks()}
+        marked = {*marked, *self.selection().marked}
         return {name for name, *kind in self._kinds() if drops(specification, name, name in marked, *kind)}
 
     def following(self, view: Tensors) -> list[Place]:
@@ -136,7 +140,9 @@ class WeightSource(abc.ABC):
 
     def parameters(self) -> Iterable[Any]:
         """The parameters of which this process may have a gradient."""
-        return [found for place in self.places if not place.is_buffer and (found := place.found()) is not None]
+        if self.module is not None:
+            return parameters_in(self.module)
+        return [found for place in self.places if (found := place.found()) is not None]
 
     def replicated(self, target: Any) -> Replicated:
         """The parameters that other ranks of this EMA are taken to have, too."""
@@ -241,22 +247,20 @@ class WeightSource(abc.ABC):
         found = (place for place in self.places if place.found() is not None)
         return ((canonical_name(one.name), one.table[one.key].is_floating_point(), one.is_buffer) for one in found)
 
-    def _marks(self) -> Collection[str]:
-        return ()
-
     def _use(self, places: list[Place]) -> None:
         self.places = places
         self._tables, self._keys = [place.table for place in places], [place.key for place in places]
 
+    def _check_names(self, registered: Collection[str], here: Collection[str]) -> None:
+        for name in (one for one in registered if one not in here):
+            raise self.gone(name)
+        for name in sorted(one for one in here if one not in registered):
+            raise ManifestError(f"tensor '{name}' of the model was not there when '{self.name}' began: {self.advice()}")
+
     def _in_registered_order(self, places: list[Place]) -> list[Place]:
         """Other places for the same names. Raises ManifestError if the names differ."""
         order = {canonical_name(place.name): index for index, place in enumerate(self.places)}
-        here = {canonical_name(place.name) for place in places}
-        for name in order:
-            if name not in here:
-                raise self.gone(name)
-        for name in here - order.keys():
-            raise ManifestError(f"tensor '{name}' of the model was not there when '{self.name}' began: {self.advice()}")
+        self._check_names(order, {canonical_name(place.name) for place in places})
         return sorted(places, key=lambda place: order[canonical_name(place.name)])
 
 

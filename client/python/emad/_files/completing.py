@@ -22,17 +22,20 @@ from .torch_files import METADATA, is_torch_name, map_safetensors
 _NAMES_SHOWN = 3
 
 
-def needs_completing(found: Places) -> bool:
+def _needs_completing(found: Places) -> bool:
     """Whether the daemon's file may differ from the model's state_dict by more than the values."""
     return bool(found.left_out) or has_own_way(found.module) or any(canonical_name(one.name) != one.state_name for one in found.places)
 
 
 @contextlib.contextmanager
-def completed_file(path: str | os.PathLike[str], found: Places, tied_once: bool) -> Iterator[Path]:
+def completed_file(path: str | os.PathLike[str], found: Places, tied_once: bool) -> Iterator[Any]:
     """Yields where to export the EMA as safetensors. From that, a file which the model loads is written to the path.
 
     Warns with ModelWarning of entries that a safetensors file cannot hold. tied_once: it has tied weights under their first name only.
     """
+    if not _needs_completing(found):
+        yield path
+        return
     target = Path(path)
     exported, partial = (target.with_name(f"{target.name}.{os.getpid()}.{kind}") for kind in ("safetensors", "partial"))
     try:

@@ -64,24 +64,29 @@ def read_in_every_way(kind, name, directory, url):
         torch.distributed.barrier()
 
 
-def load_a_checkpoint_without_extra_state(kind, name, directory, url):
-    """Earlier releases saved none of a sharded model."""
+def load_checkpoints_with_and_without_extra_state(kind, name, directory, url):
+    """The first releases saved none of a sharded model."""
+    checkpoints = torch.distributed.checkpoint
     model = torch.distributed.fsdp.fully_shard(zoo.build("extra-state").to(PLACE))
     options = {"schedule": SCHEDULE, "optimizer": torch.optim.SGD(model.parameters(), 0.1), "url": url}
     with kind(model, name=name, **options) as ema:
+        first = ema.state_dict()
         for _ in zoo.steps(model, 2):
             (ema.update if kind is emad.torch.ModelEMA else ema.update_parameters)(model)
         state = ema.state_dict()
         values = state.get("ema", state)
-        extra = {key: values.pop(key) for key in list(values) if key.endswith("_extra_state")}
-        assert extra
-        torch.distributed.checkpoint.save(state, checkpoint_id=directory / kind.__name__)
-    with kind(model, name=f"{name}-resumed", **options) as ema:
-        template = ema.state_dict()
-        torch.distributed.checkpoint.load(template, checkpoint_id=directory / kind.__name__)
-        ema.load_state_dict(template)
-        state = ema.state_dict()
-        assert_same(kind, unsharded(state.get("ema", state)), {**unsharded(values), **extra})
+        assert list(first.get("ema", first)) == list(values)
+        expected = unsharded(values)
+        checkpoints.save(state, checkpoint_id=directory / f"{kind.__name__}-False")
+        assert [values.pop(key) for key in list(values) if key.endswith("_extra_state")]
+        checkpoints.save(state, checkpoint_id=directory / f"{kind.__name__}-True")
+    for is_partial in (False, True):
+        with kind(model, name=f"{name}-{is_partial}", **options) as ema:
+            template, planner = ema.state_dict(), checkpoints.DefaultLoadPlanner(allow_partial_load=is_partial)
+            checkpoints.load(template, checkpoint_id=directory / f"{kind.__name__}-{is_partial}", planner=planner)
+            ema.load_state_dict(template)
+            state = ema.state_dict()
+            assert_same(kind, unsharded(state.get("ema", state)), expected)
 
 
 def follow_a_change(wrap, name, url):
@@ -147,7 +152,8 @@ if __name__ == "__main__":
             read_in_every_way(one, f"{prefix}/{one}", Path(sys.argv[3]), address)
         follow_a_change(torch.distributed.fsdp.fully_shard, f"{prefix}/changed", address)
     for one in (emad.torch.ModelEMA, emad.torch.AveragedModel):
-        load_a_checkpoint_without_extra_state(one, f"{sys.argv[2]}/{one.__name__}", Path(sys.argv[3]), sys.argv[4])
+        own = f"{sys.argv[2]}/{one.__name__}"
+        load_checkpoints_with_and_without_extra_state(one, own, Path(sys.argv[3]), sys.argv[4])
     os.environ["LOCAL_RANK"] = os.environ["RANK"]
     follow_a_change(replicated, f"{sys.argv[2]}/replicated", sys.argv[4])
     refuse_to_tune(f"{sys.argv[2]}/tuned")

@@ -10,6 +10,7 @@ import warnings
 import weakref
 
 import emad
+import emad.migrate
 import emad.torch
 import pytest
 import torch
@@ -23,7 +24,10 @@ from torch import nn
 from whole_models import MODULES, Job, check_every_way, keys_of
 
 HALF = "constant:decay=0.5"
-pytestmark = [pytest.mark.filterwarnings("ignore:emad. beside", "ignore:torch.distributed is disa")]
+pytestmark = [
+    pytest.mark.filterwarnings("ignore:emad. beside", "ignore:torch.distributed is disa"),
+    pytest.mark.filterwarnings("ignore:.*teacher_model:emad.ResumeWarning"),
+]
 
 
 class Net(nn.Module):
@@ -208,8 +212,13 @@ def test_the_average_of_a_teacher_is_saved_without_keys(client, name, tmp_path):
         torch.save(job.train(1, 3).ema.state_dict(), tmp_path / "state.pt")
         state = torch.load(tmp_path / "state.pt")
         assert "teacher" not in str(keys_of(state))
+        torch.testing.assert_close(emad.migrate.load(tmp_path / "state.pt").tensors, job.module().state_dict())
         resumed.model.load_state_dict(job.model.state_dict())
-        resumed.ema.load_state_dict(state)
+        with pytest.warns(emad.ResumeWarning, match="teacher_model"):  # as from a distributed checkpoint
+            resumed.ema.load_state_dict({**state, "ema": dict(state["ema"])})
+        with warnings.catch_warnings():
+            warnings.simplefilter("error", emad.ResumeWarning)
+            resumed.ema.load_state_dict(state)
         for one in (job, resumed):
             one.train(4, 4).ema.flush()
         job.check(resumed.module())
@@ -301,6 +310,21 @@ def test_modules_copy_pickle_and_are_freed_as_without_emad(client, name, kind, f
 
 
 @pytest.mark.parametrize("kind", KINDS)
+def test_the_weights_are_freed_without_the_garbage_collector(client, name, kind):
+    torch.optim.SGD(Net().parameters(), 0.1)  # the imports of the first optimizer leave its caller's frame in a cycle
+    gc.disable()
+    try:
+        job = Job(kind, Net, HALF, (), client=client, name=name).train(1, 2)
+        with job.ema, job.swapped():
+            job.ema.state_dict()
+        weight = weakref.ref(job.model.head.weight)
+        del job
+        assert weight() is None
+    finally:
+        gc.enable()
+
+
+@pytest.mark.parametrize("kind", KINDS)
 def test_only_layers_that_write_in_train_or_eval_are_copied_at_once(client, name, kind):
     for first, is_background in ((Backbone(nn.Linear(8, 8), nn.BatchNorm1d(8)), True), (Merging(8, 8), False)):
         job = Job(kind, lambda first=first: Net(first), HALF, (), client=client, name=f"{name}/{is_background}")
@@ -345,7 +369,16 @@ def test_no_wrapper_and_no_backbone_is_switched(client, name):
         assert Backbone.calls == before
 
 
-@pytest.mark.parametrize("write", [lambda weight: weight.detach().div_(2), lambda weight: weight.data.div_(2), None])
+WRITES = {
+    "counted": lambda layer: layer.weight.detach()[0].div_(2),
+    "data": lambda layer: layer.weight.data.div_(2),
+    "assigned": lambda layer: setattr(layer.weight, "data", layer.weight.data / 2),
+    "converted": lambda layer: layer.half(),
+    "converted-back": lambda layer: layer.half().float(),  # as YOLO's validation does
+}
+
+
+@pytest.mark.parametrize("write", WRITES)
 @pytest.mark.parametrize("kind", ["ModelEMA", "AveragedModel", "EMA", "ExponentialMovingAverage"])
 def test_writes_during_a_swap_are_warned_of_once(client, name, kind, write):
     job = Job(kind, Net, HALF, (), client=client, name=name).train(1, 2)
@@ -354,6 +387,6 @@ def test_writes_during_a_swap_are_warned_of_once(client, name, kind, write):
         warnings.simplefilter("always")
         for _ in range(2):
             with job.swapped():
-                write(job.model.head.weight) if write else job.model.head.half()
-    assert [one.category for one in heard] == [emad.ModelWarning] * bool(write)
+                WRITES[write](job.model.head)
+    assert [one.category for one in heard] == [emad.ModelWarning] * ("converted" not in write)
     torch.testing.assert_close(list(job.model.parameters()), raw, rtol=0, atol=0)

@@ -15,8 +15,9 @@ UPDATES = 5
 
 def exchanged(raw, state, **more):
     """As mmengine's EMAHook saves."""
-    average = {name: state[f"module.{name}"] for name in raw}
-    return {"state_dict": average, "ema_state_dict": {**state, **prefixed("module.", raw)}, **more}
+    average, state = {name: state[f"module.{name}"] for name in raw}, copy.copy(state)
+    state.update(prefixed("module.", raw))
+    return {"state_dict": average, "ema_state_dict": state, **more}
 
 
 STATES = {
@@ -28,6 +29,9 @@ STATES = {
 }
 MODULES = {
     "mmengine": lambda raw, state: exchanged(raw, state, meta={"iter": 5}, message_hub={}),
+    "mmengine-stripped": exchanged,
+    "mmengine-copied": lambda raw, state: exchanged(raw, dict(state), message_hub={}),
+    "not-mmengine": lambda raw, state: {"state_dict": raw, "ema_state_dict": state, "meta": {"iter": 5}},
     "mmengine-published": lambda raw, state: exchanged(raw, state, meta={"mmengine_version": "0.10.7"}),
 }
 WEIGHTS = {
@@ -83,9 +87,17 @@ def test_the_ema_is_imported_from_every_layout(daemon, client, name, tmp_path, k
         assert all(any(torch.equal(one, value) for one in expected) for value in found.values()), layout
 
 
-def test_a_checkpoint_that_may_be_of_mmengine_is_refused():
+@pytest.mark.parametrize("kind", ["auto", "averaged-model"])
+@pytest.mark.parametrize("more", [{}, {"meta": {"epoch": 1}}, {"meta": {"iter": 5}}])
+def test_a_checkpoint_that_may_be_of_mmengine_is_refused(more, kind):
     raw, average = {"weight": torch.zeros(2)}, {"weight": torch.ones(2)}
-    checkpoint = exchanged(raw, {"n_averaged": torch.tensor(5), **prefixed("module.", average)}, meta={"iter": 5})
+    checkpoint = exchanged(raw, {"n_averaged": torch.tensor(5), **prefixed("module.", average)}, **more)
     with pytest.raises(emad.ArgumentError):
-        emad.migrate.load(checkpoint)
+        emad.migrate.load(checkpoint, kind)
     assert emad.migrate.load(checkpoint, key="state_dict").tensors["weight"].tolist() == [1, 1]
+
+
+def test_the_state_of_pytorchs_class_is_taken_as_it_is_called():
+    ema = torch.optim.swa_utils.AveragedModel(torch.nn.Linear(2, 2))
+    checkpoint = {"state_dict": torch.nn.Linear(2, 2).state_dict(), "ema_state_dict": ema.state_dict()}
+    torch.testing.assert_close(emad.migrate.load(checkpoint).tensors, ema.module.state_dict())

@@ -66,6 +66,34 @@ def check(stage: int, seed: int) -> None:
         for name, tensor in state.items():
             found = tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor
             assert torch.equal(found, expected[name.removeprefix("module.")]), name
+    if seed:
+        check_writes_in_a_swap(model, f"writes{stage}")
+
+
+def check_writes_in_a_swap(model: deepspeed.DeepSpeedEngine, name: str) -> None:
+    """Each rank warns once, also if ZeRO-3 discards the write. The raw weights come back."""
+    raw, layer = whole(model), model.module[0]
+
+    def gathered(factor: int) -> None:
+        with deepspeed.zero.GatheredParameters(list(model.parameters()), modifier_rank=0):
+            layer.weight.data.mul_(factor)
+
+    def in_forward() -> None:
+        with layer.register_forward_hook(lambda *_: layer.weight.div_(2).sum(), prepend=True):
+            layer(torch.ones(4, 5))
+
+    for write, count in ((lambda: gathered(1), 0), (lambda: gathered(2), 1), (in_forward, 1)):
+        ema = emad.torch.ModelEMA(model, name=name, resume="never")
+        with ema, warnings.catch_warnings(record=True) as heard:
+            warnings.simplefilter("always")
+            for _ in range(2):
+                with ema.average_parameters(model), torch.no_grad():
+                    model(torch.ones(4, 5))
+                    write()
+                    model(torch.ones(4, 5))
+        assert sum(one.category is emad.ModelWarning for one in heard) == count, name
+        assert all(torch.equal(tensor, raw[key]) for key, tensor in whole(model).items())
+        dist.barrier()
 
 
 def experts(seed: int) -> deepspeed.DeepSpeedEngine:

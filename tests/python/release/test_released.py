@@ -360,6 +360,11 @@ import sys, torch, torch.distributed.checkpoint as dcp
 
 path, name, first, last = sys.argv[1], sys.argv[2], int(sys.argv[3]), int(sys.argv[4])
 from ema_classes import KINDS
+
+def keys_of(state, path=""):
+    items = state.items() if isinstance(state, dict) else enumerate(state) if isinstance(state, list) else None
+    return [path] if items is None else sorted(key for name, one in items for key in keys_of(one, f"{path}/{name}"))
+
 exec(sys.argv[5])
 for number, (kind, make, options) in enumerate(cases):
     torch.manual_seed(0)
@@ -372,6 +377,7 @@ for number, (kind, make, options) in enumerate(cases):
 
         if first:
             state = training_state()
+            print(keys_of(state))
             dcp.load(state, checkpoint_id=f"{path}/{number}")
             ema.load_state_dict(state["ema"])
         for step in range(first + 1, last + 1):
@@ -380,13 +386,17 @@ for number, (kind, make, options) in enumerate(cases):
             optimizer.step()
             KINDS[kind].update(ema, model)
             if step == 3:
+                print(keys_of(training_state()))
                 dcp.save(training_state(), checkpoint_id=f"{path}/{number}")
-        print(kind, options, ema.updates if hasattr(ema, "updates") else "", KINDS[kind].shown(ema)[-1].tolist())
+        shown = KINDS[kind].shown(ema)[-1]
+        print(kind, options, getattr(ema, "updates", ""), getattr(shown, "to_local", shown.detach)().tolist())
 """
 
 
 def check_distributed_checkpoints(released, url, name, folder, cases):
     """The released package saves at step 3, and this one must end as that does, with the run and without it.
+
+    Its state must have the checkpoint's keys before the first update.
 
     cases: code that makes a list of this name, each with a class, what makes a model, and options.
     """
@@ -420,6 +430,25 @@ def test_distributed_checkpoints_of_the_release_load_whatever_is_not_averaged(re
     if not hasattr(pytest.importorskip("torch"), "accelerator"):
         pytest.skip("this PyTorch saves no distributed checkpoint without a process group")
     check_distributed_checkpoints(released, daemon.url, name, tmp_path, UNAVERAGED)
+
+
+SHARDED = """
+import os, torch.distributed.fsdp
+
+class Layer(torch.nn.Linear):
+    get_extra_state, set_extra_state = lambda self: {"scale": torch.ones(2), "format": 2}, lambda self, state: None
+
+os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
+make = lambda: torch.distributed.fsdp.fully_shard(torch.nn.Sequential(Layer(64, 8), torch.nn.Linear(8, 2)))
+cases = [(kind, make, options) for kind in KINDS for options in ({}, {"profiles": {"mean": "swa"}})]
+"""
+
+
+def test_distributed_checkpoints_of_the_release_load_with_extra_state(released, daemon, name, tmp_path):
+    if pytest.importorskip("torch").__version__ < (2, 8):
+        pytest.skip("this PyTorch has no FSDP2 on a CPU")
+    check_distributed_checkpoints(released, daemon.url, name, tmp_path, SHARDED)
 
 
 MASK_JOB = """

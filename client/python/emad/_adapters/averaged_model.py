@@ -25,6 +25,7 @@ from .._ema.setup import Setup
 from .._ema.shadow import ShadowStyle
 from .._ema.unaveraged import Carrier, base_entries, name_of, scales_in
 from .._errors import RefusedError, ScheduleError
+from .._files.state_metadata import attach, attached
 from .._models.compiled import in_each_step, is_compiling, is_exporting, uncompiled
 from .._models.live import Table
 from .._models.loading import (
@@ -232,7 +233,6 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         except BaseException:
             self.__dict__["_modules"] = children
             raise
-        engine.fit_template(layout, prefix + _MODULE)
         for key, is_below_tensor in scales_in(shadow, _inside(layout, prefix)).items():
             if not is_below_tensor:
                 del layout[prefix + _MODULE + key]
@@ -248,7 +248,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         if self.is_sharded and state.others:
             layout[prefix + states.KEY] = states.extras_of(state)
         elif hasattr(layout, "_metadata"):
-            states.attach(layout, states.extras_of(state), _inside(layout, prefix).values(), prefix[:-1])
+            attach(layout, states.extras_of(state), _inside(layout, prefix).values(), prefix[:-1])
         return layout
 
     def load_state_dict(self, state_dict: Mapping[str, Any], strict: bool = True, assign: bool = False) -> Any:
@@ -321,7 +321,8 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         if self._loading is None:
             self._adopt(self._engine.averaged.temporary())
             values = _inside(state_dict, prefix)
-            self._loading = values, state_dict.pop(prefix + states.KEY, None) or states.attached(local_metadata, values.values())
+            extras = state_dict.pop(prefix + states.KEY, None) or attached(local_metadata, values.values())
+            self._loading = values, extras
         self._errors = others[-1]
         if (module := self._modules["module"]) is not None:
             add_wrapper_parts(state_dict, module, f"{prefix}module")

@@ -20,6 +20,7 @@ from .._ema.setup import Setup
 from .._ema.shadow import ShadowStyle
 from .._ema.unaveraged import base_entries
 from .._errors import ManifestError
+from .._files.state_metadata import attach, attached
 from .._models.compiled import in_each_step
 from .._models.loading import foreign_state, problems_of
 from .._models.members import named_buffers_in, named_parameters_in, parameters_in
@@ -454,7 +455,7 @@ class EMA(LateAdapter, torch.nn.Module):
         if engine.topology.plan is not None and state.others:  # distributed checkpoints drop the metadata
             layout[prefix + states.KEY] = states.extras_of(state)
         elif hasattr(layout, "_metadata"):
-            states.attach(layout, states.extras_of(state), values.values(), prefix[:-1])
+            attach(layout, states.extras_of(state), values.values(), prefix[:-1])
 
     def _load_from_state_dict(
         self, state: dict[str, Any], prefix: str, metadata: Mapping[str, Any], strict: bool, missing: list[str], *rest: Any
@@ -468,7 +469,7 @@ class EMA(LateAdapter, torch.nn.Module):
         if not prefix and not values and state and not any(key in ("step", "initted") or key.startswith("online_model.") for key in state):
             raise foreign_state("EMA", "'initted', 'step' and 'ema_model.*'", state)
         extras = state.pop(prefix + states.KEY, None) or metadata.get(states.KEY)
-        extras = states.attached(metadata, values.values()) if extras and "fingerprint" in extras else unwrapped_extras(extras)
+        extras = attached(metadata, values.values()) if extras and "fingerprint" in extras else unwrapped_extras(extras)
         surplus: list[str] = []
         if self._started is not None or self._can_start():
             own, given = {canonical_name(name): name for name in state_with(unwrap(self.model))}, set(map(canonical_name, values))

@@ -21,12 +21,19 @@ from .._ema.schedules import Fixed, decay_of, fixed_error
 from .._ema.setup import Setup
 from .._ema.shadow import ShadowStyle
 from .._files.layouts import counts_of
+from .._files.state_metadata import UNLISTED, metadata_of
 from .._models.compiled import in_each_step
 from .._models.loading import foreign_state
 from .._models.members import parameters_in
-from .._models.modules import attributes_of, plain_attribute, rounds_fused, unwrap
+from .._models.modules import (
+    attributes_of,
+    canonical_name,
+    plain_attribute,
+    rounds_fused,
+    unwrap,
+)
 from .._push.arguments import whole_number
-from .._warn import UsageWarning, warn
+from .._warn import ResumeWarning, UsageWarning, warn
 from .adapter import ModuleAverage
 from .warm_up import DECAY, TAU, Default, WarmUpCheck
 
@@ -239,11 +246,25 @@ class ModelEMA(ModuleAverage):
             raise foreign_state("ModelEMA", "'ema' and 'updates'", state_dict)
         values = state_dict["ema"]
         extras = states.stored(state_dict, values, values.values())
-        state = states.with_extras(values, *counts_of(state_dict["updates"]), extras)
-        self._engine.reconfigure(state=states.with_unlisted(state))
+        state = states.with_unlisted(states.with_extras(values, *counts_of(state_dict["updates"]), extras))
+        self._engine.reconfigure(state=state)
+        if state.updates and self._has_lost_teacher(state):
+            warn(
+                f"'{self.name}': the state has no EMA of the frozen child 'teacher_model', as distributed checkpoints "
+                "never do, so that may restart from the model's values. If the child changes during training, as "
+                "BatchNorm does in training mode, give it another name",
+                ResumeWarning,
+            )
 
     def __getstate__(self) -> Any:
         raise TypeError("a ModelEMA cannot be copied or pickled: use .state_dict(), or copy .ema")
+
+    def _has_lost_teacher(self, state: states.State) -> bool:
+        values = state.values
+        if not self._unlisted or any(canonical_name(key).startswith(self._unlisted) for key in values):
+            return False
+        never_had_one = state.header is not None and metadata_of(values) and not metadata_of(values, UNLISTED)
+        return not never_had_one  # earlier releases did not average it
 
     def _source_of(self, model: torch.nn.Module, options: Options) -> ModuleSource:
         return ModuleSource(model, type(self).__name__, options, skips_teacher=True)

@@ -12,7 +12,7 @@ import os
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -56,7 +56,7 @@ from .shadow import ShadowModel
 from .shadow_access import ShadowAccess
 from .source import WeightSource
 from .state import Incoming, State
-from .swap_watch import SwapWatch, warn_of_writes
+from .swap_watch import SwapWatch
 from .topology import Topology
 from .turns import Turns, entry, in_turn
 
@@ -227,19 +227,7 @@ class Engine:
     def as_saved(self, state: State) -> Any:
         """The main profile of a state, as the model's own state_dict() would have it."""
         with self.lock:
-            values = self.session.source.as_saved(state.values)
-        self.fit_template(values)
-        return values
-
-    def fit_template(self, values: MutableMapping[str, Any], prefix: str = "") -> None:
-        """Drops the layers' extra state from a state that a sharded training takes before its first update.
-
-        That is the template for loading a distributed checkpoint, which must have each of its keys. Checkpoints of earlier releases
-        have no extra state, and loading does not need it, because it is the model's.
-        """
-        if self.is_pending and self.session.has_optimizer and self.session.topology.plan is not None:
-            for key in [key for key in values if key.startswith(prefix) and modules.is_extra(key)]:
-                del values[key]
+            return self.session.source.as_saved(state.values)
 
     @entry
     def reconfigure(self, schedule: Schedule | None = None, state: State | None = None, updates: int | None = None, is_loaded: bool = False) -> None:
@@ -314,15 +302,13 @@ class Engine:
             on_change(True)
             watch = None if self._is_write_told else SwapWatch(target, swap, self.session.source.is_flat)
             yield given
-            is_written = watch is not None and watch.is_written()
+            if watch is not None and not self._is_write_told:
+                self._is_write_told = watch.warn_if_written(self.name)
             end()
         except BaseException:  # unlike a finally block, this also runs after Ctrl-C in end()
             finish(end)
             torch.set_grad_enabled(has_grad)
             raise
-        if is_written and not self._is_write_told:
-            self._is_write_told = True
-            warn_of_writes(self.name)
 
     def dropped(self) -> set[str]:
         """The tensors of which the main profile holds nothing."""

@@ -8,16 +8,15 @@ torch.distributed.checkpoint drops `_metadata`; layouts that allow it therefore 
 from __future__ import annotations
 
 import json
-import zlib
-from collections import OrderedDict
 from collections.abc import Iterable, Mapping, MutableMapping
 from dataclasses import asdict, dataclass, field, fields, replace
 from typing import Any, NamedTuple
 
 import torch
 
+from .._files.state_metadata import UNLISTED, attach, attached, metadata_of, unlisted_in
 from .._models.loading import with_values
-from .._models.modules import canonical_name, is_extra, is_unreadable
+from .._models.modules import canonical_name, is_extra
 from .._warn import UsageWarning, warn
 
 KEY = "emad"
@@ -25,9 +24,6 @@ KEY = "emad"
 LOADS_ONLY_TENSORS = torch.__version__.startswith("2.3.")
 """Whether torch.distributed.checkpoint.load() leaves the numbers and strings of a plain dict as they were."""
 _TEMPLATE = "emad.template"  # in `_metadata`: a fingerprint that shows such a load
-_UNLISTED = "emad.unlisted"  # in `_metadata`: the tensors that unlist() has taken
-
-_SAMPLES = 4  # elements of each tensor in a fingerprint
 
 Values = Mapping[str, Any]
 
@@ -136,24 +132,6 @@ def with_extras(values: Values, updates: int | None, calls: float | None, extras
     return State(values, updates, calls, header, extras.get("profiles", {}), placement=extras.get("placement", ""))
 
 
-def attach(state_dict: Any, extras: Mapping[str, Any], tensors: Iterable[Any], module: str = "") -> None:
-    """Puts extras into the `_metadata` of an OrderedDict, bound to the values of these tensors."""
-    metadata = vars(state_dict).setdefault("_metadata", OrderedDict())
-    metadata[module] = {**metadata.get(module, {}), KEY: {**extras, "fingerprint": _fingerprint(tensors)}}
-
-
-def attached(metadata: Mapping[str, Any], tensors: Iterable[Any]) -> Mapping[str, Any] | None:
-    """The extras in a module's metadata, unless the tensors have changed since, as those of a template that was loaded in place."""
-    extras = metadata.get(KEY)
-    return extras if extras is not None and extras["fingerprint"] == _fingerprint(tensors) else None
-
-
-def metadata_of(state_dict: Any) -> Mapping[str, Any]:
-    """The metadata of the outermost module in a state_dict."""
-    found: Mapping[str, Any] = getattr(state_dict, "_metadata", {}).get("", {})
-    return found
-
-
 def unlist(values: Any, others: Mapping[str, Any], prefixes: tuple[str, ...]) -> None:
     """Moves tensors of all profiles into the `_metadata` of the main one, by how their canonical names begin."""
 
@@ -163,13 +141,13 @@ def unlist(values: Any, others: Mapping[str, Any], prefixes: tuple[str, ...]) ->
 
     moved = {"values": taken(values), "profiles": {name: taken(profile) for name, profile in others.items()}}
     if moved["values"]:
-        attach(values, moved, values.values(), _UNLISTED)
+        attach(values, moved, values.values(), UNLISTED)
 
 
 def with_unlisted(state: State) -> State:
     """The state with what unlist() has moved, if it still has that."""
-    moved = attached(getattr(state.values, "_metadata", {}).get(_UNLISTED, {}), state.values.values())
-    if moved is None:
+    moved = unlisted_in(state.values)
+    if not moved["values"]:
         return state
     others = {name: {**moved["profiles"].get(name, {}), **profile} for name, profile in state.others.items()}
     return replace(state, values=with_values(state.values, {**moved["values"], **state.values}), others=others)
@@ -188,7 +166,7 @@ def store(layout: MutableMapping[str, Any], carrier: Any, state: State, tensors:
 
 def stored(layout: Mapping[str, Any], carrier: Any, tensors: Iterable[Any]) -> Mapping[str, Any] | None:
     """The extras that store() has added."""
-    if LOADS_ONLY_TENSORS and (template := getattr(carrier, "_metadata", {}).get(_TEMPLATE)):
+    if LOADS_ONLY_TENSORS and (template := metadata_of(carrier, _TEMPLATE)):
         tensors = list(tensors)
         if attached(template, tensors) is None:
             warn(
@@ -198,13 +176,3 @@ def stored(layout: Mapping[str, Any], carrier: Any, tensors: Iterable[Any]) -> M
                 UsageWarning,
             )
     return layout[KEY] if KEY in layout else attached(metadata_of(carrier), tensors)
-
-
-def _fingerprint(tensors: Iterable[Any]) -> int:
-    total = 0
-    for tensor in (one for one in tensors if not is_unreadable(one)):
-        if isinstance(tensor, torch.Tensor) and tensor.is_floating_point() and tensor.layout is torch.strided:
-            local = (tensor.to_local() if hasattr(tensor, "to_local") else tensor).flatten()
-            if not local.is_meta:
-                total += zlib.crc32(repr(local[:: max(1, local.numel() // _SAMPLES)].tolist()).encode())
-    return total

@@ -12,7 +12,7 @@ import torch
 from .._models.members import parameters_in
 from .._models.modes import writing_layers
 from .._models.modules import Places, unwrap
-from .._models.replaced import Watch
+from .._models.samples import Samples
 from .._models.saving import is_dense
 from .._models.swap import Swap
 from .._ranks.held import held_of
@@ -27,31 +27,35 @@ class SwapWatch:
         """is_flat: the model is sharded by FSDP or ZeRO-3, whose parameters are not what a rank keeps."""
         merging = {id(one) for layer in writing_layers(target) for one in parameters_in(layer)}
         given = parameters_in(target) if isinstance(target, torch.nn.Module) else target
+        given = [one for one in given if id(one) not in merging]
+        partitioned = [one for one in given if hasattr(one, "ds_tensor")]
         if is_flat:
             held = () if merging else held_of(Places(unwrap(target))).values()
             given = [one.own().detach() for one in held if one.boxes and not one.is_buffer]
-        self._is_flat = is_flat
-        own = (local_part(one) for one in given if id(one) not in merging)
-        floats = (one for one in own if is_dense(one) and one.is_floating_point())
-        self._parameters = parameters = [one for one in floats if swap.raw_of(one) is not None]
-        self._kinds, self._watch = self._kinds_now(), Watch(lambda: parameters)
-        self._watch.reset()
+        floats = (one for one in map(local_part, given) if is_dense(one) and one.is_floating_point())
+        self._sampled = [one for one in floats if swap.raw_of(one) is not None]
+        # PyTorch counts FSDP's and ZeRO-3's own writes into the shards, but none of ZeRO-3's into the parameters.
+        self._counted = [one for one in (partitioned if is_flat else self._sampled) if not one.is_inference()]
+        self._samples = Samples()
+        self._samples.take(self._sampled)
+        self._kinds, self._counts = self._kinds_now(), self._counts_now()
 
-    def is_written(self) -> bool:
-        """Converting or moving the model is no write. Nor is the write-back of summon_full_params()."""
+    def warn_if_written(self, name: str) -> bool:
+        """Returns whether it has warned. Converting or moving the model is no write, also if it is undone."""
         if self._kinds_now() != self._kinds:
             return False
-        is_written, share_of_others = self._watch.written(may_wait=True)
-        return share_of_others > 0 if self._is_flat else is_written
+        if self._counts_now() == self._counts and not self._samples.written(self._sampled):
+            return False
+        warn(
+            f"'{name}': the model's parameters were written while the EMA was swapped in. That was undone, so the raw "
+            "weights may now be wrong, if the model remembers its change. Switch such writes off (RWKV: "
+            "config.rescale_every = 0), or validate a new model that has got the EMA by copy_to()",
+            ModelWarning,
+        )
+        return True
 
     def _kinds_now(self) -> list[tuple[Any, ...]]:
-        return [(one.dtype, one.device, one.stride()) for one in self._parameters]
+        return [(one.dtype, one.device, one.stride()) for one in self._sampled]
 
-
-def warn_of_writes(name: str) -> None:
-    warn(
-        f"'{name}': the model's parameters were written while the EMA was swapped in. That was undone, so the raw "
-        "weights may now be wrong, if the model remembers its change. Switch such writes off (RWKV: "
-        "config.rescale_every = 0), or validate a new model that has got the EMA by copy_to()",
-        ModelWarning,
-    )
+    def _counts_now(self) -> list[int]:
+        return [one._version for one in self._counted]

@@ -31,6 +31,7 @@ from .names import (
     unmarked,
     without_mark,
 )
+from .state_metadata import attached, metadata_of
 
 _log = logging.getLogger("emad")
 
@@ -65,7 +66,10 @@ def read(
     state: Mapping[str, Any], layout: Layout | None, module: torch.nn.Module | None
 ) -> Loaded | None:
     """The average of a state or of a checkpoint around one; None where none is known. layout: the only one to take."""
-    loaded = None if layout is not None else _lightning_read(state, module) or _mmengine_read(state) or _mmcv_read(state)
+    if layout is None:
+        loaded = _lightning_read(state, module) or _mmengine_read(state) or _mmcv_read(state)
+    else:
+        loaded = _mmengine_read(state)  # a layout would match the raw weights there
     for name, part in [] if loaded is not None else _candidates(state):
         if name:
             _check_one(part, f"key='{name}', ")
@@ -145,26 +149,41 @@ def _mmengine_read(state: Mapping[str, Any]) -> Loaded | None:
     if not (isinstance(weights, Mapping) and isinstance(other, Mapping)):
         return None
     names = [name[len("module.") :] for name in other if str(name).startswith("module.")]
-    if "steps" not in other and not (names and _is_of_mmengine(state)):  # "steps" is the count of mmengine's classes
-        return None
     prefixes = [name[: -len(names[0])] for name in weights if names and name.endswith(names[0])]
-    for prefix in sorted(prefixes, key=len):  # of the part that is averaged, if that is not the whole
-        if all(prefix + name in weights for name in names):
-            tensors = named({name: weights[prefix + name] for name in names})
-            return Loaded(tensors, "mmengine", _first_count(other, ("steps", "n_averaged")))
-    raise ArgumentError("'ema_state_dict' of mmengine has the weights, and 'state_dict' lacks their averages: key= (--key) takes either")
+    # The shortest prefix is that of the part that is averaged, if that is not the whole.
+    fitting = (one for one in sorted(prefixes, key=len) if all(one + name in weights for name in names))
+    prefix = next(fitting, None)
+    beside = {} if prefix is None else {name: weights[prefix + name] for name in names}
+    if "steps" not in other and not (names and _is_exchanged(state, beside)):  # mmengine's classes count "steps"
+        return None
+    if not beside:
+        raise ArgumentError(
+            "'ema_state_dict' of mmengine has the weights, and 'state_dict' lacks their averages: "
+            "key= (--key) takes either"
+        )
+    return Loaded(named(beside), "mmengine", _first_count(other, ("steps", "n_averaged")))
 
 
-def _is_of_mmengine(state: Mapping[str, Any]) -> bool:
-    """Whether its Runner has written a checkpoint. The hook exchanges the values of any class that it is given."""
-    meta = state["meta"] if isinstance(state.get("meta"), Mapping) else {}
+def _is_exchanged(state: Mapping[str, Any], beside: Mapping[str, Any]) -> bool:
+    """Whether mmengine's hook has saved another library's class. beside: what 'state_dict' has under the same names."""
+    other, meta = state["ema_state_dict"], state["meta"] if isinstance(state.get("meta"), Mapping) else {}
+    own, metadata = [value for name, value in other.items() if str(name).startswith("module.")], metadata_of(other)
+    # emad's classes save a fingerprint of the EMA.
+    is_in_place, is_beside = bool(attached(metadata, own)), bool(beside and attached(metadata, beside.values()))
+    if is_in_place != is_beside:
+        return is_beside
     if "message_hub" in state or "mmengine_version" in meta:
         return True
-    if "iter" in meta:
+    fits_hook = bool(beside) and "n_averaged" in other
+    # As it is, PyTorch's own class fails in the hook's first validation. A copy of its state may be of any class.
+    is_of_pytorch = bool(metadata) and "emad" not in metadata
+    if "iter" in meta or (fits_hook and (meta or not is_of_pytorch)):
         raise ArgumentError(
             "it may be a checkpoint of mmengine, whose hook exchanges the EMA and the raw weights. If it is, "
             "key='state_dict' (--key) takes the EMA, and otherwise key='ema_state_dict'"
         )
+    if fits_hook:
+        _log.warning("'ema_state_dict' was taken. If mmengine's hook has saved it, key='state_dict' (--key) is the EMA")
     return False
 
 

@@ -19,6 +19,7 @@ from .. import _library
 from .._errors import ArgumentError, ManifestError, ScheduleError
 from .._models.modules import canonical_name, canonical_names, is_extra, unwrap
 from .pickles import ModuleState
+from .state_metadata import unlisted_in
 
 # The keys that are stored by both libraries that store any, by the names of the schedules; with the daemon's defaults.
 _DEFAULTS: Dict[str, Dict[str, float]] = {
@@ -87,6 +88,7 @@ class Layout(NamedTuple):
 
 def named(state: Mapping[str, Any], prefix: str = "") -> Dict[str, torch.Tensor]:
     """The tensors of a state_dict whose names have a prefix, by their canonical names without it."""
+    state = {**state, **unlisted_in(state)["values"]}
     own = {str(key)[len(prefix) :]: tensor for key, tensor in state.items() if str(key).startswith(prefix)}
     own = {name: tensor for name, tensor in own.items() if not name.endswith("_extra_state")}
     tensors: Dict[str, torch.Tensor] = {}

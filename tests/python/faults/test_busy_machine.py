@@ -14,6 +14,7 @@ import torch
 from conftest import WAIT_SECONDS, chance, in_time
 from ema_classes import KINDS, Training
 from models import InProcess
+from nodes import running_nodes
 from peers import ema_pytorch_class, timm_class, torch_ema_class
 from proxy import SocketProxy
 from ranks import need_gloo, run_ranks
@@ -231,26 +232,29 @@ def test_whatever_a_step_asks_of_a_daemon_that_hangs_costs_one_wait(own_daemon, 
 
 
 ON_RANKS = """
-import os, signal, sys, time, warnings
+import itertools, os, signal, sys, time, warnings
 import emad.torch, torch, torch.distributed as dist
 from torch.distributed.fsdp import fully_shard
 
 warnings.simplefilter("ignore", emad.DaemonWarning)
 dist.init_process_group("gloo")
 steps, timeout = 100, 2
-wrap = fully_shard if sys.argv[1] == "shards" else torch.nn.parallel.DistributedDataParallel
+wrap = torch.nn.parallel.DistributedDataParallel if sys.argv[1] == "replicas" else fully_shard
 torch.manual_seed(0)
 model = wrap(torch.nn.Linear(4, 4))
 optimizer = torch.optim.SGD(model.parameters(), 0.01)
 ema = emad.torch.ModelEMA(model, schedule="constant:decay=0", optimizer=optimizer, name="net", timeout=timeout)
 inputs = torch.ones(2, 4)
+counted, numbers = emad.torch.ModelEmaV3(model, use_warmup=True, name="counted", timeout=timeout), itertools.count(1, 2)
 
 
-def train(count):
+def train(count, skips_steps=True):
     for _ in range(count):
         model(inputs).sum().backward()
         optimizer.step()
         ema.update(model)
+        if skips_steps:
+            counted.update(model, step=next(numbers))
         with torch.no_grad():
             is_current = torch.tensor(int(torch.equal(ema.ema(inputs), model(inputs))))
     dist.all_reduce(is_current)
@@ -269,11 +273,10 @@ send(signal.SIGSTOP)
 began = time.monotonic()
 try:
     assert not train(steps)
-    print("waited", time.monotonic() - began)
     assert time.monotonic() - began < steps * timeout / 4
 finally:
     send(signal.SIGCONT)
-while not train(1):
+while not train(1, skips_steps=False):
     pass
 ema.close()
 """
@@ -282,9 +285,11 @@ ema.close()
 @pytest.mark.long
 @need_gloo
 @pytest.mark.skipif(torch.__version__ < (2, 6), reason="this PyTorch has no fully_shard")
-@pytest.mark.parametrize("layout", ["replicas", "shards"])
-def test_a_teacher_on_several_ranks_outlives_a_daemon_that_hangs(own_daemon, layout):
-    run_ranks(own_daemon, ["-c", ON_RANKS, layout, str(own_daemon.process.pid)])
+@pytest.mark.parametrize("layout", ["replicas", "shards", "nodes"])
+def test_a_teacher_and_a_changing_count_on_several_ranks_outlive_a_daemon_that_hangs(tmp_path, layout):
+    with running_nodes(tmp_path) as nodes:
+        used = nodes if layout == "nodes" else nodes[:1]
+        run_ranks(None, ["-c", ON_RANKS, layout, str(nodes[0].process.pid)], nodes=used)
 
 
 @pytest.mark.long

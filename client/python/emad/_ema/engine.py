@@ -496,7 +496,8 @@ class Engine:
         """Before a change. The shards of an open run make it on all ranks or on none."""
         if self.topology.plan is not None and self.session.record.phase is Phase.OPEN:
             return self.pusher.attempt(lambda: self.topology.together(self.reader.flush, "reach its daemon"))
-        return self.pusher.attempt(self.pusher.check_stall)
+        # A replica would wait for rank 0 to make a change that has failed there.
+        return self.pusher.attempt(self.client.ping if self.topology.follows else self.pusher.check_stall)
 
     @in_turn
     def _fence(self) -> None:

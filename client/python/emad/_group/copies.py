@@ -214,7 +214,7 @@ class Copies:
         """The notes that this process has not read yet. It does not wait, and leaves them unread."""
         store, number = self._store, _counts.get(self._heard, 0) + 1
         # The store ends with rank 0, and PyTorch would then print a C++ stack trace for each request to it.
-        with contextlib.suppress(RuntimeError, Error):
+        try:
             last = self._last
             is_there = store is not None and last is not None and last[1].is_there(client, last[0].model)
             while is_there and store.add(f"{self._heard}/{number}/written", 0):
@@ -223,6 +223,10 @@ class Copies:
                     return
                 yield note
                 number += 1
+        except TimeoutError:  # the caller's next request would wait for the daemon again
+            raise
+        except (RuntimeError, Error):
+            return
 
     def take_unread(self, client: Client) -> list[Note]:
         """The same notes, which then count as read."""

@@ -72,6 +72,13 @@ def test_every_way_out_gives_a_whole_model(client, run, name, tmp_path, base, ki
     check_every_way(kind, lambda: LoRA(BASES[base]()), HALF, (), ("base.weight",), **options)
 
 
+@pytest.mark.parametrize("kind", ["AveragedModel", "ModelEmaV3"])
+def test_a_state_has_all_scales_of_four_bits(client, name, kind):
+    job = Job(kind, lambda: LoRA(four_bits()), HALF, (), client=client, name=name)
+    with job.ema:
+        assert job.ema.state_dict().keys() - {"n_averaged"} == job.model.state_dict(prefix="module.").keys()
+
+
 @pytest.mark.parametrize("base", BASES)
 def test_the_module_gets_a_base_that_is_exchanged_later(client, name, base):
     job = Job("ModelEMA", lambda: LoRA(BASES[base]()), HALF, (), client=client, name=name)
@@ -101,7 +108,8 @@ def make():
     base = bitsandbytes.nn.Linear8bitLt(64, 8, has_fp16_weights=False).to("cpu").requires_grad_(False)
     return torch.nn.Sequential(base, torch.nn.Linear(8, 2))
 
-options = ({}, {"profiles": {"mean": "swa"}}, {"schedule": "tf"}, {"schedule": "constant:decay=0.5;drop=0.*"})
+options = [{}, {"schedule": "tf"}, {"schedule": "constant:decay=0.5;drop=0.*"}]
+options += [{"profiles": {"further": schedule}} for schedule in ("swa", "tf")]
 cases = [(kind, make, one) for kind in ("ModelEMA", "AveragedModel", "ModelEmaV3", "EMA") for one in options]
 """
 

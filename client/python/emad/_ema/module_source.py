@@ -254,10 +254,15 @@ class ModuleSource(WeightSource):
         return as_module_state(state, self.module, [*self.found.left_out, *infinite])
 
     def as_saved(self, state: Any) -> Any:
+        absent = () if self._trainable_only else (place for place in self.found.all if place.state_name not in state)
+        base = [place for place in absent if is_unreadable(place.found())]  # a layer finds its scales in them
+        state.update((place.state_name, for_state(place.raw())) for place in base)
         saved = as_model_saves(self.module, state)
-        layers = {place.state_name.rpartition(".")[0] for place in self.found.left_out if place.state_name in state}
+        for place in base:
+            if self._choice.omitted.get(name_of(place), True):
+                saved.pop(place.state_name, None)
         for key, is_below_tensor in scales_in(self.module, saved).items():
-            if is_below_tensor or key.rpartition(".")[0] not in layers:
+            if is_below_tensor or self._trainable_only:
                 del saved[key]
         return saved
 

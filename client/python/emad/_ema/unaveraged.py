@@ -10,8 +10,9 @@ from __future__ import annotations
 import contextlib
 import copy
 import weakref
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import accumulate
 from typing import Any
 
 import torch
@@ -47,8 +48,8 @@ class Choice:
 
     left_out: frozenset[str] = frozenset()
     """The daemon does not get these. States have the model's values of them."""
-    omitted: frozenset[str] = frozenset()
-    """Unreadable tensors that a profile drops. Neither the daemon nor a state has them."""
+    omitted: Mapping[str, bool] = field(default_factory=dict)
+    """Unreadable tensors that a profile drops, each with whether the main one does. Only its state may have them."""
     stored: frozenset[str] = frozenset()
     """Unreadable tensors whose bytes an earlier release has registered."""
 
@@ -59,7 +60,7 @@ def infinite_buffers(found: Places, options: Options) -> dict[str, bool]:
         return {}
     buffers = {name_of(place): place.table[place.key] for place in found.places if place.is_buffer}
     names = (name for name, tensor in buffers.items() if not hasattr(tensor, "to_local") and not is_finite(tensor))
-    return {name: bool(buffers[name].isnan().any()) for name in names if not all(_drops(options, name))}
+    return {name: bool(buffers[name].isnan().any()) for name in names if not all(_drops(options, name).values())}
 
 
 def choose(
@@ -81,8 +82,9 @@ def choose(
     left_out = {name for name, is_refused in infinite.items() if name not in names and (is_refused or is_kept)}
     if is_kept and names.isdisjoint(teacher):
         left_out.update(teacher)
-    omitted = {name for name in packed.keys() - names if any(_drops(options, name, packed[name]))}
-    return Choice(frozenset(left_out), frozenset(omitted), frozenset(packed.keys() & names))
+    dropped = {name: _drops(options, name, packed[name]) for name in packed.keys() - names}
+    omitted = {name: by[options.profile] for name, by in dropped.items() if any(by.values())}
+    return Choice(frozenset(left_out), omitted, frozenset(packed.keys() & names))
 
 
 def _is_packed(tensor: torch.Tensor) -> bool:
@@ -90,10 +92,10 @@ def _is_packed(tensor: torch.Tensor) -> bool:
     return is_unreadable(tensor) and not is_opaque(tensor)
 
 
-def _drops(options: Options, name: str, is_float: bool = True) -> Iterator[bool]:
+def _drops(options: Options, name: str, is_float: bool = True) -> dict[str, bool]:
     """Whether each profile drops a tensor. The schedules of the classes that take a module drop none."""
-    for one in {options.profile: options.schedule or "", **(options.profiles or {})}.values():
-        yield bool(one) and drops(one, name, is_float=is_float)
+    schedules = {options.profile: options.schedule or "", **(options.profiles or {})}
+    return {profile: bool(one) and drops(one, name, is_float=is_float) for profile, one in schedules.items()}
 
 
 def name_of(place: Place) -> str:
@@ -141,11 +143,12 @@ def lacking_in_list(module: torch.nn.Module | None, parameters: Iterable[torch.T
 
 def base_entries(module: torch.nn.Module, keys: Iterable[str]) -> set[str]:
     """Those keys of a module's state that a layer saves for its unreadable tensors: these, their scales and formats."""
-    paths = {name_of(place).rpartition(".")[0] for place in Places(module).all if is_unreadable(place.raw())}
+    places = Places(module).all
+    paths = {name_of(place).rpartition(".")[0] for place in places if is_unreadable(place.raw())}
     if not paths:
         return set()
     layers = {canonical_name(f"{path}.x".lstrip("."))[:-2] for path, _ in module.named_modules(remove_duplicate=False)}
-    readable = {name_of(place) for place in Places(module).all if not is_unreadable(place.raw())}
+    readable = {name_of(place) for place in places if not is_unreadable(place.raw())}
 
     def layer_of(name: str) -> str:
         while name and name not in layers:
@@ -162,8 +165,9 @@ def scales_in(module: torch.nn.Module, keys: Iterable[str]) -> dict[str, bool]:
     Distributed checkpoints are loaded by their keys, so each class has only the kind that it has always saved.
     """
     names = {key: without_fabric(canonical_name(key)) for key in base_entries(module, keys)}
-    own = set(map(name_of, Places(module).all)) if names else ()
-    return {key: name.rpartition(".")[0] in own for key, name in names.items() if name not in own}
+    own = set(map(name_of, Places(module).all)) if names else set()
+    scales = {key: name for key, name in names.items() if name not in own}
+    return {key: not own.isdisjoint(accumulate(name.split("."), "{}.{}".format)) for key, name in scales.items()}
 
 
 def pairs_of(own: Iterable[Place], target: Places) -> list[tuple[Place, Place]]:

@@ -233,15 +233,23 @@ int emad_reserve_begin(struct emad_trainer *trainer)
 
 /* ---- updates that are not averaged ------------------------------------------------------------------------------- */
 
-int emad_push_omit(struct emad_trainer *trainer, uint64_t step, bool is_refused)
+int emad_push_omit(struct emad_trainer *trainer, uint64_t step)
 {
 	struct reason reason = {.text = ""};
 	int code = trainer_check(trainer, &reason);
 
-	if (code == 0 && is_refused)
-		info_withheld(&trainer->info, step);
-	else if (code == 0)
+	if (code == 0)
 		info_omitted(&trainer->info, step, trainer->registration.policy == EMAD_POLICY_SKIP);
+	return error_report(code, &reason);
+}
+
+int emad_push_refuse(struct emad_trainer *trainer, uint64_t step)
+{
+	struct reason reason = {.text = ""};
+	int code = trainer_check(trainer, &reason);
+
+	if (code == 0)
+		info_withheld(&trainer->info, step);
 	return error_report(code, &reason);
 }
 
@@ -262,21 +270,35 @@ static void verdicts_await(struct emad_trainer *trainer, int64_t until_ms)
 	client_answer_finish(&answer);
 }
 
-int emad_trainer_missed(struct emad_trainer *trainer, int timeout_ms, struct emad_missed *ret_missed)
+int emad_trainer_missed(struct emad_trainer *trainer, int timeout_ms, uint64_t *ret_refused_count, uint64_t *ret_lost_count)
 {
 	struct reason reason = {.text = ""};
 	int code = trainer_check(trainer, &reason);
 
-	if (code == 0 && !ret_missed)
-		code = reason_set(&reason, STATUS_EARGUMENT, "ret_missed is NULL");
+	if (code == 0 && (!ret_refused_count || !ret_lost_count))
+		code = reason_set(&reason, STATUS_EARGUMENT, "%s is NULL", ret_lost_count ? "ret_refused_count" : "ret_lost_count");
 	if (code)
 		return error_report(code, &reason);
 	if (timeout_ms != 0)
 		verdicts_await(trainer, wait_deadline(client_timeout(trainer->client, timeout_ms)));
 	pthread_mutex_lock(&trainer->info.lock);
-	ret_missed->refused_count = trainer->info.refused_count + trainer->info.withheld_count;
-	ret_missed->lost_count = trainer->info.lost_count;
-	ret_missed->partial_count = trainer->info.partial_count;
+	*ret_refused_count = trainer->info.refused_count + trainer->info.withheld_count;
+	*ret_lost_count = trainer->info.lost_count;
+	pthread_mutex_unlock(&trainer->info.lock);
+	return 0;
+}
+
+int emad_trainer_partial(struct emad_trainer *trainer, uint64_t *ret_count)
+{
+	struct reason reason = {.text = ""};
+	int code = trainer_check(trainer, &reason);
+
+	if (code == 0 && !ret_count)
+		code = reason_set(&reason, STATUS_EARGUMENT, "ret_count is NULL");
+	if (code)
+		return error_report(code, &reason);
+	pthread_mutex_lock(&trainer->info.lock);
+	*ret_count = trainer->info.partial_count;
 	pthread_mutex_unlock(&trainer->info.lock);
 	return 0;
 }

@@ -22,7 +22,6 @@ from ctypes import (
     CFUNCTYPE,
     POINTER,
     Structure,
-    c_bool,
     c_char,
     c_char_p,
     c_double,
@@ -40,7 +39,7 @@ from ctypes import (
 NUMBERS = {
     "int": "c_int", "unsigned": "c_uint", "double": "c_double", "size_t": "c_size_t",
     "uint8_t": "c_uint8", "uint32_t": "c_uint32", "uint64_t": "c_uint64",
-    "int64_t": "c_int64", "bool": "c_bool",
+    "int64_t": "c_int64",
 }
 
 

@@ -272,14 +272,6 @@ class CEnclosure(Structure):
     ]
 
 
-class CMissed(Structure):
-    _fields_ = [
-        ("refused_count", c_uint64),
-        ("lost_count", c_uint64),
-        ("partial_count", c_uint64),
-    ]
-
-
 class CSeedOptions(Structure):
     _fields_ = [
         ("profile", c_char_p),
@@ -578,8 +570,10 @@ PROTOTYPES = {
     "emad_trainer_changed": (c_int, [c_void_p, CHANGED, c_void_p]),
     "emad_settle": (c_int, [c_void_p, c_int]),
     "emad_reserve_begin": (c_int, [c_void_p]),
-    "emad_push_omit": (c_int, [c_void_p, c_uint64, c_bool]),
-    "emad_trainer_missed": (c_int, [c_void_p, c_int, POINTER(CMissed)]),
+    "emad_push_omit": (c_int, [c_void_p, c_uint64]),
+    "emad_push_refuse": (c_int, [c_void_p, c_uint64]),
+    "emad_trainer_missed": (c_int, [c_void_p, c_int, POINTER(c_uint64), POINTER(c_uint64)]),
+    "emad_trainer_partial": (c_int, [c_void_p, POINTER(c_uint64)]),
     "emad_attributes_set": (c_int, [c_void_p, c_char_p, c_int]),
     "emad_reschedule": (c_int, [c_void_p, POINTER(c_char_p), c_uint32, c_int]),
     "emad_trainer_fallback": (c_int, [c_void_p, c_uint64, c_int]),

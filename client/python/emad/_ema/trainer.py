@@ -149,9 +149,11 @@ class EngineTrainer(Trainer):
     def omit(self, step: int, is_refused: bool = False) -> None:
         """Counts an update that is not pushed. is_refused: for a reason of which the user is told already."""
         with self._lock:
-            self._library.emad_push_omit(self._handle, step, is_refused)
             if is_refused:
+                self._library.emad_push_refuse(self._handle, step)
                 self._note_refusals()
+            else:
+                self._library.emad_push_omit(self._handle, step)
 
     def read_later(self) -> list[int]:
         """The indices of the tensors that a background copy on the CPU reads after the update has returned."""

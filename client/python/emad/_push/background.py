@@ -89,7 +89,7 @@ class Background:
         self._failure = begin_push(lambda: int(self._library.emad_reserve_begin(self._handle))) or self._failure
         self.settle()
         if self._is_behind:
-            self._library.emad_push_omit(self._handle, step, False)
+            self._library.emad_push_omit(self._handle, step)
         else:
             self._begin(lambda: int(self._library.emad_push_copy(self._handle, step, self._reading.pointers, -1)))
 

@@ -6,10 +6,9 @@ import ctypes
 import logging
 import operator
 from collections.abc import Callable, Mapping
-from ctypes import byref, c_void_p
+from ctypes import byref, c_uint64, c_void_p
 from typing import Any, NamedTuple
 
-from .._base.abi import CMissed
 from .._warn import DaemonWarning, warn
 
 # A diverged run has every update refused. So a further refusal is told only after about this many good updates.
@@ -34,9 +33,10 @@ class Counts(NamedTuple):
 
 def counts_of(library: ctypes.CDLL, trainer: c_void_p, timeout_ms: int = 0) -> Counts:
     """The counts of one registration. timeout_ms: as for emad_trainer_missed."""
-    found = CMissed()
-    library.emad_trainer_missed(trainer, timeout_ms, byref(found))
-    return Counts(found.refused_count, found.lost_count, found.partial_count)
+    refused, lost, partial = c_uint64(), c_uint64(), c_uint64()
+    library.emad_trainer_missed(trainer, timeout_ms, byref(refused), byref(lost))
+    library.emad_trainer_partial(trainer, byref(partial))
+    return Counts(refused.value, lost.value, partial.value)
 
 
 class Missed:

@@ -59,7 +59,7 @@ class Stages:
 
     def omit(self, step: int) -> None:
         """Counts a step that is not pushed."""
-        self.library.emad_push_omit(self._open_handle(), step, False)
+        self.library.emad_push_omit(self._open_handle(), step)
 
     def check(self) -> None:
         """Raises the failure of a push that has ended, without waiting."""

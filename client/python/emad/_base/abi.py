@@ -4,7 +4,6 @@ from ctypes import (
     CFUNCTYPE,
     POINTER,
     Structure,
-    c_bool,
     c_char,
     c_char_p,
     c_double,

@@ -9,6 +9,7 @@ import emad
 import emad.torch
 import pytest
 import torch
+from emad._ema import state as states
 from ranks import need_gloo, run_ranks
 from resume_cases import through_file
 from users_script import Script, reasons, same
@@ -78,6 +79,14 @@ def test_a_state_without_further_profiles_has_the_keys_of_earlier_releases(clien
     script.train(1, 5)
     assert list(script.ema.state_dict()) == ["ema", "updates"]
     script.end()
+
+
+@pytest.mark.parametrize("header", [None, states.Header(states.Count(3), 3, 1, "ema", {})])
+def test_the_placement_of_a_megatron_model_adds_no_key_beside_further_profiles(header):
+    extras = states.extras_of(states.State({}, 3, None, header, {"slow": {}}, placement="stage 1"))
+    assert extras.keys() == {"updates", "header", "profiles"}
+    assert states.with_extras({}, 3, None, extras).placement == ("" if header is None else "stage 1")
+    assert states.with_extras({}, 3, None, {**extras, "placement": "stage 2"}).placement == "stage 2"
 
 
 def test_torch_s_class_loads_a_state_with_further_profiles(client):

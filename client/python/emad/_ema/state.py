@@ -64,8 +64,8 @@ class Header:
     name: str = ""
     """Of the run. It stays the same when the run moves to another state directory, where it gets other ids."""
 
-    def to_json(self) -> str:
-        return json.dumps(asdict(self))
+    def to_json(self, **more: str) -> str:
+        return json.dumps({**asdict(self), **more})
 
     @staticmethod
     def from_json(text: str) -> Header:
@@ -112,13 +112,12 @@ class Incoming:
 
 def extras_of(state: State) -> dict[str, Any]:
     """What the original's layout has no place for, in types that torch.load(weights_only=True) reads."""
-    # With further profiles these are keys of the layout, and a state without a header may be the template for a
-    # distributed checkpoint of an earlier release.
-    has_placement = state.placement and (state.header is not None or not state.others)
+    # With further profiles these are keys of the layout, which must stay the same. The header then has the placement.
+    placement = {"placement": state.placement} if state.placement else {}
     return {
-        **({"placement": state.placement} if has_placement else {}),
+        **({} if state.others else placement),
         "updates": state.updates,
-        "header": "" if state.header is None else state.header.to_json(),
+        "header": "" if state.header is None else state.header.to_json(**(placement if state.others else {})),
         "profiles": {profile: dict(values) for profile, values in state.others.items()},
     }
 
@@ -129,7 +128,8 @@ def with_extras(values: Values, updates: int | None, calls: float | None, extras
         return State(values, updates, calls)
     header = Header.from_json(extras["header"]) if extras["header"] else None
     updates = updates if header is None else header.count.updates
-    return State(values, updates, calls, header, extras.get("profiles", {}), placement=extras.get("placement", ""))
+    placement = extras.get("placement") or json.loads(extras["header"] or "{}").get("placement", "")
+    return State(values, updates, calls, header, extras.get("profiles", {}), placement=placement)
 
 
 def unlist(values: Any, others: Mapping[str, Any], prefixes: tuple[str, ...]) -> None:

@@ -36,6 +36,7 @@ struct change {
 	enum { SET, RENAME, EXCHANGE } kind;
 	char name[NAME_MAX_BYTES], other[NAME_MAX_BYTES]; /* SET has no other one */
 	int before, after; /* SET: what the name named; else `before` was moved, or changes places with `after` */
+	bool is_moved;     /* SET: `before` was renamed into another directory */
 };
 
 struct bytes {
@@ -641,6 +642,7 @@ static int model_renameat(int from_directory, const char *from, int to_directory
 		disk->inodes[inode].parent = opened_of(to_directory)->inode;
 		entry_set(opened_of(to_directory)->inode, to, inode);
 		entry_set(opened_of(from_directory)->inode, from, NOTHING);
+		in->changes[in->change_count - 1].is_moved = true;
 		return 0;
 	}
 	change = change_add(in, from);
@@ -769,7 +771,7 @@ static void rename_lose(const struct disk *on, struct names *names, const struct
 {
 	enum { BOTH, GONE, WHOLE };
 
-	if (is_elsewhere(on, names, change))
+	if (is_elsewhere(on, names, change) || (chosen == GONE && on->faults.keeps_renamed))
 		return;
 	if (chosen == GONE || chosen == WHOLE || on->inodes[change->before].is_directory)
 		name_set(names, change->name, NOTHING);
@@ -786,7 +788,7 @@ static void directory_lose(const struct disk *on, struct inode *directory, const
 		uint64_t chosen = choose(chooser, change->kind == RENAME ? 4 : 2);
 
 		/* 0: it has not happened. */
-		if (chosen == 0)
+		if (chosen == 0 || (change->is_moved && on->faults.keeps_renamed))
 			continue;
 		if (change->kind == RENAME) {
 			rename_lose(on, names, change, chosen - 1);

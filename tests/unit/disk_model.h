@@ -39,6 +39,7 @@ struct disk_faults {
 	bool lacks_exchange;    /* as some file systems do */
 	bool file_fsync_lies;   /* they say that they have, and have not */
 	bool directory_fsync_lies;
+	bool keeps_renamed;     /* disk_lose leaves it one of its two names, as a journalling file system does */
 };
 
 /* A disk with nothing but the root directory. */

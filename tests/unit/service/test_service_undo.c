@@ -88,6 +88,8 @@ static uint64_t evaluation_break(const struct disk *before, bool is_unrelated, e
 	/* A load that cannot read the newest checkpoint falls back to the one before, whoever has asked for it. */
 	(void)fake_host_expect(&host, fake_load(&host, NAME), 0);
 	call_count = disk_call_count(disk);
+	/* Runs are archived and restored by renaming their only copy, which no order of calls could protect. */
+	disk_faults_set(disk, &(struct disk_faults){.keeps_renamed = true});
 	if (fault == FAULT_IO_ERROR)
 		disk_faults_set(disk, &(struct disk_faults){.countdown = nth, .error = EIO});
 	else

@@ -248,13 +248,12 @@ inputs = torch.ones(2, 4)
 counted, numbers = emad.torch.ModelEmaV3(model, use_warmup=True, name="counted", timeout=timeout), itertools.count(1, 2)
 
 
-def train(count, skips_steps=True):
+def train(count):
     for _ in range(count):
         model(inputs).sum().backward()
         optimizer.step()
         ema.update(model)
-        if skips_steps:
-            counted.update(model, step=next(numbers))
+        counted.update(model, step=next(numbers))
         with torch.no_grad():
             is_current = torch.tensor(int(torch.equal(ema.ema(inputs), model(inputs))))
     dist.all_reduce(is_current)
@@ -276,8 +275,13 @@ try:
     assert time.monotonic() - began < steps * timeout / 4
 finally:
     send(signal.SIGCONT)
-while not train(1, skips_steps=False):
+while not train(1):
     pass
+if sys.argv[1] == "replicas":
+    train(2)
+    weights = [None, None]
+    dist.all_gather_object(weights, counted.module.state_dict())
+    assert all(map(torch.equal, weights[0].values(), weights[1].values()))
 ema.close()
 """
 

@@ -10,13 +10,18 @@ from ..._group.copies import Copies, Note
 from ..._warn import ResumeWarning, warn
 from ..pusher import Pusher
 from ..reader import Reader
-from ..record import Phase
+from ..record import Phase, Record
 from ..session import Session
 from ..source import Tensors
 from ..state import Count, Incoming
 from . import held, messages
 from .decision import Action, Decision, Occasion, Reason, Run
 from .resumer import Resumer
+
+
+def _skips_ahead(record: Record, updates: int) -> bool:
+    """Whether a training only leaves counts out, as it may in each step. A replica need not wait for rank 0 then."""
+    return record.phase is Phase.OPEN and updates > record.count.updates
 
 
 class Leader(Resumer):
@@ -42,6 +47,12 @@ class Leader(Resumer):
     def load(self, state: Incoming) -> None:
         self._loads += 1
         super().load(state)
+
+    def assign(self, updates: int) -> None:
+        if _skips_ahead(self._record, updates):
+            self._resolve_with(Incoming(self._own_values(), updates, is_own=True, is_copy=True))
+        else:
+            super().assign(updates)
 
     def keep_changes(self, is_update: bool = False) -> None:
         was_due = self.undo.is_due
@@ -138,6 +149,12 @@ class Follower(Resumer):
         is_waiting = self._record.phase is not Phase.OPEN and not self._session.has_updated.is_set()
         if is_waiting and not is_partial:
             self._keep_copy(Incoming(profiles, is_copy=True))
+
+    def assign(self, updates: int) -> None:
+        if _skips_ahead(self._record, updates):
+            self._session.commit(count=Count(updates))
+        else:
+            super().assign(updates)
 
     def adapt(self) -> None:
         if self._record.phase is Phase.OPEN:

@@ -422,8 +422,8 @@ class Resumer:
         if version is not None:
             self._script.earlier = runs.fingerprint_of(self._session, self._script.rewritten_weights())
         self._forget_read()
+        self._wait(facts, decision)  # first, so that Ctrl-C leaves no decision without its count
         self._peeked = Peeked(marks, decision.action in (Action.WAIT_NEW, Action.START_NEW), version)
-        self._wait(facts, decision)
         self._announce()
 
     def _preview(self, occasion: Occasion, state: Incoming | None) -> tuple[Facts, Decision]:

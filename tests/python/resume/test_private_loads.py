@@ -12,6 +12,7 @@ import torch
 from conftest import WAIT_SECONDS, DaemonProcess
 from ema_classes import KINDS, Training, plain
 from emad._calls import name_calls
+from emad._ema import session
 from emad._ema.resume import names
 from emad._files.torch_files import map_safetensors
 from name_state import state_of
@@ -391,6 +392,27 @@ def test_of_two_jobs_that_find_a_name_free_one_gets_it(daemon, name, monkeypatch
         finally:
             may_go_on.set()
     assert first.result().train(2).saved()["updates"] == 2
+
+
+@pytest.mark.parametrize("count", [None, 0, 50], ids=["resumes", "starts anew", "skips ahead"])
+def test_a_name_never_looks_free_while_its_job_registers_again(daemon, client, name, monkeypatch, count):
+    training, checkpoints, _ = trained(client, name)
+    open_trainer, could_look = session.open_trainer, []
+
+    def register(*arguments, **options):
+        could_look.append(name_calls.lock(waiting, name))
+        name_calls.unlock(waiting, name)
+        return open_trainer(*arguments, **options)
+
+    monkeypatch.setattr(session, "open_trainer", register)
+    with emad.Client(daemon.url, WAIT_SECONDS) as waiting:
+        if count is None:
+            resume(training, checkpoints[0])
+        else:
+            training.ema.updates = count
+        training.train(1)
+        assert could_look and not any(could_look)
+        assert name_calls.lock(waiting, name)
 
 
 def test_the_lock_of_a_name_ends_with_its_connection(daemon, client, name):

@@ -3,27 +3,35 @@
 from __future__ import annotations
 
 import contextlib
+import time
 
 from .. import _library
 from .._connection import Connection, link_of
 from .._errors import Error, ExistsError, ProtocolError
 
+_POLL_SECONDS = 0.01
+_UNLOCK_SECONDS = 1.0  # a daemon that is late still gets the request, and a caller may have waited for it already
 
-def lock(client: Connection, name: str) -> bool:
-    """Returns whether this client has the lock. An older daemon has none, and leaves it to the jobs."""
-    try:
-        with contextlib.suppress(ProtocolError):
-            _ask(client, name, True)
-    except ExistsError:
-        return False
-    return True
+
+def lock(client: Connection, name: str, seconds: float = 0) -> bool:
+    """Returns whether this client has got the lock in time. An older daemon has none, and leaves it to the jobs."""
+    due = time.monotonic() + seconds
+    while True:
+        try:
+            with contextlib.suppress(ProtocolError):
+                _ask(client, name, True, None)
+            return True
+        except ExistsError:
+            if time.monotonic() >= due:
+                return False
+        time.sleep(_POLL_SECONDS)
 
 
 def unlock(client: Connection, name: str) -> None:
     with contextlib.suppress(Error):  # then it ends with the connection
-        _ask(client, name, False)
+        _ask(client, name, False, _UNLOCK_SECONDS)
 
 
-def _ask(client: Connection, name: str, is_locked: bool) -> None:
-    arguments = link_of(client).pointer(), _library.text(name, "model"), is_locked, _library.milliseconds(None)
+def _ask(client: Connection, name: str, is_locked: bool, timeout: float | None) -> None:
+    arguments = link_of(client).pointer(), _library.text(name, "model"), is_locked, _library.milliseconds(timeout)
     _library.check(_library.load().emad_name_lock(*arguments))

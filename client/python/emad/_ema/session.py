@@ -6,12 +6,13 @@ import contextlib
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
 
 from .. import _library
+from .._calls import name_calls
 from .._calls import posthoc as _posthoc
 from .._client import Client
 from .._connection import link_of
@@ -45,6 +46,7 @@ from .topology import Topology
 from .trainer import EngineTrainer
 
 _POLL_SECONDS = 0.01
+_LOCK_SECONDS = 5.0  # a job that waits for the name has its lock only for a moment
 _CLOSING_SECONDS = 1.0  # that closing waits for the daemon to name the last version
 _WORST_LAST = ("none", "profiles", "layout", "tensors")
 
@@ -78,7 +80,7 @@ class Session:
         self.has_name = True
         """False: the job has given its name back, and has no registration until it takes the name again."""
         self.missed = Missed(name)
-        self.is_closed = False
+        self.is_closed = self._is_name_locked = False
         self._last_run = ""  # the run's id when it was closed
         self._last: tuple[int, int] | None = None  # its version's step and number, if the daemon could say so then
         self._registered_marks: frozenset[str] = frozenset()
@@ -186,11 +188,30 @@ class Session:
             return self.client.history(self.name)
         return {}
 
+    @contextlib.contextmanager
+    def locking_name(self, seconds: float = _LOCK_SECONDS) -> Iterator[bool]:
+        """A collective: keeps other jobs from looking whether the name is free, as it seems between two registrations.
+
+        Yields whether that has worked.
+        """
+        name, was_locked, topology = self.name, self._is_name_locked, self.topology
+        asks = topology.rank == 0 and not (was_locked or self.is_unnamed)
+        try:
+            self._is_name_locked = True
+            yield topology.together(lambda: not asks or name_calls.lock(self.client, name, seconds), "lock the name")
+        finally:
+            self._is_name_locked = was_locked
+            if asks:
+                name_calls.unlock(self.client, name)
+
     def join(self, resume: str, updates: int) -> None:
         """A collective: registers for the run as it is, or creates one. If it does not fit the script, the record says why."""
-        self._close_trainer()
-        first_step = self._first_step()
-        specification, mine, refusal = self.topology.together(lambda: self._join(resume, updates, first_step), "register its part of the model")
+        with self.locking_name():
+            self._close_trainer()
+            first_step = self._first_step()
+            specification, mine, refusal = self.topology.together(
+                lambda: self._join(resume, updates, first_step), "register its part of the model"
+            )
         told = self.topology.gather("how the run differs", (mine, str(refusal)))
         mismatch, text = max(told, key=lambda one: _WORST_LAST.index(one[0]))
         if mismatch in ("layout", "tensors"):
@@ -209,9 +230,11 @@ class Session:
         start: the weights, in case the run has no version. lineage: of a saved EMA that is seeded next; "" if it is not known.
         """
         first_step = self._first_step()
-        self.topology.together(
-            lambda: self._register(start, step, resume, rewind, profiles, first_step, lineage=lineage), "register its part of the model"
-        )
+        with self.locking_name():
+            self.topology.together(
+                lambda: self._register(start, step, resume, rewind, profiles, first_step, lineage=lineage),
+                "register its part of the model",
+            )
         self.topology.registered(self.registered(), self.client.timeout)
 
     def adapt(self, keeps_profiles: bool = False) -> None:

@@ -14,7 +14,7 @@ from ..record import Phase
 from ..session import Seed, Session
 from ..source import Tensors
 from ..state import Count, Incoming
-from . import names, runs
+from . import runs
 from .decision import Action, Decision, Facts, Reason
 
 _log = logging.getLogger("emad")
@@ -212,7 +212,7 @@ class Actions:
 
     def _bring_back(self, run: str | None) -> bool:
         session = self._session
-        with names.locked(session):  # the job has no registration meanwhile
+        with session.locking_name():
             try:
                 session.bring_back(run)
             except Error as error:

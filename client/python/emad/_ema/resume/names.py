@@ -9,7 +9,6 @@ whether the name is free, and register.
 from __future__ import annotations
 
 import contextlib
-import functools
 import itertools
 import logging
 import os
@@ -20,7 +19,6 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from ..._calls import name_calls
 from ..._client import Client, announce_waiting
 from ..._errors import (
     BusyError,
@@ -119,19 +117,6 @@ def use_of(name: str) -> Use:
 
 
 @contextlib.contextmanager
-def locked(session: Session) -> Iterator[None]:
-    """A collective: inside the with block no other job takes the name, which this one has."""
-    with _waiting(session, PATIENCE_SECONDS, list):
-        yield
-
-
-def taking(session: Session, waits: bool = True) -> contextlib.AbstractContextManager[None]:
-    """The same for a name that this job is about to register for. Raises ExistsError if another one keeps using it."""
-    users = functools.partial(_users, session.client, session.name, session.topology.rank, session.topology.world)
-    return _waiting(session, PATIENCE_SECONDS if waits else 0, users)
-
-
-@contextlib.contextmanager
 def taking_again(session: Session, waits: bool, leave: Callable[[], None], join: Callable[[], None]) -> Iterator[bool]:
     """A collective that yields whether the job has its name. If a rank has given it back, all register again."""
     topology, has_name = session.topology, True
@@ -179,16 +164,17 @@ def await_leaving(client: Client, name: str, rank: int) -> None:
 
 
 @contextlib.contextmanager
-def _waiting(session: Session, seconds: float, users_now: Callable[[], list[dict[str, Any]]]) -> Iterator[None]:
+def taking(session: Session, waits: bool = True) -> Iterator[None]:
+    """A collective: the with block may register. Raises ExistsError if another job keeps using the name."""
     client, name, topology = session.client, session.name, session.topology
+    seconds = PATIENCE_SECONDS if waits else 0
     if topology.follows or session.is_unnamed:
         yield
         return
     due, first = time.monotonic() + seconds, None
     while True:
-        try:
-            is_locked = topology.together(lambda: topology.rank != 0 or name_calls.lock(client, name), "take the name")
-            users = topology.together(users_now, "take the name")
+        with session.locking_name(0) as is_locked:
+            users = topology.together(lambda: _users(client, name, topology.rank, topology.world), "take the name")
             if users and first is None and seconds:
                 _log.warning("'%s' is in use: waiting up to %g s for the job that has it to end", name, seconds)
                 _ask(client, name, first := users)
@@ -197,9 +183,6 @@ def _waiting(session: Session, seconds: float, users_now: Callable[[], list[dict
             if all(are_free) or (all(are_lost) and any(are_over)):
                 yield
                 return
-        finally:
-            if topology.rank == 0:
-                name_calls.unlock(client, name)
         if any(are_over):
             raise error_from(
                 ExistsError.code, ExistsError.name,

@@ -200,6 +200,7 @@ class Overlapping(pl.LightningModule):
     def optimizer_step(self, *arguments: Any) -> None:
         super().optimizer_step(*arguments)
         if CHECKED_STEPS < self.global_step + 1 < self.trainer.max_steps:  # Lightning counts this step afterwards
+            torch.accelerator.current_stream().synchronize()  # or the previous copy might be held back, too
             self._holding.enter_context(self._held())
 
     def configure_optimizers(self) -> torch.optim.Optimizer:

@@ -145,7 +145,8 @@ class ShadowAccess:
                 self._tell_stale(error)
         else:
             module = read()
-        self._last_read = self._session.record.generation, self._session.record.count.updates
+        if not is_kept:
+            self._last_read = self._session.record.generation, self._session.record.count.updates
         return module
 
     def _current(self) -> torch.nn.Module:

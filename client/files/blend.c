@@ -298,6 +298,13 @@ static int chunk_read(struct blender *blender, uint32_t input, const struct run 
 	return progress_tell(blender, reason);
 }
 
+/* The compiler makes vectors only of a constant count, and of arrays that cannot overlap. */
+static void wide_add(double *restrict sums, double weight, const double *restrict wide)
+{
+	for (size_t i = 0; i < WIDE_ELEMENTS; i++)
+		sums[i] += weight * wide[i];
+}
+
 /* sums += weight * the chunk that was read last. */
 static void chunk_add(struct blender *blender, enum dtype dtype, double weight, size_t count)
 {
@@ -305,12 +312,9 @@ static void chunk_add(struct blender *blender, enum dtype dtype, double weight, 
 
 	for (size_t done = 0; done < count; done += WIDE_ELEMENTS) {
 		const size_t piece = count - done < WIDE_ELEMENTS ? count - done : WIDE_ELEMENTS;
-		double *sums = blender->sums + done;
 
 		convert_elements(dtype, blender->raw + done * dtype_bytes(dtype), DTYPE_F64, wide, piece);
-		/* The compiler makes vectors only of a constant count. Nobody reads the sums beyond the piece. */
-		for (size_t i = 0; i < WIDE_ELEMENTS; i++)
-			sums[i] += weight * wide[i];
+		wide_add(blender->sums + done, weight, wide); /* nobody reads the sums beyond the piece */
 	}
 }
 

@@ -34,6 +34,7 @@ NAME = "large"
 LAYER = 1000 * 1000
 STEP_SHARE = 4  # a step takes so many times as long as its update
 SHARDS = 4  # files of a checkpoint that is merged
+MERGES = 7  # one takes under a second, and varies by a factor of two
 EVERY = 3  # steps between two evaluations
 POSTHOC_BYTES = 56  # for each parameter: the daemon, the model, and a candidate
 COOLING_SECONDS = 5  # a virtual machine gives free memory to its host, and is several times faster at touching what was freed just now
@@ -268,13 +269,17 @@ def merge(day: Day) -> None:
             safetensors.torch.save_file(own, folder / f"model-{shard + 1:05}-of-{SHARDS:05}.safetensors")
     os.sync()
     files = [file for folder in folders for file in folder.iterdir()]
-    baseline = sum(map(read_seconds, files))
-    baseline += write_seconds(day.daemon.folder / "baseline", day.count * day.model[0].element_size())
-    for file in files:
-        uncache(file)
-    seconds = timed(lambda: day.run(BUILD / "emactl", "merge", *folders, "-o", "merged"))
-    day.row("merge 3 directories", seconds, "read 3, write 1", baseline)
-    for folder in (*folders, day.daemon.folder / "merged"):
+    rounds = []
+    for _ in range(MERGES):
+        baseline = sum(map(read_seconds, files))
+        baseline += write_seconds(day.daemon.folder / "baseline", day.count * day.model[0].element_size())
+        for file in files:
+            uncache(file)
+        rounds.append((timed(lambda: day.run(BUILD / "emactl", "merge", *folders, "-o", "merged")), baseline))
+        shutil.rmtree(day.daemon.folder / "merged")
+    seconds, baseline = sorted(rounds, key=lambda times: times[0] / times[1])[MERGES // 2]
+    day.row(f"merge 3 directories, median of {MERGES}", seconds, "read 3, write 1", baseline)
+    for folder in folders:
         shutil.rmtree(folder)
 
 

@@ -48,8 +48,10 @@ def test_nodes_average_and_are_read_over_a_network_that_is_cut(switch, tmp_path,
                 assert average.nbytes / 2 <= received < average.nbytes * 0.75
 
         for step, spoiled in enumerate((None, 1, None), 1):
-            do_all(ranks, "update", step, spoiled)
-            assert do_all(ranks, "flush") == [("", [])] * 3
+            updated, flushed = do_all(ranks, "update", step, spoiled), do_all(ranks, "flush")
+            assert [refusal for refusal, _ in flushed] == [""] * 3
+            told = [["NaN" in text for text in (*one[1], *other[1])] for one, other in zip(updated, flushed)]
+            assert told == [[True] if rank == spoiled else [] for rank in range(3)]
             check(step, spoiled)
 
         switch.up(2, False)

@@ -197,8 +197,8 @@ class EMA(LateAdapter, torch.nn.Module):
         self._warn_of_overrides()
         self._hear_settings()
         is_reset = self._hear_count()
-        if engine.is_pending:  # the run may be resumed by its name, at another count
-            engine.prepare(self.model)
+        if engine.is_pending and not engine.prepare(self.model):  # the run may be resumed by its name, at another count
+            return
         step, moves = engine.updates, self._move[0]
         fires = step % self.update_every == 0
         copies = step == 0 or is_reset or (fires and step <= self.update_after_step)

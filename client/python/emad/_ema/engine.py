@@ -182,7 +182,10 @@ class Engine:
     def attempt(self, work: Callable[[], object]) -> bool:
         """Changes the EMA in a step, where only the caller's mistakes raise. Returns whether that is done."""
         self._check_open()
-        return self._reaches_daemon() and self.pusher.attempt(work, (ClosedError, ScheduleError))
+        is_done = self._reaches_daemon() and self.pusher.attempt(work, (ClosedError, ScheduleError))
+        if not is_done:
+            self.resumer.announce(has_failed=True)
+        return is_done
 
     def omit_update(self, refusal: Error | None = None) -> None:
         """Counts an update that an adapter leaves out: as refused, or else as lost, which attempt() has reported."""
@@ -496,7 +499,7 @@ class Engine:
         """Before a change. The shards of an open run make it on all ranks or on none."""
         if self.topology.plan is not None and self.session.record.phase is Phase.OPEN:
             return self.pusher.attempt(lambda: self.topology.together(self.reader.flush, "reach its daemon"))
-        # A replica would wait for rank 0 to make a change that has failed there.
+        # A replica leaves out the same updates as rank 0, so that their counts stay the same.
         return self.pusher.attempt(self.client.ping if self.topology.follows else self.pusher.check_stall)
 
     @in_turn

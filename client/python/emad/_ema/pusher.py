@@ -51,7 +51,9 @@ class Pusher:
         """Whether weights may be copied after an update has returned, because the optimizer waits for that."""
         self.is_in_step = False
         """Whether the caller is a training step, which must not wait twice for a daemon that hangs."""
-        self._failed_at = -2  # the count of updates at the latest failure
+        self.calls = 0
+        """How many updates the script has asked for. Loads and failures leave it alone, so all ranks agree on it."""
+        self._failed_call = -2
         self._write_check = WriteCheck()
         self._early: list[bool] = []  # updates left out before the run was open: whether each was refused, or lost
         self.are_attributes_unsent = False
@@ -78,6 +80,7 @@ class Pusher:
         session = self._session
         before = session.record.count
         count = _advanced(before, weight)
+        self.calls += 1
         while self._early:  # from now on the registration counts them
             is_refused = self._early.pop()
             session.missed.add(Counts(refused=-1) if is_refused else Counts(lost=-1))
@@ -122,6 +125,7 @@ class Pusher:
     def omit(self, refusal: Error | None = None) -> None:
         """Counts an update that does not come to push(): as lost, or with a refusal as refused."""
         session, is_refused = self._session, refusal is not None
+        self.calls = self._failed_call = self.calls + 1
         if session.trainer is not None and session.record.is_own:
             session.trainer.omit(session.record.count.updates + 1, is_refused)
             if is_refused:  # no push of a diverged run follows, with which the daemon would hear of it
@@ -135,7 +139,7 @@ class Pusher:
     @property
     def is_recovering(self) -> bool:
         """Whether this or the previous update has met a failure. Other ranks may then have left it out."""
-        return self._session.record.count.updates <= self._failed_at + 1
+        return self.calls <= self._failed_call + 1
 
     def check_stall(self) -> None:
         """Waits for the latest push. Raises BusyError if a wait for the daemon was in vain, and it is not back yet."""
@@ -154,7 +158,7 @@ class Pusher:
                     self.check_stall()
                 return work()
             except Exception as error:
-                self._failed_at = session.record.count.updates
+                self._failed_call = self.calls
                 self.trouble.note_failure(session.client, error)
                 raise
             finally:
@@ -226,8 +230,8 @@ class Pusher:
 
     def tell(self, error: Exception, updates: int | None = None) -> None:
         """The same for a push, of which the library knows whether it has waited."""
-        self._failed_at = self._session.record.count.updates if updates is None else updates
-        self.trouble.begin(self._session.name, self._failed_at, error)
+        self._failed_call, record = self.calls, self._session.record
+        self.trouble.begin(record.name, record.count.updates if updates is None else updates, error)
 
     def succeed(self) -> None:
         """Notes that the daemon has taken something."""

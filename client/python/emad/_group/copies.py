@@ -77,6 +77,10 @@ class Note(NamedTuple):
     """The daemon has the loaded EMA only as long as the first process is there."""
     start: Sequence[str] = ()
     """The address of the shared copy of the constructor's weights."""
+    calls: int = 0
+    """How many updates the script has asked for before."""
+    has_failed: bool = False
+    """What the next of these updates had to change has failed."""
 
 
 class Writer(NamedTuple):
@@ -178,7 +182,8 @@ class Copies:
         self._store = rendezvous.store()  # a job may destroy its process group before it closes the EMA
         self._start: Sequence[str] = ()  # as Note.start
         self._last: tuple[Note, Writer] | None = None  # that was read
-        self._token: tuple[object, Sequence[str]] | None = None  # as Writer.token, with what keeps it alive
+        self._writer: Writer | None = None  # of this process' own notes
+        self._token: object = None  # keeps Writer.token alive
 
     def share(self, weights: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor] | None:
         """A copy of the weights, which the first process makes before its first note. None: that has no more use for it. Empty: it is out of reach."""
@@ -195,16 +200,20 @@ class Copies:
         return {name: copy[name] for name in alike if copy[name].shape == weights[name].shape}
 
     def tell(self, client: Client, note: Note) -> None:
-        """Says what the others have to know."""
-        store = self._store
-        if store is not None:
-            self._token = self._token or shared_copy.create({"": torch.empty(1, device="cpu")}, "token")
-            process = note.is_registered and _first_of(client, note.model) or -1
-            writer = Writer(client.ping().instance, socket.gethostname(), process, self._token[1])
-            for key in [self._key_at(writer.instance)] if self.elsewhere else [self._key, self._key_at(writer.instance)]:
-                numbered = _next(key)
-                store.set(numbered, json.dumps([note._replace(start=self._start), writer]))
-                store.add(f"{numbered}/written", 1)  # unlike the note, a counter can be read without waiting
+        """Says what the others have to know. Only the first note needs the daemon, which may fail or restart later."""
+        store, writer = self._store, self._writer
+        if store is None:
+            return
+        if writer is None:
+            self._token, token = shared_copy.create({"": torch.empty(1, device="cpu")}, "token")
+            writer = Writer(client.ping().instance, socket.gethostname(), -1, token)
+        if writer.process < 0 and note.is_registered and not note.has_failed:
+            writer = writer._replace(process=_first_of(client, note.model) or -1)
+        self._writer = writer
+        for key in [self._key_at(writer.instance)] if self.elsewhere else [self._key, self._key_at(writer.instance)]:
+            numbered = _next(key)
+            store.set(numbered, json.dumps([note._replace(start=self._start), writer]))
+            store.add(f"{numbered}/written", 1)  # unlike the note, a counter can be read without waiting
 
     def next_note(self, client: Client) -> Note:
         """Waits for the next note of the process that averages at this daemon."""
@@ -278,14 +287,15 @@ class Copies:
 
     def _read(self, client: Client, key: str) -> tuple[Note, Writer]:
         """The next note under a key, if its writer is still there."""
-        store, key, seconds = rendezvous.store(), _next(key), max(client.timeout, _NOTE_SECONDS_MIN)
+        store, seconds = rendezvous.store(), max(client.timeout, _NOTE_SECONDS_MIN)
         if store is None:
             raise Error(
                 "these processes have no store in which rank 0 could say what its EMA is called: make it on rank 0 "
                 "alone, and read it elsewhere with Client.view"
             )
         with telling("the average", lambda: "the first process of DistributedDataParallel, which has to make it, too"):
-            note, writer = _await_note(client, store, key, seconds, self._is_same_writer)
+            note, writer = _await_note(client, store, f"{key}/{_counts.get(key, 0) + 1}", seconds, self._is_same_writer)
+        count_of(key)  # only now, because a note that is late is still the next one
         self._last = note, writer
         return note, writer
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
-from ..._errors import Error
+from ..._errors import Error, TimeoutError
 from ..._group.copies import Copies, Note
 from ..._warn import ResumeWarning, warn
 from ..pusher import Pusher
@@ -19,9 +19,10 @@ from .decision import Action, Decision, Occasion, Reason, Run
 from .resumer import Resumer
 
 
-def _skips_ahead(record: Record, updates: int) -> bool:
-    """Whether a training only leaves counts out, as it may in each step. A replica need not wait for rank 0 then."""
-    return record.phase is Phase.OPEN and updates > record.count.updates
+def _is_no_load(record: Record, pusher: Pusher, updates: int) -> bool:
+    """Whether a count is one that a training may set in each step: it skips ahead, or comes with an update."""
+    is_other = updates != record.count.updates or record.mismatch == "profiles"
+    return record.phase is Phase.OPEN and (updates > record.count.updates or (pusher.is_in_step and is_other))
 
 
 class Leader(Resumer):
@@ -35,7 +36,7 @@ class Leader(Resumer):
 
     def open(self) -> None:
         super().open()
-        self._announce()
+        self.announce()
         elsewhere, updates = self._replicas.elsewhere, self._record.count.updates
         if elsewhere is not None and elsewhere[0].updates != updates:
             warn(
@@ -49,7 +50,7 @@ class Leader(Resumer):
         super().load(state)
 
     def assign(self, updates: int) -> None:
-        if _skips_ahead(self._record, updates):
+        if _is_no_load(self._record, self._pusher, updates):
             self._resolve_with(Incoming(self._own_values(), updates, is_own=True, is_copy=True))
         else:
             super().assign(updates)
@@ -58,9 +59,9 @@ class Leader(Resumer):
         was_due = self.undo.is_due
         super().keep_changes(is_update)
         if was_due and self._record.phase is Phase.OPEN:
-            self._announce()
+            self.announce()
 
-    def _announce(self) -> None:
+    def announce(self, has_failed: bool = False) -> None:
         session, record = self._session, self._record
         is_open = record.phase is Phase.OPEN
         note = Note(
@@ -76,6 +77,8 @@ class Leader(Resumer):
             starts_new=None if self._peeked is None else self._peeked.starts_new,
             held=None if self.held is None else self.held.address(),
             may_be_undone=self.undo.is_due,
+            calls=self._pusher.calls,
+            has_failed=has_failed,
         )
         self._highest = 0 if is_open else max(self._highest, note.updates)
         self._replicas.tell(session.client, note)
@@ -151,10 +154,14 @@ class Follower(Resumer):
             self._keep_copy(Incoming(profiles, is_copy=True))
 
     def assign(self, updates: int) -> None:
-        if _skips_ahead(self._record, updates):
-            self._session.commit(count=Count(updates))
-        else:
+        if not _is_no_load(self._record, self._pusher, updates):
             super().assign(updates)
+            return
+        if updates < self._record.count.updates:
+            if not self._pusher.is_recovering:  # until rank 0 has gone back, reads would take its old steps for newer
+                self._follow(self._await(lambda note: note.calls >= self._pusher.calls and not note.has_failed))
+            self._session.commit_values(pushed_step=0)
+        self._session.commit(count=Count(updates))
 
     def adapt(self) -> None:
         if self._record.phase is Phase.OPEN:
@@ -177,6 +184,8 @@ class Follower(Resumer):
         note = self._await(lambda note: note.phase in done)
         if note.phase == Phase.OPEN.name:
             self._follow(note)
+            if (missed := self._pusher.calls - note.calls) > 0:  # rank 0 was the first to reach the daemon again
+                self._session.commit(count=Count(note.updates + missed))
         copy = self.held if is_provisional else None
         self._forget()
         self.held, self._is_own_copy = copy, self._is_own_copy and copy is not None
@@ -184,8 +193,11 @@ class Follower(Resumer):
 
     def _await(self, is_wanted: Callable[[Note], bool]) -> Note:
         """The first such note that rank 0 has left after as many loads as this process has made."""
-        note = self._note
+        note, is_update = self._note, self._pusher.is_in_step or self._script.is_updated
         while note.loads < self._loads or not is_wanted(note):
+            if is_update and note.has_failed and note.calls >= self._pusher.calls:
+                self._note, self._loads = note, note.loads
+                raise TimeoutError("rank 0, which averages for all, has failed")  # as if this rank had waited itself
             note = self._replicas.next_note(self._session.client)
         return note
 

@@ -116,6 +116,7 @@ class Resumer:
                 self._session.adapt()
             return True
         except Exception as error:  # noqa: BLE001  # training continues
+            self.announce(has_failed=True)
             self._pusher.fail(error, updates=self._record.count.updates + 1)
             if self._record.phase not in (Phase.OPEN, Phase.DISPLACED):
                 self._script.missed += 1
@@ -153,6 +154,9 @@ class Resumer:
             warn(f"'{session.name}': {messages.FLUSHED_ALONE}", UsageWarning)
         else:
             self._open_run(is_provisional=True)
+
+    def announce(self, has_failed: bool = False) -> None:
+        """Under DDP the replicas learn what reads get now. has_failed: a change that this update needs."""
 
     # ---- reads ----
 
@@ -363,7 +367,7 @@ class Resumer:
             self._forget()
 
         session.topology.finish(start)
-        self._announce()
+        self.announce()
 
     def _leave_name(self) -> None:
         if self._session.has_name and self._session.is_open:
@@ -424,7 +428,7 @@ class Resumer:
         self._forget_read()
         self._wait(facts, decision)  # first, so that Ctrl-C leaves no decision without its count
         self._peeked = Peeked(marks, decision.action in (Action.WAIT_NEW, Action.START_NEW), version)
-        self._announce()
+        self.announce()
 
     def _preview(self, occasion: Occasion, state: Incoming | None) -> tuple[Facts, Decision]:
         """A collective: what would be decided in the end, without the changes that lead there."""
@@ -524,7 +528,7 @@ class Resumer:
         if copy is None or not copy.is_within_reach(self._session, self._record.phase is Phase.LOADED):
             self._open_run(is_provisional=True)  # only the daemon can serve these values
         else:
-            self._announce()
+            self.announce()
 
     def _hold_closed(self, state: Incoming) -> None:
         """A closed EMA changes no run, so its own values stay in the process."""
@@ -596,7 +600,7 @@ class Resumer:
                 rollback = (facts, decision) if is_rollback and state else rollback
             inexact = self._conclude(facts, decision, state, weights)
         if is_awaited:
-            self._announce()
+            self.announce()
         self._tell(*(rollback or (facts, decision)), state, cause)
         if inexact and not script.is_lack_told:
             self._tell_lacking(facts, decision, inexact)
@@ -641,6 +645,3 @@ class Resumer:
     def _tell_lacking(self, facts: Facts, decision: Decision, profiles: list[str]) -> None:
         if self._session.topology.is_first:
             warn(f"'{self._session.name}': {messages.of_lacking(facts, decision, profiles)}", ResumeWarning)
-
-    def _announce(self) -> None:
-        """Under DDP the replicas learn what reads get now."""

@@ -56,7 +56,7 @@ from .shadow import ShadowModel
 from .shadow_access import ShadowAccess
 from .source import WeightSource
 from .state import Incoming, State
-from .swap_watch import SwapWatch
+from .swap_watch import SwapWatch, warn_of_writes
 from .topology import Topology
 from .turns import Turns, entry, in_turn
 
@@ -305,8 +305,9 @@ class Engine:
             on_change(True)
             watch = None if self._is_write_told else SwapWatch(target, swap, self.session.source.is_flat)
             yield given
-            if watch is not None and not self._is_write_told:
-                self._is_write_told = watch.warn_if_written(self.name)
+            if watch is not None and not self._is_write_told and watch.is_written():
+                self._is_write_told = True
+                warn_of_writes(self.name)
             end()
         except BaseException:  # unlike a finally block, this also runs after Ctrl-C in end()
             finish(end)

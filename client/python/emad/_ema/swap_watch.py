@@ -23,7 +23,7 @@ from .._warn import ModelWarning, warn
 class SwapWatch:
     """Watches the parameters of one swap. Layers that merge weights in eval() are switched back, and do not count."""
 
-    def __init__(self, target: Any, swap: Swap, is_flat: bool) -> None:
+    def __init__(self, target: Any, swap: Swap | None = None, is_flat: bool = False) -> None:
         """is_flat: the model is sharded by FSDP or ZeRO-3, whose parameters are not what a rank keeps."""
         merging = {id(one) for layer in writing_layers(target) for one in parameters_in(layer)}
         given = parameters_in(target) if isinstance(target, torch.nn.Module) else target
@@ -33,29 +33,29 @@ class SwapWatch:
             held = () if merging else held_of(Places(unwrap(target))).values()
             given = [one.own().detach() for one in held if one.boxes and not one.is_buffer]
         floats = (one for one in map(local_part, given) if is_dense(one) and one.is_floating_point())
-        self._sampled = [one for one in floats if swap.raw_of(one) is not None]
+        self._sampled = [one for one in floats if swap is None or swap.raw_of(one) is not None]
         # PyTorch counts FSDP's and ZeRO-3's own writes into the shards, but none of ZeRO-3's into the parameters.
         self._counted = [one for one in (partitioned if is_flat else self._sampled) if not one.is_inference()]
         self._samples = Samples()
         self._samples.take(self._sampled)
         self._kinds, self._counts = self._kinds_now(), self._counts_now()
 
-    def warn_if_written(self, name: str) -> bool:
-        """Returns whether it has warned. Converting or moving the model is no write, also if it is undone."""
-        if self._kinds_now() != self._kinds:
-            return False
-        if self._counts_now() == self._counts and not self._samples.written(self._sampled):
-            return False
-        warn(
-            f"'{name}': the model's parameters were written while the EMA was swapped in. That was undone, so the raw "
-            "weights may now be wrong, if the model remembers its change. Switch such writes off (RWKV: "
-            "config.rescale_every = 0), or validate a new model that has got the EMA by copy_to()",
-            ModelWarning,
-        )
-        return True
+    def is_written(self) -> bool:
+        """Converting or moving the model is no write, also if it is undone."""
+        is_converted = self._kinds_now() != self._kinds
+        return not is_converted and (self._counts_now() != self._counts or bool(self._samples.written(self._sampled)))
 
     def _kinds_now(self) -> list[tuple[Any, ...]]:
         return [(one.dtype, one.device, one.stride()) for one in self._sampled]
 
     def _counts_now(self) -> list[int]:
         return [one._version for one in self._counted]
+
+
+def warn_of_writes(name: str) -> None:
+    warn(
+        f"'{name}': the model's parameters were written while the EMA was swapped in. That was undone, so the raw "
+        "weights may now be wrong, if the model remembers its change. Switch such writes off (RWKV: "
+        "config.rescale_every = 0), or validate a new model that has got the EMA by copy_to()",
+        ModelWarning,
+    )

@@ -184,6 +184,24 @@ def test_memory_stays_alive_until_it_is_copied_and_no_longer(device, client, nam
         del activations
 
 
+@pytest.mark.parametrize("steps", [1, CHECKED_STEPS + 2])
+def test_deleting_the_model_frees_its_device_memory(device, client, name, steps):
+    training = training_of(*torch.randn(4, 256, 256))
+    with snapshots_of(training, client, name, optimizer=training.optimizer, device_buffer=1024) as ema:
+        for _ in range(steps):
+            training.optimizer.step()
+            ema.update(training.model)
+        wanted = {key: tensor.cpu() for key, tensor in training.state().items()}
+        ema.flush()
+        held = torch.accelerator.memory_allocated()
+        vars(training).clear()
+        del training
+        gc.collect()
+        assert torch.accelerator.memory_allocated() < held - 3 * MIB // 4
+        assert wrong_tensors(ema, wanted) == []
+        assert all(torch.equal(tensor.cpu(), wanted[key]) for key, tensor in ema.ema.state_dict().items())
+
+
 class Uncounted(torch.optim.Optimizer):
     """Writes as fused optimizers do: PyTorch does not count it."""
 

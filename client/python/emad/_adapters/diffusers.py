@@ -23,6 +23,7 @@ from .._base.interrupts import finish
 from .._ema import state as states
 from .._ema.engine import Engine
 from .._ema.missing_update import MissingUpdate, watch_steps
+from .._ema.model_reference import call_when_freed
 from .._ema.options import options_of, takes_options
 from .._ema.record import Schedule
 from .._ema.schedules import warmup_decay
@@ -34,6 +35,7 @@ from .._group.split import refuse_early
 from .._models.compiled import in_each_step
 from .._models.loading import foreign_state
 from .._models.members import named_parameters_in
+from .._models.modes import models_of
 from .._models.modules import (
     canonical_name,
     canonical_names,
@@ -41,8 +43,8 @@ from .._models.modules import (
     register_all,
     unwrap,
 )
-from .._models.optimizers import optimizers_of, trained_by
-from .._models.selection import copying
+from .._models.optimizers import optimizers_of, trained_by, weakly
+from .._models.selection import Selection, copying
 from .._models.swap import stored_weights, write_weights
 from .._push.arguments import whole_number
 from .._warn import UsageWarning, warn
@@ -229,7 +231,8 @@ class EMAModel(LateAdapter):
         """
         given = _list_of(parameters)
         self._warn_of_overrides()
-        if self._local is not None or self._trained is None or not self._trained.fits(given, _specification(self)):
+        before = self._trained  # its module must live until the engine has the next one
+        if self._local is not None or before is None or not before.fits(given, _specification(self)):
             self._follow(given)
         assert self._trained is not None
         self._engine.update(self._trained.module)
@@ -296,7 +299,8 @@ class EMAModel(LateAdapter):
         self._tell_unregistered(MissingUpdate.hear_copy)
         state = self._engine.state() if self._local is None else self._local.state(self._all_names())
         layout: Any = OrderedDict((key, getattr(self, key)) for key in _SCALARS)
-        own = () if self._trained is None else self._trained.parameters
+        is_whole = state.values.keys() >= set(self._all_names())
+        own = () if self._trained is None or is_whole else self._trained.parameters or self.shadow_params
         dropped = {name: for_state(one) for name, one in zip(self._all_names(), own) if name not in state.values}
         values = {**state.values, **dropped}
         layout.update(optimization_step=state.updates, shadow_params=[values[name] for name in self._all_names()])
@@ -359,7 +363,7 @@ class EMAModel(LateAdapter):
             self._register(parameters)
         else:
             module = before.module if is_same else self._module_of(parameters)
-            trained = _Trained(module, parameters, _are_trained(parameters), _specification(self))
+            trained = self._trained_of(module, parameters)
             if not self._engine.attempt(lambda: self._engine.reconfigure(self._schedule_of(trained))):
                 trained = before._replace(module=module, parameters=parameters)  # the next step tries again
             self._trained = trained
@@ -371,16 +375,27 @@ class EMAModel(LateAdapter):
         self._local = None
 
     def _register(self, parameters: Sequence[torch.Tensor]) -> None:
-        trained = _Trained(self._module_of(parameters), parameters, _are_trained(parameters), _specification(self))
+        trained = self._trained_of(self._module_of(parameters), parameters)
         setup = Setup(self._schedule_of(trained), ShadowStyle(lambda module: module.requires_grad_(False)))
         kind = getattr(self.model_cls, "__name__", self._module_name)
         engine = start_engine(trained.module, self, self._options, setup, kind, self._lacks)
-        vars(self).update(_shadows=ShadowList(), _started=engine, _trained=trained)
+        options = dataclasses.replace(self._options, optimizer=None)  # it would keep the parameters alive
+        vars(self).update(_shadows=ShadowList(), _started=engine, _trained=trained, _options=options)
+        for model in models_of(list(parameters)):
+            call_when_freed(model, weakly(self._release))
+
+    def _release(self) -> None:
+        """The script has freed the model, and the original would not keep its parameters alive."""
+        self._trained = self._trained and self._trained._replace(module=ParameterList(), parameters=())
+
+    def _trained_of(self, module: torch.nn.Module, parameters: Sequence[torch.Tensor]) -> _Trained:
+        are_trained = _are_trained(parameters)
+        names = [] if all(are_trained) else list(map(canonical_name, self._all_names()))
+        frozen = {name for name, one in zip(names, parameters) if not (one.requires_grad or is_unreadable(one))}
+        return _Trained(module, parameters, are_trained, copying(frozen, names), _specification(self))
 
     def _schedule_of(self, trained: _Trained) -> Schedule:
-        names = [] if all(trained.are_trained) else list(map(canonical_name, self._all_names()))
-        frozen = {name for name, one in zip(names, trained.parameters) if not (one.requires_grad or is_unreadable(one))}
-        return schedule_of(self._options.own_schedule or trained.specification, copying(frozen, names))
+        return schedule_of(self._options.own_schedule or trained.specification, trained.copied)
 
     def _module_of(self, parameters: Sequence[torch.Tensor]) -> torch.nn.Module:
         module = ParameterList()
@@ -425,6 +440,7 @@ class _Trained(NamedTuple):
     module: torch.nn.Module
     parameters: Sequence[torch.Tensor]
     are_trained: list[bool]
+    copied: Selection
     specification: str
 
     def has(self, parameters: Sequence[torch.Tensor]) -> bool:

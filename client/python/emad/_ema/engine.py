@@ -410,6 +410,7 @@ class Engine:
         """The shadow model, for the adapters."""
         self.shadow = self.averaged.shadow
         self.exporter = Exporter(session, self.reader, self.resumer, self.shadow.sync)
+        source.on_free = functools.partial(weakly(self._hear_free), os.getpid())
         with names.taking(session):
             self._adopt_tensors()
             self.resumer.open()
@@ -441,6 +442,21 @@ class Engine:
             source.check_adaptable({row["name"]: tuple(row["shape"]) for row in rows()})
         if topology.plan is not None and source.attributes():
             rows()  # the run keeps its attributes beside those of the plan
+
+    def _hear_free(self, process: int, has_ended: Callable[[], bool] = sys.is_finalizing) -> None:
+        """The script has freed the model. The garbage collector may call this in any thread, and at any time."""
+        if has_ended() or program_ends() or os.getpid() != process:
+            return
+        if not self.is_between_updates or self.pusher.is_capturing():
+            return
+        session = self.session
+        with self.lock, contextlib.suppress(Error):  # a model that no longer fits its EMA stays as it is
+            self.pusher.fence()
+            may_be_start = session.record.is_undecided or not session.has_updated.is_set()
+            if session.source.module is not None and not (may_be_start or self._modes.may_write):
+                self.pusher.release_all()
+                self.shadow.forget_model()
+                session.source.forget_weights(set().union(*map(session.dropped, session.profiles(rules=()))))
 
     def _prepare_or_omit(self, target: Any) -> bool:
         is_prepared = self._prepare(target)

@@ -57,6 +57,7 @@ from .._ranks.parallelism import renumbered
 from .._ranks.placement import Placement
 from .._tensors import kind_text
 from .._warn import ModelWarning, warn
+from .model_reference import ModelReference, stand_in_for
 from .options import Options
 from .source import Read, Tensors, WeightSource
 from .unaveraged import (
@@ -78,8 +79,6 @@ from .unaveraged import (
 class ModuleSource(WeightSource):
     """A module that this process holds whole."""
 
-    module: torch.nn.Module
-
     def __init__(
         self,
         model: torch.nn.Module,
@@ -94,10 +93,9 @@ class ModuleSource(WeightSource):
 
         skips_teacher: the class takes the place of Ultralytics', which leaves out a frozen `teacher_model`.
         """
-        self.module = unwrap(model)
+        self._reference = ModelReference(as_module(model))
+        self._may_be_weak = not is_stage_list(model)  # nobody else has the module that joins the stages
         super().__init__(type(self.module).__name__, owner)
-        self.model: torch.nn.Module = as_module(model)
-        """With its wrappers."""
         self.is_pipeline = is_stage_list(model)
         self.holder: Callable[[], object] = lambda: None
         """Returns the adapter. The model may have it as an attribute, and it cannot be copied."""
@@ -114,6 +112,15 @@ class ModuleSource(WeightSource):
         self._former: dict[str, list[str]] = {}  # as an earlier release has registered a model of Fabric
         self.found: Places
         self._template: tuple[Template, dict[str, Any]] | None = None  # with the shapes that it has
+
+    @property
+    def module(self) -> torch.nn.Module:  # type: ignore[override]
+        return self._reference.module
+
+    @property
+    def model(self) -> torch.nn.Module:
+        """With its wrappers."""
+        return self._reference.model
 
     def all_places(self, module: torch.nn.Module) -> Places:
         """The places of all tensors that are averaged, tied ones under each of their names."""
@@ -183,6 +190,14 @@ class ModuleSource(WeightSource):
         found = self._places_of(unwrap(target))
         found.places = self._in_registered_order(found.places)
         return functools.partial(self._bind, found, target)
+
+    def forget_weights(self, kept: Collection[str]) -> None:
+        own = [place for place in (*self.places, *(tie.place for tie in self.found.ties)) if not place.is_buffer]
+        needed = {id(one.found()) for one in own if name_of(one) in kept or name_of(one).startswith(self.unlisted)}
+        stand_in = stand_in_for(self.module, {id(one.found()) for one in own} - needed, self._not_copied())
+        self._may_be_weak = False  # for good, because a script may make a new container of its layers for each update
+        if (bind := self.follow(stand_in)) is not None:
+            bind()
 
     def is_untied(self) -> bool:
         return bool(self.found.ties) and not all(tie.holds for tie in self.found.ties)
@@ -267,7 +282,7 @@ class ModuleSource(WeightSource):
         return saved
 
     def completing(self, path: Any, tied_once: bool) -> contextlib.AbstractContextManager[Any]:
-        return completed_file(path, self.found, tied_once)
+        return completed_file(path, self._places_of(self.module), tied_once)
 
     def swap_in(self, target: Any, read: Read, swap: Swap) -> None:
         found = Places(unwrap(target))
@@ -337,12 +352,16 @@ class ModuleSource(WeightSource):
         return self._template[0].module(self.module, self._not_copied(), device)
 
     def _bind(self, found: Places, model: torch.nn.Module | None = None) -> None:
-        self.found, self.module, self.all = found, found.module, found.all
-        self.model = self.model if model is None else model
+        reference = ModelReference(self.model if model is None else model)
+        self._reference.cancel()
+        self.found, self._reference, self.all = found, reference, found.all
+        vars(found).pop("module", None)  # it would keep the module alive
         self._use(found.places)
         shapes = self._whole_shapes()
         if self._template is None or not shapes.items() <= self._template[1].items():  # the EMA has other tensors from now on
             self._template = Template(self.module, self._not_copied()), shapes
+        if self._may_be_weak:
+            reference.weaken(self._template[0], self.on_free)
 
     def _places_of(self, module: torch.nn.Module) -> Places:
         places = self.all_places(module)

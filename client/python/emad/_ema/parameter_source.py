@@ -97,6 +97,7 @@ class ParameterSource(WeightSource):
 
     def note_death(self, index: int) -> None:
         self._died.append(index)
+        self.on_free()
         self.on_death()
 
     def died(self) -> Sequence[int]:

@@ -216,6 +216,13 @@ class Pusher:
                 self._write_check.fence()
                 trainer.release(index)
 
+    def release_all(self) -> None:
+        """Lets go of the memory of all weights. Call fence() before."""
+        self._write_check.fence()
+        if (trainer := self._session.trainer) is not None:
+            for index in range(len(trainer.sources)):
+                trainer.release(index)
+
     def leave(self) -> None:
         """Lets go of the weights and the GPU, before a registration ends."""
         self._write_check.fence()

@@ -151,6 +151,12 @@ class ShadowModel:
             self._generation = self._session.record.generation
             return module
 
+    def forget_model(self) -> None:
+        """Lets go of the tensors of a model that has been freed."""
+        if self.lags_model:
+            self._generation = -1
+        self._watched = []
+
     def hear_use(self) -> None:
         """Somebody uses the copy as it is. If all of it was written before the first update, that is a loaded state."""
         session = self._session

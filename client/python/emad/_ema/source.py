@@ -59,6 +59,8 @@ class WeightSource(abc.ABC):
         """For a list of parameters: the attribute ``emad.lacks``, if their module is known and has more."""
         self.placement: Placement = {}
         """Of a Megatron model: where the tensors lie in the whole model, also if the EMA is of this shard alone."""
+        self.on_free: Callable[[], None] = lambda: None
+        """Called when the script has freed the module, or a parameter of the list."""
         self._carrier = Carrier()
         self._tables: list[Any] = []
         self._keys: list[Any] = []
@@ -160,6 +162,9 @@ class WeightSource(abc.ABC):
     def follow(self, target: Any) -> Callable[[], None] | None:
         """Looks whether the tensors are still at the places. If not, returns what binds the new ones, once no copy is running."""
         return None
+
+    def forget_weights(self, kept: Collection[str]) -> None:
+        """Lets go of the parameters of a module that has been freed, but for those with these names."""
 
     def is_untied(self) -> bool:
         """Whether tied weights have become different tensors."""

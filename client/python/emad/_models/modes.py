@@ -143,7 +143,7 @@ def own_layers(target: Target) -> list[tuple[str, torch.nn.Module]]:
         return [(canonical_name(path), layer) for path, layer in _walk(unwrap(target)) if _derives(layer)]
     parameters = list(_parameters_in(target) if isinstance(target, torch.nn.Module) else target)
     ids = set(map(id, parameters))
-    found = (one for model in _models_of(parameters) for one in _walk(model) if _is_small(one[1]) and _derives(one[1]))
+    found = (one for model in models_of(parameters) for one in _walk(model) if _is_small(one[1]) and _derives(one[1]))
     return [(canonical_name(path), one) for path, one in found if not ids.isdisjoint(map(id, _parameters_in(one)))]
 
 
@@ -269,7 +269,7 @@ def is_rounded(now: torch.Tensor, before: torch.Tensor) -> bool:
     return bool((now - before).abs().max() <= _ROUNDINGS_MAX * torch.finfo(now.dtype).eps * before.abs().max())
 
 
-def _models_of(parameters: list[torch.Tensor]) -> list[torch.nn.Module]:
+def models_of(parameters: list[torch.Tensor]) -> list[torch.nn.Module]:
     """The outermost modules with these parameters. Those do not know them, so the garbage collector is asked once."""
     parameters = [one for one in parameters if isinstance(one, torch.nn.Parameter)]
     if not parameters:

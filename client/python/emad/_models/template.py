@@ -34,7 +34,7 @@ class Template:
         # A scripted module would copy its weights whatever stands in for them.
         shared = {id(layer): layer for layer in layers_in(model) if _copies_its_weights(layer)}
         with torch.no_grad(), _SharingLarge():
-            self._module = copy_structure(model, {**stand_ins, **shared, **known})
+            self.structure = copy_structure(model, {**stand_ins, **shared, **known})
 
     def module(self, model: torch.nn.Module, known: Mapping[int, Any], device: torch.device | None) -> torch.nn.Module:
         """A new module with tensors of its own.
@@ -50,7 +50,7 @@ class Template:
         made: dict[tuple[int, int], torch.Tensor] = {}
         first: dict[int, torch.Tensor] = {}
         untied: dict[str, torch.Tensor] = {}  # the model has one tensor under these names no more
-        for name, _, _, stand_in, _ in entries_in(self._module):
+        for name, _, _, stand_in, _ in entries_in(self.structure):
             if id(stand_in) in self._devices:
                 own = now.get(name, now.get(canonical_name(name)))
                 key = id(stand_in), id(own)
@@ -59,7 +59,7 @@ class Template:
                     made[key] = _tensor_for(stand_in, own, where, memo)
                 if first.setdefault(id(stand_in), made[key]) is not made[key] and own is not None:
                     untied[name] = made[key]
-        module = copy_module(self._module, {**first, **known})
+        module = copy_module(self.structure, {**first, **known})
         for name, table, entry, _, _ in list(entries_in(module)) if untied else ():
             table[entry] = untied.get(name, table[entry])
         return module

@@ -1,0 +1,82 @@
+"""An EMA does not keep its model alive: the originals have a copy, so scripts delete the model to free its memory.
+
+States and the averaged module are made from the model, so a stand-in takes its place then. That has the model's
+buffers and the tensors that follow the model, and no memory for the parameters that the daemon has.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+import weakref
+from collections.abc import Callable, Collection, Mapping
+from typing import Any
+
+import torch
+
+from .._models.loading import is_plain
+from .._models.members import entries_in
+from .._models.modules import unwrap
+from .._models.template import Template
+
+_TABLES = ("_modules", "_parameters", "_buffers", "_non_persistent_buffers_set")
+
+
+class ModelReference:
+    """A module and its outermost wrapper. It is an ordinary reference until weaken() is called."""
+
+    def __init__(self, model: torch.nn.Module) -> None:
+        module = unwrap(model)
+        self._module: Callable[[], torch.nn.Module | None] = lambda: module
+        self._model: Callable[[], torch.nn.Module | None] = lambda: model
+        self.cancel: Callable[[], object] = lambda: None
+        """Nobody is told any more when the module is freed."""
+
+    @property
+    def module(self) -> torch.nn.Module:
+        """Once it has been freed: a module of its class around its layers and tensors."""
+        module = self._module()
+        return self._shell if module is None else module
+
+    @property
+    def model(self) -> torch.nn.Module:
+        model = self._model()
+        return self.module if model is None else model
+
+    def weaken(self, template: Template, on_free: Callable[[], None]) -> None:
+        """Keeps the layers, which updates read, but not the module: its own attributes often refer to it."""
+        module, self._template = self.module, template
+        own = vars(module)
+        self._parts = {key: value.detach() for key, value in own.items() if is_plain(value)}
+        self._parts.update((key, own[key]) for key in _TABLES if key in own)
+        self._module, self._model = weakref.ref(module), weakref.ref(self.model)
+        self.cancel = call_when_freed(module, on_free)
+
+    @functools.cached_property
+    def _shell(self) -> torch.nn.Module:
+        shell = object.__new__(type(self._template.structure))
+        vars(shell).update(vars(self._template.structure), **self._parts)
+        return shell
+
+
+def call_when_freed(module: torch.nn.Module, call: Callable[[], None]) -> Callable[[], object]:
+    """Returns what cancels that.
+
+    Python before 3.12 may crash if it collects a weakref.ref with a callback while the referent is being freed.
+    """
+    finalizer = weakref.finalize(module, call)
+    finalizer.atexit = False
+    return finalizer.detach
+
+
+def stand_in_for(module: torch.nn.Module, averaged: Collection[int], known: Mapping[int, Any]) -> torch.nn.Module:
+    """A copy that shares the module's memory. averaged: the ids of parameters to do without. known: as for Template."""
+    tensors = {}
+    for _, _, _, tensor, _ in entries_in(module):
+        if is_plain(tensor) and tensor.grad_fn is None:
+            value = tensor.detach()
+            if id(tensor) in averaged and tensor.is_floating_point():  # as NaN it cannot get into an EMA unnoticed
+                value = torch.full((), math.nan, device=tensor.device).to(tensor.dtype).expand(tensor.shape)
+            is_parameter = isinstance(tensor, torch.nn.Parameter)
+            tensors[id(tensor)] = torch.nn.Parameter(value, tensor.requires_grad) if is_parameter else value
+    return Template(module, {**tensors, **known}).structure

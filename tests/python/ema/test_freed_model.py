@@ -1,0 +1,164 @@
+"""A script may delete its model and go on using the EMA, as with the originals, which have a copy."""
+
+import copy
+import gc
+import threading
+import weakref
+
+import emad
+import emad.torch
+import pytest
+import torch
+from ema_classes import KINDS
+from emad._ema import module_source
+from test_whole_models import CASES, HALF, Net
+from torch import nn
+from torch.multiprocessing.reductions import StorageWeakRef
+from whole_models import MODULES, Job
+
+pytestmark = pytest.mark.filterwarnings("ignore:emad. beside", "error::pytest.PytestUnraisableExceptionWarning")
+
+FREEING = [kind for kind in KINDS if kind != "EMA"]  # the original of that one has the model, too
+
+
+class Counting(nn.Linear):
+    calls = 0
+
+    def forward(self, x):
+        self.calls += self.training
+        return super().forward(x)
+
+    def get_extra_state(self):
+        return self.calls
+
+    def set_extra_state(self, calls):
+        self.calls = calls
+
+
+class Recurrent(Net):
+    """It has its parameters in a list, too."""
+
+    def __init__(self):
+        super().__init__()
+        self.memory = nn.LSTM(8, 8)
+
+    def forward(self, x):
+        return self.memory(super().forward(x))[0]
+
+
+class Viewing(Net):
+    def __init__(self):
+        super().__init__(table=torch.arange(16.0).view(2, 8))
+        self.row = self.table[1]
+
+    def forward(self, x):
+        return super().forward(x) + self.row
+
+
+MODELS = {
+    **{case: values[:3] for case, values in CASES.items()},
+    "extra-state": (lambda: Net(Counting(8, 8)), HALF, ()),
+    "recurrent": (Recurrent, HALF, ()),
+    "view": (Viewing, HALF, ()),
+}
+
+
+@pytest.fixture
+def no_collector():
+    torch.optim.SGD(Net().parameters(), 0.1)  # the imports of the first optimizer leave its caller's frame in a cycle
+    gc.disable()
+    yield
+    gc.enable()
+
+
+def delete_model(job):
+    """Returns whether the model and the memory of its averaged parameters are gone."""
+    named = (one for one in job.model.named_parameters() if not one[0].startswith((*job.follows, "teacher_model")))
+    model, storages = weakref.ref(job.model), [StorageWeakRef(one.untyped_storage()) for _, one in named]
+    del job.model, job.optimizer
+    return model() is None and all(one.expired() for one in storages)
+
+
+def check_same(found, wanted):
+    if isinstance(wanted, (dict, list)):
+        assert len(found) == len(wanted)
+        for key in wanted if isinstance(wanted, dict) else range(len(wanted)):
+            check_same(found[key], wanted[key])
+    else:
+        assert torch.equal(found, wanted) if torch.is_tensor(wanted) else found == wanted
+
+
+def all_cases():
+    for row, case in enumerate(MODELS):
+        for column, kind in enumerate(FREEING):
+            # As with its original, what this class does not average is lost with the model.
+            if (kind, case) != ("ExponentialMovingAverage", "dropped-parameters"):
+                yield pytest.param(kind, case, marks=[pytest.mark.long] * (row != column), id=f"{kind}-{case}")
+
+
+@pytest.mark.skipif(torch.__version__ < (2, 1), reason="this PyTorch has no untyped storages")
+@pytest.mark.parametrize("when", ["open", "read", "closed"])
+@pytest.mark.parametrize(("kind", "case"), list(all_cases()))
+def test_a_deleted_model_is_freed_and_its_ema_stays_whole(client, name, tmp_path, no_collector, kind, case, when):
+    job, alive = (Job(kind, *MODELS[case], client=client, name=f"{name}/{one}") for one in ("freed", "alive"))
+    for one in (job, alive):
+        kept = one.module() if when == "read" else None
+        one.train(1, 5)
+        if when == "closed":
+            one.ema.close()
+    assert delete_model(job)
+
+    check_same(job.ema.state_dict(), alive.ema.state_dict())
+    for one in (job, alive):
+        one.ema.save(tmp_path / f"{id(one)}.pt")
+    check_same(*(torch.load(tmp_path / f"{id(one)}.pt", weights_only=False) for one in (job, alive)))
+    job.model = copy.deepcopy(alive.model)
+    alive.check(job.module())
+    if kind in MODULES:
+        other = MODELS[case][0]()
+        job.ema.copy_to(other)
+        alive.check(other)
+    job.ema.load_state_dict(copy.deepcopy(alive.ema.state_dict()))
+    alive.check(job.module())
+    if when != "closed" and kind != "ExponentialMovingAverage":
+        job.optimizer = torch.optim.SGD([one for one in job.model.parameters() if one.requires_grad], 0.05)
+        alive.train(6, 7).check(job.train(6, 7).module())
+    del kept
+    job.ema.close(), alive.ema.close()
+
+
+@pytest.mark.parametrize("kind", ["ModelEMA", "AveragedModel", "ModelEmaV3"])
+def test_the_ema_of_a_temporary_model_starts_from_its_weights(client, name, kind):
+    model = Net()
+    with KINDS[kind].make(copy.deepcopy(model), client=client, name=name) as ema:
+        check_same(getattr(ema, MODULES[kind]).state_dict(), model.state_dict())
+
+
+def test_a_new_container_for_each_update_costs_one_stand_in(client, name, monkeypatch):
+    made, make = [], module_source.stand_in_for
+    monkeypatch.setattr(module_source, "stand_in_for", lambda *given: made.append(1) or make(*given))
+    layers = [nn.Linear(2, 2), nn.Linear(2, 2)]
+    with emad.torch.ModelEMA(nn.ModuleList(layers), schedule="constant:decay=0", client=client, name=name) as ema:
+        for _ in range(4):
+            layers[0].weight.data.add_(1)
+            ema.update(nn.ModuleList(layers))
+            check_same(ema.ema.state_dict(), nn.ModuleList(layers).state_dict())
+    assert len(made) == 1
+
+
+def test_a_layer_that_the_script_keeps_is_left_alone(client, name):
+    job = Job("ModelEMA", Net, HALF, (), client=client, name=name).train(1, 2)
+    with job.ema:
+        head, before = job.model.head, copy.deepcopy(job.model.head.state_dict())
+        del job.model
+        job.ema.ema(job.batch(0))
+        check_same(head.state_dict(), before)
+
+
+def test_another_thread_may_free_the_model(client, name):
+    job = Job("ModelEMA", Net, HALF, (), client=client, name=name).train(1, 2)
+    with job.ema:
+        wanted = job.expected()
+        thread = threading.Thread(target=delete_model, args=[job])
+        thread.start(), thread.join()
+        torch.testing.assert_close(job.ema.ema(job.batch(0)), wanted(job.batch(0)))

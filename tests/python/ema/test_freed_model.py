@@ -162,3 +162,28 @@ def test_another_thread_may_free_the_model(client, name):
         thread = threading.Thread(target=delete_model, args=[job])
         thread.start(), thread.join()
         torch.testing.assert_close(job.ema.ema(job.batch(0)), wanted(job.batch(0)))
+
+
+COLLECTING = """
+import gc, torch, emad.torch
+
+model = torch.nn.Linear(2, 2)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+for allocations in range(20):
+    gc.disable()
+    ema = emad.torch.ModelEMA(model, optimizer=optimizer)
+    ema.update(model)
+    ema.close()  # its hooks are garbage now
+    tuples = [tuple(range(size)) for size in range(1, 20) for _ in range(2001)]  # so that no new one is a reused one
+    gc.set_threshold(gc.get_count()[0] + allocations, 1000, 1000)
+    gc.enable()
+    del ema
+    gc.collect()
+    del tuples
+"""
+
+
+@pytest.mark.long
+def test_the_garbage_collector_may_run_while_an_ema_is_freed(run_python):
+    done = run_python(COLLECTING)
+    assert done.returncode == 0, done.stderr

@@ -27,6 +27,7 @@ from .._models.compiled import in_each_step
 from .._models.loading import foreign_state
 from .._models.members import named_parameters_in
 from .._models.modules import canonical_names, is_unreadable, register_all, unwrap
+from .._models.optimizers import weakly
 from .._models.stages import is_stage_list
 from .._models.swap import raw_values, stored_weights, write_weights
 from .._push.arguments import whole_number
@@ -92,8 +93,7 @@ class ExponentialMovingAverage(Adapter):
             held = source if self._holder is None else ModuleSource(self._holder, type(self).__name__, given)
             held.kind, held.lacks = kind, lacking_in_list(module, chosen)
             self._engine = Engine(held, given, Setup(Schedule(given.own_schedule or _schedule_of(self._decay, self._counts))))
-        release = weakref.WeakMethod(self._engine.release_dead)
-        source.on_death = lambda: (release() or (lambda: None))()
+        source.on_death = weakly(self._engine.release_dead)
 
     @property
     def decay(self) -> float:

@@ -7,7 +7,6 @@ parts that it has of the model's. To compute, it puts them in the place of the m
 from __future__ import annotations
 
 import copy
-import weakref
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
@@ -16,6 +15,7 @@ import torch
 from .._models.members import layers_in, parameters_in
 from .._models.modes import Modes, own_layers
 from .._models.modules import Place, Places, register_all
+from .._models.optimizers import weakly
 from .._models.param_gather import check_gathered
 from .._models.saving import with_extra_state
 from .held import Held, held_of
@@ -43,7 +43,7 @@ class ShardedCopy(torch.nn.Module):
         """
         super().__init__()
         # In a tuple: the model must not become a child.
-        self._lender = model, weakref.WeakMethod(fence)
+        self._lender = model, weakly(fence)
         self._hooks = hooks
         made: dict[int, torch.Tensor] = {}  # tied weights are one tensor here as well
         tensors = {}
@@ -60,10 +60,9 @@ class ShardedCopy(torch.nn.Module):
 
     def forward(self, *arguments: Any, **options: Any) -> Any:
         """Computes with the model's modules and this copy's weights. All processes must call it."""
-        model, fence = self._lender[0], self._lender[1]()
+        model, fence = self._lender
         check_gathered(parameters_in(model))
-        if fence is not None:
-            fence()
+        fence()
         modes = [(module, module.training) for module in layers_in(model)]
         own = [(layer, {key: vars(layer)[key] for key in tables}) for layer, tables in self._hooks]
         try:

@@ -1,10 +1,12 @@
-"""Under DDP a replica never waits for rank 0 to do what has failed there, and agrees with it after the outage."""
+"""No rank waits for another one to do what has failed there, and all agree after the outage."""
 
 import signal
 import threading
 from multiprocessing.connection import Listener
 
 import pytest
+import torch
+from nodes import HERE, running_nodes
 from ranks import need_gloo, run_ranks
 
 pytestmark = [pytest.mark.long, need_gloo]
@@ -17,14 +19,20 @@ from emad._group import copies
 
 copies._NOTE_SECONDS_MIN = 3600  # a replica that waits in vain makes the test time out
 warnings.simplefilter("ignore", emad.DaemonWarning)
-address, failure, kind, event = sys.argv[1:]
+address, failure, layout, kind, event = sys.argv[1:]
 dist.init_process_group("gloo")
 torch.manual_seed(0)
-model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+if layout == "replicas":
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+else:
+    from torch.distributed.fsdp import fully_shard
+
+    model = fully_shard(torch.nn.Linear(4, 4))
 optimizer = torch.optim.SGD(model.parameters(), 0.01)
 options, steps = {"name": "net", "timeout": 2}, 0
 if kind == "ModelEMA":
-    ema = emad.torch.ModelEMA(model, schedule="constant:decay=0", **options)
+    make = lambda: emad.torch.ModelEMA(model, schedule="constant:decay=0", optimizer=optimizer, **options)
+    ema = make()
     update, count, module = lambda: ema.update(model), lambda: ema.updates, lambda: ema.ema
 elif kind == "EMA":
     ema = emad.torch.EMA(model, beta=0, update_after_step=0, update_every=1, **options)
@@ -55,9 +63,13 @@ def train(number, order=None):
         steps += 1
 
 
+def tensors_of(module):
+    return [getattr(one, "to_local", one.detach)() for one in module.state_dict().values()]
+
+
 def is_current():
     try:
-        found = all(map(torch.equal, module().parameters(), model.parameters()))
+        found = all(map(torch.equal, tensors_of(module()), tensors_of(model)))
     except emad.Error:
         found = False
     told = [None, None]
@@ -69,7 +81,12 @@ train(5)
 state = ema.state_dict()
 state = {key: value.clone() if torch.is_tensor(value) else value for key, value in state.items()}
 dist.barrier()
-if event == "load":
+if event in ("restart", "weights"):
+    ema.close()
+    dist.barrier()
+    options["resume"] = "auto" if event == "weights" else None
+    ema = make()
+if event in ("load", "restart"):
     ema.load_state_dict(state)
 train(1, failure)
 train(20)
@@ -79,7 +96,7 @@ while not is_current():
 for _ in range(5):
     train(1)
     assert is_current()
-assert count() == {"load": steps, "assign": 3, "step": 1}[event], (count(), steps)
+assert count() == {"assign": 3, "step": 1}.get(event, steps), (count(), steps)
 ema.load_state_dict(state)
 train(1)
 assert is_current()
@@ -87,22 +104,31 @@ ema.close()
 """
 
 
-@pytest.mark.parametrize("failure", ["kill", "stop"])
-@pytest.mark.parametrize("case", ["ModelEMA load", "EMA load", "EMA assign", "ModelEmaV3 step"])
-def test_the_daemon_fails_while_a_replica_waits_for_rank_0(own_daemon, tmp_path, failure, case):
-    """The replica waits in the first update after a load, and in each one for which the script sets the count back."""
-    orders = {
-        "kill": own_daemon.kill,
-        "stop": lambda: own_daemon.signal(signal.SIGSTOP),
-        "recover": own_daemon.start if failure == "kill" else lambda: own_daemon.signal(signal.SIGCONT),
-    }
+CASES = [
+    *(f"replicas {case}" for case in ("EMA load", "EMA assign", "ModelEmaV3 step")),
+    *(f"{layout} ModelEMA {event}" for layout in ("replicas", "shards") for event in ("load", "restart", "weights")),
+    "shards ModelEmaV3 step",
+]
 
-    def obey():
+
+@pytest.mark.parametrize(("failure", "node_count"), [("kill", 1), ("stop", 1), ("kill", 2)])
+@pytest.mark.parametrize("case", CASES)
+def test_the_daemon_fails_while_a_rank_waits_for_rank_0(tmp_path, failure, node_count, case):
+    """It waits in the first update after a resume, and in each one for which the script sets the count back."""
+    if "shards" in case and torch.__version__ < (2, 8):
+        pytest.skip("this PyTorch has no FSDP2 on a CPU")
+
+    def obey(daemon):
+        orders = {
+            "kill": daemon.kill,
+            "stop": lambda: daemon.signal(signal.SIGSTOP),
+            "recover": daemon.start if failure == "kill" else lambda: daemon.signal(signal.SIGCONT),
+        }
         for _ in range(2):
             with listener.accept() as job:
                 orders[job.recv()]()
                 job.send(None)
 
-    with Listener(str(tmp_path / "orders")) as listener:
-        threading.Thread(target=obey, daemon=True).start()
-        run_ranks(own_daemon, ["-c", JOB, listener.address, failure, *case.split()])
+    with running_nodes(tmp_path, (HERE,) * node_count) as nodes, Listener(str(tmp_path / "orders")) as listener:
+        threading.Thread(target=obey, args=nodes[:1], daemon=True).start()
+        run_ranks(None, ["-c", JOB, listener.address, failure, *case.split()], nodes=nodes)

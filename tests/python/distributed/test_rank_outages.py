@@ -93,6 +93,7 @@ train(20)
 train(1, "recover")
 while not is_current():
     train(1)
+train(1)  # a replica does not wait for rank 0 in the update after a failure
 for _ in range(5):
     train(1)
     assert is_current()

@@ -11,11 +11,12 @@ import subprocess
 import time
 
 import pytest
-import safetensors.torch
 import torch
 from conftest import WAIT_SECONDS
 from test_readme import examples
 from warm_python import warm_python
+
+load_file = pytest.importorskip("safetensors.torch").load_file
 
 NAME, STEPS, EVENT_STEP = "run42/net", 1000, 101
 
@@ -115,7 +116,7 @@ class User:
         path = self.daemon.directory / "ema.safetensors"
         done = self.emactl("export", NAME, "-o", path, *(options or ("--min-step", step, "--timeout", WAIT_SECONDS)))
         expected = torch.load(self.folder / f"expected-{step}.pt")
-        torch.testing.assert_close(safetensors.torch.load_file(path), dict(expected), rtol=0, atol=0)
+        torch.testing.assert_close(load_file(path), dict(expected), rtol=0, atol=0)
         return done.stderr
 
     def check_end(self, job):

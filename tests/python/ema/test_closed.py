@@ -4,9 +4,9 @@ import warnings
 
 import emad
 import pytest
-import safetensors.torch
 import torch
 from ema_classes import KINDS, Training, plain
+from emad._files.torch_files import map_safetensors
 from ranks import need_gloo, run_ranks
 
 pytestmark = pytest.mark.filterwarnings("error::emad.EmadWarning")
@@ -32,7 +32,7 @@ def reads(training, path):
     """What each way of reading gives. The last one overwrites the model."""
     training.ema.flush()
     step = training.ema.save(path).step
-    found = [step, plain(safetensors.torch.load_file(path)), plain(training.saved())]
+    found = [step, plain(map_safetensors(path)[0]), plain(training.saved())]
     if not isinstance(training.ema, emad.torch.EMAModel):
         found.append(swapped(training))
     return [*found, training.shown(), copied(training)]

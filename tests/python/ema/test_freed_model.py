@@ -164,6 +164,36 @@ def test_another_thread_may_free_the_model(client, name):
         torch.testing.assert_close(job.ema.ema(job.batch(0)), wanted(job.batch(0)))
 
 
+TRACES = {
+    "export": lambda module, x: torch.export.export(module, (x,), strict=False).module()(x),
+    "trace": lambda module, x: torch.jit.trace(module, x, check_trace=False)(x),
+    "grad": lambda module, x: torch.func.grad(lambda x: module(x).square().sum() / 2)(x),
+    "inference": lambda module, x: torch.inference_mode()(module)(x),
+    "compile": lambda module, x: torch.compile(module, backend="eager")(x),
+}
+
+
+class Collecting(nn.Module):
+    def forward(self, x):
+        gc.collect()
+        return x * 1
+
+
+@pytest.mark.long
+@pytest.mark.skipif(torch.__version__ < (2, 4), reason="this PyTorch has not all of these ways")
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.parametrize("way", TRACES)
+def test_the_model_may_be_collected_while_pytorch_traces_another(client, name, no_collector, way):
+    job = Job("ModelEMA", Net, HALF, (), client=client, name=name).train(1, 2)
+    with job.ema:
+        wanted, x = job.expected(), job.batch(0)
+        job.model.cycle = [job.model]
+        del job.model, job.optimizer
+        torch.testing.assert_close(TRACES[way](Collecting(), x), x)
+        job.ema.load_state_dict(job.ema.state_dict())
+        torch.testing.assert_close(job.ema.ema(x), wanted(x))
+
+
 COLLECTING = """
 import gc, torch, emad.torch
 

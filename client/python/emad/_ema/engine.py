@@ -24,6 +24,7 @@ from .._client import Client, Exported
 from .._device.accelerator import free_cached
 from .._errors import ClosedError, Error, LimitError, ScheduleError
 from .._models import live, modules
+from .._models.compiled import uncompiled
 from .._models.members import parameters_in
 from .._models.modes import Modes, TrainedModes
 from .._models.optimizers import (
@@ -43,6 +44,7 @@ from .._warn import UsageWarning, warn
 from .callbacks import training_goes_on
 from .exporter import Exporter
 from .missing_update import MissingUpdate
+from .model_reference import is_traced
 from .options import Options
 from .pusher import Pusher
 from .reader import Reader
@@ -443,14 +445,16 @@ class Engine:
         if topology.plan is not None and source.attributes():
             rows()  # the run keeps its attributes beside those of the plan
 
+    @uncompiled
     def _hear_free(self, process: int, has_ended: Callable[[], bool] = sys.is_finalizing) -> None:
         """The script has freed the model. The garbage collector may call this in any thread, and at any time."""
         if has_ended() or program_ends() or os.getpid() != process:
             return
-        if not self.is_between_updates or self.pusher.is_capturing():
+        if not self.is_between_updates or self.pusher.is_capturing() or is_traced():
             return
         session = self.session
-        with self.lock, contextlib.suppress(Error):  # a model that no longer fits its EMA stays as it is
+        # If no stand-in can be made, the model's layers stay.
+        with self.lock, torch.inference_mode(False), contextlib.suppress(Exception):
             self.pusher.fence()
             may_be_start = session.record.is_undecided or not session.has_updated.is_set()
             if session.source.module is not None and not (may_be_start or self._modes.may_write):

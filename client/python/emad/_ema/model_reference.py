@@ -14,6 +14,7 @@ from typing import Any
 
 import torch
 
+from .._models.compiled import is_compiling
 from .._models.loading import is_plain
 from .._models.members import entries_in
 from .._models.modules import unwrap
@@ -67,6 +68,12 @@ def call_when_freed(module: torch.nn.Module, call: Callable[[], None]) -> Callab
     finalizer = weakref.finalize(module, call)
     finalizer.atexit = False
     return finalizer.detach
+
+
+def is_traced() -> bool:
+    """Whether PyTorch would record or transform this thread's operations on tensors."""
+    checks = "_is_tracing", "_len_torch_dispatch_stack", "_are_functorch_transforms_active"
+    return is_compiling() or any(getattr(torch._C, name, bool)() for name in checks)  # noqa: SLF001  # no public call
 
 
 def stand_in_for(module: torch.nn.Module, averaged: Collection[int], known: Mapping[int, Any]) -> torch.nn.Module:

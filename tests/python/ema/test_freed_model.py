@@ -3,6 +3,7 @@
 import copy
 import gc
 import threading
+import warnings
 import weakref
 
 import emad
@@ -11,7 +12,7 @@ import pytest
 import torch
 from ema_classes import KINDS
 from emad._ema import module_source
-from test_whole_models import CASES, HALF, Net
+from test_whole_models import CASES, HALF, Merging, Net
 from torch import nn
 from torch.multiprocessing.reductions import StorageWeakRef
 from whole_models import MODULES, Job
@@ -60,6 +61,7 @@ MODELS = {
     "extra-state": (lambda: Net(Counting(8, 8)), HALF, ()),
     "recurrent": (Recurrent, HALF, ()),
     "view": (Viewing, HALF, ()),
+    "merging": (lambda: Net(Merging(8, 8)), HALF, ()),
 }
 
 
@@ -77,6 +79,12 @@ def delete_model(job):
     model, storages = weakref.ref(job.model), [StorageWeakRef(one.untyped_storage()) for _, one in named]
     del job.model, job.optimizer
     return model() is None and all(one.expired() for one in storages)
+
+
+def delete_optimizer(job):
+    del job.optimizer
+    if torch.__version__ < (2, 0):  # it has no hooks, and its wrapped step() is a cycle
+        gc.collect()
 
 
 def check_same(found, wanted):
@@ -134,6 +142,77 @@ def test_the_ema_of_a_temporary_model_starts_from_its_weights(client, name, kind
         check_same(getattr(ema, MODULES[kind]).state_dict(), model.state_dict())
 
 
+@pytest.mark.parametrize("kind", ["ModelEMA", "AveragedModel", "ModelEmaV3"])
+@pytest.mark.parametrize("dropped", [None, "first.bias", "head.bias"])
+def test_a_model_may_be_freed_while_its_weights_are_merged(client, name, no_collector, kind, dropped):
+    schedule, follows = (f"{HALF};drop={dropped}", (dropped,)) if dropped else (HALF, ())
+    job = Job(kind, lambda: Net(Merging(8, 8)), schedule, follows, client=client, name=name).train(1, 3)
+    with job.ema:
+        wanted, watched = job.expected(), weakref.ref(job.model.eval().first.weight)
+        delete_optimizer(job)
+        del job.model
+        assert watched() is None
+        torch.testing.assert_close(job.module().eval()(job.batch(0)), wanted(job.batch(0)))
+
+
+def evaluate(client, name, run, is_original, freed):
+    """What a job sees that loads a checkpoint, and its warnings. freed: when it deletes its model."""
+    trained = Job("ModelEMA", Net, HALF, (), client=client, name=name).train(1, 3)
+    with trained.ema:
+        checkpoint, model = trained.ema.state_dict(), copy.deepcopy(trained.model)
+        trained.train(4, 5)
+    if is_original:
+        checkpoint["ema"] = {key: value.clone() for key, value in checkpoint["ema"].items()}
+    storages = [StorageWeakRef(one.untyped_storage()) for one in model.parameters()]
+    given = {"same": name, "new": f"{name}-new", "unnamed": None}[run]
+    with warnings.catch_warnings(record=True) as heard:
+        warnings.simplefilter("always", emad.EmadWarning)
+        with emad.torch.ModelEMA(model, schedule=HALF, client=client, name=given) as ema:
+            model = None if freed == "before the load" else model
+            ema.load_state_dict(checkpoint)
+            model = None if freed == "after the load" else model
+            gc.collect()
+            assert all(one.expired() == (freed != "never") for one in storages)
+            seen = [ema.state_dict(), copy.deepcopy(ema.ema.state_dict())]
+            ema.flush()
+            ema.score({"loss": 1.0})
+            with client.view(ema.name) as view:
+                seen += [view.step, {key: value.clone() for key, value in view.state_dict().items()}]
+    return [*seen, [str(one.message).replace(ema.name, "").replace(name, "") for one in heard]]
+
+
+@pytest.mark.skipif(torch.__version__ < (2, 1), reason="this PyTorch has no untyped storages")
+@pytest.mark.parametrize("is_original", [False, pytest.param(True, marks=pytest.mark.long)], ids=["own", "original"])
+@pytest.mark.parametrize("run", ["same", "new", "unnamed"])
+def test_a_job_that_only_evaluates_frees_its_model(client, name, no_collector, run, is_original):
+    wanted = evaluate(client, f"{name}/kept", run, is_original, "never")
+    for number, freed in enumerate(("before the load", "after the load")):
+        check_same(evaluate(client, f"{name}/{number}", run, is_original, freed), wanted)
+
+
+def test_a_tensor_that_a_resume_has_added_outlives_the_model(client, name):
+    Job("ModelEMA", Net, HALF, (), client=client, name=name).train(1, 2).ema.close()
+    model = Net(nn.Sequential(nn.Linear(8, 8)))
+    wanted = model.first[0].weight.detach().clone()
+    with emad.torch.ModelEMA(model, schedule=HALF, client=client, name=name, resume="adapt") as ema:
+        ema.score({"loss": 1.0})
+        del model
+        assert torch.equal(ema.ema.first[0].weight, wanted)
+
+
+@pytest.mark.skipif(torch.__version__ < (2, 1), reason="this PyTorch has no untyped storages")
+@pytest.mark.parametrize("kind", ["ModelEMA", "AveragedModel", "ModelEmaV3"])
+def test_each_model_of_one_ema_is_freed(client, name, no_collector, kind):
+    job, alive = (Job(kind, Net, HALF, (), client=client, name=f"{name}/{one}") for one in ("freed", "alive"))
+    with job.ema, alive.ema:
+        for step in (1, 3, 5):
+            job.train(step, step + 1), alive.train(step, step + 1)
+            assert delete_model(job)
+            alive.check(job.module())
+            job.model = copy.deepcopy(alive.model)
+            job.optimizer = torch.optim.SGD(job.model.parameters(), 0.05)
+
+
 def test_a_new_container_for_each_update_costs_one_stand_in(client, name, monkeypatch):
     made, make = [], module_source.stand_in_for
     monkeypatch.setattr(module_source, "stand_in_for", lambda *given: made.append(1) or make(*given))
@@ -146,6 +225,32 @@ def test_a_new_container_for_each_update_costs_one_stand_in(client, name, monkey
     assert len(made) == 1
 
 
+def test_the_ema_of_a_temporary_container_resumes(client, name):
+    def start(name):
+        torch.manual_seed(0)
+        layers = [nn.Linear(8, 8), nn.BatchNorm1d(8)]
+        optimizer = torch.optim.Adam(nn.Sequential(*layers).parameters(), 0.05)
+        options = {"schedule": HALF, "optimizer": optimizer, "client": client, "name": name}
+        return layers, optimizer, emad.torch.ModelEMA(nn.Sequential(*layers), **options)
+
+    def train(layers, optimizer, ema, steps):
+        for step in steps:
+            optimizer.zero_grad()
+            nn.Sequential(*layers)(Job.batch(step)).sin().mean().backward()
+            optimizer.step()
+            ema.update(nn.Sequential(*layers))
+        with ema:
+            return copy.deepcopy([ema.state_dict(), nn.Sequential(*layers).state_dict(), optimizer.state_dict()])
+
+    saved = train(*start(name), range(3))
+    layers, optimizer, ema = start(name)
+    ema.load_state_dict(saved[0])
+    gc.collect()
+    nn.Sequential(*layers).load_state_dict(saved[1])
+    optimizer.load_state_dict(saved[2])
+    check_same(train(layers, optimizer, ema, range(3, 6)), train(*start(f"{name}/uninterrupted"), range(6)))
+
+
 def test_a_layer_that_the_script_keeps_is_left_alone(client, name):
     job = Job("ModelEMA", Net, HALF, (), client=client, name=name).train(1, 2)
     with job.ema:
@@ -155,13 +260,61 @@ def test_a_layer_that_the_script_keeps_is_left_alone(client, name):
         check_same(head.state_dict(), before)
 
 
-def test_another_thread_may_free_the_model(client, name):
+def in_thread(work):
+    thread = threading.Thread(target=work)
+    thread.start(), thread.join()
+
+
+def test_the_weights_of_a_model_that_another_thread_frees_go_with_the_next_collection(client, name, no_collector):
     job = Job("ModelEMA", Net, HALF, (), client=client, name=name).train(1, 2)
     with job.ema:
-        wanted = job.expected()
-        thread = threading.Thread(target=delete_model, args=[job])
-        thread.start(), thread.join()
+        wanted, watched = job.expected(), weakref.ref(job.model.head.weight)
+        in_thread(lambda: (vars(job).update(model=None, optimizer=None), gc.collect()))
+        gc.collect()
+        assert watched() is None
         torch.testing.assert_close(job.ema.ema(job.batch(0)), wanted(job.batch(0)))
+
+
+def test_the_main_thread_frees_a_model_that_another_has_trained(client, name, no_collector):
+    job = Job("ModelEMA", Net, HALF, (), client=client, name=name)
+    with job.ema:
+        in_thread(lambda: job.train(1, 2))
+        wanted, watched = job.expected(), weakref.ref(job.model.head.weight)
+        delete_optimizer(job)
+        del job.model
+        assert watched() is None
+        torch.testing.assert_close(job.ema.ema(job.batch(0)), wanted(job.batch(0)))
+
+
+def test_a_collection_that_was_due_leaves_the_next_model_alone(client, name, no_collector):
+    job = Job("ModelEMA", Net, HALF, (), client=client, name=name).train(1, 2)
+    with job.ema:
+        following = copy.deepcopy(job.model)
+        in_thread(lambda: vars(job).update(model=following, optimizer=torch.optim.SGD(following.parameters(), 0.05)))
+        job.train(3, 3)
+        gc.collect()
+        assert job.ema._engine.session.source.module is following
+
+
+class Tapping(Net):
+    def __init__(self):
+        super().__init__()
+        self.norm.register_forward_hook(self.tap)
+
+    def tap(self, _layer, _inputs, output):
+        return output * 2
+
+
+def test_a_model_to_which_a_layer_refers_is_freed_with_its_ema(client, name):
+    job = Job("ModelEMA", Tapping, HALF, (), client=client, name=name).train(1, 2)
+    with job.ema:
+        wanted, watched = job.expected(), weakref.ref(job.model.head.weight)
+        del job.model, job.optimizer
+        gc.collect()
+        torch.testing.assert_close(job.ema.ema(job.batch(0)), wanted(job.batch(0)))
+    del job
+    gc.collect()
+    assert watched() is None
 
 
 TRACES = {
@@ -186,10 +339,12 @@ class Collecting(nn.Module):
 def test_the_model_may_be_collected_while_pytorch_traces_another(client, name, no_collector, way):
     job = Job("ModelEMA", Net, HALF, (), client=client, name=name).train(1, 2)
     with job.ema:
-        wanted, x = job.expected(), job.batch(0)
+        wanted, x, watched = job.expected(), job.batch(0), weakref.ref(job.model.head.weight)
         job.model.cycle = [job.model]
         del job.model, job.optimizer
         torch.testing.assert_close(TRACES[way](Collecting(), x), x)
+        gc.collect()
+        assert watched() is None
         job.ema.load_state_dict(job.ema.state_dict())
         torch.testing.assert_close(job.ema.ema(x), wanted(x))
 

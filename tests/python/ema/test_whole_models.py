@@ -124,6 +124,9 @@ def as_rank(folder):
         resumed.model.load_state_dict(state["model"])
         resumed.ema.load_state_dict(state["ema"])
         alone.train(4, 5).check(resumed.train(4, 5).module())
+        del resumed.model, resumed.optimizer
+        gc.collect()
+        alone.check(resumed.module())  # it computes with the model's layers, which PyTorch cannot copy
         for one in (alone, job, resumed):
             one.ema.close()
     torch.distributed.destroy_process_group()

@@ -44,7 +44,7 @@ from .._warn import UsageWarning, warn
 from .callbacks import training_goes_on
 from .exporter import Exporter
 from .missing_update import MissingUpdate
-from .model_reference import is_traced
+from .model_reference import call_at_next_collection, is_traced
 from .options import Options
 from .pusher import Pusher
 from .reader import Reader
@@ -258,6 +258,7 @@ class Engine:
         self.session.reconfigure(schedule, register)
         if incoming is not None:
             self._missing_update.hear_load()
+            self.session.source.on_free()  # if the model is gone, its weights were kept as the EMA's first values
 
     @entry
     def is_load_refused(self, problems: Sequence[str]) -> bool:
@@ -450,14 +451,19 @@ class Engine:
         """The script has freed the model. The garbage collector may call this in any thread, and at any time."""
         if has_ended() or program_ends() or os.getpid() != process:
             return
-        if not self.is_between_updates or self.pusher.is_capturing() or is_traced():
-            return
         session = self.session
+        # Any other thread may be one that the fence waits for.
+        is_script = threading.get_ident() in (self.turns.training_thread, threading.main_thread().ident)
+        if not is_script or self.turns.callers or self.pusher.is_capturing() or is_traced():
+            if session.source.is_freed:
+                call_at_next_collection(session.source.on_free)
+            return
         # If no stand-in can be made, the model's layers stay.
         with self.lock, torch.inference_mode(False), contextlib.suppress(Exception):
             self.pusher.fence()
-            may_be_start = session.record.is_undecided or not session.has_updated.is_set()
-            if session.source.module is not None and not (may_be_start or self._modes.may_write):
+            has_new_tensors = session.options.resume == "adapt" and not session.has_updated.is_set()
+            may_be_first_values = session.record.is_undecided or has_new_tensors
+            if session.source.is_freed and not may_be_first_values:
                 self.pusher.release_all()
                 self.shadow.forget_model()
                 session.source.forget_weights(set().union(*map(session.dropped, session.profiles(rules=()))))

@@ -44,6 +44,10 @@ class ModelReference:
         model = self._model()
         return self.module if model is None else model
 
+    @property
+    def is_freed(self) -> bool:
+        return self._module() is None
+
     def weaken(self, template: Template, on_free: Callable[[], None]) -> None:
         """Keeps the layers, which updates read, but not the module: its own attributes often refer to it."""
         module, self._template = self.module, template
@@ -60,14 +64,21 @@ class ModelReference:
         return shell
 
 
-def call_when_freed(module: torch.nn.Module, call: Callable[[], None]) -> Callable[[], object]:
+def call_when_freed(watched: object, call: Callable[[], None]) -> Callable[[], object]:
     """Returns what cancels that.
 
     Python before 3.12 may crash if it collects a weakref.ref with a callback while the referent is being freed.
     """
-    finalizer = weakref.finalize(module, call)
+    finalizer = weakref.finalize(watched, call)
     finalizer.atexit = False
     return finalizer.detach
+
+
+def call_at_next_collection(call: Callable[[], None]) -> None:
+    def cycle() -> object:  # it refers to itself, so only the garbage collector frees it
+        return cycle
+
+    call_when_freed(cycle, call)
 
 
 def is_traced() -> bool:

@@ -27,8 +27,9 @@ from .._models.loading import (
     widened,
 )
 from .._models.masters import Masters
-from .._models.members import layers_in, named_parameters_in
+from .._models.members import layers_in, named_parameters_in, parameters_in
 from .._models.mirror import Mirror
+from .._models.modes import writing_layers
 from .._models.modules import (
     Place,
     Places,
@@ -122,6 +123,10 @@ class ModuleSource(WeightSource):
         """With its wrappers."""
         return self._reference.model
 
+    @property
+    def is_freed(self) -> bool:
+        return self._reference.is_freed
+
     def all_places(self, module: torch.nn.Module) -> Places:
         """The places of all tensors that are averaged, tied ones under each of their names."""
         choice = self._choice
@@ -186,7 +191,9 @@ class ModuleSource(WeightSource):
     def follow(self, target: Any) -> Callable[[], None] | None:
         self.refresh_masters()
         if target is self.model and self.found.seem_current():
-            return None
+            if self._may_be_weak or self.is_pipeline:
+                return None
+            self._may_be_weak = True  # it has come twice, so it is no container that the script makes for each update
         found = self._places_of(unwrap(target))
         found.places = self._in_registered_order(found.places)
         return functools.partial(self._bind, found, target)
@@ -194,8 +201,11 @@ class ModuleSource(WeightSource):
     def forget_weights(self, kept: Collection[str]) -> None:
         own = [place for place in (*self.places, *(tie.place for tie in self.found.ties)) if not place.is_buffer]
         needed = {id(one.found()) for one in own if name_of(one) in kept or name_of(one).startswith(self.unlisted)}
+        # Merged layers are unmerged whenever a tensor that follows the model is read, and need their weights for that.
+        if self.following(dict.fromkeys(name for name in map(name_of, self.places) if name not in kept)):
+            needed.update(id(one) for layer in writing_layers(self.module) for one in parameters_in(layer))
         stand_in = stand_in_for(self.module, {id(one.found()) for one in own} - needed, self._not_copied())
-        self._may_be_weak = False  # for good, because a script may make a new container of its layers for each update
+        self._may_be_weak = False  # nobody else has the stand-in
         if (bind := self.follow(stand_in)) is not None:
             bind()
 

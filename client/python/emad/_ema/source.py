@@ -65,6 +65,11 @@ class WeightSource(abc.ABC):
         self._tables: list[Any] = []
         self._keys: list[Any] = []
 
+    @property
+    def is_freed(self) -> bool:
+        """Whether the script has freed the module, and forget_weights() is still to be called."""
+        return False
+
     def tensors(self) -> list[Any]:
         """The tensors that are at the places now. Called in every update."""
         try:

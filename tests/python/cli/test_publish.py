@@ -133,7 +133,9 @@ def test_it_may_be_started_before_the_training(request, publish, tmp_path):
     while not (tmp_path / "to").exists():
         assert time.monotonic() < deadline
         time.sleep(0.01)
-    request.getfixturevalue("training").push(1)
+    training = request.getfixturevalue("training")
+    assert published(publisher)["step"] == 0
+    training.push(1)
     assert published(publisher)["step"] == 1
     assert publisher.wait(WAIT_SECONDS) == 0
 

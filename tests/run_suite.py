@@ -1,4 +1,5 @@
 """Runs tests that are plain functions: the counterpart of run_suite.h for programs in Python."""
+
 from __future__ import annotations
 
 import traceback

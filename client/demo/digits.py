@@ -121,7 +121,10 @@ def run(scripts: Scripts, epochs: int, epoch_steps: int, checkpoint: Path) -> Re
             results.accuracy[event["profile"]][step] = event["accuracy"]
             if event["profile"] == "raw":  # the second of the two
                 ema = results.accuracy["ema"][step]
-                print(f"epoch {step // epoch_steps:2}, step {step:4}: EMA {ema:6.2%}, raw {event['accuracy']:6.2%}", flush=True)
+                print(
+                    f"epoch {step // epoch_steps:2}, step {step:4}: EMA {ema:6.2%}, raw {event['accuracy']:6.2%}",
+                    flush=True,
+                )
     return results
 
 
@@ -133,10 +136,21 @@ def plot(results: Results, best: dict[str, Any], epoch_steps: int, path: Path) -
     axes = figure.subplots()
     for profile, color, label in (("raw", "tab:gray", "raw weights"), ("ema", "tab:blue", "EMA")):
         points = sorted(results.accuracy[profile].items())
-        axes.plot([step / epoch_steps for step, _ in points], [100 * value for _, value in points], "o-", color=color, label=label)
+        axes.plot(
+            [step / epoch_steps for step, _ in points],
+            [100 * value for _, value in points],
+            "o-",
+            color=color,
+            label=label,
+        )
     axes.axvline(results.killed_at / epoch_steps, color="tab:red", linestyle="--", label="trainer killed,\nand resumed")
     axes.plot(
-        best["step"] / epoch_steps, 100 * best["value"], "*", color="tab:orange", markeredgecolor="black", markersize=16,
+        best["step"] / epoch_steps,
+        100 * best["value"],
+        "*",
+        color="tab:orange",
+        markeredgecolor="black",
+        markersize=16,
         label=f"best, kept on\ndisk: {best['value']:.1%}",
     )
     axes.set(xlabel="epoch", ylabel="test accuracy, %", title="Evaluated by a second process while training runs")
@@ -176,7 +190,10 @@ def main() -> None:
     ema, raw = (statistics.mean(second_half(results.accuracy[profile])) for profile in ("ema", "raw"))
     print(f"Mean accuracy in the second half: EMA {ema:.2%}, raw weights {raw:.2%}.")
     print(f"The best version is {best['profile']} at step {best['step']}, with {best['value']:.2%}.")
-    print(f"emad's final EMA differs by {results.difference:g} from an in-process EMA that was checkpointed and resumed, too.")
+    print(
+        f"emad's final EMA differs by {results.difference:g} from an in-process EMA that was checkpointed and "
+        "resumed, too."
+    )
     print("With that one, evaluating would have paused the training or needed checkpoint files.")
     print(f"Wrote {output / 'accuracy.png'}, and beside it ema.safetensors and best.safetensors.")
 

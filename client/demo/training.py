@@ -63,10 +63,16 @@ def main(name: str, epochs: int, checkpoint: Path) -> None:
                 update_in_process(in_process, network, step)
                 say(trained=step)
             states = {"network": network.state_dict(), "optimizer": optimizer.state_dict(), "ema": ema.state_dict()}
-            torch.save({**states, "in_process": in_process, "epoch": epoch + 1, "step": step}, checkpoint.with_suffix(".tmp"))
+            torch.save(
+                {**states, "in_process": in_process, "epoch": epoch + 1, "step": step}, checkpoint.with_suffix(".tmp")
+            )
             os.replace(checkpoint.with_suffix(".tmp"), checkpoint)
         with ema.average_parameters(network):
-            say(difference=max(float((network.state_dict()[key] - value).abs().max()) for key, value in in_process.items()))
+            say(
+                difference=max(
+                    float((network.state_dict()[key] - value).abs().max()) for key, value in in_process.items()
+                )
+            )
 
 
 if __name__ == "__main__":

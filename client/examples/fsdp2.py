@@ -13,7 +13,8 @@ fully_shard(model, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
 opt = torch.optim.SGD(model.parameters(), lr=0.05)
 torch.manual_seed(dist.get_rank())
 
-with emad.torch.ModelEMA(model, decay=0.99, tau=20, optimizer=opt, name="examples/fsdp2") as ema:  # on all ranks, after sharding
+# On all ranks, after sharding.
+with emad.torch.ModelEMA(model, decay=0.99, tau=20, optimizer=opt, name="examples/fsdp2") as ema:
     for _ in range(50):
         opt.zero_grad()
         (model(torch.randn(4, 8)) - torch.randn(4, 2)).square().mean().backward()

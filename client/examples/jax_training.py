@@ -14,7 +14,10 @@ def loss(params: dict[str, jax.Array], rows: jax.Array) -> jax.Array:
 
 
 gradient = jax.jit(jax.grad(loss))
-with emad.Client() as client, client.trainer("jax/linear", params, profiles={"ema": "constant:decay=0.9"}, resume="anew") as trainer:
+with (
+    emad.Client() as client,
+    client.trainer("jax/linear", params, profiles={"ema": "constant:decay=0.9"}, resume="anew") as trainer,
+):
     for step in range(1, 201):
         rows = jax.random.choice(jax.random.key(step), 256, (16,))
         params = jax.tree.map(lambda value, slope: value - 0.05 * slope, params, gradient(params, rows))

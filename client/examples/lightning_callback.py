@@ -30,7 +30,10 @@ def loader() -> DataLoader[tuple[torch.Tensor, ...]]:
 
 
 torch.manual_seed(0)
-callbacks = [EMACallback("examples/lightning", decay=0.9, tau=5), ModelCheckpoint("checkpoints", monitor="val_loss", save_last=True)]
+callbacks = [
+    EMACallback("examples/lightning", decay=0.9, tau=5),
+    ModelCheckpoint("checkpoints", monitor="val_loss", save_last=True),
+]
 trainer = lightning.Trainer(max_epochs=3, accelerator="cpu", logger=False, callbacks=callbacks)
 trainer.fit(Regression(), loader(), loader(), ckpt_path="last")  # resumes if there is a checkpoint
 

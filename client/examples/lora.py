@@ -7,7 +7,9 @@ import peft
 import torch
 from transformers import LlamaConfig, LlamaForCausalLM
 
-base = LlamaForCausalLM(LlamaConfig(vocab_size=32, hidden_size=16, intermediate_size=32, num_hidden_layers=1, num_attention_heads=2))
+base = LlamaForCausalLM(
+    LlamaConfig(vocab_size=32, hidden_size=16, intermediate_size=32, num_hidden_layers=1, num_attention_heads=2)
+)
 model = peft.get_peft_model(base, peft.LoraConfig(target_modules=["q_proj", "v_proj"]))
 trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
 opt = torch.optim.AdamW(trained, lr=0.01)

@@ -33,7 +33,9 @@ for step in range(start + 1, 201):
     opt.step()
     ema.update(model)
     if step % 50 == 0:
-        torch.save({"model": model.state_dict(), "opt": opt.state_dict(), "ema": ema.state_dict(), "step": step}, "last.tmp")
+        torch.save(
+            {"model": model.state_dict(), "opt": opt.state_dict(), "ema": ema.state_dict(), "step": step}, "last.tmp"
+        )
         os.replace("last.tmp", path)
     if step == kill_at:
         os.kill(os.getpid(), signal.SIGKILL)

@@ -45,9 +45,18 @@ if len(sys.argv) > 1:
 
     figure = Figure(figsize=(7, 3), layout="constrained")
     axes = figure.subplots()
-    axes.semilogx([trial.std for trial in tuned.trials], [trial.value or float("nan") for trial in tuned.trials], "o-", label="post-hoc EMA")
+    axes.semilogx(
+        [trial.std for trial in tuned.trials],
+        [trial.value or float("nan") for trial in tuned.trials],
+        "o-",
+        label="post-hoc EMA",
+    )
     axes.plot(tuned.best.std, tuned.best.value or 0, "*", markersize=16, label=f"best: std {tuned.best.std:g}")
     axes.axhline(raw, color="tab:gray", linestyle="--", label="no EMA")
-    axes.set(xlabel="EMA length (std, as a fraction of the run)", ylabel="validation loss", title=f"One run, {len(tuned.trials)} lengths")
+    axes.set(
+        xlabel="EMA length (std, as a fraction of the run)",
+        ylabel="validation loss",
+        title=f"One run, {len(tuned.trials)} lengths",
+    )
     axes.legend()
     figure.savefig(sys.argv[1], dpi=100)

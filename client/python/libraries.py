@@ -1,7 +1,7 @@
 """Lists the libraries that auditwheel has put into a wheel, with versions and licences, and adds the licences' texts.
 
-    libraries.py WHEEL LIST conda-forge FOLDER    WHEEL: the folder that it was unpacked into; FOLDER: of toolchain.py
-    libraries.py WHEEL LIST debian                the libraries are from installed Debian packages
+libraries.py WHEEL LIST conda-forge FOLDER    WHEEL: the folder that it was unpacked into; FOLDER: of toolchain.py
+libraries.py WHEEL LIST debian                the libraries are from installed Debian packages
 """
 
 from __future__ import annotations
@@ -37,7 +37,9 @@ def from_debian(libraries: set[str]) -> list[Package]:
         return subprocess.run(["dpkg-query", *words], stdout=subprocess.PIPE, text=True, check=True).stdout
 
     packages = []
-    for name in sorted({line.partition(":")[0] for line in query("-S", *(f"*/{library}" for library in libraries)).splitlines()}):
+    for name in sorted(
+        {line.partition(":")[0] for line in query("-S", *(f"*/{library}" for library in libraries)).splitlines()}
+    ):
         version = query("-W", "-f", "${Version}\n", name).split()[0]
         # Debian's text says which files have which licence, but not which one holds for the library as a whole.
         packages.append(Package(name, version, f"see licenses/{name}", Path("/usr/share/doc", name, "copyright")))
@@ -59,7 +61,9 @@ def main(wheel: Path, list_path: Path, source: str, *folder: str) -> None:
             shutil.copyfile(f"/usr/share/common-licenses/{name}", licences / name)
     rows = [("library", "version", "licence"), *(package[:3] for package in packages)]
     width = [max(len(row[column]) for row in rows) for column in range(2)]
-    list_path.write_text("".join(f"{name:{width[0]}}  {version:{width[1]}}  {licence}\n" for name, version, licence in rows))
+    list_path.write_text(
+        "".join(f"{name:{width[0]}}  {version:{width[1]}}  {licence}\n" for name, version, licence in rows)
+    )
     shutil.copyfile(list_path, licences / "LIBRARIES")
 
 

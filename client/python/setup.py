@@ -24,7 +24,13 @@ from setuptools.command.sdist import sdist
 
 HERE = Path(__file__).resolve().parent
 SOURCE = next((tree for tree in (HERE / "source", HERE.parent.parent) if (tree / "client" / "emad.h").exists()), None)
-SOURCE_FILES = ("Makefile", "systemd/install.mk", "client/python/release.mk", "LICENSE", *(f"{folder}/**/*.{kind}" for folder in ("proto", "daemon", "client") for kind in ("[ch]", "html", "map")))
+SOURCE_FILES = (
+    "Makefile",
+    "systemd/install.mk",
+    "client/python/release.mk",
+    "LICENSE",
+    *(f"{folder}/**/*.{kind}" for folder in ("proto", "daemon", "client") for kind in ("[ch]", "html", "map")),
+)
 ELSEWHERE = """emad needs Linux, where the models are trained. This machine can read their averages over HTTP.
 On the Linux machine, add these lines to ~/.config/emad/emad.conf, or to /etc/emad/emad.conf, and restart the daemon:
     [http]
@@ -43,7 +49,9 @@ def why_not_built() -> str:
         libraries = re.findall(r"=(lib[\w-]+-dev)", (SOURCE / "Makefile").read_text())
         packages = " ".join(["gcc", "libc6-dev", "make", "pkg-config", "libnng-dev", *dict.fromkeys(libraries)])
         return f"there is no make: run 'sudo apt-get install -y {packages}'"
-    environment = {name: value for name, value in os.environ.items() if name not in ("MAKEFLAGS", "MAKELEVEL", "MFLAGS")}
+    environment = {
+        name: value for name, value in os.environ.items() if name not in ("MAKEFLAGS", "MAKELEVEL", "MFLAGS")
+    }
     command = ["make", "-s", f"-j{os.cpu_count()}", "BUILD=release", "all"]
     done = subprocess.run(command, cwd=SOURCE, env=environment, capture_output=True, text=True, check=False)
     if done.returncode:
@@ -56,7 +64,9 @@ def project_urls() -> dict[str, str]:
     """The license, and the repository that this tree was cloned from if that is a web address without credentials."""
     urls = {"License": "https://www.apache.org/licenses/LICENSE-2.0"}
     if SOURCE is not None and (SOURCE / ".git").exists() and shutil.which("git"):
-        origin = subprocess.run(["git", "remote", "get-url", "origin"], cwd=SOURCE, capture_output=True, text=True, check=False).stdout
+        origin = subprocess.run(
+            ["git", "remote", "get-url", "origin"], cwd=SOURCE, capture_output=True, text=True, check=False
+        ).stdout
         if re.fullmatch(r"https://[\w.:-]+/[\w./~-]+\n", origin):
             urls["Source"] = origin.strip().removesuffix(".git")
     return urls
@@ -75,7 +85,10 @@ class BuildAll(build_py):
         built = os.environ.get("EMAD_BUILT") or f"{SOURCE}/build/release"
         failure = "" if "EMAD_BUILT" in os.environ else why_not_built()
         if failure and ctypes.util.find_library("emad"):
-            print(f"emad: using the libemad that is installed, because another cannot be built: {failure}", file=sys.stderr)
+            print(
+                f"emad: using the libemad that is installed, because another cannot be built: {failure}",
+                file=sys.stderr,
+            )
             return
         if failure:
             packages = " ".join(re.findall(r"^  - (.+)$", (HERE / "environment.yml").read_text(), re.MULTILINE))

@@ -30,7 +30,9 @@ async def fill(folder: Path, packages: list[str]) -> None:
     cache = folder / "packages"
     await rattler.install(records, folder, cache_dir=cache, show_progress=False)
     # Libraries that go to other machines look for their files in /usr there, not in a folder that only this machine has.
-    await rattler.install(records, folder / "libraries", cache_dir=cache, alternative_target_prefix="/usr", show_progress=False)
+    await rattler.install(
+        records, folder / "libraries", cache_dir=cache, alternative_target_prefix="/usr", show_progress=False
+    )
 
 
 def main(folder: Path) -> None:
@@ -42,7 +44,9 @@ def main(folder: Path) -> None:
     try:
         asyncio.run(fill(folder, re.findall(r"^  - (.+)$", wanted, re.MULTILINE)))
     except GatewayError as error:
-        sys.exit(f"conda-forge cannot be reached: {error}\n'pip wheel client/python' makes a wheel for this machine alone")
+        sys.exit(
+            f"conda-forge cannot be reached: {error}\n'pip wheel client/python' makes a wheel for this machine alone"
+        )
     complete.write_text(wanted)
 
 

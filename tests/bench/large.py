@@ -103,7 +103,9 @@ class Day:
     def __init__(self, daemon: Daemon, millions: int, dtype: torch.dtype):
         self.daemon = daemon
         self.count = millions * LAYER
-        self.model = torch.nn.ParameterList(torch.nn.Parameter(torch.full((LAYER,), 0.5, dtype=dtype)) for _ in range(millions))
+        self.model = torch.nn.ParameterList(
+            torch.nn.Parameter(torch.full((LAYER,), 0.5, dtype=dtype)) for _ in range(millions)
+        )
         self.optimizer = torch.optim.SGD(self.model.parameters(), 0.1)
         self.step_seconds = 0.0
         self.touch_seconds = 0.0  # for as much memory as the daemon allocates at first
@@ -134,7 +136,10 @@ class Day:
     def row(self, phase: str, seconds: float, baseline: str = "", baseline_seconds: float = 0.0) -> None:
         self._sample()
         against = f"{baseline:<24}{baseline_seconds:8.2f} s{seconds / baseline_seconds:7.2f}" if baseline else " " * 41
-        print(f"{phase:<40}{seconds:8.2f} s{seconds / self.count * 1e9:8.2f}  {against}{self._peak / self.count:7.1f}", flush=True)
+        print(
+            f"{phase:<40}{seconds:8.2f} s{seconds / self.count * 1e9:8.2f}  {against}{self._peak / self.count:7.1f}",
+            flush=True,
+        )
         self._peak = 0
 
     def stall_row(self, phase: str) -> None:
@@ -170,9 +175,13 @@ class Day:
         return seconds.result()
 
     def run(self, *command: object) -> None:
-        done = subprocess.run(list(map(str, command)), cwd=self.daemon.folder, capture_output=True, text=True, check=False)
+        done = subprocess.run(
+            list(map(str, command)), cwd=self.daemon.folder, capture_output=True, text=True, check=False
+        )
         if done.returncode:
-            sys.exit(f"{command} has failed with status {done.returncode}:\n{done.stdout}{done.stderr}{self.daemon.log()}")
+            sys.exit(
+                f"{command} has failed with status {done.returncode}:\n{done.stdout}{done.stderr}{self.daemon.log()}"
+            )
 
     def file_of(self, model: str) -> Path:
         """Of the model's newest checkpoint."""
@@ -196,13 +205,19 @@ def train(day: Day) -> None:
     day.stall_row("meanwhile")
     command = "cksum {file} >/dev/null; echo accuracy: {step}"
     last = (day.ema.updates // EVERY + 2) * EVERY
-    day.row("emactl watch --score", day.beside(emactl, "watch", NAME, "-e", EVERY, "-u", last, "--score", "accuracy=max", "-x", command))
+    day.row(
+        "emactl watch --score",
+        day.beside(emactl, "watch", NAME, "-e", EVERY, "-u", last, "--score", "accuracy=max", "-x", command),
+    )
     day.stall_row("meanwhile")
     for file in folder.glob("*.safetensors"):
         file.unlink()
     day.row("watch(score=True), one version", day.beside(sys.executable, "-c", EVALUATOR))
     day.stall_row("meanwhile")
-    day.row("export --best, while training", day.beside(emactl, "export", NAME, "--best", "accuracy", "-o", "best.safetensors"))
+    day.row(
+        "export --best, while training",
+        day.beside(emactl, "export", NAME, "--best", "accuracy", "-o", "best.safetensors"),
+    )
     day.stall_row("meanwhile")
     (folder / "best.safetensors").unlink()
     day.ema.flush()
@@ -238,7 +253,12 @@ def recover(day: Day) -> None:
 
     read = read_seconds(day.file_of(NAME))
     uncache(day.file_of(NAME))
-    day.row("resume, and first update", timed(lambda: (day.construct(), day.update())), "touch and read", day.touch_seconds + read)
+    day.row(
+        "resume, and first update",
+        timed(lambda: (day.construct(), day.update())),
+        "touch and read",
+        day.touch_seconds + read,
+    )
     if day.ema.updates != updates + 1:
         sys.exit(f"the run has not resumed: {day.ema.updates} updates after {updates}\n{day.daemon.log()}")
     write = write_seconds(folder / "baseline", 4 * day.count)
@@ -250,12 +270,20 @@ def tune(day: Day) -> None:
     day.construct(posthoc=2)
     for _ in range(8):
         day.update()
-        while sum(day.daemon.counters()[f"snapshots_{end}"] for end in ("written", "skipped", "failed")) < day.ema.updates // 2 * 2:
+        while (
+            sum(day.daemon.counters()[f"snapshots_{end}"] for end in ("written", "skipped", "failed"))
+            < day.ema.updates // 2 * 2
+        ):
             time.sleep(0.02)
     day.ema.close()
     read = sum(read_seconds(file) for file in (day.daemon.folder / "state/snapshots").rglob("*.safetensors"))
     command = (BUILD / "emactl", "tune", NAME, "--trials", 3, "--score", "value=max", "-x", "echo value: {std}")
-    day.row(f"tune at {day.count // LAYER} M, 3 trials", timed(lambda: day.run(*command)), "3 reads of the snapshots", 3 * read)
+    day.row(
+        f"tune at {day.count // LAYER} M, 3 trials",
+        timed(lambda: day.run(*command)),
+        "3 reads of the snapshots",
+        3 * read,
+    )
 
 
 def merge(day: Day) -> None:
@@ -287,13 +315,24 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("millions", type=int, help="of parameters")
     parser.add_argument("--dtype", choices=("bfloat16", "float32"), default="bfloat16")
-    parser.add_argument("--tune", type=int, metavar="MILLIONS", help="the size that is tuned (default: what fits into half of the free memory)")
-    parser.add_argument("--dir", default=BUILD.parent, help="on the disk to be measured; it needs 40 bytes per parameter (default: build)")
+    parser.add_argument(
+        "--tune",
+        type=int,
+        metavar="MILLIONS",
+        help="the size that is tuned (default: what fits into half of the free memory)",
+    )
+    parser.add_argument(
+        "--dir",
+        default=BUILD.parent,
+        help="on the disk to be measured; it needs 40 bytes per parameter (default: build)",
+    )
     arguments = parser.parse_args()
     dtype = getattr(torch, arguments.dtype)
     tempfile.tempdir = str(Path(arguments.dir).resolve())
     if shutil.disk_usage(tempfile.tempdir).free < 40 * arguments.millions * LAYER:
-        sys.exit(f"{tempfile.tempdir} has less than {40 * arguments.millions} MB free: name another directory with --dir")
+        sys.exit(
+            f"{tempfile.tempdir} has less than {40 * arguments.millions} MB free: name another directory with --dir"
+        )
 
     print(f"{arguments.millions:,} M {arguments.dtype} parameters; ns and the daemon's peak bytes are per parameter")
     print(f"{'phase':<40}{'time':>10}{'ns':>8}  {'baseline':<24}{'time':>10}{'ratio':>7}{'bytes':>7}")

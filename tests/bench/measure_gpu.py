@@ -155,7 +155,12 @@ def wrong_count(training: Training, daemon: Daemon) -> int:
     """Of ten snapshots, with steps right after update()."""
     wrong = 0
     with emad.torch.ModelEMA(
-        training.model, schedule="constant:decay=0", optimizer=training.optimizer, name="checked", url=daemon.url, resume="never"
+        training.model,
+        schedule="constant:decay=0",
+        optimizer=training.optimizer,
+        name="checked",
+        url=daemon.url,
+        resume="never",
     ) as ema:
         for _ in range(10):
             training.step()
@@ -184,7 +189,14 @@ def trainings(training: Training, seconds: float) -> None:
     resting = peak_mib()
     step_ms(training, None, 0, reads_loss=False)
     stepping = peak_mib()
-    table(f"EMA of {count / 1e6:.3g} M parameters", "step, ms", "with item(), ms", "training, MiB", "swap for validation, MiB", "every")
+    table(
+        f"EMA of {count / 1e6:.3g} M parameters",
+        "step, ms",
+        "with item(), ms",
+        "training, MiB",
+        "swap for validation, MiB",
+        "every",
+    )
     with Daemon() as daemon, warnings.catch_warnings(record=True) as caught:
         for name, make in averages(daemon, device):
             average = make(training)
@@ -205,7 +217,9 @@ def trainings(training: Training, seconds: float) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--device", help="the accelerator that PyTorch finds; simulated or emulated: those of the tests")
+    parser.add_argument(
+        "--device", help="the accelerator that PyTorch finds; simulated or emulated: those of the tests"
+    )
     parser.add_argument("--parameters", type=float, default=5e8)
     parser.add_argument("--batch", type=int, default=2048, help="rows, which decide how long a step takes")
     parser.add_argument("--seconds", type=float, default=10, help="for each figure")

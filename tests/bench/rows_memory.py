@@ -58,7 +58,9 @@ def peak_of(used: Callable[[], int], phase: Callable[[], object]) -> int:
 def phases(daemon: Daemon, model: torch.nn.Module, folder: str) -> Iterator[tuple[str, float, bool, bool]]:
     """For each phase its name, its bytes, whether a version is held in it, and whether the user has asked for a copy."""
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
-    with emad.torch.ModelEMA(torch.nn.Linear(1, 1), client=daemon.client) as first:  # loads code that is no part of the figures
+    with emad.torch.ModelEMA(
+        torch.nn.Linear(1, 1), client=daemon.client
+    ) as first:  # loads code that is no part of the figures
         first.state_dict()
     ctypes.CDLL(None).malloc_trim(0)
     before = anonymous_bytes() + shared_bytes(daemon)

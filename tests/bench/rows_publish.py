@@ -30,7 +30,9 @@ WORDS = 12000  # that the model knows
 def model_make() -> torch.nn.Module:
     """25 million parameters."""
     blocks = (
-        torch.nn.Sequential(torch.nn.LayerNorm(512), torch.nn.Linear(512, 2048), torch.nn.GELU(), torch.nn.Linear(2048, 512))
+        torch.nn.Sequential(
+            torch.nn.LayerNorm(512), torch.nn.Linear(512, 2048), torch.nn.GELU(), torch.nn.Linear(2048, 512)
+        )
         for _ in range(9)
     )
     return torch.nn.Sequential(torch.nn.Embedding(WORDS, 512), *blocks)
@@ -43,10 +45,22 @@ class Publisher:
         self.like = daemon.folder / f"{name}-like"
         self.like.mkdir()
         (self.like / "config.json").write_text("{}")
-        save_file({key: value.detach().to(torch.bfloat16) for key, value in tensors.items()}, self.like / "model.safetensors")
+        save_file(
+            {key: value.detach().to(torch.bfloat16) for key, value in tensors.items()}, self.like / "model.safetensors"
+        )
         self._command = [str(BUILD / "emactl"), "--socket", daemon.url]
         self._model = name
-        command = [*self._command, "publish", name, "--like", self.like, "--to", daemon.folder / f"{name}-to", "--json", *options]
+        command = [
+            *self._command,
+            "publish",
+            name,
+            "--like",
+            self.like,
+            "--to",
+            daemon.folder / f"{name}-to",
+            "--json",
+            *options,
+        ]
         self.process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
 
     def hear(self) -> dict[str, Any]:
@@ -77,9 +91,10 @@ def differences(daemon: Daemon, round_count: int) -> list[Row]:
     weights = dict(model.state_dict())
     count = sum(tensor.numel() for tensor in weights.values())
     sizes, wholes, written, exported = [], [], [], []
-    with daemon.client.trainer("differences", weights, profiles={"ema": "constant:decay=0.99"}) as trainer, Publisher(
-        daemon, "differences", weights, "--whole-every", "1000000"
-    ) as publisher:
+    with (
+        daemon.client.trainer("differences", weights, profiles={"ema": "constant:decay=0.99"}) as trainer,
+        Publisher(daemon, "differences", weights, "--whole-every", "1000000") as publisher,
+    ):
         whole = publisher.hear()["file_bytes"]
         for step in rounds(round_count, 30):
             for tensor in weights.values():
@@ -92,7 +107,15 @@ def differences(daemon: Daemon, round_count: int) -> list[Row]:
             exported.append(publisher.export_us() / 1e3)
     what = f"{count / 1e6:.0f} M parameters as bfloat16, rate 1e-6, each step"
     return [
-        compared(GROUP, f"size of a difference, {what}", "MB", sizes, "complete", wholes, Goal(most=0.13 / 50, text="0.13 of 50 MB")),
+        compared(
+            GROUP,
+            f"size of a difference, {what}",
+            "MB",
+            sizes,
+            "complete",
+            wholes,
+            Goal(most=0.13 / 50, text="0.13 of 50 MB"),
+        ),
         compared(GROUP, f"writing it, {what}", "ms", written, "export", exported, Goal(most=1)),
     ]
 
@@ -135,9 +158,14 @@ def beside_training(daemon: Daemon, round_count: int, words: int) -> Row:
         if after:
             beside.append(1e3 * statistics.mean(end - begin for begin, end in between))
             alone.append(1e3 * statistics.mean(end - begin for begin, end in after))
-    return compared(GROUP, f"a training step, published every {EVERY}", "ms", beside, "beside nothing", alone, Goal(most=1.03))
+    return compared(
+        GROUP, f"a training step, published every {EVERY}", "ms", beside, "beside nothing", alone, Goal(most=1.03)
+    )
 
 
 def rows(quick: bool) -> list[Row]:
     with Daemon(slots=4) as daemon:
-        return [*differences(daemon, 1 if quick else 9), beside_training(daemon, 2 if quick else 15, 8 if quick else 512)]
+        return [
+            *differences(daemon, 1 if quick else 9),
+            beside_training(daemon, 2 if quick else 15, 8 if quick else 512),
+        ]

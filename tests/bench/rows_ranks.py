@@ -65,7 +65,9 @@ class Team:
 
 
 def rows(quick: bool) -> list[Row]:
-    parameters = 1_000_000 if quick else 16_000_000  # more than a cache holds: else one rank alone is cheaper than several
+    parameters = (
+        1_000_000 if quick else 16_000_000
+    )  # more than a cache holds: else one rank alone is cheaper than several
     worlds = (1, 2) if quick else (1, 2, 4, 8)
     with contextlib.ExitStack() as stack:
         daemon = stack.enter_context(Daemon(slots=2, stages=1))
@@ -80,6 +82,7 @@ def rows(quick: bool) -> list[Row]:
         times = {name: [pair[index] for pair in pairs] for name, pairs in figures.items()}
         best = min(times, key=lambda name: statistics.median(times[name]))
         found += [
-            compared("ranks", f"{what}: {name}", "ms", times[name], f"best: {best}", times[best], FLAT) for name in teams
+            compared("ranks", f"{what}: {name}", "ms", times[name], f"best: {best}", times[best], FLAT)
+            for name in teams
         ]
     return found

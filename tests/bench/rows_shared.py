@@ -86,5 +86,7 @@ def rows(quick: bool) -> list[Row]:
                  [figure(times) for times in alone])
         for what, figure in (("median", statistics.median), ("worst", max))
     ]  # fmt: skip
-    found[-1].note = "he also reads everybody's averages, and a reader may hold an update back for lease-min, 100 ms here"
+    found[
+        -1
+    ].note = "he also reads everybody's averages, and a reader may hold an update back for lease-min, 100 ms here"
     return found

@@ -57,7 +57,9 @@ def foreach(training: Training) -> Callable[[], None]:
     return lambda: torch._foreach_lerp_(shadows, weights, 1e-3)
 
 
-def steps_measure(daemon: Daemon, training: Training, average: Callable[[], None], end: Callable[[], None]) -> tuple[float, float]:
+def steps_measure(
+    daemon: Daemon, training: Training, average: Callable[[], None], end: Callable[[], None]
+) -> tuple[float, float]:
     """Milliseconds of a step, and of processors for it."""
     training.step(average)
     used, begun = time.process_time() + daemon.cpu_ns() / 1e9, time.perf_counter()
@@ -92,7 +94,9 @@ def whole_steps(daemon: Daemon, width: int, batch: int, round_count: int, goals:
         measured = [measure() for _ in rounds(round_count, 60)]
     daemon.client.remove(ema.name)
     count = sum(parameter.numel() for parameter in averaged.model.parameters())
-    title = f"{'one core' if 'no EMA' in goals else 'all cores'} training, {count / 1e6:.0f} M parameters, batch of {batch}"
+    title = (
+        f"{'one core' if 'no EMA' in goals else 'all cores'} training, {count / 1e6:.0f} M parameters, batch of {batch}"
+    )
     taken, used = zip(*(one["emad"] for one in measured))
     found = []
     for peer, goal in goals.items():
@@ -106,5 +110,9 @@ def rows(quick: bool) -> list[Row]:
     sizes = ((256, 64),) if quick else SIZES
     with Daemon() as daemon, freed_memory_kept():
         with one_thread():
-            found = whole_steps(daemon, *sizes[0], 2 if quick else 11, {"foreach": GOAL_ONE_CORE, "no EMA": AIM_ONE_CORE})
-        return found + [row for size in sizes for row in whole_steps(daemon, *size, 2 if quick else 5, {"foreach": GOAL_ALL_CORES})]
+            found = whole_steps(
+                daemon, *sizes[0], 2 if quick else 11, {"foreach": GOAL_ONE_CORE, "no EMA": AIM_ONE_CORE}
+            )
+        return found + [
+            row for size in sizes for row in whole_steps(daemon, *size, 2 if quick else 5, {"foreach": GOAL_ALL_CORES})
+        ]

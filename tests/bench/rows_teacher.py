@@ -44,7 +44,14 @@ def with_teacher(daemon: Daemon, width: int, batch: int, round_count: int) -> Ro
             here.append(steps_measure(daemon, averaged, average, ema.flush)[0])
     daemon.client.remove(ema.name)
     count = sum(parameter.numel() for parameter in own.model.parameters())
-    return compared("teacher", f"step with a teacher, {count / 1e6:.0f} M parameters, batch of {batch}", "ms", here, "foreach", there)
+    return compared(
+        "teacher",
+        f"step with a teacher, {count / 1e6:.0f} M parameters, batch of {batch}",
+        "ms",
+        here,
+        "foreach",
+        there,
+    )
 
 
 def rows(quick: bool) -> list[Row]:

@@ -18,7 +18,9 @@ def milliseconds(call: Callable[[], object]) -> float:
 
 
 def rows_of(daemon: Daemon, count: int, round_count: int) -> list[Row]:
-    model = torch.nn.Sequential(*(torch.nn.Sequential(*(torch.nn.Linear(8, 8) for _ in range(10))) for _ in range(count // 20)))
+    model = torch.nn.Sequential(
+        *(torch.nn.Sequential(*(torch.nn.Linear(8, 8) for _ in range(10))) for _ in range(count // 20))
+    )
     shadow, found = copy.deepcopy(model), []
 
     def swap() -> None:
@@ -35,12 +37,18 @@ def rows_of(daemon: Daemon, count: int, round_count: int) -> list[Row]:
         ema.update(model)
         state = ema.state_dict()
         for name, *calls in (
-            ("state_dict()", ema.state_dict, lambda: {key: value.clone() for key, value in shadow.state_dict().items()}),
+            (
+                "state_dict()",
+                ema.state_dict,
+                lambda: {key: value.clone() for key, value in shadow.state_dict().items()},
+            ),
             ("average_parameters()", swap, swap_in_process),
             ("load_state_dict()", lambda: ema.load_state_dict(state), lambda: shadow.load_state_dict(state["ema"])),
         ):
             here, there = zip(*(list(map(milliseconds, calls)) for _ in rounds(round_count, 30)))
-            found.append(compared("tensors", f"{name}, {count:,} tensors", "ms", here, "in process", there, Goal(most=3)))
+            found.append(
+                compared("tensors", f"{name}, {count:,} tensors", "ms", here, "in process", there, Goal(most=3))
+            )
     return found
 
 

@@ -21,9 +21,18 @@ def train_with_snapshots():
 with Cluster(VERSIONS[0], 2, has_job_ids=True) as cluster:
     node, login = cluster.nodes
     node.start(train_with_snapshots).wait().cancel()
-    job = login.run(f"emactl tune net --score loss --exec 'echo loss: {{std}}' --trials 3 -o ~/best.safetensors && emactl verify ~/{STATE}")
-    check(job.status == 0 and (cluster.disk / "best.safetensors").exists(), f"tune and verify: status {job.status} {job.err}")
-    found = {row["name"]: row["text"] for row in json.loads(login.start("emactl doctor --json", memory="200M").wait().out)["checks"]}
+    job = login.run(
+        f"emactl tune net --score loss --exec 'echo loss: {{std}}' --trials 3 -o ~/best.safetensors && emactl "
+        f"verify ~/{STATE}"
+    )
+    check(
+        job.status == 0 and (cluster.disk / "best.safetensors").exists(),
+        f"tune and verify: status {job.status} {job.err}",
+    )
+    found = {
+        row["name"]: row["text"]
+        for row in json.loads(login.start("emactl doctor --json", memory="200M").wait().out)["checks"]
+    }
     check("nfs" in found["file system"] and "exchange" in found["file system"], found["file system"])
     check("200 MiB" in found["memory limit"] and "control group" in found["memory limit"], found["memory limit"])
 verdict()

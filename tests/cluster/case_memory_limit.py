@@ -13,7 +13,10 @@ def run(version):
         for mib in (20, 30, 45):
             job = node.train(f"run{mib}", memory="200M", mib=mib, steps=4).wait().kill()
             step = "nothing" if job.status else login.export(f"run{mib}")
-            check((step == 4 or "OutOfMemory" in job.err) and not job.memory("events", "oom_kill"), f"{mib} MiB: {job} exports {step}")
+            check(
+                (step == 4 or "OutOfMemory" in job.err) and not job.memory("events", "oom_kill"),
+                f"{mib} MiB: {job} exports {step}",
+            )
         job = node.train("cancelled").advance(4).cancel()
         check((step := login.export("cancelled")) in (job.step, job.step + 1), f"cancelled: {job} exports {step}")
         again = login.train("cancelled", steps=1).wait()

@@ -31,5 +31,9 @@ with Cluster(VERSIONS[0], 1, has_job_ids=True) as cluster:
     check(large.status == 0, f"an EMA of 192 MiB in the second job: {large}")
     second = node.train("small", memory="1G", mib=24, pause=3).advance(2)
     charged = first.memory("stat", "shmem") >> 20
-    check(grow(first), f"beside an EMA of 72 MiB, the first job is charged {charged} MiB, and grows: {first.advance(2)} {second.advance(1)}")
+    check(
+        grow(first),
+        f"beside an EMA of 72 MiB, the first job is charged {charged} MiB, and grows: {first.advance(2)} "
+        f"{second.advance(1)}",
+    )
 verdict()

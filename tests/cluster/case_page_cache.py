@@ -4,7 +4,6 @@ After the second reading the kernel counts the data as "active" page cache. It d
 Expected: the job trains in both cases. An EMA that does not fit is still refused, and the kernel kills nothing.
 """
 
-
 from nodes import VERSIONS, Cluster, check, sh, verdict
 from train import train
 

@@ -20,5 +20,8 @@ for pause in (server_frozen, server_silent):
         for cluster, job, rival in zip(clusters, jobs, rivals):
             rival.advance(1)
             job.advance(8).finish()
-            check(not rival.step and "taken over" not in job.err, f"NFS {cluster.version}, {pause.__name__}: first {job} second {rival}")
+            check(
+                not rival.step and "taken over" not in job.err,
+                f"NFS {cluster.version}, {pause.__name__}: first {job} second {rival}",
+            )
 verdict()

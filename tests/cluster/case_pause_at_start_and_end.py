@@ -25,6 +25,12 @@ with contextlib.ExitStack() as stack:
         job.wait().kill()
         step = cluster.nodes[1].export("ending")
         check(not is_early and step == job.step, f"NFS {cluster.version}, ends: {job} exports {step}")
-        check(beside.wait().status == 0 and "file server" in beside.err, f"NFS {cluster.version}, starts beside a daemon: {beside}")
-        check(alone.wait().status == 0 and "file server" in alone.err, f"NFS {cluster.version}, starts on an empty node: {alone}")
+        check(
+            beside.wait().status == 0 and "file server" in beside.err,
+            f"NFS {cluster.version}, starts beside a daemon: {beside}",
+        )
+        check(
+            alone.wait().status == 0 and "file server" in alone.err,
+            f"NFS {cluster.version}, starts on an empty node: {alone}",
+        )
 verdict()

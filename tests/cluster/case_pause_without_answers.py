@@ -19,14 +19,19 @@ with contextlib.ExitStack() as stack:
     for cluster in clusters:
         cluster.nodes[1].run("emactl start")
     due = time.time() + 10
-    jobs = {f"NFS {cluster.version}, a connected trainer": cluster.nodes[1].train("connected", steps=2, at=due) for cluster in clusters}
+    jobs = {
+        f"NFS {cluster.version}, a connected trainer": cluster.nodes[1].train("connected", steps=2, at=due)
+        for cluster in clusters
+    }
     time.sleep(5)
     with server_silent():
         interrupted = [cluster.nodes[2].train("interrupted") for cluster in clusters]
         for cluster in clusters:
             for where, node in zip(("beside a daemon", "on an empty node"), cluster.nodes[1:]):
                 jobs[f"NFS {cluster.version}, a trainer {where}"] = node.train(node.name, steps=2)
-                jobs.update({f"NFS {cluster.version}, {command} {where}": node.start(f"exec {command}") for command in COMMANDS})
+                jobs.update(
+                    {f"NFS {cluster.version}, {command} {where}": node.start(f"exec {command}") for command in COMMANDS}
+                )
         until(lambda: all("file server" in job.err for job in [*jobs.values(), *interrupted]), 120)
         time.sleep(15)  # longer than the clients' default timeout
         told = {what for what, job in jobs.items() if "file server" in job.err}

@@ -30,6 +30,8 @@ with contextlib.ExitStack() as stack:
         until(lambda watch=watch: watch.step)
     nodes = [node for cluster in clusters for node in cluster.nodes]
     counts, _ = counted(nodes, lambda: time.sleep(60))
-    for node, count, (role, most) in zip(nodes, counts, itertools.cycle((("idle", 10), ("training", 300), ("watching", 1000)))):
+    for node, count, (role, most) in zip(
+        nodes, counts, itertools.cycle((("idle", 10), ("training", 300), ("watching", 1000)))
+    ):
         check(count.total() <= most, f"NFS {node.cluster.version}, a minute {role}: {text(count)}")
 verdict()

@@ -21,7 +21,10 @@ def run(version):
                 job.signal(signal.SIGKILL)
                 job = there.train("run").advance(3)
                 step = there.export("run")
-                check(job.step > saved and isinstance(step, int) and not job.values("failed"), f"requeued {case}: {job} exports {step}")
+                check(
+                    job.step > saved and isinstance(step, int) and not job.values("failed"),
+                    f"requeued {case}: {job} exports {step}",
+                )
             here, there = there, here
         job.finish()
         at = time.time() + 6

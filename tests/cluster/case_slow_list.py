@@ -18,6 +18,9 @@ with Cluster(VERSIONS[0], 3) as cluster:
             began = time.monotonic()
             job = login.run("exec emactl list")
             is_told = not ms or "file server" in job.err
-            check(job.out.count("sweep/") == 60 and is_told, f"{ms} ms: status {job.status} after {time.monotonic() - began:.0f} s {job.err}")
+            check(
+                job.out.count("sweep/") == 60 and is_told,
+                f"{ms} ms: status {job.status} after {time.monotonic() - began:.0f} s {job.err}",
+            )
             until(lambda job=job: not job.pids)
 verdict()

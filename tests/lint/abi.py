@@ -37,8 +37,13 @@ from ctypes import (
 
 '''
 NUMBERS = {
-    "int": "c_int", "unsigned": "c_uint", "double": "c_double", "size_t": "c_size_t",
-    "uint8_t": "c_uint8", "uint32_t": "c_uint32", "uint64_t": "c_uint64",
+    "int": "c_int",
+    "unsigned": "c_uint",
+    "double": "c_double",
+    "size_t": "c_size_t",
+    "uint8_t": "c_uint8",
+    "uint32_t": "c_uint32",
+    "uint64_t": "c_uint64",
     "int64_t": "c_int64",
 }
 
@@ -102,12 +107,15 @@ def module(header: str) -> str:
             name, _, given = (word.strip() for word in constant.partition("="))
             value = int(given) if given else value + 1
             parts.append(f"{name} = {value}\n")
-    parts.append("\nPROGRESS = CFUNCTYPE(c_int, c_void_p, c_uint64, c_uint64)\nCHANGED = CFUNCTYPE(c_int, c_void_p)\nFILLED = CHANGED\n")
+    parts.append(
+        "\nPROGRESS = CFUNCTYPE(c_int, c_void_p, c_uint64, c_uint64)\nCHANGED = CFUNCTYPE(c_int, "
+        "c_void_p)\nFILLED = CHANGED\n"
+    )
     known: set[str] = set()
     for struct, body in re.findall(r"^struct (\w+) \{(.*?)^\};", text, re.DOTALL | re.MULTILINE):
         parts += [f"\n\nclass {class_name(struct)}(Structure):\n    _fields_ = [\n", *members(body, known), "    ]\n"]
         known.add(class_name(struct))
-    parts.append("\n\n# name: (result, arguments)\nPROTOTYPES = {\n")
+    parts.append("\n\n# name: (result, arguments)\n# fmt: off\nPROTOTYPES = {\n")
     for result, name, given in re.findall(r"^((?:const )?\w+ \*?)(emad_\w+)\(([^;]*?)\);", text, re.MULTILINE):
         parts.append(f'    "{name}": ({ctype(result, False, known)}, [{arguments(given, known)}]),\n')
     return "".join([*parts, "}\n"])

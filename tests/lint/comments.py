@@ -29,7 +29,11 @@ def names_known(files: dict[str, str]) -> set[str]:
         name = path.rpartition("/")[2]
         found |= {name, name.partition(".")[0]}
         if path.endswith(CODE) and path != "tests/lint/comments.py":
-            code = COMMENT.sub(lambda match: " " if match["comment"] else match[0], text) if path.endswith((".c", ".h")) else text
+            code = (
+                COMMENT.sub(lambda match: " " if match["comment"] else match[0], text)
+                if path.endswith((".c", ".h"))
+                else text
+            )
             found |= set(re.findall(r"\w+", code))
     return found
 
@@ -51,10 +55,12 @@ if __name__ == "__main__":
     left = check_names(lint.project_files())
     for finding in left:
         print(f"note: {finding}")
-    lint.main([
-        lint.Rule(
-            "names in comments",
-            lambda files: [finding for finding in check_names(files) if finding not in left],
-            {"proto/planted.c": "/* See planted_elsewhere. */\n"},
-        ),
-    ])
+    lint.main(
+        [
+            lint.Rule(
+                "names in comments",
+                lambda files: [finding for finding in check_names(files) if finding not in left],
+                {"proto/planted.c": "/* See planted_elsewhere. */\n"},
+            ),
+        ]
+    )

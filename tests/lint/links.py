@@ -51,9 +51,14 @@ def check_links(files: dict[str, str]) -> list[str]:
 
 
 if __name__ == "__main__":
-    lint.main([
-        lint.Rule(
-            "links", check_links,
-            {"planted.md": "[a](nowhere.md)\n"}, {"planted.md": "# A\n[b](#b)\n"}, {"README.md": "[a](.ci/planted.md)\n", ".ci/planted.md": ""},
-        ),
-    ])
+    lint.main(
+        [
+            lint.Rule(
+                "links",
+                check_links,
+                {"planted.md": "[a](nowhere.md)\n"},
+                {"planted.md": "# A\n[b](#b)\n"},
+                {"README.md": "[a](.ci/planted.md)\n", ".ci/planted.md": ""},
+            ),
+        ]
+    )

@@ -18,21 +18,70 @@ import lint
 # From the lowest to the highest; "" is what lies beside the folders.
 FOLDERS = {
     "daemon/core/": (
-        "common", "config", "average", "model", "state", "catalog", "store", "lifecycle", "adopt", "report", "requests",
-        "http", "service", "",
+        "common",
+        "config",
+        "average",
+        "model",
+        "state",
+        "catalog",
+        "store",
+        "lifecycle",
+        "adopt",
+        "report",
+        "requests",
+        "http",
+        "service",
+        "",
     ),
     "client/": ("connection", "memory", "files", "push", "view", "", "emactl", "examples"),
     "client/emactl/": (
-        "terminal", "requests", "tensors", "files", "watch", "publish", "verify", "explain", "doctor", "commands", ""
+        "terminal",
+        "requests",
+        "tensors",
+        "files",
+        "watch",
+        "publish",
+        "verify",
+        "explain",
+        "doctor",
+        "commands",
+        "",
     ),
 }
 PACKAGE = "client/python/emad/"
 # The folders and the root's modules, from the lowest to the highest.
 PACKAGE_LAYERS = (
-    "_errors", "_warn", "_programs", "_base", "_library", "_lacks", "_tensors", "_push", "_device", "_models", "_files",
+    "_errors",
+    "_warn",
+    "_programs",
+    "_base",
+    "_library",
+    "_lacks",
+    "_tensors",
+    "_push",
+    "_device",
+    "_models",
+    "_files",
     "_ranks",
-    "_connection", "_scores", "_sums", "_view", "_watch", "_publish", "_trainer", "_calls", "_tune", "_client",
-    "_group", "_ema", "_adapters", "_drop_ins", "migrate", "torch", "lightning", "transformers", "__init__",
+    "_connection",
+    "_scores",
+    "_sums",
+    "_view",
+    "_watch",
+    "_publish",
+    "_trainer",
+    "_calls",
+    "_tune",
+    "_client",
+    "_group",
+    "_ema",
+    "_adapters",
+    "_drop_ins",
+    "migrate",
+    "torch",
+    "lightning",
+    "transformers",
+    "__init__",
 )
 # These import only PyTorch, so any layer may use them.
 PACKAGE_BOTTOM = ("emad._device.accelerator", "emad._device.pieces")
@@ -43,7 +92,10 @@ GROUPS = ("proto/", "daemon/core/", "daemon/io/", "daemon/", "client/emactl/", "
 
 # The name of a function whose body follows, or of a table, at the start of a line and visible to other files.
 FUNCTION = re.compile(r"^(?!static|typedef|#|extern)[a-z][\w \t]*[ *]\**(\w+)\([^;{]*?\)[^;{()]*\n\{", re.M)
-TABLE = re.compile(r"^(?!static|typedef|#|extern)(?:const )?(?:struct |enum |char |size_t |u?int\w* )[\w *]*?(\w+)(?:\[[^\]]*\])* =", re.M)
+TABLE = re.compile(
+    r"^(?!static|typedef|#|extern)(?:const )?(?:struct |enum |char |size_t |u?int\w* )[\w *]*?(\w+)(?:\[[^\]]*\])* =",
+    re.M,
+)
 INLINE = re.compile(r"^static inline [\w *]*?\**(\w+)\(", re.M)
 TYPE = re.compile(r"\b(?:struct|enum) \w+")
 WORD = re.compile(r"\b[A-Za-z_]\w+\b")
@@ -107,7 +159,9 @@ def check_includes(files: dict[str, str]) -> list[str]:
         for path in (path for path in files if path.startswith(root) and path.endswith((".c", ".h"))):
             above = set(folders[folders.index(folder_of(path, root)) + 1 :]) - {""}
             included = (other for other in INCLUDE.findall(files[path]) if other.startswith(root))
-            findings += [f"{path}: includes {other}, which is above" for other in included if folder_of(other, root) in above]
+            findings += [
+                f"{path}: includes {other}, which is above" for other in included if folder_of(other, root) in above
+            ]
     return findings
 
 
@@ -129,17 +183,26 @@ def check_package(files: dict[str, str]) -> list[str]:
 
 
 def check_adapters(files: dict[str, str]) -> list[str]:
-    adapters = {path: text for path, text in files.items() if path.startswith(PACKAGE + "_adapters/") and path.endswith(".py")}
-    return [f"{path}: reaches through the engine to its {part}" for path, text in adapters.items() for part in ENGINE_PART.findall(text)]
+    adapters = {
+        path: text for path, text in files.items() if path.startswith(PACKAGE + "_adapters/") and path.endswith(".py")
+    }
+    return [
+        f"{path}: reaches through the engine to its {part}"
+        for path, text in adapters.items()
+        for part in ENGINE_PART.findall(text)
+    ]
 
 
 def check_members(files: dict[str, str]) -> list[str]:
     sources = {path: text for path, text in files.items() if path.startswith(PACKAGE) and path.endswith(".py")}
     return [
         f"{path}:{node.lineno}: a model may shadow {node.func.attr}(): use _models/members.py"
-        for path, text in sources.items() if not path.endswith(AS_THE_ORIGINALS)
+        for path, text in sources.items()
+        if not path.endswith(AS_THE_ORIGINALS)
         for node in ast.walk(ast.parse(text))
-        if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr in SHADOWED
+        if isinstance(node, ast.Call)
+        and isinstance(node.func, ast.Attribute)
+        and node.func.attr in SHADOWED
         and not ast.unparse(node.func.value).endswith(("source", "weights"))
     ]
 

@@ -149,6 +149,8 @@ CHECKERS = (
      {"planted.py": "import os\n"}),
     ("ruff", python_command("ruff", "check", "-q", "--config", f"{lint.ROOT}/.ruff.toml"), pick_newer_python,
      {"planted.py": "import os\n"}),
+    ("ruff format", python_command("ruff", "format", "-q", "--diff", "--config", f"{lint.ROOT}/.ruff.toml"),
+     pick_newer_python, {"planted.py": "x = ( 1 )\n"}),
     ("private members", python_command("ruff", "check", "-q", "--isolated", "--select", "SLF001",
                                        "--config", f"lint.flake8-self.extend-ignore-names = {FOREIGN_NAMES}"),
      pick_package, {"client/python/emad/planted.py": "def f(client):\n    return client._link\n"}),

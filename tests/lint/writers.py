@@ -94,11 +94,17 @@ def check(files: dict[str, str]) -> list[str]:
 
 
 if __name__ == "__main__":
-    lint.main([
-        lint.Rule(
-            "writers", check,
-            {"daemon/core/report/planted.c": "void f(struct model *model)\n{\n\tmodel->state = MODEL_IDLE;\n}\n"},
-            {"daemon/core/report/planted.c": "void f(struct model *m)\n{\n\tm->ranks[m->world - 1].stages.count++;\n}\n"},
-            {"daemon/core/model/planted.c": "void f(struct update *update)\n{\n\tupdate->applying = false;\n}\n"},
-        )
-    ])
+    lint.main(
+        [
+            lint.Rule(
+                "writers",
+                check,
+                {"daemon/core/report/planted.c": "void f(struct model *model)\n{\n\tmodel->state = MODEL_IDLE;\n}\n"},
+                {
+                    "daemon/core/report/planted.c": "void f(struct model *m)\n{\n"
+                    "\tm->ranks[m->world - 1].stages.count++;\n}\n"
+                },
+                {"daemon/core/model/planted.c": "void f(struct update *update)\n{\n\tupdate->applying = false;\n}\n"},
+            )
+        ]
+    )

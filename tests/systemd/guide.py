@@ -5,6 +5,7 @@ installation to the removal, with and without root. Exit status 77, with a reaso
 
 The steps build on each other and run in this order. hosts.py has the section on other machines.
 """
+
 import re
 import sys
 
@@ -13,7 +14,13 @@ from pages import examples, quoted
 
 # They log users in. A host of the tests has none by itself.
 LOGIN_UNITS = (
-    "dbus.service", "dbus.socket", "polkit.service", "systemd-logind.service", "user@.service", "user-runtime-dir@.service", "user.slice",
+    "dbus.service",
+    "dbus.socket",
+    "polkit.service",
+    "systemd-logind.service",
+    "user@.service",
+    "user-runtime-dir@.service",
+    "user.slice",
 )
 
 
@@ -29,7 +36,15 @@ def in_checkout(host, text):
 def by_alice(host, text):
     """Commands of an ordinary user who logs in for them."""
     return host.run(
-        "systemd-run", "--quiet", "--pipe", "--wait", "--uid=alice", "--property=PAMName=login", "sh", "-ec", text,
+        "systemd-run",
+        "--quiet",
+        "--pipe",
+        "--wait",
+        "--uid=alice",
+        "--property=PAMName=login",
+        "sh",
+        "-ec",
+        text,
     ).stdout
 
 
@@ -47,7 +62,9 @@ def the_guide_begins_with_a_running_and_enabled_service(host):
     def without_figures(text):
         return re.sub(r"[\d.]+( [mu]?s\b)?", "N", text)
 
-    said = host.run("sh", "-ec", "USER=alice\n" + in_checkout(host, typed("systemd/README.md", "## Start the service"))).stdout
+    said = host.run(
+        "sh", "-ec", "USER=alice\n" + in_checkout(host, typed("systemd/README.md", "## Start the service"))
+    ).stdout
     with open(f"{machine.ROOT}/systemd/README.md") as page:
         shown = re.search(r"print:\n\n```\n(.*?)```", page.read(), re.S)[1]
     assert without_figures(said).endswith(without_figures(shown)), said
@@ -85,7 +102,10 @@ def nothing_is_left_when_it_is_removed(host):
     host.run("sh", "-ec", quoted("systemd/README.md", "sudo rm -r"))
     left = host.run("find", "/usr/local", "/etc", "/var/lib", "/run", "-name", "*emad*").stdout
     assert not left, left
-    assert not host.run("getent", "passwd", "emad", check=False).stdout + host.run("getent", "group", "emad", check=False).stdout
+    assert (
+        not host.run("getent", "passwd", "emad", check=False).stdout
+        + host.run("getent", "group", "emad", check=False).stdout
+    )
 
 
 def a_user_installs_and_removes_a_service_without_root(host):
@@ -93,7 +113,10 @@ def a_user_installs_and_removes_a_service_without_root(host):
         return f"an ordinary user cannot read {machine.ROOT}"
     by_alice(host, in_checkout(host, typed("systemd/README.md", "## For yourself, without root")))
     assert "emad 0" in by_alice(host, "~/.local/bin/emactl ping")
-    assert by_alice(host, "systemctl --user is-active emad; loginctl show-user --value -p Linger alice").split() == ["active", "yes"]
+    assert by_alice(host, "systemctl --user is-active emad; loginctl show-user --value -p Linger alice").split() == [
+        "active",
+        "yes",
+    ]
     _, (_, removes) = examples("systemd/README.md", "## Remove it")
     by_alice(host, in_checkout(host, removes))
     by_alice(host, quoted("systemd/README.md", "rm -r ~/"))
@@ -103,8 +126,12 @@ def a_user_installs_and_removes_a_service_without_root(host):
 
 
 TESTS = (
-    users_log_in, the_guide_begins_with_a_running_and_enabled_service, a_daemon_for_everybody_is_installed, settings_are_checked_and_applied,
-    a_daemon_without_systemd_keeps_its_memory_in_files, nothing_is_left_when_it_is_removed,
+    users_log_in,
+    the_guide_begins_with_a_running_and_enabled_service,
+    a_daemon_for_everybody_is_installed,
+    settings_are_checked_and_applied,
+    a_daemon_without_systemd_keeps_its_memory_in_files,
+    nothing_is_left_when_it_is_removed,
     a_user_installs_and_removes_a_service_without_root,
 )
 

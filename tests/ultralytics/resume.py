@@ -71,8 +71,22 @@ def train(folder: Path, kind: str, epochs: int, killed_after: int) -> None:
         model.train(resume=True)
         return
     model.train(
-        data=str(folder / "data" / "data.yaml"), project=str(folder), name=kind, epochs=epochs, imgsz=32, batch=4, nbs=4,
-        workers=0, device="cpu", amp=False, plots=False, deterministic=True, seed=0, optimizer="SGD", lr0=0.001, patience=0,
+        data=str(folder / "data" / "data.yaml"),
+        project=str(folder),
+        name=kind,
+        epochs=epochs,
+        imgsz=32,
+        batch=4,
+        nbs=4,
+        workers=0,
+        device="cpu",
+        amp=False,
+        plots=False,
+        deterministic=True,
+        seed=0,
+        optimizer="SGD",
+        lr0=0.001,
+        patience=0,
     )
 
 
@@ -86,7 +100,10 @@ def compare(folder: Path) -> int:
         for name, value in original["ema"].items()
         if value.dtype != ours["ema"][name].dtype or not torch.equal(value, ours["ema"][name])
     ]
-    print(f"{len(original['ema'])} tensors after {original['updates']} and {ours['updates']} updates, {len(different)} differ")
+    print(
+        f"{len(original['ema'])} tensors after {original['updates']} and {ours['updates']} updates, "
+        f"{len(different)} differ"
+    )
     for name in different[:10]:
         print(f"  {name}: by up to {(original['ema'][name].double() - ours['ema'][name].double()).abs().max():.3g}")
     return len(different) + (original["updates"] != ours["updates"]) + (original["ema"].keys() != ours["ema"].keys())

@@ -91,7 +91,9 @@ class Link:
     def checkpoint(self, model: str) -> None:
         library = _library.load()
         with reported(library):
-            _library.check(library.emad_checkpoint(self.pointer(), _library.text(model, "model"), milliseconds(None), None))
+            _library.check(
+                library.emad_checkpoint(self.pointer(), _library.text(model, "model"), milliseconds(None), None)
+            )
 
     def pointer(self) -> c_void_p:
         if self.is_closed:
@@ -126,7 +128,11 @@ class Link:
         try:
             if self._is_handle_closed:
                 raise ClosedError("the client is closed")
-            _library.check(library.emad_show_json(self.handle.pointer, _library.text(model, "model"), milliseconds(timeout), byref(pointer)))
+            _library.check(
+                library.emad_show_json(
+                    self.handle.pointer, _library.text(model, "model"), milliseconds(timeout), byref(pointer)
+                )
+            )
         finally:
             self._lock.release()
         return json.loads(_library.take_string(library, pointer))
@@ -154,7 +160,11 @@ class Connection:
         """files: the members of struct emad_client_options."""
         if url is None:
             with reported(self._library):
-                _library.check(self._library.emad_daemon_start(milliseconds(None if self._link.timeout is None else max(self.timeout, START_SECONDS))))
+                _library.check(
+                    self._library.emad_daemon_start(
+                        milliseconds(None if self._link.timeout is None else max(self.timeout, START_SECONDS))
+                    )
+                )
         options = CClientOptions(*(None if file is None else os.fsencode(file) for file in files))
         self._link.open(None if url is None else _library.text(url, "url"), options)
 
@@ -233,10 +243,17 @@ def link_of(client: Connection) -> Link:
 def deadline_of(client: Connection, timeout: float | None) -> Deadline:
     """The deadline of a call with that timeout. It moves with the daemon's progress if neither the call nor the client was given one."""
     link = link_of(client)
-    return Deadline(_library.load(), link.pointer(), client.timeout if timeout is None else timeout, timeout is None and link.timeout is None)
+    return Deadline(
+        _library.load(),
+        link.pointer(),
+        client.timeout if timeout is None else timeout,
+        timeout is None and link.timeout is None,
+    )
 
 
-def wait_in_slices(client: Connection, call: Callable[[int], int], timeout: float | None, failed: Callable[[int], Any] = _library.check) -> None:
+def wait_in_slices(
+    client: Connection, call: Callable[[int], int], timeout: float | None, failed: Callable[[int], Any] = _library.check
+) -> None:
     """Repeats a waiting call of the client until its deadline, as in_slices does."""
     deadline = deadline_of(client, timeout)
     in_slices(call, deadline.seconds, failed, deadline.left)

@@ -36,7 +36,12 @@ class Publisher:
         self._is_closed = False
         # A group of its own: an interrupt is for the training, which may want to save first.
         self._process = subprocess.Popen(
-            command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, stdin=subprocess.DEVNULL, text=True, start_new_session=True
+            command,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            stdin=subprocess.DEVNULL,
+            text=True,
+            start_new_session=True,
         )
         self._thread = threading.Thread(target=self._hear, name="emad-publish", daemon=True)
         self._thread.start()
@@ -91,7 +96,9 @@ class Publisher:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
         self.close()
 
 
@@ -129,7 +136,15 @@ def publish(
     url: the daemon's, as for Client. The other arguments are those options of `emactl publish`.
     Call it on rank 0. It runs in a separate process. If it fails, a warning says why, and training continues.
     """
-    command = [_emactl(), "publish", model, "--json", f"--like={os.fspath(like)}", f"--to={os.fspath(to)}", f"--every={every}"]
+    command = [
+        _emactl(),
+        "publish",
+        model,
+        "--json",
+        f"--like={os.fspath(like)}",
+        f"--to={os.fspath(to)}",
+        f"--every={every}",
+    ]
     options = {
         "until-step": until_step, "keep": keep, "whole-every": whole_every, "checksum": checksum,
         "notify-timeout": notify_timeout,

@@ -76,18 +76,28 @@ def guess_lower(name: str) -> bool:
 def announce(names: Sequence[str], remedy: str) -> None:
     """Logs which directions were taken from names. Only a name without a well-known word is worth a warning."""
     lower, higher, unknown = (
-        ", ".join(repr(name) for name in names if guess(name) == order) for order in (EMAD_SCORE_LOWER, EMAD_SCORE_HIGHER, EMAD_SCORE_BY_NAME)
+        ", ".join(repr(name) for name in names if guess(name) == order)
+        for order in (EMAD_SCORE_LOWER, EMAD_SCORE_HIGHER, EMAD_SCORE_BY_NAME)
     )
     if lower or higher:
-        taken = " and ".join(f"{word} is better for {listed}" for word, listed in (("lower", lower), ("higher", higher)) if listed)
+        taken = " and ".join(
+            f"{word} is better for {listed}" for word, listed in (("lower", lower), ("higher", higher)) if listed
+        )
         _log.info("Going by the name, %s; pass %s to change that", taken, remedy)
     if unknown:
-        warn(f"assuming that higher is better for {unknown}; pass {remedy} to say which version is the best", MetricWarning)
+        warn(
+            f"assuming that higher is better for {unknown}; pass {remedy} to say which version is the best",
+            MetricWarning,
+        )
 
 
 def read(client: Connection, model: str, timeout: float | None = None) -> dict[str, Any]:
     """A run's scores by their names, as Client.scores returns them."""
-    return dict(link_of(client).json(_library.load().emad_scores_json, (_library.text(model, "model"),), timeout).get("scores", {}))
+    return dict(
+        link_of(client)
+        .json(_library.load().emad_scores_json, (_library.text(model, "model"),), timeout)
+        .get("scores", {})
+    )
 
 
 class Kept(NamedTuple):
@@ -126,8 +136,14 @@ def best_of(client: Connection, model: str, name: str) -> dict[str, Any]:
         raise NoVersionError(f"no score '{name}' of '{model}' is a finite number")
     if best["model"] is None:
         kept = best.get("fallback")
-        way_out = f"; the best that is has {name}={kept['value']:g}: view({kept['model']!r}, {kept['profile']!r}) reads it" if kept else ""
-        raise NoVersionError(f"the version of '{model}' with the best {name}, that of step {best['step']}, is not on disk{way_out}")
+        way_out = (
+            f"; the best that is has {name}={kept['value']:g}: view({kept['model']!r}, {kept['profile']!r}) reads it"
+            if kept
+            else ""
+        )
+        raise NoVersionError(
+            f"the version of '{model}' with the best {name}, that of step {best['step']}, is not on disk{way_out}"
+        )
     return dict(best)
 
 
@@ -145,7 +161,11 @@ def as_floats(scores: Mapping[str, Any]) -> dict[str, float]:
 def _unknown(version: Version, names: list[str]) -> list[str]:
     """Those of the names that the run has no score of, and so no direction."""
     try:
-        known = _retried(lambda: read(version.client, version.model, max(version.client.timeout, RESTART_SECONDS))) if names else {}
+        known = (
+            _retried(lambda: read(version.client, version.model, max(version.client.timeout, RESTART_SECONDS)))
+            if names
+            else {}
+        )
     except NoModelError:
         return []  # sending the scores reports it
     return [name for name in names if name not in known]
@@ -181,7 +201,11 @@ def _send(version: Version, values: Mapping[str, float], lower: Mapping[str, boo
             warning = _ask(version, **repeated).warning  # this request alone waits until the scores are on disk
             if warning:
                 state = "the best so far" if is_best else "recorded"
-                warn(f"'{version.model}': {repeated['name'].decode()}={repeated['value']:g} is {state}, but {warning.decode()}", MetricWarning)
+                warn(
+                    f"'{version.model}': {repeated['name'].decode()}={repeated['value']:g} is {state}, but "
+                    f"{warning.decode()}",
+                    MetricWarning,
+                )
     if failure:
         warn(f"not all scores of '{version.model}' are kept: {failure}", MetricWarning)
     return kept
@@ -202,7 +226,9 @@ def _ask(version: Version, kept_as: Any = None, **members: Any) -> CScored:
         return code
 
     def waiting() -> None:
-        deadline = Deadline(_library.load(), link_of(client).pointer(), max(client.timeout, WRITE_SECONDS), is_renewed=True)
+        deadline = Deadline(
+            _library.load(), link_of(client).pointer(), max(client.timeout, WRITE_SECONDS), is_renewed=True
+        )
         _library.in_slices(asking, deadline.seconds, _library.check, deadline.left)
 
     _retried(waiting)

@@ -163,13 +163,18 @@ class Objective:
             return bool(known[self.score]["lower"])
         name = self.name
         if self.score is None and _scores.guess(name) == EMAD_SCORE_BY_NAME:
-            warn("assuming that lower values of evaluate() are better, as for a loss; pass lower=True or lower=False", MetricWarning)
+            warn(
+                "assuming that lower values of evaluate() are better, as for a loss; pass lower=True or lower=False",
+                MetricWarning,
+            )
             return True
         _scores.announce([name], "lower=True or lower=False")
         return _scores.guess_lower(name)
 
 
-def find_run(client: Connection, export: Callable[..., Any], model: str, snapshots: str | os.PathLike[str] | None) -> Run:
+def find_run(
+    client: Connection, export: Callable[..., Any], model: str, snapshots: str | os.PathLike[str] | None
+) -> Run:
     """Asks the daemon where a run's snapshots are, unless the caller says so."""
     shown: dict[str, Any] = client.show(model) if snapshots is None else {"snapshot_dir": snapshots}
     if _posthoc.is_shard(shown):
@@ -180,7 +185,10 @@ def find_run(client: Connection, export: Callable[..., Any], model: str, snapsho
         time.sleep(_POLL_SECONDS)
         shown = client.show(model)
     if not shown.get("snapshot_dir"):
-        raise NoVersionError(f"the daemon keeps no snapshots of '{model}': train with posthoc=1000, or pass their directory as snapshots=")
+        raise NoVersionError(
+            f"the daemon keeps no snapshots of '{model}': train with posthoc=1000, or pass their directory as "
+            "snapshots="
+        )
     return Run(export, model, _directories(model, shown), shown if snapshots is None else {})
 
 
@@ -277,7 +285,9 @@ def _title(std: float, info: CTuneInfo) -> str:
     return f"trial {info.trial_count + 1}/{info.trial_count_max}, std {std:g}"
 
 
-def _own_trial(run: Run, evaluator: _Evaluator, directory: Path, options: CTuneOptions) -> tuple[Trial | None, int | None]:
+def _own_trial(
+    run: Run, evaluator: _Evaluator, directory: Path, options: CTuneOptions
+) -> tuple[Trial | None, int | None]:
     """Evaluates the newest version of the run's first profile. Returns it with its step."""
     if not run.shown:
         return None, None
@@ -332,14 +342,18 @@ def _result(info: CTuneInfo, lower: bool) -> Tuned:
     for text in filter(None, (info.edge_warning, info.snapshot_warning)):
         warn(text.decode(), MetricWarning)
     trials = tuple(map(trial_of, info.trials[: info.trial_count]))
-    return Tuned(trial_of(info.best.contents), trials, info.step, lower, bool(info.edge_warning), bool(info.snapshot_warning))
+    return Tuned(
+        trial_of(info.best.contents), trials, info.step, lower, bool(info.edge_warning), bool(info.snapshot_warning)
+    )
 
 
 def _state_dict(path: Path) -> dict[str, Any]:
     try:
         return map_safetensors(path)[0]
     except ImportError:
-        raise ArgumentError("a state_dict needs PyTorch; with files=True, evaluate() gets the path of a safetensors file") from None
+        raise ArgumentError(
+            "a state_dict needs PyTorch; with files=True, evaluate() gets the path of a safetensors file"
+        ) from None
 
 
 def _describe(value: Any, depth: int = 0) -> str:

@@ -66,7 +66,12 @@ class MetricWarning(EmadWarning):
 def warn(text: str, category: type[EmadWarning] = EmadWarning) -> None:
     """Names the innermost line that is neither in this package nor in PyTorch, which may have called it."""
     frame, level = sys._getframe(1), 2
-    while frame.f_back is not None and frame.f_globals.get("__name__", "").partition(".")[0] in (__package__, "contextlib", "torch", "weakref"):
+    while frame.f_back is not None and frame.f_globals.get("__name__", "").partition(".")[0] in (
+        __package__,
+        "contextlib",
+        "torch",
+        "weakref",
+    ):
         frame, level = frame.f_back, level + 1
     warnings.warn(f"emad: {text}", category, stacklevel=level)
 

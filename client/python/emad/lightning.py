@@ -169,7 +169,10 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
         if self.ema is not None and trainer.world_size == 1:  # Ctrl-C or an error has ended the last fit()
             self._hide()
             with training_goes_on("the next fit() looks for the EMA by the module's weights"):
-                self._stopped = trainer.global_step, _Restored(self.ema.state_dict()["ema"], self.ema.updates, self.ema.extras(True))
+                self._stopped = (
+                    trainer.global_step,
+                    _Restored(self.ema.state_dict()["ema"], self.ema.updates, self.ema.extras(True)),
+                )
         self._close()
         step, stopped = self._stopped
         self._restored = stopped if stage == "fit" and step == trainer.global_step > 0 else None
@@ -212,7 +215,9 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
 
     def on_validation_end(self, trainer: Any, pl_module: Any) -> None:
         # A metric that the validation has not logged is the same object as before.
-        scores = {name: value for name, value in trainer.callback_metrics.items() if value is not self._metrics.get(name)}
+        scores = {
+            name: value for name, value in trainer.callback_metrics.items() if value is not self._metrics.get(name)
+        }
         if self._validation.is_running and scores:
             assert self.ema is not None
             monitored = {
@@ -251,7 +256,9 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
             self.on_save_checkpoint(trainer, pl_module, checkpoint)
             self._show(trainer)
             return
-        self._update(trainer)  # another callback may save after the optimizer's step, before this one hears of the batch's end
+        self._update(
+            trainer
+        )  # another callback may save after the optimizer's step, before this one hears of the batch's end
         if logged := self.ema.score_feed.seen:
             checkpoint[_LOGGED] = json.dumps(logged)  # as one string, which distributed checkpoints do not take apart
         with training_goes_on("this checkpoint has only the raw weights"):
@@ -327,7 +334,9 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
             # The daemon recognizes its run by these values, and still has all profiles in their own precision.
             self.ema.auto_every = finished.auto_every
             self.ema.score_feed.skip(finished.logged)
-            self.ema.resume({} if self.ema.is_sharded else unwrap(trainer.strategy.model).state_dict(), finished.updates, None)
+            self.ema.resume(
+                {} if self.ema.is_sharded else unwrap(trainer.strategy.model).state_dict(), finished.updates, None
+            )
         self._stopped = 0, None
 
     def _finish(self, trainer: Any) -> None:
@@ -414,10 +423,14 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
         # A single file has the EMA of a sharded model in the module's dtype.
         is_narrow = any(one.element_size() < 4 for one in parameters_in(trainer.strategy.model))
         is_rounded = self.ema.is_sharded and not is_directory and is_narrow
-        extras = self._following(trainer).extras(trainer.is_global_zero, with_values=is_rounded or _is_deepspeed(trainer))
+        extras = self._following(trainer).extras(
+            trainer.is_global_zero, with_values=is_rounded or _is_deepspeed(trainer)
+        )
         if is_directory:
             average = self.ema.state_dict()["ema"]
-            checkpoint["state_dict"] = with_values(current, {_BESIDE + name: tensor for name, tensor in average.items() if not is_extra(name)})
+            checkpoint["state_dict"] = with_values(
+                current, {_BESIDE + name: tensor for name, tensor in average.items() if not is_extra(name)}
+            )
         elif not _is_deepspeed(trainer):
             checkpoint["state_dict"] = with_values(current, self._average(trainer, current))
             checkpoint[_RAW] = current
@@ -438,7 +451,9 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
         ema = self._following(trainer)
         if ema.is_sharded:
             is_gathered = not any(map(_is_shard, raw.values()))
-            return ema.in_place_of(raw if trainer.is_global_zero or not is_gathered else {}, trainer.strategy.model, is_gathered)
+            return ema.in_place_of(
+                raw if trainer.is_global_zero or not is_gathered else {}, trainer.strategy.model, is_gathered
+            )
         state = ema.state_dict()["ema"] if trainer.is_global_zero else {}
         return {**state, **self._validation.with_own_buffers(trainer.strategy.model, state)}
 

@@ -47,7 +47,9 @@ try:
     from transformers.integrations import rewrite_logs
     from transformers.trainer_utils import get_last_checkpoint
 except ImportError as error:
-    raise ImportError("emad.transformers needs Hugging Face's Trainer: run 'pip install \"transformers[torch]\"'") from error
+    raise ImportError(
+        "emad.transformers needs Hugging Face's Trainer: run 'pip install \"transformers[torch]\"'"
+    ) from error
 
 check_version("transformers", __version__)
 
@@ -176,7 +178,9 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
             emad.Error: The EMA cannot be read.
         """
         if self.ema is None:
-            raise RuntimeError("the Trainer is not training: its model holds the EMA, and trainer.save_model() saves it")
+            raise RuntimeError(
+                "the Trainer is not training: its model holds the EMA, and trainer.save_model() saves it"
+            )
         path = Path(folder)
         self._update()
         ema, model = self._running(), unwrap(self._trainer.model)
@@ -197,7 +201,9 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
             if part is not None and hasattr(part, "save_pretrained"):
                 part.save_pretrained(path)
         has_file = self._trainer.args.should_save or not ema.is_saved_together
-        if has_file and not self._has_adapter and path.name != _PARTIAL:  # that of a checkpoint waits for the Trainer's own files
+        if (
+            has_file and not self._has_adapter and path.name != _PARTIAL
+        ):  # that of a checkpoint waits for the Trainer's own files
             convert(path / _WEIGHTS, model)
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
@@ -213,7 +219,9 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
         self._hooks.enter_context(surrounding(trainer.callback_handler, "on_train_end", self._ending))
         self._unlogged, self._saved, self._step = [], None, state.global_step
         # After a resume the history has the evaluators' scores and the Trainer's own evaluations that were logged.
-        self.ema.score_feed.skip(line if STEP in line else row_of(line.get("step", 0), line) for line in state.log_history)
+        self.ema.score_feed.skip(
+            line if STEP in line else row_of(line.get("step", 0), line) for line in state.log_history
+        )
         folder = get_last_checkpoint(args.output_dir) if self._resumed is True else self._resumed
         if not folder:
             return
@@ -243,7 +251,9 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         folder = Path(args.output_dir, f"checkpoint-{state.global_step}")
-        if self._saved is None or self._saved.name != folder.name:  # the Trainer has saved its model without save_model()
+        if (
+            self._saved is None or self._saved.name != folder.name
+        ):  # the Trainer has saved its model without save_model()
             self._save_average(folder)
             self._complete(folder)
             if args.should_save and not any(path for pattern in _USUAL_WEIGHTS for path in folder.glob(pattern)):
@@ -279,7 +289,10 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
         assert self.ema is not None
         best = self._best_checkpoint
         if not best:
-            with training_goes_on("the model keeps the weights of the last step"), self._validation.keeping_own_buffers(self._trainer.model):
+            with (
+                training_goes_on("the model keeps the weights of the last step"),
+                self._validation.keeping_own_buffers(self._trainer.model),
+            ):
                 self._following().copy_to(self._trainer.model_wrapped)
         elif (stored := _stored_in(best)) is not None:  # if not, there was a warning when the checkpoint was saved
             with self.ema.modes_of(self._trainer.model).training(), torch.no_grad():
@@ -322,7 +335,9 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
     def _log(self, row: Row, args: Any, state: Any, control: Any) -> None:
         """Not by Trainer.log(), which would cancel this step's own log, and in TRL would take its accumulated metrics."""
         state.log_history.append({**row, "step": state.global_step})
-        self._trainer.callback_handler.on_log(args, state, copy.copy(control), {_Tag(name): value for name, value in row.items()})
+        self._trainer.callback_handler.on_log(
+            args, state, copy.copy(control), {_Tag(name): value for name, value in row.items()}
+        )
 
     def _train_from(self, resume_from_checkpoint: Any = None, *arguments: Any, **options: Any) -> Any:
         self._resumed = resume_from_checkpoint
@@ -342,7 +357,11 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
 
     def _save_both(self, output_dir: str | None = None, *arguments: Any, **options: Any) -> Any:
         """Saves the EMA before the model: if the process is killed meanwhile, each checkpoint that is there has its EMA."""
-        checkpoint = Path(output_dir) if output_dir is not None and options.get("_internal_call") and self.ema is not None else None
+        checkpoint = (
+            Path(output_dir)
+            if output_dir is not None and options.get("_internal_call") and self.ema is not None
+            else None
+        )
         if checkpoint is not None:
             self._save_average(checkpoint)
         save = functools.partial(self._save_model, output_dir, *arguments, **options)
@@ -415,7 +434,11 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
         with self.ema.average_parameters(self._trainer.model_wrapped):
             # The Trainer would gather whole layers on the GPU.
             model: Any = unwrap(self._trainer.model)
-            state = gathered(unwrap(self._trainer.model_wrapped), _saved_by_peft(model, self.ema.averaged_names), self._trainer.args.should_save)
+            state = gathered(
+                unwrap(self._trainer.model_wrapped),
+                _saved_by_peft(model, self.ema.averaged_names),
+                self._trainer.args.should_save,
+            )
             if self._trainer.args.should_save:
                 model.save_pretrained(str(folder), state_dict=state)
 
@@ -443,7 +466,9 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
         return hasattr(unwrap(self._trainer.model), "peft_config")
 
     def _evaluate_average(self, *arguments: Any, **options: Any) -> Any:
-        return self._with_average(functools.partial(self._evaluate, *arguments, **options), "this evaluation uses the raw weights")
+        return self._with_average(
+            functools.partial(self._evaluate, *arguments, **options), "this evaluation uses the raw weights"
+        )
 
     def _with_average(self, call: Callable[[], Any], otherwise: str) -> Any:
         """Makes a call while the model has the EMA's weights. otherwise: what the warning says if the EMA cannot be read."""
@@ -519,7 +544,9 @@ def _saved_by_peft(model: Any, trained: Collection[str]) -> Callable[[str], bool
         with suppress(AttributeError, NotImplementedError):
             layers.append(getattr(model, getter)())
     embeddings = tuple(f"{canonical_name(path)}." for path, layer in model.named_modules() if layer in layers)
-    return lambda name: name in trained or name.startswith(embeddings) or any(adapter in name for adapter in model.peft_config)
+    return lambda name: (
+        name in trained or name.startswith(embeddings) or any(adapter in name for adapter in model.peft_config)
+    )
 
 
 def _marks_checkpoints() -> bool:
@@ -530,8 +557,20 @@ def _marks_checkpoints() -> bool:
 def _check_private_uses() -> None:
     """Warns of what the callback cannot do because this release of transformers works in another way inside."""
     if not _marks_checkpoints():
-        warn(f"with transformers {__version__} the EMA is saved after the model, so a checkpoint of a killed job may lack it", UsageWarning)
+        warn(
+            f"with transformers {__version__} the EMA is saved after the model, so a checkpoint of a killed job "
+            "may lack it",
+            UsageWarning,
+        )
     if not hasattr(Trainer, "_load_from_checkpoint"):
-        warn(f"with transformers {__version__} a resume may load a checkpoint's directory '{_FOLDER}' as a further PEFT adapter", UsageWarning)
+        warn(
+            f"with transformers {__version__} a resume may load a checkpoint's directory '{_FOLDER}' as a further "
+            "PEFT adapter",
+            UsageWarning,
+        )
     if STEP not in rewrite_logs({_Tag(STEP): 0}):
-        warn(f"with transformers {__version__} the loggers show the scores of other processes under other names than 'ema/NAME'", UsageWarning)
+        warn(
+            f"with transformers {__version__} the loggers show the scores of other processes under other names "
+            "than 'ema/NAME'",
+            UsageWarning,
+        )

@@ -269,7 +269,9 @@ def test_weights_stay_where_they_lie_whatever_in_place_says(client, name):
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         for choice in (True, False, "auto"):
-            with ModelEMA(model, optimizer=torch.optim.SGD(model.parameters(), lr=0.1), in_place=choice, name=name, client=client) as ema:
+            with ModelEMA(
+                model, optimizer=torch.optim.SGD(model.parameters(), lr=0.1), in_place=choice, name=name, client=client
+            ) as ema:
                 ema.update(model)
                 assert model.weight.data_ptr() == place
     with pytest.raises(ValueError, match="in_place is 'yes'"):

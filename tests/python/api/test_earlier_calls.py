@@ -10,7 +10,9 @@ from emad import _library
 from emad._base import abi as _abi
 
 
-def test_a_step_is_published_when_its_voter_agrees_and_without_what_he_leaves_out(client: emad.Client, name: str) -> None:
+def test_a_step_is_published_when_its_voter_agrees_and_without_what_he_leaves_out(
+    client: emad.Client, name: str
+) -> None:
     def snapshot(value: float) -> dict[str, np.ndarray]:
         return {"w": np.full(3, value, np.float32), "v": np.full(2, value, np.float32)}
 
@@ -26,7 +28,9 @@ def test_a_step_is_published_when_its_voter_agrees_and_without_what_he_leaves_ou
             vote = ctypes.byref(_abi.CVote(7, 0, step, None, verdict.instance))
             if left_out:
                 names = (ctypes.c_char_p * 1)(*left_out)
-                _library.check(library.emad_vote_without(client._link.pointer(), model, vote, names, 1, _abi.EMAD_VOTE_WAIT, -1))
+                _library.check(
+                    library.emad_vote_without(client._link.pointer(), model, vote, names, 1, _abi.EMAD_VOTE_WAIT, -1)
+                )
             else:
                 _library.check(library.emad_vote(client._link.pointer(), model, vote, _abi.EMAD_VOTE_WAIT, -1))
             with client.view(name) as view:

@@ -14,7 +14,10 @@ def filled(value):
 
 
 def test_marks_select_tensors_and_outlive_the_daemon(own_daemon):
-    with emad.Client(own_daemon.url) as client, client.trainer("net", filled(0), profiles=PROFILES, marked=MARKED) as trainer:
+    with (
+        emad.Client(own_daemon.url) as client,
+        client.trainer("net", filled(0), profiles=PROFILES, marked=MARKED) as trainer,
+    ):
         trainer.push(1, filled(4), wait=True)
         client.checkpoint("net")
     own_daemon.stop()

@@ -49,10 +49,16 @@ while True:
 class Trainer:
     """A process that has pushed once, pushes again when asked, and goes on until it is ended."""
 
-    def __init__(self, environment: dict[str, str], name: str, under: tuple[str, ...] = (), rank: int = 0, world: int = 1):
+    def __init__(
+        self, environment: dict[str, str], name: str, under: tuple[str, ...] = (), rank: int = 0, world: int = 1
+    ):
         self.process = subprocess.Popen(
             [*under, sys.executable, "-c", TRAINER, name, str(rank), str(world), str(WAIT_SECONDS)],
-            env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
+            env=environment,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
         )
 
     def found(self) -> dict[str, Any]:
@@ -267,13 +273,19 @@ def test_after_a_training_emactl_starts_the_daemon_for_as_long_as_it_asks(home: 
 
 @pytest.mark.long
 @pytest.mark.parametrize("foreground", [False, True])
-def test_emactl_page_opens_the_page_for_the_daemon_s_user_alone(home: dict[str, str], emactl: Path, foreground: bool) -> None:
-    service = subprocess.Popen([emactl, "start", "--foreground"], env=home, stderr=subprocess.DEVNULL) if foreground else None
+def test_emactl_page_opens_the_page_for_the_daemon_s_user_alone(
+    home: dict[str, str], emactl: Path, foreground: bool
+) -> None:
+    service = (
+        subprocess.Popen([emactl, "start", "--foreground"], env=home, stderr=subprocess.DEVNULL) if foreground else None
+    )
     if not service:
         subprocess.run([emactl, "--quiet", "start"], env=home, check=True)
     while not (sockets_of(home["HOME"] + STATE) / "emad.sock").exists():
         time.sleep(0.01)
-    page = subprocess.Popen([emactl, "--json", "--timeout", str(WAIT_SECONDS), "page"], env=home, stdout=subprocess.PIPE)
+    page = subprocess.Popen(
+        [emactl, "--json", "--timeout", str(WAIT_SECONDS), "page"], env=home, stdout=subprocess.PIPE
+    )
     try:
         assert page.stdout is not None
         url = json.loads(page.stdout.readline())["url"]
@@ -283,7 +295,9 @@ def test_emactl_page_opens_the_page_for_the_daemon_s_user_alone(home: dict[str, 
             assert json.load(answer) == {"models": []}
         # Nobody else gets anything: no page of another site under a name that leads here, and no other user.
         with pytest.raises(urllib.error.HTTPError, match="421"):
-            urllib.request.urlopen(urllib.request.Request(url, headers={"Host": "elsewhere.example"}), timeout=WAIT_SECONDS)
+            urllib.request.urlopen(
+                urllib.request.Request(url, headers={"Host": "elsewhere.example"}), timeout=WAIT_SECONDS
+            )
         if os.geteuid() == 0:
             # Python itself may lie in root's home.
             program = f"import os, urllib.request\nos.setuid(65534)\nurllib.request.urlopen('{url}')"
@@ -329,7 +343,14 @@ def test_without_a_home_emactl_says_where_averages_could_be(home: dict[str, str]
 
 def on_small_disk(folder: str, fill: str = "") -> tuple[str, ...]:
     """Runs a command where the folder is a disk of 16 KiB."""
-    command = ("unshare", "--mount", "sh", "-c", f'mkdir -p {folder}; mount -t tmpfs -o size=16k none {folder}; {fill} exec "$@"', "sh")
+    command = (
+        "unshare",
+        "--mount",
+        "sh",
+        "-c",
+        f'mkdir -p {folder}; mount -t tmpfs -o size=16k none {folder}; {fill} exec "$@"',
+        "sh",
+    )
     if subprocess.run([*command, "true"], capture_output=True, check=False).returncode:
         pytest.skip("file systems cannot be mounted here")
     return command
@@ -349,7 +370,9 @@ def test_emactl_stop_ends_no_daemon_whose_averages_do_not_fit_on_the_disk(home: 
 
 @pytest.mark.long
 @pytest.mark.parametrize("ending", ["ema.close()", ""], ids=["close", "exit"])
-def test_a_run_that_is_not_on_disk_is_reported_once_and_its_daemon_stays(home: dict[str, str], emactl: Path, ending: str) -> None:
+def test_a_run_that_is_not_on_disk_is_reported_once_and_its_daemon_stays(
+    home: dict[str, str], emactl: Path, ending: str
+) -> None:
     script = f"""
 import sys, torch, emad.torch
 model = torch.nn.Linear(200, 200)
@@ -381,7 +404,9 @@ def test_a_full_tmp_is_named_where_no_daemon_can_start(home: dict[str, str], ema
     full = on_small_disk("/tmp", "head -c 16k /dev/zero >/tmp/full;")
     with tempfile.TemporaryDirectory(dir="/var/tmp") as state:
         command = [*full, emactl, "start"]
-        refused = subprocess.run(command, env=home | {"EMAD_STATE_DIR": state}, capture_output=True, text=True, check=False)
+        refused = subprocess.run(
+            command, env=home | {"EMAD_STATE_DIR": state}, capture_output=True, text=True, check=False
+        )
     assert refused.returncode == 74 and "is full" in refused.stderr, refused
 
 
@@ -400,7 +425,9 @@ def test_two_daemons_with_the_same_settings_share_no_port(home: dict[str, str]) 
     logs = [(sockets_of(state) / "emad.log").read_text() for state in states]
     said = [trainer.end() for trainer in trainers]
     assert len(pids) == 2
-    assert sum(f"other hosts cannot reach its daemon, for tcp://127.0.0.1:{port} is in use" in text for text in said) == 1, said
+    assert (
+        sum(f"other hosts cannot reach its daemon, for tcp://127.0.0.1:{port} is in use" in text for text in said) == 1
+    ), said
     assert sum("other hosts cannot reach this daemon there" in log for log in logs) == 1, logs
 
 
@@ -417,7 +444,8 @@ def test_a_service_manager_runs_the_daemon(home: dict[str, str], emactl: Path, t
     trainer.end()
     again = subprocess.run(command, env=home, capture_output=True, text=True, check=False)
     assert (again.returncode, again.stderr) == (
-        69, f"emactl: your per-user daemon is already running, as process {service.pid}: 'emactl stop' stops it\n",
+        69,
+        f"emactl: your per-user daemon is already running, as process {service.pid}: 'emactl stop' stops it\n",
     )
     # Nobody uses the daemon any more, and it is still there.
     assert subprocess.run([emactl, "--quiet", "stop"], env=home, check=True).returncode == 0

@@ -13,7 +13,9 @@ def test_a_seed_is_rounded_to_the_average_and_not_to_the_weights(client, name, w
     start = {"w": torch.ones(1000, dtype=weights), "b": torch.ones(3), "n": torch.tensor(3)}
     values = torch.randn(1000, dtype=given) * torch.logspace(-44, 3, 1000, dtype=given)
     seed = {"w": values, "b": torch.randn(3, dtype=given), "n": torch.tensor(7)}
-    with client.trainer(name, start, profiles={"ema": f"constant:decay=0.5,precision={kept}", "other": "swa"}) as trainer:
+    with client.trainer(
+        name, start, profiles={"ema": f"constant:decay=0.5,precision={kept}", "other": "swa"}
+    ) as trainer:
         trainer.seed("ema", seed, updates=5, step=5)
     with client.view(name, "ema") as view:
         for key in "wb":

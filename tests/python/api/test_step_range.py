@@ -10,7 +10,10 @@ LARGEST = 2**63 - 1
 
 
 def test_the_largest_step_is_reported_exactly_after_a_restart(own_daemon, name):
-    with emad.Client(own_daemon.url) as client, client.trainer(name, WEIGHTS, profiles=PROFILES, start_step=LARGEST) as trainer:
+    with (
+        emad.Client(own_daemon.url) as client,
+        client.trainer(name, WEIGHTS, profiles=PROFILES, start_step=LARGEST) as trainer,
+    ):
         assert trainer.push(LARGEST, WEIGHTS, wait=True)
     assert own_daemon.stop() == 0
     own_daemon.start()

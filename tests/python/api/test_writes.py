@@ -92,7 +92,10 @@ class Normalized(torch.nn.Linear):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("changed_by", ["forward", "another optimizer", pytest.param("another fused one", marks=needs_fused), "load_state_dict"])
+@pytest.mark.parametrize(
+    "changed_by",
+    ["forward", "another optimizer", pytest.param("another fused one", marks=needs_fused), "load_state_dict"],
+)
 def test_an_average_holds_whole_snapshots_whoever_changes_weights(client, name, changed_by):
     model = torch.nn.Sequential(*[Normalized(512, 512, bias=False) for _ in range(16)])
     given, other = (torch.optim.SGD(model.parameters(), lr=0.1) for _ in range(2))
@@ -106,7 +109,9 @@ def test_an_average_holds_whole_snapshots_whoever_changes_weights(client, name, 
         "another fused one": fused.step,
         "load_state_dict": lambda: model.load_state_dict(loaded),
     }[changed_by]
-    waits = "other" in changed_by and optimizers._register is not None  # PyTorch 1.13 does not tell of other optimizers' steps
+    waits = (
+        "other" in changed_by and optimizers._register is not None
+    )  # PyTorch 1.13 does not tell of other optimizers' steps
     with ModelEMA(model, optimizer=given, schedule="constant:decay=0", name=name, client=client) as ema:
         for _ in range(CHECKED_STEPS):  # the writes begin later
             given.step()
@@ -129,9 +134,10 @@ def test_many_small_tensors_may_change_at_once(client, name):
     """update() copies them before it returns."""
     model = torch.nn.Sequential(*(torch.nn.LayerNorm(4) for _ in range(200)))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    with warnings.catch_warnings(), ModelEMA(
-        model, optimizer=optimizer, schedule="constant:decay=0", name=name, client=client
-    ) as ema:
+    with (
+        warnings.catch_warnings(),
+        ModelEMA(model, optimizer=optimizer, schedule="constant:decay=0", name=name, client=client) as ema,
+    ):
         warnings.simplefilter("error")
         for value in (2, 3):
             for parameter in model.parameters():

@@ -42,7 +42,10 @@ def steps_of(client, name):
 
 def test_history_lists_archived_runs_with_step_date_size_and_best_score(run, name, ids):
     rows = json.loads(run("history", name, "--json").stdout)["archived"]
-    assert [(row["id"], row["step"], row["best"]["accuracy"]["value"]) for row in rows] == [(ids[20], 20, 0.2), (ids[30], 30, 0.3)]
+    assert [(row["id"], row["step"], row["best"]["accuracy"]["value"]) for row in rows] == [
+        (ids[20], 20, 0.2),
+        (ids[30], 30, 0.3),
+    ]
     printed = run("history", name, TZ="UTC").stdout
     assert ids[10] in printed
     for row in rows:
@@ -149,7 +152,9 @@ def test_http_lists_archived_runs_and_serves_their_files(served, web, name, tmp_
         for step in STEPS:
             train(client, name, step)
         history = client.history(name)
-    assert web.json(f"/v1/runs/{name}") == {key: history[key] for key in ("model", "run", "lineage", "archived", "abandoned_snapshots")}
+    assert web.json(f"/v1/runs/{name}") == {
+        key: history[key] for key in ("model", "run", "lineage", "archived", "abandoned_snapshots")
+    }
     web.json("/v1/runs/no-such-model", 404)
     (tmp_path / "file").write_bytes(web.request(f"/v1/models/{history['archived'][1]['model']}/raw.safetensors").text)
     assert read_weights(tmp_path / "file") == (3030,)

@@ -12,9 +12,16 @@ from conftest import DaemonProcess
 
 
 @pytest.mark.parametrize(
-    "command", [("get", "net", "w"), ("export", "net", "-o", "part.safetensors"), ("watch", "net", "--until-step", "1", "--exec", "true")]
+    "command",
+    [
+        ("get", "net", "w"),
+        ("export", "net", "-o", "part.safetensors"),
+        ("watch", "net", "--until-step", "1", "--exec", "true"),
+    ],
 )
-def test_emactl_reads_a_part_of_an_average_only_with_the_option_part(daemon: DaemonProcess, emactl: Path, tmp_path: Path, name: str, command: tuple[str, ...]) -> None:
+def test_emactl_reads_a_part_of_an_average_only_with_the_option_part(
+    daemon: DaemonProcess, emactl: Path, tmp_path: Path, name: str, command: tuple[str, ...]
+) -> None:
     def run(*more: str) -> subprocess.CompletedProcess[str]:
         words = [name if word == "net" else word for word in command]
         return subprocess.run(
@@ -27,7 +34,9 @@ def test_emactl_reads_a_part_of_an_average_only_with_the_option_part(daemon: Dae
         with client.trainer(name, weights, attributes=mark) as trainer:
             trainer.push(1, weights, wait=True)
         refused = run()
-        assert refused.returncode == 65 and "that of node 1 of 3" in refused.stderr and "--part" in refused.stderr, refused
+        assert refused.returncode == 65 and "that of node 1 of 3" in refused.stderr and "--part" in refused.stderr, (
+            refused
+        )
         assert not list(tmp_path.iterdir())
         assert run("--part").returncode == 0
         client.remove(name)

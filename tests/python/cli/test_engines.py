@@ -36,7 +36,18 @@ def training(client, name, tmp_path) -> Iterator[Training]:
 def publish(emactl, daemon, name, tmp_path) -> Iterator[Callable[..., subprocess.Popen[str]]]:
     """Starts a publisher that tells engines at these ports."""
     (tmp_path / "key").write_text("secret\n")
-    command = [emactl, "publish", name, "--socket", daemon.url, "--like", tmp_path / "like", "--to", tmp_path / "to", "--json"]
+    command = [
+        emactl,
+        "publish",
+        name,
+        "--socket",
+        daemon.url,
+        "--like",
+        tmp_path / "like",
+        "--to",
+        tmp_path / "to",
+        "--json",
+    ]
     command += ["--token-file", tmp_path / "key"]
     running = []
 
@@ -104,7 +115,11 @@ def test_an_engine_that_always_fails_is_told_three_times_at_the_end(training, pu
 @pytest.mark.parametrize(
     "path, answer, is_loaded",
     [
-        ("/reset_prefix_cache?reset_running_requests=true", (200, '{"success": false}'), False),  # vLLM still answers from old weights
+        (
+            "/reset_prefix_cache?reset_running_requests=true",
+            (200, '{"success": false}'),
+            False,
+        ),  # vLLM still answers from old weights
         ("/update_weight_version", (404, '{"detail": "Not Found"}'), True),  # an earlier version of vLLM
         (PAUSE, (404, '{"detail": "Not Found"}'), True),  # an earlier version of vLLM
         (RESUME, (500, '{"error": "Failed to resume generation"}'), False),
@@ -133,7 +148,9 @@ def engine() -> Iterator[Engine]:
 
 
 @pytest.mark.parametrize("route", [PATH, RELOAD])
-@pytest.mark.parametrize(("options", "complete"), [([], [1, 2, 3]), (["--whole-every", 10], [1, 3])], ids=["default", "deltas"])
+@pytest.mark.parametrize(
+    ("options", "complete"), [([], [1, 2, 3]), (["--whole-every", 10], [1, 3])], ids=["default", "deltas"]
+)
 def test_an_engine_without_deltas_ends_with_the_last_version(training, publish, engine, route, options, complete):
     publisher = publish([], "--until-step", 3, "--notify", f"http://127.0.0.1:{engine.server_port}{route}", *options)
     for step in (1, 2, 3):
@@ -151,7 +168,12 @@ def test_an_engine_without_deltas_ends_with_the_last_version(training, publish, 
 @pytest.mark.parametrize("route", [PAUSE, RELOAD])
 def test_vllm_is_resumed_however_a_reload_ends(training, publish, engine, route, ending):
     engine.hangs_at = route
-    publisher = publish([], "--notify", f"http://127.0.0.1:{engine.server_port}{RELOAD}", *["--notify-timeout=1s"] * (ending == "timeout"))
+    publisher = publish(
+        [],
+        "--notify",
+        f"http://127.0.0.1:{engine.server_port}{RELOAD}",
+        *["--notify-timeout=1s"] * (ending == "timeout"),
+    )
     engine.wait(route)
     if ending == "reader":
         publisher.stdout.close()
@@ -161,7 +183,10 @@ def test_vllm_is_resumed_however_a_reload_ends(training, publish, engine, route,
     engine.wait(RESUME)
 
 
-@pytest.mark.parametrize(("route", "key", "advice"), [("/pull_weights?local_checkpoint_dir=/copy", "secret", PATH), (PATH, "wrong", "--admin-api-key")])
+@pytest.mark.parametrize(
+    ("route", "key", "advice"),
+    [("/pull_weights?local_checkpoint_dir=/copy", "secret", PATH), (PATH, "wrong", "--admin-api-key")],
+)
 def test_a_refusal_of_sglang_1_says_what_to_change(training, publish, engine, tmp_path, route, key, advice):
     engine.answers["/pull_weights"] = (404, '{"detail": "Not Found"}')
     (tmp_path / "key").write_text(key)

@@ -119,7 +119,11 @@ def test_every_schedule_of_the_list_can_be_explained(explain, explained):
     documents = explained("--list")
     assert [document["name"] for document in documents] == names
     for document in documents:
-        assert document["formula"] and document["source"] and document["form"] in ("lerp", "mul-add", "sub", "divide", "fused", "mul-fused")
+        assert (
+            document["formula"]
+            and document["source"]
+            and document["form"] in ("lerp", "mul-add", "sub", "divide", "fused", "mul-fused")
+        )
         assert {"name", "aliases", "default", "minimum", "maximum", "text"} <= set(document["keys"][0])
         assert len(explained(document["name"])) == 10
 
@@ -166,7 +170,17 @@ def test_rules_and_common_keys_of_a_profile_are_told_in_words(explain):
     assert (result.returncode, result.stderr) == (0, "")
     head, rules, keys, *_ = result.stdout.split("\n\n")
     assert [line.split()[0] for line in head.splitlines()] == [
-        "profile", "schedule", "at", "form", "buffers", "precision", "begins", "counts", "on", "at", "follows"
+        "profile",
+        "schedule",
+        "at",
+        "form",
+        "buffers",
+        "precision",
+        "begins",
+        "counts",
+        "on",
+        "at",
+        "follows",
     ]
     assert "kept in float64" in head and "up to step 500" in head
     assert [line.split() for line in rules.splitlines()] == [
@@ -232,7 +246,9 @@ def test_the_page_on_schedules_shows_every_schedule_and_key(explain, explained):
             assert all(f"`{alias}`" in section for alias in key["aliases"])
 
 
-@pytest.mark.parametrize("schedule", ["yolo:tau=500", "ema-pytorch:every=1000", "power", "optax", "ema=timm:begin=200,cadence=3"])
+@pytest.mark.parametrize(
+    "schedule", ["yolo:tau=500", "ema-pytorch:every=1000", "power", "optax", "ema=timm:begin=200,cadence=3"]
+)
 def test_a_schedule_is_drawn_with_its_own_settings(explain, schedule):
     drawn = explain(schedule, "--plot", "--quiet")
     assert (drawn.returncode, drawn.stderr) == (0, "")

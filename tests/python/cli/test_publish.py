@@ -59,7 +59,18 @@ def publish(emactl, daemon, name, like, tmp_path):
     running = []
 
     def start(*arguments):
-        command = [emactl, "publish", name, "--socket", daemon.url, "--like", like.path, "--to", tmp_path / "to", "--json"]
+        command = [
+            emactl,
+            "publish",
+            name,
+            "--socket",
+            daemon.url,
+            "--like",
+            like.path,
+            "--to",
+            tmp_path / "to",
+            "--json",
+        ]
         running.append(subprocess.Popen([*map(str, [*command, *arguments])], stdout=subprocess.PIPE, text=True))
         return running[-1]
 
@@ -263,7 +274,9 @@ def test_apply_replaces_what_it_wrote_and_refuses_the_rest(training, publish, ru
     assert tensors(local) == good and not [entry for entry in os.listdir(tmp_path) if entry.startswith(".")]
 
 
-def test_apply_takes_the_next_version_where_the_newest_is_removed_while_it_reads(training, run, emactl, name, like, tmp_path):
+def test_apply_takes_the_next_version_where_the_newest_is_removed_while_it_reads(
+    training, run, emactl, name, like, tmp_path
+):
     to = tmp_path / "to"
     publish_one = ["publish", name, "--like", like.path, "--to", to, "--until-step", 1]
     training.push(1)
@@ -282,7 +295,9 @@ def test_apply_takes_the_next_version_where_the_newest_is_removed_while_it_reads
     assert tensors(tmp_path / "local") == tensors(to / "weight_v000002")
 
 
-def test_apply_holds_a_lock_that_nfs_shares_between_nodes_and_leaves_no_file(training, run, emactl, name, like, tmp_path):
+def test_apply_holds_a_lock_that_nfs_shares_between_nodes_and_leaves_no_file(
+    training, run, emactl, name, like, tmp_path
+):
     to, lock = tmp_path / "to", tmp_path / ".emad-lock-local"
     training.push(1)
     assert run("publish", name, "--like", like.path, "--to", to, "--until-step", 1).returncode == 0
@@ -304,7 +319,9 @@ def test_apply_holds_a_lock_that_nfs_shares_between_nodes_and_leaves_no_file(tra
 
 @pytest.mark.long
 @pytest.mark.parametrize("what", ["publish", "apply"])
-def test_killed_at_any_moment_it_leaves_a_whole_version(training, publish, run, emactl, daemon, name, like, tmp_path, what):
+def test_killed_at_any_moment_it_leaves_a_whole_version(
+    training, publish, run, emactl, daemon, name, like, tmp_path, what
+):
     """emactl is killed at system calls drawn by chance, and then called again."""
     to, local = tmp_path / "to", tmp_path / "local"
     training.push(1)
@@ -315,13 +332,28 @@ def test_killed_at_any_moment_it_leaves_a_whole_version(training, publish, run, 
     assert publisher.wait(WAIT_SECONDS) == 0
     assert run("apply", to, "--to", local, "--number", 1).returncode == 0
     if what == "publish":
-        command = ["publish", name, "--socket", daemon.url, "--like", like.path, "--to", to, "--until-step", 2, "--keep", 1]
+        command = [
+            "publish",
+            name,
+            "--socket",
+            daemon.url,
+            "--like",
+            like.path,
+            "--to",
+            to,
+            "--until-step",
+            2,
+            "--keep",
+            1,
+        ]
     else:
         command = ["apply", to, "--to", local]
     calls = "mkdir,mkdirat,openat,pwrite64,write,fsync,fdatasync,rename,renameat2,unlink,unlinkat,rmdir"
     trace = tmp_path / "trace"
     listed = subprocess.run(
-        ["strace", "-f", "-qq", "-o", trace, "-e", f"trace={calls}", emactl, *map(str, command)], check=False, capture_output=True
+        ["strace", "-f", "-qq", "-o", trace, "-e", f"trace={calls}", emactl, *map(str, command)],
+        check=False,
+        capture_output=True,
     )
     if not trace.exists() or listed.returncode:
         pytest.skip("strace cannot trace here")
@@ -430,7 +462,13 @@ def test_engines_are_told_each_in_its_words(training, publish, run, name, like, 
     for engine in engines:
         engine.shutdown()
         engine.server_close()
-    for url in ("https://host/pull_weights", "http://host/other", "http://host/pull_weights", "http:///pull_weights", "http://h:x/"):
+    for url in (
+        "https://host/pull_weights",
+        "http://host/other",
+        "http://host/pull_weights",
+        "http:///pull_weights",
+        "http://h:x/",
+    ):
         result = run("publish", name, "--like", like.path, "--to", to, "--notify", url)
         assert result.returncode == USAGE and url in result.stderr
 
@@ -440,7 +478,9 @@ def test_an_engine_that_answers_with_the_key_does_not_bring_it_into_the_log(trai
     key.write_text("secret\n")
     engine.is_away = True
     training.push(1)
-    publisher = publish("--token-file", key, "--notify", f"http://127.0.0.1:{engine.server_port}/update_weights_from_disk")
+    publisher = publish(
+        "--token-file", key, "--notify", f"http://127.0.0.1:{engine.server_port}/update_weights_from_disk"
+    )
     while (line := json.loads(publisher.stdout.readline()))["event"] != "engine":
         pass
     assert line["error"].endswith("answered 503: refused: Bearer ******")
@@ -452,9 +492,14 @@ def test_an_engine_that_never_answers_holds_up_nobody(training, publish, tmp_pat
     key, engine = tmp_path / "key", Engine()
     key.write_text("secret\n")
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        urls = [f"http://127.0.0.1:{port}/update_weights_from_disk" for port in (silent.getsockname()[1], engine.server_port)]
+        urls = [
+            f"http://127.0.0.1:{port}/update_weights_from_disk"
+            for port in (silent.getsockname()[1], engine.server_port)
+        ]
         training.push(1)
-        publisher = publish("--whole-every", 1, "--keep", 1, "--token-file", key, "--notify", urls[0], "--notify", urls[1])
+        publisher = publish(
+            "--whole-every", 1, "--keep", 1, "--token-file", key, "--notify", urls[0], "--notify", urls[1]
+        )
         silent.settimeout(WAIT_SECONDS)
         connection, _ = silent.accept()
         for step in (1, 2, 3):
@@ -502,8 +547,16 @@ def test_the_daemon_shows_where_engines_are(emactl, served, web: Web, name, like
             metrics = web.request("/metrics").text.decode()
             assert f'\nemad_engine_step{{model="{name}",engine="{places[0]}"}} 10\n' in metrics
             assert f'\nemad_engine_lag_steps{{model="{name}",engine="{places[0]}"}} 4\n' in metrics
-            table = subprocess.check_output([emactl, "--socket", served.url, "show", name], text=True).split("\n\n")[-1].splitlines()
-            assert [row.split() for row in table] == [["ENGINE", "STEP", "BEHIND"], [places[0], "10", "4"], [places[1], "-", "-"]]
+            table = (
+                subprocess.check_output([emactl, "--socket", served.url, "show", name], text=True)
+                .split("\n\n")[-1]
+                .splitlines()
+            )
+            assert [row.split() for row in table] == [
+                ["ENGINE", "STEP", "BEHIND"],
+                [places[0], "10", "4"],
+                [places[1], "-", "-"],
+            ]
             assert places[1] not in metrics and "secret" not in metrics + json.dumps(web.json(path))
             if BROWSER:
                 page, console = browse(web, tmp_path, fragment=f"#{name}")

@@ -29,7 +29,18 @@ def test_a_daemon_that_is_killed_is_a_gap(emactl, own_daemon, name, like, tmp_pa
     lines: list[dict[str, Any]] = []
     with emad.Client(own_daemon.url) as client:
         Training(client, name, like).trainer.close()
-    command = [emactl, "publish", name, "--socket", own_daemon.url, "--like", like.path, "--to", tmp_path / "to", "--json"]
+    command = [
+        emactl,
+        "publish",
+        name,
+        "--socket",
+        own_daemon.url,
+        "--like",
+        like.path,
+        "--to",
+        tmp_path / "to",
+        "--json",
+    ]
     with subprocess.Popen([*command, "--until-step", "4"], stdout=subprocess.PIPE, text=True) as publisher:
         lines.append(published(publisher))  # the weights that it began with
         train(1, 2)
@@ -74,15 +85,39 @@ def test_a_folder_that_is_away_for_a_while_ends_nothing(client, daemon, name, li
 
 
 def test_a_daemon_that_loses_the_model_while_a_version_is_due_is_waited_for(emactl, own_daemon, name, like, tmp_path):
-    strace = ["strace", "-f", "-qq", "-o", "/dev/null", "-e", "trace=fdatasync", "-e", "inject=fdatasync:delay_enter=1000000:when=1"]
+    strace = [
+        "strace",
+        "-f",
+        "-qq",
+        "-o",
+        "/dev/null",
+        "-e",
+        "trace=fdatasync",
+        "-e",
+        "inject=fdatasync:delay_enter=1000000:when=1",
+    ]
     if subprocess.run([*strace, "true"], check=False, capture_output=True).returncode:
         pytest.skip("strace cannot trace here")
-    command = [emactl, "publish", name, "--socket", own_daemon.url, "--like", like.path, "--to", tmp_path / "to", "--until-step", "2"]
+    command = [
+        emactl,
+        "publish",
+        name,
+        "--socket",
+        own_daemon.url,
+        "--like",
+        like.path,
+        "--to",
+        tmp_path / "to",
+        "--until-step",
+        "2",
+    ]
     with emad.Client(own_daemon.url) as client:
         Training(client, name, like).trainer.close()
     number = tmp_path / "to" / ".emad-publish"
     with subprocess.Popen([*strace, *command, "--json"], stdout=subprocess.PIPE, text=True) as publisher:
-        while not number.exists() or not number.read_text():  # it has taken a number, and pauses before it writes the version
+        while (
+            not number.exists() or not number.read_text()
+        ):  # it has taken a number, and pauses before it writes the version
             assert publisher.poll() is None
             time.sleep(0.01)
         own_daemon.kill()
@@ -102,7 +137,20 @@ def test_each_version_applies_although_the_daemon_is_killed_meanwhile(emactl, ow
     to = tmp_path / "to"
     with emad.Client(own_daemon.url) as client:
         Training(client, name, like).trainer.close()
-    command = [emactl, "publish", name, "--socket", own_daemon.url, "--like", like.path, "--to", to, "--keep", "0", "--quiet"]
+    command = [
+        emactl,
+        "publish",
+        name,
+        "--socket",
+        own_daemon.url,
+        "--like",
+        like.path,
+        "--to",
+        to,
+        "--keep",
+        "0",
+        "--quiet",
+    ]
     with subprocess.Popen([*command, "--until-step", "9"]) as publisher:
         while not (to / ".emad-publish").exists():  # it has found the model
             assert publisher.poll() is None
@@ -122,7 +170,20 @@ def test_each_version_applies_although_the_daemon_is_killed_meanwhile(emactl, ow
             training.trainer.close()
         assert publisher.wait(WAIT_SECONDS) == 0
     for version in versions(to):
-        subprocess.run([emactl, "apply", to, "--to", tmp_path / version, "--number", version[-6:], "--quiet"], check=True)
-    exported = [emactl, "--socket", own_daemon.url, "export", name, "--like", like.path, "-o", tmp_path / "export", "--quiet"]
+        subprocess.run(
+            [emactl, "apply", to, "--to", tmp_path / version, "--number", version[-6:], "--quiet"], check=True
+        )
+    exported = [
+        emactl,
+        "--socket",
+        own_daemon.url,
+        "export",
+        name,
+        "--like",
+        like.path,
+        "-o",
+        tmp_path / "export",
+        "--quiet",
+    ]
     subprocess.run(exported, check=True)
     assert tensors(tmp_path / versions(to)[-1]) == tensors(tmp_path / "export")

@@ -52,7 +52,8 @@ def write_behind_pytorch(training):
 
 
 @pytest.mark.parametrize(
-    "spoil", [step_again, *(pytest.param(spoil, marks=pytest.mark.long) for spoil in (load_zeros, write_behind_pytorch))]
+    "spoil",
+    [step_again, *(pytest.param(spoil, marks=pytest.mark.long) for spoil in (load_zeros, write_behind_pytorch))],
 )
 @pytest.mark.parametrize("knows_optimizer", [True, False])
 def test_the_host_never_waits_and_weights_may_change_at_once(device, client, name, knows_optimizer, spoil):
@@ -371,7 +372,9 @@ def test_tensors_of_another_shape_are_refused_and_of_another_dtype_converted(dev
 
 def test_snapshots_weigh_what_the_update_said(device, client, name):
     training, total, mean = Training(), 0.0, 0.0
-    with emad.torch.ModelEMA(training.model, schedule="power:gamma=0", name=name, client=client, optimizer=training.optimizer) as ema:
+    with emad.torch.ModelEMA(
+        training.model, schedule="power:gamma=0", name=name, client=client, optimizer=training.optimizer
+    ) as ema:
         for weight in (0.25, 1e-3, 0.5):
             training.step()
             ema.update(training.model, weight=weight)

@@ -231,7 +231,10 @@ def test_another_write_brings_one_warning_and_the_full_copy(device, client, name
     monkeypatch.setattr(emad._device.model, "_PASSING_BYTES", 1024)
     training = training_of(*torch.randn(4, 16, 16))
     memory = Memory()
-    with snapshots_of(training, client, name, optimizer=training.optimizer) as ema, warnings.catch_warnings(record=True) as caught:
+    with (
+        snapshots_of(training, client, name, optimizer=training.optimizer) as ema,
+        warnings.catch_warnings(record=True) as caught,
+    ):
         warnings.simplefilter("always")
         assert memory.now() < 4096
         for turn in range(3):

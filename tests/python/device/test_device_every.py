@@ -54,7 +54,10 @@ def test_a_slow_daemon_brings_one_warning(request, own_daemon, name, place, monk
     monkeypatch.setattr(pace, "_LOST_SECONDS_MIN", 0.0)
     model = torch.nn.Linear(4, 4).to(place)
     deadline = time.monotonic() + WAIT_SECONDS
-    with emad.Client(own_daemon.url, timeout=WAIT_SECONDS) as client, emad.torch.ModelEMA(model, name=name, client=client, every=1) as ema:
+    with (
+        emad.Client(own_daemon.url, timeout=WAIT_SECONDS) as client,
+        emad.torch.ModelEMA(model, name=name, client=client, every=1) as ema,
+    ):
         with warnings.catch_warnings(record=True) as caught, throttled(own_daemon):
             warnings.simplefilter("always")
             while not caught and time.monotonic() < deadline:
@@ -102,7 +105,10 @@ def test_auto_is_chosen_once_and_logged(device, client, name, needs_three, caplo
 @pytest.mark.long
 def test_the_trial_notices_a_slow_daemon(device, own_daemon, name):
     model = torch.nn.Linear(4, 4).to(DEVICE)
-    with emad.Client(own_daemon.url, timeout=WAIT_SECONDS) as client, emad.torch.ModelEMA(model, name=name, client=client) as ema:
+    with (
+        emad.Client(own_daemon.url, timeout=WAIT_SECONDS) as client,
+        emad.torch.ModelEMA(model, name=name, client=client) as ema,
+    ):
         for _ in range(pace.TRIAL_UPDATES // 3):
             own_daemon.process.send_signal(signal.SIGSTOP)
             resume = threading.Timer(0.1, own_daemon.process.send_signal, [signal.SIGCONT])
@@ -154,7 +160,10 @@ def test_a_large_model_gets_a_second_stage_only_if_one_keeps_the_device_idle(dev
     monkeypatch.setattr(pace, "_WINDOW_SECONDS", float("inf"))
     model = torch.nn.Linear(2048, 2048).to(DEVICE)  # so that the daemon is still averaging when it is asked for a stage
     deadline = time.monotonic() + WAIT_SECONDS
-    with emad.Client(own_daemon.url, timeout=WAIT_SECONDS) as client, emad.torch.ModelEMA(model, name=name, client=client, every=1) as ema:
+    with (
+        emad.Client(own_daemon.url, timeout=WAIT_SECONDS) as client,
+        emad.torch.ModelEMA(model, name=name, client=client, every=1) as ema,
+    ):
         ema.update(model)
         ema.flush(WAIT_SECONDS)
         one = device.page_lock_count()  # each stage that has been used is pinned

@@ -192,7 +192,11 @@ def test_the_guide_s_script_prints_what_the_guide_shows(device, own_daemon, tmp_
 @pytest.mark.parametrize("is_refused", [False, True])
 def test_nothing_grows_in_twenty_rounds(device, client, name, tmp_path, unit, case, is_refused):
     model, optimizer = awkward_model(unit)
-    with page_locks(device, is_refused), Usage(device) as usage, averaging(case, model, optimizer, name=name, client=client) as ema:
+    with (
+        page_locks(device, is_refused),
+        Usage(device) as usage,
+        averaging(case, model, optimizer, name=name, client=client) as ema,
+    ):
         rounds = [[usage.now() for _ in each_call(case, ema, model, optimizer, tmp_path)] for _ in range(20)]
     for kind in rounds[0][0]:
         early, late = (max(found[kind] for calls in some for found in calls) for some in (rounds[:3], rounds[3:]))
@@ -230,7 +234,10 @@ def test_a_trainer_and_a_view_take_pieces_and_close_frees_the_pinned_memory(devi
 @pytest.mark.parametrize("kind", ["AveragedModel", "ModelEmaV3"])
 def test_a_module_that_is_asked_for_on_the_cpu_never_visits_the_device(device, client, name, unit, kind):
     model, optimizer = awkward_model(unit)
-    with Usage(device) as usage, getattr(emad.torch, kind)(model, device="cpu", optimizer=optimizer, name=name, client=client) as ema:
+    with (
+        Usage(device) as usage,
+        getattr(emad.torch, kind)(model, device="cpu", optimizer=optimizer, name=name, client=client) as ema,
+    ):
         optimizer.step()
         ema.update_parameters(model)
         assert ema.module[0].device.type == "cpu"
@@ -278,7 +285,9 @@ def use_the_second_device(directory):
 @emulated_only
 def test_no_device_but_the_model_s_gets_a_context(run_python, tmp_path):
     """A context takes hundreds of MiB. The thread's current device is the first one, as in a script without set_device()."""
-    done = run_python("import sys, test_device_memory; test_device_memory.use_the_second_device(sys.argv[1])", str(tmp_path))
+    done = run_python(
+        "import sys, test_device_memory; test_device_memory.use_the_second_device(sys.argv[1])", str(tmp_path)
+    )
     assert done.returncode == 0, done.stderr
 
 

@@ -70,7 +70,9 @@ def test_an_update_of_a_large_model_fits_into_the_queue(device, client, name, mo
     sizes, most = MODELS[kind]
     model = model_of([math.ceil(size / SCALE) for size in sizes])
     optimizer, before = torch.optim.SGD(model.parameters(), 0.1), devices.Memory()
-    with emad.torch.ModelEMA(model, optimizer=optimizer, schedule="constant:decay=0;copy=*", name=name, client=client) as ema:
+    with emad.torch.ModelEMA(
+        model, optimizer=optimizer, schedule="constant:decay=0;copy=*", name=name, client=client
+    ) as ema:
         for _ in range(CHECKED_STEPS):
             optimizer.step()
             ema.update(model)
@@ -111,7 +113,12 @@ def update_with_a_full_queue(device, ema, model):
 @emulated_only
 @pytest.mark.parametrize("every", ["auto", 1])
 def test_time_that_update_blocks_counts(device, client, name, monkeypatch, every):
-    for constant, value in {"TRIAL_UPDATES": 8, "_WINDOW_SECONDS": 0.0, "_WINDOW_SNAPSHOTS": 1, "_SHARE_MAX": 1e-3}.items():
+    for constant, value in {
+        "TRIAL_UPDATES": 8,
+        "_WINDOW_SECONDS": 0.0,
+        "_WINDOW_SNAPSHOTS": 1,
+        "_SHARE_MAX": 1e-3,
+    }.items():
         monkeypatch.setattr(pace, constant, value)
     monkeypatch.setattr(pace, "_LOST_SECONDS_MIN", 0.0)
     model = model_of([2] * 1100)

@@ -32,7 +32,9 @@ def is_supported(case):
     """As on the CPU: a model in flat shards cannot be copied, and a list of its parameters says nothing of the whole tensors."""
     if case.topology not in ("fsdp", "zero3"):
         return True
-    if case.topology == "zero3" and case.way.startswith("recipe"):  # PyTorch's get_state_dict() does not know DeepSpeed's optimizer
+    if case.topology == "zero3" and case.way.startswith(
+        "recipe"
+    ):  # PyTorch's get_state_dict() does not know DeepSpeed's optimizer
         return False
     if case.kind in OF_PARAMETERS:  # each rank has an EMA of its own shard, as with the originals
         return case.topology == "fsdp" and case.way not in ("dcp", "recipe")
@@ -130,7 +132,11 @@ def check_state_before_the_first_update(url, topology):
     found = [devices.on_cpu(tensor) for tensor in job.ema.state_dict()["ema"].values()]
     job.close()
     torch.manual_seed(0)
-    wanted = [weight.detach().bfloat16().float() for sizes in ((4, 6), (6, 4)) for weight in torch.nn.Linear(*sizes).parameters()]
+    wanted = [
+        weight.detach().bfloat16().float()
+        for sizes in ((4, 6), (6, 4))
+        for weight in torch.nn.Linear(*sizes).parameters()
+    ]
     torch.testing.assert_close(found, wanted, rtol=0, atol=0)
 
 

@@ -16,7 +16,17 @@ pytestmark = [need_gloo, need_dcp]
 
 # FSDP2, FSDP, tensor parallelism and ZeRO-3. The shards of FSDP and ZeRO-3 end within rows, and so have several boxes.
 EACH_KIND = ["fsdp", "flat_parameters", "tensor_parallel", "partitioned", "restored"]
-OTHERS = ["flat_parameters_alone", "summoned", "fused", "experts", "stages", "checkpointed", "continued", "saved", "unnamed"]
+OTHERS = [
+    "flat_parameters_alone",
+    "summoned",
+    "fused",
+    "experts",
+    "stages",
+    "checkpointed",
+    "continued",
+    "saved",
+    "unnamed",
+]
 if DEVICE == "cuda":  # the simulated device has no LayerNorm for 16 bits
     OTHERS += ["fsdp_bfloat16", "fsdp_mixed"]
 

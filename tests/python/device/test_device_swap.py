@@ -135,7 +135,9 @@ def test_raw_weights_survive_what_happens_during_a_validation(place, own_daemon,
         with ema, ema.average_parameters(training.model):
             assert differences(training.state(), raw) != []
             event(ema, training.model, own_daemon)
-    assert {key: bits(tensor) for key, tensor in training.state().items()} == {key: bits(tensor) for key, tensor in raw.items()}
+    assert {key: bits(tensor) for key, tensor in training.state().items()} == {
+        key: bits(tensor) for key, tensor in raw.items()
+    }
 
 
 def test_a_pending_backward_pass_and_autocast_notice_nothing_wrong(client, name):

@@ -26,7 +26,9 @@ def all_cases():
     """Each class with each model, and each class and each model with each way."""
     for (row, kind), (column, name) in itertools.product(enumerate(zoo.ZOO), enumerate(CASES)):
         way = WAYS[(row + column) % len(WAYS)]
-        yield pytest.param(CASES[name], kind, *way, id=f"{name}-{kind}", marks=[pytest.mark.long] * (row % len(CASES) != column))
+        yield pytest.param(
+            CASES[name], kind, *way, id=f"{name}-{kind}", marks=[pytest.mark.long] * (row % len(CASES) != column)
+        )
 
 
 def state_on_cpu(module):
@@ -34,14 +36,21 @@ def state_on_cpu(module):
 
 
 @pytest.mark.parametrize(("case", "kind", "device_buffer", "knows_optimizer"), list(all_cases()))
-def test_every_way_of_reading_gives_the_original_s_values(device, client, name, tmp_path, case, kind, device_buffer, knows_optimizer):
+def test_every_way_of_reading_gives_the_original_s_values(
+    device, client, name, tmp_path, case, kind, device_buffer, knows_optimizer
+):
     model, twin = zoo.build(kind), devices.moved(zoo.build(kind))
     optimizer = torch.optim.SGD(twin.parameters(), 0.1)  # it changes nothing without gradients, but waits for the copy
     widened = zoo.without_float8(model)
     original = case.make(case.original(), widened)
     if case.name == "ModelEMA" and kind in ("extra-state", "tied", "shared-layer"):  # as in test_zoo.py
         original.ema.state_dict = lambda: dict([*original.ema.named_parameters(), *original.ema.named_buffers()])
-    options = {"name": name, "client": client, "device_buffer": device_buffer, "optimizer": optimizer if knows_optimizer else None}
+    options = {
+        "name": name,
+        "client": client,
+        "device_buffer": device_buffer,
+        "optimizer": optimizer if knows_optimizer else None,
+    }
     with case.make(getattr(emad.torch, case.name), twin, **options) as ema:
         for step in zoo.steps(model, 6):
             optimizer.step()
@@ -57,7 +66,9 @@ def test_every_way_of_reading_gives_the_original_s_values(device, client, name, 
             assert_agrees("state_dict", loaded(kind, case.state(ema)).state_dict(), expected)
         if case.has_buffers:
             ema.save(tmp_path / "ema.pt")
-            assert_agrees("a file", loaded(kind, torch.load(tmp_path / "ema.pt", weights_only=True)).state_dict(), expected)
+            assert_agrees(
+                "a file", loaded(kind, torch.load(tmp_path / "ema.pt", weights_only=True)).state_dict(), expected
+            )
         if case.swapped is not None:
             with case.swapped(ema, twin):
                 assert_agrees("average_parameters", state_on_cpu(twin), expected)
@@ -65,11 +76,17 @@ def test_every_way_of_reading_gives_the_original_s_values(device, client, name, 
         assert_agrees("the module", state_on_cpu(case.module(ema, twin)), expected)
         ema.load_state_dict(ema.state_dict())
         case.copy_to(ema, twin)
-        expected.update((key, value) for key, value in raw.items() if isinstance(value, torch.Tensor) and not value.is_floating_point())
+        expected.update(
+            (key, value)
+            for key, value in raw.items()
+            if isinstance(value, torch.Tensor) and not value.is_floating_point()
+        )
         assert_agrees("copy_to", state_on_cpu(twin), expected)
 
 
-@pytest.mark.parametrize("kind", ["AveragedModel", pytest.param("ModelEmaV3", marks=cuda_only), "ExponentialMovingAverage", "EMA"])
+@pytest.mark.parametrize(
+    "kind", ["AveragedModel", pytest.param("ModelEmaV3", marks=cuda_only), "ExponentialMovingAverage", "EMA"]
+)
 def test_the_original_on_the_device_loads_a_state_and_gives_it_back(device, client, name, kind):
     case, model = CASES[kind], zoo.build("batch-norm").to(DEVICE)
     original = case.make(case.original(), model)

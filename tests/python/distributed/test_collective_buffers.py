@@ -106,7 +106,10 @@ def check_bits():
     def check(parts, senders):
         found, wanted = dict(parts), {box: shard for rank in senders for box, shard in shards_of(rank)}
         assert found.keys() == wanted.keys()
-        assert all(torch.equal(*(transfer.bytes_of(one.contiguous()) for one in (found[box], shard))) for box, shard in wanted.items())
+        assert all(
+            torch.equal(*(transfer.bytes_of(one.contiguous()) for one in (found[box], shard)))
+            for box, shard in wanted.items()
+        )
 
     rank = dist.get_rank()
     check(transfer.share(list(shards_of(rank)), None, lambda box: not box.tensor.startswith("1")), (0, 2, 3))
@@ -115,7 +118,9 @@ def check_bits():
 
 
 @pytest.mark.long
-@pytest.mark.skipif(torch.__version__ < (2, 8) or not dist.is_available(), reason="this PyTorch cannot shard in these ways on a CPU")
+@pytest.mark.skipif(
+    torch.__version__ < (2, 8) or not dist.is_available(), reason="this PyTorch cannot shard in these ways on a CPU"
+)
 def test_no_call_has_more_than_two_pieces_in_a_collective(tmp_path):
     from nodes import (
         running_nodes,  # not in the ranks, which do not have the tests' helpers

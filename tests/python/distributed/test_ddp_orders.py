@@ -15,10 +15,16 @@ import torch
 MAKERS = {
     "ModelEMA": lambda model, name: emad.torch.ModelEMA(model, schedule="constant:decay=0.5,form=fused", name=name),
     "ModelEmaV3": lambda model, name: emad.torch.ModelEmaV3(model, decay=0.5, name=name),
-    "AveragedModel": lambda model, name: emad.torch.AveragedModel(model, avg_fn="constant:decay=0.5,form=fused", name=name),
+    "AveragedModel": lambda model, name: emad.torch.AveragedModel(
+        model, avg_fn="constant:decay=0.5,form=fused", name=name
+    ),
     "EMA": lambda model, name: emad.torch.EMA(model, schedule="constant:decay=0.5,form=fused", name=name),
-    "EMAModel": lambda model, name: emad.torch.EMAModel(model.parameters(), schedule="constant:decay=0.5,form=fused", name=name),
-    "ExponentialMovingAverage": lambda model, name: emad.torch.ExponentialMovingAverage(model.parameters(), 0.5, False, name=name),
+    "EMAModel": lambda model, name: emad.torch.EMAModel(
+        model.parameters(), schedule="constant:decay=0.5,form=fused", name=name
+    ),
+    "ExponentialMovingAverage": lambda model, name: emad.torch.ExponentialMovingAverage(
+        model.parameters(), 0.5, False, name=name
+    ),
 }
 UPDATERS = {
     "AveragedModel": lambda ema, model: ema.update_parameters(model),
@@ -95,7 +101,10 @@ def load_as_yolo(ema, kind, state):
 
 def loaded_by_rank_0_first(prefix, kind, is_new_job, way):
     """Rank 0 has rolled the run back before rank 1 begins to load."""
-    name, model = f"{prefix}-{kind}-{is_new_job}-{way.__name__}", torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+    name, model = (
+        f"{prefix}-{kind}-{is_new_job}-{way.__name__}",
+        torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4)),
+    )
     ema, states = MAKERS[kind](model, name), []
     for _ in range(3):
         UPDATERS.get(kind, lambda ema, model: ema.update(model))(ema, model)

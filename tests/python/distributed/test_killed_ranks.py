@@ -63,7 +63,9 @@ class Evaluator:
         expected = self.expected(start, update)
         assert found.keys() == expected.keys()
         for name, value in expected.items():
-            assert torch.equal(found[name], value), f"update {update} of start {start}: {name} is {found[name]}, not {value}"
+            assert torch.equal(found[name], value), (
+                f"update {update} of start {start}: {name} is {found[name]}, not {value}"
+            )
         if update > 0:
             self.seen = f"weights{start}-{update}", update
 

@@ -66,7 +66,6 @@ class Job:
                 rank.process.join(WAIT_SECONDS)
             assert [rank.process.exitcode for rank in ranks] == [2] * (len(ranks) - 1) + [1]
 
-
     def end_apart(self, places):
         """The second node's daemon dies, and then the first node averages a step alone."""
         with self.ranks(places) as ranks:

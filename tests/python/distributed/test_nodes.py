@@ -167,7 +167,10 @@ def test_what_is_missing_or_does_not_belong_together_is_named(together, nodes, n
         together.view(name, tensors=["bais"])
 
     trainers[0].push(2, part_of(0, 2), wait=True)  # the other node never comes there
-    with pytest.warns(RuntimeWarning, match=f"{second} has averaged step 1, and others step 2"), together.view(name) as view:
+    with (
+        pytest.warns(RuntimeWarning, match=f"{second} has averaged step 1, and others step 2"),
+        together.view(name) as view,
+    ):
         assert view.step == 1
     late = told(lambda seconds: together.view(name, min_step=2, timeout=seconds), re.escape(second))
     assert isinstance(late, emad.TimeoutError)
@@ -183,7 +186,10 @@ def test_what_is_missing_or_does_not_belong_together_is_named(together, nodes, n
 
     nodes[1].kill()
     try:
-        for ask in (lambda seconds: together.view(name, timeout=seconds), lambda seconds: emad.Client([first, second], seconds)):
+        for ask in (
+            lambda seconds: together.view(name, timeout=seconds),
+            lambda seconds: emad.Client([first, second], seconds),
+        ):
             assert isinstance(told(ask, re.escape(second)), emad.AwayError)
     finally:
         nodes[1].start()

@@ -68,7 +68,9 @@ def test_nodes_that_ended_a_step_apart_go_on_together(begin, tmp_path, name, sch
         step, *values = values_of(nodes, name)
         assert (step, len(set(values))) == (3, 1)
 
-        ranks = begin(nodes, name, schedule=schedule)  # with the first weights of all, and then with some that only one node took
+        ranks = begin(
+            nodes, name, schedule=schedule
+        )  # with the first weights of all, and then with some that only one node took
         do_all(ranks, "update", 7)
         assert do_all(ranks, "close") == [("", [])] * 2
         step, *values = values_of(nodes, name)
@@ -129,7 +131,9 @@ def test_a_node_with_a_nan_holds_up_no_other_and_all_ranks_hear_of_it(begin, tmp
         assert (first, second) == (average_at(2), average_at(1))
         for text in (told, also_told):
             assert any("at node 1 (" in line and "part1" in line for line in text), text
-        with pytest.warns(RuntimeWarning, match=f"at {nodes[1].url}: step 2: tensor 'part1' holds 3 NaN"):  # readers hear of it, too
+        with pytest.warns(
+            RuntimeWarning, match=f"at {nodes[1].url}: step 2: tensor 'part1' holds 3 NaN"
+        ):  # readers hear of it, too
             assert values_of(nodes, name) == (2, average_at(2), average_at(1))
         do_all(ranks, "update", 3)
         assert do_all(ranks, "read") == [(average_at(3), []), ((average_at(1) + 3) / 2, [])]
@@ -152,7 +156,10 @@ def test_a_node_that_lost_its_part_begins_it_anew_and_all_ranks_hear_of_it(begin
         nodes[1].start()
         do_all(ranks, "update", 4)
         (first, told), (second, also_told) = do_all(ranks, "read")
-        assert (first, second) == (average_at(4), 3.5)  # of the newest weights that its trainer had pushed, and of these
+        assert (first, second) == (
+            average_at(4),
+            3.5,
+        )  # of the newest weights that its trainer had pushed, and of these
         for text in (told, also_told):
             assert any("at node 1 (" in line and "younger" in line for line in text), text
         with pytest.warns(RuntimeWarning, match=f"at {nodes[1].url} is younger"):
@@ -215,7 +222,9 @@ def test_the_first_weights_decide_for_all_nodes(tmp_path, name):
                 assert any("--aside" in line for line in lines) == (seed == "1" and rank == 0), lines
             with warnings.catch_warnings():
                 warnings.simplefilter("error")  # both parts are of the same steps
-                assert values_step(nodes, name) == 6  # the last one, too, though nobody has read it before the ranks ended
+                assert (
+                    values_step(nodes, name) == 6
+                )  # the last one, too, though nobody has read it before the ranks ended
 
 
 @pytest.mark.long
@@ -238,7 +247,11 @@ def test_an_archived_run_is_restored_on_all_nodes_by_its_weights(tmp_path, name)
         for lines in run_script(nodes, name, "--steps-before", "6", "--updates", "1"):
             assert lines[-1] == "7", lines
         run_script(nodes, f"{name}/whole", "--updates", "7")
-        with emad.Client([node.url for node in nodes], WAIT_SECONDS) as client, client.view(name) as view, client.view(f"{name}/whole") as whole:
+        with (
+            emad.Client([node.url for node in nodes], WAIT_SECONDS) as client,
+            client.view(name) as view,
+            client.view(f"{name}/whole") as whole,
+        ):
             assert view.step == 7 and (view["weight"] == whole["weight"]).all()
 
 

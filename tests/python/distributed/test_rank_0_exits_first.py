@@ -43,4 +43,6 @@ dist.destroy_process_group()
 def test_a_replica_reads_and_exits_without_a_stack_trace(daemon, name, counts):
     for updates in counts:
         first, second = run_ranks(daemon, ["-c", PROGRAM, name, str(updates)])
-        assert second.startswith("EMA") and second.splitlines() == [line for line in first.splitlines() if line.startswith("EMA")]
+        assert second.startswith("EMA") and second.splitlines() == [
+            line for line in first.splitlines() if line.startswith("EMA")
+        ]

@@ -81,6 +81,8 @@ dist.destroy_process_group()
 
 
 @need_gloo
-@pytest.mark.skipif(torch.__version__ < (2, 8), reason="this PyTorch cannot shard unevenly with FSDP2 and tensor parallelism")
+@pytest.mark.skipif(
+    torch.__version__ < (2, 8), reason="this PyTorch cannot shard unevenly with FSDP2 and tensor parallelism"
+)
 def test_a_state_of_fsdp2_with_tensor_parallelism_and_uneven_shards_loads_in_another_layout(daemon, name):
     run_ranks(daemon, ["-c", UNEVEN_STRIDES, name], world=4)

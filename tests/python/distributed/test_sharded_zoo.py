@@ -38,7 +38,10 @@ def assert_same(way, state, expected):
 
 def read_in_every_way(kind, name, directory, url):
     model, plain = torch.distributed.fsdp.fully_shard(devices.moved(zoo.build(kind), PLACE)), zoo.build(kind)
-    with emad.torch.ModelEMA(model, schedule=SCHEDULE, name=name, url=url) as ema, emad.torch.ModelEMA(plain, schedule=SCHEDULE) as reference:
+    with (
+        emad.torch.ModelEMA(model, schedule=SCHEDULE, name=name, url=url) as ema,
+        emad.torch.ModelEMA(plain, schedule=SCHEDULE) as reference,
+    ):
         for _ in zoo.steps(model, 3):
             ema.update(model)
             plain.load_state_dict(unsharded(model.state_dict()))
@@ -58,7 +61,11 @@ def read_in_every_way(kind, name, directory, url):
         if kind == "tied":
             assert_same((kind, "tied once"), map_safetensors(directory / "ema.safetensors")[0], expected)
             assert b'"2.weight":{' not in (directory / "ema.safetensors").read_bytes()
-        counters = {key: value for key, value in unsharded(model.state_dict()).items() if torch.is_tensor(value) and not value.is_floating_point()}
+        counters = {
+            key: value
+            for key, value in unsharded(model.state_dict()).items()
+            if torch.is_tensor(value) and not value.is_floating_point()
+        }
         ema.copy_to(model)
         assert_same((kind, "copy_to"), unsharded(model.state_dict()), {**expected, **counters})
         torch.distributed.barrier()
@@ -103,7 +110,10 @@ def follow_a_change(wrap, name, url):
             ema = ema.following(model, None)
         assert [one.category for one in heard] == [emad.ModelWarning] * (step == 3)
         ema.update(model)
-        expected = {key: expected[key].lerp(now, 0.5) if now.is_floating_point() else now for key, now in unsharded(inner.state_dict()).items()}
+        expected = {
+            key: expected[key].lerp(now, 0.5) if now.is_floating_point() else now
+            for key, now in unsharded(inner.state_dict()).items()
+        }
     assert_same("changed", unsharded(ema.state_dict()["ema"]), expected)
     assert ema.updates == 4
     if ema.is_sharded:
@@ -147,7 +157,10 @@ if __name__ == "__main__":
     import zoo
 
     devices.join_ranks(PLACE)
-    for prefix, address, kinds in ((f"{sys.argv[2]}/one", sys.argv[4], ONE_NODE), (f"{sys.argv[2]}/two", None, TWO_NODES)):
+    for prefix, address, kinds in (
+        (f"{sys.argv[2]}/one", sys.argv[4], ONE_NODE),
+        (f"{sys.argv[2]}/two", None, TWO_NODES),
+    ):
         for one in kinds:
             read_in_every_way(one, f"{prefix}/{one}", Path(sys.argv[3]), address)
         follow_a_change(torch.distributed.fsdp.fully_shard, f"{prefix}/changed", address)

@@ -1,6 +1,5 @@
 """Models that several processes hold together: sharded.py is what each of them runs."""
 
-
 import pytest
 import torch
 from conftest import SUPPORT, sampled

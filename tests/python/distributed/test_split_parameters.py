@@ -64,7 +64,9 @@ def marked_shards_have_their_own_emas(rank):
         assert train(layer(**MARKS[0]), [rank + 1] * 2, name=name)[1:] == (True, 0)
     for number, groups in enumerate(([[0, 1], [2, 3]], [[0, 2], [1, 3]])):  # replicas on one node, and on two
         shard = int(rank in groups[1])
-        model = torch.nn.parallel.DistributedDataParallel(layer(**MARKS[0]), process_group=[dist.new_group(one) for one in groups][shard])
+        model = torch.nn.parallel.DistributedDataParallel(
+            layer(**MARKS[0]), process_group=[dist.new_group(one) for one in groups][shard]
+        )
         for name in (f"shard-{number}-{shard}", f"rank-{number}-{rank}"):
             assert train(model, [shard + 1] * 2, name=name) == (name, True, 0)
     stage = torch.nn.ModuleDict({str(rank): layer(**MARKS[0])})
@@ -91,7 +93,9 @@ def digests_of_an_earlier_start_do_not_count():
         copies._counts.clear()
         with warnings.catch_warnings():
             warnings.simplefilter("error")
-            copies.Copies(dist.group.WORLD, "again").check.update("again", 0, lambda one: {"all": [one]}, torch.tensor([value]))
+            copies.Copies(dist.group.WORLD, "again").check.update(
+                "again", 0, lambda one: {"all": [one]}, torch.tensor([value])
+            )
         dist.barrier()
 
 

@@ -20,7 +20,9 @@ from test_own_daemon import home  # noqa: F401
 from warm_python import warm_python
 
 pytestmark = [need_gloo, need_dcp]
-needs_no_daemon = pytest.mark.skipif(os.path.exists("/run/emad/emad.sock"), reason="this host has a daemon for everybody")
+needs_no_daemon = pytest.mark.skipif(
+    os.path.exists("/run/emad/emad.sock"), reason="this host has a daemon for everybody"
+)
 
 PAGE = "client/docs/distributed.md"
 SCRIPT = examples(PAGE, "## One node")[0][1]
@@ -97,7 +99,9 @@ def listening(tmp_path):
 def train(folder, lines, environment, port=7475):
     """Runs the guide's script by the command line of each host. All of them are processes of this host here."""
     script = SCRIPT.replace("    ...\n", STEP)
-    script = re.sub(r"^model = DistributedDataParallel\(model\) .*or fully_shard\(model\).*\n", SHARDED, script, flags=re.M)
+    script = re.sub(
+        r"^model = DistributedDataParallel\(model\) .*or fully_shard\(model\).*\n", SHARDED, script, flags=re.M
+    )
     assert SHARDED in script and STEP in script
     (folder / "train.py").write_text(BEFORE + script)
     program(folder, "torchrun", f'exec {warm_python()} -m torch.distributed.run "$@"')
@@ -133,8 +137,17 @@ def test_the_daemon_of_each_host_averages_what_its_ranks_hold(home, emactl, tmp_
     assert (tmp_path / "average" / ".metadata").exists()
     for node in range(2):
         environment = {**home, "EMAD_STATE_DIR": f"{tmp_path}/run42/{node}"}
-        refused = subprocess.run([emactl, "export", "run42/net", "-o", "whole"], check=False, env=environment, cwd=tmp_path, capture_output=True, text=True)
-        subprocess.run([emactl, "export", "run42/net", "--part", "-o", "part"], env=environment, cwd=tmp_path, check=True)
+        refused = subprocess.run(
+            [emactl, "export", "run42/net", "-o", "whole"],
+            check=False,
+            env=environment,
+            cwd=tmp_path,
+            capture_output=True,
+            text=True,
+        )
+        subprocess.run(
+            [emactl, "export", "run42/net", "--part", "-o", "part"], env=environment, cwd=tmp_path, check=True
+        )
         subprocess.run([emactl, "--quiet", "stop"], env=environment, check=True)
         assert refused.returncode == 65 and "--part" in refused.stderr
 
@@ -142,15 +155,34 @@ def test_the_daemon_of_each_host_averages_what_its_ranks_hold(home, emactl, tmp_
 @pytest.mark.long
 @needs_no_daemon
 def test_the_job_with_an_evaluator_ends_when_its_last_version_is_scored(home, emactl, tmp_path):  # noqa: F811
-    job = examples(PAGE, "## Plan a large run")[0][1].replace("-node 8", "-node 1").replace("100000", "50").replace("1000", "20")
-    (tmp_path / "train.py").write_text((ROOT / "client/examples/ddp.py").read_text().replace("examples/ddp", "run42/net"))
+    job = (
+        examples(PAGE, "## Plan a large run")[0][1]
+        .replace("-node 8", "-node 1")
+        .replace("100000", "50")
+        .replace("1000", "20")
+    )
+    (tmp_path / "train.py").write_text(
+        (ROOT / "client/examples/ddp.py").read_text().replace("examples/ddp", "run42/net")
+    )
     shutil.copy(ROOT / "client/examples/evaluate.py", tmp_path)
     program(tmp_path, "scontrol", "echo localhost")
-    program(tmp_path, "srun", 'SLURM_NNODES=2; export SLURM_NNODES; SLURM_NODEID=1 "$@" & SLURM_NODEID=0 "$@" && wait $!')
+    program(
+        tmp_path, "srun", 'SLURM_NNODES=2; export SLURM_NNODES; SLURM_NODEID=1 "$@" & SLURM_NODEID=0 "$@" && wait $!'
+    )
     program(tmp_path, "torchrun", f'exec {warm_python()} -m torch.distributed.run "$@"')
     program(tmp_path, "python3", f'exec {warm_python()} "$@"')
-    home.update(PATH=f"{tmp_path}/bin:{emactl.parent}:{os.environ['PATH']}", PYTHONPATH=str(PACKAGE), PET_MASTER_PORT=str(free_port()))
-    all_said([subprocess.Popen(["sh", "-ec", job], env=home, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)])
+    home.update(
+        PATH=f"{tmp_path}/bin:{emactl.parent}:{os.environ['PATH']}",
+        PYTHONPATH=str(PACKAGE),
+        PET_MASTER_PORT=str(free_port()),
+    )
+    all_said(
+        [
+            subprocess.Popen(
+                ["sh", "-ec", job], env=home, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+            )
+        ]
+    )
     later = "export EMAD_STATE_DIR=~/run42; emactl -q start >&2; emactl scores run42/net --json; emactl -q stop >&2"
     scores = subprocess.run(["sh", "-ec", later], env=home, capture_output=True, text=True, check=True).stdout
     assert json.loads(scores)["scores"][-1]["step"] == 50
@@ -169,7 +201,12 @@ def test_a_colleague_on_another_host_reads_an_average(home, emactl, tmp_path):  
     (tmp_path / "reader.token").rename(colleague / "reader.token")
     elsewhere = {**home, "HOME": str(colleague)}
     done = subprocess.run(
-        ["sh", "-ec", READ.replace("gpu1:7475", address)], env=elsewhere, cwd=colleague, capture_output=True, text=True, check=True
+        ["sh", "-ec", READ.replace("gpu1:7475", address)],
+        env=elsewhere,
+        cwd=colleague,
+        capture_output=True,
+        text=True,
+        check=True,
     )
     assert "run42/net" in done.stdout
     assert (colleague / "net-ema.safetensors").exists()

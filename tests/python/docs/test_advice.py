@@ -23,7 +23,11 @@ def strings_of_the_code():
     for path in (ROOT / "client/python/emad").rglob("*.py"):
         nodes = list(ast.walk(ast.parse(path.read_text())))
         docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
-        found += [node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str) and node not in docstrings]
+        found += [
+            node.value
+            for node in nodes
+            if isinstance(node, ast.Constant) and isinstance(node.value, str) and node not in docstrings
+        ]
     for path in (path for top in ("client", "daemon", "proto") for path in (ROOT / top).rglob("*.c")):
         code = re.sub(r'"\s*\n\s*"', "", path.read_text())
         found += re.findall(r"""/\*.*?\*/|'(?:\\.|[^'\\])'|"((?:\\.|[^"\\\n])*)" ?""", code, re.S)
@@ -36,7 +40,9 @@ def test_each_message_is_one_that_emad_prints():
 
 def test_no_row_advises_to_do_nothing():
     """A message whose remedy is to do nothing should explain itself instead."""
-    assert [problem for _, problem, fix in ROWS if not fix or re.search(r"(?i)\b(nothing|harmless|ignore it)\b", fix)] == []
+    assert [
+        problem for _, problem, fix in ROWS if not fix or re.search(r"(?i)\b(nothing|harmless|ignore it)\b", fix)
+    ] == []
 
 
 def test_commands_and_variables_in_the_fixes_exist():

@@ -15,9 +15,14 @@ def names_in(page):
 
 
 def test_every_public_name_has_an_entry():
-    generated = names_in(subprocess.run([warm_python(), api_reference.__file__], check=True, stdout=subprocess.PIPE, text=True).stdout)
+    generated = names_in(
+        subprocess.run([warm_python(), api_reference.__file__], check=True, stdout=subprocess.PIPE, text=True).stdout
+    )
     exported = {f"{module.__name__}.{name}" for module in (emad, emad.torch) for name in module.__all__}
-    assert exported | {"emad.torch.ModelEMA.flush", "emad.View.check", "emad.lightning.EMACallback", "emad.migrate.load"} <= generated
+    assert (
+        exported | {"emad.torch.ModelEMA.flush", "emad.View.check", "emad.lightning.EMACallback", "emad.migrate.load"}
+        <= generated
+    )
     assert names_in((ROOT / "client/docs/api.md").read_text()) == generated, "run `make api-reference`"
 
 

@@ -18,7 +18,9 @@ RUN_BY = {
         "tests/python/docs/test_pages.py": ["Check the installation", "The per-user daemon"],
     },
     "client/docs/quickstart.md": {"tests/python/docs/test_pages.py": ["Train", "Validate and export"]},
-    "client/docs/resume.md": {"tests/python/docs/test_pages.py": ["From your checkpoint", "With torch.distributed.checkpoint"]},
+    "client/docs/resume.md": {
+        "tests/python/docs/test_pages.py": ["From your checkpoint", "With torch.distributed.checkpoint"]
+    },
     "client/docs/gpu.md": {
         "tests/python/device/test_device_memory.py": ["Keep the EMA off the GPU"],
         "tests/python/docs/test_pages.py": ["Asynchronous copies"],
@@ -30,7 +32,10 @@ RUN_BY = {
     },
     "client/docs/evaluation.md": {
         "tests/python/docs/test_pages.py": [
-            "Evaluate in another process", "From the shell", "Tune the EMA length after the run", "Inspect and combine",
+            "Evaluate in another process",
+            "From the shell",
+            "Tune the EMA length after the run",
+            "Inspect and combine",
         ],
         "tests/python/integrations/test_lm_eval.py": ["Hugging Face models"],
         "tests/python/integrations/test_framework_pages.py": ["Merge checkpoints"],
@@ -38,7 +43,11 @@ RUN_BY = {
     },
     "client/docs/distributed.md": {
         "tests/python/distributed/test_torchrun.py": [
-            "One node", "Multi-node: one daemon", "Multi-node: a daemon per node", "Read from another node", "Plan a large run",
+            "One node",
+            "Multi-node: one daemon",
+            "Multi-node: a daemon per node",
+            "Read from another node",
+            "Plan a large run",
         ],
         "tests/python/docs/test_examples.py": ["DistributedDataParallel"],
         "tests/python/stacks/stack_jobs.py": ["torchtitan", "Megatron"],
@@ -47,19 +56,34 @@ RUN_BY = {
     "client/docs/integrations.md": {
         "tests/python/integrations/test_framework_examples.py": ["Lightning"],
         "tests/python/integrations/test_framework_pages.py": [
-            "Fabric", "Hugging Face Trainer", "Accelerate",
-            "Raw weights with Lightning", "Raw weights with Hugging Face",
+            "Fabric",
+            "Hugging Face Trainer",
+            "Accelerate",
+            "Raw weights with Lightning",
+            "Raw weights with Hugging Face",
         ],
         "tests/python/integrations/test_lightning_world.py": ["LightningCLI"],
         "tests/python/integrations/test_own_tests.py": ["timm"],
     },
-    "client/docs/migrating.md": {"tests/python/docs/test_pages.py": ["From a hand-written EMA", "Import an existing EMA"]},
+    "client/docs/migrating.md": {
+        "tests/python/docs/test_pages.py": ["From a hand-written EMA", "Import an existing EMA"]
+    },
     "client/docs/serving.md": {
-        "tests/python/files/test_hugging_face.py": ["Publish to an engine", "From a training script", "With a command of your own", "Deltas"],
+        "tests/python/files/test_hugging_face.py": [
+            "Publish to an engine",
+            "From a training script",
+            "With a command of your own",
+            "Deltas",
+        ],
     },
     "client/docs/fine-tuning.md": {
         "tests/python/integrations/test_published_models.py": [
-            "The task", "Train", "Evaluate in another process", "Kill and resume", "Export the best version", "Load it",
+            "The task",
+            "Train",
+            "Evaluate in another process",
+            "Kill and resume",
+            "Export the best version",
+            "Load it",
         ],
     },
     "client/docs/api.md": {},
@@ -96,7 +120,9 @@ def headings_with_examples(page):
 
 @pytest.mark.parametrize("page", RUN_BY)
 def test_every_example_is_run_by_a_test(page):
-    assert sorted({heading for headings in RUN_BY[page].values() for heading in headings}) == sorted(set(headings_with_examples(page)))
+    assert sorted({heading for headings in RUN_BY[page].values() for heading in headings}) == sorted(
+        set(headings_with_examples(page))
+    )
     assert [runner for runner in RUN_BY[page] if page not in (ROOT / runner).read_text()] == []
 
 

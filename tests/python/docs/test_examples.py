@@ -67,20 +67,34 @@ def test_all_ranks_validate_the_same_ema(own_daemon, environment, tmp_path, name
     world = {**environment, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": "2"}
     command = [warm_python(), str(EXAMPLES / f"{name}.py")]
     ranks = [
-        subprocess.Popen(command, env={**world, "RANK": rank, "LOCAL_RANK": rank}, cwd=tmp_path, stdout=subprocess.PIPE, text=True)
+        subprocess.Popen(
+            command, env={**world, "RANK": rank, "LOCAL_RANK": rank}, cwd=tmp_path, stdout=subprocess.PIPE, text=True
+        )
         for rank in "01"
     ]
     printed = [rank.communicate()[0] for rank in ranks]
     assert [rank.returncode for rank in ranks] == [0, 0]
     assert float(printed[0].split()[-1]) == float(printed[1].split()[-1])
-    assert name != "ddp" or missing_output("client/docs/distributed.md", "## DistributedDataParallel", "".join(printed)) == []
+    assert (
+        name != "ddp"
+        or missing_output("client/docs/distributed.md", "## DistributedDataParallel", "".join(printed)) == []
+    )
     with emad.Client(own_daemon.url) as client, client.view(f"examples/{name}") as view:
         assert view.step == 50
 
 
 def test_the_trainer_in_c(own_daemon, environment, tmp_path):
     library = os.environ.get("EMAD_LIBRARY", BUILD / "libemad.so")
-    command = [os.environ.get("CC", "cc"), "-Wall", "-Werror", "-I", ROOT / "client", "-o", tmp_path / "trainer", EXAMPLES / "trainer.c"]
+    command = [
+        os.environ.get("CC", "cc"),
+        "-Wall",
+        "-Werror",
+        "-I",
+        ROOT / "client",
+        "-o",
+        tmp_path / "trainer",
+        EXAMPLES / "trainer.c",
+    ]
     subprocess.run([*command, library, f"-Wl,-rpath,{os.path.dirname(library)}"], check=True)
     subprocess.run([tmp_path / "trainer"], env=environment, check=True)
     with emad.Client(own_daemon.url) as client, client.view("examples/c") as view:

@@ -64,7 +64,17 @@ def test_a_trainer_in_c_works_as_typed(tmp_path, way):
     checked = re.sub(r"^(\s*)(emad_(?!\w+_close)\w+\(.*\));", r"\1must(\2);", PROGRAMS[way], flags=re.MULTILINE)
     (tmp_path / "trainer.c").write_text(FRAME.replace("PROGRAM", checked))
     library = os.environ.get("EMAD_LIBRARY", BUILD / "libemad.so")
-    command = [os.environ.get("CC", "cc"), "-Wall", "-Wno-unused", "-Werror", "-I", ROOT / "client", "-o", tmp_path / "trainer", tmp_path / "trainer.c"]
+    command = [
+        os.environ.get("CC", "cc"),
+        "-Wall",
+        "-Wno-unused",
+        "-Werror",
+        "-I",
+        ROOT / "client",
+        "-o",
+        tmp_path / "trainer",
+        tmp_path / "trainer.c",
+    ]
     subprocess.run([*command, library, f"-Wl,-rpath,{os.path.dirname(library)}"], check=True)
     daemon = DaemonProcess(tmp_path)
     daemon.start()

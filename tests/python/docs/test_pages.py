@@ -42,10 +42,19 @@ RUN = [
 
 
 @pytest.mark.skipif(os.path.exists("/run/emad/emad.sock"), reason="this host has a daemon for everybody")
-@pytest.mark.parametrize(("page", "heading", "before"), [
-    pytest.param(page, heading, before, id=f"{page} {heading or ''}".strip(), marks=[pytest.mark.long] if heading and before else [])
-    for page, heading, before in RUN
-])
+@pytest.mark.parametrize(
+    ("page", "heading", "before"),
+    [
+        pytest.param(
+            page,
+            heading,
+            before,
+            id=f"{page} {heading or ''}".strip(),
+            marks=[pytest.mark.long] if heading and before else [],
+        )
+        for page, heading, before in RUN
+    ],
+)
 def test_the_examples_run_as_typed(home, emactl, tmp_path, page, heading, before):  # noqa: F811
     home["PATH"] = f"{emactl.parent}:{os.path.dirname(warm_python())}:{os.environ['PATH']}"
     (tmp_path / "evaluate.py").write_text(EVALUATE[1])
@@ -54,7 +63,9 @@ def test_the_examples_run_as_typed(home, emactl, tmp_path, page, heading, before
         pytest.importorskip("safetensors", reason="emad[migrate] brings it along")
     if "get_state_dict" in text and torch.__version__ < "2.3":
         pytest.skip("this PyTorch has no get_state_dict")
-    done = subprocess.run([warm_python(), "-c", text], env=home, cwd=tmp_path, check=False, capture_output=True, text=True)
+    done = subprocess.run(
+        [warm_python(), "-c", text], env=home, cwd=tmp_path, check=False, capture_output=True, text=True
+    )
     assert done.returncode == 0 and "Warning" not in done.stderr, done.stdout + done.stderr
     assert missing_output(page, heading, done.stdout + done.stderr) == [], done.stdout + done.stderr
 
@@ -69,7 +80,12 @@ def test_a_hand_written_ema_and_its_replacement_resume_from_each_other(daemon, t
         monkeypatch.chdir(tmp_path / str(index))
         for script in (*jobs, sampling):
             names = {}
-            exec(FIRST.partition("ema = ")[0] + "loader = loader[:50]\n" + script.replace("run42/net", f"by-hand/{index}"), names)  # noqa: S102
+            exec(  # noqa: S102
+                FIRST.partition("ema = ")[0]
+                + "loader = loader[:50]\n"
+                + script.replace("run42/net", f"by-hand/{index}"),
+                names,
+            )
             getattr(names.get("ema"), "close", lambda: None)()
         results.append(names["model"].weight.tolist())
     assert results == results[:1] * 4
@@ -82,7 +98,9 @@ def test_the_table_of_decays_has_the_lengths_that_the_schedule_gives(client):
     assert len(rows) == 5
     for updates, decay, tau, length in rows:
         with emad.torch.ModelEMA(torch.nn.Linear(1, 1), decay, tau=tau, client=client) as ema:
-            assert length == pytest.approx(1 / (1 - ema.decay(updates)), rel=0.03) and length == pytest.approx(updates / 10, rel=0.1)
+            assert length == pytest.approx(1 / (1 - ema.decay(updates)), rel=0.03) and length == pytest.approx(
+                updates / 10, rel=0.1
+            )
 
 
 def test_a_sharded_model_is_read_and_pushed_in_parts(one_process, client):
@@ -124,7 +142,13 @@ def test_other_machines_train_and_evaluate_as_the_operator_guide_says(emactl, tm
     """Each machine is a folder here."""
     texts = [text for _, text in examples("systemd/README.md", "## Connect other machines")]
     address = f"127.0.0.1:{free_port()}"
-    places = {"sudo ": "", "-g emad ": "", "/etc/emad": f"{tmp_path}/etc", "[::]:7475": address, "averages.example:7475": address}
+    places = {
+        "sudo ": "",
+        "-g emad ": "",
+        "/etc/emad": f"{tmp_path}/etc",
+        "[::]:7475": address,
+        "averages.example:7475": address,
+    }
     for theirs, here in places.items():
         texts = [text.replace(theirs, here) for text in texts]
     certifies, network, _, _, _, trains, evaluates = texts
@@ -152,7 +176,9 @@ def test_other_machines_train_and_evaluate_as_the_operator_guide_says(emactl, tm
 
 def test_the_settings_of_the_operator_guide_are_right(emactl, tmp_path):
     (settings,) = (text for language, text in examples("systemd/README.md", "## Settings") if language == "ini")
-    settings = settings.replace("=trainers", "=root").replace("=alice", "=root")  # a group and a user that each host has
+    settings = settings.replace("=trainers", "=root").replace(
+        "=alice", "=root"
+    )  # a group and a user that each host has
     (tmp_path / "emad.conf").write_text(settings)
     command = [emactl.parent / "emad", "--config", tmp_path / "emad.conf", "--check-config"]
     done = subprocess.run(command, check=False, capture_output=True, text=True)
@@ -187,7 +213,9 @@ def test_the_client_in_ten_messages_of_the_protocol_s_page_works(daemon, tmp_pat
     text = program(before, examples("proto/PROTOCOL.md", "## A client in ten messages"))
     assert text.count("ask(") == 11  # its definition, and ten calls
     environment = {**os.environ, "EMAD_SOCKET": daemon.url}
-    done = subprocess.run([warm_python(), "-c", text], env=environment, cwd=tmp_path, check=False, capture_output=True, text=True)
+    done = subprocess.run(
+        [warm_python(), "-c", text], env=environment, cwd=tmp_path, check=False, capture_output=True, text=True
+    )
     assert done.returncode == 0, done.stderr
     assert "\nstarted\n" in done.stdout and done.stdout.endswith("(1.5, 2.5)\n"), done.stdout
 

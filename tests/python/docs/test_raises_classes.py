@@ -80,7 +80,11 @@ def test_arguments_that_are_invalid(client, tmp_path):
     torch.save({"epoch": 1}, tmp_path / "no-ema.pt")
     (tmp_path / "text.pt").write_text("no checkpoint")
     calls = [(emad.migrate.load, tmp_path / file) for file in ("no-ema.pt", "text.pt", "missing.pt")]
-    calls += [(emad.torch.ema, 2), (emad.torch.EMA, [1]), (emad.torch.EMAModel(wider().parameters()).save_pretrained, tmp_path)]
+    calls += [
+        (emad.torch.ema, 2),
+        (emad.torch.EMA, [1]),
+        (emad.torch.EMAModel(wider().parameters()).save_pretrained, tmp_path),
+    ]
     for call, argument in calls:
         with raises_as_documented(call):
             call(argument)

@@ -14,8 +14,14 @@ from stand import Row
 
 
 def test_a_series_stands_on_the_page_by_its_worst_row():
-    rows = [Row("flat", f"update: {size} M", "ns", 1, ratio=ratio, goal="at most 1.3") for size, ratio in ((1, 0.8), (5, 1.2), (25, 1.1))]
-    rows += [Row("flat", f"rate: {size} M", "GB/s", 1, ratio=ratio, goal="at least 0.9") for size, ratio in ((1, 0.95), (5, 1.2))]
+    rows = [
+        Row("flat", f"update: {size} M", "ns", 1, ratio=ratio, goal="at most 1.3")
+        for size, ratio in ((1, 0.8), (5, 1.2), (25, 1.1))
+    ]
+    rows += [
+        Row("flat", f"rate: {size} M", "GB/s", 1, ratio=ratio, goal="at least 0.9")
+        for size, ratio in ((1, 0.95), (5, 1.2))
+    ]
     rows.append(Row("flat", "view", "ms", 1))
     shown = bench.folded(rows)
     assert [row.row for row in shown] == ["update, 1 M to 25 M: worst at 5 M", "rate, 1 M to 5 M: worst at 1 M", "view"]

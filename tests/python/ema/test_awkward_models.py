@@ -59,7 +59,9 @@ def test_a_trained_tensor_subclass_is_refused_by_name(client, name):
         emad.torch.ExponentialMovingAverage(model.parameters(), 0.5, name=name, client=client)
 
 
-@pytest.mark.parametrize("read", [lambda ema, model: ema.average_parameters(model).__enter__(), lambda ema, model: ema.copy_to(model)])
+@pytest.mark.parametrize(
+    "read", [lambda ema, model: ema.average_parameters(model).__enter__(), lambda ema, model: ema.copy_to(model)]
+)
 def test_an_exchanged_layer_is_named_when_the_ema_is_read(client, name, read):
     model = zoo.build("frozen")
     with emad.torch.ModelEMA(model, name=name, client=client) as ema:
@@ -85,7 +87,9 @@ def test_a_state_in_another_layout_names_the_way_out(client, name, make):
 
 def test_a_state_is_loaded_when_the_parameters_are_gone(client, name):
     model = zoo.build("tied")
-    with emad.torch.ExponentialMovingAverage(zoo.build("tied", seed=1).parameters(), 0.5, name=name, client=client) as ema:
+    with emad.torch.ExponentialMovingAverage(
+        zoo.build("tied", seed=1).parameters(), 0.5, name=name, client=client
+    ) as ema:
         gc.collect()
         ema.update(model.parameters())
         shadows = [parameter.detach() + 1 for parameter in model.parameters()]
@@ -130,7 +134,9 @@ def test_a_dtensor_is_placed_by_its_own_shard_order():
         torch.distributed.destroy_process_group()
 
 
-@pytest.mark.parametrize(("kind", "lacking"), [("quantization-aware", "fake_quant_enabled"), ("extra-state", "0._extra_state"), ("tied", "")])
+@pytest.mark.parametrize(
+    ("kind", "lacking"), [("quantization-aware", "fake_quant_enabled"), ("extra-state", "0._extra_state"), ("tied", "")]
+)
 def test_emactl_says_what_its_file_lacks(run, client, name, tmp_path, kind, lacking):
     with emad.torch.ModelEMA(zoo.build(kind), name=name, client=client):
         done = run("export", name, "-o", tmp_path / "ema.safetensors")

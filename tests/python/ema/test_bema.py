@@ -26,7 +26,9 @@ class Definition:
 
     def __init__(self, weights: State, **settings: Any) -> None:
         self.settings = {**SETTINGS, **settings}
-        self.start, self.average, self.corrected = ({name: value.clone() for name, value in weights.items()} for _ in range(3))
+        self.start, self.average, self.corrected = (
+            {name: value.clone() for name, value in weights.items()} for _ in range(3)
+        )
 
     def follow(self, step: int, weights: State) -> None:
         own = self.settings

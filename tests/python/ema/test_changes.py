@@ -31,9 +31,13 @@ def assert_unharmed(training, name, **options):
 
 @pytest.mark.parametrize("updates", [0, 3])
 @pytest.mark.parametrize(
-    "mistake", [{"profiles": {"slow": "constnt:decay=0.9"}}, {"profiles": {"slow": "swa"}, "resume": "must"}], ids=["before-registering", "after-registering"]
+    "mistake",
+    [{"profiles": {"slow": "constnt:decay=0.9"}}, {"profiles": {"slow": "swa"}, "resume": "must"}],
+    ids=["before-registering", "after-registering"],
 )
-@pytest.mark.parametrize("kind", [pytest.param(kind, marks=[] if kind == "AveragedModel" else [pytest.mark.long]) for kind in KINDS])
+@pytest.mark.parametrize(
+    "kind", [pytest.param(kind, marks=[] if kind == "AveragedModel" else [pytest.mark.long]) for kind in KINDS]
+)
 def test_a_constructor_that_raises_leaves_the_name(client, name, kind, mistake, updates):
     training = Training(kind, client=client, name=name).train(updates)
     with pytest.raises(emad.Error):
@@ -67,7 +71,11 @@ def test_a_callback_keeps_its_ema_if_the_successor_for_a_changed_model_is_refuse
 
 def first_weight(state):
     inner = state.get("ema", state.get("shadow_params", state))
-    return (inner, 0) if isinstance(inner, list) else (inner, next(key for key in inner if key.endswith("0.weight") and "online" not in key))
+    return (
+        (inner, 0)
+        if isinstance(inner, list)
+        else (inner, next(key for key in inner if key.endswith("0.weight") and "online" not in key))
+    )
 
 
 @pytest.mark.parametrize("spoiled", [torch.full((3, 3), float("nan")), torch.ones(2, 3)], ids=["nan", "shape"])
@@ -79,7 +87,9 @@ def test_a_load_that_raises_changes_nothing(client, kind, spoiled):
     training.train(2).shown()
     where, key = first_weight(state)
     where[key] = spoiled
-    warnings.filterwarnings("ignore", ".*the tensors of this state were changed in place")  # PyTorch 2.3 brings this warning
+    warnings.filterwarnings(
+        "ignore", ".*the tensors of this state were changed in place"
+    )  # PyTorch 2.3 brings this warning
     if "decay" in state:
         state["decay"] = 0.2
     with pytest.raises((emad.Error, RuntimeError)):
@@ -103,7 +113,11 @@ def test_an_ema_model_keeps_its_run_when_its_schedule_changes(own_daemon):
             for average, weight in zip(expected, training.model.parameters()):
                 average.copy_(average - (1 - decay) * (average - weight.detach()) if weight.requires_grad else weight)
         assert plain(list(kept)) == plain(expected) and ema.optimization_step == 7
-        assert ema.name == name and ema.new_scores() == [] and [row["unnamed"] for row in client.list()["models"]] == [True]
+        assert (
+            ema.name == name
+            and ema.new_scores() == []
+            and [row["unnamed"] for row in client.list()["models"]] == [True]
+        )
         own_daemon.kill()
         ema.decay, client.timeout = 0.9, 0.2
         with pytest.warns(emad.DaemonWarning):
@@ -135,7 +149,14 @@ def test_an_assigned_decay_keeps_the_registration_and_binds_no_later_job(own_dae
 
 @pytest.mark.parametrize("is_subclass", [True, False])
 @pytest.mark.parametrize(
-    ("kind", "member"), [("EMAModel", "get_decay"), ("ModelEmaV3", "get_decay"), ("ModelEmaV3", "apply_update_"), ("EMA", "get_current_decay"), ("EMA", "update_moving_average")]
+    ("kind", "member"),
+    [
+        ("EMAModel", "get_decay"),
+        ("ModelEmaV3", "get_decay"),
+        ("ModelEmaV3", "apply_update_"),
+        ("EMA", "get_current_decay"),
+        ("EMA", "update_moving_average"),
+    ],
 )
 def test_an_override_that_has_no_effect_is_reported_once(client, monkeypatch, kind, member, is_subclass):
     if is_subclass:
@@ -181,7 +202,11 @@ def test_ema_pytorch_s_ways_of_loading_work(client, way):
     found = []
     for kind, options in ((peers.ema_pytorch_class(), {}), (emad.torch.EMA, {"client": client})):
         with torch.inference_mode(way == "inference-mode"):
-            ema = kind(layers({"fewer-layers": 1, "more-layers": 3}.get(way, 2), 1).to("meta" if way == "meta" else "cpu"), **EARLY, **options)
+            ema = kind(
+                layers({"fewer-layers": 1, "more-layers": 3}.get(way, 2), 1).to("meta" if way == "meta" else "cpu"),
+                **EARLY,
+                **options,
+            )
             if way == "meta":
                 ema.to_empty(device="cpu")
             for _ in zoo.steps(ema.model, 5 * way.endswith("layers")):

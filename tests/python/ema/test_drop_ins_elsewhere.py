@@ -18,7 +18,9 @@ from models import WithBuffers, assert_close, assert_same, change
 from torch.optim import swa_utils
 
 Original = swa_utils.AveragedModel
-_PROTOTYPE = Original(torch.nn.Module())  # made now, because PyTorch 1.13 cannot make one when another class has its name
+_PROTOTYPE = Original(
+    torch.nn.Module()
+)  # made now, because PyTorch 1.13 cannot make one when another class has its name
 
 
 @pytest.fixture(params=["imported", "put in the place of torch's"])
@@ -78,8 +80,13 @@ def test_a_copy_is_of_torch_s_class_and_goes_on(client: Any, name: str, model: W
         assert_close(dict(one.named_parameters()), dict(reference.named_parameters()))
 
 
-@pytest.mark.skipif(not hasattr(swa_utils, "get_ema_avg_fn"), reason="the AveragedModel of this torch makes its function when it is constructed")
-def test_a_stored_average_is_read_where_the_class_has_been_replaced(client: Any, name: str, model: WithBuffers, monkeypatch: Any) -> None:
+@pytest.mark.skipif(
+    not hasattr(swa_utils, "get_ema_avg_fn"),
+    reason="the AveragedModel of this torch makes its function when it is constructed",
+)
+def test_a_stored_average_is_read_where_the_class_has_been_replaced(
+    client: Any, name: str, model: WithBuffers, monkeypatch: Any
+) -> None:
     """An average of torch's class, and a pickled copy of emad's."""
     theirs = Original(model, avg_fn=half)
     with AveragedModel(model, name=name, client=client) as averaged:
@@ -92,7 +99,9 @@ def test_a_stored_average_is_read_where_the_class_has_been_replaced(client: Any,
 
 
 @pytest.mark.parametrize("schedule", ["constant:decay=0.9", "yolo", "torch-ema"])
-def test_buffers_are_the_model_s_unless_they_are_to_be_averaged(client: Any, name: str, model: WithBuffers, schedule: str) -> None:
+def test_buffers_are_the_model_s_unless_they_are_to_be_averaged(
+    client: Any, name: str, model: WithBuffers, schedule: str
+) -> None:
     """Also by schedules that average buffers for other classes."""
     model.register_buffer("weight", torch.zeros(2))  # a buffer with a name that parameters often have
     model.frozen = torch.nn.ModuleList(torch.nn.Module() for _ in range(20))
@@ -109,7 +118,9 @@ def test_buffers_are_the_model_s_unless_they_are_to_be_averaged(client: Any, nam
         assert not torch.equal(averaged.module.head.weight, model.head.weight)
 
 
-def test_an_average_that_began_with_averaged_buffers_goes_on_with_them(client: Any, name: str, model: WithBuffers) -> None:
+def test_an_average_that_began_with_averaged_buffers_goes_on_with_them(
+    client: Any, name: str, model: WithBuffers
+) -> None:
     """Earlier releases averaged buffers by such schedules."""
     state = model.state_dict()
     buffers = [key for key, _ in model.named_buffers() if key in state]
@@ -123,7 +134,9 @@ def test_an_average_that_began_with_averaged_buffers_goes_on_with_them(client: A
 
 @pytest.mark.skipif(not hasattr(torch, "compile"), reason="this torch has no compile")
 @pytest.mark.parametrize(("kind", "update"), [(AveragedModel, "update_parameters"), (ModelEmaV3, "update")])
-def test_an_average_may_be_compiled(client: Any, name: str, model: WithBuffers, kind: Callable[..., Any], update: str) -> None:
+def test_an_average_may_be_compiled(
+    client: Any, name: str, model: WithBuffers, kind: Callable[..., Any], update: str
+) -> None:
     """torch.compile leaves out how the average asks the daemon: compiling that would take long and bring a warning."""
     images = torch.randn(4, 1, 6, 6)
     with kind(model, name=name, client=client) as averaged, warnings.catch_warnings():
@@ -135,7 +148,9 @@ def test_an_average_may_be_compiled(client: Any, name: str, model: WithBuffers, 
             torch.testing.assert_close(compiled(images), averaged.module(images))
 
 
-def test_model_ema_v3_shows_the_average_in_the_dtype_that_was_asked_for(client: Any, name: str, model: WithBuffers) -> None:
+def test_model_ema_v3_shows_the_average_in_the_dtype_that_was_asked_for(
+    client: Any, name: str, model: WithBuffers
+) -> None:
     with ModelEmaV3(model.bfloat16(), 0.5, dtype=torch.float32, name=name, client=client) as averaged:
         before = model.head.bias.detach().float()
         torch.nn.init.constant_(model.head.bias, 3)

@@ -71,7 +71,9 @@ def of_copy_to(model: torch.nn.Module, **options: Any) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("way", [of_model_ema, of_averaged_model, of_model_ema_v3, of_copy_to])
-def test_a_state_of_today_is_not_taken_for_an_old_one(client: Any, name: str, model: Any, way: Callable[..., torch.Tensor]) -> None:
+def test_a_state_of_today_is_not_taken_for_an_old_one(
+    client: Any, name: str, model: Any, way: Callable[..., torch.Tensor]
+) -> None:
     assert torch.equal(way(model, name=name, client=client, resume="never"), model[0].weight)
 
 

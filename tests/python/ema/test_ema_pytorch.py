@@ -20,7 +20,12 @@ SETTINGS = {
     "each-step": {"update_after_step": 0, "update_every": 1, "beta": 0.9, "min_value": 0.5, "use_foreach": True},
     "square-root": {**EARLY, "power": 0.5, "inv_gamma": 1.7},
     "frozen": {**EARLY, "beta": 1.0, "param_or_buffer_names_no_ema": {"0.bias"}},
-    "names": {**EARLY, "ignore_names": {"0.weight"}, "ignore_startswith_names": {"2."}, "param_or_buffer_names_no_ema": {"1.running_mean"}},
+    "names": {
+        **EARLY,
+        "ignore_names": {"0.weight"},
+        "ignore_startswith_names": {"2."},
+        "param_or_buffer_names_no_ema": {"1.running_mean"},
+    },
     "switch": {**EARLY, "update_model_with_ema_every": 5},
     "hare-and-tortoise": {**EARLY, "update_model_with_ema_every": 4, "update_model_with_ema_beta": 0.3},
     "lazy": {**EARLY, "lazy_init_ema": True, "include_online_model": False},
@@ -70,7 +75,10 @@ def test_a_scripted_model_is_averaged(client, name):
 
 def test_a_state_with_the_nested_extras_of_an_earlier_release_has_all_profiles(client, name):
     options = {"client": client, "profiles": {"slow": "constant:decay=0.99"}, **EARLY}
-    with trained(emad.torch.EMA, 5, name=name, **options) as saved, emad.torch.EMA(zoo.build("batch-norm"), **options) as resumed:
+    with (
+        trained(emad.torch.EMA, 5, name=name, **options) as saved,
+        emad.torch.EMA(zoo.build("batch-norm"), **options) as resumed,
+    ):
         state = saved.state_dict()
         extras = {key: value for key, value in state._metadata[""]["emad"].items() if key != "fingerprint"}
         state._metadata[""]["emad"] = {"entries": {"updates": 5, "emad": extras}, "metadata": None}
@@ -79,7 +87,11 @@ def test_a_state_with_the_nested_extras_of_an_earlier_release_has_all_profiles(c
 
 
 def test_any_number_of_names_is_copied(client, name):
-    settings = {**EARLY, "model_kind": "many-buffers", "param_or_buffer_names_no_ema": {f"0.{a}{b}" for a in "abcdef" for b in "uwz"}}
+    settings = {
+        **EARLY,
+        "model_kind": "many-buffers",
+        "param_or_buffer_names_no_ema": {f"0.{a}{b}" for a in "abcdef" for b in "uwz"},
+    }
     with trained(emad.torch.EMA, 10, client=client, name=name, **settings) as ours:
         assert_same(ours.state_dict(), trained(peers.ema_pytorch_class(), 10, **settings).state_dict())
 
@@ -94,7 +106,9 @@ def test_it_is_saved_and_loaded_as_the_child_of_a_module(client, name):
 
 def test_the_given_module_holds_the_ema_and_follows_modes_and_dtypes(client, name):
     given = zoo.build("batch-norm", seed=5)
-    with trained(emad.torch.EMA, 9, client=client, name=name, ema_model=given, forward_method_names=("extra_repr",), **EARLY) as ours:
+    with trained(
+        emad.torch.EMA, 9, client=client, name=name, ema_model=given, forward_method_names=("extra_repr",), **EARLY
+    ) as ours:
         assert ours.ema_model is given and given.training and ours.extra_repr() == ""
         assert torch.equal(given[0].weight, trained(peers.ema_pytorch_class(), 9, **EARLY).ema_model[0].weight)
         assert ours.eval() is given and not given.training and ours.model.training

@@ -26,15 +26,27 @@ REFUSED = {
     "ModelEMA(model, 0.9, optimizer)": (lambda: ModelEMA(MODEL, 0.9, OPTIMIZER), "updates is a SGD; .* optimizer="),
     "ModelEMA(model, name=model)": (lambda: ModelEMA(MODEL, name=MODEL), "name is a Linear; a text"),
     "ModelEmaV3(model, 'run')": (lambda: ModelEmaV3(MODEL, "run"), "decay is 'run'.* name='run'"),
-    "ModelEmaV3(model, 0.9, optimizer)": (lambda: ModelEmaV3(MODEL, 0.9, OPTIMIZER), "min_decay is a SGD; .* optimizer="),
-    "AveragedModel(model, 0.999)": (lambda: AveragedModel(MODEL, 0.999), r"device is 0\.999; .*avg_fn=emad\.torch\.ema\(0\.999\)"),
+    "ModelEmaV3(model, 0.9, optimizer)": (
+        lambda: ModelEmaV3(MODEL, 0.9, OPTIMIZER),
+        "min_decay is a SGD; .* optimizer=",
+    ),
+    "AveragedModel(model, 0.999)": (
+        lambda: AveragedModel(MODEL, 0.999),
+        r"device is 0\.999; .*avg_fn=emad\.torch\.ema\(0\.999\)",
+    ),
     "AveragedModel(model, 'run')": (lambda: AveragedModel(MODEL, "run"), "device is 'run'; .* name='run'"),
     "AveragedModel(model, model)": (lambda: AveragedModel(MODEL, MODEL), "device is a Linear"),
-    "Exponential(model)": (lambda: ExponentialMovingAverage(MODEL, 0.9), r"parameters is a Linear; give model\.parameters\(\)"),
+    "Exponential(model)": (
+        lambda: ExponentialMovingAverage(MODEL, 0.9),
+        r"parameters is a Linear; give model\.parameters\(\)",
+    ),
     "Exponential('run')": (lambda: ExponentialMovingAverage("run", 0.9), "parameter 0 is a str; give model.parameters"),
     "Exponential(optimizer)": (lambda: ExponentialMovingAverage(OPTIMIZER, 0.9), "parameters is a SGD; .* optimizer="),
     "Exponential(weight)": (lambda: ExponentialMovingAverage(MODEL.weight, 0.9), "parameters is a Parameter; model"),
-    "Exponential(parameters, 'run')": (lambda: ExponentialMovingAverage(MODEL.parameters(), "run"), "decay is 'run'.* name='run'"),
+    "Exponential(parameters, 'run')": (
+        lambda: ExponentialMovingAverage(MODEL.parameters(), "run"),
+        "decay is 'run'.* name='run'",
+    ),
 }
 
 
@@ -51,7 +63,9 @@ def test_a_path_may_be_a_model_s_name(client: Any, name: str) -> None:
 
 
 def test_a_third_argument_without_its_name_gives_a_warning(client: Any, name: str) -> None:
-    with pytest.warns(RuntimeWarning, match="updates, as in YOLOv7; in YOLOv5 and Ultralytics it is tau: write updates=7 or tau=7") as told:
+    with pytest.warns(
+        RuntimeWarning, match="updates, as in YOLOv7; in YOLOv5 and Ultralytics it is tau: write updates=7 or tau=7"
+    ) as told:
         ema = ModelEMA(MODEL, 0.9, 7, name=name, client=client)
     assert told[0].filename == __file__ and ema.updates == 7
     ema.close()
@@ -63,7 +77,10 @@ def test_a_third_argument_without_its_name_gives_a_warning(client: Any, name: st
 def test_decay_can_be_read_as_a_number_and_called_as_a_function(client: Any, name: str) -> None:
     with ModelEMA(MODEL, 0.9, tau=10, name=name, client=client) as ema:
         assert ema.decay == 0.9 and ema.decay(5) == 0.9 * (1 - math.exp(-5 / 10))
-    with ModelEMA(MODEL, schedule="swa", name=f"{name}/swa", client=client) as ema, pytest.raises(AttributeError, match="swa"):
+    with (
+        ModelEMA(MODEL, schedule="swa", name=f"{name}/swa", client=client) as ema,
+        pytest.raises(AttributeError, match="swa"),
+    ):
         ema.decay(5)
     with ModelEMA(MODEL, schedule="constant:decay=0.5", name=f"{name}/constant", client=client) as ema:
         assert ema.decay == 0.5

@@ -29,11 +29,17 @@ class Kind(NamedTuple):
 
 
 KINDS = {
-    "ModelEMA": Kind(lambda model, **options: emad.torch.ModelEMA(model, schedule=HALF, **options), lambda ema: ema.ema, "update"),
-    "AveragedModel": Kind(
-        lambda model, **options: emad.torch.AveragedModel(model, avg_fn=HALF, **options), lambda ema: ema.module, "update_parameters"
+    "ModelEMA": Kind(
+        lambda model, **options: emad.torch.ModelEMA(model, schedule=HALF, **options), lambda ema: ema.ema, "update"
     ),
-    "ModelEmaV3": Kind(lambda model, **options: emad.torch.ModelEmaV3(model, 0.5, **options), lambda ema: ema.module, "update"),
+    "AveragedModel": Kind(
+        lambda model, **options: emad.torch.AveragedModel(model, avg_fn=HALF, **options),
+        lambda ema: ema.module,
+        "update_parameters",
+    ),
+    "ModelEmaV3": Kind(
+        lambda model, **options: emad.torch.ModelEmaV3(model, 0.5, **options), lambda ema: ema.module, "update"
+    ),
 }
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*weights_only")
@@ -73,7 +79,9 @@ READS = {
 }
 if hasattr(torch, "func"):  # not in Debian's
     READS["a script"] = lambda held, x: torchscript.script(held.eval())(x)
-    READS["a functional call"] = lambda held, x: torch.func.functional_call(held.eval(), dict(held.named_parameters()), (x,))
+    READS["a functional call"] = lambda held, x: torch.func.functional_call(
+        held.eval(), dict(held.named_parameters()), (x,)
+    )
 
 
 @pytest.mark.parametrize("way", READS)
@@ -142,7 +150,11 @@ def test_a_copy_is_an_ordinary_module(client: Any, name: str, kind: Kind) -> Non
         file = io.BytesIO()
         torch.save(held, file)
         assert b"emad" not in file.getvalue()
-        copies = [copy.deepcopy(held), pickle.loads(pickle.dumps(held)), torch.load(io.BytesIO(file.getvalue()), weights_only=False)]
+        copies = [
+            copy.deepcopy(held),
+            pickle.loads(pickle.dumps(held)),
+            torch.load(io.BytesIO(file.getvalue()), weights_only=False),
+        ]
         add(model, 1)
         getattr(ema, kind.update)(model)
         for one in copies:
@@ -260,7 +272,9 @@ def test_a_held_module_may_be_compiled(client: Any, name: str, kind: Kind) -> No
 def test_shadow_params_have_the_latest_average_and_take_values(client: Any, name: str) -> None:
     """torch_ema has them, and programs also assign values to them."""
     model = nn.Linear(3, 3)
-    with emad.torch.ExponentialMovingAverage(model.parameters(), 0.5, use_num_updates=False, name=name, client=client) as ema:
+    with emad.torch.ExponentialMovingAverage(
+        model.parameters(), 0.5, use_num_updates=False, name=name, client=client
+    ) as ema:
         held, start = ema.shadow_params, model.bias.detach().clone()
         add(model, 2)
         ema.update()

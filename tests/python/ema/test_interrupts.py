@@ -167,7 +167,9 @@ def displaced(training):
 
 def swap(training):
     def call():
-        with training.ema.average_parameters(*[training.model][: isinstance(training.ema, (emad.torch.ModelEMA, emad.torch.AveragedModel))]):
+        with training.ema.average_parameters(
+            *[training.model][: isinstance(training.ema, (emad.torch.ModelEMA, emad.torch.AveragedModel))]
+        ):
             pass
 
     return call
@@ -246,13 +248,20 @@ OWN = {
         "updates=": assigning("updates", 10),
         "ema=": assigning("ema", other_module),
         "update_attr": calling("update_attr", model_of),
-        "update-weighted": lambda training: (training.step(), lambda: training.ema.update(training.model, loss=1.0, weight=0.5))[1],
+        "update-weighted": lambda training: (
+            training.step(),
+            lambda: training.ema.update(training.model, loss=1.0, weight=0.5),
+        )[1],
         "update-every-second": (stepped, {"every": 2}),
     },
     "AveragedModel": {
         **OF_MODULES,
         "module=": assigning("module", other_module),
-        "forward": lambda training: (training.ema.eval(), training.train(1), lambda: training.ema(torch.ones(2, 3).to(training.place)))[2],
+        "forward": lambda training: (
+            training.ema.eval(),
+            training.train(1),
+            lambda: training.ema(torch.ones(2, 3).to(training.place)),
+        )[2],
         "deepcopy": lambda training: lambda: copy.deepcopy(training.ema),
         "update-after-n_averaged": update_after(lambda training: training.ema.n_averaged.fill_(1)),
         "update-by-own-function": (stepped, {"avg_fn": own_function}),
@@ -324,7 +333,11 @@ class Sweep:
                     getattr(one, "close", int)()
                 with contextlib.suppress(emad.NoModelError):
                     self._client.remove(options["name"])
-        told = [str(one.message) for one in heard if issubclass(one.category, emad.EmadWarning) and "continues as" not in str(one.message)]
+        told = [
+            str(one.message)
+            for one in heard
+            if issubclass(one.category, emad.EmadWarning) and "continues as" not in str(one.message)
+        ]
         return {**seen, "warnings": told}
 
     def _observe(self, training, looks):
@@ -335,7 +348,10 @@ class Sweep:
         elif looks and self._call not in ("constructor", "update-displaced"):
             seen["state"] = plain(training.ema.state_dict())
         training.train(2)
-        return {**seen, "later": (plain(training.ema.state_dict()), training.shown(), plain(training.model.state_dict()))}
+        return {
+            **seen,
+            "later": (plain(training.ema.state_dict()), training.shown(), plain(training.model.state_dict())),
+        }
 
     def fault_at(self, place):
         try:
@@ -347,7 +363,11 @@ class Sweep:
         except Exception as error:  # noqa: BLE001
             return f"{place}: {type(error).__name__}: {error}"
         differences = [[key for key in seen if seen[key] != outcome[key]] for outcome in self._outcomes]
-        return f"{place}: other than before in {differences[0]}, than after in {differences[1]} {seen['warnings']}" if all(differences) else None
+        return (
+            f"{place}: other than before in {differences[0]}, than after in {differences[1]} {seen['warnings']}"
+            if all(differences)
+            else None
+        )
 
     def check(self, routes, tried):
         """Interrupts the call on these routes, unless an earlier call was."""
@@ -375,7 +395,10 @@ def tried():
     gc.unfreeze()
 
 
-@pytest.mark.parametrize("cases", [pytest.param([case], id="-".join(case)) for case in CASES] if SWEEPS_WHOLE else [pytest.param(CASES, id="some")])
+@pytest.mark.parametrize(
+    "cases",
+    [pytest.param([case], id="-".join(case)) for case in CASES] if SWEEPS_WHOLE else [pytest.param(CASES, id="some")],
+)
 @pytest.mark.parametrize("half", [0, 1], ids=["half0", "half1"])
 def test_a_call_may_be_interrupted_at_any_line(client, name, tmp_path, tried, cases, half):
     for index, (kind, call) in enumerate(sampled(cases, 4)):
@@ -383,11 +406,15 @@ def test_a_call_may_be_interrupted_at_any_line(client, name, tmp_path, tried, ca
         sweep.check([route for route in sweep.places if lot(route, 2) == half], tried)
 
 
-@pytest.mark.parametrize("layout", [torch.Tensor.contiguous, torch.Tensor.t, torch.Tensor.numpy], ids=["dense", "transposed", "array"])
+@pytest.mark.parametrize(
+    "layout", [torch.Tensor.contiguous, torch.Tensor.t, torch.Tensor.numpy], ids=["dense", "transposed", "array"]
+)
 def test_a_push_that_is_repeated_after_ctrl_c_has_the_new_values(client, name, layout):
     """The tensors are others each time, so the addresses that the library got before are wrong."""
     steps, earlier = itertools.count(1), []
-    with client.trainer(name, {"a": torch.zeros(2, 2), "b": torch.zeros(2, 2)}, profiles={"ema": "constant:decay=0"}) as trainer:
+    with client.trainer(
+        name, {"a": torch.zeros(2, 2), "b": torch.zeros(2, 2)}, profiles={"ema": "constant:decay=0"}
+    ) as trainer:
 
         def push(place):
             trainer.push(next(steps), {key: torch.zeros(2, 2) for key in "ab"}, wait=True)
@@ -399,7 +426,9 @@ def test_a_push_that_is_repeated_after_ctrl_c_has_the_new_values(client, name, l
                 tensor += 1
             trainer.push(next(steps), tensors, wait=True)
             with client.view(name) as view:
-                assert {key: view[key].tolist() for key in tensors} == {key: tensor.tolist() for key, tensor in tensors.items()}, place
+                assert {key: view[key].tolist() for key in tensors} == {
+                    key: tensor.tolist() for key, tensor in tensors.items()
+                }, place
             return stacks
 
         places = [place for place in push(None) if place[0] in ("_push/reading.py", "_tensors.py")]

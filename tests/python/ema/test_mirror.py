@@ -235,7 +235,10 @@ HOLDERS = {
     "a queue": (lambda part: deque([part]), lambda steps, x: steps[0](x)),
     "keys": (lambda part: {part: 2}, lambda steps, x: next(iter(steps))(x)),
     "functools.partial": (functools.partial, lambda steps, x: steps(x)),
-    "functools.partial with a lock": (lambda part: functools.partial(call_first, part, threading.Lock()), lambda steps, x: steps(x)),
+    "functools.partial with a lock": (
+        lambda part: functools.partial(call_first, part, threading.Lock()),
+        lambda steps, x: steps(x),
+    ),
     "slots": (Slotted, lambda steps, x: steps.part(x)),
     "parameters": (lambda part: (part.weight, part.bias), lambda steps, x: nn.functional.linear(x, *steps)),
 }
@@ -303,7 +306,11 @@ def test_a_changed_average_is_evaluated_as_it_is_until_the_next_update(client, n
     assert torch.equal(averaged.module[0].weight, model[0].weight)
     shown[0] = nn.utils.fusion.fuse_conv_bn_eval(shown[0], shown[1])
     del shown[1]
-    assert averaged.module is shown and list(averaged.state_dict()) == ["n_averaged", "module.0.weight", "module.0.bias"]
+    assert averaged.module is shown and list(averaged.state_dict()) == [
+        "n_averaged",
+        "module.0.weight",
+        "module.0.bias",
+    ]
     images = torch.randn(1, 1, 2, 2)
     torch.testing.assert_close(averaged(images), model(images))
     averaged.update_parameters(model)
@@ -372,7 +379,11 @@ def test_a_model_may_be_converted_while_it_trains(client, name, asynchronous):
             ema = emad.torch.ExponentialMovingAverage(model.parameters(), 0.5, False, **options)
             update, read = ema.update, lambda ema=ema: ema.shadow_params[0]
         else:
-            rule = {"schedule" if kind == "ModelEMA" else "avg_fn": "constant:decay=0.5"} if kind != "ModelEmaV3" else {"decay": 0.5}
+            rule = (
+                {"schedule" if kind == "ModelEMA" else "avg_fn": "constant:decay=0.5"}
+                if kind != "ModelEmaV3"
+                else {"decay": 0.5}
+            )
             ema = getattr(emad.torch, kind)(model, **rule, **options)
             update = functools.partial(getattr(ema, "update", None) or ema.update_parameters, model)
             read = lambda ema=ema, kind=kind: (ema.ema if kind == "ModelEMA" else ema.module)[0].weight
@@ -626,7 +637,11 @@ def test_complex_parameters_are_averaged_by_themselves(client, name):
 
 def test_a_trainer_averages_complex_tensors(client, name):
     def tensors(value):
-        return {"t": torch.full((2,), value, dtype=torch.complex64).conj(), "n": np.full(3, value, np.complex128)[::2], "w": np.ones(1)}
+        return {
+            "t": torch.full((2,), value, dtype=torch.complex64).conj(),
+            "n": np.full(3, value, np.complex128)[::2],
+            "w": np.ones(1),
+        }
 
     with client.trainer(name, tensors(1 + 2j), profiles={"ema": "constant:decay=0.5"}) as trainer:
         trainer.push(1, tensors(3 + 4j), wait=True)
@@ -704,7 +719,9 @@ def test_buffers_that_are_no_numbers_are_carried_along(client, name):
 
 def test_a_model_without_shapes_asks_for_a_batch(client, name):
     model = nn.Sequential(nn.LazyLinear(2))
-    with pytest.raises(emad.ManifestError, match=r"'0\.weight' of the model has no shape yet: run a batch through the model first"):
+    with pytest.raises(
+        emad.ManifestError, match=r"'0\.weight' of the model has no shape yet: run a batch through the model first"
+    ):
         emad.torch.ModelEMA(model, name=name, client=client)
     model(torch.ones(1, 3))
     emad.torch.ModelEMA(model, name=name, client=client).update(model)
@@ -714,7 +731,9 @@ def test_a_trainer_leaves_out_what_has_no_average(client, name):
     tensors = {"w": torch.ones(2), "packed": np.ones(2, np.uint16), "table": torch.eye(2).to_sparse()}
     profiles = {"ema": "constant:decay=0;drop=packed"}
     with client.trainer(name, tensors, profiles=profiles, buffers=["packed"]) as trainer:
-        assert "left out, for such values have no average: packed (uint16), table (sparse_coo float32)" in trainer.report
+        assert (
+            "left out, for such values have no average: packed (uint16), table (sparse_coo float32)" in trainer.report
+        )
         trainer.push(1, tensors, wait=True)
         with client.view(name) as view:
             assert list(view) == ["w"]
@@ -726,7 +745,9 @@ def test_a_decay_that_is_assigned_is_refused(client, name):
         ema.decay = 0.5
     assert ema.decay == 0.99
     of_timm = emad.torch.ModelEmaV3(nn.Linear(1, 1), decay=0.99, name=f"{name} of timm", client=client)
-    of_parameters = emad.torch.ExponentialMovingAverage(nn.Linear(1, 1).parameters(), 0.99, name=f"{name}/list", client=client)
+    of_parameters = emad.torch.ExponentialMovingAverage(
+        nn.Linear(1, 1).parameters(), 0.99, name=f"{name}/list", client=client
+    )
     for average, attribute in ((ema, "tau"), (of_timm, "decay"), (of_timm, "use_warmup"), (of_parameters, "decay")):
         before = getattr(average, attribute)
         command = re.escape(f"`emactl profile set {shlex.quote(average.name)} ema=")
@@ -765,7 +786,9 @@ def test_tied_weights_go_on_from_a_file_that_has_one_of_their_names(client, name
             ) as ema:
                 ema.update(model)
                 state = ema.state_dict()["ema"]
-                assert {key: tensor.unique().tolist() for key, tensor in state.items()} == {key: [expected] for key in model.state_dict()}
+                assert {key: tensor.unique().tolist() for key, tensor in state.items()} == {
+                    key: [expected] for key in model.state_dict()
+                }
                 assert ema.ema[0].weight is ema.ema[1].weight
                 assert ema.ema[0].weight.unique().tolist() == [expected]
                 with ema.average_parameters(model):
@@ -799,7 +822,9 @@ def test_the_vectors_of_spectral_norm_are_not_averaged(client, name):
     for rule in ("freeze", "average"):
         schedule = f"constant:decay=0.5;{rule}=*"
         with pytest.warns(emad.DaemonWarning, match=r"\*_u"):  # earlier versions of the package added such rules
-            client.trainer(f"{name}/{rule}", model.state_dict(), profiles=[f"ema={schedule};copy=*_u"], buffers=vectors).close()
+            client.trainer(
+                f"{name}/{rule}", model.state_dict(), profiles=[f"ema={schedule};copy=*_u"], buffers=vectors
+            ).close()
         with warnings.catch_warnings():
             warnings.simplefilter("error")
             emad.torch.ModelEMA(model, name=f"{name}/{rule}", client=client, schedule=schedule, resume="must").close()

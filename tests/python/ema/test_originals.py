@@ -80,7 +80,11 @@ REPLAYS = [
     (as_timm, "timm", {"decay": 0.9, "min_decay": 0.1, "update_after_step": 2, "use_warmup": True}),
     (as_timm, "timm", {"decay": 0.99}),
     (as_ema_pytorch, "ema-pytorch", {"beta": 0.95, "update_after_step": 0, "update_every": 1}),
-    (as_ema_pytorch, "ema-pytorch", {"beta": 0.9, "update_after_step": 7, "update_every": 3, "power": 0.75, "inv_gamma": 2.0}),
+    (
+        as_ema_pytorch,
+        "ema-pytorch",
+        {"beta": 0.9, "update_after_step": 7, "update_every": 3, "power": 0.75, "inv_gamma": 2.0},
+    ),
     (as_karras, "ema-pytorch-karras", {"sigma_rel": 0.1, "update_every": 4}),
     (as_karras, "ema-pytorch-karras", {"gamma": 3.0, "update_every": 1}),
 ]

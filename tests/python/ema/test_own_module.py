@@ -94,7 +94,9 @@ def test_model_ema_v3_and_exponential_moving_average_take_such_models_too(client
         change(model)
         average.update(model, step=1)
         assert list(average.module.state_dict()) == list(inner(model).state_dict())
-    named = ExponentialMovingAverage(model.parameters(), decay=0.5, name=f"{name}/parameters", client=client, module=model)
+    named = ExponentialMovingAverage(
+        model.parameters(), decay=0.5, name=f"{name}/parameters", client=client, module=model
+    )
     named.update()
     assert [tensor.shape for tensor in named.shadow_params] == [tensor.shape for tensor in model.parameters()]
     named.close()

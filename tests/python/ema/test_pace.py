@@ -37,7 +37,9 @@ def test_half_a_minute_must_be_lost_first_whatever_the_cause(cost):
     assert first_finding(0.002, 1, lambda _: cost, steps=int(40 / sum(cost))) is not None
 
 
-@pytest.mark.parametrize(("cost", "warns"), [(Cost(queue=0.005), False), (Cost(queue=0.006), True), (Cost(0.002, 0.002, 0.002), True)])
+@pytest.mark.parametrize(
+    ("cost", "warns"), [(Cost(queue=0.005), False), (Cost(queue=0.006), True), (Cost(0.002, 0.002, 0.002), True)]
+)
 def test_the_warning_comes_above_five_percent(cost, warns):
     found = first_finding(0.1, 1, lambda _: cost, steps=6000)
     assert (found is not None) == warns
@@ -77,13 +79,25 @@ def test_the_trial_ignores_the_start_and_outliers_and_the_work_of_update():
 
 
 def test_the_trial_sees_a_daemon_that_holds_up_every_third_step_although_one_step_compiles():
-    found = trial_of(lambda update: Cost(queue=0.3 if update % 3 == 0 else 0.0), lambda update: 60.0 if update == 7 else 0.1)
+    found = trial_of(
+        lambda update: Cost(queue=0.3 if update % 3 == 0 else 0.0), lambda update: 60.0 if update == 7 else 0.1
+    )
     assert found.every == 3
 
 
 @pytest.mark.parametrize(
     ("needed", "decay", "chosen"),
-    [(1, 0.9999, 1), (2, 0.9999, 2), (3, 0.9999, 4), (7, 0.999, 10), (12, 0.999, 12), (99, 0.9999, 16), (3, 0.992, 3), (9, 0.99, 2), (9, 0.98, 1)],
+    [
+        (1, 0.9999, 1),
+        (2, 0.9999, 2),
+        (3, 0.9999, 4),
+        (7, 0.999, 10),
+        (12, 0.999, 12),
+        (99, 0.9999, 16),
+        (3, 0.992, 3),
+        (9, 0.99, 2),
+        (9, 0.98, 1),
+    ],
 )
 def test_every_is_round_where_the_limits_allow(needed, decay, chosen):
     assert choose_every(needed, decay) == chosen

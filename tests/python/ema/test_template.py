@@ -19,7 +19,9 @@ def tensors_of_their_own():
     """The bytes of all tensors in this process that have memory, each view counted once."""
     gc.collect()
     found = (one for one in gc.get_objects() if type(one) in (torch.Tensor, nn.Parameter) and one.device.type == "cpu")
-    return sum({one.data_ptr(): one.numel() * one.element_size() for one in found if one.layout is torch.strided}.values())
+    return sum(
+        {one.data_ptr(): one.numel() * one.element_size() for one in found if one.layout is torch.strided}.values()
+    )
 
 
 def heavy():
@@ -67,7 +69,9 @@ def remove_parametrization(model):
     nn.utils.remove_spectral_norm(model[0])
 
 
-@pytest.mark.parametrize("change", [remove_head, resize_head, remove_parametrization, nn.Module.half, lambda model: model.to("meta")])
+@pytest.mark.parametrize(
+    "change", [remove_head, resize_head, remove_parametrization, nn.Module.half, lambda model: model.to("meta")]
+)
 def test_the_averaged_module_is_first_read_when_the_model_has_become_another(client, name, change):
     model = nn.Sequential(nn.utils.spectral_norm(nn.Linear(4, 4)), nn.Linear(4, 2))
     with emad.torch.ModelEMA(model, name=name, client=client) as ema:

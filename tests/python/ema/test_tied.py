@@ -68,7 +68,9 @@ def test_tied_weights_are_kept_once_and_read_under_all_names(client, name, emact
         Tied().load_state_dict(found)
 
     def run(*arguments):
-        return subprocess.run([emactl, "--socket", daemon.url, *map(str, arguments)], capture_output=True, text=True, check=True).stdout
+        return subprocess.run(
+            [emactl, "--socket", daemon.url, *map(str, arguments)], capture_output=True, text=True, check=True
+        ).stdout
 
     assert "2" in run("get", name, "head.weight")
     assert json.loads(run("diff", name, tmp_path / "best.safetensors", "--json"))["tensors"] == 4
@@ -78,7 +80,10 @@ def test_tied_weights_are_read_over_a_network(tmp_path, name):
     url = f"tcp://127.0.0.1:{free_port()}"
     daemon = DaemonProcess(tmp_path, f"[network]\nlisten={url}\nanonymous=push\n")
     daemon.start()
-    with emad.Client(url, timeout=WAIT_SECONDS) as client, emad.torch.ModelEMA(Tied(5), name=name, client=client) as ema:
+    with (
+        emad.Client(url, timeout=WAIT_SECONDS) as client,
+        emad.torch.ModelEMA(Tied(5), name=name, client=client) as ema,
+    ):
         ema.flush()
         for options in ({}, {"dtype": "f16"}, {"tensors": ["head.weight"]}, {"tensors": ["embedding.*"]}):
             with client.view(name, **options) as view:
@@ -186,12 +191,18 @@ def test_a_module_is_named_only_if_all_of_it_is_tied():
     names = {f"b.{part}.{i}.weight": f"a.{part}.{i}.weight" for part in ("x", "y") for i in range(800)}
     own = [*names.values(), "a.y.799.bias"]
     told = as_attribute(names, own)
-    assert told == {"b.x.": "a.x.", **{f"b.y.{i}.": f"a.y.{i}." for i in range(799)}, "b.y.799.weight": "a.y.799.weight"}
+    assert told == {
+        "b.x.": "a.x.",
+        **{f"b.y.{i}.": f"a.y.{i}." for i in range(799)},
+        "b.y.799.weight": "a.y.799.weight",
+    }
 
 
 def test_weights_that_are_tied_no_more_keep_their_averages_in_all_profiles(client, name):
     model = Tied(0)
-    with emad.torch.ModelEMA(model, name=name, client=client, schedule=HALF, profiles={"slow": "constant:decay=0.75"}) as ema:
+    with emad.torch.ModelEMA(
+        model, name=name, client=client, schedule=HALF, profiles={"slow": "constant:decay=0.75"}
+    ) as ema:
         for _ in range(2):
             nn.init.constant_(model.head.weight, 8)
             ema.update(model)
@@ -282,7 +293,12 @@ dist.destroy_process_group()
 @need_dcp
 @pytest.mark.long
 def test_a_new_sharded_average_has_tied_weights_once_though_the_former_one_had_them_twice(client, daemon, name):
-    start = {"0.weight": torch.ones(8, 4), "1.weight": torch.ones(4, 4), "1.bias": torch.ones(4), "2.weight": torch.ones(8, 4)}
+    start = {
+        "0.weight": torch.ones(8, 4),
+        "1.weight": torch.ones(4, 4),
+        "1.bias": torch.ones(4),
+        "2.weight": torch.ones(8, 4),
+    }
     with client.trainer(name, start, profiles={"ema": HALF}) as trainer:
         trainer.push(1, start, wait=True)
     run_ranks(daemon, ["-c", STORED_TWICE, name])

@@ -180,7 +180,9 @@ def test_whoever_has_lost_the_name_to_another_training_is_told_and_goes_on(daemo
     with emad.Client(daemon.url) as client, client.trainer(name, training.model.state_dict()):
         said = training.steps()
         # The sentence is the daemon's, or the library's if that knows already.
-        assert len(said) == 1 and re.search("stop the other|can no longer push", said[0]) and "without this EMA" in said[0]
+        assert (
+            len(said) == 1 and re.search("stop the other|can no longer push", said[0]) and "without this EMA" in said[0]
+        )
         with pytest.raises(emad.FencedError):
             training.ema.flush(WAIT_SECONDS)
     training.ema.close()

@@ -34,7 +34,12 @@ def test_a_second_ema_is_as_with_the_originals(client, name, first, second):
         model = zoo.build("frozen")
         optimizer = torch.optim.SGD(model.parameters(), 0.1)
         emas = [
-            (case, case.make(case.original(), model) if is_original else case.make(getattr(emad.torch, case.name), model, optimizer=optimizer, client=client))
+            (
+                case,
+                case.make(case.original(), model)
+                if is_original
+                else case.make(getattr(emad.torch, case.name), model, optimizer=optimizer, client=client),
+            )
             for case in (first, second)
         ]
         for step in range(1, 9):
@@ -48,7 +53,9 @@ def test_a_second_ema_is_as_with_the_originals(client, name, first, second):
                 copy_parameters(model, case.module(ema, model))
             elif step in (3, 6):
                 case.copy_to(ema, model)
-        found.append([copy.deepcopy(one.state_dict()) for one in (model, *(case.module(ema, model) for case, ema in emas))])
+        found.append(
+            [copy.deepcopy(one.state_dict()) for one in (model, *(case.module(ema, model) for case, ema in emas))]
+        )
     for what, ours, theirs in zip(("the raw weights", "the first", "the second"), found[1], found[0]):
         assert_agrees(what, ours, theirs)
 
@@ -79,9 +86,16 @@ class Renaming(torch.nn.Sequential):
         return super().state_dict(*arguments, **options)
 
 
-@pytest.mark.parametrize("kind", [pytest.param(kind, marks=[] if kind in ("AveragedModel", "EMA") else [pytest.mark.long]) for kind in KINDS])
+@pytest.mark.parametrize(
+    "kind", [pytest.param(kind, marks=[] if kind in ("AveragedModel", "EMA") else [pytest.mark.long]) for kind in KINDS]
+)
 def test_a_state_that_another_thread_takes_is_of_one_update(client, kind):
-    options = {"client": client, "layers": Renaming, "profiles": {"slow": "constant:decay=0.9"}, **({"include_online_model": False} if kind == "EMA" else {})}
+    options = {
+        "client": client,
+        "layers": Renaming,
+        "profiles": {"slow": "constant:decay=0.9"},
+        **({"include_online_model": False} if kind == "EMA" else {}),
+    }
     training, taken, is_done = Training(kind, **options).train(1), [], threading.Event()
 
     def save():

@@ -57,7 +57,9 @@ def test_an_ema_that_is_never_closed_warns_too(client, name):
     assert len(reach(client, name, 30, decay=0.99, end=id)[1]) == 1
 
 
-@pytest.mark.parametrize("options", [{}, {"decay": 0.99, "tau": 2000}, {"decay": 0.9}, {"decay": 1}, {"decay": 0.99, "updates": 10000}])
+@pytest.mark.parametrize(
+    "options", [{}, {"decay": 0.99, "tau": 2000}, {"decay": 0.9}, {"decay": 1}, {"decay": 0.99, "updates": 10000}]
+)
 def test_other_runs_are_quiet(client, name, options):
     assert not reach(client, name, 30, **options)[1]
 
@@ -83,7 +85,9 @@ def test_show_gives_the_present_length_in_steps(client, run, name, schedule, str
     with client.trainer(name, weights, profiles={"ema": schedule}, stride=stride) as trainer:
         trainer.push(2000, weights, wait=True, **({"weight": 2000 * weight} if weight > 1 else {}))
     assert client.show(name)["profiles"][0]["length"] == length
-    assert re.search(rf"^length \(steps\) +{f'ema={length}' if length else '-'}$", run("show", name).stdout, re.MULTILINE)
+    assert re.search(
+        rf"^length \(steps\) +{f'ema={length}' if length else '-'}$", run("show", name).stdout, re.MULTILINE
+    )
 
 
 def test_an_unnamed_run_is_called_after_the_class_of_its_model(client):

@@ -136,14 +136,26 @@ CASES = {
 def expected_of(case, original, model):
     """The original's tensors by the names of a state_dict. Quantizers keep the model's ranges, which the originals may spoil."""
     state = dict(case.module(original, model).state_dict())
-    state.update((key, value) for key, value in model.state_dict().items() if re.search("fake_quant|activation_post_process|_val$", key))
-    state.update((key, state[key].to(value.dtype)) for key, value in model.state_dict().items() if "float8" in str(getattr(value, "dtype", "")))
+    state.update(
+        (key, value)
+        for key, value in model.state_dict().items()
+        if re.search("fake_quant|activation_post_process|_val$", key)
+    )
+    state.update(
+        (key, state[key].to(value.dtype))
+        for key, value in model.state_dict().items()
+        if "float8" in str(getattr(value, "dtype", ""))
+    )
     return state
 
 
 def is_equal(found, expected):
     """The EMA of a float8 tensor is kept in float32."""
-    return torch.equal(found.to(expected.dtype).float(), expected.float()) if "float8" in str(expected.dtype) else torch.equal(found, expected)
+    return (
+        torch.equal(found.to(expected.dtype).float(), expected.float())
+        if "float8" in str(expected.dtype)
+        else torch.equal(found, expected)
+    )
 
 
 def assert_agrees(way, state, expected):
@@ -158,7 +170,9 @@ def assert_agrees(way, state, expected):
 def all_cases():
     """Each class with each model. In `make check` the classes take turns."""
     for (row, kind), (column, name) in itertools.product(enumerate(zoo.ZOO), enumerate(CASES)):
-        yield pytest.param(CASES[name], kind, id=f"{name}-{kind}", marks=[pytest.mark.long] * (row % len(CASES) != column))
+        yield pytest.param(
+            CASES[name], kind, id=f"{name}-{kind}", marks=[pytest.mark.long] * (row % len(CASES) != column)
+        )
 
 
 @pytest.mark.parametrize(("case", "kind"), list(all_cases()))
@@ -166,7 +180,11 @@ def test_every_way_of_reading_gives_the_original_s_values(client, name, tmp_path
     model = zoo.build(kind)
     twin = zoo.without_float8(model)
     original = case.make(case.original(), twin)
-    if case.name == "ModelEMA" and kind in ("extra-state", "tied", "shared-layer"):  # YOLO's loop fails at the one, and averages the others twice
+    if case.name == "ModelEMA" and kind in (
+        "extra-state",
+        "tied",
+        "shared-layer",
+    ):  # YOLO's loop fails at the one, and averages the others twice
         original.ema.state_dict = lambda: dict([*original.ema.named_parameters(), *original.ema.named_buffers()])
     ema = case.make(getattr(emad.torch, case.name), model, name=name, client=client)
     for step in zoo.steps(model, 8):
@@ -180,12 +198,16 @@ def test_every_way_of_reading_gives_the_original_s_values(client, name, tmp_path
         assert_agrees("state_dict", loaded(kind, case.state(ema)).state_dict(), expected)
     if case.has_buffers:
         ema.save(tmp_path / "ema.pt")
-        assert_agrees("a .pt file", loaded(kind, torch.load(tmp_path / "ema.pt", weights_only=True)).state_dict(), expected)
+        assert_agrees(
+            "a .pt file", loaded(kind, torch.load(tmp_path / "ema.pt", weights_only=True)).state_dict(), expected
+        )
         with warnings.catch_warnings(record=True) as heard:
             warnings.simplefilter("always", emad.ModelWarning)
             ema.save(tmp_path / "ema.safetensors")
         tensors = {key: value for key, value in expected.items() if isinstance(value, torch.Tensor)}
-        assert_agrees("safetensors", peers.library("safetensors.torch").load_file(tmp_path / "ema.safetensors"), tensors)
+        assert_agrees(
+            "safetensors", peers.library("safetensors.torch").load_file(tmp_path / "ema.safetensors"), tensors
+        )
         assert any(one.category is emad.ModelWarning for one in heard) == (tensors.keys() != expected.keys())
     if case.swapped is not None:
         with case.swapped(ema, model):
@@ -197,7 +219,9 @@ def test_every_way_of_reading_gives_the_original_s_values(client, name, tmp_path
         case.copy_to(ema, other)
         assert_agrees("copy_to another model", other.state_dict(), expected)
     case.copy_to(ema, model)
-    expected.update((key, value) for key, value in raw.items() if isinstance(value, torch.Tensor) and not value.is_floating_point())  # counters stay
+    expected.update(
+        (key, value) for key, value in raw.items() if isinstance(value, torch.Tensor) and not value.is_floating_point()
+    )  # counters stay
     assert_agrees("copy_to", model.state_dict(), expected)
     ema.close()
 
@@ -239,19 +263,32 @@ def rewrite_caches(model, calls):
 AFTERWARDS = [add_hooks, set_attributes, replace_forward, add_layer, freeze_one, rewrite_caches, change_mode]
 WITH_MODULES = [case for case in CASES.values() if case.has_buffers]
 # YOLO's loop fails at extra state and averages tied weights twice, and the originals spoil the ranges of quantizers.
-EXACT = [kind for kind in zoo.ZOO if kind not in ("extra-state", "tied", "shared-layer", "quantization-aware", "observed", "frozen-float8")]
+EXACT = [
+    kind
+    for kind in zoo.ZOO
+    if kind not in ("extra-state", "tied", "shared-layer", "quantization-aware", "observed", "frozen-float8")
+]
 
 
 def traits(module):
     own = ("training", "eps", "note", "scratch", "forward")
-    layers = {path: [type(layer).__name__, *(repr(vars(layer).get(key))[:20] for key in own)] for path, layer in module.named_modules()}
+    layers = {
+        path: [type(layer).__name__, *(repr(vars(layer).get(key))[:20] for key in own)]
+        for path, layer in module.named_modules()
+    }
     return layers, [parameter.requires_grad for parameter in module.parameters()]
 
 
 @pytest.mark.parametrize(
     ("case", "change", "kind"),
     [
-        pytest.param(case, change, kind, marks=() if kind == "batch-norm" else pytest.mark.long, id=f"{case.name}-{change.__name__}-{kind}")
+        pytest.param(
+            case,
+            change,
+            kind,
+            marks=() if kind == "batch-norm" else pytest.mark.long,
+            id=f"{case.name}-{change.__name__}-{kind}",
+        )
         for row, change in enumerate(AFTERWARDS)
         for column, kind in enumerate(EXACT)
         for case in (WITH_MODULES if kind == "batch-norm" else [WITH_MODULES[(row + column) % len(WITH_MODULES)]])

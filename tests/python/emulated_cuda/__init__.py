@@ -77,13 +77,24 @@ def build(target: str) -> Path:
     else:
         sources = [HERE / "values.cpp"]
         options = ["-w", f"-I{packages}/torch/include", f"-L{packages}/torch/lib", "-ltorch_cpu", "-lc10", "-lc10_cuda"]
-    stamp = hashlib.sha256(importlib.metadata.version("torch").encode() + b"".join(map(Path.read_bytes, sources))).hexdigest()[:16]
+    stamp = hashlib.sha256(
+        importlib.metadata.version("torch").encode() + b"".join(map(Path.read_bytes, sources))
+    ).hexdigest()[:16]
     path = Path(sys.prefix, "emulated-cuda", stamp, target)
     if not path.exists():
         path.parent.mkdir(parents=True, exist_ok=True)
         made = path.with_name(str(os.getpid()))
-        compiler = [os.environ.get("CXX") or "g++", "-std=c++20", "-O0", "-shared", "-fPIC", f"-I{packages}/nvidia/cu13/include"]
-        subprocess.run([*compiler, *(source for source in sources if source.suffix == ".cpp"), "-o", made, *options], check=True)
+        compiler = [
+            os.environ.get("CXX") or "g++",
+            "-std=c++20",
+            "-O0",
+            "-shared",
+            "-fPIC",
+            f"-I{packages}/nvidia/cu13/include",
+        ]
+        subprocess.run(
+            [*compiler, *(source for source in sources if source.suffix == ".cpp"), "-o", made, *options], check=True
+        )
         made.replace(path)
     return path
 

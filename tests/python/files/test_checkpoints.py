@@ -39,7 +39,14 @@ def averaged_model():
 
 
 def lightning(state, **more):
-    return {"epoch": 1, "global_step": 90, "pytorch-lightning_version": "2.6.0", "state_dict": state, "callbacks": {}, **more}
+    return {
+        "epoch": 1,
+        "global_step": 90,
+        "pytorch-lightning_version": "2.6.0",
+        "state_dict": state,
+        "callbacks": {},
+        **more,
+    }
 
 
 def lit_ema(prefix="model."):
@@ -59,7 +66,12 @@ def mmcv(weights, others):
 TRAINED = {**WEIGHTS, "norm.num_batches_tracked": torch.tensor(90)}
 SWA = {"n_averaged": 7, "latest_update_epoch": 3, "scheduler_state": None, "average_model_state": AVERAGE}
 WARMUP = {"inv_gamma": 2.0, "power": 0.75, "min_value": 0.0, "max_value": 0.999, "start_at": 0, "last_epoch": 7}
-EMA_PYTORCH = {"initted": torch.tensor(True), "step": torch.tensor(7), **prefixed("online_model.", WEIGHTS), **prefixed("ema_model.", AVERAGE)}
+EMA_PYTORCH = {
+    "initted": torch.tensor(True),
+    "step": torch.tensor(7),
+    **prefixed("online_model.", WEIGHTS),
+    **prefixed("ema_model.", AVERAGE),
+}
 SCORE_SDE = {"decay": 0.999, "num_updates": 7, "shadow_params": list(PARAMETERS.values())}
 
 CHECKPOINTS = {
@@ -130,12 +142,20 @@ def persistence():
 
     class Persistent(WithBuffers):
         def __reduce__(self):
-            meta = {"type": "class", "version": 6, "module_src": "raise SystemExit", "class_name": "G", "state": self.__dict__}
+            meta = {
+                "type": "class",
+                "version": 6,
+                "module_src": "raise SystemExit",
+                "class_name": "G",
+                "state": self.__dict__,
+            }
             return (module._reconstruct_persistent_obj, (meta,), None)
 
     module._reconstruct_persistent_obj = lambda meta: os._exit(3)
     module._reconstruct_persistent_obj.__module__ = module.__name__
-    module._reconstruct_persistent_obj.__qualname__ = module._reconstruct_persistent_obj.__name__ = "_reconstruct_persistent_obj"
+    module._reconstruct_persistent_obj.__qualname__ = module._reconstruct_persistent_obj.__name__ = (
+        "_reconstruct_persistent_obj"
+    )
     sys.modules["torch_utils"] = types.ModuleType("torch_utils")
     sys.modules[module.__name__] = module
     yield Persistent
@@ -197,7 +217,9 @@ def test_what_could_be_an_average_is_listed_and_taken_by_its_key(tmp_path):
     with pytest.raises(emad.ArgumentError, match=r"each weight twice.*key='state_dict'.*key='state_dict\.ema_'"):
         emad.migrate.load(state)
     assert_same(emad.migrate.load(state, key="state_dict").tensors, PARAMETERS)
-    assert_same(emad.migrate.load(state, key="state_dict.ema_").tensors, {k: v.detach() for k, v in MODEL.named_parameters()})
+    assert_same(
+        emad.migrate.load(state, key="state_dict.ema_").tensors, {k: v.detach() for k, v in MODEL.named_parameters()}
+    )
     (tmp_path / "notes.txt").write_text("hello there, this is text\n")
     with pytest.raises(emad.ArgumentError, match=r"notes\.txt' is not a file of torch\.save"):
         emad.migrate.load(tmp_path / "notes.txt")
@@ -208,7 +230,9 @@ def test_what_could_be_an_average_is_listed_and_taken_by_its_key(tmp_path):
 
 def test_weights_are_no_average_where_a_training_has_none():
     state = {"model": WEIGHTS, "ema": None, "updates": 0, "epoch": 3}
-    assert_same(emad.migrate.load({**state, "optimizer": None}).tensors, WEIGHTS)  # YOLO has put the average there at the end
+    assert_same(
+        emad.migrate.load({**state, "optimizer": None}).tensors, WEIGHTS
+    )  # YOLO has put the average there at the end
     with pytest.raises(emad.ArgumentError, match=r"it holds 'model' \(9 tensors\): key="):
         emad.migrate.load({**state, "optimizer": {"state": {}}})
 
@@ -240,8 +264,12 @@ def test_names_without_points_are_told_and_restored(caplog):
     assert "names lack their points" in caplog.text and "module=model" in caplog.text
     caplog.clear()
     assert_same(emad.migrate.load(alone, module=EMA).tensors, PARAMETERS)
-    inside = lightning({name.replace("model_ema.", "model_ema.net") if name[10:] not in ("decay", "num_updates") else name: tensor
-                        for name, tensor in alone["state_dict"].items()})
+    inside = lightning(
+        {
+            name.replace("model_ema.", "model_ema.net") if name[10:] not in ("decay", "num_updates") else name: tensor
+            for name, tensor in alone["state_dict"].items()
+        }
+    )
     assert_same(emad.migrate.load(inside, module=EMA).tensors, PARAMETERS)
     assert not caplog.records
 
@@ -268,7 +296,11 @@ def test_an_average_among_the_weights_is_taken_alone(tmp_path):
             assert (loaded.updates, loaded.schedule) == (updates, schedule)
     assert_same(emad.migrate.load(tmp_path / "whole.pt", strip="net.").tensors, WEIGHTS)
     # A layer that is called so is no average, and of several none is taken by chance.
-    layers = {"ema.weight": AVERAGE["head.weight"], "head.weight": AVERAGE["head.weight"], "ema.scale": AVERAGE["head.bias"]}
+    layers = {
+        "ema.weight": AVERAGE["head.weight"],
+        "head.weight": AVERAGE["head.weight"],
+        "ema.scale": AVERAGE["head.bias"],
+    }
     assert_same(emad.migrate.load(layers).tensors, layers)
     several = {**prefixed("emas.0.", EMA_PYTORCH), **prefixed("emas.1.", EMA_PYTORCH)}
     with pytest.raises(emad.ArgumentError, match=r"2 averages: strip='emas\.0\.ema_model\.'"):
@@ -323,7 +355,9 @@ def test_averages_that_lie_beside_each_weight_are_taken_alone(tmp_path, mark):
             assert_same(emad.migrate.load(source, key=key).tensors, {**weights, **averages})
 
 
-LAYERS = {f"{layer}.weight": torch.full((2,), float(number)) for number, layer in enumerate(["conv1", "conv2", "head.fc"])}
+LAYERS = {
+    f"{layer}.weight": torch.full((2,), float(number)) for number, layer in enumerate(["conv1", "conv2", "head.fc"])
+}
 
 
 @pytest.mark.parametrize("mark", ["{}_ema", "{}.ema", "ema_{}"])
@@ -347,11 +381,15 @@ def test_a_numbered_average_gets_the_names_of_the_weights():
     weights = module.state_dict()
     expected = {name: value + 1 for name, value in weights.items()}
     numbered = {str(number): value for number, value in enumerate(expected.values())}
-    assert_same(emad.migrate.load({"model": weights, "ema": {"shadow": dict(enumerate(expected.values()))}}).tensors, expected)
+    assert_same(
+        emad.migrate.load({"model": weights, "ema": {"shadow": dict(enumerate(expected.values()))}}).tensors, expected
+    )
     both = {**weights, **prefixed("ema.", numbered)}
     assert_same(emad.migrate.load(both).tensors, expected)
     both = dict(sorted(both.items()))
-    with pytest.raises(emad.ArgumentError, match=r"'ema\.\*', which is probably an average, .* strip='ema\.', module=model"):
+    with pytest.raises(
+        emad.ArgumentError, match=r"'ema\.\*', which is probably an average, .* strip='ema\.', module=model"
+    ):
         emad.migrate.load(both)
     assert_same(emad.migrate.load(both, strip="ema.", module=module).tensors, expected)
 
@@ -366,8 +404,17 @@ def test_a_weight_without_an_average_is_left_out_and_named(caplog):
         caplog.clear()
         emad.migrate.load(part)
         assert not caplog.records
-        emad.migrate.load({**part, "text_encoder.positions": torch.ones(3), **{f"text_encoder.{i}.weight": torch.ones(3) for i in range(5)}})
-        assert "left out, for they have no average: 'text_encoder.0.weight', 'text_encoder.1.weight', 'text_encoder.2.weight' and 2 more" in caplog.text
+        emad.migrate.load(
+            {
+                **part,
+                "text_encoder.positions": torch.ones(3),
+                **{f"text_encoder.{i}.weight": torch.ones(3) for i in range(5)},
+            }
+        )
+        assert (
+            "left out, for they have no average: 'text_encoder.0.weight', 'text_encoder.1.weight', "
+            "'text_encoder.2.weight' and 2 more" in caplog.text
+        )
 
 
 def test_several_averages_of_the_same_weights_are_asked_for(caplog):
@@ -379,7 +426,12 @@ def test_several_averages_of_the_same_weights_are_asked_for(caplog):
         with pytest.raises(emad.ArgumentError, match=r"key='state_dict', strip= \(--strip\)"):
             emad.migrate.load(checkpoint)
         assert_same(emad.migrate.load(checkpoint, key="state_dict", strip="ema_slow.").tensors, AVERAGE)
-    state = {**prefixed("G.", WEIGHTS), **prefixed("D.", WEIGHTS), **prefixed("D_ema.", WEIGHTS), **prefixed("G_ema.", AVERAGE)}
+    state = {
+        **prefixed("G.", WEIGHTS),
+        **prefixed("D.", WEIGHTS),
+        **prefixed("D_ema.", WEIGHTS),
+        **prefixed("G_ema.", AVERAGE),
+    }
     assert_same(emad.migrate.load(state).tensors, AVERAGE)
     assert "'G_ema.*' was taken, and other averages were left out: 'D_ema.*'" in caplog.text
     assert_same(emad.migrate.load({"G": WEIGHTS, "G_ema": AVERAGE, "D_ema": WEIGHTS}).tensors, AVERAGE)
@@ -396,7 +448,12 @@ def test_the_way_out_that_is_named_for_weights_without_a_checkpoint_works(tmp_pa
 
 def test_a_prefix_chooses_between_weights_and_average():
     checkpoint = lightning({**lit_ema(), "first_stage_model.w": torch.ones(3)})
-    for strip, tensors in (("model.", WEIGHTS), ("model", WEIGHTS), ("model_ema.", PARAMETERS), ("model_ema", PARAMETERS)):
+    for strip, tensors in (
+        ("model.", WEIGHTS),
+        ("model", WEIGHTS),
+        ("model_ema.", PARAMETERS),
+        ("model_ema", PARAMETERS),
+    ):
         assert_same(emad.migrate.load(checkpoint, key="state_dict", strip=strip).tensors, tensors)
 
 
@@ -423,7 +480,11 @@ def test_numbers_beside_tensors_are_left_out_and_other_tensors_are_not():
 def test_layers_that_are_called_as_averages_are_no_average():
     """Such as those of an attention with that name: all are taken."""
     layer = {"conv.weight": torch.ones(2, 2), "conv.bias": torch.ones(2)}
-    state = {**WEIGHTS, **prefixed("neck.ema.", layer), **{name: value for n in range(10) for name, value in prefixed(f"neck.{n}.", layer).items()}}
+    state = {
+        **WEIGHTS,
+        **prefixed("neck.ema.", layer),
+        **{name: value for n in range(10) for name, value in prefixed(f"neck.{n}.", layer).items()},
+    }
     for found in (emad.migrate.load(state), emad.migrate.load({"net": state}, key="net")):
         assert_same(found.tensors, state)
 
@@ -432,7 +493,9 @@ def test_a_layer_called_module_is_none_of_a_wrapper():
     state = {"w": torch.ones(2), "module.w": torch.zeros(2)}
     for own in (state, prefixed("module.", state)):  # saved in its wrapper
         assert_same(emad.migrate.load(own).tensors, {"w": torch.ones(2), "module_.w": torch.zeros(2)})
-    with pytest.raises(emad.ManifestError, match=r"'w' and '_orig_mod\.w' of the state are both 'w'.*hand over the state without one"):
+    with pytest.raises(
+        emad.ManifestError, match=r"'w' and '_orig_mod\.w' of the state are both 'w'.*hand over the state without one"
+    ):
         emad.migrate.load({"w": torch.ones(2), "_orig_mod.w": torch.ones(2)})
 
 
@@ -440,7 +503,16 @@ def test_counts_and_schedules_are_read_as_everywhere(tmp_path, capsys):
     """By the functions that settings and emactl use."""
     torch.save(AVERAGE, tmp_path / "state.pt")
     wanted = "diffusers: decay=.99, use_ema_warmup=True"
-    command = [str(tmp_path / "state.pt"), "--to", "diffusers", "-o", str(tmp_path / "out.pt"), "--schedule", wanted, "--updates"]
+    command = [
+        str(tmp_path / "state.pt"),
+        "--to",
+        "diffusers",
+        "-o",
+        str(tmp_path / "out.pt"),
+        "--schedule",
+        wanted,
+        "--updates",
+    ]
     assert emad.migrate.main([*command, "1e5"]) == 1  # it holds no list of parameters
     state = emad.migrate.export(PARAMETERS, "diffusers", module=EMA, updates=5, schedule=wanted)
     assert (state["decay"], state["use_ema_warmup"]) == (0.99, True)
@@ -466,7 +538,9 @@ def test_all_files_of_a_model_are_read(tmp_path):
         assert_same(emad.migrate.load(path).tensors, AVERAGE)
     (tmp_path / files[1]).unlink()
     for path in (tmp_path, tmp_path / files[0]):
-        with pytest.raises(emad.ArgumentError, match="2 files, of which model-00002-of-00002.safetensors are not there"):
+        with pytest.raises(
+            emad.ArgumentError, match="2 files, of which model-00002-of-00002.safetensors are not there"
+        ):
             emad.migrate.load(path)
 
 
@@ -474,7 +548,9 @@ def test_tensors_that_an_index_names_are_there_or_missed(tmp_path):
     safetensors = pytest.importorskip("safetensors.torch")
     file = tmp_path / "model-00001-of-00001.safetensors"
     safetensors.save_file(dict(list(AVERAGE.items())[2:]), file)
-    (tmp_path / "model.safetensors.index.json").write_text(json.dumps({"weight_map": dict.fromkeys(AVERAGE, file.name)}))
+    (tmp_path / "model.safetensors.index.json").write_text(
+        json.dumps({"weight_map": dict.fromkeys(AVERAGE, file.name)})
+    )
     with pytest.raises(emad.ArgumentError, match="lacks 2 of 9 tensors"):
         emad.migrate.load(tmp_path)
     assert len(emad.migrate.load(file).tensors) == 7
@@ -563,9 +639,19 @@ def test_a_variant_in_several_files_is_read(tmp_path, has_index):
         safetensors.save_file(dict(list(AVERAGE.items())[index::2]), tmp_path / file)
     if has_index:
         weight_map = {name: files[index % 2] for index, name in enumerate(AVERAGE)}
-        (tmp_path / "diffusion_pytorch_model.safetensors.index.fp16.json").write_text(json.dumps({"weight_map": weight_map}))
-    (tmp_path / "config.json").write_text(json.dumps({**dict.fromkeys(("decay", "min_decay", "power", "inv_gamma"), 0.5),
-                                                      "optimization_step": 7, "update_after_step": 0, "use_ema_warmup": True}))
+        (tmp_path / "diffusion_pytorch_model.safetensors.index.fp16.json").write_text(
+            json.dumps({"weight_map": weight_map})
+        )
+    (tmp_path / "config.json").write_text(
+        json.dumps(
+            {
+                **dict.fromkeys(("decay", "min_decay", "power", "inv_gamma"), 0.5),
+                "optimization_step": 7,
+                "update_after_step": 0,
+                "use_ema_warmup": True,
+            }
+        )
+    )
     loaded = emad.migrate.load(tmp_path)
     assert_same(loaded.tensors, AVERAGE)
     assert loaded.updates == 7

@@ -39,7 +39,9 @@ def test_a_file_of_torch_save_opens_as_one(ema: ModelEMA, client: Any, tmp_path:
     found = torch.load(path, weights_only=True)
     assert found.keys() == expected.keys()
     assert all(torch.equal(found[key], value) for key, value in expected.items())
-    storages = [getattr(tensor, "untyped_storage", tensor.storage)() for tensor in found.values()]  # PyTorch 1.13 has typed ones
+    storages = [
+        getattr(tensor, "untyped_storage", tensor.storage)() for tensor in found.values()
+    ]  # PyTorch 1.13 has typed ones
     assert len({storage.data_ptr() for storage in storages}) == len(found)
     assert exported.bytes == path.stat().st_size and os.listdir(tmp_path) == [called]
     torch.nn.Sequential(torch.nn.Linear(3, 2), torch.nn.BatchNorm1d(2)).load_state_dict(found)
@@ -58,7 +60,9 @@ def test_a_merged_file_of_torch_save_opens_as_one(ema: ModelEMA, tmp_path: Path)
     assert all(torch.equal(merged[key], value) for key, value in ema.state_dict()["ema"].items())
 
 
-def test_migrate_names_the_library_for_safetensors_where_it_is_missing(ema: ModelEMA, tmp_path: Path, monkeypatch: Any, capsys: Any) -> None:
+def test_migrate_names_the_library_for_safetensors_where_it_is_missing(
+    ema: ModelEMA, tmp_path: Path, monkeypatch: Any, capsys: Any
+) -> None:
     ema.save(tmp_path / "best.safetensors")
     monkeypatch.setitem(sys.modules, "safetensors", None)
     assert emad.migrate.main([str(tmp_path / "best.safetensors")]) == 1
@@ -77,10 +81,16 @@ def test_an_interrupted_export_leaves_the_file_as_it_was(ema: ModelEMA, client: 
     assert path.read_text() == "an earlier one" and os.listdir(tmp_path) == ["best.pt"]
 
 
-def test_emactl_refuses_names_of_torch_save_and_says_the_name_to_use(ema: ModelEMA, emactl: Path, daemon: Any, tmp_path: Path) -> None:
+def test_emactl_refuses_names_of_torch_save_and_says_the_name_to_use(
+    ema: ModelEMA, emactl: Path, daemon: Any, tmp_path: Path
+) -> None:
     ema.save(tmp_path / "whole.safetensors")
     for called in NAMES:
-        for command in (["export", ema.name], ["merge", "whole.safetensors"], ["posthoc", "--std", "0.1", "--files", "whole.safetensors"]):
+        for command in (
+            ["export", ema.name],
+            ["merge", "whole.safetensors"],
+            ["posthoc", "--std", "0.1", "--files", "whole.safetensors"],
+        ):
             done = subprocess.run(
                 [emactl, "--socket", daemon.url, *command, "-o", called], cwd=tmp_path, capture_output=True, text=True,
                 timeout=WAIT_SECONDS, check=False,
@@ -94,8 +104,21 @@ def test_commands_for_files_say_what_a_file_of_torch_save_is(emactl: Path, tmp_p
     """Also where the file is called .safetensors."""
     torch.save({"w": torch.ones(2)}, tmp_path / "last.safetensors", _use_new_zipfile_serialization=not is_old)
     file = "./last.safetensors"
-    for command in (["verify", file], ["get", file, "w"], ["merge", "-n", file], ["posthoc", "--files", "--std", "0.1", "-n", file], ["diff", file, file]):
-        done = subprocess.run([emactl, *command], cwd=tmp_path, capture_output=True, text=True, timeout=WAIT_SECONDS, check=False)
+    for command in (
+        ["verify", file],
+        ["get", file, "w"],
+        ["merge", "-n", file],
+        ["posthoc", "--files", "--std", "0.1", "-n", file],
+        ["diff", file, file],
+    ):
+        done = subprocess.run(
+            [emactl, *command], cwd=tmp_path, capture_output=True, text=True, timeout=WAIT_SECONDS, check=False
+        )
         assert done.returncode and "torch.save" in done.stderr and "emad.migrate" in done.stderr, done
-    emad.migrate.main([str(tmp_path / "last.safetensors"), "--to", "safetensors", "-o", str(tmp_path / "new.safetensors")])
-    assert subprocess.run([emactl, "verify", tmp_path / "new.safetensors"], capture_output=True, check=False).returncode == 0
+    emad.migrate.main(
+        [str(tmp_path / "last.safetensors"), "--to", "safetensors", "-o", str(tmp_path / "new.safetensors")]
+    )
+    assert (
+        subprocess.run([emactl, "verify", tmp_path / "new.safetensors"], capture_output=True, check=False).returncode
+        == 0
+    )

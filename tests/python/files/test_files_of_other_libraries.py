@@ -29,7 +29,9 @@ def write(path, tensors, metadata="null"):
     """Writes a safetensors file as MLX does: without metadata it has null. tensors: name -> (dtype, shape, bytes)."""
     at, parts = 0, [f'"__metadata__":{metadata}']
     for name, (dtype, shape, data) in tensors.items():
-        parts.append(f'"{name}":{{"dtype":"{dtype}","shape":{json.dumps(shape)},"data_offsets":[{at},{at + len(data)}]}}')
+        parts.append(
+            f'"{name}":{{"dtype":"{dtype}","shape":{json.dumps(shape)},"data_offsets":[{at},{at + len(data)}]}}'
+        )
         at += len(data)
     header = ("{" + ",".join(parts) + "}").encode()
     path.write_bytes(len(header).to_bytes(8, "little") + header + b"".join(data for *_, data in tensors.values()))
@@ -41,7 +43,13 @@ def test_complex_and_packed_tensors_are_read_merged_and_left_out(run, client, na
     for step in (1, 3):
         floats = np.array([1, -1], np.float32) * step
         tensors = {
-            "c": ("C64", [2], np.array([1 + 2j, 3 - 4j], np.complex64).tobytes() if step == 1 else np.array([3 + 4j, 5], np.complex64).tobytes()),
+            "c": (
+                "C64",
+                [2],
+                np.array([1 + 2j, 3 - 4j], np.complex64).tobytes()
+                if step == 1
+                else np.array([3 + 4j, 5], np.complex64).tobytes(),
+            ),
             "packed": ("U32", [2], np.array([7, step], np.uint32).tobytes()),
             "w": ("F32", [2], floats.tobytes()),
         }
@@ -52,7 +60,11 @@ def test_complex_and_packed_tensors_are_read_merged_and_left_out(run, client, na
     data = (tmp_path / "merged.safetensors").read_bytes()
     size = int.from_bytes(data[:8], "little")
     header = json.loads(data[8 : 8 + size])
-    merged = {key: data[8 + size + row["data_offsets"][0] : 8 + size + row["data_offsets"][1]] for key, row in header.items() if key != "__metadata__"}
+    merged = {
+        key: data[8 + size + row["data_offsets"][0] : 8 + size + row["data_offsets"][1]]
+        for key, row in header.items()
+        if key != "__metadata__"
+    }
     assert header["c"]["dtype"] == "C64" and header["packed"]["dtype"] == "U32"
     assert np.frombuffer(merged["c"], np.complex64).tolist() == [2 + 3j, 4 - 2j]
     assert np.frombuffer(merged["packed"], np.uint32).tolist() == [7, 3]
@@ -60,7 +72,10 @@ def test_complex_and_packed_tensors_are_read_merged_and_left_out(run, client, na
     assert "is of dtype U32" in run("get", files[0], "packed", status=65).stderr
     assert "skipped 1 tensors" in run("import", name, files[0], "--updates", 5).stderr
     with client.view(name) as view:
-        assert {key: value.tolist() for key, value in view.state_dict().items()} == {"c": [[1, 2], [3, -4]], "w": [1, -1]}
+        assert {key: value.tolist() for key, value in view.state_dict().items()} == {
+            "c": [[1, 2], [3, -4]],
+            "w": [1, -1],
+        }
 
 
 def test_what_has_no_room_is_refused_before_it_is_read(emactl, tmp_path):
@@ -75,7 +90,9 @@ def test_what_has_no_room_is_refused_before_it_is_read(emactl, tmp_path):
     try:
         environment = {**os.environ, "EMAD_SOCKET": daemon.url}
         command = [emactl, "import", "large", path]
-        done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=WAIT_SECONDS, check=False)
+        done = subprocess.run(
+            command, env=environment, capture_output=True, text=True, timeout=WAIT_SECONDS, check=False
+        )
     finally:
         daemon.kill()
     assert done.returncode == 71
@@ -116,8 +133,14 @@ def test_import_reads_what_the_package_reads(run, client, name, tmp_path):
 
     answer, found = imported(tmp_path / "last.pth")
     assert found == {"w": [2.5] * 3, "n": 4}
-    assert (answer["profile"], answer["updates"], answer["step"]) == ("ema=k-diffusion:gamma=2,power=0.75,max=0.999", 7, 90)
-    answer, found = imported(tmp_path / "last.pth", "--key", "model", "--profile", "slow=constant:decay=0.5", "--updates", 5)
+    assert (answer["profile"], answer["updates"], answer["step"]) == (
+        "ema=k-diffusion:gamma=2,power=0.75,max=0.999",
+        7,
+        90,
+    )
+    answer, found = imported(
+        tmp_path / "last.pth", "--key", "model", "--profile", "slow=constant:decay=0.5", "--updates", 5
+    )
     assert found == {"w": [1] * 3, "n": 4}
     assert (answer["profile"], answer["updates"], answer["step"]) == ("slow=constant:decay=0.5", 5, 5)
     assert not answer["is_schedule_assumed"]
@@ -137,9 +160,15 @@ def test_stable_diffusion_s_average_is_found_among_the_weights(run, client, name
     """In a pruned checkpoint of Lightning, and in a safetensors file made of it. LitEma leaves the points out of names."""
     torch = pytest.importorskip("torch")
     weights = {"model.out.w": torch.ones(3), "first_stage_model.w": torch.zeros(2)}
-    average = {"model_ema.outw": torch.full((3,), 2.5), "model_ema.decay": torch.tensor(0.99), "model_ema.num_updates": torch.tensor(7)}
+    average = {
+        "model_ema.outw": torch.full((3,), 2.5),
+        "model_ema.decay": torch.tensor(0.99),
+        "model_ema.num_updates": torch.tensor(7),
+    }
     torch.save({"state_dict": {**weights, **average}}, tmp_path / "pruned.ckpt")
-    safetensors_numpy.save_file({key: value.numpy() for key, value in {**weights, **average}.items()}, tmp_path / "pruned.safetensors")
+    safetensors_numpy.save_file(
+        {key: value.numpy() for key, value in {**weights, **average}.items()}, tmp_path / "pruned.safetensors"
+    )
     for arguments in (["pruned.ckpt"], ["pruned.ckpt", "--key", "state_dict"], ["pruned.safetensors"]):
         answer = json.loads(run("import", name, *arguments, "--json", "--replace", cwd=tmp_path).stdout)
         assert (answer["profile"], answer["updates"]) == ("ema=torch-ema:decay=0.99", 7)
@@ -150,26 +179,40 @@ def test_stable_diffusion_s_average_is_found_among_the_weights(run, client, name
 @pytest.mark.long
 def test_of_weights_and_average_in_one_file_one_is_taken(run, client, name, tmp_path):
     """The average is taken, or what --strip names, with or without the prefix's last point."""
-    both = {"net.w": np.ones(3, np.float32), "net_ema.w": np.full(3, 2.5, np.float32), "head.w": np.zeros(2, np.float32)}
+    both = {
+        "net.w": np.ones(3, np.float32),
+        "net_ema.w": np.full(3, 2.5, np.float32),
+        "head.w": np.zeros(2, np.float32),
+    }
     safetensors_numpy.save_file(both, tmp_path / "both.safetensors")
     for options, value in (([], 2.5), (["--strip", "net_ema"], 2.5), (["--strip", "net"], 1), (["--strip", "net."], 1)):
         run("import", name, tmp_path / "both.safetensors", "--updates", 5, "--replace", *options)
         with client.view(name) as view:
             assert {key: array.tolist() for key, array in view.state_dict().items()} == {"w": [value] * 3}
     for mark in ("net.w_ema", "net.w.ema", "net.ema_w"):
-        safetensors_numpy.save_file({"net.w": np.ones(3, np.float32), mark: np.full(3, 2.5, np.float32)}, tmp_path / "beside.safetensors")
+        safetensors_numpy.save_file(
+            {"net.w": np.ones(3, np.float32), mark: np.full(3, 2.5, np.float32)}, tmp_path / "beside.safetensors"
+        )
         run("import", name, tmp_path / "beside.safetensors", "--updates", 5, "--replace")
         with client.view(name) as view:
             assert {key: array.tolist() for key, array in view.state_dict().items()} == {"net.w": [2.5] * 3}
-    safetensors_numpy.save_file({"net.w": np.ones(3, np.float32), "ema_net_w": np.ones(3, np.float32)}, tmp_path / "mmcv.safetensors")
-    assert "nothing in it tells which are the averages" in run("import", name, tmp_path / "mmcv.safetensors", "--replace", status=65).stderr
+    safetensors_numpy.save_file(
+        {"net.w": np.ones(3, np.float32), "ema_net_w": np.ones(3, np.float32)}, tmp_path / "mmcv.safetensors"
+    )
+    assert (
+        "nothing in it tells which are the averages"
+        in run("import", name, tmp_path / "mmcv.safetensors", "--replace", status=65).stderr
+    )
     joined = {"net.x.w": np.ones(3, np.float32), "net_ema.x_w": np.full(3, 2.5, np.float32)}
     safetensors_numpy.save_file(joined, tmp_path / "joined.safetensors")
     run("import", name, tmp_path / "joined.safetensors", "--updates", 5, "--replace")
     with client.view(name) as view:
         assert {key: array.tolist() for key, array in view.state_dict().items()} == {"x.w": [2.5] * 3}
     safetensors_numpy.save_file({"student.w": np.ones(3), "teacher.w": np.ones(3)}, tmp_path / "two.safetensors")
-    assert "begin with 'teacher.': --strip teacher. takes only those" in run("import", name, tmp_path / "two.safetensors", "--replace").stderr
+    assert (
+        "begin with 'teacher.': --strip teacher. takes only those"
+        in run("import", name, tmp_path / "two.safetensors", "--replace").stderr
+    )
     layers = {"w": np.ones(3, np.float32), "module.w": np.zeros(3, np.float32)}
     safetensors_numpy.save_file(layers, tmp_path / "layers.safetensors")
     run("import", name, tmp_path / "layers.safetensors", "--updates", 5, "--replace")
@@ -183,7 +226,9 @@ def test_of_weights_and_average_in_one_file_one_is_taken(run, client, name, tmp_
     # Where each layer or each weight has its average beside it, no prefix names all averages.
     for names in (["a.w", "a_ema.w", "b.w", "b_ema.w"], ["a.w", "a.w_ema"]):
         safetensors_numpy.save_file({key: np.ones(3, np.float32) for key in names}, tmp_path / "layers.safetensors")
-        done = run("import", name, tmp_path / "layers.safetensors", "--replace", status=74, EMAD_PYTHON="/nowhere/python3")
+        done = run(
+            "import", name, tmp_path / "layers.safetensors", "--replace", status=74, EMAD_PYTHON="/nowhere/python3"
+        )
         assert "pip install" in done.stderr and "--strip" not in done.stderr
 
 
@@ -264,6 +309,18 @@ def test_one_file_of_several_is_merged_as_what_it_is(run, tmp_path):
 
 def test_blanks_in_a_profile_do_not_matter(run, name, tmp_path):
     safetensors_numpy.save_file({"w": np.zeros(1, np.float32)}, tmp_path / "w.safetensors")
-    done = run("import", name, tmp_path / "w.safetensors", "--profile", "ema = YOLO : decay = .99", "--updates", "5e5", "--json")
+    done = run(
+        "import",
+        name,
+        tmp_path / "w.safetensors",
+        "--profile",
+        "ema = YOLO : decay = .99",
+        "--updates",
+        "5e5",
+        "--json",
+    )
     assert json.loads(done.stdout)["updates"] == 500000
-    assert "a name as well: ema=yolo" in run("import", f"{name}-2", tmp_path / "w.safetensors", "--profile", "yolo", status=65).stderr
+    assert (
+        "a name as well: ema=yolo"
+        in run("import", f"{name}-2", tmp_path / "w.safetensors", "--profile", "yolo", status=65).stderr
+    )

@@ -43,7 +43,10 @@ class Folder:
             (path / name).write_text(f'{{"is": "{name}"}}')
         for file, names in self.files.items():
             save_file({name: self.weights[name] for name in names}, path / file, metadata={"format": "pt"})
-        index = {"metadata": {"total_size": 1}, "weight_map": {name: file for file, names in self.files.items() for name in names}}
+        index = {
+            "metadata": {"total_size": 1},
+            "weight_map": {name: file for file, names in self.files.items() for name in names},
+        }
         (path / "model.safetensors.index.json").write_text(json.dumps(index))
 
     def state(self, prefix: str = "") -> dict[str, Any]:
@@ -99,7 +102,9 @@ def test_an_export_drops_prefixes_and_names_what_the_folder_lacks(run, client, n
     with client.trainer(name, state, profiles={"ema": "constant:decay=0.5"}) as trainer:
         trainer.push(1, state, wait=True)
         result = run("export", name, "--like", like.path, "-o", f"{tmp_path}/out/")
-    assert result.returncode == 0 and "were skipped: 1, the first is" in result.stderr and "'net.extra'" in result.stderr
+    assert (
+        result.returncode == 0 and "were skipped: 1, the first is" in result.stderr and "'net.extra'" in result.stderr
+    )
     assert tensors(tmp_path / "out") == tensors(like.path)
 
 
@@ -121,7 +126,9 @@ class Answer(http.server.BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         body = json.loads(self.rfile.read(int(self.headers.get("Content-Length", 0))) or "{}")
-        if self.path == "/pull_weights" or (self.path == "/update_weights_from_disk" and self.headers["Authorization"] != "Bearer secret"):
+        if self.path == "/pull_weights" or (
+            self.path == "/update_weights_from_disk" and self.headers["Authorization"] != "Bearer secret"
+        ):
             self.send_error(404 if self.path == "/pull_weights" else 401)
             return
         path = body.get("model_path") or body.get("kwargs", {}).get("weights_path")
@@ -147,7 +154,10 @@ def engine(monkeypatch):
 
 def manual_lines() -> dict[str, str]:
     """The lines of the user guide that tell an inference server, by the server."""
-    lines = [text.replace("\\\n", "").strip() for _, text in examples("client/docs/serving.md", "## With a command of your own")]
+    lines = [
+        text.replace("\\\n", "").strip()
+        for _, text in examples("client/docs/serving.md", "## With a command of your own")
+    ]
     return {"sglang" if "update_weights_from_disk" in line else "vllm": line for line in lines}
 
 
@@ -158,7 +168,9 @@ def test_inference_servers_get_each_average_by_the_manuals_line(engine, emactl, 
     line = manual_lines()[kind].replace("~/models/Qwen3-0.6B", str(like.path)).replace("run42/net", name)
     port = "30000" if kind == "sglang" else "8000"
     assert f"localhost:{port}/" in line and "--every 1000 " in line
-    line = line.replace(f"localhost:{port}", f"127.0.0.1:{engine.server_port}").replace("--every 1000", "--every 1 --until-step 3")
+    line = line.replace(f"localhost:{port}", f"127.0.0.1:{engine.server_port}").replace(
+        "--every 1000", "--every 1 --until-step 3"
+    )
     state = like.state()
     with client.trainer(name, state, profiles={"ema": "constant:decay=0.5"}) as trainer:
         trainer.push(1, state, wait=True)
@@ -169,7 +181,10 @@ def test_inference_servers_get_each_average_by_the_manuals_line(engine, emactl, 
         try:
             for step in (1, 2, 3):
                 if step > 1:
-                    state = {key: value if value.dtype == numpy.int64 else numpy.asarray(value + 1, value.dtype) for key, value in state.items()}
+                    state = {
+                        key: value if value.dtype == numpy.int64 else numpy.asarray(value + 1, value.dtype)
+                        for key, value in state.items()
+                    }
                     trainer.push(step, state, wait=True)
                 ran = json.loads(watching.stdout.readline())
                 assert (ran["step"], ran["exit"]) == (step, 0)
@@ -177,7 +192,12 @@ def test_inference_servers_get_each_average_by_the_manuals_line(engine, emactl, 
                 if kind == "sglang":
                     assert (path, body) == ("/update_weights_from_disk", {"model_path": ran["file"]})
                 else:
-                    assert [route.partition("?")[0] for route, _ in engine.told[-4:]] == ["/pause", path, "/reset_prefix_cache", "/resume"]
+                    assert [route.partition("?")[0] for route, _ in engine.told[-4:]] == [
+                        "/pause",
+                        path,
+                        "/reset_prefix_cache",
+                        "/resume",
+                    ]
                     kwargs = {"weights_path": ran["file"], "is_checkpoint_format": True}
                     assert (path, body) == ("/collective_rpc", {"method": "reload_weights", "kwargs": kwargs})
             assert watching.wait(WAIT_SECONDS) == 0
@@ -199,7 +219,11 @@ def test_the_guide_s_lines_publish_for_engines(engine, emactl, own_daemon, tmp_p
         "~/models/Qwen3-0.6B": str(like.path), "models/Qwen3-0.6B": str(like.path), "/shared": f"{tmp_path}/shared",
         "/scratch": f"{tmp_path}/scratch", "gpu1:8000": f"127.0.0.1:{engine.server_port}",
     }  # fmt: skip
-    texts = [text for heading in ("## Publish to an engine", "## From a training script", "## Deltas") for _, text in examples("client/docs/serving.md", heading)]
+    texts = [
+        text
+        for heading in ("## Publish to an engine", "## From a training script", "## Deltas")
+        for _, text in examples("client/docs/serving.md", heading)
+    ]
     for theirs, here in places.items():
         texts = [text.replace(theirs, here) for text in texts]
     publishes, program, applies = texts
@@ -207,7 +231,10 @@ def test_the_guide_s_lines_publish_for_engines(engine, emactl, own_daemon, tmp_p
         (tmp_path / folder).mkdir()
     monkeypatch.setenv("EMAD_SOCKET", own_daemon.url)
     monkeypatch.setenv("PATH", f"{emactl.parent}:{os.environ['PATH']}")
-    with emad.Client() as client, client.trainer("run42/net", like.state(), profiles={"ema": "constant:decay=0.5"}) as trainer:
+    with (
+        emad.Client() as client,
+        client.trainer("run42/net", like.state(), profiles={"ema": "constant:decay=0.5"}) as trainer,
+    ):
         trainer.push(100, like.state(), wait=True)
         subprocess.run(["sh", "-ec", publishes.replace(" 9000", " 100") + "wait $!\n" + applies], check=True)
         assert tensors(tmp_path / "scratch" / "run42") == tensors(like.path)
@@ -232,7 +259,10 @@ def test_an_adapter_gets_the_names_that_peft_saves(run, client, name, tmp_path):
         for long in names
         for adapter in ("style", "q")
     }
-    frozen = {f"net.{base}{part}.weight": numpy.ones((2, 3), numpy.float32) for part in ("q.base_layer", "head.original_module")}
+    frozen = {
+        f"net.{base}{part}.weight": numpy.ones((2, 3), numpy.float32)
+        for part in ("q.base_layer", "head.original_module")
+    }
     for folder in ("like", "style", "q"):
         (tmp_path / folder).mkdir()
         (tmp_path / folder / "adapter_config.json").write_text("{}")
@@ -246,14 +276,19 @@ def test_an_adapter_gets_the_names_that_peft_saves(run, client, name, tmp_path):
             assert result.returncode == 0 and not result.stderr
             assert sorted(os.listdir(out)) == ["adapter_config.json", "adapter_model.safetensors"]
             found = {key: value[3] for key, value in tensors(out).items()}
-            expected = {base + short: state[f"net.{base}{long.format(adapter)}"].tobytes() for long, short in names.items()}
+            expected = {
+                base + short: state[f"net.{base}{long.format(adapter)}"].tobytes() for long, short in names.items()
+            }
             assert found == expected
         result = run("export", name, "--like", tmp_path / "like", "-o", tmp_path / "never")
         assert result.returncode == USAGE and "the adapters 'style' and 'q'" in result.stderr
 
 
 def test_the_default_adapter_needs_no_folder_of_its_name(run, client, name, tmp_path):
-    state = {f"q.lora_A.{adapter}.weight": numpy.full((2, 3), value, numpy.float32) for adapter, value in (("a", 1), ("default", 2))}
+    state = {
+        f"q.lora_A.{adapter}.weight": numpy.full((2, 3), value, numpy.float32)
+        for adapter, value in (("a", 1), ("default", 2))
+    }
     (tmp_path / "like").mkdir()
     save_file({"q.lora_A.weight": numpy.zeros((2, 3), numpy.float32)}, tmp_path / "like/adapter_model.safetensors")
     with client.trainer(name, state, profiles={"ema": "constant:decay=0.5"}) as trainer:

@@ -13,7 +13,11 @@ from conftest import WAIT_SECONDS
 safetensors = pytest.importorskip("safetensors.numpy")
 
 USAGE, NO_INPUT = 64, 66
-BODY = ["embed.weight", "norm.weight", *(f"layers.{layer}.{part}.weight" for layer in (0, 1) for part in ("attn.q", "attn.k", "LayerNorm"))]
+BODY = [
+    "embed.weight",
+    "norm.weight",
+    *(f"layers.{layer}.{part}.weight" for layer in (0, 1) for part in ("attn.q", "attn.k", "LayerNorm")),
+]
 ADAPTER = [f"base_model.model.layers.0.attn.q.lora_{part}.default.weight" for part in "AB"]
 
 
@@ -56,7 +60,13 @@ def export(run, client, name, tmp_path):
 
 @pytest.mark.parametrize(("saved", "trained"), [("", ""), ("", "bert."), ("bert.", ""), ("bert.", "net.encoder.")])
 def test_tensors_that_the_model_never_had_are_copied(base, export, saved, trained):
-    unused = ["cls.weight", *under(saved, ["a.position_ids", "layers.0.attn.bias", "pooler.weight", "decoder.0.weight", "layers.2.attn.q.weight"])]
+    unused = [
+        "cls.weight",
+        *under(
+            saved,
+            ["a.position_ids", "layers.0.attn.bias", "pooler.weight", "decoder.0.weight", "layers.2.attn.q.weight"],
+        ),
+    ]
     filled = [name.replace("LayerNorm.weight", "LayerNorm.gamma") for name in under(saved, BODY)]
     before = base(unused + filled, num_hidden_layers=2, num_nextn_predict_layers=1)
     values, done, written = export(under(trained, BODY))
@@ -182,7 +192,9 @@ def test_a_tensor_that_a_rule_drops_is_not_taken_from_the_base(base, export):
     assert done.returncode == USAGE and "'embed.weight'" in done.stderr
 
 
-@pytest.mark.parametrize("frozen", [[], under("base_model.model.", [name.replace("0.attn.q.", "0.attn.q.base_layer.") for name in BODY])])
+@pytest.mark.parametrize(
+    "frozen", [[], under("base_model.model.", [name.replace("0.attn.q.", "0.attn.q.base_layer.") for name in BODY])]
+)
 def test_a_lora_run_needs_its_adapter_s_directory(base, export, frozen):
     base(BODY)
     _, done, _ = export(ADAPTER + frozen)
@@ -199,7 +211,11 @@ def test_an_adapter_keeps_frozen_embeddings_and_names_what_it_lacks(base, export
 
 def test_a_name_on_the_hub_is_answered_with_how_to_download_it(run, client, name, tmp_path):
     with client.trainer(name, values_of(BODY, 1)):
-        for command, *options in (["export", "-o", tmp_path / "out"], ["watch", "--exec", "true"], ["publish", "--to", tmp_path / "out"]):
+        for command, *options in (
+            ["export", "-o", tmp_path / "out"],
+            ["watch", "--exec", "true"],
+            ["publish", "--to", tmp_path / "out"],
+        ):
             done = run(command, name, "--like", "Qwen/Qwen3-0.6B", *options)
             assert done.returncode == NO_INPUT and "hf download Qwen/Qwen3-0.6B" in done.stderr
 
@@ -215,14 +231,21 @@ def options_of(command, out, until):
 def test_a_new_head_is_named_with_the_way_out(base, run, client, name, tmp_path, command, is_json):
     base(BODY)
     with client.trainer(name, values_of([*under("model.", BODY), "score.weight", "score.bias"], 1)):
-        done = run(command, name, "--like", tmp_path / "base", *options_of(command, tmp_path / "out", 0), *["--json"] * is_json)
+        done = run(
+            command, name, "--like", tmp_path / "base", *options_of(command, tmp_path / "out", 0), *["--json"] * is_json
+        )
     warning = json.loads(done.stdout.splitlines()[0])["warnings"][0] if is_json else done.stderr
-    assert done.returncode == 0 and all(word in warning for word in ("'score.weight'", "'score.bias'", "save_pretrained"))
+    assert done.returncode == 0 and all(
+        word in warning for word in ("'score.weight'", "'score.bias'", "save_pretrained")
+    )
 
 
 def test_a_script_that_publishes_is_warned_of_a_new_head(base, daemon, client, name, tmp_path):
     base(BODY)
-    with client.trainer(name, values_of([*BODY, "score.weight"], 1)), pytest.warns(emad.EmadWarning, match="'score.weight'"):
+    with (
+        client.trainer(name, values_of([*BODY, "score.weight"], 1)),
+        pytest.warns(emad.EmadWarning, match="'score.weight'"),
+    ):
         assert emad.publish(name, tmp_path / "base", tmp_path / "out", until_step=0, url=daemon.url).wait(WAIT_SECONDS)
 
 
@@ -230,8 +253,21 @@ def test_a_script_that_publishes_is_warned_of_a_new_head(base, daemon, client, n
 @pytest.mark.parametrize("command", ["watch", "publish"])
 def test_the_directory_may_be_deleted_meanwhile(base, emactl, daemon, client, name, tmp_path, command, unused):
     before, last = base(BODY + unused), values_of(BODY, 2)
-    arguments = [emactl, command, name, "--socket", daemon.url, "--like", tmp_path / "base", "--json", *options_of(command, tmp_path / "out", 1)]
-    with client.trainer(name, values_of(BODY, 1), profiles={"ema": "raw"}) as trainer, subprocess.Popen(arguments, stdout=subprocess.PIPE) as process:
+    arguments = [
+        emactl,
+        command,
+        name,
+        "--socket",
+        daemon.url,
+        "--like",
+        tmp_path / "base",
+        "--json",
+        *options_of(command, tmp_path / "out", 1),
+    ]
+    with (
+        client.trainer(name, values_of(BODY, 1), profiles={"ema": "raw"}) as trainer,
+        subprocess.Popen(arguments, stdout=subprocess.PIPE) as process,
+    ):
         assert json.loads(process.stdout.readline())["step"] == 0
         shutil.rmtree(tmp_path / "base")
         trainer.push(1, last, wait=True)

@@ -25,7 +25,8 @@ from models import WithBuffers, assert_same
 from warm_python import warm_python
 
 needs_unpickler = pytest.mark.skipif(
-    not emad._files.pickles.torch_takes_unpickler(), reason=f"torch.load of PyTorch {torch.__version__} takes no other pickle module"
+    not emad._files.pickles.torch_takes_unpickler(),
+    reason=f"torch.load of PyTorch {torch.__version__} takes no other pickle module",
 )
 
 AVERAGE = WithBuffers().state_dict()
@@ -139,7 +140,9 @@ def test_weights_that_are_arrays_of_numpy_are_read(tmp_path, protocol):
         for dtype in DTYPES
         for order in "CF"
     }
-    arrays = {name: value for name, value in arrays.items() if hasattr(torch, value.dtype.name)}  # an old torch lacks some
+    arrays = {
+        name: value for name, value in arrays.items() if hasattr(torch, value.dtype.name)
+    }  # an old torch lacks some
     arrays |= {"empty": np.zeros((0, 3), np.float32), "scalar": np.array(7.5)}
     path = tmp_path / "model_final.pkl"
     path.write_bytes(pickle.dumps({"ema": arrays, "updates": 7, "__author__": "Detectron2 Model Zoo"}, protocol))
@@ -155,7 +158,9 @@ def test_arrays_in_a_pickle_of_python_2_are_read(tmp_path):
     data = np.array([1.5, -2], "<f4").tobytes().decode("latin1")
     pickled = (
         "\x80\x02}U\x01e}U\x01wcnumpy.core.multiarray\n_reconstruct\ncnumpy\nndarray\nK\x00\x85U\x01b\x87R(K\x01K\x02\x85"
-        "cnumpy\ndtype\nU\x02f4K\x00K\x01\x87R(K\x03U\x01<NNNJ\xff\xff\xff\xffJ\xff\xff\xff\xffK\x00tb\x89U\x08" + data + "tbss."
+        "cnumpy\ndtype\nU\x02f4K\x00K\x01\x87R(K\x03U\x01<NNNJ\xff\xff\xff\xffJ\xff\xff\xff\xffK\x00tb\x89U\x08"
+        + data
+        + "tbss."
     )
     path = tmp_path / "old.pkl"
     path.write_bytes(pickled.encode("latin1"))
@@ -210,7 +215,9 @@ def test_scripted_modules_need_trust(tmp_path):
 
 
 def test_a_clone_without_its_large_files_is_named(tmp_path):
-    (tmp_path / "model.safetensors").write_text("version https://git-lfs.github.com/spec/v1\noid sha256:4d7a\nsize 12345\n")
+    (tmp_path / "model.safetensors").write_text(
+        "version https://git-lfs.github.com/spec/v1\noid sha256:4d7a\nsize 12345\n"
+    )
     with pytest.raises(emad.ArgumentError, match="git lfs pull"):
         emad.migrate.load(tmp_path)
 
@@ -218,7 +225,9 @@ def test_a_clone_without_its_large_files_is_named(tmp_path):
 @pytest.mark.long
 def test_a_checkpoint_in_parts_is_named_with_the_way_out(tmp_path):
     checkpoint = pytest.importorskip("torch.distributed.checkpoint")
-    pytest.importorskip("torch.distributed.checkpoint.format_utils", reason="this PyTorch makes no file of such a checkpoint")
+    pytest.importorskip(
+        "torch.distributed.checkpoint.format_utils", reason="this PyTorch makes no file of such a checkpoint"
+    )
     writer = checkpoint.FileSystemWriter(tmp_path / "parts", per_thread_copy_ahead=0)  # writes without an accelerator
     checkpoint.save({"model": AVERAGE, "ema": AVERAGE, "updates": 7}, storage_writer=writer)
     with pytest.raises(emad.ArgumentError, match="dcp_to_torch") as refused:

@@ -53,7 +53,13 @@ class Writer:
         elif isinstance(value, str):
             shown = self.string(value)
         elif isinstance(value, list) and value and isinstance(value[0], tuple):
-            shown = "{" + ",".join(f"{self.blank()}{self.string(key)}{self.blank()}:{self.value(inner)}" for key, inner in value) + "}"
+            shown = (
+                "{"
+                + ",".join(
+                    f"{self.blank()}{self.string(key)}{self.blank()}:{self.value(inner)}" for key, inner in value
+                )
+                + "}"
+            )
         elif isinstance(value, list):
             shown = "[" + ",".join(map(self.value, value)) + "]"
         else:
@@ -62,7 +68,9 @@ class Writer:
 
 
 def words(random: Random) -> str:
-    return "".join(random.choices(["a", "w.0", "weight", "é", "字", "😀", "/", '"', "\\", " ", "[0]"], k=random.randint(1, 4)))
+    return "".join(
+        random.choices(["a", "w.0", "weight", "é", "字", "😀", "/", '"', "\\", " ", "[0]"], k=random.randint(1, 4))
+    )
 
 
 def other_value(random: Random) -> Any:
@@ -89,7 +97,10 @@ def tensor(random: Random, at: int) -> tuple[Members, int]:
 
 
 def member_add(random: Random, header: Members, inner: Members) -> None:
-    inner.insert(random.randrange(len(inner) + 1), (random.choice(["scale", "dtype_", "", "long " * 30, "\0"]), other_value(random)))
+    inner.insert(
+        random.randrange(len(inner) + 1),
+        (random.choice(["scale", "dtype_", "", "long " * 30, "\0"]), other_value(random)),
+    )
 
 
 def member_twice(random: Random, header: Members, inner: Members) -> None:
@@ -102,7 +113,10 @@ def member_lost(random: Random, header: Members, inner: Members) -> None:
 
 def member_wrong(random: Random, header: Members, inner: Members) -> None:
     place = random.randrange(len(inner))
-    inner[place] = (inner[place][0], random.choice([None, "F32", "f32", [], [1], [0, 4], [4, 0], Raw("[0,4.0]"), Raw("[-0,4]"), Raw("[0,04]")]))
+    inner[place] = (
+        inner[place][0],
+        random.choice([None, "F32", "f32", [], [1], [0, 4], [4, 0], Raw("[0,4.0]"), Raw("[-0,4]"), Raw("[0,04]")]),
+    )
 
 
 def name_twice(random: Random, header: Members, inner: Members) -> None:
@@ -130,9 +144,14 @@ def header_make(random: Random) -> tuple[str, int]:
             at = end
     header: Members = list(rows.items())
     random.shuffle(header)
-    metadata = [(words(random), random.choice(["", "pt", "a\0b", "\0", "\n\x7f\x80", words(random)])) for _ in range(random.randint(0, 4))]
+    metadata = [
+        (words(random), random.choice(["", "pt", "a\0b", "\0", "\n\x7f\x80", words(random)]))
+        for _ in range(random.randint(0, 4))
+    ]
     if random.random() < 0.8:
-        header.insert(random.randrange(len(header) + 1), ("__metadata__", metadata or Raw(random.choice(["null", "{}"]))))
+        header.insert(
+            random.randrange(len(header) + 1), ("__metadata__", metadata or Raw(random.choice(["null", "{}"])))
+        )
     if rows and random.random() < 0.5:
         random.choice(CHANGES)(random, header, random.choice(list(rows.values())))
     return Writer(random).value(header or Raw("{}")), at + random.choice([0] * 20 + [1])
@@ -155,8 +174,12 @@ def test_every_header_is_read_as_by_the_formats_own_library(emactl: str, tmp_pat
     for path in paths:
         text, size = header_make(random)
         header = text.encode()
-        path.write_bytes(len(header).to_bytes(8, "little") + header + bytes(random.choices([0, 62], k=size)))  # halves of these are exact
-    done = subprocess.run([emactl, "verify", "--json", *paths], capture_output=True, text=True, timeout=WAIT_SECONDS, check=False)
+        path.write_bytes(
+            len(header).to_bytes(8, "little") + header + bytes(random.choices([0, 62], k=size))
+        )  # halves of these are exact
+    done = subprocess.run(
+        [emactl, "verify", "--json", *paths], capture_output=True, text=True, timeout=WAIT_SECONDS, check=False
+    )
     rows = [json.loads(line) for line in done.stdout.splitlines()]
     assert len(rows) == FILE_COUNT
     read_count = 0

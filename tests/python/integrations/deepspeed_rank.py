@@ -99,10 +99,14 @@ def check_writes_in_a_swap(model: deepspeed.DeepSpeedEngine, name: str) -> None:
 def experts(seed: int) -> deepspeed.DeepSpeedEngine:
     torch.manual_seed(seed + dist.get_rank())
     net = nn.Sequential(MoE(8, nn.Linear(8, 8), num_experts=2, ep_size=2))
-    return deepspeed.initialize(model=net, optimizer=torch.optim.SGD(net.parameters(), 0.1), config={"train_batch_size": 8})[0]
+    return deepspeed.initialize(
+        model=net, optimizer=torch.optim.SGD(net.parameters(), 0.1), config={"train_batch_size": 8}
+    )[0]
 
 
-def train_experts(model: deepspeed.DeepSpeedEngine, ema: emad.torch.ModelEMA, expected: list[torch.Tensor]) -> list[torch.Tensor]:
+def train_experts(
+    model: deepspeed.DeepSpeedEngine, ema: emad.torch.ModelEMA, expected: list[torch.Tensor]
+) -> list[torch.Tensor]:
     for _ in range(3):
         model.backward(model(torch.randn(4, 4, 8))[0].square().mean())
         model.step()

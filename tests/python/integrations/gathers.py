@@ -10,7 +10,11 @@ class NoWholeTensors(TorchDispatchMode):
         if any(hasattr(kind, "to_local") for kind in types):
             return NotImplemented  # a DTensor comes back with its own collectives
         if "c10d" in operator.namespace and "barrier" not in operator.name():
-            weights = [one.shape for one in tree_flatten(arguments)[0] if isinstance(one, torch.Tensor) and one.is_floating_point()]
+            weights = [
+                one.shape
+                for one in tree_flatten(arguments)[0]
+                if isinstance(one, torch.Tensor) and one.is_floating_point()
+            ]
             if weights:
                 raise SystemExit(f"{operator} of {weights}")  # the callbacks turn exceptions into warnings
         return operator(*arguments, **(options or {}))

@@ -28,7 +28,9 @@ def pytorch() -> None:
 
 
 def timm() -> None:
-    if torch.version.cuda is None:  # torchvision as PyPI has it cannot load its operators then, and is imported without them
+    if (
+        torch.version.cuda is None
+    ):  # torchvision as PyPI has it cannot load its operators then, and is imported without them
         for operator in ("nms", "qnms"):
             torch.library.define(f"torchvision::{operator}", "(Tensor boxes, Tensor scores, float threshold) -> Tensor")
     import timm.task.task
@@ -46,7 +48,9 @@ def ignite() -> None:
             super().__init__(model, *arguments, **options)
             frozen = [name for name, _ in self.model.named_buffers()] if self.handle_buffers == "ema_train" else []
             schedule = ";freeze=".join([f"constant:decay={1 - self.momentum!r}", *frozen])
-            self._average = emad.torch.AveragedModel(self.model, avg_fn=schedule, use_buffers=self.handle_buffers == "update")
+            self._average = emad.torch.AveragedModel(
+                self.model, avg_fn=schedule, use_buffers=self.handle_buffers == "update"
+            )
             self.ema_model = self._average.module.train(self.ema_model.training)
 
         def _update_ema_model(self, _engine: Any, _name: str) -> None:

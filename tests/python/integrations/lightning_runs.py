@@ -73,7 +73,9 @@ class Negated(Net):
 
     def __init__(self) -> None:
         super().__init__(with_buffers=False)
-        self._register_state_dict_hook(lambda _, state, *__: state.update({key: -value for key, value in state.items()}))
+        self._register_state_dict_hook(
+            lambda _, state, *__: state.update({key: -value for key, value in state.items()})
+        )
 
 
 class Renamed(Net):
@@ -109,7 +111,11 @@ class OnProcessors(FSDPStrategy):
     """Lightning's own wants a GPU."""
 
     def _setup_model(self, model: nn.Module) -> nn.Module:
-        return model if isinstance(model, Renamed) else FullyShardedDataParallel(model, device_id=torch.device("cpu"), use_orig_params=True)
+        return (
+            model
+            if isinstance(model, Renamed)
+            else FullyShardedDataParallel(model, device_id=torch.device("cpu"), use_orig_params=True)
+        )
 
 
 def batches() -> torch.utils.data.DataLoader:
@@ -123,7 +129,9 @@ def train(folder: Path, callback: Callback, epochs: int, net: Net | None = None,
     """Leaves a checkpoint for each epoch, epoch=N.ckpt."""
     torch.manual_seed(0)
     net = net or Net()
-    saver = ModelCheckpoint(folder, "{epoch}", save_top_k=-1, save_on_train_epoch_end=False, save_weights_only=weights_only)
+    saver = ModelCheckpoint(
+        folder, "{epoch}", save_top_k=-1, save_on_train_epoch_end=False, save_weights_only=weights_only
+    )
     settings = {"accelerator": "cpu", "devices": 1, "logger": False, "num_sanity_val_steps": 0, **options}
     trainer = pl.Trainer(
         max_epochs=epochs, callbacks=[saver, callback, *more], accumulate_grad_batches=ACCUMULATED, enable_progress_bar=False,
@@ -138,7 +146,10 @@ STRATEGIES = {
     "fsdp": lambda: (Net(with_buffers=False), OnProcessors()),
     "fsdp_folders": lambda: (Net(with_buffers=False), OnProcessors(state_dict_type="sharded")),
     "fully_shard": lambda: (Sharded(with_buffers=False), ModelParallelStrategy(save_distributed_checkpoint=False)),
-    "fully_shard_bfloat16": lambda: (Sharded(with_buffers=False).bfloat16(), ModelParallelStrategy(save_distributed_checkpoint=False)),
+    "fully_shard_bfloat16": lambda: (
+        Sharded(with_buffers=False).bfloat16(),
+        ModelParallelStrategy(save_distributed_checkpoint=False),
+    ),
     "fully_shard_folders": lambda: (Sharded(with_buffers=False), ModelParallelStrategy()),
 }
 if ModelParallelStrategy is None:
@@ -160,7 +171,10 @@ class Checked(emad.lightning.EMACallback):
 
 
 def local(state: Any) -> dict[str, torch.Tensor]:
-    return {key: one.local_tensor() if hasattr(one, "local_shards") else getattr(one, "to_local", one.detach)() for key, one in state.items()}
+    return {
+        key: one.local_tensor() if hasattr(one, "local_shards") else getattr(one, "to_local", one.detach)()
+        for key, one in state.items()
+    }
 
 
 class SavesAtEnd(Callback):
@@ -216,5 +230,13 @@ if __name__ == "__main__":
     for kind in ("full", "sharded") if "fsdp" in STRATEGIES else ():
         for number, net in enumerate((Negated(), Renamed(True), Renamed(False))):
             folder, checked = Path(sys.argv[1]) / f"own-{kind}-{number}", Checked(schedule=SCHEDULE)
-            train(folder, checked, 1, net, weights_only=number > 0 or kind == "sharded", strategy=OnProcessors(state_dict_type=kind), devices=2)
+            train(
+                folder,
+                checked,
+                1,
+                net,
+                weights_only=number > 0 or kind == "sharded",
+                strategy=OnProcessors(state_dict_type=kind),
+                devices=2,
+            )
             assert checked.checked_count

@@ -23,7 +23,10 @@ pytestmark = pytest.mark.filterwarnings("ignore")
 
 
 def with_lightning(net, folder, **options):
-    callbacks = [library("emad.lightning").EMACallback(schedule=SCHEDULE, **options), lightning.pytorch.callbacks.ModelCheckpoint(folder)]
+    callbacks = [
+        library("emad.lightning").EMACallback(schedule=SCHEDULE, **options),
+        lightning.pytorch.callbacks.ModelCheckpoint(folder),
+    ]
     quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False, "num_sanity_val_steps": 0}
     trainer = lightning.Trainer(max_steps=STEPS, val_check_interval=2, accelerator="cpu", callbacks=callbacks, **quiet)
     module = Module(net, sgd)
@@ -41,7 +44,9 @@ def with_trainer(net, folder, **options):
         save_steps=2, use_cpu=True, report_to=[], disable_tqdm=True, logging_strategy="no", lr_scheduler_type="constant",
     )  # fmt: skip
     rows = [{"x": row, "labels": row} for row in ROWS]
-    trainer = transformers.Trainer(net, arguments, train_dataset=rows, eval_dataset=rows, optimizers=(sgd(net.parameters()), None))
+    trainer = transformers.Trainer(
+        net, arguments, train_dataset=rows, eval_dataset=rows, optimizers=(sgd(net.parameters()), None)
+    )
     callback = library("emad.transformers").EMACallback(trainer, schedule=SCHEDULE, **options)
     trainer.add_callback(callback)
     return trainer.train, callback
@@ -55,10 +60,14 @@ def values(net):
 @pytest.mark.parametrize("make", [with_lightning, with_trainer])
 def test_ctrl_c_at_any_line_leaves_raw_weights_and_an_ema(client, name, tmp_path, request, make, count):
     handler = signal.getsignal(signal.SIGINT)
-    request.addfinalizer(lambda: signal.signal(signal.SIGINT, handler))  # Lightning ignores the signal after the first one
+    request.addfinalizer(
+        lambda: signal.signal(signal.SIGINT, handler)
+    )  # Lightning ignores the signal after the first one
     net = Net("batch-norm")
     raw = [values(net)]
-    net.register_forward_pre_hook(lambda *_: raw.append(values(net)) if net.training and values(net) != raw[-1] else None)
+    net.register_forward_pre_hook(
+        lambda *_: raw.append(values(net)) if net.training and values(net) != raw[-1] else None
+    )
     train, _ = make(net, tmp_path / "whole", name=f"{name}/whole", client=client, profiles={"raw": "raw"})
     with tracing() as seen:
         train()
@@ -66,13 +75,20 @@ def test_ctrl_c_at_any_line_leaves_raw_weights_and_an_ema(client, name, tmp_path
         raw.append([view[key].tolist() for key in keys_of(view, net)])
     emas = [raw[0]]
     for weights in raw[1:]:
-        emas.append([torch.tensor(ema).lerp(torch.tensor(weight), 0.5).tolist() for ema, weight in zip(emas[-1], weights)])
+        emas.append(
+            [torch.tensor(ema).lerp(torch.tensor(weight), 0.5).tolist() for ema, weight in zip(emas[-1], weights)]
+        )
     assert len(raw) == STEPS + 1 and values(net) == emas[-1]
 
     def check(index, place):
         net = Net("batch-norm")
-        train, callback = make(net, tmp_path / str(index), name=f"{name}/{index}", client=client, profiles={"raw": "raw"})
-        with pytest.raises((KeyboardInterrupt, SystemExit)) as held, tracing(place):  # a notebook holds the frames of the traceback too
+        train, callback = make(
+            net, tmp_path / str(index), name=f"{name}/{index}", client=client, profiles={"raw": "raw"}
+        )
+        with (
+            pytest.raises((KeyboardInterrupt, SystemExit)) as held,
+            tracing(place),
+        ):  # a notebook holds the frames of the traceback too
             train()
         assert values(net) in [*raw, emas[-1]], "the model has mixed weights"
         with contextlib.suppress(emad.NoModelError, emad.NoVersionError), client.view(f"{name}/{index}", "ema") as view:
@@ -80,13 +96,17 @@ def test_ctrl_c_at_any_line_leaves_raw_weights_and_an_ema(client, name, tmp_path
         train()
         del held
         with client.view(f"{name}/{index}", "ema") as view:
-            assert [view[key].tolist() for key in keys_of(view, net)] == values(net), "the next training has not ended with its EMA"
+            assert [view[key].tolist() for key in keys_of(view, net)] == values(net), (
+                "the next training has not ended with its EMA"
+            )
             assert view.step >= STEPS - 1, "the next training has lost the EMA"
         assert callback.ema is None
         client.remove(f"{name}/{index}")
 
     failures = []
-    for index, place in enumerate(sampled(sorted(place for place in seen if place[0] in FILES and place[2] == 1), count)):
+    for index, place in enumerate(
+        sampled(sorted(place for place in seen if place[0] in FILES and place[2] == 1), count)
+    ):
         try:
             check(index, place)
         except (Exception, pytest.fail.Exception) as error:  # noqa: BLE001  # a sweep takes minutes, so it reports all places

@@ -43,7 +43,9 @@ def scalars(directory: Path) -> dict[str, list[tuple[int, float]]]:
     """What the event files in a directory have: for each tag the steps and values."""
     (found,) = {file.parent for file in directory.rglob("events.out.tfevents.*")}
     events = EventAccumulator(str(found)).Reload()
-    return {tag: [(event.step, round(event.value, 6)) for event in events.Scalars(tag)] for tag in events.Tags()["scalars"]}
+    return {
+        tag: [(event.step, round(event.value, 6)) for event in events.Scalars(tag)] for tag in events.Tags()["scalars"]
+    }
 
 
 def directions(client: emad.Client, name: str) -> dict[str, bool]:
@@ -61,28 +63,53 @@ class Logging(Net):
         self.log_dict(dict.fromkeys(self.names, (0.9, 0.1, 0.5)[self.current_epoch]), batch_size=1)
 
 
-def fit(module: Net, *callbacks: Any, epochs: int = 3, logger: Any = False, checkpoint: Path | None = None) -> pl.Trainer:
+def fit(
+    module: Net, *callbacks: Any, epochs: int = 3, logger: Any = False, checkpoint: Path | None = None
+) -> pl.Trainer:
     """Two steps in each epoch."""
     loader = torch.utils.data.DataLoader(torch.utils.data.TensorDataset(torch.randn(8, 4), torch.arange(8) % 2), 4)
     saves = any(isinstance(callback, ModelCheckpoint) for callback in callbacks)
-    trainer = pl.Trainer(max_epochs=epochs, callbacks=list(callbacks), logger=logger, log_every_n_steps=2, enable_checkpointing=saves, **QUIET)
+    trainer = pl.Trainer(
+        max_epochs=epochs,
+        callbacks=list(callbacks),
+        logger=logger,
+        log_every_n_steps=2,
+        enable_checkpointing=saves,
+        **QUIET,
+    )
     trainer.fit(module, loader, loader, ckpt_path=checkpoint)
     return trainer
 
 
 def trainer_of(folder: Path, metrics: dict[str, Any], **options: Any) -> Trainer:
     model = LlamaForCausalLM(LlamaConfig(**{**CONFIG, "vocab_size": 2000}, tie_word_embeddings=True))
-    given = {"max_steps": 4, "eval_strategy": "steps", "eval_steps": 2, "save_steps": 2, "logging_steps": 1, "report_to": [], **options}
+    given = {
+        "max_steps": 4,
+        "eval_strategy": "steps",
+        "eval_steps": 2,
+        "save_steps": 2,
+        "logging_steps": 1,
+        "report_to": [],
+        **options,
+    }
     arguments = TrainingArguments(str(folder), per_device_train_batch_size=2, use_cpu=True, disable_tqdm=True, **given)
-    return Trainer(model, arguments, train_dataset=texts(0), eval_dataset=texts(1)[:2], compute_metrics=lambda _: dict(metrics))
+    return Trainer(
+        model, arguments, train_dataset=texts(0), eval_dataset=texts(1)[:2], compute_metrics=lambda _: dict(metrics)
+    )
 
 
-def test_lightning_takes_directions_from_its_callbacks_and_from_the_option(client: emad.Client, name: str, tmp_path: Path) -> None:
+def test_lightning_takes_directions_from_its_callbacks_and_from_the_option(
+    client: emad.Client, name: str, tmp_path: Path
+) -> None:
     average = emad.lightning.EMACallback(name, client=client, lower={"rank": True, "val_error": False})
     monitors = [ModelCheckpoint(tmp_path, monitor="skill", mode="min"), EarlyStopping("val_loss", mode="max")]
     with warnings.catch_warnings():
         warnings.simplefilter("error", emad.MetricWarning)
-        fit(Logging("skill", "val_loss", "rank", "val_error", "val acc", "val_num_samples", "val/time", "lr"), average, *monitors)
+        fit(
+            Logging("skill", "val_loss", "rank", "val_error", "val acc", "val_num_samples", "val/time", "lr"),
+            average,
+            *monitors,
+        )
     best = {key: row["best"]["step"] for key, row in client.scores(name).items()}
     assert best == {"skill": 4, "rank": 4, "val_loss": 2, "val_error": 2, "val acc": 2}
 
@@ -94,7 +121,9 @@ def test_lightning_stores_only_the_named_metrics(client: emad.Client, name: str)
     assert directions(client, name) == {"latency": True}
 
 
-def test_an_evaluators_scores_reach_lightnings_tensorboard(client: emad.Client, name: str, run_python: Any, tmp_path: Path) -> None:
+def test_an_evaluators_scores_reach_lightnings_tensorboard(
+    client: emad.Client, name: str, run_python: Any, tmp_path: Path
+) -> None:
     class Evaluate(pl.Callback):
         def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
             if trainer.global_step in (1, 2, 5, 6):
@@ -105,18 +134,33 @@ def test_an_evaluators_scores_reach_lightnings_tensorboard(client: emad.Client, 
     for epochs, checkpoint in ((2, None), (3, tmp_path / "last.ckpt")):
         average = emad.lightning.EMACallback(name, client=client)
         logger = TensorBoardLogger(tmp_path / f"logs{epochs}", default_hp_metric=False)
-        fit(Logging("val_loss"), average, Evaluate(), ModelCheckpoint(tmp_path, save_last=True), epochs=epochs, logger=logger, checkpoint=checkpoint)
+        fit(
+            Logging("val_loss"),
+            average,
+            Evaluate(),
+            ModelCheckpoint(tmp_path, save_last=True),
+            epochs=epochs,
+            logger=logger,
+            checkpoint=checkpoint,
+        )
         logs.append({tag: rows for tag, rows in scalars(tmp_path / f"logs{epochs}").items() if tag.startswith("ema/")})
     assert logs == [{"ema/acc,none": [(step, step / 100) for step in steps], "ema/step": [(step, step) for step in steps]}
                     for steps in ((1, 2), (5, 6))]  # fmt: skip
 
 
-def test_the_trainer_keeps_no_versions_for_counters_and_saves_tied_weights_once(client: emad.Client, name: str, tmp_path: Path) -> None:
+def test_the_trainer_keeps_no_versions_for_counters_and_saves_tied_weights_once(
+    client: emad.Client, name: str, tmp_path: Path
+) -> None:
     metrics = {"skill": 1, "num_tokens": 7, "mean_token_accuracy": 0.5, "rank": 1, "label": "text"}
     trainer = trainer_of(tmp_path, metrics, metric_for_best_model="skill", greater_is_better=False)
     trainer.add_callback(emad.transformers.EMACallback(trainer, name, client=client, lower={"rank": True}))
     trainer.train()
-    assert directions(client, name) == {"eval_loss": True, "eval_skill": True, "eval_mean_token_accuracy": False, "eval_rank": True}
+    assert directions(client, name) == {
+        "eval_loss": True,
+        "eval_skill": True,
+        "eval_mean_token_accuracy": False,
+        "eval_rank": True,
+    }
     saved = tmp_path / "checkpoint-4" / "ema"
     assert (saved / "model.safetensors").stat().st_size < 5 * trainer.model.num_parameters()
     for key, tensor in LlamaForCausalLM.from_pretrained(saved).state_dict().items():

@@ -26,7 +26,9 @@ def train(framework):
     net, weights = Net("batch-norm"), []
     key, parameter = next(net.named_parameters())
     net.register_forward_pre_hook(before_step)
-    fit, _ = {"lightning": with_lightning, "transformers": with_trainer}[framework](net, "out", name="net", profiles={"raw": "raw"})
+    fit, _ = {"lightning": with_lightning, "transformers": with_trainer}[framework](
+        net, "out", name="net", profiles={"raw": "raw"}
+    )
     try:
         fit()
     except SystemExit as error:  # Lightning ends the training in this way.
@@ -41,10 +43,14 @@ def train(framework):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("framework", "saved"), [("lightning", "*step=2.ckpt"), ("transformers", "checkpoint-2/*ema*")])
+@pytest.mark.parametrize(
+    ("framework", "saved"), [("lightning", "*step=2.ckpt"), ("transformers", "checkpoint-2/*ema*")]
+)
 def test_a_preempted_job_validates_and_saves(tmp_path, framework, saved):
     with BatchNode(tmp_path) as node:
-        job = node.python(slurm(1), f"import sys; sys.path = {sys.path}; import {__name__} as job; job.train({framework!r})")
+        job = node.python(
+            slurm(1), f"import sys; sys.path = {sys.path}; import {__name__} as job; job.train({framework!r})"
+        )
         until(lambda: line_of(job) == "waiting\n")
         node.signal(slurm(1), signal.SIGTERM)
         until(lambda: "SIGTERM" in (node.directory / "job-1/emad.log").read_text())

@@ -80,18 +80,29 @@ def fit(trainer: pl.Trainer, net: Net, checkpoint: Path | None = None) -> Net:
     return net
 
 
-def with_lightning(folder: Path, dtype: torch.dtype, resumed: Path | None, topology: str = "single", way: str = "state", **options: Any) -> Path:
+def with_lightning(
+    folder: Path, dtype: torch.dtype, resumed: Path | None, topology: str = "single", way: str = "state", **options: Any
+) -> Path:
     saver = ModelCheckpoint(folder, "{step}", save_top_k=-1, save_on_train_epoch_end=False)
     net, ranks = Scored(), {}
     if topology != "single":
         ranks = {"strategy": "ddp", "accelerator": "cpu", "devices": 2, "use_distributed_sampler": False}
     if topology == "fsdp2":
-        net, ranks["strategy"] = ScoredShards(with_buffers=False), ModelParallelStrategy(save_distributed_checkpoint=way == "dcp")
-    fit(lightning_trainer(emad.lightning.EMACallback(**options), saver, epochs=STEPS // SAVED, **ranks), net.to(dtype), resumed)
+        net, ranks["strategy"] = (
+            ScoredShards(with_buffers=False),
+            ModelParallelStrategy(save_distributed_checkpoint=way == "dcp"),
+        )
+    fit(
+        lightning_trainer(emad.lightning.EMACallback(**options), saver, epochs=STEPS // SAVED, **ranks),
+        net.to(dtype),
+        resumed,
+    )
     return folder / f"step={SAVED}.ckpt"
 
 
-def with_trainer(folder: Path, dtype: torch.dtype, resumed: Path | None, topology: str = "single", way: str = "state", **options: Any) -> Path:
+def with_trainer(
+    folder: Path, dtype: torch.dtype, resumed: Path | None, topology: str = "single", way: str = "state", **options: Any
+) -> Path:
     model = LlamaForCausalLM(LlamaConfig(**CONFIG, tie_word_embeddings=True)).to(dtype)
     arguments = TrainingArguments(
         str(folder), max_steps=STEPS, per_device_train_batch_size=4, learning_rate=0.1, eval_strategy="steps", eval_steps=SAVED,
@@ -117,12 +128,20 @@ class CallbackBench(Bench):
     """Trains to the end, and again from the checkpoint in the middle."""
 
     def training(self, case: Case) -> Any:
-        return functools.partial(with_lightning if case.kind == "lightning" else with_trainer, topology=case.topology, way=case.way)
+        return functools.partial(
+            with_lightning if case.kind == "lightning" else with_trainer, topology=case.topology, way=case.way
+        )
 
     def check(self, case: Case) -> None:
         name, folder, dtype = str(case), self.directory / str(case), getattr(torch, case.dtype)
         train = self.training(case)
-        options = {"name": name, "url": self.url, "timeout": WAIT_SECONDS, "schedule": "yolo:decay=0.9,tau=5", "every": case.every}
+        options = {
+            "name": name,
+            "url": self.url,
+            "timeout": WAIT_SECONDS,
+            "schedule": "yolo:decay=0.9,tau=5",
+            "every": case.every,
+        }
         options["profiles"] = SLOW if case.profiles == 2 else {}
         checkpoint = train(folder / "whole", dtype, None, **options)
         barrier()
@@ -137,7 +156,9 @@ class CallbackBench(Bench):
         if self.is_first:
             profiles, scores, best = self._outcome(name)
             assert profiles == expected[0], case
-            assert scores == expected[1][case.daemon == "absent" and not (case.kind == "lightning" and REVALIDATED) :], case
+            assert (
+                scores == expected[1][case.daemon == "absent" and not (case.kind == "lightning" and REVALIDATED) :]
+            ), case
             assert best == expected[2] or case.daemon == "absent", case
         barrier()
 
@@ -169,7 +190,12 @@ def bench() -> Iterator[CallbackBench]:
 
 
 @pytest.mark.parametrize(
-    "case", [pytest.param(case, id=str(case), marks=[] if case in PAIRWISE else [pytest.mark.long]) for case in ALL if case.topology == "single"]
+    "case",
+    [
+        pytest.param(case, id=str(case), marks=[] if case in PAIRWISE else [pytest.mark.long])
+        for case in ALL
+        if case.topology == "single"
+    ],
 )
 def test_one_process_resumes(bench: CallbackBench, case: Case) -> None:
     bench.check(case)
@@ -177,7 +203,11 @@ def test_one_process_resumes(bench: CallbackBench, case: Case) -> None:
 
 def check_with_ranks(daemon: Any, cases: list[Case]) -> None:
     with tempfile.TemporaryDirectory(prefix="emad-") as directory:
-        run_ranks(daemon, [__file__, IMPORT_PATH, directory, *(str(case) for case in cases if case.topology != "single")], seconds=900)
+        run_ranks(
+            daemon,
+            [__file__, IMPORT_PATH, directory, *(str(case) for case in cases if case.topology != "single")],
+            seconds=900,
+        )
 
 
 @needs_ranks_on_cpus
@@ -186,9 +216,15 @@ def test_several_ranks_resume(daemon: Any) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("kind", "way", "topology"), sorted({(case.kind, case.way, case.topology) for case in ALL if case.topology != "single"}))
+@pytest.mark.parametrize(
+    ("kind", "way", "topology"),
+    sorted({(case.kind, case.way, case.topology) for case in ALL if case.topology != "single"}),
+)
 def test_several_ranks_resume_each_callback_in_each_way(daemon: Any, kind: str, way: str, topology: str) -> None:
-    check_with_ranks(daemon, pairwise_by_chance(case for case in ALL if (case.kind, case.way, case.topology) == (kind, way, topology)))
+    check_with_ranks(
+        daemon,
+        pairwise_by_chance(case for case in ALL if (case.kind, case.way, case.topology) == (kind, way, topology)),
+    )
 
 
 @pytest.mark.parametrize("train", [with_lightning, with_trainer])
@@ -199,13 +235,17 @@ def test_a_checkpoint_of_an_earlier_release_resumes(client: emad.Client, name: s
     if checkpoint.is_dir():
         (checkpoint / "ema" / "emad_state.pt").unlink()
     else:
-        torch.save({key: value for key, value in torch.load(checkpoint).items() if not key.startswith("emad")}, checkpoint)
+        torch.save(
+            {key: value for key, value in torch.load(checkpoint).items() if not key.startswith("emad")}, checkpoint
+        )
     train(tmp_path / "resumed", torch.float32, checkpoint, **options)
     assert (outcome(client, name), client.scores(name)) == expected
 
 
 @pytest.mark.parametrize(("dtype", "every"), [(torch.float32, 1), (torch.bfloat16, 1), (torch.float32, 4)])
-def test_another_fit_of_the_same_trainer_continues_the_run(client: emad.Client, name: str, dtype: Any, every: int) -> None:
+def test_another_fit_of_the_same_trainer_continues_the_run(
+    client: emad.Client, name: str, dtype: Any, every: int
+) -> None:
     callback = emad.lightning.EMACallback(name, 0.9, client=client, profiles=SLOW, every=every)
     trainer, net = lightning_trainer(callback, epochs=1), Scored().to(dtype)
     fit(trainer, net)
@@ -240,9 +280,13 @@ def test_a_fit_after_ctrl_c_continues_the_ema(client: emad.Client, name: str, is
     assert counts == list(range(1, trainer.global_step + 1)) and len(counts) > 5
 
 
-def test_a_fit_with_nothing_left_to_do_leaves_the_ema_in_the_module(client: emad.Client, name: str, tmp_path: Path) -> None:
+def test_a_fit_with_nothing_left_to_do_leaves_the_ema_in_the_module(
+    client: emad.Client, name: str, tmp_path: Path
+) -> None:
     def fitted(checkpoint: Path | None) -> dict[str, torch.Tensor]:
-        trainer = lightning_trainer(emad.lightning.EMACallback(name, client=client), ModelCheckpoint(tmp_path, save_last=True), epochs=1)
+        trainer = lightning_trainer(
+            emad.lightning.EMACallback(name, client=client), ModelCheckpoint(tmp_path, save_last=True), epochs=1
+        )
         return fit(trainer, Scored(), checkpoint).state_dict()
 
     first = fitted(None)
@@ -250,7 +294,9 @@ def test_a_fit_with_nothing_left_to_do_leaves_the_ema_in_the_module(client: emad
     assert client.scores(name)["val_loss"]["best"]["step"] == SAVED
 
 
-def test_a_checkpoint_between_the_optimizers_step_and_the_batchs_end_has_that_step(client: emad.Client, name: str, tmp_path: Path) -> None:
+def test_a_checkpoint_between_the_optimizers_step_and_the_batchs_end_has_that_step(
+    client: emad.Client, name: str, tmp_path: Path
+) -> None:
     class Saver(pl.Callback):
         def __init__(self, file: str) -> None:
             self.file = file
@@ -259,7 +305,10 @@ def test_a_checkpoint_between_the_optimizers_step_and_the_batchs_end_has_that_st
             if trainer.global_step == 3:
                 trainer.save_checkpoint(tmp_path / self.file)
 
-    fit(lightning_trainer(Saver("early"), emad.lightning.EMACallback(name, client=client), Saver("late"), epochs=1), Scored())
+    fit(
+        lightning_trainer(Saver("early"), emad.lightning.EMACallback(name, client=client), Saver("late"), epochs=1),
+        Scored(),
+    )
     early, late = (torch.load(tmp_path / file, weights_only=True) for file in ("early", "late"))
     assert early["averaging_state"]["n_averaged"] == 3 and client.show(name)["updates"] == SAVED
     torch.testing.assert_close(early["state_dict"], late["state_dict"], rtol=0, atol=0)

@@ -95,8 +95,13 @@ def fit(net, optimizer, folder, name, *callbacks):
     callbacks += [library("emad.lightning").EMACallback(name, schedule=SCHEDULE)] if name else []
     quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False, "num_sanity_val_steps": 0}
     loaders = (torch.utils.data.DataLoader(ROWS, size) for size in (4, 16))
-    lightning.Trainer(max_steps=STEPS, accelerator="cpu", callbacks=callbacks, **quiet).fit(Module(net, optimizer), *loaders)
-    return {key[len("net.") :]: value for key, value in torch.load(folder / "last.ckpt", weights_only=False)["state_dict"].items()}
+    lightning.Trainer(max_steps=STEPS, accelerator="cpu", callbacks=callbacks, **quiet).fit(
+        Module(net, optimizer), *loaders
+    )
+    return {
+        key[len("net.") :]: value
+        for key, value in torch.load(folder / "last.ckpt", weights_only=False)["state_dict"].items()
+    }
 
 
 def train(net, optimizer, folder, name):
@@ -110,7 +115,12 @@ def train(net, optimizer, folder, name):
     )  # fmt: skip
     rows = [{"x": row, "labels": row} for row in ROWS]
     trainer = transformers.Trainer(
-        net, arguments, train_dataset=rows, eval_dataset=rows, optimizers=(optimizer(net.parameters()), None), callbacks=[Recording()]
+        net,
+        arguments,
+        train_dataset=rows,
+        eval_dataset=rows,
+        optimizers=(optimizer(net.parameters()), None),
+        callbacks=[Recording()],
     )
     if name:
         trainer.add_callback(library("emad.transformers").EMACallback(trainer, name, schedule=SCHEDULE))
@@ -119,7 +129,12 @@ def train(net, optimizer, folder, name):
 
 
 # The Trainer itself cannot save tied or strided tensors or extra state of a plain module as safetensors.
-RUNS = [(run, kind, sgd) for run in (fit, train) for kind in zoo.ZOO if run is fit or kind not in ("tied", "shared-layer", "orthogonal", "extra-state")]
+RUNS = [
+    (run, kind, sgd)
+    for run in (fit, train)
+    for kind in zoo.ZOO
+    if run is fit or kind not in ("tied", "shared-layer", "orthogonal", "extra-state")
+]
 RUNS += [(run, "batch-norm", schedule_free) for run in (fit, train)]
 
 
@@ -138,7 +153,11 @@ def test_training_is_that_without_the_callback(tmp_path, name, run, kind, optimi
     saved = run(averaged, optimizer, tmp_path / "averaged", name)
     assert len(averaged.record.raw) == STEPS
     for ours, theirs in zip(averaged.record.raw, alone.record.raw):
-        assert [key for key, value in theirs.items() if isinstance(value, torch.Tensor) and not torch.equal(ours[key], value)] == []
+        assert [
+            key
+            for key, value in theirs.items()
+            if isinstance(value, torch.Tensor) and not torch.equal(ours[key], value)
+        ] == []
     assert averaged.record.validated_ema == [True, True]
     assert (averaged.validations, averaged.rows_validated) == (2, 32)
     deployed = Net(kind)
@@ -186,7 +205,9 @@ def test_a_model_that_changes_during_fit_is_followed(tmp_path, name, client, run
     net.record.step = step
     with pytest.warns(emad.ModelWarning, match=r"body\.0\."):
         saved = run(net, sgd, tmp_path, name)
-    assert {key: value.shape for key, value in saved.items()} == {key: value.shape for key, value in net.state_dict().items()}
+    assert {key: value.shape for key, value in saved.items()} == {
+        key: value.shape for key, value in net.state_dict().items()
+    }
     assert torch.equal(saved["body.2.weight"], expected), "what has not changed keeps its EMA"
     with client.view(name) as view:
         assert view.step == STEPS

@@ -18,8 +18,20 @@ from emad.transformers import EMACallback
 
 pytestmark = pytest.mark.long
 
-SMALL = {"vocab_size": 20, "hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2, "num_key_value_heads": 2}
-BEST = {"load_best_model_at_end": True, "metric_for_best_model": "eval_loss", "greater_is_better": True, "save_total_limit": 2}
+SMALL = {
+    "vocab_size": 20,
+    "hidden_size": 8,
+    "intermediate_size": 8,
+    "num_hidden_layers": 1,
+    "num_attention_heads": 2,
+    "num_key_value_heads": 2,
+}
+BEST = {
+    "load_best_model_at_end": True,
+    "metric_for_best_model": "eval_loss",
+    "greater_is_better": True,
+    "save_total_limit": 2,
+}
 SCHEDULE = "constant:decay=0.75"
 
 
@@ -35,7 +47,9 @@ def lora(*names, **options):
     """A model with these adapters, of which the first is trained."""
     peft = library("peft")
     first, *others = names or ["default"]
-    model = peft.get_peft_model(llama(), peft.LoraConfig(task_type="CAUSAL_LM", r=2, lora_dropout=0.1, **options), first)
+    model = peft.get_peft_model(
+        llama(), peft.LoraConfig(task_type="CAUSAL_LM", r=2, lora_dropout=0.1, **options), first
+    )
     for other in others:
         model.add_adapter(other, peft.LoraConfig(task_type="CAUSAL_LM", r=2))
     model.set_adapter(first)
@@ -94,9 +108,17 @@ def train(job, directory, until, ema=None):
         trl, tokenizers, data = library("trl"), library("tokenizers"), library("datasets").Dataset.from_list(rows)
         words = tokenizers.Tokenizer(tokenizers.models.WordLevel({str(number): number for number in range(20)}, "0"))
         tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=words, pad_token="0", eos_token="2")
-        trainer = trl.SFTTrainer(model, trl.SFTConfig(str(directory), **options), train_dataset=data, eval_dataset=data, processing_class=tokenizer)
+        trainer = trl.SFTTrainer(
+            model,
+            trl.SFTConfig(str(directory), **options),
+            train_dataset=data,
+            eval_dataset=data,
+            processing_class=tokenizer,
+        )
     else:
-        trainer = transformers.Trainer(model, transformers.TrainingArguments(str(directory), **options), train_dataset=rows, eval_dataset=rows)
+        trainer = transformers.Trainer(
+            model, transformers.TrainingArguments(str(directory), **options), train_dataset=rows, eval_dataset=rows
+        )
     if ema:
         trainer.add_callback(EMACallback(trainer, schedule=SCHEDULE, **ema))
     trainer.add_callback(Preemption(until))
@@ -107,7 +129,9 @@ def train(job, directory, until, ema=None):
 def raw_files(directory):
     """The weights and the optimizer's state in all checkpoints that a job has written."""
     root = directory.with_name(f"{directory.name}-all")
-    weights = [path for path in root.rglob("*.safetensors") if path.relative_to(root).parts[1] not in ("ema", "default")]
+    weights = [
+        path for path in root.rglob("*.safetensors") if path.relative_to(root).parts[1] not in ("ema", "default")
+    ]
     states = {str(path.relative_to(root)): torch.load(path)["state"] for path in root.glob("*/optimizer.pt")}
     assert len(weights) >= len(states) == 3
     return {**states, **{str(path.relative_to(root)): load_file(path) for path in weights}}
@@ -180,17 +204,33 @@ def test_trl_s_entropy_is_no_score(ema, client, tmp_path):
     assert {"eval_loss"} <= client.scores(ema["name"]).keys() <= {"eval_loss", "eval_mean_token_accuracy"}
 
 
-SEQ2SEQ = {"vocab_size": 20, "d_model": 16, "encoder_layers": 1, "decoder_layers": 1, "encoder_ffn_dim": 8, "decoder_ffn_dim": 8, "pad_token_id": 0}
+SEQ2SEQ = {
+    "vocab_size": 20,
+    "d_model": 16,
+    "encoder_layers": 1,
+    "decoder_layers": 1,
+    "encoder_ffn_dim": 8,
+    "decoder_ffn_dim": 8,
+    "pad_token_id": 0,
+}
 ARCHITECTURES = {
     "MixtralForCausalLM": {**SMALL, "num_local_experts": 12, "num_hidden_layers": 2, "tie_word_embeddings": True},
-    "Qwen2MoeForCausalLM": {**SMALL, "num_experts": 4, "moe_intermediate_size": 4, "shared_expert_intermediate_size": 4},
+    "Qwen2MoeForCausalLM": {
+        **SMALL,
+        "num_experts": 4,
+        "moe_intermediate_size": 4,
+        "shared_expert_intermediate_size": 4,
+    },
     "GPTNeoXForCausalLM": SMALL,
     "ViTForImageClassification": {**SMALL, "image_size": 8, "patch_size": 4},
     "BertForMaskedLM": SMALL,
     "AlbertForMaskedLM": SMALL,
     "T5ForConditionalGeneration": {"vocab_size": 20, "d_model": 8, "d_kv": 2, "d_ff": 8, "num_layers": 1},
     "MarianMTModel": SEQ2SEQ,  # it does not save its position embeddings
-    "LlavaForConditionalGeneration": {"text_config": SMALL, "vision_config": {**SMALL, "image_size": 8, "patch_size": 4}},
+    "LlavaForConditionalGeneration": {
+        "text_config": SMALL,
+        "vision_config": {**SMALL, "image_size": 8, "patch_size": 4},
+    },
 }
 
 
@@ -203,10 +243,14 @@ class AnyModelTrainer(transformers.Trainer):
 def test_the_ema_has_the_tensors_that_the_model_saves(architecture, ema, tmp_path):
     kind = getattr(transformers, architecture)
     kind(kind.config_class(**copy.deepcopy(ARCHITECTURES[architecture]))).save_pretrained(tmp_path / "base")
-    arguments = transformers.TrainingArguments(str(tmp_path), max_steps=2, use_cpu=True, report_to=[], disable_tqdm=True)
+    arguments = transformers.TrainingArguments(
+        str(tmp_path), max_steps=2, use_cpu=True, report_to=[], disable_tqdm=True
+    )
     trainer = AnyModelTrainer(kind.from_pretrained(tmp_path / "base"), arguments, train_dataset=[{"labels": 0}])
     trainer.add_callback(EMACallback(trainer, schedule=SCHEDULE, **ema))
     trainer.train()
     trainer.save_model(str(tmp_path / "averaged"))
-    assert_equal(load_file(tmp_path / "checkpoint-2/ema/model.safetensors"), load_file(tmp_path / "averaged/model.safetensors"))
+    assert_equal(
+        load_file(tmp_path / "checkpoint-2/ema/model.safetensors"), load_file(tmp_path / "averaged/model.safetensors")
+    )
     assert_equal(emad.migrate.load(tmp_path / "checkpoint-2").tensors, dict(trainer.model.state_dict()))

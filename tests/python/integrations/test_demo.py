@@ -13,7 +13,9 @@ def test_the_demo_resumes_after_the_kill(tmp_path):
     pytest.importorskip("sklearn")
     pytest.importorskip("matplotlib")
     command = [sys.executable, ROOT / "client/demo/digits.py", "--epochs", "3", "--output", tmp_path]
-    done = subprocess.run(command, env={"EMAD_DAEMON": str(BUILD / "emad"), **os.environ}, check=False, capture_output=True, text=True)
+    done = subprocess.run(
+        command, env={"EMAD_DAEMON": str(BUILD / "emad"), **os.environ}, check=False, capture_output=True, text=True
+    )
     assert done.returncode == 0, done.stdout + done.stderr
     assert int(re.search(r"checkpoint of step (\d+)", done.stdout)[1]) > 0
     assert float(re.search(r"differs by (\S+)", done.stdout)[1]) < 1e-6

@@ -56,10 +56,15 @@ device = devices.device
 TOPOLOGIES = {"lightning": ["single", "ddp", "fsdp2", "tensor"], "trainer": ["single"]}
 if DEVICE == "cuda":
     ZERO = ["zero3"] if importlib.util.find_spec("deepspeed") else []
-    TOPOLOGIES = {"lightning": [*TOPOLOGIES["lightning"], "fsdp", *ZERO], "trainer": ["single", "ddp", "fsdp2", "fsdp", *ZERO]}
+    TOPOLOGIES = {
+        "lightning": [*TOPOLOGIES["lightning"], "fsdp", *ZERO],
+        "trainer": ["single", "ddp", "fsdp2", "fsdp", *ZERO],
+    }
 ALL = [
     case
-    for case in itertools.starmap(Case, itertools.product(*AXES._replace(topology=("single", "ddp", "fsdp2", "tensor", "fsdp", "zero3"))))
+    for case in itertools.starmap(
+        Case, itertools.product(*AXES._replace(topology=("single", "ddp", "fsdp2", "tensor", "fsdp", "zero3")))
+    )
     if case.topology in TOPOLOGIES[case.kind]
     and (case.way == "state" or (case.kind == "lightning" and case.topology in ("fsdp2", "tensor", "fsdp")))
     and (case.dtype == "float32" or DEVICE == "cuda")  # the simulated device has no normalization for 16 bits
@@ -121,12 +126,20 @@ def with_lightning(case: Case, folder: Path, dtype: torch.dtype, resumed: Path |
         "fsdp": lambda: strategies.FSDPStrategy(state_dict_type="sharded" if is_split else "full"),
         "zero3": lambda: strategies.DeepSpeedStrategy(config=zero3()),
     }[case.topology]()
-    settings = {"accelerator": "cuda" if DEVICE == "cuda" else Simulated(), "devices": 1 if case.topology == "single" else 2}
+    settings = {
+        "accelerator": "cuda" if DEVICE == "cuda" else Simulated(),
+        "devices": 1 if case.topology == "single" else 2,
+    }
     if dtype is torch.bfloat16 and case.topology == "zero3":
         settings["precision"] = "bf16-true"
     saver = ModelCheckpoint(folder, "{step}", save_top_k=-1, save_on_train_epoch_end=False)
     trainer = lightning_trainer(
-        emad.lightning.EMACallback(**options), saver, epochs=STEPS // SAVED, strategy=strategy, use_distributed_sampler=False, **settings
+        emad.lightning.EMACallback(**options),
+        saver,
+        epochs=STEPS // SAVED,
+        strategy=strategy,
+        use_distributed_sampler=False,
+        **settings,
     )
     if KIND == "simulated" and case.is_sharded:
         net.to(DEVICE)  # fully_shard would assign to .data, which PyTorch allows only between its own devices
@@ -135,10 +148,14 @@ def with_lightning(case: Case, folder: Path, dtype: torch.dtype, resumed: Path |
     return folder / f"step={SAVED}.ckpt"
 
 
-def with_trainer(case: Case, folder: Path, dtype: torch.dtype, resumed: Path | None, adapt: Any = None, **options: Any) -> Path:
+def with_trainer(
+    case: Case, folder: Path, dtype: torch.dtype, resumed: Path | None, adapt: Any = None, **options: Any
+) -> Path:
     from accelerate.state import AcceleratorState
 
-    AcceleratorState._reset_state(reset_partial_state=True)  # it would keep the device and the plugins of the training before
+    AcceleratorState._reset_state(
+        reset_partial_state=True
+    )  # it would keep the device and the plugins of the training before
     spread: dict[str, Any] = {
         "fsdp2": {"fsdp": True, "fsdp_config": {"version": 2}},
         "fsdp": {"fsdp": True, "fsdp_config": {"version": 1}},
@@ -154,8 +171,14 @@ def with_trainer(case: Case, folder: Path, dtype: torch.dtype, resumed: Path | N
         )  # fmt: skip
         assert arguments.device.type == DEVICE
         arguments._n_gpu = 1  # with two GPUs one process would use DataParallel
-        model = Words() if KIND == "simulated" else LlamaForCausalLM(LlamaConfig(**CONFIG, tie_word_embeddings=True, attn_implementation="eager"))
-        trainer = Trainer((adapt(model) if adapt else model).to(dtype), arguments, train_dataset=texts(0), eval_dataset=texts(1)[:2])
+        model = (
+            Words()
+            if KIND == "simulated"
+            else LlamaForCausalLM(LlamaConfig(**CONFIG, tie_word_embeddings=True, attn_implementation="eager"))
+        )
+        trainer = Trainer(
+            (adapt(model) if adapt else model).to(dtype), arguments, train_dataset=texts(0), eval_dataset=texts(1)[:2]
+        )
         trainer.add_callback(emad.transformers.EMACallback(trainer, **options))
         trainer.train(resumed and str(resumed))
     AcceleratorState._reset_state(reset_partial_state=True)
@@ -278,11 +301,16 @@ def check_adapters(directory: str) -> None:
     save, emad.transformers.EMACallback._save_adapter = emad.transformers.EMACallback._save_adapter, save_twice
     for topology in TOPOLOGIES["trainer"][2:]:
         case = Case("trainer", "float32", 1, 1, "state", "kept", topology)
-        folder = with_trainer(case, Path(directory, topology), torch.float32, None, adapt, schedule="constant:decay=0.5") / "ema"
+        folder = (
+            with_trainer(case, Path(directory, topology), torch.float32, None, adapt, schedule="constant:decay=0.5")
+            / "ema"
+        )
         if torch.distributed.get_rank() == 0:
             found, expected = (load_file(one / "adapter_model.safetensors") for one in (folder, folder / "gathered"))
             torch.testing.assert_close(found, expected, rtol=0, atol=0)
-            assert found or topology == "fsdp"  # PEFT 0.21 finds no layers inside FSDP's wrappers, nor does it for the raw adapter
+            assert (
+                found or topology == "fsdp"
+            )  # PEFT 0.21 finds no layers inside FSDP's wrappers, nor does it for the raw adapter
 
 
 def main(directory: str, *names: str) -> None:

@@ -129,5 +129,7 @@ def test_a_training_with_accelerate_is_killed_and_resumed(run_python, run, name,
     assert done.returncode == 0, done.stderr
     # model_cls has given the tensors their names, so that another process can use the EMA.
     assert run("export", name, "--like", tmp_path / "checkpoint-4/unet_ema", "-o", tmp_path / "out").returncode == 0
-    exported, expected = (diffusers.UNet2DModel.from_pretrained(tmp_path / path) for path in ("out", "original/checkpoint-8/unet_ema"))
+    exported, expected = (
+        diffusers.UNet2DModel.from_pretrained(tmp_path / path) for path in ("out", "original/checkpoint-8/unet_ema")
+    )
     assert all(map(torch.equal, exported.parameters(), expected.parameters()))

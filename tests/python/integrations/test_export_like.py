@@ -52,7 +52,11 @@ def test_transformers_loads_the_average(run, client, name, tmp_path, case, wrapp
     done = run("export", name, "--like", tmp_path / "base", "-o", tmp_path / "out")
     assert done.returncode == 0, done.stderr
     assert ("score.weight" in done.stderr) if saving is not loading else not done.stderr
-    assert_has(saving.from_pretrained(tmp_path / "out"), state, ("net." if wrapped else "") + ("" if saving is loading else "model."))
+    assert_has(
+        saving.from_pretrained(tmp_path / "out"),
+        state,
+        ("net." if wrapped else "") + ("" if saving is loading else "model."),
+    )
 
 
 SHARDED = """
@@ -78,7 +82,10 @@ def test_transformers_loads_the_average_of_two_nodes(run, name, tmp_path):
     model.save_pretrained(tmp_path / "base")
     with running_nodes(tmp_path) as nodes:
         run_ranks(None, ["-c", SHARDED, name, tmp_path / "base", tmp_path / "ema.safetensors"], nodes=nodes)
-    for command in (("import", name, tmp_path / "ema.safetensors"), ("export", name, "--like", tmp_path / "base", "-o", tmp_path / "out")):
+    for command in (
+        ("import", name, tmp_path / "ema.safetensors"),
+        ("export", name, "--like", tmp_path / "base", "-o", tmp_path / "out"),
+    ):
         done = run(*command)
         assert done.returncode == 0, done.stderr
     assert_has(kind.from_pretrained(tmp_path / "out"), {key: 2 * value for key, value in model.state_dict().items()})
@@ -109,7 +116,10 @@ def export_converted(run, client, name, tmp_path, conversions, change=lambda rul
         made = {key: convert(*sources.values()) for key, convert in conversions.items()}
     rules = change(rules_of({key: trace.recipe(tensor) for key, tensor in made.items()}))
     (tmp_path / "like").mkdir()
-    save_file({key: torch.zeros(tensor.shape, dtype=torch.bfloat16) for key, tensor in made.items()}, tmp_path / "like/model.safetensors")
+    save_file(
+        {key: torch.zeros(tensor.shape, dtype=torch.bfloat16) for key, tensor in made.items()},
+        tmp_path / "like/model.safetensors",
+    )
     values = {key: torch.randn(12, 4) for key in "ab"}
     with client.trainer(name, values, attributes={SAVED_AS: {"": rules}}):
         return values, run("export", name, "--like", tmp_path / "like", "-o", tmp_path / "out")
@@ -122,7 +132,9 @@ def test_views_and_concatenations_are_repeated(run, client, name, tmp_path):
         assert torch.equal(tensor, CONVERSIONS[key](*values.values()).bfloat16()), key
 
 
-@pytest.mark.parametrize("keys", [["a.transposed", "b"], ["a.rope", "reshaped"], ["rows"], ["stacked", "columns"]], ids="+".join)
+@pytest.mark.parametrize(
+    "keys", [["a.transposed", "b"], ["a.rope", "reshaped"], ["rows"], ["stacked", "columns"]], ids="+".join
+)
 def test_a_checkpoint_s_ema_is_converted_and_read_back(tmp_path, monkeypatch, keys):
     def revert(model, state):
         return {key: CONVERSIONS[key](state["a"], state["b"]) for key in keys}
@@ -137,7 +149,9 @@ def test_a_checkpoint_s_ema_is_converted_and_read_back(tmp_path, monkeypatch, ke
     torch.testing.assert_close(read_safetensors(file)[0], values, rtol=0, atol=0)
 
 
-@pytest.mark.parametrize("convert", [lambda a, b: a * 2, lambda a, b: a.clone().neg_(), lambda a, b: torch.cat([a[:6], b[:6] + 1])])
+@pytest.mark.parametrize(
+    "convert", [lambda a, b: a * 2, lambda a, b: a.clone().neg_(), lambda a, b: torch.cat([a[:6], b[:6] + 1])]
+)
 def test_a_computed_tensor_is_named(run, client, name, tmp_path, convert):
     _, done = export_converted(run, client, name, tmp_path, {"a": convert})
     assert done.returncode == USAGE and "'a'" in done.stderr and not (tmp_path / "out").exists()

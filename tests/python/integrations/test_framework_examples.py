@@ -19,10 +19,14 @@ SCRIPTS = [
 def test_the_example_runs(own_daemon, emactl, tmp_path, script, library, name, step, file):
     pytest.importorskip(library)
     printed = "\n".join(run_example(script, environment_of(own_daemon, emactl), tmp_path / "work"))
-    assert library != "lightning" or missing_output("client/docs/integrations.md", "## Lightning", printed) == [], printed
+    assert library != "lightning" or missing_output("client/docs/integrations.md", "## Lightning", printed) == [], (
+        printed
+    )
     with emad.Client(own_daemon.url) as client, client.view(name) as view:
         assert view.step == step
         if file:
             saved = pytest.importorskip("safetensors.torch").load_file(tmp_path / "work" / file)
-            ema = {key.replace(".default.", "."): value for key, value in view.state_dict().items()}  # PEFT drops the adapter's name
+            ema = {
+                key.replace(".default.", "."): value for key, value in view.state_dict().items()
+            }  # PEFT drops the adapter's name
             assert saved and all(torch.equal(value, ema[key]) for key, value in saved.items())

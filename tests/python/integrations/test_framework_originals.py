@@ -54,7 +54,9 @@ def of_lightning(model: torch.nn.Module, **options: Any) -> Any:
 def of_trl(model: torch.nn.Module, **options: Any) -> Any:
     callback = library("trl").BEMACallback(**options)
     callback.on_train_begin(None, None, None, model=model)
-    return lambda step: callback.on_step_end(None, SimpleNamespace(global_step=step), None, model=model), lambda: callback.running_model
+    return lambda step: callback.on_step_end(
+        None, SimpleNamespace(global_step=step), None, model=model
+    ), lambda: callback.running_model
 
 
 def of_mmengine(kind: str) -> Original:
@@ -109,7 +111,9 @@ def test_a_schedule_has_the_values_of_what_it_follows(
             ema.update(model)
         found, expected = ema.state_dict()["ema"], read().state_dict()
         for key, value in found.items():
-            if schedule == "swa" or not adds_products_unrounded():  # "swa" follows torch's class, and mmengine's rounds otherwise
+            if (
+                schedule == "swa" or not adds_products_unrounded()
+            ):  # "swa" follows torch's class, and mmengine's rounds otherwise
                 torch.testing.assert_close(value, expected[key], rtol=2e-6, atol=2e-7)
             else:
                 assert torch.equal(value, expected[key]), key

@@ -113,11 +113,14 @@ def test_the_trainer_s_checkpoints_are_merged(typed: Any, has_adapter: bool) -> 
     from test_transformers import CONFIG
 
     adapter = "import peft\nmodel = peft.get_peft_model(model, peft.LoraConfig(r=2, task_type='CAUSAL_LM'))\n"
-    training = BY_RAW_LOSS.replace("eval_raw_loss", "eval_loss") + """
+    training = (
+        BY_RAW_LOSS.replace("eval_raw_loss", "eval_loss")
+        + """
 trainer = Trainer(model, arguments, train_dataset=train, eval_dataset=test)
 trainer.add_callback(EMACallback(trainer))
 trainer.train()
 """
+    )
     typed("client/docs/evaluation.md", "## Merge checkpoints", LLAMA + adapter * has_adapter + training)
 
     def load(folder: str) -> dict[str, torch.Tensor]:

@@ -6,7 +6,9 @@ import numpy
 import pytest
 from conftest import ROOT
 
-pytestmark = pytest.mark.skipif(importlib.util.find_spec("jax") is None, reason="JAX is not installed: tests/setup.sh gets it")
+pytestmark = pytest.mark.skipif(
+    importlib.util.find_spec("jax") is None, reason="JAX is not installed: tests/setup.sh gets it"
+)
 
 WITHOUT_TORCH = "import sys; sys.modules['torch'] = None\n"
 

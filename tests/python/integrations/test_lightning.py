@@ -55,7 +55,9 @@ def test_it_does_what_lightning_s_own_callback_does(callback: EMACallback, tmp_p
     assert_close(ours.state_dict(), theirs.state_dict())
 
 
-def test_lightning_s_own_callback_runs_with_emad_s_class(daemon: Any, name: str, tmp_path: Path, monkeypatch: Any) -> None:
+def test_lightning_s_own_callback_runs_with_emad_s_class(
+    daemon: Any, name: str, tmp_path: Path, monkeypatch: Any
+) -> None:
     """Lightning's callback averages by torch's AveragedModel, and swaps its values with the model's around each validation."""
     theirs = train(tmp_path / "theirs", EMAWeightAveraging(decay=0.75), 2)
     averaged = functools.partial(emad.torch.AveragedModel, name=name, url=daemon.url)
@@ -64,7 +66,9 @@ def test_lightning_s_own_callback_runs_with_emad_s_class(daemon: Any, name: str,
     assert ours.losses == pytest.approx(theirs.losses, rel=1e-4)
     assert_close(ours.state_dict(), theirs.state_dict())
     for epoch in range(2):
-        assert_close(checkpoint(tmp_path / "ours", epoch)["state_dict"], checkpoint(tmp_path / "theirs", epoch)["state_dict"])
+        assert_close(
+            checkpoint(tmp_path / "ours", epoch)["state_dict"], checkpoint(tmp_path / "theirs", epoch)["state_dict"]
+        )
 
 
 def swa() -> Callback:
@@ -72,7 +76,9 @@ def swa() -> Callback:
 
 
 @pytest.mark.parametrize("second", [EMACallback, EMAWeightAveraging, swa])
-def test_a_second_averaging_callback_is_refused_before_the_first_step(callback: EMACallback, tmp_path: Path, second: Any) -> None:
+def test_a_second_averaging_callback_is_refused_before_the_first_step(
+    callback: EMACallback, tmp_path: Path, second: Any
+) -> None:
     net = Net()
     before = net.layers[0].weight.detach().clone()
     with pytest.raises(ValueError, match="profiles="):
@@ -109,18 +115,28 @@ class WithAdam(Net):
 
 @pytest.mark.long
 @pytest.mark.parametrize("has_adapter", [False, True], ids=["full", "lora"])
-def test_two_resumes_write_the_checkpoints_of_a_job_without_emad(daemon: Any, name: str, tmp_path: Path, has_adapter: bool) -> None:
+def test_two_resumes_write_the_checkpoints_of_a_job_without_emad(
+    daemon: Any, name: str, tmp_path: Path, has_adapter: bool
+) -> None:
     assert_equal = functools.partial(torch.testing.assert_close, rtol=0, atol=0)
     averaging = functools.partial(EMACallback, name, schedule=SCHEDULE, url=daemon.url)
     train(tmp_path / "whole", averaging(), 3, WithAdam(has_adapter))
     for epoch in range(3):
         for job, kind in (("plain", Callback), ("resumed", averaging)):
-            train(tmp_path / job, kind(), epoch + 1, WithAdam(has_adapter), tmp_path / job / f"epoch={epoch - 1}.ckpt" if epoch else None)
+            train(
+                tmp_path / job,
+                kind(),
+                epoch + 1,
+                WithAdam(has_adapter),
+                tmp_path / job / f"epoch={epoch - 1}.ckpt" if epoch else None,
+            )
         plain, resumed, whole = (checkpoint(tmp_path / job, epoch) for job in ("plain", "resumed", "whole"))
         assert_equal(resumed["current_model_state"], plain["state_dict"])
         assert_equal(resumed["optimizer_states"][0]["state"], plain["optimizer_states"][0]["state"])
         assert_equal(resumed["state_dict"], whole["state_dict"])
-    assert sorted(path.name for path in tmp_path.glob("resumed/*")) == sorted(path.name for path in tmp_path.glob("plain/*"))
+    assert sorted(path.name for path in tmp_path.glob("resumed/*")) == sorted(
+        path.name for path in tmp_path.glob("plain/*")
+    )
 
     # A script without the callback needs the raw weights as the state_dict, as integrations.md says.
     first = checkpoint(tmp_path / "whole", 0)
@@ -132,7 +148,12 @@ def test_two_resumes_write_the_checkpoints_of_a_job_without_emad(daemon: Any, na
 def test_a_checkpoint_of_weights_alone_has_the_average(callback: EMACallback, tmp_path: Path) -> None:
     """The metric that chose the checkpoint was measured with this average."""
     saver = ModelCheckpoint(
-        tmp_path / "weights", "{epoch}", save_top_k=-1, save_weights_only=True, save_on_train_epoch_end=False, mode="max"
+        tmp_path / "weights",
+        "{epoch}",
+        save_top_k=-1,
+        save_weights_only=True,
+        save_on_train_epoch_end=False,
+        mode="max",
     )
     net = train(tmp_path / "whole", callback, 2, more=[saver])
     for epoch in range(2):
@@ -153,7 +174,9 @@ class Logging(Net):
         self.log("val_loss", self.losses[-1])
 
 
-def test_what_a_validation_logs_are_scores_of_the_average(callback: EMACallback, daemon: Any, name: str, tmp_path: Path) -> None:
+def test_what_a_validation_logs_are_scores_of_the_average(
+    callback: EMACallback, daemon: Any, name: str, tmp_path: Path
+) -> None:
     losses = train(tmp_path, callback, 2, Logging()).losses
     with emad.Client(daemon.url) as client:
         scores = client.scores(name)
@@ -172,7 +195,9 @@ def test_a_training_goes_on_without_its_daemon(own_daemon: Any, name: str, tmp_p
     with pytest.warns(RuntimeWarning) as warned:
         net = train(tmp_path, callback, 2, more=[Killer()])
     said = " ".join(str(one.message) for one in warned)
-    assert all(what in said for what in ("training continues", "this validation", "this checkpoint", "the module keeps"))
+    assert all(
+        what in said for what in ("training continues", "this validation", "this checkpoint", "the module keeps")
+    )
     assert len(net.losses) == 2 * lightning_runs.BATCHES
     assert checkpoint(tmp_path, 1).keys() & {"state_dict", "averaging_state"} == {"state_dict"}
 
@@ -180,6 +205,8 @@ def test_a_training_goes_on_without_its_daemon(own_daemon: Any, name: str, tmp_p
 def test_ranks_validate_with_one_average_and_continue_it(daemon: Any, tmp_path: Path) -> None:
     seconds = WAIT_SECONDS * len(lightning_runs.STRATEGIES)
     said = run_ranks(daemon, [lightning_runs.__file__, str(tmp_path)], seconds=seconds)
-    losses = [[line for line in lines.splitlines() if line.partition(" ")[0] in lightning_runs.STRATEGIES] for lines in said]
+    losses = [
+        [line for line in lines.splitlines() if line.partition(" ")[0] in lightning_runs.STRATEGIES] for lines in said
+    ]
     assert losses[0] == losses[1]
     assert len(losses[0]) == len(lightning_runs.STRATEGIES)

@@ -69,11 +69,19 @@ def test_the_harness_scores_each_average(daemon: Any, emactl: Path, name: str, t
     (tmp_path / "texts.jsonl").write_text("".join(json.dumps({"text": text}) + "\n" for text in TEXTS))
     (tmp_path / "tasks" / "texts.yaml").write_text(TASK.replace("FOLDER", str(tmp_path)))
     ((_, line),) = examples("client/docs/evaluation.md", "## Hugging Face models")
-    places = {"run42/net": name, "~/models/Qwen3-0.6B": str(like), "hellaswag": f"texts --include_path {tmp_path}/tasks"}
+    places = {
+        "run42/net": name,
+        "~/models/Qwen3-0.6B": str(like),
+        "hellaswag": f"texts --include_path {tmp_path}/tasks",
+    }
     for theirs, here in places.items():
         assert theirs in line
         line = line.replace(theirs, here)
-    environment = {**os.environ, "EMAD_SOCKET": daemon.url, "PATH": f"{emactl.parent}:{os.path.dirname(sys.executable)}:{os.environ['PATH']}"}
+    environment = {
+        **os.environ,
+        "EMAD_SOCKET": daemon.url,
+        "PATH": f"{emactl.parent}:{os.path.dirname(sys.executable)}:{os.environ['PATH']}",
+    }
     command = ["sh", "-c", f"{line.strip()} --until-step 1"]
     said = subprocess.run(command, env=environment, cwd=tmp_path, check=True, stdout=subprocess.PIPE, text=True).stdout
     found = re.search(r"\|word_perplexity\|[^|]*\| *([\d.]+)\|", said)

@@ -29,10 +29,17 @@ def test_the_error_names_the_command_that_installs_it(
     assert command in str(raised.value)
 
 
-@pytest.mark.parametrize(("framework", "package", "version"), [("lightning", "lightning.pytorch", "2.1.4"), ("transformers", "transformers", "4.9.0.dev0")])
-def test_an_older_release_gives_a_warning_at_import(monkeypatch: pytest.MonkeyPatch, framework: str, package: str, version: str) -> None:
+@pytest.mark.parametrize(
+    ("framework", "package", "version"),
+    [("lightning", "lightning.pytorch", "2.1.4"), ("transformers", "transformers", "4.9.0.dev0")],
+)
+def test_an_older_release_gives_a_warning_at_import(
+    monkeypatch: pytest.MonkeyPatch, framework: str, package: str, version: str
+) -> None:
     pytest.importorskip(package)
-    monkeypatch.setattr(emad, framework, importlib.import_module(f"emad.{framework}"))  # so that the module of other tests comes back
+    monkeypatch.setattr(
+        emad, framework, importlib.import_module(f"emad.{framework}")
+    )  # so that the module of other tests comes back
     monkeypatch.setattr(sys.modules[package], "__version__", version)
     monkeypatch.delitem(sys.modules, f"emad.{framework}")
     with pytest.warns(emad.UsageWarning, match=f"{framework}>={OLDEST[framework]}"):
@@ -41,5 +48,7 @@ def test_an_older_release_gives_a_warning_at_import(monkeypatch: pytest.MonkeyPa
 
 @pytest.mark.parametrize("framework", OLDEST)
 def test_the_oldest_release_is_the_one_that_is_declared_and_tested(framework: str) -> None:
-    assert f'>={OLDEST[framework]}"]' in next(line for line in (ROOT / "client/python/pyproject.toml").open() if line.startswith(framework))
+    assert f'>={OLDEST[framework]}"]' in next(
+        line for line in (ROOT / "client/python/pyproject.toml").open() if line.startswith(framework)
+    )
     assert f"{framework}=={OLDEST[framework]}." in (ROOT / "tests/setup.sh").read_text()

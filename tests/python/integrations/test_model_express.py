@@ -34,7 +34,20 @@ def test_model_express_takes_complete_versions_and_differences(client, daemon, e
     like, to = Folder(tmp_path / "like"), tmp_path / "to"
     training = Training(client, name, like)
     training.push(1)
-    command = [emactl, "publish", name, "--socket", daemon.url, "--like", like.path, "--to", to, "--json", "--until-step", "5"]
+    command = [
+        emactl,
+        "publish",
+        name,
+        "--socket",
+        daemon.url,
+        "--like",
+        like.path,
+        "--to",
+        to,
+        "--json",
+        "--until-step",
+        "5",
+    ]
     command += ["--checksum", "adler32", "--whole-every", "4", "--keep", "0"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as publisher:
         for step in range(1, 6):

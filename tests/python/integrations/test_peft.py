@@ -53,12 +53,16 @@ def test_a_trainer_averages_what_is_trained_and_peft_loads_it(daemon: Any, name:
     for folder, resumed in (("whole", None), ("resumed", str(tmp_path / "whole" / "checkpoint-2"))):
         trainer = trainer_of(tmp_path / folder, name, daemon.url)
         base = copy.deepcopy(trainer.model)
-        trainer.model = trainer.model_wrapped = peft.get_peft_model(trainer.model, peft.LoraConfig(target_modules=["q_proj", "v_proj"]))
+        trainer.model = trainer.model_wrapped = peft.get_peft_model(
+            trainer.model, peft.LoraConfig(target_modules=["q_proj", "v_proj"])
+        )
         trainer.train(resume_from_checkpoint=resumed)
         assert list(trainer.model.peft_config) == ["default"]
         trainers.append(trainer)
     whole, resumed = (peft.get_peft_model_state_dict(trainer.model) for trainer in trainers)
-    loaded = peft.get_peft_model_state_dict(peft.PeftModel.from_pretrained(base, tmp_path / "whole" / "checkpoint-6" / "ema"))
+    loaded = peft.get_peft_model_state_dict(
+        peft.PeftModel.from_pretrained(base, tmp_path / "whole" / "checkpoint-6" / "ema")
+    )
     assert whole.keys() == loaded.keys()
     for key, tensor in whole.items():
         assert torch.equal(loaded[key], tensor) and torch.equal(resumed[key], tensor), key
@@ -70,7 +74,9 @@ def test_the_best_adapter_is_the_average_that_was_best(daemon: Any, name: str, t
     options = {"load_best_model_at_end": True, "metric_for_best_model": "eval_b_loss", "greater_is_better": True}
     trainer = trainer_of(tmp_path, name, daemon.url, **options)
     base = copy.deepcopy(trainer.model)
-    trainer.model = trainer.model_wrapped = peft.get_peft_model(trainer.model, peft.LoraConfig(target_modules=["q_proj", "v_proj"]))
+    trainer.model = trainer.model_wrapped = peft.get_peft_model(
+        trainer.model, peft.LoraConfig(target_modules=["q_proj", "v_proj"])
+    )
     trainer.train()
     best = peft.PeftModel.from_pretrained(base, Path(trainer.state.best_model_checkpoint) / "ema")
     expected = peft.get_peft_model_state_dict(best)

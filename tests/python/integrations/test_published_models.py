@@ -62,7 +62,9 @@ def test_from_pretrained_reads_the_ema(run, client, name, tmp_path, checkpoint, 
 @pytest.mark.parametrize(("trained", "other"), [("L6", "L12"), ("L12", "L6")])
 def test_a_sibling_of_another_depth_is_refused(run, client, name, tmp_path, trained, other):
     averaged(transformers.AutoModel.from_pretrained(f"sentence-transformers/all-MiniLM-{trained}-v2"), name, client)
-    done = run("export", name, "--like", download(f"sentence-transformers/all-MiniLM-{other}-v2"), "-o", tmp_path / "out")
+    done = run(
+        "export", name, "--like", download(f"sentence-transformers/all-MiniLM-{other}-v2"), "-o", tmp_path / "out"
+    )
     assert done.returncode == USAGE, done.stderr
 
 
@@ -79,9 +81,20 @@ def test_the_fine_tuning_guide_runs_as_typed(own_daemon, emactl, tmp_path):
     environment["PATH"] = f"{os.path.dirname(sys.executable)}:{environment['PATH']}"
     with open(tmp_path / "printed", "w") as output:
         ending = "trap 'kill $(jobs -p) 2>/dev/null || true' EXIT\n"
-        done = subprocess.run(["bash", "-ec", ending + commands], cwd=tmp_path, env=environment, stdout=output, stderr=output, check=False)
+        done = subprocess.run(
+            ["bash", "-ec", ending + commands], cwd=tmp_path, env=environment, stdout=output, stderr=output, check=False
+        )
     printed = (tmp_path / "printed").read_text()
-    shown = [line for language, text in blocks_of(GUIDE, None) if language == "output" for line in text.splitlines() if line != "..."]
+    shown = [
+        line
+        for language, text in blocks_of(GUIDE, None)
+        if language == "output"
+        for line in text.splitlines()
+        if line != "..."
+    ]
     assert done.returncode == 0 and [line for line in shown if shape(line) not in shape(printed)] == [], printed
-    best, loaded = (float(re.search(pattern, printed)[1]) for pattern in (r"test_loss: the lowest is ([\d.]+)", r"loaded: test loss ([\d.]+)"))
+    best, loaded = (
+        float(re.search(pattern, printed)[1])
+        for pattern in (r"test_loss: the lowest is ([\d.]+)", r"loaded: test loss ([\d.]+)")
+    )
     assert loaded == pytest.approx(best, abs=1e-4)

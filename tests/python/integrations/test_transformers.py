@@ -23,7 +23,9 @@ from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArgumen
 STEPS, EVERY = 6, 2
 CONFIG = {"vocab_size": 20, "hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
 
-needs_ranks_on_cpus = pytest.mark.skipif(transformers.__version__ < "5", reason="this Trainer cannot resume several ranks on CPUs")
+needs_ranks_on_cpus = pytest.mark.skipif(
+    transformers.__version__ < "5", reason="this Trainer cannot resume several ranks on CPUs"
+)
 
 
 def texts(seed: int) -> list[dict[str, torch.Tensor]]:
@@ -101,7 +103,9 @@ def test_the_best_model_is_the_average_that_was_best(daemon: Any, name: str, tmp
     assert scores["eval_b_loss"]["best"]["step"] == max(found, key=found.get) and scores["eval_a_loss"]["lower"]
 
 
-def test_each_checkpoint_has_its_average_wherever_and_whenever_the_process_ends(daemon: Any, name: str, tmp_path: Path) -> None:
+def test_each_checkpoint_has_its_average_wherever_and_whenever_the_process_ends(
+    daemon: Any, name: str, tmp_path: Path
+) -> None:
     """The Trainer chooses the folder: a search for hyperparameters has one for each trial."""
     for moment in ("save", "_save_optimizer_and_scheduler"):
         folder = tmp_path / moment / "run-1"
@@ -156,7 +160,9 @@ def test_after_ctrl_c_the_saved_model_is_the_evaluated_one(daemon: Any, name: st
         ("emad.transformers.rewrite_logs", lambda logs: {f"train/{key}": value for key, value in logs.items()}),
     ],
 )
-def test_a_release_that_works_otherwise_inside_gives_a_warning(monkeypatch: Any, tmp_path: Path, member: str, other: Any) -> None:
+def test_a_release_that_works_otherwise_inside_gives_a_warning(
+    monkeypatch: Any, tmp_path: Path, member: str, other: Any
+) -> None:
     monkeypatch.setattr(member, other)
     with pytest.warns(emad.UsageWarning, match=transformers.__version__):
         trainer_of(tmp_path, "unused")
@@ -168,8 +174,24 @@ def test_what_was_exported_or_applied_loads(daemon: Any, emactl: Path, name: str
     model = LlamaForCausalLM(LlamaConfig(**CONFIG, tie_word_embeddings=True))
     weights = {key: tensor.clone() for key, tensor in model.state_dict().items()}
     model.to(torch.bfloat16).save_pretrained(like)
-    publish = [emactl, "--socket", daemon.url, "publish", name, "--like", like, "--to", to, "--until-step", "3", "--json"]
-    with emad.Client(daemon.url) as client, client.trainer(name, weights, profiles={"ema": "constant:decay=0.5"}) as trainer:
+    publish = [
+        emactl,
+        "--socket",
+        daemon.url,
+        "publish",
+        name,
+        "--like",
+        like,
+        "--to",
+        to,
+        "--until-step",
+        "3",
+        "--json",
+    ]
+    with (
+        emad.Client(daemon.url) as client,
+        client.trainer(name, weights, profiles={"ema": "constant:decay=0.5"}) as trainer,
+    ):
         trainer.push(1, weights, wait=True)
         with subprocess.Popen(publish, stdout=subprocess.PIPE, text=True) as publisher:
             for step in range(1, 4):
@@ -182,7 +204,9 @@ def test_what_was_exported_or_applied_loads(daemon: Any, emactl: Path, name: str
                 {key: tensor.to(torch.bfloat16) for key, tensor in one.state_dict().items()} for one in (view, last)
             )
     subprocess.run([emactl, "apply", to, "--to", local, "--quiet"], check=True)
-    subprocess.run([emactl, "--socket", daemon.url, "export", name, "--like", like, "-o", exported, "--quiet"], check=True)
+    subprocess.run(
+        [emactl, "--socket", daemon.url, "export", name, "--like", like, "-o", exported, "--quiet"], check=True
+    )
     for folder, average in ((local, published), (exported, newest)):
         loaded = LlamaForCausalLM.from_pretrained(folder).bfloat16().state_dict()
         assert loaded.keys() == average.keys()

@@ -23,7 +23,9 @@ JOBS = ROOT / "systemd" / "jobs"
 
 
 def run(*command: object, **options: Any) -> str:
-    done = subprocess.run([*map(str, command)], capture_output=True, text=True, timeout=WAIT_SECONDS, check=False, **options)
+    done = subprocess.run(
+        [*map(str, command)], capture_output=True, text=True, timeout=WAIT_SECONDS, check=False, **options
+    )
     assert done.returncode == 0, (command, done.stdout, done.stderr)
     return done.stdout + done.stderr
 
@@ -54,7 +56,10 @@ def job(tmp_path: Path) -> dict[str, str]:
 def test_a_job_has_a_daemon_from_prolog_to_epilog(job: dict[str, str], tmp_path: Path) -> None:
     sockets = tmp_path / "jobs" / job["SLURM_JOB_ID"]
     url = f"ipc://{sockets}/emad.sock"
-    places = {"SLURM_JOB_NODELIST": "a b", "SLURMD_NODENAME": "b"}, {"SLURM_JOB_NODELIST": "b c", "SLURMD_NODENAME": "c"}
+    places = (
+        {"SLURM_JOB_NODELIST": "a b", "SLURMD_NODENAME": "b"},
+        {"SLURM_JOB_NODELIST": "b c", "SLURMD_NODENAME": "c"},
+    )
     for step, place in enumerate(places, 1):  # the job is put back into the queue, and begins again on other nodes
         assert run(JOBS / "slurm-prolog.sh", env={**job, **place}) == ""
         with emad.Client(url) as client, client.trainer("net", weights(step)) as trainer:
@@ -94,7 +99,13 @@ def test_the_batch_script_starts_ranks_that_find_the_daemon(job: dict[str, str],
     torchrun.write_text(f'#!/bin/sh\nexec {warm_python()} -m torch.distributed.run "$@"\n')
     torchrun.chmod(0o755)
     (tmp_path / "train.py").write_text("import os; print(os.environ['EMAD_SOCKET'], os.environ['WORLD_SIZE'])\n")
-    environment = {**os.environ, **job, "SLURM_JOB_NUM_NODES": "1", "SLURM_GPUS_ON_NODE": "1", "SLURM_JOB_NODELIST": "127.0.0.1"}
+    environment = {
+        **os.environ,
+        **job,
+        "SLURM_JOB_NUM_NODES": "1",
+        "SLURM_GPUS_ON_NODE": "1",
+        "SLURM_JOB_NODELIST": "127.0.0.1",
+    }
     said = run(JOBS / "train.sbatch", env=environment, cwd=tmp_path)
     assert f"ipc:///run/emad-jobs/{job['SLURM_JOB_ID']}/emad.sock 1\n" in said
     # The prolog names the same place as the job.
@@ -106,7 +117,11 @@ def test_the_pod_is_a_daemon_and_a_trainer_that_share_memory(tmp_path: Path) -> 
     """The command lines of the pod's containers are run, with its volumes as folders."""
     program = "import json, sys, yaml; json.dump(yaml.safe_load(sys.stdin), sys.stdout)"
     done = subprocess.run(
-        ["/usr/bin/python3", "-c", program], input=(JOBS / "pod.yaml").read_text(), capture_output=True, text=True, check=False
+        ["/usr/bin/python3", "-c", program],
+        input=(JOBS / "pod.yaml").read_text(),
+        capture_output=True,
+        text=True,
+        check=False,
     )
     if "No module named 'yaml'" in done.stderr:
         pytest.skip("python3-yaml is not installed")
@@ -115,13 +130,19 @@ def test_the_pod_is_a_daemon_and_a_trainer_that_share_memory(tmp_path: Path) -> 
     (sidecar,), (trainer,) = pod["initContainers"], pod["containers"]
     places = [{mount["name"]: mount["mountPath"] for mount in each["volumeMounts"]} for each in (sidecar, trainer)]
     volumes = {volume["name"]: volume for volume in pod["volumes"]}
-    assert places[0]["memory"] == places[1]["memory"] == "/dev/shm" and volumes["memory"]["emptyDir"]["medium"] == "Memory"
+    assert (
+        places[0]["memory"] == places[1]["memory"] == "/dev/shm" and volumes["memory"]["emptyDir"]["medium"] == "Memory"
+    )
     assert sidecar["restartPolicy"] == "Always" and places[0].keys() <= volumes.keys()
 
     # What the "restricted" Pod Security Standard requires.
     context = pod["securityContext"]
     assert context["runAsNonRoot"] and context["runAsUser"] and context["seccompProfile"] == {"type": "RuntimeDefault"}
-    assert sidecar["securityContext"] == trainer["securityContext"] == {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
+    assert (
+        sidecar["securityContext"]
+        == trainer["securityContext"]
+        == {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
+    )
     assert all(volume.keys() <= {"name", "emptyDir", "persistentVolumeClaim"} for volume in volumes.values())
     assert not any(key.startswith("host") for key in pod)
     assert f"podman build -t {sidecar['image']} " in (JOBS.parent / "README.md").read_text()
@@ -129,7 +150,9 @@ def test_the_pod_is_a_daemon_and_a_trainer_that_share_memory(tmp_path: Path) -> 
     needed = next(argument for argument in sidecar["args"] if argument.startswith("--memory-max="))
     gigabytes = [int(re.sub(r"\D", "", text)) for text in (needed, sidecar["resources"]["requests"]["memory"])]
     assert gigabytes[0] < gigabytes[1]
-    assert pod["terminationGracePeriodSeconds"] > 30  # the default of Kubernetes, which is too short for some checkpoints
+    assert (
+        pod["terminationGracePeriodSeconds"] > 30
+    )  # the default of Kubernetes, which is too short for some checkpoints
 
     def here(text: str) -> str:
         for name, place in places[0].items():
@@ -166,7 +189,9 @@ def test_the_image_is_made_of_what_is_there(tmp_path: Path) -> None:
     (install,) = re.findall(r"^RUN (make .*)$", text, re.M)
     said = run(*shlex.split(install), "--dry-run", cwd=tmp_path, env={"PATH": os.environ["PATH"]})
     assert "/image/usr/bin" in said
-    built, served = (set(re.findall(r"[a-z0-9.+-]+", packages)) for packages in re.findall(r"recommends ([^&\n]*)", text))
+    built, served = (
+        set(re.findall(r"[a-z0-9.+-]+", packages)) for packages in re.findall(r"recommends ([^&\n]*)", text)
+    )
     # Libraries for building are in the first image, and the same ones for running in the second.
     assert built == set(run("tests/setup.sh", "list", "build", cwd=ROOT).split())
     for package in built - {"gcc", "libc6-dev", "make", "pkg-config"}:

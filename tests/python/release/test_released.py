@@ -39,7 +39,12 @@ class Tree(NamedTuple):
     programs: Path
 
     def environment(self, url: str) -> dict[str, str]:
-        return {**os.environ, "PYTHONPATH": str(self.package), "EMAD_LIBRARY": str(self.programs / "libemad.so"), "EMAD_SOCKET": url}
+        return {
+            **os.environ,
+            "PYTHONPATH": str(self.package),
+            "EMAD_LIBRARY": str(self.programs / "libemad.so"),
+            "EMAD_SOCKET": url,
+        }
 
 
 HERE = Tree(PACKAGE, BUILD)
@@ -61,11 +66,24 @@ def released(request: pytest.FixtureRequest) -> Tree:
                 pytest.skip("`make check-released` builds the released commit, which takes a minute")
             shutil.rmtree(tree, ignore_errors=True)
             tree.mkdir()
-            archive = subprocess.run([*git, "archive", commit, "Makefile", "proto", "daemon", "client", "systemd"], capture_output=True, check=True)
+            archive = subprocess.run(
+                [*git, "archive", commit, "Makefile", "proto", "daemon", "client", "systemd"],
+                capture_output=True,
+                check=True,
+            )
             subprocess.run(["tar", "-x", "-C", tree], input=archive.stdout, check=True)
-            kept = {name: value for name, value in os.environ.items() if name not in ("MAKEFLAGS", "MAKELEVEL", "MFLAGS", "BUILD")}
+            kept = {
+                name: value
+                for name, value in os.environ.items()
+                if name not in ("MAKEFLAGS", "MAKELEVEL", "MFLAGS", "BUILD")
+            }
             # Optimizing takes longer than all these tests, and changes neither the formats nor the results.
-            subprocess.run(["make", "-s", "-C", tree, f"-j{os.cpu_count()}", "CFLAGS=-O0", "all"], env=kept, check=True, stdout=sys.stderr)
+            subprocess.run(
+                ["make", "-s", "-C", tree, f"-j{os.cpu_count()}", "CFLAGS=-O0", "all"],
+                env=kept,
+                check=True,
+                stdout=sys.stderr,
+            )
             (tree / "complete").touch()
     return Tree(tree / "client/python", tree / "build/release")
 
@@ -115,7 +133,11 @@ import json, emad
 with emad.Client().view("net") as view:
     print(json.dumps([view.step, view.updates, float(view["w"][0])]))
 """
-    return json.loads(subprocess.run([sys.executable, "-c", program], env=tree.environment(url), capture_output=True, text=True, check=True).stdout)
+    return json.loads(
+        subprocess.run(
+            [sys.executable, "-c", program], env=tree.environment(url), capture_output=True, text=True, check=True
+        ).stdout
+    )
 
 
 @pytest.fixture
@@ -138,8 +160,19 @@ def test_trainers_readers_and_emactl_of_one_release_work_with_the_daemon_of_the_
     assert {trainer.push(step) for step in range(1, 6)} == {"applied"}
     assert read(trees[client], daemon_of.url) == read(trees[server], daemon_of.url) == [5, 5, 3.0]
     emactl = [trees[client].programs / "emactl"]
-    for arguments in (["list"], ["show", "net"], ["status"], ["export", "net", "-o", str(daemon_of.directory / "net.safetensors")]):
-        done = subprocess.run([*emactl, *arguments], env=trees[client].environment(daemon_of.url), capture_output=True, text=True, check=False)
+    for arguments in (
+        ["list"],
+        ["show", "net"],
+        ["status"],
+        ["export", "net", "-o", str(daemon_of.directory / "net.safetensors")],
+    ):
+        done = subprocess.run(
+            [*emactl, *arguments],
+            env=trees[client].environment(daemon_of.url),
+            capture_output=True,
+            text=True,
+            check=False,
+        )
         assert done.returncode == 0, (arguments, done.stderr)
     trainer.end()
 
@@ -187,7 +220,9 @@ def test_memory_of_the_released_daemon_is_adopted_with_what_no_checkpoint_has(tr
     daemon_of.start_of(trees["released"])
     with emad.Client(daemon_of.url) as client:
         for step in (5, 3):
-            with client.trainer("net", {"w": np.zeros(4, "f4")}, profiles={"raw": "constant:decay=0"}, resume="anew") as trainer:
+            with client.trainer(
+                "net", {"w": np.zeros(4, "f4")}, profiles={"raw": "constant:decay=0"}, resume="anew"
+            ) as trainer:
                 trainer.push(step, {"w": np.full(4, step, "f4")}, wait=True)
         while client.show("net")["ranks_attached"]:  # else the next daemon would wait for the trainer to come back
             time.sleep(0.01)
@@ -241,7 +276,13 @@ print(ema.updates, {name: value.tolist() for name, value in ema.state_dict().ite
     said = []
     for tree, end in ((trees[client], trees[server]), (trees[client], trees[client])):
         daemon_of.start_of(end)
-        done = subprocess.run([warm_python(), "-c", program], env=tree.environment(daemon_of.url), capture_output=True, text=True, check=False)
+        done = subprocess.run(
+            [warm_python(), "-c", program],
+            env=tree.environment(daemon_of.url),
+            capture_output=True,
+            text=True,
+            check=False,
+        )
         assert done.returncode == 0, done.stderr
         said.append(done.stdout)
         assert daemon_of.stop() == 0
@@ -290,7 +331,11 @@ with emad.Client().view("net") as view:
     said = []
     for begin, release in enumerate((first, {"released": "here", "here": "released"}[first], first)):
         done = subprocess.run(
-            [warm_python(), "-c", program, str(begin)], env=trees[release].environment(daemon_of.url), capture_output=True, text=True, check=False
+            [warm_python(), "-c", program, str(begin)],
+            env=trees[release].environment(daemon_of.url),
+            capture_output=True,
+            text=True,
+            check=False,
         )
         assert done.returncode == 0, done.stderr
         said += done.stdout.splitlines()
@@ -344,13 +389,18 @@ with emad.torch.ModelEMA(model, schedule="constant:decay=0.5", name=sys.argv[5],
 """
 
 
-@pytest.mark.parametrize(("saver", "loader", "way"), [("released", "here", "file"), ("released", "here", "dcp"), ("here", "released", "file")])
+@pytest.mark.parametrize(
+    ("saver", "loader", "way"),
+    [("released", "here", "file"), ("released", "here", "dcp"), ("here", "released", "file")],
+)
 def test_a_state_dict_loads_in_the_other_release(trees, daemon, name, tmp_path, saver, loader, way):
     if not hasattr(pytest.importorskip("torch"), "accelerator") and way == "dcp":
         pytest.skip("this PyTorch saves no distributed checkpoint without a process group")
     for tree, first, last in ((saver, 0, 3), (loader, 3, 4)):
         arguments = [warm_python(), "-c", EMA_JOB, str(tmp_path / "state"), way, str(first), str(last), name]
-        done = subprocess.run(arguments, env=trees[tree].environment(daemon.url), capture_output=True, text=True, check=False)
+        done = subprocess.run(
+            arguments, env=trees[tree].environment(daemon.url), capture_output=True, text=True, check=False
+        )
         assert done.returncode == 0, done.stderr
     assert done.stdout.split() == ["4", "3.0625"]
 
@@ -511,16 +561,26 @@ def test_a_step_is_the_current_runs_if_either_side_is_new(trees, tmp_path, monke
     process = DaemonProcess(tmp_path)
     process.start()
     try:
-        done = subprocess.run([sys.executable, "-c", STEPS_JOB], env=trees[reader].environment(process.url), capture_output=True, text=True, check=False)
+        done = subprocess.run(
+            [sys.executable, "-c", STEPS_JOB],
+            env=trees[reader].environment(process.url),
+            capture_output=True,
+            text=True,
+            check=False,
+        )
     finally:
         process.kill()
     assert done.stdout.split() == ["204.0", "missing"], done.stderr
 
 
-def test_emactl_stop_of_either_release_stops_a_daemon_of_the_other_that_has_a_trainer(released: Tree, tmp_path: Path) -> None:
+def test_emactl_stop_of_either_release_stops_a_daemon_of_the_other_that_has_a_trainer(
+    released: Tree, tmp_path: Path
+) -> None:
     with BatchNode(tmp_path) as node:
         for name, starts, stops in (("old", released, HERE), ("new", HERE, released)):
-            training = node.train({"PYTHONPATH": str(starts.package), "EMAD_LIBRARY": str(starts.programs / "libemad.so")}, name)
+            training = node.train(
+                {"PYTHONPATH": str(starts.package), "EMAD_LIBRARY": str(starts.programs / "libemad.so")}, name
+            )
             end_of(node.start({}, stops.programs / "emactl", "stop"))
             wait_gone(training.daemon)
             node.kill({})

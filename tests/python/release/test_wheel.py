@@ -47,7 +47,10 @@ def run(*command: object, **variables: str) -> subprocess.CompletedProcess[str]:
 def made() -> list[Path]:
     """The wheel, the sdist, and the list of libraries."""
     done = run(ROOT / "client" / "python" / "wheel.sh", PYTHON=sys.executable)
-    for registry, sentence in {"PyPI": "No matching distribution", "conda-forge": "conda-forge cannot be reached"}.items():
+    for registry, sentence in {
+        "PyPI": "No matching distribution",
+        "conda-forge": "conda-forge cannot be reached",
+    }.items():
         if sentence in done.stderr:
             pytest.skip(f"{registry} cannot be reached")
     assert done.returncode == 0, done.stdout + done.stderr
@@ -63,7 +66,9 @@ def average_with(wheel: Path, folder: Path) -> None:
     """Installs the wheel into an environment that has nothing but PyTorch, and averages a model there."""
     environment = folder / "environment"
     assert run(sys.executable, "-m", "venv", "--without-pip", environment).returncode == 0
-    installed = run(TOOLS / "pip", "--python", environment / "bin" / "python", "install", "--no-index", "--no-deps", wheel)
+    installed = run(
+        TOOLS / "pip", "--python", environment / "bin" / "python", "install", "--no-index", "--no-deps", wheel
+    )
     assert installed.returncode == 0, installed.stderr
     torch = importlib.util.find_spec("torch")
     assert torch is not None and torch.origin is not None
@@ -73,7 +78,11 @@ def average_with(wheel: Path, folder: Path) -> None:
     variables = {"HOME": str(folder), "PATH": f"{environment}/bin:/usr/bin:/bin", "OMP_NUM_THREADS": "1"}
     averaged = subprocess.run(
         [environment / "bin" / "python", "-c", TEN_LINES],
-        env=variables, cwd=folder, capture_output=True, text=True, check=False,
+        env=variables,
+        cwd=folder,
+        capture_output=True,
+        text=True,
+        check=False,
     )
     assert averaged.stdout == f"10 {packages}/emad/__init__.py\n", averaged.stderr
     commands = "emactl --json start && emactl show first/net && emad --version"
@@ -136,7 +145,11 @@ def test_other_systems_are_told_how_they_read_averages(system: str, web: Web, tm
         build_meta.build_wheel({str(tmp_path)!r})
     """
     done = subprocess.run(
-        [sys.executable, "-c", build], cwd=ROOT / "client" / "python", capture_output=True, text=True, check=False,
+        [sys.executable, "-c", build],
+        cwd=ROOT / "client" / "python",
+        capture_output=True,
+        text=True,
+        check=False,
     )
     assert done.returncode == 1 and "emad needs Linux" in done.stderr and "apt-get" not in done.stderr
     address = re.search(r"curl .*http://127.0.0.1:9464(/\S+)", done.stderr)

@@ -47,7 +47,9 @@ def test_a_new_training_does_not_join_the_average_of_yesterday(own_daemon, reach
         for step in (2, 3):
             crash(own_daemon)
             with pytest.warns(emad.ResumeWarning) as caught:
-                assert trainer.push(step, weights(1), wait=True).outcome == "applied"  # the step before has begun the average anew
+                assert (
+                    trainer.push(step, weights(1), wait=True).outcome == "applied"
+                )  # the step before has begun the average anew
             assert len(caught) == 1
             assert caught[0].filename == __file__
             assert not trainer.resumed
@@ -55,7 +57,9 @@ def test_a_new_training_does_not_join_the_average_of_yesterday(own_daemon, reach
             assert value_of(reached, name) == (step, 1)
         own_daemon.logged("is of another average than the one that is trained")
         directory = own_daemon.directory / "state" / "checkpoints"
-        assert [path.name for path in directory.iterdir()] == [name]  # the checkpoint of yesterday, until there is a newer one
+        assert [path.name for path in directory.iterdir()] == [
+            name
+        ]  # the checkpoint of yesterday, until there is a newer one
         reached.checkpoint(name)
         assert sorted(path.name.partition("%%old-")[0] for path in directory.iterdir()) == [name, name]
 
@@ -145,7 +149,9 @@ DROP_INS = {
     "ModelEMA": (lambda model, **options: emad.torch.ModelEMA(model, **options), "update"),
     "AveragedModel": (lambda model, **options: emad.torch.AveragedModel(model, **options), "update_parameters"),
     "AveragedModel with a function": (
-        lambda model, **options: emad.torch.AveragedModel(model, avg_fn=lambda average, weight, _: (average + weight) / 2, **options),
+        lambda model, **options: emad.torch.AveragedModel(
+            model, avg_fn=lambda average, weight, _: (average + weight) / 2, **options
+        ),
         "update_parameters",
     ),
     "ModelEmaV3": (lambda model, **options: emad.torch.ModelEmaV3(model, **options), "update"),
@@ -182,7 +188,10 @@ def test_a_training_that_went_back_is_told_both_steps_and_the_choices(client, na
     with pytest.warns(emad.ResumeWarning, match="20.*40.*rewind='back'.*rewind='continue'.*resume='never'") as caught:
         client.trainer(name, model.state_dict(), start_step=20).close()
     assert caught[0].filename == __file__
-    with pytest.warns(emad.ResumeWarning, match="20.*40") as caught, emad.torch.ModelEMA(model, name=name, client=client, updates=20) as ema:
+    with (
+        pytest.warns(emad.ResumeWarning, match="20.*40") as caught,
+        emad.torch.ModelEMA(model, name=name, client=client, updates=20) as ema,
+    ):
         ema.update(model)
     assert caught[0].filename == __file__
 

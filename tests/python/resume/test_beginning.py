@@ -19,7 +19,9 @@ from emad._models import optimizers
 from ports import free_port
 from users_script import HALF, Script, bring_back, reasons, said, same, whole
 
-TELLS_OF_STEPS = pytest.mark.skipif(optimizers._register is None, reason="this PyTorch does not tell which optimizer makes a step")
+TELLS_OF_STEPS = pytest.mark.skipif(
+    optimizers._register is None, reason="this PyTorch does not tell which optimizer makes a step"
+)
 
 
 # The newest snapshot
@@ -234,7 +236,11 @@ def test_an_average_of_a_function_of_one_s_own_goes_on_with_the_optimizer(client
             model.load_state_dict(checkpoint[0])
             optimizer.load_state_dict(checkpoint[1])
         averaged = emad.torch.AveragedModel(
-            model, avg_fn=lambda average, weight, _: (average + weight) / 2, optimizer=optimizer if gives else None, name=name, client=client
+            model,
+            avg_fn=lambda average, weight, _: (average + weight) / 2,
+            optimizer=optimizer if gives else None,
+            name=name,
+            client=client,
         )
         for step in range(first, last + 1):
             inputs = torch.randn(8, 4, generator=torch.Generator().manual_seed(step))
@@ -272,7 +278,10 @@ def test_a_model_of_another_dtype_is_told_by_its_optimizer(client, name, caplog,
         with pytest.warns(emad.ResumeWarning) if converts else contextlib.nullcontext():
             ema.update(model)
         assert ema.updates == (9 if converts else 1)
-        expected = {key: ((average if converts else start)[key].float() + value.float()) / 2 for key, value in model.state_dict().items()}
+        expected = {
+            key: ((average if converts else start)[key].float() + value.float()) / 2
+            for key, value in model.state_dict().items()
+        }
         torch.testing.assert_close(dict(ema.state_dict()["ema"]), expected)
     assert reasons(caplog) == ([] if converts else ["other_weights"])
 
@@ -286,7 +295,9 @@ def test_a_cell_that_is_run_again_with_another_width_begins_anew(client, name, c
         model = torch.nn.Linear(5, 3)
         return emad.torch.ModelEMA(model, name=name, client=client, **options), model
 
-    with pytest.raises(emad.ManifestError, match="resume=adapt"):  # without an optimizer this may be a script that reads the average
+    with pytest.raises(
+        emad.ManifestError, match="resume=adapt"
+    ):  # without an optimizer this may be a script that reads the average
         wider()
     optimizer = torch.optim.Adam([torch.zeros(1)])
     ema, model = wider(optimizer=optimizer)
@@ -317,7 +328,9 @@ def test_a_cell_that_is_run_again_with_other_schedules_begins_anew(client, name,
 def test_a_cell_that_is_run_again_with_another_layer_begins_anew(client, name, caplog):
     for count in (1, 2, 1):
         model = torch.nn.Sequential(*(torch.nn.Linear(3, 3, bias=False) for _ in range(count)))
-        with emad.torch.ModelEMA(model, name=name, client=client, optimizer=torch.optim.Adam(model.parameters())) as ema:
+        with emad.torch.ModelEMA(
+            model, name=name, client=client, optimizer=torch.optim.Adam(model.parameters())
+        ) as ema:
             ema.update(model)
             assert ema.updates == 1
     assert reasons(caplog) == ["mismatch"] * 2
@@ -344,7 +357,9 @@ def test_a_decay_that_is_changed_on_the_way_does_not_warm_up_again(client, name)
     average = script.end()
     script = Script(client, name, checkpoint=checkpoint, schedule=None, decay=0.8, tau=4)
     weights, decay = script.train(9, 9)["model"], script.ema.decay(9)
-    torch.testing.assert_close(script.end(), {key: decay * average[key] + (1 - decay) * weights[key] for key in average})
+    torch.testing.assert_close(
+        script.end(), {key: decay * average[key] + (1 - decay) * weights[key] for key in average}
+    )
 
 
 def test_a_script_that_only_reads_the_average_leaves_it_its_profiles(client, name):
@@ -373,7 +388,9 @@ def test_a_wrong_schedule_is_refused_at_once_also_where_the_name_has_an_average(
         Script(client, name, schedule=mistake)
 
 
-def test_other_schedules_are_refused_where_the_weights_cannot_tell_whether_the_average_goes_on(client, name, run, tmp_path):
+def test_other_schedules_are_refused_where_the_weights_cannot_tell_whether_the_average_goes_on(
+    client, name, run, tmp_path
+):
     script = Script(client, f"{name}/exported")
     script.ema.save(tmp_path / "average.safetensors")
     script.end()
@@ -471,7 +488,9 @@ def held(daemon, name):
         f"ema = emad.torch.ModelEMA(model, name=sys.argv[2], url=sys.argv[1], timeout=240, schedule='{HALF}')\n"
         "ema.update(model); ema.flush(); print(flush=True); sys.stdin.read()\n"
     )
-    process = subprocess.Popen([sys.executable, "-c", program, daemon.url, name], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    process = subprocess.Popen(
+        [sys.executable, "-c", program, daemon.url, name], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    )
     process.stdout.readline()
     yield process
     process.kill()

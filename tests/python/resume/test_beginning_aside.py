@@ -23,9 +23,13 @@ def test_a_training_that_ends_before_its_first_update_leaves_the_run_as_it_is(cl
         assert same(average, view.state_dict())
 
 
-@pytest.mark.parametrize("options", [{}, {"loads_late": True}, {"gives": False, "loads_late": True}, {"optimizer": torch.optim.SGD}])
+@pytest.mark.parametrize(
+    "options", [{}, {"loads_late": True}, {"gives": False, "loads_late": True}, {"optimizer": torch.optim.SGD}]
+)
 @pytest.mark.parametrize("is_written", [False, True])
-def test_an_average_comes_back_to_a_training_that_was_once_started_without_its_checkpoint(client, name, caplog, options, is_written):
+def test_an_average_comes_back_to_a_training_that_was_once_started_without_its_checkpoint(
+    client, name, caplog, options, is_written
+):
     """is_written: the average of the mistaken start has a checkpoint, and has taken the place of the right one on disk."""
     kind = {"optimizer": options.get("optimizer", torch.optim.Adam)}
     script = Script(client, name, **kind)
@@ -51,7 +55,9 @@ def test_two_trainings_that_take_turns_under_one_name_keep_their_averages(client
             script = Script(client, name, seed=seed, checkpoint=checkpoints.get(seed), schedule=schedules[seed])
             checkpoints[seed] = script.train(first, first + 3)
             averages[seed] = script.end()
-    assert all(same(averages[seed], whole(client, f"{name}/{seed}", seed=seed, schedule=schedules[seed])) for seed in (0, 1))
+    assert all(
+        same(averages[seed], whole(client, f"{name}/{seed}", seed=seed, schedule=schedules[seed])) for seed in (0, 1)
+    )
 
 
 def test_an_average_that_comes_back_goes_back_with_its_training(client, name):
@@ -85,7 +91,9 @@ def test_a_loaded_state_finds_its_scores_in_the_average_that_was_set_aside(clien
         assert view.step == 3 and same(best, view.state_dict())
 
 
-@pytest.mark.parametrize("options", [{"schedule": "constant:decay=0.75"}, {"schedule": "constant:decay=0.75", "profiles": {"slow": "swa"}}])
+@pytest.mark.parametrize(
+    "options", [{"schedule": "constant:decay=0.75"}, {"schedule": "constant:decay=0.75", "profiles": {"slow": "swa"}}]
+)
 @pytest.mark.parametrize("last", [5, 8])
 def test_a_loaded_state_keeps_its_scores_under_other_schedules(client, name, options, last):
     script = Script(client, name)

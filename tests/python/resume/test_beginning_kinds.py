@@ -36,7 +36,9 @@ def train(request, client):
         torch.manual_seed(seed)
         model = torch.nn.Sequential(torch.nn.Linear(4, 3), torch.nn.BatchNorm1d(3))
         optimizer = torch.optim.Adam(model.parameters(), lr=0.1)
-        with make(model, decay, name=name, client=client, optimizer=optimizer if request.param[1] == "optimizer" else None) as ema:
+        with make(
+            model, decay, name=name, client=client, optimizer=optimizer if request.param[1] == "optimizer" else None
+        ) as ema:
             for loader, state in zip((model, optimizer), copy.deepcopy(checkpoint or ())):
                 loader.load_state_dict(state)
             for step in range(first, last + 1):

@@ -33,7 +33,9 @@ class Script:
             version = self.reference.push(weights)
             checks.wait_until(lambda: not self.episode.client.show("net")["snapshot_pending"], "the snapshot= files")
         checks.served(self.episode, "net")
-        return Saved(copy.deepcopy(job.ema.state_dict()), version, self.reference.current.origin, self.reference.current.writer)
+        return Saved(
+            copy.deepcopy(job.ema.state_dict()), version, self.reference.current.origin, self.reference.current.writer
+        )
 
     def do(self, operation, saved=None, *arguments):
         """A resume starts from `saved`."""

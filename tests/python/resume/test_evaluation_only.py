@@ -38,17 +38,27 @@ def stored(client, name):
     for best in (None, "accuracy", "loss"):
         with client.view(name, best=best) as view:
             versions.append((view.step, plain(dict(view.state_dict()))))
-    return versions, history["run"]["id"], history["archived"], sorted(row["step"] for row in history["snapshots"]), client.scores(name)
+    return (
+        versions,
+        history["run"]["id"],
+        history["archived"],
+        sorted(row["step"] for row in history["snapshots"]),
+        client.scores(name),
+    )
 
 
-@pytest.mark.parametrize("kind", [pytest.param(kind, marks=[pytest.mark.long] * (kind != "ModelEMA")) for kind in KINDS])
+@pytest.mark.parametrize(
+    "kind", [pytest.param(kind, marks=[pytest.mark.long] * (kind != "ModelEMA")) for kind in KINDS]
+)
 @pytest.mark.parametrize("way", ["one EMA", "an EMA for each", "collected", "never"])
 def test_the_run_is_the_finished_one_again(client, name, kind, way):
     states, training = finished(kind, client, name), None
     before = stored(client, name)
     for index in (1, 0, 2, 0):
         if training is None or way == "an EMA for each":
-            training = Training(kind, 1, name=name, client=client, profiles=PROFILES, resume="never" if way == "never" else None)
+            training = Training(
+                kind, 1, name=name, client=client, profiles=PROFILES, resume="never" if way == "never" else None
+            )
         training.ema.load_state_dict(copy.deepcopy(states[index]))
         training.shown()
     assert stored(client, name) == before
@@ -69,7 +79,9 @@ STORED_OTHERWISE = [
 ]
 
 
-@pytest.mark.parametrize(("index", "options"), [*itertools.product((0, 2), SERVED), *itertools.product((0, 1), STORED_OTHERWISE)])
+@pytest.mark.parametrize(
+    ("index", "options"), [*itertools.product((0, 2), SERVED), *itertools.product((0, 1), STORED_OTHERWISE)]
+)
 @pytest.mark.parametrize("has_header", [True, False])
 @pytest.mark.filterwarnings("ignore:.*lacks the profiles")
 def test_a_script_with_other_profiles_changes_them_only_when_it_trains(client, name, index, has_header, options):
@@ -83,7 +95,9 @@ def test_a_script_with_other_profiles_changes_them_only_when_it_trains(client, n
     state, trained = finished("ModelEMA", client, name)[index], []
     before = stored(client, name)
     with loaded(name)[1] as ema:
-        torch.testing.assert_close(ema.state_dict()["ema"], state["ema"], rtol=0, atol=0, check_dtype="precision" not in options)
+        torch.testing.assert_close(
+            ema.state_dict()["ema"], state["ema"], rtol=0, atol=0, check_dtype="precision" not in options
+        )
     assert stored(client, name) == before
     for model, ema in map(loaded, (name, f"{name}/new")):
         with ema:
@@ -114,7 +128,10 @@ input()
 
 @pytest.mark.long
 @pytest.mark.parametrize("death", ["preempted", "killed", "killed with its daemon"])
-@pytest.mark.parametrize(("use", "steps"), [("", [9, 9]), ("ema.update(model)", [4]), ("ema.score(loss=1)", [3]), ("ema.ema[0].bias.zero_()", [3])])
+@pytest.mark.parametrize(
+    ("use", "steps"),
+    [("", [9, 9]), ("ema.update(model)", [4]), ("ema.score(loss=1)", [3]), ("ema.ema[0].bias.zero_()", [3])],
+)
 def test_the_run_comes_back_if_a_job_dies_that_has_changed_nothing(tmp_path, death, use, steps):
     with BatchNode(tmp_path) as node:
         job = node.python(slurm(1), KILLED, use)
@@ -128,7 +145,9 @@ def test_the_run_comes_back_if_a_job_dies_that_has_changed_nothing(tmp_path, dea
             job.kill()
         wait_gone(daemon)
         exports = ([], ["--best", "accuracy"]) if not use else ([],)
-        assert [node.emactl({}, "export", "net", "-o", "net.safetensors", *more)[0]["step"] for more in exports] == steps
+        assert [
+            node.emactl({}, "export", "net", "-o", "net.safetensors", *more)[0]["step"] for more in exports
+        ] == steps
 
 
 @pytest.mark.long

@@ -33,7 +33,14 @@ class Site:
     def loaded(self, name="net", **options):
         model = torch.nn.Sequential(torch.nn.Linear(3, 3), torch.nn.BatchNorm1d(3))
         model.load_state_dict({key: 2 * value for key, value in self.states[0]["ema"].items()})
-        ema = emad.torch.ModelEMA(model, name=name, url=self.url, timeout=WAIT_SECONDS, profiles=PROFILES, **(options or {"decay": 0.9, "tau": 2}))
+        ema = emad.torch.ModelEMA(
+            model,
+            name=name,
+            url=self.url,
+            timeout=WAIT_SECONDS,
+            profiles=PROFILES,
+            **(options or {"decay": 0.9, "tau": 2}),
+        )
         ema.load_state_dict(copy.deepcopy(self.states[0]))
         ema.flush()
         return model, ema

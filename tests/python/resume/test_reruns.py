@@ -21,7 +21,9 @@ WAYS_OUT = "resume='must'.*resume='never'"
 
 def network(seed):
     torch.manual_seed(seed)
-    return torch.nn.Sequential(torch.nn.Linear(12, 12), torch.nn.BatchNorm1d(12), torch.nn.Tanh(), torch.nn.Linear(12, 12))
+    return torch.nn.Sequential(
+        torch.nn.Linear(12, 12), torch.nn.BatchNorm1d(12), torch.nn.Tanh(), torch.nn.Linear(12, 12)
+    )
 
 
 class Job:
@@ -43,7 +45,9 @@ class Job:
         return self
 
     def make(self):
-        self.ema = self.case.make(getattr(emad.torch, self.case.name) if self.options else self.case.original(), self.model, **self.options)
+        self.ema = self.case.make(
+            getattr(emad.torch, self.case.name) if self.options else self.case.original(), self.model, **self.options
+        )
 
     def steps(self, updates=False):
         for _ in range(5):
@@ -121,14 +125,21 @@ def test_a_checkpoint_without_an_ema_may_be_loaded_after_the_constructor(client,
     saved = Job("ModelEMA", 5).run("make steps save").saved
     expected = Job("ModelEMA").run("load make read train read", saved).reads
     for _ in ("a new name", "a used name"):
-        assert Job("ModelEMA", **{"name": name, "client": client, **options}).run("make load read train read", saved).reads == expected
+        assert (
+            Job("ModelEMA", **{"name": name, "client": client, **options}).run("make load read train read", saved).reads
+            == expected
+        )
 
 
 @pytest.mark.parametrize("kind", CLASSES)
 def test_a_resume_is_exact_and_silent(client, name, kind):
     expected = Job(kind).run("make train count train read").reads
     saved = Job(kind, name=name, client=client).run("make train save save_ema").saved
-    for loads, options in (("load", {}), ("load load_ema", {"gives_optimizer": False}), ("load load_ema", {"resume": "never"})):
+    for loads, options in (
+        ("load", {}),
+        ("load load_ema", {"gives_optimizer": False}),
+        ("load load_ema", {"resume": "never"}),
+    ):
         job = Job(kind, 1, name=name, client=client, **options).run(f"make {loads} count train read", saved)
         assert job.reads == expected and not job.warnings, options
 
@@ -141,12 +152,21 @@ def test_a_guess_warns_once_with_both_ways_out(client, name, script):
     with pytest.raises(emad.ResumeWarning, match=WAYS_OUT):
         raise warning
     assert job.reads[:1] in ([], [[5]])
-    assert not Job("ModelEMA", 1, gives_optimizer=False, name=name, client=client, resume="must").run(script, saved).warnings
+    assert (
+        not Job("ModelEMA", 1, gives_optimizer=False, name=name, client=client, resume="must")
+        .run(script, saved)
+        .warnings
+    )
 
 
 @pytest.mark.parametrize(
     ("schedule", "write", "warns"),
-    [("constant:decay=0.999", "pretrained", True), ("constant:decay=0.999", "head", False), ("yolo", "pretrained", False), ("swa", "pretrained", False)],
+    [
+        ("constant:decay=0.999", "pretrained", True),
+        ("constant:decay=0.999", "head", False),
+        ("yolo", "pretrained", False),
+        ("swa", "pretrained", False),
+    ],
 )
 def test_replaced_weights_that_the_ema_would_keep_are_warned_of(client, name, schedule, write, warns):
     for options in ({"name": name}, {"name": name}, {"gives_optimizer": False}):
@@ -187,14 +207,19 @@ class Transformer(torch.nn.Module):
     def __init__(self):
         super().__init__()
         self.positions = torch.nn.Parameter(torch.arange(4096 * 32.0).sin().view(-1, 32), requires_grad=False)
-        self.layers = torch.nn.Sequential(*(torch.nn.TransformerEncoderLayer(32, 2, 64, 0.0, batch_first=True) for _ in range(2)))
+        self.layers = torch.nn.Sequential(
+            *(torch.nn.TransformerEncoderLayer(32, 2, 64, 0.0, batch_first=True) for _ in range(2))
+        )
 
     def forward(self, x):
         return self.layers(x + self.positions[:8])
 
 
 def convolutions():
-    blocks = ((torch.nn.Conv1d(*sizes, 3, padding=1), torch.nn.BatchNorm1d(sizes[1]), torch.nn.GELU()) for sizes in ((8, 32), (32, 32), (32, 8)))
+    blocks = (
+        (torch.nn.Conv1d(*sizes, 3, padding=1), torch.nn.BatchNorm1d(sizes[1]), torch.nn.GELU())
+        for sizes in ((8, 32), (32, 32), (32, 8))
+    )
     return torch.nn.Sequential(*itertools.chain(*blocks))
 
 
@@ -214,4 +239,6 @@ def test_a_network_resembles_its_own_past_and_no_other_seed(build):
             (model(inputs) - inputs.roll(1, 1).abs()).square().mean().backward()
             optimizer.step()
     for (seed, one), (other_seed, other) in itertools.combinations(stages, 2):
-        assert (sum(resemblance.vote(one[key], other[key]) for key in resemblance.choose(one)) > 0) == (seed == other_seed)
+        assert (sum(resemblance.vote(one[key], other[key]) for key in resemblance.choose(one)) > 0) == (
+            seed == other_seed
+        )

@@ -182,13 +182,18 @@ os._exit(0)  # the daemons have to restore the run
 """
 
 
-@pytest.mark.parametrize("layout", ["replicas", pytest.param("shards", marks=need_dcp), pytest.param("flat", marks=need_dcp)])
+@pytest.mark.parametrize(
+    "layout", ["replicas", pytest.param("shards", marks=need_dcp), pytest.param("flat", marks=need_dcp)]
+)
 @pytest.mark.parametrize("node_count", [1, 2])
 def test_all_ranks_have_the_script_s_own_ema(tmp_path, name, layout, node_count):
     with running_nodes(tmp_path, [HERE] * node_count) as nodes:
         run_ranks(nodes[0], ["-c", PROGRAM, name, layout, tmp_path, str(node_count)], nodes=nodes)
         for node in nodes:
-            with emad.Client(node.url, WAIT_SECONDS) as client, client.view(name, min_step=6, tensors=[], part=True) as view:
+            with (
+                emad.Client(node.url, WAIT_SECONDS) as client,
+                client.view(name, min_step=6, tensors=[], part=True) as view,
+            ):
                 assert view.step == 6
 
 

@@ -77,4 +77,6 @@ def test_several_ranks_resume(daemon):
 @pytest.mark.long
 @pytest.mark.parametrize("kind", AXES.kind)
 def test_several_ranks_resume_each_class(daemon, kind):
-    check_with_ranks(daemon, pairwise_by_chance(case for case in ALL if case.kind == kind and case.topology != "single"))
+    check_with_ranks(
+        daemon, pairwise_by_chance(case for case in ALL if case.kind == kind and case.topology != "single")
+    )

@@ -25,7 +25,14 @@ def profiles_of(client, name):
     return found
 
 
-SCHEDULES = ["swa", "yolo:decay=0.9,tau=3,cadence=2", "constant:decay=0.9,begin=7", "edm", "bema:update_freq=2", "ema-pytorch:update_every=2,update_after_step=2"]
+SCHEDULES = [
+    "swa",
+    "yolo:decay=0.9,tau=3,cadence=2",
+    "constant:decay=0.9,begin=7",
+    "edm",
+    "bema:update_freq=2",
+    "ema-pytorch:update_every=2,update_after_step=2",
+]
 
 
 @pytest.mark.parametrize("schedule", SCHEDULES)

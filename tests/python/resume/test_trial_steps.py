@@ -108,7 +108,9 @@ class SetFromData(torch.nn.Module):
 
 @pytest.mark.parametrize("is_counted", [True, False])
 @pytest.mark.parametrize(("kind", "gives_optimizer"), CASES)
-def test_a_first_batch_that_sets_parameters_comes_after_the_start_whatever_the_name_had(client, name, kind, gives_optimizer, is_counted):
+def test_a_first_batch_that_sets_parameters_comes_after_the_start_whatever_the_name_had(
+    client, name, kind, gives_optimizer, is_counted
+):
     def layers():
         return torch.nn.Sequential(torch.nn.Linear(3, 3), SetFromData(is_counted), torch.nn.BatchNorm1d(3))
 

@@ -44,9 +44,15 @@ def latest(client, name):
 
 def test_one_run_gives_several_metrics_each_with_its_direction(watch, client, name):
     command = """echo '{"acc,none": 0.5, "crps": 2, "n": 9}'; echo 'INFO skill = 7' >&2; echo Done in 3 s"""
-    done = watch(command, "--json", "--score", "acc,none", "--score", "crps", "--score", "skill=min", "--score", "absent=max")
+    done = watch(
+        command, "--json", "--score", "acc,none", "--score", "crps", "--score", "skill=min", "--score", "absent=max"
+    )
     answer = json.loads(done.stdout)
-    assert (answer["value"], answer["scores"], len(answer["warnings"])) == (0.5, {"acc,none": 0.5, "crps": 2, "skill": 7}, 1)
+    assert (answer["value"], answer["scores"], len(answer["warnings"])) == (
+        0.5,
+        {"acc,none": 0.5, "crps": 2, "skill": 7},
+        1,
+    )
     assert latest(client, name) == {"acc,none": (0.5, False), "crps": (2, True), "skill": (7, True)}
     assert done.returncode == 0 and "INFO skill = 7" in done.stderr
 
@@ -54,7 +60,11 @@ def test_one_run_gives_several_metrics_each_with_its_direction(watch, client, na
 def test_a_guess_shows_its_line_and_its_number(watch, client, name):
     done = watch("echo 0.9134; echo Done in 12.3 s", "--score", "accuracy=max")
     (warning,) = [line for line in done.stderr.splitlines() if line.startswith("warning")]
-    assert "Done in 12.3 s" in warning and warning.count("12.3") == 2 and latest(client, name) == {"accuracy": (12.3, False)}
+    assert (
+        "Done in 12.3 s" in warning
+        and warning.count("12.3") == 2
+        and latest(client, name) == {"accuracy": (12.3, False)}
+    )
 
 
 def test_a_metric_is_found_far_from_the_end_of_a_long_output(watch, client, name):
@@ -63,7 +73,11 @@ def test_a_metric_is_found_far_from_the_end_of_a_long_output(watch, client, name
 
 
 def test_watch_remarks_only_on_a_direction_that_the_name_does_not_give(watch):
-    assert [f"{score}=max" in watch("echo 1", "--score", score).stderr for score in ("loss", "skill", "skill")] == [False, True, False]
+    assert [f"{score}=max" in watch("echo 1", "--score", score).stderr for score in ("loss", "skill", "skill")] == [
+        False,
+        True,
+        False,
+    ]
 
 
 def test_watch_rejects_a_name_before_it_evaluates(watch, tmp_path):
@@ -75,7 +89,9 @@ def test_a_guessed_direction_is_announced_once_per_run(score, push, client, name
         warnings.simplefilter("always")
         for step in (2, 3):
             push(step)
-            score({"bits_per_byte": 1, "accuracy": 1, "skill": 1, "rank": 1}, lower={"rank": True} if step == 2 else None)
+            score(
+                {"bits_per_byte": 1, "accuracy": 1, "skill": 1, "rank": 1}, lower={"rank": True} if step == 2 else None
+            )
     (warning,), (record,) = caught, caplog.records
     assert warning.category is emad.MetricWarning and record.levelno == logging.INFO
     assert [key in str(warning.message) for key in ("skill", "accuracy", "rank")] == [True, False, False]
@@ -84,7 +100,17 @@ def test_a_guessed_direction_is_announced_once_per_run(score, push, client, name
 
 
 def test_a_bad_name_or_value_costs_no_other_metric(score, client, name):
-    bad = {"a\nb": 1, "": 1, "x" * 129: 1, "a\0": 1, "\udce9": 1, 7: 1, "alias": "hellaswag", "matrix": np.eye(2), "nothing": None}
+    bad = {
+        "a\nb": 1,
+        "": 1,
+        "x" * 129: 1,
+        "a\0": 1,
+        "\udce9": 1,
+        7: 1,
+        "alias": "hellaswag",
+        "matrix": np.eye(2),
+        "nothing": None,
+    }
     with pytest.warns(emad.MetricWarning) as caught:
         score({**bad, **dict.fromkeys(NAMES, 0.5)}, lower=False)
     assert (len(caught), list(client.scores(name))) == (len(bad), NAMES)
@@ -97,11 +123,16 @@ def test_names_stay_text_through_a_restart_and_in_every_output(own_daemon, run, 
             view.score(dict.fromkeys(NAMES, 0.5), lower=False)
     own_daemon.kill()
     own_daemon.start()
-    assert [json.loads(line)["name"] for line in run("scores", name, "--json", url=own_daemon.url).stdout.splitlines()] == NAMES
+    assert [
+        json.loads(line)["name"] for line in run("scores", name, "--json", url=own_daemon.url).stdout.splitlines()
+    ] == NAMES
     assert next(csv.reader(io.StringIO(run("scores", name, "--csv", url=own_daemon.url).stdout)))[2:] == NAMES
     shown = run("show", name, url=own_daemon.url).stdout
     for key in NAMES:
-        assert key in shown and run("export", name, "--best", key, "-o", tmp_path / "best", url=own_daemon.url).returncode == 0
+        assert (
+            key in shown
+            and run("export", name, "--best", key, "-o", tmp_path / "best", url=own_daemon.url).returncode == 0
+        )
 
 
 def test_csv_has_a_row_per_step_and_profile_and_no_formula(score, push, run, name):

@@ -29,7 +29,10 @@ def test_a_loop_gets_each_score_of_an_evaluator_once(client, model, name):
         ema.score(own=1, lower=True)
         ema.update(model)
         score(client, ema, {"acc": 0.25}, "raw")
-        assert ema.new_scores() == [{"ema/step": 1, "ema/acc": 0.5, "ema/step_": 7}, {"ema/step": 2, "ema/raw/acc": 0.25}]
+        assert ema.new_scores() == [
+            {"ema/step": 1, "ema/acc": 0.5, "ema/step_": 7},
+            {"ema/step": 2, "ema/raw/acc": 0.25},
+        ]
         assert ema.new_scores() == []
         score(client, ema, {"acc": math.nan}, "raw")
         assert [math.isnan(row["ema/raw/acc"]) for row in ema.new_scores()] == [True]
@@ -41,7 +44,10 @@ def test_a_loop_gets_each_score_of_an_evaluator_once(client, model, name):
 
 @pytest.mark.parametrize("is_hung", [False, True])
 def test_new_scores_do_not_hold_up_a_loop_whose_daemon_is_gone(own_daemon, model, name, is_hung):
-    with warnings.catch_warnings(), emad.torch.ModelEMA(model, name=name, url=own_daemon.url, timeout=100 * WAIT_SECONDS) as ema:
+    with (
+        warnings.catch_warnings(),
+        emad.torch.ModelEMA(model, name=name, url=own_daemon.url, timeout=100 * WAIT_SECONDS) as ema,
+    ):
         warnings.simplefilter("ignore", emad.EmadWarning)
         ema.update(model)
         ema.flush()
@@ -59,9 +65,10 @@ def test_posthoc_keeps_snapshots_for_tune_and_reports_their_cost(client, name, t
     model = torch.nn.Sequential(torch.nn.Linear(512, 512), torch.nn.BatchNorm1d(512), torch.nn.Linear(512, 1))
     rules = ";drop=2.*"
     true = {"true": f"power:std=0.1{rules};average=*"}
-    with caplog.at_level(logging.WARNING, "emad"), emad.torch.ModelEMA(
-        model, name=name, client=client, posthoc=4, schedule="yolo" + rules, profiles=true
-    ) as ema:
+    with (
+        caplog.at_level(logging.WARNING, "emad"),
+        emad.torch.ModelEMA(model, name=name, client=client, posthoc=4, schedule="yolo" + rules, profiles=true) as ema,
+    ):
         for _ in range(8):
             model(torch.randn(4, 512))
             ema.update(model)
@@ -77,7 +84,10 @@ def test_posthoc_keeps_snapshots_for_tune_and_reports_their_cost(client, name, t
         tuned = client.tune(name, distance, lower=True, trials=3, std_range=(0.05, 0.1), directory=tmp_path)
     assert (tuned.step, tuned.best.std, tuned.best.value) == (8, 0.1, 0)
     on_disk = sum(row["bytes"] for row in client.history(name)["snapshots"] if row["step"] == 8)
-    assert (report.args["disk"], report.args["memory"]) == (f"{on_disk / 2**20:.1f} MiB", f"{2 * on_disk / 2**20:.1f} MiB")
+    assert (report.args["disk"], report.args["memory"]) == (
+        f"{on_disk / 2**20:.1f} MiB",
+        f"{2 * on_disk / 2**20:.1f} MiB",
+    )
 
 
 @pytest.mark.parametrize("value", [0, -1, 1.5, True])
@@ -97,7 +107,9 @@ def test_counters_and_timings_are_told_from_metrics():
 @pytest.mark.parametrize("kind", ["AveragedModel", "ModelEmaV3", "ExponentialMovingAverage"])
 def test_the_other_classes_take_posthoc_and_have_new_scores(client, model, name, tmp_path, kind):
     is_list = kind == "ExponentialMovingAverage"
-    with getattr(emad.torch, kind)(*((model.parameters(), 0.9) if is_list else (model,)), name=name, client=client, posthoc=2) as ema:
+    with getattr(emad.torch, kind)(
+        *((model.parameters(), 0.9) if is_list else (model,)), name=name, client=client, posthoc=2
+    ) as ema:
         for _ in range(4):
             getattr(ema, "update_parameters" if kind == "AveragedModel" else "update")(*(() if is_list else (model,)))
         score(client, ema, {"acc": 0.5})

@@ -87,7 +87,11 @@ def test_a_version_that_is_kept_is_listed_with_its_model(own_daemon, reached, tr
             (row,) = reached.list()["models"]
             status = reached.status()
             loaded = int(row["state"] == "memory")
-            assert (row["model"], status["models"], sum(user["models"] for user in status["users"])) == (name, loaded, loaded)
+            assert (row["model"], status["models"], sum(user["models"] for user in status["users"])) == (
+                name,
+                loaded,
+                loaded,
+            )
         trainer.close()
         own_daemon.kill()
         own_daemon.start()
@@ -99,7 +103,9 @@ def test_versions_that_are_no_longer_the_best_go_from_disk(own_daemon, reached, 
         push(trainer, step)
         score(reached, name, accuracy=step)
     assert own_daemon.stop() == 0
-    kept = {int(path.name.rpartition("@")[2]) for path in (own_daemon.directory / "state" / "checkpoints").glob(f"{name}@*")}
+    kept = {
+        int(path.name.rpartition("@")[2]) for path in (own_daemon.directory / "state" / "checkpoints").glob(f"{name}@*")
+    }
     assert len(kept) == 7 and kept >= {17, 18, 19, 20}
 
 
@@ -181,7 +187,12 @@ def test_raw_weights_and_their_average_are_scored_in_one_version(reached, traine
     assert [(step, profile) for step, profile, _ in seen] == [(2, "ema"), (2, "raw"), (12, "ema"), (12, "raw")]
     assert [value for _, profile, value in seen if profile == "raw"] == [2, 12]
     scores = reached.scores(name)["accuracy"]["scores"]
-    assert [(row["step"], row["profile"], row["value"]) for row in scores] == [(2, "ema", 1), (2, "raw", 2), (12, "ema", 3), (12, "raw", 4)]
+    assert [(row["step"], row["profile"], row["value"]) for row in scores] == [
+        (2, "ema", 1),
+        (2, "raw", 2),
+        (12, "ema", 3),
+        (12, "raw", 4),
+    ]
     with reached.view(name, "raw", step=2) as raw:
         assert float(raw["w"][0]) == 2
     with pytest.raises(emad.NoVersionError, match="no version of step 3"):
@@ -250,7 +261,9 @@ def test_watched_versions_can_be_scored_late_and_by_two(reached, trainer, name):
 
 
 @pytest.mark.parametrize("goes_on", [True, False])
-def test_a_watched_version_outlives_a_daemon_that_is_killed_before_it_is_scored(own_daemon, reached, trainer, name, goes_on):
+def test_a_watched_version_outlives_a_daemon_that_is_killed_before_it_is_scored(
+    own_daemon, reached, trainer, name, goes_on
+):
     push(trainer, 1)
     reached.checkpoint(name)
     push(trainer, 2)
@@ -266,7 +279,9 @@ def test_a_watched_version_outlives_a_daemon_that_is_killed_before_it_is_scored(
     assert raw_value(reached, name, "accuracy") == (2, 2)
 
 
-def test_a_watched_version_stays_when_the_daemon_dies_before_the_first_checkpoint_of_its_average(own_daemon, reached, trainer, name):
+def test_a_watched_version_stays_when_the_daemon_dies_before_the_first_checkpoint_of_its_average(
+    own_daemon, reached, trainer, name
+):
     push(trainer, 1)
     score(reached, name, accuracy=1)
     trainer.close()
@@ -287,8 +302,23 @@ def test_a_score_waits_for_a_daemon_that_is_started_anew(emactl, own_daemon, rea
     with reached.view(name) as view:
         pass
     go, begun = tmp_path / "go", tmp_path / "begun"
-    command = [emactl, "watch", name, "--socket", own_daemon.url, "--dir", tmp_path, "--until-step", "1", "--score", "speed", "--exec"]
-    with subprocess.Popen([*command, f"touch {begun}; while [ ! -e {go} ]; do sleep 0.1; done; echo 7"], stderr=subprocess.DEVNULL):
+    command = [
+        emactl,
+        "watch",
+        name,
+        "--socket",
+        own_daemon.url,
+        "--dir",
+        tmp_path,
+        "--until-step",
+        "1",
+        "--score",
+        "speed",
+        "--exec",
+    ]
+    with subprocess.Popen(
+        [*command, f"touch {begun}; while [ ! -e {go} ]; do sleep 0.1; done; echo 7"], stderr=subprocess.DEVNULL
+    ):
         while not begun.exists():
             time.sleep(0.01)
         own_daemon.stop()
@@ -361,7 +391,9 @@ def test_a_training_that_goes_on_from_an_earlier_step_takes_late_scores(reached,
     reached.checkpoint(name)
     trainer.close()
     for start in (5, 4):  # two crashes
-        with reached.trainer(name, weights(0), profiles=PROFILES, resume="must", rewind="aside", start_step=start) as other:
+        with reached.trainer(
+            name, weights(0), profiles=PROFILES, resume="must", rewind="aside", start_step=start
+        ) as other:
             push(other, start)
             reached.checkpoint(name)
     with shared, given_up:
@@ -409,7 +441,9 @@ def test_an_average_has_its_own_best_whenever_the_daemon_dies_while_it_comes_bac
         command += ["-e", f"inject=renameat2:signal=SIGKILL:when={count}"]
         with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as tracer:
             assert "attached" in tracer.stderr.readline()
-            with subprocess.Popen([emactl, "rollback", name, "--aside", "--socket", own_daemon.url], stdout=subprocess.DEVNULL) as back:
+            with subprocess.Popen(
+                [emactl, "rollback", name, "--aside", "--socket", own_daemon.url], stdout=subprocess.DEVNULL
+            ) as back:
                 while back.poll() is None and own_daemon.process.poll() is None:
                     time.sleep(0.01)
                 back.kill()  # it would wait for the next daemon
@@ -489,7 +523,13 @@ def test_many_scores_are_thinned_and_the_best_stays(reached, trainer, name):
 
 def test_emactl_scores_watches_and_exports(emactl, own_daemon, reached, trainer, name, tmp_path):
     def run(*arguments):
-        return subprocess.run([emactl, *arguments, "--socket", own_daemon.url], check=False, capture_output=True, text=True, timeout=WAIT_SECONDS)
+        return subprocess.run(
+            [emactl, *arguments, "--socket", own_daemon.url],
+            check=False,
+            capture_output=True,
+            text=True,
+            timeout=WAIT_SECONDS,
+        )
 
     push(trainer, 1, 2)
     command = "echo step 7 and accuracy: 0.25"

@@ -59,7 +59,9 @@ class Training:
             update = getattr(self.average, "update_parameters", getattr(self.average, "update", None))
             update(*() if isinstance(self.average, ExponentialMovingAverage) else (self.model,))
             self.average.score(accuracy=accuracy)
-        return copy.deepcopy({"step": self.step, "model": self.model.state_dict(), "average": self.average.state_dict()})
+        return copy.deepcopy(
+            {"step": self.step, "model": self.model.state_dict(), "average": self.average.state_dict()}
+        )
 
 
 @pytest.mark.parametrize("kind", [ModelEMA, AveragedModel, ExponentialMovingAverage])

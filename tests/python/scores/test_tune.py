@@ -106,14 +106,31 @@ def test_the_command_and_the_function_run_the_same_search(tune, client, run, tmp
     assert [trial["std"] for trial in answer["trials"]] == [trial.std for trial in tuned.trials]
     assert answer["best"]["std"] == tuned.best.std == pytest.approx(0.07, rel=0.08)
     assert (answer["step"], answer["lower"], answer["file"]) == (800, False, "best.safetensors")
-    assert run("posthoc", MODEL, "--std", tuned.best.std, "-S", 800, "-d", "f16", "-o", tmp_path / "again").returncode == 0
+    assert (
+        run("posthoc", MODEL, "--std", tuned.best.std, "-S", 800, "-d", "f16", "-o", tmp_path / "again").returncode == 0
+    )
     assert (tmp_path / "again").read_bytes() == (tmp_path / "best.safetensors").read_bytes()
 
 
 def test_people_get_progress_a_table_and_a_curve(trained, run, tmp_path):
-    done = run("tune", MODEL, "--score", "quality=max", "-x", f"ls $(dirname {{file}}) >>seen; {PEAK}", "--trials", 5, cwd=tmp_path)
+    done = run(
+        "tune",
+        MODEL,
+        "--score",
+        "quality=max",
+        "-x",
+        f"ls $(dirname {{file}}) >>seen; {PEAK}",
+        "--trials",
+        5,
+        cwd=tmp_path,
+    )
     assert done.returncode == 0 and [f"{number}/5" in done.stderr for number in range(1, 6)] == [True] * 5
-    assert done.stdout.count(" % ") == 5 and done.stdout.count("* ") == 1 and "█" in done.stdout and "in 3 s" not in done.stdout
+    assert (
+        done.stdout.count(" % ") == 5
+        and done.stdout.count("* ") == 1
+        and "█" in done.stdout
+        and "in 3 s" not in done.stdout
+    )
     assert (tmp_path / "seen").read_text().count(".safetensors") == 6  # one at a time, and the run's own EMA
 
 
@@ -159,7 +176,12 @@ def test_the_runs_own_ema_is_the_first_row_and_the_last_line_has_the_gain(traine
     printed = run("tune", MODEL, "--score", "quality=max", "-x", PEAK, "-o", "best.safetensors", cwd=tmp_path).stdout
     for lines in (printed.splitlines(), str(tuned).splitlines()):
         assert lines[1].startswith("own") and lines[-1].startswith("The gain over the run's own EMA is")
-    assert "no gain" in run("tune", MODEL, "--score", "loss", "-x", "echo {std}", "--range", "0.1:0.2", cwd=tmp_path).stdout.splitlines()[-1]
+    assert (
+        "no gain"
+        in run(
+            "tune", MODEL, "--score", "loss", "-x", "echo {std}", "--range", "0.1:0.2", cwd=tmp_path
+        ).stdout.splitlines()[-1]
+    )
     assert tune("--from", client.show(MODEL)["snapshot_dir"])["own"] is None
 
 
@@ -195,7 +217,9 @@ def test_a_guessed_metric_warns_only_once(tune):
 
 
 def test_failed_evaluations_are_reported_and_skipped(tune, run, tmp_path):
-    answer = tune(command="case {std} in 0.0529) exit 3;; 0.01) kill -9 $$;; 0.28) echo nan; exit;; 0.161) exit;; esac; " + PEAK)
+    answer = tune(
+        command="case {std} in 0.0529) exit 3;; 0.01) kill -9 $$;; 0.28) echo nan; exit;; 0.161) exit;; esac; " + PEAK
+    )
     assert [trial["std"] for trial in answer["trials"] if trial["value"] is None] == [0.01, 0.0529, 0.161, 0.28]
     assert answer["best"]["std"] == pytest.approx(0.07, rel=0.15) and len(answer["warnings"]) >= 4
     done = run("tune", MODEL, "--score", "loss", "-x", "false", "-o", "best.safetensors", cwd=tmp_path)
@@ -203,7 +227,11 @@ def test_failed_evaluations_are_reported_and_skipped(tune, run, tmp_path):
 
 
 def test_it_warns_of_a_best_length_at_the_edge_and_of_too_few_snapshots(tune, client, tmp_path):
-    for arguments, expected in (("--range 0.05:0.2", (0, 0)), ("--range 0.1:0.2", (1, 0)), (f"--step {2 * EVERY}", (0, 1))):
+    for arguments, expected in (
+        ("--range 0.05:0.2", (0, 0)),
+        ("--range 0.1:0.2", (1, 0)),
+        (f"--step {2 * EVERY}", (0, 1)),
+    ):
         answer = tune("--trials", "8", *arguments.split())
         assert (answer["at_edge"], answer["few_snapshots"], len(answer["warnings"])) == (*expected, sum(expected))
     with pytest.warns(emad.MetricWarning):
@@ -219,7 +247,9 @@ def test_an_interrupted_search_resumes(tune, run, tmp_path, number):
     journal.write_text(journal.read_text() + "0.07 99")  # cut short by a crash
     answer = tune(command=command)
     assert answer["resumed"] == 3 and answer["trials"] == tune()["trials"]
-    assert len((tmp_path / "calls").read_text().split()) == 1 + len(answer["trials"]) + 2  # interrupted; repeated; own EMA
+    assert (
+        len((tmp_path / "calls").read_text().split()) == 1 + len(answer["trials"]) + 2
+    )  # interrupted; repeated; own EMA
     assert [path.name for path in tmp_path.iterdir()] == ["calls"]
 
 
@@ -248,7 +278,10 @@ def test_the_direction_comes_from_the_runs_scores_or_else_the_name(tune, client,
     for score, lower in (("places", True), ("fid", True), ("accuracy", False), ("fid=max", False)):
         assert tune("--trials", "3", score=score, command="echo {std}")["lower"] == lower
     with pytest.warns(emad.MetricWarning):
-        tuned = [client.tune(MODEL, peak, score=score, files=True, trials=3, directory=tmp_path) for score in ("places", "accuracy", None)]
+        tuned = [
+            client.tune(MODEL, peak, score=score, files=True, trials=3, directory=tmp_path)
+            for score in ("places", "accuracy", None)
+        ]
     assert [each.lower for each in tuned] == [True, False, True]
 
 
@@ -257,7 +290,15 @@ def test_a_function_gets_a_state_dict(trained, client, tmp_path):
     output = tmp_path / "best.pt"
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", emad.MetricWarning)
-        tuned = client.tune(MODEL, lambda state: state["w"].var(), lower=True, trials=3, dtype=torch.float32, output=output, directory=tmp_path)
+        tuned = client.tune(
+            MODEL,
+            lambda state: state["w"].var(),
+            lower=True,
+            trials=3,
+            dtype=torch.float32,
+            output=output,
+            directory=tmp_path,
+        )
     weights = torch.load(output)["w"]
     assert (weights.dtype, float(weights.var())) == (torch.float32, tuned.best.value)
 
@@ -271,7 +312,9 @@ def test_candidates_can_be_hugging_face_directories(trained, tune, tmp_path):
     answer = tune("--like", like, "-o", "best", "--trials", "3", command=command)
     assert [Path(line).name for line in (tmp_path / "seen").read_text().split()] == ["model.safetensors"] * 4
     assert tune("-o", "best.safetensors", "--trials", "3", "--dtype", "f32")["best"] == answer["best"]
-    written, expected = (safetensors_numpy.load_file(tmp_path / name)["w"] for name in ("best/model.safetensors", "best.safetensors"))
+    written, expected = (
+        safetensors_numpy.load_file(tmp_path / name)["w"] for name in ("best/model.safetensors", "best.safetensors")
+    )
     assert np.array_equal(written, expected) and not list(tmp_path.glob("emad-tune-*"))
 
 
@@ -279,11 +322,15 @@ def test_candidates_can_be_hugging_face_directories(trained, tune, tmp_path):
 def test_candidates_can_be_diffusers_pipelines(trained, run, tmp_path, command):
     for part, key in (("unet", "w"), ("vae", "other")):
         (tmp_path / "like" / part).mkdir(parents=True)
-        safetensors_numpy.save_file({key: np.zeros(SIZE, np.float32)}, tmp_path / "like" / part / "diffusion_pytorch_model.safetensors")
+        safetensors_numpy.save_file(
+            {key: np.zeros(SIZE, np.float32)}, tmp_path / "like" / part / "diffusion_pytorch_model.safetensors"
+        )
     (tmp_path / "like/model_index.json").write_text("{}")
     check = "cmp {dir}/vae/*.safetensors like/vae/*.safetensors && ! cmp -s {dir}/unet/*.safetensors like/unet/*.safetensors && echo 1"
     done = run(*command, MODEL, "--like", "like", "--score", "loss", "-x", check, "--json", cwd=tmp_path)
-    assert done.returncode == 0 and json.loads(done.stdout).get("best", json.loads(done.stdout))["value"] == 1, done.stderr
+    assert done.returncode == 0 and json.loads(done.stdout).get("best", json.loads(done.stdout))["value"] == 1, (
+        done.stderr
+    )
 
 
 @pytest.mark.parametrize(
@@ -308,7 +355,10 @@ def test_a_search_right_after_the_run_waits_for_the_last_snapshot(run, tmp_path)
     slow.start()
     weights = {"w": np.ones(2**18, np.float32)}
     try:
-        with emad.Client(slow.url, timeout=WAIT_SECONDS) as client, client.trainer(MODEL, weights, profiles=PROFILES) as trainer:
+        with (
+            emad.Client(slow.url, timeout=WAIT_SECONDS) as client,
+            client.trainer(MODEL, weights, profiles=PROFILES) as trainer,
+        ):
             for step in (EVERY, 2 * EVERY):
                 trainer.push(step, weights, wait=True)
             with pytest.warns(emad.MetricWarning):
@@ -322,9 +372,16 @@ def test_a_search_right_after_the_run_waits_for_the_last_snapshot(run, tmp_path)
 
 @pytest.mark.parametrize(("nodes", "status"), [(1, 0), (2, 65)])
 def test_the_snapshots_of_one_shard_are_rejected(run, tmp_path, nodes, status):
-    attributes = json.dumps({"a_long_name_of_the_user": {"nodes": 5}, "emad.nodes": {"id": "a", "node": 0, "nodes": nodes}})
+    attributes = json.dumps(
+        {"a_long_name_of_the_user": {"nodes": 5}, "emad.nodes": {"id": "a", "node": 0, "nodes": nodes}}
+    )
     for step in (10, 20):
-        metadata = {"emad.model": MODEL, "emad.schedule": "power", "emad.step": str(step), "emad.attributes": attributes}
+        metadata = {
+            "emad.model": MODEL,
+            "emad.schedule": "power",
+            "emad.step": str(step),
+            "emad.attributes": attributes,
+        }
         safetensors_numpy.save_file({"w": np.ones(2)}, tmp_path / f"{step}.safetensors", metadata)
     done = run("tune", "--files", tmp_path, "--score", "quality=max", "-x", PEAK, "-n", 3, cwd=tmp_path)
     assert done.returncode == status, done.stderr

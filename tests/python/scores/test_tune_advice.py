@@ -26,7 +26,9 @@ CLASSES = {
     "ModelEMA": (emad.torch.ModelEMA, lambda ema, model, step: ema.update(model)),
     "AveragedModel": (emad.torch.AveragedModel, lambda ema, model, step: ema.update_parameters(model)),
     "AveragedModel-buffers": (
-        lambda model, **options: emad.torch.AveragedModel(model, avg_fn=emad.torch.ema(0.9), use_buffers=True, **options),
+        lambda model, **options: emad.torch.AveragedModel(
+            model, avg_fn=emad.torch.ema(0.9), use_buffers=True, **options
+        ),
         lambda ema, model, step: ema.update_parameters(model),
     ),
     "ModelEmaV3": (
@@ -35,7 +37,10 @@ CLASSES = {
     ),
     "EMA": (emad.torch.EMA, lambda ema, model, step: ema.update()),
     "EMAModel": (with_parameters(emad.torch.EMAModel), lambda ema, model, step: ema.step(model.parameters())),
-    "ExponentialMovingAverage": (with_parameters(emad.torch.ExponentialMovingAverage, 0.9), lambda ema, model, step: ema.update()),
+    "ExponentialMovingAverage": (
+        with_parameters(emad.torch.ExponentialMovingAverage, 0.9),
+        lambda ema, model, step: ema.update(),
+    ),
 }
 QUICK = ("ModelEMA", "batch-norm")
 # ema/test_zoo.py has each class with each model. Here each class has the model with buffers, and the classes share out the others.
@@ -100,7 +105,9 @@ def test_the_advice_reproduces_the_best_candidate(client, name, tmp_path, kind, 
     torch.testing.assert_close(candidates[-1], state_of(client, name), rtol=0, atol=0)  # the run's own EMA
     with warnings.catch_warnings():
         warnings.simplefilter("error", emad.UsageWarning)
-        history = [state_of(client, f"{name}/next") for _ in train(client, f"{name}/next", kind, model, **pasted(tuned.advice))]
+        history = [
+            state_of(client, f"{name}/next") for _ in train(client, f"{name}/next", kind, model, **pasted(tuned.advice))
+        ]
     assert_within(tuned.best.error, candidates[0], history)
 
 
@@ -112,16 +119,42 @@ def test_the_averaged_module_has_the_buffers_that_the_advice_averages(client, na
 
 def test_a_function_of_ones_own_cannot_be_tuned(client, name):
     with pytest.warns(emad.UsageWarning, match="nothing to tune"):
-        list(train(client, name, "AveragedModel", "tied", posthoc=12, avg_fn=lambda average, weight, count: (average + weight) / 2))
+        list(
+            train(
+                client,
+                name,
+                "AveragedModel",
+                "tied",
+                posthoc=12,
+                avg_fn=lambda average, weight, count: (average + weight) / 2,
+            )
+        )
 
 
 def test_the_printed_advice_keeps_the_rules_of_the_run(client, run, name, tmp_path):
-    for _ in train(client, name, "ModelEMA", "batch-norm", posthoc=3, schedule='yolo;freeze=0.bias;drop=2.[b"]ias;average@0.5=1.*'):
+    for _ in train(
+        client, name, "ModelEMA", "batch-norm", posthoc=3, schedule='yolo;freeze=0.bias;drop=2.[b"]ias;average@0.5=1.*'
+    ):
         pass
     load_file = pytest.importorskip("safetensors.torch").load_file
-    done = run("tune", name, "--score", "loss", "-x", "echo {std}", "--range", "0.12:0.16", "-o", "best.safetensors", cwd=tmp_path)
+    done = run(
+        "tune",
+        name,
+        "--score",
+        "loss",
+        "-x",
+        "echo {std}",
+        "--range",
+        "0.12:0.16",
+        "-o",
+        "best.safetensors",
+        cwd=tmp_path,
+    )
     advice, percent = re.search(r"next run, pass (.*) in place of .*error (\S+) %", done.stdout).groups()
-    history = [state_of(client, f"{name}/next") for _ in train(client, f"{name}/next", "ModelEMA", "batch-norm", **pasted(advice))]
+    history = [
+        state_of(client, f"{name}/next")
+        for _ in train(client, f"{name}/next", "ModelEMA", "batch-norm", **pasted(advice))
+    ]
     assert_within(float(percent) / 100, load_file(tmp_path / "best.safetensors"), history)
 
 
@@ -137,5 +170,12 @@ def test_a_plain_trainer_is_advised_profiles(client, name, tmp_path):
 
     list(push(name, profiles={"a": "power:std=0.05,snapshot=2", "b": "power:std=0.1,snapshot=2"}))
     with pytest.warns(emad.MetricWarning, match="longest"):
-        tuned = client.tune(name, lambda state: state["w"].item(), lower=True, std_range=RANGE, output=tmp_path / "best", directory=tmp_path)
+        tuned = client.tune(
+            name,
+            lambda state: state["w"].item(),
+            lower=True,
+            std_range=RANGE,
+            output=tmp_path / "best",
+            directory=tmp_path,
+        )
     assert_within(tuned.best.error, load_file(tmp_path / "best"), list(push(f"{name}/next", **pasted(tuned.advice))))

@@ -41,7 +41,22 @@ def evaluate(request, run, tmp_path):
         return steps
 
     def by_emactl(url, name, timeout=WAIT_SECONDS):
-        done = run("watch", name, "-e", 10, "--until-end", "--timeout", timeout, "--score", "loss", "-x", "echo {step}", "--json", url=url, cwd=tmp_path)
+        done = run(
+            "watch",
+            name,
+            "-e",
+            10,
+            "--until-end",
+            "--timeout",
+            timeout,
+            "--score",
+            "loss",
+            "-x",
+            "echo {step}",
+            "--json",
+            url=url,
+            cwd=tmp_path,
+        )
         assert done.returncode in (0, os.EX_TEMPFAIL), done.stderr
         return None if done.returncode else [json.loads(line)["step"] for line in done.stdout.splitlines()]
 
@@ -102,7 +117,13 @@ def test_a_rerun_that_ends_at_the_same_step_is_evaluated_too(client, name):
 
 @pytest.mark.parametrize(
     ("ending", "is_closed"),
-    [("pass", True), ("with trainer: sys.exit(0)", True), ("with trainer: sys.exit(3)", False), ("1 / 0", False), ("os._exit(0)", False)],
+    [
+        ("pass", True),
+        ("with trainer: sys.exit(0)", True),
+        ("with trainer: sys.exit(3)", False),
+        ("1 / 0", False),
+        ("os._exit(0)", False),
+    ],
 )
 def test_only_a_script_that_succeeds_closes_its_run(client, daemon, name, ending, is_closed):
     script = f"import emad, numpy, os, sys\nw = dict(w=numpy.ones(2))\ntrainer = emad.Client({daemon.url!r}).trainer({name!r}, w)\n"
@@ -116,7 +137,10 @@ def test_only_a_script_that_succeeds_closes_its_run(client, daemon, name, ending
 def test_every_rank_must_close(client, daemon, name, has_failed):
     def train(rank):
         pieces = {"w": emad.Piece((4,), (2 * rank,))}
-        with emad.Client(daemon.url) as own, own.trainer(name, weights(0), rank=rank, world=2, pieces=pieces) as trainer:
+        with (
+            emad.Client(daemon.url) as own,
+            own.trainer(name, weights(0), rank=rank, world=2, pieces=pieces) as trainer,
+        ):
             trainer.push(1, weights(1), wait=True, timeout=WAIT_SECONDS)
             assert not (has_failed and rank == 0)
 

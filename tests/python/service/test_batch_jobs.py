@@ -25,18 +25,28 @@ def node(tmp_path):
 
 
 def steps_on_disk(node, name):
-    return {int(path.parent.name[:20]) for path in node.home.glob(f".local/state/emad/checkpoints/{name}/[0-9]*[0-9]/manifest.json")}
+    return {
+        int(path.parent.name[:20])
+        for path in node.home.glob(f".local/state/emad/checkpoints/{name}/[0-9]*[0-9]/manifest.json")
+    }
 
 
-@pytest.mark.parametrize(("one", "two"), [
-    pytest.param(slurm(1), slurm(2), id="Slurm"),
-    pytest.param(slurm(1, 0), slurm(1, 1), id="steps", marks=long),
-    pytest.param({"PBS_JOBID": "7[1].head"}, {"PBS_JOBID": "7[2].head"}, id="PBS", marks=long),
-    pytest.param({"PBS_JOBID": "7." + "x" * 90}, {"PBS_JOBID": '8./../"'}, id="odd ids", marks=long),
-    pytest.param({"LSB_JOBID": "7", "LSB_JOBINDEX": "1"}, {"LSB_JOBID": "7", "LSB_JOBINDEX": "2"}, id="LSF", marks=long),
-    pytest.param({"JOB_ID": "7", "SGE_TASK_ID": "1"}, {"JOB_ID": "7", "SGE_TASK_ID": "2"}, id="Grid Engine", marks=long),
-    pytest.param(slurm(1), SHELL, id="a shell", marks=long),
-])
+@pytest.mark.parametrize(
+    ("one", "two"),
+    [
+        pytest.param(slurm(1), slurm(2), id="Slurm"),
+        pytest.param(slurm(1, 0), slurm(1, 1), id="steps", marks=long),
+        pytest.param({"PBS_JOBID": "7[1].head"}, {"PBS_JOBID": "7[2].head"}, id="PBS", marks=long),
+        pytest.param({"PBS_JOBID": "7." + "x" * 90}, {"PBS_JOBID": '8./../"'}, id="odd ids", marks=long),
+        pytest.param(
+            {"LSB_JOBID": "7", "LSB_JOBINDEX": "1"}, {"LSB_JOBID": "7", "LSB_JOBINDEX": "2"}, id="LSF", marks=long
+        ),
+        pytest.param(
+            {"JOB_ID": "7", "SGE_TASK_ID": "1"}, {"JOB_ID": "7", "SGE_TASK_ID": "2"}, id="Grid Engine", marks=long
+        ),
+        pytest.param(slurm(1), SHELL, id="a shell", marks=long),
+    ],
+)
 def test_the_end_of_one_job_does_nothing_to_another(node, one, two):
     first, second = node.train(one, "first"), node.train(two, "second")
     daemon = second.daemon
@@ -55,7 +65,21 @@ def test_an_evaluator_that_came_first_scores_the_live_run_and_does_not_host_it(n
         return {row["step"]: row["value"] for metric in node.emactl(job, "scores", "a/b") for row in metric["scores"]}
 
     own = int(line_of(node.python(where, "import emad; print(emad.Client().ping().pid, flush=True); input()")))
-    watch = node.start(where, BUILD / "emactl", "--json", "watch", "a/b", "--every", 1, "--until-step", 3, "--score", "loss", "--exec", "echo loss: {step}")
+    watch = node.start(
+        where,
+        BUILD / "emactl",
+        "--json",
+        "watch",
+        "a/b",
+        "--every",
+        1,
+        "--until-step",
+        3,
+        "--score",
+        "loss",
+        "--exec",
+        "echo loss: {step}",
+    )
     training = node.train(slurm(1, 0), "a/b")
     assert training.daemon != own
     for step in (1, 2):
@@ -85,7 +109,19 @@ def test_a_reader_maps_the_live_version_and_commands_name_the_daemons(node):
 def test_a_reader_that_waits_for_a_step_follows_the_run_into_the_next_job(node):
     node.train(slurm(1), "net").end()
     node.kill(slurm(1))
-    export = node.start(SHELL, BUILD / "emactl", "--json", "export", "net", "--min-step", 3, "--timeout", WAIT_SECONDS, "-o", "net.safetensors")
+    export = node.start(
+        SHELL,
+        BUILD / "emactl",
+        "--json",
+        "export",
+        "net",
+        "--min-step",
+        3,
+        "--timeout",
+        WAIT_SECONDS,
+        "-o",
+        "net.safetensors",
+    )
     until(lambda: export.poll() is not None or node.emactl(SHELL, "status")[0]["waiting"])
     node.train(slurm(2), "net").push()
     assert json.loads(end_of(export))["step"] == 3
@@ -105,7 +141,9 @@ def test_a_watch_waits_for_a_job_that_is_suspended_before_its_first_checkpoint(n
 @long
 def test_a_watch_outlives_a_job_that_is_killed_before_its_first_checkpoint(node):
     node.train(slurm(1), "net")
-    watch = node.start(SHELL, BUILD / "emactl", "watch", "net", "--every", 1, "--until-step", 2, "--exec", "touch seen{step}")
+    watch = node.start(
+        SHELL, BUILD / "emactl", "watch", "net", "--every", 1, "--until-step", 2, "--exec", "touch seen{step}"
+    )
     until((node.home / "seen1").exists)
     node.kill(slurm(1))
     assert any("waiting" in line for line in watch.stderr)
@@ -117,14 +155,18 @@ def test_a_watch_outlives_a_job_that_is_killed_before_its_first_checkpoint(node)
 @long
 def test_the_page_shows_the_live_runs_of_all_jobs(node):
     def get(path, **headers):
-        with urllib.request.urlopen(urllib.request.Request(url + path, headers=headers), timeout=WAIT_SECONDS) as answer:
+        with urllib.request.urlopen(
+            urllib.request.Request(url + path, headers=headers), timeout=WAIT_SECONDS
+        ) as answer:
             return answer.headers["X-Emad-Step"] or json.load(answer)
 
     node.train(slurm(1), "sweep/ä 1").push()
     url = json.loads(line_of(node.start(SHELL, BUILD / "emactl", "--json", "page")))["url"]
     node.train(slurm(2), "sweep/2").push().push()
     assert {row["model"]: row["step"] for row in get("v1/models")["models"]} == {"sweep/ä 1": 2, "sweep/2": 3}
-    assert get("v1/models/sweep%2F%C3%A4%201?tensors=0")["step"] == 2 and get("v1/models/sweep/2/ema.safetensors") == "3"
+    assert (
+        get("v1/models/sweep%2F%C3%A4%201?tensors=0")["step"] == 2 and get("v1/models/sweep/2/ema.safetensors") == "3"
+    )
     with pytest.raises(urllib.error.HTTPError, match="421"):
         get("v1/models", Host="elsewhere.example")
 
@@ -147,13 +189,21 @@ def test_a_suspended_job_holds_nobody_up(node):
     node.emactl(slurm(1), "checkpoint")
     node.signal(slurm(1), signal.SIGSTOP)
     node.train(slurm(2), "other")
-    assert len(node.emactl(SHELL, "list")) == 2 and node.emactl(SHELL, "export", "net", "-o", "net.safetensors")[0]["step"] == 1
+    assert (
+        len(node.emactl(SHELL, "list")) == 2
+        and node.emactl(SHELL, "export", "net", "-o", "net.safetensors")[0]["step"] == 1
+    )
 
 
 @long
 def test_emactl_start_serves_all_steps_of_its_job_or_outside_of_jobs_everybody(node):
     (inside,) = node.emactl(slurm(1), "start")
-    assert node.train(slurm(1, 0), "a").daemon == node.train(slurm(1, 1), "b").daemon == inside["pid"] != node.train(slurm(2), "c").daemon
+    assert (
+        node.train(slurm(1, 0), "a").daemon
+        == node.train(slurm(1, 1), "b").daemon
+        == inside["pid"]
+        != node.train(slurm(2), "c").daemon
+    )
     (outside,) = node.emactl(SHELL, "start")
     training = node.train(slurm(3, 0), "d")
     assert node.emactl(slurm(4), "stop") == [] and node.emactl(slurm(1), "stop") == [inside]
@@ -166,7 +216,10 @@ def test_emactl_stop_takes_the_address_that_start_printed(node, job):
         (started,) = node.emactl(job, "start")
         assert node.emactl({"EMAD_SOCKET": started["url"], **more}, "stop") == [started]
         wait_gone(started["pid"])
-    assert all(re.match(r"\d{4}-\d\d-\d\d \d\d:", line) for line in next(node.directory.rglob("emad.log")).read_text().splitlines())
+    assert all(
+        re.match(r"\d{4}-\d\d-\d\d \d\d:", line)
+        for line in next(node.directory.rglob("emad.log")).read_text().splitlines()
+    )
 
 
 def test_directories_of_jobs_that_ended_long_ago_are_removed(node):
@@ -181,9 +234,14 @@ def test_directories_of_jobs_that_ended_long_ago_are_removed(node):
 
 
 @long
-@pytest.mark.parametrize(("number", "daemon"), [
-    *((number, "on demand") for number in ("SIGTERM", "SIGINT", "SIGUSR1", "SIGUSR2", "SIGXCPU")), ("SIGTERM", "started"), ("SIGTERM", "named"),
-])
+@pytest.mark.parametrize(
+    ("number", "daemon"),
+    [
+        *((number, "on demand") for number in ("SIGTERM", "SIGINT", "SIGUSR1", "SIGUSR2", "SIGXCPU")),
+        ("SIGTERM", "started"),
+        ("SIGTERM", "named"),
+    ],
+)
 def test_a_preempted_daemon_writes_a_checkpoint_and_serves_until_its_trainer_has_left(node, number, daemon):
     started = [] if daemon == "on demand" else node.emactl(slurm(1), "start")
     training = node.train(slurm(1, 0) | ({"EMAD_SOCKET": started[0]["url"]} if daemon == "named" else {}), "net").push()
@@ -207,7 +265,9 @@ def test_a_trainer_restarts_its_killed_daemon_in_its_own_job(node):
 
 
 @long
-@pytest.mark.parametrize(("shared", "one", "two"), [(SHELL, slurm(1), slurm(2)), (slurm(1), slurm(1, 0), slurm(1, 1))], ids=["jobs", "steps"])
+@pytest.mark.parametrize(
+    ("shared", "one", "two"), [(SHELL, slurm(1), slurm(2)), (slurm(1), slurm(1, 0), slurm(1, 1))], ids=["jobs", "steps"]
+)
 def test_a_shared_daemon_that_is_killed_is_replaced_by_one_for_each_job(node, shared, one, two):
     (started,) = node.emactl(shared, "start")
     first, second = node.train(one, "a"), node.train(two, "b")
@@ -265,9 +325,14 @@ input()
 
 
 @long
-@pytest.mark.parametrize(("world", "layout"), [(1, "alone"), (2, "replicas"), pytest.param(2, "shards", marks=need_dcp)])
+@pytest.mark.parametrize(
+    ("world", "layout"), [(1, "alone"), (2, "replicas"), pytest.param(2, "shards", marks=need_dcp)]
+)
 def test_ranks_finish_a_step_validate_and_save_after_sigterm(node, world, layout):
-    ranks = [node.python(slurm(1, 0) | {"LOCAL_RANK": str(rank)}, RANK, rank, world, node.home / "store", layout) for rank in range(world)]
+    ranks = [
+        node.python(slurm(1, 0) | {"LOCAL_RANK": str(rank)}, RANK, rank, world, node.home / "store", layout)
+        for rank in range(world)
+    ]
     for rank in ranks:
         line_of(rank)
     assert len(node.signal(slurm(1), signal.SIGTERM)) == world + 1
@@ -301,4 +366,8 @@ def test_doctor_says_where_workers_and_the_memory_limit_come_from(node):
     settings.write_text("[daemon]\nworkers=3\n")
     node.emactl(SHELL, "start")
     checks = {check["name"]: check["text"] for check in node.emactl(SHELL, "doctor")[0]["checks"]}
-    assert checks["workers"].startswith("3 ") and f"{settings}:2" in checks["workers"] and "default" in checks["memory limit"]
+    assert (
+        checks["workers"].startswith("3 ")
+        and f"{settings}:2" in checks["workers"]
+        and "default" in checks["memory limit"]
+    )

@@ -22,7 +22,9 @@ def built_without_headers(tmp_path_factory):
     hiding = folder / "pkg-config"
     hiding.write_text('#!/bin/sh\ncase "$*" in *libsystemd*) exit 1 ;; esac\nexec pkg-config "$@"\n')
     hiding.chmod(0o755)
-    environment = {name: value for name, value in os.environ.items() if name not in ("MAKEFLAGS", "MAKELEVEL", "MFLAGS", "SYSTEMD")}
+    environment = {
+        name: value for name, value in os.environ.items() if name not in ("MAKEFLAGS", "MAKELEVEL", "MFLAGS", "SYSTEMD")
+    }
 
     def make(*arguments):
         command = ["make", "-s", "-C", ROOT, f"B={folder}", f"PKG_CONFIG={hiding}", *arguments]
@@ -60,12 +62,17 @@ def test_such_a_build_loads_it_under_a_service_manager(built_without_headers, tm
 @pytest.mark.parametrize("has_manager", [False, True])
 def test_such_a_build_serves_on_a_host_without_it(built_without_headers, tmp_path, emactl, has_manager):
     (tmp_path / LIBRARY).write_text("")  # the loader finds this one first, and fails
-    environment = {"LD_LIBRARY_PATH": str(tmp_path), **({"NOTIFY_SOCKET": str(tmp_path / "notify")} if has_manager else {})}
+    environment = {
+        "LD_LIBRARY_PATH": str(tmp_path),
+        **({"NOTIFY_SOCKET": str(tmp_path / "notify")} if has_manager else {}),
+    }
     command = [built_without_headers[0], "--config", "/dev/null", "--runtime-dir", tmp_path]
     with subprocess.Popen(command, env=environment, stderr=subprocess.PIPE, text=True) as process:
         try:
             ping = [emactl, "--socket", f"ipc://{tmp_path}/emad.sock", "--timeout", "1", "ping"]
-            assert any(subprocess.run(ping, capture_output=True, check=False).returncode == 0 for _ in range(WAIT_SECONDS))
+            assert any(
+                subprocess.run(ping, capture_output=True, check=False).returncode == 0 for _ in range(WAIT_SECONDS)
+            )
         finally:
             process.terminate()
         assert (LIBRARY in process.stderr.read()) == has_manager

@@ -48,7 +48,9 @@ def test_models_for_which_too_few_files_may_be_open_at_once_are_served_one_after
     assert process.stop() == 0
     process.start(under=limited("nofile", 256))
     with emad.Client(process.url, timeout=WAIT_SECONDS) as client, ExitStack() as views:
-        assert {(model["model"], model["updates"]) for model in client.list()["models"]} == {(name, 1) for name in NAMES}
+        assert {(model["model"], model["updates"]) for model in client.list()["models"]} == {
+            (name, 1) for name in NAMES
+        }
         for name in NAMES:
             assert client.show(name)["step"] == 1
         # While as many models as fit are in use, whoever asks for another hears why it stays on disk.
@@ -77,14 +79,18 @@ def test_segments_that_too_few_open_files_allow_wait_for_more(tmp_path, process)
         process.start(under=limited("nofile", 128))
     process.start()
     with emad.Client(process.url, timeout=WAIT_SECONDS) as client:
-        assert {(model["model"], model["updates"]) for model in client.list()["models"]} == {(name, 1) for name in NAMES}
+        assert {(model["model"], model["updates"]) for model in client.list()["models"]} == {
+            (name, 1) for name in NAMES
+        }
 
 
 def test_the_daemon_raises_its_limit_of_open_files_and_says_what_it_allows(process, emactl):
     process.start(under=("prlimit", "--nofile=64:4096"))
     assert resource.prlimit(process.process.pid, resource.RLIMIT_NOFILE) == (4096, 4096)
     process.logged("; 4096 open files allow 1504 segments and 512 connections")
-    shown = subprocess.run([emactl, "status", "--quiet", "--socket", process.url], capture_output=True, text=True, check=True).stdout
+    shown = subprocess.run(
+        [emactl, "status", "--quiet", "--socket", process.url], capture_output=True, text=True, check=True
+    ).stdout
     assert ["open", "files", "limit", "4096"] in map(str.split, shown.splitlines())
 
 
@@ -92,7 +98,9 @@ def test_the_daemon_raises_its_limit_of_open_files_and_says_what_it_allows(proce
 @pytest.mark.sweep
 @pytest.mark.long
 def test_a_thousand_models_need_no_settings(process):
-    names = {f"sweep/lr-{number}" for number in range(1000 if SWEEPS_WHOLE else 300)}  # the daemon opens several files for each
+    names = {
+        f"sweep/lr-{number}" for number in range(1000 if SWEEPS_WHOLE else 300)
+    }  # the daemon opens several files for each
     process.start()
     with emad.Client(process.url, timeout=WAIT_SECONDS) as client:
         models_make(client, names)
@@ -108,7 +116,11 @@ def test_a_thousand_models_need_no_settings(process):
 def test_too_many_tensors_are_refused_before_any_is_described(client, name, monkeypatch):
     count = 250_001
     with pytest.raises(emad.LimitError) as from_library:  # the library looks at the number before it reads the list
-        emad._library.check(client._library.emad_trainer_open(client._link.pointer(), name.encode(), (CTensor * 1)(), count, None, byref(c_void_p())))
+        emad._library.check(
+            client._library.emad_trainer_open(
+                client._link.pointer(), name.encode(), (CTensor * 1)(), count, None, byref(c_void_p())
+            )
+        )
     monkeypatch.setattr("emad._push.arguments.Source", None)
     with pytest.raises(emad.LimitError) as caught:
         client.trainer(name, dict.fromkeys(map(str, range(count)), WEIGHTS["w"]))
@@ -128,7 +140,9 @@ def test_the_daemon_and_the_tools_take_as_many_tensors_as_are_allowed(process, e
 
     def run(*arguments, status=0):
         command = [emactl, "--timeout", str(WAIT_SECONDS), *map(str, arguments)]
-        done = subprocess.run(command, env={**os.environ, "EMAD_SOCKET": process.url}, capture_output=True, text=True, check=False)
+        done = subprocess.run(
+            command, env={**os.environ, "EMAD_SOCKET": process.url}, capture_output=True, text=True, check=False
+        )
         assert done.returncode == status, done.stderr
         return json.loads(done.stdout)
 

@@ -52,7 +52,10 @@ def times_weights(process: DaemonProcess, client: emad.Client) -> int:
 
 
 def test_a_model_takes_what_it_needs(own: DaemonProcess) -> None:
-    with emad.Client(own.url) as client, client.trainer("net", VALUES, profiles={"ema": "constant:decay=0.5"}) as trainer:
+    with (
+        emad.Client(own.url) as client,
+        client.trainer("net", VALUES, profiles={"ema": "constant:decay=0.5"}) as trainer,
+    ):
         told = re.search(r"; (\d+) MB of weights, (\d+) MB here, and up to (\d+) MB while it is read", trainer.report)
         assert told, trainer.report
         assert [round(int(told[i]) / int(told[1])) for i in (2, 3)] == [3, 5]
@@ -69,7 +72,10 @@ def test_a_model_takes_what_it_needs(own: DaemonProcess) -> None:
 
 @pytest.mark.parametrize("own", ["files"], indirect=True)
 def test_the_next_daemon_takes_no_more(own: DaemonProcess) -> None:
-    with emad.Client(own.url) as client, client.trainer("net", VALUES, profiles={"ema": "constant:decay=0.5"}) as trainer:
+    with (
+        emad.Client(own.url) as client,
+        client.trainer("net", VALUES, profiles={"ema": "constant:decay=0.5"}) as trainer,
+    ):
         trainer.push(1, VALUES, wait=True)
         own.kill()
         own.start()
@@ -91,15 +97,23 @@ def test_the_memory_that_an_optimizer_takes_in_its_first_step_is_known() -> None
         "SGD": 0, "Adam": 2, "AdamW": 2, "NAdam": 2, "RAdam": 2, "Adamax": 2, "Adadelta": 2, "ASGD": 1, "RMSprop": 1, "Rprop": 2
     }  # fmt: skip
     for kind, kept in makers.items():
-        for options in ({}, {"momentum": 0.9} if kind in ("SGD", "RMSprop") else {"amsgrad": True} if kind in ("Adam", "AdamW") else {}):
+        for options in (
+            {},
+            {"momentum": 0.9} if kind in ("SGD", "RMSprop") else {"amsgrad": True} if kind in ("Adam", "AdamW") else {},
+        ):
             optimizer = getattr(torch.optim, kind)(model.parameters(), lr=0.1, **options)
             made = optimizers.made_in_first_step([optimizer], model.parameters())
             computing = kept * sizes["0.weight"]
             assert made.sure == made.likely == trained * (1 + kept + bool(options)) + computing, (kind, options)
             model(torch.ones(1, 8)).sum().backward()
             optimizer.step()
-            found = [value for state in optimizer.state.values() for value in state.values() if getattr(value, "dim", int)()]
-            assert made.sure - computing == trained + sum(value.numel() * value.element_size() for value in found), (kind, options)
+            found = [
+                value for state in optimizer.state.values() for value in state.values() if getattr(value, "dim", int)()
+            ]
+            assert made.sure - computing == trained + sum(value.numel() * value.element_size() for value in found), (
+                kind,
+                options,
+            )
             if found:  # the optimizer has its state by now
                 assert optimizers.made_in_first_step([optimizer], model.parameters()).sure == computing, (kind, options)
             optimizer.zero_grad(set_to_none=True)

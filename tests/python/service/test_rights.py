@@ -26,7 +26,9 @@ TOKENS = {name: f"{name}-{'0' * 32}" for name in ("alice", "bob", "carol")}
 def operations():
     """The cells behind each operation's name: who may do it, which fields it needs and may have, and what it does."""
     section = (ROOT / "proto" / "PROTOCOL.md").read_text().split("\n## Operations\n", 1)[1].split("\n#", 1)[0]
-    rows = [[cell.strip() for cell in line.strip("|").split("|")] for line in section.splitlines() if line.startswith("| `")]
+    rows = [
+        [cell.strip() for cell in line.strip("|").split("|")] for line in section.splitlines() if line.startswith("| `")
+    ]
     return {cells[0].strip("`"): cells[1:] for cells in rows}
 
 
@@ -46,7 +48,9 @@ def host():
     with tempfile.TemporaryDirectory() as directory:
         os.chmod(directory, 0o755)  # every user reaches it
         tokens, http = Path(directory, "tokens"), Path(directory, "http")
-        tokens.write_text(f"alice {TOKENS['alice']} push user={ALICE}\nbob {TOKENS['bob']} push\ncarol {TOKENS['carol']} read\n")
+        tokens.write_text(
+            f"alice {TOKENS['alice']} push user={ALICE}\nbob {TOKENS['bob']} push\ncarol {TOKENS['carol']} read\n"
+        )
         http.write_text("h" * 32)
         for file in (tokens, http):
             file.chmod(0o600)
@@ -75,8 +79,17 @@ class Registration:
         Registration.count += 1
         self.client = 1000 + Registration.count
         stream, attach = User(host.directory, ALICE), User(host.directory, ALICE, attach=True)
-        self.epoch = stream.ask("register", WEIGHTS, model="net", client=self.client, sequence=1, rank=0, world=1,
-                                resume="never", profiles=["ema=swa", "other=swa"])["epoch"]
+        self.epoch = stream.ask(
+            "register",
+            WEIGHTS,
+            model="net",
+            client=self.client,
+            sequence=1,
+            rank=0,
+            world=1,
+            resume="never",
+            profiles=["ema=swa", "other=swa"],
+        )["epoch"]
         names = {"model": "net", "client": self.client, "rank": 0, "epoch": self.epoch}
         assert attach.ask("attach", **names)["status"] == 0
         assert stream.ask("push", **names, sequence=2, step=1, stage=0, wait=True)["outcome"] == "started"
@@ -85,10 +98,29 @@ class Registration:
     def request(self, operation):
         """A request with the fields that the table names for this operation. A release without a lease names a registration."""
         values = {
-            "model": "net", "client": self.client, "sequence": 3, "rank": 0, "world": 1, "epoch": self.epoch, "step": 1,
-            "stage": 0, "attributes": "{}", "profiles": ["more=swa"], "profile": "other", "keep": True, "offset": 0,
-            "count": 1, "lease": self.client, "engine": "gpu1:30000", "voters": 1, "ballot": self.client, "voter": 0, "weights": 7,
-            "asker": "4711 on gpu1", "timeout_ms": 1000, "run": 0,
+            "model": "net",
+            "client": self.client,
+            "sequence": 3,
+            "rank": 0,
+            "world": 1,
+            "epoch": self.epoch,
+            "step": 1,
+            "stage": 0,
+            "attributes": "{}",
+            "profiles": ["more=swa"],
+            "profile": "other",
+            "keep": True,
+            "offset": 0,
+            "count": 1,
+            "lease": self.client,
+            "engine": "gpu1:30000",
+            "voters": 1,
+            "ballot": self.client,
+            "voter": 0,
+            "weights": 7,
+            "asker": "4711 on gpu1",
+            "timeout_ms": 1000,
+            "run": 0,
         }
         if operation in ("verdict", "vote"):
             voters = {"voters": 1, "ballot": self.client}
@@ -165,7 +197,9 @@ def test_looking_up_the_user_of_a_token_holds_up_nobody():
                 assert User(place, 0).ask("list")["status"] == 0
             assert "no such user" not in daemon.log()
             while "no such user" not in daemon.log():
-                writer = os.open(place / "passwd", os.O_RDWR)  # all who have opened it read to its end when this is closed
+                writer = os.open(
+                    place / "passwd", os.O_RDWR
+                )  # all who have opened it read to its end when this is closed
                 time.sleep(0.01)
                 os.close(writer)
             daemon.logged("'trainer' maps to user=somebody")
@@ -184,7 +218,10 @@ def test_settings_are_checked_for_what_they_leave_open(tmp_path):
     settings, tokens = tmp_path / "emad.conf", tmp_path / "tokens"
     assert "everybody who can connect may push" in check(settings, "[access]\nread-users=root\n")[1]
     assert "may push" not in check(settings, "[access]\nread-users=root\npush-users=root\n")[1]
-    for user, status, sentence in (("root", 0, "'trainer' maps to uid 0"), ("nobody-here", 78, "no such user on this host")):
+    for user, status, sentence in (
+        ("root", 0, "'trainer' maps to uid 0"),
+        ("nobody-here", 78, "no such user on this host"),
+    ):
         tokens.write_text(f"trainer {'t' * 32} push user={user}\n")
         tokens.chmod(0o600)
         code, said = check(settings, f"[network]\ntoken-file={tokens}\n")

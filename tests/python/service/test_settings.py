@@ -8,10 +8,16 @@ import pytest
 from conftest import BUILD, DaemonProcess
 
 SUSPICIOUS = [
-    *(("checkpoint", f"{key}-age", value) for key in ("ended", "unnamed")
-      for value in ("180", "90", "86400", "1.5", "1e6", "6M", "6m", "6 M", "1d6M", "2000m", "30s", "10min", "6ms")),
-    *(("checkpoint", f"{key}-max", value) for key in ("ended", "unnamed")
-      for value in ("500", "500000", "500000000000", "1e12", "500B", "500K", "500M", "0.5G")),
+    *(
+        ("checkpoint", f"{key}-age", value)
+        for key in ("ended", "unnamed")
+        for value in ("180", "90", "86400", "1.5", "1e6", "6M", "6m", "6 M", "1d6M", "2000m", "30s", "10min", "6ms")
+    ),
+    *(
+        ("checkpoint", f"{key}-max", value)
+        for key in ("ended", "unnamed")
+        for value in ("500", "500000", "500000000000", "1e12", "500B", "500K", "500M", "0.5G")
+    ),
     ("checkpoint", "checkpoint-interval", "10"),
     ("daemon", "stop-timeout", "0"),
     ("limits", "memory-max", "16777216"),
@@ -20,8 +26,16 @@ SUSPICIOUS = [
     ("network", "keepalive", "5"),
 ]
 CLEAR = [
-    *(("checkpoint", f"{key}-age", value) for key in ("ended", "unnamed") for value in ("0", "0d", "180d", "26w", "12h", "1h30min", "90 days")),
-    *(("checkpoint", f"{key}-max", value) for key in ("ended", "unnamed") for value in ("0", "1G", "500GB", "2TiB", "4096M")),
+    *(
+        ("checkpoint", f"{key}-age", value)
+        for key in ("ended", "unnamed")
+        for value in ("0", "0d", "180d", "26w", "12h", "1h30min", "90 days")
+    ),
+    *(
+        ("checkpoint", f"{key}-max", value)
+        for key in ("ended", "unnamed")
+        for value in ("0", "1G", "500GB", "2TiB", "4096M")
+    ),
     *(("checkpoint", "checkpoint-interval", value) for value in ("0", "10s", "10m", "600")),
     ("daemon", "stop-timeout", "20"),
     *(("limits", "memory-max", value) for value in ("64M", "1%", "17179869184")),

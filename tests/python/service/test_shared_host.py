@@ -57,8 +57,16 @@ def until(condition, what):
 
 
 def register(peer, model):
-    return peer.ask("register", pack([["w", 1, 0, [10], None]]), model=model, client=7, sequence=1, rank=0, world=1,
-                    profiles=["ema=constant:decay=0.5"])
+    return peer.ask(
+        "register",
+        pack([["w", 1, 0, [10], None]]),
+        model=model,
+        client=7,
+        sequence=1,
+        rank=0,
+        world=1,
+        profiles=["ema=constant:decay=0.5"],
+    )
 
 
 def test_who_has_left_a_group_is_out_without_a_reload(start, place):
@@ -184,14 +192,21 @@ def test_whoever_waits_for_room_in_vain_is_told_the_limit(start, place):
     refused, _, _ = select.select(bobs, [], [], WAIT_SECONDS)
     assert len(refused) == 1  # the other one has the room
     answer = bobs[refused[0]].hear()
-    assert answer["status"] == BUSY and f"message bodies of uid {BOB} arrive" in answer["error"] and "receiving-max" in answer["error"]
+    assert (
+        answer["status"] == BUSY
+        and f"message bodies of uid {BOB} arrive" in answer["error"]
+        and "receiving-max" in answer["error"]
+    )
 
 
 @pytest.mark.long
 def test_one_user_does_not_take_all_downloads(start, place):
     daemon = start(f"{HTTP_SETTINGS}http-connections-max=8\n[limits]\nlease-min=1h\n")
     count = 8 << 20
-    with emad.Client(daemon.url) as client, client.trainer("net", {"w": np.zeros(count, np.float32)}, profiles=["ema=constant:decay=0.5"]) as trainer:
+    with (
+        emad.Client(daemon.url) as client,
+        client.trainer("net", {"w": np.zeros(count, np.float32)}, profiles=["ema=constant:decay=0.5"]) as trainer,
+    ):
         trainer.push(1, {"w": np.ones(count, np.float32)}, wait=True)
         request = b"GET /v1/models/net/ema.safetensors HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
@@ -220,8 +235,10 @@ def test_one_user_does_not_take_all_downloads(start, place):
 
 @pytest.mark.long
 def test_one_greedy_user_stops_no_training_of_sixty_three_others(start, place):
-    daemon = start("[access]\nsocket-mode=0666\n[limits]\nconnections-max=1024\nwaiting-max=1024\nlease-min=100ms\n"
-                   "receiving-max=128M\nreplies-max=64M\nmodels-max-per-user=8\n")
+    daemon = start(
+        "[access]\nsocket-mode=0666\n[limits]\nconnections-max=1024\nwaiting-max=1024\nlease-min=100ms\n"
+        "receiving-max=128M\nreplies-max=64M\nmodels-max-per-user=8\n"
+    )
     uids, steps = range(3000, 3063), 5
     with subprocess.Popen([sys.executable, SUPPORT / "greedy.py", place, str(BOB)], stdout=subprocess.PIPE) as greedy:
         try:
@@ -230,7 +247,9 @@ def test_one_greedy_user_stops_no_training_of_sixty_three_others(start, place):
             for uid in uids:
                 with as_user(uid):
                     client = emad.Client(daemon.url, timeout=600)
-                    trainers[uid] = client.trainer(f"user{uid}", {"w": np.zeros(100, np.float32)}, profiles=["ema=constant:decay=0.5"])
+                    trainers[uid] = client.trainer(
+                        f"user{uid}", {"w": np.zeros(100, np.float32)}, profiles=["ema=constant:decay=0.5"]
+                    )
             for step in range(1, steps + 1):
                 for uid, trainer in trainers.items():
                     with as_user(uid):

@@ -167,7 +167,9 @@ def _module(torch_module: types.ModuleType, library: ctypes.CDLL) -> types.Modul
         "set_device": torch_module.accelerator.set_device_index,
         "synchronize": torch_module.accelerator.synchronize,
         "stream": lambda stream: stream or contextlib.nullcontext(),
-        "Stream": lambda **_: torch_module.accelerator.current_stream(),  # FSDP's work all goes to the training's stream
+        "Stream": lambda **_: (
+            torch_module.accelerator.current_stream()
+        ),  # FSDP's work all goes to the training's stream
         "Event": lambda: torch_module.Event("simulated"),
         "_is_in_bad_fork": lambda: False,
         "manual_seed_all": lambda seed: None,
@@ -223,7 +225,9 @@ def load() -> Simulated:
     simulated = Simulated(library)
     torch.utils.rename_privateuse1_backend("simulated")
     torch._register_device_module("simulated", _module(torch, library))
-    accelerator._driver_exchange = lambda _device: library.simulated_captures_spare  # in the place of a driver's function
+    accelerator._driver_exchange = lambda _device: (
+        library.simulated_captures_spare
+    )  # in the place of a driver's function
     torch.utils.generate_methods_for_privateuse1_backend(for_storage=False)
     torch.empty(1, pin_memory=True)  # starts the device: before that is_pinned() is False for everything
     atexit.register(_end, torch, library)

@@ -65,7 +65,9 @@ def broken_trainer(process, client):
 
 def test_only_the_last_rank_says_it(process, caplog):
     with emad.Client(process.url) as client:
-        first, second = (client.trainer("m", WEIGHTS, rank=rank, world=2, pieces={"w": ((16,), (8 * rank,))}) for rank in (0, 1))
+        first, second = (
+            client.trainer("m", WEIGHTS, rank=rank, world=2, pieces={"w": ((16,), (8 * rank,))}) for rank in (0, 1)
+        )
         break_disk(process)
         first.push(1, WEIGHTS)
         second.push(1, WEIGHTS, wait=True)
@@ -184,7 +186,10 @@ def test_every_class_warns_once_when_checkpoints_keep_failing_and_once_at_its_cl
             pytest.skip(f"no simulated device: {reason}")
     with emad.Client(process.url) as client:
         models = {name: zoo.build("batch-norm").to(devices.DEVICE if is_on_device else "cpu") for name in CASES}
-        emas = {name: case.make(getattr(emad.torch, name), models[name], name=name, client=client) for name, case in CASES.items()}
+        emas = {
+            name: case.make(getattr(emad.torch, name), models[name], name=name, client=client)
+            for name, case in CASES.items()
+        }
         steps = {name: itertools.count(1) for name in CASES}
 
         def train(name):

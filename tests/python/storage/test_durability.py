@@ -194,7 +194,9 @@ def test_a_post_hoc_ema_has_nothing_of_a_lost_run(process, client, emactl, reade
 def test_a_run_is_restored_although_a_trainer_has_not_come_back_after_a_restart(process, client, is_alive):
     with client.trainer("m", weights(0), profiles=RAW) as trainer:
         trainer.push(1, weights(101), wait=True)
-    trainer = (client if is_alive else TrainerProcess(process.url, WAIT_SECONDS)).trainer("m", weights(0), profiles=RAW, resume="never")
+    trainer = (client if is_alive else TrainerProcess(process.url, WAIT_SECONDS)).trainer(
+        "m", weights(0), profiles=RAW, resume="never"
+    )
     trainer.push(1, weights(201), wait=True)
     trainer.push(2, weights(202), wait=True)
     process.kill()

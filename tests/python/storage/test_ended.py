@@ -116,7 +116,9 @@ def test_a_download_waits_until_the_average_is_read(process):
     (damaged,) = (process.directory / "state" / "checkpoints" / "other").glob("*/ema.safetensors")
     damaged.write_bytes(b"")
     process.start()
-    with urllib.request.urlopen(f"http://127.0.0.1:{port}/v1/models/net/ema.safetensors", timeout=WAIT_SECONDS) as answer:
+    with urllib.request.urlopen(
+        f"http://127.0.0.1:{port}/v1/models/net/ema.safetensors", timeout=WAIT_SECONDS
+    ) as answer:
         assert np.frombuffer(answer.read()[-4:], np.float32)[0] == 2
     with pytest.raises(urllib.error.HTTPError) as failure:
         urllib.request.urlopen(f"http://127.0.0.1:{port}/v1/models/other", timeout=WAIT_SECONDS)
@@ -143,7 +145,9 @@ def test_unnamed_models_stay_below_their_limit_and_named_ones_stay(process):
 
 def test_emactl_shows_what_is_on_disk_and_gives_it_back(process, emactl):
     def ask(*arguments):
-        result = subprocess.run([emactl, "--socket", process.url, *arguments], check=False, capture_output=True, text=True)
+        result = subprocess.run(
+            [emactl, "--socket", process.url, *arguments], check=False, capture_output=True, text=True
+        )
         assert result.returncode == 0, result.stderr
         return result.stdout
 

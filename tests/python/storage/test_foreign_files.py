@@ -80,20 +80,14 @@ def test_foreign_files_in_every_directory_outlive_thinning_archiving_and_removal
         client.remove("m")
 
     assert foreign_count(process) == count
-    assert [
-        path
-        for path in files_in(process)
-        if path.name in ("manifest.json", "ema.safetensors")
-    ] == []
+    assert [path for path in files_in(process) if path.name in ("manifest.json", "ema.safetensors")] == []
 
 
 def test_a_leftover_costs_one_log_line_and_goes_once_it_is_empty(process):
     train(process, [1])
     (first,) = (process.directory / "state/checkpoints/m").iterdir()
     leftover = first.with_name(f"{first.name}.deleted")
-    (first / ".nfs0001").write_text(
-        "foreign"
-    )  # what NFS leaves of a deleted file while a reader has it open
+    (first / ".nfs0001").write_text("foreign")  # what NFS leaves of a deleted file while a reader has it open
     train(process, range(2, 9))
     (leftover / ".nfs0001").unlink()
     train(process, [9])
@@ -103,9 +97,7 @@ def test_a_leftover_costs_one_log_line_and_goes_once_it_is_empty(process):
 
 
 @pytest.mark.parametrize("is_file", [False, True])
-def test_something_with_the_name_of_an_unfinished_checkpoint_is_not_in_the_way(
-    process, is_file
-):
+def test_something_with_the_name_of_an_unfinished_checkpoint_is_not_in_the_way(process, is_file):
     train(process, [1])
     (first,) = (process.directory / "state/checkpoints/m").iterdir()
     version = int(first.name.split("-")[1]) + 1
@@ -131,9 +123,7 @@ def test_no_limit_deletes_a_copy_that_somebody_has_made(process):
         client.list()
         process.logged("(unnamed-age=)")
     assert process.stop() == 0
-    assert [
-        path.parts[-3] for path in files_in(process) if path.name == "manifest.json"
-    ] == ["backup"]
+    assert [path.parts[-3] for path in files_in(process) if path.name == "manifest.json"] == ["backup"]
 
 
 @pytest.mark.parametrize(
@@ -143,12 +133,7 @@ def test_no_limit_deletes_a_copy_that_somebody_has_made(process):
 def test_what_cannot_be_deleted_costs_one_log_line(process, pattern):
     train(process, [1] if pattern.startswith("checkpoints") else range(1, 5))
     (path,) = (process.directory / "state").glob(pattern)
-    if (
-        subprocess.run(
-            ["chattr", "+i", path], capture_output=True, check=False
-        ).returncode
-        != 0
-    ):
+    if subprocess.run(["chattr", "+i", path], capture_output=True, check=False).returncode != 0:
         pytest.skip("files cannot be made immutable here")
     try:
         train(process, range(5, 13))
@@ -217,7 +202,8 @@ def test_an_unfinished_checkpoint_loses_only_emads_files(process):
 
 
 @pytest.mark.parametrize(
-    "name", ["snapshots", "snapshots/m", "snapshots/m/ema", "snapshot-labels", "snapshot-labels/m", "snapshot-labels/m/ema"]
+    "name",
+    ["snapshots", "snapshots/m", "snapshots/m/ema", "snapshot-labels", "snapshot-labels/m", "snapshot-labels/m/ema"],
 )
 def test_a_file_in_the_way_of_snapshots_is_moved_aside(process, name):
     path = process.directory / "state" / name

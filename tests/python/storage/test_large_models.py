@@ -38,7 +38,10 @@ def training(directory: Path, settings: str = "", profiles=None):
     process.start()
     weights = {"w": numpy.arange(ELEMENTS, dtype=numpy.float32)}
     try:
-        with emad.Client(process.url, timeout=None) as client, client.trainer("net", weights, profiles=profiles or {"ema": PROFILES["ema"]}) as trainer:
+        with (
+            emad.Client(process.url, timeout=None) as client,
+            client.trainer("net", weights, profiles=profiles or {"ema": PROFILES["ema"]}) as trainer,
+        ):
             process.client, process.steps = client, 0
 
             def step():
@@ -93,7 +96,21 @@ def test_calls_wait_as_long_as_the_daemon_makes_progress_and_no_longer(tmp_path,
             process.client.checkpoint("net")
         (file,) = (tmp_path / directory / "state").rglob("ema.safetensors")
         delay_us = LONG_SECONDS * 1_000_000 // 8  # the file is read in eight pieces
-        process.start(under=["strace", "-D", "-f", "-o", os.devnull, "-P", file, "-e", "trace=read", "-e", f"inject=read:delay_enter={delay_us}:when=1..8"])
+        process.start(
+            under=[
+                "strace",
+                "-D",
+                "-f",
+                "-o",
+                os.devnull,
+                "-P",
+                file,
+                "-e",
+                "trace=read",
+                "-e",
+                f"inject=read:delay_enter={delay_us}:when=1..8",
+            ]
+        )
         try:
             begun = time.monotonic()
             with emad.Client(process.url, timeout=None) as client:
@@ -103,7 +120,9 @@ def test_calls_wait_as_long_as_the_daemon_makes_progress_and_no_longer(tmp_path,
             process.kill()
 
     def resuming(_process, client):
-        with client.trainer("net", {"w": numpy.zeros(ELEMENTS, numpy.float32)}, profiles={"ema": PROFILES["ema"]}, resume="must") as trainer:
+        with client.trainer(
+            "net", {"w": numpy.zeros(ELEMENTS, numpy.float32)}, profiles={"ema": PROFILES["ema"]}, resume="must"
+        ) as trainer:
             assert trainer.info().last_step == 1
 
     def adapting(_process, client):
@@ -121,7 +140,9 @@ def test_calls_wait_as_long_as_the_daemon_makes_progress_and_no_longer(tmp_path,
             assert view.step == 1
 
     def rolling_back():
-        with training(tmp_path / "b", slow_disk(LONG_SECONDS / 2)) as process:  # it writes the abandoned step, and then the new branch
+        with training(
+            tmp_path / "b", slow_disk(LONG_SECONDS / 2)
+        ) as process:  # it writes the abandoned step, and then the new branch
             process.step()
             begun = time.monotonic()
             assert process.client.rollback("net", 1).step == 1 and time.monotonic() - begun > 11
@@ -153,7 +174,9 @@ def test_calls_wait_as_long_as_the_daemon_makes_progress_and_no_longer(tmp_path,
     with caplog.at_level(logging.WARNING, "emad"), ThreadPoolExecutor(9) as threads:
         cases = [threads.submit(case) for case in (writing, rolling_back, flushing, hanging, waiting_for_a_step)]
         if strace_works():
-            cases += [threads.submit(reading, ask.__name__[0] * 2, ask) for ask in (resuming, adapting, exporting, viewing)]
+            cases += [
+                threads.submit(reading, ask.__name__[0] * 2, ask) for ask in (resuming, adapting, exporting, viewing)
+            ]
         for case in cases:
             case.result()
     assert "net: writing to disk" in caplog.text
@@ -179,7 +202,20 @@ def test_scoring_takes_one_slot_and_never_holds_up_an_update(tmp_path, run, eval
     """Of three slots updates need two. So they go on as long as no more than one earlier version is held."""
 
     def by_tool():
-        done = run("watch", "net", "-e", 2, "-u", 60, "--score", "accuracy=max", "-x", "echo accuracy: {step}", url=process.url, cwd=tmp_path)
+        done = run(
+            "watch",
+            "net",
+            "-e",
+            2,
+            "-u",
+            60,
+            "--score",
+            "accuracy=max",
+            "-x",
+            "echo accuracy: {step}",
+            url=process.url,
+            cwd=tmp_path,
+        )
         assert done.returncode == 0 and "warning" not in done.stderr, done.stderr
 
     def in_python():
@@ -207,7 +243,9 @@ def test_scoring_takes_one_slot_and_never_holds_up_an_update(tmp_path, run, eval
 
 def test_an_evaluator_is_told_that_training_waits_for_it(tmp_path, run):
     with training(tmp_path, "[limits]\nmemory-max=13M\n") as process:
-        done = run("watch", "net", "-u", 1, "--score", "accuracy=max", "-x", "echo accuracy: 1", url=process.url, cwd=tmp_path)
+        done = run(
+            "watch", "net", "-u", 1, "--score", "accuracy=max", "-x", "echo accuracy: 1", url=process.url, cwd=tmp_path
+        )
         assert done.returncode == 0 and "training waits" in done.stderr and "memory-max" in done.stderr
         with pytest.warns(RuntimeWarning, match="training waits"):
             assert [view.step for view in process.client.watch("net", until_step=1, score=True)] == [1]
@@ -251,7 +289,14 @@ def test_what_is_only_on_disk_is_read_without_being_loaded(tmp_path, run):
         for step, model in ((1, "net@1"), (2, "net")):
             for profile in PROFILES:
                 with process.client.view("net", profile, step=step) as view:
-                    expected[model, profile] = (view["w"].copy(), view.version, view.updates, view.decay, view.published, view.image_metadata)
+                    expected[model, profile] = (
+                        view["w"].copy(),
+                        view.version,
+                        view.updates,
+                        view.decay,
+                        view.published,
+                        view.image_metadata,
+                    )
                     view.score(accuracy=-step, lower=False)
             if step == 1:
                 process.step()
@@ -266,7 +311,12 @@ def test_what_is_only_on_disk_is_read_without_being_loaded(tmp_path, run):
             assert client.scores("net") == scores
             with client.view("net", step=1) as view:
                 assert view.step == 1
-            assert run("export", "net", "--best", "accuracy", "-o", tmp_path / "best.safetensors", url=process.url).returncode == 0
+            assert (
+                run(
+                    "export", "net", "--best", "accuracy", "-o", tmp_path / "best.safetensors", url=process.url
+                ).returncode
+                == 0
+            )
             assert numpy.array_equal(read_weights(tmp_path / "best.safetensors"), expected["net@1", "ema"][0])
             assert shared_bytes(process) == 0 and client.status()["counters"]["models_recovered"] == 0
             while open_files(process):
@@ -288,12 +338,20 @@ def test_what_is_only_on_disk_is_read_without_being_loaded(tmp_path, run):
 def stored_for_far_readers(directory: Path):
     """A daemon that has "net" only on disk, in several dtypes, and what a remote reader got while it was in memory."""
     port = free_port()
-    process = DaemonProcess(directory, f"{HTTP_SETTINGS}[network]\nlisten=tcp://127.0.0.1:{port}\nanonymous=read\n[limits]\nlease-min=1ms\n")
+    process = DaemonProcess(
+        directory, f"{HTTP_SETTINGS}[network]\nlisten=tcp://127.0.0.1:{port}\nanonymous=read\n[limits]\nlease-min=1ms\n"
+    )
     random = numpy.random.default_rng(0)
-    weights = {name: random.normal(size=size).astype(dtype) for name, size, dtype in (("w", 4 * ELEMENTS, "f4"), ("a", 7, "f8"), ("b", 9, "f4"), ("n", 3, "i4"))}
+    weights = {
+        name: random.normal(size=size).astype(dtype)
+        for name, size, dtype in (("w", 4 * ELEMENTS, "f4"), ("a", 7, "f8"), ("b", 9, "f4"), ("n", 3, "i4"))
+    }
     process.start()
     try:
-        with emad.Client(process.url, timeout=None) as client, client.trainer("net", weights, profiles=PROFILES) as trainer:
+        with (
+            emad.Client(process.url, timeout=None) as client,
+            client.trainer("net", weights, profiles=PROFILES) as trainer,
+        ):
             trainer.push(1, {name: values + 1 for name, values in weights.items()}, wait=True)
             client.checkpoint("net")
             process.far_url = f"tcp://127.0.0.1:{port}"
@@ -311,7 +369,17 @@ def read_from_far(process: DaemonProcess) -> list:
     with emad.Client(process.far_url, timeout=None) as far:
         for wish in ({}, {"dtype": "float16"}, {"tensors": ["n", "a"]}, {"tensors": ["a", "w"], "dtype": "float16"}):
             with far.view("net", "slow", **wish) as view:
-                found.append([view.step, view.version, view.updates, view.decay, view.published, view.image_metadata, {name: view[name].tobytes() for name in view}])
+                found.append(
+                    [
+                        view.step,
+                        view.version,
+                        view.updates,
+                        view.decay,
+                        view.published,
+                        view.image_metadata,
+                        {name: view[name].tobytes() for name in view},
+                    ]
+                )
     return found
 
 
@@ -370,18 +438,38 @@ def test_a_file_that_hangs_holds_up_only_its_readers(tmp_path):
     with stored_for_far_readers(tmp_path) as process:
         process.kill()
         trace = tmp_path / "trace"
-        process.start(under=["strace", "-D", "-f", "-o", trace, "-P", process.file, "-e", "trace=pread64", "-e", "inject=pread64:delay_enter=3600s"])
+        process.start(
+            under=[
+                "strace",
+                "-D",
+                "-f",
+                "-o",
+                trace,
+                "-P",
+                process.file,
+                "-e",
+                "trace=pread64",
+                "-e",
+                "inject=pread64:delay_enter=3600s",
+            ]
+        )
         tracer = int(re.search(r"TracerPid:\s+(\d+)", Path(f"/proc/{process.process.pid}/status").read_text())[1])
         assert tracer
         web = Web(process)
-        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", web.port, timeout=WAIT_SECONDS)) as connection, ThreadPoolExecutor() as threads:
+        with (
+            contextlib.closing(http.client.HTTPConnection("127.0.0.1", web.port, timeout=WAIT_SECONDS)) as connection,
+            ThreadPoolExecutor() as threads,
+        ):
             try:
                 connection.request("GET", "/v1/models/net/slow.safetensors")
                 far = threads.submit(read_from_far, process)
                 while trace.read_text().count("pread64(") < 2:
                     time.sleep(0.01)
                 assert web.request("/healthz").status == 200
-                assert web.request("/v1/models/net/ema.safetensors").text == process.file.with_name("ema.safetensors").read_bytes()
+                assert (
+                    web.request("/v1/models/net/ema.safetensors").text
+                    == process.file.with_name("ema.safetensors").read_bytes()
+                )
             finally:
                 os.kill(tracer, signal.SIGKILL)  # the reads go on
             assert connection.getresponse().read() == process.file.read_bytes()
@@ -395,7 +483,10 @@ def test_a_reader_waits_for_a_later_step_without_the_run_being_loaded(tmp_path, 
         process.client.checkpoint("net")
     process.start()
     try:
-        with emad.Client(process.url, timeout=WAIT_SECONDS) as client, contextlib.closing(User(tmp_path, os.getuid())) as reader:
+        with (
+            emad.Client(process.url, timeout=WAIT_SECONDS) as client,
+            contextlib.closing(User(tmp_path, os.getuid())) as reader,
+        ):
             with pytest.raises(emad.TimeoutError, match="holds step 1"):
                 client.view("net", min_step=2, timeout=0.05)
             reader.send("lease", model="net", lease=1, min_step=2, timeout_ms=3_600_000)
@@ -438,7 +529,9 @@ def test_a_best_version_that_is_loaded_costs_one_slot_while_it_is_read(tmp_path)
         while shared_bytes(process) > training_bytes:
             time.sleep(0.01)
 
-        with process.client.trainer("net@1", {"w": values + 2}, profiles={"ema": PROFILES["ema"]}, resume="must") as trainer:
+        with process.client.trainer(
+            "net@1", {"w": values + 2}, profiles={"ema": PROFILES["ema"]}, resume="must"
+        ) as trainer:
             trainer.push(2, {"w": values + 2}, wait=True)
             with process.client.view("net@1") as view:
                 assert numpy.array_equal(view["w"], values + 1)

@@ -32,7 +32,9 @@ EPISODES = (
     2253616612,  # resumes twice from a state of steps that a full disk has lost
     1874443911,  # a limit deletes a run whose marked checkpoint another branch has
 )
-SEARCH_SECONDS_MIN = 60  # a shorter soak belongs to each commit's checks, whose verdict must not depend on the machine's speed
+SEARCH_SECONDS_MIN = (
+    60  # a shorter soak belongs to each commit's checks, whose verdict must not depend on the machine's speed
+)
 OPERATIONS = 80
 
 
@@ -68,7 +70,9 @@ def episode_numbers():
 
 def test_nothing_is_lost_that_nobody_asked_to_delete(tmp_path):
     for number in episode_numbers():
-        with (JobEpisode if number % 2 == 0 and find_spec("torch") else Episode)(tmp_path / "episode", number) as episode:
+        with (JobEpisode if number % 2 == 0 and find_spec("torch") else Episode)(
+            tmp_path / "episode", number
+        ) as episode:
             play(episode)
         shutil.rmtree(tmp_path / "episode")
         print(f"episode {number} has passed")
@@ -127,7 +131,9 @@ def test_a_reader_that_falls_back_to_an_earlier_attempt_is_caught(tmp_path, read
         checks.served(episode, "net")
         (earlier,) = episode.client.history("net")["archived"]
         episode.readers = itertools.repeat(
-            lambda episode, name, profile, step: read(episode, earlier["model"] if step == earlier["step"] else name, profile, step)
+            lambda episode, name, profile, step: read(
+                episode, earlier["model"] if step == earlier["step"] else name, profile, step
+            )
         )
         episode.last_read.clear()
         with pytest.raises(AssertionError, match="another run's step"):

@@ -119,7 +119,13 @@ def home(tmp_path):
 
 def command_of(emactl, url):
     def run(*arguments):
-        done = subprocess.run([emactl, "--socket", url, *map(str, arguments)], capture_output=True, text=True, timeout=WAIT_SECONDS, check=False)
+        done = subprocess.run(
+            [emactl, "--socket", url, *map(str, arguments)],
+            capture_output=True,
+            text=True,
+            timeout=WAIT_SECONDS,
+            check=False,
+        )
         assert done.returncode == 0, done.stderr
         return done.stdout
 

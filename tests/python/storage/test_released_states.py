@@ -47,7 +47,9 @@ class Opened:
             assert self.read(name, run, best="accuracy") == run["best"], name
         history = self.client.history(name)
         assert sorted([row["profile"], row["step"]] for row in history["snapshots"]) == run["snapshots"], name
-        assert [row["step"] for row in history["generations"] if row["keep"]] == [marked["step"] for marked in run["marked"]], name
+        assert [row["step"] for row in history["generations"] if row["keep"]] == [
+            marked["step"] for marked in run["marked"]
+        ], name
 
     def archived_ids(self, name):
         """The ids of the recorded archived runs, newest first."""
@@ -89,7 +91,9 @@ def test_archived_runs_are_listed_and_can_be_read(opened):
     for name, runs in opened.names.items():
         rows = opened.client.history(name)["archived"]
         recorded = runs.get("archived", [])
-        assert [(row["step"], row["updates"]) for row in rows] == [(run["step"], run["updates"]) for run in recorded], name
+        assert [(row["step"], row["updates"]) for row in rows] == [(run["step"], run["updates"]) for run in recorded], (
+            name
+        )
         for row, run in zip(rows, recorded):
             assert opened.read(name, run, run=row["id"]) == version_of(run), name
             if run["best"]:
@@ -119,7 +123,9 @@ def test_each_archived_run_comes_back_whole_and_nothing_is_deleted(opened, run, 
     assert opened.daemon.stop() == 0
 
     # An archived run need not keep the checkpoints before its newest one.
-    owed = {weights for path, weights in opened.recorded.items() if "snapshots" in path.parts or ".bad-" in path.parent.name}
+    owed = {
+        weights for path, weights in opened.recorded.items() if "snapshots" in path.parts or ".bad-" in path.parent.name
+    }
     for runs in opened.names.values():
         for recorded in filter(None, [runs["current"], *runs.get("archived", [])]):
             versions = filter(None, [recorded, recorded["best"], *recorded["marked"]])
@@ -140,9 +146,15 @@ def test_training_resumes_each_current_run(opened):
         if not recorded or "ema" not in recorded["values"]:
             continue
         zeros, step = {"w": np.zeros(4, np.float32)}, recorded["step"]
-        with opened.client.trainer(name, zeros, profiles={"ema": "constant:decay=0.5"}, resume="must", start_step=step) as trainer:
+        with opened.client.trainer(
+            name, zeros, profiles={"ema": "constant:decay=0.5"}, resume="must", start_step=step
+        ) as trainer:
             trainer.push(step + 1, zeros, wait=True)
-        expected = {"step": step + 1, "updates": recorded["updates"] + 1, "values": {"ema": recorded["values"]["ema"] / 2}}
+        expected = {
+            "step": step + 1,
+            "updates": recorded["updates"] + 1,
+            "values": {"ema": recorded["values"]["ema"] / 2},
+        }
         assert opened.read(name, recorded) == expected, name
 
 

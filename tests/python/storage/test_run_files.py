@@ -69,7 +69,10 @@ def value(client, name="m", **options):
 
 
 def snapshots(process):
-    return [int(load_file(path)["w"][0]) for path in sorted((process.directory / "state/snapshots/m/ema").glob("*.safetensors"))]
+    return [
+        int(load_file(path)["w"][0])
+        for path in sorted((process.directory / "state/snapshots/m/ema").glob("*.safetensors"))
+    ]
 
 
 def stored(process):
@@ -88,7 +91,11 @@ def test_each_archived_run_comes_back_with_its_snapshots_and_its_best_version(pr
         for index in (0, 2, 1):
             restore(client, ids[index])
             base = 100 * (index + 1)
-            assert (value(client), value(client, best="accuracy"), snapshots(process)) == (base + 5, base + 3, [base + 2, base + 4])
+            assert (value(client), value(client, best="accuracy"), snapshots(process)) == (
+                base + 5,
+                base + 3,
+                [base + 2, base + 4],
+            )
         assert held["w"][0] == 305
 
 
@@ -100,7 +107,9 @@ def test_branches_of_a_run_share_what_lies_before_the_resume(process, client):
     train(client, 200, range(5, 7), seed_at=4)
     history = client.history("m")
     assert history["run"]["origin"] == first["origin"] and history["run"]["id"] != first["id"]
-    assert [(row["id"], row["kind"], row["step"], row["first_step"]) for row in history["archived"]] == [(first["id"], "abandoned", 8, 4)]
+    assert [(row["id"], row["kind"], row["step"], row["first_step"]) for row in history["archived"]] == [
+        (first["id"], "abandoned", 8, 4)
+    ]
     assert (value(client, best="accuracy"), snapshots(process)) == (103, [102, 104, 206])
     restore(client)
     assert (value(client), value(client, best="accuracy"), snapshots(process)) == (108, 107, [102, 104, 106, 108])
@@ -149,7 +158,9 @@ def test_nothing_is_replaced_while_the_run_cannot_be_written(process, client, op
     with client.trainer("m", weights(0), profiles={"slow": "constant:decay=0"}) as trainer:
         trainer.push(3, weights(3), wait=True)
     with pytest.raises(emad.Error):
-        client.trainer("m", weights(0), profiles={"slow" if "rewind" in options else "ema": "constant:decay=0"}, **options)
+        client.trainer(
+            "m", weights(0), profiles={"slow" if "rewind" in options else "ema": "constant:decay=0"}, **options
+        )
     assert value(client, profile="slow") == 3
 
 

@@ -199,7 +199,9 @@ def test_a_node_that_was_taken_for_dead_writes_no_more_and_warns_its_training(no
 @pytest.mark.filterwarnings("ignore::emad.DaemonWarning")
 @pytest.mark.parametrize("is_advanced", [True, False])
 @pytest.mark.parametrize("how", ["restart", "claims deleted"])
-def test_a_node_whose_claim_has_gone_writes_again_unless_another_has_advanced_the_run(node, state, tmp_path, how, is_advanced):
+def test_a_node_whose_claim_has_gone_writes_again_unless_another_has_advanced_the_run(
+    node, state, tmp_path, how, is_advanced
+):
     one, two = node(f"[daemon]\nsegments-dir={tmp_path}/segments\n"), node()
     with one.trainer() as trainer:
         trainer.push(1, weights(1), wait=True)
@@ -310,7 +312,11 @@ def test_a_remount_does_not_bring_back_a_copy_that_another_node_has_advanced(nod
     if subprocess.run(["mount", "--bind", state, state], capture_output=True, check=False).returncode != 0:
         pytest.skip("needs the right to mount file systems")
     try:
-        until(lambda: [row["state"] for row in one.client.list()["models"]] == ["disk"] or "written again" in one.daemon.log())
+        until(
+            lambda: (
+                [row["state"] for row in one.client.list()["models"]] == ["disk"] or "written again" in one.daemon.log()
+            )
+        )
         assert one.daemon.stop() == 0
     finally:
         subprocess.run(["umount", "-l", state], check=True)
@@ -326,7 +332,9 @@ def test_emactl_lists_and_watches_a_run_of_another_node(node, run, emactl):
         assert f"{NAME} (in use on {os.uname().nodename})" in run("list", url=login.daemon.url).stdout
         command = [emactl, "--json", "watch", NAME, "--until-step", "3"]
         environment = {**os.environ, "EMAD_SOCKET": login.daemon.url}
-        with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as watch:
+        with subprocess.Popen(
+            command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+        ) as watch:
             try:
                 for step in (1, 2, 3):
                     trainer.push(step, weights(step), wait=True)

@@ -16,6 +16,8 @@ def test_both_passes_keep_their_files(own_daemon):
                 for step in steps:
                     trainer.push(step, {"w": np.full(1, base + step, "f4")}, wait=True)
                     written += 1
-                    wait_until(lambda count=written: client.status()["counters"]["snapshots_written"] >= count, "the file")
+                    wait_until(
+                        lambda count=written: client.status()["counters"]["snapshots_written"] >= count, "the file"
+                    )
     assert own_daemon.stop() == 0
     assert sorted(stored_weights(snapshots).values()) == [(101,), (102,), (103,), (202,)]

@@ -76,7 +76,9 @@ def test_a_marked_version_keeps_its_name_but_is_no_step_of_the_next_run(client):
 def test_an_abandoned_step_is_not_served_from_the_slot_that_a_reader_holds(client):
     attempt(client, 100, best=3, mark=2)
     with client.view("net", tensors=["w"]) as held:
-        with client.trainer("net", {"w": np.zeros(9, np.float32)}, profiles=PROFILES, rewind="back", start_step=2) as trainer:
+        with client.trainer(
+            "net", {"w": np.zeros(9, np.float32)}, profiles=PROFILES, rewind="back", start_step=2
+        ) as trainer:
             trainer.push(10, {"w": np.ones(9, np.float32)}, wait=True)
         with pytest.raises(emad.NoVersionError, match="archived run"):
             value(client, "net", step=9)
@@ -97,7 +99,9 @@ def test_reports_load_no_weights_and_say_what_a_loaded_run_says(process, client)
     loaded = client.show("net")
     changed = {"memory_bytes", "slots", "scores", "checkpoint", "disk_bytes"}  # by the load and the score
     assert {key for key in loaded if loaded[key] != shown[key]} <= changed
-    assert all(client.history("net")[key] == history[key] for key in ("step", "scored", "snapshots", "changes", "archived"))
+    assert all(
+        client.history("net")[key] == history[key] for key in ("step", "scored", "snapshots", "changes", "archived")
+    )
 
 
 def test_the_history_explains_the_size_in_the_list(process, client, run):
@@ -107,7 +111,10 @@ def test_the_history_explains_the_size_in_the_list(process, client, run):
     restart(process)
     history, (row,) = client.history("net"), client.list()["models"]
     assert [(one["model"], one["best"]) for one in history["scored"]] == [("net@5", ["accuracy"])]
-    assert sum(one["bytes"] for table in ("generations", "scored", "snapshots", "archived") for one in history[table]) == row["disk_bytes"]
+    assert (
+        sum(one["bytes"] for table in ("generations", "scored", "snapshots", "archived") for one in history[table])
+        == row["disk_bytes"]
+    )
     printed = run("history", "net", url=process.url).stdout
     assert "net@5" in printed and "on disk: " in printed and "other files" not in printed
 
@@ -115,7 +122,9 @@ def test_the_history_explains_the_size_in_the_list(process, client, run):
 @pytest.mark.parametrize("is_whole", [False, True])
 def test_remove_reports_what_has_left_the_disk_and_what_stays(process, client, run, is_whole):
     def disk_bytes():
-        files = (path for part in ("checkpoints", "snapshots") for path in (process.directory / "state" / part).rglob("*"))
+        files = (
+            path for part in ("checkpoints", "snapshots") for path in (process.directory / "state" / part).rglob("*")
+        )
         return sum(path.stat().st_size for path in files if path.is_file())
 
     earlier = attempt(client, 100, best=3, mark=2)
@@ -129,7 +138,9 @@ def test_remove_reports_what_has_left_the_disk_and_what_stays(process, client, r
 
 
 def test_show_has_plain_titles_on_a_terminal_and_no_length_for_a_copy(process, client, run, emactl):
-    with client.trainer("net", {"w": np.zeros(9, np.float32)}, profiles={"own": "constant:decay=0;copy=*", "ema": "constant:decay=0.5"}) as trainer:
+    with client.trainer(
+        "net", {"w": np.zeros(9, np.float32)}, profiles={"own": "constant:decay=0;copy=*", "ema": "constant:decay=0.5"}
+    ) as trainer:
         trainer.push(50, {"w": np.ones(9, np.float32)}, wait=True)
         assert [row["length"] is None for row in client.show("net")["profiles"]] == [True, False]
         assert {"EPOCH", "IMAGE"} <= set(run("show", "net", url=process.url).stdout.split())

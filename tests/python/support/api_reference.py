@@ -31,7 +31,11 @@ def is_ours(thing):
 def public_names(module):
     if hasattr(module, "__all__"):
         return list(module.__all__)
-    return [name for name, value in vars(module).items() if name[0] != "_" and getattr(value, "__module__", "") == module.__name__]
+    return [
+        name
+        for name, value in vars(module).items()
+        if name[0] != "_" and getattr(value, "__module__", "") == module.__name__
+    ]
 
 
 def members_of(cls):
@@ -58,7 +62,11 @@ def signature_of(name, thing):
     if not inspect.isfunction(function) or not is_ours(function):
         return ""
     signature = inspect.signature(function)
-    parameters = [p.replace(annotation=p.empty) for p in signature.parameters.values() if p.name not in ("self", "cls") and p.name[0] != "_"]
+    parameters = [
+        p.replace(annotation=p.empty)
+        for p in signature.parameters.values()
+        if p.name not in ("self", "cls") and p.name[0] != "_"
+    ]
     if shared_options() in (thing.__doc__ or ""):
         parameters = [p for p in parameters if p.kind is not p.KEYWORD_ONLY or p.name in function_arguments(function)]
     text = str(signature.replace(parameters=parameters, return_annotation=signature.empty))
@@ -116,10 +124,14 @@ def entries():
     for module in map(importlib.import_module, MODULES):
         yield 2, module.__name__, module
         things = {name: getattr(module, name) for name in public_names(module)}
-        for name, thing in sorted(things.items(), key=lambda item: (item[0] != "ModelEMA", is_exception(item[1]), item[0].lower())):
+        for name, thing in sorted(
+            things.items(), key=lambda item: (item[0] != "ModelEMA", is_exception(item[1]), item[0].lower())
+        ):
             yield 3, f"{module.__name__}.{name}", thing
             if inspect.isclass(thing):
-                yield from ((4, f"{module.__name__}.{name}.{member}", value) for member, value in members_of(thing).items())
+                yield from (
+                    (4, f"{module.__name__}.{name}.{member}", value) for member, value in members_of(thing).items()
+                )
 
 
 def is_exception(thing):
@@ -130,7 +142,9 @@ def main():
     sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "client/python"))
     for name, attributes in FRAMEWORKS.items():
         sys.modules[name] = types.ModuleType(name)
-        vars(sys.modules[name]).update({attribute: type(attribute, (), {}) for attribute in attributes}, __version__="999")
+        vars(sys.modules[name]).update(
+            {attribute: type(attribute, (), {}) for attribute in attributes}, __version__="999"
+        )
     first = {}  # the entry that describes each method which several classes share
     kept = []
     for level, path, thing in list(entries()):
@@ -139,7 +153,11 @@ def main():
         else:
             kept.append((level, path, thing, []))
     found = [entry(*arguments) for arguments in kept]
-    found.insert(1, f"### {OPTIONS}\n\nAll classes of `emad.torch` and both callbacks take these.\n\n```\n{shared_options()}\n```\n")
+    found.insert(
+        1,
+        f"### {OPTIONS}\n\nAll classes of `emad.torch` and both callbacks take "
+        f"these.\n\n```\n{shared_options()}\n```\n",
+    )
     contents = [f"- [{module}](#{module.replace('.', '')})" for module in MODULES]
     print("\n".join([INTRODUCTION, *contents, "", *found]), end="")
 

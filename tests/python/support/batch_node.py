@@ -72,7 +72,9 @@ class BatchNode:
 
     def start(self, job, *command):
         pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
-        self.processes.append(subprocess.Popen(list(map(str, command)), env=self.environment | job, cwd=self.home, text=True, **pipes))
+        self.processes.append(
+            subprocess.Popen(list(map(str, command)), env=self.environment | job, cwd=self.home, text=True, **pipes)
+        )
         return self.processes[-1]
 
     def python(self, job, program, *arguments):
@@ -82,7 +84,9 @@ class BatchNode:
         return Training(self.python(job, TRAINER, name)).push()
 
     def emactl(self, job, *arguments):
-        return [json.loads(line) for line in end_of(self.start(job, BUILD / "emactl", "--json", *arguments)).splitlines()]
+        return [
+            json.loads(line) for line in end_of(self.start(job, BUILD / "emactl", "--json", *arguments)).splitlines()
+        ]
 
     def signal(self, job, number):
         """Sends a signal to all processes of the job, as a batch system does."""

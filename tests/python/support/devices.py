@@ -1,8 +1,8 @@
 """The accelerator of the device tests, which EMAD_TEST_DEVICE names.
 
-    simulated   the default: simulated_device, a backend of our own for any PyTorch
-    emulated    PyTorch's CUDA backend on emulated_cuda, as in `make check-cuda`
-    cuda        a real GPU, as in `make check-gpu`
+simulated   the default: simulated_device, a backend of our own for any PyTorch
+emulated    PyTorch's CUDA backend on emulated_cuda, as in `make check-cuda`
+cuda        a real GPU, as in `make check-gpu`
 """
 
 import contextlib
@@ -103,7 +103,10 @@ def moved(model, place=DEVICE):
     """As model.to(place), which on the simulated device makes two parameters of a tied one."""
     owners, ties = {}, []
     for layer in model.modules():
-        ties += [(layer, key, *owners.setdefault(id(parameter), (layer, key))) for key, parameter in layer.named_parameters(recurse=False)]
+        ties += [
+            (layer, key, *owners.setdefault(id(parameter), (layer, key)))
+            for key, parameter in layer.named_parameters(recurse=False)
+        ]
     model.to(place)
     for layer, key, owner, own_key in ties:
         layer._parameters[key] = owner._parameters[own_key]

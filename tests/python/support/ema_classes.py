@@ -26,13 +26,21 @@ def parameters_of(attribute):
 
 
 KINDS = {
-    "ModelEMA": Kind(lambda model, **options: emad.torch.ModelEMA(model, 0.9, tau=2, **options), lambda ema, model: ema.update(model), parameters_of("ema")),
+    "ModelEMA": Kind(
+        lambda model, **options: emad.torch.ModelEMA(model, 0.9, tau=2, **options),
+        lambda ema, model: ema.update(model),
+        parameters_of("ema"),
+    ),
     "AveragedModel": Kind(
         lambda model, **options: emad.torch.AveragedModel(model, **{"avg_fn": emad.torch.ema(0.8), **options}),
         lambda ema, model: ema.update_parameters(model),
         parameters_of("module"),
     ),
-    "ModelEmaV3": Kind(lambda model, **options: emad.torch.ModelEmaV3(model, 0.8, **options), lambda ema, model: ema.update(model), parameters_of("module")),
+    "ModelEmaV3": Kind(
+        lambda model, **options: emad.torch.ModelEmaV3(model, 0.8, **options),
+        lambda ema, model: ema.update(model),
+        parameters_of("module"),
+    ),
     "ExponentialMovingAverage": Kind(
         lambda model, **options: emad.torch.ExponentialMovingAverage(model.parameters(), 0.8, **options),
         lambda ema, model: ema.update(),

@@ -22,5 +22,7 @@ def run_example(name, environment, directory, *arguments, status=0):
     done = subprocess.run(command, env=environment, cwd=directory, check=False, capture_output=True, text=True)
     assert done.returncode == status, done.stdout + done.stderr
     # On a very busy machine, any training may be told that it is slowed down.
-    assert all("PerformanceWarning" in line for line in done.stderr.splitlines() if "Warning: emad:" in line), done.stderr
+    assert all("PerformanceWarning" in line for line in done.stderr.splitlines() if "Warning: emad:" in line), (
+        done.stderr
+    )
     return done.stdout.splitlines()

@@ -34,7 +34,16 @@ def fill_models(peer: User) -> None:
     """Registers small models, until one is refused."""
     manifest, answer = pack([["w", 1, 0, [10], None]]), {"status": 0}
     while answer["status"] == 0:
-        answer = peer.ask("register", manifest, model=f"more{next(numbers)}", client=1, sequence=1, rank=0, world=1, profiles=["ema=swa"])
+        answer = peer.ask(
+            "register",
+            manifest,
+            model=f"more{next(numbers)}",
+            client=1,
+            sequence=1,
+            rank=0,
+            world=1,
+            profiles=["ema=swa"],
+        )
     assert answer["status"] == LIMIT, answer
 
 
@@ -102,7 +111,9 @@ def ask_for_ever(peers: list[User]) -> None:
         models = ["greedy"]
         while True:
             listed = guide.ask("list")
-            if listed["status"] == 0:  # the list may have to wait for the disk, and this user may have no more requests that wait
+            if (
+                listed["status"] == 0
+            ):  # the list may have to wait for the disk, and this user may have no more requests that wait
                 models = [row["model"] for row in json.loads(listed["body"])["models"]]
             for number, events in itertools.chain.from_iterable(ready.poll() for _ in range(10)):
                 if events & select.EPOLLIN:

@@ -138,7 +138,9 @@ class Episode:
     def attempt(self, operation, name):
         """Returns whether the operation was possible."""
         is_quiet = not (self.trainers or self.evaluations or self.is_full)
-        self.is_interrupted = self.random.random() < 0.25 and operation in INTERRUPTIBLE and is_quiet and self.can_interrupt
+        self.is_interrupted = (
+            self.random.random() < 0.25 and operation in INTERRUPTIBLE and is_quiet and self.can_interrupt
+        )
         self.done.append(f"{operation} {name}")
         try:
             getattr(self, operation)(name)
@@ -211,13 +213,17 @@ class Episode:
         profiles = self.random.choice([["ema"], ["ema", "slow"]])
         is_told = self.register(name, weights, profiles, resume=resume)
         self.lost.pop(name, None)
-        assert not self.names[name].start(Version(0, 0, dict.fromkeys(profiles, weights))) or is_told, "the script was not told that a run was archived"
+        assert not self.names[name].start(Version(0, 0, dict.fromkeys(profiles, weights))) or is_told, (
+            "the script was not told that a run was archived"
+        )
         if self.random.random() < 0.9:
             self.train(name)
 
     def resume(self, name):
         run = self.idle_run(name)
-        self.register(name, self.weights(), run.profiles, resume=self.random.choice(["auto", "must"]), start_step=run.newest.step)
+        self.register(
+            name, self.weights(), run.profiles, resume=self.random.choice(["auto", "must"]), start_step=run.newest.step
+        )
 
     def resume_from_state(self, name):
         """The script's own checkpoint has the EMA, of a step behind, at or ahead of the daemon's."""
@@ -248,7 +254,9 @@ class Episode:
         rewind = self.random.choice(["back", "aside"])
 
         def register(step):
-            return self.register(name, self.weights(), self.names[name].current.profiles, rewind=rewind, start_step=step)
+            return self.register(
+                name, self.weights(), self.names[name].current.profiles, rewind=rewind, start_step=step
+            )
 
         self.idle_run(name)
         self.go_back(name, register)
@@ -256,7 +264,9 @@ class Episode:
     def change_profiles(self, name):
         run = self.idle_run(name)
         require(run.newest.updates)
-        profiles = self.random.choice([one for one in (["ema"], ["ema", "slow"], ["ema", "fast"]) if one != run.profiles])
+        profiles = self.random.choice(
+            [one for one in (["ema"], ["ema", "slow"], ["ema", "fast"]) if one != run.profiles]
+        )
         self.note(profiles)
         checks.listed(self, name)
         is_told = self.register(name, self.weights(), profiles, resume="adapt", start_step=run.newest.step)
@@ -311,10 +321,14 @@ class Episode:
             score(accuracy=value, lower=False)
         is_taken = bool(run) and checks.scores_of(self, name).get(version.step) == value
         if not is_taken:
-            assert warned and not (run and version in run.versions), f"the score of one of the run's versions is lost: {warned}"
+            assert warned and not (run and version in run.versions), (
+                f"the score of one of the run's versions is lost: {warned}"
+            )
             return
         # The version of a step that a crash has lost may still become the run's again.
-        assert version in run.newest.trained or run.newest in version.past, "the run has taken the score of another branch"
+        assert version in run.newest.trained or run.newest in version.past, (
+            "the run has taken the score of another branch"
+        )
         assert not warned or self.is_full or not evaluation.is_kept or evaluation.score_count >= 3, warned[0].message
         best = run.best
         run.scores = {**{one: old for one, old in run.scores.items() if one.step != version.step}, version: value}
@@ -335,7 +349,11 @@ class Episode:
         run = self.trained_run(name)
         if next(self.scores_by_emactl) and not self.is_full:
             self.note("by emactl watch")
-            self.give_score(name, Evaluation(None, None, run.newest), functools.partial(readers.score_by_emactl, self, name, run.newest))
+            self.give_score(
+                name,
+                Evaluation(None, None, run.newest),
+                functools.partial(readers.score_by_emactl, self, name, run.newest),
+            )
             return
         with self.client.view(name) as view:
             self.give_score(name, Evaluation(None, view, run.newest), view.score)
@@ -387,7 +405,9 @@ class Episode:
         with self.client.view(name) as view:
             self.note(f"took {view.step}")
             assert (nearest or 0) <= view.step <= step
-            assert self.names[name].go_back(run.at(view.step)) and is_told, "the script was not told that steps were abandoned"
+            assert self.names[name].go_back(run.at(view.step)) and is_told, (
+                "the script was not told that steps were abandoned"
+            )
 
     def roll_back(self, name):
         run = self.idle_run(name)
@@ -417,7 +437,9 @@ class Episode:
         self.require_room(name)
         run = self.archived_run(name)
         is_default = run is self.names[name].archived[0] and not self.is_interrupted
-        back = self.ask(lambda: self.client.rollback(name, aside=True, run=None if is_default else checks.id_of(self, run)))
+        back = self.ask(
+            lambda: self.client.rollback(name, aside=True, run=None if is_default else checks.id_of(self, run))
+        )
         assert back.step == run.newest.step
         self.names[name].bring_back(run)
         if run.is_remnant:  # a marked checkpoint may name the profiles that were to follow it
@@ -428,7 +450,10 @@ class Episode:
 
     def remove_run(self, name):
         run = self.archived_run(name)
-        self.ask(lambda: self.client.remove(name, run=checks.id_of(self, run)), if_repeated=(emad.NoVersionError, emad.NoModelError))
+        self.ask(
+            lambda: self.client.remove(name, run=checks.id_of(self, run)),
+            if_repeated=(emad.NoVersionError, emad.NoModelError),
+        )
         self.names[name].delete([run])
         self.disturb_evaluation(name)
 
@@ -460,11 +485,15 @@ class Episode:
         calls = ",".join(f"?{call}" for call in calls.split(","))  # not every architecture has them all
         self.note(f"killed at call {count} of {calls}")
         inject = ["-e", f"trace={calls}", "-e", f"inject={calls}:signal=KILL:when={count}", "-o", "/dev/null"]
-        with subprocess.Popen(["strace", "-f", "-p", str(self.daemon.process.pid), *inject], stderr=subprocess.PIPE) as strace:
+        with subprocess.Popen(
+            ["strace", "-f", "-p", str(self.daemon.process.pid), *inject], stderr=subprocess.PIPE
+        ) as strace:
             strace.stderr.readline()
             with ThreadPoolExecutor(1) as pool:
                 answer = pool.submit(request)
-                checks.wait_until(lambda: answer.done() or self.daemon.process.poll() is not None, "an answer or the kill")
+                checks.wait_until(
+                    lambda: answer.done() or self.daemon.process.poll() is not None, "an answer or the kill"
+                )
                 self.cut_power()
                 also_kill()
                 self.daemon.start()

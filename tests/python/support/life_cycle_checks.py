@@ -88,7 +88,10 @@ def id_of(episode, run):
 
 def new_copies(episode, name):
     """How many copies of a run the daemon has archived since its runs were last compared with the reference."""
-    return sum(row["id"] == row["origin"] and row["id"] not in episode.ids.values() for row in history_of(episode, name)["archived"])
+    return sum(
+        row["id"] == row["origin"] and row["id"] not in episode.ids.values()
+        for row in history_of(episode, name)["archived"]
+    )
 
 
 def has_lost_unwritten(episode, name, run):
@@ -97,7 +100,9 @@ def has_lost_unwritten(episode, name, run):
     if not history["run"] or (history["run"]["id"], history["step"]) != (id_of(episode, run), run.newest.step):
         return run.written_step < run.newest.step
     scores = scores_of(episode, name)
-    return any(scores.get(version.step) != run.scores[version] for version in run.unwritten_scores if version in run.scores)
+    return any(
+        scores.get(version.step) != run.scores[version] for version in run.unwritten_scores if version in run.scores
+    )
 
 
 def sort_unordered(episode, reference, rows):
@@ -108,11 +113,18 @@ def sort_unordered(episode, reference, rows):
             with episode.client.view(row["model"], "ema") as view:
                 is_copy = row["id"] == row["origin"] and row["kind"] == "run"
                 alike = [run for run in unknown if run.newest.has("ema", view["w"])]
-                for run in sorted(alike, key=lambda run: is_copy == any(run.origin is other.origin for other in reference.runs if other is not run))[:1]:
+                for run in sorted(
+                    alike,
+                    key=lambda run: (
+                        is_copy == any(run.origin is other.origin for other in reference.runs if other is not run)
+                    ),
+                )[:1]:
                     episode.ids[run.writer] = row["id"]
     order = [row["id"] for row in rows]
     ordered = [run for run in reference.archived if run.is_ordered]
-    reference.archived.sort(key=lambda run: order.index(id_of(episode, run)) if id_of(episode, run) in order else len(order))
+    reference.archived.sort(
+        key=lambda run: order.index(id_of(episode, run)) if id_of(episode, run) in order else len(order)
+    )
     assert ordered == [run for run in reference.archived if run.is_ordered], f"archived are {rows}"
 
 
@@ -123,10 +135,15 @@ def listed(episode, name):
     rows = history["archived"]
     if not all(run.is_ordered for run in reference.archived):
         sort_unordered(episode, reference, rows)
-    found, expected = [(row["step"], row["updates"]) for row in rows], [(run.newest.step, run.newest.updates) for run in reference.archived]
+    found, expected = (
+        [(row["step"], row["updates"]) for row in rows],
+        [(run.newest.step, run.newest.updates) for run in reference.archived],
+    )
     assert found == expected, f"{name}: archived are {found}, not {expected}: {rows}"
     for run, row in zip(reference.runs, filter(None, [history["run"], *rows])):
-        assert episode.ids.setdefault(run.writer, row["id"]) == row["id"], f"{name}: run {id_of(episode, run)} is {row['id']} now"
+        assert episode.ids.setdefault(run.writer, row["id"]) == row["id"], (
+            f"{name}: run {id_of(episode, run)} is {row['id']} now"
+        )
         assert row.get("kind", "run") == reference.kind_of(run), f"{name}: {row} is of another kind"
     assert len({id_of(episode, run) for run in reference.runs}) == len(reference.runs), f"{name}: two runs have one id"
     return history
@@ -140,7 +157,9 @@ def mark_counts(episode, model):
 def follow_marks(episode, name, run):
     """A marked checkpoint of a step that two branches of a run have in common may have moved to the one that was restored."""
     reference = episode.names[name]
-    for step, count in mark_counts(episode, name if run is reference.current else f"{name}@run-{id_of(episode, run)}").items():
+    for step, count in mark_counts(
+        episode, name if run is reference.current else f"{name}@run-{id_of(episode, run)}"
+    ).items():
         version = run.at(step)
         while len(run.marks.get(version, ())) < count:
             owner = next((other for other in reference.archived if other is not run and version in other.marks), None)
@@ -156,7 +175,9 @@ def check_version(episode, name, version, **options):
         with episode.client.view(name, profile, **options) as view:
             what = f"{name} {options}: {profile} is {view['w']} at step {view.step}, not {version}"
             assert view.step == version.step and version.has(profile, view["w"]), what
-            assert view.updates == version.updates or profile != "ema", what  # the other profiles may have started later
+            assert view.updates == version.updates or profile != "ema", (
+                what
+            )  # the other profiles may have started later
 
 
 def check_best(episode, name, reference, **options):
@@ -167,7 +188,9 @@ def check_best(episode, name, reference, **options):
         check_version(episode, name, reference.best, best="accuracy", **options)
         read = next(episode.readers)
         weights = read(episode, f"{name}@run-{options['run']}" if options else name, "ema", None)
-        assert reference.best.has("ema", weights), f"{name} {options}: {read.__name__} gives {weights} as the best, not {reference.best}"
+        assert reference.best.has("ema", weights), (
+            f"{name} {options}: {read.__name__} gives {weights} as the best, not {reference.best}"
+        )
     except (emad.NoVersionError, readers.Missing):
         if reference.best not in reference.unkept:
             raise
@@ -202,11 +225,17 @@ def check_steps(episode, name):
             weights = read(episode, name, "ema", step)
         except readers.Missing as error:
             # A checkpoint that was being written may have replaced the listed one.
-            assert step not in listed_steps(history) & listed_steps(history_of(episode, name)), f"{name}: {read.__name__} lacks step {step}: {error}"
-            assert step not in foreign or any(row["id"] in str(error) for row in history["archived"]), f"no archived run is named: {error}"
+            assert step not in listed_steps(history) & listed_steps(history_of(episode, name)), (
+                f"{name}: {read.__name__} lacks step {step}: {error}"
+            )
+            assert step not in foreign or any(row["id"] in str(error) for row in history["archived"]), (
+                f"no archived run is named: {error}"
+            )
             continue
         own = [version for version in run.newest.trained if version.step == step]
-        assert any(version.has("ema", weights) for version in own), f"{name}: {read.__name__} gives another run's step {step}: {weights}"
+        assert any(version.has("ema", weights) for version in own), (
+            f"{name}: {read.__name__} gives another run's step {step}: {weights}"
+        )
 
 
 def check_posthoc(episode, name, history):
@@ -215,9 +244,13 @@ def check_posthoc(episode, name, history):
     if not rows or not is_unread(episode, (name, "snapshots"), [history["run"], rows]):
         return
     found = {(path.parent.name, int(path.stem)): path for path in readers.posthoc_by_python(episode, name)}
-    assert set(found) == {(row["profile"], row["step"]) for row in history_of(episode, name)["snapshots"]}, f"{name}: tune takes {found}"
+    assert set(found) == {(row["profile"], row["step"]) for row in history_of(episode, name)["snapshots"]}, (
+        f"{name}: tune takes {found}"
+    )
     profile, step = sorted(found)[len(episode.done) % len(found)]
-    assert np.allclose(readers.posthoc_step(episode, name, POWER_STDS[profile], step), read_weights(found[profile, step]), atol=1e-3)
+    assert np.allclose(
+        readers.posthoc_step(episode, name, POWER_STDS[profile], step), read_weights(found[profile, step]), atol=1e-3
+    )
 
 
 def scores_of(episode, name):
@@ -227,7 +260,11 @@ def scores_of(episode, name):
 def check_scores(episode, name):
     run, scores = episode.names[name].current, scores_of(episode, name)
     if run.is_remnant:
-        run.scores = {version: scores[version.step] for version in run.newest.trained if scores.get(version.step) in version.scores}
+        run.scores = {
+            version: scores[version.step]
+            for version in run.newest.trained
+            if scores.get(version.step) in version.scores
+        }
         run.is_remnant = False
     expected = {version.step: value for version, value in run.scores.items()}
     assert scores == expected, f"{name}: the scores are {scores}, not {expected}"
@@ -239,7 +276,11 @@ def check_snapshots(episode, name, history):
     run = reference.current
     for row in history["snapshots"]:
         weights = read_weights(episode.state / f"snapshots/{name}/{row['profile']}/{row['step']:020}.safetensors")
-        known = [version for version in [*run.versions, *reference.tree] if version.step == row["step"] and version.has(row["profile"], weights)]
+        known = [
+            version
+            for version in [*run.versions, *reference.tree]
+            if version.step == row["step"] and version.has(row["profile"], weights)
+        ]
         own = {version for version in known if version in run.newest.trained or run.newest in version.past}
         assert own, f"{name}: the snapshot of {row['profile']} at step {row['step']} is of {known or 'no version'}"
         for version in own:
@@ -247,7 +288,9 @@ def check_snapshots(episode, name, history):
         if len(own) > 1:
             twins |= own  # a single lost step that was pushed again has the same values on both branches
     whole = {version for version, profiles in found.items() if sorted(profiles) == sorted(snapshot_profiles(version))}
-    assert whole >= run.snapshots, f"{name} has lost the snapshots {[version.step for version in run.snapshots - whole]}"
+    assert whole >= run.snapshots, (
+        f"{name} has lost the snapshots {[version.step for version in run.snapshots - whole]}"
+    )
     run.snapshots = whole - twins - {one for version in reference.tree for one in version.skipped}
 
 
@@ -269,9 +312,13 @@ def served(episode, name):
     if not history["owned"]:
         return
     checkpoints = checkpoints_of(history)
-    assert all(run.at(row["step"]) for row in checkpoints), f"{name} is at step {run.newest.step}, and lists {checkpoints}"
+    assert all(run.at(row["step"]) for row in checkpoints), (
+        f"{name} is at step {run.newest.step}, and lists {checkpoints}"
+    )
     marks = {version.step for version in run.marks}
-    assert {row["step"] for row in checkpoints if row["keep"]} == marks, f"{name}: the marks {marks} are not in {checkpoints}"
+    assert {row["step"] for row in checkpoints if row["keep"]} == marks, (
+        f"{name}: the marks {marks} are not in {checkpoints}"
+    )
     check_snapshots(episode, name, history)
     check_posthoc(episode, name, history)
 
@@ -295,10 +342,15 @@ def recovered(episode, name):
         for profile in episode.client.show(name)["profiles"]:
             with episode.client.view(name, profile["name"]) as view:
                 values[profile["name"]] = view["w"].copy()
-        root = next((version for version in run.versions[:1] if all(version.has(*item) for item in values.items())), Version(0, 0, values))
+        root = next(
+            (version for version in run.versions[:1] if all(version.has(*item) for item in values.items())),
+            Version(0, 0, values),
+        )
         # One that has gone back to step 0 is still a branch of its run.
         origin = run.origin if history["run"]["origin"] != history["run"]["id"] else object()
-        reference.current = run = Run(root, list(values), origin, snapshots=run.snapshots if root in run.versions else set())
+        reference.current = run = Run(
+            root, list(values), origin, snapshots=run.snapshots if root in run.versions else set()
+        )
     elif history["run"] is None or len(history["archived"]) < len(reference.archived):
         assert not run.newest.updates or run.written_step < 0, f"{name} is lost"
         if history["run"] is None:
@@ -312,17 +364,23 @@ def recovered(episode, name):
         reference.archive(run.up_to(run.at(history["archived"][0]["step"])))
         run = reference.current
     with episode.client.view(name) as view:
-        assert run.written_step <= view.step <= run.newest.step, f"{name} is at step {view.step}; {run.written_step} was written"
+        assert run.written_step <= view.step <= run.newest.step, (
+            f"{name} is at step {view.step}; {run.written_step} was written"
+        )
         reference.current = left = replace(run.up_to(run.at(view.step)), snapshots=run.snapshots)
     left.lost = (run.lost | run.newest.trained) - left.newest.trained
     if not run.is_remnant:
         scores = scores_of(episode, name)
-        left.scores = {version: scores[version.step] for version in run.scores if scores.get(version.step) in version.scores}
+        left.scores = {
+            version: scores[version.step] for version in run.scores if scores.get(version.step) in version.scores
+        }
         lost = {version for version, value in run.scores.items() if left.scores.get(version) != value}
         assert lost <= run.unwritten_scores, f"{name} has the scores {scores}, not {run.scores}"
         left.expect_best(run.best)
     # A checkpoint that was written between a change of profiles and the next update names the new ones.
-    following = next((list(version.values) for version in run.versions if version.step > left.newest.step), run.profiles)
+    following = next(
+        (list(version.values) for version in run.versions if version.step > left.newest.step), run.profiles
+    )
     possible = [list(left.newest.values), following, *left.newest.next_profiles, *map(list, left.newest.variants)]
     if any(profiles != following for profiles in possible):
         wait_for_profiles(episode, name)
@@ -372,20 +430,28 @@ def limit_followed_the_rules(episode, setting, log):
         # A marked checkpoint that stays is listed under its writer's id, even if another branch had it and the writer is deleted.
         writers = {run.only_marks().writer for run in trimmed + reference.hidden}
         reused = {id_of(episode, run) for run in reference.runs if run.writer in writers and id_of(episode, run) in log}
-        missing = [run for run in reference.runs if id_of(episode, run) not in rows.keys() - reused and run not in trimmed]
+        missing = [
+            run for run in reference.runs if id_of(episode, run) not in rows.keys() - reused and run not in trimmed
+        ]
         longest = set(reference.longest_archived())
-        if name != "unnamed" and (reference.current in missing + trimmed or (longest and longest <= set(missing + trimmed))):
+        if name != "unnamed" and (
+            reference.current in missing + trimmed or (longest and longest <= set(missing + trimmed))
+        ):
             assert setting.startswith("ended"), f"{setting} has taken the current or the longest archived run of {name}"
             has_taken_protected = True
         for run in missing:
             assert not run.marks, f"a limit has taken a marked checkpoint of {name}"
-            assert id_of(episode, run) in log or not run.newest.updates, f"the log does not say that run {id_of(episode, run)} of {name} was deleted"
+            assert id_of(episode, run) in log or not run.newest.updates, (
+                f"the log does not say that run {id_of(episode, run)} of {name} was deleted"
+            )
         reference.delete(missing + trimmed)
         listed(episode, name)
         gone += missing
     if setting.endswith("age"):
         return  # the time of archiving has whole seconds, and may lie ahead to keep the order: some runs may not be old enough yet
-    last = (3, 0) if has_taken_protected else max((priority for priority, _, run in before if run in gone), default=(0, 0))
+    last = (
+        (3, 0) if has_taken_protected else max((priority for priority, _, run in before if run in gone), default=(0, 0))
+    )
     spared = [(name, id_of(episode, run)) for priority, name, run in before if priority < last and run not in gone]
     assert not spared, f"{spared} should have gone first"
 
@@ -401,11 +467,21 @@ def on_disk(episode):
             for why, version, profiles in run.owed() if run.newest.updates else ():
                 for profile in profiles:
                     is_there = any(version.has(profile, weights) for weights in stored)
-                    assert is_there, f"not on disk: {profile} of the {why} version, step {version.step}, of {name}, run {id_of(episode, run)}"
+                    assert is_there, (
+                        f"not on disk: {profile} of the {why} version, step {version.step}, of {name}, run "
+                        f"{id_of(episode, run)}"
+                    )
 
 
 def only_marks_on_disk(episode):
     """After `remove` of every name."""
-    marked = [version for reference in episode.names.values() for run in reference.runs + reference.hidden for version in run.marks]
+    marked = [
+        version
+        for reference in episode.names.values()
+        for run in reference.runs + reference.hidden
+        for version in run.marks
+    ]
     for path, weights in stored_weights(episode.state).items():
-        assert any(version.has(profile, weights) for version in marked for profile in (*DECAYS, *POWER_STDS)), f"remove has left {path}"
+        assert any(version.has(profile, weights) for version in marked for profile in (*DECAYS, *POWER_STDS)), (
+            f"remove has left {path}"
+        )

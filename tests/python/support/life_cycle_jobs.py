@@ -107,7 +107,10 @@ def resembles(weights, version):
     import torch
     from emad._models import resemblance
 
-    votes = {resemblance.vote(torch.tensor(weights), torch.tensor(values["ema"])) for values in (version.values, *version.variants)}
+    votes = {
+        resemblance.vote(torch.tensor(weights), torch.tensor(values["ema"]))
+        for values in (version.values, *version.variants)
+    }
     return votes == {1}
 
 
@@ -254,7 +257,9 @@ class JobEpisode(Episode):
 
     @for_jobs
     def change_profiles(self, name):
-        self.resume_newest(name, self.random.choice([one for one in PROFILE_CHOICES if one != self.idle_run(name).profiles]))
+        self.resume_newest(
+            name, self.random.choice([one for one in PROFILE_CHOICES if one != self.idle_run(name).profiles])
+        )
 
     def resume_newest(self, name, profiles):
         """A job with the run's latest weights continues it, whatever its optimizer has done."""
@@ -272,7 +277,10 @@ class JobEpisode(Episode):
         """Yields a job that is to load a saved state, its warnings, and the run that the state belongs in."""
         version, run = saved.version, self.names[name].nearest_run(saved.version, saved.origin, saved.writer)
         steps = self.random.choice([None, version.step])
-        with self.job(name, version.weights, profiles, steps, saved.load_into) as (job, warned), self.bringing_back(name, run, warned):
+        with (
+            self.job(name, version.weights, profiles, steps, saved.load_into) as (job, warned),
+            self.bringing_back(name, run, warned),
+        ):
             yield job, warned, run
 
     def profiles_for(self, saved):
@@ -283,7 +291,11 @@ class JobEpisode(Episode):
         version = run.newest
         if profiles == list(version.values) and not version.variants:
             return
-        pairs = [(own, old) for own in (version.values, *version.variants) for old in ([latest.values, *latest.variants] if latest else [{}])]
+        pairs = [
+            (own, old)
+            for own in (version.values, *version.variants)
+            for old in ([latest.values, *latest.variants] if latest else [{}])
+        ]
         variants = [{name: own.get(name, old.get(name, own["ema"])) for name in profiles} for own, old in pairs]
         run.loaded = {version: variants}
         version.variants[:] = distinct(version.variants + variants, version.values)
@@ -299,7 +311,9 @@ class JobEpisode(Episode):
         if self.is_archive_stuck(warned):
             run = replace(reference, archived=[]).nearest_run(saved.version, saved.origin, saved.writer)
         else:
-            assert ["lacks the profiles" in text for text in resume_warnings(warned)] == [True] * lacks, resume_warnings(warned)
+            assert ["lacks the profiles" in text for text in resume_warnings(warned)] == [True] * lacks, (
+                resume_warnings(warned)
+            )
         if run:
             before = set(run.versions)
             if self.is_interrupted and checks.new_copies(self, name) == 2:
@@ -311,7 +325,9 @@ class JobEpisode(Episode):
                 self.take_profiles(name, profiles)
             reference.restore(saved.version)
             if goes_back:
-                run.profiles = stored  # the abandoned steps are archived as they were, because the job may only evaluate
+                run.profiles = (
+                    stored  # the abandoned steps are archived as they were, because the job may only evaluate
+                )
             self.note_variants(reference.current, profiles, latest)
             reference.current.pushed &= before
             if lacks:
@@ -319,7 +335,9 @@ class JobEpisode(Episode):
             self.follow_marks(name, run)
         else:
             self.note("a new run")
-            reference.start(replace(saved.version, parent=None, scores=set(), skipped=(), variants=list(saved.version.variants)))
+            reference.start(
+                replace(saved.version, parent=None, scores=set(), skipped=(), variants=list(saved.version.variants))
+            )
             reference.current.profiles = profiles
             self.note_variants(reference.current, profiles, None)
         if self.random.random() < 0.8 and may_train:
@@ -349,7 +367,10 @@ class JobEpisode(Episode):
     def die_in_resume(self, name, seed_count=None):
         """The job dies when it has restored some of the profiles. The run that it was resuming stays as it was."""
         reference, saved = self.names[name], self.checkpoint_of_a_job(name)
-        seed, calls = emad.Trainer.seed, iter(range(self.random.randrange(len(PROFILES)) if seed_count is None else seed_count))
+        seed, calls = (
+            emad.Trainer.seed,
+            iter(range(self.random.randrange(len(PROFILES)) if seed_count is None else seed_count)),
+        )
 
         def seed_or_die(*arguments, **options):
             if next(calls, None) is None:
@@ -358,7 +379,11 @@ class JobEpisode(Episode):
 
         profiles = self.profiles_for(saved)
         loading = self.loading(name, saved, profiles)
-        with loading as (job, warned, run), mock.patch.object(emad.Trainer, "seed", seed_or_die), contextlib.suppress(Died):
+        with (
+            loading as (job, warned, run),
+            mock.patch.object(emad.Trainer, "seed", seed_or_die),
+            contextlib.suppress(Died),
+        ):
             saved.load_into(job)
         self.end_job(name)
         if self.is_archive_stuck(warned):
@@ -369,7 +394,9 @@ class JobEpisode(Episode):
         if run:
             if saved.version.step < run.newest.step:
                 profiles = run.profiles  # the job's are only for the steps that replace these
-            elif not self.is_full or checks.profiles_of(self, name) == profiles:  # a full disk has not taken new profiles either
+            elif (
+                not self.is_full or checks.profiles_of(self, name) == profiles
+            ):  # a full disk has not taken new profiles either
                 self.take_profiles(name, profiles)
             if saved.version is run.newest:
                 reference.restore(saved.version)  # the daemon has these values already, so the resume is complete
@@ -391,7 +418,9 @@ class JobEpisode(Episode):
     @for_jobs
     def resume_from_weights(self, name):
         version = self.checkpoint_of_a_job(name).version
-        self.resume_by_name(name, version.weights, list(version.values), self.random.choice([None, None, 0, version.step]))
+        self.resume_by_name(
+            name, version.weights, list(version.values), self.random.choice([None, None, 0, version.step])
+        )
 
     @for_jobs
     def resume_from_unknown_weights(self, name):
@@ -425,7 +454,9 @@ class JobEpisode(Episode):
                 return
             base, weights, step = self.pass_the_ema(name, job, first, profiles, step + count)
         self.note(f"from the EMA of step {base.step}")
-        assert bool(resume_warnings(warned)) == (base is not known or steps == 0), f"{name} resumed from step {base.step}: {resume_warnings(warned)}"
+        assert bool(resume_warnings(warned)) == (base is not known or steps == 0), (
+            f"{name} resumed from step {base.step}: {resume_warnings(warned)}"
+        )
         is_copied = self.take_profiles(name, profiles)
         if not reference.go_back(base) and not known and not is_copied and run.copied is not run.newest:
             reference.archive_copy()
@@ -574,7 +605,9 @@ class JobEpisode(Episode):
     def score(self, name):
         if name not in self.trainers:
             return super().score(name)
-        return self.give_score(name, Evaluation(None, None, self.trained_run(name).newest), self.trainers[name].ema.score)
+        return self.give_score(
+            name, Evaluation(None, None, self.trained_run(name).newest), self.trainers[name].ema.score
+        )
 
     def leave(self):
         """An evaluator of a named run is on another host, and gives its score later."""

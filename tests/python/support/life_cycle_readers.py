@@ -47,11 +47,20 @@ def by_python(episode, name, profile, step):
 
 def by_c(episode, name, profile, step):
     """Calls the library without what the Python package adds."""
-    library, client, view, info = _library.load(), link_of(episode.client).pointer(), ctypes.c_void_p(), _abi.CViewInfo()
+    library, client, view, info = (
+        _library.load(),
+        link_of(episode.client).pointer(),
+        ctypes.c_void_p(),
+        _abi.CViewInfo(),
+    )
     rest = ctypes.byref(_abi.CViewOptions(0, -1)), ctypes.byref(view)
     try:
         if step is None:
-            _library.check(library.emad_view_open_with(client, best_model(episode.client.scores(name)).encode(), profile.encode(), *rest))
+            _library.check(
+                library.emad_view_open_with(
+                    client, best_model(episode.client.scores(name)).encode(), profile.encode(), *rest
+                )
+            )
         else:
             _library.check(library.emad_view_open_step(client, name.encode(), profile.encode(), step, *rest))
         _library.check(library.emad_view_info(view, ctypes.byref(info)))
@@ -65,7 +74,13 @@ def by_c(episode, name, profile, step):
 def by_emactl(episode, name, profile, step):
     path = episode.daemon.directory / "exported"
     path.unlink(missing_ok=True)
-    done = emactl(episode, "export", *([name, profile, "--best", "accuracy"] if step is None else [f"{name}@{step}", profile]), "-o", path)
+    done = emactl(
+        episode,
+        "export",
+        *([name, profile, "--best", "accuracy"] if step is None else [f"{name}@{step}", profile]),
+        "-o",
+        path,
+    )
     if done.returncode == os.EX_NOINPUT:
         raise Missing(done.stderr)
     assert done.returncode == 0, done.stderr
@@ -74,7 +89,9 @@ def by_emactl(episode, name, profile, step):
 
 def by_http(episode, name, profile, step):
     def get(model, rest=""):
-        with closing(http.client.HTTPConnection("127.0.0.1", port_of(episode.daemon), timeout=WAIT_SECONDS)) as connection:
+        with closing(
+            http.client.HTTPConnection("127.0.0.1", port_of(episode.daemon), timeout=WAIT_SECONDS)
+        ) as connection:
             connection.request("GET", f"/v1/models/{quote(model, safe='')}{rest}")
             answer = connection.getresponse()
             body = answer.read()
@@ -83,7 +100,11 @@ def by_http(episode, name, profile, step):
         assert answer.status == 200, body
         return body
 
-    return weights_in(get(best_model(json.loads(get(name))["scores"]) if step is None else f"{name}@{step}", f"/{profile}.safetensors"))
+    return weights_in(
+        get(
+            best_model(json.loads(get(name))["scores"]) if step is None else f"{name}@{step}", f"/{profile}.safetensors"
+        )
+    )
 
 
 READERS = (by_python, by_c, by_emactl, by_http)
@@ -92,7 +113,12 @@ READERS = (by_python, by_c, by_emactl, by_http)
 def posthoc_by_python(episode, name):
     """The snapshot= files that Client.tune would combine."""
     directories = emad._tune.find_run(episode.client, episode.client.export, name, None).directories
-    files = (path for directory in directories for pattern in ("*.safetensors", "*/*.safetensors") for path in directory.glob(pattern))
+    files = (
+        path
+        for directory in directories
+        for pattern in ("*.safetensors", "*/*.safetensors")
+        for path in directory.glob(pattern)
+    )
     return [path for path in files if ".old-" not in path.parent.name]
 
 
@@ -107,11 +133,20 @@ def posthoc_step(episode, name, std, step):
 
 def score_by_emactl(episode, name, version, accuracy, lower):
     """Evaluates the newest version with `emactl watch`, and warns as View.score does."""
-    options = "--until-step", version.step, "--dir", episode.daemon.directory, "--score", f"accuracy={'min' if lower else 'max'}"
+    options = (
+        "--until-step",
+        version.step,
+        "--dir",
+        episode.daemon.directory,
+        "--score",
+        f"accuracy={'min' if lower else 'max'}",
+    )
     done = emactl(episode, "watch", f"{name}:ema", "--json", *options, "--exec", f"echo {accuracy!r}")
     assert done.returncode == 0, done.stderr
     result = json.loads(done.stdout)
-    assert result["step"] == version.step and version.has("ema", read_weights(result["file"])), f"{name}: emactl watch has not given {version}"
+    assert result["step"] == version.step and version.has("ema", read_weights(result["file"])), (
+        f"{name}: emactl watch has not given {version}"
+    )
     os.unlink(result["file"])
     for text in result["warnings"]:
         warnings.warn(text, emad.MetricWarning, stacklevel=1)

@@ -30,7 +30,9 @@ def running_nodes(directory, hosts=(HERE, HERE), keeps_memory=False, more_settin
         for node, host in enumerate(hosts):
             port = free_port()
             (directory / str(node)).mkdir()
-            settings = f"[network]\nlisten=tcp://{host.address}:{port}\nanonymous=read\ntoken-file={tokens}\n{more_settings}"
+            settings = (
+                f"[network]\nlisten=tcp://{host.address}:{port}\nanonymous=read\ntoken-file={tokens}\n{more_settings}"
+            )
             if keeps_memory:
                 (directory / str(node) / "segments").mkdir()
                 settings += f"[daemon]\nsegments-dir={directory}/{node}/segments\n"

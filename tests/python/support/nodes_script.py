@@ -14,9 +14,16 @@ SEEN_UPDATE = 2  # after which the script writes its checkpoint
 def given():
     parser = argparse.ArgumentParser()
     parser.add_argument("name")
-    parser.add_argument("--copies", action="store_true", help="the ranks hold the same weights, not parts of a sharded model")
+    parser.add_argument(
+        "--copies", action="store_true", help="the ranks hold the same weights, not parts of a sharded model"
+    )
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--steps-before", type=int, default=0, help="before the average is made: they stand for a checkpoint of the training")
+    parser.add_argument(
+        "--steps-before",
+        type=int,
+        default=0,
+        help="before the average is made: they stand for a checkpoint of the training",
+    )
     parser.add_argument("--updates", type=int, default=6)
     parser.add_argument("--checkpoint", help="a file that each rank loads if it is there")
     parser.add_argument("--reads", action="store_true", help="the script prints the average")

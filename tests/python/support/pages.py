@@ -51,7 +51,13 @@ def missing_output(page, heading, printed):
     def shape(line):
         return re.sub(r"-?\d+\.\d+(e-?\d+)?", "F", " ".join(line.split()))
 
-    shown = [line for language, text in blocks_of(page, heading) if language == "output" for line in text.splitlines() if line != "..."]
+    shown = [
+        line
+        for language, text in blocks_of(page, heading)
+        if language == "output"
+        for line in text.splitlines()
+        if line != "..."
+    ]
     return [line for line in shown if shape(line) not in map(shape, printed.splitlines())]
 
 

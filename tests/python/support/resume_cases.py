@@ -40,7 +40,9 @@ class Case(NamedTuple):
         if self.way in ("dcp", "recipe"):
             return self.profiles == 1 or self.kind not in ("AveragedModel", "ModelEmaV3", "EMA") or self.is_sharded
         if self.way == "assignment":
-            return self.profiles == 1 and (self.dtype == "float32" or (self.kind == "ExponentialMovingAverage" and not self.is_sharded))
+            return self.profiles == 1 and (
+                self.dtype == "float32" or (self.kind == "ExponentialMovingAverage" and not self.is_sharded)
+            )
         return self.way == "state"
 
 
@@ -49,7 +51,14 @@ AXES = Case(
     ("float32", "bfloat16"),
     (1, 2),
     (1, 4),
-    ("state", "name", "assignment", "dcp", "recipe", "recipe-name"),  # recipe: with get_state_dict() and set_state_dict()
+    (
+        "state",
+        "name",
+        "assignment",
+        "dcp",
+        "recipe",
+        "recipe-name",
+    ),  # recipe: with get_state_dict() and set_state_dict()
     ("kept", "restarted", "killed", "absent"),
     ("single", "ddp", "fsdp2"),
 )
@@ -81,7 +90,9 @@ class Job:
     def __init__(self, case, url, name, seed):
         self.case = case
         torch.manual_seed(seed)
-        self.plain = torch.nn.Sequential(torch.nn.Linear(4, 6), torch.nn.Tanh(), torch.nn.Linear(6, 4)).to(self.device, getattr(torch, case.dtype))
+        self.plain = torch.nn.Sequential(torch.nn.Linear(4, 6), torch.nn.Tanh(), torch.nn.Linear(6, 4)).to(
+            self.device, getattr(torch, case.dtype)
+        )
         self.model = self.wrapped()
         self.optimizer = torch.optim.Adam(self.plain.parameters(), lr=0.05)
         options = {"name": name, "url": url, "timeout": WAIT_SECONDS, "optimizer": self.optimizer, "every": case.every}
@@ -91,8 +102,12 @@ class Job:
             "ModelEMA": lambda: emad.torch.ModelEMA(self.model, 0.9, tau=4, **options),
             "AveragedModel": lambda: emad.torch.AveragedModel(self.model, multi_avg_fn=emad.torch.ema(0.9), **options),
             "ModelEmaV3": lambda: emad.torch.ModelEmaV3(self.model, 0.9, use_warmup=True, **options),
-            "ExponentialMovingAverage": lambda: emad.torch.ExponentialMovingAverage(self.model.parameters(), 0.9, module=self.model, **options),
-            "EMA": lambda: emad.torch.EMA(self.model, beta=0.9, update_every=1, update_after_step=0, include_online_model=False, **options),
+            "ExponentialMovingAverage": lambda: emad.torch.ExponentialMovingAverage(
+                self.model.parameters(), 0.9, module=self.model, **options
+            ),
+            "EMA": lambda: emad.torch.EMA(
+                self.model, beta=0.9, update_every=1, update_after_step=0, include_online_model=False, **options
+            ),
             "EMAModel": lambda: emad.torch.EMAModel(self.model.parameters(), 0.9, **options),
         }[case.kind]()
 
@@ -103,7 +118,9 @@ class Job:
 
     def train(self, first, last):
         for step in range(first, last + 1):
-            inputs = torch.randn(8, 4, generator=torch.Generator().manual_seed(step)).to(self.device, getattr(torch, self.case.dtype))
+            inputs = torch.randn(8, 4, generator=torch.Generator().manual_seed(step)).to(
+                self.device, getattr(torch, self.case.dtype)
+            )
             self.optimizer.zero_grad()
             (self.model(inputs) - inputs.flip(1)).square().mean().backward()
             self.optimizer.step()
@@ -130,7 +147,11 @@ class Job:
         from torch.distributed.checkpoint.state_dict import get_state_dict
 
         weights, moments = get_state_dict(self.model, self.optimizer)
-        return {"model": weights, "optimizer": moments, **({"ema": self.ema.state_dict()} if self.case.way == "recipe" else {})}
+        return {
+            "model": weights,
+            "optimizer": moments,
+            **({"ema": self.ema.state_dict()} if self.case.way == "recipe" else {}),
+        }
 
     def save(self, directory):
         if self.case.way.startswith("recipe"):
@@ -146,7 +167,9 @@ class Job:
         elif way == "assignment" and kind in ("ExponentialMovingAverage", "EMAModel"):
             saved["ema"] = [tensor.clone() for tensor in self.ema.shadow_params]
         elif way == "assignment":
-            saved["ema"] = copy.deepcopy(getattr(self.ema, {"ModelEMA": "ema", "EMA": "ema_model"}.get(kind, "module")).state_dict())
+            saved["ema"] = copy.deepcopy(
+                getattr(self.ema, {"ModelEMA": "ema", "EMA": "ema_model"}.get(kind, "module")).state_dict()
+            )
         return saved
 
     def load(self, saved, directory):
@@ -209,7 +232,11 @@ def outcome(url, name):
         found = {}
         for row in client.show(name)["profiles"]:
             with client.view(name, row["name"]) as view:
-                found[row["name"]] = view.step, view.updates, {key: value.tolist() for key, value in view.state_dict().items()}
+                found[row["name"]] = (
+                    view.step,
+                    view.updates,
+                    {key: value.tolist() for key, value in view.state_dict().items()},
+                )
         with client.view(name, best="accuracy") as view:
             best = view.step, {key: value.tolist() for key, value in view.state_dict().items()}
         return found, [(row["step"], row["value"]) for row in client.scores(name)["accuracy"]["scores"]], best
@@ -256,7 +283,13 @@ class Bench:
             job.close()
         told = [warning for warning in caught if issubclass(warning.category, emad.EmadWarning)]
         if self.is_first:
-            _compare(case, outcome(self.url, name), expected, [warning.category for warning in told], [str(warning.message) for warning in told])
+            _compare(
+                case,
+                outcome(self.url, name),
+                expected,
+                [warning.category for warning in told],
+                [str(warning.message) for warning in told],
+            )
             shutil.rmtree(self.directory / "dcp", ignore_errors=True)
         barrier()
 
@@ -292,7 +325,9 @@ class Bench:
 def _compare(case, found, expected, categories, texts):
     profiles, scores, best = found
     if case.daemon == "absent" and not case.is_complete:
-        is_only_rounded = case.way == "assignment" and case.profiles == 1  # the script has saved a bfloat16 module, as with the original
+        is_only_rounded = (
+            case.way == "assignment" and case.profiles == 1
+        )  # the script has saved a bfloat16 module, as with the original
         assert categories == [emad.ResumeWarning] * (not is_only_rounded), (case, texts)
         return
     is_guess = case.way.endswith("name") and case.every > 1  # the daemon has never seen the checkpoint's weights

@@ -58,7 +58,9 @@ class Version:
         """Its past with the skipped steps, which may have scores and snapshot= files too."""
         return {one for version in self.past for one in (version, *version.skipped)}
 
-    def after(self, weights: np.ndarray, profiles: list[str], step: int | None = None, loaded: list[dict] | None = None) -> Version:
+    def after(
+        self, weights: np.ndarray, profiles: list[str], step: int | None = None, loaded: list[dict] | None = None
+    ) -> Version:
         """The next version. A new profile starts with the pushed weights, and a later step counts for those before it.
 
         loaded: the variants from which it may follow, if that is known.
@@ -73,7 +75,10 @@ class Version:
         return Version(step, updates, values, self, weights=weights, variants=distinct(variants, values))
 
     def has(self, profile: str, weights) -> bool:
-        return any(profile in values and np.allclose(values[profile], weights, rtol=0, atol=1e-5) for values in (self.values, *self.variants))
+        return any(
+            profile in values and np.allclose(values[profile], weights, rtol=0, atol=1e-5)
+            for values in (self.values, *self.variants)
+        )
 
     @property
     def profiles(self) -> list[str]:
@@ -149,7 +154,9 @@ class Run:
 
     def expect_best(self, best_before: Version | None) -> None:
         """The best score has gone. The next best has a version on disk only if it was the best once, and not too long ago."""
-        if self.best is not best_before and (self.best not in self.records or len(self.records) > FORMER_BESTS_KEPT + 1):
+        if self.best is not best_before and (
+            self.best not in self.records or len(self.records) > FORMER_BESTS_KEPT + 1
+        ):
             self.unkept.add(self.best)
 
     def up_to(self, newest: Version) -> Run:
@@ -162,7 +169,10 @@ class Run:
             records=list(self.records),
             loaded={},
             lost=set(),
-            **{name: {one: value for one, value in getattr(self, name).items() if one in past} for name in ("scores", "marks")},
+            **{
+                name: {one: value for one, value in getattr(self, name).items() if one in past}
+                for name in ("scores", "marks")
+            },
             **{name: getattr(self, name) & past for name in ("unwritten_scores", "unkept", "snapshots", "pushed")},
         )
 
@@ -171,7 +181,9 @@ class Run:
         if not self.marks:
             return None
         newest = max(self.marks, key=lambda version: version.step)
-        left = replace(self.up_to(newest), profiles=list(newest.values), writer=self.marks[newest][-1], scores={}, snapshots=set())
+        left = replace(
+            self.up_to(newest), profiles=list(newest.values), writer=self.marks[newest][-1], scores={}, snapshots=set()
+        )
         return replace(left, written_step=newest.step, unkept=newest.trained, is_remnant=True, is_ordered=False)
 
     def owed(self) -> list[tuple[str, Version, list[str]]]:
@@ -223,7 +235,9 @@ class Name:
 
     def push(self, weights: np.ndarray, step: int | None = None, skipped: tuple[Version, ...] = ()) -> Version:
         run = self.current
-        run.advance(replace(run.newest.after(weights, run.profiles, step, run.loaded.pop(run.newest, None)), skipped=skipped))
+        run.advance(
+            replace(run.newest.after(weights, run.profiles, step, run.loaded.pop(run.newest, None)), skipped=skipped)
+        )
         run.pushed.add(run.newest)
         self.tree.append(run.newest)
         return run.newest
@@ -299,7 +313,9 @@ class Name:
         drops = not set(run.profiles) <= set(profiles)
         if set(profiles) & set(run.newest.values) - set(run.profiles):
             # A profile that was dropped starts anew, even if it comes back before the next update.
-            run.newest.variants.append({name: value for name, value in run.newest.values.items() if name in run.profiles})
+            run.newest.variants.append(
+                {name: value for name, value in run.newest.values.items() if name in run.profiles}
+            )
         run.newest.next_profiles.append(run.profiles)
         run.profiles = profiles
         return (drops if archives is None else archives) and self.archive_copy()
@@ -307,7 +323,14 @@ class Name:
     def archive_copy(self) -> bool:
         run = self.current
         run.copied = run.newest
-        copy = replace(run.up_to(run.newest), origin=object(), writer=object(), profiles=list(run.newest.values), marks={}, snapshots=set())
+        copy = replace(
+            run.up_to(run.newest),
+            origin=object(),
+            writer=object(),
+            profiles=list(run.newest.values),
+            marks={},
+            snapshots=set(),
+        )
         # The scores of lost steps count until those are computed again (PROTOCOL.md, "Scores"), and are archived too (rule 4).
         return self.archive(replace(copy, scores=dict(run.scores), unkept=set(run.unkept), lost=set(run.lost)))
 
@@ -317,7 +340,9 @@ class Name:
         replaced, self.current = self.current, run
         run.is_ordered = True
         if replaced is not None and replaced.origin is run.origin:
-            common = replaced.snapshots & set(run.versions) & set(replaced.versions)  # a file of a lost step stays with its run
+            common = (
+                replaced.snapshots & set(run.versions) & set(replaced.versions)
+            )  # a file of a lost step stays with its run
             replaced.snapshots -= common
             run.snapshots |= common
         self.archive(replaced)
@@ -332,7 +357,9 @@ class Name:
     def reveal(self) -> None:
         """Of the runs that end with a checkpoint of one writer, only the longest is listed."""
         runs = self.archived + self.hidden
-        longest = {run.writer: run for run in [*sorted(runs, key=lambda run: run.newest.step), *filter(None, [self.current])]}
+        longest = {
+            run.writer: run for run in [*sorted(runs, key=lambda run: run.newest.step), *filter(None, [self.current])]
+        }
         self.archived = [run for run in runs if longest[run.writer] is run]
         self.hidden = [run for run in runs if longest[run.writer] is not run]
 

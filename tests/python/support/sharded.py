@@ -218,9 +218,12 @@ def check_copy(ema, model, expected, ids, output, is_flat):
 def check(layout, model):
     """Trains a model, and looks at its average in every way in which a rank can."""
     # Ranks that compute one layer together have the same data.
-    seed = {"tensor_parallel": 0, "copies_of_tensor_parallel": 0, "tensor_parallel_sharded": rank // 2, "tensor_parallel_head": rank // 2}.get(
-        layout, rank
-    )
+    seed = {
+        "tensor_parallel": 0,
+        "copies_of_tensor_parallel": 0,
+        "tensor_parallel_sharded": rank // 2,
+        "tensor_parallel_head": rank // 2,
+    }.get(layout, rank)
     generator = torch.Generator().manual_seed(seed)
     trained = [] if isinstance(model, Grown) else [p for p in model.parameters() if p.requires_grad]
     optimizer = torch.optim.AdamW(trained, lr=0.1, foreach=False) if trained else None
@@ -250,7 +253,9 @@ def check(layout, model):
     with reader.view(name) as view:
         assert view.step == STEPS + 1
         assert_equal(view.state_dict(), expected)
-    assert client.show(name)["world"] == world // max(1, len(nodes))  # however many boxes of a tensor a process has, it is one rank
+    assert client.show(name)["world"] == world // max(
+        1, len(nodes)
+    )  # however many boxes of a tensor a process has, it is one rank
     assert_equal(whole(ema.state_dict()["ema"]), expected)
 
     with reader.view(name, module=model, group=dist.group.WORLD) as view:
@@ -301,19 +306,27 @@ def tensor_parallel_head():
 
 def flat_parameters():
     policy = ModuleWrapPolicy({Block})
-    return FullyShardedDataParallel(net(), auto_wrap_policy=policy, use_orig_params=True, device_id=torch.empty(0, device=PLACE).device)
+    return FullyShardedDataParallel(
+        net(), auto_wrap_policy=policy, use_orig_params=True, device_id=torch.empty(0, device=PLACE).device
+    )
 
 
 def flat_parameters_alone():
     model = net().requires_grad_(True)
-    return FullyShardedDataParallel(model, auto_wrap_policy=ModuleWrapPolicy({Block}), device_id=torch.empty(0, device=PLACE).device)
+    return FullyShardedDataParallel(
+        model, auto_wrap_policy=ModuleWrapPolicy({Block}), device_id=torch.empty(0, device=PLACE).device
+    )
 
 
 def summoned():
     """Scripts put the whole parameters together for an update, as averages in the process need them."""
     for model in (flat_parameters(), flat_parameters_alone()):
-        with emad.torch.ModelEMA(model, name="shards/summoned", schedule="constant:decay=0", client=client, resume="never") as ema:
-            train(model, torch.optim.SGD(model.parameters(), lr=0.1, foreach=False), torch.Generator().manual_seed(rank))
+        with emad.torch.ModelEMA(
+            model, name="shards/summoned", schedule="constant:decay=0", client=client, resume="never"
+        ) as ema:
+            train(
+                model, torch.optim.SGD(model.parameters(), lr=0.1, foreach=False), torch.Generator().manual_seed(rank)
+            )
             with FullyShardedDataParallel.summon_full_params(model, writeback=False):
                 ema.update(model)
             assert_equal(whole(ema.state_dict()["ema"]), whole_of(model))
@@ -519,18 +532,28 @@ def spread_in_another_way():
             else:
                 assert make is hybrid, "the average was lost"  # with replicas each node has the whole average already
         whole_model = net()
-        with emad.torch.ModelEMA(model, resume="adapt", **options) as ema, emad.torch.ModelEMA(
-            whole_model, resume="auto" if round else "never", **{**options, "name": f"shards/whole{rank}"}
-        ) as reference:
+        with (
+            emad.torch.ModelEMA(model, resume="adapt", **options) as ema,
+            emad.torch.ModelEMA(
+                whole_model, resume="auto" if round else "never", **{**options, "name": f"shards/whole{rank}"}
+            ) as reference,
+        ):
             assert ema.updates == reference.updates == 2 * round
             for step in range(3):
                 for profile in ("ema", *profiles):
-                    with reader.view(options["name"], profile) as found, client.view(reference.name, profile) as expected:
+                    with (
+                        reader.view(options["name"], profile) as found,
+                        client.view(reference.name, profile) as expected,
+                    ):
                         assert (found.step, found.updates) == (expected.step, expected.updates), profile
                         assert_equal(found.state_dict(), expected.state_dict())
                 dist.barrier()
                 if step < 2:
-                    train(model, torch.optim.SGD(model.parameters(), lr=0.1, foreach=False), torch.Generator().manual_seed(0))
+                    train(
+                        model,
+                        torch.optim.SGD(model.parameters(), lr=0.1, foreach=False),
+                        torch.Generator().manual_seed(0),
+                    )
                     ema.update(model)
                     whole_model.load_state_dict(whole_of(model))
                     reference.update(whole_model)
@@ -583,7 +606,9 @@ def refused_on_one_node():
             own.copy_(raw)
             whole = model.whole()["weight"]
             for node, rows in enumerate((slice(2), slice(2, 4))):
-                if not trouble or step % world // 2 != node:  # this snapshot also counts for those that were refused before it
+                if (
+                    not trouble or step % world // 2 != node
+                ):  # this snapshot also counts for those that were refused before it
                     average[rows] += (whole[rows] - average[rows]) * (1 - 0.5 ** (step - averaged_steps[node]))
                     averaged_steps[node] = step
             averages[step] = average.clone()
@@ -598,7 +623,10 @@ def refused_on_one_node():
 def tensors_left_out():
     """A tensor of which one rank has a NaN keeps its old average on that rank's node, and all else goes on."""
     tensors = {name: distribute_tensor(torch.ones(8, 2), flat, [Shard(0)]) for name in ("a", "b")}
-    model, options = Grown(**tensors), {"name": "shards/tensors_left_out", "schedule": "constant:decay=0.5", "client": client}
+    model, options = (
+        Grown(**tensors),
+        {"name": "shards/tensors_left_out", "schedule": "constant:decay=0.5", "client": client},
+    )
     expected = {name: torch.ones(8, 2) for name in tensors}
     with warnings.catch_warnings(), emad.torch.ModelEMA(model, guards="nonfinite=skip-tensor", **options) as ema:
         warnings.simplefilter("ignore")  # of what is left out

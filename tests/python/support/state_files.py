@@ -21,4 +21,8 @@ def weights_in(content):
 def stored_weights(directory):
     """The weights of every safetensors file below a directory, by path. What is hidden is unfinished. No daemon may be writing there."""
     paths = (path for path in Path(directory).rglob("*.safetensors") if path.is_file())
-    return {path: read_weights(path) for path in paths if not any(part.startswith(".") for part in path.relative_to(directory).parts)}
+    return {
+        path: read_weights(path)
+        for path in paths
+        if not any(part.startswith(".") for part in path.relative_to(directory).parts)
+    }

@@ -14,7 +14,10 @@ class TrainerProcess:
     def __init__(self, url, timeout):
         environment = {**os.environ, "PYTHONPATH": os.path.dirname(os.path.dirname(emad.__file__))}
         self.process = subprocess.Popen(
-            [sys.executable, __file__, url, str(timeout)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment
+            [sys.executable, __file__, url, str(timeout)],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            env=environment,
         )
 
     def trainer(self, *arguments, **options):

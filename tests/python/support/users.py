@@ -62,8 +62,14 @@ class Accounts:
 
     def __init__(self, directory: Path, group: str):
         self.group = directory / "group"
-        self.under = ["unshare", "--mount", "sh", "-c",
-                      'mount --bind "$0/passwd" /etc/passwd && mount --bind "$0/group" /etc/group && exec "$@"', directory]
+        self.under = [
+            "unshare",
+            "--mount",
+            "sh",
+            "-c",
+            'mount --bind "$0/passwd" /etc/passwd && mount --bind "$0/group" /etc/group && exec "$@"',
+            directory,
+        ]
         users = "".join(f"user{uid}:x:{uid}:{uid}::/:/bin/false\n" for uid in (ALICE, BOB, CAROL))
         (directory / "passwd").write_text(Path("/etc/passwd").read_text().rstrip("\n") + "\n" + users)
         self.write(group)

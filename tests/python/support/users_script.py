@@ -16,14 +16,18 @@ HALF = "constant:decay=0.5"
 class Script:
     """What a user's script has: a model, an optimizer, and its own checkpoints."""
 
-    def __init__(self, client, name, seed=0, optimizer=torch.optim.Adam, checkpoint=None, loads_late=False, gives=True, **options):
+    def __init__(
+        self, client, name, seed=0, optimizer=torch.optim.Adam, checkpoint=None, loads_late=False, gives=True, **options
+    ):
         torch.manual_seed(seed)
         self.model = torch.nn.Linear(4, 3)
         self.optimizer = optimizer(self.model.parameters(), lr=0.1)
         if not loads_late:
             self.load(checkpoint)
         given = self.optimizer if gives else None
-        self.ema = emad.torch.ModelEMA(self.model, name=name, client=client, optimizer=given, **{"schedule": HALF, **options})
+        self.ema = emad.torch.ModelEMA(
+            self.model, name=name, client=client, optimizer=given, **{"schedule": HALF, **options}
+        )
         if loads_late:
             self.load(checkpoint)
 

@@ -147,7 +147,9 @@ class LowRank(nn.Module):
 
 
 def low_rank():
-    return nn.Sequential(nn.utils.parametrize.register_parametrization(linear().requires_grad_(False), "weight", LowRank()), nn.Tanh())
+    return nn.Sequential(
+        nn.utils.parametrize.register_parametrization(linear().requires_grad_(False), "weight", LowRank()), nn.Tanh()
+    )
 
 
 class Shuffled(nn.Module):

@@ -106,7 +106,9 @@ def record(release):
     names["run42/net"] = {"current": second, "archived": [first]}
 
     # A mark keeps the first run from being deleted by the third.
-    runs = [train("sweep", 300 + 100 * i, range(1, 6 + i), marks=[5] if i == 0 else [], resume=replace) for i in range(3)]
+    runs = [
+        train("sweep", 300 + 100 * i, range(1, 6 + i), marks=[5] if i == 0 else [], resume=replace) for i in range(3)
+    ]
     names["sweep"] = {"current": runs[2], "archived": [runs[1], runs[0]]}
 
     names["removed"] = {"current": None, "archived": [train("removed", 600, range(1, 5), marks=[4])]}

@@ -62,7 +62,9 @@ class Adapter:
         """
         self._engine.flush(timeout)
 
-    def save(self, path: str | os.PathLike[str], profile: str | None = None, dtype: Any = None, *, tied_once: bool = False) -> Exported:
+    def save(
+        self, path: str | os.PathLike[str], profile: str | None = None, dtype: Any = None, *, tied_once: bool = False
+    ) -> Exported:
         """Writes the EMA to a safetensors file, atomically.
 
         Args:
@@ -138,10 +140,18 @@ class Adapter:
         defined = vars(kind) if kind.__module__ == "emad.torch" else None  # getattr() is slow for what a class lacks
         for name in self._uncalled:
             member = own.get(name) or (getattr(kind, name, None) if defined is None else defined.get(name))
-            if member is not None and not isinstance(member, property) and not str(getattr(member, "__module__", "")).startswith(__package__):
+            if (
+                member is not None
+                and not isinstance(member, property)
+                and not str(getattr(member, "__module__", "")).startswith(__package__)
+            ):
                 own["_uncalled"] = tuple(other for other in self._uncalled if other != name)
                 advice = "Give the decays as schedule= (`emactl explain` lists them), or write your own avg_fn for AveragedModel"
-                warn(f"{type(self).__name__}.{name} is overridden, but has no effect on the EMA, which the daemon computes. {advice}", UsageWarning)
+                warn(
+                    f"{type(self).__name__}.{name} is overridden, but has no effect on the EMA, which the daemon "
+                    f"computes. {advice}",
+                    UsageWarning,
+                )
 
 
 class ModuleAverage(Adapter):
@@ -157,7 +167,9 @@ class ModuleAverage(Adapter):
         """Whether ``save()`` must be called on all ranks, because no node has all of the EMA."""
         return self._engine.topology.has_other_nodes
 
-    def average_parameters(self, model: torch.nn.Module, profile: str | None = None) -> AbstractContextManager[torch.nn.Module]:
+    def average_parameters(
+        self, model: torch.nn.Module, profile: str | None = None
+    ) -> AbstractContextManager[torch.nn.Module]:
         """Swaps the EMA into the model, in place, for the with block. The raw weights come back whatever happens.
 
         Layers that merge weights in ``eval()``, as loralib's do, merge the EMA inside the block and the raw weights

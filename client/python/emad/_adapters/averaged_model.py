@@ -103,13 +103,21 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
                     "emad.torch.ema(decay), emad.torch.swa() or a schedule's specification ('emactl explain' lists them)"
                 )
             assert callable(function)
-            self._own = OwnFunction(model, device, {"multi_avg_fn" if avg_fn is None else "avg_fn": function}, self.use_buffers)
+            self._own = OwnFunction(
+                model, device, {"multi_avg_fn" if avg_fn is None else "avg_fn": function}, self.use_buffers
+            )
         self._own_generation = -1  # the engine's, while the function of the user's own has the EMA's values
         self._counter, self._is_strict = Counter(), False
         self._changes: dict[object, Callable[[torch.nn.Module], Any]] = {}  # that wait for `.module` to be made
-        self._loading: tuple[Mapping[str, Any], Mapping[str, Any] | None] | None = None  # the values and extras of a state
-        style = ShadowStyle(functools.partial(_prepared, weakref.ref(self), device), self.use_buffers, takes_passing=True, device=device)
-        source, setup = self._parts_of(model, given, Setup(Schedule(schedule or SCHEDULE), style, has_own_function=schedule is None))
+        self._loading: tuple[Mapping[str, Any], Mapping[str, Any] | None] | None = (
+            None  # the values and extras of a state
+        )
+        style = ShadowStyle(
+            functools.partial(_prepared, weakref.ref(self), device), self.use_buffers, takes_passing=True, device=device
+        )
+        source, setup = self._parts_of(
+            model, given, Setup(Schedule(schedule or SCHEDULE), style, has_own_function=schedule is None)
+        )
         source.holder = weakref.ref(self)
         self._engine = Engine(source, given, setup)
         self._infinite = source.infinite
@@ -155,7 +163,12 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
 
     def __getattr__(self, name: str) -> Any:
         found = super().__getattr__(name)
-        if name == "n_averaged" and not is_compiling() and self._engine.is_pending and self._counter.assigned(buffers_of(self)[name], True) is None:
+        if (
+            name == "n_averaged"
+            and not is_compiling()
+            and self._engine.is_pending
+            and self._counter.assigned(buffers_of(self)[name], True) is None
+        ):
             self._engine.read_count()
             self._show_count()
         return found
@@ -236,7 +249,9 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         for key, is_below_tensor in scales_in(shadow, _inside(layout, prefix)).items():
             if not is_below_tensor:
                 del layout[prefix + _MODULE + key]
-        keys = {canonical: prefix + _MODULE + name for name, canonical in canonical_names(_inside(layout, prefix)).items()}
+        keys = {
+            canonical: prefix + _MODULE + name for name, canonical in canonical_names(_inside(layout, prefix)).items()
+        }
         for name, canonical in canonical_names(state.values).items():
             own, value = layout.get(keys.get(canonical)), state.values[name]
             if own is not None and own.shape == value.shape and (is_read or own.element_size() < value.element_size()):
@@ -266,14 +281,18 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
             RuntimeError: The state does not fit the model.
             emad.RefusedError: It holds NaN or infinity.
         """
-        weights = OrderedDict((name, value) for name, value in state_dict.items() if name not in ("n_averaged", states.KEY))
+        weights = OrderedDict(
+            (name, value) for name, value in state_dict.items() if name not in ("n_averaged", states.KEY)
+        )
         extras = states.stored(state_dict, state_dict, weights.values())
         if self.is_sharded:
             self._load(weights, state_dict.get("n_averaged"), extras, is_strict=strict)
             return _IncompatibleKeys([], [])
         return self._engine.topology.finish(lambda: self._load_whole(state_dict, extras, strict, assign))
 
-    def _load_whole(self, state_dict: Mapping[str, Any], extras: Mapping[str, Any] | None, strict: bool, assign: bool) -> Any:
+    def _load_whole(
+        self, state_dict: Mapping[str, Any], extras: Mapping[str, Any] | None, strict: bool, assign: bool
+    ) -> Any:
         try:
             self._is_strict = strict
             if not self._adopt(self._engine.averaged.temporary()):
@@ -299,7 +318,16 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         """A copy, and what is pickled, is torch's own class with the averaged module."""
         _module_of(self)
         made, own = new_original(), vars(self)
-        names = ("training", "_parameters", "_buffers", "_non_persistent_buffers_set", "_modules", "avg_fn", "multi_avg_fn", "use_buffers")
+        names = (
+            "training",
+            "_parameters",
+            "_buffers",
+            "_non_persistent_buffers_set",
+            "_modules",
+            "avg_fn",
+            "multi_avg_fn",
+            "use_buffers",
+        )
         vars(made).update((name, own[name]) for name in names)
         schedule = self.multi_avg_fn if self.avg_fn is None else self.avg_fn
         if schedule is None or isinstance(schedule, str):
@@ -339,7 +367,9 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
             own = [key[len(self._prefix) :] for key in keys.missing_keys if key.startswith(self._prefix)]
             for key in base_entries(module, own):
                 keys.missing_keys.remove(self._prefix + key)
-        if self._errors or (self._is_strict and (keys.missing_keys or keys.unexpected_keys)):  # PyTorch is going to raise
+        if self._errors or (
+            self._is_strict and (keys.missing_keys or keys.unexpected_keys)
+        ):  # PyTorch is going to raise
             self._engine.averaged.discard_writes()
             self._show_count()
             return
@@ -347,7 +377,9 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         names = {canonical: name for name, canonical in canonical_names(given).items()}
         if {_MODULE + name for name in loaded} <= set(keys.missing_keys):
             check_overlap(names, canonical_names(loaded).values())
-        precise = {name: given[names[canonical]] for name, canonical in canonical_names(loaded).items() if canonical in names}
+        precise = {
+            name: given[names[canonical]] for name, canonical in canonical_names(loaded).items() if canonical in names
+        }
         count = None if "n_averaged" in self._non_persistent_buffers_set else self.n_averaged
         self._load(with_precision_of(precise, loaded), count, extras, is_loaded=True)
 
@@ -362,7 +394,9 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         is_strict: bool = True,
     ) -> None:  # fmt: skip
         state = states.with_extras(values, None, None, extras)
-        if count is not None and (state.header is None or state.header.count.updates - state.header.count.uncounted != int(count)):
+        if count is not None and (
+            state.header is None or state.header.count.updates - state.header.count.uncounted != int(count)
+        ):
             state = states.with_extras(values, int(count), None, extras if state.header is None else None)
         # The `.module` of a sharded model has none of the model's hooks.
         state = dataclasses.replace(state, is_as_saved=False, is_strict=is_strict)
@@ -379,8 +413,12 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
                 copies_buffers = not self.use_buffers
                 setup = dataclasses.replace(setup, schedule=Schedule(schedule, rules=("average=*",) * self.use_buffers))
             else:
-                setup = dataclasses.replace(setup, schedule=Schedule(with_key(schedule, "use_buffers=1") if self.use_buffers else schedule))
-        return ModuleSource(model, type(self).__name__, options, is_copied=lambda place: copies_buffers and place.is_buffer), setup
+                setup = dataclasses.replace(
+                    setup, schedule=Schedule(with_key(schedule, "use_buffers=1") if self.use_buffers else schedule)
+                )
+        return ModuleSource(
+            model, type(self).__name__, options, is_copied=lambda place: copies_buffers and place.is_buffer
+        ), setup
 
     def _update_own(self, own: OwnFunction, model: torch.nn.Module) -> None:
         engine = self._engine
@@ -388,7 +426,9 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         spoiled = own.spoiled_by(model)
         if spoiled:  # what the daemon would refuse must not get into the average here either
             engine.omit_update(RefusedError(f"'{spoiled}' of the model holds NaN or infinity"))
-        elif (not engine.is_pending or engine.prepare(model)) and engine.prepare(own.module):  # the raw weights decide on a resume
+        elif (not engine.is_pending or engine.prepare(model)) and engine.prepare(
+            own.module
+        ):  # the raw weights decide on a resume
             is_skipped = False
             if self._own_generation != engine.generation and engine.counted:
                 engine.averaged.refreshed()
@@ -396,7 +436,9 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
                 # The daemon skips updates until training has caught up.
                 is_skipped = engine.averaged.step > engine.updates
             self._own_generation = -1  # after Ctrl-C the function may have averaged some tensors and not others
-            with torch.set_grad_enabled(torch.is_grad_enabled()):  # Ctrl-C may keep the torch.no_grad() inside from ending
+            with torch.set_grad_enabled(
+                torch.is_grad_enabled()
+            ):  # Ctrl-C may keep the torch.no_grad() inside from ending
                 own.update(model, engine.counted)
             if self.use_buffers and self._infinite:  # the function has made NaN of them
                 masks = [place for place in Places(unwrap(model)).places if name_of(place) in self._infinite]
@@ -416,7 +458,9 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         if engine.is_pending and count:
             engine.attempt(lambda: engine.reconfigure(updates=count))
         elif count != engine.counted:
-            engine.attempt(lambda: engine.restart_schedule(count, keeps_values=count > 0))  # with 0 the next update overwrites the average
+            engine.attempt(
+                lambda: engine.restart_schedule(count, keeps_values=count > 0)
+            )  # with 0 the next update overwrites the average
         self._show_count()
 
 

@@ -48,7 +48,9 @@ def schedule_of(function: str | Callable[..., Any] | None) -> str | None:
     if isinstance(function, str):
         return function
     if not callable(function):
-        raise TypeError(f"the averaging function is {function!r}; a function, or a schedule's specification is accepted")
+        raise TypeError(
+            f"the averaging function is {function!r}; a function, or a schedule's specification is accepted"
+        )
     factory = getattr(function, "__qualname__", "").partition(".")[0]
     if getattr(function, "__module__", None) != "torch.optim.swa_utils" or factory not in _TORCH_FACTORIES:
         return None
@@ -62,7 +64,11 @@ def function_of(schedule: str) -> Any:
     found = re.fullmatch(r"(swa)|averaged-model(?::decay=([^,]+))?", _library.schedule(schedule.partition(";")[0]))
     if found is None or ";" in schedule:
         return schedule
-    return None if found[1] else _Picklable(ema_avg_fn if IS_OLD_TORCH else swa_utils.get_ema_avg_fn, float(found[2] or 0.999))
+    return (
+        None
+        if found[1]
+        else _Picklable(ema_avg_fn if IS_OLD_TORCH else swa_utils.get_ema_avg_fn, float(found[2] or 0.999))
+    )
 
 
 def ema_avg_fn(decay: float) -> Callable[..., Any]:

@@ -114,7 +114,12 @@ class EMAModel(LateAdapter):
             module, use_ema_warmup = parameters, True
         largest, smallest, _ = (options.pop(key, None) for key in ("max_value", "min_value", "device"))
         self.decay, self.min_decay = decay if largest is None else largest, min_decay if smallest is None else smallest
-        self.update_after_step, self.use_ema_warmup, self.inv_gamma, self.power = update_after_step, use_ema_warmup, inv_gamma, power
+        self.update_after_step, self.use_ema_warmup, self.inv_gamma, self.power = (
+            update_after_step,
+            use_ema_warmup,
+            inv_gamma,
+            power,
+        )
         self.foreach, self.model_cls, self.model_config = foreach, model_cls, model_config
         self.cur_decay_value: float | None = None
         self.temp_stored_params: list[torch.Tensor] | None = None
@@ -134,7 +139,9 @@ class EMAModel(LateAdapter):
             _unregistered[self] = watch_steps(self, self._options.name, given)
 
     @classmethod
-    def from_pretrained(cls, path: str | os.PathLike[str], model_cls: Any, foreach: bool = False, **options: Any) -> EMAModel:
+    def from_pretrained(
+        cls, path: str | os.PathLike[str], model_cls: Any, foreach: bool = False, **options: Any
+    ) -> EMAModel:
         """Reads a directory that this class or the original has saved. The daemon is not needed before the first ``step()``.
 
         Args:
@@ -325,15 +332,24 @@ class EMAModel(LateAdapter):
             if not isinstance(value, _SCALARS[key]) or (key == "decay" and not 0 <= value <= 1):
                 raise ValueError(f"Invalid {key}: {value!r}")
         values = state_dict.get("shadow_params")
-        if values is not None and not (isinstance(values, list) and all(isinstance(value, torch.Tensor) for value in values)):
+        if values is not None and not (
+            isinstance(values, list) and all(isinstance(value, torch.Tensor) for value in values)
+        ):
             raise ValueError("shadow_params must be a list of tensors")
         state = self.state_dict() if values is None else state_dict
-        local = _Local(self._checked(state["shadow_params"], "shadow_params"), scalars.pop("optimization_step"), _extras_of(state), is_loaded=True)
+        local = _Local(
+            self._checked(state["shadow_params"], "shadow_params"),
+            scalars.pop("optimization_step"),
+            _extras_of(state),
+            is_loaded=True,
+        )
 
         def load() -> None:
             trained = self._trained
             if trained is not None:
-                trained = trained._replace(specification=_specification(SimpleNamespace(foreach=self.foreach, **scalars)))
+                trained = trained._replace(
+                    specification=_specification(SimpleNamespace(foreach=self.foreach, **scalars))
+                )
                 self._engine.reconfigure(self._schedule_of(trained), local.state(self._all_names()))
             vars(self).update(scalars, _trained=trained, _local=local if trained is None else None)
 
@@ -368,7 +384,10 @@ class EMAModel(LateAdapter):
                 trained = before._replace(module=module, parameters=parameters)  # the next step tries again
             self._trained = trained
             if self._options.own_schedule and trained.specification != before.specification:
-                warn(f"beside schedule='{self._options.own_schedule}' it has no effect to assign decay or the warm-up", UsageWarning)
+                warn(
+                    f"beside schedule='{self._options.own_schedule}' it has no effect to assign decay or the warm-up",
+                    UsageWarning,
+                )
         local = self._local
         if local is not None and (local.is_loaded or self._engine.updates == 0 or not self._options.resume):
             self._engine.reconfigure(state=local.state(self._all_names()))
@@ -412,7 +431,10 @@ class EMAModel(LateAdapter):
             raise ManifestError(f"got {len(tensors)} {what}, but the EMA has {len(self._shapes)}")
         for index, (tensor, shape) in enumerate(zip(tensors, self._shapes)):
             if tensor.shape != shape:
-                raise ManifestError(f"'{self._all_names()[index]}' has shape {list(tensor.shape)} in {what}, but {list(shape)} in the EMA")
+                raise ManifestError(
+                    f"'{self._all_names()[index]}' has shape {list(tensor.shape)} in {what}, but {list(shape)} in "
+                    "the EMA"
+                )
         return tensors
 
 
@@ -423,14 +445,19 @@ class ParameterList(torch.nn.Module):
 class _Local:
     """The EMA while this process holds it."""
 
-    def __init__(self, values: Parameters, updates: int, extras: Mapping[str, Any] | None = None, *, is_loaded: bool = False) -> None:
+    def __init__(
+        self, values: Parameters, updates: int, extras: Mapping[str, Any] | None = None, *, is_loaded: bool = False
+    ) -> None:
         self.values = list(map(for_state, values))
         self.updates, self.extras, self.is_loaded = updates, extras, is_loaded
 
     def state(self, names: Sequence[str]) -> states.State:
         state = states.with_extras(dict(zip(names, self.values)), self.updates, None, unwrapped_extras(self.extras))
         # The state may have been saved with other names, but has the same order.
-        others = {key: values if values.keys() <= set(names) else dict(zip(names, values.values())) for key, values in state.others.items()}
+        others = {
+            key: values if values.keys() <= set(names) else dict(zip(names, values.values()))
+            for key, values in state.others.items()
+        }
         return dataclasses.replace(state, others=others)
 
 
@@ -447,7 +474,11 @@ class _Trained(NamedTuple):
         return len(parameters) == len(self.parameters) and all(map(operator.is_, parameters, self.parameters))
 
     def fits(self, parameters: Sequence[torch.Tensor], specification: str) -> bool:
-        return specification == self.specification and self.are_trained == _are_trained(parameters) and self.has(parameters)
+        return (
+            specification == self.specification
+            and self.are_trained == _are_trained(parameters)
+            and self.has(parameters)
+        )
 
 
 def _are_trained(parameters: Sequence[torch.Tensor]) -> list[bool]:
@@ -455,7 +486,14 @@ def _are_trained(parameters: Sequence[torch.Tensor]) -> list[bool]:
 
 
 def _specification(ema: Any) -> str:
-    settings = float(ema.decay), float(ema.min_decay), int(ema.update_after_step), int(ema.use_ema_warmup), float(ema.inv_gamma), float(ema.power)
+    settings = (
+        float(ema.decay),
+        float(ema.min_decay),
+        int(ema.update_after_step),
+        int(ema.use_ema_warmup),
+        float(ema.inv_gamma),
+        float(ema.power),
+    )
     return _formatted(settings, bool(ema.foreach))
 
 

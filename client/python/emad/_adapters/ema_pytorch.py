@@ -119,7 +119,10 @@ class EMA(LateAdapter, torch.nn.Module):
         self.inv_gamma, self.power, self.min_value, self.is_frozen = inv_gamma, power, min_value, beta == 1
         self.param_or_buffer_names_no_ema = param_or_buffer_names_no_ema
         self.ignore_names, self.ignore_startswith_names = ignore_names, ignore_startswith_names
-        self.update_model_with_ema_every, self.update_model_with_ema_beta = update_model_with_ema_every, update_model_with_ema_beta
+        self.update_model_with_ema_every, self.update_model_with_ema_beta = (
+            update_model_with_ema_every,
+            update_model_with_ema_beta,
+        )
         self.include_online_model, self.forward_method_names = include_online_model, forward_method_names
         self.online_model: Any = model if include_online_model else [model]
         self.register_buffer("initted", torch.tensor(False))
@@ -127,18 +130,28 @@ class EMA(LateAdapter, torch.nn.Module):
         # No other schedule needs the weights between two of the original's updates.
         every = {} if any(map(options.get, ("profiles", "schedule", "posthoc"))) else {"every": int(update_every)}
         self._options = options_of(self, {**every, **options})
-        self._held: dict[str, torch.Tensor] = {}  # pushed instead of the tensors that are ignored, or copied at some updates only
-        self._unaveraged: dict[str, tuple[list[str], bool]] = {}  # where each of those is in the model, and whether it is ignored
+        self._held: dict[
+            str, torch.Tensor
+        ] = {}  # pushed instead of the tensors that are ignored, or copied at some updates only
+        self._unaveraged: dict[
+            str, tuple[list[str], bool]
+        ] = {}  # where each of those is in the model, and whether it is ignored
         self._shadow = _Shadow()
         self._loaded: _Loaded | None = None  # from _load_from_state_dict() until the model has been loaded, too
         self._is_strict = False
         self._counter, self._flag, self._settings = Counter(), Counter(), self._assignable()
         self._counter.show(self.step, 0)
         self._flag.show(self.initted, False)
-        self._move: tuple[int, int, torch.Tensor | None] = (0, 0, None)  # moves of the model so far, the next tensor, and its values
+        self._move: tuple[int, int, torch.Tensor | None] = (
+            0,
+            0,
+            None,
+        )  # moves of the model so far, the next tensor, and its values
         self._register_state_dict_hook(EMA._add_to_state)  # type: ignore[no-untyped-call]
         self.register_load_state_dict_post_hook(EMA._finish_loading)  # type: ignore[no-untyped-call]
-        self._given = [ema_model if ema_model is None or isinstance(ema_model, torch.nn.Module) else ema_model()]  # in a list, it is no child
+        self._given = [
+            ema_model if ema_model is None or isinstance(ema_model, torch.nn.Module) else ema_model()
+        ]  # in a list, it is no child
         self._is_lazy = lazy_init_ema
         if self._can_start():
             self.init_ema(self._given.pop())
@@ -150,9 +163,13 @@ class EMA(LateAdapter, torch.nn.Module):
             ema_model: The module that is to hold the EMA. By default, a copy of the model.
         """
         self._settings = self._assignable()
-        floats = {id(tensor): self._is_ignored(name) for name, tensor in _floats(self.model) if self._is_unaveraged(name)}
+        floats = {
+            id(tensor): self._is_ignored(name) for name, tensor in _floats(self.model) if self._is_unaveraged(name)
+        }
         places = (place for place in Places(unwrap(self.model)).places if id(place.raw()) in floats) if floats else ()
-        self._unaveraged = {place.name: ((place.own_name or place.name).split("."), floats[id(place.raw())]) for place in places}
+        self._unaveraged = {
+            place.name: ((place.own_name or place.name).split("."), floats[id(place.raw())]) for place in places
+        }
         self._hold(ignored=True)
         options, held = self._options, self._held
         if held:
@@ -211,7 +228,12 @@ class EMA(LateAdapter, torch.nn.Module):
             if is_reset:
                 EMA.copy_params_from_model_to_ema(self)
             self._show_count()
-            if not copies and self.update_model_with_ema_every and step % self.update_model_with_ema_every == 0 and self._move[0] == moves:
+            if (
+                not copies
+                and self.update_model_with_ema_every
+                and step % self.update_model_with_ema_every == 0
+                and self._move[0] == moves
+            ):
                 self.update_model_with_ema()
 
         try:
@@ -334,7 +356,9 @@ class EMA(LateAdapter, torch.nn.Module):
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name in _FIXED and self._started is not None:
-            raise AttributeError(f"{name} belongs to the schedule of '{self.name}': change it with `emactl profile set`")
+            raise AttributeError(
+                f"{name} belongs to the schedule of '{self.name}': change it with `emactl profile set`"
+            )
         if name == "ema_model":
             object.__setattr__(self, name, value)  # torch.nn.Module would make it a child
         else:
@@ -365,12 +389,17 @@ class EMA(LateAdapter, torch.nn.Module):
 
     def _assignable(self) -> tuple[Any, ...]:
         """What a script can change without __setattr__() refusing it."""
-        return bool(self.is_frozen), *map(len, (self.param_or_buffer_names_no_ema, self.ignore_names, self.ignore_startswith_names))
+        return bool(self.is_frozen), *map(
+            len, (self.param_or_buffer_names_no_ema, self.ignore_names, self.ignore_startswith_names)
+        )
 
     def _hear_settings(self) -> None:
         settings = self._assignable()
         if settings[1:] != self._settings[1:]:
-            warn("ignore_names and the other sets of names were read when the EMA started: changing them has no effect", UsageWarning)
+            warn(
+                "ignore_names and the other sets of names were read when the EMA started: changing them has no effect",
+                UsageWarning,
+            )
         if settings[0] == self._settings[0] or self._engine.attempt(lambda: self._engine.reconfigure(self._schedule())):
             self.__dict__["_settings"] = settings
 
@@ -398,7 +427,9 @@ class EMA(LateAdapter, torch.nn.Module):
                 continue
             name, own, average = pairs[index]
             if values is None:
-                values = own.data.lerp(average.data.to(own), 1.0 if name in self.param_or_buffer_names_no_ema else 1.0 - decay)
+                values = own.data.lerp(
+                    average.data.to(own), 1.0 if name in self.param_or_buffer_names_no_ema else 1.0 - decay
+                )
                 self._move = number - 1, index, values
             own.data.copy_(values)
             self._move = number - 1, index + 1, None
@@ -448,7 +479,10 @@ class EMA(LateAdapter, torch.nn.Module):
         if engine.is_between_updates and not is_reset:  # the run may have been resumed by its name
             self._show_count()
         # Copies, because the buffers go on counting while the values do not change.
-        layout[prefix + "initted"], layout[prefix + "step"] = self.initted.new_tensor(count > 0 and not is_reset), self.step.new_tensor(count)
+        layout[prefix + "initted"], layout[prefix + "step"] = (
+            self.initted.new_tensor(count > 0 and not is_reset),
+            self.step.new_tensor(count),
+        )
         layout.update((prefix_of_ema + name, value) for name, value in values.items())
         for name, version in getattr(values, "_metadata", {}).items():
             getattr(layout, "_metadata", {})[(prefix_of_ema + name).rstrip(".")] = version
@@ -458,7 +492,13 @@ class EMA(LateAdapter, torch.nn.Module):
             attach(layout, states.extras_of(state), values.values(), prefix[:-1])
 
     def _load_from_state_dict(
-        self, state: dict[str, Any], prefix: str, metadata: Mapping[str, Any], strict: bool, missing: list[str], *rest: Any
+        self,
+        state: dict[str, Any],
+        prefix: str,
+        metadata: Mapping[str, Any],
+        strict: bool,
+        missing: list[str],
+        *rest: Any,
     ) -> None:
         start, online = f"{prefix}ema_model.", f"{prefix}online_model."
         if is_fabric(self.model):  # it saves the model's own names, but as a child it loads them with its parts
@@ -466,14 +506,25 @@ class EMA(LateAdapter, torch.nn.Module):
             state.update((online + path + name, value) for path in self._paths() for name, value in weights.items())
         keys = [key for key in state if key.startswith(start)]
         values = OrderedDict((without_fabric(key[len(start) :]), state.pop(key)) for key in keys)
-        if not prefix and not values and state and not any(key in ("step", "initted") or key.startswith("online_model.") for key in state):
+        if (
+            not prefix
+            and not values
+            and state
+            and not any(key in ("step", "initted") or key.startswith("online_model.") for key in state)
+        ):
             raise foreign_state("EMA", "'initted', 'step' and 'ema_model.*'", state)
         extras = state.pop(prefix + states.KEY, None) or metadata.get(states.KEY)
         extras = attached(metadata, values.values()) if extras and "fingerprint" in extras else unwrapped_extras(extras)
         surplus: list[str] = []
         if self._started is not None or self._can_start():
-            own, given = {canonical_name(name): name for name in state_with(unwrap(self.model))}, set(map(canonical_name, values))
-            lacking, surplus = [own[name] for name in own if name not in given], [name for name in values if canonical_name(name) not in own]
+            own, given = (
+                {canonical_name(name): name for name in state_with(unwrap(self.model))},
+                set(map(canonical_name, values)),
+            )
+            lacking, surplus = (
+                [own[name] for name in own if name not in given],
+                [name for name in values if canonical_name(name) not in own],
+            )
             optional = {*base_entries(unwrap(self.model), [*lacking, *surplus]), *self._dropped(lacking)}
             lacking, surplus = ([name for name in names if name not in optional] for names in (lacking, surplus))
             missing += [prefix + self._prefix() + name for name in lacking]
@@ -485,7 +536,9 @@ class EMA(LateAdapter, torch.nn.Module):
                 values.update((name, kept[name]) for name in lacking if name in kept)
         fence_all()
         super()._load_from_state_dict(state, prefix, metadata, strict, missing, *rest)
-        self._loaded = _Loaded(states.with_extras(values, int(self.step), None, extras), surplus, rest[1]) if values else None
+        self._loaded = (
+            _Loaded(states.with_extras(values, int(self.step), None, extras), surplus, rest[1]) if values else None
+        )
 
     def _dropped(self, names: Sequence[str]) -> list[str]:
         """Those of these entries that the schedule keeps out of the EMA's own states."""

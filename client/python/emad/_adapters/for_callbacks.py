@@ -83,7 +83,9 @@ class CallbackEMA(ModelEMA):
         keys, found = {name: key for key, name in canonical_names(raw).items()}, {}
         held = held_of(Places(model)) if raw and has_own_way_in_fsdp(model) else {}
         for name, value in by_canonical_names(self.state_dict()["ema"]).items():
-            if not is_extra(name) and type(local_of(value) if is_dtensor(value) else value) is torch.Tensor:  # others are not averaged
+            if (
+                not is_extra(name) and type(local_of(value) if is_dtensor(value) else value) is torch.Tensor
+            ):  # others are not averaged
                 value = whole_of(value) if is_gathered and is_dtensor(value) else value
                 if name in held:
                     found[held[name].name] = value if value.is_complex() else value.to(held[name].dtype)
@@ -91,7 +93,11 @@ class CallbackEMA(ModelEMA):
                     found[keys[name]] = value.to(raw[keys[name]].dtype)
         if held:
             saved = by_canonical_names(as_fsdp_saves(model, found))
-            return {key: saved[name].to(raw[key].dtype) for name, key in keys.items() if isinstance(saved.get(name), torch.Tensor)}
+            return {
+                key: saved[name].to(raw[key].dtype)
+                for name, key in keys.items()
+                if isinstance(saved.get(name), torch.Tensor)
+            }
         return found
 
     def resume(self, values: Mapping[str, Any], updates: int | None, extras: Mapping[str, Any] | None) -> None:
@@ -115,7 +121,10 @@ class CallbackEMA(ModelEMA):
             ModelWarning,
         )
         # The successor takes the name once it is registered. If its constructor raises, this EMA stays as it is.
-        successor = type(self)(model, **{**self._options, "name": self.name, "optimizer": optimizer, "resume": "adapt", "updates": self.updates})
+        successor = type(self)(
+            model,
+            **{**self._options, "name": self.name, "optimizer": optimizer, "resume": "adapt", "updates": self.updates},
+        )
         successor.auto_every = self.auto_every
         successor.score_feed.skip(self.score_feed.seen)
         self._warm_up.cancel()
@@ -123,7 +132,14 @@ class CallbackEMA(ModelEMA):
         return successor
 
     def _source_of(self, model: torch.nn.Module, options: Options) -> ModuleSource:
-        return ModuleSource(model, "ModelEMA", options, is_copied=_is_integer_buffer, trainable_only=self._trainable_only, skips_teacher=True)
+        return ModuleSource(
+            model,
+            "ModelEMA",
+            options,
+            is_copied=_is_integer_buffer,
+            trainable_only=self._trainable_only,
+            skips_teacher=True,
+        )
 
     def _setup_of(self, setup: Setup) -> Setup:
         return dataclasses.replace(setup, is_callback=True)
@@ -158,7 +174,10 @@ class _Tensors:
         return shapes
 
     def _looks(self) -> list[Any]:
-        return [None if tensor is None else (tensor.shape, tensor.requires_grad) for tensor in map(Place.found, self._places.places)]
+        return [
+            None if tensor is None else (tensor.shape, tensor.requires_grad)
+            for tensor in map(Place.found, self._places.places)
+        ]
 
 
 def _is_integer_buffer(place: Place) -> bool:

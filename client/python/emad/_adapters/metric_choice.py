@@ -12,7 +12,9 @@ from .._warn import MetricWarning, warn
 
 Value = TypeVar("Value")
 
-_TIMING = re.compile(r"(^|_)(runtime|time|duration|elapsed|latency|throughput|speed|fps|seconds?|secs?|ms|per_s)(_epoch|_step)?$")
+_TIMING = re.compile(
+    r"(^|_)(runtime|time|duration|elapsed|latency|throughput|speed|fps|seconds?|secs?|ms|per_s)(_epoch|_step)?$"
+)
 _COUNTER = re.compile(
     r"(^|_)(num|n|count|total|seen|tokens|samples|examples|batches|steps?|iters?|iterations?|lr|learning_rate|flops?|flos|mem|memory"
     r"|len|length|size|time)(_|$)|^((current|trainer)_)?epoch$"
@@ -39,7 +41,9 @@ class MetricChoice:
         self._unseen = {*(self._wanted or ()), *(lower if isinstance(lower, Mapping) else ())}
         self._offered: dict[str, None] = {}
 
-    def choose(self, metrics: Mapping[str, Value], monitored: Mapping[str, bool]) -> tuple[dict[str, Value], dict[str, bool]]:
+    def choose(
+        self, metrics: Mapping[str, Value], monitored: Mapping[str, bool]
+    ) -> tuple[dict[str, Value], dict[str, bool]]:
         """The metrics to store, and for those whose direction is known whether lower is better.
 
         monitored: the same for the metrics by which the framework chooses checkpoints or stops.
@@ -64,5 +68,7 @@ class MetricChoice:
     def check(self) -> None:
         """Warns once of names in the options that no validation has logged, which are probably misspelt."""
         if self._offered and self._unseen:
-            warn(f"no validation has logged {sorted(self._unseen)}; the metrics are {list(self._offered)}", MetricWarning)
+            warn(
+                f"no validation has logged {sorted(self._unseen)}; the metrics are {list(self._offered)}", MetricWarning
+            )
             self._unseen.clear()

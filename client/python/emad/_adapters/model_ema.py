@@ -138,7 +138,14 @@ class ModelEMA(ModuleAverage):
             self._warm_up.cancel()
 
     @in_each_step
-    def update(self, model: torch.nn.Module, *, loss: float | None = None, metadata: Mapping[str, Any] | None = None, weight: float = 1) -> None:
+    def update(
+        self,
+        model: torch.nn.Module,
+        *,
+        loss: float | None = None,
+        metadata: Mapping[str, Any] | None = None,
+        weight: float = 1,
+    ) -> None:
         """Averages the model's current weights in. Call it after ``optimizer.step()``.
 
         Args:
@@ -168,7 +175,9 @@ class ModelEMA(ModuleAverage):
         own = self._engine.options.own_schedule
         decay = self._decay if own is None else decay_of(own)
         if decay is None:
-            raise AttributeError(f"the schedule '{own}' has no decay of its own: `emactl explain` lists the decay of each update")
+            raise AttributeError(
+                f"the schedule '{own}' has no decay of its own: `emactl explain` lists the decay of each update"
+            )
         return _Decay(decay, self.tau, own)
 
     @decay.setter
@@ -197,7 +206,9 @@ class ModelEMA(ModuleAverage):
     def ema(self, module: torch.nn.Module) -> None:
         self._engine.averaged.replace(module)
 
-    def update_attr(self, model: torch.nn.Module, include: Iterable[str] = (), exclude: Iterable[str] = ("process_group", "reducer")) -> None:
+    def update_attr(
+        self, model: torch.nn.Module, include: Iterable[str] = (), exclude: Iterable[str] = ("process_group", "reducer")
+    ) -> None:
         """Copies plain attributes of the model (names, nc, stride, ...) to ``.ema``, and those that are JSON to the daemon.
 
         Args:
@@ -207,7 +218,11 @@ class ModelEMA(ModuleAverage):
         """
         included, excluded = set(include), {*exclude, "training", "train", "eval"}
         found = attributes_of(model, included)
-        found = {key: value for key, value in found.items() if (key in included or not included) and key[:1] != "_" and key not in excluded}
+        found = {
+            key: value
+            for key, value in found.items()
+            if (key in included or not included) and key[:1] != "_" and key not in excluded
+        }
         self._attributes.update(found)
         if self._engine.averaged.existing is not None:
             for key, value in found.items():
@@ -281,7 +296,10 @@ class ModelEMA(ModuleAverage):
         given = {"decay": (self._decay, DECAY), "tau": (self.tau, TAU)}
         texts = [f"{key}={value!r}".removesuffix(".0") for key, (value, default) in given.items() if value != default]
         if ignored := [text for text in texts if text not in pairs]:
-            warn(f"beside schedule='{own}' there is no effect of {', '.join(ignored)}: write it into the schedule", UsageWarning)
+            warn(
+                f"beside schedule='{own}' there is no effect of {', '.join(ignored)}: write it into the schedule",
+                UsageWarning,
+            )
         return Schedule(own)
 
 

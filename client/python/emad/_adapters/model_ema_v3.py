@@ -56,7 +56,9 @@ class ModelEmaV3(AveragedModel):
 
     __module__ = "emad.torch"
     _uncalled = ("get_decay", "apply_update_", "apply_update_no_buffers_", "_lerp_", "_foreach_lerp_")
-    decay, min_decay, update_after_step, use_warmup, warmup_gamma, warmup_power, exclude_buffers = (Fixed() for _ in range(7))
+    decay, min_decay, update_after_step, use_warmup, warmup_gamma, warmup_power, exclude_buffers = (
+        Fixed() for _ in range(7)
+    )
 
     def __init__(
         self,
@@ -129,7 +131,9 @@ class ModelEmaV3(AveragedModel):
             schedule = Schedule(self._without_steps if step is None else self._with_steps)
         if (step is not None and not self._is_counting) or (is_other and not (engine.is_pending and step is None)):
             updates = engine.updates if step is None else max(step, 1) - 1
-        if (schedule, updates) != (None, None) and not engine.attempt(lambda: engine.reconfigure(schedule, updates=updates)):
+        if (schedule, updates) != (None, None) and not engine.attempt(
+            lambda: engine.reconfigure(schedule, updates=updates)
+        ):
             engine.omit_update()
             return  # the next update tries again
         self.__dict__["_is_counting"] = True  # torch.nn.Module's __setattr__() is slow
@@ -142,7 +146,9 @@ class ModelEmaV3(AveragedModel):
             model: The model, with or without its wrappers.
         """
         state = unwrap(model).state_dict()
-        self.load_state_dict(with_values(state, {key: to_cpu(value) for key, value in state.items() if type(value) is torch.Tensor}))
+        self.load_state_dict(
+            with_values(state, {key: to_cpu(value) for key, value in state.items() if type(value) is torch.Tensor})
+        )
 
     def _parts_of(self, model: torch.nn.Module, options: Options, setup: Setup) -> tuple[ModuleSource, Setup]:
         prepare, dtype, excludes_buffers = setup.style.prepare, self.dtype, self.exclude_buffers
@@ -155,5 +161,7 @@ class ModelEmaV3(AveragedModel):
         style = ShadowStyle(converted, device=setup.style.device)
         # The job before may have called update() without steps.
         schedule = setup.schedule if options.own_schedule else Schedule(self._with_steps, (self._without_steps,))
-        source = ModuleSource(model, type(self).__name__, options, is_copied=lambda place: excludes_buffers and place.is_buffer)
+        source = ModuleSource(
+            model, type(self).__name__, options, is_copied=lambda place: excludes_buffers and place.is_buffer
+        )
         return source, dataclasses.replace(setup, schedule=schedule, style=style, is_always_replicated=True)

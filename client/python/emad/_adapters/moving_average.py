@@ -77,12 +77,16 @@ class ExponentialMovingAverage(Adapter):
     ) -> None:
         self._decay, self._counts = _checked(decay), bool(use_num_updates)
         self._collected: list[torch.Tensor] | None = None
-        self._swapped: Sequence[torch.Tensor] = ()  # the parameters inside average_parameters(), until store() is called
+        self._swapped: Sequence[
+            torch.Tensor
+        ] = ()  # the parameters inside average_parameters(), until store() is called
         self._shadows = ShadowList()
         given, chosen = options_of(self, options), _list_of(parameters)
         self._names = _names_of(chosen, module)
         kind = "parameters" if module is None else type(unwrap(module)).__name__
-        self._parameters = source = ParameterSource(chosen, self._names, kind, type(self).__name__, are_named=module is not None)
+        self._parameters = source = ParameterSource(
+            chosen, self._names, kind, type(self).__name__, are_named=module is not None
+        )
         # Shards and master weights are known by a module's names, so such parameters get a module of their own.
         is_held = given.group is not None or given.weights is not None or any(map(is_dtensor, chosen))
         self._holder = self._holder_of(chosen) if is_held else None
@@ -92,7 +96,9 @@ class ExponentialMovingAverage(Adapter):
         with source.holding(chosen):
             held = source if self._holder is None else ModuleSource(self._holder, type(self).__name__, given)
             held.kind, held.lacks = kind, lacking_in_list(module, chosen)
-            self._engine = Engine(held, given, Setup(Schedule(given.own_schedule or _schedule_of(self._decay, self._counts))))
+            self._engine = Engine(
+                held, given, Setup(Schedule(given.own_schedule or _schedule_of(self._decay, self._counts)))
+            )
         source.on_death = weakly(self._engine.release_dead)
 
     @property
@@ -203,7 +209,9 @@ class ExponentialMovingAverage(Adapter):
             self._swapped = swapped
             self._reshard()
 
-        return self._engine.swapped(self._target(chosen), on_change=lambda is_swapped: note(chosen if is_swapped else ()))
+        return self._engine.swapped(
+            self._target(chosen), on_change=lambda is_swapped: note(chosen if is_swapped else ())
+        )
 
     def to(self, device: Any = None, dtype: torch.dtype | None = None) -> None:
         """Moves or converts ``shadow_params``, and converts what ``store()`` has kept. The EMA itself stays in the daemon.
@@ -229,7 +237,9 @@ class ExponentialMovingAverage(Adapter):
             for index, (name, own) in enumerate(zip(self._names, self._parameters.alive()))
         ]
         count = state.updates if self._counts else None
-        layout = OrderedDict(decay=self._decay, num_updates=count, shadow_params=shadows, collected_params=self.collected_params)
+        layout = OrderedDict(
+            decay=self._decay, num_updates=count, shadow_params=shadows, collected_params=self.collected_params
+        )
         states.store(layout, layout, state, shadows)
         return layout
 
@@ -248,7 +258,9 @@ class ExponentialMovingAverage(Adapter):
         decay, count = _checked(state_dict["decay"]), state_dict["num_updates"]
         shadows = self._as_many(state_dict["shadow_params"], "shadows in the state")
         # Parameters that no longer exist are stood in for by the EMA.
-        chosen = [self.shadow_params[index] if one is None else one for index, one in enumerate(self._parameters.alive())]
+        chosen = [
+            self.shadow_params[index] if one is None else one for index, one in enumerate(self._parameters.alive())
+        ]
         self._check_shapes(shadows, chosen, "the state")
         collected = state_dict["collected_params"]
         if collected is not None:
@@ -259,12 +271,17 @@ class ExponentialMovingAverage(Adapter):
             ]
         extras = states.stored(state_dict, state_dict, shadows)
         if extras is not None:  # the state may have been saved with other names
-            extras = {**extras, "profiles": {key: self._renamed(values) for key, values in extras.get("profiles", {}).items()}}
+            extras = {
+                **extras,
+                "profiles": {key: self._renamed(values) for key, values in extras.get("profiles", {}).items()},
+            }
         schedule = None if self._engine.options.own_schedule else Schedule(_schedule_of(decay, count is not None))
 
         def load() -> None:
             with self._parameters.holding(chosen):
-                self._engine.reconfigure(schedule, states.with_extras(dict(zip(self._names, shadows)), count, None, extras))
+                self._engine.reconfigure(
+                    schedule, states.with_extras(dict(zip(self._names, shadows)), count, None, extras)
+                )
             self._decay, self._counts, self.collected_params = decay, count is not None, collected
 
         self._engine.topology.finish(load)
@@ -299,13 +316,18 @@ class ExponentialMovingAverage(Adapter):
         alive = [parameter for parameter in self._parameters.alive() if parameter is not None]
         if len(alive) < len(self._names):
             gone = len(self._names) - len(alive)
-            raise ValueError(f"{gone} of the {len(self._names)} parameters do not exist any more: give the parameters, or keep the model")
+            raise ValueError(
+                f"{gone} of the {len(self._names)} parameters do not exist any more: give the parameters, or keep "
+                "the model"
+            )
         return alive
 
     def _as_many(self, given: Iterable[Any], what: str) -> list[Any]:
         found = list(given)
         if len(found) != len(self._names):
-            raise ValueError(f"there are {len(found)} {what}; the average is one of {len(self._names)}: {self._engine.advice()}")
+            raise ValueError(
+                f"there are {len(found)} {what}; the average is one of {len(self._names)}: {self._engine.advice()}"
+            )
         return found
 
 
@@ -345,7 +367,9 @@ def _names_of(parameters: Sequence[torch.nn.Parameter], module: torch.nn.Module 
 
 def _list_of(parameters: Any) -> list[torch.nn.Parameter]:
     if isinstance(parameters, torch.nn.Module):
-        raise TypeError(f"parameters is a {type(parameters).__qualname__}; give model.parameters(), and the model as module=")
+        raise TypeError(
+            f"parameters is a {type(parameters).__qualname__}; give model.parameters(), and the model as module="
+        )
     if isinstance(parameters, torch.Tensor) or not isinstance(parameters, Iterable):
         raise refusal(parameters, "parameters", "model.parameters()")
     found = list(parameters)

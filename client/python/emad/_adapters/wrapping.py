@@ -48,7 +48,9 @@ class LateAdapter(Adapter):
         return vars(self) if self._started is None else super().__getstate__()
 
     def __repr__(self) -> str:
-        return f"<emad.torch.{type(self).__name__}: not registered yet>" if self._started is None else super().__repr__()
+        return (
+            f"<emad.torch.{type(self).__name__}: not registered yet>" if self._started is None else super().__repr__()
+        )
 
     def _start(self) -> Engine:
         """Starts the engine because a method needs it, or raises."""
@@ -79,5 +81,7 @@ def unwrapped_extras(extras: Mapping[str, Any] | None) -> Mapping[str, Any] | No
     """The extras of a state. An earlier release has stored a ModelEMA's whole state, but for the values, in their place."""
     if extras is None or "entries" not in extras:
         return extras
-    found: Mapping[str, Any] | None = extras["entries"].get(states.KEY) or (extras["metadata"] or {}).get("", {}).get(states.KEY)
+    found: Mapping[str, Any] | None = extras["entries"].get(states.KEY) or (extras["metadata"] or {}).get("", {}).get(
+        states.KEY
+    )
     return found

@@ -505,6 +505,7 @@ class CVote(Structure):
 
 
 # name: (result, arguments)
+# fmt: off
 PROTOTYPES = {
     "emad_error": (c_char_p, []),
     "emad_error_reason": (c_char_p, []),

@@ -16,7 +16,9 @@ class Closes(Protocol):
 
 
 _called: set[int] = set()  # threads of the library that are in a Python function now
-_owners: dict[object, weakref.ref[object]] = {}  # of close_unless_program_ends: a reference calls nothing unless somebody holds it
+_owners: dict[
+    object, weakref.ref[object]
+] = {}  # of close_unless_program_ends: a reference calls nothing unless somebody holds it
 
 
 def called_by_library(function: Callable[..., int]) -> Callable[..., int]:
@@ -50,7 +52,11 @@ def close_unless_program_ends(owner: object, close: Callable[..., object], *argu
 
     This is no weakref.finalize, because those threads may open and close such things meanwhile. Python would then skip all finalizers.
     """
-    key, owners, is_finalizing = object(), _owners, sys.is_finalizing  # the module loses its names when the interpreter ends
+    key, owners, is_finalizing = (
+        object(),
+        _owners,
+        sys.is_finalizing,
+    )  # the module loses its names when the interpreter ends
 
     def end(_reference: object = None) -> None:
         if not is_finalizing() and owners.pop(key, None) is not None:

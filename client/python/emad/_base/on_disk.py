@@ -131,7 +131,11 @@ class DiskCheck:
                     return
                 time.sleep(_FIRST_POLL_SECONDS)
         except (Error, OSError) as error:
-            _log.warning("'%s': the last steps may not be on disk, because the daemon was lost while it wrote them: %s", self._name, error)
+            _log.warning(
+                "'%s': the last steps may not be on disk, because the daemon was lost while it wrote them: %s",
+                self._name,
+                error,
+            )
 
 
 def tell_at_exit(cause: str) -> None:

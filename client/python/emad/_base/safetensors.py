@@ -43,7 +43,9 @@ def add_tied(tensors: dict[str, Any], metadata: Mapping[str, str]) -> None:
         for name, known in json.loads(attributes).get(TIED, {}).items():
             if known in own:
                 tensors.setdefault(name, own[known])
-            elif name.endswith(".") and known.endswith("."):  # two modules: all tensors in the known one have such a name in the other, too
+            elif name.endswith(".") and known.endswith(
+                "."
+            ):  # two modules: all tensors in the known one have such a name in the other, too
                 for tensor in filter(lambda one: one.startswith(known), own):
                     tensors.setdefault(name + tensor[len(known) :], own[tensor])
 
@@ -65,7 +67,9 @@ def without_metadata(text: bytes) -> bytes:
     return text[:begin] + b"{}" + rest[json.JSONDecoder().raw_decode(rest)[1] :].rstrip().encode()
 
 
-def header_bytes(tensors: Iterable[tuple[str, str | None, Sequence[int], int]], metadata: Mapping[str, str]) -> tuple[bytes, int]:
+def header_bytes(
+    tensors: Iterable[tuple[str, str | None, Sequence[int], int]], metadata: Mapping[str, str]
+) -> tuple[bytes, int]:
     """Everything in front of tensors that lie one behind the other, and how many bytes these have.
 
     tensors: name, dtype as the format calls it, shape, bytes.

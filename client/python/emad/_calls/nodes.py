@@ -88,7 +88,9 @@ class _Nodes:
 def _named(error: Error, client: Connection) -> Error:
     """A daemon's failure, with its URL in the message."""
     text = str(error)
-    return error_from(error.code, error.name, text if str(client.url) in text else f"{client.url}: {text}", error.reason)
+    return error_from(
+        error.code, error.name, text if str(client.url) in text else f"{client.url}: {text}", error.reason
+    )
 
 
 def _close(answers: Sequence[Any]) -> None:
@@ -108,7 +110,8 @@ def open_view(clients: Sequence[Connection], wish: Wish, timeout: float | None) 
             deadline = time.monotonic() + seconds
         before = first = wish.min_step or 0
         while True:
-            opened: list[View] = []  # almost empty views: on the daemon's host they keep its version in memory until the wanted tensors are read
+            # On the daemon's host, these almost empty views keep its version in memory until the tensors are read.
+            opened: list[View] = []
             latest = wish.step or 0
             try:
                 if wish.step is None:
@@ -153,7 +156,9 @@ def _header_of(client: Connection, wish: Wish, timeout: float | None) -> _Header
     deadline = time.monotonic() + (client.timeout if timeout is None else timeout)
     while True:
         try:
-            size = client.read_image(wish.model, wish.profile, count=SIZE_BYTES, min_step=wish.min_step, timeout=timeout).data
+            size = client.read_image(
+                wish.model, wish.profile, count=SIZE_BYTES, min_step=wish.min_step, timeout=timeout
+            ).data
             break
         except NoVersionError:  # the daemon has not published the first version yet
             if time.monotonic() >= deadline:
@@ -173,16 +178,16 @@ def _header_of(client: Connection, wish: Wish, timeout: float | None) -> _Header
     return _Header({name: tuple(fields["shape"]) for name, fields in header.items()}, attributes.get(MARK) or {})
 
 
-def _open(
-    nodes: _Nodes, parts: _Parts, wish: Wish, step: int, opened: list[View], deadline: float
-) -> NodesView:
+def _open(nodes: _Nodes, parts: _Parts, wish: Wish, step: int, opened: list[View], deadline: float) -> NodesView:
     """Opens the versions of a step, if all are of one average. opened: views that the caller closes afterwards; more are added here."""
     fitting = {index: view for index, view in enumerate(opened[: len(nodes.clients)]) if view.step == step}
 
     def head_of(index: int, client: Connection) -> View:
         if index in fitting:
             return fitting[index]
-        return open_one(client, wish.model, wish.profile, None, _left(deadline), tensors=parts.witness(index), step=step)
+        return open_one(
+            client, wish.model, wish.profile, None, _left(deadline), tensors=parts.witness(index), step=step
+        )
 
     newest = [view.step for view in opened[: len(nodes.clients)]]
     heads = nodes.ask(head_of)
@@ -191,13 +196,23 @@ def _open(
     refusals = nodes.ask(lambda _, client: _refusal_at(client, wish.model, step))
     views = nodes.ask(
         lambda index, client: open_one(
-            client, wish.model, wish.profile, None, _left(deadline), wish.dtype, parts.names(index), step, parts.elements(index)
+            client,
+            wish.model,
+            wish.profile,
+            None,
+            _left(deadline),
+            wish.dtype,
+            parts.names(index),
+            step,
+            parts.elements(index),
         )
     )
     if any(view.version != head.version for view, head in zip(views, heads)):
         _close(views)
         raise RevokedError(f"step {step} of '{wish.model}' was replaced meanwhile")
-    steps = newest if step < max(newest, default=0) else [step] * len(heads)  # daemons that were behind may have caught up
+    steps = (
+        newest if step < max(newest, default=0) else [step] * len(heads)
+    )  # daemons that were behind may have caught up
     urls = [str(client.url) for client in nodes.clients]
     updates, witnesses = [view.updates for view in heads], [_steps_in(view) for view in heads]
     tell_differences(wish.model, list(map(Standing, urls, steps, updates, witnesses, refusals)))

@@ -22,7 +22,9 @@ def open_kept_step(daemon: Connection, model: str, step: int, open_model: Callab
     try:
         lineage = daemon.show(model).get("lineage")  # the oldest daemons have none
         branch = b"%016x" % versions_of(view)[0].named.average_id
-        is_own = view.step == step and (not lineage or _library.load().emad_lineage_shared(lineage.encode(), branch, step) == step)
+        is_own = view.step == step and (
+            not lineage or _library.load().emad_lineage_shared(lineage.encode(), branch, step) == step
+        )
     finally:
         if not is_own:
             view.close()

@@ -24,7 +24,9 @@ _SNAPSHOTS = 20  # as many as tune asks for; emad does not know how long the run
 _CHECKPOINT_KEEP = 2  # the default, for a daemon that does not say
 _OTHER_SCORED = 7  # EVALUATED_COUNT_MAX and FORMER_BEST_COUNT_MAX of the daemon
 
-NO_NODES = "tune does not support an EMA that is sharded over several nodes. Compare a few decays with profiles= instead"
+NO_NODES = (
+    "tune does not support an EMA that is sharded over several nodes. Compare a few decays with profiles= instead"
+)
 
 
 def check_interval(posthoc: int | None) -> int | None:
@@ -40,7 +42,9 @@ def profiles(interval: int | None, main_schedule: str) -> dict[str, str]:
     """The profiles to add. They copy, freeze and drop what the rules of the main profile do."""
     if interval is None:
         return {}
-    rules = "".join(";" + re.sub(r"^\s*average@[^=]*", "average", rule) for rule in main_schedule.split(";")[1:] if rule.strip())
+    rules = "".join(
+        ";" + re.sub(r"^\s*average@[^=]*", "average", rule) for rule in main_schedule.split(";")[1:] if rule.strip()
+    )
     # Batch norm's statistics of the last step do not fit the weights of a long EMA, so buffers are averaged, too.
     return {name: f"power:std={std},snapshot={interval}{rules};average=*" for name, std in LENGTHS.items()}
 
@@ -57,7 +61,10 @@ def report_cost(client: Connection, model: str, interval: int) -> None:
         if is_shard(shown):
             warn(f"'{model}': posthoc= keeps snapshots of each node's shard, but {NO_NODES}", UsageWarning)
         if any(";copy=*;" in profile["specification"] for profile in shown["profiles"] if profile["name"] in LENGTHS):
-            warn(f"'{model}': posthoc= has nothing to tune: the daemon only copies, as with an avg_fn of your own", UsageWarning)
+            warn(
+                f"'{model}': posthoc= has nothing to tune: the daemon only copies, as with an avg_fn of your own",
+                UsageWarning,
+            )
         size = sum(profile["image_bytes"] for profile in shown["profiles"] if profile["name"] in LENGTHS)
         # A checkpoint and a version that is kept for a score have all profiles.
         version = sum(profile["image_bytes"] for profile in shown["profiles"])

@@ -32,5 +32,7 @@ def find_version(history: Mapping[str, Any], run: str, best: str | None) -> Stor
         return StoredVersion(row["model"], None)
     kept = {name: score for name, score in row["best"].items() if score and score["model"]}
     if best not in kept:
-        raise NoVersionError(f"run {run} of '{model}' has no version with a best {best}; it has: {', '.join(kept) or 'none'}")
+        raise NoVersionError(
+            f"run {run} of '{model}' has no version with a best {best}; it has: {', '.join(kept) or 'none'}"
+        )
     return StoredVersion(kept[best]["model"], kept[best]["profile"])

@@ -30,7 +30,9 @@ class _Opened(NamedTuple):
     """Another step would not help."""
 
 
-def open_view(view_of: Callable[..., View], group: Any, wish: dict[str, Any], timeout: float | None, default: float) -> View:
+def open_view(
+    view_of: Callable[..., View], group: Any, wish: dict[str, Any], timeout: float | None, default: float
+) -> View:
     """A collective of the group. view_of: Client.view; wish: its arguments but the timeout; default: the client's."""
     import torch
 
@@ -44,7 +46,9 @@ def open_view(view_of: Callable[..., View], group: Any, wish: dict[str, Any], ti
     while True:
         choice: _Choice = tell_all(chooser and chooser.choose())[0]
         if choice.error:
-            raise (chooser and chooser.failure) or Error(f"the first process could not open the average: {choice.error}")
+            raise (chooser and chooser.failure) or Error(
+                f"the first process could not open the average: {choice.error}"
+            )
         arguments: dict[str, Any] = {**wish, "min_step": None, "step": choice.step, "timeout": choice.seconds}
         view, failure = None, None
         try:
@@ -83,7 +87,9 @@ class _Chooser:
         if wish["step"] is not None:
             return _Choice(wish["step"], left, True, "")
         try:
-            with self._view_of(wish["model"], wish["profile"], wish["min_step"], None if self._is_patient else left, tensors=[]) as newest:
+            with self._view_of(
+                wish["model"], wish["profile"], wish["min_step"], None if self._is_patient else left, tensors=[]
+            ) as newest:
                 latest = newest.step
         except Error as error:
             self.failure = error

@@ -75,7 +75,9 @@ class Filling:
         seconds, longest = _POLL_SECONDS
         before = time.monotonic()
         while not self.is_given_up:
-            is_at_fence, is_at_next = (any(event.query() for event in events) for events in (snapshot.at_fence, snapshot.at_next))
+            is_at_fence, is_at_next = (
+                any(event.query() for event in events) for events in (snapshot.at_fence, snapshot.at_next)
+            )
             if snapshot.has_ended():
                 return
             now = time.monotonic()

@@ -45,7 +45,9 @@ class _Mapping:
 
     def memory(self, stage: int) -> torch.Tensor:
         with torch.inference_mode(False):
-            return torch.frombuffer((c_ubyte * self.stages.stage_bytes).from_address(self.address(stage)), dtype=torch.uint8)
+            return torch.frombuffer(
+                (c_ubyte * self.stages.stage_bytes).from_address(self.address(stage)), dtype=torch.uint8
+            )
 
     def lock(self, stage: int) -> bool:
         """Locks the stage's pages, unless they are locked already. False: the driver refuses."""
@@ -96,7 +98,9 @@ class HostMemory:
         self._stages = stages
         self._device = device
         self._mapping: _Mapping | None = None
-        self._pinned: dict[int, torch.Tensor] | None = None  # PyTorch's memory for each stage, where the driver locks none of theirs
+        self._pinned: dict[int, torch.Tensor] | None = (
+            None  # PyTorch's memory for each stage, where the driver locks none of theirs
+        )
         self._lent = no_stage()
 
     def take(self, timeout: float, stage: c_uint32) -> HostCopy | None:

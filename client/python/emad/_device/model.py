@@ -90,7 +90,9 @@ class Snapshot:
 
     def is_whole(self) -> bool:
         """Whether nobody has changed the tensors before the fence. Call it when the copy has ended."""
-        has_changed = self._watched.has_changed()  # before looking at the fence, because changes after that do not count
+        has_changed = (
+            self._watched.has_changed()
+        )  # before looking at the fence, because changes after that do not count
         return not (self._was_changed if self._is_fenced else has_changed)
 
     def release(self) -> None:
@@ -133,13 +135,18 @@ class Snapshots:
         self.report = ""
         """How much device memory is used for what."""
         self._parts: list[Part] = []
-        self._on_host: list[tuple[int, int, Source]] = []  # index, offset and kind of the tensors that the host copies at once
+        self._on_host: list[
+            tuple[int, int, Source]
+        ] = []  # index, offset and kind of the tensors that the host copies at once
         self._latest: Snapshot | None = None
         by_device: dict[torch.device, list[int]] = {}
         for index in layout.order:
             by_device.setdefault(devices[index], []).append(index)
         self._first = [(index, devices[index], tensors[index].dtype) for index, *_ in by_device.values()]
-        with torch.inference_mode(False), torch.no_grad():  # inference tensors could not be written to outside of that mode
+        with (
+            torch.inference_mode(False),
+            torch.no_grad(),
+        ):  # inference tensors could not be written to outside of that mode
             for device, indices in by_device.items():
                 if not has_streams(device):
                     self._on_host += [(index, layout.offsets[index], sources[index]) for index in indices]
@@ -172,7 +179,9 @@ class Snapshots:
         self._latest = Snapshot(self._parts, tensors)
         return self._latest
 
-    def start(self, snapshot: Snapshot, tensors: Sequence[torch.Tensor], host: torch.Tensor, launches: Launches) -> None:
+    def start(
+        self, snapshot: Snapshot, tensors: Sequence[torch.Tensor], host: torch.Tensor, launches: Launches
+    ) -> None:
         with torch.no_grad():
             snapshot.start(tensors, host, launches)
             for index, offset, source in self._on_host:

@@ -52,15 +52,23 @@ class Passing:
         self._rest: list[Gather | int] = []
         for members in _runs(sources, indices, piece_bytes):
             source = sources[members[0]]
-            is_alone = len(members) == 1 and (source.bytes > piece_bytes or is_plain(tensors[members[0]], torch_dtype(source.dtype)))
+            is_alone = len(members) == 1 and (
+                source.bytes > piece_bytes or is_plain(tensors[members[0]], torch_dtype(source.dtype))
+            )
             is_urgent = any(index in buffers and index not in self._kept.views for index in members)
-            (self._first if is_urgent else self._rest).append(members[0] if is_alone else Gather(memory, sources, members, layout, tensors))
+            (self._first if is_urgent else self._rest).append(
+                members[0] if is_alone else Gather(memory, sources, members, layout, tensors)
+            )
 
     def take(self, tensors: Sequence[torch.Tensor], host: torch.Tensor, launches: Launches) -> Any:
         """Starts a copy of the tensors. Returns the event after it."""
         training, stream = current_stream(self.device), self.copies.stream
         self._kept.gather(tensors, launches)
-        tensors = [self._kept.views.get(index, tensor) for index, tensor in enumerate(tensors)] if self._kept.views else tensors
+        tensors = (
+            [self._kept.views.get(index, tensor) for index, tensor in enumerate(tensors)]
+            if self._kept.views
+            else tensors
+        )
         stream.wait_event(training.record_event())
         with using(stream):
             if self._first:
@@ -69,10 +77,14 @@ class Passing:
             self._download(self._rest, tensors, host, launches)
             return stream.record_event()
 
-    def _download(self, some: Sequence[Gather | int], tensors: Sequence[torch.Tensor], host: torch.Tensor, launches: Launches) -> None:
+    def _download(
+        self, some: Sequence[Gather | int], tensors: Sequence[torch.Tensor], host: torch.Tensor, launches: Launches
+    ) -> None:
         for piece in some:
             if isinstance(piece, int):
-                self.copies.download(view_in(host, self._layout.offsets[piece], self._sources[piece]), tensors[piece], launches)
+                self.copies.download(
+                    view_in(host, self._layout.offsets[piece], self._sources[piece]), tensors[piece], launches
+                )
             else:
                 piece.gather(tensors, launches)
                 piece.download(self.copies, host, launches)

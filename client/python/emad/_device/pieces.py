@@ -34,7 +34,9 @@ def split(shape: Sequence[int], element_bytes: int, piece_bytes: int | None = No
         yield from ((row, *rest) for row in range(shape[0]) for rest in split(shape[1:], element_bytes, piece_bytes))
 
 
-def in_pieces(target: torch.Tensor, value: torch.Tensor, piece_bytes: int | None = None) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+def in_pieces(
+    target: torch.Tensor, value: torch.Tensor, piece_bytes: int | None = None
+) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
     """Matching views of two tensors of one shape."""
     for index in split(value.shape, max(target.element_size(), value.element_size()), piece_bytes):
         yield (target[index], value[index]) if index else (target, value)

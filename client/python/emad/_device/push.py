@@ -215,7 +215,10 @@ class DevicePusher:
             raise
         while self._watch:
             self._watch.pop()()
-        for push in [*self._filling.pushes.values(), self._filling.latest]:  # a daemon that does not answer holds them up
+        for push in [
+            *self._filling.pushes.values(),
+            self._filling.latest,
+        ]:  # a daemon that does not answer holds them up
             if push is not None:
                 push.snapshot.synchronize()
         self._snapshots, self._latest, self._checked = None, None, []
@@ -257,11 +260,17 @@ class DevicePusher:
                 source.check(tensor)
         before = self._snapshots
         devices = [tensor.device for tensor in tensors]
-        if before is not None and (before.is_fenced, before.devices) == (self._may_wait, devices) and before.fit(tensors):
+        if (
+            before is not None
+            and (before.is_fenced, before.devices) == (self._may_wait, devices)
+            and before.fit(tensors)
+        ):
             return
         self.fence()
         before = self._snapshots = None  # its buffers make room for the new ones
-        self._snapshots = Snapshots(sources, tensors, self._layout, self._buffers, self._device_buffer, is_fenced=self._may_wait)
+        self._snapshots = Snapshots(
+            sources, tensors, self._layout, self._buffers, self._device_buffer, is_fenced=self._may_wait
+        )
         self._trainer.report_memory(self._snapshots.report)
         if self._snapshots.read_later and not self._watch:
             self._watch = self._trainer.fence_before_steps(self)

@@ -77,7 +77,12 @@ class Gather:
     """Some tensors, copied into device memory one after the other, in the order of a stage."""
 
     def __init__(
-        self, buffer: torch.Tensor, sources: Sequence[Source], indices: Sequence[int], layout: Layout, tensors: Sequence[torch.Tensor]
+        self,
+        buffer: torch.Tensor,
+        sources: Sequence[Source],
+        indices: Sequence[int],
+        layout: Layout,
+        tensors: Sequence[torch.Tensor],
     ):
         self.views: dict[int, torch.Tensor] = {}
         """Where each tensor is in the buffer, by its index."""
@@ -96,7 +101,9 @@ class Gather:
             # One channels_last tensor, or one of another dtype, would make PyTorch launch a kernel for each tensor of its group.
             groups.setdefault((source.dtype, tensors[index].dtype, tensors[index].is_contiguous()), []).append(index)
         self._groups = [(_picker(members), [self.views[index] for index in members]) for members in groups.values()]
-        self._kernel_count = sum(1 if is_contiguous else len(members) for (_, _, is_contiguous), members in groups.items())
+        self._kernel_count = sum(
+            1 if is_contiguous else len(members) for (_, _, is_contiguous), members in groups.items()
+        )
 
     def gather(self, tensors: Sequence[torch.Tensor], launches: Launches) -> None:
         for pick, views in self._groups:
@@ -117,7 +124,12 @@ class Gathered:
     """Indices of the tensors that are still read when take() has returned."""
 
     def __init__(
-        self, device: torch.device, sources: Sequence[Source], indices: Sequence[int], layout: Layout, tensors: Sequence[torch.Tensor]
+        self,
+        device: torch.device,
+        sources: Sequence[Source],
+        indices: Sequence[int],
+        layout: Layout,
+        tensors: Sequence[torch.Tensor],
     ):
         self.device = device
         buffer = device_bytes(device, sum(sources[index].bytes for index in indices))

@@ -25,7 +25,13 @@ def fill(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
     with torch.no_grad():
         for target, value in pairs:
             target, value = _shards(target, value)
-            if not target.is_cpu and has_streams(target.device) and value.is_cpu and value.numel() and not hasattr(target, "to_local"):
+            if (
+                not target.is_cpu
+                and has_streams(target.device)
+                and value.is_cpu
+                and value.numel()
+                and not hasattr(target, "to_local")
+            ):
                 by_device.setdefault(target.device, []).extend(pieces.in_pieces(target, value.expand(target.shape)))
             else:
                 target.copy_(value)

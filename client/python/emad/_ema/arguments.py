@@ -16,7 +16,11 @@ def refusal(value: Any, what: str, accepted: str) -> TypeError:
 
 def number(value: Any, what: str) -> float:
     """A number, also one of NumPy or of a tensor with one element."""
-    if isinstance(value, Real) or (isinstance(value, torch.Tensor) and value.numel() == 1) or type(value).__module__ == "numpy":
+    if (
+        isinstance(value, Real)
+        or (isinstance(value, torch.Tensor) and value.numel() == 1)
+        or type(value).__module__ == "numpy"
+    ):
         return float(value)
     raise refusal(value, what, "a number")
 

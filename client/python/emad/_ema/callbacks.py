@@ -20,7 +20,10 @@ def check_version(framework: str, installed: str) -> None:
     found, oldest = (tuple(map(int, re.findall(r"\d+", version)[:2])) for version in (installed, OLDEST[framework]))
     if found < oldest:
         text = f"checkpoints may fail to save or resume. Run \"pip install '{framework}>={OLDEST[framework]}'\""
-        warn(f"emad.{framework} needs {framework} {OLDEST[framework]} or later, and {installed} is installed: {text}", UsageWarning)
+        warn(
+            f"emad.{framework} needs {framework} {OLDEST[framework]} or later, and {installed} is installed: {text}",
+            UsageWarning,
+        )
 
 
 def check_alone(callback: object, others: Iterable[object]) -> None:

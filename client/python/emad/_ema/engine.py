@@ -145,10 +145,16 @@ class Engine:
         is_open = session.record.phase is Phase.PENDING and session.options.resume is None
         absent = "the existing run has other tensors" if session.has_name else "not registered until the next update"
         text = absent if session.trainer is None else session.trainer.report
-        return text + ("; the weights with which training begins decide whether it does" if is_open else "") + session.source.report()
+        return (
+            text
+            + ("; the weights with which training begins decide whether it does" if is_open else "")
+            + session.source.report()
+        )
 
     @in_turn
-    def update(self, target: Any, loss: float | None = None, metadata: Mapping[str, Any] | None = None, weight: float = 1) -> None:
+    def update(
+        self, target: Any, loss: float | None = None, metadata: Mapping[str, Any] | None = None, weight: float = 1
+    ) -> None:
         """Hands the target's weights over. It does nothing while a GPU captures a graph. The adapter's method is `in_each_step`."""
         self.turns.training_thread, target = threading.get_ident(), modules.as_module(target)
         self.expect_no_update()
@@ -220,7 +226,9 @@ class Engine:
         self._missing_update.hear_copy()
         self.shadow.sync()
         state = self.resumer.state(with_values)
-        if not self.session.has_optimizer and "torch.distributed.checkpoint" not in sys.modules:  # which loads into such a state
+        if (
+            not self.session.has_optimizer and "torch.distributed.checkpoint" not in sys.modules
+        ):  # which loads into such a state
             self.resumer.read_warning.emit()
         return self._gathered(state) if self._is_saved_whole else state
 
@@ -235,7 +243,13 @@ class Engine:
             return self.session.source.as_saved(state.values)
 
     @entry
-    def reconfigure(self, schedule: Schedule | None = None, state: State | None = None, updates: int | None = None, is_loaded: bool = False) -> None:
+    def reconfigure(
+        self,
+        schedule: Schedule | None = None,
+        state: State | None = None,
+        updates: int | None = None,
+        is_loaded: bool = False,
+    ) -> None:
         """Changes the schedule, and loads a state or takes an assigned count. All of it is validated before anything is changed.
 
         is_loaded: a copy of the model has loaded the state's main profile already, so that it has the model's names.
@@ -251,7 +265,10 @@ class Engine:
                 return
             if incoming is not None:
                 self.shadow.overruled(lambda: self.resumer.load(incoming))
-            elif updates is not None and (self.is_pending or not self.shadow.take_written(lambda values: self.resumer.load(Incoming(values, updates)))):
+            elif updates is not None and (
+                self.is_pending
+                or not self.shadow.take_written(lambda values: self.resumer.load(Incoming(values, updates)))
+            ):
                 self.resumer.assign(updates)
             self.resumer.adapt()
 
@@ -272,10 +289,14 @@ class Engine:
         self.resumer.settle("edited")
         profile = self.session.options.profile
         is_read = keeps_values and not self.session.topology.follows
-        self.resumer.restart_schedule(self.reader.incoming().profiles[profile] if is_read else self.session.source.named(), count)
+        self.resumer.restart_schedule(
+            self.reader.incoming().profiles[profile] if is_read else self.session.source.named(), count
+        )
 
     @contextlib.contextmanager
-    def swapped(self, target: Any, profile: str | None = None, on_change: Callable[[bool], None] = lambda _: None) -> Iterator[Any]:
+    def swapped(
+        self, target: Any, profile: str | None = None, on_change: Callable[[bool], None] = lambda _: None
+    ) -> Iterator[Any]:
         """The target has the EMA's values inside the with block. on_change: called with True at its start, and False at its end."""
         given, target = target, modules.as_module(target)
         check_gathered(parameters_in(target) if isinstance(target, torch.nn.Module) else target)
@@ -388,7 +409,9 @@ class Engine:
         if hasattr(self, "session"):
             self.session.close()
 
-    def __del__(self, has_ended: Callable[[], bool] = sys.is_finalizing) -> None:  # the module loses its names when Python ends
+    def __del__(
+        self, has_ended: Callable[[], bool] = sys.is_finalizing
+    ) -> None:  # the module loses its names when Python ends
         if hasattr(self, "shadow") and not has_ended() and not program_ends():
             self.averaged.leave()
             _call_all(self._first_step_hooks)
@@ -516,7 +539,9 @@ class Engine:
                 raise
             for profile, values in {header.profile: state.values, **state.others}.items():
                 updates, calls = header.counters[profile]
-                seed = source.seed_of({modules.canonical_name(place.name): values.get(place.state_name) for place in source.places})
+                seed = source.seed_of(
+                    {modules.canonical_name(place.name): values.get(place.state_name) for place in source.places}
+                )
                 session.seed({profile: Seed(seed, updates, None if calls == updates else calls)}, header.step)
 
         session.topology.finish(register)

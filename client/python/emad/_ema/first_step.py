@@ -18,7 +18,9 @@ from .trainer import EngineTrainer
 _TIMES_MAX = 255  # that Client.trainer counts a tensor
 
 
-def open_trainer(client: Client, name: str, start: Mapping[str, Any], made: FirstStep | None, **options: Any) -> EngineTrainer:
+def open_trainer(
+    client: Client, name: str, start: Mapping[str, Any], made: FirstStep | None, **options: Any
+) -> EngineTrainer:
     """Registers an average, with the options of Client.trainer. made: None where nobody knows, or the memory is an accelerator's.
 
     What the first step is only likely to need is no reason for a refusal: then there is a warning.

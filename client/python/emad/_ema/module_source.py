@@ -222,7 +222,10 @@ class ModuleSource(WeightSource):
 
     def attributes(self) -> dict[str, Any]:
         ties = self.tied()
-        found = {TIED: as_attribute(ties, [canonical_name(place.name) for place in self.places]), SAVED_AS: saved_as(self.module, self._whole_shapes())}
+        found = {
+            TIED: as_attribute(ties, [canonical_name(place.name) for place in self.places]),
+            SAVED_AS: saved_as(self.module, self._whole_shapes()),
+        }
         found[LACKS] = self.lacks or self.lacking(self.found, self.module)
         return {key: value for key, value in found.items() if value}
 
@@ -236,7 +239,10 @@ class ModuleSource(WeightSource):
 
     def registration(self) -> dict[str, Any]:
         marked = self.selection().marked
-        return {**super().registration(), "marked": [place.name for place in self.places if canonical_name(place.name) in marked]}
+        return {
+            **super().registration(),
+            "marked": [place.name for place in self.places if canonical_name(place.name) in marked],
+        }
 
     def report(self) -> str:
         infinite = (place for place in self.places if name_of(place) in self.infinite)
@@ -271,7 +277,11 @@ class ModuleSource(WeightSource):
     def state_of(self, read: Read, copy: Callable[[torch.Tensor], torch.Tensor]) -> OrderedDict[str, Any]:
         state = super().state_of(read, copy)
         if self.found.ties:
-            state.update((tie.place.state_name, state[tie.known.state_name]) for tie in self.found.ties if tie.known.state_name in state)
+            state.update(
+                (tie.place.state_name, state[tie.known.state_name])
+                for tie in self.found.ties
+                if tie.known.state_name in state
+            )
             for place in Places(self.module).places:  # in the order of the model's own state_dict()
                 if place.state_name in state:
                     state.move_to_end(place.state_name)
@@ -335,7 +345,11 @@ class ModuleSource(WeightSource):
     def selection_among(self, shapes: Mapping[str, Any], placement: Placement | None = None) -> Selection:
         """shapes: of all tensors of the whole model, by their canonical names."""
         vectors = set(map(id, power_iteration_vectors(self.module)))
-        chosen = {canonical_name(place.name) for place in Places(self.module).places if id(place.raw()) in vectors or self._is_copied(place)}
+        chosen = {
+            canonical_name(place.name)
+            for place in Places(self.module).places
+            if id(place.raw()) in vectors or self._is_copied(place)
+        }
         if placement is not None:
             chosen = {part.key for name in chosen for part in placement.get(name, ())}
         found = copying(chosen & shapes.keys(), shapes)
@@ -368,7 +382,9 @@ class ModuleSource(WeightSource):
         vars(found).pop("module", None)  # it would keep the module alive
         self._use(found.places)
         shapes = self._whole_shapes()
-        if self._template is None or not shapes.items() <= self._template[1].items():  # the EMA has other tensors from now on
+        if (
+            self._template is None or not shapes.items() <= self._template[1].items()
+        ):  # the EMA has other tensors from now on
             self._template = Template(self.module, self._not_copied()), shapes
         if self._may_be_weak:
             reference.weaken(self._template[0], self.on_free)
@@ -408,7 +424,9 @@ def without_counters(view: Tensors) -> dict[str, Any]:
     return {name: value for name, value in view.items() if value.is_floating_point()}
 
 
-def as_module_state(state: OrderedDict[str, Any], module: torch.nn.Module, left_out: Iterable[Place]) -> OrderedDict[str, Any]:
+def as_module_state(
+    state: OrderedDict[str, Any], module: torch.nn.Module, left_out: Iterable[Place]
+) -> OrderedDict[str, Any]:
     """Adds what the module needs to load the state: the tensors that are not averaged, and the versions of its layers."""
     state.update((place.state_name, for_state(place.raw())) for place in left_out)
     vars(state)["_metadata"] = versions_of(module)

@@ -99,12 +99,21 @@ def options_of(owner: object, given: Mapping[str, Any]) -> Options:
     known = [field.name for field in dataclasses.fields(Options)]
     for key in given:
         if key not in known:
-            raise TypeError(f"{type(owner).__name__}() got an unexpected keyword argument '{key}'; its options are {', '.join(known)}")
+            raise TypeError(
+                f"{type(owner).__name__}() got an unexpected keyword argument '{key}'; its options are "
+                f"{', '.join(known)}"
+            )
     options = Options(**given)
     check_in_place(options.in_place)
-    for key, choices in (("resume", (None, *get_args(Resume))), ("rewind", get_args(Rewind)), ("policy", get_args(Policy))):
+    for key, choices in (
+        ("resume", (None, *get_args(Resume))),
+        ("rewind", get_args(Rewind)),
+        ("policy", get_args(Policy)),
+    ):
         if getattr(options, key) not in choices:
-            raise ValueError(f"{key} is {getattr(options, key)!r}; it must be one of {', '.join(filter(None, choices))}")
+            raise ValueError(
+                f"{key} is {getattr(options, key)!r}; it must be one of {', '.join(filter(None, choices))}"
+            )
     if not isinstance(options.own_schedule, (str, type(None))):
         raise TypeError(f"schedule is {options.own_schedule!r}; a text such as 'constant:decay=0.999' is accepted")
     every: int | Literal["auto"] = "auto" if options.every == "auto" else whole_number(options.every, "every")
@@ -134,5 +143,7 @@ def takes_options(cls: Class) -> Class:
     ]
     constructor.__signature__ = signature.replace(parameters=[*own, *added, rest])
     if cls.__doc__ and Options.__doc__:  # python -OO drops docstrings
-        cls.__doc__ = inspect.cleandoc(cls.__doc__) + "\n\n" + textwrap.dedent(Options.__doc__.partition("\n\n")[2]).strip()
+        cls.__doc__ = (
+            inspect.cleandoc(cls.__doc__) + "\n\n" + textwrap.dedent(Options.__doc__.partition("\n\n")[2]).strip()
+        )
     return cls

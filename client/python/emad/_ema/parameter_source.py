@@ -47,7 +47,9 @@ class _Table(dict[int, Any]):
 class ParameterSource(WeightSource):
     """Parameters without their module."""
 
-    def __init__(self, parameters: Sequence[torch.Tensor], names: Sequence[str], kind: str, owner: str, *, are_named: bool) -> None:
+    def __init__(
+        self, parameters: Sequence[torch.Tensor], names: Sequence[str], kind: str, owner: str, *, are_named: bool
+    ) -> None:
         """are_named: the names are those in a module, and not just positions."""
         super().__init__(kind, owner)
         refuse_megatron_fsdp(parameters)
@@ -62,7 +64,9 @@ class ParameterSource(WeightSource):
             if alive is not None and not is_at_end():  # when the interpreter ends, modules have lost their names
                 alive.note_death(index)
 
-        self._references = [weakref.ref(one, lambda _, index=index: bury(index)) for index, one in enumerate(parameters)]  # type: ignore[misc]
+        self._references = [
+            weakref.ref(one, lambda _, index=index: bury(index)) for index, one in enumerate(parameters)
+        ]  # type: ignore[misc]
         self._table = _Table(self._references)
         tables = [AsReal(self._table) if parameter.is_complex() else self._table for parameter in parameters]  # type: ignore[arg-type]
         indexed: Any = enumerate(zip(names, tables))
@@ -112,7 +116,10 @@ class ParameterSource(WeightSource):
 
     def check_adaptable(self, shapes: Mapping[str, tuple[int, ...]]) -> None:
         if not self._are_named and shapes != {name: tuple(tensor.shape) for name, tensor in self.named().items()}:
-            raise ManifestError(f"the parameters of '{self.name}' were others, and without names nobody knows which have stayed: {self.advice()}")
+            raise ManifestError(
+                f"the parameters of '{self.name}' were others, and without names nobody knows which have stayed: "
+                f"{self.advice()}"
+            )
 
     def advice(self) -> str:
         if self._are_named:

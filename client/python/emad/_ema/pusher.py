@@ -87,7 +87,9 @@ class Pusher:
             session.registered().omit(max(1, before.updates), is_refused)
         enclosure = None if loss is None and metadata is None else enclosure_of(loss, metadata)
         every = self.every.value
-        is_due = (count.updates - count.extra - self._phase) // every != (before.updates - before.extra - self._phase) // every
+        is_due = (count.updates - count.extra - self._phase) // every != (
+            before.updates - before.extra - self._phase
+        ) // every
         if not is_due:  # the next snapshot counts for this update too
             session.commit(count=count)
         else:
@@ -204,7 +206,9 @@ class Pusher:
             return False
         if not self._is_recording_told:
             self._is_recording_told = True
-            text = "is not updated while a graph is recorded, nor when that is replayed: call update() after each replay"
+            text = (
+                "is not updated while a graph is recorded, nor when that is replayed: call update() after each replay"
+            )
             warn(f"'{self._session.name}' {text}", UsageWarning)
         return True
 
@@ -244,7 +248,9 @@ class Pusher:
         """Notes that the daemon has taken something."""
         trainer = self._session.trainer
         if not (trainer is not None and trainer.tell_restart()) and self.trouble.is_told:
-            _log.info("'%s' is averaged again, from update %d on", self._session.name, self._session.record.count.updates)
+            _log.info(
+                "'%s' is averaged again, from update %d on", self._session.name, self._session.record.count.updates
+            )
         self.trouble.end()
         if self.are_attributes_unsent:
             self.send_attributes()
@@ -261,7 +267,9 @@ class Pusher:
 
     def _measure(self, is_due: bool) -> None:
         session, cost = self._session, (self._device or self._stopwatch).take_cost()
-        if self.every.chosen is None and (self._device is not None or (session.topology.follows and device_of(self._source.tensors()[:1]))):
+        if self.every.chosen is None and (
+            self._device is not None or (session.topology.follows and device_of(self._source.tensors()[:1]))
+        ):
             self.every.choose(
                 session.name,
                 cost,
@@ -271,7 +279,9 @@ class Pusher:
         elif not self.trouble.is_told:
             self.every.watch(session.name, cost, is_due)
 
-    def _snapshot(self, trainer: EngineTrainer, count: Count, enclosure: Enclosure | None, is_again: bool = False) -> None:
+    def _snapshot(
+        self, trainer: EngineTrainer, count: Count, enclosure: Enclosure | None, is_again: bool = False
+    ) -> None:
         """The count is committed last, so that a signal handler never sees one whose weights are not on their way."""
         step, tensors = count.updates, None
         try:
@@ -279,7 +289,9 @@ class Pusher:
             self._hand_over(trainer, step, tensors, enclosure)
             self._session.commit_push(count)
         except Exception as error:
-            if tensors is None and isinstance(error, (TypeError, ValueError)):  # the caller gives other tensors than were registered
+            if tensors is None and isinstance(
+                error, (TypeError, ValueError)
+            ):  # the caller gives other tensors than were registered
                 raise
             self._session.commit_push(count)
             trainer.omit(step)
@@ -343,7 +355,10 @@ class Pusher:
                 if torch.finfo(dtype).bits < 32 and not self._is_rounding_told:
                     self._is_rounding_told = True
                     text = f"every update rounds it to {dtype} again. Convert the model before you create its {self._source.owner}"
-                    warn(f"tensor '{source.name}' of '{self._session.name}' has become {tensor.dtype}, and {text}", ModelWarning)
+                    warn(
+                        f"tensor '{source.name}' of '{self._session.name}' has become {tensor.dtype}, and {text}",
+                        ModelWarning,
+                    )
                 tensors[index] = tensor.detach().to(dtype)
 
     def _follow_device(self, tensors: list[Any], indices: Iterable[int]) -> bool:
@@ -391,7 +406,9 @@ class Pusher:
     def _copy_at_once(self, error: ChangedError) -> None:
         """Something other than the optimizer changes the weights, and will again, so no copy can run in the background."""
         self.is_asynchronous = False
-        warn(f"'{self._session.name}': {error}; from now on update() copies the weights before it returns", UsageWarning)
+        warn(
+            f"'{self._session.name}': {error}; from now on update() copies the weights before it returns", UsageWarning
+        )
 
 
 def _advanced(count: Count, weight: float) -> Count:
@@ -403,4 +420,6 @@ def _advanced(count: Count, weight: float) -> Count:
     is_whole = weight == int(weight) and weight < _STEPS_MAX
     steps = int(weight) if is_whole else 1
     extra = count.extra + max(steps - 1, 0)
-    return Count(count.updates + steps, extra, count.weight + float(weight), count.is_weighted or not is_whole, count.uncounted)
+    return Count(
+        count.updates + steps, extra, count.weight + float(weight), count.is_weighted or not is_whole, count.uncounted
+    )

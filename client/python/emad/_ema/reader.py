@@ -104,7 +104,9 @@ class Reader:
                     self.flush()  # waits while rank 0 starts a new run
         raise AssertionError("not reached")
 
-    def peek(self, profile: str | None, consume: Consume, known: tuple[int, int], starts_new: bool, start: Tensors | None) -> Version:
+    def peek(
+        self, profile: str | None, consume: Consume, known: tuple[int, int], starts_new: bool, start: Tensors | None
+    ) -> Version:
         """As read(), but of a run that is still to be chosen.
 
         starts_new: that would be a new one. start: its first values, if they are not the model's weights.
@@ -128,12 +130,21 @@ class Reader:
         for _ in range(_ATTEMPTS):  # in a signal handler an update may be applied between two profiles
             shown = self._shown()
             values, versions = self._profiles(read, with_values, shown)
-            if len({version.step for version in versions.values()}) == 1 or self._session.record.phase is not Phase.OPEN:
+            if (
+                len({version.step for version in versions.values()}) == 1
+                or self._session.record.phase is not Phase.OPEN
+            ):
                 break
         main = self._session.options.profile
         version, header = versions[main], self._header(versions, shown)
-        calls = version.calls if version.number > 0 and (version.calls not in (0, version.step) or version.has_cadence) else None
-        return State(values.pop(main), header.count.updates, calls, header if self._session.record.is_own else None, values)
+        calls = (
+            version.calls
+            if version.number > 0 and (version.calls not in (0, version.step) or version.has_cadence)
+            else None
+        )
+        return State(
+            values.pop(main), header.count.updates, calls, header if self._session.record.is_own else None, values
+        )
 
     def incoming(self) -> Incoming:
         """A copy of all profiles by the registered names, without a collective."""
@@ -191,11 +202,17 @@ class Reader:
     def _widened(self, weights: dict[str, Any]) -> Tensors:
         """In the dtype of an EMA, so that a distributed checkpoint can be loaded into them without loss."""
         dtype = torch.float64 if self._session.options.precision == "f64" else torch.float32
-        narrow = (name for name, value in weights.items() if value.is_floating_point() and value.element_size() * 8 < torch.finfo(dtype).bits)
+        narrow = (
+            name
+            for name, value in weights.items()
+            if value.is_floating_point() and value.element_size() * 8 < torch.finfo(dtype).bits
+        )
         weights.update({name: to_cpu(weights[name], dtype) for name in narrow})
         return weights
 
-    def _profiles(self, read_profile: Callable[[str, Consume], Version], with_values: bool, shown: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Version]]:
+    def _profiles(
+        self, read_profile: Callable[[str, Consume], Version], with_values: bool, shown: Mapping[str, Any]
+    ) -> tuple[dict[str, Any], dict[str, Version]]:
         values: dict[str, Any] = {}
         versions: dict[str, Version] = {}
         for name in self._profile_names(shown):
@@ -242,7 +259,9 @@ class Reader:
             version = Version(view.version, view.step, view.updates, calls, "cadence=" in metadata["emad.schedule"])
             if version[:2] != known:
                 values: Tensors = view.state_dict()
-                if session.trainer is not None and view.version <= session.trainer.version:  # no update since the registration
+                if (
+                    session.trainer is not None and view.version <= session.trainer.version
+                ):  # no update since the registration
                     values = session.source.completed(values, lambda: self._dropped(profile))
                 with torch.no_grad():
                     consume(values)
@@ -267,12 +286,16 @@ class Reader:
             self._refusal = refusal = session.registered().flush().refusal
         except Exception as error:  # noqa: BLE001  # the other ranks wait, and must hear of it
             failure = error
-        return together.choose_step(plan, session.client, session.name, profile, "" if refusal == before else refusal, failure)
+        return together.choose_step(
+            plan, session.client, session.name, profile, "" if refusal == before else refusal, failure
+        )
 
     def _is_in_handler(self) -> bool:
         """Whether a signal may have stopped an update, here or on another rank of this node."""
         has_peers = self._has_peers() and not self._session.topology.has_other_nodes
-        return self.is_interrupting() or (has_peers and self._session.record.phase is Phase.OPEN and in_signal_handler())
+        return self.is_interrupting() or (
+            has_peers and self._session.record.phase is Phase.OPEN and in_signal_handler()
+        )
 
     def _flush_in_handler(self, timeout: float | None) -> None:
         """Waits for the newest step that all ranks have pushed. A rank that the signal has stopped earlier will push no further one."""
@@ -293,7 +316,11 @@ class Reader:
     def _is_rolled_back(self) -> bool:
         """Whether rank 0 has gone back from this DDP replica's latest step, as it does when it is the first to load a state."""
         topology = self._session.topology
-        if not topology.follows or topology.replicas is None or not any(note.is_rollback for note in topology.replicas.unread(self._session.client)):
+        if (
+            not topology.follows
+            or topology.replicas is None
+            or not any(note.is_rollback for note in topology.replicas.unread(self._session.client))
+        ):
             return False
         self._session.commit(pushed_step=0)  # so that further reads do not wait at all
         return True

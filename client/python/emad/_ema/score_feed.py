@@ -25,7 +25,10 @@ Row = dict[str, float]
 def row_of(step: int, scores: Mapping[str, float], profile: str | None = None) -> Row:
     """Scores under their names in the logger. profile: None for the main one."""
     prefix = "ema/" if profile is None else f"ema/{profile}/"
-    return {STEP: step, **{f"{STEP}_" if prefix + name == STEP else prefix + name: value for name, value in scores.items()}}
+    return {
+        STEP: step,
+        **{f"{STEP}_" if prefix + name == STEP else prefix + name: value for name, value in scores.items()},
+    }
 
 
 class ScoreFeed:

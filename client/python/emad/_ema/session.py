@@ -62,7 +62,9 @@ class Seed(NamedTuple):
 class Session:
     """An engine's connection to its run."""
 
-    def __init__(self, client: Client, name: str, source: WeightSource, topology: Topology, options: Options, schedule: Schedule) -> None:
+    def __init__(
+        self, client: Client, name: str, source: WeightSource, topology: Topology, options: Options, schedule: Schedule
+    ) -> None:
         self.client, self.source, self.topology, self.options = client, source, topology, options
         self.lock = threading.RLock()
         """Held during each call of the engine, so that threads take turns."""
@@ -73,7 +75,9 @@ class Session:
         """None also after a registration that was interrupted, which may or may not have replaced the one before."""
         self.attributes = dict(options.attributes or {})
         self.optimizers: list[weakref.ref[Any]] = []
-        self.has_optimizer = False  # on any rank: a frozen pipeline stage has none, and must still make the same collectives
+        self.has_optimizer = (
+            False  # on any rank: a frozen pipeline stage has none, and must still make the same collectives
+        )
         self.before_close: Callable[[], None] = lambda: None
         """Called before a registration ends."""
         self.has_updated = threading.Event()
@@ -85,7 +89,9 @@ class Session:
         self._last: tuple[int, int] | None = None  # its version's step and number, if the daemon could say so then
         self._registered_marks: frozenset[str] = frozenset()
         self._registered_rules: list[str] | None = None  # the source's, which walks the model for them
-        self._former_attributes: Mapping[str, Any] = {}  # of the existing run, which keeps them until the script gives others
+        self._former_attributes: Mapping[
+            str, Any
+        ] = {}  # of the existing run, which keeps them until the script gives others
 
     @property
     def name(self) -> str:
@@ -113,7 +119,9 @@ class Session:
     def commit_push(self, count: Count) -> None:
         """As commit(count=count, pushed_step=count.updates), but faster, because each update calls it."""
         name, schedule, specification, _, phase, _, generation, mismatch, refusal, ids = self.record
-        self.record = Record(name, schedule, specification, count, phase, count.updates, generation, mismatch, refusal, ids)
+        self.record = Record(
+            name, schedule, specification, count, phase, count.updates, generation, mismatch, refusal, ids
+        )
 
     def reconfigure(self, schedule: Schedule | None, register: Callable[[], None]) -> None:
         """Changes the main profile's schedule, if one is given. If that is invalid, or the run does not get it, the record stays as it was.
@@ -121,13 +129,20 @@ class Session:
         register: sees the new schedule as a mismatch, and gives it to the run, unless the run is still to be chosen.
         """
         before = self.record
-        if schedule is None or (schedule.specification, schedule.marked) == (before.specification, before.schedule.marked):
+        if schedule is None or (schedule.specification, schedule.marked) == (
+            before.specification,
+            before.schedule.marked,
+        ):
             self.commit(schedule=schedule or before.schedule)
             register()
             return
         _library.schedule(schedule.specification.partition(";")[0])
         try:
-            self.commit(schedule=schedule, specification=schedule.specification, mismatch=max(before.mismatch, "profiles", key=_WORST_LAST.index))
+            self.commit(
+                schedule=schedule,
+                specification=schedule.specification,
+                mismatch=max(before.mismatch, "profiles", key=_WORST_LAST.index),
+            )
             register()
         except BaseException:
             if self.record.mismatch != "none":
@@ -137,7 +152,9 @@ class Session:
     def living_optimizers(self) -> list[Any]:
         return [optimizer for reference in self.optimizers if (optimizer := reference()) is not None]
 
-    def profiles(self, updates: int = 0, specification: str | None = None, rules: Sequence[str] | None = None) -> dict[str, str]:
+    def profiles(
+        self, updates: int = 0, specification: str | None = None, rules: Sequence[str] | None = None
+    ) -> dict[str, str]:
         """The script's profiles with all rules. updates: the count at which a run starts without a seed. rules: the source's, if known."""
         options, schedule, main = self.options, self.record.schedule, specification or self.record.specification
         if schedule.takes_updates and updates:
@@ -347,7 +364,9 @@ class Session:
     def _seed(self, profile: str, seed: Seed, step: int, is_double: bool) -> None:
         trainer, dtype = self.registered(), torch.float64 if is_double else torch.float32
         weights = self.source.named(step)
-        values = {name: _at_least_like(weight, seed.values.get(name, weight), dtype) for name, weight in weights.items()}
+        values = {
+            name: _at_least_like(weight, seed.values.get(name, weight), dtype) for name, weight in weights.items()
+        }
         with contextlib.suppress(NoProfileError):
             trainer.seed(profile, values, updates=seed.updates, step=step, calls=seed.calls, dtype=dtype)
 
@@ -393,7 +412,9 @@ class Session:
         self.topology.registered(self.registered(), self.client.timeout)
 
     def _go_back(self, step: int, first_step: Any) -> None:
-        with self.client.view(self.name, tensors=[], part=True) as newest:  # the other nodes' versions have its mark until the next step
+        with self.client.view(
+            self.name, tensors=[], part=True
+        ) as newest:  # the other nodes' versions have its mark until the next step
             attributes = {**self.attributes, **self.source.attributes(), MARK: newest.attributes.get(MARK)}
         self.registered().set_attributes(attributes)
         profiles = self.profiles_at_daemon() if self.record.mismatch == "profiles" else None
@@ -419,7 +440,9 @@ class Session:
                 start,
                 None if is_on_device else first_step,
                 profiles=profiles or self.profiles(),
-                attributes=attributes or {**(self.attributes or self._former_attributes), **self.source.attributes()} or None,
+                attributes=attributes
+                or {**(self.attributes or self._former_attributes), **self.source.attributes()}
+                or None,
                 start_step=step,
                 resume=resume,
                 rewind=rewind,

@@ -80,12 +80,18 @@ def open_session(source: WeightSource, options: Options, setup: Setup) -> Sessio
             places = source.all_places(source.module)
             plan = Plan(places, options.group, default_name(source.kind), daemon, split, placement)
             topology = Sharded(plan, options.former_urls)
-            source = ShardedSource(source, plan, lambda what: plan.await_all(what, 0, connect().timeout, link_of(connect()).timeout is None))
+            source = ShardedSource(
+                source,
+                plan,
+                lambda what: plan.await_all(what, 0, connect().timeout, link_of(connect()).timeout is None),
+            )
             name = options.name or plan.name
         else:
             group = _replica_group(source, options, setup) if split is None else claim(split, options.name)
             if group is not None:
-                topology = Replicated(Copies(group, options.name or source.kind), int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
+                topology = Replicated(
+                    Copies(group, options.name or source.kind), int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+                )
             name = default_name(source.kind) if options.name is None else options.name
         return Session(connect(), name, source, topology, options, setup.schedule)
     except BaseException:
@@ -152,11 +158,16 @@ def _replica_group(source: WeightSource, options: Options, setup: Setup) -> Any:
     if not isinstance(source, ModuleSource):
         return replicas_of(key, source.shapes())
     group = data_parallel_group(source.model) or (torch.distributed.group.WORLD if setup.is_always_replicated else None)
-    return group or replicas_of(key, {canonical_name(p.name): p.raw().shape for p in source.all_places(source.module).places})
+    return group or replicas_of(
+        key, {canonical_name(p.name): p.raw().shape for p in source.all_places(source.module).places}
+    )
 
 
 def resumer_of(session: Session, pusher: Pusher, reader: Reader, setup: Setup) -> Resumer:
-    replicas, facts = session.topology.replicas, {"has_own_function": setup.has_own_function, "is_callback": setup.is_callback}
+    replicas, facts = (
+        session.topology.replicas,
+        {"has_own_function": setup.has_own_function, "is_callback": setup.is_callback},
+    )
     if replicas is None:
         return Resumer(session, pusher, reader, **facts)
     note = None if replicas.is_first else replicas.first_note(session.client)

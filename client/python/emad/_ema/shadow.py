@@ -62,7 +62,13 @@ class ShadowModel:
         modes: TrainedModes, wake: Wake,
     ) -> None:  # fmt: skip
         """wake: the copy calls it before it is read."""
-        self._session, self._source, self._resumer, self._reader, self._style = session, session.source, resumer, reader, style
+        self._session, self._source, self._resumer, self._reader, self._style = (
+            session,
+            session.source,
+            resumer,
+            reader,
+            style,
+        )
         self.mirror = Mirror()
         self.wake, self.fence, self._modes = wake, pusher.fence, modes
         self._generation = -1
@@ -73,7 +79,10 @@ class ShadowModel:
     @property
     def is_current(self) -> bool:
         """Whether the copy was filled after the last change of the EMA."""
-        return self.mirror.updates == self._session.record.count.updates and self._generation == self._session.record.generation
+        return (
+            self.mirror.updates == self._session.record.count.updates
+            and self._generation == self._session.record.generation
+        )
 
     @property
     def lags_model(self) -> bool:
@@ -134,7 +143,9 @@ class ShadowModel:
             mirror.look_again()
 
             def fill(view: Tensors) -> None:
-                mirror.is_filling = True  # if copying fails, what it has written is not the user's, and the next read fills it again
+                mirror.is_filling = (
+                    True  # if copying fails, what it has written is not the user's, and the next read fills it again
+                )
                 mirror.forget()
                 following = self._source.following(view)
                 mirror.leave_out({canonical_name(place.name) for place in following})
@@ -279,12 +290,17 @@ class ShadowModel:
         """The daemon's values are kept wherever the copy has only rounded them, so that the EMA of a bfloat16 model stays float32."""
         mirror, source = self.mirror, self._source
         is_whole = self.is_current and not mirror.is_converted() and not mirror.is_other()
-        own = {canonical_name(place.name): place.table[place.key].detach() for place in (mirror.places() if is_whole else written)}
+        own = {
+            canonical_name(place.name): place.table[place.key].detach()
+            for place in (mirror.places() if is_whole else written)
+        }
         changed = {canonical_name(place.name) for place in written}
         if all(canonical_name(place.name) in changed for place in mirror.places()):
             return cpu_copy(source.seed_of(own))
         kept = source.state_of(self._read, lambda value: to_cpu(value, copy=True))
-        values = {canonical_name(place.name): kept[place.state_name] for place in mirror.places() if place.state_name in kept}
+        values = {
+            canonical_name(place.name): kept[place.state_name] for place in mirror.places() if place.state_name in kept
+        }
         for name, value in own.items():
             if name in changed or name not in values or not _is_rounded(values[name], value):
                 values[name] = value

@@ -148,7 +148,9 @@ class ShardedSource(WeightSource):
 
         def take(view: Tensors) -> None:
             nonlocal scattered
-            if isinstance(view, _OwnBoxes) and plan.has_ranges:  # a rank's rows of a tensor are not its range of the flat parameter
+            if (
+                isinstance(view, _OwnBoxes) and plan.has_ranges
+            ):  # a rank's rows of a tensor are not its range of the flat parameter
                 ranges = (name for name in parts_of(view) if name in held and held[name].is_flat)
                 scattered = plan.named_by_any([name for name in ranges if 0 not in held[name].shape])
             found, parts = averages(held, view, scattered)
@@ -169,7 +171,10 @@ class ShardedSource(WeightSource):
 
     def registration(self) -> dict[str, Any]:
         marked = self.selection().marked
-        return {**self._plan.options(), "marked": [name for name in self._plan.tensors if self._plan.boxes[name].tensor in marked]}
+        return {
+            **self._plan.options(),
+            "marked": [name for name in self._plan.tensors if self._plan.boxes[name].tensor in marked],
+        }
 
     def shapes(self) -> dict[str, tuple[int, ...]]:
         return {name: tuple(shape) for name, (shape, _, _) in self._plan.tensors.items()}

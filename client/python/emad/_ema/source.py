@@ -75,7 +75,9 @@ class WeightSource(abc.ABC):
         try:
             return list(map(operator.getitem, self._tables, self._keys))
         except KeyError as error:
-            raise self.gone(next(p.name for p in self.places if p.key == error.args[0] and p.table.get(p.key) is None)) from None
+            raise self.gone(
+                next(p.name for p in self.places if p.key == error.args[0] and p.table.get(p.key) is None)
+            ) from None
 
     def snapshot(self, step: int) -> list[Any]:
         """The tensors to push as this step."""
@@ -92,7 +94,9 @@ class WeightSource(abc.ABC):
     def seed_of(self, values: Tensors) -> dict[str, Any]:
         """Values by canonical names as Trainer.seed takes them, without a copy. The model's own fill the gaps."""
         found = ((place, values.get(canonical_name(place.name))) for place in self.places)
-        return {place.name: as_real(place.table[place.key] if value is None else value).detach() for place, value in found}
+        return {
+            place.name: as_real(place.table[place.key] if value is None else value).detach() for place, value in found
+        }
 
     def seed_of_view(self, view: Tensors) -> dict[str, Any]:
         """The same of the daemon's tensors. Never a collective."""
@@ -181,9 +185,17 @@ class WeightSource(abc.ABC):
 
     def completed(self, view: Tensors, dropped: Callable[[], Collection[str]]) -> Tensors:
         """The daemon's tensors with the model's own for those that are new: after resume="adapt" it gets them with the next update."""
-        own = {canonical_name(place.name): place.table[place.key].detach() for place in self.places if place.found() is not None}
+        own = {
+            canonical_name(place.name): place.table[place.key].detach()
+            for place in self.places
+            if place.found() is not None
+        }
         absent = dropped() if own.keys() - view.keys() else ()
-        new = {name: value for name, value in own.items() if (value.shape != view[name].shape if name in view else name not in absent)}
+        new = {
+            name: value
+            for name, value in own.items()
+            if (value.shape != view[name].shape if name in view else name not in absent)
+        }
         return {**view, **new}
 
     def report(self) -> str:

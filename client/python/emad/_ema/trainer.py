@@ -49,14 +49,18 @@ class Recognition(NamedTuple):
 
 def shared_step(one: str, other: str, step: int) -> int | None:
     """The last step up to `step` that two lineages have in common, or None."""
-    found = int(_library.load().emad_lineage_shared(_library.text(one, "lineage"), _library.text(other, "lineage"), step))
+    found = int(
+        _library.load().emad_lineage_shared(_library.text(one, "lineage"), _library.text(other, "lineage"), step)
+    )
     return None if found == _NO_STEP else found
 
 
 class EngineTrainer(Trainer):
     """One registration of an engine."""
 
-    def __init__(self, client: Client, model: str, tensors: Mapping[str, Any], lineage: str | None = None, **options: Any) -> None:
+    def __init__(
+        self, client: Client, model: str, tensors: Mapping[str, Any], lineage: str | None = None, **options: Any
+    ) -> None:
         """lineage: of the saved EMA with which every profile is seeded next; "" if it is not known."""
         self._lineage = lineage
         super().__init__(client, model, tensors, **options)
@@ -101,7 +105,15 @@ class EngineTrainer(Trainer):
 
     def stages(self) -> Stages:
         """The stages, for a caller that fills them itself."""
-        return Stages(self.model, self._library, self._handle, self._lock, self._background.loan, self._has_one_stage, self.payload_bytes)
+        return Stages(
+            self.model,
+            self._library,
+            self._handle,
+            self._lock,
+            self._background.loan,
+            self._has_one_stage,
+            self.payload_bytes,
+        )
 
     def keep_alive(self, thing: object) -> None:
         """Keeps something that the library's thread uses until the trainer is closed."""
@@ -197,7 +209,11 @@ class EngineTrainer(Trainer):
         texts = specifications_of(profiles)
         try:
             with self._lock:
-                _library.check(self._library.emad_reschedule(self._open_handle(), (c_char_p * len(texts))(*texts), len(texts), milliseconds(None)))
+                _library.check(
+                    self._library.emad_reschedule(
+                        self._open_handle(), (c_char_p * len(texts))(*texts), len(texts), milliseconds(None)
+                    )
+                )
         except (ProfileError, ProtocolError):
             return False
         return True
@@ -222,15 +238,23 @@ class EngineTrainer(Trainer):
         """Compares the weights of the last recognize() with the snapshots of the archived runs."""
         found, run = CRecognition(recognized=_abi.EMAD_RECOGNIZED_NO), c_uint64()
         with contextlib.suppress(Error), self._lock:
-            _library.check(self._library.emad_recognize_archived(self._open_handle(), milliseconds(None), byref(found), byref(run)))
+            _library.check(
+                self._library.emad_recognize_archived(self._open_handle(), milliseconds(None), byref(found), byref(run))
+            )
         if found.recognized == _abi.EMAD_RECOGNIZED_NOTHING:
             return Recognition()
-        return Recognition(_MATCHES[found.recognized], found.step, found.last_step, f"{run.value:016x}" if run.value else None)
+        return Recognition(
+            _MATCHES[found.recognized], found.step, found.last_step, f"{run.value:016x}" if run.value else None
+        )
 
     def _open(self, unnamed: bool, arguments: tuple[Any, ...], handle: Any) -> int:
         if self._lineage is None:
             return super()._open(unnamed, arguments, handle)
-        return int(self._library.emad_trainer_open_restoring(*arguments, _library.text(self._lineage, "lineage"), unnamed, handle))
+        return int(
+            self._library.emad_trainer_open_restoring(
+                *arguments, _library.text(self._lineage, "lineage"), unnamed, handle
+            )
+        )
 
     def _tell_standing(self, start_step: int, resume: str) -> None:
         """The engine tells the user about an existing run itself, once it has decided."""

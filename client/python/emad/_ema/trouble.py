@@ -58,9 +58,16 @@ class Trouble:
         if not self.is_told:
             self.is_told = True
             what = str(error) if isinstance(error, Error) else f"{type(error).__name__}: {error}"
-            outlook = "without this EMA" if isinstance(error, (FencedError, ForkedError)) else "and averaging resumes when it can"
+            outlook = (
+                "without this EMA"
+                if isinstance(error, (FencedError, ForkedError))
+                else "and averaging resumes when it can"
+            )
             _log.info("'%s' could not be averaged", name, exc_info=error)
-            warn(f"at update {updates} '{name}' could not be averaged: {what}; training continues, {outlook}", DaemonWarning)
+            warn(
+                f"at update {updates} '{name}' could not be averaged: {what}; training continues, {outlook}",
+                DaemonWarning,
+            )
 
     def end(self) -> None:
         self.is_told, self._waiting = False, None

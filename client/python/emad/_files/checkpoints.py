@@ -62,9 +62,7 @@ _TEACHER = re.compile(
 )
 
 
-def read(
-    state: Mapping[str, Any], layout: Layout | None, module: torch.nn.Module | None
-) -> Loaded | None:
+def read(state: Mapping[str, Any], layout: Layout | None, module: torch.nn.Module | None) -> Loaded | None:
     """The average of a state or of a checkpoint around one; None where none is known. layout: the only one to take."""
     if layout is None:
         loaded = _lightning_read(state, module) or _mmengine_read(state) or _mmcv_read(state)
@@ -83,7 +81,9 @@ def read(
             break
     weights = state.get("state_dict")
     if loaded is None and layout is None and isinstance(weights, Mapping) and are_tensors(weights):
-        loaded = among_weights(weights, key=_IN_STATE_DICT)  # what others have cut out of a checkpoint of Lightning, as Stable Diffusion's
+        loaded = among_weights(
+            weights, key=_IN_STATE_DICT
+        )  # what others have cut out of a checkpoint of Lightning, as Stable Diffusion's
         if loaded is not None and loaded.step is None:
             loaded.step = _step_of(state)
     return loaded
@@ -106,7 +106,11 @@ def _tell_others(state: Mapping[str, Any], name: str) -> None:
     others = [key for key in state if name and key != name and _is_called_average(str(key))]
     others = [key for key in others if isinstance(state[key], Mapping) and are_tensors(state[key])]
     if others:
-        _log.warning("'%s' was taken, and other averages were left out: key= (--key) takes one of '%s'", name, "', '".join(others[:3]))
+        _log.warning(
+            "'%s' was taken, and other averages were left out: key= (--key) takes one of '%s'",
+            name,
+            "', '".join(others[:3]),
+        )
 
 
 def _facts_add(loaded: Loaded, state: Mapping[str, Any], name: str) -> None:
@@ -118,7 +122,9 @@ def _facts_add(loaded: Loaded, state: Mapping[str, Any], name: str) -> None:
         loaded.updates = _first_count(part, _COUNTS)
     if loaded.step is None:
         loaded.step = _step_of(state)
-    weights: Mapping[str, Any] = next((state[key] for key in ("model", "state_dict", "net") if isinstance(state.get(key), Mapping)), {})
+    weights: Mapping[str, Any] = next(
+        (state[key] for key in ("model", "state_dict", "net") if isinstance(state.get(key), Mapping)), {}
+    )
     if are_tensors(weights):
         loaded.tensors = name_by(loaded.tensors, weights)
     schedule = state.get("ema_sched")
@@ -139,7 +145,9 @@ def _step_of(state: Mapping[str, Any]) -> int | None:
 def _first_count(state: Mapping[str, Any], keys: tuple[str, ...]) -> int | None:
     """Some are tensors."""
     found = (state.get(key) for key in keys)
-    counts = (value for value in found if isinstance(value, int) or (isinstance(value, torch.Tensor) and value.numel() == 1))
+    counts = (
+        value for value in found if isinstance(value, int) or (isinstance(value, torch.Tensor) and value.numel() == 1)
+    )
     return next(map(int, counts), None)
 
 
@@ -214,7 +222,10 @@ def _marked_read(weights: Mapping[str, torch.Tensor]) -> Loaded | None:
     averages = set(twins.values())
     left = _left_out((name for name in weights if name not in averages), twins)
     _tell_left_out(left)
-    return Loaded(named({name: weights[twins.get(name, name)] for name in weights if name not in {*averages, *left}}), "state-dict")
+    return Loaded(
+        named({name: weights[twins.get(name, name)] for name in weights if name not in {*averages, *left}}),
+        "state-dict",
+    )
 
 
 def _left_out(weights: Iterable[str], averaged: Collection[str]) -> list[str]:
@@ -251,7 +262,11 @@ def _mmcv_read(state: Mapping[str, Any]) -> Loaded | None:
             "it holds each weight twice, as 'conv.weight' and 'ema_conv_weight', and nothing in it tells which are the averages. mmcv "
             "has exchanged them in the checkpoints of whole epochs: there key='state_dict' (--key) takes the averages, elsewhere "
             "key='state_dict.ema_'"
-            + ("" if "state_dict" in state else "; for that, save the tensors again as torch.save({'state_dict': tensors}, FILE)")
+            + (
+                ""
+                if "state_dict" in state
+                else "; for that, save the tensors again as torch.save({'state_dict': tensors}, FILE)"
+            )
         )
     meta = state.get("meta")
     step = _first_count(meta, ("iter",)) if isinstance(meta, Mapping) else None
@@ -280,7 +295,9 @@ def _lightning_read(state: Mapping[str, Any], module: torch.nn.Module | None) ->
         if loaded is None and isinstance(part, Mapping):  # StochasticWeightAveraging
             loaded = Loaded(named(part), "lightning", int(callback["n_averaged"]))
         elif loaded is None and isinstance(callback, Mapping):
-            loaded = next((read(callback, None, module) for key in _KEYS if isinstance(callback.get(key), Mapping)), None)
+            loaded = next(
+                (read(callback, None, module) for key in _KEYS if isinstance(callback.get(key), Mapping)), None
+            )
     if loaded is None:
         loaded = beside_weights(weights, True, _IN_STATE_DICT)
     if loaded is not None:
@@ -295,7 +312,9 @@ def _lit_ema_read(weights: Mapping[str, Any]) -> Loaded | None:
     if decay is None or updates is None:
         return None
     names = own_names(weights, found)
-    schedule = specification("torch-ema", decay=round(float(decay), 7), use_num_updates=0 if int(updates) < 0 else 1)  # a float32
+    schedule = specification(
+        "torch-ema", decay=round(float(decay), 7), use_num_updates=0 if int(updates) < 0 else 1
+    )  # a float32
     tensors = named({names.get(short, short): tensor for short, tensor in found.items()})
     return Loaded(tensors, "lightning", max(int(updates), 0), schedule=schedule)
 
@@ -305,7 +324,9 @@ def _is_called_average(part: str) -> bool:
     return part in _KEYS or "ema" in part.lower().split("_")
 
 
-def _attributes(state: Mapping[str, Any], is_called: Callable[[str], Any]) -> tuple[dict[str, dict[str, Any]], dict[str, Any]]:
+def _attributes(
+    state: Mapping[str, Any], is_called: Callable[[str], Any]
+) -> tuple[dict[str, dict[str, Any]], dict[str, Any]]:
     """What lies in attributes that are called so, by the prefix of its names, the surest first; and the rest."""
     found: dict[str, dict[str, Any]] = {}
     others: dict[str, Any] = {}
@@ -346,7 +367,11 @@ def beside_weights(state: Mapping[str, Any], from_lightning: bool, key: str = ""
             is_large = is_sure or len(part) * _LEAST_PART >= len(state)
             if is_large:
                 loaded.tensors = name_by(loaded.tensors, others)
-                if are_numbered(loaded.tensors) and not (is_sure and from_lightning) and have_shapes(shapes, loaded.tensors):
+                if (
+                    are_numbered(loaded.tensors)
+                    and not (is_sure and from_lightning)
+                    and have_shapes(shapes, loaded.tensors)
+                ):
                     raise ArgumentError(
                         f"it holds a list of tensors, '{prefix}*', which is probably an average, and does not tell the names of these: "
                         f"load(..., {key}strip='{prefix}', module=model) in Python finds them out"
@@ -356,12 +381,19 @@ def beside_weights(state: Mapping[str, Any], from_lightning: bool, key: str = ""
         if own is not None or (is_sure and from_lightning):
             found[prefix] = own, loaded
     first = next(iter(found), "")
-    if not first or (first[:-1] not in _KEYS and sum(len(attributes[prefix]) for prefix in found) * _LEAST_PART < len(state)):
+    if not first or (
+        first[:-1] not in _KEYS and sum(len(attributes[prefix]) for prefix in found) * _LEAST_PART < len(state)
+    ):
         return None
     if first[:-1] in _KEYS:
         if len(found) > 1:
             left = ", ".join(f"'{prefix}*'" for prefix in list(found)[1:4])
-            _log.warning("'%s*' was taken, and other averages were left out: %s: %sstrip= (--strip) takes one of them", first, left, key)
+            _log.warning(
+                "'%s*' was taken, and other averages were left out: %s: %sstrip= (--strip) takes one of them",
+                first,
+                left,
+                key,
+            )
         loaded = found[first][1]
     else:
         loaded = _together(found, shapes, key)
@@ -381,10 +413,14 @@ def _together(found: Mapping[str, tuple[str | None, Loaded]], others: Iterable[s
     prefixes = [str(own) for own, _ in found.values()]
     if len(set(prefixes)) < len(found):
         listed = ", ".join(f"'{prefix}'" for prefix in list(found)[:8])
-        raise ArgumentError(f"it holds several averages of the same weights: {key}strip= (--strip) takes one of {listed}")
+        raise ArgumentError(
+            f"it holds several averages of the same weights: {key}strip= (--strip) takes one of {listed}"
+        )
     (first, (own, loaded)), *more = found.items()
     # A layer has its weight itself, and others beside it.
-    is_layer = (first.endswith(".ema.") or "weight" in loaded.tensors) and not all(name.startswith(str(own)) for name in others)
+    is_layer = (first.endswith(".ema.") or "weight" in loaded.tensors) and not all(
+        name.startswith(str(own)) for name in others
+    )
     if more or is_layer:
         counts = {one.updates for _, one in found.values()}
         tensors = {f"{own}{name}": tensor for own, one in found.values() for name, tensor in one.tensors.items()}
@@ -413,14 +449,20 @@ def _check_one(tensors: Mapping[str, Any], key: str = "") -> None:
     """key: what names this part of a checkpoint, for the error."""
     several = [name[: -len("initted")] for name in map(str, tensors) if name.endswith(".initted")]
     if len(several) > 1:  # PostHocEMA of ema_pytorch, or a list of averages
-        raise ArgumentError(f"it holds {len(several)} averages: {key}strip='{several[0]}ema_model.' (--strip) takes the first one")
+        raise ArgumentError(
+            f"it holds {len(several)} averages: {key}strip='{several[0]}ema_model.' (--strip) takes the first one"
+        )
 
 
 def _unwrapped(tensors: Mapping[str, torch.Tensor]) -> Mapping[str, torch.Tensor]:
     """By their names in the model, if all of it was in a wrapper."""
     for part in WRAPPER_PARTS:
         if all(str(name).startswith(f"{part}.") for name in tensors):
-            return _unwrapped({str(name)[len(part) + 1 :]: tensor for name, tensor in tensors.items()}) if tensors else tensors
+            return (
+                _unwrapped({str(name)[len(part) + 1 :]: tensor for name, tensor in tensors.items()})
+                if tensors
+                else tensors
+            )
     return tensors
 
 
@@ -494,7 +536,9 @@ def may_have_weights(state: Any, depth: int = 0) -> bool:
 
 def tensors_alone(state: Mapping[str, Any]) -> dict[str, torch.Tensor]:
     """Those beside numbers and texts; none if others lie further in: they would be left out."""
-    rest = {name: value for name, value in state.items() if not (isinstance(value, torch.Tensor) or is_extra(str(name)))}
+    rest = {
+        name: value for name, value in state.items() if not (isinstance(value, torch.Tensor) or is_extra(str(name)))
+    }
     if next(parts(rest), None):
         return {}
     return {name: value for name, value in state.items() if isinstance(value, torch.Tensor)}
@@ -520,7 +564,9 @@ def strip(tensors: dict[str, torch.Tensor], prefix: str) -> dict[str, torch.Tens
         prefix += "."  # "model" is none of "model_ema.w"
     found = {name[len(prefix) :]: tensor for name, tensor in tensors.items() if name.startswith(prefix)}
     if not found:
-        raise ArgumentError(f"none of the {len(tensors)} tensors begins with '{prefix}'; the first is '{next(iter(tensors), '')}'")
+        raise ArgumentError(
+            f"none of the {len(tensors)} tensors begins with '{prefix}'; the first is '{next(iter(tensors), '')}'"
+        )
     return found
 
 

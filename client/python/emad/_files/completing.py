@@ -24,7 +24,11 @@ _NAMES_SHOWN = 3
 
 def _needs_completing(found: Places) -> bool:
     """Whether the daemon's file may differ from the model's state_dict by more than the values."""
-    return bool(found.left_out) or has_own_way(found.module) or any(canonical_name(one.name) != one.state_name for one in found.places)
+    return (
+        bool(found.left_out)
+        or has_own_way(found.module)
+        or any(canonical_name(one.name) != one.state_name for one in found.places)
+    )
 
 
 @contextlib.contextmanager
@@ -42,7 +46,9 @@ def completed_file(path: str | os.PathLike[str], found: Places, tied_once: bool)
         yield exported
         tensors, metadata = map_safetensors(exported)
         state = as_model_saves(found.module, _values_of(found, tensors))
-        is_same = state.keys() == tensors.keys() and all(is_dense(one) and one.data_ptr() == tensors[key].data_ptr() for key, one in state.items())
+        is_same = state.keys() == tensors.keys() and all(
+            is_dense(one) and one.data_ptr() == tensors[key].data_ptr() for key, one in state.items()
+        )
         if is_same and not is_torch_name(target):
             os.replace(exported, target)
             return
@@ -94,7 +100,11 @@ def _write(file: Any, state: Mapping[str, Any], metadata: Mapping[str, str], tar
             ModelWarning,
         )
     ordered = sorted(dense.items(), key=lambda item: -item[1].element_size())  # so that every tensor is aligned
-    file.write(header_bytes(((name, *describe(name, one), one.numel() * one.element_size()) for name, one in ordered), metadata)[0])
+    file.write(
+        header_bytes(
+            ((name, *describe(name, one), one.numel() * one.element_size()) for name, one in ordered), metadata
+        )[0]
+    )
     for _, tensor in ordered:
         if tensor.numel():
             file.write(tensor.cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data)

@@ -45,7 +45,9 @@ def in_order(tensors: Mapping[str, torch.Tensor]) -> list[torch.Tensor]:
 def _have_order(weights: Mapping[str, Any]) -> bool:
     """Whether they lie as in their module, where a weight is before its bias. Safetensors files have those of a dtype by their names."""
     rows = [(str(name), value.dtype) for name, value in weights.items() if isinstance(value, torch.Tensor)]
-    return len(rows) < 2 or any(name > after and dtype == other for (name, dtype), (after, other) in zip(rows, rows[1:]))
+    return len(rows) < 2 or any(
+        name > after and dtype == other for (name, dtype), (after, other) in zip(rows, rows[1:])
+    )
 
 
 def own_names(weights: Mapping[str, Any], shorts: Iterable[str], mark: str = "") -> dict[str, str]:
@@ -62,7 +64,9 @@ def own_names(weights: Mapping[str, Any], shorts: Iterable[str], mark: str = "")
         prefix = next((name[:at] for at in starts if name[at:].replace(".", mark) == first), None)
         if prefix is None:
             continue
-        names = {full[len(prefix) :].replace(".", mark): full[len(prefix) :] for full in others if full.startswith(prefix)}
+        names = {
+            full[len(prefix) :].replace(".", mark): full[len(prefix) :] for full in others if full.startswith(prefix)
+        }
         if all(one in names for one in shorts):
             return names
     return {}

@@ -42,7 +42,9 @@ def link_raw_adapter(ema: Path) -> None:
     if not has_adapter(checkpoint):
         return
     shutil.rmtree(links, ignore_errors=True)
-    if list(filter(has_adapter, checkpoint.iterdir())) != [ema]:  # the EMA does not change which adapters of the model are loaded
+    if list(filter(has_adapter, checkpoint.iterdir())) != [
+        ema
+    ]:  # the EMA does not change which adapters of the model are loaded
         return
     links.mkdir()
     for name in (_CONFIG, *_WEIGHTS):

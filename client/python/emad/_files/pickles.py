@@ -252,7 +252,9 @@ def _read(path: Path, **options: Any) -> Any:
     except pickle.UnpicklingError as error:
         if not zipfile.is_zipfile(path):
             raise
-        raise _needs_trust(path, f"more than tensors, which PyTorch {torch.__version__} cannot read without running it") from error
+        raise _needs_trust(
+            path, f"more than tensors, which PyTorch {torch.__version__} cannot read without running it"
+        ) from error
 
 
 def read(path: Path, **options: Any) -> Content:

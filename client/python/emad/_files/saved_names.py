@@ -21,7 +21,9 @@ from .torch_files import map_safetensors
 
 _CONVERTED = "emad.converted"  # in the metadata: {"rules": as in saved_as.h, "shapes": of the tensors in memory that were cut or joined}
 _MODEL_FILES = "model*.safetensors"
-_UNSAVED = "emad_unsaved.pt"  # beside the file: tensors that save_pretrained() leaves out, such as fixed position embeddings
+_UNSAVED = (
+    "emad_unsaved.pt"  # beside the file: tensors that save_pretrained() leaves out, such as fixed position embeddings
+)
 
 
 def convert(path: Path, model: torch.nn.Module, checkpoint: Path | None = None) -> None:
@@ -31,7 +33,11 @@ def convert(path: Path, model: torch.nn.Module, checkpoint: Path | None = None) 
     """
     tensors, metadata = map_safetensors(path)
     stored = _shapes_in(path)
-    wanted = {name: shape for file in checkpoint.glob("model*.safetensors") for name, shape in _shapes_in(file).items()} if checkpoint else {}
+    wanted = (
+        {name: shape for file in checkpoint.glob("model*.safetensors") for name, shape in _shapes_in(file).items()}
+        if checkpoint
+        else {}
+    )
     if wanted == stored or _CONVERTED in metadata:
         return
     recipes = saved_recipes(model, {name: tensor.shape for name, tensor in tensors.items()})
@@ -44,12 +50,18 @@ def convert(path: Path, model: torch.nn.Module, checkpoint: Path | None = None) 
         return
     if None in recipes.values():
         text = "For an inference engine, load the directory with from_pretrained(), and call save_pretrained()"
-        warn(f"{path} has the tensors as {type(model).__name__} has them in memory, because their published form is computed. {text}", ModelWarning)
+        warn(
+            f"{path} has the tensors as {type(model).__name__} has them in memory, because their published form "
+            f"is computed. {text}",
+            ModelWarning,
+        )
         return
     unsaved = stored.keys() - {source for recipe in recipes.values() for source in _sources(recipe)}
     if unsaved:
         torch.save({name: tensors[name].clone() for name in sorted(unsaved)}, path.with_name(_UNSAVED))
-    shapes = {source: stored[source] for recipe in recipes.values() if isinstance(recipe, list) for source in _sources(recipe)}
+    shapes = {
+        source: stored[source] for recipe in recipes.values() if isinstance(recipe, list) for source in _sources(recipe)
+    }
     _write(path, recipes, tensors, {**metadata, _CONVERTED: json.dumps({"rules": rules_of(recipes), "shapes": shapes})})
 
 
@@ -64,7 +76,13 @@ def as_in_memory(path: Path, saved: dict[str, torch.Tensor], metadata: Mapping[s
         if isinstance(recipe, str):
             tensors[recipe] = values
         else:
-            tensors.update({source: values.new_zeros(converted["shapes"][source]) for source in _sources(recipe) if source not in tensors})
+            tensors.update(
+                {
+                    source: values.new_zeros(converted["shapes"][source])
+                    for source in _sources(recipe)
+                    if source not in tensors
+                }
+            )
             _scatter(recipe, values, tensors)
     return tensors
 
@@ -94,17 +112,27 @@ def _shapes_in(path: Path) -> dict[str, list[int]]:
     return {name: fields["shape"] for name, fields in header.items()}
 
 
-def _write(path: Path, recipes: Mapping[str, Recipe], tensors: Mapping[str, torch.Tensor], metadata: Mapping[str, str]) -> None:
+def _write(
+    path: Path, recipes: Mapping[str, Recipe], tensors: Mapping[str, torch.Tensor], metadata: Mapping[str, str]
+) -> None:
     """Makes one tensor at a time, so that no second copy of the model is in memory."""
     first = {name: tensors[_sources(recipe)[0]] for name, recipe in recipes.items()}
     names = sorted(recipes, key=lambda name: -first[name].element_size())  # so that every tensor is aligned
-    shapes = {name: first[name].shape if isinstance(recipe, str) else torch.Size(recipe[4]) for name, recipe in recipes.items()}
-    rows = ((name, describe(name, first[name])[0], shapes[name], shapes[name].numel() * first[name].element_size()) for name in names)
+    shapes = {
+        name: first[name].shape if isinstance(recipe, str) else torch.Size(recipe[4])
+        for name, recipe in recipes.items()
+    }
+    rows = (
+        (name, describe(name, first[name])[0], shapes[name], shapes[name].numel() * first[name].element_size())
+        for name in names
+    )
     partial = path.with_name(f".{path.name}.{os.getpid()}.partial")
     try:
         with open(partial, "wb") as file:
             file.write(header_bytes(rows, metadata)[0])
-            file.writelines(_gather(recipes[name], tensors).view(torch.uint8).numpy().data for name in names if shapes[name].numel())
+            file.writelines(
+                _gather(recipes[name], tensors).view(torch.uint8).numpy().data for name in names if shapes[name].numel()
+            )
             file.flush()
             os.fsync(file.fileno())
         partial.replace(path)
@@ -125,7 +153,9 @@ def _gather(recipe: Recipe, tensors: Mapping[str, torch.Tensor]) -> torch.Tensor
         return tensors[recipe].view(-1)
     if recipe[0] == "view":
         return _view(recipe, _gather(recipe[1], tensors)).contiguous().view(-1)
-    return torch.cat([_gather(part, tensors).view(-1, count) for part, count in zip(recipe[1::2], recipe[2::2])], dim=1).view(-1)
+    return torch.cat(
+        [_gather(part, tensors).view(-1, count) for part, count in zip(recipe[1::2], recipe[2::2])], dim=1
+    ).view(-1)
 
 
 def _scatter(recipe: Recipe, values: torch.Tensor, tensors: Mapping[str, torch.Tensor]) -> None:

@@ -67,7 +67,9 @@ def map_safetensors(path: Path) -> tuple[OrderedDict[str, Any], dict[str, str]]:
         if dtype is None:
             raise ArgumentError(f"tensor '{name}' is {fields['dtype']}, which torch {torch.__version__} does not have")
         offset = begin + fields["data_offsets"][0]
-        values = torch.frombuffer(image, dtype=dtype, count=count, offset=offset) if count else torch.empty(0, dtype=dtype)
+        values = (
+            torch.frombuffer(image, dtype=dtype, count=count, offset=offset) if count else torch.empty(0, dtype=dtype)
+        )
         state[name] = values.reshape(fields["shape"])
     add_tied(state, metadata)
     return state, metadata

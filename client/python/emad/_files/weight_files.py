@@ -31,7 +31,9 @@ _DTYPES = {
 }  # fmt: skip
 
 _PART = re.compile(r"(.+)-(\d{5,})-of-(\d{5,})(\..+)")  # five digits, because "fold-1-of-5.pt" is a whole model
-_FURTHER_MODEL = re.compile(r"(pytorch_)?model(_fsdp)?_\d+\.(safetensors|bin)")  # as Accelerate's save_state() numbers them
+_FURTHER_MODEL = re.compile(
+    r"(pytorch_)?model(_fsdp)?_\d+\.(safetensors|bin)"
+)  # as Accelerate's save_state() numbers them
 _PICKLE = re.compile(r".+\.(bin|ckpt|pkl|pt|pth)")
 _WEIGHTS = re.compile(r"(diffusion_pytorch_model|model|pytorch_model)([._-].+)?\.(safetensors|bin)")
 
@@ -73,14 +75,16 @@ def _check_index(path: Path, weight_map: Mapping[str, str], files: list[Path]) -
 
 
 def is_called_average(name: str) -> bool:
-    """"model_ema.safetensors", "model.ema.bin"; "non_ema" are the weights beside an average."""
+    """ "model_ema.safetensors", "model.ema.bin"; "non_ema" are the weights beside an average."""
     return "ema" in re.split(r"[^a-z]+", re.sub(r"(non?|without)[_-]?ema", "", name.lower()))
 
 
 def weights_in(folder: Path) -> list[Path]:
     """The files of the one model in a folder; of several variants the average, else the plain one."""
     models = models_in(folder)
-    averages = sorted(filter(is_called_average, models), key=lambda name: (len(_stem(name)), ".safetensors" not in name))
+    averages = sorted(
+        filter(is_called_average, models), key=lambda name: (len(_stem(name)), ".safetensors" not in name)
+    )
     # Of "model.ema" there may be a "model.ema.fp16", and either in both formats.
     if not all(f"{_stem(name)}.".startswith(f"{_stem(averages[0])}.") for name in averages):
         raise ArgumentError(f"'{folder}' has several averages: name one of {', '.join(averages)}")
@@ -88,9 +92,14 @@ def weights_in(folder: Path) -> list[Path]:
         return whole(folder / averages[0])
     pickles = [name for name in sorted(_names(folder)) if _PICKLE.fullmatch(name) and is_called_average(name)]
     if pickles:
-        raise ArgumentError(f"'{folder}' has {', '.join(pickles)}, which may be the average: name one of {', '.join(pickles + models)}")
+        raise ArgumentError(
+            f"'{folder}' has {', '.join(pickles)}, which may be the average: name one of {', '.join(pickles + models)}"
+        )
     if any(map(_FURTHER_MODEL.fullmatch, models)):
-        raise ArgumentError(f"'{folder}' has several models, and their names do not say which is the EMA: name one of {', '.join(models)}")
+        raise ArgumentError(
+            f"'{folder}' has several models, and their names do not say which is the EMA: name one of "
+            f"{', '.join(models)}"
+        )
     for name in (DIFFUSERS, "model", "pytorch_model"):
         for kind in ("safetensors", "bin"):
             for file in (f"{name}.{kind}", f"{name}.{kind}.index.json"):
@@ -106,7 +115,9 @@ def weights_in(folder: Path) -> list[Path]:
             f"'{folder}' is a checkpoint of torch.distributed: 'python3 -m torch.distributed.checkpoint.format_utils dcp_to_torch "
             f"{folder} FILE' makes a file of it"
         )
-    raise ArgumentError(f"'{folder}' has neither {DIFFUSERS}.safetensors nor model.safetensors, nor .bin files of these names")
+    raise ArgumentError(
+        f"'{folder}' has neither {DIFFUSERS}.safetensors nor model.safetensors, nor .bin files of these names"
+    )
 
 
 def _stem(name: str) -> str:
@@ -143,13 +154,17 @@ def _opened(path: Path) -> Iterator[Any]:
     try:
         from safetensors import SafetensorError, safe_open
     except ModuleNotFoundError as error:
-        raise ModuleNotFoundError(f"'{path}' is read with the library safetensors: run 'pip install safetensors'") from error
+        raise ModuleNotFoundError(
+            f"'{path}' is read with the library safetensors: run 'pip install safetensors'"
+        ) from error
 
     try:
         with safe_open(path, "pt") as file:
             yield file
     except SafetensorError as error:
-        raise ArgumentError(f"'{path}' is damaged, or has tensors that this version of safetensors does not read: {error}") from error
+        raise ArgumentError(
+            f"'{path}' is damaged, or has tensors that this version of safetensors does not read: {error}"
+        ) from error
 
 
 def _names_in(path: Path) -> set[str]:
@@ -184,7 +199,9 @@ def write_safetensors(file: BinaryIO, tensors: Mapping[str, torch.Tensor], metad
         name, kind = next(iter(unknown.items()))
         raise ArgumentError(f"tensor '{name}' is {kind}, which safetensors files do not have")
     ordered = sorted(tensors.items(), key=lambda row: -row[1].element_size())  # so that each is aligned
-    rows = ((name, _dtype_name(tensor), tensor.shape, tensor.numel() * tensor.element_size()) for name, tensor in ordered)
+    rows = (
+        (name, _dtype_name(tensor), tensor.shape, tensor.numel() * tensor.element_size()) for name, tensor in ordered
+    )
     file.write(header_bytes(rows, metadata)[0])
     for _, tensor in ordered:
         dense = tensor.detach().cpu().resolve_conj().resolve_neg().contiguous()

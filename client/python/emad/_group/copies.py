@@ -123,7 +123,9 @@ def is_replicated(parameters: Iterable[torch.Tensor]) -> bool:
     if world == 1 or not own:
         return False
     wrappers = (one for one in gc.get_objects() if issubclass(type(one), torch.nn.parallel.DistributedDataParallel))
-    groups = ((vars(wrapper).get("process_group"), wrapper) for wrapper in wrappers)  # None if its constructor has failed
+    groups = (
+        (vars(wrapper).get("process_group"), wrapper) for wrapper in wrappers
+    )  # None if its constructor has failed
     of_all_ranks = (wrapper for group, wrapper in groups if group is not None and group.size() == world)
     return any(own <= set(map(id, parameters_in(wrapper))) for wrapper in of_all_ranks)
 
@@ -150,7 +152,9 @@ def replicas_of(name: str | None, shapes: Mapping[str, Sequence[int]]) -> Any:
     # Adding 0 reads a counter without waiting; PyTorch 1.13 has no Store.check(). A RuntimeError: the store has ended with rank 0.
     with telling("the EMA", lambda: "rank 0, to see whether it makes the same one"), contextlib.suppress(RuntimeError):
         while not store.add(made, 0) and time.monotonic() < deadline and not patience.is_over():
-            if store.add(f"emad/made/{number}", 0):  # rank 0 has made another EMA in its place, or one of its own before it
+            if store.add(
+                f"emad/made/{number}", 0
+            ):  # rank 0 has made another EMA in its place, or one of its own before it
                 deadline = min(deadline, time.monotonic() + _OTHER_SECONDS)
             time.sleep(_NOTE_LOOK_SECONDS)
         if store.add(made, 0):
@@ -177,7 +181,9 @@ class Copies:
         self._key = f"emad/{first}/{count_of(f'{first}/{name}')}/{name}"
         self.check = ReplicaCheck(self._key)
         before = torch.distributed.get_global_rank(group, max(0, torch.distributed.get_rank(group) - 1))
-        self._distance = abs(torch.distributed.get_rank() - before)  # from the replica before; the ranks between them have other shards
+        self._distance = abs(
+            torch.distributed.get_rank() - before
+        )  # from the replica before; the ranks between them have other shards
         self._heard = self._key  # of the notes that this process reads
         self._store = rendezvous.store()  # a job may destroy its process group before it closes the EMA
         self._start: Sequence[str] = ()  # as Note.start
@@ -354,7 +360,9 @@ def count_of(key: str) -> int:
     return count
 
 
-def await_step(client: Client, model: str, step: int, timeout: float | None, is_rolled_back: Callable[[], bool]) -> None:
+def await_step(
+    client: Client, model: str, step: int, timeout: float | None, is_rolled_back: Callable[[], bool]
+) -> None:
     """Waits until a step that another process pushes is averaged, has been refused, or has been rolled back."""
     deadline = deadline_of(client, timeout)
     while True:
@@ -363,7 +371,11 @@ def await_step(client: Client, model: str, step: int, timeout: float | None, is_
             return
         except TimeoutError:
             first = client.show(model, timeout)["ranks"][0]
-            if first["step"] is not None and first["step"] >= step and all(stage["step"] is None for stage in first["stages"]):
+            if (
+                first["step"] is not None
+                and first["step"] >= step
+                and all(stage["step"] is None for stage in first["stages"])
+            ):
                 return
         except (NoModelError, NoVersionError):  # the other process is starting a new run
             time.sleep(_BEGIN_SECONDS)

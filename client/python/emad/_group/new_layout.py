@@ -89,7 +89,9 @@ def take_over(
     return resume
 
 
-def _look_for(plan: Plan, client: Client, model: str, resume: str, latest: int | None, former_urls: Sequence[str]) -> None:
+def _look_for(
+    plan: Plan, client: Client, model: str, resume: str, latest: int | None, former_urls: Sequence[str]
+) -> None:
     held = {name: shape for name, (shape, _, _) in plan.tensors.items()}
     own: dict[int, Node] = {}
     failure: Exception | None = None
@@ -97,8 +99,13 @@ def _look_for(plan: Plan, client: Client, model: str, resume: str, latest: int |
         clients = {plan.number: client} if plan.rank == 0 or plan.node_count == 1 else {}
         try:
             if plan.is_first:  # former daemons have numbers below 0
-                clients.update((-1 - i, stack.enter_context(_former(url, link_of(client).timeout))) for i, url in enumerate(former_urls))
-            own = {number: Node(_average_of(one, model), held if number >= 0 else {}) for number, one in clients.items()}
+                clients.update(
+                    (-1 - i, stack.enter_context(_former(url, link_of(client).timeout)))
+                    for i, url in enumerate(former_urls)
+                )
+            own = {
+                number: Node(_average_of(one, model), held if number >= 0 else {}) for number, one in clients.items()
+            }
         except Exception as error:  # noqa: BLE001  # the others wait, and must hear of it
             failure = error
         if plan.node_count == 1 and not former_urls:
@@ -139,7 +146,10 @@ def _take_over(
         return
     if whole is None:
         try:
-            own = {number: node._replace(average=_before_change(clients[number], model, node.average)) for number, node in own.items()}
+            own = {
+                number: node._replace(average=_before_change(clients[number], model, node.average))
+                for number, node in own.items()
+            }
         except Exception as error:  # noqa: BLE001
             failure = error
         nodes = _told(plan, own, failure)
@@ -166,7 +176,9 @@ def _take_over(
         except Exception as error:  # noqa: BLE001
             failure = error
         nodes = _told(plan, own, failure)
-    tell_differences(model, [Standing(plan.node_of(rank), one.step, one.updates, one.steps) for rank, one in sources.items()])
+    tell_differences(
+        model, [Standing(plan.node_of(rank), one.step, one.updates, one.steps) for rank, one in sources.items()]
+    )
     plan.keep_id(next(iter(sources.values())).mark.get("id"))
     _Move(plan, clients, model, nodes, sources).carry_out()
 
@@ -219,7 +231,9 @@ def _average_of(client: Client, model: str) -> Average | None:
                 facts = view.image_metadata
                 rules = "".join(f";{rule}" for rule in facts.get("emad.rules", "").split(";") if rule)
                 calls = facts.get("emad.calls")
-                profiles[name] = Profile(facts["emad.schedule"] + rules, view.updates, None if calls is None else float(calls))
+                profiles[name] = Profile(
+                    facts["emad.schedule"] + rules, view.updates, None if calls is None else float(calls)
+                )
                 tensors.update((key, stored_in(view, key).shape) for key in view)
                 attributes, metadata, step, updates = view.attributes, view.metadata, view.step, view.updates
                 steps = view.tensor(STEPS).tolist() if STEPS in view else []
@@ -235,7 +249,12 @@ class _Move:
     """Carries the average from the daemons that have it to those that need parts of it."""
 
     def __init__(
-        self, plan: Plan, clients: Mapping[int, Client], model: str, nodes: Mapping[int, Node], sources: Mapping[int, Average]
+        self,
+        plan: Plan,
+        clients: Mapping[int, Client],
+        model: str,
+        nodes: Mapping[int, Node],
+        sources: Mapping[int, Average],
     ):
         self._plan, self._model = plan, model
         self._client = clients.get(plan.number)
@@ -335,10 +354,15 @@ class _Rank(Trainer):
     def join_ballot(self, ballot: int) -> None:
         self._join_ballot(ballot)
 
-    def push_average(self, step: int, values: Mapping[str, torch.Tensor], enclosure: Enclosure | None, wait: bool) -> PushResult:
+    def push_average(
+        self, step: int, values: Mapping[str, torch.Tensor], enclosure: Enclosure | None, wait: bool
+    ) -> PushResult:
         """enclosure: names the profile, and has its counts."""
         handle = self._begin(values)
-        with self._enclosing(handle, enclosure), telling("the average", lambda: "the daemon of this host to take over its part"):
+        with (
+            self._enclosing(handle, enclosure),
+            telling("the average", lambda: "the daemon of this host to take over its part"),
+        ):
             return self._push(handle, step, _abi.EMAD_PUSH_WAIT if wait else 0, None)
 
     def close(self) -> None:
@@ -362,13 +386,18 @@ class _Carrier:
     """Gives a node's daemon its part of the average. For that it registers as two ranks in one process."""
 
     def __init__(
-        self, client: Client, model: str, plan: Plan, source: Average, values: Mapping[str, Mapping[str, torch.Tensor]], is_source: bool
+        self,
+        client: Client,
+        model: str,
+        plan: Plan,
+        source: Average,
+        values: Mapping[str, Mapping[str, torch.Tensor]],
+        is_source: bool,
     ):
         self._source, self._values = source, values
         held = {name: tensor for of_profile in values.values() for name, tensor in of_profile.items()}
         dtypes = {  # in which the values of all profiles fit
-            name: _widest({tensors[name].dtype for tensors in values.values() if name in tensors})
-            for name in held
+            name: _widest({tensors[name].dtype for tensors in values.values() if name in tensors}) for name in held
         }
         absent = {name: torch.zeros((), dtype=dtypes[name]).expand(tensor.shape) for name, tensor in held.items()}
         self._absent = absent
@@ -376,7 +405,9 @@ class _Carrier:
         if plan.node_count == 1:
             del attributes[MARK]
         options: dict[str, Any] = {
-            "profiles": {name: one.specification for name, one in source.profiles.items() if ",part=" not in one.specification},
+            "profiles": {
+                name: one.specification for name, one in source.profiles.items() if ",part=" not in one.specification
+            },
             "attributes": attributes,
             "resume": "adapt" if is_source else "never",
             "start_step": source.step,
@@ -387,7 +418,10 @@ class _Carrier:
         self._ranks = [_Rank(client, model, absent, rank=0, **options)]
         try:
             if is_source and self._ranks[0].last_step != source.step:
-                raise Error(f"'{model}' has gone on to step {self._ranks[0].last_step} meanwhile: end its earlier ranks, and start again")
+                raise Error(
+                    f"'{model}' has gone on to step {self._ranks[0].last_step} meanwhile: end its earlier ranks, "
+                    "and start again"
+                )
             self._ranks.append(_Rank(client, model, absent, rank=1, pieces={name: [] for name in held}, **options))
             # With this call the daemon keeps the version before the newest one, to which all go back if another daemon fails.
             self._ranks[0].join_ballot(plan.ballot)
@@ -407,7 +441,11 @@ class _Carrier:
         """Hands the values over, which nobody sees yet."""
         for name in self._rounds[number]:
             values = self._values[name]
-            self._push(0, name, {key: values[key].to(empty.dtype) if key in values else empty for key, empty in self._absent.items()})
+            self._push(
+                0,
+                name,
+                {key: values[key].to(empty.dtype) if key in values else empty for key, empty in self._absent.items()},
+            )
 
     def follow(self, number: int) -> None:
         """They are the average from now on."""

@@ -79,7 +79,11 @@ def save(plan: Plan, views: tuple[View, View] | None, path: str | os.PathLike[st
     tensors = _tensors_of(images)
     if tied_once:
         tensors = [tensor for tensor in tensors if tensor.name not in plan.tied]
-    file = _File(path, _with_ties(first.metadata, plan.tied, {tensor.name for tensor in tensors}), tensors) if plan.is_first else None
+    file = (
+        _File(path, _with_ties(first.metadata, plan.tied, {tensor.name for tensor in tensors}), tensors)
+        if plan.is_first
+        else None
+    )
     failure: Exception | None = None
     overflows: list[tuple[str, int]] = []
     pieces = (piece for tensor in tensors if tensor.bytes for piece in _pieces_of(tensor, plan.number, views))
@@ -109,7 +113,13 @@ def save(plan: Plan, views: tuple[View, View] | None, path: str | os.PathLike[st
     mine = file and file.byte_count, views and (views[0].version, views[0].decay)
     byte_count, facts = plan.tell_all("the file", mine)[0]
     return Exported(
-        facts[0], first.step, first.updates, facts[1], byte_count, sum(count for _, count in lost), lost[0][0] if lost else None
+        facts[0],
+        first.step,
+        first.updates,
+        facts[1],
+        byte_count,
+        sum(count for _, count in lost),
+        lost[0][0] if lost else None,
     )
 
 
@@ -187,7 +197,11 @@ def _tensors_of(images: dict[int, _Image]) -> list[_Tensor]:
 
 
 def _pieces_of(tensor: _Tensor, rank: int, views: tuple[View, View] | None) -> Iterator[_Piece]:
-    held = [(box, views[0].tensor(key), views[1].tensor(key)) for sender, key, box in tensor.parts if views and sender == rank]
+    held = [
+        (box, views[0].tensor(key), views[1].tensor(key))
+        for sender, key, box in tensor.parts
+        if views and sender == rank
+    ]
     width = DTYPES[tensor.dtype][1]
     for index in split(tensor.shape, width):
         runs = [range(count) for count in tensor.shape]

@@ -38,7 +38,9 @@ class ReplicaCheck:
             self._rank, self._world = torch.distributed.get_rank(), torch.distributed.get_world_size()
             self._key += f"/{self._world}"
             # torchrun keeps the store when it restarts the ranks, and the digests of an earlier start must not count.
-            self._start = rendezvous.ask(lambda store: store.add(f"{self._key}/starts/{self._rank}", 1), _ANSWER_SECONDS)
+            self._start = rendezvous.ask(
+                lambda store: store.add(f"{self._key}/starts/{self._rank}", 1), _ANSWER_SECONDS
+            )
 
     def update(self, name: str, step: int, replicated: Callable[[Any], Replicated], target: Any) -> None:
         """Call it before the target's weights are pushed."""
@@ -69,7 +71,9 @@ class ReplicaCheck:
         def differences(store: Any) -> int:
             count = 0
             for label, digest in digests.items():
-                rank, first = map(int, store.compare_set(f"{self._key}/{self._start}/{label}", "", f"{self._rank} {digest}").split())
+                rank, first = map(
+                    int, store.compare_set(f"{self._key}/{self._start}/{label}", "", f"{self._rank} {digest}").split()
+                )
                 count += first != digest and store.add(f"{self._key}/starts/{rank}", 0) == self._start
             return int(store.add(f"{self._key}/{self._start}/differences", count))
 

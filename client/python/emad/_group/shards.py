@@ -125,7 +125,9 @@ class Plan:
         self.check = ReplicaCheck(f"emad/{every[0].mark}" if self.replicated else None)
         nodes = list(dict.fromkeys(told.daemon for told in every))
         self.node_count = len(nodes)
-        self.attributes: dict[str, dict[str, Any]] = {MARK: {"id": every[0].mark, "node": nodes.index(instance), "nodes": len(nodes)}}
+        self.attributes: dict[str, dict[str, Any]] = {
+            MARK: {"id": every[0].mark, "node": nodes.index(instance), "nodes": len(nodes)}
+        }
         hosts = [next(told.host for told in every if told.daemon == node) for node in nodes]
         self._node_by_rank = [nodes.index(told.daemon) for told in every]
         self._nodes = [f"node {node} ({host})" for node, host in enumerate(hosts)]
@@ -158,7 +160,9 @@ class Plan:
         self._name_tied()
 
         self._group, self._all, self.number = group, len(every), rank
-        self._meeting = Meeting(every[0].mark, rank, [f"rank {one} at {self.node_of(one)}" for one in range(len(every))])
+        self._meeting = Meeting(
+            every[0].mark, rank, [f"rank {one} at {self.node_of(one)}" for one in range(len(every))]
+        )
         self.has_ranges = any(told.has_ranges for told in every)
         """Whether tensors are in flat parameters, as with FSDP1 and ZeRO-3."""
         self.is_whole_module = every[rank].tensors.keys() == whole.keys() and placement is None
@@ -170,8 +174,15 @@ class Plan:
 
     def _name_tied(self) -> None:
         if self.tied:
-            boxes = [(name, key, box) for name, first in self.tied.items() for key, box in self.boxes.items() if box.tensor == first]
-            self.attributes[TIED] = as_attribute({box._replace(tensor=name).name: key for name, key, box in boxes}, self.boxes)
+            boxes = [
+                (name, key, box)
+                for name, first in self.tied.items()
+                for key, box in self.boxes.items()
+                if box.tensor == first
+            ]
+            self.attributes[TIED] = as_attribute(
+                {box._replace(tensor=name).name: key for name, key, box in boxes}, self.boxes
+            )
 
     def reset(self) -> None:
         """A new average has tied weights once, though the former one may have them under several names."""
@@ -464,7 +475,9 @@ def _check_split(every: list[_Told]) -> None:
     shards: dict[tuple[str, Any], int] = {}
     for told in every:
         for name, shard in told.split.items():
-            if name in told.tensors and any(shards.setdefault((name, box), shard) != shard for box in told.tensors[name][3]):
+            if name in told.tensors and any(
+                shards.setdefault((name, box), shard) != shard for box in told.tensors[name][3]
+            ):
                 raise refusal(name, "the EMA's process group (group=, by default all ranks) has different shards of it")
 
 
@@ -473,7 +486,9 @@ def _replicated(every: list[_Told], rank: int) -> dict[str, list[str]]:
     found: dict[tuple[int, ...], list[str]] = {}
     for name, own in sorted(every[rank].tensors.items()):
         if own[3] and not own[2]:
-            found.setdefault(tuple(other for other, told in enumerate(every) if told.tensors.get(name) == own), []).append(name)
+            found.setdefault(
+                tuple(other for other, told in enumerate(every) if told.tensors.get(name) == own), []
+            ).append(name)
     return {f"{sum(1 << one for one in ranks):x}": names for ranks, names in found.items() if len(ranks) > 1}
 
 

@@ -34,7 +34,9 @@ def create(values: Mapping[str, torch.Tensor], kind: str = "copy") -> tuple[Tens
     spans = {key: (start, start + size) for (key, size), start in zip(sizes.items(), starts)}
     rows = [(name, *spans[memory_key(one)], str(one.dtype), one.shape) for name, one in values.items()]
     layout, label = json.dumps(rows).encode(), f"emad-{kind}-{secrets.token_hex(8)}"
-    descriptor = ctypes.CDLL(None, use_errno=True).memfd_create(label.encode(), _MFD_CLOEXEC)  # conda's Python may lack os.memfd_create
+    descriptor = ctypes.CDLL(None, use_errno=True).memfd_create(
+        label.encode(), _MFD_CLOEXEC
+    )  # conda's Python may lack os.memfd_create
     with contextlib.suppress(OSError), contextlib.ExitStack() as opened:
         os.fchmod(descriptor, 0o600)
         opened.callback(os.close, descriptor)

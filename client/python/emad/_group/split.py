@@ -21,7 +21,9 @@ from .._ranks.boxes import is_dtensor
 from .._ranks.meeting import telling
 from .copies import count_of, is_replicated
 
-_WAIT_SECONDS = 30.0  # for the names of the other ranks, which may create no EMA at all. A rank that comes later is still refused.
+_WAIT_SECONDS = (
+    30.0  # for the names of the other ranks, which may create no EMA at all. A rank that comes later is still refused.
+)
 _POLL_SECONDS = 0.05
 
 
@@ -50,13 +52,19 @@ def split_of(model: torch.nn.Module | None, places: Iterable[Place] = ()) -> Spl
         return None
     experts = {getattr(one, "group_name", None) for one in marked.values() if _is_expert(one)}
     if experts:
-        groups = None if model is None else getattr(unwrap(model), "expert_data_parallel_group", None)  # of DeepSpeed's engine
+        groups = (
+            None if model is None else getattr(unwrap(model), "expert_data_parallel_group", None)
+        )  # of DeepSpeed's engine
         replicas = groups.get(experts.pop()) if isinstance(groups, dict) and len(experts) == 1 else None
     else:
         replicas = None if model is None else data_parallel_group(model)
         if is_replicated(marked.values()) if replicas is None else replicas.size() == world:
             return None
-    return Split(list(marked), replicas, torch.distributed.get_rank() if replicas is None else torch.distributed.get_global_rank(replicas, 0))
+    return Split(
+        list(marked),
+        replicas,
+        torch.distributed.get_rank() if replicas is None else torch.distributed.get_global_rank(replicas, 0),
+    )
 
 
 def has_one_name(name: str) -> bool:
@@ -79,7 +87,11 @@ def has_one_name(name: str) -> bool:
 
 def refuse_early(parameters: Sequence[torch.Tensor], names: Sequence[str] | None, name: str | None) -> None:
     """As claim(), for an EMA that registers later. A mark alone is no reason yet: DDP may still prove the parameter to be replicated."""
-    table = {names[index] if names else str(index): one for index, one in enumerate(parameters) if _is_expert(one) or _megatron() is not None}
+    table = {
+        names[index] if names else str(index): one
+        for index, one in enumerate(parameters)
+        if _is_expert(one) or _megatron() is not None
+    }
     split = split_of(None, [Place(key, table, key, False) for key in table])
     if split is not None:
         claim(split, name)

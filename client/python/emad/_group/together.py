@@ -40,7 +40,9 @@ def begin(plan: Plan, trainer: Registration, timeout: float) -> None:
             trainer.flush(max(timeout, _START_SECONDS))
         except TimeoutError:
             trainer.flush()  # goes on as long as the daemon makes progress
-    plan.begin_step(trainer.last_step)  # a node that went back may still stand at a later step, and take the first weights for others
+    plan.begin_step(
+        trainer.last_step
+    )  # a node that went back may still stand at a later step, and take the first weights for others
     trainer.join_ballot(plan.ballot)
 
 
@@ -49,7 +51,10 @@ def common_step(steps: Collection[int | None]) -> int | None:
     if len(set(steps)) == 1:
         return None
     if None in steps:
-        raise ManifestError("the nodes' averages do not belong together: only some nodes have one; resume='never' starts a new one on all")
+        raise ManifestError(
+            "the nodes' averages do not belong together: only some nodes have one; resume='never' starts a new "
+            "one on all"
+        )
     return min(step for step in steps if step is not None)
 
 

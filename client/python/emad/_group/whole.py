@@ -50,9 +50,15 @@ def missing_at(nodes: Mapping[int, Node], whole: Mapping[int, Average] | None) -
     known = _tensors_of([node.average for node in nodes.values() if node.average is not None])
     found = []
     for number, node in nodes.items():
-        is_right = node.average is not None and UNFINISHED not in node.average.metadata and (whole is None or number in whole)
+        is_right = (
+            node.average is not None and UNFINISHED not in node.average.metadata and (whole is None or number in whole)
+        )
         here = node.average.tensors if node.average is not None and is_right else {}
-        found += [(number, name) for name, shape in node.held.items() if name not in here and box_of(name, shape).tensor in known]
+        found += [
+            (number, name)
+            for name, shape in node.held.items()
+            if name not in here and box_of(name, shape).tensor in known
+        ]
     return found
 
 
@@ -102,7 +108,10 @@ def sources_of(plan: Plan, nodes: Mapping[int, Node], model: str) -> dict[int, A
         latest = max((average.step for average in group.values()), default=0)
         group = {number: average for number, average in group.items() if average.step == latest}
     if not group:
-        raise LostError(f"an earlier start ended while it gave these daemons the average '{model}', and those that had it are not among them")
+        raise LostError(
+            f"an earlier start ended while it gave these daemons the average '{model}', and those that had it are "
+            "not among them"
+        )
     marks = [average.mark for average in group.values()]
     count = max(mark.get("nodes", 1) for mark in marks)
     missing = sorted(set(range(count)) - {mark.get("node", 0) for mark in marks})

@@ -19,7 +19,9 @@ is_compiling: Callable[[], bool] = getattr(_compiler, "is_compiling", lambda: Fa
 """Whether torch.compile or torch.export is tracing a model."""
 is_dynamo_compiling: Callable[[], bool] = getattr(_compiler, "is_dynamo_compiling", lambda: False)
 """Whether TorchDynamo is reading the caller's code, and does not run it."""
-is_exporting: Callable[[], bool] = getattr(_compiler, "is_exporting", lambda: is_compiling() and not is_dynamo_compiling())
+is_exporting: Callable[[], bool] = getattr(
+    _compiler, "is_exporting", lambda: is_compiling() and not is_dynamo_compiling()
+)
 """Whether torch.export is tracing a model. Before PyTorch 2.7 a strict export cannot be told from torch.compile."""
 
 if hasattr(_compiler, "is_exporting") and torch.__version__ < (2, 13):
@@ -43,7 +45,9 @@ def uncompiled(function: Function) -> Function:
 def _disabled(function: Any) -> Any:
     known = getattr(function, "_emad_uncompiled", None)
     if known is None:
-        if "torch._dynamo" not in sys.modules:  # its import takes a second, for which programs that compile nothing need not wait
+        if (
+            "torch._dynamo" not in sys.modules
+        ):  # its import takes a second, for which programs that compile nothing need not wait
             return function
         disable = torch.compiler.disable if hasattr(torch, "compiler") else torch._dynamo.disable
         has_reason = "reason" in inspect.signature(disable).parameters  # since PyTorch 2.7

@@ -25,11 +25,15 @@ def copy_module(module: torch.nn.Module, known: dict[int, Any]) -> torch.nn.Modu
 
     known: what the copy has in the place of some parts, by the ids of these parts.
     """
-    with torch.no_grad():  # otherwise copied weights of scripted modules would be results of a computation, and no weights
+    with (
+        torch.no_grad()
+    ):  # otherwise copied weights of scripted modules would be results of a computation, and no weights
         made = copy_structure(module, known)
     for tensor in itertools.chain(parameters_in(made), buffers_in(made)):
         if not is_unreadable(tensor) and tensor.layout is torch.strided and 0 in tensor.stride():
-            tensor.data = tensor.detach().clone()  # the elements of an expanded tensor share memory, and cannot be written to
+            tensor.data = (
+                tensor.detach().clone()
+            )  # the elements of an expanded tensor share memory, and cannot be written to
     return made
 
 
@@ -188,7 +192,9 @@ def _state_of(module: torch.nn.Module) -> tuple[dict[str, Any], Callable[[Any, d
     except (AttributeError, RuntimeError):  # Python before 3.11 has no such method, and parametrized modules refuse it
         state = None
     is_own = isinstance(state, dict)
-    found = {name: value for name, value in (state if is_own else module.__dict__).items() if name != "_compiled_call_impl"}
+    found = {
+        name: value for name, value in (state if is_own else module.__dict__).items() if name != "_compiled_call_impl"
+    }
     return found, type(module).__setstate__ if is_own else lambda made, given: vars(made).update(given)
 
 

@@ -90,7 +90,9 @@ class _Hooks(OrderedDict):  # type: ignore[type-arg]
     """A module's hooks. A copy of the module has them without emad's."""
 
     def __reduce_ex__(self, _protocol: Any) -> Any:
-        return OrderedDict, ([(key, hook) for key, hook in self.items() if not isinstance(hook, (_BeforeForward, _BeforeLoad))],)
+        return OrderedDict, (
+            [(key, hook) for key, hook in self.items() if not isinstance(hook, (_BeforeForward, _BeforeLoad))],
+        )
 
     if hasattr(torch, "compile"):  # in PyTorch 1.13 a forward pass asks for values(), and needs all hooks
 
@@ -134,7 +136,9 @@ def enliven(module: torch.nn.Module, wake: Wake) -> None:
     module.__dict__["_forward_pre_hooks"] = _Hooks(module._forward_pre_hooks)
     module.register_forward_pre_hook(_BeforeForward(wake))
     hooks = "_load_state_dict_pre_hooks"
-    module.__dict__[hooks] = _Hooks({-1: _BeforeLoad(module), **module.__dict__[hooks]})  # PyTorch numbers its hooks from 0
+    module.__dict__[hooks] = _Hooks(
+        {-1: _BeforeLoad(module), **module.__dict__[hooks]}
+    )  # PyTorch numbers its hooks from 0
 
 
 @functools.cache
@@ -144,7 +148,13 @@ def is_supported() -> bool:
     layer, plain = torch.nn.Module(), torch.nn.Identity()
     layer.register_parameter("weight", torch.nn.Parameter(torch.empty(0, device="cpu")))
     layer.register_buffer("count", torch.empty(0, device="cpu"))
-    reads = (lambda: layer.weight, lambda: layer.count, lambda: list(layer.parameters()), layer.state_dict, lambda: plain(None))
+    reads = (
+        lambda: layer.weight,
+        lambda: layer.count,
+        lambda: list(layer.parameters()),
+        layer.state_dict,
+        lambda: plain(None),
+    )
     try:
         for module in (layer, plain):
             enliven(module, lambda *_: woken.append(None))

@@ -47,7 +47,10 @@ def surplus_error(name: str, unfilled: Iterable[str]) -> ManifestError:
 def foreign_state(owner: str, expected: str, keys: Iterable[str]) -> StateError:
     """The error for a state that another class has saved."""
     shown = ", ".join(repr(key) for key, _ in zip(keys, range(4)))
-    return StateError(f"{owner} expects a state_dict with {expected}, but this one has {shown}. emad.migrate converts the states of other classes.")
+    return StateError(
+        f"{owner} expects a state_dict with {expected}, but this one has {shown}. emad.migrate converts the "
+        "states of other classes."
+    )
 
 
 def problems_of(errors: list[str], keys: Any, is_strict: bool) -> list[str]:
@@ -59,7 +62,9 @@ def problems_of(errors: list[str], keys: Any, is_strict: bool) -> list[str]:
 
 def versions_of(module: torch.nn.Module) -> dict[str, Any]:
     """The versions of a module and those inside it, as its state_dict() has them in `_metadata`."""
-    return OrderedDict((name, {"version": inner._version}) for name, inner in module.named_modules(remove_duplicate=False))
+    return OrderedDict(
+        (name, {"version": inner._version}) for name, inner in module.named_modules(remove_duplicate=False)
+    )
 
 
 def with_values(state: Any, values: Mapping[str, Any]) -> dict[str, Any]:
@@ -75,7 +80,9 @@ def named_as_here(state: Mapping[str, Any], here: Mapping[str, Any]) -> dict[str
     found = OrderedDict((name if name in here else own.get(names[name], name), value) for name, value in state.items())
     versions = getattr(state, "_metadata", None)
     if versions is not None:
-        versions = {_unwrapped(name): version for name, version in versions.items()}  # the module's version comes behind its wrapper's
+        versions = {
+            _unwrapped(name): version for name, version in versions.items()
+        }  # the module's version comes behind its wrapper's
         names_here = (name for name in getattr(here, "_metadata", {}) if _unwrapped(name) in versions)
         found._metadata = {name: versions[_unwrapped(name)] for name in names_here}  # type: ignore[attr-defined]
     return found
@@ -238,7 +245,9 @@ def with_precision_of(given: Mapping[str, Any], loaded: Mapping[str, Any]) -> di
         wider: Any = given.get(name)
         if not is_dense(wider) or wider.shape != value.shape or wider.element_size() <= value.element_size():
             return value
-        return wider if wider.dtype.is_floating_point and are_equal(to_cpu(wider, value.dtype), to_cpu(value)) else value
+        return (
+            wider if wider.dtype.is_floating_point and are_equal(to_cpu(wider, value.dtype), to_cpu(value)) else value
+        )
 
     return {name: best(name, value) for name, value in loaded.items()}
 

@@ -39,10 +39,14 @@ class Mirror:
         self._left_out: Collection[str] = ()
         self._dtypes: dict[str, torch.dtype] = {}  # of all readable tensors when the copy was taken
         self._addresses: list[int] = []
-        self._buffers: list[torch.Tensor] = []  # kept alive, so that buffers which a conversion makes get other addresses
+        self._buffers: list[
+            torch.Tensor
+        ] = []  # kept alive, so that buffers which a conversion makes get other addresses
         self._places: Places | None = None
         self._writes: list[int] = []
-        self._quick: tuple[Places, list[Any], list[str], list[bool]] | None = None  # for _is_untouched(): tables, keys, which are sampled
+        self._quick: tuple[Places, list[Any], list[str], list[bool]] | None = (
+            None  # for _is_untouched(): tables, keys, which are sampled
+        )
         self._samples = Samples()
 
     @contextlib.contextmanager
@@ -96,8 +100,15 @@ class Mirror:
         self._writes = [tensor._version for tensor in tensors]
         self._samples.take(self._sampled(tensors))
         places, self._quick = self.places(), None
-        if self._places is not None and all(isinstance(place.table, dict) and not hasattr(place.raw(), "to_local") for place in places):
-            self._quick = self._places, [place.table for place in places], [place.key for place in places], [not place.is_buffer for place in places]
+        if self._places is not None and all(
+            isinstance(place.table, dict) and not hasattr(place.raw(), "to_local") for place in places
+        ):
+            self._quick = (
+                self._places,
+                [place.table for place in places],
+                [place.key for place in places],
+                [not place.is_buffer for place in places],
+            )
         self.is_filling = False
 
     def is_other(self) -> bool:
@@ -159,7 +170,10 @@ class Mirror:
         _, tables, keys, are_sampled = self._quick
         try:
             tensors = list(map(dict.__getitem__, tables, keys))
-            is_same = list(map(torch.Tensor.data_ptr, tensors)) == self._addresses and list(map(_version, tensors)) == self._writes
+            is_same = (
+                list(map(torch.Tensor.data_ptr, tensors)) == self._addresses
+                and list(map(_version, tensors)) == self._writes
+            )
         except (KeyError, TypeError):  # a tensor is gone
             return False
         return is_same and self._samples.are_same(list(compress(tensors, are_sampled)))

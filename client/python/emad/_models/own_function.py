@@ -41,7 +41,8 @@ class OwnFunction:
     def update(self, model: torch.nn.Module, count: int) -> None:
         """count: the updates before this one."""
         here, there = (
-            list(canonical_names(name for name, _ in one.named_parameters()).values()) for one in (self.module, unwrap(model))
+            list(canonical_names(name for name, _ in one.named_parameters()).values())
+            for one in (self.module, unwrap(model))
         )
         if here != there:
             name = next(iter(set(here).symmetric_difference(there)), there[0])
@@ -63,10 +64,14 @@ class OwnFunction:
         if _are_finite(here.values()):
             return ""
         there = self._averaged(self.module)
-        return next((name for name in here if not _are_finite([here[name]]) and _are_finite([there.get(name, here[name])])), "")
+        return next(
+            (name for name in here if not _are_finite([here[name]]) and _are_finite([there.get(name, here[name])])), ""
+        )
 
     def _averaged(self, module: torch.nn.Module) -> dict[str, torch.Tensor]:
-        named = dict(itertools.chain(module.named_parameters(), module.named_buffers() if self._average.use_buffers else ()))
+        named = dict(
+            itertools.chain(module.named_parameters(), module.named_buffers() if self._average.use_buffers else ())
+        )
         return {name: named[own].detach() for own, name in canonical_names(named).items()}
 
     def take(self, tensors: Mapping[str, torch.Tensor]) -> None:

@@ -27,20 +27,34 @@ def likeness(triples: Sequence[tuple[torch.Tensor, torch.Tensor, torch.dtype]]) 
     """Compares stored tensors with loaded ones. Rounding to the third item, the model's own dtype, leaves them the same."""
 
     def are_equal(dtype: torch.dtype | None) -> bool:
-        return all(torch.equal(to_cpu(kept, dtype or own).double(), to_cpu(given, torch.float64)) for kept, given, own in triples)
+        return all(
+            torch.equal(to_cpu(kept, dtype or own).double(), to_cpu(given, torch.float64))
+            for kept, given, own in triples
+        )
 
-    return "same" if any(map(are_equal, (torch.float64, None))) else "rounded" if any(map(are_equal, _16_BITS)) else "other"
+    return (
+        "same"
+        if any(map(are_equal, (torch.float64, None)))
+        else "rounded"
+        if any(map(are_equal, _16_BITS))
+        else "other"
+    )
 
 
 def are_rounded(weights: Sequence[torch.Tensor]) -> bool:
     """Whether float32 weights look as if a checkpoint had stored them in 16 bits."""
-    wide = [one.detach()[next(split(one.shape, 4))].flatten()[:64].cpu() for one in [one for one in weights if one.dtype is torch.float32][:16]]
+    wide = [
+        one.detach()[next(split(one.shape, 4))].flatten()[:64].cpu()
+        for one in [one for one in weights if one.dtype is torch.float32][:16]
+    ]
     return bool(wide) and any(all(torch.equal(one.to(dtype).float(), one) for one in wide) for dtype in _16_BITS)
 
 
 def has_16_bits(state: Sequence[torch.Tensor], weights: Sequence[torch.Tensor]) -> bool:
     """Whether a state was saved in 16 bits. Loading may have widened that of a 16-bit model since."""
-    in_state, in_model = (any(one.is_floating_point() and one.element_size() < 4 for one in tensors) for tensors in (state, weights))
+    in_state, in_model = (
+        any(one.is_floating_point() and one.element_size() < 4 for one in tensors) for tensors in (state, weights)
+    )
     return in_state or (in_model and are_rounded(state))
 
 

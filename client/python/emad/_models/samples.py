@@ -144,4 +144,7 @@ def _memory_of(tensors: Sequence[torch.Tensor], runs: Sequence[_Run]) -> dict[to
 def _is_converted(before: torch.Tensor, now: torch.Tensor) -> bool:
     """Whether values are the same, or what half() and float() have made of them."""
     smaller = {torch.float64: (torch.float32,), torch.float32: (torch.float16, torch.bfloat16)}.get(before.dtype, ())
-    return any(torch.equal(before.to(kind).to(before.dtype).nan_to_num(), now.nan_to_num()) for kind in (before.dtype, *smaller))
+    return any(
+        torch.equal(before.to(kind).to(before.dtype).nan_to_num(), now.nan_to_num())
+        for kind in (before.dtype, *smaller)
+    )

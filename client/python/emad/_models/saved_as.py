@@ -46,7 +46,9 @@ def saved_as(module: torch.nn.Module, shapes: Mapping[str, Sequence[int]]) -> di
         try:
             recipes = _traced(revert, model, own)
         except Exception as error:  # noqa: BLE001 - a conversion may need real values, and the training must not depend on it
-            _log.info("'emactl export --like' will match the tensors of %s by name only: %s", type(model).__name__, error)
+            _log.info(
+                "'emactl export --like' will match the tensors of %s by name only: %s", type(model).__name__, error
+            )
             continue
         for path, rules in ((prefix, rules_of(recipes)), _of_base_model(prefix, model, recipes)):
             if rules and len(json.dumps({**found, path: rules}, separators=(",", ":"))) <= _CHARACTERS_MAX:
@@ -79,7 +81,9 @@ def _of_base_model(prefix: str, model: Any, recipes: Mapping[str, Recipe]) -> tu
     """Rules for the folder of a model without a head, from which fine-tuning often starts. Its names lack the base model's prefix."""
     base = f"{model.base_model_prefix}."
     inside = {name[len(base) :]: recipe for name, recipe in recipes.items() if name.startswith(base)}
-    return prefix + base, rules_of({name: renamed(recipe, lambda one: one.removeprefix(base)) for name, recipe in inside.items()})
+    return prefix + base, rules_of(
+        {name: renamed(recipe, lambda one: one.removeprefix(base)) for name, recipe in inside.items()}
+    )
 
 
 # ---- tracing ---------------------------------------------------------------------------------------------------------
@@ -92,14 +96,23 @@ def _reverting(model: Any) -> Any:
         return importlib.import_module("transformers.core_model_loading").revert_weight_conversion
     except (ImportError, AttributeError):
         if int(version.partition(".")[0]) >= 5:
-            warn(f"with transformers {version}, 'emactl export --like' matches tensors by name only, and not those that it renames or fuses", ModelWarning)
+            warn(
+                f"with transformers {version}, 'emactl export --like' matches tensors by name only, and not those "
+                "that it renames or fuses",
+                ModelWarning,
+            )
         return _revert_renaming if getattr(model, "_checkpoint_conversion_mapping", None) else None
 
 
 def _revert_renaming(model: Any, state: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
     """Late releases of transformers 4 rename the parts of vision-language models by a table, and have no function that reverts it."""
-    published = {own: re.sub(r"^\^|\(.*\)", "", pattern) for pattern, own in model._checkpoint_conversion_mapping.items()}  # noqa: SLF001
-    return {next((re.sub(own, published[own], name) for own in published if re.search(own, name)), name): one for name, one in state.items()}
+    published = {
+        own: re.sub(r"^\^|\(.*\)", "", pattern) for pattern, own in model._checkpoint_conversion_mapping.items()
+    }  # noqa: SLF001
+    return {
+        next((re.sub(own, published[own], name) for own in published if re.search(own, name)), name): one
+        for name, one in state.items()
+    }
 
 
 def _traced(revert: Any, model: Any, shapes: Mapping[str, tuple[int, ...]]) -> dict[str, Recipe]:
@@ -122,7 +135,9 @@ class Trace(torch.overrides.TorchFunctionMode):
     def recipe(self, tensor: torch.Tensor) -> Recipe:
         """Returns how a tensor is made from the sources. The recipe has the tensor's shape."""
         flat = self._elements(tensor)
-        if flat is None or list(tensor.shape) == (list(self._shapes[flat]) if isinstance(flat, str) else flat[0] == "view" and flat[4]):
+        if flat is None or list(tensor.shape) == (
+            list(self._shapes[flat]) if isinstance(flat, str) else flat[0] == "view" and flat[4]
+        ):
             return flat
         return ["view", flat, 0, 0, list(tensor.shape), [math.prod(tensor.shape[d + 1 :]) for d in range(tensor.ndim)]]
 
@@ -132,11 +147,17 @@ class Trace(torch.overrides.TorchFunctionMode):
         if name == "__setitem__" or name.startswith("__i") or (name.endswith("_") and not name.endswith("__")):
             if args and isinstance(args[0], torch.Tensor) and (result is None or result is args[0]):  # changed in place
                 self._contents[args[0].untyped_storage()] = None
-        elif isinstance(result, torch.Tensor) and result.is_contiguous() and result.untyped_storage() not in self._contents:
+        elif (
+            isinstance(result, torch.Tensor)
+            and result.is_contiguous()
+            and result.untyped_storage() not in self._contents
+        ):
             if name in _COPYING:
                 self._contents[result.untyped_storage()] = self._elements(args[0])
             elif name in ("cat", "concat", "stack"):
-                self._contents[result.untyped_storage()] = self._joined(args[0], result, args[1] if args[1:] else kwargs.get("dim", 0))
+                self._contents[result.untyped_storage()] = self._joined(
+                    args[0], result, args[1] if args[1:] else kwargs.get("dim", 0)
+                )
         return result
 
     def _elements(self, tensor: torch.Tensor) -> Recipe:
@@ -150,7 +171,9 @@ class Trace(torch.overrides.TorchFunctionMode):
     def _joined(self, inputs: Sequence[torch.Tensor], result: torch.Tensor, dimension: int) -> Recipe:
         row_count = math.prod(result.shape[: dimension % result.ndim])
         parts = [(self._elements(tensor), tensor.numel() // row_count) for tensor in inputs if tensor.numel()]
-        return None if any(recipe is None for recipe, _ in parts) else ["cat", *(item for part in parts for item in part)]
+        return (
+            None if any(recipe is None for recipe, _ in parts) else ["cat", *(item for part in parts for item in part)]
+        )
 
 
 # ---- rules: one for all layers and experts ---------------------------------------------------------------------------
@@ -193,7 +216,12 @@ def _pattern_rule(name: str, recipes: Mapping[str, Recipe]) -> tuple[str, Recipe
 
 def _with_steps(recipe: Recipe, previous: Recipe, number: int) -> Recipe:
     """The recipe with offsets that grow with the last number in the name. previous: the recipe for the number before."""
-    if not (isinstance(recipe, list) and isinstance(previous, list) and recipe[0] == previous[0] and len(recipe) == len(previous)):
+    if not (
+        isinstance(recipe, list)
+        and isinstance(previous, list)
+        and recipe[0] == previous[0]
+        and len(recipe) == len(previous)
+    ):
         return recipe
     if recipe[0] == "cat":
         return [_with_steps(item, before, number) for item, before in zip(recipe, previous)]
@@ -221,14 +249,22 @@ def _filled(rule: Recipe, numbers: Sequence[str], rest: str) -> Recipe:
         return rule
     if rule[0] == "cat":
         return ["cat", *(_filled(item, numbers, rest) for item in rule[1:])]
-    return ["view", _filled(rule[1], numbers, rest), rule[2] + rule[3] * int(numbers[-1] if numbers else 0), 0, *rule[4:]]
+    return [
+        "view",
+        _filled(rule[1], numbers, rest),
+        rule[2] + rule[3] * int(numbers[-1] if numbers else 0),
+        0,
+        *rule[4:],
+    ]
 
 
 def renamed(recipe: Recipe, rename: Any) -> Recipe:
     """The recipe with rename(name) in the place of each tensor's name."""
     if isinstance(recipe, str):
         return rename(recipe)
-    return [recipe[0], *(renamed(item, rename) for item in recipe[1:])] if isinstance(recipe, list) and recipe else recipe
+    return (
+        [recipe[0], *(renamed(item, rename) for item in recipe[1:])] if isinstance(recipe, list) and recipe else recipe
+    )
 
 
 def _is_number(part: str) -> bool:

@@ -22,7 +22,11 @@ from .copying import rebind
 from .members import layers_in
 from .modules import Place, Places, canonical_name, is_average_of, is_unreadable
 
-_HIDDEN_PARTS = ("", "_checkpoint_wrapped_module", "_fsdp_wrapped_module")  # these wrappers take themselves out of the keys
+_HIDDEN_PARTS = (
+    "",
+    "_checkpoint_wrapped_module",
+    "_fsdp_wrapped_module",
+)  # these wrappers take themselves out of the keys
 _LOAD_HOOKS = ("_load_state_dict_pre_hooks", "_load_state_dict_post_hooks")
 _STATE_METHODS = ("state_dict", "_save_to_state_dict", "load_state_dict", "_load_from_state_dict")
 _FSDP = ("torch.distributed.fsdp", "torch.distributed._composable")  # their hooks work on the sharded model itself
@@ -35,13 +39,23 @@ def check_shapes(places: Collection[Place], view: Mapping[str, Any], advice: str
         value = view.get(canonical_name(place.name))
         own = None if place.found() is None else place.table[place.key]
         if value is not None and own is not None and value.shape != own.shape:
-            raise ManifestError(f"tensor '{place.name}' has shape {list(own.shape)} in the model, but {list(value.shape)} in its EMA: {advice}")
+            raise ManifestError(
+                f"tensor '{place.name}' has shape {list(own.shape)} in the model, but {list(value.shape)} in its "
+                f"EMA: {advice}"
+            )
 
 
 def with_extra_state(module: torch.nn.Module) -> dict[str, torch.nn.Module]:
     """Returns the layers that have extra state, by the key of that in a state_dict without wrappers."""
-    layers = ((path, layer) for path, layer in module.named_modules() if type(layer).get_extra_state is not torch.nn.Module.get_extra_state)
-    return {".".join(part for part in (*path.split("."), "_extra_state") if part not in _HIDDEN_PARTS): layer for path, layer in layers}
+    layers = (
+        (path, layer)
+        for path, layer in module.named_modules()
+        if type(layer).get_extra_state is not torch.nn.Module.get_extra_state
+    )
+    return {
+        ".".join(part for part in (*path.split("."), "_extra_state") if part not in _HIDDEN_PARTS): layer
+        for path, layer in layers
+    }
 
 
 def as_model_saves(module: torch.nn.Module, values: OrderedDict[str, Any]) -> OrderedDict[str, Any]:
@@ -77,7 +91,11 @@ def has_own_way(module: torch.nn.Module) -> bool:
 def has_own_way_in_fsdp(module: torch.nn.Module) -> bool:
     """Whether the user's code takes part in saving the parameters of FullyShardedDataParallel."""
     layers = list(layers_in(module))
-    own = [one for one in layers if not any(kind.__module__.startswith(("torch.distributed.", "torchmetrics.")) for kind in type(one).__mro__)]
+    own = [
+        one
+        for one in layers
+        if not any(kind.__module__.startswith(("torch.distributed.", "torchmetrics.")) for kind in type(one).__mro__)
+    ]
     return any(map(_is_fsdp, layers)) and _changes_state(own, ("state_dict", "_save_to_state_dict"))
 
 
@@ -87,9 +105,16 @@ def as_fsdp_saves(module: torch.nn.Module, values: Mapping[str, Any]) -> Any:
     for name, value in values.items():
         path, _, key = name.rpartition(".")
         layer = _inside_fsdp(module.get_submodule(path))
-        while not (key in layer._buffers or key in layer._parameters or key in vars(layer)):  # a wrapper forwards the name
+        while not (
+            key in layer._buffers or key in layer._parameters or key in vars(layer)
+        ):  # a wrapper forwards the name
             layer = _inside_fsdp(next(layer.children()))
-        given.append((Place(name, layer._buffers if key in layer._buffers else layer._parameters, key, key in layer._buffers), value))
+        given.append(
+            (
+                Place(name, layer._buffers if key in layer._buffers else layer._parameters, key, key in layer._buffers),
+                value,
+            )
+        )
     return state_with(module, given)
 
 
@@ -103,7 +128,9 @@ def _inside_fsdp(layer: Any) -> torch.nn.Module:
 
 def _changes_state(layers: list[torch.nn.Module], methods: tuple[str, ...]) -> bool:
     kinds = {type(layer) for layer in layers}
-    overrides = any(getattr(kind, method) is not getattr(torch.nn.Module, method) for kind in kinds for method in methods)
+    overrides = any(
+        getattr(kind, method) is not getattr(torch.nn.Module, method) for kind in kinds for method in methods
+    )
     return overrides or any(layer._state_dict_hooks for layer in layers)
 
 
@@ -124,7 +151,9 @@ def twin_of(module: torch.nn.Module, values: Collection[tuple[Place, Any]]) -> I
     each layer shares all of the layer's attributes but for its tables.
     """
     layers = {id(layer): layer for layer in layers_in(module)}
-    twins: dict[int, Any] = {key: None if is_average_of(layer, module) else object.__new__(type(layer)) for key, layer in layers.items()}
+    twins: dict[int, Any] = {
+        key: None if is_average_of(layer, module) else object.__new__(type(layer)) for key, layer in layers.items()
+    }
     twins = {key: twins[id(_inside_fsdp(layer))] for key, layer in layers.items()}
     tables: dict[int, tuple[dict[str, Any], str]] = {}
     for key, twin in twins.items():

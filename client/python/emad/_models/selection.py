@@ -38,7 +38,9 @@ def copying(chosen: Collection[str], names: Collection[str]) -> Selection:
     for name in sorted(chosen):
         if any(fnmatchcase(name, pattern) for pattern in patterns):
             continue
-        fitting = (pattern for pattern in _patterns_for(name) if not any(fnmatchcase(other, pattern) for other in others))
+        fitting = (
+            pattern for pattern in _patterns_for(name) if not any(fnmatchcase(other, pattern) for other in others)
+        )
         pattern = next(fitting, None)
         if pattern is None or len(patterns) == _RULES_MAX:
             return Selection(["copy=@marked"], frozenset(chosen))
@@ -56,14 +58,21 @@ def action_for(specification: str, name: str, is_marked: bool = False, is_float:
     """The action of the first rule that applies to a tensor, as SCHEDULES.md defines that; "" if none does."""
     for rule in specification.split(";")[1:]:
         action, _, pattern = (part.strip() for part in rule.partition("="))
-        if (is_marked if pattern == "@marked" else fnmatchcase(name, pattern)) and (is_float or not action.startswith("average")):
+        if (is_marked if pattern == "@marked" else fnmatchcase(name, pattern)) and (
+            is_float or not action.startswith("average")
+        ):
             return action
     return ""
 
 
 def _patterns_for(name: str) -> Iterator[str]:
     """Patterns that match a name, the most general first."""
-    if ";" not in name and name == name.strip() and len(name.encode()) <= _PATTERN_BYTES_MAX and glob.escape(name) == name:
+    if (
+        ";" not in name
+        and name == name.strip()
+        and len(name.encode()) <= _PATTERN_BYTES_MAX
+        and glob.escape(name) == name
+    ):
         yield from (f"*{name.rpartition('.')[2]}", re.sub(r"\d+", "*", name), name)
 
 

@@ -32,7 +32,9 @@ class _Saved(NamedTuple):
     is_in_stage: bool
 
 
-_open: weakref.WeakValueDictionary[int, Swap] = weakref.WeakValueDictionary()  # swaps that keep raw values, the earliest first
+_open: weakref.WeakValueDictionary[int, Swap] = (
+    weakref.WeakValueDictionary()
+)  # swaps that keep raw values, the earliest first
 
 
 class Swap:
@@ -53,7 +55,9 @@ class Swap:
         self._on_device = on_device
         self._stage: HostCopy | None = None
         self._stage_used = 0
-        self._tensors: dict[int, tuple[torch.Tensor, torch.Tensor, tuple[object, ...]]] = {}  # by id: each tensor, its former memory and key
+        self._tensors: dict[
+            int, tuple[torch.Tensor, torch.Tensor, tuple[object, ...]]
+        ] = {}  # by id: each tensor, its former memory and key
         self._places: list[tuple[Place, torch.Tensor]] = []
         self._saved: dict[tuple[object, ...], _Saved] = {}  # tied tensors are here once
 
@@ -93,7 +97,10 @@ class Swap:
                 self._stage = self._stages.borrow(self._vacate)
         with torch.inference_mode():
             # Widest elements first, so that all are aligned without gaps, and the weights fit into a stage exactly.
-            saved = {key: self._place(memory) for key, memory in sorted(new.items(), key=lambda item: -item[1].element_size())}
+            saved = {
+                key: self._place(memory)
+                for key, memory in sorted(new.items(), key=lambda item: -item[1].element_size())
+            }
             for memory, raw, _ in saved.values():
                 for target, value in [(raw, memory)] if memory.is_cpu else in_pieces(raw, memory):
                     target.copy_(value, non_blocking=not memory.is_cpu and has_streams(memory.device))
@@ -131,7 +138,9 @@ class Swap:
 
             with torch.inference_mode():
                 # The latest first: where tensors overlap, the earliest has the raw values.
-                upload.fill((home(memory) if later else memory, raw) for memory, raw, _ in reversed(self._saved.values()))
+                upload.fill(
+                    (home(memory) if later else memory, raw) for memory, raw, _ in reversed(self._saved.values())
+                )
             torch.clear_autocast_cache()
         for tensor, memory, key in self._tensors.values():
             if memory_key(tensor) != key:  # the block has converted or moved the model
@@ -156,7 +165,10 @@ class Swap:
 
     def _vacate(self) -> None:
         """Moves the raw values out of the stage, because the block pushes a snapshot or closes the EMA."""
-        self._saved = {key: _Saved(one.memory, one.raw.clone(), False) if one.is_in_stage else one for key, one in self._saved.items()}
+        self._saved = {
+            key: _Saved(one.memory, one.raw.clone(), False) if one.is_in_stage else one
+            for key, one in self._saved.items()
+        }
         self._end_loan()
 
     def _end_loan(self) -> None:

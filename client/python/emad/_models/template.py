@@ -19,7 +19,9 @@ from .loading import is_plain
 from .members import entries_in, layers_in
 from .modules import canonical_name
 
-_SMALL_BYTES = 1 << 16  # a larger tensor that is not in the state_dict is shared with the model until the module is made
+_SMALL_BYTES = (
+    1 << 16
+)  # a larger tensor that is not in the state_dict is shared with the model until the module is made
 
 
 class Template:
@@ -69,7 +71,9 @@ class _SharingLarge(torch.overrides.TorchFunctionMode):
     """Keeps copy.deepcopy() from copying large tensors that no layer has directly, such as those of a teacher in a list."""
 
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        is_copy = function is torch.Tensor.__deepcopy__ or (function is torch.Tensor.clone and "memory_format" in (kwargs or {}))
+        is_copy = function is torch.Tensor.__deepcopy__ or (
+            function is torch.Tensor.clone and "memory_format" in (kwargs or {})
+        )
         if is_copy and is_plain(args[0]) and not _is_small(args[0]):
             return args[0].detach()
         return function(*args, **(kwargs or {}))
@@ -86,7 +90,9 @@ def _stand_in(tensor: torch.Tensor, state: set[tuple[torch.device, int]]) -> tor
     return _of_kind(tensor, value)
 
 
-def _tensor_for(stand_in: torch.Tensor, own: torch.Tensor | None, device: torch.device, memo: dict[int, Any]) -> torch.Tensor:
+def _tensor_for(
+    stand_in: torch.Tensor, own: torch.Tensor | None, device: torch.device, memo: dict[int, Any]
+) -> torch.Tensor:
     """The module's tensor for one of the template. own: what the model has under its name by now."""
     if not is_plain(stand_in) and not stand_in.is_meta:
         kept: torch.Tensor = copy.deepcopy(own if own is not None and type(own) is type(stand_in) else stand_in, memo)

@@ -75,7 +75,9 @@ def as_attribute(names: Mapping[str, str], own: Iterable[str]) -> dict[str, str]
 
     found: dict[str, str] = {}
     for name, known in names.items():
-        pairs = (pair for pair in _modules_alike(name, known) if found.get(pair[0], pair[1]) == pair[1] and are_alike(*pair))
+        pairs = (
+            pair for pair in _modules_alike(name, known) if found.get(pair[0], pair[1]) == pair[1] and are_alike(*pair)
+        )
         module, other = next(pairs, (name, known))
         found[module] = other
     return found

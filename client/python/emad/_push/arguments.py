@@ -77,7 +77,9 @@ def enclosure_of(
     if weight is not None:
         enclosure.weight = float(weight)
     if loss is not None:
-        value = loss.detach() if hasattr(loss, "detach") else loss  # PyTorch warns if a tensor with a gradient becomes a number
+        value = (
+            loss.detach() if hasattr(loss, "detach") else loss
+        )  # PyTorch warns if a tensor with a gradient becomes a number
         enclosure.loss = pointer(c_double(float(value)))
     if metadata is not None:
         enclosure.metadata = json_text(metadata, "metadata", finite_only=False)

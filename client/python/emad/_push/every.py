@@ -49,12 +49,17 @@ class Every:
         found = self._trial.finding()
         try:
             self.chosen = agree(1 if found is None else choose_every(found.every, decay()))
-        except (Error, RuntimeError) as error:  # training continues, and 1 includes the steps at which other ranks take snapshots
+        except (
+            Error,
+            RuntimeError,
+        ) as error:  # training continues, and 1 includes the steps at which other ranks take snapshots
             self.chosen = 1
             _log.warning("'%s': using every=1, because the ranks could not agree on a value: %s", name, error)
         if self.chosen > 1:
             why = "pushes do not keep up on another rank" if found is None else _measured(found)
-            _log.warning("'%s': using every=%d from now on: %s. Pass every=1 to push at each update.", name, self.chosen, why)
+            _log.warning(
+                "'%s': using every=%d from now on: %s. Pass every=1 to push at each update.", name, self.chosen, why
+            )
 
     def watch(self, name: str, cost: Cost, is_snapshot: bool) -> None:
         """Counts an update once the value is chosen. cost: since the update before."""

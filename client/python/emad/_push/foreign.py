@@ -65,7 +65,12 @@ def _from_dlpack(tensor: Any) -> Any:
 class _DLTensor(ctypes.Structure):
     """The beginning of DLTensor in dlpack.h."""
 
-    _fields_ = (("data", ctypes.c_void_p), ("device", ctypes.c_int32 * 2), ("ndim", ctypes.c_int32), ("code", ctypes.c_uint8))
+    _fields_ = (
+        ("data", ctypes.c_void_p),
+        ("device", ctypes.c_int32 * 2),
+        ("ndim", ctypes.c_int32),
+        ("code", ctypes.c_uint8),
+    )
 
 
 class _AsBits:
@@ -73,7 +78,9 @@ class _AsBits:
 
     def __init__(self, tensor: Any) -> None:
         self._capsule = tensor.__dlpack__()
-        pointer_of = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.py_object, ctypes.c_char_p)(("PyCapsule_GetPointer", ctypes.pythonapi))
+        pointer_of = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.py_object, ctypes.c_char_p)(
+            ("PyCapsule_GetPointer", ctypes.pythonapi)
+        )
         header = _DLTensor.from_address(pointer_of(self._capsule, b"dltensor"))
         self.dtype = numpy_dtype(_DLPACK_DTYPES.get(header.code, ""))
         if self.dtype is not None:

@@ -27,13 +27,21 @@ class Seed:
     def __init__(self, registered: Sequence[Source], tensors: Sequence[Any], dtype: Any) -> None:
         """tensors: on the CPU. dtype: in which narrower tensors are seeded. None: the widest that is given for any of them."""
         given = [describe(source.name, tensor) for source, tensor in zip(registered, tensors)]
-        wider = {kind for (kind, _), source in zip(given, registered) if kind in ("F32", "F64") and _is_narrower(source.dtype, kind)}
+        wider = {
+            kind
+            for (kind, _), source in zip(given, registered)
+            if kind in ("F32", "F64") and _is_narrower(source.dtype, kind)
+        }
         wide = max(wider, default=None) if dtype is None else served_name(served_number(dtype))
         self.dtype = served_number(wide)
         self._sources = []
         for source, tensor, (kind, shape) in zip(registered, tensors, given):
             if wide is not None and kind in FLOATS and shape == source.shape and _is_narrower(source.dtype, wide):
-                tensor = tensor.detach().to("cpu", torch_dtype(wide)) if hasattr(tensor, "detach") else tensor.astype(numpy_dtype(wide))
+                tensor = (
+                    tensor.detach().to("cpu", torch_dtype(wide))
+                    if hasattr(tensor, "detach")
+                    else tensor.astype(numpy_dtype(wide))
+                )
             elif (kind, shape) != (source.dtype, source.shape):
                 source.check(tensor)
             self._sources.append(Source(source.name, tensor))
@@ -43,9 +51,15 @@ class Seed:
         """Seeds a profile, and waits for the outcome."""
         pointers = (c_void_p * max(1, len(self._sources)))(*(source.address for source in self._sources))
         result = _abi.CPushResult()
-        code = _library.load().emad_seed(handle, byref(options), pointers, _library.milliseconds(timeout), byref(result))
+        code = _library.load().emad_seed(
+            handle, byref(options), pointers, _library.milliseconds(timeout), byref(result)
+        )
         if code == _abi.EMAD_EVERSION and result.version:
-            warn("this daemon is too old to load an EMA in its own precision, so it is rounded to the model's dtype: upgrade it", ResumeWarning)
+            warn(
+                "this daemon is too old to load an EMA in its own precision, so it is rounded to the model's "
+                "dtype: upgrade it",
+                ResumeWarning,
+            )
         else:
             _library.check(code)
         return result

@@ -41,7 +41,9 @@ class Stages:
 
     def take(self, mapped: CStages, timeout: float, stage: c_uint32) -> None:
         """Sets `stage` to a free one. BusyError: there is none yet. RevokedError: the daemon has new stages, which must be mapped."""
-        _library.check(self.library.emad_stage_take(self._open_handle(), byref(mapped), milliseconds(timeout), byref(stage)))
+        _library.check(
+            self.library.emad_stage_take(self._open_handle(), byref(mapped), milliseconds(timeout), byref(stage))
+        )
 
     def give_back(self, mapped: CStages, stage: int) -> None:
         """Returns a stage without pushing it."""
@@ -50,7 +52,9 @@ class Stages:
     def push(self, step: int, mapped: CStages, stage: int, fill: Any, context: int) -> Error | None:
         """Has the library's thread call fill(context) and push the stage. Returns the failure of an earlier push."""
         handle = self._open_handle()
-        return begin_push(lambda: int(self.library.emad_stage_push_begin(handle, step, byref(mapped), stage, fill, context)))
+        return begin_push(
+            lambda: int(self.library.emad_stage_push_begin(handle, step, byref(mapped), stage, fill, context))
+        )
 
     def reserve(self) -> Error | None:
         """Has the library's thread wait for a free stage. Returns the failure of an earlier push."""

@@ -1,9 +1,9 @@
 """Held: what this process has of each tensor of a module, however PyTorch or DeepSpeed have spread the module.
 
-    fully_shard, tensor parallel   DTensors; fully_shard puts whole tensors in their place while the module computes
-    FullyShardedDataParallel       ranges of one flat parameter for each wrapped module
-    ZeRO-3                         parameters without elements, and beside each a range of its flattened values
-    Megatron                       plain tensors, whose places in the whole model placement.py finds
+fully_shard, tensor parallel   DTensors; fully_shard puts whole tensors in their place while the module computes
+FullyShardedDataParallel       ranges of one flat parameter for each wrapped module
+ZeRO-3                         parameters without elements, and beside each a range of its flattened values
+Megatron                       plain tensors, whose places in the whole model placement.py finds
 """
 
 from __future__ import annotations
@@ -136,8 +136,12 @@ def reshard(module: torch.nn.Module) -> None:
         if any(kind.__name__ == "FSDPModule" for kind in type(child).__mro__):
             child.reshard()
         handle = _handle_of(child)
-        own = None if handle is None else getattr(handle.flat_param, "_local_shard", None)  # None before the first forward pass
-        if own is not None and own.data_ptr() == handle.flat_param.data_ptr():  # else it is whole for the caller: summon_full_params()
+        own = (
+            None if handle is None else getattr(handle.flat_param, "_local_shard", None)
+        )  # None before the first forward pass
+        if (
+            own is not None and own.data_ptr() == handle.flat_param.data_ptr()
+        ):  # else it is whole for the caller: summon_full_params()
             handle.reshard(True)
     for parameter in parameters_in(module):
         if getattr(getattr(parameter, "ds_status", None), "name", "") == "AVAILABLE":

@@ -104,7 +104,9 @@ class Meeting:
             return
         call = self._next(f"{what}/{step}")
         answers: queue.SimpleQueue[bytes | RuntimeError] = queue.SimpleQueue()
-        limit: datetime.timedelta | None = getattr(self._store, "timeout", None)  # of init_process_group; an older PyTorch does not tell
+        limit: datetime.timedelta | None = getattr(
+            self._store, "timeout", None
+        )  # of init_process_group; an older PyTorch does not tell
         seconds = seconds if limit is None else min(seconds, limit.total_seconds())
         patience = Patience(seconds, is_renewed)
 
@@ -154,6 +156,10 @@ class Meeting:
     def _missing_at(self, call: str) -> str:
         """The processes that have not come to a call."""
         keys = [] if self._store is None else [f"emad/latest/{self._mark}/{rank}" for rank in range(len(self._names))]
-        latest = [self._store.compare_set(key, "", "-") for key in keys]  # get() would wait for a key that nobody has written
+        latest = [
+            self._store.compare_set(key, "", "-") for key in keys
+        ]  # get() would wait for a key that nobody has written
         names = [name for name, found in zip(self._names, latest) if found.decode() != call] or ["other ranks"]
-        return ", ".join(names[:_NAMED_MAX]) + (f" and {len(names) - _NAMED_MAX} others" if len(names) > _NAMED_MAX else "")
+        return ", ".join(names[:_NAMED_MAX]) + (
+            f" and {len(names) - _NAMED_MAX} others" if len(names) > _NAMED_MAX else ""
+        )

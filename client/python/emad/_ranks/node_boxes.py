@@ -118,7 +118,9 @@ def _gaps(shape: Shape, boxes: Sequence[tuple[Shape, Shape]]) -> Iterator[tuple[
     for index, end in enumerate(cuts[1:]):
         begin = cuts[index]
         behind = [
-            (offset[1:], extent[1:]) for (offset, extent), (low, high) in zip(boxes, ends) if low <= begin and end <= high
+            (offset[1:], extent[1:])
+            for (offset, extent), (low, high) in zip(boxes, ends)
+            if low <= begin and end <= high
         ]
         for offset, extent in _gaps(shape[1:], behind):
             yield (begin, *offset), (end - begin, *extent)

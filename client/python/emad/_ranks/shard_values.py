@@ -53,7 +53,9 @@ class Overwritten:
 
 
 @contextlib.contextmanager
-def overwriting(module: torch.nn.Module, stages: HostMemory | None = None, *, on_device: bool = False) -> Iterator[Overwritten]:
+def overwriting(
+    module: torch.nn.Module, stages: HostMemory | None = None, *, on_device: bool = False
+) -> Iterator[Overwritten]:
     """The module gets its raw weights back when the with block ends. The arguments are those of Swap."""
     with Swap(stages, on_device=on_device) as swap:
         try:
@@ -222,7 +224,9 @@ def gathered(module: torch.nn.Module, is_needed: Callable[[str], bool], is_kept:
     found = {}
     for name, one in held_of(Places(module)).items():
         if is_needed(name):
-            own = [(NodeBox(name, one.shape, box.offset, box.extent), box.in_own(one.own().detach())) for box in one.boxes]
+            own = [
+                (NodeBox(name, one.shape, box.offset, box.extent), box.in_own(one.own().detach())) for box in one.boxes
+            ]
             parts = transfer.share(own, None, lambda _: is_kept)
             if is_kept:
                 whole = put_together(torch.empty(one.shape, dtype=one.own().dtype, device="cpu"), parts)

@@ -27,7 +27,14 @@ Hooks = list[tuple[torch.nn.Module, dict[str, Any]]]
 def hooks_of(model: torch.nn.Module) -> Hooks:
     """Each layer with a copy of its tables of forward hooks, by their attributes."""
     return [
-        (layer, {key: table.copy() for key, table in vars(layer).items() if key.startswith(("_forward_hooks", "_forward_pre_hooks"))})
+        (
+            layer,
+            {
+                key: table.copy()
+                for key, table in vars(layer).items()
+                if key.startswith(("_forward_hooks", "_forward_pre_hooks"))
+            },
+        )
         for layer in layers_in(model)
     ]
 
@@ -84,7 +91,10 @@ class ShardedCopy(torch.nn.Module):
 
     def _add_unaveraged(self, state: dict[str, Any], prefix: str, _metadata: Any) -> None:
         state.update((prefix + place.state_name, place.raw().detach()) for place in self._left_out)
-        state.update((prefix + key, copy.deepcopy(layer.get_extra_state())) for key, layer in with_extra_state(self._lender[0]).items())
+        state.update(
+            (prefix + key, copy.deepcopy(layer.get_extra_state()))
+            for key, layer in with_extra_state(self._lender[0]).items()
+        )
 
     def _drop_unaveraged(self, state: dict[str, Any], prefix: str, *_: Any) -> None:
         for key in (*(place.state_name for place in self._left_out), *with_extra_state(self._lender[0])):

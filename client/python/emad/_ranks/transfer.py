@@ -52,15 +52,31 @@ def exchange(sent: Mapping[int, Parts], group: Any) -> list[tuple[NodeBox, torch
     own_rank, ranks = torch.distributed.get_rank(group), range(torch.distributed.get_world_size(group))
     others = {rank: parts for rank, parts in sent.items() if parts and rank != own_rank}
     offers: list[Any] = [None] * len(ranks)
-    torch.distributed.all_gather_object(offers, {rank: [(box, one.dtype) for box, one in parts] for rank, parts in others.items()}, group=group)
-    sizes = {(source, target): sum(itertools.starmap(_byte_count, boxes)) for source in ranks for target, boxes in offers[source].items()}
-    found = [[(box, torch.empty(box.extent, dtype=dtype, device="cpu")) for box, dtype in offer.get(own_rank, ())] for offer in offers]
+    torch.distributed.all_gather_object(
+        offers, {rank: [(box, one.dtype) for box, one in parts] for rank, parts in others.items()}, group=group
+    )
+    sizes = {
+        (source, target): sum(itertools.starmap(_byte_count, boxes))
+        for source in ranks
+        for target, boxes in offers[source].items()
+    }
+    found = [
+        [(box, torch.empty(box.extent, dtype=dtype, device="cpu")) for box, dtype in offer.get(own_rank, ())]
+        for offer in offers
+    ]
     outgoing, incoming = [_placed(others.get(rank, ())) for rank in ranks], list(map(_placed, found))
     peer_count = max(1, *map(len, offers), *Counter(target for _, target in sizes).values())
     step = max(1, pieces.PIECE_BYTES // 2 // peer_count)  # bytes for each pair of ranks at a time
     for begin in range(0, max(sizes.values(), default=0), step):
         counts = Counter({pair: min(step, size - begin) for pair, size in sizes.items() if size > begin})
-        _send_pieces(outgoing, incoming, begin, [counts[own_rank, rank] for rank in ranks], [counts[rank, own_rank] for rank in ranks], group)
+        _send_pieces(
+            outgoing,
+            incoming,
+            begin,
+            [counts[own_rank, rank] for rank in ranks],
+            [counts[rank, own_rank] for rank in ranks],
+            group,
+        )
     return [*sent.get(own_rank, ()), *itertools.chain(*found)]
 
 
@@ -78,9 +94,19 @@ def _placed(parts: Parts) -> _Placed:
     return list(zip(itertools.accumulate(map(len, shards), initial=0), shards))
 
 
-def _send_pieces(sent: list[_Placed], received: list[_Placed], begin: int, send_counts: list[int], receive_counts: list[int], group: Any) -> None:
+def _send_pieces(
+    sent: list[_Placed],
+    received: list[_Placed],
+    begin: int,
+    send_counts: list[int],
+    receive_counts: list[int],
+    group: Any,
+) -> None:
     """Exchanges so many bytes with each rank, from this offset on."""
-    source, target = (torch.empty(sum(counts), dtype=torch.uint8, device=rendezvous.device(group)) for counts in (send_counts, receive_counts))
+    source, target = (
+        torch.empty(sum(counts), dtype=torch.uint8, device=rendezvous.device(group))
+        for counts in (send_counts, receive_counts)
+    )
     for piece, shards in zip(source.split(send_counts), sent):
         for inside, values in _overlaps(piece, begin, shards):
             inside.copy_(values)
@@ -91,7 +117,9 @@ def _send_pieces(sent: list[_Placed], received: list[_Placed], begin: int, send_
 
 
 def _transmit(sent: _Placed, received: _Placed, byte_count: int, group: Any) -> None:
-    buffer = torch.empty(-(-min(byte_count, pieces.PIECE_BYTES) // 4), dtype=torch.int32, device=rendezvous.device(group))
+    buffer = torch.empty(
+        -(-min(byte_count, pieces.PIECE_BYTES) // 4), dtype=torch.int32, device=rendezvous.device(group)
+    )
     for begin in range(0, byte_count, pieces.PIECE_BYTES):
         words = buffer[: -(-(byte_count - begin) // 4)].zero_()
         for inside, values in _overlaps(words.view(torch.uint8), begin, sent):

@@ -300,7 +300,9 @@ def _without_state(facts: Facts) -> Decision:
     if run.is_created:
         return Decision(new, _reason_without_run(facts), count)
     if is_asked or facts.is_edited or not facts.is_training:
-        return _continued(facts, Reason.ASKED if is_asked or facts.updates or run.match is Match.NEWEST else Reason.UNPROVEN, run.step)
+        return _continued(
+            facts, Reason.ASKED if is_asked or facts.updates or run.match is Match.NEWEST else Reason.UNPROVEN, run.step
+        )
     return _by_weights(facts, count)
 
 
@@ -385,14 +387,20 @@ def _for_state(facts: Facts, loaded: Loaded) -> Decision:
         return Decision(Action.START_NEW, Reason.OTHER_STATE if run.step else Reason.NO_RUN, count)
     is_usable = facts.mismatch != "tensors" and not facts.is_shard_lost
     evidence = _evidence(run, facts, loaded) if is_usable else _Evidence.NONE
-    for index, archived in sorted(enumerate(facts.archived), key=lambda pair: _kinship(pair[1], facts, loaded), reverse=True)[:1]:
-        if _kinship(archived, facts, loaded) > max(_kinship(run, facts, loaded) if is_usable else _UNRELATED, _UNRELATED):
+    for index, archived in sorted(
+        enumerate(facts.archived), key=lambda pair: _kinship(pair[1], facts, loaded), reverse=True
+    )[:1]:
+        if _kinship(archived, facts, loaded) > max(
+            _kinship(run, facts, loaded) if is_usable else _UNRELATED, _UNRELATED
+        ):
             return Decision(Action.BRING_BACK, Reason.ARCHIVED_RUN, run=index)
     if is_usable and facts.mismatch == "layout" and (evidence or not loaded.has_ids):
         return Decision(Action.ADAPT, Reason.MISMATCH)
     if evidence is _Evidence.NONE:
         return Decision(Action.START_NEW, Reason.OTHER_STATE if run.step else Reason.NO_RUN, count)
-    decision = Decision(Action.RESTORE, Reason.OWN_STATE if evidence > _Evidence.POSSIBLE else Reason.PROBABLY_OWN_STATE, count)
+    decision = Decision(
+        Action.RESTORE, Reason.OWN_STATE if evidence > _Evidence.POSSIBLE else Reason.PROBABLY_OWN_STATE, count
+    )
     if loaded.updates is None:
         decision = replace(decision, updates=_count_of(run, facts))
     if loaded.has_header or facts.replaces:
@@ -421,7 +429,9 @@ def _evidence(run: Run, facts: Facts, loaded: Loaded) -> _Evidence:
             return _Evidence.RELATED
         if facts.may_load_weights and run.resembles and facts.mismatch == "none":
             return _Evidence.POSSIBLE
-    is_start = loaded.updates is None and (facts.optimizer == "fresh" or run.match is Match.INITIAL)  # as after timm's set()
+    is_start = loaded.updates is None and (
+        facts.optimizer == "fresh" or run.match is Match.INITIAL
+    )  # as after timm's set()
     if loaded.has_ids or run.step == 0 or is_start or not run.resembles:
         return _Evidence.NONE
     step = facts.optimizer_steps if loaded.step is None else loaded.step
@@ -430,7 +440,11 @@ def _evidence(run: Run, facts: Facts, loaded: Loaded) -> _Evidence:
     # Gaps that the script's every= does not explain come from every="auto", from a policy that skips, or from an outage.
     is_copied = not run.has_gaps if facts.every == 1 else loaded.updates is not None and loaded.updates == loaded.step
     is_checked = is_copied and not facts.are_weights_rounded and run.step - (step or run.step) < CHECKSUM_STEPS
-    return _Evidence.NONE if is_checked and run.match is not Match.UNTRACKED and not facts.has_own_function else _Evidence.POSSIBLE
+    return (
+        _Evidence.NONE
+        if is_checked and run.match is not Match.UNTRACKED and not facts.has_own_function
+        else _Evidence.POSSIBLE
+    )
 
 
 def _count_of(run: Run, facts: Facts) -> int:

@@ -53,14 +53,24 @@ def tell(name: str, facts: Facts, decision: Decision, cause: str) -> bool:
     cause: what the job has done with the EMA, if it was no update.
     """
     before, reason, updates = facts.current.step, decision.reason, decision.updates
-    kept = decision.step if decision.action is Action.ROLL_BACK else min(updates, updates if facts.current.shared is None else facts.current.shared)
+    kept = (
+        decision.step
+        if decision.action is Action.ROLL_BACK
+        else min(updates, updates if facts.current.shared is None else facts.current.shared)
+    )
     goes_back = decision.action in (Action.ROLL_BACK, Action.RESTORE) and kept < before
-    previous = (f"The part of the run from step {kept + 1} to {before} " if goes_back else f"The run as it was at step {before} ") + (
+    previous = (
+        f"The part of the run from step {kept + 1} to {before} "
+        if goes_back
+        else f"The run as it was at step {before} "
+    ) + (
         f"is archived; `emactl rollback {shlex.quote(name)} --aside` restores it"
         if facts.is_archiving
         else "is gone, because the daemon has no state directory"
     )
-    is_guess = decision.is_guess or (reason is Reason.PROBABLY_OWN_STATE and facts.loaded is not None and facts.loaded.updates is None)
+    is_guess = decision.is_guess or (
+        reason is Reason.PROBABLY_OWN_STATE and facts.loaded is not None and facts.loaded.updates is None
+    )
     is_exact, text = not is_guess, ""
     if decision.action is Action.START_NEW and reason in _NEW_RUN:
         is_exact = is_exact and facts.optimizer != "stepped"
@@ -74,7 +84,11 @@ def tell(name: str, facts: Facts, decision: Decision, cause: str) -> bool:
     elif reason is Reason.UNKNOWN_WEIGHTS:
         text = f"The weights match no step of this run, but training seems to resume it. {_position(facts, decision)}. {previous}. {EXACT}"
     elif reason is Reason.EARLIER_WEIGHTS:
-        text = _position(facts, decision) + (f". {previous}" if decision.step != before else "") + ("" if is_exact else f". {EXACT}")
+        text = (
+            _position(facts, decision)
+            + (f". {previous}" if decision.step != before else "")
+            + ("" if is_exact else f". {EXACT}")
+        )
     elif reason is Reason.RUN_IS_AHEAD:
         is_exact = False
         text = (
@@ -90,7 +104,9 @@ def tell(name: str, facts: Facts, decision: Decision, cause: str) -> bool:
     elif reason is Reason.ASKED and facts.resume == "auto" and before and not facts.updates:
         text = f"Resuming the EMA at step {updates}; resume='never' starts a new one"
     elif reason is Reason.ARCHIVED_RUN:
-        text = "Restored the archived run that this checkpoint belongs to" + (f". The run of step {before} is archived instead" if before else "")
+        text = "Restored the archived run that this checkpoint belongs to" + (
+            f". The run of step {before} is archived instead" if before else ""
+        )
     elif reason in (Reason.OWN_STATE, Reason.PROBABLY_OWN_STATE):
         text = f"Resuming the EMA at step {updates} from the loaded state"
         if goes_back and facts.is_archiving and not cause:  # as after any crash, so it needs no advice
@@ -101,7 +117,12 @@ def tell(name: str, facts: Facts, decision: Decision, cause: str) -> bool:
             text += ". The state does not say which run it is of, so emad assumes this one, and keeps its scores up to that step"
     elif reason is Reason.OTHER_STATE:
         text = f"The loaded EMA (step {updates}) is of another run. {previous}, with its scores"
-    if facts.loaded is not None and facts.loaded.is_narrow and updates and decision.action in (Action.RESTORE, Action.START_NEW):
+    if (
+        facts.loaded is not None
+        and facts.loaded.is_narrow
+        and updates
+        and decision.action in (Action.RESTORE, Action.START_NEW)
+    ):
         # Not a warning: the originals keep a 16-bit model's EMA in 16 bits, and their states lose nothing here.
         text += f"{'. ' if text else ''}The loaded values have 16 bits, so a float32 EMA that was saved in them is rounded. {EXACT}"
     if _is_rerun(facts, decision):

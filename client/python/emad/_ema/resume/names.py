@@ -74,8 +74,12 @@ class Use:
 
 _uses: dict[tuple[int, str], Use] = {}  # by process, because a forked child is another job
 _holders: weakref.WeakValueDictionary[int, Holder] = weakref.WeakValueDictionary()
-_locks: weakref.WeakValueDictionary[str | None, Any] = weakref.WeakValueDictionary()  # of the names that constructors are taking
-_promised: weakref.WeakValueDictionary[str, object] = weakref.WeakValueDictionary()  # free names, and the displaced EMAs that got them
+_locks: weakref.WeakValueDictionary[str | None, Any] = (
+    weakref.WeakValueDictionary()
+)  # of the names that constructors are taking
+_promised: weakref.WeakValueDictionary[str, object] = (
+    weakref.WeakValueDictionary()
+)  # free names, and the displaced EMAs that got them
 _lock = threading.RLock()  # of these tables
 
 
@@ -205,7 +209,11 @@ def free_name(client: Client, name: str, taker: object = None) -> str:
     """A name like this one that no run has. taker: while it lives, no other thread gets the same."""
     taken = {row["model"] for row in client.list()["models"]}
     with _lock:
-        free = next(one for one in (f"{name}-{number}" for number in itertools.count(2)) if one not in taken and _promised.get(one, taker) is taker)
+        free = next(
+            one
+            for one in (f"{name}-{number}" for number in itertools.count(2))
+            if one not in taken and _promised.get(one, taker) is taker
+        )
         if taker is not None:
             _promised[free] = taker
     return free
@@ -221,7 +229,9 @@ def _ask(client: Client, name: str, users: list[dict[str, Any]]) -> None:
 def _users(client: Client, name: str, rank: int, world: int) -> list[dict[str, Any]]:
     """What the daemon says of ranks that another process holds, and would lose to this one."""
     # A run that has ended is not asked for by its name, because the daemon would load it from disk.
-    if not client.status()["models"] or not any(row["model"] == name and row["ranks_attached"] for row in client.list()["models"]):
+    if not client.status()["models"] or not any(
+        row["model"] == name and row["ranks_attached"] for row in client.list()["models"]
+    ):
         return []
     try:
         rows: list[dict[str, Any]] = client.show(name)["ranks"]
@@ -237,5 +247,8 @@ def _are_lost(before: list[dict[str, Any]], now: list[dict[str, Any]]) -> bool:
     """Whether the hosts of these ranks no longer answer: their connections are open, but have been silent for far longer than ever."""
     heard = {row["epoch"]: row.get("heard_us") for row in before}
     return all(
-        row.get("remote") and row["heard_us"] == heard.get(row["epoch"]) and _PAUSES * row["pause_us"] < PATIENCE_SECONDS * 1e6 for row in now
+        row.get("remote")
+        and row["heard_us"] == heard.get(row["epoch"])
+        and _PAUSES * row["pause_us"] < PATIENCE_SECONDS * 1e6
+        for row in now
     )

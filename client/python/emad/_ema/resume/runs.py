@@ -116,13 +116,15 @@ def version_of(session: Session, run: Run, step: int, profiles: Iterable[str]) -
 def likeness_of(session: Session, stored: Tensors, values: Tensors) -> resemblance.Likeness:
     """How loaded values compare with stored ones. It is no collective."""
     weights = session.source.named()
-    return resemblance.likeness([
-        (kept, given, weight.dtype)
-        for name in weights.keys() - session.topology.further
-        if not canonical_name(name).startswith(session.source.unlisted)
-        for kept, given, weight in zip(*(boxes_in({name: tensors[name]}) for tensors in (stored, values, weights)))
-        if weight.is_floating_point() and (any(weight.stride()) or weight.numel() <= 1)
-    ])
+    return resemblance.likeness(
+        [
+            (kept, given, weight.dtype)
+            for name in weights.keys() - session.topology.further
+            if not canonical_name(name).startswith(session.source.unlisted)
+            for kept, given, weight in zip(*(boxes_in({name: tensors[name]}) for tensors in (stored, values, weights)))
+            if weight.is_floating_point() and (any(weight.stride()) or weight.numel() <= 1)
+        ]
+    )
 
 
 def has_version(session: Session, state: Incoming, step: int) -> bool:
@@ -141,9 +143,16 @@ def resemblance_votes(session: Session, values: Tensors) -> int:
     """How many of a sample of this rank's tensors resemble the run's EMA, less those that do not. No collective."""
     names = resemblance.choose({name: boxes[0] for name, boxes in parameters_of(session).items()})
     only = list(map(canonical_name, names)) if session.topology.plan is None else None
-    with contextlib.suppress(Error, LookupError, ValueError), session.client.view(session.name, tensors=only if session.client.is_remote else None, part=True) as view:
+    with (
+        contextlib.suppress(Error, LookupError, ValueError),
+        session.client.view(session.name, tensors=only if session.client.is_remote else None, part=True) as view,
+    ):
         ours = session.source.seed_of_view({name: view.tensor(name) for name in only or view if name in view})
-        votes = sum(resemblance.vote(*(boxes_in({name: one[name]})[0] for one in (ours, values))) for name in names if canonical_name(name) in view)
+        votes = sum(
+            resemblance.vote(*(boxes_in({name: one[name]})[0] for one in (ours, values)))
+            for name in names
+            if canonical_name(name) in view
+        )
         ours.clear()  # closing a view copies the tensors that are still referred to
         return votes
     return 0

@@ -88,16 +88,17 @@ def test_the_ema_is_imported_from_every_layout(daemon, client, name, tmp_path, k
 
 
 @pytest.mark.parametrize("kind", ["auto", "averaged-model"])
+@pytest.mark.parametrize("copied", [lambda state: state, dict], ids=["as-it-is", "copied"])
 @pytest.mark.parametrize("more", [{}, {"meta": {"epoch": 1}}, {"meta": {"iter": 5}}])
-def test_a_checkpoint_that_may_be_of_mmengine_is_refused(more, kind):
-    raw, average = {"weight": torch.zeros(2)}, {"weight": torch.ones(2)}
-    checkpoint = exchanged(raw, {"n_averaged": torch.tensor(5), **prefixed("module.", average)}, **more)
-    with pytest.raises(emad.ArgumentError):
-        emad.migrate.load(checkpoint, kind)
-    assert emad.migrate.load(checkpoint, key="state_dict").tensors["weight"].tolist() == [1, 1]
-
-
-def test_the_state_of_pytorchs_class_is_taken_as_it_is_called():
+def test_without_marks_of_mmengine_the_ema_is_taken_as_it_is_called(caplog, more, copied, kind):
     ema = torch.optim.swa_utils.AveragedModel(torch.nn.Linear(2, 2))
-    checkpoint = {"state_dict": torch.nn.Linear(2, 2).state_dict(), "ema_state_dict": ema.state_dict()}
-    torch.testing.assert_close(emad.migrate.load(checkpoint).tensors, ema.module.state_dict())
+    checkpoint = {"state_dict": torch.nn.Linear(2, 2).state_dict(), "ema_state_dict": copied(ema.state_dict()), **more}
+    torch.testing.assert_close(emad.migrate.load(checkpoint, kind).tensors, ema.module.state_dict())
+    assert ("mmengine" in caplog.text) == ("iter" in more.get("meta", {}))
+
+
+@pytest.mark.parametrize("mark", [{"message_hub": {}}, {"meta": {"mmengine_version": "0.10.7"}}])
+def test_a_checkpoint_of_mmengine_without_its_ema_is_refused(mark):
+    state = {"n_averaged": torch.tensor(5), "module.weight": torch.ones(2)}
+    with pytest.raises(emad.ArgumentError, match="lacks their averages"):
+        emad.migrate.load({"state_dict": {"other": torch.zeros(2)}, "ema_state_dict": state, **mark})

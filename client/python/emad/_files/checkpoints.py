@@ -182,15 +182,7 @@ def _is_exchanged(state: Mapping[str, Any], beside: Mapping[str, Any]) -> bool:
         return is_beside
     if "message_hub" in state or "mmengine_version" in meta:
         return True
-    fits_hook = bool(beside) and "n_averaged" in other
-    # As it is, PyTorch's own class fails in the hook's first validation. A copy of its state may be of any class.
-    is_of_pytorch = bool(metadata) and "emad" not in metadata
-    if "iter" in meta or (fits_hook and (meta or not is_of_pytorch)):
-        raise ArgumentError(
-            "it may be a checkpoint of mmengine, whose hook exchanges the EMA and the raw weights. If it is, "
-            "key='state_dict' (--key) takes the EMA, and otherwise key='ema_state_dict'"
-        )
-    if fits_hook:
+    if beside and "iter" in meta:  # mmengine writes this too, but so do other programs
         _log.warning("'ema_state_dict' was taken. If mmengine's hook has saved it, key='state_dict' (--key) is the EMA")
     return False
 

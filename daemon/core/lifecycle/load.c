@@ -223,6 +223,8 @@ static void publish(struct service *service, const struct instant *now, struct l
 	if (generation->next_count > 0)
 		profiles_resume(service, model, generation);
 	service_epochs_pass(service, generation->epoch);
+	/* A daemon that adopts this memory does not read the checkpoint, and must not start again with low epochs. */
+	model->segments.head->epoch = service->epoch_next - 1;
 }
 
 static void succeed(struct service *service, const struct instant *now, struct load *load)

@@ -71,6 +71,9 @@ static void registration_take(struct call *call, struct model *model, struct wis
 	/* New epochs are larger than the one that the peer names, unless that is so large that they would run out. */
 	if (lost_epoch >= service->epoch_next && lost_epoch < INT64_MAX / 2)
 		service_epochs_pass(service, lost_epoch);
+	/* A trainer with an epoch below that of earlier trainers would count as replaced when it registers again. */
+	if (model->facts.trained_since >= service->epoch_next)
+		service_epochs_pass(service, model->facts.trained_since);
 	service->asked_model = model->id;
 	undo_registering(call, model);
 	trainer_register(&model->ranks[wish->rank].trainer, &call->exchange->peer, &holder, service->epoch_next, lost_epoch);

@@ -315,6 +315,52 @@ START_TEST(the_newer_trainer_goes_on_whichever_comes_back_first)
 }
 END_TEST
 
+/* One daemon reads the run from disk, the next one adopts that memory, and only then does a trainer register. */
+START_TEST(a_trainer_is_newer_than_all_whose_run_it_finds_in_adopted_memory)
+{
+	const bool is_memory_of_older_daemon = _i == 1;
+	struct fake_trainer *old = yesterday(), *only = trainer_make(fake_manifest(0, 1), 0, 1);
+	struct fake_trainer *before = trainer_make(fake_manifest(0, 1), 0, 1);
+
+	crash();
+	join(before);
+	push(before, 10, 0);
+	checkpoint();
+	crash();
+	fake_average(&host, "net", NULL);
+	if (is_memory_of_older_daemon)
+		net()->segments.head->epoch = 0;
+	ck_assert_int_eq(fake_host_crash(&host), 0);
+	join(only);
+	ck_assert_uint_gt(only->epoch, before->epoch);
+	crash();
+	join_again(only, 10);
+	ck_assert_str_ne(push(only, 11, 0), "stale");
+	fake_host_expect(&host, fake_trainer_register(before), STATUS_EFENCED);
+	fake_host_expect(&host, fake_trainer_register(old), STATUS_EFENCED);
+}
+END_TEST
+
+/* The old trainer's epoch has grown with each crash, far beyond the one with which it began. */
+START_TEST(a_trainer_that_has_outlived_crashes_stays_older_than_one_in_adopted_memory)
+{
+	struct fake_trainer *old = yesterday(), *newer = trainer_make(fake_manifest(0, 1), 0, 1);
+
+	for (uint64_t step = 10; step < 13; step++) {
+		crash();
+		join_again(old, step - 1);
+		push(old, step, 0);
+		checkpoint();
+	}
+	crash();
+	fake_average(&host, "net", NULL);
+	ck_assert_int_eq(fake_host_crash(&host), 0);
+	join(newer);
+	fake_host_expect(&host, fake_trainer_register(old), STATUS_EFENCED);
+	ck_assert_str_ne(push(newer, 13, 0), "stale");
+}
+END_TEST
+
 START_TEST(the_newer_ranks_go_on_whichever_come_back_first)
 {
 	const bool is_other = _i == 1;
@@ -798,6 +844,8 @@ int main(void)
 	tcase_add_test(tcase, who_names_no_average_goes_on_with_what_there_is);
 	tcase_add_test(tcase, a_name_that_has_a_new_trainer_is_not_taken_back);
 	tcase_add_loop_test(tcase, the_newer_trainer_goes_on_whichever_comes_back_first, 0, 4);
+	tcase_add_loop_test(tcase, a_trainer_is_newer_than_all_whose_run_it_finds_in_adopted_memory, 0, 2);
+	tcase_add_test(tcase, a_trainer_that_has_outlived_crashes_stays_older_than_one_in_adopted_memory);
 	tcase_add_loop_test(tcase, the_newer_ranks_go_on_whichever_come_back_first, 0, 2);
 	tcase_add_loop_test(tcase, an_average_that_comes_late_stays_over_restarts_until_somebody_has_decided, 0, 8);
 	tcase_add_test(tcase, averages_that_came_late_get_no_manifest_of_this_one_and_are_not_gone_back_to);

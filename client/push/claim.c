@@ -336,6 +336,8 @@ void claim_end(struct registration *registration, bool has_finished)
 		struct reason ignored;
 
 		request_set(&request, finished, has_finished);
+		if (registration->passed_step > registration->average_step)
+			request_set(&request, step, registration->passed_step);
 		if (client_is_remote(registration->client))
 			(void)client_ask(registration->client, &request, wait_deadline(LEAVE_TIMEOUT_MS), NULL, NULL);
 		else if (client_exchange_on(registration->client, registration->connection, &(struct client_message){.request = &request},

@@ -232,8 +232,8 @@ const struct message_operation message_operations[OPERATION_COUNT] = {
 			.name = "release",
 			.access = ACCESS_READ,
 			.whose = WHOSE_REGISTRATION,
-			.optional = HAS(lease) | HAS(model) | HAS(rank) | HAS(epoch) | HAS(finished) | HAS(agent) |
-				    HAS(client),
+			.optional = HAS(lease) | HAS(model) | HAS(rank) | HAS(epoch) | HAS(finished) | HAS(step) |
+				    HAS(agent) | HAS(client),
 			.text = "end a lease, or a claim on stages",
 		},
 	[OP_ENGINE] =

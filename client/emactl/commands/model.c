@@ -153,7 +153,8 @@ const struct command COMMAND_LIST = {
 		"shares the state directory is training it), job (another daemon of this node has it: its batch job, or\n"
 		"empty), best (name, value, step and profile of the first score; null: none), marked_bytes (of checkpoints\n"
 		"that are marked as kept), closed (its trainers have finished and closed it), lost (updates that its trainer\n"
-		"has lost or skipped), missed_step (the newest step that was refused, lost or skipped; null: none).\n",
+		"has lost or skipped), missed_step (the newest step that was refused, lost or skipped; null: none),\n"
+		"final_step (the step at which training has finished, if that was not due for a push; else null).\n",
 	.examples = "  emactl list\n"
 		    "  emactl list --quiet | while read -r m; do emactl export \"$m\" -o \"${m##*/}\"; done\n"
 		    "  emactl list --json | jq -r 'select(.refused > 0).model'\n",

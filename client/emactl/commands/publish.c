@@ -35,7 +35,7 @@ static const struct command_option PUBLISH_OPTIONS[] = {
 	[PUBLISH_LIKE] = {"like", 'L', "BASE", "the Hugging Face model that engines know (required)"},
 	[PUBLISH_TO] = {"to", 'T', "DIR", "where to write the versions; created if missing (required)"},
 	[PUBLISH_EVERY] = {"every", 'e', "STEPS", "take the first version at or after each multiple of STEPS (default: 1)"},
-	[PUBLISH_UNTIL] = {"until-step", 'u', "STEP", "exit after a version of this step or later"},
+	[PUBLISH_UNTIL] = {"until-step", 'u', "STEP", "exit after a version of this step or later, or once training has finished there"},
 	[PUBLISH_KEEP] = {"keep", 'k', "N", "keep the newest N, and those that they need; 0: all (default: 10)"},
 	[PUBLISH_WHOLE] = {"whole-every", 'w', "N", "write one of N versions as a complete one (default: 10, or 1 if an engine needs it)"},
 	[PUBLISH_CHECKSUM] = {"checksum", 0, "NAME", "xxh3-128 (SGLang, the default) or adler32 (ModelExpress)"},
@@ -214,6 +214,9 @@ static int version_publish(struct publish *publish, struct emad_view *view)
 	emad_view_close(view);
 	if (code)
 		return version_wait_passes(code) ? 0 : output_library_error(publish->emactl, code);
+	/* The last version may be of a step before --until-step. */
+	if (publish->versions.end == END_CERTAIN && engines_need_complete(publish->engines))
+		publish->publication.complete_step = info.step;
 	code = version_write(publish, info.step, &result, &elapsed_us, &reason);
 	if (code && (output_is_broken() || atomic_load(&publish->interrupts.is_ending)))
 		return -1;
@@ -234,7 +237,7 @@ static int version_publish(struct publish *publish, struct emad_view *view)
 	reading = engines_reading(publish->engines);
 	if (published_trim(&publish->published, publish->keep, reading, &reason))
 		output_note(publish->emactl, "warning: %s", reason.text);
-	return emad_due_take(&publish->versions.due, result.info.step) ? 0 : -1;
+	return version_wait_take(&publish->versions, result.info.step, result.info.published_us) ? 0 : -1;
 }
 
 static int options_read(struct publish *publish, uint64_t *ret_every, uint64_t *ret_until)

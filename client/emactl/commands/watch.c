@@ -5,6 +5,7 @@
 
 #include "client/emactl/files/folder_export.h"
 #include "client/emactl/files/new_folder.h"
+#include "client/emactl/requests/fields.h"
 #include "client/emactl/tensors/model_or_file.h"
 #include "client/emactl/terminal/file_progress.h"
 #include "client/emactl/terminal/format_number.h"
@@ -26,7 +27,7 @@
 #include <sysexits.h>
 #include <unistd.h>
 
-enum { WATCH_EVERY, WATCH_EXEC, WATCH_DIR, WATCH_KEEP, WATCH_UNTIL, WATCH_END, WATCH_STOP, WATCH_DTYPE, WATCH_LIKE, WATCH_PART, WATCH_SCORE, WATCH_LOWER };
+enum { WATCH_EVERY, WATCH_EXEC, WATCH_DIR, WATCH_KEEP, WATCH_UNTIL, WATCH_END, WATCH_NEW, WATCH_STOP, WATCH_DTYPE, WATCH_LIKE, WATCH_PART, WATCH_SCORE, WATCH_LOWER };
 
 enum { PATH_BYTES = 4096, RUN_FAILED = 1 };
 
@@ -35,8 +36,9 @@ static const struct command_option WATCH_OPTIONS[] = {
 	[WATCH_EXEC] = {"exec", 'x', "COMMAND", "run this for each, with the EMA in a file; see above"},
 	[WATCH_DIR] = {"dir", 'C', "DIR", "where to write the files (default: .)"},
 	[WATCH_KEEP] = {"keep", 'k', "N", "keep the newest N files; 0: all (default: 1)"},
-	[WATCH_UNTIL] = {"until-step", 'u', "STEP", "exit after a version of this step or later"},
+	[WATCH_UNTIL] = {"until-step", 'u', "STEP", "exit after a version of this step or later, or once training has finished there"},
 	[WATCH_END] = {"until-end", 0, NULL, "exit after the last version, once the trainers have closed the run"},
+	[WATCH_NEW] = {"only-new", 0, NULL, "take only versions that are published after this command began"},
 	[WATCH_STOP] = {"stop-on-error", 0, NULL, "exit at the first evaluation that fails"},
 	[WATCH_DTYPE] = {"dtype", 'd', "DTYPE", "of the files: f64, f32, f16, bf16, f8_e4m3 or f8_e5m2"},
 	[WATCH_LIKE] = {"like", 'L', "BASE", "write directories like this Hugging Face model, as {dir}"},
@@ -59,7 +61,6 @@ struct watch {
 	uint64_t version; /* of the version that was printed last */
 	uint64_t run_count, failure_count;
 	int interrupted_by; /* the signal that asked for the end during a run */
-	bool is_stall_told;
 	struct evaluation evaluation;
 	struct emad_score score; /* identifies the version that is evaluated */
 };
@@ -137,9 +138,8 @@ static int version_keep(struct watch *watch, struct emad_view *view, char source
 		code = score_send(&watch->versions, &watch->score, &kept, NULL);
 	emad_view_close(view);
 	watch->score.is_followed = false;
-	if (kept.warning[0] && !watch->is_stall_told)
-		output_note(watch->emactl, "warning: %s", kept.warning);
-	watch->is_stall_told |= kept.warning[0] != '\0';
+	if (kept.warning[0])
+		evaluation_warn(&watch->evaluation, "%s", kept.warning);
 	return code ? code : score_send(&watch->versions, &watch->score, NULL, source);
 }
 
@@ -213,7 +213,7 @@ static int version_run(struct watch *watch, const char *file, const struct emad_
 	json_array_clear(watch->evaluation.warnings);
 	if (watch->exported.note[0] && watch->run_count == 0)
 		output_note(emactl, "%s", watch->exported.note);
-	if (watch->exported.warning[0] && (watch->run_count == 0 || emactl->is_json))
+	if (watch->exported.warning[0])
 		evaluation_warn(&watch->evaluation, "%s", watch->exported.warning);
 	status = evaluation_run(&watch->evaluation, placeholders, emactl->is_json ? STDERR_FILENO : STDOUT_FILENO, &result);
 	if (status)
@@ -436,7 +436,8 @@ static int watch_run(struct emactl *emactl)
 		/* With --score a version stays on disk, so that there is time to evaluate one profile after the other.
 		 */
 		.versions.takes_profiles = emactl->values[WATCH_SCORE] != NULL,
-		.versions.awaits_run = emactl->values[WATCH_EVERY] || emactl->values[WATCH_END],
+		.versions.awaits_run = emactl->values[WATCH_EVERY] || emactl->values[WATCH_END] || emactl->values[WATCH_NEW],
+		.versions.since_us = emactl->values[WATCH_NEW] ? fields_now_us() : 0,
 		.versions.ends_with_run = emactl->values[WATCH_END] != NULL,
 		.versions.takes_last = true,
 		.versions.is_to_keep = emactl->values[WATCH_SCORE] != NULL,
@@ -488,6 +489,8 @@ const struct command COMMAND_WATCH = {
 		"stays on the daemon's disk: see 'emactl scores' and 'emactl export --best'.\n"
 		"\n--until-end also exits if the run had finished before. After a trainer's crash it waits for the run to resume,\n"
 		"at most as long as --timeout says.\n"
+		"\nPass --only-new if you start the command together with the training. It then ignores an earlier run under the\n"
+		"name, and exits only after a new version. This host's clock decides what is new.\n"
 		"\nJSON: one object a line, with event: \"version\" has model, profile, step, version, updates, decay,\n"
 		"drift, lag, published_us, missed; \"run\" has model, profile, step, version, file, exit (null when a\n"
 		"signal ended it), signal, elapsed_us, value (of the first --score, or null), scores (all, by name),\n"
@@ -495,6 +498,7 @@ const struct command COMMAND_WATCH = {
 		"{\"warning\":{\"message\":...}} if the run had finished before the command began; --quiet omits that.\n",
 	.options = WATCH_OPTIONS,
 	.examples = "  emactl watch run42/net\n"
+		    "  emactl watch run42/net --only-new --until-end -x 'python3 evaluate.py {file}' & python3 train.py\n"
 		    "  emactl watch run42/net:slow --every 1000 --exec 'python3 evaluate.py {file} --step {step}'\n"
 		    "  emactl watch run42/net:ema,raw -e 1000 --score accuracy -x 'python3 evaluate.py {file}'\n"
 		    "  emactl watch run42/net -e 1000 --score fid=min --score clip=max -x 'python3 evaluate.py {file}'\n"
@@ -506,7 +510,8 @@ const struct command COMMAND_WATCH = {
 		 "  69  the daemon could not be reached at the start\n"
 		 "  73  the file cannot be created\n"
 		 "  74  writing failed\n"
-		 "  75  with --until-end: training was interrupted, and has not resumed within --timeout\n"
+		 "  75  with --until-end: training was interrupted, and has not resumed within --timeout;\n"
+		 "      with --only-new: no new version has come in that time\n"
 		 "  76  the daemon is too old for --until-end\n"
 		 "  77  this user may not use the daemon's socket\n",
 	.run = watch_run,

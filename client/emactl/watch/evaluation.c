@@ -43,7 +43,7 @@ int evaluation_init(struct evaluation *evaluation, const struct emactl *emactl, 
 {
 	int status = 0;
 
-	*evaluation = (struct evaluation){.emactl = emactl, .command = command, .warnings = json_array()};
+	*evaluation = (struct evaluation){.emactl = emactl, .command = command, .warnings = json_array(), .printed = json_object()};
 	for (unsigned i = 0; i < emactl->repeated_count && !status; i++)
 		status = metric_add(evaluation, emactl->repeated[i], is_lower);
 	return status;
@@ -52,6 +52,7 @@ int evaluation_init(struct evaluation *evaluation, const struct emactl *emactl, 
 void evaluation_finish(struct evaluation *evaluation)
 {
 	json_decref(evaluation->warnings);
+	json_decref(evaluation->printed);
 }
 
 void evaluation_warn(const struct evaluation *evaluation, const char *format, ...)
@@ -62,7 +63,9 @@ void evaluation_warn(const struct evaluation *evaluation, const char *format, ..
 	va_start(arguments, format);
 	vsnprintf(text, sizeof(text), format, arguments);
 	va_end(arguments);
-	output_note(evaluation->emactl, "warning: %s", text);
+	if (!json_object_get(evaluation->printed, text))
+		output_note(evaluation->emactl, "warning: %s", text);
+	json_object_set_new_nocheck(evaluation->printed, text, json_true());
 	json_array_append_new(evaluation->warnings, answer_text(text));
 }
 

@@ -25,6 +25,7 @@ struct evaluation {
 	struct metric metrics[REPEATED_COUNT_MAX];
 	bool has_wrong_keys; /* the latest run has printed only metrics that were not asked for, so it counts as failed */
 	json_t *warnings; /* owned; an array of all that were given, for --json */
+	json_t *printed;  /* owned; an object whose keys are the warnings that were printed */
 };
 
 /* Takes the metrics from the repeated option: NAME, NAME=min or NAME=max. is_lower: --lower was given. */
@@ -37,7 +38,7 @@ void evaluation_check(const struct evaluation *evaluation, const struct placehol
 /* Runs the command, with each placeholder also in the environment: {step} as EMAD_STEP. Its standard output goes to `output`. */
 int evaluation_run(struct evaluation *evaluation, const struct placeholder *placeholders, int output, struct command_result *ret_result);
 
-/* Prints a warning, and adds it to the evaluation's. */
+/* Prints a warning unless it was printed before, and adds it to the evaluation's. */
 void evaluation_warn(const struct evaluation *evaluation, const char *format, ...) __attribute__((format(printf, 2, 3)));
 
 /*

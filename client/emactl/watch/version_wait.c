@@ -8,12 +8,15 @@
 #include "client/emactl/requests/fields.h"
 #include "client/emactl/tensors/model_or_file.h"
 #include "client/emactl/terminal/format_number.h"
+#include "client/view/view.h"
+#include "proto/util/lineage.h"
 
 #include <inttypes.h>
 #include <string.h>
 #include <time.h>
 
 enum { SLICE_MS = 3000, RETRY_MS = 500 };
+enum { NOTHING_NEW = 1 }; /* beside the library's codes: the model has no version since since_us */
 
 static void pause_ms(int ms)
 {
@@ -40,6 +43,36 @@ static json_t *model_ask(const struct version_wait *versions)
 	}
 	json_decref(answer);
 	return found;
+}
+
+/* A number of a model's row; 0 if the row or the number is missing. */
+static uint64_t row_number(const json_t *row, const char *member)
+{
+	return (uint64_t)json_integer_value(json_object_get(row, member));
+}
+
+/* As model_ask, but NULL also if the model's newest version is older than since_us. */
+static json_t *new_model_ask(const struct version_wait *versions)
+{
+	json_t *row = model_ask(versions);
+
+	if (row_number(row, "last_update_us") >= versions->since_us)
+		return row;
+	json_decref(row);
+	return NULL;
+}
+
+/* The model's details; NULL: they cannot be had. The caller calls json_decref. */
+static json_t *details_ask(const struct version_wait *versions)
+{
+	json_t *shown = NULL;
+	json_error_t complaint;
+	char *json = NULL;
+
+	if (emad_show_json(versions->client, versions->model, versions->emactl->timeout_ms, &json) == 0)
+		shown = fields_parse(json, &complaint);
+	emad_free(json);
+	return shown;
 }
 
 int64_t version_wait_lag(const struct version_wait *versions)
@@ -114,6 +147,14 @@ static int model_find(struct version_wait *versions, struct emad_view_info *ret_
 		*ret_status = profiles_take(versions, profiles);
 	if (code || *ret_status)
 		return code;
+	/* An earlier run is not even opened, because it may have other profiles than the awaited one. */
+	if (versions->since_us > 0) {
+		json_t *row = new_model_ask(versions);
+
+		if (!row)
+			return NOTHING_NEW;
+		json_decref(row);
+	}
 	versions->instance = instance_ask(versions);
 	/* Looks at the first profile last, because its newest version says what is due. */
 	for (uint32_t i = versions->profile_count; i-- > 0 && !code;) {
@@ -129,13 +170,19 @@ static int model_find(struct version_wait *versions, struct emad_view_info *ret_
 /* Whether a call failed because the daemon or the model is not there. */
 static bool is_absent(int code)
 {
-	return code == EMAD_EAWAY || code == EMAD_ESHUTDOWN || code == EMAD_ENOMODEL;
+	return code == EMAD_EAWAY || code == EMAD_ESHUTDOWN || code == EMAD_ENOMODEL || code == NOTHING_NEW;
 }
 
 /* Whether a trainer is connected, here or on another node. */
 static bool is_attached(const json_t *row)
 {
 	return json_integer_value(json_object_get(row, "ranks_attached")) > 0 || json_is_string(json_object_get(row, "node"));
+}
+
+/* How a run without a trainer has come to its last step. An older daemon does not say whether the run is closed. */
+static bool is_interrupted(const json_t *row)
+{
+	return json_is_false(json_object_get(row, "closed"));
 }
 
 /* Whoever starts the command before a second experiment under a name would take the first one for it. */
@@ -148,7 +195,7 @@ static void past_tell(const struct version_wait *versions, uint64_t until)
 	if (json_unpack(row, "{s:I, s:I}", "step", &step, "last_update_us", &published_us) == 0 &&
 	    (is_closed || ((uint64_t)step >= until && !is_attached(row))))
 		output_warning(versions->emactl, "the run of %s had %s before this command began: its last update, step %lld, was %s",
-		               versions->model, is_closed ? "finished" : "ended", step,
+		               versions->model, is_closed ? "finished" : is_interrupted(row) ? "been interrupted" : "ended", step,
 		               format_age_us(fields_now_us(), (uint64_t)published_us).text);
 	json_decref(row);
 }
@@ -164,7 +211,9 @@ int version_wait_begin(struct version_wait *versions, const struct emactl *emact
 	versions->emactl = emactl;
 	versions->taken_step = UINT64_MAX;
 	while (is_absent(code = model_find(versions, &info, &status)) && wait_left_ms(deadline_ms) > 0) {
-		if (code != told)
+		if (code != told && code == NOTHING_NEW)
+			output_note(emactl, "waiting for a new version of %s", versions->model);
+		else if (code != told)
 			output_note(emactl, "%s; waiting for it to appear", emad_error());
 		told = code;
 		pause_ms(RETRY_MS);
@@ -173,13 +222,16 @@ int version_wait_begin(struct version_wait *versions, const struct emactl *emact
 	}
 	if (status)
 		return status;
+	if (code == NOTHING_NEW)
+		return output_error(emactl, EMAD_ETIMEOUT, "no new version of %s has come within --timeout. Pass a longer one, or "
+				    "leave out --only-new to take the newest that there is", versions->model);
 	if (code && code != EMAD_ENOVERSION && code != EMAD_EREVOKED) {
 		status = output_library_error(emactl, code);
 		if (is_absent(code) && !emactl->is_timeout_given)
 			output_note(emactl, "with --timeout SECONDS this command may be started before the training job");
 		return status;
 	}
-	if (versions->takes_last && !told)
+	if (versions->takes_last && !told && versions->since_us == 0)
 		past_tell(versions, until);
 	emad_due_begin(&versions->due, every, until, info.step);
 	return 0;
@@ -210,18 +262,14 @@ static bool is_trained(const struct version_wait *versions, const json_t *row)
 {
 	const char *state = json_string_value(json_object_get(row, "state"));
 	json_t *shown = NULL, *rank;
-	json_error_t complaint;
 	bool is_awaited = false;
-	char *json = NULL;
 	size_t i;
 
 	if (is_attached(row))
 		return true;
 	/* Only show knows who is expected back. A model that is only on disk has no trainer. */
-	if (state && strcmp(state, "memory") == 0 &&
-	    emad_show_json(versions->client, versions->model, versions->emactl->timeout_ms, &json) == 0)
-		shown = fields_parse(json, &complaint);
-	emad_free(json);
+	if (state && strcmp(state, "memory") == 0)
+		shown = details_ask(versions);
 	json_array_foreach(json_object_get(shown, "ranks"), i, rank)
 	{
 		is_awaited |= json_is_true(json_object_get(rank, "attached"));
@@ -243,26 +291,36 @@ static void end_judge(struct version_wait *versions, const json_t *row, uint64_t
 		versions->due.step = step;
 	} else if (versions->end != END_TOLD) {
 		versions->end = END_TOLD;
-		output_note(versions->emactl, "%s has ended at step %" PRIu64 "; waiting for it to resume",
-			    versions->model, step);
+		output_note(versions->emactl, "%s %s at step %" PRIu64 "; waiting for it to resume",
+			    versions->model, is_interrupted(row) ? "was interrupted" : "has ended", step);
 	}
 }
 
-/* For ends_with_run. row: NULL if the daemon or the model is away. -1: the last version was taken. */
-static int close_judge(struct version_wait *versions, const json_t *row)
+/* Whether the command ends with this run's last version. Training may have reached --until-step without a push of that step. */
+static bool is_finished(const struct version_wait *versions, const json_t *row)
+{
+	const uint64_t until = versions->due.until;
+	const bool is_reached = row_number(row, "final_step") >= until || row_number(row, "missed_step") >= until;
+
+	return json_is_true(json_object_get(row, "closed")) && (versions->ends_with_run || is_reached);
+}
+
+/* Makes the last version of a finished run due. -1: it was taken. */
+static int finish_judge(struct version_wait *versions, const json_t *row)
+{
+	versions->end = END_CERTAIN;
+	versions->due.step = row_number(row, "step");
+	/* During one evaluation, training may have gone back and come to the same step again. */
+	return versions->taken_step == versions->due.step && versions->taken_us == row_number(row, "last_update_us") ? -1 : 0;
+}
+
+/* For ends_with_run: limits the wait for a run that is not finished. row: NULL if the daemon or the model is away. */
+static int resume_judge(struct version_wait *versions, const json_t *row)
 {
 	const struct emactl *emactl = versions->emactl;
-	const json_t *closed = json_object_get(row, "closed"), *step = json_object_get(row, "step");
 
-	if (row && !closed)
+	if (row && !json_object_get(row, "closed"))
 		return output_error(emactl, EMAD_EVERSION, "this daemon is too old for --until-end: upgrade it, or use --until-step");
-	if (json_is_true(closed) && json_is_integer(step)) {
-		versions->end = END_CERTAIN;
-		versions->due.step = (uint64_t)json_integer_value(step);
-		/* During one evaluation, training may have gone back and come to the same step again. */
-		return versions->taken_step == versions->due.step &&
-		       versions->taken_us == (uint64_t)json_integer_value(json_object_get(row, "last_update_us")) ? -1 : 0;
-	}
 	if (is_attached(row))
 		versions->resume_ms = 0;
 	else if (versions->resume_ms == 0)
@@ -274,22 +332,40 @@ static int close_judge(struct version_wait *versions, const json_t *row)
 	return 0;
 }
 
-/* Notices what no request for a later step would: that training has gone back, or has ended. Returns as close_judge. */
+/* By now training may be some steps past the one from which it has resumed, so the run's lineage names that. */
+static void rollback_report(const struct version_wait *versions, uint64_t step)
+{
+	json_t *shown = details_ask(versions);
+	const char *text = json_string_value(json_object_get(shown, "lineage"));
+	struct lineage lineage;
+
+	if (text && lineage_parse(text, strlen(text), &lineage) && lineage_fork_step(&lineage) <= step)
+		output_note(versions->emactl, "training was rolled back to step %" PRIu64, lineage_fork_step(&lineage));
+	else
+		output_note(versions->emactl, "training has started again, and is at step %" PRIu64, step);
+	json_decref(shown);
+}
+
+/* Notices what no request for a later step would: that training has gone back, or has ended. Returns as version_wait_next. */
 static int run_look(struct version_wait *versions)
 {
-	json_t *row = model_ask(versions);
+	json_t *row = new_model_ask(versions);
 	/* The step of a loaded state says nothing about the training until its job has made an update. */
 	const json_t *value = json_object_get(row, "provisional") ? NULL : json_object_get(row, "step");
 	const uint64_t step = (uint64_t)json_integer_value(value);
 	int status;
 
 	if (json_is_integer(value) && emad_due_see(&versions->due, step))
-		output_note(versions->emactl, "training was rolled back to step %" PRIu64, step);
-	status = versions->ends_with_run ? close_judge(versions, row) : 0;
-	if (!json_is_integer(value) || !versions->takes_last)
-		versions->end = END_NONE;
-	else if (!status && !(versions->ends_with_run && json_is_true(json_object_get(row, "closed"))))
-		end_judge(versions, row, step);
+		rollback_report(versions, step);
+	if (json_is_integer(value) && is_finished(versions, row)) {
+		status = finish_judge(versions, row);
+	} else {
+		status = versions->ends_with_run ? resume_judge(versions, row) : 0;
+		if (!json_is_integer(value) || !versions->takes_last)
+			versions->end = END_NONE;
+		else if (!status)
+			end_judge(versions, row, step);
+	}
 	json_decref(row);
 	return status;
 }
@@ -327,6 +403,22 @@ static int failure_judge(struct version_wait *versions, int code)
 	return output_library_error(versions->emactl, code);
 }
 
+/* Waits for the due version. An earlier run may have got the name back; its versions count as missing. */
+static int due_open(const struct version_wait *versions, int timeout_ms, struct emad_view **ret_view)
+{
+	struct emad_view_info info;
+	const int code = (versions->is_to_keep ? emad_view_open_to_keep : emad_view_open_to_watch)(
+		versions->client, versions->model, versions->profiles[0], versions->due.step, timeout_ms, ret_view);
+
+	if (code)
+		return code;
+	view_facts(*ret_view, &info);
+	if (info.published_us >= versions->since_us)
+		return 0;
+	emad_view_close(*ret_view);
+	return EMAD_ENOVERSION;
+}
+
 int version_wait_next(struct version_wait *versions, struct emad_view **ret_view)
 {
 	int code, status = 0;
@@ -335,8 +427,7 @@ int version_wait_next(struct version_wait *versions, struct emad_view **ret_view
 		const bool is_ending = versions->end == END_SUSPECTED || versions->end == END_CERTAIN;
 		const int slice_ms = is_ending || versions->ends_with_run ? RETRY_MS : SLICE_MS;
 
-		code = (versions->is_to_keep ? emad_view_open_to_keep : emad_view_open_to_watch)(
-			versions->client, versions->model, versions->profiles[0], versions->due.step, slice_ms, ret_view);
+		code = due_open(versions, slice_ms, ret_view);
 		if (code == 0)
 			break;
 		status = failure_judge(versions, code);

@@ -24,6 +24,7 @@ struct version_wait {
 	bool awaits_run;     /* the caller's: a model that is not there is waited for, also without --timeout */
 	bool takes_last;     /* the caller's: the last version of a run is due, whatever its step is */
 	bool ends_with_run;  /* the caller's, with takes_last: no version follows the last one of a closed run */
+	uint64_t since_us;   /* the caller's: versions that were published before this time are ignored; 0: none is */
 	char profile_names[PROFILE_COUNT_MAX * (PROFILE_NAME_BYTES_MAX + 1)];
 	const char *profiles[PROFILE_COUNT_MAX]; /* in profile_names; NULL: the model's first */
 	uint32_t profile_count;
@@ -47,7 +48,7 @@ void version_wait_finish(struct version_wait *versions);
 
 /*
  * Waits for the next due version, for ever. *ret_view: a view of it without tensors. An exit status with the error printed: no
- * version can come any more. -1: nobody reads standard output any more, or the run is closed.
+ * version can come any more. -1: nobody reads standard output any more, or the awaited end of the run has come.
  */
 int version_wait_next(struct version_wait *versions, struct emad_view **ret_view);
 

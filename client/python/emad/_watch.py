@@ -33,7 +33,9 @@ _NO_END = 2**64 - 1
 class _End:
     """Makes the last version of a run due, whatever its step is, and then says that the run has ended."""
 
-    def __init__(self, is_awaited: bool) -> None:
+    def __init__(self, is_awaited: bool, since_us: int) -> None:
+        self.since_us = since_us
+        """Versions that were published before this time are ignored."""
         self.is_awaited = is_awaited
         """Whether the loop ends when the trainers have closed the run."""
         self.is_reached = False
@@ -48,12 +50,18 @@ class _End:
     def is_near(self) -> bool:
         return self.is_awaited or (self._step is not None and not self._is_told)
 
+    def is_finished(self, row: Optional[Dict[str, Any]], until_step: int) -> bool:
+        """Whether the loop ends with this run's last version. Training may have reached until_step without a push."""
+        if row is None or not row.get("closed"):
+            return False
+        return self.is_awaited or max(row.get("final_step") or 0, row.get("missed_step") or 0) >= until_step
+
     def see_closed(self, step: int, published: List[int], due: CDue) -> None:
         """During one evaluation, training may have gone back and come to the same step again, so the step alone does not tell."""
         self.is_reached = step == self.taken and sorted(published) == sorted(self.published)
         due.step = step
 
-    def see(self, model: str, step: Optional[int], due: CDue) -> None:
+    def see(self, model: str, step: Optional[int], due: CDue, is_interrupted: bool = False) -> None:
         """step: the newest, if no trainer is connected. One may push without a connection, so the step must be seen twice."""
         if step is None or step != self._step:
             self._step, self._is_told = step, False
@@ -61,7 +69,13 @@ class _End:
             due.step = step
         elif not self._is_told:
             self._is_told = True
-            _log.warning("'%s' has ended at step %d; waiting for it to resume", model, step)
+            how = "was interrupted" if is_interrupted else "has ended"
+            _log.warning("'%s' %s at step %d; waiting for it to resume", model, how, step)
+
+
+def now_us() -> int:
+    """The time by the clock with which daemons stamp their versions."""
+    return time.time_ns() // 1000
 
 
 def follow(
@@ -75,11 +89,15 @@ def follow(
     options: Dict[str, Any],
     is_scored: bool = False,
     until_end: bool = False,
+    since_us: int = 0,
 ) -> Iterator[View]:
     """view_of: Client.view; options: further arguments of it. daemons: the one, or all that average the model together.
 
     is_scored: each version is written to disk, and read from there. Then there may be several profiles: it is yielded in each.
+    since_us: earlier versions are ignored. The caller reads the clock, because a generator starts late.
     """
+    if since_us:
+        _wait_for_new(daemons, model, since_us, timeout)
     first, *others = [profile] if profile is None or isinstance(profile, str) else profile
     library = _library.load()
     instance: Optional[List[int]] = _instances(daemons)
@@ -92,11 +110,11 @@ def follow(
         if timeout is None and not until_end:
             raise
         instance = None  # the model's training may begin yet
-    if newest:
+    if newest and not since_us:
         _tell_past(daemons, model, until_step)
     library.emad_due_begin(byref(due), every, _NO_END if until_step is None else until_step, newest)
 
-    def open_due(left: float) -> View:
+    def open_any(left: float) -> View:
         if is_scored and len(daemons) == 1:
             return open_to_keep(daemons[0], model, first, due.step, left)
         for daemon in daemons:
@@ -104,7 +122,15 @@ def follow(
                 await_to_watch(daemon, model, first, due.step, left)
         return view_of(model, first, min_step=due.step, timeout=left, **({"tensors": []} if is_scored else options))
 
-    is_more, end = True, _End(until_end)
+    def open_due(left: float) -> View:
+        view = open_any(left)
+        if min(_published(versions_of(view))) < since_us:
+            view.close()
+            time.sleep(min(left, RETRY_SECONDS))
+            raise EmadTimeoutError(f"an earlier run has got the name '{model}' back, and no new version has come")
+        return view
+
+    is_more, end = True, _End(until_end, since_us)
     while is_more:
         view, instance = _next(open_due, daemons, model, due, instance, timeout, end)
         if view is None:
@@ -125,6 +151,23 @@ def follow(
                 yield opened
 
 
+def _wait_for_new(daemons: Sequence[Connection], model: str, since_us: int, timeout: Optional[float]) -> None:
+    """Opens no view, because an earlier run may have other profiles than the awaited one."""
+    deadline = None if timeout is None else time.monotonic() + timeout
+    while not all(_row(daemon, model, since_us) for daemon in daemons):
+        if deadline is not None and time.monotonic() >= deadline:
+            raise EmadTimeoutError(
+                f"no new version of '{model}' has come within {timeout:g} s: pass a longer timeout, "
+                "or leave out only_new to take the newest that there is"
+            )
+        time.sleep(RETRY_SECONDS)
+
+
+def _is_interrupted(rows: Sequence[Any]) -> bool:
+    """For a run without a trainer. An older daemon does not say whether the run is closed."""
+    return any(row.get("closed") is False for row in rows)
+
+
 def _tell_past(daemons: Sequence[Connection], model: str, until_step: Optional[int]) -> None:
     """An evaluator that starts before a second experiment under a name would take the first one for it."""
     rows = [row for daemon in daemons if (row := _row(daemon, model)) and row["step"] is not None]
@@ -135,7 +178,8 @@ def _tell_past(daemons: Sequence[Connection], model: str, until_step: Optional[i
         seconds = max(0, round(time.time() - max(row["last_update_us"] for row in rows) / 1e6))
         text = "the run of '%s' had %s before this watch began: its last update, step %d, was %s ago"
         age = f"{seconds} s" if seconds < 60 else datetime.timedelta(seconds=seconds)
-        _log.warning(text, model, "finished" if is_closed else "ended", step, age)
+        how = "finished" if is_closed else "been interrupted" if _is_interrupted(rows) else "ended"
+        _log.warning(text, model, how, step, age)
 
 
 def _keep(view: View, versions: List[_scores.Version]) -> Optional[str]:
@@ -241,7 +285,7 @@ def _instances_if_there(daemons: Sequence[Connection]) -> Optional[List[int]]:
 
 
 def _look(daemons: Sequence[Connection], model: str, due: CDue, end: _End) -> None:
-    rows = [_row(daemon, model) for daemon in daemons]
+    rows = [_row(daemon, model, end.since_us) for daemon in daemons]
     if any(row and row.get("provisional") for row in rows):
         end.see(model, None, due)  # the step of a loaded state says nothing about the training before an update
         return
@@ -250,11 +294,11 @@ def _look(daemons: Sequence[Connection], model: str, due: CDue, end: _End) -> No
         _library.load().emad_due_see(byref(due), min(steps))
     if end.is_awaited and any(row and "closed" not in row for row in rows):
         raise VersionError("this daemon is too old for until_end: upgrade it, or pass until_step")
-    if end.is_awaited and len(set(steps)) == 1 and all(row and row["closed"] for row in rows):
+    if len(set(steps)) == 1 and all(end.is_finished(row, due.until) for row in rows):
         end.see_closed(steps[0], [row["last_update_us"] for row in rows if row], due)
         return
     has_ended = len(steps) == len(rows) and len(set(steps)) == 1 and not any(map(_is_trained, daemons, rows))
-    end.see(model, steps[0] if has_ended else None, due)
+    end.see(model, steps[0] if has_ended else None, due, has_ended and _is_interrupted(rows))
 
 
 def _is_trained(daemon: Connection, row: Any) -> bool:
@@ -267,10 +311,10 @@ def _is_trained(daemon: Connection, row: Any) -> bool:
         return True
 
 
-def _row(daemon: Connection, model: str) -> Optional[Dict[str, Any]]:
-    """What the daemon's list says of the model; None if it is not there, or the daemon is away."""
+def _row(daemon: Connection, model: str, since_us: int = 0) -> Optional[Dict[str, Any]]:
+    """What the daemon's list says of the model; None if it is missing or older than since_us, or the daemon is away."""
     try:
         rows = daemon.list()["models"]
     except (AwayError, ShutdownError, EmadTimeoutError):
         return None
-    return next((row for row in rows if row["model"] == model), None)
+    return next((row for row in rows if row["model"] == model and (row["last_update_us"] or 0) >= since_us), None)

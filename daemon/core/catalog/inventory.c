@@ -209,6 +209,7 @@ int run_summary_make(const struct generation *manifest, struct run_summary *ret_
 		.refused = metadata->refused,
 		.lost = metadata->lost,
 		.missed_step = metadata->missed_step,
+		.final_step = metadata->final_step,
 		.fallback = metadata->fallback,
 		.fell_back = metadata->fell_back,
 		.provisional = metadata->provisional,

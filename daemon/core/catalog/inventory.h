@@ -46,7 +46,7 @@ struct run_summary {
 	struct owner owner;
 	uint64_t fallback; /* and fell_back: as in facts.h */
 	bool fell_back;
-	uint64_t refused, lost, missed_step; /* as in facts.h */
+	uint64_t refused, lost, missed_step, final_step; /* as in facts.h */
 	bool provisional; /* as in facts.h */
 	bool unnamed;
 	bool closed;   /* its trainers have finished */

@@ -97,7 +97,7 @@ void facts_fork(struct model_facts *facts, const struct host *host, uint64_t ste
 	/* The id fits JSON's signed integers, and is not 0. */
 	lineage_fork(&facts->lineage, host->random(host->context) % INT64_MAX + 1, step, end_version);
 	if (end_version != 0)
-		facts->missed_step = 0;
+		facts->missed_step = facts->final_step = 0;
 }
 
 bool facts_are_back_at(const struct model_facts *facts, uint64_t version)

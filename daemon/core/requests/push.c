@@ -257,6 +257,7 @@ static void run_reopen(struct model *model, const struct push *push)
 	if (!model->facts.closed || (newest && newest->step == push->step))
 		return;
 	model->facts.closed = false;
+	model->facts.final_step = 0;
 	saved_state_change(model);
 }
 

@@ -197,15 +197,16 @@ void remote_gone(struct service *service, const struct instant *now, struct rank
 		service->away_due_ms = rank->trainer.away_due_ms;
 }
 
-static void finished_note(struct model *model, uint32_t rank)
+static void finished_note(struct model *model, uint32_t rank, uint64_t final_step)
 {
 	model->ranks[rank].trainer.has_finished = true;
 	for (uint32_t r = 0; r < model->world; r++)
 		if (!model->ranks[r].trainer.has_finished)
 			return;
-	if (model->facts.closed || model_awaits_seed(model))
+	if ((model->facts.closed && final_step <= model->facts.final_step) || model_awaits_seed(model))
 		return;
 	model->facts.closed = true;
+	model->facts.final_step = final_step;
 	saved_state_change(model);
 }
 
@@ -237,7 +238,7 @@ int remote_release(struct call *call)
 	fallback_set(call->service, model, index, 0);
 	model->ranks[index].trainer.has_released = true;
 	if (call->request->finished && !is_preempted(call, &model->ranks[index].trainer))
-		finished_note(model, index);
+		finished_note(model, index, call->request->step);
 	service_mark_changed(call->service, model);
 	return 0;
 }

@@ -36,3 +36,14 @@ def test_a_version_of_the_same_number_may_be_another_one(client, emactl, daemon,
     assert tensors(local) == tensors(to / "weight_v000002")
     result = run("apply", to, "--to", local, "--number", 7)
     assert result.returncode == 66 and f"{to} has no version 7" in result.stderr and "the newest is 2" in result.stderr
+
+
+def test_publish_ends_when_training_has_finished_after_its_last_version(client, daemon, name, run, tmp_path):
+    like = Folder(tmp_path / "like")
+    training = Training(client, name, like)
+    training.push(9)
+    training.state["model.large.weight"] = training.state["model.large.weight"] * float("nan")
+    training.push(10)  # it is refused
+    training.trainer.close()
+    done = run("publish", name, "--like", like.path, "--to", tmp_path / "to", "--every", 5, "--until-step", 10)
+    assert done.returncode == 0 and "step 9" in done.stdout, done

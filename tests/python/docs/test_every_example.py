@@ -39,7 +39,6 @@ RUN_BY = {
         ],
         "tests/python/integrations/test_lm_eval.py": ["Hugging Face models"],
         "tests/python/integrations/test_framework_pages.py": ["Merge checkpoints"],
-        "tests/python/scores/test_next_run.py": ["Wait for the next run"],
     },
     "client/docs/distributed.md": {
         "tests/python/distributed/test_torchrun.py": [

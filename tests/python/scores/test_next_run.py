@@ -1,29 +1,67 @@
 """An evaluator that starts before the second experiment under a name."""
 
-import types
+import json
+import os
+import subprocess
 
-import emad
+import numpy as np
 import pytest
-import torch
-from pages import examples
+from conftest import WAIT_SECONDS
+
+RAW = "constant:decay=0"
 
 
-def experiment(client, value):
-    weights = {"w": torch.full((4,), value)}
-    with client.trainer("run42/net", weights, resume="never") as trainer:
-        trainer.push(10, weights, wait=True)
+def experiment(client, name, step, profile="ema"):
+    weights = {"w": np.full(2, step, np.float32)}
+    with client.trainer(name, weights, profiles={profile: RAW}, resume="never") as trainer:
+        trainer.push(step, weights, wait=True)
+
+
+def test_without_only_new_a_watch_takes_the_finished_run_and_says_so(client, name, caplog):
+    experiment(client, name, 10)
+    assert [view.step for view in client.watch(name, until_step=10)] == [10]
+    assert [record.funcName for record in caplog.records] == ["_tell_past"]
 
 
 @pytest.mark.long
-def test_a_watch_tells_of_a_finished_run_and_the_guide_s_loop_waits_for_the_next(own_daemon, caplog, monkeypatch):
-    monkeypatch.setenv("EMAD_SOCKET", own_daemon.url)
-    with emad.Client(own_daemon.url) as client:
-        experiment(client, 1.0)
-        assert [float(view["w"][0]) for view in client.watch("run42/net", until_step=10)] == [1]
-        assert [record.funcName for record in caplog.records] == ["_tell_past"]
+@pytest.mark.parametrize("ending", [["--until-end"], ["--until-step", "7"]])
+def test_the_command_ignores_the_earlier_run(client, daemon, name, emactl, ending):
+    experiment(client, name, 30, "other")
+    command = [emactl, "watch", f"{name}:ema", "--only-new", *ending]
+    environment = {**os.environ, "EMAD_SOCKET": daemon.url}
+    with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as watch:
+        try:
+            assert name in watch.stderr.readline()  # it says that it waits
+            experiment(client, name, 7)
+            lines = watch.communicate(timeout=WAIT_SECONDS)[0].splitlines()
+        finally:
+            watch.kill()
+    assert watch.returncode == 0
+    assert [line.split()[0] for line in lines] == ["STEP", "7"]
 
-        ((_, text),) = examples("client/docs/evaluation.md", "## Wait for the next run")
-        waits = []
-        clock = types.SimpleNamespace(sleep=lambda _: waits.append(len(waits) == 2 and experiment(client, 2.0)))
-        exec(text.replace("import time\n", ""), {"time": clock})  # noqa: S102
-        assert len(waits) == 3
+
+def test_the_command_gives_up_if_nothing_new_comes(client, daemon, name, run):
+    experiment(client, name, 30)
+    done = run("watch", name, "--only-new", "--until-end", "--timeout", 0.1, "--json", url=daemon.url)
+    assert (done.returncode, done.stdout) == (os.EX_TEMPFAIL, "")
+    assert "--only-new" in json.loads(done.stderr)["error"]["message"]
+
+
+@pytest.mark.long
+def test_the_command_ignores_an_earlier_run_that_gets_its_name_back(client, daemon, name, emactl, run):
+    experiment(client, name, 30)
+    command = [emactl, "watch", name, "--only-new", "--until-step", "20"]
+    environment = {**os.environ, "EMAD_SOCKET": daemon.url}
+    with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as watch:
+        try:
+            assert name in watch.stderr.readline()
+            experiment(client, name, 7)
+            assert [watch.stdout.readline().split()[0] for _ in range(2)] == ["STEP", "7"]
+            assert run("rollback", name, "--aside", url=daemon.url).returncode == 0
+            with pytest.raises(subprocess.TimeoutExpired):
+                watch.wait(1)
+            experiment(client, name, 20)
+            assert watch.stdout.readline().split()[0] == "20"
+            assert watch.wait(WAIT_SECONDS) == 0
+        finally:
+            watch.kill()

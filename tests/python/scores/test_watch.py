@@ -167,6 +167,49 @@ def test_python_yields_the_last_version_once(client, trainer, name, caplog):
             assert coming.result() == 100
 
 
+def crash(client, name, step):
+    state = {"w": numpy.zeros(2, numpy.float32)}
+    with pytest.raises(ZeroDivisionError), client.trainer(name, state) as trainer:
+        trainer.push(step, state, wait=True)
+        raise ZeroDivisionError
+
+
+@pytest.mark.long
+def test_a_killed_run_is_called_interrupted(watch, client, name, caplog):
+    crash(client, name, 73)
+    assert "had been interrupted" in watch(name, "--until-step", 73).end()[2]
+    assert "was interrupted at step 73" in watch(name, "--every", 50).process.stderr.readline().decode()
+    assert [view.step for view in client.watch(name, until_step=73)] == [73]
+    with pytest.raises(emad.TimeoutError):
+        list(client.watch(name, until_end=True, timeout=1.5))
+    assert "had been interrupted" in caplog.text and "ended" not in caplog.text
+
+
+@pytest.mark.long
+def test_it_names_the_step_from_which_training_has_resumed(watch, client, name):
+    state = {"w": numpy.zeros(2, numpy.float32)}
+    with client.trainer(name, state) as trainer:
+        trainer.push(20, state, wait=True)
+        client.checkpoint(name)
+        trainer.push(90, state, wait=True)
+        seen = watch(name, "--every", 90)
+        assert [seen.line().split()[0] for _ in range(2)] == ["STEP", "90"]
+        seen.process.send_signal(signal.SIGSTOP)
+    with client.trainer(name, state, start_step=21, rewind="back") as trainer:
+        trainer.push(35, state, wait=True)
+        seen.process.send_signal(signal.SIGCONT)
+        assert seen.process.stderr.readline().decode() == "training was rolled back to step 20\n"
+
+
+def test_a_warning_is_printed_once(watch, trainer, name, tmp_path):
+    trainer.push(1)
+    seen = watch(name, "--dir", tmp_path, "--exec", "true", "--score", "loss", "--until-step", 2)
+    assert seen.line().startswith("step 1,")
+    trainer.push(2)
+    status, _, errors = seen.end()
+    assert (status, errors.count("no number for loss")) == (0, 1)
+
+
 def test_watching_what_is_not_there_is_refused_at_once(watch, trainer, name):
     code, _, errors = watch("no/such").end()
     assert code == NO_INPUT and "there is no model 'no/such'" in errors

@@ -4,6 +4,7 @@
 #include "client/files/merge.h"
 
 #include "client/connection/error.h"
+#include "client/files/merge_quantized.h"
 #include "client/files/merge_weights.h"
 #include "client/files/sum.h"
 
@@ -94,6 +95,18 @@ static bool is_numbered(const struct parts *parts)
 	for (uint32_t i = 1; i < parts->count && is_alike; i++)
 		differs |= paths_compare(parts->items[0].path, parts->items[i].path, &is_alike) != 0;
 	return is_alike && differs;
+}
+
+bool merge_is_ordered(const struct emad_sum *sum)
+{
+	bool is_ordered = true;
+
+	for (size_t i = 1; i < sum->part_count && is_ordered; i++) {
+		bool is_alike;
+
+		is_ordered = paths_compare(sum->parts[i - 1].path, sum->parts[i].path, &is_alike) != 0 && is_alike;
+	}
+	return is_ordered || sum->is_by_step;
 }
 
 /* Checkpoints of the same step stay in the order in which they were given. */
@@ -200,6 +213,13 @@ int merge_parts(struct parts *parts, struct merge_output output, const struct em
 	return code;
 }
 
+int merge_write(const struct blend *blend, const char *path, uint64_t *ret_file_bytes, struct reason *reason)
+{
+	const int code = merge_quantized_check(blend, reason);
+
+	return code ? code : blend_write(blend, path, ret_file_bytes, reason);
+}
+
 int emad_merge(const char *const *paths, size_t path_count, const char *output,
                const struct emad_merge_options *options, struct emad_sum **ret_sum)
 {
@@ -214,7 +234,37 @@ int emad_merge(const char *const *paths, size_t path_count, const char *output,
 	for (size_t i = 0; i < path_count && code == 0; i++)
 		code = parts_add(&parts, paths[i], &reason);
 	if (code == 0)
-		code = merge_parts(&parts, (struct merge_output){output, blend_write}, options, ret_sum, &reason);
+		code = merge_parts(&parts, (struct merge_output){output, merge_write}, options, ret_sum, &reason);
+	parts_finish(&parts);
+	return error_report(code, &reason);
+}
+
+int emad_merge_plan(const char *const *paths, const uint64_t *steps, size_t path_count,
+                    const struct emad_merge_options *options, struct emad_sum **ret_sum)
+{
+	static const struct emad_merge_options DEFAULTS;
+	struct reason reason = {.text = ""};
+	struct parts parts = {0};
+	int code;
+
+	if (!options)
+		options = &DEFAULTS;
+	code = options_check(paths, path_count, options, &reason);
+	if (code == 0) {
+		parts.items = calloc(path_count, sizeof(*parts.items));
+		code = parts.items ? 0 : -ENOMEM;
+	}
+	for (uint32_t i = 0; i < path_count && code == 0; i++) {
+		parts.items[parts.count++] = (struct part){
+			.path = strdup(paths[i]), .has_step = steps != NULL, .step = steps ? steps[i] : 0, .given = i,
+		};
+		code = parts.items[i].path ? 0 : -ENOMEM;
+	}
+	/* Several checkpoints may be of one epoch. The numbers in their paths then decide. */
+	if (code == 0 && steps && is_numbered(&parts))
+		qsort(parts.items, parts.count, sizeof(*parts.items), by_path);
+	if (code == 0)
+		code = merge_parts(&parts, (struct merge_output){0}, options, ret_sum, &reason);
 	parts_finish(&parts);
 	return error_report(code, &reason);
 }

@@ -16,3 +16,12 @@ struct merge_output {
  * emad_merge. */
 int merge_parts(struct parts *parts, struct merge_output output, const struct emad_merge_options *options,
 		struct emad_sum **ret_sum, struct reason *reason);
+
+/* As blend_write, and refuses quantized weights that differ between the inputs: STATUS_EMANIFEST. */
+blend_writer merge_write;
+
+/* Whether steps or numbers in the paths have decided the order of a merge, and not only the caller. */
+bool merge_is_ordered(const struct emad_sum *sum);
+
+int emad_merge_plan(const char *const *paths, const uint64_t *steps, size_t path_count,
+		    const struct emad_merge_options *options, struct emad_sum **ret_sum);

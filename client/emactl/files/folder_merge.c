@@ -46,12 +46,21 @@ static const struct weights_folder *counterpart_of(const struct weights_folder *
 	return wanted->is_component ? NULL : checkpoint;
 }
 
-static const struct safetensors_entry *tensor_find(const struct weights_folder *folder, const char *name)
+/* Whether the tensors of two checkpoints' files are the same ones if they have the same names. */
+static bool may_correspond(const struct weights_part *a, const struct weights_part *b)
+{
+	return !(a->is_twin || b->is_twin) || strcmp(a->name, b->name) == 0;
+}
+
+/* Finds a tensor of `part` in another checkpoint. */
+static const struct safetensors_entry *tensor_find(const struct weights_folder *folder, const struct weights_part *part,
+						   const char *name)
 {
 	const struct safetensors_entry *found = NULL;
 
 	for (uint32_t i = 0; folder && i < folder->part_count && !found; i++)
-		found = safetensors_find(folder->parts[i].contents, name);
+		if (may_correspond(part, &folder->parts[i]))
+			found = safetensors_find(folder->parts[i].contents, name);
 	return found;
 }
 
@@ -67,7 +76,8 @@ static int tensors_check(const struct weights_folder *folder, const struct weigh
 
 		for (uint32_t k = 0; k < contents->entry_count && !code; k++)
 			code = blend_tensor_check((other ? other : checkpoint)->path, &contents->entries[k],
-						  tensor_find(other, contents->entries[k].name), reason);
+						  tensor_find(other, &folder->parts[i], contents->entries[k].name),
+						  reason);
 	}
 	for (uint32_t i = 0; i < folder->component_count && !code; i++)
 		code = tensors_check(folder->components[i], checkpoint, reason);
@@ -186,12 +196,13 @@ static int part_write(struct job *job, const struct weights_folder *like, const 
 
 			if (other == part)
 				blend.newest = blend.input_count;
-			if (other == part || shares_tensor(part->contents, other->contents))
+			if (other == part ||
+			    (may_correspond(part, other) && shares_tensor(part->contents, other->contents)))
 				inputs[blend.input_count++] =
 					(struct blend_input){other->path, job->blend->inputs[i].weight};
 		}
 	}
-	code = blend_write(&blend, path, &file_bytes, reason);
+	code = merge_write(&blend, path, &file_bytes, reason);
 	job->done_bytes += read_bytes(job, part);
 	job->file_bytes += file_bytes;
 	free(inputs);

@@ -17,6 +17,21 @@
 static const char INDEX_SUFFIX[] = ".safetensors.index.json", SUFFIX[] = ".safetensors";
 static const char INDEX_USUAL[] = "model.safetensors.index.json";
 
+static bool has_file(const struct weights_folder *folder, const char *name)
+{
+	char path[PATH_MAX];
+
+	snprintf(path, sizeof(path), "%s/%s", folder->path, name);
+	return access(path, F_OK) == 0;
+}
+
+/* Whether a file belongs to Mistral's copy of the model, whose tensors have other names and another order of rows. */
+static bool is_second_copy(const struct weights_folder *folder, const char *name)
+{
+	return strncmp(name, "consolidated", strlen("consolidated")) == 0 &&
+	       (has_file(folder, "model.safetensors") || has_file(folder, INDEX_USUAL));
+}
+
 static int part_add(struct weights_folder *folder, const char *name, struct reason *reason)
 {
 	struct weights_part *parts = realloc(folder->parts, (folder->part_count + 1) * sizeof(*parts)), *part;
@@ -108,7 +123,7 @@ static int parts_by_name(struct weights_folder *folder, struct dirent *const *en
 		const char *name = entries[i]->d_name;
 
 		if (name[0] != '.' && name_ends(name, SUFFIX) && !is_variant(name, entries, entry_count) &&
-		    !kept_files_is_training_state(name))
+		    !kept_files_is_training_state(name) && !is_second_copy(folder, name))
 			code = part_add(folder, name, reason);
 	}
 	if (!code && folder->part_count == 0)
@@ -118,8 +133,22 @@ static int parts_by_name(struct weights_folder *folder, struct dirent *const *en
 	return code;
 }
 
-/* Refuses a folder with two copies of a tensor, because nobody can say which one is meant. first: the first part to check. */
-static int twins_refuse(const struct weights_folder *folder, uint32_t first, struct reason *reason)
+/* Whether a folder without an index has its model in one file, and that is neither of these two. */
+static bool are_beside_model(const struct weights_folder *folder, const struct weights_part *a, const struct weights_part *b)
+{
+	static const char MODEL[] = "model.safetensors"; /* also the end of diffusers' and PEFT's names */
+	bool has_model = false;
+
+	for (uint32_t i = 0; i < folder->part_count && !folder->index; i++)
+		has_model |= strstr(folder->parts[i].name, MODEL) != NULL;
+	return has_model && !strstr(a->name, MODEL) && !strstr(b->name, MODEL);
+}
+
+/*
+ * Refuses a folder with two copies of a tensor of the model, because nobody can say which one is meant. Marks other files that
+ * share a name. first: the first part to check.
+ */
+static int twins_refuse(struct weights_folder *folder, uint32_t first, struct reason *reason)
 {
 	for (uint32_t i = first; i < folder->part_count; i++) {
 		const struct safetensors *contents = folder->parts[i].contents;
@@ -128,6 +157,10 @@ static int twins_refuse(const struct weights_folder *folder, uint32_t first, str
 			for (uint32_t before = 0; before < i; before++) {
 				if (!safetensors_find(folder->parts[before].contents, contents->entries[k].name))
 					continue;
+				if (folder->may_have_twins && are_beside_model(folder, &folder->parts[before], &folder->parts[i])) {
+					folder->parts[before].is_twin = folder->parts[i].is_twin = true;
+					continue;
+				}
 				return reason_set(reason, STATUS_ECORRUPT,
 				                  "tensor '%.80s' is in two files, %.80s and %.80s: leave one of them in %s",
 				                  contents->entries[k].name, folder->parts[before].name, folder->parts[i].name,
@@ -150,7 +183,8 @@ static int folder_fill(struct weights_folder *folder, struct reason *reason)
 	for (int i = 0; i < entry_count && !code; i++) {
 		const char *name = entries[i]->d_name;
 
-		if (name[0] == '.' || !name_ends(name, INDEX_SUFFIX) || (folder->index && strcmp(name, INDEX_USUAL) != 0))
+		if (name[0] == '.' || !name_ends(name, INDEX_SUFFIX) || (folder->index && strcmp(name, INDEX_USUAL) != 0) ||
+		    is_second_copy(folder, name))
 			continue;
 		free(folder->index);
 		folder->index = strdup(name);
@@ -170,14 +204,6 @@ static int folder_fill(struct weights_folder *folder, struct reason *reason)
 	return code;
 }
 
-static bool has_file(const struct weights_folder *folder, const char *name)
-{
-	char path[PATH_MAX];
-
-	snprintf(path, sizeof(path), "%s/%s", folder->path, name);
-	return access(path, F_OK) == 0;
-}
-
 static int tensors_filter(const struct dirent *entry)
 {
 	return entry->d_name[0] != '.' && name_ends(entry->d_name, SUFFIX) && !kept_files_is_training_state(entry->d_name);
@@ -193,19 +219,20 @@ static void part_finish(struct weights_part *part)
 
 /*
  * Adds the files that the index of a folder, or of its components, does not name, unless they repeat a tensor, as the
- * model in another dtype does. may_skip: files that cannot be read are left out, too.
+ * model in another dtype does. is_like: files that cannot be read are left out, too, and so is a second copy of the model,
+ * which a merge can average but an export cannot fill.
  */
-static int unlisted_add(struct weights_folder *folder, bool may_skip, struct reason *reason)
+static int unlisted_add(struct weights_folder *folder, bool is_like, struct reason *reason)
 {
 	struct dirent **entries = NULL;
-	const int entry_count = folder->index ? scandir(folder->path, &entries, tensors_filter, alphasort) : 0;
+	const int entry_count = scandir(folder->path, &entries, tensors_filter, alphasort);
 	int code = 0;
 
 	if (entry_count < 0)
 		return reason_set(reason, -errno, "cannot list %s: %s", input_file_name(folder->path), strerrordesc_np(errno));
 	for (int i = 0; i < entry_count; i++) {
 		const uint32_t place = folder->part_count;
-		bool is_new = !code;
+		bool is_new = !code && (is_second_copy(folder, entries[i]->d_name) ? !is_like : folder->index != NULL);
 
 		for (uint32_t k = 0; k < place && is_new; k++)
 			is_new = strcmp(folder->parts[k].name, entries[i]->d_name) != 0;
@@ -216,12 +243,12 @@ static int unlisted_add(struct weights_folder *folder, bool may_skip, struct rea
 			if (code || twins_refuse(folder, place, NULL))
 				part_finish(&folder->parts[--folder->part_count]);
 		}
-		code = may_skip && code != -ENOMEM ? 0 : code;
+		code = is_like && code != -ENOMEM ? 0 : code;
 		free(entries[i]);
 	}
 	free(entries);
 	for (uint32_t i = 0; i < folder->component_count && !code; i++)
-		code = unlisted_add(folder->components[i], may_skip, reason);
+		code = unlisted_add(folder->components[i], is_like, reason);
 	return code;
 }
 
@@ -328,11 +355,36 @@ static int served_fill(struct weights_folder *folder, struct reason *reason)
 
 static int like_fill(struct weights_folder *folder, struct reason *reason)
 {
-	int code = model_fill(folder, reason);
+	int code;
 
+	folder->may_have_twins = true;
+	code = model_fill(folder, reason);
 	if (!code)
 		code = unlisted_add(folder, true, reason);
 	return code ? code : folder_keep(folder, reason);
+}
+
+/* Whether a configuration, or that of a model within it, has the settings of transformers' or MLX's quantizers. */
+static bool has_quantizer(json_t *config)
+{
+	const char *key;
+	json_t *value;
+
+	json_object_foreach(config, key, value)
+	{
+		const bool is_called_so = strcmp(key, "quantization_config") == 0 || strcmp(key, "quantization") == 0;
+
+		if (json_is_object(value) && (is_called_so || has_quantizer(value)))
+			return true;
+	}
+	return false;
+}
+
+/* ModelOpt and the first releases of AutoGPTQ and AutoAWQ keep their settings in files of their own. */
+static bool is_quantized(const struct weights_folder *folder)
+{
+	return has_quantizer(folder->config) || has_file(folder, "hf_quant_config.json") ||
+	       has_file(folder, "quantize_config.json") || has_file(folder, "quant_config.json");
 }
 
 /* Refuses a folder or a component whose weights cannot be added up. */
@@ -341,7 +393,7 @@ static int mergeable_check(struct weights_folder *folder, struct reason *reason)
 	int code = 0;
 
 	config_read(folder);
-	if (json_is_object(json_object_get(folder->config, "quantization_config")))
+	if (is_quantized(folder))
 		return reason_set(reason, STATUS_EARGUMENT, "%s has quantized weights, which cannot be averaged: merge first, then quantize",
 		                  input_file_name(folder->path));
 	if (folder->part_count == 0 && folder->component_count == 0)
@@ -353,8 +405,10 @@ static int mergeable_check(struct weights_folder *folder, struct reason *reason)
 
 static int checkpoint_fill(struct weights_folder *folder, struct reason *reason)
 {
-	int code = model_fill(folder, reason);
+	int code;
 
+	folder->may_have_twins = true;
+	code = model_fill(folder, reason);
 	if (!code && !folder->components && has_file(folder, "modules.json"))
 		code = pipeline_fill(folder, reason);
 	if (!code)

@@ -14,6 +14,7 @@ struct weights_part {
 	struct safetensors *contents; /* the file's header */
 	struct input_file input;      /* closed between two reads, unless weights_folder_open_any has opened it */
 	bool is_unlisted;             /* it is saved apart from the model, as a head may be, and the index does not name it */
+	bool is_twin;                 /* another file beside the model has the same names, as LeRobot's statistics do */
 };
 
 struct weights_folder {
@@ -21,18 +22,20 @@ struct weights_folder {
 	char *index;      /* owned; the name of the index, or NULL */
 	json_t *metadata; /* owned; those of the index, or NULL */
 	uint32_t part_count;
-	struct weights_part *parts; /* owned; sorted by name, the unlisted ones last; no tensor is in two of them */
+	struct weights_part *parts; /* owned; sorted by name, the unlisted ones last; only twins share a name */
 	/* A diffusers pipeline has no parts, but folders with weights. One without parts has them in another format. */
 	uint32_t component_count;
 	struct weights_folder **components; /* owned */
 	bool is_component;
+	bool may_have_twins;
 	bool is_checkpoint; /* Hugging Face's Trainer has written it */
 	struct kept_files *files; /* owned; only for --like; those of a component include its weights */
 	json_t *config;           /* owned; the contents of config.json, or NULL; weights_folder_open does not read it */
 };
 
 /*
- * Reads the index, and the headers of the files that it names. Without an index: of all *.safetensors. -ENOENT: there are none.
+ * Reads the index, and the headers of the files that it names. Without an index: of all *.safetensors but Mistral's
+ * second copy of the model. -ENOENT: there are none.
  * STATUS_ECORRUPT, -errno, -ENOMEM, each with a sentence that names the file.
  */
 int weights_folder_open(const char *path, struct weights_folder **ret_folder, struct reason *reason);

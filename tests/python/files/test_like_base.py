@@ -82,6 +82,31 @@ def test_a_head_that_is_tied_in_the_base_gets_the_ema(base, export):
     numpy.testing.assert_equal(written["head.weight"], values[0])
 
 
+def test_files_of_statistics_with_the_same_names_are_copied(base, export, tmp_path):
+    """LeRobot saves two of them beside a policy."""
+    base(BODY)
+    files = {f"{kind}.safetensors": values_of(["action.mean"], seed) for seed, kind in enumerate(("pre", "post"))}
+    for file, statistics in files.items():
+        safetensors.save_file(statistics, tmp_path / "base" / file)
+    values, done, _ = export(BODY)
+    assert done.returncode == 0, done.stderr
+    for file, expected in {**files, "model.safetensors": dict(zip(BODY, values))}.items():
+        numpy.testing.assert_equal(safetensors.load_file(tmp_path / "out" / file), expected)
+
+
+@pytest.mark.parametrize("has_index", [False, True])
+def test_mistrals_second_copy_is_left_out(base, export, tmp_path, has_index):
+    base(BODY)
+    native = values_of([BODY[0], "output.weight"], 2)
+    safetensors.save_file(native, tmp_path / "base/consolidated.safetensors")
+    if has_index:
+        index = {"weight_map": dict.fromkeys(native, "consolidated.safetensors")}
+        (tmp_path / "base/consolidated.safetensors.index.json").write_text(json.dumps(index))
+    values, done, written = export(BODY)
+    assert done.returncode == 0 and not list(tmp_path.glob("out/consolidated*")), done.stderr
+    numpy.testing.assert_equal(written, dict(zip(BODY, values)))
+
+
 HEAD = ["v_head.summary.weight", "v_head.summary.bias"]
 
 

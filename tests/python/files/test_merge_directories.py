@@ -149,6 +149,64 @@ def test_what_cannot_be_merged_or_written_is_refused(run, tmp_path):
     assert sorted(tmp_path.iterdir()) == [a, b]
 
 
+@pytest.mark.parametrize(
+    ("file", "settings"),
+    [
+        ("config.json", {"text_config": {"quantization_config": {"quant_method": "fp8"}}}),
+        ("config.json", {"quantization": {"group_size": 64, "bits": 4}}),
+        ("hf_quant_config.json", {"quantization": {"quant_algo": "FP8"}}),
+        ("quantize_config.json", {"bits": 4}),
+    ],
+    ids=["nested", "mlx", "modelopt", "gptq"],
+)
+def test_quantized_directories_are_refused(run, tmp_path, file, settings):
+    folders = [save(tmp_path / f"step-{step}", values_of(step)) for step in range(2)]
+    (folders[0] / file).write_text(json.dumps(settings))
+    done = run("merge", *folders, "-o", tmp_path / "merged")
+    assert done.returncode == USAGE and "quantized" in done.stderr
+    assert sorted(tmp_path.iterdir()) == folders
+
+
+@pytest.mark.parametrize("inner", ["", "model.safetensors"])
+@pytest.mark.parametrize(("called", "dtype"), [("qweight", "i4"), ("weight", "u4"), ("weight_packed", "u1")])
+def test_quantized_tensors_are_refused_unless_they_are_frozen(run, tmp_path, called, dtype, inner):
+    frozen = numpy.ones((200, 100), dtype)
+    trained = frozen.copy()
+    trained[-1, -1] = 2
+    inputs = [
+        save(tmp_path / f"step-{step}", {**values_of(step), f"proj.{called}": packed}) / inner
+        for step, packed in enumerate((frozen, frozen, trained))
+    ]
+    done = run("merge", *inputs, "-o", tmp_path / "merged")
+    assert done.returncode == DATA and f"'proj.{called}' is quantized" in done.stderr
+    assert len(list(tmp_path.iterdir())) == len(inputs)
+    assert run("merge", *inputs[:2], "-o", tmp_path / "merged").returncode == 0
+
+
+def test_files_beside_the_model_may_have_the_same_tensor_names(run, tmp_path):
+    """LeRobot saves the statistics of a policy's input and output so."""
+    folders = [save(tmp_path / f"step-{step}", values_of(step)) for step in range(2)]
+    sizes = {"normalizer.safetensors": 2, "unnormalizer.safetensors": 4}
+    for file, size in sizes.items():
+        for seed, folder in enumerate(folders):
+            safetensors.save_file(values_of(seed, ["action.mean"], size), folder / file)
+    assert run("merge", *folders, "-o", tmp_path / "merged").returncode == 0
+    for file in sizes:
+        merged, *given = (safetensors.load_file(one / file)["action.mean"] for one in (tmp_path / "merged", *folders))
+        numpy.testing.assert_allclose(merged, numpy.mean(given, 0), atol=1e-6)
+    safetensors.save_file(values_of(0), folders[0] / "copy.safetensors")
+    assert "is in two files" in run("merge", *folders, "--dry-run").stderr
+
+
+@pytest.mark.parametrize("shards", [1, 2])
+def test_mistrals_second_copy_gets_its_own_mean(run, tmp_path, shards):
+    folders = [save(tmp_path / f"step-{step}", values_of(step), shards) for step in range(2)]
+    for seed, folder in enumerate(folders):
+        safetensors.save_file(values_of(seed, ["output.weight"]), folder / "consolidated.safetensors")
+    assert run("merge", *folders, "-o", tmp_path / "merged").returncode == 0
+    assert_mean(tmp_path / "merged", folders)
+
+
 @pytest.mark.long
 def test_a_model_that_is_larger_than_the_memory_is_merged(emactl, tmp_path):
     folders = [save(tmp_path / f"step-{step}", values_of(step, NAMES[:2], 5_000_000), 2) for step in range(2)]

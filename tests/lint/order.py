@@ -66,6 +66,7 @@ PACKAGE_LAYERS = (
     "_connection",
     "_scores",
     "_sums",
+    "_emactl",
     "_view",
     "_watch",
     "_publish",

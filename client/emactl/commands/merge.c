@@ -6,7 +6,7 @@
 #include "client/emactl/commands/sum_report.h"
 #include "client/emactl/files/folder_merge.h"
 #include "client/emactl/files/foreign_file.h"
-#include "client/emactl/files/weights_name.h"
+#include "client/emactl/files/torch_file.h"
 #include "client/emactl/terminal/file_progress.h"
 #include "client/emactl/terminal/format_number.h"
 #include "client/emactl/terminal/table.h"
@@ -82,7 +82,7 @@ static int merge_make(const struct emactl *emactl, const struct emad_merge_optio
 	__typeof__(emad_merge) *const merge = is_directory(paths[0]) ? folder_merge : emad_merge;
 	struct emad_sum *sum = NULL;
 	struct file_progress copying;
-	int code, status;
+	int code, status = 0;
 
 	/* The first call writes no file. So its errors are about the inputs, and those of the second about the output. */
 	code = merge(paths, emactl->argument_count, NULL, &options, &sum);
@@ -93,19 +93,24 @@ static int merge_make(const struct emactl *emactl, const struct emad_merge_optio
 	if (foreign_file_is_part(paths[0]) && report.file && !foreign_file_is_part(report.file))
 		output_note(emactl, "%s is one of several files of a model: pass the directories to merge all of it", paths[0]);
 	if (report.file) {
+		const struct torch_file_staged staged = torch_file_staged(report.file);
+		const bool is_file = merge == emad_merge;
+
 		emad_sum_free(sum);
 		sum = NULL;
 		file_progress_begin(&copying, emactl);
 		options.progress = file_progress_progress;
 		options.context = &copying;
-		code = merge(paths, emactl->argument_count, report.file, &options, &sum);
+		code = merge(paths, emactl->argument_count, is_file ? staged.path : report.file, &options, &sum);
 		file_progress_end(&copying, code);
 		if (code)
 			return file_progress_error(emactl, code);
+		status = is_file ? torch_file_finish(emactl, report.file, &sum->file_bytes) : 0;
 		report.elapsed_us = progress_elapsed_us(&copying.progress);
 	}
 	report.sum = sum;
-	status = merge_report(emactl, options.shape, &report);
+	if (!status)
+		status = merge_report(emactl, options.shape, &report);
 	emad_sum_free(sum);
 	return status;
 }
@@ -123,7 +128,7 @@ static int merge_run(struct emactl *emactl)
 		                    "merge writes its file atomically, so it cannot write to standard output");
 	if (is_directory(emactl->arguments[0]) && options.dtype)
 		return output_error(emactl, EMAD_EARGUMENT, "a merged directory keeps the dtypes that its configuration names: omit --dtype");
-	status = is_directory(emactl->arguments[0]) ? 0 : weights_name_check(emactl, output);
+	status = is_directory(emactl->arguments[0]) ? 0 : torch_file_check(emactl, emactl->values[MERGE_DRY_RUN] ? NULL : output);
 	return status ? status : merge_make(emactl, &options);
 }
 

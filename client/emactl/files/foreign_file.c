@@ -18,22 +18,26 @@
 #include <unistd.h>
 
 /* Python looks for no modules in the current folder, because it may hold a stranger's files. */
-static const char PROGRAM[] = "import sys; sys.path[:] = [folder for folder in sys.path if folder]; "
-			      "from emad.migrate import main; sys.exit(main())";
+static const char PROGRAM[] = "import importlib, sys; sys.path[:] = [folder for folder in sys.path if folder]; "
+			      "sys.exit(importlib.import_module(sys.argv.pop(1)).main())";
 
 static const char INSTALL[] = "it is read by emad's Python package with PyTorch, which python3 does not find here: activate the "
 			      "environment that you train in, or run \"pip install 'client/python[migrate]'\" in emad's source directory";
 
-/* PyTorch's own files begin as zip archives do, or as pickles of protocol 2 and later. */
-static bool is_pickled(const char *path)
+/*
+ * PyTorch's own files begin as zip archives do, or as pickles of protocol 2 and later. The size of a safetensors header may look
+ * like the latter, but JSON follows it.
+ */
+bool foreign_file_is_pickled(const char *path)
 {
-	uint8_t first[4] = {0};
-	FILE *file = fopen(path, "re");
+	uint8_t first[9] = {0};
+	struct stat facts;
+	FILE *file = stat(path, &facts) == 0 && S_ISREG(facts.st_mode) ? fopen(path, "re") : NULL;
 	size_t count = file ? fread(first, 1, sizeof(first), file) : 0;
 
 	if (file)
 		fclose(file);
-	return count == sizeof(first) &&
+	return count >= 4 && first[8] != '{' &&
 	       (memcmp(first, "PK\3\4", 4) == 0 || (first[0] == 0x80 && first[1] >= 2 && first[1] <= 5));
 }
 
@@ -55,8 +59,7 @@ bool foreign_file_is(const char *path)
 
 	if (stat(path, &facts) != 0)
 		return false;
-	return S_ISDIR(facts.st_mode) || foreign_file_is_part(path) || name_ends(path, ".json") ||
-	       (S_ISREG(facts.st_mode) && is_pickled(path));
+	return S_ISDIR(facts.st_mode) || foreign_file_is_part(path) || name_ends(path, ".json") || foreign_file_is_pickled(path);
 }
 
 static int not_started(struct foreign_file *file, int code)
@@ -68,25 +71,30 @@ static int not_started(struct foreign_file *file, int code)
 	return code == -ENOENT ? -EOPNOTSUPP : code;
 }
 
-int foreign_file_begin(struct foreign_file *file, const char *path, const char *key, const char *prefix, int *ret_fd)
+int foreign_file_start(struct foreign_file *file, const char *const *words, size_t word_count, int *ret_fd)
 {
 	const char *python = getenv("EMAD_PYTHON");
-	const char *const arguments[] = {python && python[0] ? python : "python3", "-c", PROGRAM, "--to", "safetensors", "--output", "-", "--key",
-	                                 key ? key : "", "--strip", prefix ? prefix : "", "--", path, NULL};
+	const char **arguments = calloc(word_count + 4, sizeof(*arguments));
 	posix_spawn_file_actions_t actions;
 	int ends[2], code;
 
 	*file = (struct foreign_file){.said = tmpfile()};
-	if (!file->said || pipe2(ends, O_CLOEXEC) != 0) {
-		code = -errno;
+	if (!arguments || !file->said || pipe2(ends, O_CLOEXEC) != 0) {
+		code = arguments ? -errno : -ENOMEM;
+		free(arguments);
 		return not_started(file, code);
 	}
+	arguments[0] = python && python[0] ? python : "python3";
+	arguments[1] = "-c";
+	arguments[2] = PROGRAM;
+	memcpy(arguments + 3, words, word_count * sizeof(*words));
 	posix_spawn_file_actions_init(&actions);
 	posix_spawn_file_actions_addopen(&actions, STDIN_FILENO, "/dev/null", O_RDONLY, 0);
 	posix_spawn_file_actions_adddup2(&actions, ends[1], STDOUT_FILENO);
 	posix_spawn_file_actions_adddup2(&actions, fileno(file->said), STDERR_FILENO);
 	code = -posix_spawnp(&file->reader, arguments[0], &actions, NULL, (char *const *)arguments, environ);
 	posix_spawn_file_actions_destroy(&actions);
+	free(arguments);
 	close(ends[1]);
 	if (code) {
 		close(ends[0]);
@@ -94,6 +102,14 @@ int foreign_file_begin(struct foreign_file *file, const char *path, const char *
 	}
 	*ret_fd = ends[0];
 	return 0;
+}
+
+int foreign_file_begin(struct foreign_file *file, const char *path, const char *key, const char *prefix, int *ret_fd)
+{
+	const char *const words[] = {"emad.migrate", "--to", "safetensors", "--output", "-", "--key", key ? key : "",
+	                             "--strip", prefix ? prefix : "", "--", path};
+
+	return foreign_file_start(file, words, sizeof(words) / sizeof(words[0]), ret_fd);
 }
 
 /*
@@ -119,7 +135,8 @@ static void sentence_take(struct foreign_file *file, bool has_failed)
 
 int foreign_file_end(struct foreign_file *file)
 {
-	static const char *const PACKAGES[] = {"No module named 'emad", "No module named 'torch'", "No module named 'safetensors'"};
+	static const char *const PACKAGES[] = {"No module named 'emad", "No module named 'torch'", "No module named 'safetensors'",
+	                                       "No module named 'numpy'"};
 	int status = 0;
 
 	if (!file->reader)

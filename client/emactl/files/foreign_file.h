@@ -21,6 +21,9 @@ struct foreign_file {
 
 bool foreign_file_is(const char *path);
 
+/* Whether a file is a pickle or a zip archive, as those of torch.save are. */
+bool foreign_file_is_pickled(const char *path);
+
 /* Whether a file is one of several of a model, as "model-00001-of-00002.safetensors". */
 bool foreign_file_is_part(const char *path);
 
@@ -29,6 +32,9 @@ bool foreign_file_is_part(const char *path);
  * from the names; either may be NULL. -errno: python3 cannot be started, and file->sentence says why.
  */
 int foreign_file_begin(struct foreign_file *file, const char *path, const char *key, const char *prefix, int *ret_fd);
+
+/* As foreign_file_begin, for main() of any module of the package. words: the module's name, then its arguments. */
+int foreign_file_start(struct foreign_file *file, const char *const *words, size_t word_count, int *ret_fd);
 
 /*
  * Waits for the reader. 0: all was written, and sentence is a remark or empty. Else a code, and sentence says why:

@@ -88,7 +88,6 @@ def test_emactl_refuses_names_of_torch_save_and_says_the_name_to_use(
     for called in NAMES:
         for command in (
             ["export", ema.name],
-            ["merge", "whole.safetensors"],
             ["posthoc", "--std", "0.1", "--files", "whole.safetensors"],
         ):
             done = subprocess.run(

@@ -10,7 +10,7 @@ import os
 from collections import OrderedDict
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, BinaryIO
 
 from .._base.safetensors import SIZE_BYTES, add_tied, header_of, header_size
 from .._errors import ArgumentError
@@ -43,14 +43,26 @@ def written_as_called(path: str | bytes | os.PathLike[str]) -> Iterator[str]:
         raise ArgumentError(
             f"'{target}' is a name for files of torch.save, for which PyTorch is needed: call it {target.stem}.safetensors"
         ) from None
-    written, saved = (target.with_name(f"{target.name}.{os.getpid()}.{kind}") for kind in ("safetensors", "partial"))
+    written = target.with_name(f"{target.name}.{os.getpid()}.safetensors")
     try:
         yield str(written)
-        _save(written, saved)
-        os.replace(saved, target)
+        convert(written, target)
     finally:
-        for file in (written, saved):
-            file.unlink(missing_ok=True)
+        written.unlink(missing_ok=True)
+
+
+@contextlib.contextmanager
+def replacing(target: Path) -> Iterator[BinaryIO]:
+    """Yields a new file, which takes the target's name once it is whole and on disk."""
+    partial = target.with_name(f"{target.name}.{os.getpid()}.partial")
+    try:
+        with open(partial, "x+b") as file:
+            yield file
+            file.flush()
+            os.fsync(file.fileno())
+        os.replace(partial, target)
+    finally:
+        partial.unlink(missing_ok=True)
 
 
 def map_safetensors(path: Path) -> tuple[OrderedDict[str, Any], dict[str, str]]:
@@ -75,12 +87,11 @@ def map_safetensors(path: Path) -> tuple[OrderedDict[str, Any], dict[str, str]]:
     return state, metadata
 
 
-def _save(written: Path, saved: Path) -> None:
+def convert(written: Path, target: Path) -> None:
+    """Saves the tensors and metadata of a safetensors file with torch.save, atomically."""
     import torch
 
     state, metadata = map_safetensors(written)
     setattr(state, METADATA, metadata)
-    with open(saved, "xb") as file:
+    with replacing(target) as file:
         torch.save(state, file)
-        file.flush()
-        os.fsync(file.fileno())

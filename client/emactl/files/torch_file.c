@@ -1,0 +1,141 @@
+/*
+ * The other side is emad/_emactl.py. It prints lines of JSON: its progress, and at last an answer or an error. It
+ * ignores SIGINT, and removes its temporary file on SIGTERM. See torch_file.h.
+ */
+#include "client/emactl/files/torch_file.h"
+
+#include "client/emactl/files/foreign_file.h"
+#include "proto/util/name.h"
+
+#include <errno.h>
+#include <poll.h>
+#include <stdlib.h>
+#include <string.h>
+#include <unistd.h>
+
+enum { INTERRUPT_POLL_MS = 100 };
+
+static bool is_torch_name(const char *path)
+{
+	return name_ends(path, ".pt") || name_ends(path, ".pth") || name_ends(path, ".ckpt") || name_ends(path, ".bin");
+}
+
+/* Reads lines until the pipe ends or the user interrupts. Returns the last one that is no progress, or NULL. */
+static json_t *lines_read(FILE *lines, struct file_progress *copying)
+{
+	struct pollfd readable = {.fd = fileno(lines), .events = POLLIN};
+	json_int_t done = 0, total = 0;
+	json_t *last = NULL;
+	size_t capacity = 0;
+	char *line = NULL;
+
+	while (!file_progress_progress(copying, (uint64_t)done, (uint64_t)total)) {
+		json_t *message;
+
+		if (poll(&readable, 1, INTERRUPT_POLL_MS) <= 0)
+			continue;
+		if (getline(&line, &capacity, lines) < 0)
+			break;
+		message = json_loads(line, 0, NULL);
+		if (message && json_unpack(message, "[II]", &done, &total) != 0) {
+			json_decref(last);
+			last = json_incref(message);
+		}
+		json_decref(message);
+	}
+	free(line);
+	return last;
+}
+
+int torch_file_run(const char *const *words, size_t word_count, struct file_progress *copying, json_t **ret_answer,
+		   struct reason *reason)
+{
+	struct foreign_file python;
+	const char *error;
+	json_t *answer;
+	FILE *lines;
+	int fd, code = foreign_file_start(&python, words, word_count, &fd);
+
+	if (code)
+		return reason_set(reason, code, "%s", python.sentence);
+	lines = fdopen(fd, "r");
+	if (!lines) {
+		close(fd);
+		foreign_file_close(&python);
+		return reason_set(reason, -ENOMEM, "not enough memory to start Python");
+	}
+	setvbuf(lines, NULL, _IONBF, 0); /* poll does not see lines that wait in a buffer */
+	answer = lines_read(lines, copying);
+	code = file_progress_progress(copying, 0, 0) ? -ECANCELED : foreign_file_end(&python);
+	foreign_file_close(&python);
+	fclose(lines);
+	if (code)
+		reason_set(reason, code, "%s", python.sentence);
+	else if (!answer)
+		code = reason_set(reason, EMAD_EINTERNAL, "emad's Python package has ended without an answer");
+	else if (json_unpack(answer, "{s:i, s:s}", "code", &code, "error", &error) == 0)
+		reason_set(reason, code, "%s", error);
+	if (code)
+		json_decref(answer);
+	else
+		*ret_answer = answer;
+	return code;
+}
+
+int torch_file_check(const struct emactl *emactl, const char *path)
+{
+	static const char *const WORDS[] = {"emad._emactl", "check"};
+	struct foreign_file python;
+	int fd, code;
+
+	if (!path || !is_torch_name(path))
+		return 0;
+	code = foreign_file_start(&python, WORDS, 2, &fd);
+	if (!code) {
+		code = foreign_file_end(&python);
+		foreign_file_close(&python);
+		close(fd);
+	}
+	if (code == -EOPNOTSUPP)
+		return output_error(emactl, EMAD_EARGUMENT,
+				    "%s is written with emad's Python package and PyTorch, which python3 does not find "
+				    "here: activate the environment that you train in, or use -o %.*s.safetensors",
+				    path, (int)(strrchr(path, '.') - path), path);
+	return code ? output_error(emactl, code, "%s: %s", path, python.sentence) : 0;
+}
+
+struct torch_file_staged torch_file_staged(const char *path)
+{
+	struct torch_file_staged staged;
+
+	if (is_torch_name(path))
+		snprintf(staged.path, sizeof(staged.path), "%s.%d.safetensors", path, (int)getpid());
+	else
+		snprintf(staged.path, sizeof(staged.path), "%s", path);
+	return staged;
+}
+
+int torch_file_finish(const struct emactl *emactl, const char *path, uint64_t *file_bytes)
+{
+	const struct torch_file_staged staged = torch_file_staged(path);
+	const char *const words[] = {"emad._emactl", "convert", staged.path, path};
+	struct reason reason = {""};
+	struct file_progress copying;
+	json_t *answer = NULL;
+	int code;
+
+	if (!is_torch_name(path))
+		return 0;
+	file_progress_begin(&copying, emactl);
+	code = torch_file_run(words, sizeof(words) / sizeof(words[0]), &copying, &answer, &reason);
+	unlink(staged.path);
+	file_progress_end(&copying, code);
+	if (code) {
+		output_error(emactl, code, "%s", reason.text);
+		return file_progress_exit_status(code);
+	}
+	if (file_bytes)
+		*file_bytes = (uint64_t)json_integer_value(json_object_get(answer, "file_bytes"));
+	json_decref(answer);
+	return 0;
+}

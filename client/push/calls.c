@@ -243,6 +243,16 @@ int emad_push_omit(struct emad_trainer *trainer, uint64_t step)
 	return error_report(code, &reason);
 }
 
+int emad_push_pass(struct emad_trainer *trainer, uint64_t step)
+{
+	struct reason reason = {.text = ""};
+	int code = trainer_check(trainer, &reason);
+
+	if (code == 0)
+		trainer->registration.passed_step = step;
+	return error_report(code, &reason);
+}
+
 int emad_push_refuse(struct emad_trainer *trainer, uint64_t step)
 {
 	struct reason reason = {.text = ""};

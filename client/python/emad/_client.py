@@ -360,6 +360,7 @@ class Client(Connection):
         part: bool = False,
         score: bool = False,
         until_end: bool = False,
+        only_new: bool = False,
     ) -> Iterator[View]:
         """Yields a view of each version that is due, as they come::
 
@@ -375,7 +376,8 @@ class Client(Connection):
             every: A version is due when its step has reached a new multiple of this number; at the start also the newest version, if it
                 is of such a step. If several become due while the loop is busy, the newest is next. The last version of a run that
                 has ended is always due; the loop then waits for the run to resume.
-            until_step: End after a version of this step or a later one.
+            until_step: End after a version of this step or a later one, or after the last version of a training that
+                has finished at such a step.
             timeout: Seconds to wait for each version, also before training has begun. By default there is no limit.
             dtype: As for view.
             tensors: As for view.
@@ -384,6 +386,9 @@ class Client(Connection):
                 takes. The latest four stay. The view reads that file, so it takes no memory from the training, and is never revoked.
             until_end: End after the last version, once all trainers have closed the run, even if they did so before this call. A trainer
                 that was killed or has ended with an exception has not closed it: the loop then waits, up to the timeout.
+            only_new: Take only versions that are published after this call, by this host's clock, and end only after
+                such a version. Pass it if the evaluator starts together with the training, so that it ignores an
+                earlier run under the name. A missing model is then waited for.
 
         Returns:
             An iterator of views.
@@ -403,7 +408,11 @@ class Client(Connection):
         until = None if until_step is None else step_number(until_step)
         texts = tensors if tensors is None or isinstance(tensors, str) else list(tensors)
         daemons = self.nodes or (self,)
-        return _watch.follow(self.view, daemons, model, profile, every, until, timeout, {"dtype": dtype, "tensors": texts, "part": part}, score, until_end)
+        options = {"dtype": dtype, "tensors": texts, "part": part}
+        since_us = _watch.now_us() if only_new else 0
+        return _watch.follow(
+            self.view, daemons, model, profile, every, until, timeout, options, score, until_end, since_us
+        )
 
     def export(
         self,

@@ -4,6 +4,7 @@ import json
 import os
 import subprocess
 
+import emad
 import numpy as np
 import pytest
 from conftest import WAIT_SECONDS
@@ -65,3 +66,29 @@ def test_the_command_ignores_an_earlier_run_that_gets_its_name_back(client, daem
             assert watch.wait(WAIT_SECONDS) == 0
         finally:
             watch.kill()
+
+
+@pytest.mark.parametrize("ending", [{"until_end": True}, {"until_step": 7}], ids=str)
+def test_python_takes_what_is_published_after_the_call(client, name, ending, caplog):
+    experiment(client, name, 30, "other")
+    views = client.watch(name, "ema", only_new=True, timeout=WAIT_SECONDS, **ending)
+    experiment(client, name, 7)
+    assert [view.step for view in views] == [7]
+    assert not [record for record in caplog.records if record.funcName == "_tell_past"]
+
+
+def test_python_gives_up_if_nothing_new_comes(client, name):
+    experiment(client, name, 30)
+    with pytest.raises(emad.TimeoutError, match="only_new"):
+        next(client.watch(name, only_new=True, until_end=True, timeout=0))
+
+
+@pytest.mark.long
+def test_python_ignores_an_earlier_run_that_gets_its_name_back(client, daemon, name, run):
+    experiment(client, name, 30)
+    views = client.watch(name, only_new=True, until_end=True, timeout=2)
+    experiment(client, name, 7)
+    assert next(views).step == 7
+    assert run("rollback", name, "--aside", url=daemon.url).returncode == 0
+    with pytest.raises(emad.TimeoutError):
+        next(views)

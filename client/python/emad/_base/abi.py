@@ -572,6 +572,7 @@ PROTOTYPES = {
     "emad_reserve_begin": (c_int, [c_void_p]),
     "emad_push_omit": (c_int, [c_void_p, c_uint64]),
     "emad_push_refuse": (c_int, [c_void_p, c_uint64]),
+    "emad_push_pass": (c_int, [c_void_p, c_uint64]),
     "emad_trainer_missed": (c_int, [c_void_p, c_int, POINTER(c_uint64), POINTER(c_uint64)]),
     "emad_trainer_partial": (c_int, [c_void_p, POINTER(c_uint64)]),
     "emad_attributes_set": (c_int, [c_void_p, c_char_p, c_int]),

@@ -8,6 +8,8 @@
 #include "client/connection/state_directory.h"
 #include "proto/system/user_settings.h"
 
+#include <string.h>
+
 int ask_open(const struct emactl *emactl, struct emad_client **ret_client)
 {
 	char former[PATH_MAX];
@@ -62,4 +64,24 @@ int ask_json(const struct emactl *emactl, ask_question *question, json_t **ret_a
 int ask_model_json(const struct emactl *emactl, ask_model_question *question, const char *model, json_t **ret_answer)
 {
 	return answer_get(emactl, NULL, question, model, ret_answer);
+}
+
+json_t *ask_model_row(const struct emactl *emactl, struct emad_client *client, const char *model)
+{
+	json_t *answer = NULL, *row, *found = NULL;
+	json_error_t complaint;
+	char *json = NULL;
+	size_t i;
+
+	if (emad_list_json(client, emactl->timeout_ms, &json) == 0)
+		answer = fields_parse(json, &complaint);
+	emad_free(json);
+	json_array_foreach(json_object_get(answer, "models"), i, row) {
+		const char *name = json_string_value(json_object_get(row, "model"));
+
+		if (name && strcmp(name, model) == 0)
+			found = json_incref(row);
+	}
+	json_decref(answer);
+	return found;
 }

@@ -22,3 +22,6 @@ int ask_json(const struct emactl *emactl, ask_question *question, json_t **ret_a
 /* As ask_json, for a question about a model. */
 typedef int ask_model_question(struct emad_client *client, const char *model, int timeout_ms, char **ret_json);
 int ask_model_json(const struct emactl *emactl, ask_model_question *question, const char *model, json_t **ret_answer);
+
+/* A model's row in the daemon's list; NULL: it cannot be had. Prints nothing. The caller calls json_decref. */
+json_t *ask_model_row(const struct emactl *emactl, struct emad_client *client, const char *model);

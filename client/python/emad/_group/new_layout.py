@@ -82,8 +82,9 @@ def take_over(
             way = f"name the daemons that had it in former_urls, or start a new EMA with resume='never'; {RESUME_FROM_STATE}"
             raise ManifestError(f"{error}: {way}") from None
         warn(
-            f"{error}. A new EMA starts, and the shards of the previous one are archived. To resume that, restore them with "
-            f"`emactl rollback {shlex.quote(model)} --aside` at each daemon, and start again with the missing one in former_urls"
+            f"{error}. A new EMA starts, and the shards of the previous one are archived. To resume that, restore "
+            f"them at each daemon with `emactl rollback {shlex.quote(model)} --run ID` (`emactl history` lists the "
+            "ids), and start again with the missing one in former_urls"
         )
         return "anew"
     return resume
@@ -111,6 +112,7 @@ def _look_for(
         if plan.node_count == 1 and not former_urls:
             average = own[plan.number].average if own else None
             if average is None or average.mark.get("nodes", 1) == 1:
+                plan.keep_id(None if average is None else average.mark.get("id"))
                 return  # a single daemon has all of it; if it does not fit the model, the registration says so
         if plan.rank != 0:
             own, clients = {}, {}
@@ -402,7 +404,7 @@ class _Carrier:
         absent = {name: torch.zeros((), dtype=dtypes[name]).expand(tensor.shape) for name, tensor in held.items()}
         self._absent = absent
         attributes = {**source.attributes, **plan.attributes}
-        if plan.node_count == 1:
+        if not plan.is_marked:
             del attributes[MARK]
         options: dict[str, Any] = {
             "profiles": {

@@ -125,9 +125,9 @@ class Plan:
         self.check = ReplicaCheck(f"emad/{every[0].mark}" if self.replicated else None)
         nodes = list(dict.fromkeys(told.daemon for told in every))
         self.node_count = len(nodes)
-        self.attributes: dict[str, dict[str, Any]] = {
-            MARK: {"id": every[0].mark, "node": nodes.index(instance), "nodes": len(nodes)}
-        }
+        self.attributes: dict[str, dict[str, Any]] = {MARK: _mark_of(every, nodes, instance)}
+        self.is_marked = len(nodes) > 1
+        """Whether the daemon gets the mark. A single one needs it only to continue a run of several nodes."""
         hosts = [next(told.host for told in every if told.daemon == node) for node in nodes]
         self._node_by_rank = [nodes.index(told.daemon) for told in every]
         self._nodes = [f"node {node} ({host})" for node, host in enumerate(hosts)]
@@ -231,6 +231,7 @@ class Plan:
         """The parts stay those of the same average, so that those of before fit the new ones."""
         if average is not None:
             self.attributes[MARK]["id"] = average
+            self.is_marked = True
 
     @property
     def is_first(self) -> bool:
@@ -455,6 +456,23 @@ def _told(held: Mapping[str, Held]) -> dict[str, tuple[tuple[int, ...], torch.dt
         boxes = dict.fromkeys((part.box.offset, part.box.extent) for _, part in parts)  # tied weights have the same
         found[key] = shape, one.dtype, one.is_buffer, list(boxes)
     return found
+
+
+def _mark_of(every: list[_Told], daemons: list[int], own: int) -> dict[str, Any]:
+    """The attribute by which readers match this node's shard with those of the others."""
+    held: dict[int, set[tuple[str, Any]]] = {daemon: set() for daemon in daemons}
+    for told in every:
+        held[told.daemon].update((name, box) for name, (*_, boxes) in told.tensors.items() for box in boxes)
+    shards = list(dict.fromkeys(map(frozenset, held.values())))  # replicas hold the same boxes
+    launch = every[0].mark
+    return {
+        "id": launch,  # until keep_id() replaces it
+        "node": daemons.index(own),
+        "nodes": len(daemons),
+        "launch": launch,
+        "shard": shards.index(frozenset(held[own])),
+        "shards": len(shards),
+    }
 
 
 def _all_tensors(every: list[_Told]) -> dict[str, tuple[tuple[int, ...], torch.dtype, bool]]:

@@ -22,7 +22,7 @@ T = TypeVar("T")
 _BYTES_AT_ONCE = 64 << 20
 
 MARK = "emad.nodes"
-"""The attribute by which the parts of one average know each other: {"id": text, "node": 0, "nodes": 2}."""
+"""The attribute by which the parts of one average know each other: see emad.nodes in PROTOCOL.md."""
 
 STEPS = "emad.steps"
 """A tensor whose numbers differ at each step. It is averaged like all others, so its average shows which steps went into a part."""

@@ -98,6 +98,8 @@ void facts_fork(struct model_facts *facts, const struct host *host, uint64_t ste
 	lineage_fork(&facts->lineage, host->random(host->context) % INT64_MAX + 1, step, end_version);
 	if (end_version != 0)
 		facts->missed_step = facts->final_step = 0;
+	if (facts->partial_step > step)
+		facts->partial_step = 0;
 }
 
 bool facts_are_back_at(const struct model_facts *facts, uint64_t version)

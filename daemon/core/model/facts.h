@@ -38,11 +38,12 @@ struct json_t;
  *     lost           how many updates those trainers have lost or skipped: the most that a rank has reported
  *     missed_step    the newest step that was refused, lost or skipped; 0: none, or training has gone back since
  *     final_step     the step at which the trainers of a closed run have finished, pushed or not; 0: they have not said
+ *     partial_step   the newest step at which nonfinite=skip-tensor has skipped tensors of this node's shard; 0: none
  */
 #define NAMED_FACTS(X) X(FLAG, unnamed) X(COUNT, voters) X(NUMBER, ballot) X(NUMBER, trained_since) \
 	X(FLAG, scored) X(NUMBER, origin) X(NUMBER, parent) X(NUMBER, fork_step) X(NUMBER, trained_as) X(COUNT, unseeded) \
 	X(FLAG, closed) X(NUMBER, fallback) X(FLAG, fell_back) X(FLAG, provisional) \
-	X(NUMBER, refused) X(NUMBER, lost) X(NUMBER, missed_step) X(NUMBER, final_step)
+	X(NUMBER, refused) X(NUMBER, lost) X(NUMBER, missed_step) X(NUMBER, final_step) X(NUMBER, partial_step)
 
 #define FACT_FLAG(name) bool name;
 #define FACT_COUNT(name) uint32_t name;

@@ -9,6 +9,7 @@
 #include "daemon/core/model/update/version_metadata.h"
 #include "daemon/core/model/update/version_notes.h"
 #include "daemon/core/failpoint.h"
+#include "daemon/core/common/attributes.h"
 #include "daemon/core/model/history.h"
 #include "daemon/core/model/memory/saved_state.h"
 #include "daemon/core/model/update/seen.h"
@@ -245,6 +246,10 @@ static void accept(struct model *model, const struct host *host, const struct in
 	results_record(model, target);
 	if (!model->update.enclosure.seeds)
 		seen_take(model, target->step);
+	if (model->update.apply.kept && !model->update.enclosure.seeds && attributes_nodes(model->facts.attributes, NULL) > 1) {
+		model->facts.partial_step = target->step;
+		saved_state_note(model);
+	}
 	version_metadata_write(model, model->geometry, target, model->update.enclosure.metadata);
 	version_notes_write(target, model->update.enclosure.metadata, model->update.results_next, model->manifest->tensor_count);
 	model->update.results = model->update.results_next;

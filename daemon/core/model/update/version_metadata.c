@@ -36,7 +36,7 @@ static void header_write(const struct model *model, const struct geometry *geome
 	int32_t index = geometry_profile(model->geometry, profile->name);
 	const char *history = index >= 0 ? model->histories.of[index] : NULL;
 	struct decimal step = decimal(target->step), updates = decimal(facts->updates), number = decimal(version);
-	struct decimal nonfinite = decimal(facts->nonfinite), decay, calls, branch;
+	struct decimal nonfinite = decimal(facts->nonfinite), partial = decimal(model->facts.partial_step), decay, calls, branch;
 	const double calls_made = schedule_calls_made(&profile->schedule, facts->calls);
 	const char *schedule = strchr(geometry->specifications[p], '=') + 1;
 	const size_t schedule_bytes = strcspn(schedule, ";");
@@ -62,6 +62,8 @@ static void header_write(const struct model *model, const struct geometry *geome
 	pair_add(metadata, &count, "emad.decay", decay.text);
 	if (facts->nonfinite > 0)
 		pair_add(metadata, &count, "emad.nonfinite", nonfinite.text);
+	if (model->facts.partial_step > 0 && model->facts.partial_step <= target->step)
+		pair_add(metadata, &count, "emad.partial_step", partial.text);
 	pair_add(metadata, &count, "emad.attributes", model->facts.attributes);
 	if (user_metadata)
 		pair_add(metadata, &count, "emad.metadata", user_metadata);

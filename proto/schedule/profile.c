@@ -385,11 +385,11 @@ static int rules_compare(const struct profile *here, const struct profile *model
 			continue;
 		rule_format(&here->rules[i], ours);
 		rule_format(&model->rules[i], theirs);
-		return reason_set(reason, STATUS_EPROFILE, "profile %u '%s': rule %u is %s here, %s in the model",
+		return reason_set(reason, STATUS_EPROFILE, "profile %u '%s': rule %u is %s here, %s in the stored run",
 				  index, here->name, i + 1, ours, theirs);
 	}
 	if (here->rule_count != model->rule_count)
-		return reason_set(reason, STATUS_EPROFILE, "profile %u '%s': %u rules here, %u in the model", index,
+		return reason_set(reason, STATUS_EPROFILE, "profile %u '%s': %u rules here, %u in the stored run", index,
 				  here->name, here->rule_count, model->rule_count);
 	return 0;
 }
@@ -400,13 +400,13 @@ static int profile_compare_one(const struct profile *here, const struct profile 
 	char ours[SCHEDULE_BYTES_MAX + 1] = "?", theirs[SCHEDULE_BYTES_MAX + 1] = "?";
 
 	if (strcmp(here->name, model->name) != 0)
-		return reason_set(reason, STATUS_EPROFILE, "profile %u: name '%s' here, '%s' in the model", index,
+		return reason_set(reason, STATUS_EPROFILE, "profile %u: name '%s' here, '%s' in the stored run", index,
 				  here->name, model->name);
 	if (schedule_equal(&here->schedule, &model->schedule))
 		return rules_compare(here, model, index, reason);
 	schedule_format(&here->schedule, ours, sizeof(ours));
 	schedule_format(&model->schedule, theirs, sizeof(theirs));
-	return reason_set(reason, STATUS_EPROFILE, "profile %u '%s': schedule %s here, %s in the model", index,
+	return reason_set(reason, STATUS_EPROFILE, "profile %u '%s': schedule %s here, %s in the stored run", index,
 			  here->name, ours, theirs);
 }
 
@@ -420,7 +420,7 @@ int profile_compare(const struct profile *here, uint32_t here_count, const struc
 			return code;
 	}
 	if (here_count != model_count)
-		return reason_set(reason, STATUS_EPROFILE, "%u profiles here, %u in the model", here_count,
+		return reason_set(reason, STATUS_EPROFILE, "%u profiles here, %u in the stored run", here_count,
 				  model_count);
 	return 0;
 }

@@ -286,23 +286,23 @@ static int tensor_compare(const struct tensor *here, const struct tensor *model,
 	int name_bytes = sentence_name_bytes(name);
 
 	if (strcmp(here->name, model->name) != 0)
-		return reason_set(reason, STATUS_EMANIFEST, "tensor %u: name '%.*s' here, '%.*s' in the model", index,
+		return reason_set(reason, STATUS_EMANIFEST, "tensor %u: name '%.*s' here, '%.*s' in the stored run", index,
 		                  name_bytes, name, sentence_name_bytes(model->name), model->name);
 	if (here->dtype != model->dtype)
-		return reason_set(reason, STATUS_EMANIFEST, "tensor %u '%.*s': dtype %s here, %s in the model", index,
+		return reason_set(reason, STATUS_EMANIFEST, "tensor %u '%.*s': dtype %s here, %s in the stored run", index,
 		                  name_bytes, name, dtype_name(here->dtype), dtype_name(model->dtype));
 	if (here->dimension_count != model->dimension_count ||
 	    memcmp(here->extents, model->extents, sizeof(here->extents)) != 0)
-		return reason_set(reason, STATUS_EMANIFEST, "tensor %u '%.*s': shape %s here, %s in the model", index,
+		return reason_set(reason, STATUS_EMANIFEST, "tensor %u '%.*s': shape %s here, %s in the stored run", index,
 		                  name_bytes, name, sentence_shape(here->extents, here->dimension_count).text,
 		                  sentence_shape(model->extents, model->dimension_count).text);
 	if (here->is_buffer != model->is_buffer)
-		return reason_set(reason, STATUS_EMANIFEST, "tensor %u '%.*s': a %s here, a %s in the model", index,
+		return reason_set(reason, STATUS_EMANIFEST, "tensor %u '%.*s': a %s here, a %s in the stored run", index,
 		                  name_bytes, name, here->is_buffer ? "buffer" : "parameter",
 		                  model->is_buffer ? "buffer" : "parameter");
 	if (here->is_marked != model->is_marked)
 		return reason_set(reason, STATUS_EMANIFEST, "tensor %u '%.*s': marked %s", index, name_bytes, name,
-		                  here->is_marked ? "here, but not in the model" : "in the model, but not here");
+		                  here->is_marked ? "here, but not in the stored run" : "in the stored run, but not here");
 	return 0;
 }
 
@@ -319,9 +319,9 @@ int manifest_compare(const struct manifest *here, const struct manifest *model, 
 	}
 	if (longer->tensor_count == common)
 		return 0;
-	return reason_set(reason, STATUS_EMANIFEST, "tensor %u '%.*s' is only %s: %u tensors here, %u in the model",
+	return reason_set(reason, STATUS_EMANIFEST, "tensor %u '%.*s' is only %s: %u tensors here, %u in the stored run",
 	                  common, sentence_name_bytes(longer->tensors[common].name), longer->tensors[common].name,
-	                  longer == here ? "here" : "in the model", here->tensor_count, model->tensor_count);
+	                  longer == here ? "here" : "in the stored run", here->tensor_count, model->tensor_count);
 }
 
 int64_t manifest_find(const struct manifest *manifest, const char *name)

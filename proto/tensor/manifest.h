@@ -105,7 +105,7 @@ int manifest_decode(const uint8_t *bytes, size_t count, struct manifest **ret_ma
 
 /*
  * 0 when both list the same tensors (pieces are not compared), else STATUS_EMANIFEST and the first difference:
- * "tensor 3 'head.weight': shape [10,64] here, [12,64] in the model".
+ * "tensor 3 'head.weight': shape [10,64] here, [12,64] in the stored run".
  */
 int manifest_compare(const struct manifest *here, const struct manifest *model, struct reason *reason);
 

@@ -156,7 +156,7 @@ static void verified(struct service *service, const struct instant *now, struct 
 	} else if (catalog_note_saved(service, model) != 0) {
 		postpone(service, now, model);
 	} else {
-		service_event(service, EVENT_NOTICE, model->name, 0, "%s: its training has ended: step %" PRIu64 " is on disk, where it "
+		service_event(service, EVENT_NOTICE, model->name, 0, "%s: it has no trainer any more: step %" PRIu64 " is on disk, where it "
 		              "is read when somebody asks for it, and %" PRIu64 " MiB of memory are free", model->name,
 		              job->checkpoint.step, model_bytes_held(model) >> 20);
 		unload(service, model);

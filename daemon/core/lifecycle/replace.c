@@ -100,11 +100,11 @@ int replace_flush(struct call *call, struct model *model)
 	return code;
 }
 
-static void archived_describe(struct notice *notice, uint64_t step, uint64_t id)
+static void archived_describe(struct notice *notice, const char *name, uint64_t step, uint64_t id)
 {
 	notice_add(notice, NOTICE_ARCHIVED,
 	           "the previous run under this name (step %" PRIu64 ") is archived as run %016" PRIx64 ", and 'emactl rollback "
-	           "--aside' restores it", step, id);
+	           "%s --run %016" PRIx64 "' restores it", step, id, name, id);
 }
 
 void replace_describe(const struct service *service, const char *name, struct notice *ret_notice)
@@ -122,9 +122,9 @@ void replace_describe(const struct service *service, const char *name, struct no
 		           "the previous run under this name (step %" PRIu64 ") was deleted, not archived: the daemon has no "
 		           "state directory", versions_newest(&model->versions)->step);
 	else if (model && model->checkpoint.owns)
-		archived_describe(ret_notice, model->checkpoint.step, model->facts.average_id);
+		archived_describe(ret_notice, name, model->checkpoint.step, model->facts.average_id);
 	else if (directory && directory->state == STORED_KNOWN && !directory->summary.is_blank)
-		archived_describe(ret_notice, directory->summary.step, directory->summary.run.id);
+		archived_describe(ret_notice, name, directory->summary.step, directory->summary.run.id);
 }
 
 /* ---- going back -------------------------------------------------------------------------------------------------- */

@@ -132,7 +132,7 @@ static int fit(struct model *model, struct reason *reason)
 	struct profile profiles[PROFILE_COUNT_MAX];
 	struct geometry *geometry;
 	struct reason difference = { "" };
-	int code = model->rollback.geometry ? 0 : manifest_compare(generation->manifest, model->manifest, &difference);
+	int code = model->rollback.geometry ? 0 : manifest_compare(model->manifest, generation->manifest, &difference);
 
 	if (code == -ENOMEM || model->rollback.geometry)
 		return code;

@@ -125,13 +125,13 @@ static void applied_log(struct service *service, const struct store_job *job)
 	if (job->status != 0 && undo->noted_count > 0)
 		service_event(service, EVENT_ERROR, job->name, job->status,
 			      "%s: its job has made no update, but its loads cannot be undone: %s; 'emactl rollback %s "
-			      "--aside --run %016" PRIx64 "' restores the run",
+			      "--run %016" PRIx64 "' restores the run",
 			      job->name, store_job_message(job), job->name, undo->noted[0].id);
 	else if (job->status != 0)
 		service_event(service, EVENT_ERROR, job->name, job->status,
 			      "%s: its job has made no update, but its loads cannot be undone: %s; 'emactl history %s' "
-			      "lists the runs, and 'emactl rollback --aside' restores one",
-			      job->name, store_job_message(job), job->name);
+			      "lists the runs, and 'emactl rollback %s --run ID' restores one",
+			      job->name, store_job_message(job), job->name, job->name);
 	else if (undo->noted_count > 0)
 		service_event(service, job->reason.text[0] ? EVENT_WARNING : EVENT_NOTICE, job->name, 0,
 			      "%s: its trainer has %s before its first update: run %016" PRIx64

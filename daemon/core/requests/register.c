@@ -117,7 +117,7 @@ static int tensors_fit(const struct model *model, const struct wish *wish, struc
 		return reason_set(
 			reason, STATUS_EMANIFEST,
 			"world is %" PRIu32 " here and %" PRIu32
-			" in the model '%s'; resume=adapt resumes with the new world size, resume=never starts a new run",
+			" in the stored run of '%s'; resume=adapt resumes with the new world size, resume=never starts a new run",
 			wish->world, model->world, model->name);
 	code = manifest_compare(wish->manifest, model->manifest, &difference);
 	if (code != STATUS_EMANIFEST)

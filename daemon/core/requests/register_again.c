@@ -94,7 +94,8 @@ int average_check(struct call *call, const struct model *model, bool *ret_gives_
 	if (is_archived(call, model))
 		return reason_set(&call->reason, STATUS_EFENCED,
 		                  "this trainer's run was archived while it was disconnected, and '%s' is another run now: it can push no "
-		                  "more; 'emactl rollback --aside' restores its run", model->name);
+		                  "more; 'emactl rollback %s --run %016" PRIx64 "' restores its run", model->name, model->name,
+		                  call->request->average_id);
 	*ret_gives_way = true;
 	return 0;
 }

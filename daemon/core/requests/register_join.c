@@ -219,7 +219,7 @@ static void abandonment_tell(const struct service *service, struct model *model,
 	if (archived_id != 0)
 		notice_add(&model->notice, NOTICE_ARCHIVED,
 		           "steps %" PRIu64 " to %" PRIu64 " are abandoned, and archived as run %016" PRIx64 " ('emactl rollback "
-		           "--aside' restores them)", step + 1, last_step, archived_id);
+		           "%s --run %016" PRIx64 "' restores them)", step + 1, last_step, archived_id, model->name, archived_id);
 	else if (!checkpoint_possible(service))
 		notice_add(&model->notice, NOTICE_LOST,
 		           "steps %" PRIu64 " to %" PRIu64 " are abandoned, and not archived: the daemon has no state directory",

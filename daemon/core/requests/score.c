@@ -33,8 +33,8 @@ static int version_check(struct call *call, const struct model *model)
 		return reason_set(&call->reason, STATUS_ENOVERSION,
 				  "step %" PRIu64
 				  " was read from a run that is not the current run of '%s' any more, or a "
-				  "crash has lost it; 'emactl rollback --aside' restores an archived run, to score it",
-				  request->step, model->name);
+				  "crash has lost it; to score an archived run, restore it with 'emactl rollback %s --run ID'",
+				  request->step, model->name, model->name);
 	if (scored_is_there(call->service, model, request))
 		return branch != 0 ? 0 : scored_branch_check(call, model);
 	if (!newest || request->step > newest->step)

@@ -129,3 +129,32 @@ def test_a_step_waits_after_its_closure_unless_it_may_write_before(client, name,
             assert optimizer.step(closure) is not None
             ema.update(model)
         torch.testing.assert_close(ema.ema.weight, model.weight)
+
+
+class OwnStep(torch.optim.SGD):
+    """Nobody knows in which order its step() does things."""
+
+    def step(self, closure):
+        closure()
+        in_place(self.param_groups[0]["params"][0])
+
+
+@pytest.mark.parametrize("kind", [torch.optim.AdamW, torch.optim.LBFGS, OwnStep])
+def test_a_closure_may_update_the_ema(client, name, kind, caplog):
+    """Lightning runs training_step() inside optimizer.step()."""
+    model = torch.nn.Linear(4, 1)
+    optimizer, expected = kind(model.parameters(), lr=0.1), model.weight.detach().clone()
+
+    def closure():
+        ema.update(model)
+        expected.lerp_(model.weight.detach(), 0.5)
+        optimizer.zero_grad()
+        loss = model(torch.randn(8, 4)).square().mean()
+        loss.backward()
+        return loss
+
+    with ModelEMA(model, optimizer=optimizer, schedule="constant:decay=0.5", client=client, name=name) as ema:
+        for _ in range(CHECKED_STEPS + 3):
+            optimizer.step(closure=closure)
+        torch.testing.assert_close(ema.ema.weight, expected)
+    assert not caplog.records

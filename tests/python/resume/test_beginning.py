@@ -181,8 +181,19 @@ def test_a_cell_that_is_run_again_begins_anew(client, name, caplog, gives, seed)
     script.train(1, 12)
     assert script.ema.updates == 12 and "decide" not in script.ema.report
     assert same(script.end(), whole(client, name, seed=seed))
-    assert f"emactl rollback {name} --aside" in said(caplog) or "'" in name
+    assert f"emactl rollback {name} --run " in said(caplog) or "'" in name
     assert len(caplog.records) == 1
+
+
+def test_flags_in_an_optimizer_s_state_are_no_steps():
+    """Every Learner of fastai marks the biases so."""
+    model = torch.nn.Linear(4, 3)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+    optimizer.state[model.bias].update(do_wd=False, force_train=True)
+    assert optimizers.optimizer_facts([optimizer]) == ("fresh", None)
+    model(torch.ones(4)).sum().backward()
+    optimizer.step()
+    assert optimizers.optimizer_facts([optimizer]) == ("stepped", None)
 
 
 def test_first_weights_that_stood_still_for_some_steps_begin_an_average_anew(client, name):

@@ -243,7 +243,7 @@ def test_the_user_gets_the_command_if_the_undo_fails(own_daemon, client, caplog)
         note.chmod(0)
         if os.getuid() == 0:
             os.chown(note, 1, -1)  # the daemon enters no other user's directory
-    assert f"emactl rollback net --aside --run {before['run']['id']}" in said(caplog)
+    assert f"emactl rollback net --run {before['run']['id']}" in said(caplog)
     os.chown(note, os.getuid(), -1)
     note.chmod(0o700)
     client.rollback("net", run=before["run"]["id"])

@@ -439,12 +439,12 @@ struct compare_case {
 
 static const struct compare_case compare_cases[] = {
 	{"head.weight", DTYPE_F32, false, 12, 2, ""},
-	{"tail.weight", DTYPE_F32, false, 12, 2, "tensor 1: name 'tail.weight' here, 'head.weight' in the model"},
-	{"head.weight", DTYPE_BF16, false, 12, 2, "tensor 1 'head.weight': dtype BF16 here, F32 in the model"},
-	{"head.weight", DTYPE_F32, true, 12, 2, "tensor 1 'head.weight': a buffer here, a parameter in the model"},
-	{"head.weight", DTYPE_F32, false, 10, 2, "tensor 1 'head.weight': shape [10,64] here, [12,64] in the model"},
-	{"head.weight", DTYPE_F32, false, 12, 1, "tensor 1 'head.weight': shape [12] here, [12,64] in the model"},
-	{"head.weight", DTYPE_F32, false, 12, 0, "tensor 1 'head.weight': shape [] here, [12,64] in the model"},
+	{"tail.weight", DTYPE_F32, false, 12, 2, "tensor 1: name 'tail.weight' here, 'head.weight' in the stored run"},
+	{"head.weight", DTYPE_BF16, false, 12, 2, "tensor 1 'head.weight': dtype BF16 here, F32 in the stored run"},
+	{"head.weight", DTYPE_F32, true, 12, 2, "tensor 1 'head.weight': a buffer here, a parameter in the stored run"},
+	{"head.weight", DTYPE_F32, false, 10, 2, "tensor 1 'head.weight': shape [10,64] here, [12,64] in the stored run"},
+	{"head.weight", DTYPE_F32, false, 12, 1, "tensor 1 'head.weight': shape [12] here, [12,64] in the stored run"},
+	{"head.weight", DTYPE_F32, false, 12, 0, "tensor 1 'head.weight': shape [] here, [12,64] in the stored run"},
 };
 
 static struct manifest *compared(const struct compare_case *row)
@@ -480,9 +480,9 @@ START_TEST(names_the_tensor_that_only_one_side_has)
 	add_whole(shorter, "first", DTYPE_F32, SHAPE(3));
 	finish(shorter);
 	ck_assert_int_eq(manifest_compare(longer, shorter, &reason), STATUS_EMANIFEST);
-	ck_assert_str_eq(reason.text, "tensor 1 'head.weight' is only here: 2 tensors here, 1 in the model");
+	ck_assert_str_eq(reason.text, "tensor 1 'head.weight' is only here: 2 tensors here, 1 in the stored run");
 	ck_assert_int_eq(manifest_compare(shorter, longer, &reason), STATUS_EMANIFEST);
-	ck_assert_str_eq(reason.text, "tensor 1 'head.weight' is only in the model: 1 tensors here, 2 in the model");
+	ck_assert_str_eq(reason.text, "tensor 1 'head.weight' is only in the stored run: 1 tensors here, 2 in the stored run");
 	manifest_destroy(longer);
 	manifest_destroy(shorter);
 }
@@ -504,7 +504,7 @@ START_TEST(long_names_and_shapes_leave_room_for_what_follows)
 	finish(model);
 	ck_assert_int_eq(manifest_compare(here, model, &reason), STATUS_EMANIFEST);
 	ck_assert_ptr_nonnull(strstr(reason.text, "\xc3\xa9': shape [9223372036854775807,1,1"));
-	ck_assert_ptr_nonnull(strstr(reason.text, "[9223372036854775807] in the model"));
+	ck_assert_ptr_nonnull(strstr(reason.text, "[9223372036854775807] in the stored run"));
 	manifest_destroy(here);
 	manifest_destroy(model);
 }

@@ -16,6 +16,7 @@ from ..source import Tensors
 from ..state import Count, Incoming
 from . import runs
 from .decision import Action, Decision, Facts, Reason
+from .messages import rollback_command
 
 _log = logging.getLogger("emad")
 
@@ -133,6 +134,20 @@ class Actions:
         trainer = self._session.trainer
         return trainer.last_step - trainer.updates if trainer is not None and trainer.resumed else 0
 
+    def archived_run(self, facts: Facts) -> str | None:
+        """The id of the run that a decision on these facts has archived. It is no collective.
+
+        None: the daemon does not say, or each node has an id of its own.
+        """
+        if self._session.topology.has_other_nodes:
+            return None
+        known = {run.id for run in facts.archived}
+        with contextlib.suppress(Error):
+            for row in self._session.history().get("archived", ()):
+                if row["id"] not in known and row["step"] == facts.current.step:
+                    return str(row["id"])
+        return None
+
     def _ids(self, is_new: bool) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """As Record.ids."""
         session = self._session
@@ -216,8 +231,8 @@ class Actions:
             try:
                 session.bring_back(run)
             except Error as error:
-                command = f"emactl rollback {session.name} --aside" + (f" --run {run}" if run else "")
-                text = f"this checkpoint is of an archived run, which cannot be restored now: {error}. Try `{command}`"
+                advice = f"{rollback_command(session.name, run)} restores it later"
+                text = f"this checkpoint is of an archived run, which cannot be restored now: {error}. {advice}"
                 warn(f"'{session.name}': {text}", ResumeWarning)
                 return False
             finally:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import shlex
+from collections.abc import Callable
 
 from ..._warn import ResumeWarning, warn
 from .decision import Action, Decision, Facts, Reason
@@ -47,10 +48,19 @@ def of_lacking(facts: Facts, decision: Decision, profiles: list[str]) -> str:
     return f"the loaded state lacks the profiles {profiles}, which {stored}start from the main one's values. {EXACT}"
 
 
-def tell(name: str, facts: Facts, decision: Decision, cause: str) -> bool:
+def rollback_command(name: str, run: str | None) -> str:
+    """The command that restores an archived run. It names the run, because --aside takes the latest one."""
+    command = f"`emactl rollback {shlex.quote(name)} --run {run or 'ID'}`"
+    return command if run else f"{command}, with its id from `emactl history {shlex.quote(name)}`,"
+
+
+def tell(
+    name: str, facts: Facts, decision: Decision, cause: str, archived_run: Callable[[], str | None] = lambda: None
+) -> bool:
     """Reports a decision that has been carried out, and returns whether it has warned.
 
     cause: what the job has done with the EMA, if it was no update.
+    archived_run: returns the id of the run that the decision has archived.
     """
     before, reason, updates = facts.current.step, decision.reason, decision.updates
     kept = (
@@ -59,15 +69,13 @@ def tell(name: str, facts: Facts, decision: Decision, cause: str) -> bool:
         else min(updates, updates if facts.current.shared is None else facts.current.shared)
     )
     goes_back = decision.action in (Action.ROLL_BACK, Action.RESTORE) and kept < before
-    previous = (
-        f"The part of the run from step {kept + 1} to {before} "
-        if goes_back
-        else f"The run as it was at step {before} "
-    ) + (
-        f"is archived; `emactl rollback {shlex.quote(name)} --aside` restores it"
-        if facts.is_archiving
-        else "is gone, because the daemon has no state directory"
-    )
+
+    def previous() -> str:
+        what = f"part of the run from step {kept + 1} to {before}" if goes_back else f"run as it was at step {before}"
+        if not facts.is_archiving:
+            return f"The {what} is gone, because the daemon has no state directory"
+        return f"The {what} is archived; {rollback_command(name, archived_run())} restores it"
+
     is_guess = decision.is_guess or (
         reason is Reason.PROBABLY_OWN_STATE and facts.loaded is not None and facts.loaded.updates is None
     )
@@ -75,18 +83,19 @@ def tell(name: str, facts: Facts, decision: Decision, cause: str) -> bool:
     if decision.action is Action.START_NEW and reason in _NEW_RUN:
         is_exact = is_exact and facts.optimizer != "stepped"
         advice = f". {EXACT}. {_LATE}" if facts.optimizer == "stepped" else ""
-        text = f"Starting a new EMA: {_NEW_RUN[reason]}. {previous}{advice}"
+        text = f"Starting a new EMA: {_NEW_RUN[reason]}. {previous()}{advice}"
     elif reason is Reason.NO_EMA_OF_STEPS:
         steps = "steps" if facts.optimizer_steps is None else f"{facts.optimizer_steps} steps"
         is_exact = False
         text = f"The optimizer has made {steps}, but the daemon has no EMA of them, so a new one starts. {EXACT}"
         text += f". {_LATE}"
     elif reason is Reason.UNKNOWN_WEIGHTS:
-        text = f"The weights match no step of this run, but training seems to resume it. {_position(facts, decision)}. {previous}. {EXACT}"
+        text = "The weights match no step of this run, but training seems to resume it"
+        text += f". {_position(facts, decision)}. {previous()}. {EXACT}"
     elif reason is Reason.EARLIER_WEIGHTS:
         text = (
             _position(facts, decision)
-            + (f". {previous}" if decision.step != before else "")
+            + (f". {previous()}" if decision.step != before else "")
             + ("" if is_exact else f". {EXACT}")
         )
     elif reason is Reason.RUN_IS_AHEAD:
@@ -112,11 +121,11 @@ def tell(name: str, facts: Facts, decision: Decision, cause: str) -> bool:
         if goes_back and facts.is_archiving and not cause:  # as after any crash, so it needs no advice
             text += f"; the steps from {kept + 1} to {before} are archived"
         elif goes_back:
-            text += f". {previous}"
+            text += f". {previous()}"
         if reason is Reason.PROBABLY_OWN_STATE:
             text += ". The state does not say which run it is of, so emad assumes this one, and keeps its scores up to that step"
     elif reason is Reason.OTHER_STATE:
-        text = f"The loaded EMA (step {updates}) is of another run. {previous}, with its scores"
+        text = f"The loaded EMA (step {updates}) is of another run. {previous()}, with its scores"
     if (
         facts.loaded is not None
         and facts.loaded.is_narrow

@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-import shlex
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
@@ -28,6 +27,7 @@ from ..._errors import (
 )
 from ..record import Phase
 from ..session import Session
+from .messages import rollback_command
 from .names import await_leaving
 
 # The daemon, or the next one, makes the undo all the same.
@@ -141,6 +141,5 @@ def _leave(client: Client, name: str, run: str, rank: int, leave: Callable[[], N
                 text = "'%s': The job has made no update, so the run is at step %d again"
                 _log.warning(text, name, step, extra={"reason": "undone"})
     except Error as error:
-        command = f"emactl rollback {shlex.quote(name)} --aside" + (f" --run {note.run}" if note.run else "")
-        text = "'%s': The job has made no update, but the run stays archived: %s. `%s` restores it"
-        _log.warning(text, name, error, command, extra={"reason": "not_undone"})
+        text = "'%s': The job has made no update, but the run stays archived: %s. %s restores it"
+        _log.warning(text, name, error, rollback_command(name, note.run), extra={"reason": "not_undone"})

@@ -239,17 +239,14 @@ int emad_merge(const char *const *paths, size_t path_count, const char *output,
 	return error_report(code, &reason);
 }
 
-int emad_merge_plan(const char *const *paths, const uint64_t *steps, size_t path_count,
-                    const struct emad_merge_options *options, struct emad_sum **ret_sum)
+int emad_merge_plan(const char *const *paths, const uint64_t *steps, size_t path_count, const char *shape,
+                    struct emad_sum **ret_sum)
 {
-	static const struct emad_merge_options DEFAULTS;
+	const struct emad_merge_options options = {.shape = shape};
 	struct reason reason = {.text = ""};
 	struct parts parts = {0};
-	int code;
+	int code = options_check(paths, path_count, &options, &reason);
 
-	if (!options)
-		options = &DEFAULTS;
-	code = options_check(paths, path_count, options, &reason);
 	if (code == 0) {
 		parts.items = calloc(path_count, sizeof(*parts.items));
 		code = parts.items ? 0 : -ENOMEM;
@@ -264,7 +261,7 @@ int emad_merge_plan(const char *const *paths, const uint64_t *steps, size_t path
 	if (code == 0 && steps && is_numbered(&parts))
 		qsort(parts.items, parts.count, sizeof(*parts.items), by_path);
 	if (code == 0)
-		code = merge_parts(&parts, (struct merge_output){0}, options, ret_sum, &reason);
+		code = merge_parts(&parts, (struct merge_output){0}, &options, ret_sum, &reason);
 	parts_finish(&parts);
 	return error_report(code, &reason);
 }

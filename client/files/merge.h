@@ -22,6 +22,3 @@ blend_writer merge_write;
 
 /* Whether steps or numbers in the paths have decided the order of a merge, and not only the caller. */
 bool merge_is_ordered(const struct emad_sum *sum);
-
-int emad_merge_plan(const char *const *paths, const uint64_t *steps, size_t path_count,
-		    const struct emad_merge_options *options, struct emad_sum **ret_sum);

@@ -7,7 +7,7 @@
 #include "client/emactl/emactl.h"
 
 #include "client/emactl/files/folder_export.h"
-#include "client/emactl/files/weights_name.h"
+#include "client/emactl/files/torch_file.h"
 #include "client/emactl/requests/archived.h"
 #include "client/emactl/requests/ask.h"
 #include "client/emactl/requests/best.h"
@@ -101,22 +101,25 @@ static int export_copy(const struct emactl *emactl, struct emad_client *client, 
 {
 	struct emad_export_options options = wanted->options;
 	struct emad_export_info info = {0};
+	const struct torch_file_staged staged = torch_file_staged(emactl->values[EXPORT_OUTPUT]);
 	struct transfer transfer;
 	struct file_progress copying;
-	int code;
+	int code, status;
 
 	options.timeout_ms = emactl->timeout_ms;
 	options.progress = file_progress_progress;
 	options.context = &copying;
 	transfer_begin(&transfer, emactl, client);
 	file_progress_begin(&copying, emactl);
-	code = emad_export(client, wanted->model, wanted->profile, emactl->values[EXPORT_OUTPUT], &options, &info);
+	code = emad_export(client, wanted->model, wanted->profile, staged.path, &options, &info);
 	transfer_end(&transfer);
 	file_progress_end(&copying, code);
 	if (code)
 		return file_progress_error(emactl, code);
-	export_report(emactl, wanted, &info, progress_elapsed_us(&copying.progress), "");
-	return 0;
+	status = torch_file_finish(emactl, emactl->values[EXPORT_OUTPUT], &info.file_bytes);
+	if (!status)
+		export_report(emactl, wanted, &info, progress_elapsed_us(&copying.progress), "");
+	return status;
 }
 
 /* Writes a folder that Transformers and the like load, made like the one of --like. */
@@ -284,7 +287,7 @@ static int export_run(struct emactl *emactl)
 		return output_error(emactl, EMAD_EARGUMENT,
 		                    "export writes its file atomically, so it cannot write to standard output");
 	if (!emactl->values[EXPORT_LIKE])
-		status = weights_name_check(emactl, path);
+		status = torch_file_check(emactl, path);
 	if (!status && min_step_text)
 		status = arguments_number(emactl, "--min-step", min_step_text, (const uint64_t[2]){0, UINT64_MAX},
 		                          &wanted.options.min_step);
@@ -326,6 +329,7 @@ const struct command COMMAND_EXPORT = {
 		"PROFILE or as MODEL:PROFILE; otherwise emactl takes the model's first one. The file has one consistent\n"
 		"version, even while training continues. If writing fails, FILE stays as it was. A warning says\n"
 		"if the run's last updates were not averaged, as after its weights have become NaN.\n"
+		"A FILE called .pt, .pth, .ckpt or .bin is written by torch.save, for which python3 needs emad and PyTorch.\n"
 		"\n--dtype converts all floating-point tensors, and rounds each value once, to the nearest. Integers\n"
 		"stay as they are. Write the dtype as safetensors or PyTorch (bfloat16) do. A value that is too large\n"
 		"for the dtype becomes infinite, or 448 in f8_e4m3, which has no infinity. A warning then says how\n"

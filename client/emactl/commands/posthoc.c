@@ -7,7 +7,7 @@
 #include "client/emactl/emactl.h"
 
 #include "client/emactl/commands/sum_report.h"
-#include "client/emactl/files/weights_name.h"
+#include "client/emactl/files/torch_file.h"
 #include "client/emactl/requests/snapshots.h"
 #include "client/emactl/terminal/file_progress.h"
 #include "client/emactl/terminal/format_number.h"
@@ -107,7 +107,7 @@ static int posthoc_make(const struct emactl *emactl, const struct posthoc *posth
 	struct sum_report report = {.file = emactl->values[POSTHOC_DRY_RUN] ? NULL : emactl->values[POSTHOC_OUTPUT]};
 	struct emad_sum *sum = NULL;
 	struct file_progress copying;
-	int code, status;
+	int code, status = 0;
 
 	code = emad_posthoc(posthoc->snapshots.paths, posthoc->snapshots.path_count, NULL, &options, &sum);
 	if (code)
@@ -121,14 +121,17 @@ static int posthoc_make(const struct emactl *emactl, const struct posthoc *posth
 		file_progress_begin(&copying, emactl);
 		options.progress = file_progress_progress;
 		options.context = &copying;
-		code = emad_posthoc(posthoc->snapshots.paths, posthoc->snapshots.path_count, report.file, &options, &sum);
+		code = emad_posthoc(posthoc->snapshots.paths, posthoc->snapshots.path_count, torch_file_staged(report.file).path,
+		                    &options, &sum);
 		file_progress_end(&copying, code);
 		if (code)
 			return file_progress_error(emactl, code);
+		status = torch_file_finish(emactl, report.file, &sum->file_bytes);
 		report.elapsed_us = progress_elapsed_us(&copying.progress);
 	}
 	report.sum = sum;
-	status = posthoc_report(emactl, posthoc, &report);
+	if (!status)
+		status = posthoc_report(emactl, posthoc, &report);
 	emad_sum_free(sum);
 	return status;
 }
@@ -148,7 +151,7 @@ static int options_read(const struct emactl *emactl, struct emad_posthoc_options
 	if (output && strcmp(output, "-") == 0)
 		return output_error(emactl, EMAD_EARGUMENT,
 		                    "posthoc writes its file atomically, so it cannot write to standard output");
-	status = weights_name_check(emactl, output);
+	status = torch_file_check(emactl, output);
 	if (status)
 		return status;
 	options->dtype = emactl->values[POSTHOC_DTYPE];
@@ -187,6 +190,7 @@ const struct command COMMAND_POSTHOC = {
 		"\nPrints the weight of each snapshot, and the error: how far the sum is from the wanted EMA, as a fraction\n"
 		"of it. If the error is more than a few percent, you need more snapshots. Large models take no more\n"
 		"memory than small ones. FILEs may be directories. A terminal gets the weights only with --dry-run.\n"
+		"A file called .pt, .pth, .ckpt or .bin is written by torch.save, for which python3 needs emad and PyTorch.\n"
 		"\nJSON: one object: model (null with --files), std, error, later (snapshots after the step, which are\n"
 		"skipped), step, file (null when none was written), file_bytes, elapsed_us, parts (file, profile, step,\n"
 		"std, weight; oldest first).\n",

@@ -7,7 +7,7 @@
 #include "client/emactl/commands/tune_report.h"
 #include "client/emactl/files/folder_export.h"
 #include "client/emactl/files/new_folder.h"
-#include "client/emactl/files/weights_name.h"
+#include "client/emactl/files/torch_file.h"
 #include "client/emactl/requests/ask.h"
 #include "client/emactl/requests/snapshots.h"
 #include "client/emactl/terminal/file_progress.h"
@@ -39,7 +39,7 @@ enum { ALL_FAILED = 1, PATH_BYTES = PATH_MAX + 128 };
 static const struct command_option TUNE_OPTIONS[] = {
 	[TUNE_SCORE] = {"score", 0, "NAME", "the metric in COMMAND's output; NAME=min or NAME=max (required)", true},
 	[TUNE_EXEC] = {"exec", 'x', "COMMAND", "evaluates the weights in {file} (required)"},
-	[TUNE_OUTPUT] = {"output", 'o', "FILE", "write the best weights; a directory with --like"},
+	[TUNE_OUTPUT] = {"output", 'o', "FILE", "write the best weights: .safetensors, .pt, or a directory with --like"},
 	[TUNE_LOWER] = {"lower", 0, NULL, "lower is better, as with NAME=min"},
 	[TUNE_TRIALS] = {"trials", 'n', "N", "how many lengths at most, 3 to 100 (default: 12)"},
 	[TUNE_RANGE] = {"range", 0, "RANGE", "MIN:MAX of the lengths, within 0.001 and 0.2886 (default: 0.01:0.28)"},
@@ -115,8 +115,10 @@ static int best_write(struct tune *tune, const char *directory)
 
 	snprintf(file, sizeof(file), "%s/best.safetensors", directory);
 	file_progress_begin(&tune->copying, tune->emactl);
-	status = copy_end(tune, emad_tune_write(tune->search, tune->like ? file : output), NULL);
-	return status || !tune->like ? status : folder_write(tune, file, output);
+	status = copy_end(tune, emad_tune_write(tune->search, tune->like ? file : torch_file_staged(output).path), NULL);
+	if (status)
+		return status;
+	return tune->like ? folder_write(tune, file, output) : torch_file_finish(tune->emactl, output, NULL);
 }
 
 /* ---- trials --------------------------------------------------------------------------------------------------- */
@@ -419,7 +421,7 @@ static int output_check(const struct tune *tune, const char *output)
 		if (!code)
 			new_folder_abandon(&folder);
 	} else {
-		const int status = weights_name_check(tune->emactl, output);
+		const int status = torch_file_check(tune->emactl, output);
 
 		if (status)
 			return status;

@@ -198,8 +198,8 @@ static int part_write(struct job *job, const struct weights_folder *like, const 
 				blend.newest = blend.input_count;
 			if (other == part ||
 			    (may_correspond(part, other) && shares_tensor(part->contents, other->contents)))
-				inputs[blend.input_count++] =
-					(struct blend_input){other->path, job->blend->inputs[i].weight};
+				inputs[blend.input_count++] = (struct blend_input){
+					.path = other->path, .weight = job->blend->inputs[i].weight};
 		}
 	}
 	code = merge_write(&blend, path, &file_bytes, reason);

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -13,9 +15,11 @@ import emad.migrate
 import pytest
 import torch
 from conftest import WAIT_SECONDS
+from emad._files.torch_files import map_safetensors
 from emad.torch import ModelEMA
+from warm_python import warm_python
 
-USAGE = 64
+USAGE, CANNOT_CREATE = 64, 73
 NAMES = ["best.pt", "best.pth", "epoch=3.ckpt", "pytorch_model.bin"]
 
 
@@ -81,21 +85,53 @@ def test_an_interrupted_export_leaves_the_file_as_it_was(ema: ModelEMA, client: 
     assert path.read_text() == "an earlier one" and os.listdir(tmp_path) == ["best.pt"]
 
 
-def test_emactl_refuses_names_of_torch_save_and_says_the_name_to_use(
-    ema: ModelEMA, emactl: Path, daemon: Any, tmp_path: Path
-) -> None:
-    ema.save(tmp_path / "whole.safetensors")
-    for called in NAMES:
-        for command in (
-            ["export", ema.name],
-            ["posthoc", "--std", "0.1", "--files", "whole.safetensors"],
-        ):
-            done = subprocess.run(
-                [emactl, "--socket", daemon.url, *command, "-o", called], cwd=tmp_path, capture_output=True, text=True,
-                timeout=WAIT_SECONDS, check=False,
-            )  # fmt: skip
-            assert done.returncode == USAGE and f"-o {Path(called).stem}.safetensors" in done.stderr, done.stderr
-    assert os.listdir(tmp_path) == ["whole.safetensors"]
+@pytest.fixture
+def commands(ema: ModelEMA, client: Any, tmp_path: Path) -> Iterator[dict[str, list[str]]]:
+    """The commands that write a file of weights, to be run in tmp_path."""
+    values, name = ema.state_dict()["ema"], f"{ema.name}-power"
+    (tmp_path / "in").mkdir()
+    with client.trainer(name, values, profiles={"a": "power:std=0.05", "b": "power:std=0.1"}) as trainer:
+        for step in (1, 2, 3):
+            trainer.push(step, {key: value * step for key, value in values.items()}, wait=True)
+            for profile in "ab":
+                client.export(name, profile, tmp_path / f"in/{profile}-{step}.safetensors")
+    yield {
+        "export": ["export", ema.name],
+        "merge": ["merge", "in/a-1.safetensors", "in/a-2.safetensors"],
+        "posthoc": ["posthoc", "--std", "0.08", "--files", "in"],
+        "tune": ["tune", "--files", "in", "--trials", "3", "--score", "value=max", "-x", "echo value: {std}"],
+    }
+    client.remove(name)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("command", "called"), list(zip(("export", "merge", "posthoc", "tune"), NAMES)))
+def test_emactl_writes_names_of_torch_save(commands: Any, run: Any, tmp_path: Path, command: str, called: str) -> None:
+    for output in ("plain.safetensors", called):
+        done = run(*commands[command], "-o", output, "--json", cwd=tmp_path, EMAD_PYTHON=warm_python())
+        assert done.returncode == 0, done.stderr
+    answer = json.loads(done.stdout)
+    assert answer["file"] == called and (
+        command == "tune" or answer["file_bytes"] == os.path.getsize(tmp_path / called)
+    )
+    expected = map_safetensors(tmp_path / "plain.safetensors")[0]
+    torch.testing.assert_close(torch.load(tmp_path / called, weights_only=True), expected, rtol=0, atol=0)
+    assert set(os.listdir(tmp_path)) == {"in", "plain.safetensors", called}
+
+
+def test_without_python_emactl_says_the_name_to_use(commands: Any, run: Any, tmp_path: Path) -> None:
+    for command in commands.values():
+        done = run(*command, "-o", "best.pt", cwd=tmp_path, EMAD_PYTHON="/nowhere/python3")
+        assert done.returncode == USAGE and "-o best.safetensors" in done.stderr, done.stderr
+    assert os.listdir(tmp_path) == ["in"]
+
+
+@pytest.mark.long
+def test_a_failed_conversion_leaves_no_file(commands: Any, run: Any, tmp_path: Path) -> None:
+    (tmp_path / "best.pt").mkdir()
+    done = run(*commands["export"], "-o", "best.pt", cwd=tmp_path, EMAD_PYTHON=warm_python())
+    assert done.returncode == CANNOT_CREATE and "best.pt: Is a directory" in done.stderr, done.stderr
+    assert set(os.listdir(tmp_path)) == {"in", "best.pt"}
 
 
 @pytest.mark.parametrize("is_old", [False, True])

@@ -335,7 +335,7 @@ def test_candidates_can_be_diffusers_pipelines(trained, run, tmp_path, command):
 
 @pytest.mark.parametrize(
     ("arguments", "status"),
-    [("-o missing/best.safetensors", 73), ("-o best.pt", 64), ("--trials 2", 64), ("--range 0.2:0.1", 64), ("--range 0.1", 64),
+    [("-o missing/best.safetensors", 73), ("--trials 2", 64), ("--range 0.2:0.1", 64), ("--range 0.1", 64),
      ("--score other", 64), ("--dtype f7", 64), ("--step 41", 66), ("--dir missing", 66), ("--like missing", 66)],
 )  # fmt: skip
 def test_mistakes_are_found_before_the_first_evaluation(trained, run, tmp_path, arguments, status):

@@ -623,6 +623,7 @@ PROTOTYPES = {
     "emad_tune_write": (c_int, [c_void_p, c_char_p]),
     "emad_tune_close": (None, [c_void_p, c_int]),
     "emad_merge": (c_int, [POINTER(c_char_p), c_size_t, c_char_p, POINTER(CMergeOptions), POINTER(POINTER(CSum))]),
+    "emad_merge_plan": (c_int, [POINTER(c_char_p), POINTER(c_uint64), c_size_t, c_char_p, POINTER(POINTER(CSum))]),
     "emad_weights_open": (c_int, [c_void_p, POINTER(c_void_p), POINTER(POINTER(c_uint8))]),
     "emad_weights_close": (None, [c_void_p]),
     "emad_weights_push_begin": (c_int, [c_void_p, c_uint64, c_void_p, POINTER(c_void_p)]),

@@ -69,7 +69,7 @@ cuda_requirements=(torch==2.14.1 nvidia-cuda-crt==13.0.88 safetensors numpy pyte
 cuda_venv=build/cuda/python
 # The oldest PyTorch from conda-forge gets the oldest frameworks that client/python/pyproject.toml names.
 oldest_torch=2.3
-oldest_frameworks=(lightning==2.2.0.post0 transformers==4.46.1 accelerate==1.1.1 'setuptools<80')
+oldest_frameworks=(lightning==2.2.0.post0 pytorch-lightning==2.2.0.post0 transformers==4.46.1 accelerate==1.1.1 'setuptools<80')
 declare -A older_hugging_face=(
 	[4.46]='transformers==4.46.1 tokenizers==0.20.3 accelerate==1.1.1 peft==0.13.2 trl==0.12.1'
 	[4.57]='transformers==4.57.6 tokenizers==0.22.1 accelerate==1.11.0 peft==0.18.0 trl==0.25.1'

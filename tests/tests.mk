@@ -125,7 +125,7 @@ python_files := $(if $(USES),$(shell grep -l '$(USES)' $(filter-out $(wheel_file
 python_jobs := $(call shares,$(python_files))
 # Importing Lightning and Transformers takes longer than the tests of most files, so these files run in one process.
 together := $(patsubst %,tests/python/integrations/test_%.py,callback_metrics callbacks_zoo checkpoint_files diffusers every_in_checkpoints export_like \
-	framework_examples framework_originals framework_pages lightning onnx peft transformers trl)
+	framework_examples framework_originals framework_pages lightning lightning_packages onnx peft transformers trl)
 hub_file := tests/python/integrations/test_published_models.py
 stacks_jobs := $(patsubst %,python:%,$(wildcard tests/python/stacks/test_*.py))
 hub_jobs := python:$(hub_file)
@@ -135,7 +135,10 @@ integrations_jobs := share:$(subst $(space),:,$(together)) \
 # What depends on the versions of PyTorch and of the frameworks.
 classes_jobs := $(call shares,$(wildcard $(patsubst %,tests/python/%/test_*.py,api distributed ema files resume)))
 callbacks_jobs := share:$(subst $(space),:,$(patsubst %,tests/python/integrations/test_%.py,accelerate callback_resume callbacks_zoo \
-	every_in_checkpoints lightning missing_frameworks transformers))
+	every_in_checkpoints lightning lightning_packages missing_frameworks transformers))
+# These run a second time, with EMAD_TEST_LIGHTNING=pytorch_lightning.
+lightning_jobs := share:$(subst $(space),:,$(patsubst %,tests/python/integrations/test_%.py,callback_hooks callback_interrupts callback_metrics \
+	callback_resume callbacks_zoo every_in_checkpoints lightning lightning_world))
 newest_jobs := share:$(subst $(space),:,$(patsubst %,tests/python/integrations/test_%.py,checkpoint_files peft trl)) \
 	$(callbacks_jobs) $(classes_jobs) $(stacks_jobs)
 long_integrations_jobs := $(patsubst %,share:%:-m:long, \
@@ -190,6 +193,7 @@ check-debian-python: ## Compatibility tests: the tests that use PyTorch, and the
 check-versions: ## Compatibility tests: the quick tests of PyTorch's classes with PyTorch 2.3 and 2.8, and of the callbacks with the oldest frameworks
 	$(call set_up)
 	+@PYTHON=$$(tests/setup.sh torch 2.3) && export PYTHON && $(inner) tests-run SUITES='classes callbacks' EMAD_TEST_WITHOUT=long
+	+@PYTHON=$$(tests/setup.sh torch 2.3) && export PYTHON && EMAD_TEST_LIGHTNING=pytorch_lightning $(inner) tests-run SUITES=callbacks EMAD_TEST_WITHOUT=long
 	+@PYTHON=$$(tests/setup.sh torch 2.8) && export PYTHON && $(inner) tests-run SUITES=classes EMAD_TEST_WITHOUT=long
 	+@PYTHON=$$(tests/setup.sh transformers 4.46) && export PYTHON && PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 $(inner) tests-run SUITES=checkpoints
 	+@PYTHON=$$(tests/setup.sh transformers 4.57) && export PYTHON && PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 $(inner) tests-run SUITES=checkpoints
@@ -227,6 +231,7 @@ check-long: ## Long tests: the longest tests of the Python package, which `make 
 	$(call set_up,,web network browser)
 	$(call run_with_python,long)
 	+@PYTHON=$$(tests/setup.sh frameworks) && export PYTHON && $(inner) tests-run SUITES=long_integrations
+	+@PYTHON=$$(tests/setup.sh frameworks) && export PYTHON && EMAD_TEST_LIGHTNING=pytorch_lightning $(inner) tests-run SUITES=lightning
 check-faults: ## Long tests: every allocation of a start fails, every bit of a checkpoint turns, and long walks through deaths
 	$(call set_up)
 	+@$(inner) BUILD=asan build/asan/tests/integration/emad_scarce

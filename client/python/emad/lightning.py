@@ -11,11 +11,14 @@ from __future__ import annotations
 
 import copy
 import functools
+import importlib
 import json
 import os
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, nullcontext
 from pathlib import Path
+from types import ModuleType
 from typing import Any, Literal, NamedTuple
 
 import torch
@@ -49,15 +52,25 @@ from ._scores import Lower
 from ._warn import ModelWarning, warn
 from .torch import ModelEMA  # noqa: F401  # scripts that import only this module use emad.torch, too
 
-try:
-    from lightning.pytorch import Callback, __version__
-except ImportError:
-    try:
-        from pytorch_lightning import Callback, __version__
-    except ImportError as error:
-        raise ImportError("emad.lightning needs Lightning: run 'pip install lightning'") from error
 
-check_version("lightning", __version__)
+def _installed_packages() -> list[ModuleType]:
+    """Lightning comes as two packages, and `pip install lightning` installs both. One that is in use comes first."""
+    packages, failures = [], []
+    for name in sorted(("lightning.pytorch", "pytorch_lightning"), key=lambda name: name not in sys.modules):
+        try:
+            packages.append(importlib.import_module(name))
+        except Exception as error:  # noqa: BLE001  # a broken package must not stand in the way of the other
+            failures.append(error)
+    if not packages:
+        raise ImportError("emad.lightning needs Lightning: run 'pip install lightning'") from failures[0]
+    return packages
+
+
+_PACKAGES = _installed_packages()
+check_version("lightning", _PACKAGES[0].__version__)
+
+# Each package takes only subclasses of its own Callback, and the script may import its package after this module.
+_CALLBACKS = tuple(dict.fromkeys(package.Callback for package in _PACKAGES))
 
 _LOGGED = "emad_logged_scores"  # in a checkpoint
 _EXTRAS = "emad"  # in a checkpoint; not in averaging_state, which Lightning's own callback loads strictly
@@ -84,7 +97,7 @@ class _Finished(NamedTuple):
     logged: list[dict[str, float]]
 
 
-class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see the frameworks
+class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # the checker does not see the frameworks
     """Keeps an EMA of the module while a Trainer fits it.
 
     Validation during ``fit()`` sees the EMA weights. So do all hooks from ``on_train_end()`` on, whatever the order of
@@ -296,7 +309,8 @@ class EMACallback(Callback):  # type: ignore[misc]  # the checker does not see t
         """Surrounds the module's on_load_checkpoint(). Sharding strategies have loaded and removed "state_dict"."""
         self._restored = None
         stored = None if _RAW in checkpoint else _stored_apart(trainer, checkpoint)
-        if trainer.state.fn != "fit":
+        # A hook at the end of fit() may load the best checkpoint. No training follows, so the module gets its EMA.
+        if trainer.state.fn != "fit" or self._final is not None:
             if stored is not None:
                 with training_goes_on("the model has the checkpoint's raw weights"), torch.no_grad():
                     _load_instead(trainer.strategy.model, checkpoint, stored)

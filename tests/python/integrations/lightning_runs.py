@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import sys
 import warnings
@@ -26,15 +25,11 @@ if "RANK" in os.environ:
 warnings.filterwarnings("ignore", message=".*(num_workers|LeafSpec|tensorboard|isinstance.treespec|sampler).*")
 
 import emad.lightning
-import lightning
-import lightning.pytorch as pl
 from gathers import NoWholeTensors
-from lightning.pytorch.callbacks import Callback, ModelCheckpoint
-from lightning.pytorch.strategies import FSDPStrategy
+from lightning_package import Callback, ModelCheckpoint, fabric, pl
 
 # The oldest releases that are tested have no FSDP2.
 ModelParallelStrategy = getattr(pl.strategies, "ModelParallelStrategy", None)
-logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
 SCHEDULE = "averaged-model:decay=0.75,use_buffers=1"
 BATCHES, ACCUMULATED = 4, 2
 REVALIDATED = int(pl.__version__.startswith("2.2."))  # that release validates one batch again when it resumes
@@ -103,11 +98,11 @@ def whole_state(module: nn.Module, world_size: int, rank0_only: bool = True) -> 
     )
 
 
-for module in (lightning.fabric.strategies.fsdp, lightning.pytorch.strategies.fsdp):
+for module in (fabric.strategies.fsdp, pl.strategies.fsdp):
     module._get_full_state_dict_context = whole_state
 
 
-class OnProcessors(FSDPStrategy):
+class OnProcessors(pl.strategies.FSDPStrategy):
     """Lightning's own wants a GPU."""
 
     def _setup_model(self, model: nn.Module) -> nn.Module:

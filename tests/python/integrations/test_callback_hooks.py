@@ -11,11 +11,12 @@ import emad
 import pytest
 import torch
 
-pl = pytest.importorskip("lightning.pytorch")
+pytest.importorskip("lightning")
 transformers = pytest.importorskip("transformers")
 
 import emad.lightning
 import emad.transformers
+from lightning_package import pl
 from lightning_runs import Net, batches, train
 from safetensors.torch import load_file, save_file
 from test_transformers import CONFIG, texts

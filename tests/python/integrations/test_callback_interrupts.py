@@ -14,7 +14,7 @@ from peers import library
 from test_callbacks_zoo import ROWS, SCHEDULE, Module, Net, sgd
 from test_interrupts import tracing
 
-lightning, transformers = library("lightning"), library("transformers")
+pl, transformers = library("lightning_package").pl, library("transformers")
 
 STEPS = 3
 FILES = ("lightning.py", "transformers.py", "_ema/callbacks.py", "_models/validation.py", "_adapters/for_callbacks.py")
@@ -25,10 +25,10 @@ pytestmark = pytest.mark.filterwarnings("ignore")
 def with_lightning(net, folder, **options):
     callbacks = [
         library("emad.lightning").EMACallback(schedule=SCHEDULE, **options),
-        lightning.pytorch.callbacks.ModelCheckpoint(folder),
+        pl.callbacks.ModelCheckpoint(folder),
     ]
     quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False, "num_sanity_val_steps": 0}
-    trainer = lightning.Trainer(max_steps=STEPS, val_check_interval=2, accelerator="cpu", callbacks=callbacks, **quiet)
+    trainer = pl.Trainer(max_steps=STEPS, val_check_interval=2, accelerator="cpu", callbacks=callbacks, **quiet)
     module = Module(net, sgd)
 
     def fit():

@@ -17,9 +17,7 @@ pytest.importorskip("tensorboard")
 
 import emad.lightning
 import emad.transformers
-from lightning import pytorch as pl
-from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
-from lightning.pytorch.loggers import TensorBoardLogger
+from lightning_package import EarlyStopping, ModelCheckpoint, pl
 from lightning_runs import Net
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from test_transformers import CONFIG, texts
@@ -114,6 +112,41 @@ def test_lightning_takes_directions_from_its_callbacks_and_from_the_option(
     assert best == {"skill": 4, "rank": 4, "val_loss": 2, "val_error": 2, "val acc": 2}
 
 
+class Crowded(Net):
+    """Logs a metric for each of many classes, and from some epoch on their mean."""
+
+    def __init__(self, first_epoch: int) -> None:
+        super().__init__()
+        self.first_epoch = first_epoch
+
+    def validation_step(self, *_: Any) -> None:
+        self.log_dict({f"accuracy/{index}": 0.5 for index in range(40)}, batch_size=1)
+        if self.current_epoch >= self.first_epoch:
+            self.log("mean_accuracy", float(self.current_epoch), batch_size=1)
+
+
+@pytest.mark.parametrize("first_epoch", [0, pytest.param(1, marks=pytest.mark.long)])
+def test_lightning_stores_the_monitored_metric_however_many_come_before_it(
+    client: emad.Client, name: str, first_epoch: int
+) -> None:
+    stopper = EarlyStopping("mean_accuracy", mode="max", strict=False)
+    with pytest.warns(emad.EmadWarning, match="32"):
+        fit(Crowded(first_epoch), emad.lightning.EMACallback(name, client=client), stopper, epochs=2)
+    scores = client.scores(name)
+    assert (len(scores), scores["mean_accuracy"]["best"]["step"]) == (32, 4)
+
+
+@pytest.mark.long
+def test_the_trainer_stores_the_monitored_metric_and_no_speed(client: emad.Client, name: str, tmp_path: Path) -> None:
+    """ms-swift logs its speed with a unit."""
+    metrics = {"train_speed(s/it)": 2.0, **{f"accuracy_{index}": 0.5 for index in range(40)}, "f1": 0.5}
+    trainer = trainer_of(tmp_path, metrics, metric_for_best_model="f1")
+    trainer.add_callback(emad.transformers.EMACallback(trainer, name, client=client))
+    with pytest.warns(emad.EmadWarning, match="32"):
+        trainer.train()
+    assert "eval_f1" in client.scores(name) and "speed" not in str(list(client.scores(name)))
+
+
 def test_lightning_stores_only_the_named_metrics(client: emad.Client, name: str) -> None:
     average = emad.lightning.EMACallback(name, client=client, metrics=["latency", "val_los"])
     with pytest.warns(emad.MetricWarning, match="val_los"):
@@ -133,7 +166,7 @@ def test_an_evaluators_scores_reach_lightnings_tensorboard(
     logs = []
     for epochs, checkpoint in ((2, None), (3, tmp_path / "last.ckpt")):
         average = emad.lightning.EMACallback(name, client=client)
-        logger = TensorBoardLogger(tmp_path / f"logs{epochs}", default_hp_metric=False)
+        logger = pl.loggers.TensorBoardLogger(tmp_path / f"logs{epochs}", default_hp_metric=False)
         fit(
             Logging("val_loss"),
             average,

@@ -27,8 +27,7 @@ pytest.importorskip("transformers")
 import emad.lightning
 import emad.transformers
 from conftest import IMPORT_PATH, WAIT_SECONDS
-from lightning import pytorch as pl
-from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning_package import ModelCheckpoint, pl
 from lightning_runs import REVALIDATED, ModelParallelStrategy, Net, Sharded
 from ranks import run_ranks
 from resume_cases import Bench, Case, barrier, pairwise, pairwise_by_chance

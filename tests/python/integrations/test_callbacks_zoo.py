@@ -2,7 +2,6 @@
 
 import copy
 import io
-import logging
 
 import emad
 import pytest
@@ -11,8 +10,7 @@ import zoo
 from peers import library
 from torch.nn.utils import prune
 
-lightning, transformers = library("lightning"), library("transformers")
-logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
+pl, transformers = library("lightning_package").pl, library("transformers")
 
 ROWS = torch.randn(16, 8, generator=torch.Generator().manual_seed(0))
 SCHEDULE = "constant:decay=0.5,form=fused"
@@ -62,7 +60,7 @@ class Net(torch.nn.Module):
         return {"loss": (self.body(x) - 1).square().mean()}
 
 
-class Module(lightning.LightningModule):
+class Module(pl.LightningModule):
     def __init__(self, net, optimizer):
         super().__init__()
         self.net, self.make_optimizer = net, optimizer
@@ -91,13 +89,11 @@ class Module(lightning.LightningModule):
 
 def fit(net, optimizer, folder, name, *callbacks):
     """Returns the saved EMA, if there is a name."""
-    callbacks = [*callbacks, lightning.pytorch.callbacks.ModelCheckpoint(folder, "last")]
+    callbacks = [*callbacks, pl.callbacks.ModelCheckpoint(folder, "last")]
     callbacks += [library("emad.lightning").EMACallback(name, schedule=SCHEDULE)] if name else []
     quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False, "num_sanity_val_steps": 0}
     loaders = (torch.utils.data.DataLoader(ROWS, size) for size in (4, 16))
-    lightning.Trainer(max_steps=STEPS, accelerator="cpu", callbacks=callbacks, **quiet).fit(
-        Module(net, optimizer), *loaders
-    )
+    pl.Trainer(max_steps=STEPS, accelerator="cpu", callbacks=callbacks, **quiet).fit(Module(net, optimizer), *loaders)
     return {
         key[len("net.") :]: value
         for key, value in torch.load(folder / "last.ckpt", weights_only=False)["state_dict"].items()
@@ -171,7 +167,7 @@ def test_training_is_that_without_the_callback(tmp_path, name, run, kind, optimi
 def test_the_module_can_be_pickled_during_fit(tmp_path, name):
     sizes = []
 
-    class SaveWhole(lightning.Callback):
+    class SaveWhole(pl.Callback):
         def on_train_epoch_end(self, trainer, module):
             file = io.BytesIO()
             torch.save(module, file)

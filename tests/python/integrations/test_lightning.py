@@ -16,15 +16,15 @@ pytest.importorskip("lightning")
 
 import lightning_runs
 from emad.lightning import EMACallback
-from lightning.pytorch import callbacks
-from lightning.pytorch.callbacks import Callback, ModelCheckpoint
+from emad.torch import ModelEMA
+from lightning_package import Callback, ModelCheckpoint, pl
 from lightning_runs import BATCHES, SCHEDULE, Net, train
 
 
 def EMAWeightAveraging(**arguments: Any) -> Any:
-    if not hasattr(callbacks, "EMAWeightAveraging"):
+    if not hasattr(pl.callbacks, "EMAWeightAveraging"):
         pytest.skip("Lightning has no such callback before 2.6")
-    return callbacks.EMAWeightAveraging(**arguments)
+    return pl.callbacks.EMAWeightAveraging(**arguments)
 
 
 def checkpoint(folder: Path, epoch: int) -> dict[str, Any]:
@@ -61,7 +61,7 @@ def test_lightning_s_own_callback_runs_with_emad_s_class(
     """Lightning's callback averages by torch's AveragedModel, and swaps its values with the model's around each validation."""
     theirs = train(tmp_path / "theirs", EMAWeightAveraging(decay=0.75), 2)
     averaged = functools.partial(emad.torch.AveragedModel, name=name, url=daemon.url)
-    monkeypatch.setattr("lightning.pytorch.callbacks.weight_averaging.AveragedModel", averaged)
+    monkeypatch.setattr(pl.callbacks.weight_averaging, "AveragedModel", averaged)
     ours = train(tmp_path / "ours", EMAWeightAveraging(decay=0.75), 2)
     assert ours.losses == pytest.approx(theirs.losses, rel=1e-4)
     assert_close(ours.state_dict(), theirs.state_dict())
@@ -72,7 +72,7 @@ def test_lightning_s_own_callback_runs_with_emad_s_class(
 
 
 def swa() -> Callback:
-    return callbacks.StochasticWeightAveraging(0.1)
+    return pl.callbacks.StochasticWeightAveraging(0.1)
 
 
 @pytest.mark.parametrize("second", [EMACallback, EMAWeightAveraging, swa])
@@ -210,3 +210,33 @@ def test_ranks_validate_with_one_average_and_continue_it(daemon: Any, tmp_path: 
     ]
     assert losses[0] == losses[1]
     assert len(losses[0]) == len(lightning_runs.STRATEGIES)
+
+
+def test_a_checkpoint_that_a_hook_loads_after_training_gives_its_ema(callback: EMACallback, tmp_path: Path) -> None:
+    class LoadsBest(Callback):
+        def on_train_end(self, trainer: Any, pl_module: Any) -> None:
+            loaded = checkpoint(tmp_path, 0)
+            pl_module.on_load_checkpoint(loaded)
+            pl_module.load_state_dict(loaded["state_dict"])
+
+    net = train(tmp_path, callback, 2, more=[LoadsBest()])
+    assert_close(net.state_dict(), checkpoint(tmp_path, 0)["state_dict"])
+
+
+@pytest.mark.filterwarnings("error::emad.EmadWarning")
+def test_a_module_may_update_its_own_ema_in_training_step(client: Any, name: str, tmp_path: Path, caplog: Any) -> None:
+    class Own(Net):
+        def on_train_start(self) -> None:
+            options = {"schedule": "constant:decay=0.5", "name": name, "client": client}
+            self.ema = ModelEMA(self.layers, optimizer=self.trainer.optimizers, **options)
+            self.expected = self.layers[0].weight.detach().clone()
+
+        def training_step(self, *arguments: Any) -> torch.Tensor:
+            self.ema.update(self.layers)
+            self.expected.lerp_(self.layers[0].weight.detach(), 0.5)
+            return super().training_step(*arguments)
+
+    net = train(tmp_path, Callback(), 3, Own())
+    with net.ema:
+        torch.testing.assert_close(net.ema.state_dict()["ema"]["0.weight"], net.expected)
+    assert not [record for record in caplog.records if record.name == "emad"]

@@ -22,8 +22,7 @@ lightning = library("lightning")
 
 import lightning_runs
 from emad.lightning import EMACallback
-from lightning.pytorch.callbacks import Callback, ModelCheckpoint
-from lightning.pytorch.strategies import DDPStrategy, DeepSpeedStrategy
+from lightning_package import NAME, Callback, ModelCheckpoint, pl
 from lightning_runs import BATCHES, SCHEDULE, Net, batches, train
 
 QUIET = {
@@ -48,7 +47,7 @@ def assert_equal(found, expected):
 # Reading checkpoints
 
 
-class DeepSpeedOnProcessors(DeepSpeedStrategy):
+class DeepSpeedOnProcessors(pl.strategies.DeepSpeedStrategy):
     """Lightning's own wants a GPU."""
 
     def __init__(self, stage):
@@ -61,7 +60,7 @@ class DeepSpeedOnProcessors(DeepSpeedStrategy):
             }
         )
 
-    setup_environment = DDPStrategy.setup_environment
+    setup_environment = pl.strategies.DDPStrategy.setup_environment
     root_device = torch.device("cpu", 0)
 
     def _initialize_deepspeed_inference(self, model):
@@ -100,9 +99,7 @@ STRATEGIES = {
 
 def read(kind, path, way, callbacks):
     net, strategy = STRATEGIES[kind]()
-    trainer = lightning.Trainer(
-        strategy=strategy, devices=2, callbacks=callbacks, use_distributed_sampler=False, **QUIET
-    )
+    trainer = pl.Trainer(strategy=strategy, devices=2, callbacks=callbacks, use_distributed_sampler=False, **QUIET)
     getattr(trainer, way)(net, batches(), ckpt_path=path, **({} if way == "predict" else {"verbose": False}))
     return net.losses
 
@@ -151,12 +148,12 @@ def test_each_way_to_read_a_checkpoint_gives_the_validated_weights(daemon, tmp_p
     said = run_ranks(daemon, [__file__, str(tmp_path), *kinds], seconds=WAIT_SECONDS * len(kinds))
     assert [line.split()[1] for line in said[0].splitlines() if line.startswith("read ")] == kinds
     if "fsdp_folders" in kinds:  # made into one file, as Lightning's script does it
-        script = library("lightning.pytorch.utilities.consolidate_checkpoint")
+        script = library(f"{NAME}.utilities.consolidate_checkpoint")
         whole = script._load_distributed_checkpoint(tmp_path / "fsdp_folders/epoch=0.ckpt")
         torch.save(script._format_checkpoint(whole), tmp_path / "whole.ckpt")
         nets = [Net(with_buffers=False) for _ in range(2)]
         for net, path in zip(nets, ("whole.ckpt", "fsdp/epoch=0.ckpt")):
-            lightning.Trainer(callbacks=[EMACallback()], **QUIET).test(net, batches(), ckpt_path=tmp_path / path)
+            pl.Trainer(callbacks=[EMACallback()], **QUIET).test(net, batches(), ckpt_path=tmp_path / path)
         assert nets[0].losses == nets[1].losses
 
 
@@ -281,7 +278,7 @@ class WithData(Net):
 )
 def test_the_callback_is_configured_from_a_file(tmp_path, name, capsys, arguments):
     library("jsonargparse")
-    yaml, cli = library("yaml"), library("lightning.pytorch.cli").LightningCLI
+    yaml, cli = library("yaml"), library(f"{NAME}.cli").LightningCLI
     trainer = {**QUIET, "max_epochs": 2, "limit_val_batches": 0, "default_root_dir": str(tmp_path)}
     callback = {"class_path": "emad.lightning.EMACallback", "init_args": {"name": name, **arguments}}
     (tmp_path / "given.yaml").write_text(
@@ -298,7 +295,7 @@ def test_the_callback_is_configured_from_a_file(tmp_path, name, capsys, argument
     }
     found = cli(WithData, args=["fit", "-c", str(tmp_path / "printed.yaml")]).model
     expected = seeded(WithData)
-    lightning.Trainer(**trainer, callbacks=[EMACallback(name, **arguments)]).fit(expected)
+    pl.Trainer(**trainer, callbacks=[EMACallback(name, **arguments)]).fit(expected)
     assert_equal(found.state_dict(), expected.state_dict())
 
 
@@ -306,7 +303,7 @@ def test_the_guide_s_file_and_the_late_start_run_as_typed(tmp_path, client):
     library("jsonargparse")
     (tmp_path / "fit.yaml").write_text(examples("client/docs/integrations.md", "## LightningCLI")[0][1])
     trainer = {**QUIET, "max_epochs": 1, "limit_val_batches": 0, "default_root_dir": str(tmp_path)}
-    cli = library("lightning.pytorch.cli").LightningCLI(
+    cli = library(f"{NAME}.cli").LightningCLI(
         WithData, trainer_defaults=trainer, args=["-c", str(tmp_path / "fit.yaml")], run=False
     )
     cli.trainer.fit(cli.model)

@@ -99,8 +99,9 @@ def test_posthoc_is_a_number_of_steps(client, model, value):
 def test_counters_and_timings_are_told_from_metrics():
     counters = ["eval_num_tokens", "eval_runtime", "eval_samples_per_second", "eval_model_preparation_time", "epoch", "step", "lr-Adam",
                 "num_input_tokens_seen", "total_flos", "val/forward_pass_time", "val_latency", "eval_completions/mean_length", "numSamples"]  # fmt: skip
+    counters += ["train_speed(s/it)", "train_speed(iter/s)", "speed [s/sample]", "train/it/s", "memory(GiB)"]
     metrics = ["eval_loss", "val_loss_epoch", "total_loss", "eval_mean_token_accuracy", "bits_per_token", "count_mae", "val_skill_epoch",
-               "time_series_rmse", "val_crps", "fitness", "eval_rewards/margins"]  # fmt: skip
+               "time_series_rmse", "val_crps", "fitness", "eval_rewards/margins", "metrics/mAP50(B)"]  # fmt: skip
     assert [name for name in counters + metrics if is_counter(name)] == counters
 
 

@@ -13,18 +13,24 @@ from .._warn import MetricWarning, warn
 Value = TypeVar("Value")
 
 _TIMING = re.compile(
-    r"(^|_)(runtime|time|duration|elapsed|latency|throughput|speed|fps|seconds?|secs?|ms|per_s)(_epoch|_step)?$"
+    r"(^|_)(runtime|time|duration|elapsed|latency|throughput|speed|fps|seconds?|secs?|ms|per_s|s_it|it_s)"
+    r"(_epoch|_step)?$"
 )
 _COUNTER = re.compile(
     r"(^|_)(num|n|count|total|seen|tokens|samples|examples|batches|steps?|iters?|iterations?|lr|learning_rate|flops?|flos|mem|memory"
     r"|len|length|size|time)(_|$)|^((current|trainer)_)?epoch$"
 )
+_UNIT = re.compile(r"[(\[][^()\[\]]*[)\]]$")  # as in "train_speed(s/sample)"
+_NAME_COUNT_MAX = 32  # of a run's scores; the daemon refuses further names
 _DIAGNOSTICS = frozenset(["eval_entropy"])  # TRL logs how sure the model is, for which neither direction is better
 
 
 def is_counter(name: str) -> bool:
     """Whether a metric counts or times something, and so says nothing about the weights."""
     words = re.sub(r"[^a-z0-9]+", "_", re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name).lower()).strip("_")
+    without_unit = _UNIT.sub("", name)
+    if without_unit != name and is_counter(without_unit):
+        return True
     # "total_loss" and "bits_per_token" have a word of a well-known metric.
     return bool(_TIMING.search(words) or (_COUNTER.search(words) and _scores.guess(name) == EMAD_SCORE_BY_NAME))
 
@@ -40,6 +46,8 @@ class MetricChoice:
         self._prefix = prefix
         self._unseen = {*(self._wanted or ()), *(lower if isinstance(lower, Mapping) else ())}
         self._offered: dict[str, None] = {}
+        self._stored: set[str] = set()
+        self._is_full_reported = False
 
     def choose(
         self, metrics: Mapping[str, Value], monitored: Mapping[str, bool]
@@ -49,8 +57,9 @@ class MetricChoice:
         monitored: the same for the metrics by which the framework chooses checkpoints or stops.
         """
         chosen, lower = {}, {}
-        for name, value in metrics.items():
-            spellings = (name, name.removeprefix(self._prefix))
+        # A run has room for only so many names, and those that come first get it.
+        for name in sorted(metrics, key=lambda name: monitored.keys().isdisjoint(self._spellings(name))):
+            spellings = self._spellings(name)
             self._offered[name] = None
             self._unseen.difference_update(spellings)
             sources = (self._lower, monitored) if isinstance(self._lower, Mapping) else (monitored,)
@@ -59,11 +68,29 @@ class MetricChoice:
                 is_chosen = bool(said) or not (is_counter(name) or name in _DIAGNOSTICS)
             else:
                 is_chosen = any(key in self._wanted for key in spellings)
-            if is_chosen:
-                chosen[name] = value
+            if is_chosen and self._take_place(name, monitored):
+                chosen[name] = metrics[name]
             if isinstance(self._lower, bool) or said:
                 lower[name] = self._lower if isinstance(self._lower, bool) else bool(said[0])
         return chosen, lower
+
+    def _spellings(self, name: str) -> tuple[str, str]:
+        return name, name.removeprefix(self._prefix)
+
+    def _take_place(self, name: str, monitored: Mapping[str, bool]) -> bool:
+        """Whether a metric may be stored. The last places are kept for monitored ones that have not been logged yet."""
+        if name in self._stored:
+            return True
+        awaited = monitored.keys() - {key for one in (name, *self._stored) for key in self._spellings(one)}
+        is_monitored = not monitored.keys().isdisjoint(self._spellings(name))
+        if is_monitored or not awaited or len(self._stored) + len(awaited) < _NAME_COUNT_MAX:
+            self._stored.add(name)
+            return True
+        if not self._is_full_reported:
+            self._is_full_reported = True
+            text = f"'{name}' and later metrics are not stored, because a run keeps {_NAME_COUNT_MAX}"
+            warn(f"{text}: choose them with metrics=", MetricWarning)
+        return False
 
     def check(self) -> None:
         """Warns once of names in the options that no validation has logged, which are probably misspelt."""

@@ -286,8 +286,25 @@ def tune(day: Day) -> None:
     )
 
 
+def merge_row(day: Day, kind: str, inputs: list[Path], files: list[Path], output: Path) -> None:
+    """Merges three checkpoints, none of them cached, and removes them."""
+    os.sync()
+    rounds = []
+    for _ in range(MERGES):
+        baseline = sum(map(read_seconds, files))
+        baseline += write_seconds(day.daemon.folder / "baseline", day.count * day.model[0].element_size())
+        for file in files:
+            uncache(file)
+        rounds.append((timed(lambda: day.run(BUILD / "emactl", "merge", *inputs, "-o", output)), baseline))
+        (shutil.rmtree if output.is_dir() else os.remove)(output)
+    seconds, baseline = sorted(rounds, key=lambda times: times[0] / times[1])[MERGES // 2]
+    day.row(f"merge 3 {kind}, median of {MERGES}", seconds, "read 3, write 1", baseline)
+    for file in files:
+        file.unlink()
+
+
 def merge(day: Day) -> None:
-    """Three checkpoints in the layout of a language model's, none of them cached."""
+    """Checkpoints in the layout of a language model's, and as files of torch.save."""
     tensors = {f"layers.{number}.weight": weight.detach() for number, weight in enumerate(day.model)}
     folders = [day.daemon.folder / f"checkpoint-{step}" for step in (500, 1000, 1500)]
     for folder in folders:
@@ -295,20 +312,13 @@ def merge(day: Day) -> None:
         for shard in range(SHARDS):
             own = dict(list(tensors.items())[shard::SHARDS])
             safetensors.torch.save_file(own, folder / f"model-{shard + 1:05}-of-{SHARDS:05}.safetensors")
-    os.sync()
     files = [file for folder in folders for file in folder.iterdir()]
-    rounds = []
-    for _ in range(MERGES):
-        baseline = sum(map(read_seconds, files))
-        baseline += write_seconds(day.daemon.folder / "baseline", day.count * day.model[0].element_size())
-        for file in files:
-            uncache(file)
-        rounds.append((timed(lambda: day.run(BUILD / "emactl", "merge", *folders, "-o", "merged")), baseline))
-        shutil.rmtree(day.daemon.folder / "merged")
-    seconds, baseline = sorted(rounds, key=lambda times: times[0] / times[1])[MERGES // 2]
-    day.row(f"merge 3 directories, median of {MERGES}", seconds, "read 3, write 1", baseline)
-    for folder in folders:
-        shutil.rmtree(folder)
+    merge_row(day, "directories", folders, files, day.daemon.folder / "merged")
+    files = [folder.with_suffix(".pt") for folder in folders]
+    for file in files:
+        torch.save({"model": tensors}, file)
+    os.environ["EMAD_PYTHON"] = sys.executable
+    merge_row(day, ".pt files", files, files, day.daemon.folder / "merged.pt")
 
 
 def main() -> None:

@@ -7,15 +7,19 @@
 #include "client/emactl/files/folder_merge.h"
 #include "client/emactl/files/foreign_file.h"
 #include "client/emactl/files/torch_file.h"
+#include "client/emactl/files/torch_merge.h"
 #include "client/emactl/terminal/file_progress.h"
 #include "client/emactl/terminal/format_number.h"
 #include "client/emactl/terminal/table.h"
+#include "client/files/merge.h"
 
+#include <errno.h>
 #include <stdio.h>
 #include <string.h>
 #include <sys/stat.h>
+#include <unistd.h>
 
-enum { MERGE_SHAPE, MERGE_OUTPUT, MERGE_DTYPE, MERGE_DRY_RUN };
+enum { MERGE_SHAPE, MERGE_OUTPUT, MERGE_DTYPE, MERGE_KEY, MERGE_DRY_RUN };
 
 enum { FILE_COUNT_MAX = 10000 };
 
@@ -23,6 +27,7 @@ static const struct command_option MERGE_OPTIONS[] = {
 	[MERGE_SHAPE] = {"shape", 0, "SHAPE", "of the decay: linear, minus-sqrt or uniform (default: linear)"},
 	[MERGE_OUTPUT] = {"output", 'o', "FILE", "the file to write or replace, or a new directory (required)"},
 	[MERGE_DTYPE] = {"dtype", 'd', "DTYPE", "f64, f32, f16, bf16, f8_e4m3 or f8_e5m2 (default: as in the files)"},
+	[MERGE_KEY] = {"key", 'k', "PATH", "average only this part of PyTorch's checkpoints, as state_dict_ema"},
 	[MERGE_DRY_RUN] = {"dry-run", 'n', NULL, "only show the weights, write nothing"},
 	{0},
 };
@@ -45,33 +50,100 @@ static json_t *omitted_tell(const struct emactl *emactl, const struct sum_report
 	json_t *paths = json_array(), *path;
 	size_t index;
 
-	if (report->file && is_directory(emactl->arguments[0]))
+	if (report->file && is_directory(report->file))
 		folder_merge_omitted(report->sum->parts[report->sum->part_count - 1].path, report->file, paths);
 	json_array_foreach(paths, index, path)
 		output_note(emactl, "warning: %s was not merged, and is not in the result", json_string_value(path));
 	return paths;
 }
 
-static int merge_report(const struct emactl *emactl, const char *shape, const struct sum_report *report)
+static void order_note(const struct emactl *emactl, const struct emad_sum *sum)
+{
+	if (sum->is_by_step)
+		output_note(emactl, "the %s are taken in the order of their steps", inputs_word(emactl));
+	else if (!merge_is_ordered(sum))
+		output_note(emactl, "the %s could not be ordered by step, so the last one named counts as the newest",
+		            inputs_word(emactl));
+}
+
+static void averaged_print(const json_t *averaged)
+{
+	const json_t *part;
+	size_t index;
+
+	json_array_foreach(averaged, index, part) {
+		fputs(index == 0 ? "\naveraged: '" : "          '", stdout);
+		table_write_safe(stdout, json_string_value(json_object_get(part, "key")));
+		printf("' (%lld tensors)\n", json_integer_value(json_object_get(part, "tensors")));
+	}
+}
+
+/* torch: what the Python package says about PyTorch's checkpoints; NULL for others. */
+static int merge_report(const struct emactl *emactl, const char *shape, const struct sum_report *report, json_t *torch)
 {
 	const struct emad_sum *sum = report->sum;
-	json_t *omitted = omitted_tell(emactl, report);
+	json_t *omitted = omitted_tell(emactl, report), *warning;
+	json_t *averaged = json_object_get(torch, "averaged"), *warnings = json_object_get(torch, "warnings");
+	size_t index;
 	int status;
 
-	if (emactl->is_json)
-		return output_answer(emactl, sum_report_add(json_pack("{s:o, s:b, s:o}", "shape", answer_text(shape), "is_by_step",
-		                                                      sum->is_by_step, "omitted", omitted), report, false));
+	if (emactl->is_json) {
+		json_t *answer = json_pack("{s:o, s:b, s:o, s:O*, s:O*}", "shape", answer_text(shape), "is_by_step",
+		                           sum->is_by_step, "omitted", omitted, "averaged", averaged, "warnings", warnings);
+
+		return output_answer(emactl, sum_report_add(answer, report, false));
+	}
 	json_decref(omitted);
+	json_array_foreach(warnings, index, warning)
+		output_note(emactl, "warning: %s", json_string_value(warning));
 	if (emactl->is_quiet && report->file)
 		return 0;
 	status = sum_report_table(emactl, report, false);
-	if (status || emactl->is_quiet || !report->file)
+	if (status || emactl->is_quiet)
 		return status;
+	averaged_print(averaged);
+	if (!report->file)
+		return 0;
 	putchar('\n');
 	table_write_safe(stdout, report->file);
 	printf(": %s, %zu %s, in %s\n", format_bytes(sum->file_bytes).text, sum->part_count, inputs_word(emactl),
 	       format_duration_us(report->elapsed_us).text);
 	return 0;
+}
+
+static int torch_make(const struct emactl *emactl, const struct emad_merge_options *options)
+{
+	const struct torch_merge request = {
+		.paths = (const char *const *)emactl->arguments, .path_count = emactl->argument_count,
+		.output = emactl->values[MERGE_OUTPUT], .is_dry = emactl->values[MERGE_DRY_RUN] != NULL,
+		.shape = options->shape, .dtype = options->dtype, .key = emactl->values[MERGE_KEY],
+	};
+	struct sum_report report = {.file = request.is_dry ? NULL : request.output};
+	struct reason reason = {""};
+	struct file_progress copying;
+	struct emad_sum *sum = NULL;
+	json_t *answer = NULL;
+	int code, status;
+
+	/* This comes first, so that later errors of system calls count as the output's. */
+	for (size_t i = 0; i < request.path_count; i++) {
+		if (access(request.paths[i], R_OK) != 0)
+			return output_error(emactl, -errno, "%s: %s", request.paths[i], strerrordesc_np(errno));
+	}
+	file_progress_begin(&copying, emactl);
+	code = torch_merge_run(&request, &copying, &sum, &answer, &reason);
+	file_progress_end(&copying, code);
+	if (code) {
+		output_error(emactl, code, "%s", reason.text);
+		return file_progress_exit_status(code);
+	}
+	order_note(emactl, sum);
+	report.sum = sum;
+	report.elapsed_us = report.file ? progress_elapsed_us(&copying.progress) : 0;
+	status = merge_report(emactl, options->shape, &report, answer);
+	json_decref(answer);
+	emad_sum_free(sum);
+	return status;
 }
 
 static int merge_make(const struct emactl *emactl, const struct emad_merge_options *wanted)
@@ -88,8 +160,7 @@ static int merge_make(const struct emactl *emactl, const struct emad_merge_optio
 	code = merge(paths, emactl->argument_count, NULL, &options, &sum);
 	if (code)
 		return output_library_error(emactl, code);
-	if (sum->is_by_step)
-		output_note(emactl, "the %s are taken in the order of their steps", inputs_word(emactl));
+	order_note(emactl, sum);
 	if (foreign_file_is_part(paths[0]) && report.file && !foreign_file_is_part(report.file))
 		output_note(emactl, "%s is one of several files of a model: pass the directories to merge all of it", paths[0]);
 	if (report.file) {
@@ -110,7 +181,7 @@ static int merge_make(const struct emactl *emactl, const struct emad_merge_optio
 	}
 	report.sum = sum;
 	if (!status)
-		status = merge_report(emactl, options.shape, &report);
+		status = merge_report(emactl, options.shape, &report, NULL);
 	emad_sum_free(sum);
 	return status;
 }
@@ -126,6 +197,11 @@ static int merge_run(struct emactl *emactl)
 	if (output && strcmp(output, "-") == 0)
 		return output_error(emactl, EMAD_EARGUMENT,
 		                    "merge writes its file atomically, so it cannot write to standard output");
+	if (torch_merge_is((const char *const *)emactl->arguments, emactl->argument_count))
+		return torch_make(emactl, &options);
+	if (emactl->values[MERGE_KEY])
+		return output_error(emactl, EMAD_EARGUMENT,
+		                    "--key names a part of PyTorch's checkpoints; safetensors files are merged whole");
 	if (is_directory(emactl->arguments[0]) && options.dtype)
 		return output_error(emactl, EMAD_EARGUMENT, "a merged directory keeps the dtypes that its configuration names: omit --dtype");
 	status = is_directory(emactl->arguments[0]) ? 0 : torch_file_check(emactl, emactl->values[MERGE_DRY_RUN] ? NULL : output);
@@ -139,26 +215,34 @@ const struct command COMMAND_MERGE = {
 	.argument_count_max = FILE_COUNT_MAX,
 	.summary = "merge checkpoints as if the learning rate had decayed",
 	.text = "Merges the checkpoints of a run with a constant learning rate, as if the learning rate had decayed over\n"
-		"them. FILEs are safetensors files with the same tensors, oldest first. If all files say of which step\n"
-		"they are, or if their names differ only in numbers, emactl sorts them by that and says so: step-800\n"
-		"comes before step-1000. --shape says how the learning rate falls:\n"
+		"them. FILEs are safetensors files or PyTorch's checkpoints with the same tensors. If all files say of\n"
+		"which step they are, or if their names differ only in numbers, emactl sorts them by that: step-800 comes\n"
+		"before step-1000. Otherwise name the oldest first. --shape says how the learning rate falls:\n"
 		"  linear      as 1-x, which gives the plain mean\n"
 		"  minus-sqrt  as 1-sqrt(x): older checkpoints weigh more\n"
 		"  uniform     the plain mean\n"
 		"Integers come from the newest file. Large files take no more memory than small ones.\n"
+		"\nFiles of torch.save give a copy of the newest one, which loads as that does. Each copy of the weights in\n"
+		"it, raw or EMA, is replaced by its own mean; optimizers and all else stay. emactl prints which parts it\n"
+		"averaged. --key takes one of them, or a prefix of names in it; '.' is the top level. -o x.safetensors\n"
+		"writes the weights alone, also from directories of torch.distributed.checkpoint, and allows --dtype. No\n"
+		"code from the files runs. python3 needs emad's Python package and NumPy for this.\n"
 		"\nFILEs may instead be directories of Hugging Face models or PEFT adapters, with any number of safetensors\n"
 		"files each. The result is then a directory like the newest, with its configuration, tokenizer and dtypes,\n"
 		"and without the optimizer's files. It appears whole or not at all. A warning names each file of weights\n"
 		"that is left out: those in other formats or in subdirectories, and second copies of the model.\n"
 		"\nJSON: one object: shape, is_by_step, step, file (null when none was written), file_bytes,\n"
-		"elapsed_us, parts (file, profile, step, weight; oldest first), omitted (the files left out).\n",
+		"elapsed_us, parts (file, profile, step, weight; oldest first), omitted (the files left out).\n"
+		"For PyTorch's checkpoints also averaged (key, tensors) and warnings.\n",
 	.options = MERGE_OPTIONS,
 	.examples = "  emactl merge --shape minus-sqrt step-*.safetensors -o merged.safetensors\n"
+		    "  emactl merge epoch=*.ckpt -o merged.ckpt\n"
+		    "  emactl merge checkpoint-*.pth.tar --key state_dict_ema -o ema.safetensors\n"
 		    "  emactl merge out/checkpoint-* -o merged\n"
 		    "  emactl merge a.safetensors b.safetensors --dry-run\n",
 	.exits = "  0   written\n"
 		 "  64  the command line is wrong\n"
-		 "  65  a file does not fit: damaged, NaN in it, other tensors\n"
+		 "  65  a file does not fit: damaged, NaN in it, other or quantized tensors\n"
 		 "  66  no such file\n"
 		 "  73  the file cannot be created\n"
 		 "  74  reading or writing failed\n",

@@ -11,11 +11,14 @@ import json
 import os
 import signal
 import sys
+import time
 from pathlib import Path
 from typing import Any, NoReturn
 
 from ._errors import Error
 from ._files.torch_files import convert
+
+_PROGRESS_SECONDS = 0.05
 
 
 def _check() -> dict[str, Any]:
@@ -25,14 +28,35 @@ def _check() -> dict[str, Any]:
 
 
 def _convert(written: str, target: str) -> dict[str, Any]:
-    try:
-        convert(Path(written), Path(target))
-    except (OSError, RuntimeError) as error:
-        cause = error if isinstance(error, OSError) else error.__context__  # torch.save hides the error of a write
-        if not isinstance(cause, OSError):
-            raise
-        raise OSError(cause.errno, cause.strerror, target) from error
+    convert(Path(written), Path(target))
     return {"file_bytes": os.path.getsize(target)}
+
+
+def _merge(mode: str, output: str, shape: str, dtype: str, key: str, *paths: str) -> dict[str, Any]:
+    os.environ["OPENBLAS_NUM_THREADS"] = "1"  # NumPy would start a thread for each core, and none is used
+    from ._files.merged_files import Merge  # needs NumPy
+
+    merged, shown = Merge(paths, Path(output) if output else None, shape, dtype or None, key), 0.0
+
+    def on_progress(done: int, total: int) -> None:
+        nonlocal shown
+        if time.monotonic() > shown + _PROGRESS_SECONDS:
+            shown = time.monotonic()
+            print(json.dumps([done, total]), flush=True)
+
+    size = merged.write("merged", on_progress) if mode == "write" else 0
+    return {
+        "steps": merged.steps,
+        "averaged": [{"key": _printable(key), "tensors": count} for key, count in merged.selection.counts.items()],
+        "warnings": list(map(_printable, merged.warnings)),
+        "file_bytes": size,
+    }
+
+
+def _failure(error: Error | OSError) -> dict[str, Any]:
+    if isinstance(error, Error):
+        return {"code": error.code, "error": _printable(str(error))}
+    return {"code": -(error.errno or errno.EIO), "error": _printable(f"{error.filename}: {error.strerror}")}
 
 
 def _on_terminate(number: int, _frame: Any) -> NoReturn:
@@ -41,19 +65,17 @@ def _on_terminate(number: int, _frame: Any) -> NoReturn:
 
 
 def _printable(text: str) -> str:
-    return os.fsencode(text).decode(errors="replace")
+    return text.encode(errors="replace").decode()
 
 
 def main() -> int:
     """Runs the function that the first argument names, with the other arguments."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, _on_terminate)
-    functions: dict[str, Any] = {"check": _check, "convert": _convert}
+    functions: dict[str, Any] = {"check": _check, "convert": _convert, "merge": _merge}
     try:
         answer = functions[sys.argv[1]](*sys.argv[2:])
-    except Error as error:
-        answer = {"code": error.code, "error": _printable(str(error))}
-    except OSError as error:
-        answer = {"code": -(error.errno or errno.EIO), "error": _printable(f"{error.filename}: {error.strerror}")}
+    except (Error, OSError) as error:
+        answer = _failure(error)
     print(json.dumps(answer), flush=True)
     return 0

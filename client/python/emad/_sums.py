@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import contextlib
+import errno
+import logging
 import os
+import pathlib
 from ctypes import POINTER, byref, c_char_p
 from typing import Any, Callable, Iterable, List, NamedTuple, Optional, Union
 
 from . import _library
 from ._base.abi import CMergeOptions, CPosthocOptions, CSum
-from ._files.torch_files import written_as_called
+from ._errors import ArgumentError, Error, error_from
+from ._files.torch_files import is_torch_checkpoint, written_as_called
 from ._warn import ResumeWarning, warn
 
 Path = Union[str, "os.PathLike[str]"]
@@ -94,22 +98,66 @@ def merge(
     shape: str = "linear",
     profile: Optional[str] = None,
     dtype: Optional[str] = None,
+    key: str = "",
     progress: Optional[Progress] = None,
 ) -> Sum:
     """Merges checkpoints of a run with a constant learning rate, as if the learning rate had decayed over them.
 
-    paths: safetensors files with the same tensors, oldest first; where all of them have an emad.step they are put in
-    that order. shape: of the decay: "linear" (which comes out as the mean), "minus-sqrt", "uniform" (the mean).
-    output, profile ("merged"), dtype, progress: as for posthoc.
+    paths: safetensors files, files of torch.save, or directories of torch.distributed.checkpoint, with the same
+    tensors, oldest first. Where all of them store a step, or their names differ only in numbers, they are put in that
+    order. None of their code is run.
+    output: as for posthoc. For files of torch.save it is a copy of the newest one, with the mean in the place of each
+    copy of the weights; a name that ends in .safetensors gets the weights alone, and only then does dtype apply.
+    shape: of the decay: "linear" (which comes out as the mean), "minus-sqrt", "uniform" (the mean).
+    key: the only part of PyTorch's checkpoints to average, such as "state_dict_ema". By default all parts that hold
+    weights are averaged, and the logger "emad" names them at level INFO.
+    profile ("merged"), dtype, progress: as for posthoc.
+
+    A `ResumeWarning` says what was not averaged, and what a training that resumes from the result would lose.
 
     "WSM: Decay-Free Learning Rate Schedule via Checkpoint Merging for LLM Pre-training".
     """
+    paths = [paths] if isinstance(paths, (str, bytes, os.PathLike)) else list(paths)
+    if any(is_torch_checkpoint(_as_path(path)) for path in paths):
+        return _merge_torch(paths, output, shape, profile, dtype, key, progress)
+    if key:
+        raise ArgumentError("key= names a part of PyTorch's checkpoints; safetensors files are merged whole")
     options = CMergeOptions(
         shape=_library.text(shape, "shape"),
         profile=None if profile is None else _library.text(profile, "profile"),
         dtype=None if dtype is None else _library.text(dtype, "dtype"),
     )
     return _make("emad_merge", paths, output, options, progress)
+
+
+def _merge_torch(
+    paths: List[Path],
+    output: Optional[Path],
+    shape: str,
+    profile: Optional[str],
+    dtype: Optional[str],
+    key: str,
+    progress: Optional[Progress],
+) -> Sum:
+    from ._files.merged_files import Merge  # needs NumPy
+
+    target = None if output is None else _as_path(output)
+    try:
+        merged = Merge([os.fsdecode(_path(path)) for path in paths], target, shape, dtype, key)
+        size = 0 if target is None else merged.write(profile or "merged", progress)
+    except OSError as error:
+        if isinstance(error, Error) or not error.errno:
+            raise
+        raise error_from(-error.errno, errno.errorcode[error.errno], str(error)) from error
+    logging.getLogger("emad").info("averaged: %s", ", ".join(f"'{key}'" for key in merged.selection.counts))
+    for warning in merged.warnings:
+        warn(warning, ResumeWarning)
+    parts = [Part(path, "", 0.0, step, weight) for path, step, weight in merged.shares]
+    return Sum(parts, parts[-1].step, 0, merged.is_by_step, 0.0, size)
+
+
+def _as_path(path: Path) -> pathlib.Path:
+    return pathlib.Path(os.fsdecode(_path(path)))
 
 
 def _step(step: Optional[int]) -> int:

@@ -38,7 +38,8 @@ RUN_BY = {
             "Inspect and combine",
         ],
         "tests/python/integrations/test_lm_eval.py": ["Hugging Face models"],
-        "tests/python/integrations/test_framework_pages.py": ["Merge checkpoints"],
+        "tests/python/integrations/test_framework_pages.py": ["Merge Hugging Face directories"],
+        "tests/python/integrations/test_merged_checkpoints.py": ["Merge checkpoints"],
     },
     "client/docs/distributed.md": {
         "tests/python/distributed/test_torchrun.py": [

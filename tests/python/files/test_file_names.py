@@ -142,7 +142,6 @@ def test_commands_for_files_say_what_a_file_of_torch_save_is(emactl: Path, tmp_p
     for command in (
         ["verify", file],
         ["get", file, "w"],
-        ["merge", "-n", file],
         ["posthoc", "--files", "--std", "0.1", "-n", file],
         ["diff", file, file],
     ):

@@ -27,12 +27,15 @@ def pytorch() -> None:
     torch.optim.swa_utils.AveragedModel = emad.torch.AveragedModel
 
 
-def timm() -> None:
-    if (
-        torch.version.cuda is None
-    ):  # torchvision as PyPI has it cannot load its operators then, and is imported without them
+def define_torchvision_operators() -> None:
+    """Without CUDA, torchvision as PyPI has it cannot load its operators, and is imported without them."""
+    if torch.version.cuda is None:
         for operator in ("nms", "qnms"):
             torch.library.define(f"torchvision::{operator}", "(Tensor boxes, Tensor scores, float threshold) -> Tensor")
+
+
+def timm() -> None:
+    define_torchvision_operators()
     import timm.task.task
     import timm.utils.model_ema
 

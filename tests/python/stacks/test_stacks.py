@@ -26,6 +26,12 @@ def test_torchtitan(daemon, tmp_path, case):
     run_ranks(daemon, [HERE / "torchtitan_job.py", tmp_path, case])
 
 
+@needs("torchtitan")
+@pytest.mark.parametrize("case", ["fsdp", "tensor"])
+def test_torchtitan_starts_from_its_merged_checkpoints(daemon, emactl, tmp_path, case):
+    run_ranks(daemon, [HERE / "torchtitan_merging.py", tmp_path, case, emactl])
+
+
 @needs("megatron")
 @pytest.mark.parametrize(
     ("world", "cases"),

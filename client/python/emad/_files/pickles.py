@@ -1,34 +1,27 @@
 """Pickles without running them: checkpoints hold objects of many classes, and StyleGAN and EDM store whole networks.
 
-Loading one as intended imports its classes, and runs the source code that may be stored in it. Here every class that is no
-plain data becomes a Husk, which keeps what it was made from and does nothing. In the Husk of a module its tensors lie where
-torch keeps them.
+Tensors and arrays are loaded, and all other objects become those of husks.py.
 
 torch.load takes this module in the place of pickle.
 """
 
 from __future__ import annotations
 
-import _compat_pickle
 import collections
 import functools
 import io
 import pickle
 import sys
-import types
 import warnings
 import zipfile
-from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
 from .._errors import ArgumentError
-from . import pickled_arrays
-
-if TYPE_CHECKING:
-    from typing_extensions import Self
+from . import husks, pickled_arrays
+from .husks import Husk
 
 # Files from before torch.save wrote archives begin with this number, pickled.
 _TORCH_MAGIC = b"\x80\x02\x8a\nl\xfc\x9cF\xf9 j\xa8P\x19."
@@ -52,10 +45,6 @@ _OTHER_KINDS = {
 }
 
 
-def _new(kind: Any, *_: Any) -> Any:
-    return kind.__new__(kind)
-
-
 def _storage_of(data: bytes) -> Any:
     """pickle has a tensor's memory in torch.save's first format, which PyTorch 2.16 refuses with weights_only."""
     if data.startswith(_TORCH_MAGIC) and torch_takes_unpickler():  # an archive might be a scripted module
@@ -63,11 +52,8 @@ def _storage_of(data: bytes) -> Any:
     return torch.load(io.BytesIO(data), weights_only=True)
 
 
-# Functions and classes that only make data of data.
-_PLAIN: dict[tuple[str, str], Any] = {
-    ("collections", "OrderedDict"): collections.OrderedDict,
-    ("copyreg", "_reconstructor"): _new,
-    ("_codecs", "encode"): lambda text, *_: text.encode("latin1"),  # bytes in pickles of protocol 2
+# The functions and classes of PyTorch and NumPy that only make data of data.
+_MAKERS: dict[tuple[str, str], Any] = {
     ("torch", "Size"): torch.Size,
     ("torch", "device"): torch.device,
     ("torch.serialization", "_get_layout"): getattr(torch.serialization, "_get_layout", None),
@@ -75,64 +61,21 @@ _PLAIN: dict[tuple[str, str], Any] = {
     # A tensor of a subclass becomes a plain tensor.
     ("torch._tensor", "_rebuild_from_type_v2"): lambda function, _, arguments, *__: function(*arguments),
     **{("torch._utils", name): getattr(torch._utils, name, None) for name in _REBUILDERS},
-    **{("builtins", kind.__name__): kind for kind in (set, frozenset, list, dict, tuple, complex, bytearray)},
     **pickled_arrays.MAKERS,
 }
-
-
-class Husk(dict[Any, Any]):
-    """An object of a class that was not imported: its arguments, its items and its attributes."""
-
-    def __new__(cls, *arguments: Any, **_: Any) -> Self:
-        husk = super().__new__(cls)
-        husk.arguments = arguments
-        husk.attributes = {}
-        return husk
-
-    def __init__(self, *_: Any, **__: Any) -> None:
-        super().__init__()
-
-    arguments: tuple[Any, ...]
-    attributes: Mapping[str, Any]
-
-    def __getattr__(self, name: str) -> Any:
-        try:
-            return self.__dict__["attributes"][name]
-        except KeyError:
-            raise AttributeError(name) from None
-
-    def __setstate__(self, state: Any) -> None:
-        parts = state if isinstance(state, tuple) else (state,)
-        self.attributes = {key: value for part in parts if isinstance(part, Mapping) for key, value in part.items()}
-
-    def append(self, item: Any) -> None:
-        self[len(self)] = item
-
-    def extend(self, items: list[Any]) -> None:
-        for item in items:
-            self.append(item)
 
 
 class ModuleState(dict[str, torch.Tensor]):
     """The state_dict of a module that was pickled whole."""
 
 
-class Unpickler(pickle.Unpickler):
-    """Finds no class but those of plain data."""
+class Unpickler(husks.Unpickler):
+    """Finds no class but those of plain data and of tensors."""
 
-    def find_class(self, module: str, name: str) -> Any:
-        # Up to protocol 2 the names are those of Python 2.
-        module, name = _compat_pickle.NAME_MAPPING.get((module, name), (module, name))
-        module = _compat_pickle.IMPORT_MAPPING.get(module, module)
-        plain = _PLAIN.get((module, name))
-        if isinstance(plain, (types.FunctionType, types.BuiltinFunctionType)):
-            return functools.partial(plain)  # an object of its own: a pickle may set attributes of what it finds
-        if plain is not None:
-            return plain
+    def find_maker(self, module: str, name: str) -> Any:
         if module == "torch" and isinstance(getattr(torch, name, None), (torch.dtype, torch.qscheme)):
             return getattr(torch, name)
-        husk: type[Husk] = type(name.rpartition(".")[2], (Husk,), {"__module__": module})
-        return husk
+        return _MAKERS.get((module, name))
 
 
 def load(file: Any, **options: Any) -> Any:
@@ -182,8 +125,9 @@ class Content:
             return tuple(map(self._data_of, value))
         if isinstance(value, pickled_arrays.Array):
             data = value.value()
-        elif isinstance(value, Husk) and isinstance(_attributes_of(value).get("_parameters"), Mapping):
-            data = ModuleState(_tensors_of(value, ""))
+        elif husks.is_module(value):
+            members = husks.members_of(value)
+            data = ModuleState((name, one.detach()) for name, one in members if isinstance(one, torch.Tensor))
         elif isinstance(value, (dict, list)):
             data = value
         else:
@@ -198,26 +142,6 @@ class Content:
             for key, item in list(data.items() if isinstance(data, dict) else enumerate(data)):
                 data[key] = self._data_of(item)
         return data
-
-
-def _attributes_of(husk: Husk) -> Mapping[str, Any]:
-    """The attributes of an object, also of one that NVIDIA's `persistence` has wrapped together with its source code."""
-    if not husk.attributes and len(husk.arguments) == 1 and isinstance(husk.arguments[0], Mapping):
-        state = husk.arguments[0].get("state")
-        return state if isinstance(state, Mapping) else {}
-    return husk.attributes
-
-
-def _tensors_of(module: Husk, prefix: str) -> Iterator[tuple[str, torch.Tensor]]:
-    attributes = _attributes_of(module)
-    passing = attributes.get("_non_persistent_buffers_set", ())
-    for table in ("_parameters", "_buffers"):
-        for key, tensor in (attributes.get(table) or {}).items():
-            if isinstance(tensor, torch.Tensor) and key not in passing:
-                yield prefix + key, tensor.detach()
-    for key, child in (attributes.get("_modules") or {}).items():
-        if isinstance(child, Husk):
-            yield from _tensors_of(child, f"{prefix}{key}.")
 
 
 def _is_scripted(path: Path) -> bool:

@@ -30,6 +30,17 @@ def is_torch_name(path: Path) -> bool:
     return path.suffix in _ENDINGS
 
 
+def is_torch_checkpoint(path: Path) -> bool:
+    """Whether a path is a zip archive, a pickle or a distributed checkpoint, as torch_merge_is of emactl decides."""
+    if os.path.isdir(path):
+        return any(path.glob("*.distcp"))
+    if not (os.path.isfile(path) and os.access(path, os.R_OK)):
+        return False
+    with open(path, "rb") as file:
+        first = file.read(SIZE_BYTES + 1)
+    return first.startswith((b"PK\3\4", b"\x80\2", b"\x80\3", b"\x80\4", b"\x80\5")) and first[SIZE_BYTES:] != b"{"
+
+
 @contextlib.contextmanager
 def written_as_called(path: str | bytes | os.PathLike[str]) -> Iterator[str]:
     """Yields where to write a safetensors file. If the path is a name for files of torch.save, it is converted to one afterwards."""
@@ -61,6 +72,10 @@ def replacing(target: Path) -> Iterator[BinaryIO]:
             file.flush()
             os.fsync(file.fileno())
         os.replace(partial, target)
+    except OSError as error:
+        if error.errno and error.filename in (None, str(partial)):
+            raise OSError(error.errno, error.strerror, str(target)) from error
+        raise
     finally:
         partial.unlink(missing_ok=True)
 
@@ -94,4 +109,7 @@ def convert(written: Path, target: Path) -> None:
     state, metadata = map_safetensors(written)
     setattr(state, METADATA, metadata)
     with replacing(target) as file:
-        torch.save(state, file)
+        try:
+            torch.save(state, file)
+        except RuntimeError as error:  # torch.save hides the error of a write, such as a full disk
+            raise (error.__context__ if isinstance(error.__context__, OSError) else error) from None

@@ -1,0 +1,90 @@
+/*
+ * The package answers with the steps that it found. emad_merge_plan makes the same report of them here as it did there.
+ * See torch_merge.h.
+ */
+#include "client/emactl/files/torch_merge.h"
+
+#include "client/emactl/files/foreign_file.h"
+#include "proto/util/name.h"
+
+#include <dirent.h>
+#include <errno.h>
+#include <stdlib.h>
+#include <string.h>
+
+static bool is_distributed(const char *path)
+{
+	DIR *directory = opendir(path);
+	const struct dirent *entry;
+	bool is_found = false;
+
+	if (!directory)
+		return false;
+	while (!is_found && (entry = readdir(directory)))
+		is_found = name_ends(entry->d_name, ".distcp");
+	closedir(directory);
+	return is_found;
+}
+
+bool torch_merge_is(const char *const *paths, size_t path_count)
+{
+	for (size_t i = 0; i < path_count; i++) {
+		if (foreign_file_is_pickled(paths[i]) || is_distributed(paths[i]))
+			return true;
+	}
+	return false;
+}
+
+static int sum_of(const struct torch_merge *request, const json_t *answer, struct emad_sum **ret_sum)
+{
+	const json_t *found = json_object_get(answer, "steps");
+	uint64_t *steps = calloc(request->path_count, sizeof(*steps));
+	int code;
+
+	if (!steps)
+		return -ENOMEM;
+	for (size_t i = 0; i < request->path_count; i++)
+		steps[i] = (uint64_t)json_integer_value(json_array_get(found, i));
+	code = emad_merge_plan(request->paths, json_is_array(found) ? steps : NULL, request->path_count, request->shape,
+			       ret_sum);
+	if (!code)
+		(*ret_sum)->file_bytes = (uint64_t)json_integer_value(json_object_get(answer, "file_bytes"));
+	free(steps);
+	return code;
+}
+
+int torch_merge_run(const struct torch_merge *request, struct file_progress *copying, struct emad_sum **ret_sum,
+		    json_t **ret_answer, struct reason *reason)
+{
+	const char *const options[] = {"emad._emactl",
+				       "merge",
+				       request->is_dry ? "dry" : "write",
+				       request->output ? request->output : "",
+				       request->shape,
+				       request->dtype ? request->dtype : "",
+				       request->key ? request->key : ""};
+	const size_t option_count = sizeof(options) / sizeof(options[0]);
+	const char **words = calloc(option_count + request->path_count, sizeof(*words));
+	json_t *answer = NULL;
+	int code;
+
+	if (!words)
+		return reason_set(reason, -ENOMEM, "not enough memory to start Python");
+	memcpy(words, options, sizeof(options));
+	memcpy(words + option_count, request->paths, request->path_count * sizeof(*words));
+	code = torch_file_run(words, option_count + request->path_count, copying, &answer, reason);
+	free(words);
+	if (code == -EOPNOTSUPP)
+		return reason_set(reason, code,
+				  "PyTorch's checkpoints are merged by emad's Python package with NumPy, which python3 "
+				  "does not find here: activate the environment that you train in");
+	if (code)
+		return code;
+	code = sum_of(request, answer, ret_sum);
+	if (code) {
+		json_decref(answer);
+		return reason_set(reason, code, "cannot make the report: %s", status_text(code));
+	}
+	*ret_answer = answer;
+	return 0;
+}

@@ -1,0 +1,297 @@
+"""Writes the mean of PyTorch's checkpoints: into a copy of the newest file, or as a safetensors file.
+
+The copy keeps the newest file's pickle, so that every object in it loads as before. Means are written through each
+tensor's own strides, because a storage may also hold other tensors, such as an optimizer's.
+"""
+
+from __future__ import annotations
+
+import bisect
+import collections
+import ctypes
+import errno
+import itertools
+import math
+import os
+import struct
+import zipfile
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import BinaryIO, NamedTuple
+
+from .. import _library
+from .._base.abi import EMAD_AS_BF16, EMAD_AS_F16, EMAD_AS_F32, EMAD_AS_F64, CSum
+from .._base.safetensors import header_bytes
+from .._errors import ArgumentError, ManifestError
+from . import tensor_means
+from .stored_tensors import DTYPES, Block, Dtype, InputFile, StoredTensor, data_offset
+from .tensor_means import Box, Term
+from .torch_files import is_torch_name, replacing, written_as_called
+from .weight_parts import TOP, Checkpoint
+
+_COPY_BYTES = 4 << 20
+_HEAP_BYTES = 16 << 20  # once it has freed a block of this size, malloc reuses the memory of smaller ones
+_THREADS_MAX = 4
+_OUTPUT_DTYPES = {EMAD_AS_F64: "float64", EMAD_AS_F32: "float32", EMAD_AS_F16: "float16", EMAD_AS_BF16: "bfloat16"}
+
+Progress = Callable[[int, int], object]
+
+
+def _steps_of(checkpoints: Sequence[Checkpoint]) -> list[int] | None:
+    """The first step or epoch that all checkpoints store, and that tells some of them apart."""
+    for key in checkpoints[0].steps:
+        steps = [_count_of(checkpoint.steps.get(key)) for checkpoint in checkpoints]
+        if min(steps) >= 0 and (len(set(steps)) > 1 or len(steps) == 1):
+            return steps
+    return None
+
+
+def _count_of(value: object) -> int:
+    """Returns -1 for what is no step."""
+    if isinstance(value, StoredTensor) and math.prod(value.shape) == 1 and value.dtype.name in ("I32", "I64", "F32"):
+        box = Box((0,) * len(value.shape), value.shape)
+        value = tensor_means.read(Term("", value.dtype, value.blocks(), 1), box).item()
+    return int(value) if isinstance(value, (int, float)) and 0 <= value < 2**63 else -1
+
+
+def _bytes_of(tensor: StoredTensor) -> int:
+    return math.prod(tensor.shape) * tensor.dtype.size
+
+
+class Target(NamedTuple):
+    """Where and how the output stores a tensor."""
+
+    name: str
+    dtype: Dtype
+    block: Block
+
+
+class Share(NamedTuple):
+    path: str
+    step: int  # 0 if it is not known
+    weight: float
+
+
+def _plan(paths: Sequence[str], steps: Sequence[int] | None, shape: str) -> tuple[list[Share], bool]:
+    """libemad's order and weights, and whether it has sorted the checkpoints by step."""
+    library, count, plan = _library.load(), len(paths), ctypes.POINTER(CSum)()
+    names = (ctypes.c_char_p * count)(*map(os.fsencode, paths))
+    numbers = (ctypes.c_uint64 * count)(*steps) if steps else None
+    _library.check(library.emad_merge_plan(names, numbers, count, _library.text(shape, "shape"), ctypes.byref(plan)))
+    try:
+        shares = [Share(os.fsdecode(one.path), one.step, one.weight) for one in plan.contents.parts[:count]]
+        return shares, bool(plan.contents.is_by_step)
+    finally:
+        library.emad_sum_free(plan)
+
+
+def _dtype_of(name: str) -> Dtype:
+    number = ctypes.c_uint()
+    _library.check(_library.load().emad_dtype_parse(_library.text(name, "dtype"), ctypes.byref(number)))
+    if number.value not in _OUTPUT_DTYPES:
+        raise ArgumentError(f"PyTorch's checkpoints are merged to f64, f32, f16 or bf16, not to {name}")
+    return DTYPES[_OUTPUT_DTYPES[number.value]]
+
+
+class Merge:
+    """Reads and checks all that can be checked without the tensors' values. The arguments are those of emad.merge."""
+
+    def __init__(self, paths: Sequence[str], output: Path | None, shape: str, dtype: str | None, key: str) -> None:
+        self._output, self._shape, self._key = output, shape, key
+        self._dtype = None if dtype is None else _dtype_of(dtype)
+        opened = {path: Checkpoint(Path(path)) for path in paths}
+        self.steps = _steps_of([opened[path] for path in paths])
+        self.shares, self.is_by_step = _plan(paths, self.steps, shape)
+        self._checkpoints = [opened[share.path] for share in self.shares]
+        self._newest = self._checkpoints[-1]
+        self.selection = self._newest.select(key)
+        for checkpoint in self._checkpoints[:-1]:
+            self._check_alike(checkpoint)
+        self._is_copy = self._newest.file is not None and (output is None or output.suffix != ".safetensors")
+        self.warnings = self.selection.warnings + (self._copy_warnings() if self._is_copy else [])
+        self._progress: Progress = lambda *_: None
+        self._done = self._total = 0
+        if output is not None:
+            self._check_output(output)
+
+    def _check_output(self, output: Path) -> None:
+        if self._is_copy and self._dtype:
+            raise ArgumentError(
+                f"a copy of the newest file keeps its dtypes: omit the dtype, or write {output.stem}.safetensors"
+            )
+        if not (self._is_copy or output.suffix == ".safetensors" or is_torch_name(output)):
+            raise ArgumentError(f"only the weights of distributed checkpoints are written: name {output}.safetensors")
+        if not self._is_copy:
+            self._weights_alone()
+
+    def write(self, profile: str, progress: Progress | None) -> int:
+        """Writes the output, whole or not at all. Returns its size."""
+        assert self._output is not None
+        self._progress = progress or self._progress
+        self._advance(0)
+        if self._output.is_dir():
+            raise OSError(errno.EISDIR, os.strerror(errno.EISDIR), str(self._output))
+        if self._is_copy:
+            self._write_copy(self._output)
+            return self._output.stat().st_size
+        count = len(self.shares)
+        metadata = {"format": "pt", "emad.profile": profile, "emad.sources": str(count)}
+        metadata["emad.schedule"] = f"merge:shape={self._shape},n={count}"
+        if self.steps:
+            metadata["emad.step"] = str(self.shares[-1].step)
+        with written_as_called(self._output) as path:
+            self._write_safetensors(Path(path), metadata)
+        return self._output.stat().st_size
+
+    def _check_alike(self, other: Checkpoint) -> None:
+        newest, ours = self._newest, self.selection.tensors
+        advice = "only checkpoints with the same tensors can be averaged"
+        for name, tensor in ours.items():
+            found = other.tensors.get(name)
+            if found is None:
+                other.select("")  # names the cause if the weights are quantized or sharded
+                raise ManifestError(
+                    f"'{other.path}' has no tensor '{name}': {advice}. It has {other.parts_text()}, and "
+                    f"'{newest.path}' has {newest.parts_text()}; key= (--key) takes one part"
+                )
+            are_real = found.dtype.is_real and tensor.dtype.is_real
+            if found.shape != tensor.shape or not (are_real or found.dtype == tensor.dtype):
+                raise ManifestError(
+                    f"'{name}' is {found.dtype.name} {list(found.shape)} in '{other.path}', and "
+                    f"{tensor.dtype.name} {list(tensor.shape)} in '{newest.path}': {advice}"
+                )
+        for key in self.selection.counts:
+            more = [name for name in other.names_in(key) if name not in newest.tensors]
+            if more:
+                raise ManifestError(f"'{other.path}' has a tensor '{more[0]}', and '{newest.path}' has none: {advice}")
+
+    def _advance(self, count: int) -> None:
+        self._done += count
+        self._progress(self._done, self._total)
+
+    def _pieces(self, targets: Iterable[Target]) -> Iterator[tuple[Target, list[Term], Box]]:
+        for target in targets:
+            tensors = [(str(one.path), one.tensors[target.name]) for one in self._checkpoints]
+            terms = [
+                Term(path, tensor.dtype, tensor.blocks(), share.weight)
+                for (path, tensor), share in zip(tensors, self.shares)
+            ]
+            blocks = [target.block, *(block for term in terms for block in term.blocks)]
+            yield from ((target, terms, box) for box in tensor_means.boxes(target.block.shape, blocks))
+
+    def _write_tensors(self, file: BinaryIO, targets: Iterable[Target]) -> None:
+        """Threads compute the next few pieces while this one writes, in order."""
+        thread_count = min(_THREADS_MAX, len(os.sched_getaffinity(0)))
+        bytes(_HEAP_BYTES)  # see M_MMAP_THRESHOLD in mallopt(3); without this, page faults take a third of the time
+        with ThreadPoolExecutor(thread_count) as threads:
+            started = (
+                (target, box, threads.submit(tensor_means.merged, target.name, terms, box, target.dtype))
+                for target, terms, box in self._pieces(targets)
+            )
+            pending = collections.deque(itertools.islice(started, 2 * thread_count))
+            while pending:
+                target, box, bits = pending.popleft()
+                pending.extend(itertools.islice(started, 1))
+                tensor_means.write(file.fileno(), target.block, target.dtype, box, bits.result())
+                self._advance(math.prod(box.shape) * target.dtype.size)
+
+    def _copy_warnings(self) -> list[str]:
+        """What a training that resumes from a copy of the newest file would lose."""
+        warnings = []
+        prefixes = tuple(self._newest.fingerprinted)
+        name = next((name for name in self.selection.tensors if name.startswith(prefixes)), None)
+        if name is not None:
+            warnings.append(
+                f"'{name}' is in a state of emad's whose metadata hold only for the saved values. If you resume from "
+                "the result, the EMA may restart its count of updates and its further profiles"
+            )
+        if self._newest.has_master_weights:
+            warnings.append(
+                "the optimizer has master weights, which were not averaged. To keep the mean when you resume, load "
+                "the weights without the optimizer's state"
+            )
+        return warnings
+
+    def _write_copy(self, path: Path) -> None:
+        """Writes the newest file with means in the place of its weights."""
+        source, tensors = self._newest.file, self.selection.tensors
+        assert source is not None
+        # Tied weights are averaged once.
+        names = {(one.dtype, one.blocks()[0]): name for name, one in tensors.items() if all(one.shape)}
+        targets = [Target(name, *place) for place, name in names.items()]
+        gaps = list(_gaps(targets, source.size))
+        self._total = sum(size for _, size in gaps) + sum(_bytes_of(tensors[target.name]) for target in targets)
+        with replacing(path) as file:
+            file.truncate(source.size)
+            for offset, size in gaps:
+                tensor_means.write_all(file.fileno(), source.read(offset, size), offset)
+                self._advance(size)
+            self._write_tensors(file, targets)
+            if source.read(0, 2) == b"PK":
+                _renew_checksums(file, sorted(target.block.offset for target in targets))
+
+    def _weights_alone(self) -> dict[str, str]:
+        """The full name of each tensor, by its name in a file that has only the weights."""
+        keys = [self._key.rstrip(".")] if self._key else list(self.selection.counts)
+        if len(keys) > 1:
+            listed = ", ".join(f"'{key}'" for key in keys[:8])
+            raise ArgumentError(
+                f"'{self._newest.path}' has several sets of weights: key= (--key) takes one of {listed}"
+            )
+        skipped = 0 if keys[0] in ("", TOP) else len(keys[0]) + 1
+        return {name[skipped:] or name: name for name in self.selection.tensors}
+
+    def _write_safetensors(self, path: Path, metadata: Mapping[str, str]) -> None:
+        rows = []
+        for name, full_name in self._weights_alone().items():
+            tensor = self.selection.tensors[full_name]
+            if self._dtype and tensor.dtype.is_real:
+                tensor = tensor._replace(dtype=self._dtype)
+            if not tensor.dtype.name:
+                raise ArgumentError(f"'{full_name}' is complex128, which safetensors files do not have")
+            rows.append((name, full_name, tensor))
+        rows.sort(key=lambda row: -row[2].dtype.size)  # so that each is aligned
+        header, _ = header_bytes(((name, one.dtype.name, one.shape, _bytes_of(one)) for name, _, one in rows), metadata)
+        offsets = list(itertools.accumulate((_bytes_of(one) for _, _, one in rows), initial=len(header)))
+        self._total = offsets[-1] - len(header)
+        with replacing(path) as file:
+            tensor_means.write_all(file.fileno(), header, 0)
+            file.truncate(offsets[-1])
+            output, targets = InputFile(Path(file.name)), []
+            for (_, name, (dtype, shape, *_)), offset in zip(rows, offsets):
+                strides = tuple(math.prod(shape[axis + 1 :]) for axis in range(len(shape)))
+                targets.append(Target(name, dtype, Block(output, offset, (0,) * len(shape), shape, strides)))
+            self._write_tensors(file, targets)
+
+
+def _gaps(targets: Sequence[Target], file_size: int) -> Iterator[tuple[int, int]]:
+    """The offsets and sizes of those pieces of a file that the targets do not fill."""
+    dense = (one for one in targets if tensor_means.is_dense(one.block.shape, one.block.strides))
+    filled = sorted((one.block.offset, math.prod(one.block.shape) * one.dtype.size) for one in dense)
+    at = 0
+    for begin, size in (*filled, (file_size, 0)):
+        yield from ((offset, min(_COPY_BYTES, begin - offset)) for offset in range(at, begin, _COPY_BYTES))
+        at = max(at, begin + size)
+
+
+def _renew_checksums(file: BinaryIO, changed: list[int]) -> None:
+    """Corrects the entries of a zip archive that contain these sorted offsets. source: PKWARE's APPNOTE.TXT, 4.3"""
+    descriptor = file.fileno()
+    with zipfile.ZipFile(file) as archive:
+        entries, record = archive.infolist(), archive.start_dir
+    for entry in entries:
+        begin = data_offset(file, entry)
+        end = begin + entry.file_size
+        if bisect.bisect_left(changed, begin) < bisect.bisect_left(changed, end):
+            checksum = 0
+            for offset in range(begin, end, _COPY_BYTES):
+                checksum = zlib.crc32(os.pread(descriptor, min(_COPY_BYTES, end - offset), offset), checksum)
+            # An entry has it in the central directory, and in its own header or in a descriptor behind its data.
+            local = entry.header_offset + 14
+            if entry.flag_bits & 8:
+                local = end + 4 if os.pread(descriptor, 4, end) == b"PK\7\b" else end
+            for offset in (local, record + 16):
+                tensor_means.write_all(descriptor, struct.pack("<I", checksum), offset)
+        record += 46 + sum(struct.unpack("<HHH", os.pread(descriptor, 6, record + 28)))

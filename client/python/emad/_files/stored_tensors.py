@@ -1,0 +1,321 @@
+"""Finds where the tensors of PyTorch's checkpoints are stored, without loading them and without PyTorch.
+
+A file of torch.save is a pickle and the storages that it refers to. A directory of torch.distributed.checkpoint has
+such a file for each chunk of each tensor, one after another in its .distcp files, and a pickle that lists them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import io
+import math
+import os
+import struct
+import zipfile
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import IO, Any, NamedTuple
+
+from .._errors import CorruptError, Error, ManifestError
+from . import husks
+
+_OLD_MAGIC = b"l\xfc\x9cF\xf9 j\xa8P\x19"  # in the first pickle of files from before PyTorch 1.6
+_PREFETCH_BYTES = 8 << 20
+STEP_KEYS = ("global_step", "step", "steps", "iteration", "iter", "epoch")
+
+
+class Dtype(NamedTuple):
+    name: str  # in safetensors files; empty if they have none
+    storage: str  # the class that stands for it in pickles; newer dtypes have none
+    numpy: str  # NumPy's dtype for its bits, which ends with their size
+    is_float: bool = False
+
+    @property
+    def size(self) -> int:
+        return int(self.numpy[2:])
+
+    @property
+    def is_real(self) -> bool:
+        """Whether it is floating-point and not complex."""
+        return self.is_float and "c" not in self.numpy
+
+
+DTYPES = {
+    "float64": Dtype("F64", "DoubleStorage", "<f8", True),
+    "float32": Dtype("F32", "FloatStorage", "<f4", True),
+    "float16": Dtype("F16", "HalfStorage", "<f2", True),
+    "bfloat16": Dtype("BF16", "BFloat16Storage", "<u2", True),
+    "complex128": Dtype("", "ComplexDoubleStorage", "<c16", True),
+    "complex64": Dtype("C64", "ComplexFloatStorage", "<c8", True),
+    "int64": Dtype("I64", "LongStorage", "<i8"),
+    "int32": Dtype("I32", "IntStorage", "<i4"),
+    "int16": Dtype("I16", "ShortStorage", "<i2"),
+    "int8": Dtype("I8", "CharStorage", "<i1"),
+    "uint64": Dtype("U64", "", "<u8"),
+    "uint32": Dtype("U32", "", "<u4"),
+    "uint16": Dtype("U16", "", "<u2"),
+    "uint8": Dtype("U8", "ByteStorage", "<u1"),
+    "bool": Dtype("BOOL", "BoolStorage", "<b1"),
+    # These mean nothing without their scales, so they are never added up.
+    "float8_e4m3fn": Dtype("F8_E4M3", "", "<u1"),
+    "float8_e5m2": Dtype("F8_E5M2", "", "<u1"),
+    "float8_e8m0fnu": Dtype("F8_E8M0", "", "<u1"),
+}
+_STORAGES = {dtype.storage: dtype for dtype in DTYPES.values() if dtype.storage}
+
+
+class InputFile:
+    """A file that is opened for each read, so that there may be thousands, and refused if it changes meanwhile."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._identity = self._identity_of(os.stat(path))
+        self.size = self._identity[0]
+
+    @staticmethod
+    def _identity_of(status: os.stat_result) -> tuple[int, int, int]:
+        return status.st_size, status.st_ino, status.st_mtime_ns
+
+    def read(self, offset: int, count: int) -> bytes:
+        if offset + count > self.size:
+            raise CorruptError(f"'{self.path}' is cut short: it has {self.size} bytes, not {offset + count}")
+        with open(self.path, "rb", buffering=0) as file:
+            data = os.pread(file.fileno(), count, offset)
+            if self._identity_of(os.fstat(file.fileno())) != self._identity or len(data) < count:
+                raise CorruptError(f"'{self.path}' has changed while it was read")
+            # The kernel would not read ahead, because the file is closed again. It does so in steps that pay.
+            if offset // _PREFETCH_BYTES != (offset + count) // _PREFETCH_BYTES:
+                os.posix_fadvise(file.fileno(), offset + count, 2 * _PREFETCH_BYTES, os.POSIX_FADV_WILLNEED)
+        return data
+
+
+class Block(NamedTuple):
+    """The values of a tensor, or of one of its chunks, in a file."""
+
+    file: InputFile
+    offset: int  # in bytes
+    origin: tuple[int, ...]  # the index of its first element in the whole tensor
+    shape: tuple[int, ...]
+    strides: tuple[int, ...]  # in elements
+
+
+class StoredTensor(NamedTuple):
+    """Like the other results of the unpickler this is a tuple, because a pickle can set attributes of other objects."""
+
+    dtype: Dtype
+    shape: tuple[int, ...]
+    blocks: Callable[[], list[Block]]
+    is_parameter: bool = False
+
+
+class Unsupported(NamedTuple):
+    """A tensor without plain values."""
+
+    kind: str
+    is_weight: bool  # the model would be wrong without its mean
+
+
+class _Storage(NamedTuple):
+    dtype: Dtype | None
+    offset: int
+    size: int
+
+
+def span_of(shape: Sequence[int], strides: Sequence[int]) -> int:
+    """The number of elements from the first of a view to its last."""
+    return 1 + sum((size - 1) * stride for size, stride in zip(shape, strides)) if all(shape) else 0
+
+
+def _parameter(tensor: Any, *_: Any) -> Any:
+    return tensor._replace(is_parameter=True) if isinstance(tensor, StoredTensor) else tensor
+
+
+def _of_subclass(function: Any, _kind: Any, arguments: Any, *_: Any) -> Any:
+    return function(*arguments)
+
+
+def _wrapper(kind: Any, *_: Any) -> Unsupported:
+    is_shard = kind.__name__ in ("DTensor", "ShardedTensor")
+    return Unsupported(f"one rank's shard ({kind.__name__})" if is_shard else f"quantized or a {kind.__name__}", True)
+
+
+class _Unpickler(husks.Unpickler):
+    """locate: returns the offset and the size in bytes of a storage, given its key and the size that is expected."""
+
+    def __init__(self, pickled: IO[bytes], file: InputFile, locate: Callable[[str, int], tuple[int, int]]) -> None:
+        super().__init__(pickled, encoding="latin1")
+        self._file, self._locate = file, locate
+
+    def persistent_load(self, saved: Any) -> Any:
+        if saved[0] == "module":  # the old format has the source code of classes
+            return saved[1]
+        _, kind, key, _, count, *_ = saved
+        if kind.__name__.startswith(("QInt", "QUInt")):
+            raise ManifestError(
+                f"'{self._file.path}' has quantized weights, which cannot be averaged: merge first, then quantize"
+            )
+        dtype = _STORAGES.get(kind.__name__)
+        return _Storage(dtype, *self._locate(key, count * (dtype.size if dtype else 1)))
+
+    def find_maker(self, module: str, name: str) -> Any:
+        if (module, name) == ("torch._tensor", "_rebuild_from_type_v2"):
+            return _of_subclass
+        if (module, name) == ("torch", "Size"):
+            return tuple
+        if module != "torch._utils" or not name.startswith("_rebuild_"):
+            return None
+        makers: dict[str, Any] = {
+            "_rebuild_tensor": lambda *view: self._tensor(view[0].dtype, *view[:4]),
+            "_rebuild_tensor_v2": lambda *view: self._tensor(view[0].dtype, *view[:4]),
+            "_rebuild_tensor_v3": lambda *view: self._tensor(DTYPES.get(view[6].__name__), *view[:4]),
+            "_rebuild_parameter": _parameter,
+            "_rebuild_parameter_with_state": _parameter,
+            "_rebuild_device_tensor_from_cpu_tensor": lambda tensor, *_: tensor,
+            "_rebuild_wrapper_subclass": _wrapper,
+        }
+        return makers.get(name, lambda *_: Unsupported("not a dense tensor", False))
+
+    def _tensor(self, dtype: Dtype | None, storage: _Storage, *view: Any) -> StoredTensor | Unsupported:
+        if dtype is None:
+            return Unsupported("quantized or of an unknown dtype", True)
+        first, shape, strides = view[0], tuple(view[1]), tuple(view[2])
+        are_counts = all(type(number) is int and number >= 0 for number in (first, *shape, *strides))
+        if not (are_counts and type(storage) is _Storage and len(shape) == len(strides)):
+            raise ValueError("a tensor has no valid shape")
+        if all(shape) and (first + span_of(shape, strides)) * dtype.size > storage.size:
+            raise ValueError("a tensor is larger than its storage")
+        block = Block(self._file, storage.offset + first * dtype.size, (0,) * len(shape), shape, strides)
+        return StoredTensor(dtype, shape, lambda: [block])
+
+
+class _Window(io.RawIOBase):
+    """A range of an open file as a file of its own."""
+
+    def __init__(self, file: IO[bytes], begin: int, size: int) -> None:
+        self._descriptor, self._begin, self._size, self._at = file.fileno(), begin, size, 0
+
+    def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
+        self._at = max(0, offset + (0, self._at, self._size)[whence])
+        return self._at
+
+    def read(self, size: int | None = -1) -> bytes:
+        left = max(0, self._size - self._at)
+        data = os.pread(self._descriptor, left if size is None or size < 0 else min(size, left), self._begin + self._at)
+        self._at += len(data)
+        return data
+
+
+def data_offset(archive: Any, entry: zipfile.ZipInfo) -> int:
+    """Where the data of an entry begin in a zip archive. source: PKWARE's APPNOTE.TXT, 4.3.7"""
+    archive.seek(entry.header_offset + 26)
+    return entry.header_offset + 30 + int(sum(struct.unpack("<HH", archive.read(4))))
+
+
+def _read_archive(file: InputFile, begin: int, size: int) -> Any:
+    with open(file.path, "rb") as opened:
+        window = _Window(opened, begin, size)
+        with zipfile.ZipFile(window) as archive:
+            entries = {entry.filename.partition("/")[2]: entry for entry in archive.infolist()}
+        if "constants.pkl" in entries:
+            raise CorruptError(f"'{file.path}' is a TorchScript module: save its state_dict() with torch.save")
+        if "data.pkl" not in entries:
+            raise CorruptError(f"'{file.path}' is a zip archive that torch.save has not written")
+        if any(entry.compress_type != zipfile.ZIP_STORED for entry in entries.values()):
+            raise CorruptError(f"'{file.path}' was compressed after torch.save: load it, and save it again")
+
+        def locate(name: str) -> tuple[int, int]:
+            return begin + data_offset(window, entries[name]), entries[name].file_size
+
+        if "byteorder" in entries and file.read(*locate("byteorder")) == b"big":
+            raise CorruptError(f"'{file.path}' is from a big-endian machine: load it here, and save it again")
+        pickled = io.BytesIO(file.read(*locate("data.pkl")))
+        return _Unpickler(pickled, file, lambda key, _: locate(f"data/{key}")).load()
+
+
+def _read_old_format(file: InputFile) -> Any:
+    """It has three small pickles, the state, a list of the storages, and then each of these behind its length."""
+    sizes: dict[str, int] = {}
+    offsets = {}
+    with open(file.path, "rb") as pickled:
+        for _ in range(3):
+            husks.Unpickler(pickled).load()
+        begin = pickled.tell()
+        _Unpickler(pickled, file, lambda key, size: (0, sizes.setdefault(key, size))).load()
+        keys = husks.Unpickler(pickled).load()
+        end = pickled.tell()
+        for key in keys:
+            offsets[key], end = end + 8, end + 8 + sizes[key]
+        file.read(end, 0)  # refuses a file that is cut short
+        pickled.seek(begin)
+        return _Unpickler(pickled, file, lambda key, _: (offsets[key], sizes[key])).load()
+
+
+@contextlib.contextmanager
+def _parsing(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except (Error, OSError):
+        raise
+    except Exception as error:  # a damaged pickle can lead to any exception
+        raise CorruptError(f"'{path}' is cut short or damaged: {error}") from error
+
+
+def _read_chunks(dtype: Dtype, shape: tuple[int, ...], chunks: list[tuple[InputFile, Any, Any]]) -> list[Block]:
+    blocks = []
+    for file, index, place in chunks:
+        with _parsing(file.path):
+            chunk = _read_archive(file, place.offset, place.length)
+            block = chunk.blocks()[0]._replace(origin=tuple(index.offset))
+            if chunk.dtype != dtype or {len(block.origin), len(block.shape)} != {len(shape)}:
+                raise ValueError(f"a chunk of '{index.fqn}' is not as .metadata says")
+            blocks.append(block)
+    if sum(math.prod(block.shape) for block in blocks) != math.prod(shape):
+        file, index, _ = chunks[0]
+        raise CorruptError(f"'{file.path.parent}' has only a part of '{index.fqn}'")
+    return blocks
+
+
+def _read_distributed(path: Path) -> dict[str, Any]:
+    """The state, with its tensors and steps. FileSystemReader is of no use here: it runs the pickle .metadata."""
+    if not (path / ".metadata").exists():
+        raise CorruptError(f"'{path}' has no .metadata: it is no finished checkpoint of torch.distributed.checkpoint")
+    with open(path / ".metadata", "rb") as pickled:
+        metadata = _Unpickler(pickled, InputFile(path / ".metadata"), lambda *_: (0, 0)).load()
+    file_of = functools.cache(lambda name: InputFile(path / Path(name).name))
+    chunks: dict[str, list[tuple[InputFile, Any, Any]]] = {}
+    for index, place in metadata.storage_data.items():
+        file = file_of(place.relative_path)
+        if place.attributes.get("transform_descriptors") or file.path.suffix == ".safetensors":
+            raise CorruptError(f"'{path}' was saved with an extension or another format, which emad cannot read")
+        if place.offset + place.length > file.size:
+            raise CorruptError(f"'{file.path}' is cut short")
+        chunks.setdefault(index.fqn, []).append((file, index, place))
+    state: dict[str, Any] = {}
+    for name, item in metadata.state_dict_metadata.items():
+        *outer, last = (metadata.planner_data or {}).get(name, (name,))
+        part = functools.reduce(lambda part, key: part.setdefault(key, {}), outer, state)
+        if "size" in item.attributes:
+            dtype, shape = DTYPES.get(item.properties.pickled_state[0].__name__), tuple(item.size)
+            part[last] = Unsupported("quantized or of an unknown dtype", True)
+            if dtype is not None:
+                own = chunks[name] if all(shape) else []
+                part[last] = StoredTensor(dtype, shape, functools.partial(_read_chunks, dtype, shape, own))
+        elif last in STEP_KEYS and len(outer) < 2:
+            file, _, place = chunks[name][0]
+            part[last] = _read_archive(file, place.offset, place.length)
+    return state
+
+
+def read_state(path: Path) -> tuple[Any, InputFile | None]:
+    """Returns a checkpoint's contents, with StoredTensors and Husks, and its file unless it is a directory."""
+    with _parsing(path):
+        if path.is_dir():
+            return _read_distributed(path), None
+        file = InputFile(path)
+        first = file.read(0, min(32, file.size))
+        if first.startswith(b"PK\3\4"):
+            return _read_archive(file, 0, file.size), file
+        if _OLD_MAGIC in first:
+            return _read_old_format(file), file
+    raise CorruptError(f"'{path}' was not written by torch.save, so it cannot be merged with PyTorch's checkpoints")

@@ -1,0 +1,164 @@
+"""Averages stored tensors in pieces, so that memory does not grow with them.
+
+Files may have a tensor with different strides, or in different chunks. So a piece is a box of indices, which is looked
+up in each file. Sums are in float64.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+
+import numpy
+
+from .._errors import CorruptError, LimitError, ManifestError
+from .stored_tensors import DTYPES, Block, Dtype, span_of
+
+_PIECE_ELEMENTS = 1 << 18  # their sums stay in the processor's cache
+_BFLOAT16 = DTYPES["bfloat16"]
+
+Array = Any
+
+
+class Box(NamedTuple):
+    origin: tuple[int, ...]
+    shape: tuple[int, ...]
+
+
+class Term(NamedTuple):
+    """One checkpoint's tensor in a mean."""
+
+    checkpoint: str
+    dtype: Dtype
+    blocks: list[Block]
+    weight: float
+
+
+def boxes(shape: tuple[int, ...], blocks: Sequence[Block]) -> Iterator[Box]:
+    """Divides a tensor into boxes that are short in each of these blocks."""
+    strides = [max(1, *along) for along in zip(*(block.strides for block in blocks))]
+    pending = [Box((0,) * len(shape), shape)] if all(shape) else []
+    while pending:
+        box = pending.pop()
+        if max(span_of(box.shape, strides), math.prod(box.shape)) <= _PIECE_ELEMENTS:
+            yield box
+            continue
+        axis = max(range(len(shape)), key=lambda axis: (box.shape[axis] - 1) * strides[axis])
+        half = box.shape[axis] // 2
+        for skipped, size in ((half, box.shape[axis] - half), (0, half)):
+            origin = (*box.origin[:axis], box.origin[axis] + skipped, *box.origin[axis + 1 :])
+            pending.append(Box(origin, (*box.shape[:axis], size, *box.shape[axis + 1 :])))
+
+
+def is_dense(shape: Sequence[int], strides: Sequence[int]) -> bool:
+    """Whether a view has each element from its first to its last exactly once."""
+    expected = 1
+    for stride, size in sorted(zip(strides, shape)):
+        if size > 1 and stride != expected:
+            return False
+        expected *= size
+    return True
+
+
+def _range_of(block: Block, dtype: Dtype, box: Box) -> tuple[int, int]:
+    """The offset and the size in bytes of a box within a block."""
+    first = sum((at - begin) * stride for at, begin, stride in zip(box.origin, block.origin, block.strides))
+    return block.offset + first * dtype.size, span_of(box.shape, block.strides) * dtype.size
+
+
+def _view(data: Any, block: Block, dtype: Dtype, box: Box) -> Array:
+    return numpy.ndarray(box.shape, dtype.numpy, data, strides=[stride * dtype.size for stride in block.strides])
+
+
+def read(term: Term, box: Box) -> Array:
+    """The stored bits of a box."""
+    whole: Array = numpy.zeros(box.shape, term.dtype.numpy) if len(term.blocks) > 1 else None
+    for block in term.blocks:
+        origin = tuple(map(max, box.origin, block.origin))
+        ends = (min(a + m, b + n) for a, m, b, n in zip(box.origin, box.shape, block.origin, block.shape))
+        common = Box(origin, tuple(max(0, end - at) for end, at in zip(ends, origin)))
+        if not all(common.shape):
+            continue
+        values = _view(block.file.read(*_range_of(block, term.dtype, common)), block, term.dtype, common)
+        if whole is None:
+            return values
+        whole[tuple(slice(at - begin, at - begin + n) for at, begin, n in zip(origin, box.origin, common.shape))] = (
+            values
+        )
+    return whole
+
+
+def write(descriptor: int, block: Block, dtype: Dtype, box: Box, values: Array) -> None:
+    """Stores the bits of a box in an open file, at the place that a block describes."""
+    offset, size = _range_of(block, dtype, box)
+    data = bytearray(size if is_dense(box.shape, block.strides) else os.pread(descriptor, size, offset))
+    _view(data, block, dtype, box)[...] = values
+    write_all(descriptor, data, offset)
+
+
+def write_all(descriptor: int, data: bytes | bytearray, offset: int) -> None:
+    done = 0
+    while done < len(data):
+        done += os.pwrite(descriptor, memoryview(data)[done:], offset + done)
+
+
+def _values_of(term: Term, box: Box) -> Array:
+    bits = numpy.atleast_1d(read(term, box))
+    return numpy.left_shift(bits, 16, dtype="<u4").view("<f4") if term.dtype == _BFLOAT16 else bits
+
+
+def _bits_of(values: Array, dtype: Dtype) -> Array:
+    if dtype != _BFLOAT16:
+        return values.astype(dtype.numpy)
+    bits = values.astype("<f4").view("<u4")  # NumPy has no bfloat16: round its upper half to the nearest even
+    bits += 0x7FFF + (bits >> 16 & 1)
+    return (bits >> 16).astype("<u2")
+
+
+def _check_nonfinite(name: str, terms: Sequence[Term], box: Box) -> None:
+    """Refuses NaN and infinity unless all checkpoints have them in the same places, as in a mask."""
+    newest = _values_of(terms[-1], box)
+    for term in terms[:-1]:
+        values = _values_of(term, box)
+        differs = (values != newest) & ~(numpy.isnan(values) & numpy.isnan(newest))
+        for one, its_values in ((term, values), (terms[-1], newest)):
+            if not numpy.isfinite(its_values[differs]).all():
+                raise CorruptError(
+                    f"'{name}' holds NaN or infinity in '{one.checkpoint}', so it cannot be averaged: omit that file"
+                )
+
+
+def _mean(name: str, terms: Sequence[Term], box: Box, dtype: Dtype) -> Array:
+    """The bits of the weighted mean of a box, in a floating-point dtype."""
+    wide = float if dtype.is_real else complex
+    with numpy.errstate(all="ignore"):
+        total = numpy.multiply(_values_of(terms[0], box), terms[0].weight, dtype=wide)
+        for term in terms[1:]:
+            total += numpy.multiply(_values_of(term, box), term.weight, dtype=wide)
+        if not numpy.isfinite(total).all():
+            _check_nonfinite(name, terms, box)
+            total[numpy.isnan(total)] = math.nan  # the rounding to bfloat16 could carry other NaNs into the sign
+        bits = _bits_of(total, dtype)
+        if any(term.dtype != dtype for term in terms):
+            is_infinite = bits & 0x7FFF == 0x7F80 if dtype == _BFLOAT16 else numpy.isinf(bits)
+            if numpy.isfinite(total[is_infinite]).any():
+                raise LimitError(f"a mean in '{name}' is too large for {dtype.name}: choose a wider dtype")
+    return bits.reshape(box.shape)
+
+
+def _is_quantized(name: str, dtype: Dtype, box: Box) -> bool:
+    is_byte_matrix = dtype.size == 1 and len(box.shape) > 1
+    return dtype.name != "BOOL" and (is_byte_matrix or "weight" in name.rpartition(".")[2])
+
+
+def merged(name: str, terms: Sequence[Term], box: Box, dtype: Dtype) -> Array:
+    """The bits of a box in the result: the mean of floating-point tensors, and the newest values of others."""
+    if dtype.is_float:
+        return _mean(name, terms, box, dtype)
+    newest = read(terms[-1], box)
+    # Quantized weights pass if they are the same in all checkpoints, as those of a frozen base are.
+    if _is_quantized(name, dtype, box) and not all(numpy.array_equal(read(one, box), newest) for one in terms[:-1]):
+        raise ManifestError(f"'{name}' is quantized, so it cannot be averaged: merge first, then quantize")
+    return newest

@@ -1,0 +1,182 @@
+"""Decides which parts of a checkpoint are weights. A loader may take any copy of the model, so all copies count."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from .._errors import ArgumentError, ManifestError
+from . import husks
+from .stored_tensors import STEP_KEYS, StoredTensor, Unsupported, read_state
+from .torch_files import METADATA
+
+TOP = "."
+"""The key of the tensors at a checkpoint's top level."""
+
+_DEPTH_MAX = 12
+_LISTED_MAX = 4
+_TRAINING_STATE = re.compile(r"optim(i[sz]er)?s?(\b|_)|opt_state|replay", re.IGNORECASE)
+_WEIGHTS = re.compile(r"(.+_)?(model|net|network|module|ema|swa|params|weights|state_dict)(_state|_dict)?")
+_MASTER_WEIGHTS = re.compile(r"master|main_param|fp32_|_fp32")
+
+
+@dataclass
+class Part:
+    """A dict, a list or a module that has tensors of its own."""
+
+    keys: tuple[str, ...]
+    tensors: dict[str, StoredTensor]
+    unsupported: dict[str, Unsupported]
+    is_state_dict: bool
+    training_depth: int  # how many of its keys lead to the innermost optimizer or replay buffer; -1 outside of these
+
+    @property
+    def key(self) -> str:
+        return ".".join(self.keys) or TOP
+
+    def full_name(self, name: str) -> str:
+        return ".".join((*self.keys, name))
+
+    def shapes(self) -> set[tuple[int, ...]]:
+        """The shapes of its floating-point tensors, without scalars such as a loss."""
+        return {one.shape for one in self.tensors.values() if one.dtype.is_float and math.prod(one.shape) > 1}
+
+    def has_matrix(self) -> bool:
+        return any(len(shape) > 1 for shape in self.shapes())
+
+    def is_model(self) -> bool:
+        """Whether its origin or its names show that it has weights."""
+        if any(one.is_parameter or name.rpartition(".")[2] == "weight" for name, one in self.tensors.items()):
+            return True
+        return bool(self.shapes()) and (self.is_state_dict or any(map(_WEIGHTS.fullmatch, self.keys)))
+
+
+@dataclass
+class Selection:
+    """The tensors to average."""
+
+    tensors: dict[str, StoredTensor] = field(default_factory=dict)  # by their full names
+    counts: dict[str, int] = field(default_factory=dict)  # by the keys of their parts
+    warnings: list[str] = field(default_factory=list)
+
+
+def _children(value: Any) -> dict[str, Any]:
+    if husks.is_module(value):
+        return dict(husks.members_of(value))
+    if isinstance(value, Mapping):
+        attributes = value.attributes if isinstance(value, husks.Husk) else {}
+        return {str(key): child for key, child in {**attributes, **value}.items()}
+    return {str(index): child for index, child in enumerate(value)} if type(value) in (list, tuple) else {}
+
+
+def _has_fingerprint(value: Any) -> bool:
+    """Whether state_metadata.attach() has bound something to the values of a state_dict."""
+    return any("emad" in _children(one) for one in _children(getattr(value, "_metadata", None)).values())
+
+
+def _listed(texts: list[str]) -> str:
+    more = f" and {len(texts) - _LISTED_MAX} more" if len(texts) > _LISTED_MAX else ""
+    return ", ".join(texts[:_LISTED_MAX]) + more
+
+
+class Checkpoint:
+    """The parts of a file of torch.save, or of a directory of torch.distributed.checkpoint."""
+
+    def __init__(self, path: Path) -> None:
+        state, self.file = read_state(path)
+        self.path = path
+        self.steps = dict(self._steps_of(state))
+        """The numbers or tensors that may be its step, the surest first."""
+        self.has_master_weights = "ds_version" in _children(state)  # DeepSpeed keeps them in other files
+        self.fingerprinted: list[str] = []
+        """The prefixes of states whose metadata hold only for the values that emad saved."""
+        self._parts = list(self._walk(state, (), -1, set()))
+        self.tensors = {part.full_name(name): one for part in self._parts for name, one in part.tensors.items()}
+
+    @staticmethod
+    def _steps_of(state: Any) -> Iterator[tuple[str, Any]]:
+        top = _children(state)
+        exported = str(_children(getattr(state, METADATA, None)).get("emad.step"))
+        if exported.isdecimal():
+            yield "emad.step", int(exported)
+        places = {"": top, **{f"{key}.": _children(one) for key, one in top.items() if isinstance(one, Mapping)}}
+        for prefix, inside in places.items():
+            yield from ((prefix + key, inside[key]) for key in STEP_KEYS if key in inside)
+
+    def _walk(self, value: Any, keys: tuple[str, ...], training_depth: int, seen: set[int]) -> Iterator[Part]:
+        inside = _children(value)
+        if "param_groups" in inside or (keys and _TRAINING_STATE.search(keys[-1])):
+            training_depth = len(keys)
+        if training_depth >= 0:
+            self.has_master_weights |= any(_MASTER_WEIGHTS.search(key) and inside[key] for key in inside)
+        if _has_fingerprint(value):
+            self.fingerprinted.append("".join(f"{key}." for key in keys))
+        tensors = {name: one for name, one in inside.items() if isinstance(one, StoredTensor)}
+        unsupported = {name: one for name, one in inside.items() if isinstance(one, Unsupported)}
+        if tensors or unsupported:
+            is_state_dict = husks.is_module(value) or hasattr(value, "_metadata")
+            yield Part(keys, tensors, unsupported, is_state_dict, training_depth)
+        if id(value) not in seen and len(keys) < _DEPTH_MAX:  # configurations refer to their parents
+            seen.add(id(value))
+            for key, child in inside.items():
+                if isinstance(child, (dict, list)) or type(child) is tuple:
+                    yield from self._walk(child, (*keys, key), training_depth, seen)
+
+    def parts_text(self) -> str:
+        """Lists the parts that may be weights, for messages."""
+        parts = [part for part in self._parts if part.training_depth < 0 and part.shapes()]
+        parts.sort(key=lambda part: -len(part.tensors))
+        return _listed([f"'{part.key}' ({len(part.tensors)} tensors)" for part in parts]) or "no weights"
+
+    def names_in(self, key: str) -> list[str]:
+        """The full names of a part's own tensors."""
+        return [part.full_name(name) for part in self._parts if part.key == key for name in part.tensors]
+
+    def _find_weights(self, selection: Selection) -> list[Part]:
+        candidates = [part for part in self._parts if part.training_depth < 0]
+        models = [part for part in candidates if part.is_model()]
+        shapes = {shape for part in models for shape in part.shapes()}
+        chosen, skipped = [], []
+        for part in candidates:
+            is_copy = part.has_matrix() and part.shapes() <= shapes  # such as an EMA in a list
+            has_unreadable_weights = any(one.is_weight for one in part.unsupported.values())
+            if part.is_model() or has_unreadable_weights or (is_copy if models else part.shapes()):
+                chosen.append(part)
+            elif part.has_matrix():
+                skipped.append(f"'{part.key}'")
+        if skipped:
+            selection.warnings.append(f"not averaged, because the tensors do not look like weights: {_listed(skipped)}")
+        return chosen
+
+    def select(self, key: str) -> Selection:
+        """The tensors whose full names begin with a key, or without one those of all parts that look like weights."""
+        selection = Selection()
+        prefix = f"{key.rstrip('.')}." if key and key != TOP else ""
+        if prefix:
+            # The key may lead into an optimizer, but an optimizer below it is left alone.
+            parts = [
+                part for part in self._parts if len(".".join(part.keys[: max(0, part.training_depth)])) < len(prefix)
+            ]
+        else:
+            parts = [part for part in self._parts if not part.keys] if key else self._find_weights(selection)
+        for part in parts:
+            for name, odd in part.unsupported.items():
+                if f"{part.full_name(name)}.".startswith(prefix):
+                    text = f"'{part.full_name(name)}' of '{self.path}' is {odd.kind}, so it cannot be averaged"
+                    if odd.is_weight:
+                        raise ManifestError(f"{text}: merge checkpoints that have whole, plain tensors")
+                    selection.warnings.append(text)
+            for name, tensor in part.tensors.items():
+                if f"{part.full_name(name)}.".startswith(prefix):
+                    selection.tensors[part.full_name(name)] = tensor
+                    shown = part.key if f"{part.key}.".startswith(prefix) else prefix[:-1]
+                    selection.counts[shown] = selection.counts.get(shown, 0) + 1
+        if not selection.tensors and key:
+            raise ArgumentError(f"'{self.path}' has no tensors under '{key}'; it has {self.parts_text()}")
+        if not selection.tensors:
+            raise ManifestError(f"no weights were found in '{self.path}': key= (--key) names the part that has them")
+        return selection

@@ -17,6 +17,7 @@ import zipfile
 import emad
 import emad.migrate
 import emad.torch
+import numpy
 import pytest
 import torch
 from conftest import WAIT_SECONDS
@@ -38,6 +39,17 @@ class Witness:
         return os.makedirs, ("ran", 0o700, True)
 
 
+class Factory:
+    """Its pickle calls what getattr has returned."""
+
+    @classmethod
+    def make(cls):
+        return cls()
+
+    def __reduce__(self):
+        return Factory.make, ()
+
+
 @pytest.fixture(autouse=True)
 def in_own_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -57,6 +69,7 @@ def checkpoint(step):
     optimizer = torch.optim.Adam(model.parameters())
     optimizer.step()
     rest = {"step": step, "loss": torch.rand(()), "args": argparse.Namespace(), "sizes": {Split.TRAIN: step}}
+    rest["factory"] = Factory()
     return {"model": model.state_dict(), "ema": network().state_dict(), "optimizer": optimizer.state_dict(), **rest}
 
 
@@ -143,6 +156,21 @@ def test_weights_are_found_by_their_shapes_and_a_replay_buffer_is_left_alone():
         torch.testing.assert_close(merged[key], states[-1][key], rtol=0, atol=0)
 
 
+def test_a_parameter_beside_the_model_is_averaged_and_a_loss_is_not():
+    def state_of(value):
+        scalars = {"log_alpha": torch.nn.Parameter(torch.tensor(value)), "loss": torch.tensor(value)}
+        return {"model": network().state_dict(), **scalars}
+
+    emad.merge(save([state_of(1.0), state_of(3.0)]), "merged.pt")
+    assert (load("merged.pt")["log_alpha"].item(), load("merged.pt")["loss"].item()) == (2, 3)
+
+
+@pytest.mark.parametrize("odd", [numpy.ones((2, 2)), torch.eye(2).to_sparse()], ids=["numpy", "sparse"])
+def test_arrays_that_cannot_be_averaged_are_named(odd):
+    with pytest.warns(emad.ResumeWarning, match="'model.odd'.*cannot be averaged"):
+        emad.merge(save([{"model": {"weight": torch.rand(2), "odd": odd}}] * 2), "merged.pt")
+
+
 @FORMATS
 @pytest.mark.filterwarnings("ignore::UserWarning")
 def test_a_pickled_module_is_merged_and_no_code_runs(is_zip):
@@ -205,6 +233,7 @@ def test_a_dtype_converts_the_weights_alone():
         ("abc", [{"epoch": 0, "global_step": step} for step in (3, 1, 2)], "bca"),
         ("abc", [{"global_step": 0, "epoch": epoch} for epoch in (3, 1, 2)], "bca"),
         ("abc", [{"meta": {"iter": torch.tensor(step)}} for step in (3, 1, 2)], "bca"),
+        ("abc", [{"epoch": numpy.int64(epoch)} for epoch in (3, 1, 2)], "bca"),
         (["e10", "e8", "e9"], [{}, {"step": 1}, {}], ["e8", "e9", "e10"]),
         (["b10", "b9", "b11"], [{"epoch": 1}, {"epoch": 1}, {"epoch": 0}], ["b11", "b9", "b10"]),
         ("cab", [{}] * 3, "cab"),
@@ -387,6 +416,15 @@ def test_an_interrupt_leaves_no_file(emactl, tmp_path, number):
         os.killpg(process.pid, number)
         assert process.wait(WAIT_SECONDS) == -number
     assert sorted(os.listdir()) == files
+
+
+def test_a_failed_write_leaves_the_earlier_file(emactl, tmp_path):
+    files = save([{"weight": torch.ones(1 << 16)}] * 2)
+    (tmp_path / "merged.pt").write_text("earlier")
+    command = ["sh", "-c", 'ulimit -f 8; exec "$@"', "sh", emactl, "merge", *files, "-o", "merged.pt"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_SECONDS, check=False)
+    assert done.returncode and "merged.pt: File too large" in done.stderr, done.stderr
+    assert (tmp_path / "merged.pt").read_text() == "earlier" and sorted(os.listdir()) == [*files, "merged.pt"]
 
 
 PEAK = """import resource, subprocess, sys

@@ -22,9 +22,19 @@ def _new(kind: Any, *_: Any) -> Any:
     return kind.__new__(kind)
 
 
+def _husk_class(module: str, name: str) -> type[Husk]:
+    return type(name.rpartition(".")[2], (Husk,), {"__module__": module})
+
+
+def _member(owner: Any, name: str) -> type[Husk]:
+    """Stands in for getattr, through which pickles find methods and nested classes, and then call them."""
+    return _husk_class(getattr(owner, "__module__", "builtins"), name)
+
+
 # Functions and classes that only make data of data.
 _PLAIN: dict[tuple[str, str], Any] = {
     ("collections", "OrderedDict"): collections.OrderedDict,
+    ("builtins", "getattr"): _member,
     ("copyreg", "_reconstructor"): _new,
     ("_codecs", "encode"): lambda text, *_: text.encode("latin1"),  # bytes in pickles of protocol 2
     **{("builtins", kind.__name__): kind for kind in (set, frozenset, list, dict, tuple, complex, bytearray)},
@@ -83,8 +93,7 @@ class Unpickler(pickle.Unpickler):
             return functools.partial(plain)  # an object of its own: a pickle may set attributes of what it finds
         if plain is not None:
             return plain
-        husk: type[Husk] = type(name.rpartition(".")[2], (Husk,), {"__module__": module})
-        return husk
+        return _husk_class(module, name)
 
 
 def _attributes_of(husk: Husk) -> Mapping[str, Any]:

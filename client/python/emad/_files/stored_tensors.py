@@ -135,6 +135,12 @@ def _of_subclass(function: Any, _kind: Any, arguments: Any, *_: Any) -> Any:
     return function(*arguments)
 
 
+def _numpy_scalar(dtype: Any, data: Any = b"") -> int | None:
+    """Only integers matter, because they may be steps."""
+    is_integer = dtype.arguments[0] in ("i4", "i8") and isinstance(data, bytes)
+    return int.from_bytes(data, "little", signed=True) if is_integer else None
+
+
 def _wrapper(kind: Any, *_: Any) -> Unsupported:
     is_shard = kind.__name__ in ("DTensor", "ShardedTensor")
     return Unsupported(f"one rank's shard ({kind.__name__})" if is_shard else f"quantized or a {kind.__name__}", True)
@@ -163,6 +169,8 @@ class _Unpickler(husks.Unpickler):
             return _of_subclass
         if (module, name) == ("torch", "Size"):
             return tuple
+        if module.startswith("numpy.") and name == "scalar":
+            return _numpy_scalar
         if module != "torch._utils" or not name.startswith("_rebuild_"):
             return None
         makers: dict[str, Any] = {

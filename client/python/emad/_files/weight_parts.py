@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +19,7 @@ TOP = "."
 
 _DEPTH_MAX = 12
 _LISTED_MAX = 4
+_NUMPY_ARRAYS = ("_reconstruct", "_frombuffer")  # the functions that pickles make them with
 _TRAINING_STATE = re.compile(r"optim(i[sz]er)?s?(\b|_)|opt_state|replay", re.IGNORECASE)
 _WEIGHTS = re.compile(r"(.+_)?(model|net|network|module|ema|swa|params|weights|state_dict)(_state|_dict)?")
 _MASTER_WEIGHTS = re.compile(r"master|main_param|fp32_|_fp32")
@@ -50,7 +51,7 @@ class Part:
 
     def is_model(self) -> bool:
         """Whether its origin or its names show that it has weights."""
-        if any(one.is_parameter or name.rpartition(".")[2] == "weight" for name, one in self.tensors.items()):
+        if any(name.rpartition(".")[2] == "weight" for name in self.tensors):
             return True
         return bool(self.shapes()) and (self.is_state_dict or any(map(_WEIGHTS.fullmatch, self.keys)))
 
@@ -117,6 +118,8 @@ class Checkpoint:
             self.fingerprinted.append("".join(f"{key}." for key in keys))
         tensors = {name: one for name, one in inside.items() if isinstance(one, StoredTensor)}
         unsupported = {name: one for name, one in inside.items() if isinstance(one, Unsupported)}
+        arrays = (name for name, one in inside.items() if type(one).__name__ in _NUMPY_ARRAYS)
+        unsupported.update(dict.fromkeys(arrays, Unsupported("an array of NumPy", False)))
         if tensors or unsupported:
             is_state_dict = husks.is_module(value) or hasattr(value, "_metadata")
             yield Part(keys, tensors, unsupported, is_state_dict, training_depth)
@@ -146,6 +149,8 @@ class Checkpoint:
             has_unreadable_weights = any(one.is_weight for one in part.unsupported.values())
             if part.is_model() or has_unreadable_weights or (is_copy if models else part.shapes()):
                 chosen.append(part)
+            elif parameters := {name: one for name, one in part.tensors.items() if one.is_parameter}:
+                chosen.append(replace(part, tensors=parameters, unsupported={}))  # such as a temperature beside a loss
             elif part.has_matrix():
                 skipped.append(f"'{part.key}'")
         if skipped:

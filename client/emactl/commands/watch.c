@@ -491,6 +491,7 @@ const struct command COMMAND_WATCH = {
 		"at most as long as --timeout says.\n"
 		"\nPass --only-new if you start the command together with the training. It then ignores an earlier run under the\n"
 		"name, and exits only after a new version. This host's clock decides what is new.\n"
+		"\nFor a model that is sharded over nodes, name all daemons: --socket URL,URL.\n"
 		"\nJSON: one object a line, with event: \"version\" has model, profile, step, version, updates, decay,\n"
 		"drift, lag, published_us, missed; \"run\" has model, profile, step, version, file, exit (null when a\n"
 		"signal ended it), signal, elapsed_us, value (of the first --score, or null), scores (all, by name),\n"

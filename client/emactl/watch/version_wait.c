@@ -26,23 +26,7 @@ static void pause_ms(int ms)
 /* The model's row in the daemon's list; NULL: it cannot be had. The caller calls json_decref. */
 static json_t *model_ask(const struct version_wait *versions)
 {
-	json_t *answer = NULL, *row, *found = NULL;
-	json_error_t complaint;
-	char *json = NULL;
-	size_t i;
-
-	if (emad_list_json(versions->client, versions->emactl->timeout_ms, &json) == 0)
-		answer = fields_parse(json, &complaint);
-	emad_free(json);
-	json_array_foreach(json_object_get(answer, "models"), i, row)
-	{
-		const char *name = json_string_value(json_object_get(row, "model"));
-
-		if (name && strcmp(name, versions->model) == 0)
-			found = json_incref(row);
-	}
-	json_decref(answer);
-	return found;
+	return ask_model_row(versions->emactl, versions->client, versions->model);
 }
 
 /* A number of a model's row; 0 if the row or the number is missing. */

@@ -131,12 +131,13 @@ def follow(
         return view
 
     is_more, end = True, _End(until_end, since_us)
+    warned = {""}
     while is_more:
         view, instance = _next(open_due, daemons, model, due, instance, timeout, end)
         if view is None:
             return
         versions = versions_of(view)
-        source = _keep(view, versions) if is_scored else model
+        source = _keep(view, versions, warned) if is_scored else model
         if source is None:
             continue
         if every > 1 and view.step >= due.step + every:
@@ -182,10 +183,11 @@ def _tell_past(daemons: Sequence[Connection], model: str, until_step: Optional[i
         _log.warning(text, model, how, step, age)
 
 
-def _keep(view: View, versions: List[_scores.Version]) -> Optional[str]:
+def _keep(view: View, versions: List[_scores.Version], warned: set[str]) -> Optional[str]:
     """Has the version written to disk, closes its view, and returns the name under which it is read.
 
     None: a daemon needed its memory before, or is away. A newer one comes.
+    warned: the warnings that were given, and are not repeated.
     """
     try:
         # The run's first checkpoint may follow. If the view were still open then, updates would have no slot left.
@@ -195,7 +197,8 @@ def _keep(view: View, versions: List[_scores.Version]) -> Optional[str]:
     except (NoVersionError, NoModelError, AwayError, ShutdownError) as error:
         _log.warning("step %d of '%s' is not evaluated: %s", view.step, view.model, error)
         return None
-    for text in warnings - {""}:
+    for text in warnings - warned:
+        warned.add(text)
         warn(text)
     return kept[0].model
 

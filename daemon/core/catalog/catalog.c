@@ -218,8 +218,8 @@ void catalog_names(const struct service *service, char *text, size_t capacity)
 			const struct stored_directory *at = entry->inventory.items[i];
 			const char *quote = sentence_name_quote(at->model);
 
-			if (at->kind != STORED_CHECKPOINTS || !at->is_in_place || at->state == STORED_EMPTY || stored_is_version(at) ||
-			    service_find(service, at->model, strlen(at->model)))
+			if (at->kind != STORED_CHECKPOINTS || !at->is_in_place || at->state == STORED_EMPTY ||
+			    catalog_is_version(service, at) || service_find(service, at->model, strlen(at->model)))
 				continue;
 			if (used + strlen(at->model) + sizeof ", ''" < capacity - 32)
 				used += (size_t)snprintf(text + used, capacity - used, "%s%s%s%s", used ? ", " : "", quote, at->model, quote);

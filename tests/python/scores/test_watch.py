@@ -210,6 +210,18 @@ def test_a_warning_is_printed_once(watch, trainer, name, tmp_path):
     assert (status, errors.count("no number for loss")) == (0, 1)
 
 
+def test_a_missing_name_is_not_compared_with_kept_versions(own_daemon, run):
+    state = {"w": numpy.zeros(2, numpy.float32)}
+    with emad.Client(own_daemon.url) as client, client.trainer("net", state) as trainer:
+        trainer.push(1, state, wait=True)
+        with client.view("net") as view:
+            view.score(loss=1)
+    assert own_daemon.stop() == 0
+    own_daemon.start()
+    errors = run("watch", "other", url=own_daemon.url).stderr
+    assert "net" in errors and "net@" not in errors
+
+
 def test_watching_what_is_not_there_is_refused_at_once(watch, trainer, name):
     code, _, errors = watch("no/such").end()
     assert code == NO_INPUT and "there is no model 'no/such'" in errors

@@ -23,6 +23,15 @@ def is_stage_list(model: Any) -> bool:
     return isinstance(model, (list, tuple)) and bool(model) and all(isinstance(one, torch.nn.Module) for one in model)
 
 
+def is_deepspeed_stage(module: torch.nn.Module) -> bool:
+    """Whether it is DeepSpeed's PipelineModule, or the engine around one, and other ranks have further stages."""
+    return any(
+        kind.__name__ == "PipelineModule" and getattr(one, "num_stages", 1) > 1
+        for one in (module, *module.children())
+        for kind in type(one).__mro__
+    )
+
+
 def joined(stages: Sequence[torch.nn.Module]) -> torch.nn.Module:
     """One module for these stages. It is the same one for the same stages, as long as somebody holds it."""
     if len(stages) == 1:

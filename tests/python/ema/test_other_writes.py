@@ -2,11 +2,13 @@
 
 import contextlib
 import logging
+from unittest import mock
 
 import pytest
 import torch
 from ema_classes import KINDS, Training
-from emad._ema.write_check import CHECKED_STEPS
+from emad._ema import write_check
+from emad._ema.write_check import CHECKED_STEPS, SWAPPED_STEPS
 from emad.torch import ModelEMA
 from overlap import STEPS, copies_overlap
 
@@ -74,6 +76,32 @@ def test_calls_between_the_first_updates_and_their_passes_hide_no_write(client, 
             with getattr(training.ema, call)(training.model) or contextlib.nullcontext():
                 pass
         training.train(STEPS)
+
+
+def swap(training):
+    ema, parameters = training.ema, list(training.model.parameters())
+    if hasattr(ema, "store"):
+        ema.store(parameters), ema.copy_to(parameters), ema.restore(parameters)
+    else:
+        with ema.average_parameters(training.model):
+            pass
+
+
+@pytest.mark.parametrize("writes", [False, True])
+@pytest.mark.parametrize("kind", ["ModelEMA", "EMAModel"])
+def test_the_check_ends_if_every_step_has_a_swap(client, name, caplog, kind, writes):
+    training = Training(kind, client=client, name=name)
+    with training.ema:
+        for _ in range(SWAPPED_STEPS):
+            training.train(1)
+            if writes:
+                through_numpy(training.model[0].weight)
+            swap(training)
+        with mock.patch.object(write_check, "_checksum_of") as checksum:
+            swap(training.train(1))
+            with copies_overlap(0 if writes else 2):
+                training.train(3)
+    assert not checksum.called and len(caplog.records) == writes
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32, torch.float64, torch.complex64])

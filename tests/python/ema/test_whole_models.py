@@ -381,40 +381,13 @@ WRITES = {
 }
 
 
+@pytest.mark.filterwarnings("error::emad.EmadWarning")
 @pytest.mark.parametrize("write", WRITES)
 @pytest.mark.parametrize("kind", KINDS)
-def test_writes_during_a_swap_are_warned_of_once(client, name, kind, write):
+def test_writes_during_a_swap_are_undone_without_a_warning(client, name, kind, write):
     job = Job(kind, Net, HALF, (), client=client, name=name).train(1, 2)
     raw = copy.deepcopy(list(job.model.parameters()))
-    with job.ema, warnings.catch_warnings(record=True) as heard:
-        warnings.simplefilter("always")
-        for _ in range(2):
-            with job.swapped():
-                WRITES[write](job.model.head)
-    assert [one.category for one in heard] == [emad.ModelWarning] * ("converted" not in write)
+    with job.ema, job.swapped():
+        WRITES[write](job.model.head)
     if kind != "EMAModel" or write != "converted":  # as with the original, restore() leaves the dtype
         torch.testing.assert_close(list(job.model.parameters()), raw, rtol=0, atol=0)
-
-
-@pytest.mark.parametrize("write", [None, "data", "counted"])
-@pytest.mark.parametrize("steps", [0, 2])
-@pytest.mark.parametrize("kind", ["ExponentialMovingAverage", "EMAModel"])
-def test_only_the_models_writes_between_store_and_restore_are_warned_of(client, name, kind, steps, write):
-    model = Net()
-    parameters = list(model.parameters())
-    first, second = (KINDS[kind].make(model, client=client, name=f"{name}/{one}") for one in (1, 2))
-    with first, second, warnings.catch_warnings(record=True) as heard:
-        warnings.simplefilter("ignore")
-        warnings.simplefilter("always", emad.ModelWarning)
-        for ema in [first, second] * steps:
-            model.head.weight.data.add_(1)
-            KINDS[kind].update(ema, model)
-        for _ in range(2):
-            first.store(parameters)
-            first.copy_to(parameters)
-            WRITES.get(write, id)(model.head)
-            second.copy_to(parameters)
-            first.restore(parameters)
-            first.copy_to(parameters)  # for good
-            model.head.weight.data.add_(1)
-    assert len(heard) == (write is not None)

@@ -48,7 +48,6 @@ from .._models.selection import Selection, copying
 from .._models.swap import stored_weights, write_weights
 from .._push.arguments import whole_number
 from .._warn import UsageWarning, warn
-from .manual_swap import manual_swap_of
 from .shadow_list import ShadowList
 from .wrapping import LateAdapter, schedule_of, start_engine, unwrapped_extras
 
@@ -262,7 +261,6 @@ class EMAModel(LateAdapter):
         else:
             self._tell_unregistered(MissingUpdate.check)
             write_weights(given, self._local.values)
-        manual_swap_of(self).after_copy(given)
 
     def store(self, parameters: Parameters) -> None:
         """Keeps a copy of parameters on the CPU for ``restore()``.
@@ -271,7 +269,6 @@ class EMAModel(LateAdapter):
             parameters: Those of the model.
         """
         self.temp_stored_params = stored_weights(parameters)
-        manual_swap_of(self).after_store()
 
     def restore(self, parameters: Parameters) -> None:
         """Copies what ``store()`` has kept into parameters.
@@ -286,7 +283,6 @@ class EMAModel(LateAdapter):
             raise RuntimeError("This ExponentialMovingAverage has no `store()`ed weights to `restore()`")
         write_weights(parameters, self.temp_stored_params)
         self.temp_stored_params = None
-        manual_swap_of(self).after_restore(self._options.name or self._module_name)
 
     def to(self, device: Any = None, dtype: Any = None, non_blocking: bool = False) -> None:
         """Does nothing: the EMA is in the daemon's memory, whatever device the parameters are on."""

@@ -34,7 +34,6 @@ from .._push.arguments import whole_number
 from .._ranks.boxes import is_dtensor
 from .._ranks.held import reshard
 from .adapter import Adapter
-from .manual_swap import manual_swap_of
 from .shadow_list import ShadowList
 
 Parameters = Optional[Iterable[torch.nn.Parameter]]
@@ -163,9 +162,7 @@ class ExponentialMovingAverage(Adapter):
         Args:
             parameters: By default those that the constructor got.
         """
-        chosen = self._chosen(parameters)
-        self._engine.copy_to(self._target(chosen))
-        manual_swap_of(self).after_copy(chosen)
+        self._engine.copy_to(self._target(parameters))
 
     def store(self, parameters: Parameters = None) -> None:
         """Keeps a copy of the parameters on the CPU for ``restore()``.
@@ -174,7 +171,6 @@ class ExponentialMovingAverage(Adapter):
             parameters: By default those that the constructor got.
         """
         self.collected_params = stored_weights(self._chosen(parameters))
-        manual_swap_of(self).after_store()
 
     def restore(self, parameters: Parameters = None) -> None:
         """Copies what ``store()`` has kept into the parameters.
@@ -192,7 +188,6 @@ class ExponentialMovingAverage(Adapter):
         self._check_shapes(stored, chosen, "what was stored")
         self._reshard()
         write_weights(chosen, stored)
-        manual_swap_of(self).after_restore(self.name)
 
     def average_parameters(self, parameters: Parameters = None) -> AbstractContextManager[Any]:
         """Swaps the averages into the parameters for the with block. Their own values come back whatever happens.

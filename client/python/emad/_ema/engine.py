@@ -58,7 +58,6 @@ from .shadow import ShadowModel
 from .shadow_access import ShadowAccess
 from .source import WeightSource
 from .state import Incoming, State
-from .swap_watch import SwapWatch, warn_of_writes
 from .topology import Topology
 from .turns import Turns, entry, in_turn
 
@@ -70,7 +69,6 @@ class Engine:
         self._hooks: list[Callable[[], None]] = []
         self._first_step_hooks: list[Callable[[], None]] = []
         self._swapped_profile: str | None = None
-        self._is_write_told = False
         self._untold_posthoc = options.posthoc
         self._is_callback = setup.is_callback
         self._gather: ParamGather | None = None
@@ -327,11 +325,7 @@ class Engine:
                     swap.save(merging)
                 self.session.source.swap_in(target, functools.partial(self._read, profile), swap)
             on_change(True)
-            watch = None if self._is_write_told else SwapWatch(target, swap, self.session.source.is_flat)
             yield given
-            if watch is not None and not self._is_write_told and watch.is_written():
-                self._is_write_told = True
-                warn_of_writes(self.name)
             end()
         except BaseException:  # unlike a finally block, this also runs after Ctrl-C in end()
             finish(end)

@@ -217,19 +217,19 @@ class Pusher:
         trainer = self._session.trainer
         if trainer is not None and not trainer.is_copying:
             for index in self._source.died():
-                self._write_check.fence()
+                self._write_check.cancel()
                 trainer.release(index)
 
     def release_all(self) -> None:
         """Lets go of the memory of all weights. Call fence() before."""
-        self._write_check.fence()
+        self._write_check.cancel()
         if (trainer := self._session.trainer) is not None:
             for index in range(len(trainer.sources)):
                 trainer.release(index)
 
     def leave(self) -> None:
         """Lets go of the weights and the GPU, before a registration ends."""
-        self._write_check.fence()
+        self._write_check.cancel()
         if self._device is not None:
             self._close_device()
             self._device = None

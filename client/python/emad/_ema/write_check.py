@@ -8,6 +8,7 @@ at the script's own fence().
 from __future__ import annotations
 
 import logging
+import threading
 from collections.abc import Collection, Mapping
 
 import torch
@@ -16,6 +17,8 @@ from .._device.accelerator import has_streams, is_recording
 from .._push import fences
 
 CHECKED_STEPS = 3
+SWAPPED_STEPS = 10
+"""The check also ends after this many steps with a swap, because some trainings have one in every step."""
 
 _ROW_WORDS = 1021  # a prime, which is no period of a layer's weights
 _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
@@ -50,19 +53,24 @@ class WriteCheck:
 
     def __init__(self) -> None:
         self._name = ""
-        self._steps_left = CHECKED_STEPS
+        self._steps_left, self._swaps_left = CHECKED_STEPS, SWAPPED_STEPS
+        self._thread = 0  # the one that has called begin()
         self._is_written = False
         self._weights: list[_Weights] = []
         fences.add(self)
 
     @property
     def has_passed(self) -> bool:
-        return self._steps_left == 0 and not self._is_written
+        return self._has_ended and not self._is_written
 
     @property
     def is_due(self) -> bool:
         """Whether this update needs begin()."""
-        return self._steps_left > 0 and not self._is_written and not self._weights
+        return not (self._has_ended or self._weights)
+
+    @property
+    def _has_ended(self) -> bool:
+        return self._is_written or 0 in (self._steps_left, self._swaps_left)
 
     @property
     def addresses(self) -> Collection[int]:
@@ -71,29 +79,40 @@ class WriteCheck:
 
     def begin(self, name: str, weights: Mapping[str, torch.Tensor]) -> None:
         """Remembers the weights that a background copy would read later. name: of the EMA."""
-        self._name = name
+        self._name, self._thread = name, threading.get_ident()
         by_device: dict[torch.device, dict[str, torch.Tensor]] = {}
         for key, tensor in weights.items():
             by_device.setdefault(tensor.device, {})[key] = tensor
         self._weights = [_Weights(*group) for group in by_device.items()]
 
     def end(self) -> None:
-        """Compares the weights. On a GPU the host waits for that."""
-        weights = self._weights
-        if not weights:
-            return
-        if any(has_streams(one.device) and is_recording(one.device) for one in weights):  # a graph allows no wait
-            self.fence()
-            return
-        written = next(filter(None, map(_Weights.written, weights)), None)
-        self._is_written, self._steps_left, self._weights = written is not None, self._steps_left - 1, []
-        if written is not None:
-            text = "'%s': every update copies the weights at once, because '%s' changes before the next optimizer step"
-            _log.warning(text, self._name, written)
+        """Compares the weights, and counts a checked step."""
+        self._steps_left -= self._compare()
 
     def fence(self) -> None:
-        """Lets go of the weights. A swap may come before the forward pass, so a later update is checked instead."""
+        """Compares the weights before emad overwrites them, as in a swap.
+
+        This is no checked step, because the forward pass may still be to come. Another thread's swap is ignored: it is
+        usually of another model, and it restores every bit.
+        """
+        if threading.get_ident() == self._thread:
+            self._swaps_left -= self._compare()
+
+    def cancel(self) -> None:
+        """Releases the weights. A later update is checked instead."""
         self._weights = []
+
+    def _compare(self) -> bool:
+        """Returns whether there were weights to compare. On a GPU the host waits for the result."""
+        weights, self._weights = self._weights, []
+        is_capturing = any(has_streams(one.device) and is_recording(one.device) for one in weights)
+        if is_capturing or not weights:  # the host must not wait while a graph is captured
+            return False
+        if (written := next(filter(None, map(_Weights.written, weights)), None)) is not None:
+            self._is_written = True
+            text = "'%s': every update copies the weights at once, because '%s' changes before the next optimizer step"
+            _log.warning(text, self._name, written)
+        return True
 
 
 def _mark_of(tensor: torch.Tensor) -> tuple[int, int]:

@@ -261,10 +261,10 @@ def test_the_ema_of_a_list_says_what_it_lacks(client, run, name, tmp_path):
 class Backbone(nn.Sequential):
     """As those of detection."""
 
-    calls = 0
+    calls = []  # noqa: RUF012  # a counter would look like a cache
 
     def train(self, mode=True):
-        Backbone.calls += 1
+        Backbone.calls.append(mode)
         super().train(mode)
         self._freeze_stages()
         return self
@@ -360,7 +360,7 @@ class Wrapper(nn.Module):
 
 def test_no_wrapper_and_no_backbone_is_switched(client, name):
     model = Net(Backbone(nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8)))).eval()
-    wrapper, before = Wrapper(model), Backbone.calls
+    wrapper, before = Wrapper(model), len(Backbone.calls)
     assert not writing_layers(model)
     with emad.torch.ExponentialMovingAverage(wrapper.parameters(), 0.5, name=name, client=client) as ema:
         ema.update()
@@ -369,7 +369,42 @@ def test_no_wrapper_and_no_backbone_is_switched(client, name):
         ema.restore()
         ema.copy_to()
     with emad.torch.ModelEMA(model, name=f"{name}/given", client=client) as ema, ema.average_parameters(model):
-        assert Backbone.calls == before
+        assert len(Backbone.calls) == before
+
+
+class Caching(nn.Module):
+    """As the attention of timm's LeViT: larger than an adapter, with a cache that only train() clears."""
+
+    def __init__(self):
+        super().__init__()
+        self.inner, self.outer = (nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8)) for _ in range(2))
+        self.table, self.cache = nn.Parameter(torch.ones(8)), {"bias": None}
+
+    def train(self, mode=True):
+        if mode:
+            self.cache["bias"] = None
+        return super().train(mode)
+
+    def forward(self, x):
+        if not self.training and self.cache["bias"] is None:
+            self.cache["bias"] = self.table.detach().flip(0)
+        return self.outer(self.inner(x)) * (self.table.flip(0) if self.training else self.cache["bias"])
+
+
+@pytest.mark.parametrize("build", [Caching, lambda: Net(Caching())], ids=["model", "layer"])
+@pytest.mark.parametrize("kind", KINDS)
+def test_layers_that_cache_in_eval_mode_see_the_ema(client, name, kind, build):
+    job, x = Job(kind, build, HALF, (), client=client, name=name), Job.batch(0)
+    with job.ema:
+        for step in (1, 3):
+            job.model.train()
+            wanted = job.train(step, step + 1).expected()(x)
+            raw = job.model.eval()(x)
+            with job.swapped():
+                torch.testing.assert_close(job.model(x), wanted)
+            assert torch.equal(job.model(x), raw)
+            if kind in MODULES:
+                torch.testing.assert_close(job.module().eval()(x), wanted)
 
 
 WRITES = {

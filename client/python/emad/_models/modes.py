@@ -1,4 +1,4 @@
-"""Layers that derive something from their weights in eval(), such as LoRA layers that merge their update.
+"""Layers that derive something from their weights in eval mode, such as a merged LoRA update or a cached bias.
 
 An EMA is one of the weights as they are in training. So other values are written while such layers are in training
 mode, and the layers' own eval() derives the rest from them. Nothing here touches a model whose layers all have
@@ -31,7 +31,7 @@ _SWITCHES = ("train", "eval")
 _FLAGS_ONLY = ("torch", "transformers", "deepspeed", "emad")  # their train() and eval() leave the weights alone
 _FLAGS = ("training", "requires_grad", "requires_grad_")
 _WRITING = frozenset(("data", "detach", "no_grad", "inference_mode", "load_state_dict", "weight"))
-_STORING = frozenset(("setattr", "delattr", "clear", "cache_clear", "pop"))
+_STORING = frozenset(("setattr", "delattr", "clear", "cache_clear", "pop", "register_buffer"))
 _ADAPTER_LAYERS_MAX = 4  # with parameters: a base, two factors and a scale
 _ROUNDINGS_MAX = 4  # by which merging and unmerging move a weight
 
@@ -47,8 +47,8 @@ class Modes:
     def __init__(self, target: Target, kept: Collection[str] = ()) -> None:
         """kept: the paths of layers that stay in eval mode, because the values to be written are of that mode."""
         found = [(path, layer, path not in kept) for path, layer in own_layers(target)]
-        self._layers = [one for one in found if _may_switch(one[0], one[1])]
-        self._skipped = [one for one in found if not _may_switch(one[0], one[1]) and _may_write(one[1])]
+        self._layers = [one for one in found if _may_switch(one[1])]
+        self._skipped = [one for one in found if not _may_switch(one[1]) and _may_write(one[1])]
         self._flags: list[tuple[torch.nn.Module, bool]] = []  # to come back to
         self._merged: list[tuple[torch.nn.Module, torch.Tensor, torch.Tensor]] = []  # layer, tensor and values
 
@@ -84,7 +84,7 @@ class Modes:
     @uncompiled
     def _enter(self) -> None:
         for path in [path for path, layer, mode in self._skipped if layer.training != mode][:1]:
-            text = "may change its weights in train() or eval(), and is too large for emad to switch it"
+            text = "may change its weights in train() or eval(), and its train() takes other arguments than `mode`"
             warn(f"'{path or 'the model'}' {text}: use the EMA while it is in training mode", ModelWarning)
         switched = [layer for _, layer, mode in self._layers if layer.training != mode]
         if switched:
@@ -143,7 +143,7 @@ def own_layers(target: Target) -> list[tuple[str, torch.nn.Module]]:
         return [(canonical_name(path), layer) for path, layer in _walk(unwrap(target)) if _derives(layer)]
     parameters = list(_parameters_in(target) if isinstance(target, torch.nn.Module) else target)
     ids = set(map(id, parameters))
-    found = (one for model in models_of(parameters) for one in _walk(model) if _is_small(one[1]) and _derives(one[1]))
+    found = (one for model in models_of(parameters) for one in _walk(model) if _derives(one[1]) and _may_switch(one[1]))
     return [(canonical_name(path), one) for path, one in found if not ids.isdisjoint(map(id, _parameters_in(one)))]
 
 
@@ -161,10 +161,9 @@ def _in_eval(layers: list[tuple[str, weakref.ref[torch.nn.Module]]]) -> list[tup
     return [(path, reference) for path, reference in layers if not getattr(reference(), "training", True)]
 
 
-def _may_switch(path: str, layer: torch.nn.Module) -> bool:
-    """A wrapper's train() may start a training. Of large layers, only a given model that writes is called."""
-    takes_mode = list(inspect.signature(layer.train).parameters) == ["mode"]
-    return _is_small(layer) or (not path and takes_mode and _may_write(layer))
+def _may_switch(layer: torch.nn.Module) -> bool:
+    """A wrapper whose train() takes other arguments than PyTorch's may start a training, as Ultralytics' does."""
+    return list(inspect.signature(layer.train).parameters) == ["mode"] or _is_small(layer)
 
 
 def _is_small(layer: torch.nn.Module) -> bool:
@@ -231,6 +230,8 @@ def _names_in(code: types.CodeType) -> Iterator[str]:
             continue
         elif step.opname in ("STORE_ATTR", "DELETE_ATTR"):
             yield from (step.argval, "setattr")
+        elif step.opname in ("STORE_SUBSCR", "DELETE_SUBSCR"):
+            yield "setattr"
         elif step.opcode in (*dis.hasname, *dis.hasfree) and not (is_flag and "ATTR" in step.opname):
             yield step.argval
 

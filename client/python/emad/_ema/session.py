@@ -40,7 +40,7 @@ from .options import Options
 from .record import Record, Schedule
 from .resume.decision import Mismatch
 from .schedules import with_key, with_rules
-from .source import Tensors, WeightSource, boxes_in, map_tensors
+from .source import Tensors, WeightSource, boxes_in
 from .state import Count
 from .topology import Topology
 from .trainer import EngineTrainer
@@ -87,6 +87,7 @@ class Session:
         self.is_closed = self._is_name_locked = False
         self._last_run = ""  # the run's id when it was closed
         self._last: tuple[int, int] | None = None  # its version's step and number, if the daemon could say so then
+        self._dtypes: dict[str, torch.dtype] = {}  # of the first registration, by name
         self._registered_marks: frozenset[str] = frozenset()
         self._registered_rules: list[str] | None = None  # the source's, which walks the model for them
         self._former_attributes: Mapping[
@@ -284,7 +285,7 @@ class Session:
             return {name if name in weights else without_fabric(name): value for name, value in values.items()}
 
         start, seeds = renamed(start), {name: one._replace(values=renamed(one.values)) for name, one in seeds.items()}
-        start = {name: _at_least_like(value, start.get(name, value), None) for name, value in weights.items()}
+        start = {name: _to_cpu_as(start.get(name, one), self.dtype_of(name, one)) for name, one in weights.items()}
         profiles = self.profiles(0 if seeds else step, specification)
         try:
             self.register(start, step, "anew", profiles=profiles, lineage="" if seeds else None)
@@ -320,6 +321,16 @@ class Session:
     def leave_name(self) -> None:
         self.has_name = False
         self._close_trainer()
+
+    def dtype_of(self, name: str, weight: Any) -> torch.dtype:
+        """The dtype in which a weight is registered. It stays the same if the script casts its model later."""
+        return self._dtypes.get(name) or boxes_in({name: weight})[0].dtype
+
+    def as_registered(self, weights: Tensors) -> Tensors:
+        """The weights in their registered dtypes. Only those that the script has cast are copied, to the CPU."""
+        dtypes = {name: self.dtype_of(name, weight) for name, weight in weights.items()}
+        cast = (name for name, weight in weights.items() if boxes_in({name: weight})[0].dtype != dtypes[name])
+        return {**weights, **{name: _to_cpu_as(weights[name], dtypes[name]) for name in cast}}
 
     def registration(self, weights: Tensors) -> dict[str, Any]:
         """What Client.trainer needs to know of the tensors, with the marks of the schedule."""
@@ -365,7 +376,8 @@ class Session:
         trainer, dtype = self.registered(), torch.float64 if is_double else torch.float32
         weights = self.source.named(step)
         values = {
-            name: _at_least_like(weight, seed.values.get(name, weight), dtype) for name, weight in weights.items()
+            name: _to_cpu_as(seed.values.get(name, weight), _at_least(self.dtype_of(name, weight), dtype))
+            for name, weight in weights.items()
         }
         with contextlib.suppress(NoProfileError):
             trainer.seed(profile, values, updates=seed.updates, step=step, calls=seed.calls, dtype=dtype)
@@ -431,6 +443,8 @@ class Session:
         options, before = self.options, self.trainer
         is_on_device = device_of(boxes_in(self.source.named(step))) is not None
         self.before_close()
+        start = self.as_registered(start)
+        self._dtypes = {name: self.dtype_of(name, weight) for name, weight in start.items()}
         registration, marked = self.registration(start), self.record.schedule.marked
         try:
             self.trainer = None
@@ -471,12 +485,18 @@ class Session:
             trainer.close_for_successor()
 
 
-def _at_least_like(weight: Any, value: Any, wide: torch.dtype | None) -> Any:
-    """A value on the CPU, in the weight's dtype, unless that is a floating-point one that is narrower than `wide`."""
-    dtype = boxes_in({"": weight})[0].dtype
-    if wide is not None and dtype.is_floating_point and torch.finfo(dtype).bits < torch.finfo(wide).bits:
-        dtype = wide
-    return map_tensors(lambda box: to_cpu(box, dtype), {"": value})[""]
+def _at_least(dtype: torch.dtype, wide: torch.dtype) -> torch.dtype:
+    """The wider of two floating-point dtypes. An integer dtype stays."""
+    return wide if dtype.is_floating_point and torch.finfo(dtype).bits < torch.finfo(wide).bits else dtype
+
+
+def _to_cpu_as(value: Any, dtype: torch.dtype) -> Any:
+    """Converts a tensor, or a rank's list of boxes. A placeholder still takes no memory afterwards."""
+    if isinstance(value, list):
+        return [to_cpu(box, dtype) for box in value]
+    if value.numel() > 1 and not any(value.stride()):
+        return value if value.dtype == dtype else value[(0,) * value.dim()].to(dtype).expand(value.shape)
+    return to_cpu(value, dtype)
 
 
 def names_in(rows: Iterable[Mapping[str, Any]]) -> set[str]:

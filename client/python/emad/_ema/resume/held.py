@@ -202,7 +202,7 @@ def kept_dtypes(session: Session) -> dict[str, Dtypes]:
     buffers, marked = set(registration["buffers"]), set(registration.get("marked", ()))
 
     def kept(profile: str, name: str) -> torch.dtype | None:
-        dtype = DTYPES[describe(name, boxes_in({name: weights[name]})[0])[0]][0]
+        dtype = DTYPES[describe(name, torch.empty(0, dtype=session.dtype_of(name, weights[name]), device="cpu"))[0]][0]
         found = _library.kept_dtype(profile, canonical_name(name), dtype, name in buffers, name in marked)
         return None if found is None else torch_dtype(_DTYPES[found])
 

@@ -37,7 +37,8 @@ def fingerprint_of(session: Session, weights: Tensors) -> Fingerprint | None:
     """None without a registration. It is no collective."""
     if session.trainer is None:
         return None
-    return Fingerprint(session.trainer.checksum_of(weights), resemblance.are_rounded(boxes_in(weights)))
+    checksum = session.trainer.checksum_of(session.as_registered(weights))
+    return Fingerprint(checksum, resemblance.are_rounded(boxes_in(weights)))
 
 
 def survey(

@@ -135,6 +135,57 @@ def test_a_deleted_model_is_freed_and_its_ema_stays_whole(client, name, tmp_path
     job.ema.close(), alive.ema.close()
 
 
+class Versioned(nn.Linear):
+    calls = 0
+
+    def forward(self, x):
+        self.calls += self.training
+        return super().forward(x)
+
+    def _save_to_state_dict(self, state, prefix, keep_vars):
+        super()._save_to_state_dict(state, prefix, keep_vars)
+        state[prefix + "calls"] = torch.tensor(self.calls)
+
+
+def add_hook(model):
+    model._register_state_dict_hook(lambda _module, state, *_: state.update(version=torch.tensor(2)))
+
+
+@pytest.mark.parametrize("kind", ["ModelEMA", "AveragedModel", "ModelEmaV3"])
+@pytest.mark.parametrize(
+    ("build", "schedule", "change"),
+    [
+        (lambda: Counting(8, 8), HALF, id),
+        (lambda: Versioned(8, 8), HALF, id),
+        (lambda: Merging(8, 8), f"{HALF};drop=bias", nn.Module.eval),
+        (Net, HALF, add_hook),
+    ],
+    ids=["extra state", "own state_dict", "merged", "later hook"],
+)
+def test_what_the_model_itself_keeps_outlives_its_last_reference(client, name, kind, build, schedule, change):
+    job = Job(kind, build, schedule, (), client=client, name=name).train(1, 3)
+    with job.ema:
+        change(job.model)
+        wanted, other = copy.deepcopy(job.ema.state_dict()), build()
+        job.ema.copy_to(other)
+        del job.model, job.optimizer
+        gc.collect()
+        job.ema.copy_to(after := build())
+        check_same(job.ema.state_dict(), wanted)
+        check_same(after.state_dict(), other.state_dict())
+
+
+@pytest.mark.parametrize("kind", ["ModelEMA", "AveragedModel", "ModelEmaV3"])
+def test_the_averaged_module_of_a_freed_model_has_its_memory_format(client, name, kind):
+    model = nn.Sequential(nn.Conv2d(3, 4, 3)).to(memory_format=torch.channels_last)
+    strides = model[0].weight.stride()
+    with KINDS[kind].make(model, client=client, name=name) as ema:
+        KINDS[kind].update(ema, model)
+        del model
+        gc.collect()
+        assert KINDS[kind].shown(ema)[0].stride() == strides
+
+
 @pytest.mark.parametrize("kind", ["ModelEMA", "AveragedModel", "ModelEmaV3"])
 def test_the_ema_of_a_temporary_model_starts_from_its_weights(client, name, kind):
     model = Net()

@@ -17,10 +17,12 @@ import torch
 from .._models.compiled import is_compiling
 from .._models.loading import is_plain
 from .._models.members import entries_in
+from .._models.modes import writing_layers
 from .._models.modules import unwrap
+from .._models.saving import saves_in_own_way
 from .._models.template import Template
 
-_TABLES = ("_modules", "_parameters", "_buffers", "_non_persistent_buffers_set")
+_TABLES = ("_modules", "_parameters", "_buffers", "_non_persistent_buffers_set", "_state_dict_hooks")
 
 
 class ModelReference:
@@ -62,6 +64,11 @@ class ModelReference:
         shell = object.__new__(type(self._template.structure))
         vars(shell).update(vars(self._template.structure), **self._parts)
         return shell
+
+
+def has_own_state(module: torch.nn.Module) -> bool:
+    """Whether the module's own attributes may decide what it saves. They would be lost with it, so it must be kept."""
+    return saves_in_own_way([module]) or module in writing_layers(module)
 
 
 def call_when_freed(watched: object, call: Callable[[], None]) -> Callable[[], object]:

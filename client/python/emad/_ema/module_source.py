@@ -58,7 +58,7 @@ from .._ranks.parallelism import renumbered
 from .._ranks.placement import Placement
 from .._tensors import kind_text
 from .._warn import ModelWarning, warn
-from .model_reference import ModelReference, stand_in_for
+from .model_reference import ModelReference, has_own_state, stand_in_for
 from .options import Options
 from .source import Read, Tensors, WeightSource
 from .unaveraged import (
@@ -201,6 +201,8 @@ class ModuleSource(WeightSource):
     def forget_weights(self, kept: Collection[str]) -> None:
         own = [place for place in (*self.places, *(tie.place for tie in self.found.ties)) if not place.is_buffer]
         needed = {id(one.found()) for one in own if name_of(one) in kept or name_of(one).startswith(self.unlisted)}
+        # The averaged module takes its memory format, such as channels_last, from these.
+        needed.update(id(one) for one in parameters_in(self.module) if is_plain(one) and not one.is_contiguous())
         # Merged layers are unmerged whenever a tensor that follows the model is read, and need their weights for that.
         if self.following(dict.fromkeys(name for name in map(name_of, self.places) if name not in kept)):
             needed.update(id(one) for layer in writing_layers(self.module) for one in parameters_in(layer))
@@ -386,7 +388,7 @@ class ModuleSource(WeightSource):
             self._template is None or not shapes.items() <= self._template[1].items()
         ):  # the EMA has other tensors from now on
             self._template = Template(self.module, self._not_copied()), shapes
-        if self._may_be_weak:
+        if self._may_be_weak and not has_own_state(self.module):
             reference.weaken(self._template[0], self.on_free)
 
     def _places_of(self, module: torch.nn.Module) -> Places:

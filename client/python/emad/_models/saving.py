@@ -85,6 +85,11 @@ def has_own_way(module: torch.nn.Module) -> bool:
     layers = list(layers_in(module))
     if any(isinstance(layer, torch.jit.ScriptModule) or _is_fsdp(layer) for layer in layers):
         return False
+    return saves_in_own_way(layers)
+
+
+def saves_in_own_way(layers: list[torch.nn.Module]) -> bool:
+    """Whether one of these layers has extra state, or its own code for state_dict()."""
     return _changes_state(layers, ("state_dict", "_save_to_state_dict", "get_extra_state"))
 
 

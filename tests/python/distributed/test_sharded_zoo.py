@@ -72,28 +72,44 @@ def read_in_every_way(kind, name, directory, url):
 
 
 def load_checkpoints_with_and_without_extra_state(kind, name, directory, url):
-    """The first releases saved none of a sharded model."""
-    checkpoints = torch.distributed.checkpoint
+    """Releases have saved both, before the first update and after it."""
+    checkpoints, (make, update, _) = torch.distributed.checkpoint, KINDS[kind]
     model = torch.distributed.fsdp.fully_shard(zoo.build("extra-state").to(PLACE))
     options = {"schedule": SCHEDULE, "optimizer": torch.optim.SGD(model.parameters(), 0.1), "url": url}
-    with kind(model, name=name, **options) as ema:
-        first = ema.state_dict()
+    options.update({"include_online_model": False} if kind == "EMA" else {})
+
+    def weights_in(state):
+        return unsharded({key: one for key, one in state.get("ema", state).items() if key.endswith(("weight", "bias"))})
+
+    with make(model, name=name, **options) as ema:
+        states = {"first": ema.state_dict()}
         for _ in zoo.steps(model, 2):
-            (ema.update if kind is emad.torch.ModelEMA else ema.update_parameters)(model)
-        state = ema.state_dict()
-        values = state.get("ema", state)
-        assert list(first.get("ema", first)) == list(values)
-        expected = unsharded(values)
-        checkpoints.save(state, checkpoint_id=directory / f"{kind.__name__}-False")
+            update(ema, model)
+        states.update(whole=ema.state_dict(), without=ema.state_dict())
+        values = states["without"].get("ema", states["without"])
         assert [values.pop(key) for key in list(values) if key.endswith("_extra_state")]
-        checkpoints.save(state, checkpoint_id=directory / f"{kind.__name__}-True")
-    for is_partial in (False, True):
-        with kind(model, name=f"{name}-{is_partial}", **options) as ema:
-            template, planner = ema.state_dict(), checkpoints.DefaultLoadPlanner(allow_partial_load=is_partial)
-            checkpoints.load(template, checkpoint_id=directory / f"{kind.__name__}-{is_partial}", planner=planner)
+    for label, state in states.items():
+        checkpoints.save(state, checkpoint_id=directory / f"{kind}-{label}")
+        with make(model, name=f"{name}-{label}", **options) as ema:
+            template = ema.state_dict()
+            checkpoints.load(template, checkpoint_id=directory / f"{kind}-{label}")
             ema.load_state_dict(template)
+            assert_same((kind, label), weights_in(ema.state_dict()), weights_in(state))
+
+
+def resume_and_cast(name, url):
+    """The second start resumes the first one. Both cast the model after they have created the EMA."""
+    state, expected = None, None
+    for _ in range(2):
+        model = torch.distributed.fsdp.fully_shard(torch.nn.Linear(4, 4).to(PLACE))
+        with emad.torch.ModelEMA(model, schedule=SCHEDULE, name=name, url=url) as ema:
+            if state is not None:
+                ema.load_state_dict(state)
+            expected = expected or unsharded(model.state_dict())
+            ema.update(model.bfloat16())
             state = ema.state_dict()
-            assert_same(kind, unsharded(state.get("ema", state)), expected)
+        expected = {key: expected[key].lerp(now.float(), 0.5) for key, now in unsharded(model.state_dict()).items()}
+        assert_same("cast", unsharded(state["ema"]), expected)
 
 
 def follow_a_change(wrap, name, url):
@@ -155,6 +171,7 @@ if __name__ == "__main__":
     import torch.distributed.checkpoint
     import torch.distributed.fsdp
     import zoo
+    from ema_classes import KINDS
 
     devices.join_ranks(PLACE)
     for prefix, address, kinds in (
@@ -164,8 +181,9 @@ if __name__ == "__main__":
         for one in kinds:
             read_in_every_way(one, f"{prefix}/{one}", Path(sys.argv[3]), address)
         follow_a_change(torch.distributed.fsdp.fully_shard, f"{prefix}/changed", address)
-    for one in (emad.torch.ModelEMA, emad.torch.AveragedModel):
-        own = f"{sys.argv[2]}/{one.__name__}"
+        resume_and_cast(f"{prefix}/cast", address)
+    for one in ("ModelEMA", "AveragedModel", "ModelEmaV3", "EMA"):
+        own = f"{sys.argv[2]}/{one}"
         load_checkpoints_with_and_without_extra_state(one, own, Path(sys.argv[3]), sys.argv[4])
     os.environ["LOCAL_RANK"] = os.environ["RANK"]
     follow_a_change(replicated, f"{sys.argv[2]}/replicated", sys.argv[4])

@@ -246,6 +246,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         except BaseException:
             self.__dict__["_modules"] = children
             raise
+        engine.fit_template(layout, prefix + _MODULE)
         for key, is_below_tensor in scales_in(shadow, _inside(layout, prefix)).items():
             if not is_below_tensor:
                 del layout[prefix + _MODULE + key]

@@ -29,6 +29,7 @@ from .._models.modules import (
     as_module,
     canonical_name,
     check_overlap,
+    is_extra,
     is_fabric,
     is_unreadable,
     unwrap,
@@ -526,6 +527,8 @@ class EMA(LateAdapter, torch.nn.Module):
                 [name for name in values if canonical_name(name) not in own],
             )
             optional = {*base_entries(unwrap(self.model), [*lacking, *surplus]), *self._dropped(lacking)}
+            if self._engine.topology.plan is not None:  # see Engine.fit_template()
+                optional.update(filter(is_extra, lacking))
             lacking, surplus = ([name for name in names if name not in optional] for names in (lacking, surplus))
             missing += [prefix + self._prefix() + name for name in lacking]
             rest[0].extend(start + name for name in surplus)

@@ -12,7 +12,7 @@ import os
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
 from typing import Any
 
 import torch
@@ -238,7 +238,20 @@ class Engine:
     def as_saved(self, state: State) -> Any:
         """The main profile of a state, as the model's own state_dict() would have it."""
         with self.lock:
-            return self.session.source.as_saved(state.values)
+            values = self.session.source.as_saved(state.values)
+        self.fit_template(values)
+        return values
+
+    def fit_template(self, values: MutableMapping[str, Any], prefix: str = "") -> None:
+        """Removes the layers' extra state from a state that a sharded training takes before its first update or load.
+
+        A distributed checkpoint is loaded into that state, and must have each of its keys. Stored checkpoints may have
+        no extra state, and the EMA does not need it, because it takes the model's.
+        """
+        is_training = self.is_pending and self.session.has_optimizer
+        if is_training and self.topology.plan is not None:
+            for key in [key for key in values if key.startswith(prefix) and modules.is_extra(key)]:
+                del values[key]
 
     @entry
     def reconfigure(

@@ -7,6 +7,7 @@ pytest.importorskip("torch")
 
 from devices import DEVICE, device  # noqa: F401
 from test_interrupts import Sweep, daemon, tried  # noqa: F401
+from test_two_of_anything import check_fence_at_each_line
 
 pytestmark = [
     pytest.mark.sweep,
@@ -48,3 +49,9 @@ def test_a_call_may_be_interrupted_at_any_line_of_a_device(client, name, tmp_pat
             "ModelEMA", call, client, f"{name}-{index}", tmp_path, place=DEVICE, device_buffer=buffer, every=1
         )
         sweep.check(filter(is_of_a_device, sweep.places), tried)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("buffer", ["auto", 64])
+def test_a_swap_in_another_thread_may_come_at_any_line_of_a_device(client, name, buffer):
+    check_fence_at_each_line(client, name, place=DEVICE, device_buffer=buffer)

@@ -3,7 +3,9 @@
 import contextlib
 import copy
 import itertools
+import sys
 import threading
+import warnings
 from concurrent.futures import ThreadPoolExecutor
 
 import emad
@@ -13,6 +15,7 @@ import torch
 import zoo
 from conftest import WAIT_SECONDS
 from ema_classes import KINDS, Training, plain
+from emad._push.fences import fence_all
 from test_zoo import CASES, assert_agrees, pytestmark  # noqa: F401  # the originals need the same PyTorch here
 
 PAIRS = [
@@ -140,3 +143,57 @@ def test_threads_that_take_one_name_all_get_their_own_ema(client, name, updates_
     models = list(map(layers, range(count)))
     assert len(set(names)) == count and name in names
     assert list(found) == [trial(seed, None, int)[1] for seed in range(count)]
+
+
+@contextlib.contextmanager
+def fenced_by_another_thread(line_count):
+    """Another thread calls fence_all(), as its swap would, after this many lines of the package.
+
+    Yields a list that is empty afterwards if the with block had fewer lines.
+    """
+    lines, threads = itertools.count(), []
+
+    def on_line(_frame, event, _):
+        if event == "line" and next(lines) == line_count:
+            threads.append(threading.Thread(target=fence_all))
+            threads[0].start()
+            threads[0].join(0.005)  # it may have to wait for a lock of this thread
+        return on_line
+
+    sys.settrace(lambda frame, *_: on_line if frame.f_code.co_filename.startswith(emad.__path__[0]) else None)
+    try:
+        yield threads
+    finally:
+        sys.settrace(None)
+        for thread in threads:
+            thread.join()
+
+
+def check_fence_at_each_line(client, name, **options):
+    training = Training("ModelEMA", client=client, name=name, schedule="constant:decay=0", every=1, **options)
+    with training.ema, warnings.catch_warnings():
+        warnings.simplefilter("error", emad.EmadWarning)
+        for line_count in itertools.count():
+            training.step()
+            wanted = plain(list(training.model.parameters()))
+            with fenced_by_another_thread(line_count) as threads:
+                training.update()
+            training.step()
+            assert training.shown() == wanted, line_count
+            if not threads:
+                return
+
+
+@pytest.mark.long
+def test_a_swap_in_another_thread_may_come_at_any_line_of_an_update(client, name):
+    check_fence_at_each_line(client, name)
+
+
+def test_a_swap_in_another_thread_hides_no_write_of_the_first_steps(client, name, caplog):
+    training = Training("ModelEMA", client=client, name=name)
+    with training.ema, ThreadPoolExecutor(1) as pool:
+        training.train(1)
+        pool.submit(fence_all).result()
+        training.model[0].weight.data.add_(1)
+        training.step()
+    assert [record.module for record in caplog.records] == ["write_check"]

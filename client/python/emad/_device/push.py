@@ -162,10 +162,10 @@ class DevicePusher:
 
     def fence(self) -> None:
         """From now on the weights that were handed over may change: the device itself waits for the copy."""
-        latest = self._latest
-        if latest is not None:
-            latest.fence()
-            self._latest = None
+        with self._stages.lock:  # another thread's fence_all() must not find a snapshot that push() has not started yet
+            if self._latest is not None:
+                self._latest.fence()
+                self._latest = None
 
     def hear_step(self) -> None:
         """Called when the optimizer changes the weights, but not when a graph repeats a step that was recorded."""

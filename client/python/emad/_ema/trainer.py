@@ -192,7 +192,7 @@ class EngineTrainer(Trainer):
 
     def push_taken(self, step: int, tensors: Sequence[Any], enclosure: Enclosure | None, may_wait: bool) -> None:
         """Pushes tensors on the CPU. may_wait: they do not change before fence() has returned."""
-        with self.enclosing(enclosure):
+        with self._lock, self.enclosing(enclosure):
             self._background.push(step, tensors, may_wait)
 
     def tell_warning(self) -> None:

@@ -1,6 +1,7 @@
 """Everything in this process that may be copying weights in the background.
 
 A model may have several EMAs. Before one of them swaps its values in, the copies of all the others must have ended.
+So any thread may call a copier's fence(), also while the copier's own thread begins a copy.
 """
 
 from __future__ import annotations

@@ -219,6 +219,23 @@ json_t *report_best(const char *name, const char *profile, double value, uint64_
 			 "profile", profile);
 }
 
+/* Whether a job of the run's owner is registering under the name, or may do so later (requests/name_lock.h). */
+static bool is_locked(const struct service *service, const char *name)
+{
+	const size_t bytes = strlen(name);
+	const struct model *model = service_find(service, name, bytes);
+	const struct stored_directory *directory = catalog_directory(service, name);
+	const struct owner *owner = model ? &model->facts.owner : directory ? &directory->summary.owner : NULL;
+
+	LIST_EACH (lock, &service->name_locks, link) {
+		if (!owner || !owner_equal(&lock->owner, owner) || strncmp(lock->name, name, bytes) != 0)
+			continue;
+		if (lock->name[bytes] == '\0' || strncmp(lock->name + bytes, "@loaded-", strlen("@loaded-")) == 0)
+			return true;
+	}
+	return false;
+}
+
 void report_disk_members(bool *whole, const struct service *service, const char *name, json_t *row)
 {
 	const bool keeps = checkpoint_possible(service);
@@ -238,6 +255,8 @@ void report_disk_members(bool *whole, const struct service *service, const char 
 		report_put(whole, row, "provisional", json_true());
 		report_put(whole, row, "closed", json_false());
 	}
+	if (is_locked(service, name))
+		report_put(whole, row, "closed", json_false());
 	report_put(whole, row, "disk_bytes", keeps ? report_number(runs.bytes) : json_null());
 	report_put(whole, row, "node",
 		   catalog_holder(service, name) ? json_string(catalog_holder(service, name)) : json_null());

@@ -13,13 +13,6 @@
 /* A client takes one name at a time in each of its threads. */
 enum { PEER_LOCK_COUNT_MAX = 64 };
 
-struct name_lock {
-	LIST_ENTRY(name_lock) link;
-	char name[MODEL_NAME_BYTES_MAX + 1];
-	struct owner owner;
-	uint64_t client, peer;
-};
-
 static void lock_end(struct name_lock *lock)
 {
 	LIST_REMOVE(lock, link);

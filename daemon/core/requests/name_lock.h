@@ -5,6 +5,9 @@
  * The lock is advisory: a job holds it while it looks whether the name has a trainer, and registers. It ends with the
  * connection, and excludes only clients of the same user, so that nobody can lock others out.
  *
+ * A job that has loaded a state and may only evaluate it gives up its registration, and locks "NAME@loaded-ID" instead.
+ * That excludes nobody. While either name is locked, the run is not listed as closed, because training may follow.
+ *
  * Loop thread only.
  */
 #pragma once

@@ -40,6 +40,14 @@ struct waiting_request {
 	uint8_t bytes[]; /* header, then body */
 };
 
+/* See requests/name_lock.h. */
+struct name_lock {
+	LIST_ENTRY(name_lock) link;
+	char name[MODEL_NAME_BYTES_MAX + 1];
+	struct owner owner;
+	uint64_t client, peer;
+};
+
 enum { METRICS_BUCKET_COUNT = 12, MODEL_TABLE_SIZE = 4096, PEER_TABLE_SIZE = 16384 };
 
 /* How long updates took: counted by upper bounds, the last without one. */

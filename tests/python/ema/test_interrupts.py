@@ -147,6 +147,12 @@ def resume(training):
     return lambda: training.ema.load_state_dict(state)
 
 
+def validate_resumed(training):
+    """A job that reads a loaded state gives up its registration until its first update."""
+    resume(training)()
+    return training.shown
+
+
 def start_anew(training):
     training.ema.close()
     training.step()
@@ -214,6 +220,8 @@ COMMON = {
     "update-at-once": (stepped, {"gives_optimizer": False}),
     "first-update": (stepped, {"updates_before": 0}),
     "update-resumes": lambda training: stepped(restarted(training)),
+    "read-of-a-loaded-state": validate_resumed,
+    "update-after-that-read": update_after(lambda training: validate_resumed(training)()),
     "update-starts-anew": start_anew,
     "update-displaced": displaced,
     "update-after-writing": update_after_writing,

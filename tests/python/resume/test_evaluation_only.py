@@ -32,8 +32,13 @@ def specifications(client, name):
     return [row["specification"] for row in client.show(name)["profiles"]]
 
 
-def stored(client, name):
-    assert len(list(client.watch(name, until_end=True, timeout=WAIT_SECONDS))) == 1
+def stored(client, name, is_loaded=False):
+    """is_loaded: a job holds a loaded state, so evaluators wait for its training."""
+    if is_loaded:
+        assert not client.show(name)["closed"]
+    else:
+        gc.collect()
+        assert len(list(client.watch(name, until_end=True, timeout=WAIT_SECONDS))) == 1
     history, versions = client.history(name), specifications(client, name)
     for best in (None, "accuracy", "loss"):
         with client.view(name, best=best) as view:
@@ -61,10 +66,9 @@ def test_the_run_is_the_finished_one_again(client, name, kind, way):
             )
         training.ema.load_state_dict(copy.deepcopy(states[index]))
         training.shown()
-    assert stored(client, name) == before
+    assert stored(client, name, is_loaded=True) == before
     if way == "collected":
         del training
-        gc.collect()
     else:
         training.ema.close()
     assert stored(client, name) == before

@@ -2,6 +2,7 @@
 
 import contextlib
 import copy
+import gc
 import threading
 import warnings
 from concurrent.futures import ThreadPoolExecutor
@@ -83,9 +84,9 @@ def test_readers_get_the_run_during_an_evaluation(client, name, kind, with_ema):
         evaluation = resume(job(client, name, kind, 1), checkpoints[index], with_ema)
         assert evaluation.shown() == shown[index] and evaluation.ema.name == name
         assert not is_in_use(client, name)
-        assert state_of(client, name) == before
-        assert [view.step for view in client.watch(name, until_end=True, timeout=WAIT_SECONDS)] == [9]
+        assert state_of(client, name) == {**before, "closed": False}
         evaluation.ema.close()
+        assert [view.step for view in client.watch(name, until_end=True, timeout=WAIT_SECONDS)] == [9]
     assert state_of(client, name) == before
 
 
@@ -368,6 +369,39 @@ def test_a_job_that_has_read_takes_its_free_name_again(client, name):
     training.shown()
     assert (training.train(3).shown(), training.ema.name) == (shown[2], name)
     assert [row["step"] for row in client.scores(name)["accuracy"]["scores"]] == [3, 6]
+
+
+def is_closed(client, name):
+    return next(row["closed"] for row in client.list()["models"] if row["model"] == name)
+
+
+@pytest.mark.parametrize("gives_optimizer", [True, False])
+@pytest.mark.parametrize("end", ["trains", "closes", "is collected", "loses the name"])
+def test_evaluators_wait_while_a_job_validates_what_it_has_loaded(client, name, gives_optimizer, end):
+    checkpoints, _ = finished(client, name)
+    training = resume(job(client, name, seed=1, gives_optimizer=gives_optimizer), checkpoints[2])
+    training.shown()
+    assert not is_in_use(client, name) and not is_closed(client, name)
+    if end == "loses the name":
+        with job(client, name, seed=2).train(1).ema, pytest.warns(emad.UsageWarning):
+            training.train(1)
+    elif end == "is collected":
+        del training
+        gc.collect()
+    else:
+        training.train(end == "trains").ema.close()
+    wait_until(lambda: is_closed(client, name))
+
+
+def test_evaluators_also_wait_if_the_run_is_only_on_disk(own_daemon):
+    with emad.Client(own_daemon.url, WAIT_SECONDS) as client:
+        finished(client, "net")
+        own_daemon.stop(), own_daemon.start()
+        wait_until(lambda: is_closed(client, "net"))
+        name_calls.keep_run_open(client, "ne", client), name_calls.keep_run_open(client, "net2", client)
+        assert is_closed(client, "net")
+        name_calls.keep_run_open(client, "net", client)
+        assert not is_closed(client, "net")
 
 
 def test_of_two_jobs_that_find_a_name_free_one_gets_it(daemon, name, monkeypatch):

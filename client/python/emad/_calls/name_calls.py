@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import time
+from collections.abc import Callable
 
 from .. import _library
+from .._base.closing import close_unless_program_ends
 from .._connection import Connection, link_of
 from .._errors import Error, ExistsError, ProtocolError
 
@@ -30,6 +33,18 @@ def lock(client: Connection, name: str, seconds: float = 0) -> bool:
 def unlock(client: Connection, name: str) -> None:
     with contextlib.suppress(Error):  # then it ends with the connection
         _ask(client, name, False, _UNLOCK_SECONDS)
+
+
+def keep_run_open(client: Connection, name: str, owner: object) -> Callable[[], None]:
+    """Makes evaluators wait for further training under the name, without keeping another job from taking it.
+
+    This lasts until the result is called or the owner is collected. It has no effect with an older daemon.
+    """
+    own_name = f"{name}@loaded-{os.urandom(4).hex()}"
+    end = close_unless_program_ends(owner, unlock, client, own_name)
+    with contextlib.suppress(Error):
+        lock(client, own_name)
+    return end
 
 
 def _ask(client: Connection, name: str, is_locked: bool, timeout: float | None) -> None:

@@ -83,6 +83,7 @@ class Session:
         self.has_updated = threading.Event()
         self.has_name = True
         """False: the job has given its name back, and has no registration until it takes the name again."""
+        self._end_keeping_open: Callable[[], None] | None = None
         self.missed = Missed(name)
         self.is_closed = self._is_name_locked = False
         self._last_run = ""  # the run's id when it was closed
@@ -318,6 +319,11 @@ class Session:
     def send_attributes(self) -> None:
         self.registered().set_attributes({**self.attributes, **self.source.attributes()})
 
+    def keep_run_open(self) -> None:
+        """Makes evaluators wait for this job while it has no registration. The next one ends that, as does close()."""
+        if self._end_keeping_open is None:
+            self._end_keeping_open = name_calls.keep_run_open(self.client, self.name, self)
+
     def leave_name(self) -> None:
         self.has_name = False
         self._close_trainer()
@@ -359,6 +365,7 @@ class Session:
             self.trainer.close()
             if was_open:
                 self._note_last_version()
+        self._stop_keeping_open()
         self.missed.tell_total()
         self.is_closed = True
         if self.client is not self.options.client:
@@ -471,12 +478,18 @@ class Session:
             self.missed.name = self.name
             self.trainer.continue_job(self.has_updated, self.missed)
             self._registered_marks, self._registered_rules = marked, None
+            self._stop_keeping_open()
         except Exception:
             self.trainer = before
             raise
         finally:
             if before is not None and before is not self.trainer:
                 before.close_for_successor()
+
+    def _stop_keeping_open(self) -> None:
+        if self._end_keeping_open is not None:
+            self._end_keeping_open()
+            self._end_keeping_open = None
 
     def _close_trainer(self) -> None:
         if self.trainer is not None:

@@ -135,7 +135,6 @@ def taking_again(session: Session, waits: bool, leave: Callable[[], None], join:
                 stack.enter_context(taking(session, waits))
                 if is_given_back:
                     join()
-                    session.has_name = True
             except Error as error:  # BusyError: the daemon of another node has the run
                 if not any(topology.gather("why the name is refused", isinstance(error, (ExistsError, BusyError)))):
                     raise

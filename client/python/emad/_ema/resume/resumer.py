@@ -370,7 +370,9 @@ class Resumer:
         self.announce()
 
     def _leave_name(self) -> None:
-        if self._session.has_name and self._session.is_open:
+        is_registered = self._session.has_name or self._session.trainer is not None  # Ctrl-C may have come in between
+        if is_registered and self._session.is_open:
+            self._session.keep_run_open()
             self.undo.finish()
             self._session.leave_name()
             with contextlib.suppress(Error):
@@ -381,7 +383,12 @@ class Resumer:
             state = self._script.state
             self._script.state = state and replace(state, is_own=False)  # the name may have another run by now
             self._actions.is_created = False
-            self._actions.join("adapt" if self._session.options.resume == "adapt" else "auto")
+            self._session.has_name = True  # first, or after Ctrl-C the job would take its registration for another's
+            try:
+                self._actions.join("adapt" if self._session.options.resume == "adapt" else "auto")
+            except Exception:
+                self._session.has_name = False
+                raise
 
         return names.taking_again(self._session, waits, self._leave_name, join)
 

@@ -101,3 +101,20 @@ def test_an_unnamed_run_is_called_after_the_class_of_its_model(client):
             assert ema.name.startswith("Net-")
     with emad.torch.ExponentialMovingAverage(model.parameters(), 0.5, module=model, weights={}, client=client) as ema:
         assert ema.name.startswith("Net-")
+
+
+@pytest.mark.parametrize("first", ["save", "score"])
+def test_the_warning_comes_once_with_the_first_result_at_which_it_is_true(client, name, tmp_path, first):
+    model = torch.nn.Linear(1, 1)
+    results = {"save": lambda: ema.save(tmp_path / "ema.safetensors"), "score": lambda: ema.score(loss=1)}
+    with warnings.catch_warnings():
+        warnings.simplefilter("error", emad.UsageWarning)
+        with emad.torch.ModelEMA(model, decay=0.99, name=name, client=client) as ema:
+            ema.update(model)
+            results[first]()
+            for _ in range(20):
+                ema.update(model)
+            with pytest.warns(emad.UsageWarning, match="tau="):
+                results[first]()
+            for result in results.values():
+                result()

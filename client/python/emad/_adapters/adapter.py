@@ -79,7 +79,9 @@ class Adapter:
         Raises:
             emad.Error: The EMA cannot be read, or the file cannot be written.
         """
-        return self._engine.save(path, profile, dtype, tied_once)
+        exported = self._engine.save(path, profile, dtype, tied_once)
+        self._on_result()
+        return exported
 
     def score(self, scores: Any = None, *, profile: str | None = None, lower: Lower = None, **named: Any) -> None:
         """Stores validation metrics of the EMA as it is now, as in ``ema.score(accuracy=0.93)``.
@@ -93,6 +95,7 @@ class Adapter:
             **named: Further metrics.
         """
         self._engine.score({**(scores or {}), **named}, profile, lower)
+        self._on_result()
 
     def new_scores(self) -> list[Row]:
         """Returns the scores that other processes have given since the last call, ready for a logger::
@@ -133,6 +136,9 @@ class Adapter:
     def _client(self) -> Client:
         """Scripts for earlier releases ask the daemon through it."""
         return self._engine.client
+
+    def _on_result(self) -> None:
+        """Called when the script has saved or scored the EMA."""
 
     def _warn_of_overrides(self) -> None:
         """Call it in each update: a subclass may override these members, and a script may replace them at any time."""

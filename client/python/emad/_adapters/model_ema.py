@@ -95,8 +95,8 @@ class ModelEMA(ModuleAverage):
         decay: The largest decay.
         updates: How many updates there have been already.
         tau: The length of the warm-up, in updates. The default suits runs of 20,000 updates or more.
-            If it has kept the EMA far shorter than ``decay`` and the run allow, a message at the end names the ``tau``
-            that fits: a warning if ``decay`` is given, and otherwise a line of the log.
+            If it has kept the EMA far shorter than ``decay`` and the run allow, a message names the ``tau`` that fits:
+            if ``decay`` is given a warning at ``save()`` or ``score()``, and otherwise a line of the log at the end.
         optimizer: See below.
         name: See below.
 
@@ -168,6 +168,9 @@ class ModelEMA(ModuleAverage):
         """Ends the registration and frees its memory. The daemon keeps the EMA."""
         super().close()
         self._warm_up.finish()
+
+    def _on_result(self) -> None:
+        self._warm_up.on_result()
 
     @property
     def decay(self) -> float:

@@ -447,7 +447,7 @@ class Engine:
         with names.taking(session):
             self._adopt_tensors()
             self.resumer.open()
-        self._hooks = call_before_steps(optimizers, weakly(self.before_step))
+        self._hooks = call_before_steps(optimizers, weakly(self.before_step), weakly(pusher.hear_step))
         self.pusher.is_asynchronous = bool(self._hooks) and steps_are_known(optimizers) and not self._modes.may_write
         if self._hooks:
             self._hooks += call_before_steps_of_others(self, weakly(pusher.copied_addresses), weakly(self.before_step))

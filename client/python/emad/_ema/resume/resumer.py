@@ -642,7 +642,9 @@ class Resumer:
     def _tell(self, facts: Facts, decision: Decision, state: Incoming | None, cause: str) -> None:
         topology, stored_step = self._session.topology, self._inquiry.opening.current.step
         if (state is None or not state.is_own or cause) and (topology.plan is None or topology.is_first):
-            has_warned = messages.tell(self._session.name, facts, decision, cause)
+            has_warned = messages.tell(
+                self._session.name, facts, decision, cause, lambda: self._actions.archived_run(facts)
+            )
             was_right = decision.reason is Reason.NEWEST_WEIGHTS and decision.updates == stored_step
             if was_right or (has_warned and messages.of_read(facts, decision)):
                 self.read_warning.cancel()

@@ -182,7 +182,7 @@ class ShardedSource(WeightSource):
     def attributes(self) -> dict[str, Any]:
         found = {**self._plan.attributes, SAVED_AS: saved_as(self.module, self._plan.whole_shapes())}
         found[LACKS] = self._lacking()
-        return {key: value for key, value in found.items() if value and (key != MARK or self._plan.node_count > 1)}
+        return {key: value for key, value in found.items() if value and (key != MARK or self._plan.is_marked)}
 
     def selection(self) -> Selection:
         return self._whole.selection_among(self._plan.whole_shapes(), self._plan.placement)

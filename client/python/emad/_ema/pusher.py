@@ -92,6 +92,8 @@ class Pusher:
         ) // every
         if not is_due:  # the next snapshot counts for this update too
             session.commit(count=count)
+            if session.trainer is not None:
+                session.trainer.pass_over(count.updates)
         else:
             if count.is_weighted:
                 enclosure = enclosure or Enclosure()

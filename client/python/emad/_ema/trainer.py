@@ -167,6 +167,11 @@ class EngineTrainer(Trainer):
             else:
                 self._library.emad_push_omit(self._handle, step)
 
+    def pass_over(self, step: int) -> None:
+        """Notes an update that is not due for a push, so that evaluators learn at which step training has finished."""
+        with self._lock:
+            self._library.emad_push_pass(self._handle, step)
+
     def read_later(self) -> list[int]:
         """The indices of the tensors that a background copy on the CPU reads after the update has returned."""
         if self._background.are_small:

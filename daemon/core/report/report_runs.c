@@ -222,17 +222,13 @@ json_t *report_best(const char *name, const char *profile, double value, uint64_
 /* Whether a job of the run's owner is registering under the name, or may do so later (requests/name_lock.h). */
 static bool is_locked(const struct service *service, const char *name)
 {
-	const size_t bytes = strlen(name);
-	const struct model *model = service_find(service, name, bytes);
+	const struct model *model = service_find(service, name, strlen(name));
 	const struct stored_directory *directory = catalog_directory(service, name);
 	const struct owner *owner = model ? &model->facts.owner : directory ? &directory->summary.owner : NULL;
 
-	LIST_EACH (lock, &service->name_locks, link) {
-		if (!owner || !owner_equal(&lock->owner, owner) || strncmp(lock->name, name, bytes) != 0)
-			continue;
-		if (lock->name[bytes] == '\0' || strncmp(lock->name + bytes, "@loaded-", strlen("@loaded-")) == 0)
+	LIST_EACH (lock, &service->name_locks, link)
+		if (owner && owner_equal(&lock->owner, owner) && strcmp(lock->model, name) == 0)
 			return true;
-	}
 	return false;
 }
 

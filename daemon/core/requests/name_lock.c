@@ -7,14 +7,16 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "daemon/core/catalog/catalog.h"
 #include "daemon/core/model/owner.h"
 #include "daemon/core/requests/call.h"
 
 /* A client takes one name at a time in each of its threads. */
 enum { PEER_LOCK_COUNT_MAX = 64 };
 
-static void lock_end(struct name_lock *lock)
+static void lock_end(struct service *service, struct name_lock *lock)
 {
+	catalog_outdate(service, lock->model);
 	LIST_REMOVE(lock, link);
 	free(lock);
 }
@@ -22,6 +24,7 @@ static void lock_end(struct name_lock *lock)
 static int lock_take(struct call *call, const struct name_lock *wanted)
 {
 	struct name_lock *taken;
+	const char *suffix = strstr(wanted->name, "@loaded-");
 	int count = 0;
 
 	LIST_EACH (lock, &call->service->name_locks, link)
@@ -33,6 +36,8 @@ static int lock_take(struct call *call, const struct name_lock *wanted)
 	if (!taken)
 		return -ENOMEM;
 	*taken = *wanted;
+	memcpy(taken->model, wanted->name, suffix ? (size_t)(suffix - wanted->name) : sizeof taken->model);
+	catalog_outdate(call->service, taken->model);
 	LIST_INSERT_HEAD(&call->service->name_locks, taken, link);
 	return 0;
 }
@@ -54,7 +59,7 @@ int name_lock_handle(struct call *call)
 		if (strcmp(lock->name, wanted.name) != 0 || !owner_equal(&lock->owner, &wanted.owner))
 			continue;
 		if (lock->client == wanted.client)
-			lock_end(lock);
+			lock_end(call->service, lock);
 		else if (request->keep)
 			return reason_set(&call->reason, STATUS_EEXISTS, "another job is taking the name '%s'",
 					  wanted.name);
@@ -69,11 +74,11 @@ void name_lock_peer_gone(struct service *service, uint64_t peer)
 {
 	LIST_EACH (lock, &service->name_locks, link)
 		if (lock->peer == peer)
-			lock_end(lock);
+			lock_end(service, lock);
 }
 
 void name_lock_finish(struct service *service)
 {
 	LIST_EACH (lock, &service->name_locks, link)
-		lock_end(lock);
+		lock_end(service, lock);
 }

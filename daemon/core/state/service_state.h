@@ -44,6 +44,7 @@ struct waiting_request {
 struct name_lock {
 	LIST_ENTRY(name_lock) link;
 	char name[MODEL_NAME_BYTES_MAX + 1];
+	char model[MODEL_NAME_BYTES_MAX + 1]; /* the name without "@loaded-ID" */
 	struct owner owner;
 	uint64_t client, peer;
 };

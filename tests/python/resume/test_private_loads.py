@@ -68,6 +68,11 @@ def finished(client, name, kind="ModelEMA", **options):
     return checkpoints, shown
 
 
+def still_open(state):
+    """A state_of() as it is while a job holds a loaded state under the name."""
+    return {**state, "closed": False}
+
+
 def is_in_use(client, name):
     return any(row["present"] for row in client.show(name)["ranks"])
 
@@ -84,7 +89,7 @@ def test_readers_get_the_run_during_an_evaluation(client, name, kind, with_ema):
         evaluation = resume(job(client, name, kind, 1), checkpoints[index], with_ema)
         assert evaluation.shown() == shown[index] and evaluation.ema.name == name
         assert not is_in_use(client, name)
-        assert state_of(client, name) == {**before, "closed": False}
+        assert state_of(client, name) == still_open(before)
         evaluation.ema.close()
         assert [view.step for view in client.watch(name, until_end=True, timeout=WAIT_SECONDS)] == [9]
     assert state_of(client, name) == before
@@ -97,7 +102,7 @@ def test_weights_of_an_archived_run_do_not_restore_it_for_a_read(client, name):
     before, evaluation = state_of(client, name), job(client, name, seed=2)
     for index in (2, 1):
         assert resume(evaluation, checkpoints[index], with_ema=False).shown() == shown[index]
-    assert state_of(client, name) == before
+    assert state_of(client, name) == still_open(before)
 
 
 @pytest.mark.parametrize("kind", EACH_KIND)
@@ -134,7 +139,7 @@ def test_an_evaluation_in_another_dtype_or_with_other_profiles_leaves_the_run(cl
     with emad.torch.ModelEMA(model, 0.9, tau=2, name=name, client=client, **{"profiles": PROFILES, **options}) as ema:
         ema.load_state_dict(state)
         assert plain(dict(ema.state_dict()["ema"])) == plain(dict(state["ema"]))
-        assert state_of(client, name) == before
+        assert state_of(client, name) == still_open(before)
 
 
 def test_a_score_of_another_process_stays_while_a_job_has_that_step_loaded(client, name):
@@ -226,7 +231,7 @@ def test_a_state_without_a_header_gets_the_other_profiles_of_its_step(client, na
         ema = resume(evaluation, checkpoints[1], with_ema=False).ema
         ema.load_state_dict({"ema": dict(state["ema"]), "updates": 6})
     assert plain(evaluation.saved()["emad"]["profiles"]) == plain(state["emad"]["profiles"])
-    assert state_of(client, name) == before
+    assert state_of(client, name) == still_open(before)
 
 
 @pytest.mark.parametrize(

@@ -514,6 +514,7 @@ class JobEpisode(Episode):
             self.check_watch(name, before)
             self.end_evaluation(name, job, ending)
         checks.wait_detached(self, name)
+        checks.wait_until(lambda: self.client.show(name)["closed"] == before["closed"], "the job's connection to end")
         self.check_state(name, before)
 
     def check_state(self, name, before):
@@ -521,14 +522,14 @@ class JobEpisode(Episode):
         assert after == before, [(key, before[key], after[key]) for key in before if before[key] != after[key]]
 
     def read_and_score(self, name, before):
-        """Returns what the name has afterwards."""
-        self.check_state(name, before)
+        """Returns what the name has afterwards. While the job holds a state, the run is not closed."""
+        self.check_state(name, {**before, "closed": False})
         if self.random.random() < 0.5:
             self.score(name)
             self.checkpoint_all()
         self.last_read.clear()
         checks.served(self, name)
-        return state_of(self.client, name)
+        return {**state_of(self.client, name), "closed": before["closed"]}
 
     def check_watch(self, name, before):
         """A watch gets nothing of a loaded state. A state that the run has already changes nothing."""

@@ -124,7 +124,7 @@ stop_jobs := integration:$(B)/tests/integration/test_stop
 python_files := $(if $(USES),$(shell grep -l '$(USES)' $(filter-out $(wheel_file),$(python_tests))),$(python_tests))
 python_jobs := $(call shares,$(python_files))
 # Importing Lightning and Transformers takes longer than the tests of most files, so these files run in one process.
-together := $(patsubst %,tests/python/integrations/test_%.py,callback_metrics callbacks_zoo checkpoint_files diffusers every_in_checkpoints export_like \
+together := $(patsubst %,tests/python/integrations/test_%.py,callback_metrics callbacks_zoo checkpoint_files diffusers random_scripts_diffusers every_in_checkpoints export_like \
 	framework_examples framework_originals framework_pages lightning lightning_packages onnx peft transformers trl)
 hub_file := tests/python/integrations/test_published_models.py
 stacks_jobs := $(patsubst %,python:%,$(wildcard tests/python/stacks/test_*.py))

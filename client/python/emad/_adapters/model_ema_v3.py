@@ -127,7 +127,9 @@ class ModelEmaV3(AveragedModel):
         has_own_schedule = engine.options.own_schedule is not None
         is_other = not has_own_schedule and step != following and self._decay_at(step) != self._decay_at(following)
         schedule = updates = None
-        if is_other or (engine.is_pending and not has_own_schedule):
+        # A loaded state may start a new run, which would not inherit the stored run's schedule without steps.
+        is_undecided = engine.is_pending or (step is None and not self._is_counting)
+        if is_other or (is_undecided and not has_own_schedule):
             schedule = Schedule(self._without_steps if step is None else self._with_steps)
         if (step is not None and not self._is_counting) or (is_other and not (engine.is_pending and step is None)):
             updates = engine.updates if step is None else max(step, 1) - 1

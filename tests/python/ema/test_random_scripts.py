@@ -1,0 +1,344 @@
+"""Random scripts see the same with a class of emad.torch as with its original, bit for bit.
+
+`make check` plays a sample, and `make check-faults` all of them. A script that fails is shortened, and printed.
+"""
+
+import contextlib
+import copy
+import gc
+import io
+import itertools
+import math
+import random
+import warnings
+from typing import NamedTuple
+
+import emad.torch
+import peers
+import pytest
+import torch
+from conftest import sampled
+from ema_classes import plain
+from emad._ema.resume import names
+from test_interrupts import daemon  # noqa: F401
+from torch.optim import swa_utils
+
+pytestmark = [
+    pytest.mark.sweep,
+    pytest.mark.skipif(not hasattr(swa_utils, "get_ema_avg_fn"), reason="the originals need PyTorch 2"),
+]
+
+SCRIPTS_PER_CLASS = 400
+
+
+class YoloEMA:
+    """The arithmetic of YOLOv5's class, which is no package."""
+
+    def __init__(self, model, decay, tau):
+        self.ema, self.updates = copy.deepcopy(model).eval().requires_grad_(False), 0
+        self.decay = lambda count: decay * (1 - math.exp(-count / tau))
+
+    def update(self, model):
+        self.updates += 1
+        decay, weights = self.decay(self.updates), model.state_dict()
+        for key, value in self.ema.state_dict().items():
+            if value.is_floating_point():
+                value.mul_(decay).add_((1 - decay) * weights[key])
+
+
+class OfModule:
+    """How a script uses a class. The methods work for the original too."""
+
+    def __init__(self, original, attribute, method, counter=None, **arguments):
+        self.original, self.attribute, self.method = original, attribute, method
+        self.counter, self.arguments = counter, arguments
+
+    def make(self, kind, model, **options):
+        return kind(model, **self.arguments, **options)
+
+    def update(self, ema, model):
+        getattr(ema, self.method)(model)
+
+    def parameters(self, ema):
+        return list(getattr(ema, self.attribute).parameters())
+
+    def tensors(self, ema):
+        return floats_of(getattr(ema, self.attribute))
+
+    def save(self, ema):
+        return ema.state_dict()
+
+    def load(self, ema, state):
+        ema.load_state_dict(state)
+
+    def swapped(self, ema, model):
+        return ema.average_parameters(model)
+
+
+class Yolo(OfModule):
+    def save(self, ema):
+        return {"ema": ema.ema.state_dict(), "updates": ema.updates}
+
+    def load(self, ema, state):
+        ema.ema.load_state_dict(state["ema"])
+        ema.updates = state["updates"]
+
+
+class EmaPytorch(OfModule):
+    def update(self, ema, model):
+        ema.update()
+
+    def swapped(self, ema, model):
+        return ema.average_parameters()
+
+
+class OfList(OfModule):
+    def make(self, kind, model, **options):
+        return super().make(kind, model.parameters(), **options)
+
+    def update(self, ema, model):
+        super().update(ema, model.parameters())
+
+    def parameters(self, ema):
+        return ema.shadow_params
+
+    tensors = parameters
+
+    @contextlib.contextmanager
+    def swapped(self, ema, model):
+        ema.store(model.parameters())
+        ema.copy_to(model.parameters())
+        yield
+        ema.restore(model.parameters())
+
+
+CLASSES = {
+    "ModelEMA": Yolo(lambda: YoloEMA, "ema", "update", "updates", decay=0.9, tau=5),
+    "AveragedModel": OfModule(
+        lambda: swa_utils.AveragedModel, "module", "update_parameters", "n_averaged", use_buffers=True
+    ),
+    "ModelEmaV3": OfModule(peers.timm_class, "module", "update", decay=0.8),
+    "EMA": EmaPytorch(
+        peers.ema_pytorch_class, "ema_model", "update", "step",
+        beta=0.9, update_after_step=2, update_every=2, include_online_model=False,
+    ),
+    "ExponentialMovingAverage": OfList(peers.torch_ema_class, None, "update", "num_updates", decay=0.9),
+    "EMAModel": OfList(peers.diffusers_class, None, "step", "optimization_step", decay=0.9),
+}  # fmt: skip
+
+
+def floats_of(module):
+    return [value for value in module.state_dict().values() if value.is_floating_point()]
+
+
+def through_a_file(state):
+    file = io.BytesIO()
+    torch.save(state, file)
+    file.seek(0)
+    return torch.load(file, weights_only=False)
+
+
+class Job:
+    """Plays a script. Each public method is an action, which takes a random number and returns what it has seen."""
+
+    def __init__(self, class_name, options):
+        """options: None for the original, or else a function from the optimizer to the options of emad's class."""
+        self._use, self._class_name, self._options = CLASSES[class_name], class_name, options
+        self._data, self._seeds, self._checkpoints = torch.Generator().manual_seed(1), itertools.count(), []
+        self._start()
+
+    def train(self, number):
+        for _ in range(1 + number % 4):
+            self.step(number)
+            with self._for_original():
+                self._use.update(self._ema, self._model)
+
+    def step(self, _):
+        self._optimizer.zero_grad()
+        self._model(self._inputs(torch.randn(5, 4, generator=self._data))).square().mean().backward()
+        self._optimizer.step()
+
+    def read(self, _):
+        return plain(list(self._use.tensors(self._ema)))
+
+    def count(self, _):
+        return self._use.counter and int(getattr(self._ema, self._use.counter))
+
+    def save(self, _):
+        states = self._model.state_dict(), self._optimizer.state_dict(), self._use.save(self._ema)
+        self._checkpoints.append(through_a_file(states))
+
+    def load(self, number):
+        """Loads the three parts of a checkpoint in any order."""
+        self._load(number, random.Random(number).sample(range(3), 3))
+
+    def load_part(self, number):
+        self._fence()
+        self._load(number, [random.Random(number).randrange(3)])
+
+    def restart(self, number):
+        if self._checkpoints:
+            self.close()
+            self._start()
+            self.load(number)
+
+    def edit(self, _):
+        with torch.no_grad():
+            self._use.parameters(self._ema)[0].mul_(0.5)
+
+    def cast(self, number):
+        self._fence()
+        dtype = (torch.float32, torch.float64, torch.bfloat16)[number % 3]
+        self._model.to(dtype)
+        for state in self._optimizer.state.values():
+            state["momentum_buffer"] = state["momentum_buffer"].to(dtype)
+
+    def swap(self, _):
+        with self._use.swapped(self._ema, self._model) if self._options else self._swapped_by_hand():
+            seen = self._model.eval()(self._inputs(torch.ones(3, 4))).tolist()
+        self._model.train()
+        return seen
+
+    def delete_model(self, number):
+        """Reads the EMA without its model, and continues with a copy."""
+        if self._class_name == "EMA":  # which has the model
+            return None
+        copies = through_a_file((self._model, self._optimizer))
+        del self._model, self._optimizer
+        gc.collect(0)
+        seen = self.read(number)
+        self._model, self._optimizer = copies
+        return seen
+
+    def weights(self):
+        return plain(floats_of(self._model))
+
+    def close(self):
+        if self._options:
+            self._ema.close()
+            names._uses.clear()  # the next start is that of another process
+
+    def _start(self):
+        torch.manual_seed(next(self._seeds))
+        layers = torch.nn.Linear(4, 6), torch.nn.BatchNorm1d(6), torch.nn.Tanh(), torch.nn.Linear(6, 2)
+        self._model = torch.nn.Sequential(*layers)
+        self._optimizer = torch.optim.SGD(self._model.parameters(), lr=0.1, momentum=0.9)
+        kind = getattr(emad.torch, self._class_name) if self._options else self._use.original()
+        self._ema = self._use.make(kind, self._model, **(self._options(self._optimizer) if self._options else {}))
+
+    def _load(self, number, parts):
+        for part in parts if self._checkpoints else ():
+            state = copy.deepcopy(self._checkpoints[-1 if number % 2 else number % len(self._checkpoints)][part])
+            if part == 2:
+                with self._for_original():
+                    self._use.load(self._ema, state)
+            else:
+                (self._model, self._optimizer)[part].load_state_dict(state)
+
+    def _fence(self):
+        """The guide asks for it before writes other than the optimizer's."""
+        if self._options:
+            self._ema.fence()
+
+    def _inputs(self, values):
+        return values.to(self._model[0].weight.dtype)
+
+    @contextlib.contextmanager
+    def _for_original(self):
+        """Most originals refuse a model that has been cast, so they get its values in float32, as the daemon does."""
+        tensors = [] if self._options else [*self._model.parameters(), *self._model.buffers()]
+        kept = [(one, one.data) for one in tensors if one.is_floating_point()]
+        for tensor, values in kept:
+            tensor.data = values.float()
+        yield
+        for tensor, values in kept:
+            tensor.data = values
+
+    @contextlib.contextmanager
+    def _swapped_by_hand(self):
+        before = copy.deepcopy(self._model.state_dict())
+        own = floats_of(self._model) if self._use.attribute else self._model.parameters()
+        for tensor, value in zip(own, self._use.tensors(self._ema)):
+            tensor.data.copy_(value)
+        yield
+        self._model.load_state_dict(before)
+
+
+ACTIONS = {
+    "train": 8, "save": 5, "read": 3, "restart": 3, "load": 2, "load_part": 2, "swap": 2, "count": 2, "cast": 1.5,
+    "delete_model": 1, "edit": 1, "step": 0.5,
+}  # fmt: skip
+
+
+class Script(NamedTuple):
+    class_name: str
+    gives_optimizer: bool
+    gives_name: bool
+    actions: list
+
+
+def script_of(class_name, seed):
+    chance = random.Random(f"{class_name} {seed}")
+    actions = chance.choices(list(ACTIONS), list(ACTIONS.values()), k=chance.randint(4, 14))
+    actions = [(action, chance.randrange(1000)) for action in (*actions, "read", "train", "read", "count")]
+    return Script(class_name, chance.random() < 0.75, chance.random() < 0.8, actions)
+
+
+def play(script, options):
+    with torch.random.fork_rng(devices=[]), contextlib.closing(Job(script.class_name, options)) as job:
+        return [(getattr(job, action)(number), job.weights()) for action, number in script.actions]
+
+
+def fault_of(script, client, name):
+    """How emad's class differs from the original, or else ""."""
+
+    def options(optimizer):
+        optimizer = optimizer if script.gives_optimizer else None
+        return {"client": client, "optimizer": optimizer, "name": name if script.gives_name else None}
+
+    wanted = play(script, None)
+    with warnings.catch_warnings(record=True) as heard:
+        warnings.simplefilter("always")
+        try:
+            found = play(script, options)
+        except Exception as error:  # noqa: BLE001
+            return f"raises {error!r}"
+        finally:
+            for row in client.list()["models"]:
+                with contextlib.suppress(emad.Error):
+                    client.remove(row["model"])
+    faults = [f"differs at {action}" for action, one, other in zip(script.actions, found, wanted) if one != other]
+    faults += [f"warns {one.message}" for one in heard if one.category is emad.DaemonWarning]
+    return faults[0] if faults else ""
+
+
+def shortened(script, fails):
+    """Leaves out each action that the failure does not need."""
+    for index in reversed(range(len(script.actions))):
+        shorter = script._replace(actions=script.actions[:index] + script.actions[index + 1 :])
+        if fails(shorter):
+            return shortened(shorter, fails)
+    return script
+
+
+@pytest.mark.parametrize("class_name", CLASSES)
+def test_a_random_script_sees_what_it_would_with_the_original(client, class_name):
+    run_names = (f"{class_name}/{number}" for number in itertools.count())
+
+    def fault(script):
+        return fault_of(script, client, next(run_names))
+
+    scripts = (script_of(class_name, seed) for seed in sampled(range(SCRIPTS_PER_CLASS), 4))
+    failed = [shortened(script, fault) for script in itertools.islice(filter(fault, scripts), 5)]
+    assert not failed, "\n".join(f"{script}: {fault(script)}" for script in failed)
+
+
+def test_timms_class_averages_the_first_update_after_a_state_of_step_0(client, name):
+    actions = [(action, 0) for action in ("save", "train", "restart", "train", "read")]
+    assert not fault_of(Script("ModelEmaV3", True, True, actions), client, name)
+
+
+def test_a_script_that_fails_is_shortened():
+    script = Script("ModelEMA", True, True, [(action, 0) for action in ACTIONS])
+    shortest = shortened(script, lambda one: {("save", 0), ("edit", 0)} <= set(one.actions))
+    assert shortest.actions == [("save", 0), ("edit", 0)]

@@ -1,5 +1,8 @@
 """Swapping averages into a model, on the CPU and on an accelerator: in place, and the raw values come back bit for bit."""
 
+import contextlib
+import threading
+
 import pytest
 from conftest import WAIT_SECONDS
 
@@ -179,3 +182,31 @@ def test_a_swap_waits_for_the_copy_of_another_ema(device, client, name):
             for parameter in training.model.parameters():
                 parameter.data.zero_()
         assert wrong_tensors(ema, wanted) == []
+
+
+@devices.not_real
+@pytest.mark.parametrize("way", ["swap in", "swap out", "copy_to", "restore"])
+def test_queued_uploads_of_pinned_weights_end_before_these_are_overwritten(device, client, name, way):
+    """FSDP2's CPU offload keeps the weights in pinned memory, and does not wait for their uploads."""
+    weight = torch.nn.Parameter(torch.zeros(64).pin_memory())
+    there = torch.zeros(64).to(DEVICE)
+    with emad.torch.ExponentialMovingAverage([weight], 0.5, False, client=client, name=name) as ema:
+        weight.data.fill_(2)
+        ema.update()
+        ema.store()
+        with contextlib.ExitStack() as swap, contextlib.ExitStack() as held:
+            if way == "swap out":
+                swap.enter_context(ema.average_parameters())
+            if way == "restore":
+                ema.copy_to()
+            wanted = weight.tolist()
+            held.enter_context(device.operators_held())
+            there.add_(1).copy_(weight.data, non_blocking=True)
+            release = threading.Timer(0.05, held.close)
+            release.start()
+            if way == "swap in":
+                swap.enter_context(ema.average_parameters())
+            else:
+                {"swap out": swap.close, "copy_to": ema.copy_to, "restore": ema.restore}[way]()
+            release.join()
+            assert there.tolist() == wanted

@@ -45,6 +45,11 @@ def current_stream(device: torch.device) -> Any:
     return torch.cuda.current_stream(device) if device.type == "cuda" else torch.accelerator.current_stream(device)
 
 
+def synchronize() -> None:
+    """Waits for all streams of the current device."""
+    (torch.accelerator if _HAS_ACCELERATOR else torch.cuda).synchronize()
+
+
 def new_stream(device: torch.device) -> Any:
     """A stream of high priority, so that its few short kernels do not queue behind the training's while the copy engine is idle."""
     return torch.cuda.Stream(device, priority=-1) if device.type == "cuda" else torch.Stream(device=device, priority=-1)

@@ -14,6 +14,7 @@ from .accelerator import (
     device_bytes,
     has_streams,
     pinned_bytes,
+    synchronize,
 )
 
 _ALIGNMENT = 16
@@ -22,21 +23,24 @@ _ALIGNMENT = 16
 def fill(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
     """Copies to each tensor the value beside it, which may be of another dtype. The values are read when it returns."""
     by_device: dict[torch.device, list[tuple[torch.Tensor, torch.Tensor]]] = {}
+    is_synchronized = False
     with torch.no_grad():
         for target, value in pairs:
             target, value = _shards(target, value)
-            if (
-                not target.is_cpu
-                and has_streams(target.device)
-                and value.is_cpu
-                and value.numel()
-                and not hasattr(target, "to_local")
-            ):
+            if not is_synchronized and _is_pinned(target):
+                synchronize()  # uploads of its present values may still be queued, as with FSDP2's CPU offload
+                is_synchronized = True
+            is_upload = not target.is_cpu and value.is_cpu and has_streams(target.device)
+            if is_upload and value.numel() and not hasattr(target, "to_local"):
                 by_device.setdefault(target.device, []).extend(pieces.in_pieces(target, value.expand(target.shape)))
             else:
                 target.copy_(value)
         for device, members in by_device.items():
             _fill_device(device, members)
+
+
+def _is_pinned(tensor: torch.Tensor) -> bool:
+    return type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.is_cpu and tensor.is_pinned()
 
 
 def _shards(target: Any, value: Any) -> tuple[torch.Tensor, torch.Tensor]:

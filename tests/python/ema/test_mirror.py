@@ -296,6 +296,33 @@ def test_conversions_and_fusing_do_no_harm(client, name):
     assert ema.ema is shown and state_of(shown).keys() == state_of(model).keys()
 
 
+class Flattening(nn.LSTM):
+    """With cuDNN, flatten_parameters() moves the weights to new memory in each call, and PyTorch counts no write."""
+
+    def forward(self, x):
+        for weight in self.parameters():
+            weight.data = weight.data.clone()
+        return super().forward(x)[0]
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+@pytest.mark.parametrize("kind", ["ModelEMA", "AveragedModel"])
+def test_weights_that_only_move_are_not_fetched_again(client, name, monkeypatch, kind, dtype):
+    model, fetched, fetch = Flattening(4, 4).to(dtype), [], emad.View.state_dict
+    monkeypatch.setattr(emad.View, "state_dict", lambda view: fetched.append(1) or fetch(view))
+    with getattr(emad.torch, kind)(model, schedule="constant:decay=0", name=name, client=client) as ema:
+        read = (lambda: ema.ema) if kind == "ModelEMA" else (lambda: ema.module)
+        inputs = torch.ones(2, 4, dtype=dtype)
+        for count in (1, 2):
+            model.bias_ih_l0.data.add_(1)
+            (ema.update if kind == "ModelEMA" else ema.update_parameters)(model)
+            for _ in range(3):
+                torch.testing.assert_close(read()(inputs), model(inputs))
+            assert len(fetched) == count
+        read().half().to(dtype)
+        assert torch.equal(read().weight_ih_l0, model.weight_ih_l0)
+
+
 def test_a_changed_average_is_evaluated_as_it_is_until_the_next_update(client, name):
     """A script may fuse layers, or take the head off to get features. Conversions there and back cost no precision."""
     model = nn.Sequential(nn.Conv2d(1, 2, 1, bias=False), nn.BatchNorm2d(2)).eval()

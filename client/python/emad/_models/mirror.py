@@ -136,11 +136,24 @@ class Mirror:
             self.forget()
 
     def is_converted(self) -> bool:
-        """Whether the copy was converted and is in the model's dtypes again: it has other tensors than were filled, and nobody has
-        written into them."""
+        """Whether the copy was converted to another dtype and back, which has rounded its values.
+
+        Weights that have only moved to other memory, as in flatten_parameters(), are watched there from now on.
+        """
         tensors = self._tensors()
-        moved = [tensor.data_ptr() for tensor in tensors] != self._addresses
-        return moved and self._has_own_dtypes(tensors) and not self.written()
+        addresses = [tensor.data_ptr() for tensor in tensors]
+        if addresses == self._addresses or not self._has_own_dtypes(tensors) or self.written():
+            return False
+        moved = (place for place, now, before in zip(self.places(), addresses, self._addresses) if now != before)
+        is_filled = self.updates >= 0 and not self.is_filling
+        if (
+            not is_filled
+            or any(place.is_buffer for place in moved)
+            or not self._samples.are_exact(self._sampled(tensors))
+        ):
+            return True
+        self.remember()
+        return False
 
     def _has_own_dtypes(self, tensors: list[torch.Tensor]) -> bool:
         return [tensor.dtype for tensor in tensors] == [self._dtypes[name] for name in self._names()]

@@ -58,6 +58,12 @@ class Samples:
             return False
         return all(map(torch.equal, map(_bytes_of, self._values), map(_bytes_of, self._read())))
 
+    def are_exact(self, tensors: Sequence[torch.Tensor]) -> bool:
+        """Whether tensors have the same bits as at take(), wherever they are now."""
+        if [tensor.shape for tensor in tensors] != self._shapes or not (now := self._ask(tensors)):
+            return False
+        return all(map(torch.equal, map(_bytes_of, self._values), map(_bytes_of, now)))
+
     def written(self, tensors: Sequence[torch.Tensor]) -> list[int]:
         """The indices of tensors that have other values than at take(). Values that a conversion has rounded do not count as others."""
         if not self._values:

@@ -105,11 +105,8 @@ class Actions:
             session.start_new(start, decision.updates, {})
         else:
             count = self._continue(facts, decision)
-        is_counted = action is Action.START_NEW and session.record.schedule.takes_updates
-        if is_new and state is None and facts.assigned and not is_counted:
-            # The schedules of a new run have counted nothing yet, and must continue from the assigned count.
-            profiles = self._reader.incoming().profiles
-            session.seed({name: Seed(values, facts.assigned) for name, values in profiles.items()}, facts.assigned)
+        if is_new and state is None:
+            self._count_from(facts, is_registered_with_it=action is Action.START_NEW or facts.assigned is None)
         if not is_new and (state is None or action is Action.CONTINUE):
             count = count._replace(uncounted=self.uncounted())
         has_ids = session.record.phase is Phase.FRESH and action is not Action.START_NEW
@@ -147,6 +144,15 @@ class Actions:
                 if row["id"] not in known and row["step"] == facts.current.step:
                     return str(row["id"])
         return None
+
+    def _count_from(self, facts: Facts, is_registered_with_it: bool) -> None:
+        """Makes the schedules of a new run continue from the script's count, instead of starting their warm-up."""
+        session, count = self._session, facts.updates if facts.assigned is None else facts.assigned
+        has_key = is_registered_with_it and session.record.schedule.takes_updates
+        counted = {session.options.profile} if has_key else set()
+        if count and session.profiles(rules=()).keys() - counted:
+            profiles = self._reader.incoming().profiles.items()
+            session.seed({name: _first_seed(name, one, count) for name, one in profiles if name not in counted}, count)
 
     def _ids(self, is_new: bool) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """As Record.ids."""

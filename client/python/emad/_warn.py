@@ -22,7 +22,9 @@ class ResumeWarning(EmadWarning):
     - With a run's weights and a fresh optimizer, the EMA resumes if they are the latest weights. Otherwise the job
       counts as a fine-tuning, and a new EMA starts.
     - With weights that only resemble the run, as after saving in half precision, the EMA resumes from the last stored
-      version up to the optimizer's step. If there is none, a new EMA starts.
+      version up to the optimizer's step. If there is none, a new EMA starts. If the run has not copied every step, it
+      resumes from the nearest version. With a fresh optimizer a new EMA starts, and reading it before its first
+      update gives the raw weights.
     - With weights that resemble an imported run, the EMA resumes.
     - With a model that has other layers, a new EMA starts if the optimizer is fresh. Otherwise emad raises an error.
     - If an optimizer that has stepped is loaded after the constructor, and there is no EMA to resume, the new EMA

@@ -561,8 +561,7 @@ def test_of_two_averages_in_a_process_the_second_takes_the_name_and_the_first_an
     first.train(1, 5)
     second = Script(client, name, seed=1)
     second.train(1, 3)
-    with pytest.raises(emad.FencedError, match=f"has taken the name '{name}'. Give each a name of its own"):
-        first.average()
+    assert same(first.average(), whole(client, name, last=5))
     with pytest.warns(RuntimeWarning, match=f"continues as '{name}-2'"):
         first.train(6, 12)
     assert first.ema.name == f"{name}-2"

@@ -1,10 +1,14 @@
 """One name for two averages. If one training makes both, they go on, the first under another name. A second training has to wait."""
 
+import warnings
+
 import emad.torch
 import pytest
 import simulated_device
 import torch
 from conftest import WAIT_SECONDS
+from ema_classes import KINDS as CLASSES
+from ema_classes import Training, plain
 from emad._ema.resume import names
 from nodes import running_nodes
 from ranks import need_dcp, need_gloo, run_ranks
@@ -15,7 +19,7 @@ import torch
 import torch.distributed as dist
 import emad.torch
 
-kind, name = sys.argv[1:]
+kind, name, reads = sys.argv[1:]
 dist.init_process_group("gloo")
 
 
@@ -57,7 +61,10 @@ for seed in (0, 1):
 
 first = Training(name, 0)
 first.update(3)
+before = first.average()
 second = Training(name, 1)
+if reads == "reads":
+    assert (first.average(), first.ema.name) == (before, name)
 with warnings.catch_warnings(record=True) as caught:
     warnings.simplefilter("always")
     second.step()
@@ -85,8 +92,9 @@ KINDS = ["copies", pytest.param("shards", marks=need_dcp), pytest.param("flat", 
 @need_gloo
 @pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
-def test_the_first_average_goes_on_under_another_name(daemon, name, kind):
-    run_ranks(daemon, ["-c", PROGRAM, kind, name])
+@pytest.mark.parametrize("reads", ["reads", "does not read"])
+def test_the_first_average_goes_on_under_another_name(daemon, name, kind, reads):
+    run_ranks(daemon, ["-c", PROGRAM, kind, name, reads])
 
 
 @need_gloo
@@ -94,7 +102,7 @@ def test_the_first_average_goes_on_under_another_name(daemon, name, kind):
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_first_average_goes_on_under_another_name_on_several_nodes(tmp_path, name, kind):
     with running_nodes(tmp_path) as nodes:
-        run_ranks(None, ["-c", PROGRAM, kind, name], nodes=nodes)
+        run_ranks(None, ["-c", PROGRAM, kind, name, "reads"], nodes=nodes)
 
 
 @pytest.mark.parametrize("place", ["cpu", "simulated"])
@@ -119,3 +127,41 @@ def test_a_training_hears_once_who_waits_for_its_name(daemon, name, place):
         with pytest.warns(RuntimeWarning, match=f"'{name}': .* asks for this name") as told:
             update()
         assert len(told) == 1
+
+
+@pytest.mark.parametrize("kind", CLASSES)
+def test_an_ema_that_has_lost_its_name_is_read_without_a_new_run(client, name, tmp_path, kind):
+    first, alone = (Training(kind, name=one, client=client) for one in (name, f"{name}/alone"))
+    early = first.train(2).saved()
+    first.train(2), alone.train(4)
+    second = Training(kind, 1, name=name, client=client)
+    second.ema.load_state_dict(early)
+    second.shown()
+    with warnings.catch_warnings():
+        warnings.simplefilter("error", emad.EmadWarning)
+        first.ema.flush()
+        assert (first.shown(), plain(first.saved())) == (alone.shown(), plain(alone.saved()))
+        assert first.ema.save(tmp_path / "ema.safetensors").step == 4
+    assert first.ema.name == name and client.show(name)["step"] == 4
+    with pytest.warns(emad.UsageWarning, match=f"{name}-2"):
+        assert first.train(2).shown() == alone.train(2).shown()
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda training: training.ema.ema[0].bias.zero_(),
+        lambda training: setattr(training.ema, "updates", 9),
+        lambda training: training.ema.load_state_dict({"ema": training.model.state_dict(), "updates": 1}),
+        lambda training: training.ema.score(loss=1),
+    ],
+    ids=["edit", "count", "load", "score"],
+)
+def test_an_ema_that_has_lost_its_name_is_changed_under_a_new_one(client, name, change):
+    first, alone = (Training("ModelEMA", name=one, client=client).train(3) for one in (name, f"{name}/alone"))
+    second = Training("ModelEMA", 1, name=name, client=client).train(1)
+    first.shown(), change(alone)
+    with pytest.warns(emad.UsageWarning, match=f"{name}-2"):
+        change(first), first.train(1)
+    assert plain(first.saved()) == plain(alone.train(1).saved())
+    assert second.train(1).saved()["updates"] == 2

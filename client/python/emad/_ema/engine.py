@@ -162,6 +162,8 @@ class Engine:
             self.exporter.before_push()
             if not self._gather.is_late(self.name):  # otherwise replicas differ, of which the user has been warned
                 self.topology.check.update(self.name, self.updates, self.session.source.replicated, target)
+            if self.pusher.limit_every():
+                self.resumer.announce()
             self.pusher.push(loss, metadata, weight)
             # A layer that merges its weights in eval() must not be filled in the midst of that.
             if self.shadow.mirror.module is not None and (self._modes.may_write or not live.is_supported()):
@@ -215,8 +217,9 @@ class Engine:
 
     @entry
     def flush(self, timeout: float | None = None) -> None:
-        self.resumer.show()
-        self.reader.flush(timeout)
+        if self.session.record.phase is not Phase.DISPLACED:  # otherwise this process has all of the EMA
+            self.resumer.show()
+            self.reader.flush(timeout)
 
     @entry
     def state(self, with_values: bool = True) -> State:

@@ -54,7 +54,8 @@ class Exporter:
             starts_new = resumer.prepare_read("use" if session.has_optimizer else "peek")
             start = (resumer.start() or {}) if starts_new else None
         else:
-            start = resumer.start_if_new()
+            if (start := resumer.start_if_new()) is not None:
+                resumer.warn_if_raw()
         resumer.read_warning.emit()
         if resumer.held is not None:
             resumer.give_back()

@@ -63,7 +63,7 @@ class Pusher:
         self._device: DevicePusher | None = None
         self._close_device: Callable[[], object] = lambda: None
         self._accelerator: torch.device | None = None
-        self._is_recording_told = self._is_rounding_told = False
+        self._is_recording_told = self._is_rounding_told = self._is_teacher_told = False
 
     def step_of(self, updates: int) -> int:
         """The update that the EMA is of after so many, if none was skipped."""
@@ -75,12 +75,31 @@ class Pusher:
             tensors = self._source.tensors()
             self._follow_device(tensors, range(len(tensors)))
 
+    def limit_every(self) -> bool:
+        """Lowers every="auto" if the job's schedules or reads no longer allow it. Returns whether it has."""
+        every, session = self.every, self._session
+        before = every.value
+        if before == 1 or not every.is_auto:
+            return False
+        every.limit(session.record.specification, self._auto_decay)
+        if every.is_teacher and session.topology.plan is None and not session.topology.follows:
+            every.lower(1)
+        elif every.is_teacher and session.topology.plan is not None and not self._is_teacher_told:
+            self._is_teacher_told = True  # shards could only agree on another value in a collective
+            text = f"is read at nearly every step, but changes only at one in {before}: pass every=1"
+            warn(f"'{session.name}' {text}", UsageWarning)
+        if every.value < before:
+            text = "'%s': using every=%d instead of %d, because of this job's schedules, settings or frequent reads"
+            _log.warning(text, session.name, every.value, before)
+        return every.value < before
+
     def push(self, loss: float | None, metadata: Mapping[str, Any] | None, weight: float) -> None:
         """Counts an update, and hands the weights over if it is due."""
         session = self._session
         before = session.record.count
         count = _advanced(before, weight)
         self.calls += 1
+        self.every.on_update()
         while self._early:  # from now on the registration counts them
             is_refused = self._early.pop()
             session.missed.add(Counts(refused=-1) if is_refused else Counts(lost=-1))
@@ -267,19 +286,27 @@ class Pusher:
         self.check_stall()
         self._session.send_attributes()
 
+    @property
+    def _is_timed(self) -> bool:
+        """Whether every="auto" is chosen by timing the copies, as it is for weights on a GPU."""
+        if self._session.topology.follows:
+            return device_of(self._source.tensors()[:1]) is not None
+        return self._device is not None
+
     def _measure(self, is_due: bool) -> None:
         session, cost = self._session, (self._device or self._stopwatch).take_cost()
-        if self.every.chosen is None and (
-            self._device is not None or (session.topology.follows and device_of(self._source.tensors()[:1]))
-        ):
+        if self.every.chosen is None and self._is_timed:
             self.every.choose(
                 session.name,
                 cost,
-                lambda: auto_decay(f"{name}={text}" for name, text in session.profiles().items()),
+                self._auto_decay,
                 lambda mine: session.topology.agree_on_every(mine, session.client.timeout),
             )
         elif not self.trouble.is_told:
             self.every.watch(session.name, cost, is_due)
+
+    def _auto_decay(self) -> float:
+        return auto_decay(f"{name}={text}" for name, text in self._session.profiles().items())
 
     def _snapshot(
         self, trainer: EngineTrainer, count: Count, enclosure: Enclosure | None, is_again: bool = False

@@ -93,6 +93,7 @@ class Reader:
         """Hands the newest values to `consume`, unless their version and step are the known ones."""
         session = self._session
         profile = profile or session.options.profile
+        self._pusher.every.on_read()
         step = self._settle(profile)
         for attempt in range(_ATTEMPTS):
             try:

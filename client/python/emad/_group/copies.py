@@ -81,6 +81,8 @@ class Note(NamedTuple):
     """How many updates the script has asked for before."""
     has_failed: bool = False
     """What the next of these updates had to change has failed."""
+    every: int | None = None
+    """The value of every=. None: "auto" has not been chosen yet."""
 
 
 class Writer(NamedTuple):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import logging
 import time
+from collections import deque
 from collections.abc import Callable, Iterable
 
 import torch
@@ -12,9 +13,10 @@ import torch
 from .. import _library
 from .._errors import Error
 from .._warn import PerformanceWarning, warn
-from .pace import Cost, Pace, Slowness, Trial, choose_every
+from .pace import Cost, Pace, Slowness, Trial, choose_every, every_limit
 
 _LATE_UPDATE = 100_000  # the decay at this update stands for a schedule's, because warm-ups are over by then
+_RECENT_UPDATES, _TEACHER_READS = 16, 12  # an EMA that was read after 12 of the last 16 updates is a teacher
 
 _log = logging.getLogger("emad")
 
@@ -29,10 +31,39 @@ class Every:
         self._is_given = given is not None
         self._trial = Trial()
         self._pace: Pace | None = Pace()  # None: the user has been warned
+        self._reads = deque([False], _RECENT_UPDATES)  # whether the EMA was read after each of the last updates
+        self._limited_for: object = None  # the conditions of the last limit()
 
     @property
     def value(self) -> int:
         return self.chosen or 1
+
+    @property
+    def is_auto(self) -> bool:
+        return not self._is_given
+
+    @property
+    def is_teacher(self) -> bool:
+        """Whether the EMA is read after nearly every update, so that it must not stand still for several."""
+        return sum(self._reads) >= _TEACHER_READS
+
+    def on_update(self) -> None:
+        self._reads.append(False)
+
+    def on_read(self) -> None:
+        self._reads[-1] = True
+
+    def lower(self, most: int) -> None:
+        """Lowers what "auto" has chosen. A value that the user has given stays."""
+        if self.is_auto and self.value > most:
+            self.chosen = most
+
+    def limit(self, schedule: str, decay: Callable[[], float]) -> None:
+        """Keeps "auto" within this job's limits, which a load or another schedule may break. decay: as for choose()."""
+        conditions = self.value, schedule, torch.are_deterministic_algorithms_enabled()
+        if conditions != self._limited_for:
+            self._limited_for = conditions
+            self.lower(every_limit(decay()))
 
     def load(self, chosen: int | None) -> None:
         """Takes the choice of a loaded state, so that the run resumes exactly. A value that the user has given stays."""
@@ -46,7 +77,7 @@ class Every:
         """
         if not self._trial.add(time.monotonic(), cost):
             return
-        found = self._trial.finding()
+        found = None if self.is_teacher else self._trial.finding()
         try:
             self.chosen = agree(1 if found is None else choose_every(found.every, decay()))
         except (

@@ -129,9 +129,14 @@ def error_of(every: int, decay: float) -> float:
     return (every - 1) * (1 - decay) / 2
 
 
+def every_limit(decay: float) -> int:
+    """The largest value of every="auto". decay: the lowest of all profiles."""
+    return max(every for every in range(1, EVERY_MAX + 1) if error_of(every, decay) < _ERROR_MAX - 1e-12)
+
+
 def choose_every(needed: int, decay: float) -> int:
-    """The value of every="auto". needed: what would end the waiting on all ranks. decay: the lowest of all profiles."""
-    limit = max(every for every in range(1, EVERY_MAX + 1) if error_of(every, decay) < _ERROR_MAX - 1e-12)
+    """The value of every="auto". needed: what would end the waiting on all ranks. decay: as for every_limit()."""
+    limit = every_limit(decay)
     if needed <= 1:
         return 1
     return next((every for every in _ROUND if needed <= every <= limit), min(needed, limit))

@@ -13,6 +13,7 @@ from enum import Enum, auto
 from typing import Literal
 
 from ..._models.optimizers import Progress
+from ..._push.pace import EVERY_MAX
 
 Resume = Literal["auto", "must", "adapt", "never", "anew"]
 Rewind = Literal["refuse", "continue", "back", "aside", "restore"]
@@ -53,7 +54,7 @@ class Run:
     values: Literal["same", "rounded", "other"] = "other"
     """Whether a loaded state has the run's newest values: in the state's own precision, or after a conversion to 16 bits."""
     has_gaps: bool = False
-    """It has fewer versions than steps, so the daemon has not seen the weights of every step."""
+    """Not every step has had a version, so the daemon may not know weights that are the run's."""
     shared: int | None = None
     """The last step that it has in common with a loaded state. None: the state names none of its branches."""
     resembles: bool = False
@@ -96,6 +97,8 @@ class Facts:
     assigned: int | None = None
     """A count that the script has assigned since, without values."""
     every: int = 1
+    is_every_auto: bool = False
+    """The job that is resumed may then have chosen any value up to EVERY_MAX."""
     optimizer: Progress = "absent"
     optimizer_steps: int | None = None
     is_training: bool = True
@@ -161,6 +164,7 @@ class Reason(Enum):
     EARLIER_WEIGHTS = auto()
     INITIAL_WEIGHTS = auto()
     OTHER_WEIGHTS = auto()
+    SIMILAR_WEIGHTS = auto()  # they may be of a step that was not copied, but the optimizer is fresh
     FRESH_OPTIMIZER = auto()
     UNTRACKED = auto()
     RUN_IS_AHEAD = auto()
@@ -189,6 +193,12 @@ class Decision:
         """Whether the script may have meant something else."""
         guesses = Reason.UNPROVEN, Reason.UNKNOWN_WEIGHTS, Reason.UNTRACKED, Reason.FRESH_OPTIMIZER
         return self.reason in guesses or (self.reason is Reason.EARLIER_WEIGHTS and self.step != self.updates)
+
+    @property
+    def may_be_of_run(self) -> bool:
+        """Whether a new EMA starts although the weights may be a stored run's. A read then gets the raw weights."""
+        reasons = Reason.SIMILAR_WEIGHTS, Reason.UNKNOWN_WEIGHTS, Reason.FRESH_OPTIMIZER
+        return self.action in (Action.START_NEW, Action.WAIT_NEW) and self.reason in reasons
 
 
 def decide(facts: Facts) -> Decision:
@@ -275,7 +285,8 @@ def _for_peek(facts: Facts, decision: Decision) -> Decision:
 
 def _held_back(decision: Decision) -> Decision:
     if decision.action in (Action.START_NEW, Action.ADAPT):
-        return Decision(Action.WAIT_NEW, Reason.UNDECIDED, decision.updates)
+        reason = Reason.SIMILAR_WEIGHTS if decision.may_be_of_run else Reason.UNDECIDED
+        return Decision(Action.WAIT_NEW, reason, decision.updates)
     return Decision(Action.WAIT, Reason.UNPROVEN if decision.is_guess else Reason.UNDECIDED, decision.updates)
 
 
@@ -336,23 +347,34 @@ def _by_weights(facts: Facts, count: int) -> Decision:
         return Decision(Action.START_NEW, Reason.FRESH_OPTIMIZER)
     if run.match is Match.EARLIER:
         return Decision(Action.ROLL_BACK, Reason.EARLIER_WEIGHTS, run.match_step, step=_nearest(run, run.match_step))
-    if facts.updates or (run.resembles and (facts.optimizer == "stepped" or count)):
+    may_be_uncopied = run.resembles and run.has_gaps
+    has_progress = facts.optimizer == "stepped" or count
+    may_have_progress = facts.optimizer == "stateless" and facts.is_every_auto
+    if facts.updates or (run.resembles and has_progress) or (may_be_uncopied and may_have_progress):
         return _guess(facts, count)
-    return Decision(Action.START_NEW, Reason.OTHER_WEIGHTS, count)
+    return Decision(Action.START_NEW, Reason.SIMILAR_WEIGHTS if may_be_uncopied else Reason.OTHER_WEIGHTS, count)
 
 
 def _guess(facts: Facts, count: int) -> Decision:
     """Training resumes from weights that the run does not know: they were converted, or are of a step that was not copied."""
     run, steps = facts.current, count or facts.optimizer_steps
     if steps is not None and steps < run.step:
+        if run.has_gaps and run.resembles:  # as for the earlier weights of a run that has copied every step
+            return Decision(Action.ROLL_BACK, Reason.UNKNOWN_WEIGHTS, steps, step=_nearest(run, steps))
         # A later version would skip updates until training has caught up, on the strength of a guess.
         earlier = [step for step in run.versions if step <= steps]
         if not earlier:
             return Decision(Action.START_NEW, Reason.UNKNOWN_WEIGHTS, count)
         return Decision(Action.ROLL_BACK, Reason.UNKNOWN_WEIGHTS, steps, step=max(earlier))
     # A script that does not update at every step has an optimizer with more steps than updates.
-    is_count = steps is not None and (steps < run.step + facts.every or steps == facts.updates)
+    is_count = steps is not None and (_is_before_next_copy(run, facts, steps) or steps == facts.updates)
     return Decision(Action.CONTINUE, Reason.UNKNOWN_WEIGHTS, steps if steps is not None and is_count else run.step)
+
+
+def _is_before_next_copy(run: Run, facts: Facts, steps: int) -> bool:
+    """Whether the run's job may have come to this step without another version."""
+    every = EVERY_MAX if facts.is_every_auto and run.has_gaps else facts.every
+    return run.step <= steps < run.step + every
 
 
 def _nearest(run: Run, step: int) -> int:
@@ -452,6 +474,6 @@ def _count_of(run: Run, facts: Facts) -> int:
     if run.match in (Match.NEWEST, Match.EARLIER):
         return run.match_step
     steps = facts.optimizer_steps
-    if steps is None or (run.values != "other" and not run.step <= steps < run.step + facts.every):
+    if steps is None or (run.values != "other" and not _is_before_next_copy(run, facts, steps)):
         return run.step
     return steps

@@ -144,6 +144,7 @@ class Inquiry:
             resume="never" if session.is_unnamed and state is None else session.options.resume,
             assigned=script.assigned,
             every=self._pusher.every.value,
+            is_every_auto=self._pusher.every.is_auto,
             optimizer=job.optimizer,
             optimizer_steps=job.optimizer_steps,
             is_training=job.is_updated or job.has_stepped or job.is_assigned or session.has_optimizer,

@@ -15,6 +15,10 @@ EXACT = "For an exact resume, save ema.state_dict() in your checkpoint and resto
 _LATE = "To start an EMA late, create it with the model, with begin= in its schedule, as in 'yolo:begin=1000'"
 _WAYS_OUT = "Pass resume='must' to continue the stored run, or resume='never' to start a new one"
 READ = f"Before its first update the EMA had the values and the count of a stored run, which may not be this job's. {_WAYS_OUT}"
+RAW = (
+    "Before its first update the EMA had the model's raw weights, and not the values of the stored run, although the "
+    f"weights may be of that run. {_WAYS_OUT}"
+)
 NOT_COMPARED = "Another job has the name by now, so the weights that were loaded cannot be compared with its runs"
 FLUSHED_ALONE = "Other processes do not see the loaded state yet. After a load, call flush() on all ranks"
 OUT_OF_REACH = (
@@ -31,6 +35,7 @@ _NEW_RUN = {
     Reason.SHARD_LOST: "a shard of the existing run is missing",
     Reason.INITIAL_WEIGHTS: "the weights are those with which the existing run started",
     Reason.OTHER_WEIGHTS: "the weights do not match the existing run",
+    Reason.SIMILAR_WEIGHTS: "the weights only resemble the existing run",
     Reason.FRESH_OPTIMIZER: "the weights are earlier ones of a stored run, but the optimizer is fresh",
     Reason.UNKNOWN_WEIGHTS: "the weights only resemble the existing run, which has no version up to this step",
     Reason.UNTRACKED: "the weights do not resemble the existing run, which was imported or has no checksums",

@@ -79,6 +79,7 @@ class Leader(Resumer):
             may_be_undone=self.undo.is_due,
             calls=self._pusher.calls,
             has_failed=has_failed,
+            every=self._pusher.every.chosen,
         )
         self._highest = 0 if is_open else max(self._highest, note.updates)
         self._replicas.tell(session.client, note)
@@ -105,6 +106,8 @@ class Follower(Resumer):
         self._watch_script()
 
     def peek(self, occasion: Occasion = "peek") -> bool:
+        if self._record.phase is Phase.DISPLACED:  # the next note is for _open_run()
+            return False
         for note in self._replicas.take_unread(self._session.client)[-1:]:
             self._follow(note)
         note = self._note
@@ -170,6 +173,13 @@ class Follower(Resumer):
     def take_new_name(self) -> None:
         self._open_run()
 
+    def _hold_displaced(self) -> None:
+        """Waits until rank 0 has read the EMA too."""
+        if self._note.phase != Phase.DISPLACED.name:
+            self._follow(self._replicas.next_note(self._session.client))
+        if self._note.phase == Phase.OPEN.name:  # rank 0 has continued under a new name
+            self._session.commit_values(phase=Phase.OPEN, mismatch="none")
+
     def _own_values(self) -> Mapping[str, Tensors]:
         return {}
 
@@ -178,7 +188,7 @@ class Follower(Resumer):
 
     def _open_run(self, cause: str = "", is_provisional: bool = False) -> None:
         """Waits until rank 0 has done that. Under a new name it says so only if something was loaded."""
-        if self._record.phase is Phase.DISPLACED:
+        if self._record.phase is Phase.DISPLACED and self._note.phase != Phase.DISPLACED.name:
             self._note = self._replicas.next_note(self._session.client)
         done = [Phase.OPEN.name] if self._script.assigned else [Phase.OPEN.name, Phase.FRESH.name]
         note = self._await(lambda note: note.phase in done)
@@ -219,6 +229,8 @@ class Follower(Resumer):
                 self._follow(self._replicas.next_note(session.client))
                 return
         self._note, session.has_name = note, True
+        if note.every is not None:
+            self._pusher.every.lower(note.every)
         session.commit(name=note.model, specification=note.schedule, ids=(tuple(note.ids[0]), tuple(note.ids[1])))
         if is_news and (is_open or self._script.assigned is None):
             # Until the run is open, rank 0 may roll it back at any time, and a read must not wait for its step.

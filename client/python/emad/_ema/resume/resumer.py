@@ -49,6 +49,8 @@ class Peeked(NamedTuple):
     starts_new: bool
     version: tuple[Run, int] | None = None
     """The stored run and the step that the weights belong to."""
+    may_be_of_run: bool = False
+    """As Decision.may_be_of_run."""
 
 
 class Resumer:
@@ -130,7 +132,7 @@ class Resumer:
     def settle(self, cause: str) -> None:
         """Opens the run before the next update. cause: what the job does with the EMA, for a warning."""
         self.keep_changes()
-        if self._record.phase not in (Phase.OPEN, Phase.DISPLACED):
+        if self._record.phase is not Phase.OPEN:
             is_training = self._script.is_updated or self._inquiry.opening.is_callback  # it validates after a resume
             self._open_run("" if is_training else cause)
 
@@ -138,7 +140,8 @@ class Resumer:
         """Opens the run, unless a script without an optimizer only scores the stored one."""
         is_chosen = self.peek() or (self._peeked is not None and self._peeked.version is not None)
         phase = self._record.phase
-        if is_chosen or phase is Phase.LOADED or (phase is Phase.PENDING and self._session.has_optimizer):
+        is_training = phase is Phase.PENDING and self._session.has_optimizer
+        if is_chosen or is_training or phase in (Phase.LOADED, Phase.DISPLACED):
             self.settle("scored")
 
     def show(self) -> None:
@@ -184,6 +187,8 @@ class Resumer:
             if self.held is None and self._script.state is not None:
                 self._hold_closed(self._script.state)
             return self.held is None and self.start_if_new() is not None
+        if self._record.phase is Phase.DISPLACED and self.held is None:
+            self._hold_displaced()
         starts_new = self.peek(occasion)
         if self.held is None and self._peeked is not None and self._peeked.version is not None:
             self._serve(held.of_version(self._session, *self._peeked.version))
@@ -191,7 +196,17 @@ class Resumer:
             self._complete(self.held)
         if self.held is not None:
             self.give_back()
+        elif starts_new:
+            self.warn_if_raw()
         return starts_new
+
+    def warn_if_raw(self) -> None:
+        """A read gets the first values of a new run. An evaluation must not take them for the stored run's EMA."""
+        is_waiting = self._record.phase is Phase.PENDING and not self._script.has_stepped
+        if not (is_waiting and self._session.topology.is_first):
+            return
+        if (self._peeked or self._inquiry.expected(self._script)).may_be_of_run:
+            self.read_warning.defer(f"'{self._session.name}': {messages.RAW}", ResumeWarning)
 
     def peek(self, occasion: Occasion = "peek") -> bool:
         """The same without copying a stored version."""
@@ -256,7 +271,7 @@ class Resumer:
         if spare is not None:
             state, spare = held.copied_into(spare, state), None
         if phase is Phase.DISPLACED:
-            script.state = state
+            script.state, self.held = state, None
             self.take_new_name()
             return
         self._take_name_again()
@@ -295,6 +310,8 @@ class Resumer:
 
     def assign(self, updates: int) -> None:
         """Takes a count that the script has assigned."""
+        if self._record.phase is Phase.DISPLACED:
+            self.take_new_name()
         script, state, is_loaded = self._script, self._script.state, self._record.phase is Phase.LOADED
 
         def note() -> None:
@@ -341,6 +358,16 @@ class Resumer:
         else:
             self._script.state = state or self._script.state
             self._session.commit(phase=Phase.DISPLACED)
+
+    def _hold_displaced(self) -> None:
+        """Lets reads get the EMA as it was when it lost its name. One that had no values yet starts a new run."""
+        if (state := self._script.state) is None:
+            self.take_new_name()
+            return
+        step = self._pusher.step_of(self._record.count.updates) if state.header is None else state.header.step
+        self.held = held.of_state(self._session, state, step)
+        self._session.commit_values()
+        self.announce()
 
     def undo_displace(self, phase: Phase) -> None:
         self._session.commit(phase=phase)
@@ -434,7 +461,8 @@ class Resumer:
             self._script.earlier = runs.fingerprint_of(self._session, self._script.rewritten_weights())
         self._forget_read()
         self._wait(facts, decision)  # first, so that Ctrl-C leaves no decision without its count
-        self._peeked = Peeked(marks, decision.action in (Action.WAIT_NEW, Action.START_NEW), version)
+        starts_new = decision.action in (Action.WAIT_NEW, Action.START_NEW)
+        self._peeked = Peeked(marks, starts_new, version, decision.may_be_of_run)
         self.announce()
 
     def _preview(self, occasion: Occasion, state: Incoming | None) -> tuple[Facts, Decision]:
@@ -489,6 +517,7 @@ class Resumer:
             state = replace(state, updates=self._script.assigned)
         if header is not None:
             self._pusher.every.load(header.every)
+            self._pusher.limit_every()
         # Only a job's first state can be an import. A loop over checkpoints may come to anybody's.
         is_first = self._record.phase is Phase.PENDING and not (self._use.is_loaded or self.undo.is_due)
         may_import = is_first and session.has_name and header is not None and header.name not in ("", session.name)

@@ -66,7 +66,7 @@ def survey(
         is_unplaced = current.lineage == "related" and current.shared is None
         is_due = step and (header is None or (is_unplaced and step == header.step))
         likeness = topology.together(lambda: _compare(session, values) if is_due else "other", "read its EMA")
-    has_gaps = newest is not None and newest["version"] < step
+    has_gaps = newest is not None and newest["version"] <= step  # the first version is of step 0
     current = replace(current, match=found.match, match_step=found.step, versions=steps, values=likeness)
     # Older daemons list no archived runs, and have one at most.
     rows = history.get("archived", [{"id": None, "step": former.last_step}] if former.match is not Match.NONE else [])

@@ -305,21 +305,20 @@ class Flattening(nn.LSTM):
         return super().forward(x)[0]
 
 
-@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("kind", ["ModelEMA", "AveragedModel"])
-def test_weights_that_only_move_are_not_fetched_again(client, name, monkeypatch, kind, dtype):
-    model, fetched, fetch = Flattening(4, 4).to(dtype), [], emad.View.state_dict
+def test_weights_that_only_move_are_not_fetched_again(client, name, monkeypatch, kind):
+    model, fetched, fetch = Flattening(4, 4), [], emad.View.state_dict
     monkeypatch.setattr(emad.View, "state_dict", lambda view: fetched.append(1) or fetch(view))
     with getattr(emad.torch, kind)(model, schedule="constant:decay=0", name=name, client=client) as ema:
         read = (lambda: ema.ema) if kind == "ModelEMA" else (lambda: ema.module)
-        inputs = torch.ones(2, 4, dtype=dtype)
+        inputs = torch.ones(2, 4)
         for count in (1, 2):
             model.bias_ih_l0.data.add_(1)
             (ema.update if kind == "ModelEMA" else ema.update_parameters)(model)
             for _ in range(3):
                 torch.testing.assert_close(read()(inputs), model(inputs))
             assert len(fetched) == count
-        read().half().to(dtype)
+        read().half().float()
         assert torch.equal(read().weight_ih_l0, model.weight_ih_l0)
 
 

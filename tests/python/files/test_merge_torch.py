@@ -320,6 +320,14 @@ def test_a_file_that_changes_meanwhile_is_refused():
     assert_refused(files, emad.CorruptError, "has changed", progress=lambda *_: os.truncate(files[0], 10**6))
 
 
+def test_parts_that_share_their_memory_only_in_the_newest_file_are_warned_of():
+    models = [network().state_dict() for _ in range(2)]
+    files = save([{"model": models[0], "best": network().state_dict()}, {"model": models[1], "best": models[1]}])
+    with pytest.warns(emad.ResumeWarning, match="'model.0.weight' and 'best.0.weight' share"):
+        emad.merge(files, "merged.pt")
+    assert_mean(load("merged.pt")["model"], models)
+
+
 def test_master_weights_in_the_optimizer_are_warned_of():
     state = {"model": network().state_dict(), "optimizer": {"fp32_from_fp16_params": [torch.rand(3, 4)]}}
     with pytest.warns(emad.ResumeWarning, match="master weights"):

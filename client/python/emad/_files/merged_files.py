@@ -197,9 +197,23 @@ class Merge:
                 tensor_means.write(file.fileno(), target.block, target.dtype, box, bits.result())
                 self._advance(math.prod(box.shape) * target.dtype.size)
 
+    def _names_by_place(self) -> dict[tuple[Dtype, Block], list[str]]:
+        """Where the newest file stores the tensors. Tied weights have several names, and are averaged once."""
+        places: dict[tuple[Dtype, Block], list[str]] = {}
+        for name, tensor in self.selection.tensors.items():
+            if all(tensor.shape):
+                places.setdefault((tensor.dtype, tensor.blocks()[0]), []).append(name)
+        return places
+
     def _copy_warnings(self) -> list[str]:
-        """What a training that resumes from a copy of the newest file would lose."""
-        warnings = []
+        """What a copy of the newest file cannot hold, or a training that resumes from it would lose."""
+        ties = ((names[0], other) for names in self._names_by_place().values() for other in names[1:])
+        warnings = [
+            f"'{first}' and '{other}' share their memory in the newest file but not in all, so both get the mean of "
+            "the first. key= (--key) chooses the part"
+            for first, other in ties
+            if any(one.tensors[first].blocks() != one.tensors[other].blocks() for one in self._checkpoints)
+        ][:1]
         prefixes = tuple(self._newest.fingerprinted)
         name = next((name for name in self.selection.tensors if name.startswith(prefixes)), None)
         if name is not None:
@@ -218,9 +232,7 @@ class Merge:
         """Writes the newest file with means in the place of its weights."""
         source, tensors = self._newest.file, self.selection.tensors
         assert source is not None
-        # Tied weights are averaged once.
-        names = {(one.dtype, one.blocks()[0]): name for name, one in tensors.items() if all(one.shape)}
-        targets = [Target(name, *place) for place, name in names.items()]
+        targets = [Target(names[0], *place) for place, names in self._names_by_place().items()]
         gaps = list(_gaps(targets, source.size))
         self._total = sum(size for _, size in gaps) + sum(_bytes_of(tensors[target.name]) for target in targets)
         with replacing(path) as file:

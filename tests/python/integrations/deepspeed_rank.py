@@ -17,6 +17,7 @@ import torch.distributed as dist
 from accelerate import Accelerator
 from accelerate.utils.deepspeed import DeepSpeedOptimizerWrapper
 from deepspeed.moe.layer import MoE
+from deepspeed.pipe import PipelineModule
 from overlap import STEPS, copies_overlap
 from torch import nn
 
@@ -139,6 +140,24 @@ def check_experts(directory: str) -> None:
         assert ema.updates == 6
 
 
+def check_pipeline() -> None:
+    """The engine is refused on all ranks, and what the error names works."""
+    net = PipelineModule([nn.Linear(4, 4), nn.Linear(4, 2)], 2, loss_fn=nn.MSELoss(), partition_method="uniform")
+    optimizer, config = torch.optim.AdamW(net.parameters(), lr=0.1), {"train_micro_batch_size_per_gpu": 4}
+    engine = deepspeed.initialize(model=net, optimizer=optimizer, config=config)[0]
+    for model in (engine, engine.module):
+        with pytest.raises(ValueError, match=r"\[engine\.module\]"):
+            emad.torch.ModelEMA(model, name="pipeline")
+    before = {name: own.detach().clone() for name, own in net.named_parameters()}
+    with emad.torch.ModelEMA([engine.module], name="pipeline", schedule="constant:decay=0.5") as ema:
+        engine.train_batch(iter([(torch.randn(4, 4), torch.randn(4, 2))]))
+        ema.update([engine.module])
+        with emad.Client() as client, client.view("pipeline", min_step=1) as view:
+            assert len(view) == 4
+            for name, own in net.named_parameters():
+                torch.testing.assert_close(view.tensor(name), (before[name] + own) / 2)
+
+
 for stage in (1, 2, 3):
     for seed in (0, 1):  # the second is a rerun under the same name
         check(stage, seed)
@@ -146,4 +165,5 @@ for stage in (1, 2, 3):
     if dist.get_rank() == 0:
         print(f"ZeRO-{stage}", flush=True)
 check_experts(sys.argv[1])
+check_pipeline()
 dist.destroy_process_group()

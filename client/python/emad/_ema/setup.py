@@ -18,6 +18,7 @@ from .._group.copies import Copies, is_replicated, name_on_this_node, replicas_o
 from .._group.shards import Daemon, Plan
 from .._group.split import Split, claim, has_one_name, refusal, split_of
 from .._models.modules import canonical_name, data_parallel_group, default_name
+from .._models.stages import is_deepspeed_stage
 from .._ranks.held import is_flat_shard, is_spread
 from .._ranks.placement import Placement, is_placeable, placement_of
 from .._warn import ModelWarning, warn
@@ -72,6 +73,7 @@ def open_session(source: WeightSource, options: Options, setup: Setup) -> Sessio
     try:
         if isinstance(source, ModuleSource):
             source.stores_infinity = stores_infinity
+            _refuse_single_stage(source, options)
         placement = _placement(source, options, setup, daemon) if isinstance(source, ModuleSource) else None
         split = None if placement is not None else _split(source, setup)
         if isinstance(source, ModuleSource) and (placement is not None or _is_sharded(source, options, split)):
@@ -98,6 +100,16 @@ def open_session(source: WeightSource, options: Options, setup: Setup) -> Sessio
         if clients and options.client is None:
             clients[0].close()
         raise
+
+
+def _refuse_single_stage(source: ModuleSource, options: Options) -> None:
+    """Each stage would take the others for another job that has the name."""
+    is_taken_as_whole = not source.is_pipeline and options.group is None and is_distributed()
+    if is_taken_as_whole and is_deepspeed_stage(source.module) and options.name and has_one_name(options.name):
+        raise ValueError(
+            f"'{options.name}': this rank has only one stage of a DeepSpeed pipeline. Pass [engine.module] as the "
+            "model, also to update(), so that the stages of all ranks make one EMA"
+        )
 
 
 def _placement(source: ModuleSource, options: Options, setup: Setup, daemon: Daemon) -> Placement | None:

@@ -141,6 +141,8 @@ lightning_jobs := share:$(subst $(space),:,$(patsubst %,tests/python/integration
 	callback_resume callbacks_zoo every_in_checkpoints lightning lightning_world))
 newest_jobs := share:$(subst $(space),:,$(patsubst %,tests/python/integrations/test_%.py,checkpoint_files peft trl)) \
 	$(callbacks_jobs) $(classes_jobs) $(stacks_jobs)
+every_jobs := $(foreach k,one_process several_ranks,share:$(resume_matrix):tests/python/integrations/test_callback_resume.py:-k:$(k)) \
+	share:tests/python/integrations/test_examples_auto_every.py:-m:long
 long_integrations_jobs := $(patsubst %,share:%:-m:long, \
 	$(filter-out $(cuda_files),$(shell grep -l 'pytest\.mark\.long\b' tests/python/integrations/test_*.py)))
 lint_jobs := $(patsubst %,lint:%,$(filter-out %/lint.py,$(wildcard tests/lint/*.py)))
@@ -232,6 +234,10 @@ check-long: ## Long tests: the longest tests of the Python package, which `make 
 	$(call run_with_python,long)
 	+@PYTHON=$$(tests/setup.sh frameworks) && export PYTHON && $(inner) tests-run SUITES=long_integrations
 	+@PYTHON=$$(tests/setup.sh frameworks) && export PYTHON && EMAD_TEST_LIGHTNING=pytorch_lightning $(inner) tests-run SUITES=lightning
+check-every: ## Long tests: the resume matrix, both callbacks and the guides' examples, with every="auto" forced to 4 and to 13
+	$(call set_up)
+	+@PYTHON=$$(tests/setup.sh frameworks) && export PYTHON && EMAD_TEST_EVERY=4 $(inner) tests-run SUITES=every
+	+@PYTHON=$$(tests/setup.sh frameworks) && export PYTHON && EMAD_TEST_EVERY=13 $(inner) tests-run SUITES=every
 check-faults: ## Long tests: every allocation of a start fails, every bit of a checkpoint turns, and long walks through deaths
 	$(call set_up)
 	+@$(inner) BUILD=asan build/asan/tests/integration/emad_scarce

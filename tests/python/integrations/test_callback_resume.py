@@ -30,17 +30,17 @@ from conftest import IMPORT_PATH, WAIT_SECONDS
 from lightning_package import ModelCheckpoint, pl
 from lightning_runs import REVALIDATED, ModelParallelStrategy, Net, Sharded
 from ranks import run_ranks
-from resume_cases import Bench, Case, barrier, pairwise, pairwise_by_chance
+from resume_cases import EVERY, Bench, Case, barrier, pairwise, pairwise_by_chance
 from test_transformers import CONFIG, needs_ranks_on_cpus, texts
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments
 
-STEPS, SAVED = 12, 6  # with every=4 the checkpoint is between two copies
+STEPS, SAVED = (54, 27) if EVERY == ("auto",) else (12, 6)  # the checkpoint is between two copies
 SLOW = {"slow": "constant:decay=0.99"}
 AXES = Case(
     ("lightning", "trainer"),
     ("float32", "bfloat16"),
     (1, 2),
-    (1, 4),
+    EVERY,
     ("state", "dcp"),  # the frameworks resume from their checkpoints only
     ("kept", "restarted", "killed", "absent"),
     ("single", "ddp", "fsdp2"),

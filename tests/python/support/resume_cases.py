@@ -8,6 +8,7 @@ import warnings
 from pathlib import Path
 from typing import NamedTuple
 
+import auto_every
 import emad
 import emad.torch
 import torch
@@ -16,13 +17,17 @@ from conftest import WAIT_SECONDS, DaemonProcess, chance
 
 SAVED, ENDED, LAST = 6, 9, 16  # with every=4 the checkpoint lies between two copies
 SCORES = {4: 0.9, 8: 0.5, 12: 0.7}
+EVERY = (1, 4)
+if auto_every.FORCED:  # it is chosen at update 24, and divides none of these steps
+    auto_every.force_for_any_decay(auto_every.FORCED)
+    SAVED, ENDED, LAST, SCORES, EVERY = 30, 45, 83, {4: 0.9, 41: 0.5, 70: 0.7}, ("auto",)
 
 
 class Case(NamedTuple):
     kind: str
     dtype: str
     profiles: int
-    every: int
+    every: object
     way: str
     daemon: str
     topology: str
@@ -50,7 +55,7 @@ AXES = Case(
     ("ModelEMA", "AveragedModel", "ModelEmaV3", "ExponentialMovingAverage", "EMA", "EMAModel"),
     ("float32", "bfloat16"),
     (1, 2),
-    (1, 4),
+    EVERY,
     (
         "state",
         "name",
@@ -330,7 +335,15 @@ def _compare(case, found, expected, categories, texts):
         )  # the script has saved a bfloat16 module, as with the original
         assert categories == [emad.ResumeWarning] * (not is_only_rounded), (case, texts)
         return
-    is_guess = case.way.endswith("name") and case.every > 1  # the daemon has never seen the checkpoint's weights
+    is_guess = case.way.endswith("name") and case.every != 1  # the daemon has never seen the checkpoint's weights
+    if case.every == "auto" and case.way != "state":  # it may be chosen again, so that further steps are copied
+        may_warn = is_guess or not case.is_complete
+        assert categories in ([emad.ResumeWarning] * is_guess, [emad.ResumeWarning] * may_warn), (case, texts)
+        for (step, _, values), (wanted_step, _, wanted) in zip(profiles.values(), expected[0].values()):
+            assert step == wanted_step, case
+            torch.testing.assert_close(values, wanted, rtol=0, atol=0.05)
+        assert [value for _, value in scores] == list(SCORES.values())[case.daemon == "absent" :], case
+        return
     assert categories == [emad.ResumeWarning] * is_guess, (case, texts)
     assert profiles == expected[0], case
     if case.daemon == "absent":

@@ -3,10 +3,13 @@
  */
 #include "client/connection/client.h"
 #include "client/connection/error.h"
+#include "client/connection/nodes.h"
 #include "proto/util/score_name.h"
 
+#include <errno.h>
 #include <inttypes.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 
 enum emad_score_order emad_score_order_guess(const char *name)
@@ -37,39 +40,98 @@ static void request_fill(struct request *request, const struct emad_score *score
 		request_set(request, lower, score->order == EMAD_SCORE_LOWER);
 }
 
+/* A score, and where its results go. */
+struct scoring {
+	const char *model;
+	const struct emad_score *score;
+	int timeout_ms;
+	struct emad_scored *ret_scored;
+	char *name;
+	size_t capacity;
+};
+
+static int score_request(struct emad_client *client, const struct scoring *scoring, struct reason *reason)
+{
+	struct request request = {.operation = OP_SCORE};
+	struct emad_scored *scored = scoring->ret_scored;
+	const int wanted_ms = client_timeout(client, scoring->timeout_ms);
+	struct client_answer answer;
+	int code;
+
+	request_set(&request, model, text_of(scoring->model));
+	request_set(&request, timeout_ms, (uint64_t)wanted_ms);
+	request_set(&request, client, client->id);
+	request_fill(&request, scoring->score);
+	code = client_ask(client, &request, client_deadline(wanted_ms), &answer, reason);
+	if (code)
+		return code;
+	if (scored) {
+		*scored = (struct emad_scored){.is_best = answer.reply.present & REPLY_HAS(best) && answer.reply.best};
+		if (answer.reply.present & REPLY_HAS(warning))
+			client_text_copy(answer.reply.warning, scored->warning, sizeof(scored->warning));
+	}
+	if (scoring->capacity > 0 && answer.reply.present & REPLY_HAS(model))
+		client_text_copy(answer.reply.model, scoring->name, scoring->capacity);
+	else if (scoring->capacity > 0) /* An older daemon does not say it. */
+		snprintf(scoring->name, scoring->capacity, "%s@%" PRIu64, scoring->model, scoring->score->step);
+	client_answer_finish(&answer);
+	return 0;
+}
+
+/* context: a scoring whose ret_scored has an element for each daemon. */
+static int node_score_request(struct emad_client *node, uint32_t index, void *context, struct reason *reason)
+{
+	struct scoring scoring = *(const struct scoring *)context;
+	struct emad_score by_step = *scoring.score;
+
+	scoring.ret_scored += index;
+	/* Each daemon has its own numbers for a version, and a view has those of the first. */
+	if (index > 0) {
+		by_step.version = by_step.published_us = by_step.average_id = 0;
+		scoring.score = &by_step;
+		scoring.capacity = 0;
+	}
+	return score_request(node, &scoring, reason);
+}
+
+static int nodes_score_request(struct emad_client *client, struct scoring scoring, struct reason *reason)
+{
+	struct emad_scored *ret_scored = scoring.ret_scored, *results = calloc(client->node_count, sizeof(*results));
+	/* Only the first daemon can tell whether the version was rolled back, so a value waits for its answer. */
+	const bool is_first_alone = scoring.score->name != NULL;
+	int code = results ? 0 : -ENOMEM;
+
+	scoring.ret_scored = results;
+	if (code == 0 && is_first_alone)
+		code = node_score_request(client->nodes[0], 0, &scoring, reason);
+	if (code == 0)
+		code = nodes_ask(client, is_first_alone ? 1 : 0, node_score_request, &scoring, reason);
+	for (uint32_t i = 1; i < client->node_count && code == 0; i++) {
+		/* A node that has joined later lacks the earlier scores. */
+		results->is_best = results->is_best && results[i].is_best;
+		if (!results->warning[0])
+			memcpy(results->warning, results[i].warning, sizeof(results->warning));
+	}
+	if (code == 0 && ret_scored)
+		*ret_scored = *results;
+	free(results);
+	return code;
+}
+
 int emad_score_keep(struct emad_client *client, const char *model, const struct emad_score *score, int timeout_ms,
                     struct emad_scored *ret_scored, char *name, size_t capacity)
 {
-	struct request request = {.operation = OP_SCORE};
+	const struct scoring scoring = {model, score, timeout_ms, ret_scored, name, capacity};
 	struct reason reason = {.text = ""};
-	struct client_answer answer;
-	int code = client_check(client, &reason), wanted_ms;
+	int code = client_check(client, &reason);
 
 	if (code == 0)
 		code = score ? client_model_check(model, &reason) : reason_set(&reason, STATUS_EARGUMENT, "score is NULL");
 	if (code == 0 && score->name)
 		code = score_name_check(score->name, strlen(score->name), &reason);
-	if (code)
-		return error_report(code, &reason);
-	wanted_ms = client_timeout(client, timeout_ms);
-	request_set(&request, model, text_of(model));
-	request_set(&request, timeout_ms, (uint64_t)wanted_ms);
-	request_set(&request, client, client->id);
-	request_fill(&request, score);
-	code = client_ask(client, &request, client_deadline(wanted_ms), &answer, &reason);
-	if (code)
-		return error_report(code, &reason);
-	if (ret_scored) {
-		*ret_scored = (struct emad_scored){.is_best = answer.reply.present & REPLY_HAS(best) && answer.reply.best};
-		if (answer.reply.present & REPLY_HAS(warning))
-			client_text_copy(answer.reply.warning, ret_scored->warning, sizeof(ret_scored->warning));
-	}
-	if (capacity > 0 && answer.reply.present & REPLY_HAS(model))
-		client_text_copy(answer.reply.model, name, capacity);
-	else if (capacity > 0) /* An older daemon does not say it. */
-		snprintf(name, capacity, "%s@%" PRIu64, model, score->step);
-	client_answer_finish(&answer);
-	return error_report(0, &reason);
+	if (code == 0)
+		code = client->node_count > 0 ? nodes_score_request(client, scoring, &reason) : score_request(client, &scoring, &reason);
+	return error_report(code, &reason);
 }
 
 int emad_score(struct emad_client *client, const char *model, const struct emad_score *score, int timeout_ms,

@@ -4,6 +4,7 @@
 #include "client/connection/client.h"
 
 #include "client/connection/attach.h"
+#include "client/connection/nodes.h"
 #include "client/connection/patience.h"
 #include "client/connection/wait.h"
 #include "proto/util/name.h"
@@ -163,6 +164,8 @@ int client_exchange_on(struct emad_client *client, int connection, const struct 
 	struct patience patience;
 	int code;
 
+	if (client_joins(client))
+		return nodes_refuse(client, reason);
 	patience_begin(&patience, client, message->request, deadline_ms);
 	sent.request = &patience.request;
 	do {
@@ -248,6 +251,8 @@ int client_attach_open(struct emad_client *client, int64_t deadline_ms, int *ret
 {
 	int code;
 
+	if (client_joins(client))
+		return nodes_refuse(client, reason);
 	if (!client->address->attach_path)
 		return reason_set(reason, STATUS_EARGUMENT,
 		                  "%s: memory can be shared only with a daemon on this host, by an ipc:// url", client->address->url);

@@ -5,6 +5,9 @@
 
 #include "client/connection/error.h"
 #include "client/connection/gather.h"
+#include "client/connection/nodes.h"
+#include "client/connection/own_daemon.h"
+#include "client/connection/url.h"
 #include "client/connection/wait.h"
 
 #include <errno.h>
@@ -31,6 +34,10 @@ static void client_destroy(struct emad_client *client)
 {
 	if (!client)
 		return;
+	for (uint32_t i = 0; i < client->node_count; i++)
+		client_destroy(client->nodes[i]);
+	free(client->nodes);
+	free(client->directory);
 	link_close(client->link);
 	credentials_finish(&client->credentials);
 	pthread_mutex_destroy(&client->work_lock);
@@ -81,12 +88,10 @@ static int client_connect(struct emad_client *client, const struct emad_client_o
 	return link_open(&link, &client->link, reason);
 }
 
-static int client_open(const char *url, int timeout_ms, const struct emad_client_options *options,
-                       struct emad_client **ret_client, struct reason *reason)
+/* Makes a client that is not connected. The caller destroys it, also after a failure. */
+static int client_create(int timeout_ms, struct emad_client **ret_client, struct reason *reason)
 {
-	struct emad_client *client = calloc(1, sizeof(*client));
-	int64_t deadline_ms;
-	int code;
+	struct emad_client *client = *ret_client = calloc(1, sizeof(*client));
 
 	if (!client)
 		return -ENOMEM;
@@ -96,29 +101,76 @@ static int client_open(const char *url, int timeout_ms, const struct emad_client
 	client->timeout_ms = timeout_ms < 0 ? TIMEOUT_DEFAULT_MS : timeout_ms;
 	client->header_bytes_max = MESSAGE_HEADER_BYTES_MAX;
 	client->body_bytes_max = MESSAGE_BODY_BYTES_MAX;
-	while (client->id == 0) {
-		if (getrandom(&client->id, sizeof(client->id), 0) != sizeof(client->id) && errno != EINTR) {
-			code = reason_set(reason, -errno, "cannot get random numbers: %s", strerrordesc_np(errno));
-			goto fail;
-		}
-	}
-	code = address_find(client, url, options, reason);
-	if (code)
-		goto fail;
-	deadline_ms = client_deadline(client->timeout_ms);
-	code = client_connect(client, options, reason);
-	if (code)
-		goto fail;
-	code = link_wait(client->link, deadline_ms, reason);
-	if (code)
-		goto fail;
-	code = client_hello(client, deadline_ms, NULL, reason);
-	if (code)
-		goto fail;
-	*ret_client = client;
+	while (client->id == 0)
+		if (getrandom(&client->id, sizeof(client->id), 0) != sizeof(client->id) && errno != EINTR)
+			return reason_set(reason, -errno, "cannot get random numbers: %s", strerrordesc_np(errno));
 	return 0;
-fail:
-	client_destroy(client);
+}
+
+static int daemon_connect(struct emad_client *client, const char *url, const struct emad_client_options *options,
+                          struct reason *reason)
+{
+	int code = address_find(client, url, options, reason);
+	const int64_t deadline_ms = client_deadline(client->timeout_ms);
+
+	if (code == 0)
+		code = client_connect(client, options, reason);
+	if (code == 0)
+		code = link_wait(client->link, deadline_ms, reason);
+	return code ? code : client_hello(client, deadline_ms, NULL, reason);
+}
+
+static int node_connect(struct emad_client *client, char *url, const struct emad_client_options *options, struct reason *reason)
+{
+	struct emad_client **node = &client->nodes[client->node_count++];
+	int code = url ? client_create(client->is_patient ? -1 : client->timeout_ms, node, reason) : -ENOMEM;
+
+	if (code == 0 && !url[0])
+		code = reason_set(reason, STATUS_EARGUMENT, "the list of daemons begins with a comma");
+	if (code == 0)
+		code = daemon_connect(*node, url, options, reason);
+	free(url);
+	return code;
+}
+
+/* url: a list, or names state directories. */
+static int nodes_connect(struct emad_client *client, const char *url, const struct emad_client_options *options,
+                         struct reason *reason)
+{
+	struct client_address *address = client->address = calloc(1, sizeof(*address));
+	int code = 0;
+
+	if (!address || !(address->url = strdup(url)))
+		return -ENOMEM;
+	if (url_directory(url))
+		return (client->directory = strdup(url_directory(url))) ? 0 : -ENOMEM;
+	client->nodes = calloc(strlen(url), sizeof(*client->nodes));
+	if (!client->nodes)
+		return -ENOMEM;
+	while (*url && code == 0) {
+		const size_t bytes = url_first_bytes(url);
+
+		code = node_connect(client, strndup(url, bytes), options, reason);
+		url += bytes + strspn(url + bytes, ", ");
+	}
+	return code;
+}
+
+static int client_open(const char *url, int timeout_ms, const struct emad_client_options *options,
+                       struct emad_client **ret_client, struct reason *reason)
+{
+	const char *named = daemon_url_named(url);
+	struct emad_client *client;
+	int code = client_create(timeout_ms, &client, reason);
+
+	if (code == 0 && named && (url_directory(named) || named[url_first_bytes(named)]))
+		code = nodes_connect(client, named, options, reason);
+	else if (code == 0)
+		code = daemon_connect(client, url, options, reason);
+	if (code)
+		client_destroy(client);
+	else
+		*ret_client = client;
 	return code;
 }
 
@@ -221,6 +273,24 @@ int client_hello(struct emad_client *client, int64_t deadline_ms, struct emad_da
 	return code;
 }
 
+/* A restart of any daemon changes the instance. */
+static int nodes_hello(struct emad_client *client, int64_t deadline_ms, struct emad_daemon *ret_daemon, struct reason *reason)
+{
+	struct emad_daemon daemon;
+	uint64_t instance = 0;
+
+	for (uint32_t i = client->node_count; i-- > 0;) {
+		const int code = client_hello(client->nodes[i], deadline_ms, &daemon, reason);
+
+		if (code)
+			return code;
+		instance += daemon.instance;
+	}
+	daemon.instance = instance;
+	*ret_daemon = daemon;
+	return 0;
+}
+
 int emad_hello(struct emad_client *client, int timeout_ms, struct emad_daemon *ret_daemon)
 {
 	struct reason reason = {.text = ""};
@@ -229,7 +299,8 @@ int emad_hello(struct emad_client *client, int timeout_ms, struct emad_daemon *r
 	if (code == 0 && !ret_daemon)
 		code = reason_set(&reason, STATUS_EARGUMENT, "ret_daemon is NULL");
 	if (code == 0)
-		code = client_hello(client, client_deadline(client_timeout(client, timeout_ms)), ret_daemon, &reason);
+		code = (client->node_count > 0 ? nodes_hello : client_hello)(client, client_deadline(client_timeout(client, timeout_ms)),
+		                                                             ret_daemon, &reason);
 	return error_report(code, &reason);
 }
 
@@ -282,6 +353,17 @@ int emad_list_json(struct emad_client *client, int timeout_ms, char **ret_json)
 	return error_report(code, &reason);
 }
 
+int client_model_json(struct emad_client *client, struct request *request, const char *model, int timeout_ms, char **ret_json,
+                      struct reason *reason)
+{
+	const int code = client_model_check(model, reason);
+
+	if (code)
+		return code;
+	request_set(request, model, text_of(model));
+	return client_json(client, request, timeout_ms, ret_json, reason);
+}
+
 static int model_json(struct emad_client *client, struct request *request, const char *model, int timeout_ms,
                       char **ret_json)
 {
@@ -289,28 +371,8 @@ static int model_json(struct emad_client *client, struct request *request, const
 	int code = client_check(client, &reason);
 
 	if (code == 0)
-		code = client_model_check(model, &reason);
-	if (code == 0) {
-		request_set(request, model, text_of(model));
-		code = client_json(client, request, timeout_ms, ret_json, &reason);
-	}
+		code = client_model_json(client, request, model, timeout_ms, ret_json, &reason);
 	return error_report(code, &reason);
-}
-
-int emad_show_json(struct emad_client *client, const char *model, int timeout_ms, char **ret_json)
-{
-	struct request request = {.operation = OP_SHOW};
-
-	return model_json(client, &request, model, timeout_ms, ret_json);
-}
-
-int emad_scores_json(struct emad_client *client, const char *model, int timeout_ms, char **ret_json)
-{
-	struct request request = {.operation = OP_SHOW};
-
-	/* An older daemon ignores the field, and answers with everything. */
-	request_set(&request, scores_only, true);
-	return model_json(client, &request, model, timeout_ms, ret_json);
 }
 
 int emad_history_json(struct emad_client *client, const char *model, int timeout_ms, char **ret_json)
@@ -331,7 +393,8 @@ int emad_runs_json(struct emad_client *client, const char *model, int timeout_ms
 	request_set(&request, takes_file, true);
 	if (client)
 		request_set(&request, timeout_ms, (uint64_t)client_timeout(client, timeout_ms));
-	return model_json(client, &request, model, timeout_ms, ret_json);
+	/* The other daemons of a list are asked for their shards of an archived run when it is read. */
+	return model_json(client_first_node(client), &request, model, timeout_ms, ret_json);
 }
 
 static int client_remove(struct emad_client *client, const char *model, int timeout_ms, uint64_t *ret_freed_bytes,

@@ -19,7 +19,10 @@
 
 struct emad_client {
 	pid_t pid;         /* the process that opened it; no other may use it */
-	struct link *link; /* owned */
+	struct link *link; /* owned; NULL for a client of several nodes (nodes.h), which has one of the next two */
+	struct emad_client **nodes; /* owned, as is each; of a list of urls */
+	char *directory;            /* owned; of a url "dir://" */
+	uint32_t node_count;
 	struct client_address *_Atomic address; /* owned */
 	bool is_found;     /* the user has not named the url */
 	struct credentials credentials;
@@ -38,7 +41,7 @@ struct emad_client {
 
 	_Atomic uint64_t sequence; /* of the latest mutating request */
 	_Atomic uint64_t call_count;
-	_Atomic int trainer_count; /* each keeps the client until it calls emad_client_close too */
+	_Atomic int trainer_count; /* and joined views; each keeps the client until it calls emad_client_close too */
 
 	pthread_mutex_t work_lock;
 	struct emad_work work; /* guarded by work_lock; the daemon's latest progress report */
@@ -123,6 +126,10 @@ int client_ask_with(struct emad_client *client, const struct request *request, c
 /* As client_ask_with, for a request without a body. */
 int client_ask(struct emad_client *client, const struct request *request, int64_t deadline_ms,
                struct client_answer *ret_answer, struct reason *reason);
+
+/* Sends a request about a model whose answer is JSON. The caller frees *ret_json. */
+int client_model_json(struct emad_client *client, struct request *request, const char *model, int timeout_ms, char **ret_json,
+                      struct reason *reason);
 
 /* The status of an encoded answer. */
 int client_greeted(const uint8_t *bytes, size_t count, struct reason *reason);

@@ -44,6 +44,8 @@ void client_be_patient(struct emad_client *client, int timeout_ms)
 {
 	client->timeout_ms = timeout_ms;
 	client->is_patient = true;
+	for (uint32_t i = 0; i < client->node_count; i++)
+		client_be_patient(client->nodes[i], timeout_ms);
 }
 
 static void timeout_set(struct request *request, int timeout_ms)

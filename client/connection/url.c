@@ -57,3 +57,30 @@ char *url_complete(const char *given, const char *authority)
 	free(copy);
 	return url;
 }
+
+const char *url_directory(const char *url)
+{
+	return strncmp(url, "dir://", strlen("dir://")) == 0 ? url + strlen("dir://") : NULL;
+}
+
+/* Whether a url can end after so many bytes: with a port, or with the name that every daemon's socket has. */
+static bool is_complete(const char *url, size_t bytes)
+{
+	char text[256];
+
+	if (bytes >= strlen(".sock") && memcmp(url + bytes - strlen(".sock"), ".sock", strlen(".sock")) == 0)
+		return true;
+	snprintf(text, sizeof(text), "%.*s", (int)bytes, url);
+	return is_address(text) || strcasestr(text, "tcp://");
+}
+
+size_t url_first_bytes(const char *urls)
+{
+	for (const char *comma = strchr(urls, ','); comma; comma = strchr(comma + 1, ',')) {
+		const bool has_scheme = strncmp(comma + 1 + strcspn(comma + 1, ":/,"), "://", strlen("://")) == 0;
+
+		if (has_scheme || is_complete(urls, (size_t)(comma - urls)))
+			return (size_t)(comma - urls);
+	}
+	return strlen(urls);
+}

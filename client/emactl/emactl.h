@@ -42,6 +42,7 @@ enum { EMACTL_PATIENCE_MS = 10000 };
 
 struct emactl {
 	const char *url; /* borrowed from argv; NULL: the library's default */
+	const char *directory; /* borrowed; state directories that are read instead of a daemon; NULL: none */
 	int connect_ms;  /* how long to wait for the daemon to be there */
 	int timeout_ms;  /* how long to wait for an answer; -1: until EMACTL_PATIENCE_MS pass without progress */
 	bool is_timeout_given; /* --timeout was given */
@@ -114,6 +115,8 @@ void output_note(const struct emactl *emactl, const char *format, ...) __attribu
 
 /* As output_note, but with --json it prints a line of JSON: for what a program's answer has no place for. */
 void output_warning(const struct emactl *emactl, const char *format, ...) __attribute__((format(printf, 2, 3)));
+/* Prints the library's warnings, of which each line has one, as output_warning does. */
+void output_warnings(const struct emactl *emactl, const char *lines);
 
 /* Whether standard output still reaches its reader. Long listings stop if it does not. */
 bool output_is_broken(void);

@@ -33,6 +33,7 @@ static const uint64_t ABSENT = UINT64_MAX; /* the offset of a tensor in a shard 
 struct input {
 	struct input_file source;
 	bool is_open;
+	struct joined_files *joined; /* owned; instead of source, for a snapshot of several nodes */
 	uint64_t data_offset;
 	uint64_t *offsets; /* owned; where each entry of the newest file begins in this one, after data_offset; NULL: as in the newest */
 };
@@ -134,18 +135,35 @@ static int input_compare(struct blender *blender, uint32_t index, const struct s
 	return 0;
 }
 
+/* The shards of all inputs together count for the limit on open files, and inputs of one layout share their plan. */
+static int shards_open(struct blender *blender, uint32_t index, uint32_t open_count, struct safetensors **ret_contents,
+                       struct reason *reason)
+{
+	const struct shard_files *shards = blender->blend->inputs[index].shards;
+	struct input *input = &blender->inputs[index];
+	const int code = joined_files_open(shards, index < open_count / shards->count, NULL, &input->joined, ret_contents, reason);
+
+	if (code == 0 && index > 0 && input[-1].joined)
+		joined_files_share(input->joined, input[-1].joined);
+	return code;
+}
+
 static int input_open(struct blender *blender, uint32_t index, struct reason *reason)
 {
 	const struct blend *blend = blender->blend;
 	const uint32_t open_count = blend->open_count ? blend->open_count : BLEND_OPEN_COUNT;
 	struct input *input = &blender->inputs[index];
 	struct safetensors *contents;
-	int code = input_file_open(blend->inputs[index].path, index < open_count, &input->source, reason);
+	int code;
 
-	if (code)
-		return code;
-	input->is_open = true;
-	code = input_file_header(&input->source, &contents, reason);
+	if (blend->inputs[index].shards && blend->inputs[index].shards->count > 0) {
+		code = shards_open(blender, index, open_count, &contents, reason);
+	} else {
+		code = input_file_open(blend->inputs[index].path, index < open_count, &input->source, reason);
+		input->is_open = code == 0;
+		if (code == 0)
+			code = input_file_header(&input->source, &contents, reason);
+	}
 	if (code)
 		return code;
 	input->data_offset = contents->data_offset;
@@ -175,6 +193,9 @@ static int inputs_open(struct blender *blender, struct reason *reason)
 static int entry_read(struct blender *blender, uint32_t input, uint32_t entry, uint64_t offset, void *bytes,
                       size_t byte_count, struct reason *reason)
 {
+	if (blender->inputs[input].joined)
+		return joined_files_read(blender->inputs[input].joined, entry_offset(blender, input, entry) + offset, bytes,
+		                         byte_count, reason);
 	return input_file_read(&blender->inputs[input].source,
 	                       blender->inputs[input].data_offset + entry_offset(blender, input, entry) + offset, bytes,
 	                       byte_count, reason);
@@ -293,7 +314,8 @@ static int chunk_read(struct blender *blender, uint32_t input, const struct run 
 
 	if (code)
 		return code;
-	input_file_prefetch(&blender->inputs[input].source, first + (begin + count) * element_bytes, count * element_bytes);
+	if (blender->inputs[input].is_open)
+		input_file_prefetch(&blender->inputs[input].source, first + (begin + count) * element_bytes, count * element_bytes);
 	blender->done_bytes += count * element_bytes;
 	return progress_tell(blender, reason);
 }
@@ -479,6 +501,7 @@ static void blender_finish(struct blender *blender)
 	for (uint32_t i = 0; blender->inputs && i < blender->blend->input_count; i++) {
 		if (blender->inputs[i].is_open)
 			input_file_close(&blender->inputs[i].source);
+		joined_files_close(blender->inputs[i].joined);
 		free(blender->inputs[i].offsets);
 	}
 	free(blender->inputs);

@@ -11,6 +11,7 @@
 #include <stdint.h>
 
 #include "client/emad.h"
+#include "client/files/joined_files.h"
 #include "proto/format/safetensors.h"
 #include "proto/tensor/dtype.h"
 #include "proto/wire/status.h"
@@ -20,6 +21,7 @@ enum { BLEND_OPEN_COUNT = 64 }; /* how many files are open at a time, unless tol
 struct blend_input {
 	const char *path;
 	double weight; /* 0: only the file's header is read */
+	const struct shard_files *shards; /* if there are any, they are joined, and `path` is the first; may be NULL */
 };
 
 struct blend {

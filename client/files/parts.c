@@ -25,6 +25,7 @@ static void part_finish(struct part *part)
 	free(part->profile);
 	free(part->schedule);
 	free(part->updates);
+	shard_files_finish(&part->shards);
 }
 
 void parts_finish(struct parts *parts)
@@ -80,7 +81,9 @@ static int part_fill(struct part *part, const struct safetensors *contents)
 {
 	const char *step = safetensors_metadata_get(contents, "emad.step");
 	int code = value_copy(contents, "emad.model", &part->model);
+	struct shard shard;
 
+	part->is_shard = shard_init(&shard, part->path, contents, NULL) != 0 || shard.mark.node_count > 1;
 	if (code == 0)
 		code = value_copy(contents, "emad.profile", &part->profile);
 	if (code == 0)
@@ -140,7 +143,7 @@ int parts_add(struct parts *parts, const char *path, struct reason *reason)
 }
 
 /* "ema.old-1790000000": what the daemon has moved aside is of another training. */
-static bool is_aside(const char *name)
+bool parts_is_aside(const char *name)
 {
 	const char *old = strstr(name, ".old-");
 
@@ -159,7 +162,7 @@ static int name_add(struct parts *parts, const char *directory, const char *name
 		return -ENOMEM;
 	if (stat(path, &facts) < 0)
 		code = -errno;
-	else if (S_ISDIR(facts.st_mode) && !is_inner && !is_aside(name))
+	else if (S_ISDIR(facts.st_mode) && !is_inner && !parts_is_aside(name))
 		code = directory_add(parts, path, true, reason);
 	else if (S_ISREG(facts.st_mode) && name_ends(name, SUFFIX))
 		code = parts_add(parts, path, reason);

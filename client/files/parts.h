@@ -6,6 +6,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 
+#include "client/files/joined_files.h"
 #include "proto/wire/status.h"
 
 struct part {
@@ -14,6 +15,8 @@ struct part {
 	char *profile;
 	char *schedule;
 	char *updates;
+	bool is_shard;             /* the file has only one node's part of the model */
+	struct shard_files shards; /* owned; the files of all nodes, of which `path` is the first; else empty */
 	bool has_step;
 	uint64_t step;
 	uint64_t break_step; /* posthoc_history_break */
@@ -25,6 +28,7 @@ struct part {
 struct parts {
 	uint32_t count, capacity;
 	struct part *items; /* owned */
+	struct warnings warnings; /* about how they were chosen */
 };
 
 /* Adds a safetensors file. STATUS_ECORRUPT, STATUS_ELIMIT, -ENOMEM, -errno. reason is needed here and below. */
@@ -35,6 +39,9 @@ int parts_add(struct parts *parts, const char *path, struct reason *reason);
  * the daemon has moved aside (PROFILE.old-TIME), and what is removed meanwhile.
  */
 int parts_add_directory(struct parts *parts, const char *path, struct reason *reason);
+
+/* Whether a directory of snapshots is one that the daemon has moved aside. */
+bool parts_is_aside(const char *name);
 
 /* Removes the parts that is_kept does not want, from index `from` on. */
 void parts_filter(struct parts *parts, uint32_t from, bool (*is_kept)(const struct part *part, const void *context),

@@ -4,14 +4,15 @@
  * A file that the caller named must fit. From a directory only the files that fit are taken, because a model's directory also has
  * what its other profiles left.
  */
-#include "client/emad.h"
+#include "client/files/posthoc.h"
 
 #include "client/connection/error.h"
 #include "client/files/input_file.h"
-#include "client/files/parts.h"
 #include "client/files/posthoc_weights.h"
+#include "client/files/stored_run.h"
 #include "client/files/sum.h"
 #include "proto/schedule/schedule.h"
+#include "proto/util/name.h"
 #include "proto/wire/limits.h"
 
 #include <errno.h>
@@ -63,7 +64,10 @@ static int path_add(struct parts *parts, const char *path, const char *model, st
 		code = parts_add(parts, path, reason);
 		return code ? code : part_check(&parts->items[before], model, &parts->items[before].exponent, reason);
 	}
-	code = parts_add_directory(parts, path, reason);
+	if (model && model_name_check(model, strlen(model), NULL) == 0 && stored_run_exists(path, model))
+		code = stored_snapshots_add(parts, path, model, reason);
+	else
+		code = parts_add_directory(parts, path, reason);
 	if (code)
 		return code;
 	parts_filter(parts, before, part_is_usable, model);
@@ -96,6 +100,10 @@ static int parts_collect(struct parts *parts, const char *const *paths, size_t p
 		struct part *part = &parts->items[i];
 
 		code = part_check(part, parts->items[0].model, &part->exponent, reason);
+		if (code == 0 && part->is_shard && part->shards.count == 0)
+			code = reason_set(reason, STATUS_EMANIFEST,
+			                  "%s has only one node's shard of the model: name the model and the parent of all "
+			                  "nodes' state directories, as with --from", input_file_name(part->path));
 	}
 	if (code)
 		return code;
@@ -167,8 +175,8 @@ static int parts_weigh(struct parts *parts, const struct posthoc_point *target, 
 	return code;
 }
 
-static int posthoc_make(struct parts *parts, const char *output, const struct emad_posthoc_options *options,
-                        struct emad_sum **ret_sum, struct reason *reason)
+int posthoc_make(struct parts *parts, const char *output, const struct emad_posthoc_options *options,
+                 struct emad_sum **ret_sum, struct reason *reason)
 {
 	const uint64_t step = options->step ? options->step : parts->items[parts->count - 1].step;
 	const struct posthoc_point target = {.exponent = schedule_power_exponent(options->std), .step = step};
@@ -223,15 +231,21 @@ static int options_check(const char *const *paths, size_t path_count, const stru
 	return sum_request_check(&request, reason);
 }
 
+int posthoc_collect(struct parts *parts, const char *const *paths, size_t path_count,
+                    const struct emad_posthoc_options *options, struct reason *reason)
+{
+	const int code = options_check(paths, path_count, options, reason);
+
+	return code ? code : parts_collect(parts, paths, path_count, options->model, reason);
+}
+
 int emad_posthoc(const char *const *paths, size_t path_count, const char *output,
                  const struct emad_posthoc_options *options, struct emad_sum **ret_sum)
 {
 	struct reason reason = {.text = ""};
 	struct parts parts = {0};
-	int code = options_check(paths, path_count, options, &reason);
+	int code = posthoc_collect(&parts, paths, path_count, options, &reason);
 
-	if (code == 0)
-		code = parts_collect(&parts, paths, path_count, options->model, &reason);
 	if (code == 0)
 		code = posthoc_make(&parts, output, options, ret_sum, &reason);
 	parts_finish(&parts);

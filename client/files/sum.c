@@ -20,7 +20,7 @@ enum { NUMBER_BYTES = 48, PAIR_COUNT_MAX = 8 };
 struct sum {
 	struct emad_sum public;
 	struct emad_sum_part *parts; /* owned, with their strings */
-	struct reason warning;
+	struct warnings warning;
 };
 
 static int dtype_choose(const char *name, enum dtype *ret_dtype, struct reason *reason)
@@ -78,7 +78,7 @@ static int sum_write(const struct sum_request *request, const char *output, uint
 	if (!inputs)
 		return -ENOMEM;
 	for (uint32_t i = 0; i < parts->count; i++) {
-		inputs[i] = (struct blend_input){.path = parts->items[i].path, .weight = parts->items[i].weight};
+		inputs[i] = (struct blend_input){.path = parts->items[i].path, .shards = &parts->items[i].shards, .weight = parts->items[i].weight};
 		used_count += inputs[i].weight != 0;
 	}
 	snprintf(step, sizeof(step), "%" PRIu64, newest->step);
@@ -120,7 +120,7 @@ const char *emad_sum_warning(const struct emad_sum *sum)
 	return ((const struct sum *)sum)->warning.text;
 }
 
-static void break_warn(const struct parts *parts, struct reason *warning)
+static void break_warn(const struct parts *parts, struct warnings *warning)
 {
 	uint64_t step = UINT64_MAX;
 
@@ -128,7 +128,7 @@ static void break_warn(const struct parts *parts, struct reason *warning)
 		if (parts->items[i].break_step != 0 && parts->items[i].break_step < step)
 			step = parts->items[i].break_step;
 	if (step != UINT64_MAX)
-		reason_set(warning, 0,
+		warnings_add(warning,
 		           "the post-hoc EMAs did not continue from step %" PRIu64 ": the run went on from there without their "
 		           "values. The result may be further from the requested EMA than its error says, most of all soon "
 		           "after that step. To avoid this, save the EMA's whole state_dict() in checkpoints",
@@ -149,6 +149,7 @@ static int report_make(const struct sum_request *request, struct emad_sum **ret_
 	sum->public.part_count = parts->count;
 	sum->public.step = parts->items[request->newest].step;
 	sum->public.error = isnan(request->error) ? 0 : request->error;
+	sum->warning = parts->warnings;
 	if (!isnan(request->error))
 		break_warn(parts, &sum->warning);
 	for (uint32_t i = 0; i < parts->count; i++) {

@@ -9,11 +9,11 @@
 
 #include "client/connection/error.h"
 #include "client/files/input_file.h"
+#include "client/files/posthoc.h"
 #include "client/files/posthoc_weights.h"
 #include "client/files/sum.h"
 #include "client/files/tune_journal.h"
 #include "client/files/tune_search.h"
-#include "proto/format/json_read.h"
 #include "proto/util/name.h"
 #include "proto/util/number.h"
 #include "proto/wire/layout.h"
@@ -36,7 +36,7 @@ static const double STD_MIN = 0.01, STD_MAX = 0.28;
 
 struct emad_tune {
 	struct emad_sum *snapshots;          /* owned; those at the start, so that a running training does not change the search */
-	const char **paths;                  /* owned; points into snapshots */
+	struct parts parts;                  /* their files */
 	struct emad_posthoc_options posthoc; /* its dtype is `dtype` */
 	char *dtype;                         /* owned */
 	struct tune_search search;
@@ -52,16 +52,17 @@ struct emad_tune {
 };
 
 /* Writes the EMA of a length to `output` (NULL: nowhere), and describes it as a trial without a value. */
-static int trial_make(const struct emad_tune *tune, double std, const char *output, struct emad_trial *ret_trial)
+static int trial_make(struct emad_tune *tune, double std, const char *output, struct emad_trial *ret_trial)
 {
 	struct emad_posthoc_options options = tune->posthoc;
+	struct reason reason = {""};
 	struct emad_sum *sum;
 	int code;
 
 	options.std = std;
-	code = emad_posthoc(tune->paths, tune->snapshots->part_count, output, &options, &sum);
+	code = posthoc_make(&tune->parts, output, &options, &sum, &reason);
 	if (code)
-		return code;
+		return error_report(code, &reason);
 	*ret_trial = (struct emad_trial){.std = std, .decay = tune_search_decay(std, sum->step), .error = sum->error, .value = (double)NAN};
 	emad_sum_free(sum);
 	return 0;
@@ -85,52 +86,15 @@ static int search_init(struct tune_search *search, const struct emad_tune_option
 	return 0;
 }
 
-/* Moves the reader to the value of a member of the object that comes next. False: there is none. */
-static bool member_find(struct json_read *reader, const char *key)
-{
-	struct reason ignored;
-	char word[16];
-
-	if (!json_read_take(reader, '{'))
-		return false;
-	while (json_read_word(reader, word, sizeof(word), &ignored) == 0 && json_read_take(reader, ':')) {
-		if (strcmp(word, key) == 0)
-			return true;
-		if (json_read_skip(reader, &ignored) || !json_read_take(reader, ','))
-			break;
-	}
-	return false;
-}
-
-/* Rejects the snapshot of a node that averages only a shard, because no evaluation could load the candidates. */
-static int shard_check(const char *attributes, struct reason *reason)
-{
-	struct json_read reader = {.begin = attributes, .at = attributes, .end = attributes + strlen(attributes)};
-	struct reason ignored;
-	uint64_t node_count;
-
-	if (member_find(&reader, "emad.nodes") && member_find(&reader, "nodes") &&
-	    json_read_number(&reader, &node_count, &ignored) == 0 && node_count > 1)
-		return reason_set(reason, STATUS_EMANIFEST,
-				  "these snapshots have only one of the model's %" PRIu64
-				  " shards: tune does not support a model "
-				  "that is sharded over several daemons",
-				  node_count);
-	return 0;
-}
-
 /* Takes what the search needs from the metadata of the newest snapshot. */
 static int metadata_read(struct emad_tune *tune, struct reason *reason)
 {
 	struct safetensors *contents = NULL;
 	struct input_file file;
-	int code = input_file_begin_reading(tune->paths[tune->snapshots->part_count - 1], &file, &contents, reason);
-	const char *attributes = code ? NULL : safetensors_metadata_get(contents, "emad.attributes");
+	int code = input_file_begin_reading(tune->parts.items[tune->parts.count - 1].path, &file, &contents, reason);
 	const char *rules = code ? NULL : safetensors_metadata_get(contents, "emad.rules");
 
-	if (attributes)
-		code = shard_check(attributes, reason);
-	if (code == 0 && rules) {
+	if (rules) {
 		tune->rules = strndup(rules, PROFILE_BYTES_MAX);
 		code = tune->rules ? 0 : -ENOMEM;
 	}
@@ -149,7 +113,7 @@ static uint64_t search_hash(const struct emad_tune *tune, const char *evaluation
 	for (size_t i = 0; hash && i < tune->snapshots->part_count; i++) {
 		struct stat file = {0};
 
-		(void)stat(tune->paths[i], &file);
+		(void)stat(tune->parts.items[i].path, &file);
 		const uint64_t facts[] = {tune->snapshots->parts[i].step, file.st_ino, (uint64_t)file.st_size, (uint64_t)file.st_mtim.tv_sec,
 		                          (uint64_t)file.st_mtim.tv_nsec};
 		layout_sum_add(hash, facts, sizeof(facts));
@@ -218,18 +182,17 @@ static int tune_init(struct emad_tune *tune, const char *const *paths, size_t pa
 		.std = tune->search.std_max, .step = options->step, .model = options->model, .dtype = options->dtype,
 		.progress = options->progress, .context = options->context,
 	};
-	code = emad_posthoc(paths, path_count, NULL, &tune->posthoc, &tune->snapshots);
+	code = posthoc_collect(&tune->parts, paths, path_count, &tune->posthoc, &reason);
+	if (code == 0)
+		code = posthoc_make(&tune->parts, NULL, &tune->posthoc, &tune->snapshots, &reason);
 	if (code)
-		return code;
+		return error_report(code, &reason);
 	tune->posthoc.model = NULL;
 	tune->posthoc.dtype = tune->dtype = options->dtype ? strdup(options->dtype) : NULL;
-	tune->paths = calloc(tune->snapshots->part_count, sizeof(*tune->paths));
-	if (!tune->paths || (options->dtype && !tune->dtype))
+	if (options->dtype && !tune->dtype)
 		return error_report(-ENOMEM, &reason);
-	for (size_t i = 0; i < tune->snapshots->part_count; i++) {
-		tune->paths[i] = tune->snapshots->parts[i].path;
+	for (size_t i = 0; i < tune->snapshots->part_count; i++)
 		tune->step_count += i == 0 || tune->snapshots->parts[i].step != tune->snapshots->parts[i - 1].step;
-	}
 	code = metadata_read(tune, &reason);
 	if (code == 0)
 		code = directory_open(tune, options, &reason);
@@ -271,7 +234,7 @@ void emad_tune_close(struct emad_tune *tune, int is_finished)
 		rmdir(tune->directory);
 	}
 	emad_sum_free(tune->snapshots);
-	free(tune->paths);
+	parts_finish(&tune->parts);
 	free(tune->dtype);
 	free(tune->rules);
 	free(tune);

@@ -2,7 +2,8 @@
  * Export: writes a view to a file. The image in shared memory is a whole safetensors file, so export copies it into a temporary file
  * beside the target. This takes the target's name when everything is on the disk and the view still held.
  *
- * In another dtype the file has another layout (file_layout.h), and export converts the elements a buffer at a time.
+ * In another dtype the file has another layout (file_layout.h), and export converts the elements a buffer at a time. So it
+ * does with the shards of several nodes, whose view is streamed.
  */
 #include "client/view/view.h"
 
@@ -42,6 +43,7 @@ struct job {
 /* Converted elements on their way into the file. */
 struct buffer {
 	uint8_t *bytes; /* owned; BUFFER_BYTES */
+	uint8_t *raw;   /* as many more after those, for the elements of a streamed view; else NULL */
 	size_t used;
 };
 
@@ -80,47 +82,60 @@ static int buffer_flush(struct job *job, struct buffer *buffer, struct reason *r
 {
 	int code = job_write(job, buffer->bytes, buffer->used, reason);
 
+	if (buffer->raw)
+		output_file_start_writeback(job->target);
 	buffer->used = 0;
 	return code;
+}
+
+/* Appends elements of a tensor to the buffer, which has room for them. */
+static int elements_add(struct job *job, const struct file_layout_tensor *tensor, uint64_t first, uint64_t count, struct buffer *buffer,
+                        struct reason *reason)
+{
+	const struct safetensors_entry *entry = &job->tensors->entries[tensor->index];
+	const uint64_t offset = entry->offset + first * dtype_bytes(entry->dtype), bytes = count * dtype_bytes(entry->dtype);
+	uint8_t *target = buffer->bytes + buffer->used;
+	uint64_t overflows;
+	int code;
+
+	buffer->used += count * dtype_bytes(tensor->dtype);
+	if (buffer->raw && tensor->dtype == entry->dtype)
+		return view_stream(job->view, offset, target, bytes, reason);
+	code = buffer->raw ? view_stream(job->view, offset, buffer->raw, bytes, reason) : 0;
+	if (code)
+		return code;
+	overflows = convert_elements(entry->dtype, buffer->raw ? buffer->raw : job->facts.image + offset, tensor->dtype, target, count);
+	if (overflows > 0 && !job->overflow_tensor)
+		job->overflow_tensor = entry->name;
+	job->overflow_count += overflows;
+	return 0;
 }
 
 static int tensor_write(struct job *job, const struct file_layout_tensor *tensor, struct buffer *buffer,
                         struct reason *reason)
 {
-	const struct safetensors_entry *entry = &job->tensors->entries[tensor->index];
-	const uint64_t from_bytes = dtype_bytes(entry->dtype), to_bytes = dtype_bytes(tensor->dtype);
-	const uint8_t *source = job->facts.image + entry->offset;
-	uint64_t left = tensor->element_count, room, count, overflows;
-	int code;
+	const uint64_t count_max = BUFFER_BYTES / dtype_bytes(job->tensors->entries[tensor->index].dtype);
+	int code = 0;
 
-	while (left > 0) {
-		room = (BUFFER_BYTES - buffer->used) / to_bytes;
-		if (room == 0) {
-			code = buffer_flush(job, buffer, reason);
-			if (code)
-				return code;
-			continue;
-		}
+	for (uint64_t first = 0, count; first < tensor->element_count && code == 0; first += count) {
+		const uint64_t left = tensor->element_count - first, room = (BUFFER_BYTES - buffer->used) / dtype_bytes(tensor->dtype);
+
 		count = left < room ? left : room;
-		overflows = convert_elements(entry->dtype, source, tensor->dtype, buffer->bytes + buffer->used, count);
-		if (overflows > 0 && !job->overflow_tensor)
-			job->overflow_tensor = entry->name;
-		job->overflow_count += overflows;
-		buffer->used += count * to_bytes;
-		source += count * from_bytes;
-		left -= count;
+		count = count < count_max ? count : count_max;
+		code = count > 0 ? elements_add(job, tensor, first, count, buffer, reason) : buffer_flush(job, buffer, reason);
 	}
-	return 0;
+	return code;
 }
 
 static int layout_write(struct job *job, struct reason *reason)
 {
 	const struct file_layout *layout = job->layout;
-	struct buffer buffer = {.bytes = malloc(BUFFER_BYTES)};
+	struct buffer buffer = {.bytes = malloc(job->facts.image ? BUFFER_BYTES : 2 * BUFFER_BYTES)};
 	int code;
 
 	if (!buffer.bytes)
 		return -ENOMEM;
+	buffer.raw = job->facts.image ? NULL : buffer.bytes + BUFFER_BYTES;
 	code = job_write(job, layout->header, layout->header_bytes, reason);
 	for (uint32_t i = 0; i < layout->tensor_count && code == 0; i++)
 		code = tensor_write(job, &layout->tensors[i], &buffer, reason);
@@ -136,7 +151,7 @@ static int file_write(struct job *job, struct reason *reason)
 
 	if (code == 0)
 		code = output_file_sync(job->target, reason);
-	return code ? code : view_check(job->view, reason);
+	return code ? code : view_verify(job->view, reason);
 }
 
 /* Writes the view to the target. On failure no file is left. */
@@ -172,6 +187,7 @@ static uint32_t own_count(const struct safetensors *tensors)
 static int job_prepare(struct job *job, struct reason *reason)
 {
 	const enum emad_served_dtype dtype = job->options->dtype;
+	bool is_verbatim;
 	int code;
 
 	code = view_info(job->view, &job->facts, reason);
@@ -182,7 +198,8 @@ static int job_prepare(struct job *job, struct reason *reason)
 		job->untied.entry_count = own_count(job->tensors);
 		job->tensors = &job->untied;
 	}
-	if (code == 0 && (dtype != EMAD_DTYPE_KEPT || job->is_tied_once || own_count(job->tensors) < job->tensors->entry_count))
+	is_verbatim = job->facts.image && dtype == EMAD_DTYPE_KEPT && !job->is_tied_once;
+	if (code == 0 && (!is_verbatim || own_count(job->tensors) < job->tensors->entry_count))
 		code = file_layout_create(job->tensors, dtype == EMAD_DTYPE_KEPT ? RUNS_AS_KEPT : output_dtype_kept(dtype, DTYPE_F32), NULL,
 		                          &job->layout, reason);
 	if (code == 0)
@@ -216,7 +233,7 @@ static int export_once(struct emad_client *client, const char *model, const char
 	const struct emad_view_options whole = {.min_step = job.options->min_step, .timeout_ms = job.options->timeout_ms};
 	int code;
 
-	code = view_open(client, model, profile, &whole, NULL, &job.view, reason);
+	code = view_open(client, model, profile, &whole, &(const struct view_choice){.is_streamed = true}, &job.view, reason);
 	if (code)
 		return code;
 	code = job_prepare(&job, reason);

@@ -198,7 +198,7 @@ static int range_read(const struct reading *reading, uint64_t offset, uint64_t b
 
 /* ---- images ----------------------------------------------------------------------------------------------------- */
 
-static int image_map(struct remote_image *image, uint64_t bytes, struct reason *reason)
+int remote_image_map(struct remote_image *image, uint64_t bytes, struct reason *reason)
 {
 	void *map;
 
@@ -216,7 +216,7 @@ static int image_map(struct remote_image *image, uint64_t bytes, struct reason *
 	return 0;
 }
 
-static void image_finish(struct remote_image *image)
+void remote_image_finish(struct remote_image *image)
 {
 	if (image->map)
 		munmap(image->map, image->facts.image_bytes);
@@ -228,7 +228,7 @@ static void image_finish(struct remote_image *image)
 static int image_copy(const struct reading *reading, struct remote_image *image, struct reason *reason)
 {
 	struct prefault pages;
-	int code = image_map(image, reading->facts.image_bytes, reason);
+	int code = remote_image_map(image, reading->facts.image_bytes, reason);
 
 	if (code)
 		return code;
@@ -277,7 +277,7 @@ int remote_view_copy_file(struct emad_client *client, int fd, uint64_t bytes, co
 {
 	struct remote_image image = {.fd = -1};
 	uint64_t wanted_bytes = bytes;
-	int code = image_map(&image, bytes, reason);
+	int code = remote_image_map(&image, bytes, reason);
 	const struct copying copying = {.fd = fd, .target = image.map};
 
 	if (code == 0 && options->tensors && options->tensor_count == 0) {
@@ -290,7 +290,7 @@ int remote_view_copy_file(struct emad_client *client, int fd, uint64_t bytes, co
 	if (code == 0 && mprotect(image.map, bytes, PROT_READ) < 0)
 		code = -errno;
 	if (code)
-		image_finish(&image);
+		remote_image_finish(&image);
 	else
 		*ret_image = image;
 	return code;
@@ -385,7 +385,7 @@ static int parts_fetch(const struct reading *reading, const struct partial_view 
 		.move = part_move,
 	};
 	struct prefault pages;
-	int code = image_map(image, partial->layout->file_bytes, reason);
+	int code = remote_image_map(image, partial->layout->file_bytes, reason);
 
 	if (code)
 		return code;
@@ -453,7 +453,7 @@ int remote_view_read(struct emad_client *client, const struct client_message *qu
 		image = (struct remote_image){.fd = -1};
 		code = image_read(client, question, options, choice, deadline_ms, &image, reason);
 		if (code)
-			image_finish(&image);
+			remote_image_finish(&image);
 	} while (code == STATUS_EREVOKED && ++attempt < READ_ATTEMPTS && wait_left_ms(deadline_ms) > 0);
 	if (code)
 		return code;
@@ -480,6 +480,61 @@ int remote_view_range(struct emad_client *client, const struct request *view, co
 	if (code == 0)
 		*ret_facts = reading.facts;
 	return code;
+}
+
+struct remote_lease {
+	struct reading reading;
+};
+
+int remote_lease_open(struct emad_client *client, const struct request *view, int64_t deadline_ms, struct remote_lease **ret_lease,
+                      struct reason *reason)
+{
+	const struct client_message question = {.request = view};
+	struct remote_lease *lease = malloc(sizeof(*lease));
+	const int code = lease ? lease_begin(client, &question, deadline_ms, &lease->reading, reason) : -ENOMEM;
+
+	if (code)
+		free(lease);
+	else
+		*ret_lease = lease;
+	return code;
+}
+
+void remote_lease_close(struct remote_lease *lease)
+{
+	if (lease)
+		lease_end(&lease->reading);
+	free(lease);
+}
+
+const struct emad_view_info *remote_lease_facts(const struct remote_lease *lease)
+{
+	return &lease->reading.facts;
+}
+
+struct emad_score remote_lease_identity(const struct remote_lease *lease)
+{
+	const struct emad_view_info *facts = &lease->reading.facts;
+
+	return (struct emad_score){
+		.step = facts->step, .version = facts->version, .published_us = facts->published_us,
+		.average_id = lease->reading.average_id,
+	};
+}
+
+int remote_lease_header(struct remote_lease *lease, const struct safetensors **ret_tensors, struct reason *reason)
+{
+	const struct emad_view_options all = {.tensors = NULL};
+	const int code = tensors_fetch(&lease->reading, NULL, &all, NULL, reason);
+
+	if (code == 0)
+		*ret_tensors = lease->reading.tensors;
+	return code;
+}
+
+int remote_lease_read(const struct remote_lease *lease, uint64_t offset, void *bytes, size_t byte_count, struct reason *reason)
+{
+	return range_read(&lease->reading, offset, byte_count, bytes, reason);
 }
 
 int range_check(const struct emad_range *range, uint64_t image_bytes, struct reason *reason)

@@ -18,6 +18,10 @@ struct remote_image {
 	int fd;                      /* owned; the image's memory */
 };
 
+/* Gives an image its memory, which is writable. image->fd is -1 before. Call remote_image_finish after a failure, too. */
+int remote_image_map(struct remote_image *image, uint64_t bytes, struct reason *reason);
+void remote_image_finish(struct remote_image *image);
+
 /*
  * Copies what options and choice (NULL: everything) name of a version. question: a request for `view`, and the names of the tensors
  * as its body (view_names). STATUS_EREVOKED: the daemon has taken the version back while it was copied.
@@ -39,6 +43,21 @@ int remote_view_range(struct emad_client *client, const struct request *view, co
  */
 int remote_view_copy_file(struct emad_client *client, int fd, uint64_t bytes, const struct emad_view_options *options,
 			  struct remote_image *ret_image, struct reason *reason);
+
+/* A version that stays leased between reads. It works over ipc, too. */
+struct remote_lease;
+
+/* view: the request for the version. */
+int remote_lease_open(struct emad_client *client, const struct request *view, int64_t deadline_ms, struct remote_lease **ret_lease,
+                      struct reason *reason);
+void remote_lease_close(struct remote_lease *lease);
+const struct emad_view_info *remote_lease_facts(const struct remote_lease *lease);
+/* As emad_view_score. */
+struct emad_score remote_lease_identity(const struct remote_lease *lease);
+/* The header is fetched once, and borrowed until the lease is closed. */
+int remote_lease_header(struct remote_lease *lease, const struct safetensors **ret_tensors, struct reason *reason);
+/* STATUS_EREVOKED: the lease has ended. */
+int remote_lease_read(const struct remote_lease *lease, uint64_t offset, void *bytes, size_t byte_count, struct reason *reason);
 
 /* STATUS_EARGUMENT, with the numbers, if the range does not lie in an image of that size. */
 int range_check(const struct emad_range *range, uint64_t image_bytes, struct reason *reason);

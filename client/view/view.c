@@ -8,6 +8,8 @@
 
 #include "client/connection/attach.h"
 #include "client/connection/error.h"
+#include "client/connection/nodes.h"
+#include "client/view/joined_view.h"
 #include "client/view/remote_view.h"
 #include "client/view/selection.h"
 #include "client/view/view_inner.h"
@@ -33,6 +35,7 @@ static void found_destroy(void *found)
 /* Takes a view that was opened only in part, too. */
 static void view_destroy(struct emad_view *view)
 {
+	joined_view_close(view->joined);
 	safetensors_destroy(view->tensors);
 	safetensors_destroy(view->metadata);
 	tdestroy(view->found, found_destroy);
@@ -171,6 +174,42 @@ static int file_take(struct emad_view *view, struct emad_client *client, const s
 	return 0;
 }
 
+static void image_take(struct emad_view *view, const struct remote_image *image)
+{
+	view->fd = image->fd;
+	view->map = image->map;
+	view->map_bytes = view->region_bytes = image->facts.image_bytes;
+	view->facts = image->facts;
+	view->average_id = image->average_id;
+}
+
+/* Opens a view of several nodes. Unless it is streamed, the wanted tensors are copied as from another host. */
+static int view_join(struct emad_view *view, struct emad_client *client, const struct request *request,
+                     const struct emad_view_options *options, bool is_streamed, struct reason *reason)
+{
+	struct safetensors *contents;
+	struct remote_image image;
+	bool *chosen = NULL;
+	int code = joined_view_open(client, request, options->timeout_ms, &view->joined, &contents, reason);
+
+	if (code)
+		return code;
+	if (is_streamed) {
+		view->facts = *joined_view_facts(view->joined);
+		view->tensors = contents;
+		return 0;
+	}
+	if (options->tensors)
+		code = selection_create(contents, options->tensors, options->tensor_count, view->model, &chosen, reason);
+	if (code == 0)
+		code = joined_view_copy(view->joined, contents, chosen, &image, reason);
+	if (code == 0)
+		image_take(view, &image);
+	free(chosen);
+	safetensors_destroy(contents);
+	return code;
+}
+
 /* Opens a view of a daemon on another host, by copying what is wanted. */
 static int view_copy(struct emad_view *view, struct emad_client *client, const struct client_message *question,
                      const struct emad_view_options *options, const struct view_choice *choice, struct reason *reason)
@@ -179,14 +218,9 @@ static int view_copy(struct emad_view *view, struct emad_client *client, const s
 	struct remote_image image;
 	int code = remote_view_read(client, question, options, choice, deadline_ms, &image, reason);
 
-	if (code)
-		return code;
-	view->fd = image.fd;
-	view->map = image.map;
-	view->map_bytes = view->region_bytes = image.facts.image_bytes;
-	view->facts = image.facts;
-	view->average_id = image.average_id;
-	return 0;
+	if (code == 0)
+		image_take(view, &image);
+	return code;
 }
 
 static int view_lease(struct emad_view *view, struct emad_client *client, const struct client_message *question,
@@ -292,6 +326,8 @@ int view_open(struct emad_client *client, const char *model, const char *profile
 		question.body = names = view_names(options->tensors, options->tensor_count, &question.body_bytes);
 	if (!view->model || (profile && !view->profile))
 		code = -ENOMEM;
+	else if (client_joins(client))
+		code = view_join(view, client, &request, options, choice && choice->is_streamed, reason);
 	else if (client_is_remote(client))
 		code = view_copy(view, client, &question, options, choice, reason);
 	else
@@ -403,6 +439,21 @@ int emad_view_check(struct emad_view *view)
 	return error_report(code, &reason);
 }
 
+int view_stream(struct emad_view *view, uint64_t offset, void *bytes, size_t byte_count, struct reason *reason)
+{
+	return joined_view_read(view->joined, offset, bytes, byte_count, reason);
+}
+
+int view_verify(struct emad_view *view, struct reason *reason)
+{
+	return view->joined ? joined_view_verify(view->joined, reason) : view_check(view, reason);
+}
+
+const char *emad_view_warning(struct emad_view *view)
+{
+	return view && view->joined ? joined_view_warning(view->joined) : "";
+}
+
 int view_tensors(struct emad_view *view, const struct safetensors **ret_tensors, struct reason *reason)
 {
 	int code = view_parse(view, reason);
@@ -475,7 +526,9 @@ int emad_view_score(struct emad_view *view, struct emad_score *ret_score)
 
 	if (code == 0 && !ret_score)
 		code = reason_set(&reason, STATUS_EARGUMENT, "ret_score is NULL");
-	if (code == 0)
+	if (code == 0 && view->joined)
+		*ret_score = joined_view_identity(view->joined);
+	else if (code == 0)
 		*ret_score = (struct emad_score){
 			.step = view->facts.step,
 			.version = view->facts.version,

@@ -11,6 +11,7 @@ struct view_choice {
 	const uint64_t *step;
 	const struct emad_elements *elements;
 	size_t element_count;
+	bool is_streamed; /* a joined view is not copied into memory: it has no image, and is read by view_stream */
 	bool is_to_keep;  /* as emad_view_open_to_keep */
 	bool is_to_watch; /* as emad_view_open_to_watch */
 };
@@ -27,6 +28,10 @@ int view_request(const struct emad_client *client, const char *model, const char
 int view_open(struct emad_client *client, const char *model, const char *profile, const struct emad_view_options *options,
               const struct view_choice *choice, struct emad_view **ret_view, struct reason *reason);
 int view_check(struct emad_view *view, struct reason *reason);
+/* Reads bytes of the tensors of a view without an image. offset: as in its entries. */
+int view_stream(struct emad_view *view, uint64_t offset, void *bytes, size_t byte_count, struct reason *reason);
+/* As view_check, after the last read. It also compares the checksums of files that were streamed. */
+int view_verify(struct emad_view *view, struct reason *reason);
 int view_info(struct emad_view *view, struct emad_view_info *ret_info, struct reason *reason);
 /* As view_info, without tensor_count: that would need the image's header. */
 void view_facts(const struct emad_view *view, struct emad_view_info *ret_facts);

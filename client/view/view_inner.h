@@ -15,6 +15,7 @@ struct emad_view {
 	pid_t pid;      /* the process that opened it; a view needs no client once it is open */
 	char *model;    /* owned */
 	char *profile;  /* owned; NULL: the model's first */
+	struct joined_view *joined; /* owned; NULL: the view is of one daemon */
 	int connection; /* owned; the lease ends with it; -1: the image is a copy or a file, which nobody takes back */
 	int fd;         /* owned; the slot, the copy or the file, read-only */
 	uint8_t *map;   /* owned; the slot from its start to the image's end, or the copy */

@@ -120,6 +120,7 @@ const struct command COMMAND_DIFF = {
 		"It also names tensors that only one side has, and tensors of different shapes. Dtypes may differ,\n"
 		"because emactl compares values. NaN equals NaN. Large models take no more memory than small ones.\n"
 		"With --quiet, only the exit code tells whether both are equal.\n"
+		"\nFor a model that is sharded over nodes, name all daemons: --socket URL,URL.\n"
 		"\nJSON: one object: a and b (model, profile, version, step, or file), is_equal, tensors (in both),\n"
 		"differing_tensors, elements, differing, nonfinite, distance, relative, largest and cosine of all of\n"
 		"them, differences (an array of the same for each tensor that differs, with name, shape, a_dtype and\n"

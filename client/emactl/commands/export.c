@@ -6,6 +6,7 @@
  */
 #include "client/emactl/emactl.h"
 
+#include "client/connection/nodes.h"
 #include "client/emactl/files/folder_export.h"
 #include "client/emactl/files/torch_file.h"
 #include "client/emactl/requests/archived.h"
@@ -16,6 +17,7 @@
 #include "client/emactl/terminal/format_number.h"
 #include "client/emactl/terminal/table.h"
 #include "client/emactl/terminal/transfer.h"
+#include "client/files/warnings.h"
 #include "proto/schedule/profile.h"
 #include "proto/tensor/dtype.h"
 
@@ -23,7 +25,7 @@
 #include <stdio.h>
 #include <string.h>
 
-enum { EXPORT_OUTPUT, EXPORT_MIN_STEP, EXPORT_DTYPE, EXPORT_LIKE, EXPORT_PART, EXPORT_BEST, EXPORT_RUN };
+enum { EXPORT_OUTPUT, EXPORT_MIN_STEP, EXPORT_DTYPE, EXPORT_LIKE, EXPORT_PART, EXPORT_BEST, EXPORT_RUN, EXPORT_FROM };
 
 static const struct command_option EXPORT_OPTIONS[] = {
 	[EXPORT_OUTPUT] = {"output", 'o', "FILE", "the file to write; replaced if it exists (required)"},
@@ -33,6 +35,7 @@ static const struct command_option EXPORT_OPTIONS[] = {
 	[EXPORT_PART] = {"part", 0, NULL, "for a multi-node model: use only this daemon's shard"},
 	[EXPORT_BEST] = {"best", 'B', "SCORE", "the version with the best SCORE, as accuracy, instead of the newest"},
 	[EXPORT_RUN] = {"run", 'r', "RUN", "export the archived run with this id instead of the current one"},
+	[EXPORT_FROM] = {"from", 0, "DIR", "read a state directory, or the parent of all nodes' ones; needs no daemon"},
 	{0},
 };
 
@@ -47,7 +50,7 @@ struct wanted {
 	char model[MODEL_NAME_BYTES_MAX + 1];
 	const char *profile; /* NULL: the first */
 	struct emad_export_options options;
-	char missed[256]; /* a warning of the run's last updates; empty: they were averaged */
+	struct warnings warnings; /* about the version, for the report */
 };
 
 static void export_report(const struct emactl *emactl, const struct wanted *wanted, const struct emad_export_info *info,
@@ -55,14 +58,15 @@ static void export_report(const struct emactl *emactl, const struct wanted *want
 {
 	const enum emad_served_dtype dtype = wanted->options.dtype;
 	const char *path = emactl->values[EXPORT_OUTPUT], *name = export_dtype_name(dtype);
-	const char *const warnings[] = {warning, wanted->missed};
+	struct warnings warnings = {""};
 
+	warnings_add(&warnings, "%s", warning);
+	warnings_add_all(&warnings, wanted->warnings.text);
 	if (emactl->is_json) {
 		json_t *listed = json_array();
 
-		for (size_t i = 0; i < 2; i++)
-			if (warnings[i][0])
-				json_array_append_new(listed, answer_text(warnings[i]));
+		for (char *rest = warnings.text; rest && *rest;)
+			json_array_append_new(listed, answer_text(strsep(&rest, "\n")));
 		output_answer(emactl, json_pack("{s:o, s:o, s:o, s:o, s:o, s:o, s:o, s:o, s:o, s:o, s:o, s:o, s:o, s:o, s:o, s:o}",
 		                                "model", answer_text(wanted->model),
 		                                "profile", answer_text(wanted->profile), "file", answer_text(path),
@@ -86,9 +90,8 @@ static void export_report(const struct emactl *emactl, const struct wanted *want
 		       name ? name : "", name ? ", " : "", format_bytes(info->file_bytes).text, info->version,
 		       info->step, info->updates, format_duration_us(elapsed_us).text);
 	}
-	for (size_t i = 0; i < 2; i++)
-		if (warnings[i][0])
-			output_note(emactl, "warning: %s", warnings[i]);
+	if (!emactl->is_json)
+		output_warnings(emactl, warnings.text);
 	if (info->overflow_count)
 		output_note(emactl,
 		            "warning: %" PRIu64 " values are too large for %s and became %s, the first of them in "
@@ -212,7 +215,7 @@ static void missed_ask(const struct emactl *emactl, struct emad_client *client, 
 	emad_free(json);
 	if (json_unpack(shown, "{s:I, s:I, s:I, s:I}", "step", &step, "missed_step", &missed_step, "refused", &refused,
 	                "lost", &lost) == 0 && missed_step > step)
-		snprintf(wanted->missed, sizeof(wanted->missed),
+		warnings_add(&wanted->warnings,
 		         "the run's last updates were not averaged: the EMA is of step %lld, and training reached "
 		         "step %lld (%lld refused, %lld lost)",
 		         step, missed_step, refused, lost);
@@ -220,7 +223,7 @@ static void missed_ask(const struct emactl *emactl, struct emad_client *client, 
 }
 
 /* Checks that this daemon has the whole model. Waits for the version as the export would. */
-static int whole_check(const struct emactl *emactl, struct emad_client *client, const struct wanted *wanted)
+static int whole_check(const struct emactl *emactl, struct emad_client *client, struct wanted *wanted)
 {
 	static const char *const none[1];
 	const struct emad_view_options options = {
@@ -229,11 +232,12 @@ static int whole_check(const struct emactl *emactl, struct emad_client *client, 
 	struct emad_view *view;
 	int code, status;
 
-	if (emactl->values[EXPORT_PART])
+	if (emactl->values[EXPORT_PART] && !client_joins(client))
 		return 0;
 	code = emad_view_open_with(client, wanted->model, wanted->profile, &options, &view);
 	if (code)
 		return file_progress_error(emactl, code);
+	warnings_add_all(&wanted->warnings, emad_view_warning(view));
 	status = model_or_file_check_whole(emactl, view, wanted->model, false);
 	if (!status && !emactl->values[EXPORT_LIKE]) {
 		lacks_tell(emactl, view);
@@ -283,6 +287,8 @@ static int export_run(struct emactl *emactl)
 		return output_error(emactl, EMAD_EARGUMENT, "export needs the file to write: -o FILE");
 	if (emactl->values[EXPORT_LIKE] && dtype_text)
 		return output_error(emactl, EMAD_EARGUMENT, "--dtype does not go with --like, which uses that model's dtypes");
+	if (emactl->values[EXPORT_FROM] && (emactl->values[EXPORT_RUN] || emactl->values[EXPORT_PART]))
+		return output_error(emactl, EMAD_EARGUMENT, "--from reads the whole model of the current run: --run and --part need a daemon");
 	if (strcmp(path, "-") == 0)
 		return output_error(emactl, EMAD_EARGUMENT,
 		                    "export writes its file atomically, so it cannot write to standard output");
@@ -297,6 +303,7 @@ static int export_run(struct emactl *emactl)
 		status = output_library_error(emactl, code);
 	if (status)
 		return status;
+	emactl->directory = emactl->values[EXPORT_FROM];
 	code = ask_open(emactl, &client);
 	/* "m:a b" is right if there is a model of the name "m:a". Without a daemon nobody knows, so it is wrong. */
 	if (code)
@@ -347,6 +354,10 @@ const struct command COMMAND_EXPORT = {
 		"writes the one that earned the score, and prints its name. That may be 'raw', the weights without an EMA.\n"
 		"\n--run RUN writes the last version of an archived run, or with --best its best one. The run stays\n"
 		"archived, and training is not disturbed. 'emactl history' lists the ids.\n"
+		"\nA model that is sharded over nodes is written as one. During the job, name all daemons: --socket URL,URL.\n"
+		"--run then takes the ids of the first. After the job, --from DIR reads the checkpoints in a state\n"
+		"directory, or in those of all nodes if DIR is their parent, and changes nothing there. If a node lags, you\n"
+		"get the newest step that all have, with a warning. A missing, damaged or foreign shard is refused.\n"
 		"\nJSON: one object: model, profile (null: the first one), file, dtype (null as kept), version,\n"
 		"step, updates, decay, published_us (since 1970), tensors, file_bytes, elapsed_us, overflows (values\n"
 		"that were too large), overflow_tensor (the first with one, or null), like, warnings.\n",
@@ -356,9 +367,11 @@ const struct command COMMAND_EXPORT = {
 		    "  emactl export run42/net -o half.safetensors --dtype bf16\n"
 		    "  emactl export run42/net --best accuracy -o best.safetensors\n"
 		    "  emactl export run42/net --run 3f9c -o earlier.safetensors\n"
-		    "  emactl export run42/net --like ~/models/Qwen3-0.6B -o averaged\n",
+		    "  emactl export run42/net --like ~/models/Qwen3-0.6B -o averaged\n"
+		    "  emactl export run42/net --socket gpu1:7475,gpu2:7475 -o net-ema.safetensors\n"
+		    "  emactl export run42/net --from ~/run42 --best loss -o best.safetensors\n",
 	.exits = "  0   written\n"
-		 "  65  this daemon has only a shard of the model\n"
+		 "  65  a shard of the model is missing, damaged, or of another run\n"
 		 "  66  no such model, profile or archived run, or it has no version yet\n"
 		 "  69  the daemon cannot be reached\n"
 		 "  73  the file cannot be created\n"

@@ -423,6 +423,7 @@ const struct command COMMAND_GET = {
 		"exists.\n"
 		"\n--npy writes a NumPy file (format 1.0), which numpy.load reads. NumPy has neither bfloat16 nor\n"
 		"float8. emactl writes them as float32, which holds each of their values, and says so.\n"
+		"\nFor a model that is sharded over nodes, name all daemons: --socket URL,URL.\n"
 		"\nJSON: one object: of (model, profile, version, step, or file), name, dtype, shape, elements, min,\n"
 		"max, mean, std (null when no value is finite), zeros, nan, infinite, first, last (up to three values\n"
 		"of either end, all in first when there are at most six; not with --stats). With --npy: file,\n"

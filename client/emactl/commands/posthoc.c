@@ -38,7 +38,7 @@ static const struct command_option POSTHOC_OPTIONS[] = {
 	[POSTHOC_STD] = {"std", 0, "WIDTH", "the EMA length, as a fraction of the run so far: 0.15 (required)"},
 	[POSTHOC_STEP] = {"step", 'S', "STEP", "at this step; there must be a snapshot of it (default: the newest)"},
 	[POSTHOC_OUTPUT] = {"output", 'o', "FILE", "the file to write; replaced if it exists (required)"},
-	[POSTHOC_FROM] = {"from", 0, "DIR", "where the snapshots are (default: as the daemon says)"},
+	[POSTHOC_FROM] = {"from", 0, "DIR", "the snapshots, or state directories (default: as the daemon says)"},
 	[POSTHOC_FILES] = {"files", 0, NULL, "the arguments are snapshots or exported files; needs no daemon"},
 	[POSTHOC_DTYPE] = {"dtype", 'd', "DTYPE", "f64, f32, f16, bf16, f8_e4m3 or f8_e5m2 (default: as in the snapshots)"},
 	[POSTHOC_DRY_RUN] = {"dry-run", 'n', NULL, "only show the weights, write nothing"},
@@ -56,8 +56,7 @@ struct posthoc {
 static void notes_print(const struct emactl *emactl, const struct emad_sum *sum)
 {
 	/* Also with --quiet and --json, because the error that those report does not show it. */
-	if (*emad_sum_warning(sum))
-		(void)fprintf(stderr, "warning: %s\n", emad_sum_warning(sum));
+	output_warnings(&(const struct emactl){.command = emactl->command}, emad_sum_warning(sum));
 	if (sum->later_count)
 		output_note(emactl, "%zu snapshots after step %" PRIu64 " are skipped", sum->later_count, sum->step);
 	if (sum->error > POSTHOC_ERROR_NOTED)
@@ -191,6 +190,8 @@ const struct command COMMAND_POSTHOC = {
 		"of it. If the error is more than a few percent, you need more snapshots. Large models take no more\n"
 		"memory than small ones. FILEs may be directories. A terminal gets the weights only with --dry-run.\n"
 		"A file called .pt, .pth, .ckpt or .bin is written by torch.save, for which python3 needs emad and PyTorch.\n"
+		"\n--from DIR needs no daemon. DIR has the snapshots, or is a state directory, or the parent of all nodes'\n"
+		"state directories. A sharded model needs that parent, including the nodes that have left the run.\n"
 		"\nJSON: one object: model (null with --files), std, error, later (snapshots after the step, which are\n"
 		"skipped), step, file (null when none was written), file_bytes, elapsed_us, parts (file, profile, step,\n"
 		"std, weight; oldest first).\n",
@@ -200,7 +201,7 @@ const struct command COMMAND_POSTHOC = {
 		    "  emactl posthoc --files --std 0.15 snapshots/*/*.safetensors --dry-run\n",
 	.exits = "  0   written\n"
 		 "  64  the command line is wrong, or a snapshot was given twice\n"
-		 "  65  a file does not fit: damaged, NaN in it, other tensors, another model or schedule\n"
+		 "  65  a file does not fit: damaged, NaN in it, other tensors, another model or schedule, only a shard\n"
 		 "  66  no such model, file or step, or no snapshots\n"
 		 "  69  the daemon cannot be reached; --from DIR and --files do without it\n"
 		 "  73  the file cannot be created\n"

@@ -9,9 +9,11 @@
 #include "client/emactl/publish/engines.h"
 #include "client/emactl/publish/interrupts.h"
 #include "client/emactl/publish/published.h"
+#include "client/emactl/tensors/model_or_file.h"
 #include "client/emactl/terminal/file_progress.h"
 #include "client/emactl/terminal/format_number.h"
 #include "client/emactl/watch/version_wait.h"
+#include "client/files/warnings.h"
 #include "proto/util/typed.h"
 
 #include <errno.h>
@@ -62,6 +64,7 @@ struct publish {
 	uint64_t since_whole; /* differences since the last complete version */
 	bool has_number; /* published.number is taken for the next version */
 	bool is_left_out_told;
+	struct warnings shown; /* of the last version; they are not repeated for every next one */
 	struct interrupts interrupts;
 	struct file_progress copying;
 };
@@ -210,8 +213,14 @@ static int version_publish(struct publish *publish, struct emad_view *view)
 	struct reason reason = {""};
 	uint64_t elapsed_us, reading;
 	int code = emad_view_info(view, &info);
+	const int status = code ? 0 : model_or_file_check_whole(publish->emactl, view, publish->versions.model, false);
 
+	if (strcmp(publish->shown.text, emad_view_warning(view)) != 0)
+		output_warnings(publish->emactl, emad_view_warning(view));
+	snprintf(publish->shown.text, sizeof(publish->shown.text), "%s", emad_view_warning(view));
 	emad_view_close(view);
+	if (status)
+		return status;
 	if (code)
 		return version_wait_passes(code) ? 0 : output_library_error(publish->emactl, code);
 	/* The last version may be of a step before --until-step. */
@@ -438,6 +447,7 @@ const struct command COMMAND_PUBLISH = {
 		"things unreported: a vLLM with an empty reply to /reset_prefix_cache may have kept its prefix cache, if\n"
 		"requests were running; an SGLang that does not reset to version 0 keeps the weights of an earlier\n"
 		"run. Give each run a PATH of its own there.\n"
+		"\nFor a model that is sharded over nodes, name all daemons: --socket URL,URL.\n"
 		"\nJSON: one object a line, with event: \"published\" has model, step, version, number, is_complete,\n"
 		"file_bytes, elapsed_us, warnings; \"engine\" has url, step, number, is_loaded, error (a message, or null);\n"
 		"\"failed\" has step and error: after the first version, a full disk or an unavailable file system is not\n"

@@ -15,10 +15,11 @@
 #include <string.h>
 
 enum { DIGITS = 6 };
-enum { SCORES_CSV };
+enum { SCORES_CSV, SCORES_FROM };
 
 static const struct command_option SCORES_OPTIONS[] = {
 	[SCORES_CSV] = {"csv", 0, NULL, "print a table for spreadsheets: a row per step and profile, a column per metric"},
+	[SCORES_FROM] = {"from", 0, "DIR", "read a state directory, or the parent of all nodes' ones; needs no daemon"},
 	{0},
 };
 
@@ -214,6 +215,7 @@ static int scores_run(struct emactl *emactl)
 
 	if (emactl->values[SCORES_CSV] && emactl->is_json)
 		return output_error(emactl, EMAD_EARGUMENT, "choose either --csv or --json");
+	emactl->directory = emactl->values[SCORES_FROM];
 	status = ask_model_json(emactl, emad_scores_json, emactl->arguments[0], &answer);
 	if (status)
 		return status;
@@ -239,11 +241,13 @@ const struct command COMMAND_SCORES = {
 		"\nThe daemon keeps up to 512 scores of a model. Beyond that it thins them out, and keeps the best. There\n"
 		"can be 32 metrics. A further one is rejected, unless a metric has had no score in the second half of the\n"
 		"run so far: that metric is then dropped to make room.\n"
+		"\nWith --socket URL,URL or --from DIR it shows the scores of all nodes together.\n"
 		"\nJSON: one object a line, for each name: name, lower (whether lower ones are better), best (step,\n"
 		"profile, value, model; null: no value is finite), scores (step, profile, value; null: not finite).\n",
 	.options = SCORES_OPTIONS,
 	.examples = "  emactl scores run42/net\n"
 		    "  emactl scores run42/net --csv >scores.csv\n"
+		    "  emactl scores run42/net --from ~/run42\n"
 		    "  emactl scores run42/net accuracy --json | jq .best\n",
 	.exits = "  0   done, also when there are no scores\n"
 		 "  64  no model can have that name\n"

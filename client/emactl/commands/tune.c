@@ -49,7 +49,7 @@ static const struct command_option TUNE_OPTIONS[] = {
 	[TUNE_LIKE] = {"like", 'L', "BASE", "write directories like this Hugging Face model, as {dir}"},
 	[TUNE_DIR] = {"dir", 'C', "DIR", "where the candidate and the results so far are kept (default: .)"},
 	[TUNE_RESTART] = {"restart", 0, NULL, "ignore the results of an interrupted search"},
-	[TUNE_FROM] = {"from", 0, "DIR", "where the snapshots are (default: as the daemon says)"},
+	[TUNE_FROM] = {"from", 0, "DIR", "the snapshots, or state directories (default: as the daemon says)"},
 	[TUNE_FILES] = {"files", 0, NULL, "the arguments are snapshots or exported files; needs no daemon"},
 	{0},
 };
@@ -288,7 +288,7 @@ static int own_run(struct tune *tune)
 		return 0;
 	if (!profile) {
 		output_note(tune->emactl,
-			    "With --from or --files the run's own EMA is not evaluated: only the daemon has it.");
+			    "The run's own EMA is not evaluated: only a daemon or a state directory has it.");
 		return 0;
 	}
 	/* Commands may compute with {std}, so this EMA has one, too. */
@@ -340,6 +340,7 @@ static int results_give(struct tune *tune)
 		.own = tune->own,
 		.stored = stored_find(tune),
 		.like = emactl->values[TUNE_LIKE],
+		.directory = emactl->directory,
 		.advice = emad_tune_advice(tune->search),
 		.warnings = tune->evaluation.warnings,
 	};
@@ -455,8 +456,8 @@ static int search_open(struct tune *tune)
 	tune->options.is_lower_better = evaluation_is_lower(&tune->evaluation, metric, json_object_get(tune->snapshots.show, "scores"));
 	code = emad_tune_open(tune->snapshots.paths, tune->snapshots.path_count, &tune->options, &tune->search);
 	free(evaluation);
-	if (!code && *emad_tune_warning(tune->search))
-		evaluation_warn(&tune->evaluation, "%s", emad_tune_warning(tune->search));
+	if (!code)
+		evaluation_warn_all(&tune->evaluation, emad_tune_warning(tune->search));
 	return code ? output_library_error(emactl, code) : 0;
 }
 
@@ -521,8 +522,10 @@ const struct command COMMAND_TUNE = {
 		"\nOne candidate is on disk at a time, in a directory emad-tune-* that is removed at the end. If the search is\n"
 		"interrupted, the same command resumes it, as long as the snapshots are the same. It then evaluates the best\n"
 		"trial again, and starts afresh if the value is clearly another.\n"
+		"\n--from DIR needs no daemon. DIR has the snapshots, or is a state directory, or the parent of all nodes'\n"
+		"state directories. A sharded model needs that parent, including the nodes that have left the run.\n"
 		"\nJSON: one object: model, score, lower, step, snapshots, best and trials (std, decay, error, value; null: the\n"
-		"evaluation failed), own (profile, step, decay, value; null with --from or --files), gain, advice (empty:\n"
+		"evaluation failed), own (profile, step, decay, value; null with snapshots alone), gain, advice (empty:\n"
 		"none), resumed (trials of an interrupted search), at_edge, few_snapshots, file, warnings, stored (the run's\n"
 		"best score: profile, step, value, model, is_better, tune_step; null: it has none).\n",
 	.options = TUNE_OPTIONS,

@@ -212,6 +212,10 @@ static void export_print(const struct tune_report *report)
 	if (stored->is_best)
 		printf(" --best");
 	argument_print(stored->is_best ? report->score : stored->profile);
+	if (report->directory) {
+		printf(" --from");
+		argument_print(report->directory);
+	}
 	if (report->like) {
 		printf(" --like");
 		argument_print(report->like);

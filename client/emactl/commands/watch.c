@@ -14,6 +14,7 @@
 #include "client/emactl/watch/file_rotation.h"
 #include "client/emactl/watch/score_report.h"
 #include "client/emactl/watch/version_wait.h"
+#include "client/files/warnings.h"
 #include "client/view/view.h"
 
 #include <errno.h>
@@ -57,6 +58,7 @@ struct watch {
 	uint64_t keep;
 	enum emad_served_dtype dtype;
 	struct weights_folder *like; /* owned; NULL: files are written */
+	struct warnings of_view; /* of the version that is being evaluated */
 	struct folder_export_info exported; /* of the newest directory */
 	uint64_t version; /* of the version that was printed last */
 	uint64_t run_count, failure_count;
@@ -106,6 +108,8 @@ static int version_tell(struct watch *watch, struct emad_view *view)
 
 	if (profile)
 		snprintf(watch->profile_name, sizeof(watch->profile_name), "%s", profile);
+	json_array_clear(watch->evaluation.warnings);
+	evaluation_warn_all(&watch->evaluation, emad_view_warning(view));
 	emad_view_close(view);
 	/* If the daemon has taken the version back, the next one is there already. */
 	if (code)
@@ -211,6 +215,7 @@ static int version_run(struct watch *watch, const char *file, const struct emad_
 	snprintf(step, sizeof(step), "%" PRIu64, info->step);
 	snprintf(version, sizeof(version), "%" PRIu64, info->version);
 	json_array_clear(watch->evaluation.warnings);
+	evaluation_warn_all(&watch->evaluation, watch->of_view.text);
 	if (watch->exported.note[0] && watch->run_count == 0)
 		output_note(emactl, "%s", watch->exported.note);
 	if (watch->exported.warning[0])
@@ -338,6 +343,7 @@ static int version_evaluate(struct watch *watch, struct emad_view *view)
 
 	if (profile)
 		snprintf(watch->profile_name, sizeof(watch->profile_name), "%s", profile);
+	snprintf(watch->of_view.text, sizeof(watch->of_view.text), "%s", emad_view_warning(view));
 	strcpy(source, watch->versions.model);
 	view_facts(view, &facts);
 	if (!status && profile && watch->emactl->values[WATCH_SCORE])

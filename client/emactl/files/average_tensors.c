@@ -545,7 +545,7 @@ int average_tensors_match_pipeline(const struct safetensors *average, const stru
 /* ---- what is left, and reading -------------------------------------------------------------------------------- */
 
 /* Whether a tensor is another name of one that is used. */
-static bool is_tied(const struct safetensors *average, const bool *is_used, const struct safetensors_entry *entry, const uint8_t *image)
+static bool is_tied(const struct safetensors *average, const bool *is_used, const struct safetensors_entry *entry, struct image_reader *image)
 {
 	const struct recipe own = recipe_of_tensor(entry);
 
@@ -553,7 +553,7 @@ static bool is_tied(const struct safetensors *average, const bool *is_used, cons
 		const struct safetensors_entry *other = &average->entries[i];
 
 		if (is_used[i] && other->dtype == entry->dtype && has_shape(&own, other) &&
-		    memcmp(image + other->offset, image + entry->offset, entry->bytes) == 0)
+		    image_reader_equal(image, other->offset, entry->offset, entry->bytes))
 			return true;
 	}
 	return false;
@@ -567,7 +567,7 @@ static void endings_add(json_t *endings, const char *name)
 }
 
 int average_tensors_left_out(const struct average_tensors *folders, uint32_t folder_count, const struct safetensors *average,
-                             const uint8_t *image, struct left_out *ret_left_out)
+                             struct image_reader *image, struct left_out *ret_left_out)
 {
 	bool *is_used = calloc((size_t)average->entry_count + 1, sizeof(*is_used));
 	const struct adapter *adapter = NULL;

@@ -52,4 +52,4 @@ struct left_out {
 
 /* Counts the average's tensors that none of these folders gets. Tied ones, which `image` shows, do not count. -ENOMEM. */
 int average_tensors_left_out(const struct average_tensors *folders, uint32_t folder_count, const struct safetensors *average,
-                             const uint8_t *image, struct left_out *ret_left_out);
+                             struct image_reader *image, struct left_out *ret_left_out);

@@ -35,6 +35,7 @@ struct job {
 	const struct safetensors *average;
 	struct emad_view *view;         /* owned, like all members that follow; NULL: the weights are a file's */
 	struct emad_view_info facts;    /* of view; of a file only the image */
+	struct image_reader image;
 	struct average_tensors tensors;
 	struct average_tensors *components; /* instead of tensors, if like is a pipeline: one for each of its components */
 	struct new_folder folder;
@@ -127,7 +128,9 @@ static int tensor_write(struct job *job, uint32_t index, struct reason *reason)
 			code = input_file_read(&tensor->part->input, tensor->as->offset + first * element_bytes, job->chunk,
 			                       count * element_bytes, reason);
 		else
-			overflows = recipe_read(&tensor->from, job->facts.image, first, count, tensor->as->dtype, job->chunk);
+			overflows = recipe_read(&tensor->from, &job->image, first, count, tensor->as->dtype, job->chunk);
+		if (!code)
+			code = image_reader_trim(&job->image, reason);
 		if (code)
 			return code;
 		if (overflows > 0 && info->overflow_count == 0)
@@ -350,7 +353,7 @@ static int tensors_match(struct job *job, uint32_t *ret_count, struct reason *re
 		code = average_tensors_match(job->average, job->like, &job->tensors, reason);
 	}
 	if (!code)
-		code = average_tensors_left_out(folders, folder_count, job->average, job->facts.image, &left_out);
+		code = average_tensors_left_out(folders, folder_count, job->average, &job->image, &left_out);
 	/* Inference engines read only the files that are published. */
 	if (!code && !job->publication)
 		code = unplaced_tensors_check(job->like, folders, left_out.endings, reason);
@@ -385,6 +388,7 @@ static int job_prepare(struct job *job, struct reason *reason)
 
 	if (!code && job->view)
 		code = view_tensors(job->view, &job->average, reason);
+	job->image = (struct image_reader){.image = job->facts.image, .view = job->view};
 	if (!code)
 		code = tensors_match(job, &tensor_count, reason);
 	if (code)
@@ -469,6 +473,8 @@ static int job_run(struct job *job, const char *path, struct reason *reason)
 	if (code)
 		return code;
 	code = job->components ? pipeline_fill(job, reason) : folder_fill(job, reason);
+	if (!code && !job->facts.image)
+		code = view_verify(job->view, reason);
 	if (!code)
 		code = new_folder_commit(&job->folder, reason);
 	if (!code && job->publication)
@@ -488,6 +494,7 @@ static void job_finish(struct job *job)
 	free(job->checksums);
 	free(job->is_there);
 	free(job->chunk);
+	image_reader_finish(&job->image);
 	emad_view_close(job->view);
 }
 
@@ -501,7 +508,7 @@ int folder_export(struct emad_client *client, const char *model, const char *pro
 	for (int i = 0; i < ATTEMPT_COUNT_MAX && code == STATUS_EREVOKED; i++) {
 		struct job job = {.like = like, .options = options, .publication = publication, .folder.fd = -1};
 
-		code = view_open(client, model, profile, &whole, NULL, &job.view, reason);
+		code = view_open(client, model, profile, &whole, &(const struct view_choice){.is_streamed = true}, &job.view, reason);
 		if (code)
 			return code;
 		code = job_run(&job, path, reason);

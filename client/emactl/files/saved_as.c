@@ -264,14 +264,31 @@ static struct span cat_span(const struct recipe *recipe, uint64_t index)
 	return (struct span){.input = input, .first = index / row_count * input->run + at, .count = input->run - at};
 }
 
-uint64_t recipe_read(const struct recipe *recipe, const uint8_t *image, uint64_t first, uint64_t count, enum dtype dtype,
+static uint64_t tensor_read(const struct recipe *recipe, struct image_reader *image, uint64_t first, uint64_t count, enum dtype dtype,
+                            uint8_t *elements)
+{
+	const uint64_t element_bytes = dtype_bytes(recipe->dtype);
+	uint64_t overflow_count = 0;
+
+	for (uint64_t done = 0, bytes; done < count; done += bytes / element_bytes) {
+		const uint8_t *source;
+
+		bytes = (count - done) * element_bytes;
+		source = image_reader_at(image, recipe->tensor->offset + (first + done) * element_bytes, &bytes);
+		if (!source)
+			break;
+		overflow_count += convert_elements(recipe->dtype, source, dtype, elements + done * dtype_bytes(dtype), bytes / element_bytes);
+	}
+	return overflow_count;
+}
+
+uint64_t recipe_read(const struct recipe *recipe, struct image_reader *image, uint64_t first, uint64_t count, enum dtype dtype,
                      void *elements)
 {
 	uint64_t overflow_count = 0;
 
 	if (recipe->kind == RECIPE_TENSOR)
-		return convert_elements(recipe->dtype, image + recipe->tensor->offset + first * dtype_bytes(recipe->dtype), dtype,
-		                        elements, count);
+		return tensor_read(recipe, image, first, count, dtype, elements);
 	for (uint64_t done = 0; done < count;) {
 		const struct span span = recipe->kind == RECIPE_VIEW ? view_span(recipe, first + done) : cat_span(recipe, first + done);
 		const uint64_t taken = span.count < count - done ? span.count : count - done;

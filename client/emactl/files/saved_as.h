@@ -15,6 +15,7 @@
  */
 #pragma once
 
+#include "client/emactl/files/image_reader.h"
 #include "client/emactl/requests/fields.h"
 #include "proto/format/safetensors.h"
 
@@ -51,6 +52,6 @@ void recipe_finish(struct recipe *recipe);
 /* Sets is_used, which has a flag for each entry of the average, for the tensors that a recipe reads. */
 void recipe_mark(const struct recipe *recipe, const struct safetensors *average, bool *is_used);
 
-/* Reads `count` elements from `first` on, converted to a dtype. Returns how many were too large for it. */
-uint64_t recipe_read(const struct recipe *recipe, const uint8_t *image, uint64_t first, uint64_t count, enum dtype dtype,
+/* Reads `count` elements from `first` on, converted to a dtype. Returns how many were too large for it. A failure stays in `image`. */
+uint64_t recipe_read(const struct recipe *recipe, struct image_reader *image, uint64_t first, uint64_t count, enum dtype dtype,
                      void *elements);

@@ -3,7 +3,7 @@
  */
 #include "client/emactl/publish/engine_reports.h"
 
-#include "client/connection/client.h"
+#include "client/connection/nodes.h"
 #include "client/connection/wait.h"
 #include "client/emactl/publish/http_post.h"
 #include "client/emactl/watch/version_wait.h"
@@ -99,7 +99,7 @@ int engine_reports_start(const struct emactl *emactl, struct emad_client *client
 	if (!reports)
 		return -ENOMEM;
 	reports->emactl = emactl;
-	reports->client = client;
+	reports->client = client_first_node(client);
 	reports->model = model;
 	reports->count = count;
 	pthread_mutex_init(&reports->lock, NULL);

@@ -7,7 +7,7 @@
 #include "client/emactl/requests/fields.h"
 
 /*
- * Connects as the common options say. If nobody has named a daemon, and the user's own has averages but does not run, this starts
+ * Connects as the common options say, or opens emactl->directory. If nobody has named a daemon, and the user's own has averages but does not run, this starts
  * it for as long as this process uses it, as Python does. 0, or a code of the library.
  */
 int ask_open(const struct emactl *emactl, struct emad_client **ret_client);
@@ -23,5 +23,8 @@ int ask_json(const struct emactl *emactl, ask_question *question, json_t **ret_a
 typedef int ask_model_question(struct emad_client *client, const char *model, int timeout_ms, char **ret_json);
 int ask_model_json(const struct emactl *emactl, ask_model_question *question, const char *model, json_t **ret_answer);
 
-/* A model's row in the daemon's list; NULL: it cannot be had. Prints nothing. The caller calls json_decref. */
+/*
+ * A model's row in the daemon's list. Of several daemons it has the lowest step, and is closed only if all are. NULL: it
+ * cannot be had. Prints nothing. The caller calls json_decref.
+ */
 json_t *ask_model_row(const struct emactl *emactl, struct emad_client *client, const char *model);

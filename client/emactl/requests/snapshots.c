@@ -4,6 +4,8 @@
 #include "client/emactl/requests/snapshots.h"
 
 #include "client/emactl/requests/ask.h"
+#include "client/files/stored_run.h"
+#include "proto/util/name.h"
 
 #include <errno.h>
 #include <stdlib.h>
@@ -65,7 +67,22 @@ static int directories_take(const struct emactl *emactl, const json_t *directori
 	return 0;
 }
 
-int snapshots_find(const struct emactl *emactl, const char *from, bool are_files, struct snapshots *snapshots)
+/* State directories also have the run's own EMA and its scores, unless it has no checkpoint yet. */
+static void stored_ask(struct emactl *emactl, struct snapshots *snapshots)
+{
+	const char *model = snapshots->model;
+	json_error_t complaint;
+	struct reason ignored;
+	char *json;
+
+	if (model_name_check(model, strlen(model), NULL) || stored_report(snapshots->directories[0], model, &json, &ignored))
+		return;
+	emactl->directory = snapshots->directories[0];
+	snapshots->show = fields_parse(json, &complaint);
+	free(json);
+}
+
+int snapshots_find(struct emactl *emactl, const char *from, bool are_files, struct snapshots *snapshots)
 {
 	if (are_files && from)
 		return output_error(emactl, EMAD_EARGUMENT, "with --files the arguments say where the snapshots are: omit --from");
@@ -94,7 +111,11 @@ int snapshots_find(const struct emactl *emactl, const char *from, bool are_files
 		return directories_take(emactl, json_object_get(snapshots->show, "posthoc_dirs"), snapshots);
 	snapshots->directories[0] = directory_choose(from, snapshots->model);
 	snapshots->path_count = 1;
-	return snapshots->directories[0] ? 0 : output_error(emactl, EMAD_EMEMORY, "not enough memory for a path");
+	if (!snapshots->directories[0])
+		return output_error(emactl, EMAD_EMEMORY, "not enough memory for a path");
+	if (!snapshots->show)
+		stored_ask(emactl, snapshots);
+	return 0;
 }
 
 static uint64_t distance(uint64_t a, uint64_t b)

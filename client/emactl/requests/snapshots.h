@@ -13,14 +13,15 @@ struct snapshots {
 	const char *const *paths;
 	size_t path_count;
 	char *directories[PROFILE_COUNT_MAX]; /* owned, like the next member; none with --files */
-	json_t *show;                         /* what the daemon has said about the model; NULL: it was not asked */
+	json_t *show;                         /* what the daemon or the state directories say about the model, or NULL */
 };
 
 /*
  * from: the value of --from, or NULL. are_files: --files was given. An exit status with the error printed. The caller zeroes
- * *snapshots first, does not move it, and always calls snapshots_finish.
+ * *snapshots first, does not move it, and always calls snapshots_finish. If `from` has state directories, it
+ * becomes emactl->directory.
  */
-int snapshots_find(const struct emactl *emactl, const char *from, bool are_files, struct snapshots *snapshots);
+int snapshots_find(struct emactl *emactl, const char *from, bool are_files, struct snapshots *snapshots);
 void snapshots_finish(struct snapshots *snapshots);
 
 /* Returns the step of the snapshot that is nearest to a step; 0 if the snapshots cannot be read. */

@@ -114,6 +114,7 @@ static int model_open(const struct emactl *emactl, struct model_or_file *operand
 	transfer_end(&transfer);
 	if (code)
 		return output_library_error(emactl, code);
+	output_warnings(emactl, emad_view_warning(operand->view));
 	code = view_tensors(operand->view, &operand->contents, &reason);
 	return code ? output_error(emactl, code, "%s", reason.text) : 0;
 }
@@ -159,9 +160,11 @@ int model_or_file_check_whole(const struct emactl *emactl, struct emad_view *vie
 {
 	int node, count = nodes_of(view, &node);
 
-	return will_part_do || count == 1 ? 0 : output_error(emactl, EMAD_EMANIFEST,
-	                                    "this daemon has only a shard of '%s', that of node %d of %d: in Python emad.Client([URL, URL]) with "
-	                                    "the addresses of all their daemons reads all shards, and --part this one", model, node, count);
+	if (will_part_do || count == 1)
+		return 0;
+	return output_error(emactl, EMAD_EMANIFEST, "this daemon has only a shard of '%s', that of node %d of %d: --socket URL,URL with "
+	                    "the addresses of all their daemons reads all shards%s", model, node, count,
+	                    strcmp(emactl->command->name, "publish") == 0 ? "" : ", and --part this one");
 }
 
 void model_or_file_close(struct model_or_file *operand)

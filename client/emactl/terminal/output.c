@@ -182,3 +182,13 @@ int output_finish(const struct emactl *emactl, int exit_status)
 	output_error(emactl, -error, "cannot write to standard output: %s", strerrordesc_np(error));
 	return exit_status ? exit_status : EX_IOERR;
 }
+
+void output_warnings(const struct emactl *emactl, const char *lines)
+{
+	while (*lines) {
+		const size_t bytes = strcspn(lines, "\n");
+
+		output_warning(emactl, "%s%.*s", emactl->is_json ? "" : "warning: ", (int)bytes, lines);
+		lines += bytes + (lines[bytes] == '\n');
+	}
+}

@@ -69,6 +69,16 @@ void evaluation_warn(const struct evaluation *evaluation, const char *format, ..
 	json_array_append_new(evaluation->warnings, answer_text(text));
 }
 
+void evaluation_warn_all(const struct evaluation *evaluation, const char *lines)
+{
+	while (*lines) {
+		const size_t bytes = strcspn(lines, "\n");
+
+		evaluation_warn(evaluation, "%.*s", (int)bytes, lines);
+		lines += bytes + (lines[bytes] == '\n');
+	}
+}
+
 void evaluation_check(const struct evaluation *evaluation, const struct placeholder *placeholders)
 {
 	size_t bytes, used = 0;

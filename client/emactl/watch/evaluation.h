@@ -40,6 +40,8 @@ int evaluation_run(struct evaluation *evaluation, const struct placeholder *plac
 
 /* Prints a warning unless it was printed before, and adds it to the evaluation's. */
 void evaluation_warn(const struct evaluation *evaluation, const char *format, ...) __attribute__((format(printf, 2, 3)));
+/* The same for each line of the library's warnings. */
+void evaluation_warn_all(const struct evaluation *evaluation, const char *lines);
 
 /*
  * Whether lower is better for a metric: as the command line says, else as the run's scores do, else by the name, with a

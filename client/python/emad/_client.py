@@ -19,8 +19,8 @@ from ._base.abi import (
     CTuneOptions,
 )
 from ._push.arguments import Guards, Profiles, count_number, specifications_of, step_number
-from ._connection import Connection, link_of
-from ._errors import ArgumentError, NoVersionError
+from ._connection import DIRECTORY_SCHEME, Connection, link_of
+from ._errors import ArgumentError, ClosedError, NoVersionError
 from ._files.torch_files import written_as_called
 from ._lacks import lacks_of, tell_lacking
 from ._library import milliseconds
@@ -81,7 +81,9 @@ class Client(Connection):
     Args:
         url: "ipc:///run/emad/emad.sock", a path, or HOST:PORT. By default EMAD_SOCKET, else the system's daemon, else the per-user
             daemon, which is started if needed and ends with the user's last process. A list names the daemons of several nodes that
-            average a model together: view() and watch() read the model as one, and for all else use a client in .nodes.
+            average a model together: view(), watch(), export() and scores() read the model as one, and for all else
+            use a client in .nodes. "dir://PATH" needs no daemon: view(), export(), scores() and tune() then read the
+            checkpoints in a state directory, or in those of all nodes if PATH is their parent, and change nothing.
         timeout: Seconds that a call may take unless it is given its own. A daemon that does not answer gets one second more. By
             default a call waits as long as the daemon makes progress with it, and fails after 10 seconds without any.
         token_file: The client's token, for a daemon on another host ("tcp://HOST:PORT", "tls+tcp://HOST:PORT"). By default
@@ -107,7 +109,7 @@ class Client(Connection):
         tls_name: Optional[str] = None,
     ):
         super().__init__(url, timeout)
-        files = (token_file, tls_ca, tls_certificate, tls_key, tls_name)
+        self._files = (token_file, tls_ca, tls_certificate, tls_key, tls_name)
         self.nodes: Tuple[Client, ...] = ()
         """A client of each daemon, where there are several."""
         if isinstance(url, (list, tuple)):
@@ -119,7 +121,16 @@ class Client(Connection):
                 for one in url
             )  # fmt: skip
         else:
-            self._connect(url, files)
+            self._connect(url, self._files)
+
+    def _joined(self) -> "Client":
+        """Opens the daemons of a list as one client of the library, which joins their shards."""
+        if self._link.is_closed:
+            raise ClosedError("the client is closed")
+        urls = (f"ipc://{node.url}" if str(node.url).startswith("/") else str(node.url) for node in self.nodes)
+        names = ("token_file", "tls_ca", "tls_certificate", "tls_key", "tls_name")
+        options: Dict[str, Any] = dict(zip(names, self._files))
+        return Client(",".join(urls), self._link.timeout, **options)
 
     def trainer(
         self,
@@ -296,7 +307,7 @@ class Client(Connection):
                 _scores.tell_best(model, best, stored.profile, profile)
             return kept(stored.model, profile or stored.profile)
         if best is not None:
-            found = _scores.best_of(self.nodes[0] if self.nodes else self, model, best)
+            found = _scores.best_in(self.scores(model), model, best)
             _scores.tell_best(model, best, found["profile"], profile)
             return kept(found["model"], profile or found["profile"])
         try:
@@ -452,10 +463,13 @@ class Client(Connection):
             emad.Error: The EMA cannot be read, as for view.
             OSError: The file cannot be written.
         """
+        if self.nodes:
+            with self._joined() as joined:
+                return joined.export(model, profile, path, min_step, timeout, progress, dtype, part, run, tied_once)
         if run is not None:
             model = _runs.find_version(self._runs_of(model, timeout), run, None).model
         lacks: List[Any] = []
-        if not part and not self.nodes:
+        if not part:
             with self.view(model, profile, min_step, timeout, tensors=[]) as view:
                 iter(view)  # ManifestError: this daemon has only a shard
                 lacks = lacks_of(view.image_metadata, lambda: self.show(model, timeout))
@@ -487,7 +501,7 @@ class Client(Connection):
         tell_overflow(exported, model, served_name(served), path)
         for one in lacks:
             tell_lacking(one, path)
-        if not part and not self.nodes:
+        if not part:
             tell_missed(self.show(model, timeout))
         return exported
 
@@ -592,6 +606,9 @@ class Client(Connection):
         Raises:
             NoModelError: There is no such model.
         """
+        if self.nodes:
+            with self._joined() as joined:
+                return joined.scores(model, timeout)
         return _scores.read(self, model, timeout)
 
     def tune(
@@ -636,7 +653,8 @@ class Client(Connection):
             step: The step of a snapshot; None: the newest.
             dtype: Of the floating-point tensors, such as torch.bfloat16; None: as in the snapshots.
             files: Pass evaluate the Path of a safetensors file instead of a state_dict. This needs no PyTorch.
-            snapshots: Their directory; None: ask the daemon, whose disk this process must be able to read.
+            snapshots: Their directory, a state directory, or the parent of those of all nodes, which a sharded model
+                needs. None: ask the daemon, whose disk this process must be able to read.
             directory: Where one candidate at a time and the results so far are kept.
             restart: Ignore the results of an interrupted search.
 
@@ -649,12 +667,18 @@ class Client(Connection):
             NoModelError: There is no such model.
             NoVersionError: The run keeps no snapshots, or has none of that step, or every evaluation has failed.
             ArgumentError: An argument is out of range, or evaluate returned a dict without `score`.
-            ManifestError: The EMA is sharded over several nodes.
+            ManifestError: The snapshots of a node are missing, or are of another run.
             OSError: No snapshot has been written yet, one cannot be read, or a file cannot be written.
         """
         if count_number(trials, "trials") not in range(3, 101) or min(std_range) <= 0:
             raise ArgumentError(f"tune() takes 3 to 100 trials and positive lengths, not {trials} and {std_range}")
-        run = _tune.find_run(self.nodes[0] if self.nodes else self, self.export, model, snapshots)
+        if snapshots is not None:
+            with Client(DIRECTORY_SCHEME + _tune.directory_in(snapshots, model)) as stored:
+                return stored.tune(
+                    model, evaluate, score=score, lower=lower, output=output, trials=trials, std_range=std_range,
+                    step=step, dtype=dtype, files=files, directory=directory, restart=restart,
+                )  # fmt: skip
+        run = _tune.find_run(self.nodes[0] if self.nodes else self, self.export, model)
         objective = _tune.Objective(evaluate, score, files)
         served = served_name(served_number(dtype))
         options = CTuneOptions(

@@ -22,6 +22,9 @@ from ._push.arguments import count_number, step_number
 START_SECONDS = 60.0
 """How long at least a daemon that is started may take to read its averages from disk."""
 
+DIRECTORY_SCHEME = "dir://"
+"""Begins a url that names state directories instead of a daemon."""
+
 
 class Daemon(NamedTuple):
     """The daemon that has answered."""
@@ -100,8 +103,8 @@ class Link:
             raise ClosedError("the client is closed")
         if self._node_count:
             raise ArgumentError(
-                f"this client reads what {self._node_count} daemons average together, by view() and watch(). For a file, torch.save() what "
-                "view(...).state_dict() gives. For all else ask one of .nodes"
+                f"this client reads what {self._node_count} daemons average together, by view(), watch(), export() and "
+                "scores(). For all else ask one of .nodes"
             )
         return self.handle.pointer
 
@@ -166,7 +169,11 @@ class Connection:
                     )
                 )
         options = CClientOptions(*(None if file is None else os.fsencode(file) for file in files))
-        self._link.open(None if url is None else _library.text(url, "url"), options)
+        directory = directory_of(url)
+        if directory is not None:
+            self._link.open(os.fsencode(DIRECTORY_SCHEME + directory), options)
+        else:
+            self._link.open(None if url is None else _library.text(url, "url"), options)
 
     def read_image(
         self,
@@ -233,6 +240,13 @@ class Connection:
     def is_remote(self) -> bool:
         """Whether the daemon may be on another host."""
         return "tcp://" in str(self.url or os.environ.get("EMAD_SOCKET"))
+
+
+def directory_of(url: object) -> str | None:
+    """The state directories that a url names, or None."""
+    if isinstance(url, str) and url.startswith(DIRECTORY_SCHEME):
+        return os.path.expanduser(url[len(DIRECTORY_SCHEME) :])
+    return None
 
 
 def link_of(client: Connection) -> Link:

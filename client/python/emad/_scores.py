@@ -126,9 +126,8 @@ def tell_best(model: str, name: str, profile: str, chosen: str | None) -> None:
     _log.log(level, "'%s': The best %s is that of the profile '%s'%s", model, name, profile, text)
 
 
-def best_of(client: Connection, model: str, name: str) -> dict[str, Any]:
+def best_in(scores: Mapping[str, Any], model: str, name: str) -> dict[str, Any]:
     """The best score of a name. Its member "model" is the name under which the version is on disk."""
-    scores = read(client, model)
     if name not in scores:
         raise NoVersionError(f"'{model}' has no score '{name}'; it has: {', '.join(scores) or 'none'}")
     best = scores[name]["best"]

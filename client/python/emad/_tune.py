@@ -22,7 +22,7 @@ from typing import Any
 from . import _library, _scores, _sums
 from ._base.abi import EMAD_SCORE_BY_NAME, CTrial, CTuneInfo, CTuneOptions
 from ._calls import posthoc as _posthoc
-from ._connection import Connection
+from ._connection import Connection, directory_of
 from ._errors import ArgumentError, Error, ManifestError, NoVersionError, error_from
 from ._files.torch_files import map_safetensors, written_as_called
 from ._warn import MetricWarning, ResumeWarning, warn
@@ -64,7 +64,7 @@ class Tuned:
         few_snapshots: Whether the snapshots are too few to reconstruct lengths near the best well.
         advice: The argument with which another run makes the best EMA, such as ``schedule="power:std=0.1;average=*"``.
             It is empty if all trials have the same value; `best` is then the middle one.
-        own: The run's own EMA, in its newest version. None if `snapshots` was given, or the daemon could not serve it.
+        own: The run's own EMA, in its newest version. None if `snapshots` has only those, or it could not be read.
         own_step: The step of that version.
         stored: The run's best score of this metric, with "step", "profile", "value" and "model" as in `Client.scores`.
             None if it has none. If that version is no longer on disk, it is the best one that is.
@@ -129,7 +129,9 @@ class Run:
     model: str
     directories: list[Path]
     shown: Mapping[str, Any]
-    """What the daemon says of the run. Empty if the caller has named the snapshots, so that no daemon is needed."""
+    """What the daemon or the state directories say of the run. Empty if there are only snapshots."""
+    stored_in: str | None = None
+    """The state directories, if the run is read without a daemon."""
 
 
 @dataclass(frozen=True)
@@ -172,13 +174,25 @@ class Objective:
         return _scores.guess_lower(name)
 
 
-def find_run(
-    client: Connection, export: Callable[..., Any], model: str, snapshots: str | os.PathLike[str] | None
-) -> Run:
-    """Asks the daemon where a run's snapshots are, unless the caller says so."""
-    shown: dict[str, Any] = client.show(model) if snapshots is None else {"snapshot_dir": snapshots}
+def directory_in(parent: str | os.PathLike[str], model: str) -> str:
+    """The model's subdirectory if there is one, or else the directory itself."""
+    inner = Path(parent, model)
+    return os.fspath(inner if inner.is_dir() else Path(parent))
+
+
+def find_run(client: Connection, export: Callable[..., Any], model: str) -> Run:
+    """Asks the daemon where a run's snapshots are, unless the client reads a directory."""
+    directory = directory_of(client.url)
+    if directory is not None:
+        try:
+            return Run(export, model, [Path(directory)], client.show(model), directory)
+        except (Error, OSError):  # there are only snapshots, or the search will report the same error
+            return Run(export, model, [Path(directory)], {})
+    shown = client.show(model)
     if _posthoc.is_shard(shown):
-        raise ManifestError(f"'{model}': {_posthoc.NO_NODES}")
+        raise ManifestError(
+            f"'{model}' is sharded over several nodes: pass the parent of their state directories as snapshots="
+        )
     # Right after a run its last snapshot, the one that users want, is still on its way to the disk.
     step = shown.get("step")
     while shown.get("snapshot_pending") and shown["step"] == step:
@@ -189,13 +203,12 @@ def find_run(
             f"the daemon keeps no snapshots of '{model}': train with posthoc=1000, or pass their directory as "
             "snapshots="
         )
-    return Run(export, model, _directories(model, shown), shown if snapshots is None else {})
+    return Run(export, model, _directories(model, shown), shown)
 
 
 def _directories(model: str, shown: Mapping[str, Any]) -> list[Path]:
-    parent = Path(shown["snapshot_dir"])
-    if "posthoc_dirs" not in shown:  # the user has named the directory, or an older daemon has
-        return [parent / model if (parent / model).is_dir() else parent]
+    if "posthoc_dirs" not in shown:  # an older daemon
+        return [Path(directory_in(shown["snapshot_dir"], model))]
     if not shown["posthoc_dirs"]:
         raise error_from(
             -errno.ENOENT,
@@ -224,8 +237,8 @@ def search(run: Run, objective: Objective, options: CTuneOptions, output: str | 
     check(library.emad_tune_open(paths, len(paths), byref(options), byref(handle)))
     is_finished, evaluator = False, _Evaluator(objective)
     try:
-        if warning := library.emad_tune_warning(handle):
-            warn(warning.decode(), ResumeWarning)
+        for warning in library.emad_tune_warning(handle).decode().splitlines():
+            warn(warning, ResumeWarning)
         if resumed := _info(handle).resumed_count:
             _log.warning("Resuming an interrupted search after %d trials; restart=True discards them", resumed)
         while True:
@@ -317,6 +330,7 @@ def _with_stored(tuned: Tuned, run: Run, metric: str) -> Tuned:
     advice = "That version is better than this result."
     if stored["model"]:
         version = [run.model, "--best", metric] if stored is scores["best"] else [stored["model"], stored["profile"]]
+        version += ["--from", run.stored_in] if run.stored_in else []
         advice += f" To export it: {shlex.join(['emactl', 'export', *version, '-o', f'step-{step}.safetensors'])}"
     # The search has taken hours, and its result does not depend on this.
     with contextlib.suppress(Error, OSError), warnings.catch_warnings():

@@ -492,6 +492,8 @@ def open_view(
     view = View(client, model, profile, handle, served, tensors is not None)
     view._may_be_part = part  # noqa: SLF001  # this is the factory of View, whose constructor is public API
     link_of(client).remember(view)
+    for text in library.emad_view_warning(handle).decode().splitlines():
+        warn(f"'{model}': {text}")
     return view
 
 

@@ -229,7 +229,7 @@ def test_a_daemon_that_lost_its_part_is_named_when_it_has_begun_anew(together, n
 
 
 def test_the_other_calls_are_for_one_daemon(together, name):
-    for call in (together.list, together.ping, lambda: together.export(name, None, "/dev/null")):
+    for call in (together.list, together.ping, lambda: together.remove(name)):
         with pytest.raises(emad.ArgumentError, match="nodes"):
             call()
     with pytest.raises(emad.ArgumentError, match="empty"):

@@ -147,7 +147,7 @@ def refuse_to_tune(name):
         for _ in zoo.steps(model, 2):
             ema.update(model)
         ema.flush()
-    assert [one.category for one in heard] == [emad.UsageWarning] * (torch.distributed.get_rank() == 0)
+    assert not heard
     for url in (None, os.environ["EMAD_NODES"].split()):
         with emad.Client(url) as client, pytest.raises(emad.ManifestError, match="several nodes"):
             client.tune(name, lambda _: 0, lower=True)

@@ -136,7 +136,7 @@ END_TEST
 
 START_TEST(adds_up_floats_and_takes_integers_from_the_newest)
 {
-	const struct blend_input inputs[] = {{path_of("a"), .25}, {path_of("b"), .75}, {path_of("c"), 0}};
+	const struct blend_input inputs[] = {{path_of("a"), .25, NULL}, {path_of("b"), .75, NULL}, {path_of("c"), 0, NULL}};
 	struct blend blend = {
 		.inputs = inputs, .input_count = 3, .newest = 1, .twin = UINT32_MAX, .dtype = DTYPE_COUNT,
 	};
@@ -190,7 +190,7 @@ START_TEST(a_file_that_changes_under_the_sum_is_refused)
 {
 	emad_progress *const changes[] = {exchange, cut, cut};
 	const uint32_t open_counts[] = {1, 1, 2};
-	const struct blend_input inputs[] = {{path_of("a"), .5}, {path_of("b"), .5}};
+	const struct blend_input inputs[] = {{path_of("a"), .5, NULL}, {path_of("b"), .5, NULL}};
 	const struct blend blend = {
 		.inputs = inputs, .input_count = 2, .twin = UINT32_MAX, .dtype = DTYPE_COUNT,
 		.open_count = open_counts[_i], .progress = changes[_i], .context = (void *)(uintptr_t)inputs[1].path,

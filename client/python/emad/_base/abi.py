@@ -590,6 +590,7 @@ PROTOTYPES = {
     "emad_view_open_elements": (c_int, [c_void_p, c_char_p, c_char_p, POINTER(c_uint64), POINTER(CViewOptions), POINTER(CElements), c_size_t, POINTER(c_void_p)]),
     "emad_view_close": (None, [c_void_p]),
     "emad_view_check": (c_int, [c_void_p]),
+    "emad_view_warning": (c_char_p, [c_void_p]),
     "emad_view_info": (c_int, [c_void_p, POINTER(CViewInfo)]),
     "emad_view_facts": (c_int, [c_void_p, POINTER(CViewInfo)]),
     "emad_view_score": (c_int, [c_void_p, POINTER(CScore)]),

@@ -3,6 +3,9 @@
 The daemons know nothing of each other. A reader asks each for its newest version. If the versions are of several steps, it asks all
 daemons for the newest of these steps, because those behind are about to publish it. If they do not, it asks for the oldest of these steps,
 which the other daemons may still have.
+
+Everything else that reads several nodes uses the library's join (client/files/join.h), which copies. Client.view()
+does not, because it maps the shards of local daemons in place, and fetches only a sharded evaluator's own parts.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from .._base.safetensors import SIZE_BYTES, add_tied, header_of, header_size
 from .._connection import Connection
-from .._errors import Error, ManifestError, NoVersionError, RevokedError, error_from
+from .._errors import Error, ManifestError, NoModelError, NoVersionError, RevokedError, error_from
 from .._errors import TimeoutError as EmadTimeoutError
 from .._ranks.node_boxes import (
     MARK,
@@ -34,11 +37,13 @@ from .._ranks.node_boxes import (
 from .._ranks.standing import Standing, tell_differences
 from .._view import View, stored_in
 from .._view import open_view as open_one
+from .._warn import warn
 from .nodes_view import NodesView
 
 _Answer = TypeVar("_Answer")
 
 _ADVANCE_SECONDS = 1.0  # for how long a reader waits for a step that the training has not reached
+_RESTORING = ("seeded", "rewound", "continued")  # the changes in a history by which a resume restores a version
 _PAUSE_SECONDS = 0.05
 _HEADER_BYTES = 16384  # the first part of an image's header; mostly the rest is padding
 
@@ -101,6 +106,24 @@ def _close(answers: Sequence[Any]) -> None:
 
 def open_view(clients: Sequence[Connection], wish: Wish, timeout: float | None) -> NodesView:
     """Opens the newest step that all daemons have. Waits for one if there is none yet."""
+    try:
+        return _open_common(clients, wish, timeout)
+    except NoModelError:
+        # A node that has joined the run later lacks its earlier best versions. The marks show whether it is needed.
+        holders = [client for client in clients if re.search(r"@\d+$", wish.model) and _is_sharded_at(client, wish)]
+        if len(holders) in (0, len(clients)):
+            raise
+        return _open_common(holders, wish, timeout)
+
+
+def _is_sharded_at(client: Connection, wish: Wish) -> bool:
+    try:
+        return bool(_header_of(client, wish, None).mark)
+    except NoModelError:
+        return False
+
+
+def _open_common(clients: Sequence[Connection], wish: Wish, timeout: float | None) -> NodesView:
     seconds = clients[0].timeout if timeout is None else timeout
     deadline = time.monotonic() + seconds
     with ThreadPoolExecutor(len(clients), "emad-nodes") as threads:
@@ -216,20 +239,40 @@ def _open(nodes: _Nodes, parts: _Parts, wish: Wish, step: int, opened: list[View
     urls = [str(client.url) for client in nodes.clients]
     updates, witnesses = [view.updates for view in heads], [_steps_in(view) for view in heads]
     tell_differences(wish.model, list(map(Standing, urls, steps, updates, witnesses, refusals)))
+    if not any(refusals):
+        _warn_of_skipped_tensors(wish.model, urls, heads)
     return NodesView(wish.model, wish.profile, [views[index] for index in parts.order], parts.boxes)
 
 
 def _check_together(clients: Sequence[Connection], views: Sequence[View]) -> None:
     """Raises ManifestError unless all views are of one average."""
-    marks = [json.loads(view.image_metadata.get("emad.attributes") or "{}").get(MARK, {}).get("id") for view in views]
+    marks = [json.loads(view.image_metadata.get("emad.attributes") or "{}").get(MARK) or {} for view in views]
+    launches: dict[str | None, Connection] = {}
     for client, view, mark in zip(clients, views, marks):
         if UNFINISHED in view.metadata:
             raise RevokedError(f"{client.url} is taking over '{view.model}' in another layout")
-        if mark != marks[0]:
+        if mark.get("id") != marks[0].get("id"):
             raise ManifestError(
                 f"{client.url} has a different run of '{view.model}' than {clients[0].url}: one of them started a new run without the "
                 "other; start a new one on all nodes with resume='never'"
             )
+        # A resume marks only the shards that it restores. The others keep their launch until the next update.
+        if not any(entry["step"] == view.step and entry["change"] in _RESTORING for entry in view.history):
+            launches.setdefault(mark.get("launch"), client)
+    if len(launches) > 1:
+        one, other, *_ = launches.values()
+        raise ManifestError(
+            f"{other.url} has a shard of a different launch than {one.url}: two jobs have continued this run separately"
+        )
+
+
+def _warn_of_skipped_tensors(model: str, urls: Sequence[str], views: Sequence[View]) -> None:
+    steps = [int(view.image_metadata.get("emad.partial_step", 0)) for view in views]
+    if len(set(steps)) > 1:
+        warn(
+            f"'{model}': {urls[steps.index(max(steps))]} has skipped tensors with NaN or infinite values at step "
+            f"{max(steps)}, and other nodes have averaged their shards of that step"
+        )
 
 
 def _refusal_at(client: Connection, model: str, step: int) -> str:
@@ -293,6 +336,9 @@ class _Parts:
         """Says which node's daemon is not among these."""
         marks = [header.mark for header in self._headers]
         count = max(mark.get("nodes", 0) for mark in marks)
+        shards = {mark.get("shard") for mark in marks}
+        if all(len(shards) == mark.get("shards") for mark in marks):  # those that are missing are replicas
+            return ""
         missing = sorted(set(range(count)) - {mark.get("node") for mark in marks})
         return f": it lies on {count} nodes, and the daemon of node {missing[0]} is not among them" if missing else ""
 

@@ -24,10 +24,6 @@ _SNAPSHOTS = 20  # as many as tune asks for; emad does not know how long the run
 _CHECKPOINT_KEEP = 2  # the default, for a daemon that does not say
 _OTHER_SCORED = 7  # EVALUATED_COUNT_MAX and FORMER_BEST_COUNT_MAX of the daemon
 
-NO_NODES = (
-    "tune does not support an EMA that is sharded over several nodes. Compare a few decays with profiles= instead"
-)
-
 
 def check_interval(posthoc: int | None) -> int | None:
     """Raises TypeError or ValueError unless it is None or a number of steps."""
@@ -58,8 +54,6 @@ def report_cost(client: Connection, model: str, interval: int) -> None:
     """Tells the user what the profiles take of the daemon's memory and disk."""
     with contextlib.suppress(Error):  # updates report the daemon's trouble
         shown = client.show(model)
-        if is_shard(shown):
-            warn(f"'{model}': posthoc= keeps snapshots of each node's shard, but {NO_NODES}", UsageWarning)
         if any(";copy=*;" in profile["specification"] for profile in shown["profiles"] if profile["name"] in LENGTHS):
             warn(
                 f"'{model}': posthoc= has nothing to tune: the daemon only copies, as with an avg_fn of your own",

@@ -1,0 +1,109 @@
+/*
+ * The reports about one run that can also be made from state directories, or from the daemons of several nodes.
+ */
+#include "client/connection/error.h"
+#include "client/connection/nodes.h"
+#include "client/files/score_table.h"
+#include "client/files/stored_run.h"
+#include "client/files/text_stream.h"
+
+#include <errno.h>
+#include <stdlib.h>
+
+struct reports {
+	const char *model;
+	int timeout_ms;
+	char **texts; /* owned, as is each; one for each daemon */
+};
+
+static int scores_ask(struct emad_client *client, const char *model, int timeout_ms, char **ret_json,
+		      struct reason *reason)
+{
+	struct request request = {.operation = OP_SHOW};
+
+	/* An older daemon ignores the field, and answers with everything. */
+	request_set(&request, scores_only, true);
+	return client_model_json(client, &request, model, timeout_ms, ret_json, reason);
+}
+
+static int node_scores_ask(struct emad_client *node, uint32_t index, void *context, struct reason *reason)
+{
+	const struct reports *reports = context;
+
+	return scores_ask(node, reports->model, reports->timeout_ms, &reports->texts[index], reason);
+}
+
+static int scores_merge(const struct reports *reports, uint32_t count, char **ret_json)
+{
+	struct score_table table = {.rows = NULL};
+	struct text_stream json;
+	int code = 0;
+
+	for (uint32_t i = 0; i < count && code == 0; i++)
+		code = score_table_add_report(&table, json_slice_member(json_slice_of(reports->texts[i]), "scores"));
+	if (code == 0)
+		code = text_stream_open(&json);
+	if (code == 0) {
+		fputc('{', json.file);
+		score_table_write(&table, reports->model, json.file);
+		fputc('}', json.file);
+		code = text_stream_close(&json, ret_json);
+	}
+	score_table_finish(&table);
+	return code;
+}
+
+static int nodes_scores(struct emad_client *client, const char *model, int timeout_ms, char **ret_json,
+			struct reason *reason)
+{
+	struct reports reports = {model, timeout_ms, calloc(client->node_count, sizeof(*reports.texts))};
+	int code;
+
+	if (!reports.texts)
+		return -ENOMEM;
+	code = nodes_ask(client, 0, node_scores_ask, &reports, reason);
+	if (code == 0)
+		code = scores_merge(&reports, client->node_count, ret_json);
+	for (uint32_t i = 0; i < client->node_count; i++)
+		free(reports.texts[i]);
+	free(reports.texts);
+	return code;
+}
+
+static int arguments_check(const struct emad_client *client, const char *model, char **ret_json, struct reason *reason)
+{
+	int code = client_check(client, reason);
+
+	if (code == 0)
+		code = client_model_check(model, reason);
+	return code || ret_json ? code : reason_set(reason, STATUS_EARGUMENT, "ret_json is NULL");
+}
+
+int emad_show_json(struct emad_client *client, const char *model, int timeout_ms, char **ret_json)
+{
+	struct request request = {.operation = OP_SHOW};
+	struct reason reason = {""};
+	int code = arguments_check(client, model, ret_json, &reason);
+
+	if (code == 0 && client->directory)
+		code = stored_report(client->directory, model, ret_json, &reason);
+	else if (code == 0)
+		code = client_model_json(client_first_node(client), &request, model, timeout_ms, ret_json, &reason);
+	return error_report(code, &reason);
+}
+
+int emad_scores_json(struct emad_client *client, const char *model, int timeout_ms, char **ret_json)
+{
+	struct reason reason = {""};
+	int code = arguments_check(client, model, ret_json, &reason);
+
+	if (code)
+		return error_report(code, &reason);
+	if (client->directory)
+		code = stored_report(client->directory, model, ret_json, &reason);
+	else if (client->node_count > 0)
+		code = nodes_scores(client, model, timeout_ms, ret_json, &reason);
+	else
+		code = scores_ask(client, model, timeout_ms, ret_json, &reason);
+	return error_report(code, &reason);
+}

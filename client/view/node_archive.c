@@ -1,0 +1,108 @@
+/*
+ * See node_archive.h.
+ */
+#include "client/view/node_archive.h"
+
+#include "client/connection/nodes.h"
+#include "client/files/json_slice.h"
+#include "client/files/shard.h"
+#include "client/view/remote_view.h"
+
+#include <stdio.h>
+#include <string.h>
+
+/* An archived run is read as "run42/net@run-0123456789abcdef", and its kept versions with "@STEP" after that. */
+static const char RUN_INFIX[] = "@run-";
+
+struct version {
+	struct shard_mark mark;
+	uint64_t step;
+};
+
+struct lookup {
+	const struct request *request;
+	int64_t deadline_ms;
+	struct node_name *names;
+	struct node_name model; /* without the run and the step */
+	const char *suffix;     /* "@STEP", or "" */
+	struct version first;
+};
+
+bool node_name_is_kept(const char *name)
+{
+	const char *at = strrchr(name, '@');
+
+	return at && at[1] && at[1 + strspn(at + 1, "0123456789")] == '\0';
+}
+
+static int version_read(const struct lookup *lookup, struct emad_client *node, const char *name,
+			struct version *ret_version, struct reason *reason)
+{
+	struct request request = *lookup->request;
+	const struct safetensors *contents;
+	struct remote_lease *lease = NULL;
+	struct shard shard;
+	int code;
+
+	request_set(&request, model, text_of(name));
+	request_set(&request, client, node->id);
+	code = remote_lease_open(node, &request, lookup->deadline_ms, &lease, reason);
+	if (code == 0)
+		code = remote_lease_header(lease, &contents, reason);
+	if (code == 0)
+		code = shard_init(&shard, name, contents, reason);
+	if (code == 0)
+		*ret_version = (struct version){shard.mark, remote_lease_facts(lease)->step};
+	remote_lease_close(lease);
+	return code;
+}
+
+/* Prefers a run that ends at the same step, because one launch may have abandoned steps several times. */
+static int name_find(struct emad_client *node, uint32_t index, void *context, struct reason *reason)
+{
+	const struct lookup *lookup = context;
+	struct node_name *found = &lookup->names[index], run, name;
+	struct json_slice rows, row;
+	struct version version;
+	char *json = NULL;
+	const int code = emad_runs_json(node, lookup->model.text, -1, &json);
+
+	if (code && code != STATUS_ENOMODEL)
+		return reason_set(reason, code, "%s", emad_error());
+	for (rows = json_slice_member(json_slice_of(json), "archived"); json_slice_next(&rows, &row);) {
+		if (!json_slice_string(json_slice_member(row, "model"), run.text, sizeof(run.text)) ||
+		    snprintf(name.text, sizeof(name.text), "%s%s", run.text, lookup->suffix) >= (int)sizeof(name.text))
+			continue;
+		if (version_read(lookup, node, name.text, &version, NULL) != 0 ||
+		    !shard_marks_match(&lookup->first.mark, &version.mark))
+			continue;
+		if (!found->text[0] || version.step == lookup->first.step)
+			*found = name;
+		if (version.step == lookup->first.step)
+			break;
+	}
+	emad_free(json);
+	return 0;
+}
+
+int node_names_find(struct emad_client *client, const struct request *request, int64_t deadline_ms,
+		    struct node_name *ret_names, struct reason *reason)
+{
+	struct lookup lookup = {.request = request, .deadline_ms = deadline_ms, .names = ret_names};
+	const char *name = ret_names->text, *infix;
+	struct reason cause = {""};
+	int code;
+
+	client_text_copy(request->model, ret_names->text, sizeof(ret_names->text));
+	infix = strstr(name, RUN_INFIX);
+	for (uint32_t i = 1; i < client->node_count; i++)
+		ret_names[i] = infix ? (struct node_name){""} : ret_names[0];
+	if (!infix)
+		return 0;
+	memcpy(lookup.model.text, name, (size_t)(infix - name));
+	lookup.suffix = strchrnul(infix + 1, '@');
+	code = version_read(&lookup, client->nodes[0], name, &lookup.first, &cause);
+	if (code)
+		return node_failure(client->nodes[0], code, &cause, reason);
+	return lookup.first.mark.node_count > 1 ? nodes_ask(client, 1, name_find, &lookup, reason) : 0;
+}

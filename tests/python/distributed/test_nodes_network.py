@@ -1,12 +1,19 @@
 """A training on three nodes that only a network joins, and evaluators beyond it. Needs root."""
 
+import json
+import os
 import signal
+import subprocess
 
 import emad
 import numpy as np
 import pytest
 from bad_network import Switch
+from certificates import Authority
+from conftest import WAIT_SECONDS, DaemonProcess
+from joined_runs import tensors_in
 from nodes import running_nodes
+from pages import examples
 from ranks import need_dcp, need_gloo
 from told_rank import (
     COLUMNS,
@@ -68,6 +75,71 @@ def test_nodes_average_and_are_read_over_a_network_that_is_cut(switch, tmp_path,
         for received, _ in do_all(ranks, "received"):  # its own part of the average
             assert average.nbytes / 3 <= received < average.nbytes * 0.4
         assert do_all(ranks, "averages", ["ema"])[0][0] == (4, [average.tobytes()])
+
+
+@pytest.fixture
+def secure_nodes(switch, tmp_path):
+    """Two hosts that listen with TLS, and the environment of a reader who may store scores."""
+    authority, nodes = Authority(tmp_path / "authority"), []
+    for file, text in (("token", "t" * 32), ("tokens", f"evaluator {'t' * 32} push\n")):
+        (tmp_path / file).write_text(text)
+        (tmp_path / file).chmod(0o600)
+    try:
+        for number, host in enumerate(switch.hosts[:2]):
+            certificate, key = authority.sign(f"node{number}", host.address)
+            (tmp_path / str(number)).mkdir()
+            settings = f"[network]\nlisten=tls+tcp://{host.address}:7475\ntoken-file={tmp_path}/tokens\n"
+            node = DaemonProcess(tmp_path / str(number), f"{settings}tls-certificate={certificate}\ntls-key={key}\n")
+            node.host = host
+            nodes.append(node)
+            node.start(under=["ip", "netns", "exec", host.namespace])
+        yield nodes, {**os.environ, "EMAD_TLS_CA": str(authority.certificate), "EMAD_TOKEN_FILE": f"{tmp_path}/token"}
+    finally:
+        for node in nodes:
+            node.kill()
+
+
+@pytest.mark.long
+def test_another_host_exports_and_watches_over_tls(switch, secure_nodes, emactl, tmp_path):
+    nodes, environment = secure_nodes
+    environment["PATH"] = f"{emactl.parent}:{environment['PATH']}"
+    export = examples("client/docs/distributed.md", "## Multi-node: a daemon per node")[1][1].splitlines()[0]
+    export = export.replace("gpu1", nodes[0].host.address).replace("gpu2", nodes[1].host.address)
+    watch = (
+        f"emactl watch run42/net --socket {nodes[1].host.address}:7475,{nodes[0].host.address}:7475 --json "
+        "--until-step 2 --score loss --exec 'cp {file} step{step}.safetensors; echo {step}'"
+    )
+    elsewhere = ["ip", "netns", "exec", switch.hosts[2].namespace, "sh", "-c"]
+    options = {"env": environment, "cwd": tmp_path, "stdout": subprocess.PIPE, "text": True}
+    average, averages = np.zeros((ROWS, COLUMNS), "f4"), {}
+
+    def update(step):
+        do_all(ranks, "update", step)
+        do_all(ranks, "flush")
+        average[:] += (np.frombuffer(do_all(ranks, "whole")[0][0], "f4").reshape(average.shape) - average) / 2
+        averages[step] = [("F32", [ROWS, COLUMNS], average.tobytes())]
+
+    def values_in(file):
+        return list(tensors_in(tmp_path / file).values())
+
+    with told_ranks() as begin:
+        ranks = begin(nodes, "run42/net", ShardedTraining)
+        update(1)
+        watcher = subprocess.Popen([*elsewhere, f"exec {watch}"], **options)
+        try:
+            assert json.loads(watcher.stdout.readline())["step"] == 1
+            update(2)
+            watcher.communicate(timeout=WAIT_SECONDS)
+        finally:
+            watcher.kill()
+        assert watcher.returncode == 0
+        assert {step: values_in(f"step{step}.safetensors") for step in (1, 2)} == averages
+        for more, step in (("", 2), (" --best loss", 1)):
+            subprocess.run([*elsewhere, export + more], **options, timeout=WAIT_SECONDS, check=True)
+            assert values_in("net-ema.safetensors") == averages[step]
+    for node in nodes:
+        with emad.Client(node.url) as client:
+            assert [row["value"] for row in client.scores("run42/net")["loss"]["scores"]] == [1, 2]
 
 
 def average_of(values):

@@ -11,8 +11,10 @@ from getpass import getuser
 
 import emad
 import pytest
+import torch
 from certificates import Authority
 from conftest import PACKAGE, ROOT, DaemonProcess
+from joined_runs import tensors_in
 from pages import YOURS, examples
 from ports import free_port
 from ranks import all_said, need_dcp, need_gloo
@@ -45,7 +47,7 @@ SHARDED = "model = fully_shard(model)\nopt = torch.optim.SGD(model.parameters(),
 STEP = "    model(batch).square().mean().backward()\n"
 
 
-SHARDED_BY_HAND, _ = (text for _, text in examples(PAGE, "## Multi-node: a daemon per node"))
+SHARDED_BY_HAND, JOINED = (text for _, text in examples(PAGE, "## Multi-node: a daemon per node"))
 LISTEN, READ = (text for _, text in examples(PAGE, "## Read from another node"))
 
 
@@ -150,6 +152,10 @@ def test_the_daemon_of_each_host_averages_what_its_ranks_hold(home, emactl, tmp_
         )
         subprocess.run([emactl, "--quiet", "stop"], env=environment, check=True)
         assert refused.returncode == 65 and "--part" in refused.stderr
+    home["PATH"] = f"{emactl.parent}:{os.environ['PATH']}"
+    subprocess.run(["sh", "-ec", JOINED.splitlines()[1]], env=home, cwd=tmp_path, check=True)
+    shapes = {name: shape for name, (_, shape, _) in tensors_in(tmp_path / "net-ema.safetensors").items()}
+    assert shapes == {"weight": [4, 8], "bias": [4]}
 
 
 @pytest.mark.long
@@ -186,6 +192,44 @@ def test_the_job_with_an_evaluator_ends_when_its_last_version_is_scored(home, em
     later = "export EMAD_STATE_DIR=~/run42; emactl -q start >&2; emactl scores run42/net --json; emactl -q stop >&2"
     scores = subprocess.run(["sh", "-ec", later], env=home, capture_output=True, text=True, check=True).stdout
     assert json.loads(scores)["scores"][-1]["step"] == 50
+
+
+@pytest.mark.long
+@needs_no_daemon
+def test_the_sharded_job_is_evaluated_and_then_exported_and_tuned(home, emactl, tmp_path):  # noqa: F811
+    safetensors = pytest.importorskip("safetensors.torch")
+    port = str(free_port())
+    _, job, after = (text for _, text in examples(PAGE, "## Plan a large run"))
+    job = job.replace("-node 8", "-node 1").replace("1000", "20").replace("7475", port)
+    script = (ROOT / "client/examples/ddp.py").read_text().replace('"examples/ddp"', '"run42/net", posthoc=10')
+    sharded = "from torch.distributed.fsdp import fully_shard as DistributedDataParallel"
+    (tmp_path / "train.py").write_text(re.sub("from .* import DistributedDataParallel", sharded, script))
+    shutil.copy(ROOT / "client/examples/evaluate.py", tmp_path)
+    base = tmp_path / "models/base"
+    base.mkdir(parents=True)
+    (base / "config.json").write_text("{}")
+    safetensors.save_file(torch.nn.Linear(8, 1).state_dict(), base / "model.safetensors")
+    for name, text in (("evaluator.token", "t" * 32), ("tokens", f"evaluator {'t' * 32} push\n")):
+        (tmp_path / name).write_text(text)
+        (tmp_path / name).chmod(0o600)
+    for node in range(2):  # both are on this host, so each listens on an address of its own
+        settings = tmp_path / f"config{node}/emad/emad.conf"
+        settings.parent.mkdir(parents=True)
+        settings.write_text(f"[network]\nlisten=tcp://127.0.0.{node + 1}:{port}\ntoken-file={tmp_path}/tokens\n")
+    task = 'SLURM_NNODES=2 SLURM_NODEID={0} XDG_CONFIG_HOME=$PWD/config{0} "$@"'
+    program(tmp_path, "srun", f"{task.format(1)} & {task.format(0)} && wait $!")
+    program(tmp_path, "scontrol", "echo 127.0.0.1; echo 127.0.0.2")
+    program(tmp_path, "torchrun", f'exec {warm_python()} -m torch.distributed.run "$@"')
+    program(tmp_path, "python3", f'exec {warm_python()} "$@"')
+    path = f"{tmp_path}/bin:{emactl.parent}:{os.environ['PATH']}"
+    home.update(PATH=path, PYTHONPATH=str(PACKAGE), PET_MASTER_PORT=str(free_port()))
+    options = {"env": home, "cwd": tmp_path, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+    (during,) = all_said([subprocess.Popen(["sh", "-ec", job], **options)])
+    assert "step 50, version" in during
+    (later,) = all_said([subprocess.Popen(["sh", "-ec", after], **options)])
+    assert "still open" not in later
+    for file in ("best/model.safetensors", "tuned.safetensors"):
+        assert safetensors.load_file(tmp_path / file)["weight"].shape == (1, 8)
 
 
 @needs_no_daemon

@@ -321,6 +321,16 @@ def shortened(script, fails):
     return script
 
 
+@contextlib.contextmanager
+def frozen_heap():
+    """The classes that get a list of parameters search the heap for their model, and most of it is PyTorch's own."""
+    gc.freeze()
+    try:
+        yield
+    finally:
+        gc.unfreeze()
+
+
 @pytest.mark.parametrize("class_name", CLASSES)
 def test_a_random_script_sees_what_it_would_with_the_original(client, class_name):
     run_names = (f"{class_name}/{number}" for number in itertools.count())
@@ -329,13 +339,22 @@ def test_a_random_script_sees_what_it_would_with_the_original(client, class_name
         return fault_of(script, client, next(run_names))
 
     scripts = (script_of(class_name, seed) for seed in sampled(range(SCRIPTS_PER_CLASS), 4))
-    failed = [shortened(script, fault) for script in itertools.islice(filter(fault, scripts), 5)]
+    CLASSES[class_name].original()
+    with frozen_heap():
+        failed = [shortened(script, fault) for script in itertools.islice(filter(fault, scripts), 5)]
     assert not failed, "\n".join(f"{script}: {fault(script)}" for script in failed)
 
 
-def test_timms_class_averages_the_first_update_after_a_state_of_step_0(client, name):
-    actions = [(action, 0) for action in ("save", "train", "restart", "train", "read")]
-    assert not fault_of(Script("ModelEmaV3", True, True, actions), client, name)
+@pytest.mark.parametrize(
+    ("class_name", "actions"),
+    [
+        ("ModelEmaV3", "save train restart train read"),
+        ("ExponentialMovingAverage", "delete_model edit read train read"),
+        ("ExponentialMovingAverage", "save delete_model train load train read"),
+    ],
+)
+def test_scripts_that_have_failed_agree_with_the_original(client, name, class_name, actions):
+    assert not fault_of(Script(class_name, True, True, [(action, 0) for action in actions.split()]), client, name)
 
 
 def test_a_script_that_fails_is_shortened():

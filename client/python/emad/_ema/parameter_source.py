@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import math
 import sys
 import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -57,6 +58,7 @@ class ParameterSource(WeightSource):
         """Called when a parameter has been garbage-collected."""
         self._are_named = are_named
         self._died: list[int] = []
+        self._placeholders: dict[str, torch.Tensor] = {}
         source = weakref.ref(self)
 
         def bury(index: int, is_at_end: Callable[[], bool] = sys.is_finalizing) -> None:
@@ -112,7 +114,12 @@ class ParameterSource(WeightSource):
         return [index for index, place in enumerate(self.places) if place.key in died]
 
     def named(self, step: int | None = None) -> dict[str, Any]:
-        return {name: tensor.detach() for name, tensor in super().named().items()}
+        """A parameter that has been freed is a placeholder of NaN, so that the EMA can still be loaded and edited."""
+        weights = {place.name: place.table[place.key].detach() for place in self.places if place.found() is not None}
+        for name in weights.keys() - self._placeholders.keys():
+            nan = torch.full((), math.nan, device="cpu").to(weights[name].dtype)
+            self._placeholders[name] = nan.expand(weights[name].shape)
+        return {place.name: weights.get(place.name, self._placeholders[place.name]) for place in self.places}
 
     def check_adaptable(self, shapes: Mapping[str, tuple[int, ...]]) -> None:
         if not self._are_named and shapes != {name: tuple(tensor.shape) for name, tensor in self.named().items()}:

@@ -78,6 +78,22 @@ def warn(text: str, category: type[EmadWarning] = EmadWarning) -> None:
     warnings.warn(f"emad: {text}", category, stacklevel=level)
 
 
+class Once:
+    """Remembers whether something has been reported, so that it is reported only once."""
+
+    def __init__(self) -> None:
+        self.is_reported = False
+
+    def take(self) -> bool:
+        """Returns True on the first call, and False from then on. The caller reports if it gets True."""
+        is_first, self.is_reported = not self.is_reported, True
+        return is_first
+
+    def warn(self, text: str, category: type[EmadWarning]) -> None:
+        if self.take():
+            warn(text, category)
+
+
 class Deferred:
     """One warning that may turn out to be needless. It comes at the latest when this object is collected, or the program ends."""
 

@@ -39,7 +39,7 @@ from ._models.validation import Validation, guarding_modes
 from ._push.arguments import Guards
 from ._ranks.shard_values import fill_sharded, gathered
 from ._scores import Lower
-from ._warn import UsageWarning, warn
+from ._warn import Once, UsageWarning, warn
 from .torch import ModelEMA  # noqa: F401  # scripts that import only this module use emad.torch, too
 
 try:
@@ -152,7 +152,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
         self._is_stopped = False  # Ctrl-C or an error has ended train()
         self._validation = Validation()
         self._final: FinalWeights | None = None  # while the callbacks hear of the end of training
-        self._has_warned_of_layout = False
+        self._layout_warning = Once()
         self._hooks = ExitStack()  # undoes what the callback has attached to the optimizer and the Trainer
         self._choice = MetricChoice(metrics, lower, prefix="eval_")
         self._unlogged: list[Row] = []
@@ -309,22 +309,21 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
         """Compares the EMA's directory with its checkpoint, after the callbacks that may rewrite that."""
         yield
         checkpoint = self._saved
-        if self.ema is None or checkpoint is None or self._has_warned_of_layout or not self._trainer.args.should_save:
+        is_due = self._trainer.args.should_save and not self._layout_warning.is_reported
+        if self.ema is None or checkpoint is None or not is_due:
             return
+        difference = ""
         with training_goes_on(f"{checkpoint / _FOLDER} may not load as its checkpoint does", Exception):
             folder = checkpoint / _FOLDER
             difference = layout_difference(folder, checkpoint, self.ema.averaged_names) if folder.is_dir() else ""
-            self._has_warned_of_layout = bool(difference)
-        if self._has_warned_of_layout:
+        if difference and self._layout_warning.take():
             remedy = f"emactl export {self.ema.name} --like {checkpoint} -o DIR"
             text = f"{folder} does not load as its checkpoint does, because {difference}"
             warn(f"{text}. '{remedy}' writes the newest EMA in the checkpoint's layout", UsageWarning)
 
     def _warn_of_layout(self, cause: str) -> None:
         text = f"'{_FOLDER}' may not load as its checkpoint does. Its {_WEIGHTS} has the names of the model in memory"
-        if not self._has_warned_of_layout:
-            self._has_warned_of_layout = True
-            warn(f"{cause}, so the directory {text}, for load_state_dict()", UsageWarning)
+        self._layout_warning.warn(f"{cause}, so the directory {text}, for load_state_dict()", UsageWarning)
 
     def _update(self) -> None:
         """Updates once for each step. Earlier callbacks may save or evaluate, as that for SIGTERM does."""

@@ -50,7 +50,7 @@ class Training:
 
     def train_until_found(self):
         """Trains until the next daemon has registered the model again, and the training has heard of it."""
-        while self.ema._engine.session.trainer.restarts_told == 0:
+        while self.ema._engine.session.trainer.reported_restarts == 0:
             self.train()
             self.ema.fence()
 

@@ -14,7 +14,7 @@ GOOD, BAD = {"w": torch.ones(4)}, {"w": torch.full((4,), float("nan"))}
 
 def totals(caplog):
     """The refused and lost updates of each total that was logged."""
-    return [record.args[2:] for record in caplog.records if record.funcName == "tell_total"]
+    return [record.args[2:] for record in caplog.records if record.funcName == "log_total"]
 
 
 @pytest.mark.parametrize("gives_optimizer", [True, False])
@@ -40,7 +40,7 @@ def test_skipped_tensors_are_told_and_counted(client, name, caplog, kind):
     with pytest.warns(emad.DaemonWarning, match="NaN") as told:
         training.train(20).ema.close()
     assert len(told) == 1
-    assert [record.args for record in caplog.records if record.funcName == "tell_total"] == [(name, 20)]
+    assert [record.args for record in caplog.records if record.funcName == "log_total"] == [(name, 20)]
     shown = client.show(name)
     assert (shown["step"], shown["refused"], shown["ranks"][0]["partial"]) == (25, 0, 20)
 

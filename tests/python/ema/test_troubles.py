@@ -103,7 +103,7 @@ def test_no_answer_stops_a_training(tcp_daemon, greets, asynchronous):
     trainings = [Training(tcp_daemon.tcp, f"code{-code}", asynchronous, timeout=0.2) for code in CODES]
     for training in trainings:
         training.steps()
-        while training.ema._engine.pusher.trouble.is_told:  # on a busy machine the daemon was late
+        while training.ema._engine.pusher.trouble.warning.is_reported:  # on a busy machine the daemon was late
             training.steps(1)
     tcp_daemon.kill()
     server = Answering(tcp_daemon.port, greets)
@@ -152,7 +152,7 @@ def test_a_daemon_that_never_answers_over_tls_holds_no_training_up(tmp_path, ema
     try:
         training = Training(url, "net", timeout=3)
         training.steps()
-        while training.ema._engine.pusher.trouble.is_told:  # on a busy machine the daemon was late
+        while training.ema._engine.pusher.trouble.warning.is_reported:  # on a busy machine the daemon was late
             training.steps(1)
         process.kill()
         with socket.create_server(("127.0.0.1", port)):

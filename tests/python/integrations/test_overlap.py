@@ -135,4 +135,4 @@ def test_a_callback_warns_of_refused_updates_before_training_ends(daemon, name, 
         warnings.simplefilter("always")
         TRAININGS[kind]({"name": name, "url": daemon.url}, tmp_path)
     assert counts[-1] == 1
-    assert [record.args[1] for record in caplog.records if record.funcName == "tell_total"] == [STEPS]
+    assert [record.args[1] for record in caplog.records if record.funcName == "log_total"] == [STEPS]

@@ -9,7 +9,9 @@ import emad
 import emad.torch
 import pytest
 import torch
+from ema_classes import Training
 from emad._ema import state as states
+from emad._ema.record import Phase
 from ranks import need_gloo, run_ranks
 from resume_cases import through_file
 from users_script import Script, reasons, same
@@ -267,3 +269,21 @@ def test_all_classes_take_the_same_options(kind):
         return set(inspect.signature(getattr(emad.torch, kind)).parameters)
 
     assert names("ModelEMA") - {"model", "decay", "tau"} <= names(kind)
+
+
+def test_each_decision_is_logged_with_its_facts(client, name, caplog):
+    training = Training("ModelEMA", client=client, name=name).train(3)
+    training.ema.close()
+    with caplog.at_level("DEBUG", "emad"):
+        training.ema = training.make(resume="must")
+        training.train(1)
+    logged = [record.args for record in caplog.records if record.levelname == "DEBUG"]
+    found = [(action, reason, updates, facts.occasion) for _, action, reason, updates, facts in logged]
+    assert found == [("WAIT", "UNDECIDED", 3, "construction"), ("CONTINUE", "ASKED", 3, "use")]
+
+
+def test_an_open_run_cannot_become_undecided_again(client, name):
+    session = Training("ModelEMA", client=client, name=name).train(1).ema._engine.session
+    with pytest.raises(AssertionError):
+        session.commit(phase=Phase.PENDING)
+    assert session.record.phase is Phase.OPEN

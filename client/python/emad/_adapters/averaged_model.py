@@ -142,7 +142,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         if self._engine.is_recorded():
             return
         self._warn_of_overrides()
-        self._hear_count()
+        self._apply_assigned_count()
         try:
             if self._own is None or self._engine.topology.follows:
                 self._engine.update(model)
@@ -232,7 +232,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
         engine, prefix = self._engine, options.get("prefix", arguments[1] if len(arguments) > 1 else "")
         is_beside = not engine.is_between_updates
         if not is_beside:
-            self._hear_count()
+            self._apply_assigned_count()
         temporary = engine.averaged.temporary()
         shadow = temporary if temporary is not None else engine.averaged.stale() if is_beside else self.module
         precision = engine.options.precision
@@ -450,7 +450,7 @@ class AveragedModel(ModuleAverage, torch.nn.Module):
     def _show_count(self) -> None:
         self._counter.show(buffers_of(self)["n_averaged"], self._engine.counted)
 
-    def _hear_count(self) -> None:
+    def _apply_assigned_count(self) -> None:
         """If the script has set n_averaged, the average continues from that count. torchvision sets it to 0 during the warm-up."""
         engine = self._engine
         count = self._counter.assigned(buffers_of(self)["n_averaged"], may_wait=engine.is_pending)

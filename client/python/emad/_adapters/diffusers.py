@@ -173,7 +173,7 @@ class EMAModel(LateAdapter):
         for key in ("model_cls", "model_config"):
             if getattr(self, key) is None:
                 raise ValueError(f"`save_pretrained` can only be used if `{key}` was defined at __init__.")
-        self._tell_unregistered(MissingUpdate.check)
+        self._notify_unregistered(MissingUpdate.check)
         model, state = self.model_cls.from_config(self.model_config), self.state_dict()
         write_weights(model.parameters(), state["shadow_params"])
         model.register_to_config(**{key: state[key] for key in _SCALARS})
@@ -198,7 +198,7 @@ class EMAModel(LateAdapter):
     def shadow_params(self) -> list[torch.Tensor]:
         """The EMA, in the order of the parameters. After the first step the list may be kept; what is written into it becomes the EMA."""
         if self._local is not None:
-            self._tell_unregistered(MissingUpdate.hear_copy)
+            self._notify_unregistered(MissingUpdate.on_copy)
             return self._local.values
         return self._shadows.of(self._engine, self._all_names())
 
@@ -259,7 +259,7 @@ class EMAModel(LateAdapter):
                 # As with the original, autograd does not see the writes.
                 self._engine.copy_to(self._module_of([one if is_unreadable(one) else one.data for one in given]))
         else:
-            self._tell_unregistered(MissingUpdate.check)
+            self._notify_unregistered(MissingUpdate.check)
             write_weights(given, self._local.values)
 
     def store(self, parameters: Parameters) -> None:
@@ -299,7 +299,7 @@ class EMAModel(LateAdapter):
         Raises:
             emad.Error: The EMA cannot be read.
         """
-        self._tell_unregistered(MissingUpdate.hear_copy)
+        self._notify_unregistered(MissingUpdate.on_copy)
         state = self._engine.state() if self._local is None else self._local.state(self._all_names())
         layout: Any = OrderedDict((key, getattr(self, key)) for key in _SCALARS)
         is_whole = state.values.keys() >= set(self._all_names())
@@ -350,16 +350,16 @@ class EMAModel(LateAdapter):
             vars(self).update(scalars, _trained=trained, _local=local if trained is None else None)
 
         (finish if self._trained is None else self._engine.topology.finish)(load)
-        self._tell_unregistered(MissingUpdate.hear_load)
+        self._notify_unregistered(MissingUpdate.on_load)
 
     def close(self) -> None:
         """Ends the registration and frees its memory. The daemon keeps the EMA."""
         super().close()
-        self._tell_unregistered(MissingUpdate.finish)
+        self._notify_unregistered(MissingUpdate.finish)
 
-    def _tell_unregistered(self, tell: Callable[[MissingUpdate], None]) -> None:
+    def _notify_unregistered(self, hook: Callable[[MissingUpdate], None]) -> None:
         if self in _unregistered:
-            tell(_unregistered[self])
+            hook(_unregistered[self])
 
     def _start(self) -> Engine:
         raise NoModelError("an EMAModel registers with the daemon at its first step(); call this after that")
@@ -371,7 +371,7 @@ class EMAModel(LateAdapter):
         if not is_same:
             self._checked(list(parameters), "parameters")
         if before is None:
-            self._tell_unregistered(MissingUpdate.cancel)
+            self._notify_unregistered(MissingUpdate.cancel)
             self._register(parameters)
         else:
             module = before.module if is_same else self._module_of(parameters)

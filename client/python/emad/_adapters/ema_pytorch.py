@@ -213,8 +213,8 @@ class EMA(LateAdapter, torch.nn.Module):
         if engine.is_recorded():
             return
         self._warn_of_overrides()
-        self._hear_settings()
-        is_reset = self._hear_count()
+        self._apply_changed_settings()
+        is_reset = self._apply_assigned_count()
         if engine.is_pending and not engine.prepare(self.model):  # the run may be resumed by its name, at another count
             return
         step, moves = engine.updates, self._move[0]
@@ -394,7 +394,7 @@ class EMA(LateAdapter, torch.nn.Module):
             len, (self.param_or_buffer_names_no_ema, self.ignore_names, self.ignore_startswith_names)
         )
 
-    def _hear_settings(self) -> None:
+    def _apply_changed_settings(self) -> None:
         settings = self._assignable()
         if settings[1:] != self._settings[1:]:
             warn(
@@ -404,7 +404,7 @@ class EMA(LateAdapter, torch.nn.Module):
         if settings[0] == self._settings[0] or self._engine.attempt(lambda: self._engine.reconfigure(self._schedule())):
             self.__dict__["_settings"] = settings
 
-    def _hear_count(self) -> bool:
+    def _apply_assigned_count(self) -> bool:
         """Takes a `step` that the script has set. Returns whether it has cleared `initted`, so that the next update copies the model."""
         engine, buffers = self._engine, buffers_of(self)
         may_wait = engine.is_pending
@@ -474,7 +474,7 @@ class EMA(LateAdapter, torch.nn.Module):
         if self._started is None and not self._can_start():
             return
         engine, prefix_of_ema = self._engine, prefix + self._prefix()
-        is_reset = engine.is_between_updates and self._hear_count()
+        is_reset = engine.is_between_updates and self._apply_assigned_count()
         state = engine.state()
         values, count = engine.as_saved(state), state.updates or 0
         if engine.is_between_updates and not is_reset:  # the run may have been resumed by its name

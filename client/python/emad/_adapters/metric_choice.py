@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from .. import _scores
 from .._base.abi import EMAD_SCORE_BY_NAME
-from .._warn import MetricWarning, warn
+from .._warn import MetricWarning, Once, warn
 
 Value = TypeVar("Value")
 
@@ -47,7 +47,7 @@ class MetricChoice:
         self._unseen = {*(self._wanted or ()), *(lower if isinstance(lower, Mapping) else ())}
         self._offered: dict[str, None] = {}
         self._stored: set[str] = set()
-        self._is_full_reported = False
+        self._limit_warning = Once()
 
     def choose(
         self, metrics: Mapping[str, Value], monitored: Mapping[str, bool]
@@ -86,8 +86,7 @@ class MetricChoice:
         if is_monitored or not awaited or len(self._stored) + len(awaited) < _NAME_COUNT_MAX:
             self._stored.add(name)
             return True
-        if not self._is_full_reported:
-            self._is_full_reported = True
+        if self._limit_warning.take():
             text = f"'{name}' and later metrics are not stored, because a run keeps {_NAME_COUNT_MAX}"
             warn(f"{text}: choose them with metrics=", MetricWarning)
         return False

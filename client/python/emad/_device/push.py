@@ -88,7 +88,7 @@ class DevicePusher:
         self._buffers = buffers
         self._snapshots: Snapshots | None = None
         self._latest: Snapshot | None = None
-        self._hears_steps = False  # since the latest push the optimizer has said that it changes the weights
+        self._has_seen_step = False  # since the latest push the optimizer has said that it changes the weights
         self._checked: Sequence[Any] = []  # the tensors that fitted last: a tuple of them, or the ids of a list's
         self._dtypes = [torch_dtype(source.dtype) for source in trainer.sources]
         for index in range(len(trainer.sources)):
@@ -102,13 +102,13 @@ class DevicePusher:
         """The stages, which a swap may borrow."""
         self._stalls = 0 if self._stages.has_one else _STALLS_MAX
         self._cost = Cost()  # of the host, in all
-        self._cost_told = Cost()
+        self._cost_taken = Cost()
         self._filling = Filling(device)
         trainer.keep_alive(self._filling)
         self._failure: Exception | None = None  # of an earlier push: the library told it when the latest began
         self._has_broken_off = False
         self._begun = 0  # the number of the latest push
-        self._told = 0  # the number of the latest push of which the caller knows what has become
+        self._reported = 0  # the number of the latest push of which the caller knows what has become
         fences.add(self)
         keep_in_child(self)
 
@@ -125,8 +125,8 @@ class DevicePusher:
     def push(self, step: int, tensors: Sequence[torch.Tensor], enclosure: Enclosure | None, may_wait: bool) -> None:
         """Hands over tensors as they are. They may change at once.
 
-        may_wait: whoever changes a weight that is no buffer calls fence() before. This is only relied on if hear_step() has been
-        called since the push before. BusyError: the daemon has stalled.
+        may_wait: whoever changes a weight that is no buffer calls fence() before. This is only relied on if on_step()
+        has been called since the last push. BusyError: the daemon has stalled.
         """
         with self._stages.lock:
             if may_wait != self._may_wait:
@@ -139,7 +139,7 @@ class DevicePusher:
                     self._stages.omit(step)
                     return  # the next snapshot stands for this one too
                 assert self._snapshots is not None
-                may_wait, self._hears_steps = may_wait and self._hears_steps, False
+                may_wait, self._has_seen_step = may_wait and self._has_seen_step, False
                 self._latest = snapshot = self._snapshots.prepare(tensors)
                 self._filling.pushes[number], self._begun = Push(step, copy, snapshot), number
                 launches = Launches(current_stream(self._device))
@@ -167,9 +167,9 @@ class DevicePusher:
                 self._latest.fence()
                 self._latest = None
 
-    def hear_step(self) -> None:
+    def on_step(self) -> None:
         """Called when the optimizer changes the weights, but not when a graph repeats a step that was recorded."""
-        self._hears_steps = self._snapshots is not None and not self._snapshots.are_recorded()
+        self._has_seen_step = self._snapshots is not None and not self._snapshots.are_recorded()
 
     def take_outcome(self) -> Outcome | None:
         """What has become of the latest push that has ended; None: the caller knows that already."""
@@ -180,17 +180,17 @@ class DevicePusher:
         except Error as error:
             failure = failure or self._known(error)
         if failure is not None:
-            self._told = self._begun  # one of them has failed, and nothing says which
-        elif ended <= self._told:
+            self._reported = self._begun  # one of them has failed, and nothing says which
+        elif ended <= self._reported:
             return None
         else:
-            self._told = ended
+            self._reported = ended
         return Outcome(failure, self._trainer.restart_count)
 
     def take_cost(self) -> Cost:
         """How long pushes have kept the device idle since the last call."""
         total = self._cost.plus(Cost(queue=self._filling.next_seconds, copy=self._filling.fence_seconds))
-        cost, self._cost_told = Cost(*map(operator.sub, total, self._cost_told)), total
+        cost, self._cost_taken = Cost(*map(operator.sub, total, self._cost_taken)), total
         return cost
 
     def drain(self, timeout: float | None = None) -> None:

@@ -47,12 +47,12 @@ class CopyStream:
             # https://github.com/meta-pytorch/torchrec/pull/4315
             if self._run_bytes + byte_count > self.piece_bytes:
                 self._counter.add_(1)
-                self.note_kernel()
+                self.on_kernel()
             there.copy_(here, non_blocking=True)
             self._run_bytes += byte_count
             launches.add(1)
 
-    def note_kernel(self) -> None:
+    def on_kernel(self) -> None:
         """The stream runs a kernel, or waits for one, before its next copy."""
         self._run_bytes = 0
 
@@ -112,7 +112,7 @@ class Gather:
 
     def download(self, stream: CopyStream, host: torch.Tensor, launches: Launches) -> None:
         """Call it after gather()."""
-        stream.note_kernel()
+        stream.on_kernel()
         for there, here, length in self._ranges:
             stream.download(host[there : there + length], self._buffer[here : here + length], launches)
 

@@ -40,7 +40,7 @@ from .._models.swap import Swap
 from .._push.every import Every
 from .._push.fences import fence_all
 from .._ranks.shard_values import unsharded
-from .._warn import UsageWarning, warn
+from .._warn import Once, UsageWarning, warn
 from .callbacks import training_goes_on
 from .exporter import Exporter
 from .missing_update import MissingUpdate
@@ -69,7 +69,7 @@ class Engine:
         self._hooks: list[Callable[[], None]] = []
         self._first_step_hooks: list[Callable[[], None]] = []
         self._swapped_profile: str | None = None
-        self._untold_posthoc = options.posthoc
+        self._posthoc_cost_report = Once()
         self._is_callback = setup.is_callback
         self._gather: ParamGather | None = None
         self._missing_update = MissingUpdate(self, options.name)
@@ -158,7 +158,7 @@ class Engine:
         self.expect_no_update()
         if not self.pusher.is_recorded() and self._prepare_or_omit(target):
             self._gather = self._gather or ParamGather(self.session.source.parameters())  # the wrapper exists by now
-            self._modes.note_update()
+            self._modes.on_update()
             self.exporter.before_push()
             if not self._gather.is_late(self.name):  # otherwise replicas differ, of which the user has been warned
                 self.topology.check.update(self.name, self.updates, self.session.source.replicated, target)
@@ -168,10 +168,10 @@ class Engine:
             # A layer that merges its weights in eval() must not be filled in the midst of that.
             if self.shadow.mirror.module is not None and (self._modes.may_write or not live.is_supported()):
                 self.pusher.attempt(self.shadow.refresh)
-            if self._untold_posthoc is not None:  # only now does the name surely have this run's profiles
-                interval, self._untold_posthoc = self._untold_posthoc, None
-                if self.session.topology.is_first:
-                    _posthoc.report_cost(self.session.client, self.session.name, interval)
+            # Only after a push does the name surely have this run's profiles.
+            interval = self.options.posthoc
+            if interval is not None and self._posthoc_cost_report.take() and self.topology.is_first:
+                _posthoc.report_cost(self.client, self.name, interval)
 
     def expect_no_update(self) -> None:
         """The script has not forgotten its updates, even if none follows."""
@@ -224,7 +224,7 @@ class Engine:
     @entry
     def state(self, with_values: bool = True) -> State:
         """A copy of all profiles with all that a resume needs."""
-        self._missing_update.hear_copy()
+        self._missing_update.on_copy()
         self.shadow.sync()
         state = self.resumer.state(with_values)
         if (
@@ -288,7 +288,7 @@ class Engine:
 
         self.session.reconfigure(schedule, register)
         if incoming is not None:
-            self._missing_update.hear_load()
+            self._missing_update.on_load()
             self.session.source.on_free()  # if the model is gone, its weights were kept as the EMA's first values
 
     @entry
@@ -446,11 +446,11 @@ class Engine:
         """The shadow model, for the adapters."""
         self.shadow = self.averaged.shadow
         self.exporter = Exporter(session, self.reader, self.resumer, self.shadow.sync)
-        source.on_free = functools.partial(weakly(self._hear_free), os.getpid())
+        source.on_free = functools.partial(weakly(self._on_model_freed), os.getpid())
         with names.taking(session):
             self._adopt_tensors()
             self.resumer.open()
-        self._hooks = call_before_steps(optimizers, weakly(self.before_step), weakly(pusher.hear_step))
+        self._hooks = call_before_steps(optimizers, weakly(self.before_step), weakly(pusher.on_step))
         self.pusher.is_asynchronous = bool(self._hooks) and steps_are_known(optimizers) and not self._modes.may_write
         if self._hooks:
             self._hooks += call_before_steps_of_others(self, weakly(pusher.copied_addresses), weakly(self.before_step))
@@ -480,7 +480,7 @@ class Engine:
             rows()  # the run keeps its attributes beside those of the plan
 
     @uncompiled
-    def _hear_free(self, process: int, has_ended: Callable[[], bool] = sys.is_finalizing) -> None:
+    def _on_model_freed(self, process: int, has_ended: Callable[[], bool] = sys.is_finalizing) -> None:
         """The script has freed the model. The garbage collector may call this in any thread, and at any time."""
         if has_ended() or program_ends() or os.getpid() != process:
             return
@@ -513,7 +513,7 @@ class Engine:
             self.resumer.keep_changes(is_update=True)
             self.session.has_updated.set()
         if self.session.record.phase is not Phase.OPEN:
-            self.resumer.hear_update()
+            self.resumer.on_update()
         if self.shadow.mirror.is_read:
             self.pusher.attempt(lambda: self.shadow.sync(is_update=True))
         source = self.session.source
@@ -566,7 +566,7 @@ class Engine:
 
     @in_turn
     def _fence(self) -> None:
-        self.pusher.hear_write()
+        self.pusher.on_write()
 
     @entry
     def _read(self, profile: str | None, consume: Callable[[Mapping[str, Any]], None]) -> None:
@@ -593,8 +593,8 @@ class Engine:
                 self.pusher.fail(error)
         # Under DDP a script may update on rank 0 alone, and a callback makes its own updates.
         if self.topology.is_first and not self._is_callback:
-            self._missing_update.hear_step()
-        self.pusher.hear_step()
+            self._missing_update.on_step()
+        self.pusher.on_step()
 
 
 def _call_all(calls: list[Callable[[], None]]) -> None:

@@ -67,7 +67,7 @@ class Exporter:
                 values = held.as_served(session, held.kept_dtypes(session)[profile], start)
                 return _save_values(session, values, session.options.updates, path, profile, dtype, tied_once)
         exported = self._reader.save(path, profile, dtype, tied_once)
-        resumer.note_export(exported.step)
+        resumer.warn_if_stored_run(exported.step)
         return exported
 
     def score(self, scores: Mapping[str, Any], profile: str | None, lower: _scores.Lower) -> int:
@@ -90,7 +90,7 @@ class Exporter:
             return session.options.updates
         resumer.keep_changes()
         step = self._reader.score(scores, profile, lower)
-        resumer.note_export(step)
+        resumer.warn_if_stored_run(step)
         return step
 
     def before_push(self) -> None:

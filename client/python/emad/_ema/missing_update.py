@@ -26,18 +26,18 @@ class MissingUpdate:
         self._steps = 0
         self._has_reader = name is not None
         self.hooks: list[Callable[[], None]] = []
-        """Each removes a hook that calls hear_step. They are called when no warning can follow any more."""
+        """Each removes a hook that calls on_step. They are called when no warning can follow any more."""
         self._finalizer = weakref.finalize(ema, self._collected)
 
-    def hear_step(self, *_: object) -> None:
+    def on_step(self, *_: object) -> None:
         """An optimizer changes the weights."""
         self._steps += 1
 
-    def hear_load(self) -> None:
+    def on_load(self) -> None:
         """The EMA has got other values, which the steps so far say nothing about."""
         self._steps = 0
 
-    def hear_copy(self) -> None:
+    def on_copy(self) -> None:
         """The script has got hold of the values, perhaps for a checkpoint."""
         self._has_reader = True
 
@@ -78,5 +78,5 @@ def watch_steps(ema: object, name: str | None, parameters: Iterable[Any]) -> Mis
     def alive() -> list[Any]:
         return [tensor for reference in references if (tensor := reference()) is not None]
 
-    missing.hooks = call_before_steps_of_any(alive, missing.hear_step)
+    missing.hooks = call_before_steps_of_any(alive, missing.on_step)
     return missing

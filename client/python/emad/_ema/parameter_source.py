@@ -64,7 +64,7 @@ class ParameterSource(WeightSource):
         def bury(index: int, is_at_end: Callable[[], bool] = sys.is_finalizing) -> None:
             alive = source()
             if alive is not None and not is_at_end():  # when the interpreter ends, modules have lost their names
-                alive.note_death(index)
+                alive.on_parameter_freed(index)
 
         self._references = [
             weakref.ref(one, lambda _, index=index: bury(index)) for index, one in enumerate(parameters)
@@ -101,7 +101,7 @@ class ParameterSource(WeightSource):
         """The parameters that the constructor got."""
         return [reference() for reference in self._references]
 
-    def note_death(self, index: int) -> None:
+    def on_parameter_freed(self, index: int) -> None:
         self._died.append(index)
         self.on_free()
         self.on_death()

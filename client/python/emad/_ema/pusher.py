@@ -21,7 +21,7 @@ from .._push.arguments import Enclosure, enclosure_of
 from .._push.every import Every, Stopwatch, auto_decay
 from .._push.missed import Counts
 from .._tensors import torch_dtype
-from .._warn import ModelWarning, UsageWarning, warn
+from .._warn import ModelWarning, Once, UsageWarning, warn
 from .parameter_source import ParameterSource
 from .schedules import phase_of
 from .session import Session
@@ -63,7 +63,7 @@ class Pusher:
         self._device: DevicePusher | None = None
         self._close_device: Callable[[], object] = lambda: None
         self._accelerator: torch.device | None = None
-        self._is_recording_told = self._is_rounding_told = self._is_teacher_told = False
+        self._capture_warning, self._rounding_warning, self._teacher_warning = Once(), Once(), Once()
 
     def step_of(self, updates: int) -> int:
         """The update that the EMA is of after so many, if none was skipped."""
@@ -84,10 +84,9 @@ class Pusher:
         every.limit(session.record.specification, self._auto_decay)
         if every.is_teacher and session.topology.plan is None and not session.topology.follows:
             every.lower(1)
-        elif every.is_teacher and session.topology.plan is not None and not self._is_teacher_told:
-            self._is_teacher_told = True  # shards could only agree on another value in a collective
+        elif every.is_teacher and session.topology.plan is not None:  # shards could only change it in a collective
             text = f"is read at nearly every step, but changes only at one in {before}: pass every=1"
-            warn(f"'{session.name}' {text}", UsageWarning)
+            self._teacher_warning.warn(f"'{session.name}' {text}", UsageWarning)
         if every.value < before:
             text = "'%s': using every=%d instead of %d, because of this job's schedules, settings or frequent reads"
             _log.warning(text, session.name, every.value, before)
@@ -134,16 +133,16 @@ class Pusher:
         elif self._device is not None:
             self._device.fence()
 
-    def hear_write(self) -> None:
+    def on_write(self) -> None:
         """Called before the script changes the weights."""
         self.fence()
         self._write_check.end()
 
-    def hear_step(self) -> None:
+    def on_step(self) -> None:
         """Called before an optimizer changes the weights."""
-        self.hear_write()
+        self.on_write()
         if self._device is not None:
-            self._device.hear_step()
+            self._device.on_step()
 
     def omit(self, refusal: Error | None = None) -> None:
         """Counts an update that does not come to push(): as lost, or with a refusal as refused."""
@@ -157,7 +156,7 @@ class Pusher:
             session.missed.add(Counts(refused=1) if is_refused else Counts(lost=1))
             self._early.append(is_refused)
         if refusal is not None:
-            self.tell(refusal)
+            self.warn_failure(refusal)
 
     @property
     def is_recovering(self) -> bool:
@@ -182,7 +181,7 @@ class Pusher:
                 return work()
             except Exception as error:
                 self._failed_call = self.calls
-                self.trouble.note_failure(session.client, error)
+                self.trouble.on_failure(session.client, error)
                 raise
             finally:
                 self.is_in_step = before
@@ -194,7 +193,7 @@ class Pusher:
         except mistakes:
             raise
         except Exception as error:  # noqa: BLE001  # training continues
-            self.tell(error)
+            self.warn_failure(error)
             return False
         return True
 
@@ -204,7 +203,7 @@ class Pusher:
         trainer = self._session.trainer
         if trainer is not None and self._device is not None:
             self._device.drain(timeout)
-            self._hear_device(trainer, self._device)
+            self._collect_from_device(trainer, self._device)
 
     def stages(self) -> HostMemory | None:
         """Where a swap can keep the raw weights."""
@@ -225,12 +224,8 @@ class Pusher:
         """Whether the GPU is capturing a graph, which can contain no update. The user is told once."""
         if not self.is_capturing():
             return False
-        if not self._is_recording_told:
-            self._is_recording_told = True
-            text = (
-                "is not updated while a graph is recorded, nor when that is replayed: call update() after each replay"
-            )
-            warn(f"'{self._session.name}' {text}", UsageWarning)
+        text = "is not updated while a graph is recorded, nor when that is replayed: call update() after each replay"
+        self._capture_warning.warn(f"'{self._session.name}' {text}", UsageWarning)
         return True
 
     def release_dead(self) -> None:
@@ -257,10 +252,10 @@ class Pusher:
 
     def fail(self, error: Exception, updates: int | None = None) -> None:
         """Reports the failure of a request that training outlives."""
-        self.trouble.note_failure(self._session.client, error)
-        self.tell(error, updates)
+        self.trouble.on_failure(self._session.client, error)
+        self.warn_failure(error, updates)
 
-    def tell(self, error: Exception, updates: int | None = None) -> None:
+    def warn_failure(self, error: Exception, updates: int | None = None) -> None:
         """The same for a push, of which the library knows whether it has waited."""
         self._failed_call, record = self.calls, self._session.record
         self.trouble.begin(record.name, record.count.updates if updates is None else updates, error)
@@ -268,7 +263,7 @@ class Pusher:
     def succeed(self) -> None:
         """Notes that the daemon has taken something."""
         trainer = self._session.trainer
-        if not (trainer is not None and trainer.tell_restart()) and self.trouble.is_told:
+        if not (trainer is not None and trainer.warn_if_restarted()) and self.trouble.warning.is_reported:
             _log.info(
                 "'%s' is averaged again, from update %d on", self._session.name, self._session.record.count.updates
             )
@@ -302,7 +297,7 @@ class Pusher:
                 self._auto_decay,
                 lambda mine: session.topology.agree_on_every(mine, session.client.timeout),
             )
-        elif not self.trouble.is_told:
+        elif not self.trouble.warning.is_reported:
             self.every.watch(session.name, cost, is_due)
 
     def _auto_decay(self) -> float:
@@ -324,7 +319,7 @@ class Pusher:
                 raise
             self._session.commit_push(count)
             trainer.omit(step)
-            self.tell(error)
+            self.warn_failure(error)
         except BaseException:
             # Nobody knows whether the library has got the weights. So it gets them again: the daemon ignores a step that it has.
             if tensors is not None and self._session.record.count is not count:
@@ -360,7 +355,7 @@ class Pusher:
             if not self._follow_device(tensors, moved):
                 trainer.take(tensors, moved)
         if self._device is not None:
-            self._hear_device(trainer, self._device)
+            self._collect_from_device(trainer, self._device)
             try:
                 self._device.check(tensors)
             except ManifestError:
@@ -381,8 +376,7 @@ class Pusher:
                 )
             dtype = torch_dtype(source.dtype)
             if tensor.dtype != dtype and tensor.is_floating_point() and dtype.is_floating_point:
-                if torch.finfo(dtype).bits < 32 and not self._is_rounding_told:
-                    self._is_rounding_told = True
+                if torch.finfo(dtype).bits < 32 and self._rounding_warning.take():
                     text = f"every update rounds it to {dtype} again. Convert the model before you create its {self._source.owner}"
                     warn(
                         f"tensor '{source.name}' of '{self._session.name}' has become {tensor.dtype}, and {text}",
@@ -408,17 +402,21 @@ class Pusher:
         self._close_device = close_with(self, self._device.close)
         return True
 
-    def _hear_device(self, trainer: EngineTrainer, device: DevicePusher) -> None:
+    def _collect_from_device(self, trainer: EngineTrainer, device: DevicePusher) -> None:
         """Learns what has become of earlier pushes from a GPU."""
         outcome = device.take_outcome()
         if outcome is None:
             return
-        trainer.tell_warning()
+        trainer.warn_of_news()
         if isinstance(outcome.failure, ChangedError):
             self._copy_at_once(outcome.failure)
         elif outcome.failure is not None:
-            self.tell(outcome.failure)
-        elif self.trouble.is_told or self.are_attributes_unsent or outcome.restart_count != trainer.restarts_told:
+            self.warn_failure(outcome.failure)
+        elif (
+            self.trouble.warning.is_reported
+            or self.are_attributes_unsent
+            or outcome.restart_count != trainer.reported_restarts
+        ):
             self.succeed()
 
     def _collect(self, trainer: EngineTrainer) -> None:
@@ -429,7 +427,7 @@ class Pusher:
         except ChangedError as error:
             self._copy_at_once(error)
         except Exception as error:  # noqa: BLE001  # training continues
-            self.tell(error)
+            self.warn_failure(error)
         self.release_dead()
 
     def _copy_at_once(self, error: ChangedError) -> None:

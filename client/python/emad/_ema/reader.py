@@ -84,7 +84,7 @@ class Reader:
         except TimeoutError:
             raise
         except Error as error:  # mostly of an earlier push, and raised once: so the second flush waits for the others
-            self._pusher.tell(error)
+            self._pusher.warn_failure(error)
             self._flush(timeout)
         self._pusher.succeed()
         session.topology.check.hear(session.name)

@@ -23,7 +23,17 @@ class Phase(Enum):
     PENDING = auto()  # the name had a run, and nothing of it has been changed
     LOADED = auto()  # the job has a state of its own, of which the daemon knows nothing
     OPEN = auto()
-    DISPLACED = auto()
+    DISPLACED = auto()  # a later EMA of this process has the name
+
+
+NEXT_PHASES = {
+    Phase.FRESH: (Phase.PENDING, Phase.LOADED, Phase.OPEN, Phase.DISPLACED),  # PENDING: another run has come back
+    Phase.PENDING: (Phase.FRESH, Phase.LOADED, Phase.OPEN, Phase.DISPLACED),  # FRESH: only in the constructor
+    Phase.LOADED: (Phase.OPEN, Phase.DISPLACED),
+    Phase.OPEN: (Phase.LOADED, Phase.DISPLACED),
+    Phase.DISPLACED: tuple(Phase),  # if the later EMA's constructor fails, the former phase returns
+}
+"""The phases that may follow each phase. Session.commit() asserts it."""
 
 
 @dataclass(frozen=True)

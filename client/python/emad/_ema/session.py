@@ -37,7 +37,7 @@ from .._ranks.node_boxes import MARK, box_of
 from .closed import LastVersion, Location
 from .first_step import open_trainer
 from .options import Options
-from .record import Record, Schedule
+from .record import NEXT_PHASES, Record, Schedule
 from .resume.decision import Mismatch
 from .schedules import with_key, with_rules
 from .source import Tensors, WeightSource, boxes_in
@@ -111,7 +111,9 @@ class Session:
 
     def commit(self, **changes: Any) -> None:
         """Changes fields of the record, all at once."""
-        self.record = self.record._replace(**changes)
+        before, record = self.record.phase, self.record._replace(**changes)
+        assert record.phase is before or record.phase in NEXT_PHASES[before], f"from {before} to {record.phase}"
+        self.record = record
         self.source.name = self.record.name
 
     def commit_values(self, **changes: Any) -> None:
@@ -364,14 +366,14 @@ class Session:
             was_open = self.is_open
             self.trainer.close()
             if was_open:
-                self._note_last_version()
+                self._remember_last_version()
         self._stop_keeping_open()
-        self.missed.tell_total()
+        self.missed.log_total()
         self.is_closed = True
         if self.client is not self.options.client:
             self.client.close()
 
-    def _note_last_version(self) -> None:
+    def _remember_last_version(self) -> None:
         with contextlib.suppress(Error):
             shown = self.client.show(self.name, _CLOSING_SECONDS)
             is_whole = shown["world"] == 1 and not self.topology.has_other_nodes

@@ -133,7 +133,7 @@ class ShadowModel:
             if mirror.module is not None:
                 if (self.is_current and mirror.is_other()) or (is_pending and mirror.written()):
                     mirror.is_read = True
-                    self.hear_use()
+                    self.on_use()
                     return mirror.module
                 if (lags := self.lags_model or not self.is_current) and not self._reader.is_interrupting():
                     self._take_written(self._style.keeps_buffers)  # through tensors that somebody has kept
@@ -168,7 +168,7 @@ class ShadowModel:
             self._generation = -1
         self._watched = []
 
-    def hear_use(self) -> None:
+    def on_use(self) -> None:
         """Somebody uses the copy as it is. If all of it was written before the first update, that is a loaded state."""
         session = self._session
         if session.record.phase is Phase.PENDING and session.has_name and self.mirror.module is not None:

@@ -94,12 +94,12 @@ class ShadowAccess:
         """Forgets what was written into the shadow model, as by a load that has failed."""
         self.shadow.overruled(lambda: None)
 
-    def hear_read(self, is_forward: bool) -> None:
+    def on_read(self, is_forward: bool) -> None:
         """Fills the shadow model because somebody reads it. Another thread than the training's gets it as it is."""
         is_other_thread = threading.get_ident() != self.turns.training_thread
         if self.turns.is_busy or (is_other_thread and self.shadow.mirror.module is not None):
             return
-        self._missing_update.hear_copy()
+        self._missing_update.on_copy()
         if is_forward:
             self._missing_update.check()
         if is_exporting():
@@ -108,12 +108,12 @@ class ShadowAccess:
         with self.turns.lock:
             self._fill(is_forward)
             if is_forward and not self.shadow.mirror.is_at_work:
-                self.shadow.hear_use()
+                self.shadow.on_use()
 
     def leave(self) -> None:
         """Before the EMA is closed or loses its name: takes what was written into the shadow model, and fills that."""
         session = self._session
-        if self.shadow.mirror.module is None or self._pusher.trouble.is_told:
+        if self.shadow.mirror.module is None or self._pusher.trouble.warning.is_reported:
             return
         if session.record.phase is Phase.DISPLACED or not session.is_open:
             return
@@ -142,7 +142,7 @@ class ShadowAccess:
             try:
                 module = self._pusher.in_step(read)
             except Error as error:
-                self._tell_stale(error)
+                self._warn_stale(error)
         else:
             module = read()
         if not is_kept:
@@ -169,12 +169,11 @@ class ShadowAccess:
         try:
             self._asked(self.shadow.refresh, is_kept=True)
         except Exception as error:  # noqa: BLE001  # training continues
-            self._tell_stale(error)
+            self._warn_stale(error)
 
-    def _tell_stale(self, error: Exception) -> None:
+    def _warn_stale(self, error: Exception) -> None:
         trouble, self._failed_read = self._pusher.trouble, self._session.record.count.updates
-        if not (trouble.is_told or self.shadow.is_current):
-            trouble.is_told = True
+        if not self.shadow.is_current and trouble.warning.take():
             text = f"the averaged module of '{self._session.name}' is not of update {self._failed_read}"
             warn(f"{text}, but an earlier one: {error}", DaemonWarning)
 
@@ -183,4 +182,4 @@ def _wake(reference: weakref.ref[ShadowAccess], is_forward: bool = False) -> Non
     # torch.compile would make its graph again for each update. The hook before the forward pass runs with the graph.
     access = None if is_dynamo_compiling() or (is_compiling() and not is_exporting()) else reference()
     if access is not None:
-        access.hear_read(is_forward)
+        access.on_read(is_forward)

@@ -86,7 +86,7 @@ class EngineTrainer(Trainer):
         return self._reading.places if self._background.in_flight else ()
 
     @property
-    def restarts_told(self) -> int:
+    def reported_restarts(self) -> int:
         """How often the user has been told that the daemon lost the registration."""
         return self._restart_count
 
@@ -200,12 +200,12 @@ class EngineTrainer(Trainer):
         with self._lock, self.enclosing(enclosure):
             self._background.push(step, tensors, may_wait)
 
-    def tell_warning(self) -> None:
+    def warn_of_news(self) -> None:
         """Passes on a new warning of the daemon, and tells of new refusals."""
         self._tell_warning()
         self._tell_refusals()
 
-    def tell_restart(self) -> bool:
+    def warn_if_restarted(self) -> bool:
         """Passes on the daemon's warnings. Returns whether it has lost the registration since the last call."""
         return self._tell_restart()
 

@@ -18,7 +18,7 @@ from .._errors import (
     ForkedError,
     TimeoutError,
 )
-from .._warn import DaemonWarning, warn
+from .._warn import DaemonWarning, Once, warn
 
 _RETRY_SECONDS = 0.1
 
@@ -33,8 +33,8 @@ class Trouble:
     """
 
     def __init__(self) -> None:
-        self.is_told = False
-        """Whether the user knows that the EMA cannot be updated."""
+        self.warning = Once()
+        """The warning about the present failure. Each failure gets a new one."""
         self._waiting: threading.Thread | None = None
 
     @property
@@ -46,7 +46,7 @@ class Trouble:
         if self.is_stalled:
             raise BusyError("the daemon has not answered since a request timed out")
 
-    def note_failure(self, client: Client, error: Exception) -> None:
+    def on_failure(self, client: Client, error: Exception) -> None:
         if _has_waited(client, error) and not self.is_stalled:
             arguments = client, weakref.ref(self)
             self._waiting = threading.Thread(target=_await_answer, args=arguments, name="emad-stall", daemon=True)
@@ -55,8 +55,7 @@ class Trouble:
 
     def begin(self, name: str, updates: int, error: Exception) -> None:
         """Warns of a failure, unless the user knows."""
-        if not self.is_told:
-            self.is_told = True
+        if self.warning.take():
             what = str(error) if isinstance(error, Error) else f"{type(error).__name__}: {error}"
             outlook = (
                 "without this EMA"
@@ -70,7 +69,7 @@ class Trouble:
             )
 
     def end(self) -> None:
-        self.is_told, self._waiting = False, None
+        self.warning, self._waiting = Once(), None
 
 
 def _has_waited(client: Client, error: Exception) -> bool:

@@ -123,7 +123,7 @@ class TrainedModes:
         self.may_write = bool(writing_layers(target))
         """Whether a script may change the weights by switching the mode."""
 
-    def note_update(self) -> None:
+    def on_update(self) -> None:
         if self._in_eval or not self._has_updates:
             self._in_eval = _in_eval(self._in_eval if self._has_updates else self._layers)
             self._has_updates = True

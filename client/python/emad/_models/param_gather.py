@@ -13,7 +13,7 @@ from typing import Any
 import torch
 
 from .._errors import ArgumentError
-from .._warn import ModelWarning, warn
+from .._warn import ModelWarning, Once, warn
 from .members import parameters_in
 from .modes import all_modules
 
@@ -26,13 +26,12 @@ class ParamGather:
 
     def __init__(self, parameters: Iterable[torch.Tensor]) -> None:
         self._wrappers = [weakref.ref(wrapper) for wrapper in _overlapping(parameters)]
-        self._is_told = False
+        self._warning = Once()
 
     def is_late(self, name: str) -> bool:
         """Whether an update gets old slices now. The first time, that brings a warning."""
         is_late = any(_is_pending(wrapper()) for wrapper in self._wrappers) if self._wrappers else False
-        if is_late and not self._is_told:
-            self._is_told = True
+        if is_late and self._warning.take():
             effect = "so the EMA gets the other ranks' slices one step late"
             warn(f"'{name}': {_CAUSE}, {effect}. For an exact EMA, call {_SYNC} before the update", ModelWarning)
         return is_late

@@ -12,7 +12,7 @@ import torch
 
 from .. import _library
 from .._errors import Error
-from .._warn import PerformanceWarning, warn
+from .._warn import Once, PerformanceWarning
 from .pace import Cost, Pace, Slowness, Trial, choose_every, every_limit
 
 _LATE_UPDATE = 100_000  # the decay at this update stands for a schedule's, because warm-ups are over by then
@@ -30,7 +30,7 @@ class Every:
         """None while "auto" is still open. It belongs in the EMA's state."""
         self._is_given = given is not None
         self._trial = Trial()
-        self._pace: Pace | None = Pace()  # None: the user has been warned
+        self._pace, self._pace_warning = Pace(), Once()
         self._reads = deque([False], _RECENT_UPDATES)  # whether the EMA was read after each of the last updates
         self._limited_for: object = None  # the conditions of the last limit()
 
@@ -94,10 +94,10 @@ class Every:
 
     def watch(self, name: str, cost: Cost, is_snapshot: bool) -> None:
         """Counts an update once the value is chosen. cost: since the update before."""
-        found = None if self._pace is None else self._pace.add(time.monotonic(), cost, is_snapshot, self.value)
-        if found is not None:
-            self._pace = None
-            warn(
+        if self._pace_warning.is_reported:
+            return
+        if (found := self._pace.add(time.monotonic(), cost, is_snapshot, self.value)) is not None:
+            self._pace_warning.warn(
                 f"'{name}' slows the training down: {_measured(found)}. Pass every={found.every} to end that; it is {self.value} now.",
                 PerformanceWarning,
             )

@@ -49,18 +49,18 @@ class Missed:
         self._refused = 0  # of the open registration, as last seen
         self._quiet = _QUIET_UPDATES  # updates since the last refusal
 
-    def tell_refused(self, refused: int, cause: Callable[[], str]) -> None:
+    def warn_refused(self, refused: int, cause: Callable[[], str]) -> None:
         """Call it after each update, with Counts.guarded of the open registration."""
         if refused <= self._refused:
             self._quiet += 1
             return
         is_news = self._quiet >= _QUIET_UPDATES
-        self.note_told(refused)
+        self.mark_reported(refused)
         if is_news:
             text = cause() or "an update was refused"
             warn(f"'{self.name}': {text}; training continues, and the total is logged at its end", DaemonWarning)
 
-    def note_told(self, refused: int) -> None:
+    def mark_reported(self, refused: int) -> None:
         """The user needs no warning of so many refusals."""
         self._refused, self._quiet = refused, 0
 
@@ -70,7 +70,7 @@ class Missed:
         self._skipped += skipped
         self._refused = 0
 
-    def tell_total(self) -> None:
+    def log_total(self) -> None:
         """Logs it, because a warning that the user has made an error would interrupt the closing."""
         total, skipped = self._total, self._skipped
         self._total, self._skipped = Counts(), 0

@@ -6,6 +6,7 @@ observation and the decision. The two exceptions are here, and keep a new run fr
 
 from __future__ import annotations
 
+import logging
 from dataclasses import replace
 from typing import Any
 
@@ -31,6 +32,8 @@ from .decision import (
     is_identified,
 )
 from .script import Observation, Script, exchange
+
+_log = logging.getLogger("emad")
 
 
 class Inquiry:
@@ -63,8 +66,15 @@ class Inquiry:
             facts = runs.survey(session, facts, None, session.source.named())
         else:
             facts = replace(facts, current=Run(step or 0, is_created=all(are_created)))
-        self.opening, self.first = replace(self.opening, current=Run(facts.current.step)), decide(facts)
+        self.opening, self.first = replace(self.opening, current=Run(facts.current.step)), self.decide(facts)
         return any(have_archives)
+
+    def decide(self, facts: Facts) -> Decision:
+        """Returns the decision for these facts, and logs both at the level DEBUG. It is no collective."""
+        decision = decide(facts)
+        text = "'%s': action %s, reason %s, at %d updates; from %s"
+        _log.debug(text, self._session.name, decision.action.name, decision.reason.name, decision.updates, facts)
+        return decision
 
     def observe_job(self, script: Script) -> Observation:
         """Under a new name this is no collective if each rank can tell that no checkpoint was loaded."""
@@ -125,7 +135,7 @@ class Inquiry:
         is_compared = not opening.is_sharded and mine.optimizer not in ("fresh", "absent")  # a shard cannot tell
         resembles = not is_compared or runs.resemblance_votes(self._session, self._session.source.named()) > 0
         run = Run(opening.current.step, resembles=resembles)
-        return decide(Facts("peek", run, optimizer="fresh" if is_fresh else "stepped"))
+        return self.decide(Facts("peek", run, optimizer="fresh" if is_fresh else "stepped"))
 
     def surely_starts_new(self, script: Script) -> bool:
         """Whether the ranks will start a new run, as far as one can tell: only together do they recognize weights."""

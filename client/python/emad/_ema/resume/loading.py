@@ -107,7 +107,7 @@ def _seed_of(session: Session, state: State, profile: str, values: Tensors, is_c
         if lacking and source.placement and not state.placement:
             raise StateError(f"the state has no values for '{lacking[0]}', and does not say which layers it is of")
         if lacking and state.is_strict and session.options.resume != "adapt":
-            _tell_lacking(session.name, lacking, is_callback)
+            _warn_lacking(session.name, lacking, is_callback)
         return found
 
     found = _together(session, accounted)
@@ -135,7 +135,7 @@ def _together(session: Session, work: Callable[[], T]) -> T:
     return session.topology.together(advised, "load its part of the state")
 
 
-def _tell_lacking(name: str, lacking: Sequence[str], is_callback: bool) -> None:
+def _warn_lacking(name: str, lacking: Sequence[str], is_callback: bool) -> None:
     """A framework has accepted its checkpoint by its own rules, so a callback must not end the training."""
     others = f", nor {len(lacking) - 1} other tensors" if len(lacking) > 1 else ""
     text = f"the state has no values for '{lacking[0]}' of the model{others}"

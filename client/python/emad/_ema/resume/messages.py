@@ -59,7 +59,7 @@ def rollback_command(name: str, run: str | None) -> str:
     return command if run else f"{command}, with its id from `emactl history {shlex.quote(name)}`,"
 
 
-def tell(name: str, facts: Facts, decision: Decision, cause: str, archived_run: Callable[[], str | None]) -> bool:
+def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run: Callable[[], str | None]) -> bool:
     """Reports a decision that has been carried out, and returns whether it has warned.
 
     cause: what the job has done with the EMA, if it was no update.

@@ -126,9 +126,9 @@ class Follower(Resumer):
         if self._note.starts_new is None and self._note.phase == Phase.PENDING.name:
             super().peek_count()
 
-    def note_export(self, step: int) -> None:
+    def warn_if_stored_run(self, step: int) -> None:
         if self._note.starts_new is None and self._note.phase == Phase.PENDING.name:
-            super().note_export(step)
+            super().warn_if_stored_run(step)
 
     def give_back(self) -> None:
         """Rank 0 has the name."""

@@ -31,7 +31,6 @@ from .decision import (
     Occasion,
     Reason,
     Run,
-    decide,
     is_import,
     is_private,
     starts_from_constructor,
@@ -101,13 +100,13 @@ class Resumer:
             is_fresh = self._record.phase is Phase.FRESH
             self._script.before_step(optimizers, lambda: is_fresh or self.start_if_new() is not None)
 
-    def hear_update(self) -> None:
+    def on_update(self) -> None:
         """An update begins, and the run is not open."""
         self._script.is_updated = True
 
     def before_update(self) -> bool:
         """Returns whether the update can be pushed. A failure is a warning, and the next update tries again."""
-        self.hear_update()
+        self.on_update()
         try:
             if self._record.phase is not Phase.FRESH:  # under a new name no rank waits for the others
                 self._session.topology.together(self._pusher.trouble.check_stall, "reach its daemon")
@@ -240,7 +239,7 @@ class Resumer:
             return None
         return (self.start() or {}) if self._surely_starts_new() else None
 
-    def note_export(self, step: int) -> None:
+    def warn_if_stored_run(self, step: int) -> None:
         """A file or a score is of this step. A rank that may be alone in asking for it has not chosen the run first."""
         is_chosen = self._inquiry.opening.is_asked and self._inquiry.first.updates
         if not step or is_chosen or self._record.phase is not Phase.PENDING or self._script.state is not None:
@@ -469,7 +468,7 @@ class Resumer:
         """A collective: what would be decided in the end, without the changes that lead there."""
         self._actions.rejoin_if_lost()
         facts = self._inquiry.facts(occasion, self._script, self._inquiry.observe_job(self._script), state)[0]
-        decision = decide(facts)
+        decision = self._inquiry.decide(facts)
         if decision.action is Action.ADAPT and self._session.has_name:  # as the constructor does for a whole model
             with self.undo.holding():
                 self.undo.begin(is_provisional=True)
@@ -477,7 +476,7 @@ class Resumer:
             return self._preview(occasion, state)
         if decision.action is Action.BRING_BACK:
             facts = replace(runs.as_if_restored(self._session, facts, decision.run), occasion="use")
-        return facts, decide(facts)
+        return facts, self._inquiry.decide(facts)
 
     def _wait(self, facts: Facts, decision: Decision) -> None:
         is_resumed = decision.action not in (Action.WAIT_NEW, Action.START_NEW) and decision.updates > 0
@@ -524,7 +523,7 @@ class Resumer:
         is_final = not self._has_run()
         if not is_final and all(session.topology.gather("whose state it is", may_import)):
             facts = self._inquiry.facts("use", self._script, self._inquiry.observe_job(self._script), state)[0]
-            is_final = is_import(facts, decide(facts))
+            is_final = is_import(facts, self._inquiry.decide(facts))
         session.topology.finish(lambda: self._resolve_with(state) if is_final else self._hold(state))
 
     def _hold(self, state: Incoming) -> None:
@@ -555,8 +554,8 @@ class Resumer:
             copy = copy.completed(session, facts.current)
         self._serve(copy._replace(is_complete=True))
         if lacking := [name for name in session.profiles(rules=()) if copy.step and name not in copy.views]:
-            script.is_lack_told = True
-            self._tell_lacking(facts, decision, lacking)
+            script.missing_profiles_warning.take()
+            self._warn_lacking(facts, decision, lacking)
 
     def _serve(self, copy: held.Held | None) -> None:
         self.held = copy
@@ -625,21 +624,21 @@ class Resumer:
             while True:
                 facts, weights = self._inquiry.facts("use", script, job, state)
                 facts = facts if may_bring_back else replace(facts, archived=())
-                decision = decide(facts)
+                decision = self._inquiry.decide(facts)
                 self.undo.begin(is_provisional)
                 is_rollback = decision.action is Action.ROLL_BACK and (state or facts.mismatch == "profiles")
                 if decision.action not in (Action.BRING_BACK, Action.ADAPT) and not is_rollback:
                     break
                 may_bring_back = may_bring_back and decision.action is not Action.BRING_BACK
                 if self._actions.prepare(facts, decision) and decision.action is Action.BRING_BACK:
-                    self._tell(facts, decision, state, cause)
+                    self._report(facts, decision, state, cause)
                 rollback = (facts, decision) if is_rollback and state else rollback
             inexact = self._conclude(facts, decision, state, weights)
         if is_awaited:
             self.announce()
-        self._tell(*(rollback or (facts, decision)), state, cause)
-        if inexact and not script.is_lack_told:
-            self._tell_lacking(facts, decision, inexact)
+        self._report(*(rollback or (facts, decision)), state, cause)
+        if inexact and not script.missing_profiles_warning.is_reported:
+            self._warn_lacking(facts, decision, inexact)
         if starts_from_constructor(facts, decision) and session.topology.is_first and script.is_replaced():
             warn_if_kept(session.name, session.profiles().values(), decision.updates)
 
@@ -668,10 +667,10 @@ class Resumer:
         self._pusher.prepare()
         return inexact
 
-    def _tell(self, facts: Facts, decision: Decision, state: Incoming | None, cause: str) -> None:
+    def _report(self, facts: Facts, decision: Decision, state: Incoming | None, cause: str) -> None:
         topology, stored_step = self._session.topology, self._inquiry.opening.current.step
         if (state is None or not state.is_own or cause) and (topology.plan is None or topology.is_first):
-            has_warned = messages.tell(
+            has_warned = messages.report(
                 self._session.name, facts, decision, cause, lambda: self._actions.archived_run(facts)
             )
             was_right = decision.reason is Reason.NEWEST_WEIGHTS and decision.updates == stored_step
@@ -680,6 +679,6 @@ class Resumer:
             if decision.action is not Action.BRING_BACK:
                 self.read_warning.emit()
 
-    def _tell_lacking(self, facts: Facts, decision: Decision, profiles: list[str]) -> None:
+    def _warn_lacking(self, facts: Facts, decision: Decision, profiles: list[str]) -> None:
         if self._session.topology.is_first:
             warn(f"'{self._session.name}': {messages.of_lacking(facts, decision, profiles)}", ResumeWarning)

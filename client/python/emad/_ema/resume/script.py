@@ -16,6 +16,7 @@ from ..._device.pieces import copier
 from ..._models import optimizers as optim
 from ..._models.modules import by_canonical_names
 from ..._models.replaced import Marks, Watch
+from ..._warn import Once
 from ..record import Phase
 from ..session import Session
 from ..source import Tensors, boxes_in, cpu_copy, map_tensors
@@ -64,7 +65,8 @@ class Script:
         self.state: Incoming | None = None
         self.assigned: int | None = None
         """A count that the script has assigned."""
-        self.is_edited = self.is_updated = self.is_lack_told = False
+        self.is_edited = self.is_updated = False
+        self.missing_profiles_warning = Once()
         self.missed = 0
         """Updates during which the decision could not be carried out."""
         self.start: Tensors | None = None

@@ -89,3 +89,13 @@ def test_resumes_on_other_nodes_give_the_same(emactl, wanted, tmp_path, launches
         best = call(emactl, "export", NAME, "--from", cluster.directory, "--best=loss", "-o", tmp_path / "best")
         summed = call(emactl, "posthoc", NAME, "--from", cluster.directory, "--std=0.2", "--dry-run")
         assert [(done.returncode, "node 2" in done.stderr) for done in (best, summed)] == [(65, True), (0, True)]
+
+
+def test_resumes_from_checkpoints_on_other_nodes_give_the_same(emactl, wanted, tmp_path):
+    """Each launch goes two steps past the checkpoint from which the next one resumes."""
+    checkpoints = f"--checkpoints={tmp_path}/checkpoints"
+    with running(tmp_path / "run", 3) as cluster:
+        train(cluster.nodes[:1], 2, "fsdp", 1, 6, checkpoints)
+        train(cluster.nodes, 3, "fsdp", 5, 10, checkpoints)
+        train(cluster.nodes[:2], 2, "fsdp", 9, STEPS, cluster.nodes[2].url, checkpoints)
+    assert results(emactl, tmp_path / "out.safetensors", "--from", cluster.directory) == wanted

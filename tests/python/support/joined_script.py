@@ -1,12 +1,13 @@
-"""A training whose weights depend only on the step, so that all layouts must give the same EMA: LAYOUT FIRST LAST."""
+"""A training whose weights depend only on the step, so that all layouts must give the same EMA."""
 
-import sys
+import argparse
 import time
 import zlib
 
 import emad.torch
 import torch
 import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
@@ -53,17 +54,33 @@ def set_weights(model, step):
         tensor.copy_(values)
 
 
+def given():
+    parser = argparse.ArgumentParser()
+    parser.add_argument("layout")
+    parser.add_argument("first", type=int)
+    parser.add_argument("last", type=int)
+    parser.add_argument("former_urls", nargs="*")
+    parser.add_argument("--checkpoints", help="where the EMA of every fourth step is saved, and loaded from")
+    return parser.parse_args()
+
+
 def main():
-    layout, first, last, *former_urls = sys.argv[1:]
+    job = given()
     dist.init_process_group("gloo")
-    model = spread(build(), layout)
-    set_weights(model, int(first) - 1)
-    options = {"resume": "adapt", "former_urls": former_urls} if first != "1" else {}
+    model = spread(build(), job.layout)
+    set_weights(model, job.first - 1)
+    options = {"resume": "adapt", "former_urls": job.former_urls} if job.first > 1 else {}
     with emad.torch.ModelEMA(model, decay=0.9, tau=2, name=NAME, posthoc=2, **options) as ema, emad.Client() as client:
-        for step in range(int(first), int(last) + 1):
+        if job.checkpoints and job.first > 1:
+            state = ema.state_dict()
+            dcp.load(state, checkpoint_id=f"{job.checkpoints}/{job.first - 1}")
+            ema.load_state_dict(state)
+        for step in range(job.first, job.last + 1):
             set_weights(model, step)
             ema.update(model)
             ema.flush()
+            if job.checkpoints and step % 4 == 0:
+                dcp.save(ema.state_dict(), checkpoint_id=f"{job.checkpoints}/{step}")
             if step % 2 == 0:
                 ema.score(loss=abs(step - 2) + 1.0)
             while client.show(NAME)["snapshot_pending"]:  # or the daemon would skip the next one

@@ -4,10 +4,11 @@ processes tell each other which steps their daemons have.
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Protocol
 
-from .._errors import Error, ManifestError, NoVersionError, TimeoutError
+from .._errors import Error, ManifestError, NoVersionError, SystemCallError, TimeoutError
 from .._ranks.meeting import telling
 from .._ranks.node_boxes import STEPS
 from .._ranks.standing import Standing, tell_differences
@@ -58,6 +59,19 @@ def common_step(steps: Collection[int | None]) -> int | None:
     return min(step for step in steps if step is not None)
 
 
+def _standing_of(node: str, client: Client, model: str, profile: str, refusal: str) -> Standing:
+    try:
+        view = client.view(model, profile, tensors=[STEPS], part=True)
+    except SystemCallError as error:
+        if error.errno != errno.ENOENT:
+            raise
+        # A run that has grown from one node gets that tensor there only with its next update.
+        view = client.view(model, profile, tensors=[], part=True)
+    with view:
+        steps = tuple(view.tensor(STEPS).tolist()) if STEPS in view else ()
+        return Standing(node, view.step, view.updates, steps, refusal)
+
+
 def choose_step(plan: Plan, client: Client, model: str, profile: str, refusal: str, failure: Exception | None) -> int:
     """A collective: the newest step that all nodes have; where a daemon has that no more, its own newest one.
 
@@ -66,8 +80,7 @@ def choose_step(plan: Plan, client: Client, model: str, profile: str, refusal: s
     mine = Standing(plan.node_of(plan.number))
     if failure is None:
         try:
-            with client.view(model, profile, tensors=[STEPS], part=True) as view:
-                mine = Standing(mine.node, view.step, view.updates, tuple(view.tensor(STEPS).tolist()), refusal)
+            mine = _standing_of(mine.node, client, model, profile, refusal)
         except Exception as error:  # noqa: BLE001  # the others wait, and must hear of it
             failure = error
     text = "" if failure is None else str(failure) or type(failure).__name__

@@ -83,6 +83,8 @@ def survey(
     is_rounded = values is not None and fingerprint is not None and fingerprint.is_rounded
     mine = replace(current, has_gaps=has_gaps), archived, votes, is_rounded
     currents, archives, all_votes, are_rounded = zip(*topology.gather("the runs under the name", mine))
+    if topology.plan is not None and not facts.is_shard_lost:
+        currents = _with_shared_past(currents)
     return replace(
         facts,
         current=replace(_weakest(currents), resembles=sum(all_votes) > 0),
@@ -227,6 +229,13 @@ def _seed_in(session: Session, tensors: Tensors, metadata: Mapping[str, str]) ->
     updates = int(metadata["emad.updates"])
     calls = float(metadata.get("emad.calls", updates))
     return Seed(cpu_copy(session.source.seed_of_view(tensors)), updates, None if calls == updates else calls)
+
+
+def _with_shared_past(shards: Sequence[Run]) -> tuple[Run, ...]:
+    """A node that has just taken over its shard has new ids, which no state knows. Its past is that of the others."""
+    known = [run for run in shards if run.lineage != "other"]
+    past = _weakest(known or shards)
+    return tuple(run if run in known else replace(run, lineage=past.lineage, shared=past.shared) for run in shards)
 
 
 def _weakest(runs: Sequence[Run]) -> Run:

@@ -4,12 +4,13 @@ Takes a model of a given size through a day with default settings, and prints ea
     large.py MILLIONS [--dtype float32] [--tune MILLIONS] [--dir DIR]
 
 The day: construct, train, checkpoint, score from another process, kill the daemon, read the best version, resume,
-export, merge, tune. A training step changes the weights and then sleeps, as a CPU does beside a GPU. Checkpoints are
-written on request, not by the clock. The exit status is 1 if a phase has failed.
+export, merge, join the shards of four nodes, tune. A training step changes the weights and then sleeps, as a CPU does
+beside a GPU. Checkpoints are written on request, not by the clock. The exit status is 1 if a phase has failed.
 """
 
 import argparse
 import contextlib
+import math
 import mmap
 import os
 import re
@@ -35,6 +36,8 @@ LAYER = 1000 * 1000
 STEP_SHARE = 4  # a step takes so many times as long as its update
 SHARDS = 4  # files of a checkpoint that is merged
 MERGES = 7  # one takes under a second, and varies by a factor of two
+NODES = 4  # whose state directories are joined
+JOINS = 3
 EVERY = 3  # steps between two evaluations
 POSTHOC_BYTES = 56  # for each parameter: the daemon, the model, and a candidate
 COOLING_SECONDS = 5  # a virtual machine gives free memory to its host, and is several times faster at touching what was freed just now
@@ -321,6 +324,43 @@ def merge(day: Day) -> None:
     merge_row(day, ".pt files", files, files, day.daemon.folder / "merged.pt")
 
 
+def store_shard(daemon: Daemon, node: int, layer_count: int) -> None:
+    """Leaves one node's checkpoint. It has rows of most layers, and columns of every fourth."""
+    side = math.isqrt(LAYER)
+    part, tensors = f"{node * side // NODES}:{(node + 1) * side // NODES}", {}
+    values = numpy.full((side // NODES, side), node, "f4")
+    for layer in range(layer_count):
+        if layer % 4:
+            tensors[f"layers.{layer}.weight[{part},0:{side} of {side},{side}]"] = values
+        else:
+            tensors[f"layers.{layer}.weight[0:{side},{part} of {side},{side}]"] = values.reshape(side, -1)
+    mark = {"id": "large", "launch": "large", "node": node, "nodes": NODES}
+    daemon.client.trainer(NAME, tensors, attributes={"emad.nodes": mark}).push(1, tensors, wait=True)
+    daemon.client.checkpoint(NAME)
+
+
+def join(day: Day) -> None:
+    """Exports from the state directories of several nodes, none of them cached."""
+    run, target = day.daemon.folder / "run", day.daemon.folder / "joined.safetensors"
+    run.mkdir()
+    for node in range(NODES):
+        with Daemon(keeps=True, slots=2, stages=1) as daemon:
+            store_shard(daemon, node, day.count // LAYER)
+            daemon.die()
+            shutil.move(daemon.folder / "state", run / str(node))
+    files = [max(node.rglob("*.safetensors")) for node in run.iterdir()]
+    rounds = []
+    for _ in range(JOINS):
+        baseline = sum(map(read_seconds, files)) + write_seconds(target, 4 * day.count)
+        for file in files:
+            uncache(file)
+        rounds.append((timed(lambda: day.run(BUILD / "emactl", "export", NAME, "--from", run, "-o", target)), baseline))
+        target.unlink()
+    seconds, baseline = sorted(rounds, key=lambda times: times[0] / times[1])[JOINS // 2]
+    day.row(f"join {NODES} directories, median of {JOINS}", seconds, "read and write", baseline)
+    shutil.rmtree(run)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("millions", type=int, help="of parameters")
@@ -354,6 +394,7 @@ def main() -> None:
             train(day)
             recover(day)
             merge(day)
+            join(day)
     del day
     free = 1024 * int(re.search(r"MemAvailable:\s+(\d+)", Path("/proc/meminfo").read_text())[1])
     with Daemon(keeps=True) as daemon:

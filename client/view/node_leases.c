@@ -265,8 +265,9 @@ static void facts_take(struct node_leases *leases, const struct agreement *agree
 static int leases_take(struct node_leases *leases, struct agreement *agreement, struct reason *reason)
 {
 	const uint32_t node_count = agreement->client->node_count;
-	struct shard *shards = calloc(node_count, sizeof(*shards));
-	uint32_t *nodes = calloc(node_count, sizeof(*nodes)), *chosen = calloc(node_count, sizeof(*chosen));
+	struct shard *shards = calloc((size_t)node_count + 1, sizeof(*shards));
+	uint32_t *nodes = calloc((size_t)node_count + 1, sizeof(*nodes)),
+		 *chosen = calloc((size_t)node_count + 1, sizeof(*chosen));
 	uint32_t count = 0, chosen_count = 0;
 	int code =
 		shards && nodes && chosen ? nodes_ask(agreement->client, 0, header_fetch, agreement, reason) : -ENOMEM;

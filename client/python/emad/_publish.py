@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from ._warn import EmadWarning
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
     from types import TracebackType
 
     from typing_extensions import Self
@@ -127,13 +127,14 @@ def publish(
     notify: Iterable[str] = (),
     notify_timeout: float | None = None,
     token_file: PathLike | None = None,
-    url: str | None = None,
+    url: str | Sequence[str] | None = None,
 ) -> Publisher:
     """Sends new versions of an EMA to inference engines during training, as `emactl publish` does.
 
     model: "run42/net", or "run42/net:slow" for one of its profiles; it need not exist yet.
     like: a Hugging Face directory of the same model. to: the directory that engines read.
-    url: the daemon's, as for Client. The other arguments are those options of `emactl publish`.
+    url: the daemon's, or those of all nodes, as for Client.
+    The other arguments are those options of `emactl publish`.
     Call it on rank 0. It runs in a separate process. If it fails, a warning says why, and training continues.
     """
     command = [
@@ -148,7 +149,8 @@ def publish(
     options = {
         "until-step": until_step, "keep": keep, "whole-every": whole_every, "checksum": checksum,
         "notify-timeout": notify_timeout,
-        "token-file": token_file if token_file is None else os.fspath(token_file), "socket": url,
+        "token-file": token_file if token_file is None else os.fspath(token_file),
+        "socket": url if url is None or isinstance(url, str) else ",".join(url),
     }  # fmt: skip
     command += [f"--{name}={value}" for name, value in options.items() if value is not None]
     command += [f"--notify={engine}" for engine in ([notify] if isinstance(notify, str) else notify)]

@@ -1,11 +1,13 @@
 """A model that is sharded over nodes, read as one from a list of daemons and from their state directories."""
 
+import itertools
 import json
 import os
 import shutil
 import struct
 import subprocess
 import sys
+import threading
 
 import emad
 import numpy as np
@@ -359,3 +361,62 @@ def test_memory_does_not_grow_with_the_model(clusters, emactl, tmp_path):
         assert int(done.stdout.split()[-1]) < 48 * 1024, command
     found = np.frombuffer(tensors_in(tmp_path / "like/model.safetensors")["w"][2], "f2").reshape(rows, 2, -1)
     assert (found == np.arange(2)[:, None]).all()
+
+
+def test_a_recipe_reads_across_shards_and_progress_is_shown(clusters, emactl, tmp_path):
+    """The base has the transposed tensor, so that every chunk of the output needs all blocks of the input."""
+    safetensors = pytest.importorskip("safetensors.numpy")
+    whole = np.random.default_rng(0).normal(size=(1030, 700)).astype("f4")
+    rules = {"": {"t": ["view", "w", 0, 0, [700, 1030], [1, 700]]}}
+    cluster = clusters(2)
+    for node, client in enumerate(cluster.clients):
+        tensors = {f"w[{515 * node}:{515 * (node + 1)},0:700 of 1030,700]": np.split(whole, 2)[node]}
+        attributes = {"emad.nodes": {"id": "a", "node": node, "nodes": 2}, "emad.saved_as": rules}
+        client.trainer(NAME, tensors, attributes=attributes).close()
+        client.checkpoint(NAME)
+    (tmp_path / "base").mkdir()
+    (tmp_path / "base/config.json").write_text("{}")
+    safetensors.save_file({"t": np.zeros((700, 1030), "f4")}, tmp_path / "base/model.safetensors")
+    like = "--like", tmp_path / "base", "-o", tmp_path / "like"
+    subprocess.run([emactl, "export", NAME, "--from", cluster.directory, *like], timeout=WAIT_SECONDS, check=True)
+    assert np.array_equal(safetensors.load_file(tmp_path / "like/model.safetensors")["t"], whole.T)
+
+    reports = []
+    with emad.Client(f"dir://{cluster.directory}") as client, pytest.warns(RuntimeWarning):
+        size = client.export(NAME, None, tmp_path / "w.safetensors", progress=lambda *done: reports.append(done)).bytes
+    assert (reports[0], reports[-1]) == ((0, size), (size, size))
+    assert len(reports) > 3
+
+
+def test_exports_are_of_one_step_while_the_nodes_train(clusters, exported):
+    cluster, ended = clusters(2), threading.Event()
+
+    def tensors_at(step, node):
+        return {f"w[{node}:{node + 1} of 2]": np.full(1, step, "f4")}
+
+    def train():
+        trainers = [
+            client.trainer(
+                NAME,
+                tensors_at(0, node),
+                profiles={"ema": "constant:decay=0"},
+                attributes={"emad.nodes": {"id": "a", "node": node, "nodes": 2, "launch": "a"}},
+            )
+            for node, client in enumerate(cluster.clients)
+        ]
+        for step in itertools.takewhile(lambda _: not ended.is_set(), itertools.count(1)):
+            for node, trainer in enumerate(trainers):
+                trainer.push(step, tensors_at(step, node), wait=True)
+            begun.set()
+
+    begun, thread, steps = threading.Event(), threading.Thread(target=train), set()
+    thread.start()
+    try:
+        assert begun.wait(WAIT_SECONDS)
+        while len(steps) < 10:
+            tensors, step, _ = exported("-s", cluster.urls, "--timeout", WAIT_SECONDS)
+            assert np.frombuffer(tensors["w"][2], "f4").tolist() == [step, step]
+            steps.add(step)
+    finally:
+        ended.set()
+        thread.join()

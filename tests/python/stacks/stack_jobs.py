@@ -75,11 +75,11 @@ import os, sys, emad, safetensors.torch
 name, step, path = sys.argv[1:]
 nodes = os.environ["EMAD_NODES"].split()
 with emad.Client(nodes or None, timeout=240) as client:
+    assert client.export(name, None, path, min_step=int(step)).step == int(step)
     if nodes:
-        with client.view(name, min_step=int(step)) as view:
-            safetensors.torch.save_file({key: value.clone() for key, value in view.state_dict().items()}, path)
-    else:
-        assert client.export(name, None, path).step == int(step)
+        exported = safetensors.torch.load_file(path)
+        with client.view(name) as view:
+            assert set(view) == set(exported) and all(view.tensor(key).equal(exported[key]) for key in view)
 """
 
 

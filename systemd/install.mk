@@ -25,7 +25,7 @@ sysconfdir ?= $(if $(is_own),$(or $(XDG_CONFIG_HOME),$(HOME)/.config),/etc)
 units := emad.service emad@.service emad-attach.socket emad-http.socket
 # The README, and all that its pages link to.
 pages := README.md client/demo/accuracy.png $(wildcard client/docs/* client/examples/*.py client/examples/*.c) \
-	daemon/README.md systemd/README.md tests/README.md tests/bench/RESULTS.md \
+	.github/CONTRIBUTING.md daemon/README.md systemd/README.md tests/README.md tests/bench/RESULTS.md \
 	proto/PROTOCOL.md proto/SCHEDULES.md systemd/jobs/slurm-prolog.sh systemd/jobs/slurm-epilog.sh \
 	systemd/jobs/train.sbatch systemd/jobs/Containerfile systemd/jobs/pod.yaml
 manuals := daemon/emad.8 daemon/emad.conf.5 client/emactl/emactl.1 client/libemad.3 proto/emad-protocol.7

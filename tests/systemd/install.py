@@ -28,7 +28,7 @@ PAGES = (
         f"client/{folder}/{name}" for folder in ("docs", "examples") for name in os.listdir(os.path.join(ROOT, "client", folder))
         if name.endswith((".md", ".png", ".py", ".c"))
     ),
-    "proto/PROTOCOL.md", "proto/SCHEDULES.md",
+    "proto/PROTOCOL.md", "proto/SCHEDULES.md", ".github/CONTRIBUTING.md",
     *(f"systemd/jobs/{name}" for name in ("slurm-prolog.sh", "slurm-epilog.sh", "train.sbatch", "Containerfile", "pod.yaml")),
 )
 FILES = {

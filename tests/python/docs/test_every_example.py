@@ -101,6 +101,7 @@ RUN_BY = {
     "proto/PROTOCOL.md": {"tests/python/docs/test_pages.py": ["A client in ten messages"]},
     "proto/SCHEDULES.md": {"tests/python/docs/test_pages.py": ["Writing one"]},
     "daemon/README.md": {},
+    ".github/CONTRIBUTING.md": {},
 }
 COMMANDS_OF_TESTS = ("tests/README.md", "tests/bench/RESULTS.md")
 
@@ -127,7 +128,7 @@ def test_every_example_is_run_by_a_test(page):
 
 
 def test_no_page_is_forgotten():
-    folders = ("", "client", "client/docs", "daemon", "proto", "systemd", "tests", "tests/bench")
+    folders = ("", ".github", "client", "client/docs", "daemon", "proto", "systemd", "tests", "tests/bench")
     pages = {str(path.relative_to(ROOT)) for folder in folders for path in (ROOT / folder).glob("*.md")}
     assert pages == {*RUN_BY, *COMMANDS_OF_TESTS}
 

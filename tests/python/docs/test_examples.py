@@ -7,6 +7,7 @@ import subprocess
 
 import emad
 import pytest
+import torch
 from conftest import BUILD, ROOT
 from example_scripts import EXAMPLES, environment_of, run_example
 from pages import examples, missing_output
@@ -51,6 +52,31 @@ def test_the_tour_names_functions_of_at_most_ten_files():
     assert 0 < len(stops) <= 10
     for path, function, *_ in stops:
         assert function.removesuffix("()") + "(" in (ROOT / path).read_text(), (path, function)
+
+
+def test_the_contributors_guide_names_the_tests_of_every_source_directory():
+    table = (ROOT / ".github/CONTRIBUTING.md").read_text().split("\n## Which tests")[1].split("\n## ")[0]
+    rows = [line.split("|")[1:-1] for line in table.splitlines() if line.startswith("| `")]
+    tests = [path for _, *cells in rows for path in re.findall(r"`([^`]*/[^`]*)`", "".join(cells))]
+    assert tests and [path for path in tests if not (ROOT / "tests" / path).exists()] == []
+    sources = "".join(source for source, *_ in rows)
+    parents = ("daemon", "daemon/core", "client", "client/python/emad")
+    found = [path for parent in parents for path in (ROOT / parent).iterdir() if any(path.glob("*.[cp]*"))]
+    assert [path for path in found if path.name != "__pycache__" and f"{path.name}/" not in sources] == []
+
+
+@pytest.mark.long
+def test_a_run_with_an_evaluator_is_resumed_and_tuned(environment, tmp_path):
+    run_example("whole_run.py", environment, tmp_path / "stopped", "450")
+    resumed_at, best, tuned = run_example("whole_run.py", environment, tmp_path / "stopped")
+    assert resumed_at.split()[-1] == "400" and (tmp_path / "stopped/tuned.safetensors").exists()
+    assert run_example("whole_run.py", environment, tmp_path / "stopped")[1:] == [best, tuned]
+    run_example("whole_run.py", environment, tmp_path / "uninterrupted")
+    resumed, whole = (torch.load(tmp_path / name / "last.pt") for name in ("stopped", "uninterrupted"))
+    assert resumed["ema"]["ema"]["weight"].equal(whole["ema"]["ema"]["weight"])
+    # A busy machine evaluates fewer versions and may skip snapshots, so only the gain is certain.
+    raw_error = (whole["model"]["weight"] - 1).square().mean().sqrt()
+    assert 0 < float(best.split()[-1]) < raw_error and 0 < float(tuned.split()[-1]) < raw_error
 
 
 def test_a_killed_run_resumes_to_the_ema_of_an_uninterrupted_one(environment, tmp_path):

@@ -52,7 +52,7 @@ def check_exports(client, name, case, way, run):
 def test_an_export_has_the_latest_ema(client, name, case, way):
     if (way == "hidden" or (way, case.name) == ("itself", "EMA")) and torch.__version__ < "2.4":
         pytest.skip(
-            "this PyTorch exports no call of a module that is not a child; migrating.md says what to export instead"
+            "this PyTorch exports no call of a module that is not a child; help(emad.torch) says what to export instead"
         )
     check_exports(client, name, case, way, lambda module: torch.export.export(module, (X,), strict=False).module()(X))
 

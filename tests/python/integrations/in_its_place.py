@@ -14,7 +14,7 @@ import torch
 PYTREES = "EMA takes modules only"
 ROUNDING = "averages of bfloat16 weights are kept in float32, so that none is rounded by chance, and none stands still"
 
-# Tests that fail because of a difference that stays. client/docs/migrating.md tells users of each.
+# Tests that fail because of a difference that stays. migrating.md or help(emad.torch) names each.
 DIFFERENCES = {
     "test_ema_tensor_pytree": PYTREES,
     "test_model_ema_v3_bf16_ema_stochastic_rounding": ROUNDING,

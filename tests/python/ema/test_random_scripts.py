@@ -141,9 +141,9 @@ def through_a_file(state):
 class Job:
     """Plays a script. Each public method is an action, which takes a random number and returns what it has seen."""
 
-    def __init__(self, class_name, options):
+    def __init__(self, script, options):
         """options: None for the original, or else a function from the optimizer to the options of emad's class."""
-        self._use, self._class_name, self._options = CLASSES[class_name], class_name, options
+        self._use, self._script, self._options = CLASSES[script.class_name], script, options
         self._data, self._seeds, self._checkpoints = torch.Generator().manual_seed(1), itertools.count(), []
         self._start()
 
@@ -152,6 +152,7 @@ class Job:
             self.step(number)
             with self._for_original():
                 self._use.update(self._ema, self._model)
+        self._has_dtypes = True
 
     def step(self, _):
         self._optimizer.zero_grad()
@@ -187,6 +188,8 @@ class Job:
             self._use.parameters(self._ema)[0].mul_(0.5)
 
     def cast(self, number):
+        if not self._has_dtypes:
+            return
         self._fence()
         dtype = (torch.float32, torch.float64, torch.bfloat16)[number % 3]
         self._model.to(dtype)
@@ -201,7 +204,7 @@ class Job:
 
     def delete_model(self, number):
         """Reads the EMA without its model, and continues with a copy."""
-        if self._class_name == "EMA":  # which has the model
+        if self._script.class_name == "EMA":  # which has the model
             return None
         copies = through_a_file((self._model, self._optimizer))
         del self._model, self._optimizer
@@ -223,7 +226,9 @@ class Job:
         layers = torch.nn.Linear(4, 6), torch.nn.BatchNorm1d(6), torch.nn.Tanh(), torch.nn.Linear(6, 2)
         self._model = torch.nn.Sequential(*layers)
         self._optimizer = torch.optim.SGD(self._model.parameters(), lr=0.1, momentum=0.9)
-        kind = getattr(emad.torch, self._class_name) if self._options else self._use.original()
+        # help(emad.torch) names this difference: without an optimizer, EMAModel takes the dtypes of its first step.
+        self._has_dtypes = self._script.gives_optimizer or self._script.class_name != "EMAModel"
+        kind = getattr(emad.torch, self._script.class_name) if self._options else self._use.original()
         self._ema = self._use.make(kind, self._model, **(self._options(self._optimizer) if self._options else {}))
 
     def _load(self, number, parts):
@@ -285,7 +290,7 @@ def script_of(class_name, seed):
 
 
 def play(script, options):
-    with torch.random.fork_rng(devices=[]), contextlib.closing(Job(script.class_name, options)) as job:
+    with torch.random.fork_rng(devices=[]), contextlib.closing(Job(script, options)) as job:
         return [(getattr(job, action)(number), job.weights()) for action, number in script.actions]
 
 

@@ -1,22 +1,23 @@
-"""PyTorch's models and optimizers as the drop-ins see them.
+"""Helpers that read, copy, save and load PyTorch models and optimizers.
 
-emad uses what PyTorch offers to everybody. Where that is not enough, it reads these private parts, in this folder if none is named:
+emad uses PyTorch's public API wherever it can. It also relies on the following private members. They are used in this
+package unless another path is given.
 
-    _parameters, _buffers, _modules    a module's tables. They are read at every update, which by attributes would take twenty times as
-                                       long. An averaged module gets tables that bring it up to date (live.py)
-    _non_persistent_buffers_set        which buffers are no part of the state. To see it by state_dict(), a sharded model would have to be
-                                       put together
-    _forward_pre_hooks                 a copy of an averaged module must not have the hook that brings that up to date
-    _compiled_call_impl                what torch.compile has made of a module cannot be copied
-    _torchdynamo_orig_callable         which function torch.compile has wrapped
-    _version                           whether somebody has written into a tensor
-    _metadata                          the versions of modules in a state_dict
-    _state_dict_hooks,                 whether a module's state_dict may be more than its parameters and buffers (saving.py)
+    _parameters, _buffers, _modules    The dicts ("tables") of a module. Every update reads them, and attribute access
+                                       would be twenty times slower. live.py replaces them in the EMA module.
+    _non_persistent_buffers_set        Names the buffers that are not saved. Calling state_dict() to find out would
+                                       gather a sharded model.
+    _forward_pre_hooks                 A copy of the EMA module must not inherit the hook that refreshes the module.
+    _compiled_call_impl                Holds the result of torch.compile, which cannot be copied.
+    _torchdynamo_orig_callable         Holds the function that torch.compile wrapped.
+    _version                           Counts the in-place writes to a tensor.
+    _metadata                          Holds the module versions of a state_dict.
+    _state_dict_hooks,                 Show whether a state_dict may hold more than parameters and buffers (saving.py).
     _save_to_state_dict
-    _load_state_dict_pre_hooks,        the same for loading. A twin of a sharded model gets these hooks to load a state
-    _load_state_dict_post_hooks
-    _spec.shard_order                  in which order a DTensor is cut along the dimensions of its mesh (_ranks/boxes.py)
-    _foreach_copy_                     copies many tensors at once (_device/accelerator.py)
-    _get_default_store                 the store of a training's processes, before PyTorch 2.9 (_ranks/rendezvous.py)
-    _handle                            what a process has of a FullyShardedDataParallel (_ranks/held.py)
+    _load_state_dict_pre_hooks,        Show whether a module customizes loading. saving.twin_of() passes these hooks on
+    _load_state_dict_post_hooks        to its shallow copy of a sharded model.
+    _spec.shard_order                  Gives the order in which mesh dimensions shard a DTensor (_ranks/boxes.py).
+    _foreach_copy_                     Copies many tensors at once (_device/accelerator.py).
+    _get_default_store                 Returns the process group's store before PyTorch 2.9 (_ranks/rendezvous.py).
+    _handle                            Describes this rank's shard of a FullyShardedDataParallel (_ranks/held.py).
 """

@@ -17,36 +17,36 @@ import torch
 from .members import buffers_in, layers_in, parameters_in
 from .modules import is_unreadable
 
-_WRAPPERS_MAX = 16  # around a function
+_WRAPPERS_MAX = 16  # rebind() follows at most this many nested wrappers of a function.
 
 
 def copy_module(module: torch.nn.Module, known: dict[int, Any]) -> torch.nn.Module:
-    """A copy of a model, also where copy.deepcopy refuses something that the model keeps: activations, computed weights, locks.
+    """Returns a deep copy of a model, even if it holds objects that copy.deepcopy() refuses, such as activations or
+    locks.
 
-    known: what the copy has in the place of some parts, by the ids of these parts.
+    `known` is like deepcopy's memo: it maps the id of an object in the model to its replacement in the copy.
     """
-    with (
-        torch.no_grad()
-    ):  # otherwise copied weights of scripted modules would be results of a computation, and no weights
+    # With grad mode on, the copied weights of a scripted module would not be leaf tensors.
+    with torch.no_grad():
         made = copy_structure(module, known)
     for tensor in itertools.chain(parameters_in(made), buffers_in(made)):
-        if not is_unreadable(tensor) and tensor.layout is torch.strided and 0 in tensor.stride():
-            tensor.data = (
-                tensor.detach().clone()
-            )  # the elements of an expanded tensor share memory, and cannot be written to
+        is_expanded = not is_unreadable(tensor) and tensor.layout is torch.strided and 0 in tensor.stride()
+        if is_expanded:
+            # The elements of an expanded tensor share memory, so it cannot be written in place.
+            tensor.data = tensor.detach().clone()
     return made
 
 
 def copy_structure(module: torch.nn.Module, known: dict[int, Any]) -> torch.nn.Module:
-    """As copy_module(), but the tensors of the copy are left as they come, so `known` may share some with the model."""
-    # Each layer has a dozen empty tables of hooks, which would take most of deepcopy()'s time.
+    """Like copy_module(), but never modifies the copy's tensors, so `known` may hold tensors of the original model."""
+    # Each layer has a dozen empty hook dicts, which would take most of deepcopy()'s time. Copy them directly.
     attributes = (one for inner in layers_in(module) for one in vars(inner).values())
     tables = (one for one in attributes if type(one) in (OrderedDict, set) and not one)
     memo = {id(table): table.copy() for table in tables}
     memo.update(known)
     try:
         copy.deepcopy(module, memo)
-    except Exception:  # noqa: BLE001 - any object in the model may refuse, and in its own way
+    except Exception:  # noqa: BLE001  # Any object in the model may fail to copy, with any exception.
         memo = dict(known)
         _Parts(module, memo).copy()
     for inner in layers_in(module):
@@ -58,8 +58,11 @@ def copy_structure(module: torch.nn.Module, known: dict[int, Any]) -> torch.nn.M
 
 
 class _Parts:
-    """Copies a model part by part. The copy shares objects that cannot be copied, but gets its own of those that refer to parts of the
-    model."""
+    """Copies a model attribute by attribute, after copy.deepcopy() has failed.
+
+    An object that cannot be deep-copied is shared with the original. If it refers to the model's layers or tensors, it
+    is shallow-copied instead, and those references are redirected to the copy.
+    """
 
     def __init__(self, module: torch.nn.Module, memo: dict[int, Any]) -> None:
         self._memo = memo
@@ -83,11 +86,12 @@ class _Parts:
                 parts.append((made, *_state_of(module)))
         for tensor in self._tensors:
             self._value(tensor)
-        for made, state, complete in reversed(parts):  # the inner ones first: a module's __setstate__ may look at them
+        # Restore children first, because a module's __setstate__ may access them.
+        for made, state, complete in reversed(parts):
             complete(made, {name: self._value(value) for name, value in state.items()})
 
     def _value(self, value: Any) -> Any:
-        """The copy of a value. A tensor that was computed is copied without its graph."""
+        """Returns a copy of a value. A non-leaf tensor is detached from its autograd graph."""
         if id(value) in self._memo:
             return self._memo[id(value)]
         if isinstance(value, torch.Tensor) and value.grad_fn is not None:
@@ -107,7 +111,7 @@ class _Parts:
             found: ChainMap[int, Any] = ChainMap({}, self._memo)  # type: ignore[arg-type]
             try:
                 made = copy.deepcopy(value, found)  # type: ignore[arg-type]
-            except Exception:  # noqa: BLE001 - the copies in `found` may be incomplete, and are dropped
+            except Exception:  # noqa: BLE001  # The copies in `found` may be incomplete, so they are dropped.
                 made = self._holder(value)
             else:
                 self._memo.update(found.maps[0])
@@ -115,14 +119,18 @@ class _Parts:
         return made
 
     def _holder(self, value: Any) -> Any:
-        """What the copy has for an object that cannot be copied whole: the object itself, or one like it that refers to copied parts."""
+        """Returns a substitute for an object that cannot be deep-copied.
+
+        If the object refers to the model, this is a shallow copy that refers to the copied model. Otherwise it is the
+        object itself.
+        """
         if isinstance(value, type) or not self._is_held_by(value):
             return value
         try:
             made = copy.copy(value)
         except Exception:  # noqa: BLE001
             return value
-        self._memo[id(value)] = made  # the object may refer to itself
+        self._memo[id(value)] = made  # The object may refer to itself.
         for name, one in getattr(value, "__dict__", {}).items():
             if self._is_held_by(one):
                 made.__dict__[name] = self._value(one)
@@ -132,7 +140,10 @@ class _Parts:
         return made
 
     def _is_held_by(self, value: Any) -> bool:
-        """Whether a value refers to a part of the model, be it by way of other objects. Other models and optimizers are not looked into."""
+        """Returns whether a value refers, directly or indirectly, to a layer or tensor of the model.
+
+        The search does not descend into other models or into optimizers.
+        """
         waiting, seen = [value], {id(value)}
         while waiting:
             one = waiting.pop()
@@ -155,23 +166,23 @@ class _Parts:
 
 
 def _slots_of(value: Any) -> dict[types.MemberDescriptorType, Any]:
-    """The attributes of an object that its classes name in __slots__."""
+    """Returns the values of an object's __slots__, keyed by slot descriptor."""
     found = {}
     for kind in type(value).__mro__:
         for slot in vars(kind).values() if "__slots__" in vars(kind) else ():
             if isinstance(slot, types.MemberDescriptorType):
-                with contextlib.suppress(AttributeError):  # this attribute is not set
+                with contextlib.suppress(AttributeError):  # The slot may be unset.
                     found[slot] = slot.__get__(value)
     return found
 
 
 def _copies_itself(module: torch.nn.Module) -> bool:
-    """Whether a module has its own way to be copied, as scripted and traced ones have."""
+    """Returns whether a module defines __deepcopy__, as scripted and traced modules do."""
     return hasattr(type(module), "__deepcopy__")
 
 
 def _modules_apart(module: torch.nn.Module) -> Iterator[torch.nn.Module]:
-    """A module and those inside it, without those inside a module that copies itself."""
+    """Yields a module and its submodules, without descending into modules that define __deepcopy__."""
     waiting, seen = [module], {id(module)}
     while waiting:
         one = waiting.pop()
@@ -183,13 +194,14 @@ def _modules_apart(module: torch.nn.Module) -> Iterator[torch.nn.Module]:
 
 
 def _state_of(module: torch.nn.Module) -> tuple[dict[str, Any], Callable[[Any, dict[str, Any]], Any]]:
-    """The attributes of a module that are copied, and the function that gives them to the copy.
+    """Returns the attributes of a module to copy, and a function that sets them on the copy.
 
-    The module's class decides about both if it wants to: Lightning's leaves out the trainer.
+    __getstate__ and __setstate__ are honored. For example, a LightningModule uses them to leave out its trainer.
     """
     try:
         state = module.__getstate__()  # type: ignore[operator]
-    except (AttributeError, RuntimeError):  # Python before 3.11 has no such method, and parametrized modules refuse it
+    except (AttributeError, RuntimeError):
+        # Python < 3.11 has no default __getstate__, and parametrized modules raise RuntimeError in theirs.
         state = None
     is_own = isinstance(state, dict)
     found = {
@@ -199,9 +211,10 @@ def _state_of(module: torch.nn.Module) -> tuple[dict[str, Any], Callable[[Any, d
 
 
 def rebind(value: Any, memo: dict[int, Any], depth: int = 0) -> Any:
-    """The same function for the copied modules, if it refers to modules, as torch.compile(model.forward) does.
+    """Returns a version of a function or bound method that refers to the copied modules in `memo`.
 
-    copy.deepcopy() does not copy functions: the copied model would compute with the weights of the first one.
+    copy.deepcopy() does not copy functions. Without this, a closure such as torch.compile(model.forward) would make the
+    copied model compute with the original's weights.
     """
     if isinstance(value, torch.nn.Module):
         return memo.get(id(value), value)
@@ -214,7 +227,7 @@ def rebind(value: Any, memo: dict[int, Any], depth: int = 0) -> Any:
         return rebind(value._torchdynamo_orig_callable, memo, depth + 1)
     try:
         held = [cell.cell_contents for cell in value.__closure__ or ()]
-    except ValueError:  # a variable of the closure is not set yet
+    except ValueError:  # A variable of the closure is not assigned yet.
         return value
     bound = [rebind(one, memo, depth + 1) for one in held]
     if all(map(operator.is_, bound, held)):

@@ -1,8 +1,8 @@
-"""Live modules: what somebody holds of an average is brought up to date before it is read.
+"""Refreshes the EMA module lazily, just before its tensors are read.
 
-Whoever wants a module's tensors reads its tables of parameters and buffers: a forward pass, state_dict(), a child that was taken
-out of it. These tables therefore bring the module up to date. Recurrent and compiled layers keep the tensors themselves, and read
-no tables; for them a hook runs before the forward pass. Copies and pickles of the module have ordinary tables.
+Forward passes, state_dict() and attribute access all read the `_parameters` and `_buffers` dicts ("tables") of a
+module, so these are replaced by dicts that first call a refresh callback. Recurrent and compiled layers cache their
+tensors and bypass the dicts, so a forward pre-hook refreshes them. Copies and pickles of the module get ordinary dicts.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from .members import layers_in
 from .modules import canonical_name
 
 Wake = Callable[..., None]
-"""Brings a module up to date. It is called before something of the module is read: with True before a forward pass."""
+"""A callback that refreshes the EMA module before it is read. It is called with True before a forward pass."""
 
-_Plain: Any = type(torch.nn.Module()._parameters)  # a dict, and in earlier versions of PyTorch an OrderedDict
+_Plain: Any = type(torch.nn.Module()._parameters)  # This is dict, or OrderedDict in older PyTorch versions.
 
 
 class Table(_Plain):  # type: ignore[misc]
-    """A module's parameters, buffers or children."""
+    """A replacement for a module's `_parameters` or `_buffers` dict that calls `wake` before values are read."""
 
     def __init__(self, entries: Iterable[tuple[str, Any]], wake: Wake) -> None:
         super().__init__(entries)
@@ -57,10 +57,12 @@ class Table(_Plain):  # type: ignore[misc]
 
 
 class _BeforeForward:
-    """The hook that runs before a forward pass."""
+    """A forward pre-hook that refreshes the EMA module."""
 
     def __init__(self, wake: Wake) -> None:
-        def ask() -> None:  # wake may be a functools.partial, of which torch.compile sees no attributes
+        # This wrapper is needed because torch.compile cannot read attributes of a functools.partial, which `wake` may
+        # be.
+        def ask() -> None:
             wake(True)
 
         self._wake, self._wake_once = uncompiled(ask), at_trace_time(ask)
@@ -73,36 +75,43 @@ class _BeforeForward:
 
 
 class _BeforeLoad:
-    """The hook that lets the module load the state of a wrapped model, as the originals' copies of such a model do."""
+    """A load_state_dict pre-hook that lets the EMA module load the keys of a wrapped model, such as DDP's.
+
+    The classes that emad replaces copy the model with its wrappers, so their EMA modules accept such keys.
+    """
 
     def __init__(self, module: torch.nn.Module) -> None:
         self._module = weakref.ref(module)
 
     def __call__(self, state: dict[str, Any], prefix: str, *_: Any) -> None:
         module = self._module()
-        if module is not None and not prefix and any(canonical_name(name) != name for name in state):
+        if module is None:
+            return
+        has_wrapped_keys = not prefix and any(canonical_name(name) != name for name in state)
+        if has_wrapped_keys:
             renamed = named_as_here(state, module.state_dict())
-            state.clear()  # it is PyTorch's copy of the caller's state
+            state.clear()  # This is PyTorch's shallow copy, so the caller's dict is not changed.
             state.update(renamed)
 
 
 class _Hooks(OrderedDict):  # type: ignore[type-arg]
-    """A module's hooks. A copy of the module has them without emad's."""
+    """A dict of module hooks that leaves out emad's hooks when it is copied or pickled."""
 
     def __reduce_ex__(self, _protocol: Any) -> Any:
         return OrderedDict, (
             [(key, hook) for key, hook in self.items() if not isinstance(hook, (_BeforeForward, _BeforeLoad))],
         )
 
-    if hasattr(torch, "compile"):  # in PyTorch 1.13 a forward pass asks for values(), and needs all hooks
+    # In PyTorch 1.13 the forward pass itself calls values(), so no hook may be hidden there.
+    if hasattr(torch, "compile"):
 
         def values(self) -> Any:
-            """The hooks for torch.jit.script, which could not compile _BeforeForward. A forward pass asks for items()."""
+            """Hides _BeforeForward from torch.jit.script, which cannot compile it. A forward pass uses items()."""
             return [hook for hook in super().values() if not isinstance(hook, _BeforeForward)]
 
 
 class Tensors(list):  # type: ignore[type-arg]
-    """A list of tensors. Assigning to an element writes the values into the tensor that is there."""
+    """A list of tensors that calls `wake` before it is read. Item assignment copies into the existing tensor."""
 
     def __init__(self, tensors: Iterable[torch.Tensor], wake: Wake) -> None:
         super().__init__(tensors)
@@ -126,9 +135,9 @@ class Tensors(list):  # type: ignore[type-arg]
 
 
 def enliven(module: torch.nn.Module, wake: Wake) -> None:
-    """From now on the module calls wake before its tensors are read."""
+    """Makes a module call `wake` before its tensors are read."""
     if isinstance(module, torch.jit.ScriptModule):
-        return  # a scripted module has its tensors in C++, and no tables to exchange
+        return  # A scripted module keeps its tensors in C++, so it has no dicts to replace.
     for inner in layers_in(module):
         if not isinstance(inner, torch.jit.ScriptModule):
             for table in ("_parameters", "_buffers"):
@@ -136,14 +145,13 @@ def enliven(module: torch.nn.Module, wake: Wake) -> None:
     module.__dict__["_forward_pre_hooks"] = _Hooks(module._forward_pre_hooks)
     module.register_forward_pre_hook(_BeforeForward(wake))
     hooks = "_load_state_dict_pre_hooks"
-    module.__dict__[hooks] = _Hooks(
-        {-1: _BeforeLoad(module), **module.__dict__[hooks]}
-    )  # PyTorch numbers its hooks from 0
+    # PyTorch's own hook ids start at 0, so -1 is free.
+    module.__dict__[hooks] = _Hooks({-1: _BeforeLoad(module), **module.__dict__[hooks]})
 
 
 @functools.cache
 def is_supported() -> bool:
-    """Whether this PyTorch reads a module's tables and hooks in the ways that wake it. They are private, and a release may change them."""
+    """Returns whether enliven() works with this PyTorch version. It relies on private members, which may change."""
     woken: list[None] = []
     layer, plain = torch.nn.Module(), torch.nn.Identity()
     layer.register_parameter("weight", torch.nn.Parameter(torch.empty(0, device="cpu")))

@@ -1,7 +1,7 @@
-"""Loading: what a model makes of a state, by its own load_state_dict().
+"""Converts a state_dict to a model's current tensors by running the model's own load_state_dict() on a copy.
 
-A model may accept names of layers that were renamed or parametrized since, and do without others. A state_dict has the versions of
-its modules in `_metadata`; PyTorch takes a state without it for an old one.
+A model's loading code may accept old names of layers that were since renamed or parametrized, and may tolerate missing
+keys. `_metadata` must be preserved, because PyTorch treats a state_dict without it as one from old module versions.
 """
 
 from __future__ import annotations
@@ -35,17 +35,20 @@ from .saving import is_dense
 
 
 class StateError(ManifestError, RuntimeError):
-    """A state does not fit a module. The sentence is PyTorch's."""
+    """Raised when a state_dict does not match a module. It is a RuntimeError, as in PyTorch."""
 
 
 def surplus_error(name: str, unfilled: Iterable[str]) -> ManifestError:
-    """The error for a tensor of a state that has no place. unfilled: the model's tensors that the state lacks."""
+    """Returns the error for a state_dict key that the model lacks.
+
+    `unfilled` names the model's tensors that the state_dict lacks. The message mentions the first of them.
+    """
     lacking = next((f", and the state lacks the model's '{one}'" for one in unfilled), "")
     return ManifestError(f"tensor '{name}' of the state is not among those of the model{lacking}")
 
 
 def foreign_state(owner: str, expected: str, keys: Iterable[str]) -> StateError:
-    """The error for a state that another class has saved."""
+    """Returns the error for a state_dict that was saved by a different EMA class."""
     shown = ", ".join(repr(key) for key, _ in zip(keys, range(4)))
     return StateError(
         f"{owner} expects a state_dict with {expected}, but this one has {shown}. emad.migrate converts the "
@@ -54,48 +57,48 @@ def foreign_state(owner: str, expected: str, keys: Iterable[str]) -> StateError:
 
 
 def problems_of(errors: list[str], keys: Any, is_strict: bool) -> list[str]:
-    """Why PyTorch's load_state_dict() is going to raise, from what it gives a hook."""
+    """Returns the reasons why load_state_dict() will raise, given the errors and incompatible keys that hooks get."""
     missing = [f"it lacks '{key}'" for key in keys.missing_keys]
     unexpected = [f"the model lacks '{key}'" for key in keys.unexpected_keys]
     return errors + missing + unexpected if is_strict else errors
 
 
 def versions_of(module: torch.nn.Module) -> dict[str, Any]:
-    """The versions of a module and those inside it, as its state_dict() has them in `_metadata`."""
+    """Returns the versions of a module and its submodules, in the format of a state_dict's `_metadata`."""
     return OrderedDict(
         (name, {"version": inner._version}) for name, inner in module.named_modules(remove_duplicate=False)
     )
 
 
 def with_values(state: Any, values: Mapping[str, Any]) -> dict[str, Any]:
-    """A copy of a state_dict with other values."""
+    """Returns a shallow copy of a state_dict, updated with `values`."""
     made: dict[str, Any] = copy.copy(state)
     made.update(values)
     return made
 
 
 def named_as_here(state: Mapping[str, Any], here: Mapping[str, Any]) -> dict[str, Any]:
-    """A state of a model in other wrappers, which add to its names, under the names of the state that the model has here."""
+    """Renames the keys of `state` to match the state_dict `here`, where they differ only by wrappers such as DDP."""
     names, own = canonical_names(state), {canonical: name for name, canonical in canonical_names(here).items()}
     found = OrderedDict((name if name in here else own.get(names[name], name), value) for name, value in state.items())
     versions = getattr(state, "_metadata", None)
     if versions is not None:
-        versions = {
-            _unwrapped(name): version for name, version in versions.items()
-        }  # the module's version comes behind its wrapper's
+        # A wrapper and its module get the same key. The module comes later, so its version wins.
+        versions = {_unwrapped(name): version for name, version in versions.items()}
         names_here = (name for name in getattr(here, "_metadata", {}) if _unwrapped(name) in versions)
         found._metadata = {name: versions[_unwrapped(name)] for name in names_here}  # type: ignore[attr-defined]
     return found
 
 
 def add_wrapper_parts(state: dict[str, Any], module: torch.nn.Module, prefix: str = "") -> None:
-    """A wrapper may leave its part out of the names that it saves, as Megatron's Float16Module does.
+    """Inserts `module.` into the keys of wrappers that omit it when saving, as Megatron's Float16Module does.
 
-    When a module around it loads the state, PyTorch does not ask that wrapper, and expects its part.
+    When a parent module loads the state_dict, PyTorch bypasses the wrapper's load_state_dict() and expects full keys.
     """
     for path, layer in module.named_modules(prefix=prefix):
         is_wrapper = list(layer._modules) == ["module"] and not (layer._parameters or layer._buffers)
-        if is_wrapper and (prefix or layer is not module):
+        has_parent = bool(prefix) or layer is not module
+        if is_wrapper and has_parent:
             start = f"{path}." if path else ""
             keys = [key for key in state if key.startswith(start)]
             if not any(key.startswith(f"{start}module.") for key in keys):
@@ -107,54 +110,57 @@ def _unwrapped(name: str) -> str:
 
 
 def tensors_in(state: Mapping[str, Any]) -> dict[str, Any]:
-    """A state's entries by canonical names, without the layers' extra state."""
+    """Returns a state_dict's entries keyed by canonical name, without `_extra_state` entries."""
     return {name: value for name, value in by_canonical_names(state).items() if not is_extra(name)}
 
 
 def is_by_path(state: Mapping[str, Any], module: torch.nn.Module) -> bool:
-    """Whether each tensor of a state has the name and the shape of one in the module, so that no hook need load it."""
+    """Returns whether every tensor of `state` matches one of the module by name and shape, so needs no conversion."""
     shapes = {canonical_name(place.name): place.raw().shape for place in Places(module).all}
     return all(shapes.get(name, "absent") == getattr(value, "shape", None) for name, value in tensors_in(state).items())
 
 
 def trained_names(module: torch.nn.Module, names: Iterable[str]) -> list[str]:
-    """Those of these canonical names that are neither of integers, which are not averaged, nor of frozen parameters."""
+    """Filters canonical names down to those of floating-point tensors that are not frozen parameters."""
     found = Places(module).places
-    is_training = any(place.raw().requires_grad for place in found)  # a copy for evaluation has no frozen ones
-    frozen = (place for place in found if is_training and not place.is_buffer and not place.raw().requires_grad)
+    # If nothing requires grad, this is a copy for evaluation, and no parameter counts as frozen.
+    is_training = any(place.raw().requires_grad for place in found)
+    parameters = (place for place in found if not place.is_buffer)
+    frozen = (place for place in parameters if is_training and not place.raw().requires_grad)
     integers = (place for place in found if not place.table[place.key].is_floating_point())
     others = {canonical_name(place.name) for place in (*frozen, *integers)}
     return [name for name in names if name not in others]
 
 
 def is_plain(value: Any) -> bool:
-    """Whether it is a tensor that has dense values in memory, and is of no subclass."""
+    """Returns whether a value is an ordinary dense tensor or Parameter with real data, and not a subclass."""
     is_ordinary = type(value) in (torch.Tensor, torch.nn.Parameter) and value.layout is torch.strided
     return is_ordinary and not (value.is_quantized or value.is_nested or value.is_meta)
 
 
 def widened(tensor: torch.Tensor) -> torch.Tensor:
-    """On the CPU, and in float32 at least. It is not copied for nothing."""
+    """Returns the tensor on the CPU, with floats upcast to at least float32. It is copied only if necessary."""
     return to_cpu(tensor, torch.float32 if tensor.is_floating_point() and tensor.element_size() < 4 else None)
 
 
 def loaded_by(
     copied: Any, module: torch.nn.Module, state: Mapping[str, Any], needed: Collection[str], is_part: bool = False
 ) -> dict[str, Any]:
-    """Has a copy of the module load a state, and returns its tensors by canonical names.
+    """Loads `state` into `copied`, a copy of `module`, and returns the copy's tensors by canonical name.
 
-    What load_state_dict() reports cannot be relied on, so the `needed` tensors are filled with NaN first. Those that
-    are still NaN afterwards have not come from the state, and are not returned.
+    The missing keys that load_state_dict() reports are unreliable, so the `needed` tensors are filled with NaN first.
+    Those that are still NaN afterwards were not loaded, and are not returned.
 
-    is_part: the state may have tensors of other stages of a pipeline.
+    If `is_part` is set, unexpected keys are allowed, because they may belong to other pipeline stages.
     """
     here = copied.state_dict()
     given = named_as_here(state, here)
-    if is_by_path(state, copied) and not is_by_path(here, copied):  # a rank of FSDP has saved it, or it was exported
+    # The state already uses the plain tensor names, because an FSDP rank saved it or it was exported.
+    if is_by_path(state, copied) and not is_by_path(here, copied):
         return tensors_in(state)
     as_given = _saved_unchanged(here, copied, given)
     absent = [name for name in here if name not in given]
-    del here  # hooks may have gathered whole tensors
+    del here  # Free memory: state_dict hooks may have gathered full tensors.
     add_wrapper_parts(given, copied)
     for name, tensor in _tensors_of(copied).items():
         if name in needed:
@@ -168,14 +174,15 @@ def loaded_by(
         raise StateError(f"the state lacks {error}, which the model needs to load it") from error
     loaded = _tensors_of(copied)
     unexpected = [name for name in getattr(answer, "unexpected_keys", ()) if canonical_name(name) not in loaded]
-    left_out = {canonical_name(place.name) for place in Places(module).left_out}  # a hook may have added those
+    # A hook may have added keys for tensors that the EMA excludes, so those keys are not errors.
+    left_out = {canonical_name(place.name) for place in Places(module).left_out}
     unexpected = [key for key in unexpected if key not in as_given and canonical_name(key) not in left_out]
     if unexpected and not is_part:
         raise surplus_error(unexpected[0], absent)
     own, unconverted = _tensors_of(module), dict(as_given.values())
     for name in _unwritten(loaded, needed, tensors_in(state)):
         value = loaded.pop(name)
-        if name in unconverted:  # the model renames it when it saves, and cannot load that itself
+        if name in unconverted:  # The model renames this tensor on saving, but cannot load it by that name.
             loaded[name] = unconverted[name]
         elif type(value) is type(own[name]) is torch.Tensor and not (gaps := value.isnan()).all():
             text = f"the model loads only a part of '{name}' from the state, so the rest has the model's values"
@@ -187,7 +194,10 @@ def loaded_by(
 def _saved_unchanged(
     saved: Mapping[str, Any], module: torch.nn.Module, given: Mapping[str, Any]
 ) -> dict[str, tuple[str, Any]]:
-    """The given entries under whose keys the module saves one of its tensors as it is, each with that tensor's name."""
+    """Finds the keys of `given` under which the module saves one of its tensors unconverted.
+
+    Returns a dict that maps each such key to the tensor's canonical name and the given value.
+    """
     names = {memory_key(local_part(tensor)): name for name, tensor in _tensors_of(module).items()}
     alike = ((key, one) for key, one in saved.items() if is_dense(one) and is_dense(given.get(key)))
     found = {key: names.get(memory_key(local_part(one))) for key, one in alike if one.shape == given[key].shape}
@@ -204,7 +214,7 @@ def _takes_strict(load: Any) -> bool:
 
 
 def _unwritten(loaded: Mapping[str, Any], needed: Collection[str], given: Mapping[str, Any]) -> list[str]:
-    """The tensors that have NaN of their own. NaN in the state is for the caller to judge."""
+    """Returns the `needed` tensors that still hold the NaN fill. NaN that came from the state is left to the caller."""
     spoiled = [name for name in loaded if name in needed and _has_nan(loaded[name])]
     if spoiled and any(map(_has_nan, given.values())):
         return [name for name in spoiled if name not in given and local_part(loaded[name]).isnan().all()]
@@ -217,9 +227,10 @@ def _has_nan(value: Any) -> bool:
 
 
 def copy_to_load(module: torch.nn.Module, state: Mapping[str, Any], known: Mapping[int, Any]) -> torch.nn.Module:
-    """A copy in host memory, precise enough for the state. known: as of copy_module.
+    """Returns a CPU copy of a module, in a dtype wide enough for `state`. `known` is passed to copy_module().
 
-    A layer with unreadable tensors becomes a plain module without them, because its own code would look for them.
+    A layer with tensors that emad cannot read, such as quantized ones, is replaced by a plain Module without those
+    tensors, because the layer's own loading code would expect them.
     """
     dtype = precision_for(state)
     memo = {**known, **{id(place.raw()): _on_host(place.raw(), dtype) for place in Places(module).places}}
@@ -233,17 +244,18 @@ def copy_to_load(module: torch.nn.Module, state: Mapping[str, Any], known: Mappi
 
 
 def precision_for(state: Mapping[str, Any]) -> torch.dtype:
-    """A state may be more precise than the model."""
+    """Returns float64 if the state_dict has a float64 tensor, and float32 otherwise."""
     is_double = any(getattr(value, "dtype", None) is torch.float64 for value in state.values())
     return torch.float64 if is_double else torch.float32
 
 
 def with_precision_of(given: Mapping[str, Any], loaded: Mapping[str, Any]) -> dict[str, Any]:
-    """Values that a module has loaded, each replaced by the given one if the module has only rounded that."""
+    """Returns `loaded`, but with the more precise value from `given` wherever loading only rounded that value."""
 
     def best(name: str, value: torch.Tensor) -> Any:
         wider: Any = given.get(name)
-        if not is_dense(wider) or wider.shape != value.shape or wider.element_size() <= value.element_size():
+        is_wider = is_dense(wider) and wider.shape == value.shape and wider.element_size() > value.element_size()
+        if not is_wider:
             return value
         return (
             wider if wider.dtype.is_floating_point and are_equal(to_cpu(wider, value.dtype), to_cpu(value)) else value

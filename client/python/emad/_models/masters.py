@@ -1,7 +1,7 @@
-"""Masters: what is averaged in the place of some of a model's own tensors.
+"""Averages an optimizer's float32 master weights instead of the model's own tensors.
 
-bfloat16 is too coarse for most of what one step changes. So the optimizer of a model that trains in it may keep the weights in
-float32, too, and these are averaged.
+bfloat16 is too coarse to represent most single-step changes, so the optimizer of a bfloat16 model may keep a float32
+copy of the weights.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from .modules import Places, canonical_name, canonical_names
 
 
 class Masters:
-    """The given tensors, by the canonical names of the model's own tensors that they replace."""
+    """Holds the master weights, keyed by the canonical names of the model tensors that they replace."""
 
     def __init__(self, given: Any):
         if not callable(given) and not isinstance(given, Mapping):
@@ -25,11 +25,11 @@ class Masters:
             )
         self._given = given
         self._tensors: dict[str, torch.Tensor] = {}
-        self._names: dict[str, str] = {}  # the names of the model's places, by those in its state_dict
+        self._names: dict[str, str] = {}  # Maps each state_dict key to the tensor's path in the model.
         self.refresh()
 
     def refresh(self) -> None:
-        """Asks for the tensors once more: a function may return other ones each time."""
+        """Fetches the master weights again, because a callable may return different tensors each time."""
         found = self._given() if callable(self._given) else self._given
         self._tensors.clear()
         names = self._names if found.keys() <= self._names.keys() else canonical_names(found)
@@ -37,7 +37,7 @@ class Masters:
             self._tensors[canonical_name(names[name])] = tensor
 
     def replace(self, places: Places) -> None:
-        """Makes the model's places read these tensors instead of the model's own."""
+        """Redirects the entries of `places` from the model's tensors to the matching master weights."""
         self._names = {place.state_name: place.name for place in places.places}
         self.refresh()
         unknown = dict(self._tensors)

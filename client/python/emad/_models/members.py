@@ -1,8 +1,8 @@
-"""The layers, parameters and buffers of a model. All of emad reads them here.
+"""Iterates over the layers, parameters and buffers of a model without calling overridable methods.
 
 Subclasses reuse the names of torch.nn.Module's methods: Megatron's DistributedDataParallel has a list in `buffers`, and
-models override parameters() to hand their optimizer a selection. PyTorch itself cannot do without named_modules() and
-a layer's tables, so only these are read.
+some models override parameters() to give their optimizer a subset. So emad uses only named_modules() and each layer's
+`_parameters` and `_buffers` dicts, which PyTorch itself depends on.
 """
 
 from __future__ import annotations
@@ -16,32 +16,32 @@ Named = Iterator[tuple[str, torch.Tensor]]
 
 
 def layers_in(model: torch.nn.Module) -> Iterator[Any]:
-    """As modules()."""
+    """Equivalent to torch.nn.Module.modules()."""
     return (layer for _, layer in model.named_modules())
 
 
 def named_parameters_in(model: torch.nn.Module, recurse: bool = True) -> Named:
-    """As named_parameters()."""
+    """Equivalent to torch.nn.Module.named_parameters()."""
     return _named(model.named_modules() if recurse else [("", model)], "_parameters")
 
 
 def named_buffers_in(model: torch.nn.Module, recurse: bool = True) -> Named:
-    """As named_buffers()."""
+    """Equivalent to torch.nn.Module.named_buffers()."""
     return _named(model.named_modules() if recurse else [("", model)], "_buffers")
 
 
 def parameters_in(model: torch.nn.Module, recurse: bool = True) -> Iterator[Any]:
-    """As parameters()."""
+    """Equivalent to torch.nn.Module.parameters()."""
     return (tensor for _, tensor in named_parameters_in(model, recurse))
 
 
 def buffers_in(model: torch.nn.Module, recurse: bool = True) -> Iterator[Any]:
-    """As buffers()."""
+    """Equivalent to torch.nn.Module.buffers()."""
     return (tensor for _, tensor in named_buffers_in(model, recurse))
 
 
 def entries_in(model: torch.nn.Module) -> Iterator[tuple[str, Any, str, torch.Tensor, bool]]:
-    """Each tensor of each layer: its name, its table, its key there, itself, and whether it is in the state_dict."""
+    """Yields (full name, containing dict, key in that dict, tensor, is in state_dict) for every tensor of a model."""
     for path, layer in model.named_modules(remove_duplicate=False):
         for table in (layer._parameters, layer._buffers, vars(layer)):
             for key, tensor in table.items():
@@ -51,7 +51,7 @@ def entries_in(model: torch.nn.Module) -> Iterator[tuple[str, Any, str, torch.Te
 
 
 def _named(layers: Iterable[tuple[str, torch.nn.Module]], table: str) -> Named:
-    seen: dict[int, torch.Tensor] = {}  # holds the tensors, so that no other one gets the same id
+    seen: dict[int, torch.Tensor] = {}  # Keeps the tensors alive, so that their ids are not reused.
     for path, layer in layers:
         for key, tensor in getattr(layer, table).items():
             if tensor is not None and id(tensor) not in seen:

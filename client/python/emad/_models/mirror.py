@@ -1,7 +1,7 @@
-"""Mirror: a copy of a model that shows its average.
+"""Tracks the EMA module: a copy of the model that is filled with the EMA weights.
 
-Users get the copy as an ordinary module: they may convert it (half), change it (fuse) or write into it (load_state_dict, update_bn).
-So the mirror remembers what the copy was like when it was last filled.
+Users get an ordinary module, so they may convert it (half), restructure it (fuse) or write to it (load_state_dict,
+update_bn). To detect that, the mirror records the state of the copy each time it is filled.
 """
 
 from __future__ import annotations
@@ -22,36 +22,34 @@ _version = operator.attrgetter("_version")
 
 
 class Mirror:
-    """The copy, once somebody has asked for it, and the version of the average that it holds."""
+    """Holds the EMA module, once it has been requested, and records which version of the EMA it contains."""
 
     def __init__(self) -> None:
         self.module: torch.nn.Module | None = None
         self.key: tuple[int, int] = (0, 0)
-        """Version and step of the average that the copy holds."""
+        """The version and step of the EMA that the module holds."""
         self.updates = -1
-        """The count of updates when the copy was last brought up to date; -1: it has to be filled again."""
+        """The update count at the last refresh of the module, or -1 if it must be filled again."""
         self.is_read = False
-        """Whether somebody has got the copy since emad last looked for values that were written into it."""
+        """Whether the user has accessed the module since emad last checked it for writes."""
         self.is_at_work = False
-        """Whether emad itself reads the copy at present."""
+        """Whether emad itself is accessing the module, in which case reads do not trigger a refresh."""
         self.is_filling = False
-        """Whether emad has written into the copy since remember()."""
+        """Whether emad has written to the module since the last remember()."""
         self._left_out: Collection[str] = ()
-        self._dtypes: dict[str, torch.dtype] = {}  # of all readable tensors when the copy was taken
+        self._dtypes: dict[str, torch.dtype] = {}  # The dtype of each readable tensor at the time of take().
         self._addresses: list[int] = []
-        self._buffers: list[
-            torch.Tensor
-        ] = []  # kept alive, so that buffers which a conversion makes get other addresses
+        # The buffers are kept alive so that a dtype conversion cannot reuse their addresses.
+        self._buffers: list[torch.Tensor] = []
         self._places: Places | None = None
         self._writes: list[int] = []
-        self._quick: tuple[Places, list[Any], list[str], list[bool]] | None = (
-            None  # for _is_untouched(): tables, keys, which are sampled
-        )
+        # A cache for _is_untouched(): the places, and for each tensor its dict, its key and whether it is sampled.
+        self._quick: tuple[Places, list[Any], list[str], list[bool]] | None = None
         self._samples = Samples()
 
     @contextlib.contextmanager
     def at_work(self) -> Iterator[None]:
-        """Inside the with block the copy can be read without being brought up to date."""
+        """Lets emad read the module inside the with block without triggering a refresh."""
         before, self.is_at_work = self.is_at_work, True
         try:
             yield
@@ -61,9 +59,9 @@ class Mirror:
     def take(
         self, module: torch.nn.Module, prepare: Callable[[torch.nn.Module], torch.nn.Module], wake: Wake
     ) -> torch.nn.Module:
-        """Takes this copy of the model, which calls wake from now on before it is read.
+        """Adopts a copy of the model as the EMA module, and makes it call `wake` before it is read.
 
-        Users may have a copy already. That stays the same object, and gets the contents of the new one.
+        If an EMA module exists already, users may hold it, so that object is kept and gets the new copy's contents.
         """
         if self.module is not None:
             self.module.__dict__.clear()
@@ -77,7 +75,7 @@ class Mirror:
         return self.module
 
     def forget(self) -> None:
-        """The copy does not hold the average any more, and has to be filled again."""
+        """Marks the module as stale, so that it is filled again."""
         self.key, self.updates = (0, 0), -1
 
     def places(self) -> list[Place]:
@@ -88,12 +86,12 @@ class Mirror:
         return self._places.places
 
     def leave_out(self, names: Collection[str]) -> None:
-        """These tensors follow the model, so what is written into them is not the EMA. remember() must follow."""
+        """Excludes tensors that track the model, so writes to them are not EMA edits. Call remember() afterwards."""
         if names != self._left_out:
             self._left_out, self._places = names, None
 
     def remember(self) -> None:
-        """Remembers what the copy is like now, so that written() finds what is written from now on."""
+        """Records the module's current state as the baseline for written()."""
         tensors = self._tensors()
         self._addresses = [tensor.data_ptr() for tensor in tensors]
         self._buffers = [place.table[place.key] for place in self.places() if place.is_buffer]
@@ -112,23 +110,23 @@ class Mirror:
         self.is_filling = False
 
     def is_other(self) -> bool:
-        """Whether the copy has other tensors than the model, as after fuse()."""
+        """Returns whether the module's tensor names have changed since take(), as they do after fuse()."""
         return [place.name for place in self.places()] != self._names()
 
     def _names(self) -> list[str]:
         return [name for name in self._dtypes if not self._left_out or canonical_name(name) not in self._left_out]
 
     def ties_others(self, places: list[Place]) -> bool:
-        """Whether the copy has one tensor under two names, under which the model has two by now."""
+        """Returns whether the module ties two tensors that are no longer tied in `places`, the live model."""
         own = {place.name: place.found() for place in places}
         tied: dict[int, int] = {}
         pairs = ((id(place.raw()), id(own[place.name])) for place in self.places() if own.get(place.name) is not None)
         return any(tied.setdefault(here, there) != there for here, there in pairs)
 
     def look_again(self) -> None:
-        """Has the copy filled again if it was converted to another dtype and back, for its values have become less precise."""
+        """Marks the module as stale if a conversion to another dtype and back has rounded its values."""
         for place in self.places():
-            # A buffer that forward() has made in inference mode could not be written to outside of that mode.
+            # A buffer that forward() created in inference mode cannot be written outside that mode, so clone it.
             if place.is_buffer and place.raw().is_inference():
                 with torch.inference_mode(False):
                     place.keep(place.raw().clone())
@@ -136,21 +134,23 @@ class Mirror:
             self.forget()
 
     def is_converted(self) -> bool:
-        """Whether the copy was converted to another dtype and back, which has rounded its values.
+        """Returns whether the module was converted to another dtype and back, which rounded its values.
 
-        Weights that have only moved to other memory, as in flatten_parameters(), are watched there from now on.
+        If weights only moved in memory, as in flatten_parameters(), their new addresses are recorded.
         """
         tensors = self._tensors()
         addresses = [tensor.data_ptr() for tensor in tensors]
-        if addresses == self._addresses or not self._has_own_dtypes(tensors) or self.written():
+        has_only_moved = addresses != self._addresses and self._has_own_dtypes(tensors) and not self.written()
+        if not has_only_moved:
             return False
         moved = (place for place, now, before in zip(self.places(), addresses, self._addresses) if now != before)
         is_filled = self.updates >= 0 and not self.is_filling
-        if (
-            not is_filled
-            or any(place.is_buffer for place in moved)
-            or not self._samples.are_exact(self._sampled(tensors))
-        ):
+        is_intact = (
+            is_filled
+            and not any(place.is_buffer for place in moved)
+            and self._samples.are_exact(self._sampled(tensors))
+        )
+        if not is_intact:
             return True
         self.remember()
         return False
@@ -159,8 +159,9 @@ class Mirror:
         return [tensor.dtype for tensor in tensors] == [self._dtypes[name] for name in self._names()]
 
     def written(self) -> list[Place]:
-        """The places in the copy into which somebody has put other values."""
-        if self.module is None or self.is_filling or self._is_untouched() or self.is_other():
+        """Returns the places of the tensors that the user has modified since remember()."""
+        can_skip_check = self.module is None or self.is_filling or self._is_untouched() or self.is_other()
+        if can_skip_check:
             return []
         places, tensors = self.places(), self._tensors()
         found = {
@@ -169,7 +170,7 @@ class Mirror:
             if tensor.data_ptr() == address and tensor._version != writes
         }
         if self._has_own_dtypes(tensors):
-            # Parameters that were written through .data, or exchanged, neither of which PyTorch counts.
+            # `_version` misses writes through .data and replaced parameters, so compare sampled values too.
             sampled = self._sampled(tensors)
             indices = {id(tensor): index for index, tensor in enumerate(tensors)}
             found |= {indices[id(sampled[index])] for index in self._samples.written(sampled)}
@@ -177,7 +178,10 @@ class Mirror:
         return [place for place in places if id(place.raw()) in written]
 
     def _is_untouched(self) -> bool:
-        """Whether the copy is just as remember() has found it. It is asked in each update after a read, so it avoids loops in Python."""
+        """Returns True if the module is certainly unchanged since remember().
+
+        This runs in every update that follows a read, so it avoids Python loops.
+        """
         if self._quick is None or not self._quick[0].are_current():
             return False
         _, tables, keys, are_sampled = self._quick
@@ -187,12 +191,12 @@ class Mirror:
                 list(map(torch.Tensor.data_ptr, tensors)) == self._addresses
                 and list(map(_version, tensors)) == self._writes
             )
-        except (KeyError, TypeError):  # a tensor is gone
+        except (KeyError, TypeError):  # A tensor was deleted or set to None.
             return False
         return is_same and self._samples.are_same(list(compress(tensors, are_sampled)))
 
     def _sampled(self, tensors: list[torch.Tensor]) -> list[torch.Tensor]:
-        """The tensors of parameters, without those that are spread over several processes."""
+        """Returns the parameters among `tensors`, except DTensors."""
         parameters = (tensor for place, tensor in zip(self.places(), tensors) if not place.is_buffer)
         return [tensor for tensor in parameters if not hasattr(tensor, "to_local")]
 

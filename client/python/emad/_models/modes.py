@@ -1,8 +1,8 @@
-"""Layers that derive something from their weights in eval mode, such as a merged LoRA update or a cached bias.
+"""Handles layers that derive state from their weights in eval(), such as a merged LoRA update or a cached bias.
 
-An EMA is one of the weights as they are in training. So other values are written while such layers are in training
-mode, and the layers' own eval() derives the rest from them. Nothing here touches a model whose layers all have
-PyTorch's train() and eval(), or only set flags in theirs.
+The EMA averages the weights as they are in training mode. So emad switches such layers to training mode before it
+writes to them, and their own eval() then derives the rest again. Layers are left alone if they inherit train() and
+eval() from PyTorch, or only set flags in them.
 """
 
 from __future__ import annotations
@@ -28,33 +28,36 @@ from .loading import is_plain
 from .modules import canonical_name, is_average_of, unwrap
 
 _SWITCHES = ("train", "eval")
-_FLAGS_ONLY = ("torch", "transformers", "deepspeed", "emad")  # their train() and eval() leave the weights alone
+# The train() and eval() methods of these packages do not modify weights.
+_FLAGS_ONLY = ("torch", "transformers", "deepspeed", "emad")
 _FLAGS = ("training", "requires_grad", "requires_grad_")
 _WRITING = frozenset(("data", "detach", "no_grad", "inference_mode", "load_state_dict", "weight"))
 _STORING = frozenset(("setattr", "delattr", "clear", "cache_clear", "pop", "register_buffer"))
-_ADAPTER_LAYERS_MAX = 4  # with parameters: a base, two factors and a scale
-_ROUNDINGS_MAX = 4  # by which merging and unmerging move a weight
+_ADAPTER_LAYERS_MAX = 4  # An adapter has at most this many layers with parameters: a base, two factors and a scale.
+_ROUNDINGS_MAX = 4  # Merging and unmerging an adapter changes a weight by at most this many rounding errors.
 
 Target = Any
-"""A module, or parameters without their module."""
+"""Either a module or an iterable of parameters."""
 
-_holders: dict[tuple[int, int], list[weakref.ref[torch.nn.Module]]] = {}  # by the first parameter's id and the count
+# Caches the results of models_of(), keyed by the id of the first parameter and the number of parameters.
+_holders: dict[tuple[int, int], list[weakref.ref[torch.nn.Module]]] = {}
 
 
 class Modes:
-    """Puts the layers that have their own train() or eval() into training mode for a while."""
+    """Temporarily switches the layers that override train() or eval() to training mode."""
 
     def __init__(self, target: Target, kept: Collection[str] = ()) -> None:
-        """kept: the paths of layers that stay in eval mode, because the values to be written are of that mode."""
+        """`kept` names the layers that must be in eval mode instead, because their EMA was taken in that mode."""
         found = [(path, layer, path not in kept) for path, layer in own_layers(target)]
         self._layers = [one for one in found if _may_switch(one[1])]
         self._skipped = [one for one in found if not _may_switch(one[1]) and _may_write(one[1])]
-        self._flags: list[tuple[torch.nn.Module, bool]] = []  # to come back to
-        self._merged: list[tuple[torch.nn.Module, torch.Tensor, torch.Tensor]] = []  # layer, tensor and values
+        self._flags: list[tuple[torch.nn.Module, bool]] = []  # The `training` flags to restore.
+        # Each entry holds a layer, one of its tensors, and a CPU copy of that tensor.
+        self._merged: list[tuple[torch.nn.Module, torch.Tensor, torch.Tensor]] = []
 
     @contextlib.contextmanager
     def training(self) -> Iterator[None]:
-        """The layers are in training mode inside the with block. After Ctrl-C it may be entered again."""
+        """Keeps the layers in training mode inside the with block. It may be entered again after Ctrl-C."""
         try:
             self._enter()
             yield
@@ -63,18 +66,18 @@ class Modes:
 
     @uncompiled
     def tensors(self) -> list[torch.Tensor]:
-        """The tensors that switching is likely to write."""
+        """Returns the tensors that a mode switch is likely to modify."""
         return [tensor for _, layer, _ in self._layers for tensor in _merging_tensors(layer)]
 
     @uncompiled
     def remember(self) -> None:
-        """Copies the tensors of the layers that are in eval mode, for unround()."""
+        """Saves copies of the weights of layers in eval mode, for unround()."""
         layers = (layer for _, layer, _ in self._layers if not layer.training)
         self._merged = [(layer, one, to_cpu(one, copy=True)) for layer in layers for one in _merging_tensors(layer)]
 
     @uncompiled
     def unround(self) -> None:
-        """Gives these tensors their former bits, where unmerging and merging have only rounded them."""
+        """Restores the exact values saved by remember(), where unmerging and merging again only rounded them."""
         for layer, tensor, before in self._merged:
             if not layer.training and is_rounded(to_cpu(tensor), before):
                 with torch.inference_mode():
@@ -93,15 +96,15 @@ class Modes:
             self._switch({id(layer): mode for _, layer, mode in self._layers})
 
     def _switch(self, wanted: dict[int, bool]) -> None:
-        """Switches that the script has not asked for draw none of its random numbers, and make no inference tensors."""
+        """Switches the layers' modes without consuming the script's random numbers or creating inference tensors."""
         with torch.random.fork_rng(devices=[]), torch.inference_mode(False), torch.no_grad():
             for path, layer, _ in self._layers:
                 mode = wanted.get(id(layer), layer.training)
-                if mode == layer.training:  # its parent may have switched it
+                if mode == layer.training:  # Its parent may have switched it already.
                     continue
                 if mode or path:
                     layer.train(mode)
-                else:  # eval() reaches the model itself only, which calls train(False) of its layers
+                else:  # Mimic model.eval(), which calls eval() only on the root and train(False) on its submodules.
                     layer.eval()
 
     @uncompiled
@@ -114,14 +117,14 @@ class Modes:
 
 
 class TrainedModes:
-    """Knows which layers stay in eval mode while the model trains, as frozen ones may. Their EMA is of that mode."""
+    """Tracks which layers stay in eval mode during training, as frozen layers may. Their EMA is of eval-mode values."""
 
     def __init__(self, target: Target) -> None:
         self._layers = [(path, weakref.ref(layer)) for path, layer in own_layers(target)]
         self._in_eval = _in_eval(self._layers)
         self._has_updates = False
         self.may_write = bool(writing_layers(target))
-        """Whether a script may change the weights by switching the mode."""
+        """Whether calling train() or eval() may modify the weights."""
 
     def on_update(self) -> None:
         if self._in_eval or not self._has_updates:
@@ -129,15 +132,15 @@ class TrainedModes:
             self._has_updates = True
 
     def of(self, target: Target, updates: int) -> Modes:
-        """The modes in which to write the EMA into the target. A loaded EMA is taken to be of training mode."""
+        """Returns the Modes for writing the EMA into `target`. A loaded EMA is assumed to come from training mode."""
         is_known = self._has_updates or updates == 0
         return Modes(target, {path for path, _ in self._in_eval} if is_known else ())
 
 
 @uncompiled
 def own_layers(target: Target) -> list[tuple[str, torch.nn.Module]]:
-    """The layers whose own train() or eval() does more than set flags, by their paths, the outer ones first."""
-    # The adapters keep lists of parameters in modules of their own.
+    """Returns (path, layer) for each layer whose train() or eval() does more than set flags, parents first."""
+    # emad's EMA classes wrap bare parameter lists in container modules. For those, search for the real model.
     is_holder = type(target) is torch.nn.Module or type(target).__module__.startswith("emad._")
     if isinstance(target, torch.nn.Module) and not is_holder:
         return [(canonical_name(path), layer) for path, layer in _walk(unwrap(target)) if _derives(layer)]
@@ -148,12 +151,12 @@ def own_layers(target: Target) -> list[tuple[str, torch.nn.Module]]:
 
 
 def may_be_merged(model: torch.nn.Module) -> bool:
-    """Whether the model's weights may be others than in training."""
+    """Returns whether a layer in eval mode may have modified its weights, for example by merging LoRA."""
     return any(not layer.training for _, layer in own_layers(model))
 
 
 def writing_layers(target: Target) -> list[torch.nn.Module]:
-    """The layers that may write their weights in train() or eval()."""
+    """Returns the layers that may modify their weights in train() or eval()."""
     return [layer for _, layer in own_layers(target) if _may_write(layer)]
 
 
@@ -162,12 +165,15 @@ def _in_eval(layers: list[tuple[str, weakref.ref[torch.nn.Module]]]) -> list[tup
 
 
 def _may_switch(layer: torch.nn.Module) -> bool:
-    """A wrapper whose train() takes other arguments than PyTorch's may start a training, as Ultralytics' does."""
+    """Returns whether it is safe to call the layer's train().
+
+    A model wrapper whose train() has a different signature may start a training run, as Ultralytics' does.
+    """
     return list(inspect.signature(layer.train).parameters) == ["mode"] or _is_small(layer)
 
 
 def _is_small(layer: torch.nn.Module) -> bool:
-    """Whether it is at most an adapter with its base, and no wrapper around a model."""
+    """Returns whether a layer is no bigger than an adapter with its base layer, and so does not wrap a whole model."""
     children = list(_table(layer, "_modules").values())
     if not any(_table(child, "_modules") for child in children):
         return True
@@ -201,7 +207,10 @@ def _names_used(layer: torch.nn.Module) -> frozenset[str]:
 
 @functools.lru_cache(maxsize=1024)
 def _names_in_switches(kind: Any, helpers: frozenset[type]) -> frozenset[str]:
-    """The names that train() and eval() use, and the functions that they name. The code is read, and not called."""
+    """Returns the names used by a class's train() and eval() and by the functions that they refer to.
+
+    The bytecode is only inspected, never run. Methods are also looked up in the classes in `helpers`.
+    """
     scopes: list[Any] = [vars(base) for helper in helpers for base in helper.__mro__]
     waiting, seen, names = list(_own_switches(kind)), set(), set()
     while waiting:
@@ -210,7 +219,8 @@ def _names_in_switches(kind: Any, helpers: frozenset[type]) -> frozenset[str]:
             continue
         seen.add(function)
         cells = zip(function.__code__.co_freevars, map(gc.get_referents, function.__closure__ or ()))
-        outer = {**function.__globals__, **{name: held[0] for name, held in cells if held}}  # a cell may be empty
+        # A closure cell may be empty.
+        outer = {**function.__globals__, **{name: held[0] for name, held in cells if held}}
         waiting.append(vars(function).get("__wrapped__"))
         for name in _names_in(function.__code__):
             names.add(name)
@@ -220,10 +230,15 @@ def _names_in_switches(kind: Any, helpers: frozenset[type]) -> frozenset[str]:
 
 
 def _names_in(code: types.CodeType) -> Iterator[str]:
-    """Without flags, and what is only looked up for its flag or compared with None. An assignment is "setattr"."""
+    """Yields the names that a code object uses, and "setattr" for each assignment to an attribute or item.
+
+    It skips `training` and `requires_grad`, and attributes that are only read to reach `requires_grad` or to be
+    compared with None.
+    """
     steps = list(dis.get_instructions(code))
     for step, after in zip(steps, steps[1:]):
         is_flag = after.argval in _FLAGS[1:] or after.argrepr == "None" or "NONE" in after.opname
+        is_flag_lookup = is_flag and "ATTR" in step.opname
         if isinstance(step.argval, types.CodeType):
             yield from _names_in(step.argval)
         elif step.argval in _FLAGS:
@@ -232,12 +247,12 @@ def _names_in(code: types.CodeType) -> Iterator[str]:
             yield from (step.argval, "setattr")
         elif step.opname in ("STORE_SUBSCR", "DELETE_SUBSCR"):
             yield "setattr"
-        elif step.opcode in (*dis.hasname, *dis.hasfree) and not (is_flag and "ATTR" in step.opname):
+        elif step.opcode in (*dis.hasname, *dis.hasfree) and not is_flag_lookup:
             yield step.argval
 
 
 def _table(layer: torch.nn.Module, name: str) -> dict[str, Any]:
-    """The entries of a layer's table. Reading it in the usual way would bring an averaged module up to date."""
+    """Returns the non-None entries of a dict such as `_parameters`, without triggering a refresh of an EMA module."""
     table = vars(layer).get(name)
     return {key: one for key, one in dict.items(table) if one is not None} if isinstance(table, dict) else {}
 
@@ -258,20 +273,24 @@ def _parameters_in(model: torch.nn.Module) -> Iterator[torch.Tensor]:
 
 
 def _merging_tensors(layer: torch.nn.Module) -> list[torch.Tensor]:
-    """The weights of a layer as small as an adapter with its base layer. A whole model would take too much memory."""
+    """Returns the float weights of an adapter-sized layer. Larger layers give none: copies would be too big."""
     found = filter(is_plain, _parameters_in(layer) if _is_small(layer) else ())
-    return [one for one in found if one.is_floating_point() and one.element_size() > 1 and one.numel()]
+    wide_floats = (one for one in found if one.is_floating_point() and one.element_size() > 1)
+    return [one for one in wide_floats if one.numel()]
 
 
 def is_rounded(now: torch.Tensor, before: torch.Tensor) -> bool:
-    """Whether two tensors differ by no more than merging and unmerging makes them."""
+    """Returns whether two tensors differ by no more than the rounding error of merging and unmerging an adapter."""
     if (now.shape, now.dtype) != (before.shape, before.dtype):
         return False
     return bool((now - before).abs().max() <= _ROUNDINGS_MAX * torch.finfo(now.dtype).eps * before.abs().max())
 
 
 def models_of(parameters: list[torch.Tensor]) -> list[torch.nn.Module]:
-    """The outermost modules with these parameters. Those do not know them, so the garbage collector is asked once."""
+    """Returns the top-level modules that own any of these parameters.
+
+    Parameters do not refer to their modules, so the garbage collector's objects are searched, and the result is cached.
+    """
     parameters = [one for one in parameters if isinstance(one, torch.nn.Parameter)]
     if not parameters:
         return []
@@ -287,8 +306,9 @@ def models_of(parameters: list[torch.Tensor]) -> list[torch.nn.Module]:
 
 def all_modules() -> list[torch.nn.Module]:
     kinds = [torch.nn.Module]
-    for kind in kinds:  # the list grows meanwhile
+    for kind in kinds:  # The loop also visits the subclasses that it appends.
         kinds += type.__subclasses__(kind)
     ids, objects = set(map(id, kinds)), gc.get_objects()
-    # No Python code runs here, so that no other thread finds its half-built objects referred to by the list.
+    # Filter without running Python bytecode. Otherwise another thread could run while `objects` holds references to its
+    # half-built objects.
     return list(compress(objects, map(ids.__contains__, map(id, map(type, objects)))))

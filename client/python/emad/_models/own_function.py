@@ -1,4 +1,4 @@
-"""An averaging function of the caller's own: torch's AveragedModel runs it in this process, and the daemon keeps the result."""
+"""Supports a custom avg_fn or multi_avg_fn: AveragedModel runs it locally, and the daemon stores the result."""
 
 from __future__ import annotations
 
@@ -15,31 +15,34 @@ from .._tensors import as_real, is_opaque
 from .copying import copy_module
 from .modules import Place, Places, canonical_name, canonical_names, unwrap
 
-Original = swa_utils.AveragedModel  # bound at import: a program may later put emad's class in its place
-SCHEDULE = "constant:decay=0;copy=*"  # the average is what was pushed last
+Original = swa_utils.AveragedModel  # Bind at import, because a script may later patch in emad's class.
+SCHEDULE = "constant:decay=0;copy=*"  # With this schedule the daemon stores the latest snapshot unchanged.
 
 _ORIGINAL = Original(torch.nn.Module())
 
 
 def new_original() -> Any:
-    """A new object of torch's class. In PyTorch 1.13 its constructor would fail once emad's class has taken its name there."""
+    """Returns an empty instance of PyTorch's AveragedModel.
+
+    It is copied, because in PyTorch 1.13 the constructor fails once emad's class is patched into swa_utils.
+    """
     return copy.deepcopy(_ORIGINAL)
 
 
 class OwnFunction:
-    """The average that the caller's function makes."""
+    """Computes an average in this process with the user's averaging function."""
 
     def __init__(
         self, model: torch.nn.Module, device: Any, functions: Mapping[str, Callable[..., Any]], use_buffers: bool
     ):
-        """functions: avg_fn or multi_avg_fn."""
+        """`functions` holds the `avg_fn` or `multi_avg_fn` argument of AveragedModel."""
         self._average = new_original()
         self.module = self._average.module = copy_module(unwrap(model), {})
         self._average.to(device)
         vars(self._average).update(functions, use_buffers=use_buffers)
 
     def update(self, model: torch.nn.Module, count: int) -> None:
-        """count: the updates before this one."""
+        """Averages in the model's weights. `count` is the number of earlier updates."""
         here, there = (
             list(canonical_names(name for name, _ in one.named_parameters()).values())
             for one in (self.module, unwrap(model))
@@ -54,12 +57,14 @@ class OwnFunction:
             self._average.update_parameters(unwrap(model))
 
     def weights_at(self, model: torch.nn.Module, places: Iterable[Place]) -> list[torch.Tensor]:
-        """The model's parameters for these places of the average. Buffers are the average's own."""
+        """Returns the model's parameter for each of the averaged module's `places`, or the averaged module's buffer."""
         weights = dict(zip(map(id, self.module.parameters()), unwrap(model).parameters()))
         return [as_real(weights.get(id(place.raw()), place.raw())).detach() for place in places]
 
     def spoiled_by(self, model: torch.nn.Module) -> str:
-        """The name of a tensor whose NaN or infinity the average would keep for ever; "" if there is none."""
+        """Returns the name of a tensor whose NaN or infinity would permanently corrupt the average, or "" if none
+        would.
+        """
         here = self._averaged(unwrap(model))
         if _are_finite(here.values()):
             return ""
@@ -75,7 +80,7 @@ class OwnFunction:
         return {name: named[own].detach() for own, name in canonical_names(named).items()}
 
     def take(self, tensors: Mapping[str, torch.Tensor]) -> None:
-        """Goes on from the average that has these tensors, by their names in a state."""
+        """Loads the averaged module from `tensors`, which is keyed like a state_dict."""
         values = {canonical: tensors[name] for name, canonical in canonical_names(tensors).items()}
         for place in Places(self.module).places:
             if canonical_name(place.name) in values:
@@ -83,7 +88,7 @@ class OwnFunction:
 
 
 def _are_finite(tensors: Iterable[torch.Tensor]) -> bool:
-    """Whether no tensor has NaN or infinity. It looks at sums, which these spoil, so that an accelerator is waited for only once."""
+    """Returns whether all tensors are finite. It checks their sums, so that the GPU is synchronized only once."""
     real = (as_real(tensor) for tensor in tensors if not is_opaque(tensor))
     wide = [tensor for tensor in real if tensor.is_floating_point() and tensor.element_size() > 1]
     sums = [tensor.sum(dtype=torch.promote_types(tensor.dtype, torch.float32)) for tensor in wide]

@@ -1,7 +1,8 @@
-"""Megatron's overlap_param_gather: after an optimizer step a rank has only its own slice of the new parameters.
+"""Detects stale parameters under Megatron's overlap_param_gather.
 
-The next forward pass gathers the other ranks' slices into the parameters. Until then they are a step old, and if
-the EMA is swapped in, that gather is spent on the EMA, and training continues with the old slices.
+After an optimizer step, a rank has updated only its own slice of the parameters. The next forward pass gathers the
+other slices, which are one step old until then. If the EMA is swapped in first, the gather runs on the EMA weights, and
+training continues with the stale slices.
 """
 
 from __future__ import annotations
@@ -22,14 +23,14 @@ _SYNC = "start_param_sync(force_sync=True) of each DistributedDataParallel"
 
 
 class ParamGather:
-    """Notices that parameters are used before they have been gathered."""
+    """Detects EMA updates that read parameters before Megatron has gathered them."""
 
     def __init__(self, parameters: Iterable[torch.Tensor]) -> None:
         self._wrappers = [weakref.ref(wrapper) for wrapper in _overlapping(parameters)]
         self._warning = Once()
 
     def is_late(self, name: str) -> bool:
-        """Whether an update gets old slices now. The first time, that brings a warning."""
+        """Returns whether an update would read stale slices now, and warns the first time that it would."""
         is_late = any(_is_pending(wrapper()) for wrapper in self._wrappers) if self._wrappers else False
         if is_late and self._warning.take():
             effect = "so the EMA gets the other ranks' slices one step late"
@@ -38,7 +39,7 @@ class ParamGather:
 
 
 def check_gathered(parameters: Iterable[torch.Tensor]) -> None:
-    """Raises ArgumentError if a forward pass with other values in these parameters would change the training."""
+    """Raises ArgumentError if a gather is pending, because swapping in the EMA would then alter training."""
     if any(map(_is_pending, _overlapping(parameters))):
         raise ArgumentError(
             f"{_CAUSE}, so swapping the EMA in now would change the training. First call {_SYNC}, or "
@@ -47,8 +48,12 @@ def check_gathered(parameters: Iterable[torch.Tensor]) -> None:
 
 
 def _overlapping(parameters: Iterable[torch.Tensor]) -> list[Any]:
-    """The wrappers of these parameters that overlap. Nothing refers to a wrapper, so it is searched for."""
-    own = {id(parameter) for parameter in parameters if hasattr(parameter, "main_grad")}  # the wrapper adds that
+    """Returns the DDP wrappers of these parameters that use overlap_param_gather.
+
+    Parameters do not refer to their wrapper, so all modules of the process are searched.
+    """
+    # Megatron's DDP wrapper adds `main_grad` to its parameters.
+    own = {id(parameter) for parameter in parameters if hasattr(parameter, "main_grad")}
     if not own:
         return []
     found = (one for one in all_modules() if getattr(vars(one).get("ddp_config"), "overlap_param_gather", False))
@@ -56,7 +61,7 @@ def _overlapping(parameters: Iterable[torch.Tensor]) -> list[Any]:
 
 
 def _is_pending(wrapper: Any) -> bool:
-    """A wrapper that does not show its state counts as pending."""
+    """Returns whether a wrapper has yet to finish its gather. It returns True if the wrapper's state is unreadable."""
     if wrapper is None:
         return False
     try:

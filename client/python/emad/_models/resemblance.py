@@ -1,8 +1,8 @@
-"""Tells whether two sets of weights are equal, equal but for rounding, or of the same network.
+"""Checks whether two sets of weights are equal, equal up to rounding, or from the same training run.
 
-The last is told from a sample whose size does not depend on the model's.
-Training moves a matrix, but leaves it correlated with its earlier values and with their EMA. That of another initialization is not.
-Biases, the scales of norms, frozen layers and fixed tables are alike for every seed, so trained matrices are preferred, and vote.
+The last check uses a fixed-size sample. A trained matrix stays correlated with its earlier values and with their EMA,
+but not with a matrix from another initialization. Biases, norm scales, frozen layers and fixed tables are similar for
+every seed, so trained matrices are preferred, and each of them casts a vote.
 """
 
 from __future__ import annotations
@@ -16,15 +16,19 @@ from .._device.pieces import split, to_cpu
 
 _16_BITS = torch.float16, torch.bfloat16
 _TENSOR_COUNT = 32
-_SIDE = 32  # a sample has about as many rows and columns
+_SIDE = 32  # A sample of a matrix has about this many rows and columns.
 _CORRELATION_MIN, _CORRELATION_MAX = 0.25, 0.8
-_COUNT_MIN = 6  # fewer values are often correlated by chance
+_COUNT_MIN = 6  # Fewer values than this are often correlated by chance.
 
 Likeness = Literal["same", "rounded", "other"]
 
 
 def likeness(triples: Sequence[tuple[torch.Tensor, torch.Tensor, torch.dtype]]) -> Likeness:
-    """Compares stored tensors with loaded ones. Rounding to the third item, the model's own dtype, leaves them the same."""
+    """Compares (stored tensor, loaded tensor, model dtype) triples.
+
+    Returns "same" if they are equal exactly or after rounding to the model dtype, "rounded" if they are equal after
+    rounding to 16 bits, and "other" otherwise.
+    """
 
     def are_equal(dtype: torch.dtype | None) -> bool:
         return all(
@@ -42,7 +46,7 @@ def likeness(triples: Sequence[tuple[torch.Tensor, torch.Tensor, torch.dtype]]) 
 
 
 def are_rounded(weights: Sequence[torch.Tensor]) -> bool:
-    """Whether float32 weights look as if a checkpoint had stored them in 16 bits."""
+    """Returns whether float32 weights appear to have been loaded from a 16-bit checkpoint."""
     wide = [
         one.detach()[next(split(one.shape, 4))].flatten()[:64].cpu()
         for one in [one for one in weights if one.dtype is torch.float32][:16]
@@ -51,7 +55,7 @@ def are_rounded(weights: Sequence[torch.Tensor]) -> bool:
 
 
 def has_16_bits(state: Sequence[torch.Tensor], weights: Sequence[torch.Tensor]) -> bool:
-    """Whether a state was saved in 16 bits. Loading may have widened that of a 16-bit model since."""
+    """Returns whether a state was saved in 16 bits. Loading may have upcast the state of a 16-bit model since."""
     in_state, in_model = (
         any(one.is_floating_point() and one.element_size() < 4 for one in tensors) for tensors in (state, weights)
     )
@@ -59,7 +63,7 @@ def has_16_bits(state: Sequence[torch.Tensor], weights: Sequence[torch.Tensor]) 
 
 
 def choose(parameters: Mapping[str, torch.Tensor]) -> list[str]:
-    """The names of the tensors to compare."""
+    """Returns the names of a few tensors to compare, preferring trainable matrices."""
     names = [name for name, value in parameters.items() if value.is_floating_point() and value.numel()]
     names = [name for name in names if parameters[name].requires_grad] or names
     names = [name for name in names if parameters[name].dim() > 1] or names
@@ -67,7 +71,10 @@ def choose(parameters: Mapping[str, torch.Tensor]) -> list[str]:
 
 
 def vote(one: torch.Tensor, other: torch.Tensor) -> int:
-    """1 if two tensors resemble each other, and -1 if not. 0 if their shapes differ, or both are zero, as new adapters are."""
+    """Returns 1 if two tensors are similar and -1 if not.
+
+    Returns 0 if their shapes differ or if both are zero, as new LoRA adapters are.
+    """
     if one.shape != other.shape:
         return 0
     first, second = _sample(one), _sample(other)
@@ -76,7 +83,7 @@ def vote(one: torch.Tensor, other: torch.Tensor) -> int:
     spread = float(centered[0].norm() * centered[1].norm())
     if len(first) < _COUNT_MIN or not spread:
         return 0 if not size else 1 if (first - second).norm() <= size / 2 else -1
-    by_chance = 3 / len(first) ** 0.5  # three standard deviations
+    by_chance = 3 / len(first) ** 0.5  # This is three standard deviations of the correlation of random values.
     return 1 if centered[0].dot(centered[1]) / spread > min(max(by_chance, _CORRELATION_MIN), _CORRELATION_MAX) else -1
 
 

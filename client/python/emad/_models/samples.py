@@ -1,6 +1,6 @@
-"""Samples: a few values of each parameter. If they are others later, somebody has written into the parameter.
+"""Detects writes to parameters by comparing a few sampled values of each.
 
-PyTorch counts no writes through .data, nor parameters that are exchanged.
+PyTorch's version counter misses writes through .data and parameters that are replaced.
 """
 
 from __future__ import annotations
@@ -12,34 +12,36 @@ from typing import Any, NamedTuple
 
 import torch
 
-_COUNT_MAX = 16  # values of each parameter
+_COUNT_MAX = 16  # At most this many values are sampled from each parameter.
 
 
 class _Run(NamedTuple):
-    """Values from the middle of a tensor, which lie together in memory."""
+    """Locates the sample of a tensor: consecutive values from the middle of its memory."""
 
     order: list[int]
-    """The tensor's dimensions as they lie in memory. With it the same values are found in another memory format."""
+    """The dimensions by descending stride, used to find the same elements after the memory format changes."""
     strides: tuple[int, ...] | None
-    """The tensor's strides: as long as these stay, so do the places of the values. None: the tensor is not dense."""
+    """The strides at sampling time, or None if the tensor's memory has gaps or overlaps."""
     begin: int
     value_count: int
 
 
 class Samples:
-    """The samples of many tensors. If all are dense and on the host, the values are read from memory, because asking PyTorch for those of
-    each tensor takes many times as long."""
+    """Holds the sampled values of many tensors.
+
+    If all tensors are dense and on the CPU, their memory is read directly, which is many times faster than indexing.
+    """
 
     def __init__(self) -> None:
         self._shapes: list[torch.Size] = []
         self._lying: tuple[list[Any], ...] = ()
         self._runs: list[_Run] = []
         self._memory: dict[torch.dtype, list[memoryview]] | None = None
-        """The values in the tensors' own memory, by dtype, valid while the tensors lie there. None: PyTorch has to be asked for them."""
+        """Views of the sampled memory by dtype, valid until the tensors move. None if direct reads are impossible."""
         self._values: list[torch.Tensor] = []
 
     def take(self, tensors: Sequence[torch.Tensor]) -> None:
-        """Remembers values that the tensors have now."""
+        """Records a sample of the tensors' current values."""
         lying = _lying(tensors)
         if lying != self._lying:
             self._shapes = [tensor.shape for tensor in tensors]
@@ -49,23 +51,26 @@ class Samples:
         self._values = self._read() if self._memory is not None else self._ask(tensors)
 
     def digest(self) -> int:
-        """A checksum of the values of take()."""
+        """Returns a checksum of the values recorded by take()."""
         return zlib.crc32(b"".join(bytes(_bytes_of(values).tolist()) for values in self._values))
 
     def are_same(self, tensors: Sequence[torch.Tensor]) -> bool:
-        """A quick look at tensors that are known to have kept their addresses. False: written() has to look."""
+        """Quickly checks that the samples are unchanged. The tensors must still be at the same addresses.
+
+        False is inconclusive: call written() to find out.
+        """
         if self._memory is None or list(map(torch.Tensor.numel, tensors)) != self._lying[1]:
             return False
         return all(map(torch.equal, map(_bytes_of, self._values), map(_bytes_of, self._read())))
 
     def are_exact(self, tensors: Sequence[torch.Tensor]) -> bool:
-        """Whether tensors have the same bits as at take(), wherever they are now."""
+        """Returns whether the sampled values are bitwise the same as at take(), even if the tensors have moved."""
         if [tensor.shape for tensor in tensors] != self._shapes or not (now := self._ask(tensors)):
             return False
         return all(map(torch.equal, map(_bytes_of, self._values), map(_bytes_of, now)))
 
     def written(self, tensors: Sequence[torch.Tensor]) -> list[int]:
-        """The indices of tensors that have other values than at take(). Values that a conversion has rounded do not count as others."""
+        """Returns the indices of the tensors that changed since take(), ignoring rounding by a dtype conversion."""
         if not self._values:
             return []
         if self._memory is not None and _lying(tensors) == self._lying:
@@ -87,16 +92,16 @@ class Samples:
         return found
 
     def _read(self) -> list[torch.Tensor]:
-        """The values as they are in memory, one tensor for each dtype."""
+        """Reads the samples directly from memory, and returns one tensor for each dtype."""
         assert self._memory is not None
         read = ((dtype, bytearray().join(views)) for dtype, views in self._memory.items())
         return [torch.frombuffer(values, dtype=dtype) for dtype, values in read]
 
     @torch.no_grad()
     def _ask(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-        """The same from PyTorch, wherever the tensors are."""
+        """Reads the samples with PyTorch operations on any device, and returns one CPU tensor for each dtype."""
         if any(tensor.is_meta for tensor in tensors):
-            return []  # Accelerate has put the values elsewhere
+            return []  # Accelerate has offloaded the weights.
         found: dict[torch.dtype, list[torch.Tensor]] = {}
         for tensor, run in zip(tensors, self._runs):
             if run.value_count:
@@ -105,7 +110,7 @@ class Samples:
 
 
 def _lying(tensors: Sequence[torch.Tensor]) -> tuple[list[Any], ...]:
-    """Where the tensors lie in memory, and how: four lists, which are quick to compare at every step."""
+    """Returns the tensors' addresses, sizes, strides and element sizes, as four lists that are cheap to compare."""
     kind = torch.Tensor
     return tuple(list(map(ask, tensors)) for ask in (kind.data_ptr, kind.numel, kind.stride, kind.element_size))
 
@@ -115,7 +120,7 @@ def _bytes_of(values: torch.Tensor) -> torch.Tensor:
 
 
 def _kind(tensor: torch.Tensor) -> torch.dtype:
-    """The dtype in which a tensor's values are compared. Those of one byte count as bytes, because PyTorch cannot compare all of them."""
+    """Returns the dtype to compare a tensor in. One-byte dtypes use uint8, because PyTorch cannot compare them all."""
     return tensor.dtype if tensor.element_size() > 1 else torch.uint8
 
 
@@ -140,7 +145,8 @@ def _memory_of(tensors: Sequence[torch.Tensor], runs: Sequence[_Run]) -> dict[to
         if not run.value_count:
             continue
         address, size = tensor.data_ptr(), tensor.element_size()
-        if tensor.device.type != "cpu" or not address or run.strides is None:
+        is_addressable = tensor.device.type == "cpu" and address != 0 and run.strides is not None
+        if not is_addressable:
             return None
         values = (c_char * (run.value_count * size)).from_address(address + run.begin * size)
         found.setdefault(_kind(tensor), []).append(memoryview(values))
@@ -148,7 +154,7 @@ def _memory_of(tensors: Sequence[torch.Tensor], runs: Sequence[_Run]) -> dict[to
 
 
 def _is_converted(before: torch.Tensor, now: torch.Tensor) -> bool:
-    """Whether values are the same, or what half() and float() have made of them."""
+    """Returns whether `now` equals `before`, either exactly or after a round trip such as half().float()."""
     smaller = {torch.float64: (torch.float32,), torch.float32: (torch.float16, torch.bfloat16)}.get(before.dtype, ())
     return any(
         torch.equal(before.to(kind).to(before.dtype).nan_to_num(), now.nan_to_num())

@@ -1,7 +1,8 @@
-"""How the tensors in a Hugging Face folder are made from those in memory, recorded for ``emactl export --like``.
+"""Records how the tensors of a Hugging Face checkpoint derive from those in memory, for ``emactl export --like``.
 
-transformers renames, fuses, stacks and transposes tensors when it loads a model, and reverts that in ``save_pretrained()``. Here
-the reverting runs on meta tensors, and is traced. client/emactl/files/saved_as.h describes the format of the result.
+transformers renames, fuses, stacks and transposes tensors when it loads a model, and reverts that in
+``save_pretrained()``. This module traces the reverse conversion on meta tensors. client/emactl/files/saved_as.h
+describes the format of the result.
 """
 
 from __future__ import annotations
@@ -21,9 +22,12 @@ from .._warn import ModelWarning, warn
 from .modules import canonical_name
 
 Recipe = Any
-"""A tensor's name, a "view" or "cat" list, True for values that stay the folder's, or None for values that cannot be described."""
+"""Describes how to build a saved tensor.
 
-_CHARACTERS_MAX = 12000  # all attributes together may have 32768
+It is a tensor name, a "view" or "cat" list, True to keep the checkpoint's values, or None if it is unknown.
+"""
+
+_CHARACTERS_MAX = 12000  # The daemon limits all attributes of a model to 32768 characters in total.
 _NUMBER_COUNT_MAX = 10
 _COPYING = frozenset(("clone", "contiguous", "flatten", "reshape", "reshape_as", "to"))
 
@@ -45,7 +49,8 @@ def saved_as(module: torch.nn.Module, shapes: Mapping[str, Sequence[int]]) -> di
             continue
         try:
             recipes = _traced(revert, model, own)
-        except Exception as error:  # noqa: BLE001 - a conversion may need real values, and the training must not depend on it
+        except Exception as error:  # noqa: BLE001
+            # A conversion may fail on meta tensors, and that must not stop training.
             _log.info(
                 "'emactl export --like' will match the tensors of %s by name only: %s", type(model).__name__, error
             )
@@ -57,18 +62,18 @@ def saved_as(module: torch.nn.Module, shapes: Mapping[str, Sequence[int]]) -> di
 
 
 def saved_recipes(model: torch.nn.Module, shapes: Mapping[str, Sequence[int]]) -> dict[str, Recipe]:
-    """Returns the recipe of each tensor that Hugging Face's Trainer saves of a model, given the shapes of those in memory."""
+    """Returns the recipe of each tensor that Hugging Face's Trainer saves, given the shapes of the model's tensors."""
     revert = _reverting(model) if ("", model) in _pretrained(model, "") else None
     if revert is None:
         return {name: name for name in shapes}
     try:
         return _traced(revert, model, {name: tuple(shape) for name, shape in shapes.items()})
-    except Exception:  # noqa: BLE001 - a conversion may need real values
+    except Exception:  # noqa: BLE001  # A conversion may fail on meta tensors.
         return dict.fromkeys(shapes)
 
 
 def _pretrained(module: torch.nn.Module, path: str) -> Iterator[tuple[str, Any]]:
-    """The outermost transformers models in a module, each with the prefix of its tensors' names."""
+    """Yields (key prefix, model) for each outermost PreTrainedModel in a module."""
     kind = getattr(sys.modules.get("transformers.modeling_utils"), "PreTrainedModel", None)
     if kind is not None and isinstance(module, kind):
         yield canonical_name(f"{path}x")[:-1], module
@@ -78,7 +83,10 @@ def _pretrained(module: torch.nn.Module, path: str) -> Iterator[tuple[str, Any]]
 
 
 def _of_base_model(prefix: str, model: Any, recipes: Mapping[str, Recipe]) -> tuple[str, dict[str, Recipe]]:
-    """Rules for the folder of a model without a head, from which fine-tuning often starts. Its names lack the base model's prefix."""
+    """Returns the prefix and rules for a checkpoint of the base model, from which fine-tuning often starts.
+
+    Such a checkpoint has no head, and its keys lack `base_model_prefix`.
+    """
     base = f"{model.base_model_prefix}."
     inside = {name[len(base) :]: recipe for name, recipe in recipes.items() if name.startswith(base)}
     return prefix + base, rules_of(
@@ -90,7 +98,7 @@ def _of_base_model(prefix: str, model: Any, recipes: Mapping[str, Recipe]) -> tu
 
 
 def _reverting(model: Any) -> Any:
-    """The function with which save_pretrained() reverts conversions. None if there is nothing to revert, or no way to."""
+    """Returns the function that save_pretrained() uses to revert weight conversions, or None if there is none."""
     version = sys.modules["transformers"].__version__
     try:
         return importlib.import_module("transformers.core_model_loading").revert_weight_conversion
@@ -105,7 +113,7 @@ def _reverting(model: Any) -> Any:
 
 
 def _revert_renaming(model: Any, state: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-    """Late releases of transformers 4 rename the parts of vision-language models by a table, and have no function that reverts it."""
+    """Reverts the key renaming of vision-language models in late transformers 4, which has no function for that."""
     published = {
         own: re.sub(r"^\^|\(.*\)", "", pattern) for pattern, own in model._checkpoint_conversion_mapping.items()
     }  # noqa: SLF001
@@ -116,7 +124,7 @@ def _revert_renaming(model: Any, state: Mapping[str, torch.Tensor]) -> dict[str,
 
 
 def _traced(revert: Any, model: Any, shapes: Mapping[str, tuple[int, ...]]) -> dict[str, Recipe]:
-    """The recipe of each tensor that save_pretrained() would write."""
+    """Returns the recipe of each tensor that save_pretrained() would write."""
     state = {name: torch.empty(shape, device="meta") for name, shape in shapes.items()}
     trace = Trace(state)
     with trace:
@@ -125,7 +133,7 @@ def _traced(revert: Any, model: Any, shapes: Mapping[str, tuple[int, ...]]) -> d
 
 
 class Trace(torch.overrides.TorchFunctionMode):
-    """Follows where the elements of some tensors go, through views, copies and concatenations."""
+    """Traces the elements of the source tensors through views, copies and concatenations."""
 
     def __init__(self, sources: Mapping[str, torch.Tensor]) -> None:
         super().__init__()
@@ -144,14 +152,21 @@ class Trace(torch.overrides.TorchFunctionMode):
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs, name = kwargs or {}, getattr(function, "__name__", "")
         result = function(*args, **kwargs)
-        if name == "__setitem__" or name.startswith("__i") or (name.endswith("_") and not name.endswith("__")):
-            if args and isinstance(args[0], torch.Tensor) and (result is None or result is args[0]):  # changed in place
+        may_be_in_place = (
+            name == "__setitem__" or name.startswith("__i") or (name.endswith("_") and not name.endswith("__"))
+        )
+        if may_be_in_place:
+            # A tensor that was modified in place can no longer be described.
+            is_modified = args and isinstance(args[0], torch.Tensor) and (result is None or result is args[0])
+            if is_modified:
                 self._contents[args[0].untyped_storage()] = None
-        elif (
+            return result
+        is_new_tensor = (
             isinstance(result, torch.Tensor)
             and result.is_contiguous()
             and result.untyped_storage() not in self._contents
-        ):
+        )
+        if is_new_tensor:
             if name in _COPYING:
                 self._contents[result.untyped_storage()] = self._elements(args[0])
             elif name in ("cat", "concat", "stack"):
@@ -161,10 +176,13 @@ class Trace(torch.overrides.TorchFunctionMode):
         return result
 
     def _elements(self, tensor: torch.Tensor) -> Recipe:
-        """The tensor's elements in their order, whatever its shape."""
+        """Returns a recipe for the tensor's elements in row-major order, ignoring its shape."""
         storage = tensor.untyped_storage()
         content = self._contents.get(storage)
-        if content is None or (tensor.is_contiguous() and tensor.numel() * tensor.element_size() == storage.nbytes()):
+        if content is None:
+            return None
+        covers_storage = tensor.is_contiguous() and tensor.numel() * tensor.element_size() == storage.nbytes()
+        if covers_storage:
             return content
         return ["view", content, tensor.storage_offset(), 0, list(tensor.shape), list(tensor.stride())]
 
@@ -176,16 +194,17 @@ class Trace(torch.overrides.TorchFunctionMode):
         )
 
 
-# ---- rules: one for all layers and experts ---------------------------------------------------------------------------
+# ---- compressing recipes into rules that cover all layers and experts ------------------------------------------------
 
 
 def rules_of(recipes: Mapping[str, Recipe]) -> dict[str, Recipe]:
-    """Returns few rules from which emactl gets exactly these recipes.
+    """Returns a small set of rules from which emactl reproduces exactly these recipes.
 
-    General rules are guessed first. Every tensor is then checked, and gets a more specific rule where the guess is wrong.
+    General rules are guessed first. Every tensor is then checked, and gets a more specific rule if the guess is wrong.
     """
     rules: dict[str, Recipe] = {}
-    # Names with many different numbers first: layer 3, expert 5 shows which number is which, and layer 0, expert 0 does not.
+    # Start with names that contain distinct numbers: "layer 3, expert 5" shows which index is which, whereas "layer 0,
+    # expert 0" does not.
     names = sorted(recipes, key=lambda name: -len(set(_numbers(name)) - {"0"}))
     for guess in (_prefix_rule, _pattern_rule, lambda name, recipes: (name, recipes[name])):
         for name in names:
@@ -215,13 +234,13 @@ def _pattern_rule(name: str, recipes: Mapping[str, Recipe]) -> tuple[str, Recipe
 
 
 def _with_steps(recipe: Recipe, previous: Recipe, number: int) -> Recipe:
-    """The recipe with offsets that grow with the last number in the name. previous: the recipe for the number before."""
-    if not (
-        isinstance(recipe, list)
-        and isinstance(previous, list)
-        and recipe[0] == previous[0]
-        and len(recipe) == len(previous)
-    ):
+    """Generalizes a recipe so that its view offsets grow linearly with `number`, the last index in the tensor's name.
+
+    `previous` is the recipe of the tensor with index `number - 1`.
+    """
+    are_lists = isinstance(recipe, list) and isinstance(previous, list)
+    have_same_form = are_lists and recipe[0] == previous[0] and len(recipe) == len(previous)
+    if not have_same_form:
         return recipe
     if recipe[0] == "cat":
         return [_with_steps(item, before, number) for item, before in zip(recipe, previous)]
@@ -231,7 +250,7 @@ def _with_steps(recipe: Recipe, previous: Recipe, number: int) -> Recipe:
 
 
 def applied(rules: Mapping[str, Recipe], name: str) -> Recipe:
-    """The recipe that emactl makes from the rules."""
+    """Returns the recipe that emactl derives from the rules for the tensor `name`."""
     parts, pattern, numbers = name.split("."), _pattern(name).split("."), _numbers(name)
     beginnings = ((".".join(pattern[:count]) + ".", ".".join(parts[count:])) for count in range(len(parts) - 1, 0, -1))
     for key, rest in ((name, ""), (".".join(pattern), ""), *beginnings):
@@ -259,7 +278,7 @@ def _filled(rule: Recipe, numbers: Sequence[str], rest: str) -> Recipe:
 
 
 def renamed(recipe: Recipe, rename: Any) -> Recipe:
-    """The recipe with rename(name) in the place of each tensor's name."""
+    """Returns the recipe with `rename` applied to each tensor name in it."""
     if isinstance(recipe, str):
         return rename(recipe)
     return (
@@ -283,7 +302,7 @@ def _pattern(name: str) -> str:
 
 
 def _with_references(name: str, numbers: Sequence[str]) -> str:
-    """The name with #0, #1, ... in the place of these numbers, which it has in the same order."""
+    """Replaces each of `numbers` in a dotted name by a placeholder for its position: #0, #1 and so on."""
     parts, start = name.split("."), 0
     for index, part in enumerate(parts):
         if part in numbers[start:]:

@@ -1,7 +1,8 @@
-"""The EMA as the model itself would save it.
+"""Builds the EMA's state_dict in the format that the model itself would save.
 
-A model's ``state_dict()`` may rename its tensors, as wrappers do, and add entries, as quantizers and ``get_extra_state()`` do. The
-daemon knows none of that, so states and files are made by the model's own method, on a twin that has the EMA's tensors.
+A model's ``state_dict()`` may rename tensors, as wrappers do, and add entries, as quantizers and ``get_extra_state()``
+do. The daemon knows nothing of that, so the model's own method is called on a "twin": a shallow copy of the model that
+holds the EMA's tensors.
 """
 
 from __future__ import annotations
@@ -22,23 +23,24 @@ from .copying import rebind
 from .members import layers_in
 from .modules import Place, Places, canonical_name, is_average_of, is_unreadable
 
-_HIDDEN_PARTS = (
-    "",
-    "_checkpoint_wrapped_module",
-    "_fsdp_wrapped_module",
-)  # these wrappers take themselves out of the keys
+# These wrappers remove their own names from state_dict keys.
+_HIDDEN_PARTS = ("", "_checkpoint_wrapped_module", "_fsdp_wrapped_module")
 _LOAD_HOOKS = ("_load_state_dict_pre_hooks", "_load_state_dict_post_hooks")
 _STATE_METHODS = ("state_dict", "_save_to_state_dict", "load_state_dict", "_load_from_state_dict")
-_FSDP = ("torch.distributed.fsdp", "torch.distributed._composable")  # their hooks work on the sharded model itself
-_KEEPING_TENSORS = ("torch.nn.modules.", "torch.distributed.", "emad.")  # these save each tensor as it is, by its path
+# Hooks from these packages work only on the real sharded model, so twin_of() drops them.
+_FSDP = ("torch.distributed.fsdp", "torch.distributed._composable")
+# Code from these packages saves each tensor unchanged, under its path in the model.
+_KEEPING_TENSORS = ("torch.nn.modules.", "torch.distributed.", "emad.")
 
 
 def check_shapes(places: Collection[Place], view: Mapping[str, Any], advice: str) -> None:
-    """Raises ManifestError, naming the tensor, if the model has one in another shape than the EMA."""
+    """Raises ManifestError if a tensor of the model has a different shape than its EMA."""
     for place in places:
         value = view.get(canonical_name(place.name))
         own = None if place.found() is None else place.table[place.key]
-        if value is not None and own is not None and value.shape != own.shape:
+        if value is None or own is None:
+            continue
+        if value.shape != own.shape:
             raise ManifestError(
                 f"tensor '{place.name}' has shape {list(own.shape)} in the model, but {list(value.shape)} in its "
                 f"EMA: {advice}"
@@ -46,7 +48,7 @@ def check_shapes(places: Collection[Place], view: Mapping[str, Any], advice: str
 
 
 def with_extra_state(module: torch.nn.Module) -> dict[str, torch.nn.Module]:
-    """Returns the layers that have extra state, by the key of that in a state_dict without wrappers."""
+    """Returns the layers that define get_extra_state(), keyed by their `_extra_state` key in the state_dict."""
     layers = (
         (path, layer)
         for path, layer in module.named_modules()
@@ -59,15 +61,15 @@ def with_extra_state(module: torch.nn.Module) -> dict[str, torch.nn.Module]:
 
 
 def as_model_saves(module: torch.nn.Module, values: OrderedDict[str, Any]) -> OrderedDict[str, Any]:
-    """Returns the state_dict that a module would have with these tensors.
+    """Returns the state_dict that a module would have if it held these tensors.
 
     Args:
-        module: A module with plain tensors or DTensors. It is the same afterwards.
-        values: Tensors by ``Place.state_name``. They are not copied. Tensors without a value are left out.
+        module: A module with plain tensors or DTensors. It is not modified.
+        values: Tensors keyed by ``Place.state_name``. They are not copied. Tensors without a value are left out.
     """
     if not has_own_way(module) or _is_nested():
         return values
-    # A quantized layer finds its scales in the attributes of its own tensor.
+    # Leave quantized tensors in place, because their layer reads its scales from their attributes.
     places = (one for one in Places(module).all if not (is_unreadable(one.raw()) and one.state_name in values))
     state = state_with(module, [(place, values.get(place.state_name)) for place in places])
     given = {local_part(value).data_ptr() for value in values.values() if is_dense(value)}
@@ -75,13 +77,15 @@ def as_model_saves(module: torch.nn.Module, values: OrderedDict[str, Any]) -> Or
     for name, value in state.items():
         if not isinstance(value, torch.Tensor):
             made[name] = copy.deepcopy(value)
-        elif not is_unreadable(value) and not (is_dense(value) and local_part(value).data_ptr() in given):
+            continue
+        needs_clone = not is_unreadable(value) and not (is_dense(value) and local_part(value).data_ptr() in given)
+        if needs_clone:
             made[name] = value.detach().clone()
     return made
 
 
 def has_own_way(module: torch.nn.Module) -> bool:
-    """Whether the state_dict of a module may be more than its parameters and buffers, and can be had without other processes."""
+    """Returns whether a module customizes its state_dict. Scripted modules and FSDP1 modules always give False."""
     layers = list(layers_in(module))
     if any(isinstance(layer, torch.jit.ScriptModule) or _is_fsdp(layer) for layer in layers):
         return False
@@ -89,12 +93,12 @@ def has_own_way(module: torch.nn.Module) -> bool:
 
 
 def saves_in_own_way(layers: list[torch.nn.Module]) -> bool:
-    """Whether one of these layers has extra state, or its own code for state_dict()."""
+    """Returns whether any of these layers has extra state, a state_dict hook, or an overridden save method."""
     return _changes_state(layers, ("state_dict", "_save_to_state_dict", "get_extra_state"))
 
 
 def has_own_way_in_fsdp(module: torch.nn.Module) -> bool:
-    """Whether the user's code takes part in saving the parameters of FullyShardedDataParallel."""
+    """Returns whether a module contains FullyShardedDataParallel and also user code that customizes its state_dict."""
     layers = list(layers_in(module))
     own = [
         one
@@ -105,14 +109,16 @@ def has_own_way_in_fsdp(module: torch.nn.Module) -> bool:
 
 
 def as_fsdp_saves(module: torch.nn.Module, values: Mapping[str, Any]) -> Any:
-    """Returns the state_dict that a module with FullyShardedDataParallel would have with these tensors, by their paths. FSDP gathers nothing."""
+    """Returns the state_dict that an FSDP1 module would have if it held `values`, which is keyed by tensor path.
+
+    The FSDP wrappers are bypassed, so nothing is gathered.
+    """
     given: list[tuple[Place, Any]] = [(place, None) for place in Places(module).places]
     for name, value in values.items():
         path, _, key = name.rpartition(".")
         layer = _inside_fsdp(module.get_submodule(path))
-        while not (
-            key in layer._buffers or key in layer._parameters or key in vars(layer)
-        ):  # a wrapper forwards the name
+        # Descend through wrappers that only forward the attribute.
+        while not _owns(layer, key):
             layer = _inside_fsdp(next(layer.children()))
         given.append(
             (
@@ -121,6 +127,10 @@ def as_fsdp_saves(module: torch.nn.Module, values: Mapping[str, Any]) -> Any:
             )
         )
     return state_with(module, given)
+
+
+def _owns(layer: torch.nn.Module, key: str) -> bool:
+    return key in layer._buffers or key in layer._parameters or key in vars(layer)
 
 
 def _is_fsdp(layer: torch.nn.Module) -> bool:
@@ -140,7 +150,10 @@ def _changes_state(layers: list[torch.nn.Module], methods: tuple[str, ...]) -> b
 
 
 def state_with(module: torch.nn.Module, values: Collection[tuple[Place, Any]] = (), keep_vars: bool = False) -> Any:
-    """Returns the state_dict of a module without its own EMAs, as if it had these values. state_dict() skips None."""
+    """Returns the state_dict of a module as if it held `values`, leaving out any EMA that is its submodule.
+
+    A tensor whose value is None is omitted.
+    """
     layers = list(layers_in(module))
     if any(isinstance(layer, torch.jit.ScriptModule) or (_is_fsdp(layer) and not values) for layer in layers):
         return module.state_dict(keep_vars=keep_vars)
@@ -150,10 +163,10 @@ def state_with(module: torch.nn.Module, values: Collection[tuple[Place, Any]] = 
 
 @contextlib.contextmanager
 def twin_of(module: torch.nn.Module, values: Collection[tuple[Place, Any]]) -> Iterator[Any]:
-    """Yields a module that saves and loads as this one does, and has these values at their places.
+    """Yields a shallow copy of a module that saves and loads like it, but holds `values` at the given places.
 
-    The module is not changed, because another thread may be training it, and Ctrl-C may come at any time. A twin of
-    each layer shares all of the layer's attributes but for its tables.
+    The module itself is not modified, because another thread may be training it and Ctrl-C may arrive at any time. Each
+    copied layer shares the original's attributes, except for its dicts of tensors, children and state_dict hooks.
     """
     layers = {id(layer): layer for layer in layers_in(module)}
     twins: dict[int, Any] = {
@@ -175,17 +188,22 @@ def twin_of(module: torch.nn.Module, values: Collection[tuple[Place, Any]]) -> I
     for place, value in values:
         owner, name = tables[id(getattr(place.table, "raw", place.table))]
         owner[name][place.key] = value
-        owner.pop(place.key, None)  # FSDP keeps views of its flat parameter as plain attributes
+        # FSDP keeps views of its flat parameter as plain attributes, which would hide the value.
+        owner.pop(place.key, None)
     try:
         yield twins[id(module)]
     finally:
         for twin in twins.values():
-            if hasattr(type(twin), "__del__"):  # it would free what the layer still needs
+            # The copy's __del__ would free resources that the original layer still needs, so change its class.
+            if hasattr(type(twin), "__del__"):
                 object.__setattr__(twin, "__class__", torch.nn.Module)
 
 
 def _hook_for(hook: Any, twins: dict[int, Any]) -> Any:
-    """PyTorch wraps a hook in an object that hands it the layer, and that pickle can give another one."""
+    """Returns a hook that is bound to the copied layers in `twins`.
+
+    PyTorch wraps load hooks in an object that refers to the layer. Its pickle methods allow that layer to be replaced.
+    """
     if not hasattr(hook, "hook"):
         return rebind(hook, twins)
     made = copy.copy(hook)
@@ -199,7 +217,7 @@ def _is_of(function: Any, packages: tuple[str, ...]) -> bool:
 
 
 def converting_layers(module: torch.nn.Module) -> list[str]:
-    """The paths of the layers whose own code may convert tensors when they are saved or loaded."""
+    """Returns the paths of the layers whose custom code may convert tensors on saving or loading."""
 
     @functools.cache
     def overrides(kind: type) -> bool:
@@ -215,7 +233,7 @@ def converting_layers(module: torch.nn.Module) -> list[str]:
 
 
 def _is_nested() -> bool:
-    """Whether the model's state_dict() has asked the EMA that it holds for a state, which has led back here."""
+    """Returns whether state_with() is on the call stack, as when a model's state_dict() also saves its own EMA."""
     frame = inspect.currentframe()
     while frame is not None and frame.f_code is not state_with.__code__:
         frame = frame.f_back

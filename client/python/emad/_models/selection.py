@@ -1,4 +1,4 @@
-"""The rules that take tensors out of averaging. Callers choose the tensors to copy by what they are, never by name."""
+"""Builds and evaluates the profile rules that copy or drop tensors instead of averaging them."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ import torch
 from .._lacks import drops_buffers
 from .members import layers_in, named_buffers_in, named_parameters_in
 
-_RULES_MAX = 10  # of the 16 that a profile may have; the others are for the user's own
+_RULES_MAX = 10  # A profile may have 16 rules. The rest are left for the user.
 _PATTERN_BYTES_MAX = 100
 
 
 class Selection(NamedTuple):
-    """Rules for a profile, and the canonical names that the registration must mark for them."""
+    """Holds rules for a profile, and the canonical names of the tensors that its `@marked` rule must match."""
 
     rules: list[str]
     marked: frozenset[str] = frozenset()
@@ -27,7 +27,7 @@ class Selection(NamedTuple):
 def copying(chosen: Collection[str], names: Collection[str]) -> Selection:
     """Returns rules that copy exactly the chosen tensors.
 
-    Daemons and stored runs of earlier releases know no marks, so patterns are used where a few of them match no other tensor.
+    Glob patterns are preferred if a few of them suffice, because older daemons and stored runs do not know `@marked`.
 
     Args:
         chosen: The canonical names of the tensors to copy.
@@ -49,35 +49,34 @@ def copying(chosen: Collection[str], names: Collection[str]) -> Selection:
 
 
 def drops(schedule: str, name: str, is_marked: bool = False, is_float: bool = True, is_buffer: bool = False) -> bool:
-    """Whether the first rule that applies to a tensor drops it, or else the schedule itself."""
+    """Returns whether a tensor is dropped by its first matching rule or, if no rule matches, by the schedule."""
     action = action_for(schedule, name, is_marked, is_float)
     return action == "drop" or (not action and (is_buffer or not is_float) and drops_buffers(schedule))
 
 
 def action_for(specification: str, name: str, is_marked: bool = False, is_float: bool = True) -> str:
-    """The action of the first rule that applies to a tensor, as SCHEDULES.md defines that; "" if none does."""
+    """Returns the action of the first rule that matches a tensor (see SCHEDULES.md), or "" if none does."""
     for rule in specification.split(";")[1:]:
         action, _, pattern = (part.strip() for part in rule.partition("="))
-        if (is_marked if pattern == "@marked" else fnmatchcase(name, pattern)) and (
-            is_float or not action.startswith("average")
-        ):
+        matches = is_marked if pattern == "@marked" else fnmatchcase(name, pattern)
+        suits_dtype = is_float or not action.startswith("average")
+        if matches and suits_dtype:
             return action
     return ""
 
 
 def _patterns_for(name: str) -> Iterator[str]:
-    """Patterns that match a name, the most general first."""
-    if (
-        ";" not in name
-        and name == name.strip()
-        and len(name.encode()) <= _PATTERN_BYTES_MAX
-        and glob.escape(name) == name
-    ):
+    """Yields glob patterns that match a name, the most general first."""
+    fits_in_rule = ";" not in name and name == name.strip() and len(name.encode()) <= _PATTERN_BYTES_MAX
+    if fits_in_rule and glob.escape(name) == name:
         yield from (f"*{name.rpartition('.')[2]}", re.sub(r"\d+", "*", name), name)
 
 
 def power_iteration_vectors(module: torch.nn.Module) -> Iterator[torch.Tensor]:
-    """Yields the buffers of spectral_norm. Their average is no singular vector, and would scale the weights wrongly."""
+    """Yields the u and v buffers of spectral_norm.
+
+    Averaged, they are not singular vectors and would misscale weights.
+    """
     for inner in (layer for layer in layers_in(module) if layer._buffers):
         buffers = dict(named_buffers_in(inner, recurse=False))
         if type(inner).__name__ == "_SpectralNorm":

@@ -1,4 +1,4 @@
-"""The stages that one rank has of a pipeline, as one module whose tensors have the names of the whole model."""
+"""Combines a rank's pipeline stages into one module whose tensors keep their names from the whole model."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ _joined: weakref.WeakValueDictionary[tuple[int, ...], torch.nn.Module] = weakref
 
 
 def is_stage_list(model: Any) -> bool:
-    """Whether it is a list or a tuple of modules."""
+    """Returns whether `model` is a non-empty list or tuple of modules."""
     return isinstance(model, (list, tuple)) and bool(model) and all(isinstance(one, torch.nn.Module) for one in model)
 
 
 def is_deepspeed_stage(module: torch.nn.Module) -> bool:
-    """Whether it is DeepSpeed's PipelineModule, or the engine around one, and other ranks have further stages."""
+    """Returns whether a module is a DeepSpeed PipelineModule with several stages, or an engine that wraps one."""
     return any(
         kind.__name__ == "PipelineModule" and getattr(one, "num_stages", 1) > 1
         for one in (module, *module.children())
@@ -33,20 +33,21 @@ def is_deepspeed_stage(module: torch.nn.Module) -> bool:
 
 
 def joined(stages: Sequence[torch.nn.Module]) -> torch.nn.Module:
-    """One module for these stages. It is the same one for the same stages, as long as somebody holds it."""
+    """Returns one module for these pipeline stages. The same stages give the same object while it is alive."""
     if len(stages) == 1:
         return stages[0]
     key = tuple(map(id, stages))
     found = _joined.get(key)
     if found is None:
-        # Megatron numbers the layers of each stage from 0, and says elsewhere where they belong (_ranks/placement.py).
+        # Megatron numbers each stage's layers from 0, so names would collide. Their global positions come from
+        # sharded_state_dict() instead (see _ranks/placement.py).
         is_placed = all(hasattr(stage, "sharded_state_dict") for stage in stages)
         found = _joined[key] = torch.nn.ModuleList(stages) if is_placed else Stages(stages)
     return found
 
 
 def attribute_at(module: torch.nn.Module, path: Sequence[str]) -> Any:
-    """What a module has under a dotted name, which is given in its parts."""
+    """Returns the attribute of a module at `path`, a split dotted name. For Stages, each stage is tried in turn."""
     for stage in list(module)[:-1] if isinstance(module, Stages) else ():
         with contextlib.suppress(AttributeError):
             if (found := functools.reduce(getattr, path, stage)) is not None:
@@ -55,7 +56,7 @@ def attribute_at(module: torch.nn.Module, path: Sequence[str]) -> Any:
 
 
 class Stages(torch.nn.ModuleList):
-    """A list of modules that adds nothing to the names of their layers and tensors."""
+    """A ModuleList that does not prefix the names of layers and tensors with the list index."""
 
     def __init__(self, stages: Sequence[torch.nn.Module]) -> None:
         super().__init__(stages)
@@ -86,7 +87,7 @@ class Stages(torch.nn.ModuleList):
         return destination
 
     def _load_from_state_dict(self, state: dict[str, Any], prefix: str, *_: Any) -> None:  # type: ignore[override]
-        """PyTorch then loads each stage by its number. A key goes to the stages that have the longest part of it."""
+        """Prefixes each key with the index of the stages that match its longest prefix, so PyTorch can load them."""
         known = [{*dict(stage.named_modules(remove_duplicate=False)), *dict(_state_tensors(stage))} for stage in self]
         self._prefix = prefix
         for key in [key for key in state if key.startswith(prefix)]:
@@ -103,5 +104,5 @@ class Stages(torch.nn.ModuleList):
 
 
 def _state_tensors(stage: torch.nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
-    """Without the buffers that are no part of the state, of which each stage has a copy."""
+    """Yields a pipeline stage's parameters and persistent buffers. Other buffers are duplicated in every stage."""
     return ((name, tensor) for name, _, _, tensor, is_state in entries_in(stage) if is_state)

@@ -1,7 +1,7 @@
-"""Swaps other values into a model's tensors in place, and restores the raw values bit for bit.
+"""Swaps other values into a model's tensors in place, and later restores the raw training weights bit for bit.
 
-In place, because CUDA graphs and sharding wrappers hold the tensors' addresses. The raw values wait in host memory: in a free stage
-where the process has one, which costs no further memory.
+The swap is in place because CUDA graphs and sharding wrappers hold the tensors' addresses. The raw weights are backed
+up in CPU memory, if possible in an idle staging buffer, which costs no extra memory.
 """
 
 from __future__ import annotations
@@ -27,18 +27,17 @@ from .param_gather import check_gathered
 
 
 class _Saved(NamedTuple):
-    memory: torch.Tensor  # of a tensor of the model
-    raw: torch.Tensor  # its values
+    memory: torch.Tensor  # The data of one of the model's tensors.
+    raw: torch.Tensor  # A backup of its original values.
     is_in_stage: bool
 
 
-_open: weakref.WeakValueDictionary[int, Swap] = (
-    weakref.WeakValueDictionary()
-)  # swaps that keep raw values, the earliest first
+# All swaps that currently hold a backup, oldest first.
+_open: weakref.WeakValueDictionary[int, Swap] = weakref.WeakValueDictionary()
 
 
 class Swap:
-    """Keeps the raw values of tensors until the with block ends, whatever happens in it.
+    """Backs up tensors before overwriting them, and restores them when the with block ends, even on an exception.
 
     ::
 
@@ -46,57 +45,63 @@ class Swap:
             swap.put(zip(model.parameters(), averages))
             validate(model)
 
-    The writes do not count for autograd, so a backward pass that is still to come finds its saved weights valid.
+    The writes do not bump autograd's version counters, so a pending backward pass still accepts its saved weights.
     """
 
     def __init__(self, stages: HostMemory | None = None, *, on_device: bool = False):
-        """stages: of which one may be borrowed. on_device: keep the raw values beside the tensors, for swaps in every step."""
+        """Creates a swap that holds no tensors yet.
+
+        Args:
+            stages: Staging buffers, one of which may be borrowed for the backup.
+            on_device: Keep the backup on each tensor's own device, which is faster for a swap in every step.
+        """
         self._stages = stages
         self._on_device = on_device
         self._stage: HostCopy | None = None
         self._stage_used = 0
-        self._tensors: dict[
-            int, tuple[torch.Tensor, torch.Tensor, tuple[object, ...]]
-        ] = {}  # by id: each tensor, its former memory and key
+        # Maps id(tensor) to the tensor, its original `.data` and its original memory_key().
+        self._tensors: dict[int, tuple[torch.Tensor, torch.Tensor, tuple[object, ...]]] = {}
         self._places: list[tuple[Place, torch.Tensor]] = []
-        self._saved: dict[tuple[object, ...], _Saved] = {}  # tied tensors are here once
+        self._saved: dict[tuple[object, ...], _Saved] = {}  # Keyed by memory_key(), so tied tensors appear once.
 
-    def __enter__(self) -> Swap:  # noqa: PYI034  # typing.Self needs Python 3.11
+    def __enter__(self) -> Swap:  # noqa: PYI034  # typing.Self needs Python 3.11.
         return self
 
     def __exit__(self, *_: object) -> None:
         self.restore()
 
     def put(self, pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
-        """Writes each value into the tensor beside it. The value of a complex tensor may be given as pairs of real numbers.
+        """Writes the value of each (tensor, value) pair into the tensor. Complex values may be given as real pairs.
 
-        It may be called again: a tensor keeps the raw values that it had the first time.
+        If it is called again, the backup from the first call is kept.
         """
         pairs = list(pairs)
         self.save(tensor for tensor, _ in pairs)
-        with torch.inference_mode():  # only in this mode can the tensors of a model that was made in it be written
+        with torch.inference_mode():  # Inference tensors can be written only in inference mode.
             upload.fill(_writable(tensor.data, value) for tensor, value in pairs)
 
     def put_places(self, values: Iterable[tuple[Place, torch.Tensor]]) -> None:
-        """As put(), for a module's tensors. If the block replaces one, as model.half() does with buffers, the module gets it back."""
+        """Like put(), but also puts back buffers that the with block replaces, as model.half() does."""
         found = [(place, place.raw(), value) for place, value in values]
         self._places += [(place, tensor) for place, tensor, _ in found if place.is_buffer]
         self.put((tensor, value) for _, tensor, value in found)
 
     def save(self, tensors: Iterable[torch.Tensor]) -> None:
-        """Keeps the raw values of tensors that the caller is going to overwrite."""
+        """Backs up tensors that the caller is about to overwrite."""
         fence_all()
-        torch.clear_autocast_cache()  # inside torch.autocast it has converted copies of the weights
+        torch.clear_autocast_cache()  # Autocast caches converted copies of the weights, which become stale.
         new: dict[tuple[object, ...], torch.Tensor] = {}
         for tensor in tensors:
             _, memory, key = self._tensors.setdefault(id(tensor), (tensor, tensor.data, memory_key(tensor)))
             if memory.numel() and key not in self._saved:
                 new[key] = _writable(memory, memory)[0]
-        if new and self._stages is not None and not self._saved:
+        is_first_backup = bool(new) and not self._saved
+        if is_first_backup and self._stages is not None:
             with contextlib.suppress(Error):
                 self._stage = self._stages.borrow(self._vacate)
         with torch.inference_mode():
-            # Widest elements first, so that all are aligned without gaps, and the weights fit into a stage exactly.
+            # Place the widest dtypes first, so that alignment needs no padding and the weights fit the staging buffer
+            # exactly.
             saved = {
                 key: self._place(memory)
                 for key, memory in sorted(new.items(), key=lambda item: -item[1].element_size())
@@ -107,10 +112,11 @@ class Swap:
         for device in filter(has_streams, {memory.device for memory in new.values()}):
             current_stream(device).synchronize()
         _open[id(self)] = self
-        self._saved.update(saved)  # only now, so that restore() after an interrupt writes no value that was not copied
+        # Record the backups only when they are complete, so that restore() after Ctrl-C never writes garbage.
+        self._saved.update(saved)
 
     def restore(self) -> None:
-        """Writes the raw values back. Ctrl-C is raised when that is done."""
+        """Restores the original values. A KeyboardInterrupt is deferred until that is done."""
         interrupt = None
         while True:
             try:
@@ -122,10 +128,10 @@ class Swap:
             raise interrupt
 
     def raw_of(self, tensor: torch.Tensor) -> torch.Tensor | None:
-        """The raw values of a tensor that is swapped."""
+        """Returns the backup of a tensor, or None if this swap has none."""
         return saved.raw if (saved := self._saved.get(memory_key(tensor))) is not None else None
 
-    @uncompiled  # the compiler of PyTorch 2.3 fails on the keys of _saved
+    @uncompiled  # torch.compile in PyTorch 2.3 fails on the keys of _saved.
     def _write_back(self) -> None:
         if self._saved:
             fence_all()
@@ -133,17 +139,17 @@ class Swap:
             later = swaps[swaps.index(self) + 1 :]
 
             def home(memory: torch.Tensor) -> torch.Tensor:
-                """A later swap that is still open has kept this one's values as the raw ones."""
+                """Returns where to restore a tensor: into the backup of a later swap that is still open, if any."""
                 return next((raw for swap in later if (raw := swap.raw_of(memory)) is not None), memory)
 
             with torch.inference_mode():
-                # The latest first: where tensors overlap, the earliest has the raw values.
+                # Restore in reverse order, because where tensors overlap only the first backup has the original values.
                 upload.fill(
                     (home(memory) if later else memory, raw) for memory, raw, _ in reversed(self._saved.values())
                 )
             torch.clear_autocast_cache()
         for tensor, memory, key in self._tensors.values():
-            if memory_key(tensor) != key:  # the block has converted or moved the model
+            if memory_key(tensor) != key:  # The with block has converted or moved the model.
                 tensor.data = memory
         for place, tensor in self._places:
             place.keep(tensor)
@@ -152,7 +158,7 @@ class Swap:
         self._end_loan()
 
     def _place(self, memory: torch.Tensor) -> _Saved:
-        """Finds room for the raw values of a tensor."""
+        """Allocates memory for the backup of a tensor."""
         if self._on_device:
             return _Saved(memory, torch.empty_like(memory), False)
         width = memory.element_size()
@@ -164,7 +170,7 @@ class Swap:
         return _Saved(memory, self._stage.memory[begin:end].view(memory.dtype).view_as(memory), True)
 
     def _vacate(self) -> None:
-        """Moves the raw values out of the stage, because the block pushes a snapshot or closes the EMA."""
+        """Moves the backups out of the borrowed staging buffer, which is needed for an update or is being freed."""
         self._saved = {
             key: _Saved(one.memory, one.raw.clone(), False) if one.is_in_stage else one
             for key, one in self._saved.items()
@@ -178,7 +184,7 @@ class Swap:
 
 
 def write_weights(parameters: Iterable[torch.Tensor], values: Iterable[torch.Tensor]) -> None:
-    """Overwrites parameters for good, as through `.data`. Ctrl-C is raised when all are written."""
+    """Permanently overwrites parameters through `.data`. A KeyboardInterrupt is deferred until all are written."""
     pairs = [pair for pair in zip(parameters, values) if not is_unreadable(pair[0])]
     modes = Modes(parameter for parameter, _ in pairs)
     fence_all()
@@ -191,7 +197,7 @@ def write_weights(parameters: Iterable[torch.Tensor], values: Iterable[torch.Ten
 
 
 def stored_weights(parameters: Iterable[torch.Tensor]) -> list[torch.Tensor]:
-    """Copies of parameters on the CPU, for write_weights()."""
+    """Returns CPU copies of the parameters, which write_weights() can restore."""
     given = list(parameters)
     check_gathered(given)
     with Modes(given).training():
@@ -199,7 +205,10 @@ def stored_weights(parameters: Iterable[torch.Tensor]) -> list[torch.Tensor]:
 
 
 def raw_values(tensor: torch.Tensor) -> torch.Tensor | None:
-    """What a tensor had before the swaps that are open; None if it is in none. They are valid until those end."""
+    """Returns a tensor's values from before all open swaps, or None if it is not swapped.
+
+    The result is valid only until those swaps end.
+    """
     return next((raw for swap in _open_swaps() if (raw := swap.raw_of(tensor)) is not None), None)
 
 
@@ -208,7 +217,7 @@ def _open_swaps() -> list[Swap]:
 
 
 def _writable(memory: torch.Tensor, value: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-    """A tensor and its value in a form that copy_() accepts: an expanded tensor has each of its elements once."""
+    """Returns views of a tensor and its new value that copy_() accepts, even for complex or expanded tensors."""
     if memory.is_complex() and not value.is_complex():
         memory = torch.view_as_real(memory)
     for dimension, stride in enumerate(memory.stride()):

@@ -1,7 +1,8 @@
-"""Template: a model as it was when its EMA was constructed, without the memory of its weights.
+"""Records a model's structure when its EMA is constructed, without copying its weights.
 
-The originals copy the model in their constructors, so hooks, attributes, modes and layers that it gets later are not the averaged
-module's. emad copies the structure at that moment too, and makes the tensors only when somebody asks for the averaged module.
+The classes that emad replaces deep-copy the model in their constructors, so hooks, attributes, modes and layers that
+are added later do not reach the EMA module. emad copies the structure at the same moment, but allocates the tensors
+only when the EMA module is first requested.
 """
 
 from __future__ import annotations
@@ -19,39 +20,40 @@ from .loading import is_plain
 from .members import entries_in, layers_in
 from .modules import canonical_name
 
-_SMALL_BYTES = (
-    1 << 16
-)  # a larger tensor that is not in the state_dict is shared with the model until the module is made
+# Tensors outside the state_dict are copied up to this size. Larger ones are shared with the model until the EMA module
+# is built.
+_SMALL_BYTES = 1 << 16
 
 
 class Template:
-    """A copy of a model in which tensors on the meta device stand for its parameters and persistent buffers."""
+    """A copy of a model in which meta tensors replace the parameters and persistent buffers."""
 
     def __init__(self, model: torch.nn.Module, known: Mapping[int, Any]) -> None:
-        """known: what the copy has in the place of some parts, by the ids of these parts."""
+        """`known` is like deepcopy's memo: it maps the id of an object in the model to its replacement in the copy."""
         entries = list(entries_in(model))
         state = {_storage_of(tensor) for _, _, _, tensor, is_state in entries if is_state and is_plain(tensor)}
         stand_ins = {id(tensor): _stand_in(tensor, state) for _, _, _, tensor, _ in entries}
         self._devices = {id(stand_ins[id(tensor)]): tensor.device for _, _, _, tensor, _ in entries}
-        # A scripted module would copy its weights whatever stands in for them.
+        # Share scripted modules, because their __deepcopy__ ignores the memo and would copy the weights.
         shared = {id(layer): layer for layer in layers_in(model) if _copies_its_weights(layer)}
         with torch.no_grad(), _SharingLarge():
             self.structure = copy_structure(model, {**stand_ins, **shared, **known})
 
     def module(self, model: torch.nn.Module, known: Mapping[int, Any], device: torch.device | None) -> torch.nn.Module:
-        """A new module with tensors of its own.
+        """Builds a new module with real tensors from the template.
 
         Args:
-            model: The model as it is now. Its tensors give the first values.
-            known: As for the constructor.
-            device: Where the tensors are. None: where the model has each.
+            model: The current model, whose tensors provide the initial values.
+            known: Maps the id of an object in the template to its replacement in the new module.
+            device: The device of the new tensors. If None, each uses the device of the model's tensor.
         """
         now = {name: tensor for name, _, _, tensor, _ in entries_in(model)}
         now = {**{canonical_name(name): tensor for name, tensor in now.items()}, **now}
-        memo: dict[int, Any] = {}  # views of one buffer stay views
+        memo: dict[int, Any] = {}  # With a shared memo, views of one buffer remain views after copying.
         made: dict[tuple[int, int], torch.Tensor] = {}
         first: dict[int, torch.Tensor] = {}
-        untied: dict[str, torch.Tensor] = {}  # the model has one tensor under these names no more
+        # Tensors that were tied in the template, but are no longer tied in the model.
+        untied: dict[str, torch.Tensor] = {}
         for name, _, _, stand_in, _ in entries_in(self.structure):
             if id(stand_in) in self._devices:
                 own = now.get(name, now.get(canonical_name(name)))
@@ -68,19 +70,20 @@ class Template:
 
 
 class _SharingLarge(torch.overrides.TorchFunctionMode):
-    """Keeps copy.deepcopy() from copying large tensors that no layer has directly, such as those of a teacher in a list."""
+    """Stops copy.deepcopy() from copying large tensors that no layer registers, such as a teacher's in a plain list."""
 
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         is_copy = function is torch.Tensor.__deepcopy__ or (
             function is torch.Tensor.clone and "memory_format" in (kwargs or {})
         )
-        if is_copy and is_plain(args[0]) and not _is_small(args[0]):
+        is_large_copy = is_copy and is_plain(args[0]) and not _is_small(args[0])
+        if is_large_copy:
             return args[0].detach()
         return function(*args, **(kwargs or {}))
 
 
 def _stand_in(tensor: torch.Tensor, state: set[tuple[torch.device, int]]) -> torch.Tensor:
-    """What the template has for a tensor. The values of weights, and of what is computed from them, are taken later."""
+    """Returns the template's placeholder for a tensor. Weights and tensors computed from them become meta tensors."""
     if not is_plain(tensor):
         return tensor
     if tensor.grad_fn is not None or _storage_of(tensor) in state:
@@ -93,14 +96,16 @@ def _stand_in(tensor: torch.Tensor, state: set[tuple[torch.device, int]]) -> tor
 def _tensor_for(
     stand_in: torch.Tensor, own: torch.Tensor | None, device: torch.device, memo: dict[int, Any]
 ) -> torch.Tensor:
-    """The module's tensor for one of the template. own: what the model has under its name by now."""
+    """Creates the real tensor for a placeholder. `own` is the model's current tensor of the same name, if any."""
     if not is_plain(stand_in) and not stand_in.is_meta:
         kept: torch.Tensor = copy.deepcopy(own if own is not None and type(own) is type(stand_in) else stand_in, memo)
         return kept
     source = own if stand_in.is_meta else stand_in
-    if source is None or not is_plain(source) or source.shape != stand_in.shape:
-        value = torch.zeros(stand_in.shape, dtype=stand_in.dtype, device=device)
-    elif type(source) is torch.Tensor and source.is_leaf and (source.device, source.dtype) == (device, stand_in.dtype):
+    has_values = source is not None and is_plain(source) and source.shape == stand_in.shape
+    if source is None or not has_values:
+        return _of_kind(stand_in, torch.zeros(stand_in.shape, dtype=stand_in.dtype, device=device))
+    is_leaf_buffer = type(source) is torch.Tensor and source.is_leaf
+    if is_leaf_buffer and (source.device, source.dtype) == (device, stand_in.dtype):
         value = copy.deepcopy(source, memo)
     elif device.type == "cpu":
         value = to_cpu(source, stand_in.dtype, copy=True)
@@ -118,7 +123,7 @@ def _is_small(tensor: torch.Tensor) -> bool:
 
 
 def _storage_of(tensor: torch.Tensor) -> tuple[torch.device, int]:
-    """Equal for all views of one tensor."""
+    """Returns a key that is equal for all views of the same storage."""
     return tensor.device, tensor.data_ptr() - tensor.storage_offset() * tensor.element_size()
 
 

@@ -1,7 +1,7 @@
-"""Tied weights: tensors that a model has under several names, as its output weights may be those of its embedding.
+"""Handles tied weights: tensors that a model has under several names, such as an embedding and its output layer.
 
-An average has each of them once. Its attribute `emad.tied` has the other names, by which readers find them
-(_base/safetensors.py).
+The EMA stores each tied tensor once. Its attribute `emad.tied` lists the other names (aliases), so that readers can
+restore them (see _base/safetensors.py).
 """
 
 from __future__ import annotations
@@ -13,37 +13,38 @@ from typing import Any, NamedTuple
 
 from .modules import Place, canonical_name
 
-_NAMES_CHARACTERS_MAX = 16384  # half of what all attributes may have
+_NAMES_CHARACTERS_MAX = 16384  # This is half of the daemon's limit for all attributes of a model.
 
 
 class Tie(NamedTuple):
-    """Two places with one tensor."""
+    """Two places in a model that hold the same tensor."""
 
     place: Place
     known: Place
-    """The place by which the average has the tensor."""
+    """The place under whose name the EMA stores the tensor."""
 
     @property
     def holds(self) -> bool:
-        """Whether both places still have one tensor."""
+        """Whether both places still hold the same tensor."""
         return self.place.found() is self.known.found()
 
 
 def names_alike(places: Iterable[Place]) -> list[list[str]]:
-    """The names of each tensor that has several."""
+    """Returns the canonical names of each tensor that has more than one."""
     alike: dict[tuple[int, bool], list[str]] = {}
-    for place, tensor in [(place, place.raw()) for place in places]:  # the list keeps the ids apart
+    # The list keeps the tensors alive, so that their ids stay distinct.
+    for place, tensor in [(place, place.raw()) for place in places]:
         alike.setdefault((id(tensor), place.is_buffer), []).append(canonical_name(place.name))
     return [names for names in alike.values() if len(names) > 1]
 
 
 def further_names(alike: Iterable[Sequence[str]], known: Collection[str]) -> dict[str, str]:
-    """Names that an average does without, each with the one that it has.
+    """Maps each alias of a tied tensor to the name under which the EMA stores the tensor.
 
-    known: the names that the average has already. One that was begun with tied weights under all their names keeps them.
+    `known` holds the names that an existing EMA stores. These never become aliases, even if they are tied.
     """
     found: dict[str, str] = {}
-    told: set[tuple[str, str]] = set()  # what the attribute has to name, as a rule
+    listed: set[tuple[str, str]] = set()  # The entries that `emad.tied` will probably need.
     character_count = 0
     for names in alike:
         own = [name for name in names if name in known] or names[:1]
@@ -51,17 +52,17 @@ def further_names(alike: Iterable[Sequence[str]], known: Collection[str]) -> dic
             if name in own:
                 continue
             pair = next(_modules_alike(name, own[0]), (name, own[0]))
-            character_count += 0 if pair in told else len(pair[0]) + len(pair[1])
-            told.add(pair)
+            character_count += 0 if pair in listed else len(pair[0]) + len(pair[1])
+            listed.add(pair)
             if character_count <= _NAMES_CHARACTERS_MAX:
                 found[name] = own[0]
     return found
 
 
 def as_attribute(names: Mapping[str, str], own: Iterable[str]) -> dict[str, str]:
-    """Further names as the attribute has them. Where they are too long for that, it names modules: `{"decoder.": "encoder."}`.
+    """Returns the value of `emad.tied` for the aliases in `names`. `own` holds all names that the EMA stores.
 
-    own: all names that the average has.
+    If the result would be too long, whole modules are mapped instead of tensors: `{"decoder.": "encoder."}`.
     """
     if sum(len(name) + len(known) for name, known in names.items()) <= _NAMES_CHARACTERS_MAX:
         return dict(names)
@@ -69,7 +70,7 @@ def as_attribute(names: Mapping[str, str], own: Iterable[str]) -> dict[str, str]
 
     @functools.lru_cache(None)
     def are_alike(module: str, known: str) -> bool:
-        """Whether each tensor in the one module is tied to that of the same name in the other."""
+        """Returns whether every tensor in module `known` is tied to the tensor of the same name in `module`."""
         inside = ordered[bisect(ordered, known) : bisect(ordered, f"{known}\U0010ffff")]
         return all(names.get(module + name[len(known) :]) == name for name in inside)
 
@@ -84,7 +85,7 @@ def as_attribute(names: Mapping[str, str], own: Iterable[str]) -> dict[str, str]
 
 
 def _modules_alike(name: str, known: str) -> Iterator[tuple[str, str]]:
-    """Modules in which the two tensors have the same name, from the outermost on."""
+    """Yields pairs of module prefixes below which the two tensors have the same relative name, outermost first."""
     parts, others = name.split("."), known.split(".")
     count = 0
     while count < min(len(parts), len(others)) - 1 and parts[-1 - count] == others[-1 - count]:
@@ -94,12 +95,12 @@ def _modules_alike(name: str, known: str) -> Iterator[tuple[str, str]]:
 
 
 def with_ties(values: dict[str, Any], ties: Iterable[Tie]) -> dict[str, Any]:
-    """A state may have tied weights under any one of their names."""
+    """Returns `values` with each tied tensor also under the name that the EMA uses, if only an alias was present."""
     names = ((canonical_name(tie.place.name), canonical_name(tie.known.name)) for tie in ties)
     return {**{known: values[name] for name, known in names if name in values}, **values}
 
 
 def ties_of(places: Iterable[Place], names: Mapping[str, str]) -> list[Tie]:
-    """The ties among a model's places. names: what further_names() returned."""
+    """Returns the ties among a model's places, given the alias map from further_names()."""
     own = {canonical_name(place.name): place for place in places}
     return [Tie(own[name], own[known]) for name, known in names.items() if name in own and known in own]

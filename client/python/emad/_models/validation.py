@@ -1,4 +1,4 @@
-"""Gives a model the EMA's weights for a validation, so that the training continues as it would have without an EMA."""
+"""Swaps the EMA weights into a model for validation, without affecting the rest of training."""
 
 from __future__ import annotations
 
@@ -19,9 +19,10 @@ Swap = Callable[[], AbstractContextManager[Any]]
 
 
 class Validation:
-    """Swaps the EMA into a model and out again, for the callbacks.
+    """Swaps the EMA into a model and back out, for the Lightning and transformers callbacks.
 
-    Integer buffers keep the model's values. So do buffers that a validation has once written, and what it writes stays.
+    Integer buffers keep the model's own values. So does any buffer that a validation has ever modified, and such
+    modifications persist after the swap ends.
     """
 
     def __init__(self) -> None:
@@ -31,26 +32,26 @@ class Validation:
 
     @property
     def is_running(self) -> bool:
-        """Whether the model has the EMA's weights."""
+        """Whether the EMA weights are currently swapped in."""
         return self._swap is not None
 
     def begin(self, model: torch.nn.Module, swap: Swap) -> None:
-        """Gives the model the EMA's weights. swap: makes the context manager that does it, such as ``average_parameters``."""
+        """Swaps the EMA in. `swap` returns the context manager that does it, as ``average_parameters`` does."""
         self.end()
-        # A generator, because closing one is right however far it has come when Ctrl-C arrives.
+        # Use a generator, because closing it cleans up correctly wherever Ctrl-C has interrupted it.
         self._swapped = self._keeping_buffers(model, swap)
         next(self._swapped)
         self._swap = model, swap
 
     def end(self) -> None:
-        """Gives the model its own weights back, if it does not have them."""
+        """Restores the model's own weights if the EMA is swapped in."""
         self._swap = None
         if self._swapped is not None:
             self._swapped.close()
 
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
-        """The model has its own weights inside the with block."""
+        """Restores the model's own weights for the duration of the with block."""
         swap = self._swap
         self.end()
         yield
@@ -58,17 +59,17 @@ class Validation:
             self.begin(*swap)
 
     def with_own_buffers(self, model: torch.nn.Module, state: Mapping[str, Any]) -> dict[str, Any]:
-        """Returns the entries of the EMA's state that are to have the model's own values instead."""
+        """Returns the model's own values for those entries of `state` that are buffers which must not be averaged."""
         return {place.state_name: value for place, value in self._own_buffers(model) if place.state_name in state}
 
     @contextlib.contextmanager
     def keeping_own_buffers(self, model: torch.nn.Module) -> Iterator[None]:
-        """Whatever the with block copies into the model, the buffers that are not averaged keep their values."""
+        """Restores the buffers that are not averaged after the with block has overwritten the model."""
         own = self._own_buffers(model)
         try:
             yield
             _write(own)
-        except BaseException:  # also Ctrl-C while they are written
+        except BaseException:  # This includes Ctrl-C during the write above.
             _write(own)
             raise
 
@@ -85,12 +86,15 @@ class Validation:
             modes = [(layer, layer.training) for _, layer in own_layers(model)]
             with contextlib.suppress(GeneratorExit):
                 yield
-            # What a layer has derived from the EMA in eval(), it derives from the raw weights when the swap ends.
+            # Skip the buffers of layers that switched mode. They were derived from the EMA in eval(), and are derived
+            # again from the raw weights when the swap ends.
             switched = (layer for layer, mode in modes if layer.training != mode)
             derived = {id(one) for layer in switched for one in buffers_in(layer, recurse=False)}
             for place, tensor, value in before:
                 now = place.found()
-                if now is not None and id(now) not in derived and (now is not tensor or not are_equal(now, value)):
+                if now is None or id(now) in derived:
+                    continue
+                if now is not tensor or not are_equal(now, value):
                     self._written.add(canonical_name(place.name))
                     written.append((place, now.detach().clone()))
         _write(written)
@@ -112,7 +116,7 @@ def _write(values: Iterable[tuple[Place, torch.Tensor]]) -> None:
 
 @contextlib.contextmanager
 def guarding_modes(optimizers: Iterable[Any], raw_weights: Swap, fence: Callable[[], None]) -> Iterator[None]:
-    """Lets the train() and eval() of schedule-free optimizers, which move the weights, see the model's own weights only."""
+    """Patches the train() and eval() of schedule-free optimizers, which modify weights, to run on the raw weights."""
 
     def guarded(switch: Callable[[], None]) -> Callable[[], None]:
         @functools.wraps(switch)
@@ -124,7 +128,7 @@ def guarding_modes(optimizers: Iterable[Any], raw_weights: Swap, fence: Callable
         return call
 
     with contextlib.ExitStack() as stack:
-        # Accelerate's wrapper has train() and eval() whatever it wraps.
+        # Skip Accelerate's wrapper, which has train() and eval() even if the optimizer inside has not.
         for optimizer in (one for one in with_inner(optimizers) if not type(one).__module__.startswith("accelerate.")):
             for name in ("train", "eval"):
                 if callable(getattr(type(optimizer), name, None)) and name not in vars(optimizer):

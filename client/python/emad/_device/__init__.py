@@ -1,1 +1,1 @@
-"""Weights on accelerators: their snapshots, and averages on their way back."""
+"""Copies weights from GPUs to shared memory, and EMA weights back to GPUs."""

@@ -1,7 +1,8 @@
-"""Accelerators as PyTorch offers them: streams, events, free memory, and host memory that they may copy to.
+"""A device-independent interface to PyTorch's streams, events, memory statistics and pinned memory.
 
-CUDA is used through torch.cuda, and other devices through torch.accelerator (PyTorch 2.7). Freeing one of torch.accelerator's events
-would create a CUDA context on the thread's current device, which need not be the model's.
+CUDA is used through torch.cuda, and other devices through torch.accelerator (PyTorch 2.7). CUDA avoids
+torch.accelerator because freeing one of its events would create a context on the thread's current device, which may not
+be the model's.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ _kept_in_child: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def has_streams(device: torch.device) -> bool:
-    """Whether copies from this device can run beside the host and beside its other work."""
+    """Returns whether the device has streams, so that copies can overlap with CPU work and with its own kernels."""
     return device.type not in ("cpu", "meta") and _has_streams(device)
 
 
@@ -37,7 +38,7 @@ def _has_streams(device: torch.device) -> bool:
         return False
     try:
         return isinstance(new_stream(device).record_event().query(), bool)
-    except (RuntimeError, NotImplementedError):  # not every device's plugin for PyTorch has streams and events
+    except (RuntimeError, NotImplementedError):  # Some device backends do not implement streams and events.
         return False
 
 
@@ -51,35 +52,36 @@ def synchronize() -> None:
 
 
 def new_stream(device: torch.device) -> Any:
-    """A stream of high priority, so that its few short kernels do not queue behind the training's while the copy engine is idle."""
+    """Returns a high-priority stream, so that its short kernels do not wait behind those of training."""
     return torch.cuda.Stream(device, priority=-1) if device.type == "cuda" else torch.Stream(device=device, priority=-1)
 
 
 @functools.cache
 def copy_stream(device: torch.device) -> Any:
-    """The stream for all copies from this device. PyTorch caches memory for each stream, so every further one would reserve more."""
+    """Returns the one stream for all copies from a device. PyTorch caches memory per stream, so more would waste it."""
     return new_stream(device)
 
 
 def select(device: torch.device) -> None:
-    """From now on this thread uses this device. Otherwise CUDA would take memory of the first device, too."""
+    """Sets this thread's current device. Otherwise CUDA would also allocate a context on device 0."""
     (torch.cuda.set_device if device.type == "cuda" else torch.accelerator.set_device_index)(device.index)
 
 
 @contextlib.contextmanager
 def using(stream: Any) -> Iterator[None]:
-    """What is called inside the with block goes to this stream and its device."""
+    """Makes a stream and its device the current ones inside the with block."""
     if stream.device.type == "cuda":
         with torch.cuda.device(stream.device), torch.cuda.stream(stream):
             yield
         return
-    # PyTorch 2.13 leaves the thread at another device if the stream is in use already. Versions without device_index do not.
+    # In PyTorch 2.13, `with stream` leaves the thread on another device if the stream is already current, so restore
+    # the device too. Versions that lack device_index() do not have this bug.
     with getattr(torch.accelerator, "device_index", contextlib.nullcontext)(stream.device.index), stream:
         yield
 
 
 def copy_each(targets: Sequence[torch.Tensor], values: Sequence[torch.Tensor]) -> None:
-    """Copies many tensors of one device and dtype, all at once where PyTorch can (2.1)."""
+    """Copies many tensors of one device and dtype, in a single call on PyTorch 2.1 and later."""
     if hasattr(torch, "_foreach_copy_"):
         torch._foreach_copy_(targets, values)
         return
@@ -88,7 +90,7 @@ def copy_each(targets: Sequence[torch.Tensor], values: Sequence[torch.Tensor]) -
 
 
 def is_recording(device: torch.device) -> bool:
-    """Whether what this thread asks of the device goes into a graph, to be done later."""
+    """Returns whether the device's current stream is capturing a graph, such as a CUDA graph."""
     if device.type == "cuda":
         with torch.cuda.device(device):
             return bool(torch.cuda.is_current_stream_capturing())
@@ -97,9 +99,9 @@ def is_recording(device: torch.device) -> bool:
 
 
 def spare_recordings(device: torch.device) -> None:
-    """From now on this thread may ask CUDA for events and memory while another one records a graph.
+    """Lets this thread use CUDA events and memory while another thread captures a CUDA graph.
 
-    Otherwise that would spoil the graph: most scripts record in the mode that forbids it to all threads.
+    Most scripts capture in "global" mode, in which such calls from any thread would invalidate the graph.
     """
     exchange = _driver_exchange(device)
     if exchange is not None:
@@ -107,7 +109,7 @@ def spare_recordings(device: torch.device) -> None:
 
 
 def _driver_exchange(device: torch.device) -> Any:
-    """The driver's function that sets a thread's mode of recording. CUDA or ROCm has loaded it, but PyTorch does not offer it."""
+    """Returns the driver function that sets a thread's stream capture mode, or None. PyTorch does not expose it."""
     if device.type != "cuda":
         return None
     libraries, name = ["libcuda.so.1"], "cuThreadExchangeStreamCaptureMode"
@@ -121,7 +123,7 @@ def _driver_exchange(device: torch.device) -> Any:
 
 
 def free_bytes(device: torch.device) -> int | None:
-    """How much memory of the device is free, or only cached by PyTorch's allocator; None where the device does not tell."""
+    """Returns the device memory that is free or only cached by PyTorch, or None if the device cannot report it."""
     with contextlib.suppress(RuntimeError, AttributeError, NotImplementedError):
         memory = _memory_of(device)
         free = (getattr(memory, "mem_get_info", None) or memory.get_memory_info)(device)[0]
@@ -130,11 +132,11 @@ def free_bytes(device: torch.device) -> int | None:
 
 
 def page_lock(device: torch.device, address: int, byte_count: int) -> bool:
-    """Locks memory that is there already, so that the device copies to it by itself. Returns whether that was possible.
+    """Pins existing CPU memory so that the device can copy into it asynchronously. Returns whether that worked.
 
-    page_unlock must come before the memory is unmapped.
+    Call page_unlock() before the memory is unmapped.
     """
-    with using(current_stream(device)):  # otherwise CUDA would create a context on the thread's current device
+    with using(current_stream(device)):  # Otherwise CUDA would create a context on the thread's current device.
         runtime = _runtime(device)
         if runtime is None:
             return False
@@ -151,28 +153,29 @@ def page_unlock(device: torch.device, address: int) -> None:
 
 
 def device_bytes(device: torch.device, byte_count: int) -> torch.Tensor:
-    """Memory of the device from PyTorch's allocator."""
+    """Allocates a byte buffer on the device, and records the device for free_cached()."""
     _allocated_on.add(device)
     with torch.inference_mode(False):
         return torch.empty(byte_count, dtype=torch.uint8, device=device)
 
 
 def pinned_bytes(device: torch.device, byte_count: int) -> torch.Tensor:
-    """Pinned memory from PyTorch's allocator, for copies to and from this device."""
+    """Allocates a pinned CPU byte buffer for copies to and from this device."""
     with using(current_stream(device)), torch.inference_mode(False):
         return torch.empty(byte_count, dtype=torch.uint8, device="cpu", pin_memory=True)
 
 
 def free_cached_pinned(device: torch.device) -> None:
-    """Returns the pinned memory that PyTorch's allocator has cached to the system, where PyTorch has a public way."""
-    # PyTorch 2.13 crashes in this call for a backend that has no such cache.
-    if device.type == "cuda" and _HAS_ACCELERATOR and hasattr(torch.accelerator, "empty_host_cache"):
+    """Releases the pinned memory that PyTorch has cached, if this PyTorch version has a public API for that."""
+    # Only CUDA qualifies: in PyTorch 2.13, empty_host_cache() crashes on backends that have no such cache.
+    can_empty_cache = device.type == "cuda" and _HAS_ACCELERATOR and hasattr(torch.accelerator, "empty_host_cache")
+    if can_empty_cache:
         with using(current_stream(device)):
             torch.accelerator.empty_host_cache()
 
 
 def free_cached() -> None:
-    """Returns to the system what PyTorch's allocators have cached for the devices on which emad has allocated memory."""
+    """Empties PyTorch's allocator caches for the devices on which emad has allocated memory."""
     for device in list(_allocated_on):
         if device.type == "cuda" and not is_recording(device):
             free_cached_pinned(device)
@@ -181,32 +184,33 @@ def free_cached() -> None:
 
 
 def keep_in_child(owner: object) -> None:
-    """A forked child never frees this object's events and pinned memory. CUDA refuses every call there, and PyTorch may then abort."""
+    """Leaks `owner` in forked children. Freeing its events or pinned memory there would fail in CUDA, and may abort."""
     _kept_in_child.add(owner)
 
 
 def _after_fork() -> None:
     _allocated_on.clear()
     for owner in _kept_in_child:
-        ctypes.pythonapi.Py_IncRef(ctypes.py_object(owner))  # a list would be cleared when the interpreter ends
+        # Holding it in a list is not enough, because lists are cleared at interpreter shutdown.
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(owner))
 
 
 os.register_at_fork(after_in_child=_after_fork)
 
 
 def _memory_of(device: torch.device) -> Any:
-    """The module that knows how much memory the device has."""
+    """Returns the torch module that has the device's memory statistics, such as torch.cuda."""
     own = getattr(torch, device.type, None)
     return own if hasattr(own, "mem_get_info") else torch.accelerator
 
 
 def _runtime(device: torch.device) -> Any:
-    """CUDA's runtime, or ROCm's under the same names; other devices have no such thing in PyTorch."""
+    """Returns the CUDA or ROCm runtime bindings, or None for other devices."""
     begin = getattr(getattr(torch, device.type, None), "cudart", None)
     return None if begin is None else begin()
 
 
 def _forget_error(device: torch.device) -> None:
-    """CUDA raises the error of a refused call once more from the thread's next kernel. This runs one that may fail."""
+    """Clears CUDA's last error, which the thread's next kernel would raise, by launching a throwaway kernel."""
     with contextlib.suppress(RuntimeError):
         torch.ones(1, device=device)

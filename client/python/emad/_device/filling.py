@@ -1,4 +1,4 @@
-"""Filling: what the library's thread does for a push from an accelerator. It waits until the device has filled the stage."""
+"""The callback in which libemad's background thread waits until a GPU has filled a staging buffer."""
 
 from __future__ import annotations
 
@@ -14,11 +14,12 @@ from .accelerator import select, spare_recordings
 from .host_memory import HostCopy
 from .model import Snapshot
 
-_POLL_SECONDS = (0.0002, 0.002)  # PyTorch's own wait for an event keeps a processor busy
+# The first and the longest polling interval. Events are polled because PyTorch's Event.synchronize() busy-waits.
+_POLL_SECONDS = (0.0002, 0.002)
 
 
 class Push(NamedTuple):
-    """A push that is under way."""
+    """A push that is in flight: its step, its staging buffer and its GPU copy."""
 
     step: int
     copy: HostCopy
@@ -26,27 +27,33 @@ class Push(NamedTuple):
 
 
 class Filling:
-    """What the library's thread knows of a trainer's pushes. It does not refer to the trainer, which would never be collected then."""
+    """State that the training thread shares with libemad's background thread.
+
+    It must not refer to the trainer, which could otherwise never be garbage-collected.
+    """
 
     def __init__(self, device: torch.device):
         self.pushes: dict[int, Push] = {}
-        """Pushes that the thread has not come to, by their numbers: 1, 2, ..."""
+        """Pushes that the background thread has not started yet, keyed by sequence number (1, 2, ...)."""
         self.ended = 0
-        """The number of the latest push of which the daemon has been told, or that has failed."""
+        """The sequence number of the latest push that was sent to the daemon or has failed."""
         self.fence_seconds = 0.0
-        """How long the device has waited for copies before it changed the weights, in all."""
+        """The total time that the GPU has waited for copies before it could modify the weights."""
         self.next_seconds = 0.0
-        """How long it has waited for copies before it took the next snapshot, in all."""
+        """The total time that the GPU has waited for copies before it could take the next snapshot."""
         self.failure: Exception | None = None
-        """Why a snapshot was left out; of several the latest."""
+        """The most recent error that caused a snapshot to be dropped."""
         self.is_given_up = False
         self.callback = _abi.FILLED(called_by_library(self._fill))
-        self._device: torch.device | None = device  # None: the thread has selected it already
+        self._device: torch.device | None = device  # Set to None once the background thread has selected the device.
         self.latest: Push | None = None
-        """The push that the thread has come to last, kept because the library reads its memory."""
+        """The push that the background thread handled last. It is kept alive because libemad reads its memory."""
 
     def _fill(self, number: int) -> int:
-        """Called once for each push, in their order. Returns 0 when its stage is filled."""
+        """Called by libemad once for each push, in order.
+
+        Returns 0 once the staging buffer is filled, or 1 on failure.
+        """
         try:
             self.ended = number - 1
             push = self.latest = self.pushes.pop(number)
@@ -66,12 +73,12 @@ class Filling:
                 )
             push.copy.finish()
             return 0
-        except Exception as error:  # noqa: BLE001  # the training thread hears of it
+        except Exception as error:  # noqa: BLE001  # The training thread reports the error later.
             self.failure = error
             return 1
 
     def _wait(self, snapshot: Snapshot) -> None:
-        """Waits for the end of the copy. Each look is also a sample of whether the training waits for it."""
+        """Polls until the copy has finished, and adds up the time for which the training stream is blocked on it."""
         seconds, longest = _POLL_SECONDS
         before = time.monotonic()
         while not self.is_given_up:

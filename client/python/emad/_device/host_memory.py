@@ -1,6 +1,6 @@
-"""Memory of the host that accelerators copy snapshots to: the trainer's stages themselves, page-locked.
+"""Pins the staging buffers (stages) in shared memory, so that GPUs can copy snapshots directly into them.
 
-Where the driver does not lock their pages, the device copies to page-locked memory of PyTorch's, and the host on to the stage.
+If the driver cannot pin them, the GPU copies to pinned memory from PyTorch, and the CPU copies that to the stage.
 """
 
 from __future__ import annotations
@@ -26,19 +26,22 @@ _log = logging.getLogger("emad")
 
 
 def no_stage() -> c_uint32:
-    """A place for the number of a stage. The library sets it, so that Ctrl-C cannot come between taking a stage and knowing it."""
+    """Returns an empty output argument for the index of a staging buffer.
+
+    libemad sets it directly, so Ctrl-C cannot arrive between acquiring a buffer and recording its index.
+    """
     return c_uint32(_NO_STAGE)
 
 
 class _Mapping:
-    """The stages of a trainer, mapped for this module alone until the last HostCopy in them is gone."""
+    """A separate mapping of a trainer's staging buffers, which lives as long as any HostCopy refers to it."""
 
     def __init__(self, stages: Stages, device: torch.device):
         self.stages = stages.map()
         self._device = device
-        self._locked: dict[int, int] = {}  # stages whose pages are locked, and their addresses
+        self._locked: dict[int, int] = {}  # Maps the index of each pinned staging buffer to its address.
         unmap = weakref.finalize(self, _unmap, stages.library, self.stages, self._locked, device, os.getpid())
-        unmap.atexit = False  # a device may be copying still, and the end of the process unmaps them as well
+        unmap.atexit = False  # At exit a GPU may still be copying, and the OS unmaps the memory anyway.
 
     def address(self, stage: int) -> int:
         return int(ctypes.addressof(self.stages.memory.contents) + stage * self.stages.stride)
@@ -50,7 +53,7 @@ class _Mapping:
             )
 
     def lock(self, stage: int) -> bool:
-        """Locks the stage's pages, unless they are locked already. False: the driver refuses."""
+        """Pins a staging buffer unless it is already pinned. Returns False if the driver refuses."""
         address = self.address(stage)
         if stage not in self._locked and page_lock(self._device, address, self.stages.stride):
             self._locked[stage] = address
@@ -66,18 +69,18 @@ def _unlock(locked: dict[int, int], device: torch.device) -> None:
 
 
 def _unmap(library: ctypes.CDLL, stages: CStages, locked: dict[int, int], device: torch.device, process: int) -> None:
-    if os.getpid() == process:  # a forked child leaves the locks to its parent
+    if os.getpid() == process:  # A forked child must not unpin its parent's memory.
         _unlock(locked, device)
     library.emad_stages_unmap(byref(stages))
 
 
 class HostCopy:
-    """A stage that was taken, to be filled by a device."""
+    """An acquired staging buffer that a GPU is going to fill."""
 
     def __init__(self, mapping: _Mapping, stage: int, pinned: torch.Tensor | None):
         self.stage = stage
         self.memory = mapping.memory(stage) if pinned is None else pinned
-        """Where the device copies to."""
+        """The destination of the GPU's copy: the staging buffer itself, or an intermediate pinned buffer."""
         self._mapping = mapping
         self._is_pinned = pinned is not None
 
@@ -86,25 +89,27 @@ class HostCopy:
         return self._mapping.stages
 
     def finish(self) -> None:
-        """Brings the values into the stage, when the device has copied them."""
+        """Copies the intermediate pinned buffer, if any, to the staging buffer. Call it after the GPU's copy ends."""
         if self._is_pinned:
             self._mapping.memory(self.stage).copy_(self.memory)
 
 
 class HostMemory:
-    """Takes stages of a trainer, for a device to fill. If that device is the CPU, they are not pinned."""
+    """Acquires a trainer's staging buffers for a device to fill, and pins them unless that device is the CPU."""
 
     def __init__(self, stages: Stages, device: torch.device):
         self._stages = stages
         self._device = device
         self._mapping: _Mapping | None = None
-        self._pinned: dict[int, torch.Tensor] | None = (
-            None  # PyTorch's memory for each stage, where the driver locks none of theirs
-        )
+        # Intermediate pinned buffers by staging buffer index. None unless the driver has refused to pin shared memory.
+        self._pinned: dict[int, torch.Tensor] | None = None
         self._lent = no_stage()
 
     def take(self, timeout: float, stage: c_uint32) -> HostCopy | None:
-        """Takes a stage; None: none is free yet. timeout: for the daemon, which is asked when nothing is under way to it; 0: it is not."""
+        """Acquires a staging buffer and stores its index in `stage`. Returns None if none is free yet.
+
+        If no push is in flight, the daemon is asked for a buffer, for up to `timeout` seconds. With 0 it is not asked.
+        """
         while True:
             if self._mapping is None:
                 self._mapping = _Mapping(self._stages, self._device)
@@ -113,28 +118,30 @@ class HostMemory:
                 return HostCopy(self._mapping, stage.value, self._pinned_for(self._mapping, stage.value))
             except BusyError:
                 return None
-            except RevokedError:  # the daemon had lost these stages, and there are new ones
+            except RevokedError:  # The daemon lost these buffers and has allocated new ones, so map them again.
                 self._mapping = None
 
     def give_back(self, copy: HostCopy) -> None:
-        """Returns a stage that was taken in vain."""
+        """Releases a staging buffer that was acquired but not pushed."""
         self._stages.give_back(copy.stages, copy.stage)
 
     def undo_take(self, stage: c_uint32) -> None:
-        """Returns the stage that the latest take() has taken, if it has come so far. It may be called again."""
-        if self._stages.is_open and self._mapping is not None and stage.value != _NO_STAGE:
-            with contextlib.suppress(Error):  # the call before has returned it, and was interrupted
+        """Releases the staging buffer that an interrupted take() acquired, if any. It is safe to call twice."""
+        is_taken = self._stages.is_open and stage.value != _NO_STAGE
+        if is_taken and self._mapping is not None:
+            with contextlib.suppress(Error):  # An earlier, interrupted call may have released it already.
                 self._stages.give_back(self._mapping.stages, stage.value)
         stage.value = _NO_STAGE
 
     def borrow(self, vacate: Callable[[], None]) -> HostCopy | None:
-        """Takes a free stage for other data than a snapshot; None: there is none.
+        """Borrows a free staging buffer as scratch memory. Returns None if none is free.
 
-        vacate: called before the trainer pushes or closes. It must move the data elsewhere and call end_loan().
+        `vacate` is called before the trainer pushes or closes. It must move the data elsewhere and call end_loan().
         """
         with self._stages.lock:
             loan = self._stages.loan
-            if loan.vacate is not None or not self._stages.is_open or not self._stages.byte_count:
+            can_lend = loan.vacate is None and self._stages.is_open and self._stages.byte_count
+            if not can_lend:
                 return None
             loan.vacate = vacate
             copy = self.take(0, self._lent)
@@ -143,7 +150,10 @@ class HostMemory:
             return copy
 
     def end_loan(self, vacate: Callable[[], None]) -> None:
-        """Returns the stage that was borrowed with this function, if there is one. It may be called again."""
+        """Releases the staging buffer that was borrowed with this `vacate` callback, if any.
+
+        It is safe to call twice.
+        """
         with self._stages.lock:
             if self._stages.loan.vacate != vacate:
                 return
@@ -151,7 +161,7 @@ class HostMemory:
             self._stages.loan.vacate = None
 
     def close(self) -> None:
-        """Frees the pinned memory. No copy may be under way."""
+        """Frees the pinned memory. No copy may be in flight."""
         self._stages.loan.recall()
         mapping, self._mapping = self._mapping, None
         if mapping is not None:

@@ -1,4 +1,4 @@
-"""Measures how long the GPU has no training work because update() is still queueing its copies."""
+"""Measures how long the GPU is idle because update() is still launching its copies."""
 
 from __future__ import annotations
 
@@ -7,22 +7,22 @@ from typing import Any
 
 from .._push.pace import Cost
 
-# CUDA does not tell whether a call has waited for room in a stream's queue, and waits by spinning. So from this many calls on, each of which
-# may queue several operations, all of their time counts as waiting for the copy.
+# CUDA spins when a stream's launch queue is full, and does not report that it did. So if an update makes at least this
+# many calls, each of which may launch several operations, all of their time counts as waiting for the copy.
 _MAY_BLOCK_COUNT = 128
 
 
 class Launches:
-    """The calls by which one update queues work."""
+    """Counts and times the kernel launches and copies of one update."""
 
     def __init__(self, training: Any) -> None:
-        """training: the stream. While it has earlier work, the host's time costs the step nothing."""
+        """`training` is the training stream. Launch time is free as long as that stream still has earlier work."""
         self._began, self._reached = time.monotonic(), training.record_event()
         self._count = 0
         self._is_idle = self._was_busy = False
 
     def add(self, count: int) -> None:
-        """Counts calls that have just returned."""
+        """Records `count` launches that have just returned."""
         self._count += count
         if not self._is_idle:
             if self._was_busy:

@@ -1,4 +1,4 @@
-"""All tensors of a registration, on whatever devices: chooses how each device copies its share, and tracks the copies."""
+"""Takes snapshots of a model on one or more devices: chooses a copy strategy for each device, and tracks the copies."""
 
 from __future__ import annotations
 
@@ -16,27 +16,28 @@ from .launches import Launches
 from .passing import Passing
 from .snapshot import Gathered
 
-# With an optimizer emad promises 128 MiB. The rest is for the allocator's rounding, and for PyTorch's temporary copy of a piece that is
-# not contiguous.
+# With `optimizer=`, emad promises to use at most 128 MiB of GPU memory. These limits leave room for the allocator's
+# rounding, and for PyTorch's temporary copy of a non-contiguous piece.
 _FULL_BYTES_MAX = 120 << 20
 _PASSING_BYTES = 80 << 20
-_FREE_PART = 8  # a full copy may take this part of the free memory, unless the user says otherwise
+_FREE_PART = 8  # By default, a full copy of the weights may use at most 1/8 of the free GPU memory.
 
 Part = Union[Gathered, Passing]
 
 
 class _Copy(NamedTuple):
-    """A part's copy to the host."""
+    """One device's copy to the CPU."""
 
-    part: Part  # whose buffers must live until the copy has ended
-    training: Any  # the stream on which update() was called
-    copied: Any  # the event after the copy
+    part: Part  # Kept here because its buffers must outlive the copy.
+    training: Any  # The stream on which update() was called.
+    copied: Any  # The event that is recorded after the copy.
 
 
 class _Watched(NamedTuple):
-    """Tensors that are read while the training continues."""
+    """Detects changes to tensors that are still being copied while training continues."""
 
-    tensors: list[torch.Tensor]  # detached, so that their memory stays alive if the script assigns to parameter.data
+    # These are detached, so their memory stays alive even if the script assigns to parameter.data.
+    tensors: list[torch.Tensor]
     addresses: list[int]
     versions: list[int]
 
@@ -46,18 +47,21 @@ class _Watched(NamedTuple):
         return cls(tensors, list(map(torch.Tensor.data_ptr, tensors)), versions)
 
     def has_changed(self) -> bool:
-        """Whether PyTorch has counted a write, or a storage was resized."""
+        """Returns whether a tensor's version counter or address has changed."""
         return self.of(self.tensors)[1:] != self[1:]
 
 
 class Snapshot:
-    """A copy that is under way. The training thread starts and fences it, and the library's thread waits for its end."""
+    """A copy of the weights that is in flight.
+
+    The training thread starts and fences it, and libemad's background thread waits for it to finish.
+    """
 
     def __init__(self, parts: Sequence[Part], tensors: Sequence[torch.Tensor]):
         self.at_fence: list[Any] = []
-        """Events at which a training stream starts to wait for this copy before it changes the weights."""
+        """Events that mark where a training stream starts to wait for this copy before it modifies the weights."""
         self.at_next: list[Any] = []
-        """Events at which it starts to wait because the next snapshot needs the buffer."""
+        """Events that mark where a training stream starts to wait because the next snapshot needs the GPU buffer."""
         self._parts = parts
         self._copies: list[_Copy] = []
         self._watched = _Watched.of([tensors[index].detach() for part in parts for index in part.read_later])
@@ -70,14 +74,14 @@ class Snapshot:
 
     @property
     def addresses(self) -> Collection[int]:
-        """Of the tensors that must not change before fence()."""
+        """The addresses of the tensors that must not change before fence()."""
         return frozenset(() if self._is_fenced else self._watched.addresses)
 
     def has_ended(self) -> bool:
         return all(copy.copied.query() for copy in self._copies)
 
     def fence(self) -> None:
-        """The tensors may change from now on: the device waits for the copy, and the host does not."""
+        """Makes the training stream wait for the copy, so that the weights may be modified. The CPU does not block."""
         if not self._is_fenced:
             self._was_changed = self._watched.has_changed()
             self._hold([copy for copy in self._copies if copy.part.read_later], self.at_fence)
@@ -89,25 +93,25 @@ class Snapshot:
         self._hold(self._copies, self.at_next)
 
     def is_whole(self) -> bool:
-        """Whether nobody has changed the tensors before the fence. Call it when the copy has ended."""
-        has_changed = (
-            self._watched.has_changed()
-        )  # before looking at the fence, because changes after that do not count
+        """Returns whether the tensors were left unchanged until the fence. Call it after the copy has finished."""
+        # Check this before reading _is_fenced, because the training thread may fence and then write at any moment.
+        has_changed = self._watched.has_changed()
         return not (self._was_changed if self._is_fenced else has_changed)
 
     def release(self) -> None:
-        """Frees what only the copy kept alive. Call it when the copy has ended."""
+        """Drops the references that kept the copy's memory alive. Call it after the copy has finished."""
         self._parts, self._copies, self._watched = (), [], _Watched([], [], [])
 
     def synchronize(self) -> None:
-        """Waits on the host for whatever part of the copy was started."""
+        """Blocks the CPU until all copies that were started have finished."""
         for part in self._parts:
             part.copies.stream.synchronize()
 
     @staticmethod
     def _hold(copies: Sequence[_Copy], events: list[Any]) -> None:
         for copy in copies:
-            # A graph cannot wait for an event from outside. Whoever captures one has synchronized the device before.
+            # A graph capture cannot wait for an outside event. It need not: the device is synchronized before a
+            # capture.
             if not is_recording(copy.part.device):
                 current = current_stream(copy.part.device)
                 events.append(current.record_event())
@@ -117,7 +121,7 @@ class Snapshot:
 
 
 class Snapshots:
-    """Copies all tensors of a registration, of which some are on accelerators."""
+    """Takes snapshots of a model's tensors, at least some of which are on GPUs."""
 
     def __init__(
         self,
@@ -129,24 +133,21 @@ class Snapshots:
         *,
         is_fenced: bool,
     ):
-        """is_fenced: the parameters do not change before Snapshot.fence(), because the optimizer calls that."""
+        """`is_fenced` promises that parameters change only after Snapshot.fence(), which an optimizer hook calls."""
         self.devices = devices = [tensor.device for tensor in tensors]
         self.is_fenced = is_fenced
         self.report = ""
-        """How much device memory is used for what."""
+        """A description of the GPU memory in use, for the log."""
         self._parts: list[Part] = []
-        self._on_host: list[
-            tuple[int, int, Source]
-        ] = []  # index, offset and kind of the tensors that the host copies at once
+        # The index, staging buffer offset and description of each tensor that is copied synchronously.
+        self._on_host: list[tuple[int, int, Source]] = []
         self._latest: Snapshot | None = None
         by_device: dict[torch.device, list[int]] = {}
         for index in layout.order:
             by_device.setdefault(devices[index], []).append(index)
         self._first = [(index, devices[index], tensors[index].dtype) for index, *_ in by_device.values()]
-        with (
-            torch.inference_mode(False),
-            torch.no_grad(),
-        ):  # inference tensors could not be written to outside of that mode
+        # Buffers that are created in inference mode could not be written outside it.
+        with torch.inference_mode(False), torch.no_grad():
             for device, indices in by_device.items():
                 if not has_streams(device):
                     self._on_host += [(index, layout.offsets[index], sources[index]) for index in indices]
@@ -169,11 +170,11 @@ class Snapshots:
         return [index for part in self._parts for index in part.read_later]
 
     def fit(self, tensors: Sequence[torch.Tensor]) -> bool:
-        """Whether the same tensors are still what this was made for. Models move as a whole, so it checks only a few."""
+        """Returns whether the tensors still have their devices and dtypes. Models move as a whole, so a few suffice."""
         return all(tensors[i].device == device and tensors[i].dtype == dtype for i, device, dtype in self._first)
 
     def prepare(self, tensors: Sequence[torch.Tensor]) -> Snapshot:
-        """The next snapshot. Nothing is copied before start()."""
+        """Returns the next snapshot. Nothing is copied before start()."""
         if self._latest is not None:
             self._latest.precede()
         self._latest = Snapshot(self._parts, tensors)
@@ -188,14 +189,15 @@ class Snapshots:
                 view_in(host, offset, source).copy_(tensors[index])
 
     def are_recorded(self) -> bool:
-        """Whether what changes the weights now only goes into a graph. That does not matter to a full copy."""
+        """Returns whether a CUDA graph is being captured on a device whose weights are read after update() returns."""
         return any(is_recording(part.device) for part in self._parts if part.read_later)
 
 
 def _room(need: int, free: int | None, is_fenced: bool) -> int:
-    """How much device memory device_buffer="auto" uses, for weights of `need` bytes."""
+    """Returns how many bytes of GPU memory device_buffer="auto" uses for weights of `need` bytes."""
     spare = need if free is None else free // _FREE_PART
-    if need <= spare and (need <= _FULL_BYTES_MAX or not is_fenced):
+    prefers_full_copy = need <= _FULL_BYTES_MAX or not is_fenced
+    if need <= spare and prefers_full_copy:
         return need
     return min(_PASSING_BYTES, spare)
 

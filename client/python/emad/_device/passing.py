@@ -1,10 +1,10 @@
-"""Copies the weights of one GPU into a stage through a small buffer, piece by piece.
+"""Copies the weights of one GPU into a staging buffer piece by piece, through a small GPU buffer.
 
     training stream   ... optimizer | forward, backward            | wait | optimizer ...
     copy stream                     | gather, copy, gather, copy ...      |
 
-The parameters are read during the next forward and backward pass, so the next optimizer step has to wait for the copy. The model's
-buffers, which a forward pass changes, are copied on the device before that pass.
+The parameters are read during the next forward and backward pass, so the next optimizer step has to wait for the copy.
+The model's buffers, which a forward pass changes, are copied on the GPU before that pass.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from .snapshot import CopyStream, Gather, is_plain
 
 
 class Passing:
-    """The tensors of a device, of whose memory at most byte_count may be used."""
+    """Copies the tensors of one device, using at most `byte_count` bytes of its memory."""
 
     def __init__(
         self,
@@ -42,13 +42,14 @@ class Passing:
         kept_bytes = sum(sources[index].bytes for index in kept)
         piece_bytes = min(byte_count - kept_bytes, self.copies.piece_bytes)
         self.byte_count = kept_bytes + piece_bytes
-        """Of the device memory that it takes."""
+        """The device memory that is actually allocated."""
         self.read_later = [index for index in indices if index not in buffers]
-        """Indices of the tensors that are still read after take() has returned and the training stream has continued."""
+        """The indices of the tensors that the copy still reads after take() has returned."""
         self._kept = Gather(device_bytes(device, kept_bytes), sources, kept, layout, tensors)
         memory = device_bytes(device, piece_bytes)
-        # A piece is several small tensors, or the index of one that is copied from where it is, which takes one operation.
-        self._first: list[Gather | int] = []  # with buffers that had no room in _kept: the forward pass waits for these
+        # Each piece is either a Gather of small tensors, or the index of one tensor that is copied directly.
+        # These pieces contain model buffers that did not fit in _kept, so the forward pass must wait for them.
+        self._first: list[Gather | int] = []
         self._rest: list[Gather | int] = []
         for members in _runs(sources, indices, piece_bytes):
             source = sources[members[0]]
@@ -61,7 +62,7 @@ class Passing:
             )
 
     def take(self, tensors: Sequence[torch.Tensor], host: torch.Tensor, launches: Launches) -> Any:
-        """Starts a copy of the tensors. Returns the event after it."""
+        """Starts copying the tensors to `host`, and returns an event that marks the end of the copy."""
         training, stream = current_stream(self.device), self.copies.stream
         self._kept.gather(tensors, launches)
         tensors = (
@@ -91,7 +92,7 @@ class Passing:
 
 
 def _smallest(sources: Sequence[Source], indices: Sequence[int], byte_count: int) -> list[int]:
-    """As many of the tensors as fit into byte_count, in their order."""
+    """Returns the indices of as many of the smallest tensors as fit in `byte_count`, in their original order."""
     chosen = set()
     for index in sorted(indices, key=lambda index: sources[index].bytes):
         byte_count -= sources[index].bytes
@@ -101,7 +102,7 @@ def _smallest(sources: Sequence[Source], indices: Sequence[int], byte_count: int
 
 
 def _runs(sources: Sequence[Source], indices: Sequence[int], byte_count: int) -> Iterator[list[int]]:
-    """Groups consecutive tensors that fit into byte_count together. One that takes over half of it is a group by itself."""
+    """Groups consecutive tensors that together fit in `byte_count`. A tensor over half that size is its own group."""
     run: list[int] = []
     room = byte_count
     for index in indices:

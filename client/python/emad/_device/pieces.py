@@ -1,4 +1,4 @@
-"""Splits large tensors, so that no single copy keeps a GPU's copy engine for long, or needs much temporary memory."""
+"""Splits large tensors into pieces, so that no copy occupies a GPU's copy engine for long or needs much memory."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from typing import Any, Union
 
 import torch
 
-PIECE_BYTES = 32 << 20  # about 1 ms over PCIe 4, which is a hundred times what it costs to start the copy
-# The host blocks when a CUDA stream has 1,024 operations queued, so the pieces of a large model are larger:
+PIECE_BYTES = 32 << 20  # A piece takes about 1 ms over PCIe 4, a hundred times the cost of launching the copy.
+# The CPU blocks when a CUDA stream has 1,024 operations queued, so a large model uses larger pieces:
 # https://hta.readthedocs.io/en/latest/source/features/augmented_counters.html
 _PIECES_PER_UPDATE = 64
 
@@ -17,12 +17,12 @@ Index = tuple[Union[int, slice], ...]
 
 
 def piece_bytes_for(byte_count: int) -> int:
-    """The size of the pieces in which an update copies so many bytes from one GPU."""
+    """Returns the piece size for an update that copies `byte_count` bytes from one GPU."""
     return max(PIECE_BYTES, -(-byte_count // _PIECES_PER_UPDATE))
 
 
 def split(shape: Sequence[int], element_bytes: int, piece_bytes: int | None = None) -> Iterator[Index]:
-    """Indices of views that cover a tensor, in the order of its elements. Each is one piece at most, whatever the strides are."""
+    """Yields indices that split a tensor of this shape into views of at most `piece_bytes`, in row-major order."""
     piece_bytes = piece_bytes or PIECE_BYTES
     if math.prod(shape) * element_bytes <= piece_bytes:
         yield ()
@@ -37,27 +37,29 @@ def split(shape: Sequence[int], element_bytes: int, piece_bytes: int | None = No
 def in_pieces(
     target: torch.Tensor, value: torch.Tensor, piece_bytes: int | None = None
 ) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-    """Matching views of two tensors of one shape."""
+    """Splits two tensors of the same shape into pieces, and yields the pairs of matching views."""
     for index in split(value.shape, max(target.element_size(), value.element_size()), piece_bytes):
         yield (target[index], value[index]) if index else (target, value)
 
 
 def to_cpu(tensor: torch.Tensor, dtype: torch.dtype | None = None, *, copy: bool = False) -> torch.Tensor:
-    """As ``tensor.detach().to("cpu", dtype, copy=copy)``, but it takes at most one piece of GPU memory, whatever the strides are."""
-    tensor = tensor if copy and type(tensor) is torch.Tensor and not tensor.requires_grad else tensor.detach()
+    """Like ``tensor.detach().to("cpu", dtype, copy=copy)``, but with at most one piece of temporary GPU memory."""
+    can_skip_detach = copy and type(tensor) is torch.Tensor and not tensor.requires_grad
+    tensor = tensor if can_skip_detach else tensor.detach()
     if tensor.is_cpu and dtype in (None, tensor.dtype):
-        return tensor.clone() if copy else tensor  # a tensor subclass may turn into a plain tensor in to()
-    if tensor.is_cpu or type(tensor) is not torch.Tensor or tensor.layout is not torch.strided or tensor.is_quantized:
+        return tensor.clone() if copy else tensor  # Avoid to(), which may turn a tensor subclass into a plain tensor.
+    cannot_split = type(tensor) is not torch.Tensor or tensor.layout is not torch.strided or tensor.is_quantized
+    if tensor.is_cpu or cannot_split:
         return tensor.to(device="cpu", dtype=dtype, copy=copy)
     made = torch.empty_like(tensor, device="cpu")
-    # A tensor with gaps between its elements is gathered on the GPU first.
+    # PyTorch makes a contiguous GPU copy of a tensor with gaps, so copy such a tensor in pieces.
     for target, value in [(made, tensor)] if made.stride() == tensor.stride() else in_pieces(made, tensor):
         target.copy_(value)
     return made.to(dtype=dtype)
 
 
 def all_to_cpu(tensors: Mapping[str, Any]) -> dict[str, Any]:
-    """The values that Client.trainer takes, on the CPU. Of a sharded tensor a rank may have a list of boxes."""
+    """Moves the tensors for Client.trainer() to the CPU. A value may also be a list of this rank's shards."""
 
     def move(value: Any) -> Any:
         if isinstance(value, (list, tuple)):
@@ -68,13 +70,17 @@ def all_to_cpu(tensors: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def memory_key(tensor: torch.Tensor) -> tuple[Any, ...]:
-    """It is the same for equal views of the same memory."""
+    """Returns a key that is equal for identical views of the same memory."""
     return tensor.data_ptr() or id(tensor), tensor.device, tensor.dtype, tensor.shape, tensor.stride()
 
 
 def copier(known: Iterable[tuple[torch.Tensor, torch.Tensor]] = ()) -> Callable[[torch.Tensor], torch.Tensor]:
-    """Returns a function that copies tensors to the CPU, and equal views of the same memory only once. known: tensors and their copies."""
-    made = {memory_key(pair[0]): pair for pair in known}  # with the original, so that no other tensor gets its address
+    """Returns a function that copies tensors to the CPU, and copies tied tensors only once.
+
+    `known` holds (tensor, copy) pairs that exist already.
+    """
+    # The originals are kept alive too, so that their addresses are not reused.
+    made = {memory_key(pair[0]): pair for pair in known}
 
     def copy(tensor: torch.Tensor) -> torch.Tensor:
         key = memory_key(tensor)

@@ -1,4 +1,4 @@
-"""Pushing weights that lie on accelerators: update() begins a copy into a stage, and the library's thread does the rest."""
+"""Pushes GPU weights: update() starts a copy into a staging buffer, and libemad's background thread completes it."""
 
 from __future__ import annotations
 
@@ -30,18 +30,20 @@ from .host_memory import HostCopy, HostMemory, no_stage
 from .launches import Launches
 from .model import Snapshot, Snapshots
 
-_PAUSE_SECONDS = 0.0005  # between two looks for a stage
+_PAUSE_SECONDS = 0.0005  # The polling interval while waiting for a free staging buffer.
 
-# A second stage takes as much host memory as the weights, for good. So the daemon is asked for one only after the device has been idle
-# for want of a stage in this many pushes in a row. By then the start is over, and every="auto" has been chosen.
+# A second staging buffer permanently takes as much CPU memory as the weights. So it is requested only after this many
+# consecutive pushes have left the GPU idle while waiting for a buffer. By then warmup is over, and every="auto" has
+# chosen its interval.
 _STALLS_MAX = 28
-# It is also asked when one push has kept the device idle for longer than averaging can take, because it may be gone.
+# A buffer is also requested if one push leaves the GPU idle for longer than averaging could take, because the daemon
+# may have died.
 _IDLE_SECONDS_MAX = 1.0
 _BYTES_PER_SECOND_MIN = 250e6
 
 
 class Registration(Protocol):
-    """What pushes from a GPU need of a trainer. EngineTrainer describes each."""
+    """The part of EngineTrainer's interface that DevicePusher uses. The methods are documented there."""
 
     @property
     def sources(self) -> list[Source]: ...
@@ -56,15 +58,15 @@ class Registration(Protocol):
 
 
 class Outcome(NamedTuple):
-    """What has become of a push."""
+    """The result of a finished push."""
 
     failure: Exception | None
     restart_count: int
-    """How often the daemon had lost the registration."""
+    """How many times the model had to be registered again because the daemon had lost it."""
 
 
 class DevicePusher:
-    """Pushes the tensors of a trainer's registration while training goes on."""
+    """Pushes a model's GPU tensors to the daemon asynchronously, while training continues."""
 
     def __init__(
         self,
@@ -77,7 +79,11 @@ class DevicePusher:
         timeout: float,
         may_wait: bool = False,
     ):
-        """buffers: the indices of tensors that a forward pass may change. may_wait: as push() will be told."""
+        """Allocates the GPU buffers for copying `tensors`.
+
+        `buffers` holds the indices of the tensors that a forward pass may change. `may_wait` is the value that push()
+        is expected to get.
+        """
         self._trainer, self._stages = trainer, trainer.stages()
         self._device_buffer = device_buffer
         self._may_wait = may_wait
@@ -88,45 +94,50 @@ class DevicePusher:
         self._buffers = buffers
         self._snapshots: Snapshots | None = None
         self._latest: Snapshot | None = None
-        self._has_seen_step = False  # since the latest push the optimizer has said that it changes the weights
-        self._checked: Sequence[Any] = []  # the tensors that fitted last: a tuple of them, or the ids of a list's
+        self._has_seen_step = False  # Whether on_step() has reported an optimizer step since the latest push.
+        # The tensors that last passed check(): the tuple itself, or for a list the ids of its items.
+        self._checked: Sequence[Any] = []
         self._dtypes = [torch_dtype(source.dtype) for source in trainer.sources]
         for index in range(len(trainer.sources)):
-            trainer.release(index)  # the memory that was needed to push the start
-        self._watch: list[Callable[[], None]] = []  # ends the calls by optimizers that emad was not given
+            trainer.release(index)  # Free the memory that was used to push the initial weights.
+        # Functions that remove the hooks which call fence() before the steps of optimizers that emad was not given.
+        self._watch: list[Callable[[], None]] = []
         self.check(tensors)
         device = device_of(tensors)
         assert device is not None
         self._device = device
         self.memory = HostMemory(self._stages, device)
-        """The stages, which a swap may borrow."""
+        """The staging buffers, which a swap may borrow."""
         self._stalls = 0 if self._stages.has_one else _STALLS_MAX
-        self._cost = Cost()  # of the host, in all
+        self._cost = Cost()  # The total cost measured on the training thread.
         self._cost_taken = Cost()
         self._filling = Filling(device)
         trainer.keep_alive(self._filling)
-        self._failure: Exception | None = None  # of an earlier push: the library told it when the latest began
+        # The error of an earlier push, which libemad reported when the latest one began.
+        self._failure: Exception | None = None
         self._has_broken_off = False
-        self._begun = 0  # the number of the latest push
-        self._reported = 0  # the number of the latest push of which the caller knows what has become
+        self._begun = 0  # The sequence number of the latest push.
+        self._reported = 0  # The sequence number of the latest push whose outcome was reported.
         fences.add(self)
         keep_in_child(self)
 
     def check(self, tensors: Sequence[Any]) -> None:
-        """Looks at tensors that are to be pushed. ManifestError, TypeError: they are not those of the registration."""
-        # A tuple that comes again has the same tensors. Of a list the ids alone are kept, because others may hold its tensors weakly.
+        """Raises ManifestError or TypeError if the tensors do not match those registered with the daemon."""
+        # A tuple is immutable, so its identity suffices. For a list keep only the ids, so that tensors which are
+        # otherwise held weakly can still be freed.
         known = tensors if isinstance(tensors, tuple) else list(map(id, tensors))
         is_known = known is self._checked or (isinstance(known, list) and known == self._checked)
-        if not is_known or self._snapshots is None or not self._snapshots.fit(tensors):
+        is_unchanged = is_known and self._snapshots is not None and self._snapshots.fit(tensors)
+        if not is_unchanged:
             self._checked = []
             self._follow(tensors)
             self._checked = known
 
     def push(self, step: int, tensors: Sequence[torch.Tensor], enclosure: Enclosure | None, may_wait: bool) -> None:
-        """Hands over tensors as they are. They may change at once.
+        """Starts pushing the tensors' current values. Unless `may_wait` is set, they may be modified right away.
 
-        may_wait: whoever changes a weight that is no buffer calls fence() before. This is only relied on if on_step()
-        has been called since the last push. BusyError: the daemon has stalled.
+        `may_wait` promises that fence() is called before any parameter changes. The promise is relied on only if
+        on_step() was called since the last push. Raises BusyError if the daemon has stalled.
         """
         with self._stages.lock:
             if may_wait != self._may_wait:
@@ -137,7 +148,7 @@ class DevicePusher:
                 copy = self._copy_free(stage)
                 if copy is None:
                     self._stages.omit(step)
-                    return  # the next snapshot stands for this one too
+                    return  # The next snapshot is weighted to cover this step too.
                 assert self._snapshots is not None
                 may_wait, self._has_seen_step = may_wait and self._has_seen_step, False
                 self._latest = snapshot = self._snapshots.prepare(tensors)
@@ -150,7 +161,7 @@ class DevicePusher:
                     self._begin(number)
             except BaseException:
                 if self._begun == number:
-                    self._has_broken_off = True  # after Ctrl-C nobody knows whether the library has got the push
+                    self._has_broken_off = True  # After Ctrl-C it is unknown whether libemad received the push.
                 else:
                     self.memory.undo_take(stage)
                 raise
@@ -161,18 +172,19 @@ class DevicePusher:
         return [] if self._snapshots is None else self._snapshots.read_later
 
     def fence(self) -> None:
-        """From now on the weights that were handed over may change: the device itself waits for the copy."""
-        with self._stages.lock:  # another thread's fence_all() must not find a snapshot that push() has not started yet
+        """Makes the GPU wait for the latest copy, so that the weights may be modified."""
+        # Lock so that fence_all() in another thread cannot see a snapshot that push() has not started yet.
+        with self._stages.lock:
             if self._latest is not None:
                 self._latest.fence()
                 self._latest = None
 
     def on_step(self) -> None:
-        """Called when the optimizer changes the weights, but not when a graph repeats a step that was recorded."""
+        """Called on each optimizer step. Replaying a step from a CUDA graph does not call it."""
         self._has_seen_step = self._snapshots is not None and not self._snapshots.are_recorded()
 
     def take_outcome(self) -> Outcome | None:
-        """What has become of the latest push that has ended; None: the caller knows that already."""
+        """Returns the outcome of the latest finished push, or None if that was already reported."""
         ended = self._filling.ended
         failure, self._failure = self._failure, None
         try:
@@ -180,7 +192,7 @@ class DevicePusher:
         except Error as error:
             failure = failure or self._known(error)
         if failure is not None:
-            self._reported = self._begun  # one of them has failed, and nothing says which
+            self._reported = self._begun  # A push failed, but it is unknown which, so treat all as reported.
         elif ended <= self._reported:
             return None
         else:
@@ -188,13 +200,13 @@ class DevicePusher:
         return Outcome(failure, self._trainer.restart_count)
 
     def take_cost(self) -> Cost:
-        """How long pushes have kept the device idle since the last call."""
+        """Returns how long pushes have kept the GPU idle since the last call."""
         total = self._cost.plus(Cost(queue=self._filling.next_seconds, copy=self._filling.fence_seconds))
         cost, self._cost_taken = Cost(*map(operator.sub, total, self._cost_taken)), total
         return cost
 
     def drain(self, timeout: float | None = None) -> None:
-        """Waits until the daemon has been told of everything, or does not answer."""
+        """Waits until all pushes have been sent to the daemon, or the daemon has failed to respond."""
         deadline = None if timeout is None else time.monotonic() + timeout
         while self._stages.settle(SLICE_SECONDS) == _abi.EMAD_ETIMEOUT:
             if deadline is not None and time.monotonic() >= deadline:
@@ -202,7 +214,10 @@ class DevicePusher:
         self._abandon()
 
     def close(self) -> None:
-        """Waits for what is under way, and frees device memory and pinned memory. At the end of the program Ctrl-C gives up what is not copied yet."""
+        """Waits for pushes in flight, then frees the GPU buffers and pinned memory.
+
+        If the program is exiting, Ctrl-C abandons the snapshots that are not copied yet.
+        """
         if os.getpid() != self._process:
             return
         try:
@@ -211,14 +226,12 @@ class DevicePusher:
             if program_ends():
                 self._filling.is_given_up = True
             else:
-                atexit.register(self.close)  # the copy goes on until then
+                atexit.register(self.close)  # The copy continues, so try again at exit.
             raise
         while self._watch:
             self._watch.pop()()
-        for push in [
-            *self._filling.pushes.values(),
-            self._filling.latest,
-        ]:  # a daemon that does not answer holds them up
+        # These pushes may still be pending if the daemon does not respond.
+        for push in [*self._filling.pushes.values(), self._filling.latest]:
             if push is not None:
                 push.snapshot.synchronize()
         self._snapshots, self._latest, self._checked = None, None, []
@@ -227,8 +240,9 @@ class DevicePusher:
         self.memory.close()
 
     def _abandon(self) -> None:
-        """Frees the stages of pushes that an exception or Ctrl-C has stopped before the library got them."""
-        if self._has_broken_off and self._stages.settle(0) == 0:  # then its thread has taken all pushes that it got
+        """Releases the staging buffers of pushes that an exception or Ctrl-C stopped before libemad received them."""
+        # Once libemad is idle, any push left in the dict is one that it never received.
+        if self._has_broken_off and self._stages.settle(0) == 0:
             while self._filling.pushes:
                 _, push = self._filling.pushes.popitem()
                 push.snapshot.synchronize()
@@ -237,37 +251,42 @@ class DevicePusher:
             self._has_broken_off = False
 
     def _begin(self, number: int) -> None:
-        """Leaves the push to the library's thread."""
+        """Hands the push over to libemad's background thread."""
         push = self._filling.pushes[number]
         earlier = self._stages.push(push.step, push.copy.stages, push.copy.stage, self._filling.callback, number)
         self._failure = self._known(earlier) or self._failure
 
     def _known(self, failure: Error | None) -> Exception | None:
-        """If the thread has left out a snapshot, its own reason in the place of the library's."""
+        """Replaces libemad's generic RefusedError by the actual reason why the snapshot was dropped, if known."""
         if isinstance(failure, RefusedError) and self._filling.failure is not None:
             known, self._filling.failure = self._filling.failure, None
             return known
         return failure
 
     def _follow(self, tensors: Sequence[torch.Tensor]) -> None:
-        """Goes on with other tensors: sharded models make new ones each time, and the model may have been moved."""
+        """Validates new tensors, and reallocates the GPU buffers if needed.
+
+        Sharded models create new tensors in each step, and a model may have been moved or converted.
+        """
         sources = self._trainer.sources
         for source, dtype, tensor in zip(sources, self._dtypes, tensors):
             found = getattr(tensor, "dtype", None)
-            # The copy converts, so that model.half() needs no converted weights on the device.
+            # The copy itself converts between float dtypes, so model.half() needs no extra weights on the GPU.
             converts = isinstance(found, torch.dtype) and found.is_floating_point and dtype.is_floating_point
-            if (found is not dtype and not converts) or tensor.shape != source.shape:
+            has_wrong_dtype = found is not dtype and not converts
+            if has_wrong_dtype or tensor.shape != source.shape:
                 source.check(tensor)
         before = self._snapshots
         devices = [tensor.device for tensor in tensors]
-        if (
+        can_reuse_buffers = (
             before is not None
             and (before.is_fenced, before.devices) == (self._may_wait, devices)
             and before.fit(tensors)
-        ):
+        )
+        if can_reuse_buffers:
             return
         self.fence()
-        before = self._snapshots = None  # its buffers make room for the new ones
+        before = self._snapshots = None  # Free the old GPU buffers before allocating new ones.
         self._snapshots = Snapshots(
             sources, tensors, self._layout, self._buffers, self._device_buffer, is_fenced=self._may_wait
         )
@@ -277,12 +296,12 @@ class DevicePusher:
 
     @property
     def addresses(self) -> Collection[int]:
-        """Of the weights that must not change before fence()."""
+        """The addresses of the weights that must not change before fence()."""
         latest = self._latest
         return () if latest is None else latest.addresses
 
     def _copy_free(self, stage: c_uint32) -> HostCopy | None:
-        """A stage to copy to; None: there is none, and the policy is to skip."""
+        """Acquires a staging buffer, waiting if necessary. Returns None if none is free and the policy is "skip"."""
         self._stages.loan.recall()
         self._abandon()
         copy, idle = self.memory.take(0, stage), 0.0
@@ -294,7 +313,10 @@ class DevicePusher:
         return copy
 
     def _await_stage(self, stage: c_uint32) -> tuple[HostCopy | None, float]:
-        """Waits for a stage. Also returns for how long the device was idle meanwhile: until then waiting costs the step nothing."""
+        """Waits for a staging buffer.
+
+        Also returns the GPU's idle time, the only part of the wait that slows training.
+        """
         training, idle = current_stream(self._device), 0.0
         idle_max = min(_IDLE_SECONDS_MAX + self._layout.byte_count / _BYTES_PER_SECOND_MIN, self._timeout / 2)
         before, is_asked = time.monotonic(), False
@@ -310,8 +332,10 @@ class DevicePusher:
                 return copy, idle
             if idle > idle_max:
                 self._stalls = _STALLS_MAX
-            may_ask = self._stalls >= _STALLS_MAX  # asking makes the daemon allocate a second stage
-            if may_ask and (code == 0 or not is_asked):
+            # Calling reserve() makes the daemon allocate a second staging buffer.
+            may_ask = self._stalls >= _STALLS_MAX
+            is_request_pending = is_asked and code != 0
+            if may_ask and not is_request_pending:
                 if is_asked:
                     self._stages.check()
                 self._failure, is_asked = self._known(self._stages.reserve()) or self._failure, True
@@ -320,6 +344,6 @@ class DevicePusher:
 
 
 def device_of(tensors: Iterable[Any]) -> torch.device | None:
-    """The first device of these tensors that copies by itself."""
+    """Returns the first device of these tensors that supports asynchronous copies, or None."""
     devices = {tensor.device: None for tensor in tensors if isinstance(tensor, torch.Tensor)}
     return next(filter(has_streams, devices), None)

@@ -1,10 +1,10 @@
-"""Copies the weights of one GPU into a stage, by way of a full copy on that GPU.
+"""Copies the weights of one GPU into a staging buffer, through a full copy on that GPU.
 
     training stream   ... optimizer | gather | forward, backward, optimizer | gather ...
     copy stream                              | piece, piece, ...            | piece ...
 
-The gather copies all weights into one buffer, with one call for each dtype. After that they may change by any means, and the buffer
-goes to the host during the next step. passing.py has the other way, which needs no such buffer.
+The gather copies all weights into one GPU buffer, with one call for each dtype. After that the weights may change
+freely, and the buffer is copied to the CPU during the next step. passing.py is the alternative that needs less memory.
 """
 
 from __future__ import annotations
@@ -28,23 +28,23 @@ _log = logging.getLogger("emad")
 
 
 class CopyStream:
-    """A stream whose copies to the host let other streams' copies, such as that of loss.item(), go between them."""
+    """A stream that copies to the CPU in pieces, so that other copies, such as loss.item(), can run in between."""
 
     def __init__(self, device: torch.device, byte_count: int):
-        """byte_count: of all that an update copies from the device."""
+        """`byte_count` is the total size that one update copies from the device."""
         self.stream = copy_stream(device)
         if device.type == "cuda" and os.environ.get("CUDA_DEVICE_MAX_CONNECTIONS", "").strip() == "1":
             _log_one_queue()
         self.piece_bytes = piece_bytes_for(byte_count)
         self._counter = device_bytes(device, 1)
-        self._run_bytes = 0  # copied since the stream's last kernel
+        self._run_bytes = 0  # The bytes copied since the stream's last kernel.
 
     def download(self, target: torch.Tensor, value: torch.Tensor, launches: Launches) -> None:
-        """Starts a copy to the host. The stream must be the current one."""
+        """Starts a copy to the CPU. This stream must be the current one."""
         for there, here in in_pieces(target, value, self.piece_bytes if is_plain(value, target.dtype) else None):
             byte_count = there.numel() * there.element_size()
-            # A GPU has one copy engine for each direction. It ignores priorities, and stays with a stream until that runs a kernel:
-            # https://github.com/meta-pytorch/torchrec/pull/4315
+            # A GPU has one copy engine per direction. It ignores priorities, and serves one stream until that stream
+            # runs a kernel. So launch a tiny kernel between pieces: https://github.com/meta-pytorch/torchrec/pull/4315
             if self._run_bytes + byte_count > self.piece_bytes:
                 self._counter.add_(1)
                 self.on_kernel()
@@ -53,14 +53,16 @@ class CopyStream:
             launches.add(1)
 
     def on_kernel(self) -> None:
-        """The stream runs a kernel, or waits for one, before its next copy."""
+        """Records that the stream runs or waits for a kernel before its next copy, which frees the copy engine."""
         self._run_bytes = 0
 
 
 @functools.cache
 def _log_one_queue() -> None:
-    """With one work queue a GPU starts the kernels of all streams in the order of their launch (CUDA Programming Guide,
-    "CUDA Environment Variables"). So the forward pass waits for the kernels between the pieces, and they for the copy.
+    """Warns once that CUDA_DEVICE_MAX_CONNECTIONS=1 keeps the copy from overlapping with training.
+
+    With one work queue, a GPU starts the kernels of all streams in launch order (CUDA Programming Guide, "CUDA
+    Environment Variables"). The forward pass then waits for the kernels between the pieces, which wait for the copy.
     """
     _log.warning(
         "with CUDA_DEVICE_MAX_CONNECTIONS=1 all streams share one work queue, so the step after an update may wait for "
@@ -69,12 +71,12 @@ def _log_one_queue() -> None:
 
 
 def is_plain(tensor: torch.Tensor, dtype: torch.dtype) -> bool:
-    """Whether PyTorch copies a tensor to the host in this dtype without a temporary one on the device."""
+    """Returns whether PyTorch can copy a tensor to the CPU as `dtype` without a temporary GPU tensor."""
     return tensor.dtype == dtype and tensor.is_contiguous()
 
 
 class Gather:
-    """Some tensors, copied into device memory one after the other, in the order of a stage."""
+    """Packs some tensors into one GPU buffer, in the order that they have in the staging buffer."""
 
     def __init__(
         self,
@@ -85,11 +87,12 @@ class Gather:
         tensors: Sequence[torch.Tensor],
     ):
         self.views: dict[int, torch.Tensor] = {}
-        """Where each tensor is in the buffer, by its index."""
+        """Maps each tensor's index to its view in the GPU buffer."""
         self._buffer = buffer
-        self._ranges: list[list[int]] = []  # of neighbours in the stage: offset there, offset here, bytes
+        # Each contiguous range to download is [offset in the staging buffer, offset in the GPU buffer, byte count].
+        self._ranges: list[list[int]] = []
         groups: dict[tuple[str, torch.dtype, bool], list[int]] = {}
-        end = 0  # the widest elements come first in a stage, so that all are aligned here too
+        end = 0  # The staging buffer has the widest dtypes first, so packing without gaps keeps every tensor aligned.
         for index in indices:
             source, offset = sources[index], layout.offsets[index]
             if self._ranges and sum(self._ranges[-1][::2]) == offset:
@@ -98,7 +101,8 @@ class Gather:
                 self._ranges.append([offset, end, source.bytes])
             self.views[index] = view_in(buffer, end, source)
             end += source.bytes
-            # One channels_last tensor, or one of another dtype, would make PyTorch launch a kernel for each tensor of its group.
+            # Group by dtype and contiguity. A single mismatch, such as a channels_last tensor, would make
+            # _foreach_copy_ launch one kernel for each tensor of the group.
             groups.setdefault((source.dtype, tensors[index].dtype, tensors[index].is_contiguous()), []).append(index)
         self._groups = [(_picker(members), [self.views[index] for index in members]) for members in groups.values()]
         self._kernel_count = sum(
@@ -111,17 +115,17 @@ class Gather:
         launches.add(self._kernel_count)
 
     def download(self, stream: CopyStream, host: torch.Tensor, launches: Launches) -> None:
-        """Call it after gather()."""
+        """Starts copying the GPU buffer to `host`. Call it after gather()."""
         stream.on_kernel()
         for there, here, length in self._ranges:
             stream.download(host[there : there + length], self._buffer[here : here + length], launches)
 
 
 class Gathered:
-    """The tensors of a device that has a buffer for all of them."""
+    """Copies the tensors of one device through a GPU buffer that holds all of them."""
 
     read_later: Sequence[int] = ()
-    """Indices of the tensors that are still read when take() has returned."""
+    """This is empty, because no tensor is read after take() returns."""
 
     def __init__(
         self,
@@ -137,7 +141,7 @@ class Gathered:
         self._all = Gather(buffer, sources, indices, layout, tensors)
 
     def take(self, tensors: Sequence[torch.Tensor], host: torch.Tensor, launches: Launches) -> Any:
-        """Starts a copy of the tensors as they are. Returns the event after it."""
+        """Starts copying the tensors to `host`, and returns an event that marks the end of the copy."""
         self._all.gather(tensors, launches)
         self.copies.stream.wait_event(current_stream(self.device).record_event())
         with using(self.copies.stream):
@@ -146,5 +150,5 @@ class Gathered:
 
 
 def _picker(indices: Sequence[int]) -> Callable[[Sequence[Any]], Sequence[Any]]:
-    """A function that picks the members with these indices from a sequence."""
+    """Returns a function that selects the items with these indices from a sequence."""
     return itemgetter(*indices) if len(indices) > 1 else lambda members: [members[index] for index in indices]

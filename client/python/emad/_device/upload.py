@@ -1,4 +1,4 @@
-"""From the host to tensors on accelerators: many of them by one copy out of page-locked memory."""
+"""Copies many CPU tensors to GPU tensors in batches, each with one transfer from pinned memory."""
 
 from __future__ import annotations
 
@@ -21,17 +21,21 @@ _ALIGNMENT = 16
 
 
 def fill(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
-    """Copies to each tensor the value beside it, which may be of another dtype. The values are read when it returns."""
+    """Copies the value of each (tensor, value) pair into the tensor, converting the dtype if needed.
+
+    The values may be modified or freed as soon as this returns.
+    """
     by_device: dict[torch.device, list[tuple[torch.Tensor, torch.Tensor]]] = {}
     is_synchronized = False
     with torch.no_grad():
         for target, value in pairs:
             target, value = _shards(target, value)
             if not is_synchronized and _is_pinned(target):
-                synchronize()  # uploads of its present values may still be queued, as with FSDP2's CPU offload
+                synchronize()  # Transfers from this pinned tensor may still be queued, as with FSDP2's CPU offload.
                 is_synchronized = True
             is_upload = not target.is_cpu and value.is_cpu and has_streams(target.device)
-            if is_upload and value.numel() and not hasattr(target, "to_local"):
+            can_batch = is_upload and value.numel() and not hasattr(target, "to_local")
+            if can_batch:
                 by_device.setdefault(target.device, []).extend(pieces.in_pieces(target, value.expand(target.shape)))
             else:
                 target.copy_(value)
@@ -44,13 +48,13 @@ def _is_pinned(tensor: torch.Tensor) -> bool:
 
 
 def _shards(target: Any, value: Any) -> tuple[torch.Tensor, torch.Tensor]:
-    """Of two DTensors that are sharded alike, what this rank has. Other tensors stay as they are."""
+    """Returns the local shards of two DTensors with the same placements. Other tensors are returned unchanged."""
     is_alike = hasattr(target, "to_local") and hasattr(value, "to_local") and target.placements == value.placements
     return (target.to_local(), value.to_local()) if is_alike else (target, value)
 
 
 def _bytes_of(value: torch.Tensor) -> int:
-    return value.numel() * value.element_size()  # nbytes is not in PyTorch 1.13
+    return value.numel() * value.element_size()  # PyTorch 1.13 has no Tensor.nbytes.
 
 
 def _fill_device(device: torch.device, pairs: list[tuple[torch.Tensor, torch.Tensor]]) -> None:
@@ -71,7 +75,7 @@ def _fill_device(device: torch.device, pairs: list[tuple[torch.Tensor, torch.Ten
         inside[:byte_count].copy_(host[:byte_count], non_blocking=True)
         read = current_stream(device).record_event()
         _spread(members, inside, places)
-        read.synchronize()  # after the last piece, too: otherwise the next call might have to pin further memory
+        read.synchronize()  # Wait after the last batch too, or the next call might have to pin more memory.
         first = end
 
 
@@ -86,5 +90,5 @@ def _spread(pairs: list[tuple[torch.Tensor, torch.Tensor]], inside: torch.Tensor
 
 
 def _like(value: torch.Tensor, memory: torch.Tensor, place: int) -> torch.Tensor:
-    """A dense tensor of the value's kind in that memory."""
+    """Returns a view of `memory` at byte offset `place`, with the shape and dtype of `value`."""
     return memory[place : place + _bytes_of(value)].view(value.dtype).view(value.shape)

@@ -1,1 +1,1 @@
-"""What one rank holds of a sharded model, and how ranks exchange values. Nothing here needs a daemon."""
+"""Describes each rank's shards of a model, and exchanges values between ranks. No code here needs a daemon."""

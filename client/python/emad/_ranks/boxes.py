@@ -1,4 +1,4 @@
-"""Boxes: which elements of a whole tensor one process holds, for the layouts in which PyTorch spreads tensors."""
+"""Computes which elements of a full tensor a rank holds, as "boxes": rectangular slices of that tensor."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ Shape = tuple[int, ...]
 
 
 class Box(NamedTuple):
-    """A box of a whole tensor, and where the process has its values in a tensor of its own."""
+    """A rectangular slice of a full tensor, and the position of its values in this rank's local tensor."""
 
     offset: Shape
-    """Where it begins in the whole tensor."""
+    """The start of the slice in the full tensor."""
     extent: Shape
     start: Shape
-    """Where it begins in the process' own tensor."""
+    """The start of the slice in the local tensor."""
     flat_start: int | None = None
-    """The same where that one is flat: the values of the box lie one behind the other."""
+    """If the local tensor is flat, the index at which the slice starts. It then replaces `start`."""
     strides: Shape | None = None
-    """If they do not, how far apart they are in the flattened tensor."""
+    """The strides of the slice in the flat local tensor, or None if it is contiguous there."""
 
     def in_whole(self, whole: torch.Tensor) -> torch.Tensor:
         return _narrow(whole, self.offset, self.extent)
@@ -37,11 +37,12 @@ class Box(NamedTuple):
         return own[self.flat_start : self.flat_start + math.prod(self.extent)].view(self.extent)
 
     def runs(self, shape: Shape) -> Iterator[tuple[int, int]]:
-        """The elements of the whole tensor that it has, in their order: where some begin, and how many there are."""
+        """Yields (start, count) for each contiguous run that the slice covers in the flattened full tensor."""
         if not shape:
             yield 0, 1
             return
-        cut = max((d for d, count in enumerate(self.extent) if count != shape[d]), default=0)  # dense from here on
+        # The slice is contiguous from this dimension on.
+        cut = max((d for d, count in enumerate(self.extent) if count != shape[d]), default=0)
         strides = [math.prod(shape[d + 1 :]) for d in range(len(shape))]
         count = self.extent[cut] * strides[cut]
         outer = (range(begin, begin + extent) for begin, extent in zip(self.offset[:cut], self.extent[:cut]))
@@ -55,7 +56,7 @@ def whole_box(shape: Iterable[int]) -> Box:
 
 
 def is_dtensor(tensor: Any) -> bool:
-    """The class has another place in each of PyTorch's versions."""
+    """Checks for a DTensor by duck typing, because the class has moved between PyTorch versions."""
     return hasattr(tensor, "to_local")
 
 
@@ -64,7 +65,7 @@ def is_strided(tensor: Any) -> bool:
 
 
 def local_of(tensor: Any) -> torch.Tensor:
-    """What this process has of a DTensor: the memory itself, of which autograd hears nothing."""
+    """Returns a DTensor's local shard, sharing its memory but not tracked by autograd."""
     if torch.is_grad_enabled():
         with torch.no_grad():
             return local_of(tensor)
@@ -73,10 +74,10 @@ def local_of(tensor: Any) -> torch.Tensor:
 
 
 def boxes_of(tensor: Any) -> list[Box]:
-    """Those of which a DTensor's local tensor consists; several where it is sharded in strides."""
+    """Returns the slices of the full tensor that a DTensor's local shard holds. Strided sharding gives several."""
     where = tensor.device_mesh.get_coordinate()
     if where is None:
-        return []  # this process is none of the tensor's
+        return []  # This rank is not in the tensor's mesh.
     runs = [[(0, extent)] if extent else [] for extent in tensor.shape]
     for mesh_dimension in _shard_order(tensor):
         placement = tensor.placements[mesh_dimension]
@@ -98,7 +99,10 @@ def boxes_of(tensor: Any) -> list[Box]:
 
 
 def _shard_order(tensor: Any) -> list[int]:
-    """The dimensions of the mesh in the order in which they cut the tensor. Strided shards have their order in the placement."""
+    """Returns the mesh dimensions in the order in which they shard the tensor.
+
+    Strided placements encode that order themselves, so they get the default.
+    """
     default = list(range(len(tensor.placements)))
     entries = getattr(getattr(tensor, "_spec", None), "shard_order", None)
     if not entries or is_strided(tensor):
@@ -108,14 +112,17 @@ def _shard_order(tensor: Any) -> list[int]:
 
 
 def flat_boxes(shape: Sequence[int], begin: int, end: int, flat_start: int) -> list[Box]:
-    """The elements begin..end of a tensor in their order, which lie from flat_start on: 2d - 1 boxes at most."""
+    """Covers the range [begin, end) of a flattened tensor with at most 2 * ndim - 1 rectangular slices.
+
+    `flat_start` is the index of element `begin` in the flat local tensor.
+    """
     if begin >= end:
         return []
     if not shape:
         return [Box((), (), (), flat_start)]
     row = math.prod(shape[1:])
-    first, last = -(-begin // row), end // row  # the whole rows
-    if first > last:  # it ends in the row in which it begins
+    first, last = -(-begin // row), end // row  # The rows in [first, last) are covered completely.
+    if first > last:  # The range starts and ends inside the same row.
         return _in_row(shape, last, begin - last * row, end - last * row, flat_start)
     boxes = []
     if begin < first * row:
@@ -142,18 +149,18 @@ def _narrow(tensor: torch.Tensor, start: Shape, extent: Shape) -> torch.Tensor:
     return tensor
 
 
-# Along one dimension a process holds runs: (first index, count).
+# The helpers below describe a rank's indices along one dimension as a list of runs: (first index, count).
 
 
 def _chunk(count: int, parts: int, part: int) -> tuple[int, int]:
-    """Where a part begins and how long it is, as torch.chunk cuts; the last ones may be empty."""
+    """Returns the start and length of one chunk, split as by torch.chunk. The last chunks may be empty."""
     size = -(-count // parts)
     begin = min(count, size * part)
     return begin, min(size, count - begin)
 
 
 def _shard(runs: list[tuple[int, int]], groups: int, parts: int, part: int) -> list[tuple[int, int]]:
-    """What one part of each group of the runs holds."""
+    """Splits the runs into `groups` groups and each group into `parts` chunks, and returns chunk `part` of each."""
     total = sum(count for _, count in runs)
     found: list[tuple[int, int]] = []
     for group in range(groups):
@@ -177,7 +184,7 @@ def _cut(runs: list[tuple[int, int]], begin: int, count: int) -> Iterable[tuple[
 
 
 def _placed(runs: list[tuple[int, int]]) -> Iterable[tuple[int, int, int]]:
-    """With where each run begins among what is held."""
+    """Yields each run as (first index, count, offset in the local tensor)."""
     at = 0
     for first, count in runs:
         yield first, count, at

@@ -1,9 +1,9 @@
-"""Held: what this process has of each tensor of a module, however PyTorch or DeepSpeed have spread the module.
+"""Finds this rank's shard of each tensor of a module, for every supported kind of sharding.
 
-fully_shard, tensor parallel   DTensors; fully_shard puts whole tensors in their place while the module computes
-FullyShardedDataParallel       ranges of one flat parameter for each wrapped module
-ZeRO-3                         parameters without elements, and beside each a range of its flattened values
-Megatron                       plain tensors, whose places in the whole model placement.py finds
+- fully_shard and tensor parallelism use DTensors. fully_shard swaps in unsharded tensors while a module computes.
+- FullyShardedDataParallel keeps a range of one flat parameter for each wrapped module.
+- DeepSpeed ZeRO-3 has empty parameters, each with a range of its flattened values in `ds_tensor`.
+- Megatron has plain tensors. placement.py finds their positions in the full model.
 """
 
 from __future__ import annotations
@@ -39,23 +39,23 @@ from .placement import Padded, Placed, Placement, is_placeable, placement_of
 
 
 class Held(NamedTuple):
-    """What this process has of one tensor."""
+    """Describes this rank's shard of one tensor."""
 
     name: str
-    """As in the module's state_dict."""
+    """The tensor's key in the module's state_dict."""
     shape: Shape
-    """Of the whole tensor."""
+    """The shape of the full tensor."""
     dtype: torch.dtype
     is_buffer: bool
     boxes: list[Box]
     own: Callable[[], torch.Tensor]
-    """The tensor in which this process has its boxes, where that is now."""
+    """Returns the current local tensor, which holds the values of `boxes`."""
     kind: Any = None
-    """The DTensor, if it is one."""
+    """The DTensor, or None for other tensors."""
     is_complex: bool = False
-    """It is read as pairs of real numbers."""
+    """Whether the tensor is complex, and so is read as pairs of real numbers."""
     placed: Sequence[Placed] = ()
-    """Megatron's: the module has a plain tensor, which `shape` and `boxes` describe, and these are its parts."""
+    """For Megatron, the positions of the local tensor in the full model. `shape` and `boxes` are then local."""
 
     @property
     def is_whole(self) -> bool:
@@ -63,20 +63,20 @@ class Held(NamedTuple):
 
     @property
     def is_flat(self) -> bool:
-        """Whether this process has a range of a flat parameter."""
+        """Whether this rank holds a range of a flat parameter."""
         return self.kind is None and not self.is_whole
 
     def parts(self, name: str) -> list[Placed]:
-        """The boxes, each with the whole tensor that it is of. name: the canonical one of this tensor."""
+        """Returns the shard's slices with the full tensor that each belongs to. `name` is the canonical name."""
         return list(self.placed) or [Placed(name, self.shape, box) for box in self.boxes]
 
     def keys(self, name: str) -> list[str]:
-        """The names of those whole tensors."""
+        """Returns the names of the full tensors that this shard has slices of."""
         return list(dict.fromkeys(part.key for part in self.placed)) or [name]
 
 
 def held_of(places: Places, placement: Placement | None = None) -> dict[str, Held]:
-    """What this process has of each tensor, by canonical names. TypeError: PyTorch has spread one in an unknown way."""
+    """Returns this rank's shard of each tensor, by canonical name. Raises TypeError for unsupported sharding."""
     reshard(places.module)
     flat, flat_parameters = _flat(places.module)
     found = {}
@@ -90,7 +90,10 @@ def held_of(places: Places, placement: Placement | None = None) -> dict[str, Hel
 
 
 def held_for(module: torch.nn.Module, names: Collection[str]) -> dict[str, Held]:
-    """As held_of(), for reading an EMA with these tensors. One of a Megatron model is of the whole, or of one shard."""
+    """Like held_of(), for loading an EMA that has the tensors `names`.
+
+    The EMA of a Megatron model may cover the full model or only this rank's shard. The names show which.
+    """
     module = unwrap(module)
     placement = _placement_if_known(module)
     is_whole = all(part.key in names for parts in placement.values() for part in parts)
@@ -98,7 +101,7 @@ def held_for(module: torch.nn.Module, names: Collection[str]) -> dict[str, Held]
 
 
 def by_key(held: Mapping[str, Held]) -> dict[str, list[tuple[str, Placed]]]:
-    """What this process has of each whole tensor: the boxes, each with the canonical name of the tensor that has it."""
+    """Groups this rank's slices by the name of their full tensor. Each comes with the name of its local tensor."""
     found: dict[str, list[tuple[str, Placed]]] = {key: [] for name, one in held.items() for key in one.keys(name)}
     for name, one in held.items():
         for part in one.parts(name):
@@ -111,7 +114,7 @@ def _placement_if_known(module: torch.nn.Module) -> Placement:
         return {}
     try:
         return placement_of(module)
-    except Exception:  # noqa: BLE001  # such a model can only have had an EMA of each shard
+    except Exception:  # noqa: BLE001  # If the placement is unknown, the model's EMA can only be a per-rank one.
         return {}
 
 
@@ -122,7 +125,7 @@ def _with_parts(held: Held, parts: Sequence[Placed]) -> Held:
 
 
 def is_spread(module: torch.nn.Module) -> bool:
-    """Whether no process holds all of it."""
+    """Returns whether a module is sharded with DTensors, ZeRO-3 or FSDP1. It reshards the module first."""
     reshard(module)
     tensors = itertools.chain(parameters_in(module), buffers_in(module))
     return any(is_dtensor(tensor) or hasattr(tensor, "ds_tensor") for tensor in tensors) or any(
@@ -131,34 +134,33 @@ def is_spread(module: torch.nn.Module) -> bool:
 
 
 def reshard(module: torch.nn.Module) -> None:
-    """Drops whole tensors that were put together for a forward pass: the next one reads what the processes hold."""
+    """Frees parameters that were all-gathered for a forward pass, so that the next pass reads the shards again."""
     for child in layers_in(module):
         if any(kind.__name__ == "FSDPModule" for kind in type(child).__mro__):
             child.reshard()
         handle = _handle_of(child)
-        own = (
-            None if handle is None else getattr(handle.flat_param, "_local_shard", None)
-        )  # None before the first forward pass
-        if (
-            own is not None and own.data_ptr() == handle.flat_param.data_ptr()
-        ):  # else it is whole for the caller: summon_full_params()
+        # `_local_shard` does not exist before the first forward pass.
+        own = None if handle is None else getattr(handle.flat_param, "_local_shard", None)
+        # If the addresses differ, the caller has unsharded the parameter on purpose with summon_full_params().
+        if own is not None and own.data_ptr() == handle.flat_param.data_ptr():
             handle.reshard(True)
     for parameter in parameters_in(module):
         if getattr(getattr(parameter, "ds_status", None), "name", "") == "AVAILABLE":
-            parameter.partition()  # type: ignore[operator]  # ZeRO-3's
+            parameter.partition()  # type: ignore[operator]  # This is ZeRO-3's way to reshard.
 
 
 def elements_of(module: torch.nn.Module, shape_in_ema: Callable[[str], Shape | None]) -> list[tuple[str, int, int]]:
-    """What this process holds of a module: of each tensor where values begin, in its order, and how many there are.
+    """Returns (tensor name, start, count) for each run of flattened elements that this rank holds of a module.
 
-    shape_in_ema: is asked about tensors that the EMA may have with another padding.
+    `shape_in_ema` is called for padded tensors, because the EMA may store them with a different padding.
     """
     module = unwrap(module)
     held = held_of(Places(module), _placement_if_known(module))
     found: list[tuple[str, int, int]] = []
     for part in (part for name, one in held.items() for part in one.parts(name)):
         key, shape, box = part
-        if isinstance(part, Padded) and (stored := shape_in_ema(key)) and len(stored) == len(shape):
+        stored = shape_in_ema(key) if isinstance(part, Padded) else None
+        if stored and len(stored) == len(shape):
             extent = tuple(map(min, box.extent, map(operator.sub, stored, box.offset)))
             if min(extent) <= 0:
                 continue
@@ -184,7 +186,7 @@ def _held(place: Place) -> Held:
 
 
 class _Local:
-    """Finds the local tensor of a DTensor, also after another one has taken its place in the module."""
+    """Returns the local shard of a DTensor, even after the module's DTensor has been replaced by another."""
 
     def __init__(self, place: Place, tensor: Any):
         self._place = place
@@ -193,17 +195,20 @@ class _Local:
 
     def __call__(self) -> torch.Tensor:
         found = self._place.table[self._place.key]
-        # For a forward pass fully_shard puts a tensor there that is whole, or spread over fewer dimensions of the mesh.
-        if found is not self._tensor and is_dtensor(found) and found.device_mesh.ndim == self._tensor.device_mesh.ndim:
+        # Ignore the temporary tensor that fully_shard installs for a forward pass. It is unsharded, or sharded over
+        # fewer mesh dimensions.
+        is_other_dtensor = found is not self._tensor and is_dtensor(found)
+        if is_other_dtensor and found.device_mesh.ndim == self._tensor.device_mesh.ndim:
             self._tensor = found
         local = local_of(self._tensor)
-        if local.data_ptr() != self._local.data_ptr():  # else the same object, for updates look closer at new ones
+        # Keep returning the same object if possible, because an update revalidates every new tensor object.
+        if local.data_ptr() != self._local.data_ptr():
             self._local = local
         return self._local
 
 
 def _partition(place: Place, parameter: Any) -> Held:
-    """ZeRO-3 cuts the flattened tensor into equal parts, and pads the last ones."""
+    """Describes a ZeRO-3 parameter, which is flattened and split into equal shards, with padding at the end."""
     shape, count = tuple(parameter.ds_shape), parameter.ds_tensor.numel()
     rank = torch.distributed.get_rank(getattr(parameter, "ds_process_group", None))
     begin, end = (min(math.prod(shape), count * number) for number in (rank, rank + 1))
@@ -212,30 +217,29 @@ def _partition(place: Place, parameter: Any) -> Held:
     return Held(place.state_name, shape, parameter.ds_tensor.dtype, False, boxes, own)
 
 
-# FullyShardedDataParallel
+# The rest of this file supports FullyShardedDataParallel (FSDP1) through private members of PyTorch: a wrapped module's
+# `_handle`, and its flat parameter's `_param_infos`, `_shapes` and `_shared_param_infos` (the tensors in it),
+# `_shard_param_infos` (this rank's range of each) and `_local_shard` (this rank's memory).
 #
-# This reads private parts of PyTorch: a wrapped module's `_handle`, and what its flat parameter knows of itself, which is the tensors in
-# it (`_param_infos`, `_shapes`, `_shared_param_infos`), what this process has of each (`_shard_param_infos`), and where (`_local_shard`).
-#
-# The public ways, which are apply(), summon_full_params() and all kinds of state_dict(), put the whole weights together, for which all
-# processes have to call them. And none drops the weights that the outermost module keeps whole after a forward pass, as `_handle` does:
-# the next pass would compute with these, whatever has been written since.
+# The public APIs, apply(), summon_full_params() and state_dict(), gather the full weights, so all ranks must call them.
+# Also, only `_handle` can free the weights that the root module keeps unsharded after a forward pass. The next pass
+# would use those weights, and ignore anything written to the shards since.
 
 
 def is_flat_shard(parameter: torch.Tensor) -> bool:
-    """Whether a parameter is this rank's range of a flat parameter."""
+    """Returns whether a parameter is this rank's shard of an FSDP1 flat parameter."""
     whole = getattr(parameter, "_unpadded_unsharded_size", None)
     return whole is not None and parameter.numel() < whole.numel()
 
 
 def _handle_of(module: Any) -> Any:
-    """PyTorch's handle of the flat parameter of a wrapped module; None: the module has none, or it is not sharded."""
+    """Returns the flat parameter handle of an FSDP1 module, or None if it has none or is not sharded."""
     handle = getattr(module, "_handle", None) if type(module).__name__ == "FullyShardedDataParallel" else None
     return handle if handle is not None and handle.uses_sharded_strategy else None
 
 
 def _flat(module: torch.nn.Module) -> tuple[dict[str, Held], set[int]]:
-    """The tensors that lie in flat parameters, and the ids of the flat parameters."""
+    """Returns the shards of the tensors inside flat parameters, and the ids of those flat parameters."""
     found: list[Held] = []
     seen = set()
     for prefix, child in module.named_modules():

@@ -1,4 +1,4 @@
-"""Runs a sharded model's own code for saving and loading on the EMA's shards, as torchtitan's that fuses Q, K and V."""
+"""Runs a sharded model's state_dict hooks on the EMA's shards, such as torchtitan's hook that fuses Q, K and V."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ from .on_cpu import OnCpu
 
 
 def saved_by_model(module: torch.nn.Module, values: OrderedDict[str, Any]) -> Any:
-    """As as_model_saves(), for shards on the CPU."""
+    """Like as_model_saves(), for DTensors whose shards are on the CPU."""
     with _on_cpu(module):
         return as_model_saves(module, values)
 
 
 @contextlib.contextmanager
 def twin_to_load(module: torch.nn.Module, state: dict[str, Any]) -> Iterator[Any]:
-    """Yields a twin of the module with tensors of its own, and moves the state's shards to the CPU.
+    """Yields a shallow copy of the module with its own CPU tensors, and moves the shards in `state` to the CPU.
 
-    The twin's tensors are sharded as the module's are, unless the state has whole ones.
+    The copy's tensors are sharded like the module's, unless `state` has only full tensors.
     """
     found, precision = Places(module), precision_for(state)
     is_whole = not any(map(is_dtensor, state.values()))
     state.update({name: to_cpu(value) for name, value in state.items() if is_dtensor(value)})
-    made: dict[int, torch.Tensor] = {}  # tied weights are one tensor here as well
+    made: dict[int, torch.Tensor] = {}  # Tied weights stay tied in the copy.
 
     def own(place: Place) -> torch.Tensor:
         tensor = place.raw()
@@ -42,7 +42,8 @@ def twin_to_load(module: torch.nn.Module, state: dict[str, Any]) -> Iterator[Any
             if is_dtensor(value) and is_whole:
                 value = torch.empty(value.shape, dtype=dtype, device="cpu")
             else:
-                value = to_cpu(to_cpu(value), dtype, copy=True)  # converting it on the GPU would take memory there
+                # Move first and convert afterwards, to save GPU memory.
+                value = to_cpu(to_cpu(value), dtype, copy=True)
             made[id(tensor)] = value if place.is_buffer else torch.nn.Parameter(value, requires_grad=False)
         return made[id(tensor)]
 
@@ -52,7 +53,10 @@ def twin_to_load(module: torch.nn.Module, state: dict[str, Any]) -> Iterator[Any
 
 
 def _on_cpu(module: torch.nn.Module) -> contextlib.AbstractContextManager[Any]:
-    """Hooks may redistribute a DTensor, which NCCL cannot do on the CPU, or make one, which moves it to the GPU."""
+    """Returns a context in which state_dict hooks can work on CPU shards of a GPU mesh.
+
+    A hook may redistribute a DTensor, which NCCL cannot do on the CPU, or create one, which moves it to the GPU.
+    """
     tensors: Iterator[Any] = (place.raw() for place in Places(module).places)
     meshes = {one.device_mesh for one in tensors if is_dtensor(one) and one.device_mesh.device_type != "cpu"}
     if not meshes or not converting_layers(module):

@@ -1,4 +1,4 @@
-"""Meeting: where the processes of a training wait for each other, and say for whom."""
+"""Lets ranks wait for each other through the process group's store, and reports which ranks are missing."""
 
 from __future__ import annotations
 
@@ -17,20 +17,21 @@ from .._errors import TimeoutError
 from . import rendezvous
 from .patience import Patience
 
-_WORD_SECONDS = 5.0  # that a call waits in silence
-_ANSWER_SECONDS = 1.0  # that the store may take to tell who is missing: the network to it may be cut
-_LATE_SECONDS = 5.0  # that the store may take to tell that time is up
+_WORD_SECONDS = 5.0  # A wait that takes longer than this logs a warning.
+_ANSWER_SECONDS = 1.0  # The time limit for asking the store which ranks are missing. The network may be down.
+_LATE_SECONDS = 5.0  # The extra time after a deadline in which the store may still deliver its verdict.
 _PAUSE_SECONDS_MAX = 0.1
 _NAMED_MAX = 4
 
-_starts: dict[int, int] = {}  # by the first process of their group, how many averages this one has begun to make
+# Counts the EMAs that this process has started to create, keyed by the first global rank of their group.
+_starts: dict[int, int] = {}
 
 _log = logging.getLogger("emad")
 
 
 @contextlib.contextmanager
 def telling(who: str, whom: Callable[[], str]) -> Iterator[None]:
-    """If the with block takes more than a few seconds, a warning says for whom it waits."""
+    """Logs a warning that `who` is waiting for the ranks `whom()` if the with block takes more than a few seconds."""
     timer = threading.Timer(_WORD_SECONDS, _tell, [who, whom])
     timer.daemon = True
     timer.start()
@@ -45,11 +46,11 @@ def _tell(who: str, whom: Callable[[], str]) -> None:
 
 
 def _named(whom: Callable[[], str]) -> str:
-    """Who is missing, if the store tells it soon."""
+    """Returns `whom()`, the missing ranks, or a generic text if the store does not answer in time."""
     found = ["other ranks: nothing comes over the network"]
 
     def ask() -> None:
-        with contextlib.suppress(Exception):  # whoever was asked has gone
+        with contextlib.suppress(Exception):  # The process that hosts the store may have exited.
             found.append(whom())
 
     asking = threading.Thread(target=ask, daemon=True)
@@ -59,29 +60,38 @@ def _named(whom: Callable[[], str]) -> str:
 
 
 class Meeting:
-    """Each process writes into the store to which call it has come, so that the others can say who is missing."""
+    """Each rank records in the store which call it has reached, so that waiting ranks can name the missing ones."""
 
     def __init__(self, mark: str, number: int, names: Sequence[str]):
-        """mark: tells this meeting from others, and is the same in all processes. number: this process' own. names: of all processes."""
+        """Joins a meeting.
+
+        Args:
+            mark: A key prefix that is unique to this meeting and equal on all ranks.
+            number: This rank's index in `names`.
+            names: The names of all ranks, for messages.
+        """
         self._store = rendezvous.store()
         self._mark, self._number, self._names = mark, number, names
         self._counts: dict[str, int] = {}
 
     @classmethod
     def at_start(cls, group: Any) -> Meeting:
-        """Of processes that know nothing of each other yet, but all make the same averages in the same order."""
+        """Returns the meeting for creating an EMA, before any collective.
+
+        All ranks must create EMAs in the same order.
+        """
         first = 0 if group is None else torch.distributed.get_global_rank(group, 0)
         _starts[first] = count = _starts.get(first, 0) + 1
         names = [f"rank {one}" for one in range(torch.distributed.get_world_size(group))]
         return cls(f"start/{first}/{count}", torch.distributed.get_rank(group), names)
 
     def leave(self) -> None:
-        """This process is no longer there. torchrun keeps the store while it starts the processes again, and these meet under the same mark."""
+        """Clears this rank's entry. torchrun keeps the store across restarts, and the new ranks reuse the same keys."""
         self._come_to("")
 
     @contextlib.contextmanager
     def collective(self) -> Iterator[None]:
-        """The with block has a collective of PyTorch, which all processes begin. If PyTorch gives it up, RuntimeError says who was missing."""
+        """Wraps a PyTorch collective that all ranks call. If it fails, the RuntimeError names the missing ranks."""
         call = self._next("collective")
         try:
             with telling("the average", lambda: self._missing_at(call)):
@@ -95,28 +105,32 @@ class Meeting:
             ) from error
 
     def await_all(self, what: str, step: int, seconds: float, is_renewed: bool = True) -> None:
-        """Before collectives that a script may begin on some ranks alone: TimeoutError for all of these, and no hang.
+        """Waits for all ranks, and raises TimeoutError if some do not arrive.
 
-        seconds: how long a rank may be late, unless the script has given PyTorch less time for its collectives.
-        is_renewed: that time begins anew as long as a daemon makes progress for any rank.
+        Call it before collectives that a script might start on only some ranks, which would otherwise hang.
+
+        Args:
+            what: The name of the call, for messages.
+            step: The training step, which must be the same on all ranks.
+            seconds: The timeout. The timeout of init_process_group() applies if it is shorter.
+            is_renewed: Restart the timeout as long as a daemon reports progress to any rank.
         """
         if self._store is None:
             return
         call = self._next(f"{what}/{step}")
         answers: queue.SimpleQueue[bytes | RuntimeError] = queue.SimpleQueue()
-        limit: datetime.timedelta | None = getattr(
-            self._store, "timeout", None
-        )  # of init_process_group; an older PyTorch does not tell
+        # This is the timeout of init_process_group(). Older PyTorch versions do not expose it.
+        limit: datetime.timedelta | None = getattr(self._store, "timeout", None)
         seconds = seconds if limit is None else min(seconds, limit.total_seconds())
         patience = Patience(seconds, is_renewed)
 
         def ask() -> None:
             try:
                 answers.put(self._decided(call, patience))
-            except RuntimeError as error:  # the store has gone
+            except RuntimeError as error:  # The store is no longer reachable.
                 answers.put(error)
 
-        # In a thread: behind a cut network the store does not answer, and has no time limit for that.
+        # Use a thread, because store calls can block forever when the network is down.
         asking = threading.Thread(target=ask, daemon=True)
         asking.start()
         trouble = f"nothing has come from others over the network for {seconds:g} s"
@@ -135,12 +149,16 @@ class Meeting:
         )
 
     def _decided(self, call: str, patience: Patience) -> bytes:
-        """What the first rank to get here has found out, for the last one may come in this moment: "all" have come, or some are "late"."""
+        """Returns b"all" if all ranks arrived in time, and b"late" otherwise.
+
+        The first rank to finish waiting decides for all, because the last rank may arrive exactly at the deadline.
+        """
         key, began = f"emad/calls/{self._mark}/{call}", time.monotonic()
         self._come_to(call)
         count = self._store.add(key, 1)
         while count < len(self._names) and not patience.is_over():
-            time.sleep(min((time.monotonic() - began) / 8, _PAUSE_SECONDS_MAX))  # many processes may ask
+            # Back off, because many ranks may be polling.
+            time.sleep(min((time.monotonic() - began) / 8, _PAUSE_SECONDS_MAX))
             count = self._store.add(key, 0)
         decided: bytes = self._store.compare_set(f"{key}/decided", "", "all" if count == len(self._names) else "late")
         return decided
@@ -154,11 +172,10 @@ class Meeting:
             self._store.set(f"emad/latest/{self._mark}/{self._number}", call)
 
     def _missing_at(self, call: str) -> str:
-        """The processes that have not come to a call."""
+        """Returns the names of the ranks that have not reached `call`, as text for a message."""
         keys = [] if self._store is None else [f"emad/latest/{self._mark}/{rank}" for rank in range(len(self._names))]
-        latest = [
-            self._store.compare_set(key, "", "-") for key in keys
-        ]  # get() would wait for a key that nobody has written
+        # Use compare_set(), because get() would block on a key that no rank has written.
+        latest = [self._store.compare_set(key, "", "-") for key in keys]
         names = [name for name, found in zip(self._names, latest) if found.decode() != call] or ["other ranks"]
         return ", ".join(names[:_NAMED_MAX]) + (
             f" and {len(names) - _NAMED_MAX} others" if len(names) > _NAMED_MAX else ""

@@ -1,6 +1,6 @@
-"""Node boxes: of a model that lies at the daemons of several nodes, each has a box of a tensor, or several.
+"""Names and reassembles the slices ("boxes") of tensors whose EMA is split across the daemons of several nodes.
 
-A box is a tensor of its own there, and its name says where it belongs. What a node has as a whole keeps its name.
+A daemon stores each slice as a separate tensor, whose name gives its position. An unsplit tensor keeps its name.
 
     w[4:8,0:16 of 12,16]    rows 4 to 7 of w, whose shape is [12, 16]
 """
@@ -22,47 +22,47 @@ T = TypeVar("T")
 _BYTES_AT_ONCE = 64 << 20
 
 MARK = "emad.nodes"
-"""The attribute by which the parts of one average know each other: see emad.nodes in PROTOCOL.md."""
+"""The attribute that identifies the shards of one EMA on different nodes. See emad.nodes in PROTOCOL.md."""
 
 STEPS = "emad.steps"
-"""A tensor whose numbers differ at each step. It is averaged like all others, so its average shows which steps went into a part."""
+"""The name of a probe tensor with different values at each step. Its EMA shows which steps a shard has averaged."""
 
 STEPS_SHAPE = (16,)
 
 UNFINISHED = "emad.unfinished"
-"""In the metadata of a version that is still being taken over from daemons with another layout: some of its profiles are missing."""
+"""The metadata key of a version that is still being resharded from other daemons, and so lacks some profiles."""
 
 _NAME = re.compile(r"(?s)(.+)\[(\d+:\d+(?:,\d+:\d+)*) of (\d+(?:,\d+)*)\]")
 
 
 class LostError(ManifestError):
-    """A part of the average is at none of these daemons."""
+    """Raised when none of the daemons has some shard of the EMA."""
 
 
 class NodeBox(NamedTuple):
-    """A box of a whole tensor."""
+    """A rectangular slice of a named tensor."""
 
     tensor: str
     shape: Shape
-    """Of the whole tensor."""
+    """The shape of the full tensor."""
     offset: Shape
     extent: Shape
 
     @property
     def name(self) -> str:
-        """What the daemon calls its tensor with the box's values."""
+        """The name under which the daemon stores this slice."""
         if self.extent == self.shape:
             return self.tensor
         runs = ",".join(f"{begin}:{begin + count}" for begin, count in zip(self.offset, self.extent))
         return f"{self.tensor}[{runs} of {','.join(map(str, self.shape))}]"
 
     def has(self, offset: Shape, extent: Shape) -> bool:
-        """Whether this box has all of another box."""
+        """Returns whether this slice fully contains the given one."""
         runs = zip(offset, extent, self.offset, self.extent)
         return all(begin <= first and first + count <= begin + held for first, count, begin, held in runs)
 
     def shared_with(self, offset: Shape, extent: Shape) -> tuple[Shape, Shape] | None:
-        """Where what it has in common with another box begins in the whole tensor, and its extent; None: nothing."""
+        """Returns the offset and extent of the intersection with the given slice, or None if it is empty."""
         begin = tuple(map(max, self.offset, offset))
         end = tuple(min(a + b, c + d) for a, b, c, d in zip(self.offset, self.extent, offset, extent))
         if any(first >= last for first, last in zip(begin, end)):
@@ -71,7 +71,7 @@ class NodeBox(NamedTuple):
 
 
 def box_of(name: str, shape: Shape) -> NodeBox:
-    """What a daemon's tensor is of the whole model."""
+    """Parses the name of a daemon's tensor into the slice of the full tensor that it holds."""
     found = _NAME.fullmatch(name)
     if found:
         runs = [tuple(map(int, run.split(":"))) for run in found[2].split(",")]
@@ -83,12 +83,12 @@ def box_of(name: str, shape: Shape) -> NodeBox:
 
 
 def steps_at(step: int) -> list[float]:
-    """The values of the tensor STEPS at a step: pseudorandom, from 0 to 1, and exact in shorter dtypes, too."""
+    """Returns the values of the STEPS tensor at a step. They are pseudorandom in [0, 1), and exact in 16-bit floats."""
     return [byte / 256 for byte in hashlib.blake2b(str(step).encode(), digest_size=STEPS_SHAPE[0]).digest()]
 
 
 def joined(boxes: Sequence[tuple[Shape, Shape]]) -> list[tuple[Shape, Shape]]:
-    """One (offset, extent) for all boxes if they fill it without a gap, or else the boxes as they are. Boxes must not overlap."""
+    """Merges disjoint (offset, extent) slices into one if they form a rectangle. Otherwise returns them unchanged."""
     if len(boxes) < 2:
         return list(boxes)
     begin = tuple(map(min, *(offset for offset, _ in boxes)))
@@ -98,16 +98,16 @@ def joined(boxes: Sequence[tuple[Shape, Shape]]) -> list[tuple[Shape, Shape]]:
     return [(begin, extent)] if is_filled else list(boxes)
 
 
-@functools.lru_cache(maxsize=1024)  # the layers of a model are alike
+@functools.lru_cache(maxsize=1024)  # Caching pays off because the layers of a model have the same shapes.
 def gap_in(shape: Shape, boxes: tuple[tuple[Shape, Shape], ...]) -> tuple[Shape, Shape] | None:
-    """The first box of a tensor that none of the boxes has; None: together they have all of it."""
+    """Returns the first slice of a tensor that `boxes` do not cover, or None if they cover all of it."""
     if 0 in shape or (((0,) * len(shape)), shape) in boxes:
         return None
     return next(_gaps(shape, boxes), None)
 
 
 def _gaps(shape: Shape, boxes: Sequence[tuple[Shape, Shape]]) -> Iterator[tuple[Shape, Shape]]:
-    """Cuts the first dimension wherever a box begins or ends, and looks at what lies behind each piece."""
+    """Yields the uncovered slices, by splitting dimension 0 at every box boundary and recursing into each interval."""
     if not boxes:
         yield (0,) * len(shape), shape
         return
@@ -127,11 +127,11 @@ def _gaps(shape: Shape, boxes: Sequence[tuple[Shape, Shape]]) -> Iterator[tuple[
 
 
 Parts = Sequence[tuple[NodeBox, Any]]
-"""What there is of a tensor: boxes, and the values of each."""
+"""The available slices of one tensor, as (slice, values) pairs."""
 
 
 def parts_of(state: Mapping[str, Any]) -> dict[str, list[tuple[NodeBox, Any]]]:
-    """A daemon's tensors by the names that they have in the whole model."""
+    """Groups a daemon's tensors by the name of the full tensor that each is a slice of."""
     found: dict[str, list[tuple[NodeBox, Any]]] = {}
     for name, values in state.items():
         box = box_of(name, tuple(values.shape))
@@ -140,7 +140,7 @@ def parts_of(state: Mapping[str, Any]) -> dict[str, list[tuple[NodeBox, Any]]]:
 
 
 def values_in(offset: Shape, extent: Shape, parts: Parts) -> Iterator[tuple[Any, Any]]:
-    """Of a box of the whole tensor: where in it which values of the parts belong."""
+    """Yields (index, values) for each of `parts` that overlaps the given slice. The index is relative to that slice."""
     for box, values in parts:
         shared = box.shared_with(offset, extent)
         if shared:
@@ -148,19 +148,19 @@ def values_in(offset: Shape, extent: Shape, parts: Parts) -> Iterator[tuple[Any,
 
 
 def put_together(target: Any, parts: Parts, offset: Shape = ()) -> Any:
-    """Fills an array or a tensor with what the parts have of it. offset: where it begins in the whole tensor, if that is not the start."""
+    """Copies the overlapping values of `parts` into `target`, a tensor or array at `offset` in the full tensor."""
     for place, values in values_in(offset or (0,) * target.ndim, tuple(target.shape), parts):
         target[place] = values
     return target
 
 
 def cut(offset: Shape, extent: Shape, parts: Parts) -> Any:
-    """A box of the whole tensor, as a tensor of its own."""
+    """Assembles the given slice of the full tensor from `parts`, as a new tensor."""
     return put_together(parts[0][1].new_empty(extent), parts, offset)
 
 
 def batches(tensors: Iterable[T], bytes_of: Callable[[T], int]) -> Iterator[list[T]]:
-    """A few tensors at a time, so that processes need little memory to exchange them."""
+    """Yields batches of about 64 MiB of tensors, so that ranks need little memory to exchange them."""
     batch: list[T] = []
     byte_count = 0
     for tensor in tensors:
@@ -174,5 +174,5 @@ def batches(tensors: Iterable[T], bytes_of: Callable[[T], int]) -> Iterator[list
 
 
 def within(box: tuple[Shape, Shape], outer: Shape) -> tuple[slice, ...]:
-    """The place of a box in a tensor that begins at `outer`."""
+    """Returns the index that selects `box` in a local tensor which starts at offset `outer` of the full tensor."""
     return tuple(slice(begin - at, begin - at + count) for begin, count, at in zip(*box, outer))

@@ -1,7 +1,7 @@
-"""OnCpu: runs code that was written for DTensors on a GPU with shards in host memory.
+"""Runs code that was written for GPU DTensors on shards in CPU memory.
 
-The DTensors keep their mesh and its process groups. If those take no tensors of the CPU, as NCCL's, the operands of a
-collective are on the GPU only while it runs.
+The DTensors keep their mesh and its process groups. If those do not accept CPU tensors, as with NCCL, the operands of a
+collective are moved to the GPU only while it runs.
 """
 
 from __future__ import annotations
@@ -18,16 +18,17 @@ from .boxes import is_dtensor
 
 
 class OnCpu(TorchDispatchMode):
-    """In the with block, what this thread would put on the device is put on the CPU."""
+    """A dispatch mode that creates tensors on the CPU wherever this thread would create them on the GPU."""
 
     def __init__(self, device: str, takes_cpu: bool) -> None:
-        """device: the type of the mesh's. takes_cpu: its groups communicate on the CPU too."""
+        """`device` is the mesh's device type. `takes_cpu` says whether its process groups accept CPU tensors."""
         super().__init__()  # type: ignore[no-untyped-call]
         self._device, self._takes_cpu = device, takes_cpu
 
     def __torch_dispatch__(self, operator: Any, types: Any, arguments: Any = (), options: Any = None) -> Any:
         if any(map(is_dtensor, types)):
-            return NotImplemented  # the DTensor then calls operators on its shard, and collectives, which come here
+            # Let DTensor dispatch first. Its local operators and collectives then come back to this mode.
+            return NotImplemented
         options = dict(options or {})
         if _is_collective(operator, arguments) and not self._takes_cpu:
             if operator.name() == "_c10d_functional::all_gather_into_tensor":
@@ -37,13 +38,14 @@ class OnCpu(TorchDispatchMode):
             options["device"] = torch.device("cpu")
         tensors = _leaves(arguments, torch.Tensor)
         is_in_place = operator.overloadpacket.__name__.endswith("_")
-        if any(one.is_cpu for one in tensors) and (not is_in_place or tensors[0].is_cpu):
-            # A hook may combine a shard with another tensor of its layer, such as an index.
+        runs_on_cpu = any(one.is_cpu for one in tensors) and (not is_in_place or tensors[0].is_cpu)
+        if runs_on_cpu:
+            # A hook may combine a CPU shard with a GPU tensor of its layer, such as an index.
             arguments = _map(lambda one: one.cpu() if one.device.type == self._device else one, arguments)
         return operator(*arguments, **options)
 
     def _gather(self, operator: Any, shard: torch.Tensor, rank_count: int, group: Any) -> torch.Tensor:
-        """An all-gather in pieces, because a whole tensor may be large."""
+        """Runs an all-gather in pieces, to limit its use of GPU memory."""
         own, whole = shard.reshape(-1), shard.new_empty(rank_count, shard.numel())
         for index in pieces.split(own.shape, own.element_size() * (rank_count + 1)):
             piece = self._communicate(operator, (own[index], rank_count, group), {})
@@ -51,11 +53,11 @@ class OnCpu(TorchDispatchMode):
         return whole.view(rank_count * len(shard), *shard.shape[1:]) if shard.dim() else whole.view(-1)
 
     def _communicate(self, operator: Any, arguments: Any, options: dict[str, Any]) -> Any:
-        """Runs a collective on copies on the device, and waits for it."""
+        """Runs a collective on GPU copies of its arguments, waits for it, and returns the result on the CPU."""
         moved = _map(lambda one: one.to(self._device), arguments)
         result = operator(*moved, **options)
         pairs = list(zip(_leaves(moved, torch.Tensor), _leaves(arguments, torch.Tensor)))
-        if operator.namespace == "c10d":  # these write into their arguments, and return a handle
+        if operator.namespace == "c10d":  # c10d operators write into their arguments and return a work handle.
             for work in _leaves(result, torch.ScriptObject):
                 torch.distributed.Work.unbox(work).wait()
         else:
@@ -66,7 +68,7 @@ class OnCpu(TorchDispatchMode):
 
 
 def _is_collective(operator: Any, arguments: Any) -> bool:
-    """Of the operators in these namespaces, those that only wait or wrap take no group."""
+    """Returns whether an operator communicates. Collectives have non-tensor arguments such as a group; waits do not."""
     is_distributed = "c10d" in operator.namespace or operator.namespace == "_dtensor"
     return is_distributed and len(_leaves(arguments, object)) > len(_leaves(arguments, torch.Tensor))
 

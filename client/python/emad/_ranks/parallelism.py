@@ -1,7 +1,7 @@
-"""Whether what one rank of a Megatron job has stored fits a rank of this job.
+"""Checks that a state saved by one Megatron rank fits the rank that loads it.
 
-Each stage numbers its layers from 0, and each rank its experts, so equal names prove nothing. A state therefore has a
-record of where its tensors lie in the whole model.
+Each pipeline stage numbers its layers from 0, and each rank its experts, so equal names prove nothing. A state
+therefore records the position of its tensors in the full model.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from .placement import Placement
 
 
 def record_of(placement: Placement) -> str:
-    """JSON of each tensor's boxes in the whole model; "" without a placement."""
+    """Returns the position of each tensor in the full model as JSON, or "" if the placement is empty."""
     return json.dumps(_boxes(placement)) if placement else ""
 
 
 def contradiction(record: str, placement: Placement) -> str:
-    """What shows that a state with this record is of another rank or parallelism; "" if nothing does.
+    """Returns a message if `record` was saved by a different rank or parallelism, and "" otherwise.
 
-    A model that has merely gained tensors or layers is no contradiction.
+    A model that has only gained tensors or layers since then is accepted.
     """
     here, rows = _boxes(placement), json.loads(record).items()
     saved = {name: [NodeBox(key, *map(tuple, numbers)) for key, *numbers in boxes] for name, boxes in rows}
@@ -31,7 +31,8 @@ def contradiction(record: str, placement: Placement) -> str:
             return f"'{name}' is {_text(saved[name])} in the state, but {_text(here[name])} here"
     for own, others, lacking in ((here, saved, "the state"), (saved, here, "this rank")):
         shapes = {box.tensor: box.shape for boxes in others.values() for box in boxes}
-        held = {_position(box) for boxes in others.values() for box in boxes}  # tied weights have two names
+        # Compare positions and not names, because tied weights have two names.
+        held = {_position(box) for boxes in others.values() for box in boxes}
         for box in (box for name, boxes in own.items() if name not in others for box in boxes):
             if shapes.get(box.tensor) == box.shape and _position(box) not in held:
                 return f"{lacking} has other parts of '{box.tensor}', but not {box.name}"
@@ -39,7 +40,7 @@ def contradiction(record: str, placement: Placement) -> str:
 
 
 def renumbered(stored: Collection[str], here: Collection[str]) -> str:
-    """A name that shows that a rank has had another number of layers or experts; "" if none does."""
+    """Returns a tensor name that shows that the number of layers or experts has changed, or "" if there is none."""
 
     def pattern(name: str) -> str:
         return re.sub(r"\b\d+\b", "0", name)

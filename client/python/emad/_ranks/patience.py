@@ -1,7 +1,7 @@
-"""A wait for other ranks lasts as long as a daemon works for any of them.
+"""Extends the timeout of a wait for other ranks as long as a daemon is making progress for any of them.
 
-A late rank may be waiting for a daemon on another node, which loads, adapts or writes a large model. So a process that logs such
-progress also raises a counter in the store, and those that wait for it look at that counter before they give up.
+A late rank may be waiting for a daemon on another node that is loading, adapting or writing a large model. A rank that
+logs such progress also increments a counter in the store, and waiting ranks check that counter before they time out.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ class Patience:
     """The deadline of one wait for other ranks."""
 
     def __init__(self, seconds: float, is_renewed: bool = True):
-        """is_renewed: False if the user has given the seconds."""
+        """Pass `is_renewed=False` for a timeout that the user has set, which must not be extended."""
         self._seconds, self._is_renewed = seconds, is_renewed
         self._count = _add(0) if is_renewed else None
         self.deadline = time.monotonic() + seconds
 
     def renew(self) -> bool:
-        """Begins the time anew if any rank has reported progress during it, and returns whether one has."""
+        """Restarts the timeout if any rank has reported progress since the last check. Returns whether it did."""
         before, self._count = self._count, _add(0) if self._is_renewed else None
         if self._count in (None, before or 0):
             return False
@@ -37,7 +37,7 @@ class Patience:
 
 
 def _add(amount: int) -> int | None:
-    """Adds to the counter and returns it. None: there is no store, or it does not answer."""
+    """Adds to the progress counter and returns it, or None if there is no store or it does not answer."""
     return rendezvous.ask(lambda store: store.add(_KEY, amount), _ANSWER_SECONDS)
 
 

@@ -1,7 +1,7 @@
-"""Where the plain tensors of a Megatron model belong in the whole model, as its own sharded_state_dict() says.
+"""Finds where a Megatron rank's plain tensors belong in the full model, using its sharded_state_dict().
 
-Megatron's checkpoints stack the layers and the experts, and have the two halves of a gated MLP apart. So one tensor of
-a rank is one or more boxes, each of a whole tensor with a key of its own. Nothing of Megatron is imported.
+Megatron's checkpoints stack layers and experts, and store the two halves of a gated MLP separately. So one local tensor
+consists of one or more slices, each of a full tensor with its own key. This module does not import Megatron.
 """
 
 from __future__ import annotations
@@ -18,32 +18,33 @@ from .boxes import Box, Shape
 
 
 class Placed(NamedTuple):
-    """A part of one of this rank's tensors."""
+    """A slice of one of this rank's tensors, with the key of the full tensor that it belongs to."""
 
     key: str
     shape: Shape
-    """Of the whole tensor."""
+    """The shape of the full tensor."""
     box: Box
 
 
 class Padded(Placed):
-    """A part of a tensor whose padding depends on the parallelism, as the vocabulary's: `allow_shape_mismatch`."""
+    """A slice of a tensor whose padding depends on the parallelism (`allow_shape_mismatch`), such as the embedding."""
 
 
 Placement = Mapping[str, list[Placed]]
-"""By the canonical names of this rank's tensors."""
+"""Maps the canonical name of each local tensor to its slices."""
 
 
 def is_placeable(module: torch.nn.Module) -> bool:
-    """Whether the module, or each stage in it, says where its tensors belong."""
+    """Returns whether the module, or every pipeline stage in a ModuleList, has sharded_state_dict()."""
     is_list = isinstance(module, torch.nn.ModuleList) and len(module) > 0
     return hasattr(module, "sharded_state_dict") or (is_list and all(map(is_placeable, module.children())))
 
 
 def placement_of(module: Any) -> Placement:
-    """Raises TypeError unless each element of each tensor has a place."""
+    """Returns the positions of a module's tensors in the full model. Raises TypeError if any element has none."""
     stages = [module] if hasattr(module, "sharded_state_dict") else module
-    # This comes first, because a router replaces its bfloat16 expert bias by a float32 tensor when it is saved.
+    # Call this before reading tensor addresses, because an MoE router replaces its bfloat16 expert bias by a float32
+    # tensor when it is saved.
     entries = list(_entries([stage.sharded_state_dict() for stage in stages]))
     tensors = {canonical_name(place.name): place.raw().detach() for place in Places(module).places}
     by_address = {tensor.data_ptr(): tensor for tensor in tensors.values() if tensor.numel()}
@@ -61,7 +62,7 @@ def placement_of(module: Any) -> Placement:
 
 
 def _entries(state: Any) -> Iterator[Any]:
-    """The ShardedTensors and ShardedTensorFactories in nested dicts and lists."""
+    """Yields the ShardedTensors and ShardedTensorFactories in nested dicts and lists."""
     if isinstance(state, (Mapping, list, tuple)):
         for value in state.values() if isinstance(state, Mapping) else state:
             yield from _entries(value)
@@ -74,7 +75,8 @@ def _parts(entry: Any, own: torch.Tensor) -> list[Placed]:
     if all(_is_view(shard.data, own) for shard in shards):
         starts = [(shard.data.data_ptr() - own.data_ptr()) // own.element_size() for shard in shards]
         return [_placed(shard, start, shard.data.stride()) for shard, start in zip(shards, starts)]
-    # The factory copies, as that of grouped experts does. Given the elements' positions, it shows where it takes them.
+    # This factory returns copies instead of views, as for grouped experts. Run it on a tensor of element indices to see
+    # where each element goes.
     positions = torch.arange(own.numel(), device="cpu")
     offset = entry.data.storage_offset() - own.storage_offset()
     given = positions.as_strided(entry.data.shape, entry.data.stride(), offset)
@@ -89,7 +91,8 @@ def _parts(entry: Any, own: torch.Tensor) -> list[Placed]:
 
 
 def _placed(shard: Any, start: int, strides: Shape) -> Placed:
-    stacked = len(shard.global_shape) - shard.data.dim()  # the axes of layers and experts
+    # The number of leading axes along which layers and experts are stacked.
+    stacked = len(shard.global_shape) - shard.data.dim()
     extent = (1,) * stacked + tuple(shard.data.shape)
     box = Box(tuple(map(int, shard.global_offset)), extent, (), start, (0,) * stacked + tuple(strides))
     kind = Padded if getattr(shard, "allow_shape_mismatch", False) else Placed

@@ -1,4 +1,4 @@
-"""How the processes of a training reach each other: by the group in which they have found each other, and by its store."""
+"""Gives access to the default process group's store, and picks the device for collectives."""
 
 from __future__ import annotations
 
@@ -11,35 +11,38 @@ import torch
 
 
 def store() -> Any:
-    """In which they leave words for each other. None where something else has started them, as MPI does."""
+    """Returns the default process group's key-value store, or None for the MPI backend, which has none."""
     distributed = torch.distributed
     if distributed.get_backend() == distributed.Backend.MPI:
         return None
     world: Any = distributed.group.WORLD
-    if not hasattr(world, "get_group_store"):  # before PyTorch 2.9, which has no public way
+    if not hasattr(world, "get_group_store"):  # PyTorch has no public API for this before 2.9.
         return distributed.distributed_c10d._get_default_store()
     return world.get_group_store()
 
 
 def ask(question: Callable[[Any], int], seconds: float) -> int | None:
-    """Calls a function with the store. None: there is none, or it has not answered. Behind a cut network it has no time limit of its own."""
+    """Returns `question(store)`, or None if there is no store or it does not answer within `seconds`.
+
+    The call runs in a thread, because store calls can block forever when the network is down.
+    """
     answers: list[int | None] = [None]
 
     def run() -> None:
-        with contextlib.suppress(Exception):  # this process has no group, or the store has ended with rank 0
+        with contextlib.suppress(Exception):  # There may be no process group, or the store may have exited with rank 0.
             answers.append(question(store()))
 
     asking = threading.Thread(target=run, daemon=True)
-    with contextlib.suppress(RuntimeError):  # no thread starts while the interpreter ends
+    with contextlib.suppress(RuntimeError):  # Threads cannot start during interpreter shutdown.
         asking.start()
         asking.join(seconds)
     return answers[-1]
 
 
 def device(group: Any) -> str:
-    """Where a group takes what is exchanged: in main memory, if it can."""
+    """Returns the device type to use for a group's collectives, preferring the CPU."""
     distributed = torch.distributed
-    if not hasattr(distributed, "get_backend_config"):  # before PyTorch 2.1
+    if not hasattr(distributed, "get_backend_config"):  # PyTorch added this function in 2.1.
         return "cuda" if distributed.get_backend(group) == distributed.Backend.NCCL else "cpu"
     devices = [pair.partition(":")[0] for pair in distributed.get_backend_config(group).split(",")]
     return "cpu" if "cpu" in devices else devices[0]

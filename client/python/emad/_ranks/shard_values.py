@@ -1,4 +1,4 @@
-"""Averages in the place of weights that are spread over processes: each reads its own boxes of them, and nothing else."""
+"""Loads EMA weights into sharded models, each rank reading only its own slices, and gathers sharded tensors."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from .placement import Padded, Placement
 
 
 class Overwritten:
-    """Swaps values into the shards that this process holds."""
+    """Swaps values into this rank's shards."""
 
     def __init__(self, swap: Swap):
         self._swap = swap
@@ -48,7 +48,7 @@ class Overwritten:
         _fill(held, parts)
 
     def put_alike(self, held: Mapping[str, Held], given: Mapping[str, Held]) -> None:
-        """Writes another module's tensors over the weights. It must be sharded in the same way."""
+        """Swaps in the shards of another module, which must be sharded in the same way."""
         self._swap.put((one.own().detach(), given[name].own()) for name, one in held.items())
 
 
@@ -56,27 +56,27 @@ class Overwritten:
 def overwriting(
     module: torch.nn.Module, stages: HostMemory | None = None, *, on_device: bool = False
 ) -> Iterator[Overwritten]:
-    """The module gets its raw weights back when the with block ends. The arguments are those of Swap."""
+    """Yields an Overwritten, and restores the module's weights when the with block ends. See Swap for the arguments."""
     with Swap(stages, on_device=on_device) as swap:
         try:
             yield Overwritten(swap)
         finally:
-            reshard(module)  # a forward pass has gathered whole tensors of the averages, which must go
+            reshard(module)  # Free any EMA weights that a forward pass has all-gathered.
 
 
 def load(
     view: Collection[str], parts_in: Callable[[str], Parts], module: torch.nn.Module, strict: bool,
     metadata: Mapping[str, str],
 ) -> None:  # fmt: skip
-    """Copies a view's averages into the parts of the module that this process holds.
+    """Copies the EMA from a view into this rank's shards of the module.
 
-    parts_in: reads a tensor of the view. metadata: that of its image.
+    `parts_in` returns the slices of one of the view's tensors. `metadata` is the EMA's safetensors metadata.
     """
     names = {without_fabric(name): name for name in view}
     held = held_for(module, names)
     keys = by_key(held).keys()
     check_overlap(names, keys)
-    # A stage of Megatron's pipeline has only some of the whole model's tensors.
+    # A Megatron pipeline stage has only some of the model's tensors, so extra tensors in the view are not errors.
     unknown = keys - names.keys() if any(one.placed for one in held.values()) else keys ^ names.keys()
     unreadable = [canonical_name(one.name) for one in Places(unwrap(module)).left_out if is_unreadable(one.raw())]
     if strict and (surplus := unknown - keys - set(unreadable)):
@@ -106,7 +106,7 @@ def _why_dropped(name: str, held: Held, metadata: Mapping[str, str]) -> str:
 
 
 def fill_sharded(module: torch.nn.Module, state: Mapping[str, Any], placement: Placement | None = None) -> None:
-    """Copies a state's averages into the parts of the module that this process holds. Tensors that the state lacks stay."""
+    """Copies the tensors of `state` into this rank's shards of the module. Tensors that it lacks are left unchanged."""
     _fill(held_of(Places(module), placement), parts_of(state))
 
 
@@ -126,7 +126,8 @@ def _pairs(held: Held, name: str, own: Any, parts: Mapping[str, Parts]) -> Itera
         if shape != (given := parts[key][0][0].shape):
             if not isinstance(part, Padded) or len(shape) != len(given):
                 raise ManifestError(f"tensor '{held.name}' has shape {list(shape)}, but its EMA {list(given)}")
-            for axis, (begin, end) in enumerate(zip(box.offset, given)):  # Megatron fills further padding with zeros
+            # Zero any padding beyond the EMA's shape, as Megatron does.
+            for axis, (begin, end) in enumerate(zip(box.offset, given)):
                 beyond = box.in_own(own).movedim(axis, 0)[max(0, end - begin) :]
                 if beyond.numel():
                     yield beyond, torch.zeros_like(beyond, device="cpu")
@@ -135,16 +136,16 @@ def _pairs(held: Held, name: str, own: Any, parts: Mapping[str, Parts]) -> Itera
 
 
 Scattered = dict[str, list[tuple[NodeBox, torch.Tensor]]]
-"""The parts that a process has of some tensors, by their names."""
+"""This rank's slices of some tensors, keyed by tensor name."""
 
 
 def averages(
     held: Mapping[str, Held], state: Mapping[str, torch.Tensor], scattered: Collection[str] = ()
 ) -> tuple[dict[str, Any], Scattered]:
-    """Copies by the module's names: DTensors like the module's own; whole tensors are whole.
+    """Returns copies of the EMA's tensors under the module's state_dict keys, sharded like the module's tensors.
 
-    scattered: tensors that are no DTensors, and of which not all nodes have everything. None stands for them, and what this
-    process has is returned as well: rows_of() makes a tensor of what all have.
+    `scattered` names tensors that are not DTensors and are split across nodes. Their value is None, and this rank's
+    slices of them are in the second result. The caller exchanges those slices and passes them to rows_of().
     """
     found: dict[str, Any] = {}
     own: Scattered = {}
@@ -168,7 +169,7 @@ def _part(held: Held, box: Box, parts: Parts) -> tuple[NodeBox, torch.Tensor]:
 
 
 def _sharded(held: Held, name: str, parts: Mapping[str, Parts]) -> torch.Tensor:
-    # DTensor.from_local() would move the shard to the mesh's GPU.
+    # Use empty_like(), because DTensor.from_local() would move the shard to the mesh's GPU.
     like = held.own() if held.placed else held.kind
     made = torch.empty_like(like.detach(), dtype=parts[held.keys(name)[0]][0][1].dtype, device="cpu")
     for target, values in _pairs(held, name, made if held.placed else local_of(made), parts):
@@ -177,7 +178,10 @@ def _sharded(held: Held, name: str, parts: Mapping[str, Parts]) -> torch.Tensor:
 
 
 def rows_of(held: Held, parts: Parts) -> torch.Tensor:
-    """A DTensor for a tensor that lies in a flat parameter, where PyTorch has none: each process takes some rows of it."""
+    """Returns a tensor that is stored in a flat parameter as a DTensor sharded by rows.
+
+    Unsharded tensors and scalars are returned as plain tensors.
+    """
     shape = held.shape
     if held.is_whole or not shape:
         whole = cut((0,) * len(shape), shape, parts)
@@ -193,7 +197,10 @@ def rows_of(held: Held, parts: Parts) -> torch.Tensor:
 
 
 def whole_of(tensor: Any) -> torch.Tensor:
-    """A collective: all values of a DTensor, on the CPU. full_tensor() would put them together on the GPU."""
+    """Gathers a DTensor on the CPU, whereas full_tensor() would use the GPU.
+
+    This is a collective: all ranks must call it.
+    """
     own, shape = local_of(tensor), tuple(tensor.shape)
     parts = [(NodeBox("", shape, box.offset, box.extent), box.in_own(own.detach())) for box in boxes_of(tensor)]
     for dimension, placement in enumerate(tensor.placements):
@@ -210,7 +217,11 @@ def whole_of(tensor: Any) -> torch.Tensor:
 
 
 def unsharded(state: Mapping[str, Any], is_kept: bool) -> Any:
-    """A collective: a state with whole tensors. One is gathered at a time, so only a rank that keeps it needs room."""
+    """Returns `state` with full tensors instead of DTensors if `is_kept` is set, and an empty dict otherwise.
+
+    This is a collective: all ranks must call it. Tensors are gathered one at a time, so only ranks that keep the result
+    need memory for all of it.
+    """
     made: Any = copy.copy(state) if is_kept else {}
     for name, value in state.items():
         whole = whole_of(value) if is_dtensor(value) else value
@@ -220,7 +231,10 @@ def unsharded(state: Mapping[str, Any], is_kept: bool) -> Any:
 
 
 def gathered(module: torch.nn.Module, is_needed: Callable[[str], bool], is_kept: bool) -> dict[str, torch.Tensor]:
-    """A collective of all ranks: some tensors of a sharded module, whole and on the CPU. is_kept: this rank gets them."""
+    """Gathers the selected tensors of a sharded module on the CPU. Only ranks that set `is_kept` receive them.
+
+    This is a collective: all ranks must call it.
+    """
     found = {}
     for name, one in held_of(Places(module)).items():
         if is_needed(name):
@@ -235,7 +249,7 @@ def gathered(module: torch.nn.Module, is_needed: Callable[[str], bool], is_kept:
 
 
 def has_boxes(given: Any, boxes: list[Box]) -> bool:
-    """Whether this process has these boxes of a state's tensor."""
+    """Returns whether this rank's shard of `given` has all these slices. A plain tensor always does."""
     if not is_dtensor(given):
         return True
     own = {(one.offset, one.extent) for one in boxes_of(given)}
@@ -243,7 +257,7 @@ def has_boxes(given: Any, boxes: list[Box]) -> bool:
 
 
 def value_of(held: Held, given: Any, box: Box) -> torch.Tensor:
-    """The box's values in a state's tensor, which may be a DTensor."""
+    """Returns the values of the slice `box` from `given`, a state_dict tensor that may be a DTensor."""
     if tuple(given.shape) != held.shape:
         raise ManifestError(
             f"tensor '{held.name}' has shape {list(given.shape)} in the state, but {list(held.shape)} here"

@@ -1,7 +1,7 @@
-"""ShardedCopy: stands for a copy of a model that several processes hold together.
+"""A substitute for a deep copy of a sharded model.
 
-What PyTorch shards cannot be copied: its hooks belong to one module. This one has tensors of its own, in each process the
-parts that it has of the model's. To compute, it puts them in the place of the model's weights until that is done.
+A sharded model cannot be copied, because its hooks are bound to the original modules. A ShardedCopy has its own local
+shards, and computes by swapping them into the original model for the duration of a forward pass.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ Hooks = list[tuple[torch.nn.Module, dict[str, Any]]]
 
 
 def hooks_of(model: torch.nn.Module) -> Hooks:
-    """Each layer with a copy of its tables of forward hooks, by their attributes."""
+    """Returns each layer with copies of its forward hook dicts, keyed by attribute name."""
     return [
         (
             layer,
@@ -44,15 +44,16 @@ class ShardedCopy(torch.nn.Module):
         self, model: torch.nn.Module, hooks: Hooks, held: Mapping[str, Held], left_out: Iterable[Place], fence: Callable[[], None],
         device: torch.device | None,
     ):  # fmt: skip
-        """The caller fills in the values.
+        """Allocates uninitialized shards, which the caller must fill.
 
-        hooks: those with which it computes. fence: a method that returns when nobody reads the model's weights any more.
+        `hooks` are the forward hooks to use in forward(). `fence` is a bound method that waits until no update is
+        reading the model's weights.
         """
         super().__init__()
-        # In a tuple: the model must not become a child.
+        # The tuple keeps the model from being registered as a submodule.
         self._lender = model, weakly(fence)
         self._hooks = hooks
-        made: dict[int, torch.Tensor] = {}  # tied weights are one tensor here as well
+        made: dict[int, torch.Tensor] = {}  # Tied weights stay tied in the copy.
         tensors = {}
         for one in held.values():
             tensor = one.own() if one.kind is None else one.kind
@@ -60,13 +61,13 @@ class ShardedCopy(torch.nn.Module):
                 made[id(tensor)] = _like(one, tensor, device)
             tensors[one.name] = made[id(tensor)]
         register_all(self, tensors)
-        # What is not averaged stays the model's, with which this copy computes. It only appears in the state.
+        # Tensors that are not averaged are not copied: forward() and state_dict() use the model's own.
         self._left_out = list(left_out)
         self._register_state_dict_hook(ShardedCopy._add_unaveraged)  # type: ignore[no-untyped-call]
         self._register_load_state_dict_pre_hook(ShardedCopy._drop_unaveraged, with_module=True)  # type: ignore[no-untyped-call]
 
     def forward(self, *arguments: Any, **options: Any) -> Any:
-        """Computes with the model's modules and this copy's weights. All processes must call it."""
+        """Runs the original model with this copy's weights. This is a collective: all ranks must call it."""
         model, fence = self._lender
         check_gathered(parameters_in(model))
         fence()
@@ -81,7 +82,8 @@ class ShardedCopy(torch.nn.Module):
                     model.train(self.training)
                     return model(*arguments, **options)
                 finally:
-                    if own_layers(model):  # they must undo what they have derived from these weights
+                    # Layers that merged these weights in eval() must unmerge them before the swap ends.
+                    if own_layers(model):
                         model.train(True)
         finally:
             for layer, tables in own:

@@ -1,4 +1,4 @@
-"""What readers are told of the parts of an average, where these are not of the same updates."""
+"""Warns readers of a multi-node EMA if its shards have not averaged the same steps."""
 
 from __future__ import annotations
 
@@ -8,23 +8,23 @@ from typing import NamedTuple
 from .._warn import warn
 
 _APART = 0.01
-"""If the tensors STEPS of two parts differ by more than this, one part is younger. Below it the difference makes less than 1 %."""
+"""Two shards count as different if their STEPS tensors differ by more than this. Less affects the EMA by under 1%."""
 
 
 class Standing(NamedTuple):
-    """A part of an average, as its daemon has it."""
+    """The status of one node's shard of an EMA, as reported by its daemon."""
 
     node: str
     step: int = 0
     updates: int = 0
     steps: Sequence[float] = ()
-    """The tensor that tells of which steps it is an average (node_boxes.STEPS); empty where a program pushes without it."""
+    """The EMA of the probe tensor node_boxes.STEPS, or empty if the trainer does not push that tensor."""
     refusal: str = ""
-    """Why the daemon has refused weights, or left some out."""
+    """The reason why the daemon refused or skipped weights, if it did."""
 
 
 def tell_differences(model: str, parts: Sequence[Standing]) -> None:
-    """Warns of each part that is younger than the others, of an older step, or without weights that its daemon has refused."""
+    """Warns about each shard that has fewer updates than the others, lags behind, or has refused weights."""
     oldest, latest = max(parts, key=lambda part: part.updates), max(part.step for part in parts)
     for part in parts:
         if any(abs(a - b) > _APART for a, b in zip(part.steps, oldest.steps)):

@@ -1,8 +1,8 @@
-"""Moves shards between ranks through buffers of a fixed size, because NCCL keeps the buffers of a collective on the GPU.
+"""Moves shards between ranks through fixed-size buffers, because NCCL needs a collective's buffers on the GPU.
 
-In share() the shards of all ranks form one sequence of bytes, which passes through a buffer piece by piece. Each rank writes its own bytes
-into zeros, and an all-reduce adds them up. Unlike a gather, that pads no rank's share to the largest one, and unlike an all-to-all it needs no
-connections between pairs of ranks, for which NCCL would allocate further GPU memory.
+In share(), the shards of all ranks form one byte sequence, which passes through a buffer piece by piece. Each rank
+writes its own bytes into a zeroed buffer, and an all-reduce sums the buffers. Unlike a gather, this needs no padding to
+the largest shard. Unlike an all-to-all, it needs no pairwise connections, for which NCCL allocates more GPU memory.
 """
 
 from __future__ import annotations
@@ -19,11 +19,14 @@ from .._device import pieces
 from . import rendezvous
 from .node_boxes import NodeBox, Parts
 
-_Placed = list[tuple[int, torch.Tensor]]  # the bytes of shards, each with its offset in the sequence
+_Placed = list[tuple[int, torch.Tensor]]  # The bytes of some shards, each with its offset in the byte sequence.
 
 
 def share(own: Parts, group: Any, is_wanted: Callable[[NodeBox], bool]) -> list[tuple[NodeBox, torch.Tensor]]:
-    """A collective: each rank offers its shards, and gets those of all ranks that it wants, on the CPU. Equal boxes are sent once."""
+    """Offers this rank's shards to the group, and returns on the CPU those of all ranks that `is_wanted` accepts.
+
+    This is a collective: all ranks must call it. A slice that several ranks hold is sent only once.
+    """
     here = {box: pieces.to_cpu(values).contiguous() for box, values in own}
     offers: list[Any] = [None] * torch.distributed.get_world_size(group)
     torch.distributed.all_gather_object(offers, {box: values.dtype for box, values in here.items()}, group=group)
@@ -48,7 +51,10 @@ def share(own: Parts, group: Any, is_wanted: Callable[[NodeBox], bool]) -> list[
 
 
 def exchange(sent: Mapping[int, Parts], group: Any) -> list[tuple[NodeBox, torch.Tensor]]:
-    """A collective: sends shards on the CPU to the ranks that they are for. Unlike in share(), no rank receives more than its own."""
+    """Sends the CPU shards `sent[rank]` to each rank, and returns the shards addressed to this rank.
+
+    This is a collective: all ranks must call it. Unlike in share(), a rank receives only the bytes meant for it.
+    """
     own_rank, ranks = torch.distributed.get_rank(group), range(torch.distributed.get_world_size(group))
     others = {rank: parts for rank, parts in sent.items() if parts and rank != own_rank}
     offers: list[Any] = [None] * len(ranks)
@@ -66,7 +72,7 @@ def exchange(sent: Mapping[int, Parts], group: Any) -> list[tuple[NodeBox, torch
     ]
     outgoing, incoming = [_placed(others.get(rank, ())) for rank in ranks], list(map(_placed, found))
     peer_count = max(1, *map(len, offers), *Counter(target for _, target in sizes).values())
-    step = max(1, pieces.PIECE_BYTES // 2 // peer_count)  # bytes for each pair of ranks at a time
+    step = max(1, pieces.PIECE_BYTES // 2 // peer_count)  # The bytes that each pair of ranks exchanges per round.
     for begin in range(0, max(sizes.values(), default=0), step):
         counts = Counter({pair: min(step, size - begin) for pair, size in sizes.items() if size > begin})
         _send_pieces(
@@ -81,7 +87,7 @@ def exchange(sent: Mapping[int, Parts], group: Any) -> list[tuple[NodeBox, torch
 
 
 def bytes_of(values: torch.Tensor) -> torch.Tensor:
-    """The memory of a contiguous tensor. view(-1) would keep the stride of a single element."""
+    """Returns a flat uint8 view of a contiguous tensor. view(-1) fails here: a single element may keep any stride."""
     return values.as_strided((values.numel(),), (1,)).view(torch.uint8)
 
 
@@ -102,7 +108,7 @@ def _send_pieces(
     receive_counts: list[int],
     group: Any,
 ) -> None:
-    """Exchanges so many bytes with each rank, from this offset on."""
+    """Runs one all-to-all that exchanges the given byte counts with each rank, starting at offset `begin`."""
     source, target = (
         torch.empty(sum(counts), dtype=torch.uint8, device=rendezvous.device(group))
         for counts in (send_counts, receive_counts)
@@ -130,7 +136,7 @@ def _transmit(sent: _Placed, received: _Placed, byte_count: int, group: Any) -> 
 
 
 def _overlaps(piece: torch.Tensor, begin: int, shards: _Placed) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-    """Matching views of the piece at this offset, and of the shards that reach into it."""
+    """Yields matching views of `piece`, which starts at offset `begin`, and of each shard that overlaps it."""
     for offset, values in shards:
         first, end = max(begin, offset), min(begin + len(piece), offset + len(values))
         if first < end:

@@ -415,6 +415,9 @@ def keys_of(state, path=""):
     items = state.items() if isinstance(state, dict) else enumerate(state) if isinstance(state, list) else None
     return [path] if items is None else sorted(key for name, one in items for key in keys_of(one, f"{path}/{name}"))
 
+def needed_keys_of(state):
+    return [key for key in keys_of(state) if "_extra_state" not in key]
+
 exec(sys.argv[5])
 for number, (kind, make, options) in enumerate(cases):
     torch.manual_seed(0)
@@ -427,7 +430,7 @@ for number, (kind, make, options) in enumerate(cases):
 
         if first:
             state = training_state()
-            print(keys_of(state))
+            print(needed_keys_of(state))
             dcp.load(state, checkpoint_id=f"{path}/{number}")
             ema.load_state_dict(state["ema"])
         for step in range(first + 1, last + 1):
@@ -436,8 +439,9 @@ for number, (kind, make, options) in enumerate(cases):
             optimizer.step()
             KINDS[kind].update(ema, model)
             if step == 3:
-                print(keys_of(training_state()))
+                print(needed_keys_of(training_state()))
                 dcp.save(training_state(), checkpoint_id=f"{path}/{number}")
+        print(keys_of(training_state()))
         shown = KINDS[kind].shown(ema)[-1]
         print(kind, options, getattr(ema, "updates", ""), getattr(shown, "to_local", shown.detach)().tolist())
 """
@@ -446,7 +450,8 @@ for number, (kind, make, options) in enumerate(cases):
 def check_distributed_checkpoints(released, url, name, folder, cases):
     """The released package saves at step 3, and this one must end as that does, with the run and without it.
 
-    Its state must have the checkpoint's keys before the first update.
+    Its state must have the checkpoint's keys. Before the first update it may lack those of extra state, because earlier
+    releases have stored checkpoints without them.
 
     cases: code that makes a list of this name, each with a class, what makes a model, and options.
     """

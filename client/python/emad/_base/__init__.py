@@ -1,1 +1,1 @@
-"""What every other module may use: the library's declarations, waits, closing, and interrupts."""
+"""Utilities that every other module may import: libemad's declarations, waiting, closing and interrupts."""

@@ -1,4 +1,4 @@
-"""Closes what an object owns when that object is collected, at the end of the program at the latest."""
+"""Closes an object's resources when the object is garbage-collected, or at the latest when the program exits."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ from typing import Any, Protocol
 
 
 class Closes(Protocol):
-    """Anything that its owner closes."""
+    """Any object with a close() method."""
 
     def close(self) -> None: ...
 
 
-_called: set[int] = set()  # threads of the library that are in a Python function now
-_owners: dict[
-    object, weakref.ref[object]
-] = {}  # of close_unless_program_ends: a reference calls nothing unless somebody holds it
+_called: set[int] = set()  # The ids of libemad's threads that are currently inside a Python callback.
+# Keeps the weak references of close_unless_program_ends() alive. Otherwise their callbacks would never run.
+_owners: dict[object, weakref.ref[object]] = {}
 
 
 def called_by_library(function: Callable[..., int]) -> Callable[..., int]:
-    """Wraps a function that a thread of the library calls.
+    """Wraps a callback that runs on one of libemad's threads.
 
-    If that thread collects an owner as garbage, another thread closes what it owns: the library's thread would wait for itself.
+    If garbage collection triggers a close during the callback, the close runs in a new thread. Otherwise libemad's
+    thread would deadlock waiting for itself.
     """
 
     def call(*arguments: Any) -> int:
@@ -39,24 +39,26 @@ def called_by_library(function: Callable[..., int]) -> Callable[..., int]:
 
 
 def close_with(owner: object, close: Callable[..., None], *arguments: Any) -> weakref.finalize[..., Any]:
-    """A weakref.finalize that ignores Ctrl-C at the end of the program.
+    """Like weakref.finalize, but ignores Ctrl-C while the program exits.
 
-    Otherwise Python would skip all further finalizers, and a thread that is in the midst of PyTorch when the interpreter ends
-    takes the process down with SIGABRT.
+    Otherwise Python would skip the remaining finalizers, and a thread that is still inside PyTorch when the interpreter
+    shuts down would abort the process with SIGABRT.
     """
     return weakref.finalize(owner, _close, close, arguments)
 
 
 def close_unless_program_ends(owner: object, close: Callable[..., object], *arguments: Any) -> Callable[[], None]:
-    """Closes once: when the result is called, or the owner is collected. At the end of the program other threads may still use it.
+    """Calls `close` once, when `owner` is collected or the returned function is called, but not at shutdown.
 
-    This is no weakref.finalize, because those threads may open and close such things meanwhile. Python would then skip all finalizers.
+    Other threads may still use the resource during shutdown. weakref.finalize is avoided because those threads may also
+    create and remove finalizers then, which makes Python skip all of them.
     """
+    # Bind these locally, because module globals are cleared at interpreter shutdown.
     key, owners, is_finalizing = (
         object(),
         _owners,
         sys.is_finalizing,
-    )  # the module loses its names when the interpreter ends
+    )
 
     def end(_reference: object = None) -> None:
         if not is_finalizing() and owners.pop(key, None) is not None:
@@ -78,12 +80,12 @@ def _close(close: Callable[..., None], arguments: tuple[Any, ...]) -> None:
 
 
 def program_ends() -> bool:
-    """Whether the main thread has ended, so that only finalizers are left to run."""
+    """Returns whether the main thread has finished, which means that the program is exiting."""
     return not threading.main_thread().is_alive()
 
 
 def is_failing() -> bool:
-    """Whether an exception is passing through this thread, or has ended the program. sys.exit(0) is no failure."""
+    """Returns whether this thread is handling an exception, or one has ended the program. sys.exit(0) is a success."""
     error = sys.exc_info()[1]
     if isinstance(error, SystemExit):
         return error.code not in (None, 0)

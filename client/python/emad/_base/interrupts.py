@@ -1,4 +1,4 @@
-"""Ctrl-C in the middle of a change that has several steps."""
+"""Keeps Ctrl-C from leaving a multi-step change half done."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ T = TypeVar("T")
 
 
 def finish(work: Callable[[], T]) -> T:
-    """Runs work that can be repeated from its start, wherever it has stopped. Ctrl-C repeats it, and is raised when it is done.
+    """Runs `work`. If Ctrl-C interrupts it, runs it again before re-raising, so `work` must be safe to repeat.
 
-    A second Ctrl-C is raised at once, so that nobody has to wait for a daemon that does not answer.
+    A second Ctrl-C is raised at once, so that the user is not stuck waiting for an unresponsive daemon.
     """
     has_grad = torch.is_grad_enabled()
     try:
         return work()
     except (KeyboardInterrupt, SystemExit) as interrupt:
-        torch.set_grad_enabled(has_grad)  # the interrupt may have kept torch.no_grad() from ending
+        torch.set_grad_enabled(has_grad)  # The interrupt may have prevented a torch.no_grad() block from exiting.
         if not isinstance(interrupt.__context__, (KeyboardInterrupt, SystemExit)):
-            with contextlib.suppress(Exception):  # the caller must get the interrupt
+            with contextlib.suppress(Exception):  # A new error must not hide the interrupt.
                 work()
         raise

@@ -1,7 +1,7 @@
-"""Tells a script, once, that its run has not reached the disk.
+"""Warns a script once if its EMA could not be written to disk.
 
-The daemon writes a final checkpoint when a run's last trainer has closed. close() waits for a short one. A long one is followed
-by a thread, so that the script can go on, and the program's exit waits for what is left of it.
+The daemon writes a final checkpoint when a run's last trainer closes. close() waits for a short write. A long write is
+monitored by a thread so that the script can continue, and the program waits for it at exit.
 """
 
 from __future__ import annotations
@@ -21,19 +21,21 @@ from .closing import program_ends
 
 _log = logging.getLogger("emad")
 
-_PATIENCE_SECONDS = 1.0  # of close(); a disk that is full, read-only or gone fails within this time
+_PATIENCE_SECONDS = 1.0  # How long close() waits. A full, read-only or missing disk fails within this time.
 _FIRST_POLL_SECONDS = 0.002
 _POLL_SECONDS = 0.5
 _ADVICE = "'emactl checkpoint' tries at once"
-_NO_ANSWER = (Error, OSError, LookupError, ValueError)  # the daemon is gone, or of an earlier release
+# These errors mean that the daemon is gone or is an older release.
+_NO_ANSWER = (Error, OSError, LookupError, ValueError)
 
-# Python may run the exit handler before or after it closes the remaining trainers.
+# The causes that were already reported. There are two sets because Python may run the exit handler before or after it
+# closes the remaining trainers, and whichever comes second must not repeat the warning.
 _causes_at_close: set[str] = set()
 _causes_at_exit: set[str] = set()
 
 
 class _Link(Protocol):
-    """The calls of _connection.Link that are needed here. That module imports this one."""
+    """The methods of _connection.Link that are used here. Importing that class would be circular."""
 
     def show_while_closing(self, model: str, timeout: float | None) -> Any: ...
     def checkpoint(self, model: str) -> None: ...
@@ -42,15 +44,15 @@ class _Link(Protocol):
 
 
 class DiskCheck:
-    """Follows the final checkpoint of one trainer's run."""
+    """Monitors the final checkpoint of one trainer's run."""
 
     def __init__(self, link: _Link, name: str, rank: int) -> None:
         self._link, self._name, self._rank, self._epoch = link, name, rank, 0
         self.is_wanted = False
-        """False while a registration is incomplete, and for one that another is about to replace."""
+        """Whether to check at all. It is False until the trainer has registered, and when it is being replaced."""
 
     def run(self, epoch: int) -> None:
-        """Warns if the checkpoint fails, now or later. It raises nothing. epoch: of the closed trainer."""
+        """Warns if the checkpoint fails, now or later, and never raises. `epoch` identifies the closed trainer."""
         if not self.is_wanted:
             return
         self._epoch = epoch
@@ -65,22 +67,28 @@ class DiskCheck:
                 pause *= 1.5
 
     def _poll(self, timeout: float | None = None) -> Mapping[str, Any] | None:
-        """The checkpoint while it is unfinished. None when it is written, has been warned of, or is another trainer's concern."""
+        """Returns the status of the checkpoint while it is unfinished.
+
+        Returns None if it is written, if it has failed (which is logged), or if another trainer is still attached.
+        """
         shown = self._link.show_while_closing(self._name, timeout)
         checkpoint: Mapping[str, Any] | None = shown["checkpoint"]
         attached = {(row["rank"], row["epoch"]) for row in shown["ranks"] if row["attached"]}
         is_leaving = (self._rank, self._epoch) in attached
-        if checkpoint is None or (attached and not is_leaving):
+        has_other_trainer = bool(attached) and not is_leaving
+        if checkpoint is None or has_other_trainer:
             return None
-        is_updating = shown["lag"] and not shown["waits_for"]  # a step that lacks a rank may stay incomplete
-        if is_leaving or is_updating or checkpoint["writing"]:
+        # Do not wait for a step that lacks a rank, because it may never complete.
+        is_updating = shown["lag"] and not shown["waits_for"]
+        is_unfinished = is_leaving or is_updating or checkpoint["writing"]
+        if is_unfinished:
             return checkpoint
         if checkpoint["failures"]:
             self._warn(checkpoint, checkpoint["error"] or "")
         return None
 
     def _warn(self, checkpoint: Mapping[str, Any], cause: str) -> None:
-        if not _log.isEnabledFor(logging.WARNING) or any(cause in told for told in _causes_at_exit):
+        if not _log.isEnabledFor(logging.WARNING) or any(cause in reported for reported in _causes_at_exit):
             return
         _causes_at_close.add(cause)
         last = "no step is on disk" if checkpoint["step"] is None else f"the last step on disk is {checkpoint['step']}"
@@ -91,7 +99,8 @@ class DiskCheck:
         if unfinished["failures"]:
             self._warn(unfinished, unfinished["error"] or "")
             return
-        self._link = self._link.open_another()  # the script may close its client now
+        # Use a separate connection, because the script may now close its client.
+        self._link = self._link.open_another()
         _log.info("'%s': the daemon is still writing the EMA", self._name)
         if program_ends():
             self._await()
@@ -110,7 +119,7 @@ class DiskCheck:
         self._link.close()
 
     def _finish(self, thread: threading.Thread, stop: threading.Event, process: int) -> None:
-        """Runs at the program's exit. Ctrl-C ends the wait, and not the daemon's write."""
+        """Waits for the checkpoint at program exit. Ctrl-C ends the wait, but the daemon continues to write."""
         if os.getpid() != process:
             return
         with contextlib.suppress(KeyboardInterrupt, *_NO_ANSWER):
@@ -139,8 +148,8 @@ class DiskCheck:
 
 
 def tell_at_exit(cause: str) -> None:
-    """Says why the user's own daemon could not write its runs, unless a trainer has said so when it closed."""
-    if any(told in cause for told in _causes_at_close):
+    """Prints why the user's own daemon could not write its runs, unless a trainer already warned of that cause."""
+    if any(reported in cause for reported in _causes_at_close):
         return
     _causes_at_exit.add(cause)
     retries = "The daemon keeps them in memory and tries again for an hour, unless it is killed; then they are lost"

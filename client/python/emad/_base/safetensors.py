@@ -1,4 +1,4 @@
-"""The header of safetensors files and images: its size, then JSON that says where each tensor lies."""
+"""Reads and writes safetensors headers: an 8-byte length, then JSON with each tensor's dtype, shape and offsets."""
 
 from __future__ import annotations
 
@@ -9,49 +9,48 @@ from typing import Any
 SIZE_BYTES = 8
 _ALIGNMENT = 8
 _METADATA = b'"__metadata__":'
-_END_BYTES = 1 << 17  # of a header's end: its metadata and the room behind them are shorter
+_END_BYTES = 1 << 17  # The metadata and padding at the end of a header from the daemon are shorter than this.
 
 TIED = "emad.tied"
-"""The attribute of an average that has tied weights once: their further names, each with the name in the average."""
+"""The attribute that maps each alias of a tied tensor to the name under which the EMA stores it."""
 
 SAVED_AS = "emad.saved_as"
-"""The attribute that says how the tensors in the model's Hugging Face folder are made from the average's (_models/saved_as.py)."""
+"""The attribute that says how to build a Hugging Face checkpoint's tensors from the EMA's (_models/saved_as.py)."""
 
 LACKS = "emad.lacks"
-"""The attribute that says which entries of the model's state_dict the daemon does not have: {"count": 3, "first": NAME}."""
+"""The attribute that summarizes the state_dict entries which the daemon lacks: {"count": 3, "first": NAME}."""
 
 OWN_ATTRIBUTES = frozenset((TIED, SAVED_AS, LACKS))
-"""The attributes that emad sets for its own readers."""
+"""The attributes that emad sets for its own use."""
 
 
 def header_size(first: Any) -> int:
-    """How many bytes of JSON follow the first eight."""
+    """Returns the length of the JSON header, given the first bytes of a file."""
     return int.from_bytes(first[:SIZE_BYTES], "little")
 
 
 def header_of(text: bytes) -> tuple[dict[str, Any], dict[str, str]]:
-    """The tensors' fields by their names, and the metadata."""
+    """Parses a JSON header, and returns the tensor entries by name and the metadata."""
     fields = json.loads(text)
     return fields, fields.pop("__metadata__", None) or {}
 
 
 def add_tied(tensors: dict[str, Any], metadata: Mapping[str, str]) -> None:
-    """Enters what there is of a tensor under its further names, too."""
+    """Adds the aliases of tied tensors, as listed in the metadata, to `tensors`."""
     attributes = metadata.get("emad.attributes", "")
     if f'"{TIED}"' in attributes:
         own = dict(tensors)
         for name, known in json.loads(attributes).get(TIED, {}).items():
             if known in own:
                 tensors.setdefault(name, own[known])
-            elif name.endswith(".") and known.endswith(
-                "."
-            ):  # two modules: all tensors in the known one have such a name in the other, too
+            # The entry ties two whole modules, so add an alias for each tensor in the stored one.
+            elif name.endswith(".") and known.endswith("."):
                 for tensor in filter(lambda one: one.startswith(known), own):
                     tensors.setdefault(name + tensor[len(known) :], own[tensor])
 
 
 def metadata_of(text: memoryview) -> dict[str, str]:
-    """The metadata in an image's header. They stand behind its tensors, which are not read."""
+    """Returns the metadata from a header that the daemon wrote, without parsing the tensor entries before it."""
     end = bytes(text[-_END_BYTES:])
     if _METADATA not in end:
         end = bytes(text)
@@ -61,7 +60,7 @@ def metadata_of(text: memoryview) -> dict[str, str]:
 
 
 def without_metadata(text: bytes) -> bytes:
-    """An image's header with empty metadata, which is the same for all its versions."""
+    """Returns a daemon's header with empty metadata. The result is the same for all versions of one EMA."""
     begin = text.rindex(_METADATA) + len(_METADATA)
     rest = text[begin:].decode()
     return text[:begin] + b"{}" + rest[json.JSONDecoder().raw_decode(rest)[1] :].rstrip().encode()
@@ -70,9 +69,9 @@ def without_metadata(text: bytes) -> bytes:
 def header_bytes(
     tensors: Iterable[tuple[str, str | None, Sequence[int], int]], metadata: Mapping[str, str]
 ) -> tuple[bytes, int]:
-    """Everything in front of tensors that lie one behind the other, and how many bytes these have.
+    """Returns the header for tensors that are stored back to back, and the total size of their data.
 
-    tensors: name, dtype as the format calls it, shape, bytes.
+    Each item of `tensors` is (name, safetensors dtype, shape, byte count).
     """
     header: dict[str, object] = {"__metadata__": dict(metadata)}
     end = 0

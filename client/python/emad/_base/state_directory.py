@@ -1,4 +1,4 @@
-"""Tells a training, once, that its state directory will not outlast the job, or that a former one still has runs."""
+"""Warns once if the state directory will not outlast the job, or if a former state directory still has runs."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ _logged: set[str] = set()
 
 
 def log_state_directory(client: _Client) -> None:
-    """It logs and does not warn, so that a script that turns warnings into errors still runs in a container."""
+    """Logs the warnings. warnings.warn() would break scripts in containers that turn warnings into errors."""
     if client in _asked:
         return
     _asked.add(client)
-    with contextlib.suppress(Error, OSError):  # A trainer may lack the right to read.
+    with contextlib.suppress(Error, OSError):  # A trainer may not be allowed to read the status.
         for text in _texts(client.status()):
             if text not in _logged:
                 _logged.add(text)
@@ -39,7 +39,7 @@ def log_state_directory(client: _Client) -> None:
 
 
 def _texts(status: Mapping[str, Any]) -> Iterator[str]:
-    """A daemon of an earlier release sends neither member."""
+    """Yields the warnings for a daemon's status. Older daemons send neither of the two keys."""
     if cause := _VOLATILE.get(status.get("state_dir_volatile") or ""):
         yield (
             f"emad's state directory {status['state_dir']} {cause}. "

@@ -1,4 +1,4 @@
-"""Waiting for work of the daemon that grows with the model: its progress is logged, and Ctrl-C ends the wait."""
+"""Waits for long operations of the daemon, logs their progress, and lets Ctrl-C end the wait."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from typing import Any
 from . import abi as _abi
 
 LOG_SECONDS = 5.0
-"""How long a wait stays silent, and the time between two lines of the log."""
+"""The time before the first progress message, and between messages."""
 
 listeners: list[Callable[[], None]] = []
-"""Called with every line of progress that is logged."""
+"""Functions that are called whenever a progress message is logged."""
 
 _log = logging.getLogger("emad")
 _REPORT = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.POINTER(_abi.CWork))
 
 
 class ProgressLog:
-    """The log of one wait."""
+    """Logs the progress of one wait, at most once every LOG_SECONDS."""
 
     def __init__(self) -> None:
         self._due = time.monotonic() + LOG_SECONDS
@@ -34,7 +34,7 @@ class ProgressLog:
             return
         self._due = time.monotonic() + LOG_SECONDS
         total = f" of {work.total_bytes >> 20:,}" if work.total_bytes else ""
-        # A warning, because Python hides lower levels by default, and a silent wait looks like a hang.
+        # Log at WARNING level, because Python hides lower levels by default and a silent wait looks like a hang.
         amount = f", {work.done_bytes >> 20:,}{total} MiB" if work.done_bytes or total else ""
         _log.warning("%s%s", work.text.decode(errors="replace"), amount)
         for listener in listeners:
@@ -42,7 +42,7 @@ class ProgressLog:
 
 
 class _Installed(threading.local):
-    """Keeps a thread's callback alive for as long as the library has its address, wherever Ctrl-C interrupts."""
+    """Keeps a thread's progress callback alive while libemad has its address, even if Ctrl-C interrupts."""
 
     reports: Generator[int, Any, None] | None = None
     callback: Any = None
@@ -50,7 +50,8 @@ class _Installed(threading.local):
     def install(self, library: ctypes.CDLL, reports: Generator[int, Any, None] | None, callback: Any) -> None:
         library.emad_on_work(None)
         self.reports, self.callback = reports, callback
-        library.emad_on_work(self.callback)  # a signal handler may have replaced it
+        # Read the attribute again, because a signal handler may have replaced the callback.
+        library.emad_on_work(self.callback)
 
 
 _thread = _Installed()
@@ -58,25 +59,34 @@ _thread = _Installed()
 
 @contextlib.contextmanager
 def reported(library: ctypes.CDLL) -> Iterator[None]:
-    """Stands around a call of the library that cannot be made in slices. Not for calls of an open trainer: signal handlers run in it."""
+    """Logs progress and allows Ctrl-C during a libemad call that cannot be split into short calls.
+
+    Do not use it for calls on an open trainer, because Python's signal handlers run inside the call.
+    """
     raised: list[BaseException] = []
     reports = _reports(raised)
     next(reports)
     callback, outer = _REPORT(reports.send), (_thread.reports, _thread.callback)
-    # A signal handler may run inside the callback of another call. Any other callback is one that Ctrl-C has left behind.
+    # Restore the outer callback only if it is running, which means that this call comes from a signal handler inside
+    # it. Any other callback is a leftover from Ctrl-C.
     is_nested = outer[0] is not None and inspect.getgeneratorstate(outer[0]) == inspect.GEN_RUNNING
     try:
         _thread.install(library, reports, callback)
         yield
     finally:
-        if _thread.reports is reports:  # after Ctrl-C, the garbage collector may run this at any time and in any thread
+        # After Ctrl-C, the garbage collector may run this block at any time and in any thread.
+        if _thread.reports is reports:
             _thread.install(library, *(outer if is_nested else (None, None)))
         if raised:
             raise raised[0] from None
 
 
 def _reports(raised: list[BaseException]) -> Generator[int, Any, None]:
-    """The library's callback. Python raises a pending KeyboardInterrupt on entry, which only a generator makes inside of its `try`."""
+    """The progress callback for libemad. It yields 0 to continue and 1 to cancel the call.
+
+    Python raises a pending KeyboardInterrupt as soon as the callback is entered. Only a generator is already inside its
+    `try` block at that point.
+    """
     log = ProgressLog()
     try:
         while True:
@@ -85,14 +95,14 @@ def _reports(raised: list[BaseException]) -> Generator[int, Any, None]:
                 log.note(work.contents)
     except GeneratorExit:
         return
-    except BaseException as error:  # noqa: BLE001  # ctypes would drop it
+    except BaseException as error:  # noqa: BLE001  # ctypes would discard the exception, so save it for the caller.
         raised.append(error)
     while True:
         yield 1
 
 
 class Deadline:
-    """The end of a wait that is made of several calls. It may move with the daemon's progress."""
+    """The deadline of a wait that consists of several calls. If `is_renewed` is set, progress extends it."""
 
     def __init__(self, library: ctypes.CDLL, client: ctypes.c_void_p, seconds: float, is_renewed: bool):
         self.seconds = seconds
@@ -103,7 +113,7 @@ class Deadline:
         self._log = ProgressLog()
 
     def left(self) -> float:
-        """Seconds that are left after a call has timed out. Logs the progress that was reported during it."""
+        """Returns the seconds left after a call has timed out, and logs any progress that the daemon reported."""
         work = _abi.CWork()
         self._library.emad_client_work(self._client, ctypes.byref(work))
         reported_at = work.reported_us / 1e6

@@ -1,1 +1,1 @@
-"""Files and checkpoints that other libraries write."""
+"""Reads and writes the weight files and checkpoints of other libraries."""

@@ -1,8 +1,8 @@
-"""Checkpoints of trainings: where in them the average is, what they say of it, and what else could be one.
+"""Finds the EMA in a checkpoint of another training framework, along with its step, update count and schedule.
 
-An average lies in a checkpoint under a key of its own, in one of the layouts of layouts.py. A few trainings keep it
-otherwise: those have a function here. Nothing is guessed: a checkpoint of weights alone holds no average, and a schedule is
-named only where the values of it are stored.
+Most checkpoints keep the EMA under its own key, in one of the layouts of layouts.py. Frameworks that differ have a
+function here. Nothing is guessed: a checkpoint with only weights has no EMA, and a schedule is reported only if its
+parameters are stored.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from .state_metadata import attached, metadata_of
 
 _log = logging.getLogger("emad")
 
-# What checkpoints call an average, the surest first.
+# The keys under which checkpoints store an EMA, the most reliable first.
 _KEYS = (
     "model_ema", "ema", "G_ema", "g_ema", "state_dict_ema", "ema_state_dict", "model_ema_state_dict", "ema_model",
     "ema_model_state_dict", "model_ema_state", "averaged_model", "average_model", "average_model_state", "swa_model", "ema_weights",
@@ -43,31 +43,35 @@ _KEYS = (
 )  # fmt: skip
 
 BESIDE = "emad_average/"
-"""Stands before the names of the EMA's tensors where emad's callback saves them among Lightning's raw weights."""
+"""The key prefix of the EMA's tensors when emad's Lightning callback saves them next to the raw weights."""
 
 _COUNTS = ("updates", "num_updates")
 _STEPS = ("global_step", "step", "iteration", "iter")
 
-_COUNTED_IN_TENSORS = ("averaged-model", "ema-pytorch")  # the kinds whose count is a tensor as well
+_COUNTED_IN_TENSORS = ("averaged-model", "ema-pytorch")  # These layouts store their update count as a tensor.
 
 _IN_STATE_DICT = "key='state_dict', "
 
-_DEPTH_MAX = 8  # Composer keeps an average seven parts deep
+_DEPTH_MAX = 8  # Composer nests its EMA seven levels deep.
 
-_LEAST_PART = 8  # an average has at least this part of the tensors around it
+_LEAST_PART = 8  # A group of tensors counts as an EMA only if it has at least 1/8 of the state's tensors.
 
-# Mostly averages, and in some trainings models of their own.
+# Modules with these names are usually EMAs, but in some training setups they are independent models.
 _TEACHER = re.compile(
     r"teacher(_\w+)?|(target|momentum|key)_(model|net|network|encoder|backbone)|(model|net|network|encoder|backbone)_(k|teacher|target)"
 )
 
 
 def read(state: Mapping[str, Any], layout: Layout | None, module: torch.nn.Module | None) -> Loaded | None:
-    """The average of a state or of a checkpoint around one; None where none is known. layout: the only one to take."""
+    """Returns the EMA in a state_dict or checkpoint, or None if none is found.
+
+    A given `layout` is the only one tried.
+    """
     if layout is None:
         loaded = _lightning_read(state, module) or _mmengine_read(state) or _mmcv_read(state)
     else:
-        loaded = _mmengine_read(state)  # a layout would match the raw weights there
+        # Check for mmengine first: a layout would match the raw weights that it stores under 'ema_state_dict'.
+        loaded = _mmengine_read(state)
     for name, part in [] if loaded is not None else _candidates(state):
         if name:
             _check_one(part, f"key='{name}', ")
@@ -77,33 +81,37 @@ def read(state: Mapping[str, Any], layout: Layout | None, module: torch.nn.Modul
                 break
         if loaded is not None:
             _facts_add(loaded, state, name)
-            _tell_others(state, name)
+            _warn_other_emas(state, name)
             break
     weights = state.get("state_dict")
-    if loaded is None and layout is None and isinstance(weights, Mapping) and are_tensors(weights):
-        loaded = among_weights(
-            weights, key=_IN_STATE_DICT
-        )  # what others have cut out of a checkpoint of Lightning, as Stable Diffusion's
+    if loaded is not None or layout is not None:
+        return loaded
+    if isinstance(weights, Mapping) and are_tensors(weights):
+        # This finds the EMA in a stripped-down Lightning checkpoint, such as Stable Diffusion's.
+        loaded = among_weights(weights, key=_IN_STATE_DICT)
         if loaded is not None and loaded.step is None:
             loaded.step = _step_of(state)
     return loaded
 
 
 def _candidates(state: Mapping[str, Any]) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """What may hold the average: the whole, and the parts that are called so."""
+    """Yields (key, dict) for each place that may hold the EMA: the whole state, and entries with EMA-like keys."""
     yield "", state
-    # The teacher is an average where training had a momentum for it, as DINO's: elsewhere it may be a model of its own.
+    # The teacher counts as an EMA only if the run had a teacher momentum, as in DINO.
     is_averaged = getattr(state.get("args"), "momentum_teacher", None) is not None
     for key in (*_KEYS, "teacher") if is_averaged else _KEYS:
         part = state.get(key)
         if isinstance(part, Mapping) and part:
-            inner = (part.get(name) for name in ("module", "shadow", "state_dict"))  # RT-DETR has a module and a count
+            # The tensors may be one level deeper. RT-DETR, for example, stores a module and a count.
+            inner = (part.get(name) for name in ("module", "shadow", "state_dict"))
             yield key, next((one for one in inner if isinstance(one, Mapping) and are_tensors(one)), part)
 
 
-def _tell_others(state: Mapping[str, Any], name: str) -> None:
-    """Of a checkpoint with several averages one is taken: that of the generator, and not that of the discriminator."""
-    others = [key for key in state if name and key != name and _is_called_average(str(key))]
+def _warn_other_emas(state: Mapping[str, Any], name: str) -> None:
+    """Warns if a checkpoint has EMAs other than `name`, such as a discriminator's next to the generator's."""
+    if not name:
+        return
+    others = [key for key in state if key != name and _is_called_average(str(key))]
     others = [key for key in others if isinstance(state[key], Mapping) and are_tensors(state[key])]
     if others:
         _log.warning(
@@ -114,7 +122,7 @@ def _tell_others(state: Mapping[str, Any], name: str) -> None:
 
 
 def _facts_add(loaded: Loaded, state: Mapping[str, Any], name: str) -> None:
-    """What the checkpoint around an average says of it."""
+    """Adds to `loaded` the update count, step, tensor names and schedule that the rest of the checkpoint reveals."""
     if not name:
         return
     part = state[name]
@@ -128,13 +136,15 @@ def _facts_add(loaded: Loaded, state: Mapping[str, Any], name: str) -> None:
     if are_tensors(weights):
         loaded.tensors = name_by(loaded.tensors, weights)
     schedule = state.get("ema_sched")
-    if isinstance(schedule, Mapping) and "inv_gamma" in schedule:  # k-diffusion, EMAWarmup.state_dict()
+    if isinstance(schedule, Mapping) and "inv_gamma" in schedule:  # This is k-diffusion's EMAWarmup.state_dict().
         loaded.updates = int(schedule["last_epoch"])
         keys = {"inv_gamma": "gamma", "power": "power", "min_value": "min", "max_value": "max", "start_at": "start_at"}
         values = {ours: schedule[theirs] for theirs, ours in keys.items() if theirs in schedule}
         loaded.schedule = specification("k-diffusion", **values)
     decay = getattr(state.get("args"), "model_ema_decay", None)
-    if loaded.kind == "state-dict" and name == "model_ema" and decay is not None:  # DeiT, with timm's ModelEma
+    # DeiT saves timm's ModelEma in this way.
+    is_model_ema = loaded.kind == "state-dict" and name == "model_ema"
+    if is_model_ema and decay is not None:
         loaded.schedule = f"timm:decay={float(decay)!r}"
 
 
@@ -143,26 +153,30 @@ def _step_of(state: Mapping[str, Any]) -> int | None:
 
 
 def _first_count(state: Mapping[str, Any], keys: tuple[str, ...]) -> int | None:
-    """Some are tensors."""
+    """Returns the first value under `keys` that is an int or a one-element tensor, or None."""
     found = (state.get(key) for key in keys)
-    counts = (
-        value for value in found if isinstance(value, int) or (isinstance(value, torch.Tensor) and value.numel() == 1)
-    )
+    counts: Iterator[Any] = filter(_is_count, found)
     return next(map(int, counts), None)
 
 
+def _is_count(value: Any) -> bool:
+    return isinstance(value, int) or (isinstance(value, torch.Tensor) and value.numel() == 1)
+
+
 def _mmengine_read(state: Mapping[str, Any]) -> Loaded | None:
-    """EMAHook of mmengine: the average has taken the place of the weights, and these that of the average."""
+    """Reads a checkpoint of mmengine's EMAHook, which swaps the EMA and the raw weights before saving."""
     weights, other = state.get("state_dict"), state.get("ema_state_dict")
     if not (isinstance(weights, Mapping) and isinstance(other, Mapping)):
         return None
     names = [name[len("module.") :] for name in other if str(name).startswith("module.")]
     prefixes = [name[: -len(names[0])] for name in weights if names and name.endswith(names[0])]
-    # The shortest prefix is that of the part that is averaged, if that is not the whole.
+    # If only a submodule is averaged, its path is the shortest prefix that fits all names.
     fitting = (one for one in sorted(prefixes, key=len) if all(one + name in weights for name in names))
     prefix = next(fitting, None)
     beside = {} if prefix is None else {name: weights[prefix + name] for name in names}
-    if "steps" not in other and not (names and _is_exchanged(state, beside)):  # mmengine's classes count "steps"
+    # mmengine's own EMA classes have a "steps" buffer.
+    is_swapped = "steps" in other or (names and _is_exchanged(state, beside))
+    if not is_swapped:
         return None
     if not beside:
         raise ArgumentError(
@@ -173,47 +187,50 @@ def _mmengine_read(state: Mapping[str, Any]) -> Loaded | None:
 
 
 def _is_exchanged(state: Mapping[str, Any], beside: Mapping[str, Any]) -> bool:
-    """Whether mmengine's hook has saved another library's class. beside: what 'state_dict' has under the same names."""
+    """Returns whether mmengine's hook swapped the weights of an EMA class from another library.
+
+    `beside` holds the tensors of 'state_dict' that have the same names as those in 'ema_state_dict'.
+    """
     other, meta = state["ema_state_dict"], state["meta"] if isinstance(state.get("meta"), Mapping) else {}
     own, metadata = [value for name, value in other.items() if str(name).startswith("module.")], metadata_of(other)
-    # emad's classes save a fingerprint of the EMA.
+    # emad's classes save a fingerprint of the EMA, which shows on which side it is.
     is_in_place, is_beside = bool(attached(metadata, own)), bool(beside and attached(metadata, beside.values()))
     if is_in_place != is_beside:
         return is_beside
     if "message_hub" in state or "mmengine_version" in meta:
         return True
-    if beside and "iter" in meta:  # mmengine writes this too, but so do other programs
+    if beside and "iter" in meta:  # mmengine writes "iter", but so do other programs, so only warn.
         _log.warning("'ema_state_dict' was taken. If mmengine's hook has saved it, key='state_dict' (--key) is the EMA")
     return False
 
 
 def _twins(weights: Mapping[Any, Any]) -> dict[str, str]:
-    """Which tensors lie there twice, and what the second one is called: EMAHook of mmcv makes "ema_conv_weight" of "conv.weight"."""
+    """Maps each weight to the copy that mmcv's EMAHook stores, such as "conv.weight" to "ema_conv_weight"."""
     second = {name: "ema_" + name.replace(".", "_") for name in weights if isinstance(name, str)}
     twins = {name: other for name, other in second.items() if isinstance(weights.get(other), torch.Tensor)}
-    # Without points they are no models of mmcv: _marked_read() takes them.
+    # If no name has a dot, this is not an mmcv model, and _marked_read() handles it.
     return twins if _are_most(twins, weights) and any("." in name for name in twins) else {}
 
 
 def _are_most(twins: Mapping[str, str], weights: Mapping[Any, Any]) -> bool:
-    """And not those of a model with an entry or two that are called so."""
+    """Returns whether a third or more of the entries have a twin, which rules out a few coincidental names."""
     return 3 * len(twins) >= len(weights) > 0
 
 
 def _marked(weights: Mapping[str, torch.Tensor]) -> dict[str, str]:
-    """The weights beside which a tensor is called as their average, and what that is called."""
+    """Maps each weight to the tensor of the same shape whose name adds "ema" to the weight's name, if any."""
     pairs = ((name, other) for other in weights for name in unmarked(str(other)))
     return {name: other for name, other in pairs if name in weights and weights[name].shape == weights[other].shape}
 
 
 def _marked_read(weights: Mapping[str, torch.Tensor]) -> Loaded | None:
-    """Each average beside its weight: "conv.weight_ema", "conv.weight.ema" or "conv.ema_weight" beside "conv.weight"."""
+    """Reads EMAs stored next to their weights, as "conv.weight_ema", "conv.weight.ema" or "conv.ema_weight"."""
     twins = _marked(weights)
     if not _are_most(twins, weights):
         return None
     averages = set(twins.values())
     left = _left_out((name for name in weights if name not in averages), twins)
-    _tell_left_out(left)
+    _warn_left_out(left)
     return Loaded(
         named({name: weights[twins.get(name, name)] for name in weights if name not in {*averages, *left}}),
         "state-dict",
@@ -221,20 +238,20 @@ def _marked_read(weights: Mapping[str, torch.Tensor]) -> Loaded | None:
 
 
 def _left_out(weights: Iterable[str], averaged: Collection[str]) -> list[str]:
-    """Of the weights beside an average the parameters that it does not hold."""
-    # Buffers are not averaged. What is called as the others are, "weight", is a parameter.
+    """Returns the names in `weights` that look like parameters but have no EMA."""
+    # Ignore buffers. A name counts as a parameter if it ends like an averaged one, for example in "weight".
     kinds = {str(name).rpartition(".")[2] for name in averaged}
     return [name for name in weights if name not in averaged and str(name).rpartition(".")[2] in kinds]
 
 
-def _tell_left_out(names: Sequence[str]) -> None:
+def _warn_left_out(names: Sequence[str]) -> None:
     if names:
         more = f" and {len(names) - 3} more" if len(names) > 3 else ""
         _log.warning("left out, for they have no average: '%s'%s", "', '".join(names[:3]), more)
 
 
 def _mmcv_sides(weights: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """The weights by their own names, and what lies beside them by the same."""
+    """Splits an mmcv state into two state_dicts with the same keys: the plain tensors and their "ema_" copies."""
     twins = _twins(weights)
     others = set(twins.values())
     plain = {name: value for name, value in weights.items() if name not in others}
@@ -242,12 +259,12 @@ def _mmcv_sides(weights: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, A
 
 
 def _mmcv_read(state: Mapping[str, Any]) -> Loaded | None:
-    """EMAHook of mmcv and mmdetection 2: after each epoch the average and the weights have changed places."""
+    """Reads a checkpoint of the EMAHook of mmcv or mmdetection 2, which swaps EMA and weights after each epoch."""
     weights = state.get("state_dict", state)
     if not (isinstance(weights, Mapping) and _twins(weights)):
         return None
     sides = _mmcv_sides(weights)
-    # Training counts batches, and the average does not.
+    # num_batches_tracked grows only in the raw weights, so the side with the smaller count is the EMA.
     counts = [sum(int(value) for name, value in side.items() if name.endswith("num_batches_tracked")) for side in sides]
     if counts[0] == counts[1]:
         raise ArgumentError(
@@ -265,26 +282,24 @@ def _mmcv_read(state: Mapping[str, Any]) -> Loaded | None:
     return Loaded(named(sides[0] if counts[0] < counts[1] else sides[1]), "mmcv", step=step)
 
 
-# Lightning
-
-
 def _lightning_read(state: Mapping[str, Any], module: torch.nn.Module | None) -> Loaded | None:
-    """The average that a callback or a module has left in a checkpoint of Lightning."""
+    """Returns the EMA that a callback or a LightningModule saved in a Lightning checkpoint, or None."""
     weights = state.get("state_dict")
     if not isinstance(weights, Mapping) or not is_lightning(state):
         return None
     loaded = None
     averaging = state.get("averaging_state")
     extras = state["emad"] if isinstance(state.get("emad"), Mapping) else {}
-    # With sharding strategies emad's callback leaves the raw weights in their place, also once they are consolidated.
+    # With sharded strategies, emad's callback keeps the raw weights in 'state_dict' and stores the EMA separately. That
+    # remains so after the checkpoint is consolidated.
     apart = {} if "current_model_state" in state else named(weights, BESIDE) or named(extras.get("values", {}))
     if apart:
         loaded = Loaded(apart, "lightning", _first_count(averaging or extras, ("n_averaged", "updates")))
-    elif isinstance(averaging, Mapping):  # WeightAveraging: the average has taken the place of the weights
+    elif isinstance(averaging, Mapping):  # WeightAveraging stores the EMA in 'state_dict'.
         loaded = Loaded(named(weights), "lightning", int(averaging.get("n_averaged", 0)))
     for callback in (state.get("callbacks") or {}).values():
         part = callback.get("average_model_state") if isinstance(callback, Mapping) else None
-        if loaded is None and isinstance(part, Mapping):  # StochasticWeightAveraging
+        if loaded is None and isinstance(part, Mapping):  # This is the StochasticWeightAveraging callback.
             loaded = Loaded(named(part), "lightning", int(callback["n_averaged"]))
         elif loaded is None and isinstance(callback, Mapping):
             loaded = next(
@@ -298,15 +313,14 @@ def _lightning_read(state: Mapping[str, Any], module: torch.nn.Module | None) ->
 
 
 def _lit_ema_read(weights: Mapping[str, Any]) -> Loaded | None:
-    """LitEma of latent-diffusion and Stable Diffusion: buffers called by the names of the parameters without their points."""
+    """Reads the LitEma of latent-diffusion and Stable Diffusion, whose keys are parameter names without the dots."""
     found = {str(name)[len(LIT_EMA) :]: tensor for name, tensor in weights.items() if str(name).startswith(LIT_EMA)}
     decay, updates = found.pop("decay", None), found.pop("num_updates", None)
     if decay is None or updates is None:
         return None
     names = own_names(weights, found)
-    schedule = specification(
-        "torch-ema", decay=round(float(decay), 7), use_num_updates=0 if int(updates) < 0 else 1
-    )  # a float32
+    # The decay was stored as float32, so round it to 7 digits.
+    schedule = specification("torch-ema", decay=round(float(decay), 7), use_num_updates=0 if int(updates) < 0 else 1)
     tensors = named({names.get(short, short): tensor for short, tensor in found.items()})
     return Loaded(tensors, "lightning", max(int(updates), 0), schedule=schedule)
 
@@ -319,7 +333,10 @@ def _is_called_average(part: str) -> bool:
 def _attributes(
     state: Mapping[str, Any], is_called: Callable[[str], Any]
 ) -> tuple[dict[str, dict[str, Any]], dict[str, Any]]:
-    """What lies in attributes that are called so, by the prefix of its names, the surest first; and the rest."""
+    """Groups the entries of a state by the first submodule in their path whose name `is_called` accepts.
+
+    Returns the groups by key prefix, the most reliable names first, and the remaining entries.
+    """
     found: dict[str, dict[str, Any]] = {}
     others: dict[str, Any] = {}
     for full, value in state.items():
@@ -336,46 +353,50 @@ def is_lightning(state: Any) -> bool:
 
 
 def beside_weights(state: Mapping[str, Any], from_lightning: bool, key: str = "") -> Loaded | None:
-    """An average that lies among the weights in one state_dict, because it is an attribute of the module as they are.
+    """Returns an EMA that was a submodule of the model, and so shares its state_dict, or None.
 
-    from_lightning: an attribute that is called as an average is one; elsewhere the weights must have the same names.
-    key: what names this part of a checkpoint, for what is told.
+    Args:
+        state: The model's state_dict.
+        from_lightning: Trust a well-known EMA attribute name even if no weights have matching names.
+        key: The `key=` argument that selects this state_dict, to be quoted in messages.
     """
     attributes, others = _attributes(state, _is_called_average)
     shapes = shapes_of(others)
     loaded = _lit_ema_read(state)
     if loaded is not None:
-        _tell_left_out(_beside_averages(shapes, [(prefix_of_weights(shapes, loaded.tensors), loaded)]))
+        _warn_left_out(_beside_averages(shapes, [(prefix_of_weights(shapes, loaded.tensors), loaded)]))
         return loaded
     found: dict[str, tuple[str | None, Loaded]] = {}
     for prefix, part in attributes.items() if others else ():
-        layout = next(one for one in LAYOUTS if one.matches(part))  # a class of another library, or tensors alone
+        # The layout is that of another library's EMA class, or else plain tensors.
+        layout = next(one for one in LAYOUTS if one.matches(part))
         loaded = layout.read(part, None)
         loaded.kind = "lightning"
         is_sure = prefix[:-1] in _KEYS
+        is_trusted = is_sure and from_lightning
         own: str | None = without_mark(prefix)
         if not have_names(shapes, loaded.tensors, str(own)):
-            # Others may be layers, such as those of an attention that is called EMA.
+            # A small module with an unusual name may be an ordinary layer, such as an attention block called EMA.
             is_large = is_sure or len(part) * _LEAST_PART >= len(state)
             if is_large:
                 loaded.tensors = name_by(loaded.tensors, others)
-                if (
-                    are_numbered(loaded.tensors)
-                    and not (is_sure and from_lightning)
-                    and have_shapes(shapes, loaded.tensors)
-                ):
+                is_unnamed_copy = (
+                    are_numbered(loaded.tensors) and not is_trusted and have_shapes(shapes, loaded.tensors)
+                )
+                if is_unnamed_copy:
                     raise ArgumentError(
                         f"it holds a list of tensors, '{prefix}*', which is probably an average, and does not tell the names of these: "
                         f"load(..., {key}strip='{prefix}', module=model) in Python finds them out"
                     )
             is_most = is_large and have_names(shapes, loaded.tensors, str(own), 0.5)
             own = own if is_most else prefix_of_weights(shapes, loaded.tensors) if is_large else None
-        if own is not None or (is_sure and from_lightning):
+        if own is not None or is_trusted:
             found[prefix] = own, loaded
     first = next(iter(found), "")
-    if not first or (
-        first[:-1] not in _KEYS and sum(len(attributes[prefix]) for prefix in found) * _LEAST_PART < len(state)
-    ):
+    is_too_small = first[:-1] not in _KEYS and sum(len(attributes[prefix]) for prefix in found) * _LEAST_PART < len(
+        state
+    )
+    if not first or is_too_small:
         return None
     if first[:-1] in _KEYS:
         if len(found) > 1:
@@ -389,19 +410,25 @@ def beside_weights(state: Mapping[str, Any], from_lightning: bool, key: str = ""
         loaded = found[first][1]
     else:
         loaded = _together(found, shapes, key)
-    _tell_left_out(_beside_averages(shapes, found.values()))
+    _warn_left_out(_beside_averages(shapes, found.values()))
     return loaded
 
 
 def _beside_averages(weights: Iterable[str], averages: Collection[tuple[str | None, Loaded]]) -> list[str]:
-    """The parameters that none of them holds. averages: each with the prefix of its weights; if one is not known, nothing is."""
+    """Returns the parameters that no EMA covers. `averages` holds (prefix of the matching weights, EMA) pairs.
+
+    The result is empty if any prefix is unknown.
+    """
     if any(own is None for own, _ in averages):
         return []
     return _left_out(weights, {f"{own}{name}" for own, loaded in averages for name in loaded.tensors})
 
 
 def _together(found: Mapping[str, tuple[str | None, Loaded]], others: Iterable[str], key: str) -> Loaded:
-    """The average of all that has one. Where that is one module, by the names inside of it; of several layers by those of the weights."""
+    """Combines the EMAs of several submodules into one.
+
+    The EMA of a single model keeps its relative names. EMAs of individual layers get the full names of their weights.
+    """
     prefixes = [str(own) for own, _ in found.values()]
     if len(set(prefixes)) < len(found):
         listed = ", ".join(f"'{prefix}'" for prefix in list(found)[:8])
@@ -409,7 +436,7 @@ def _together(found: Mapping[str, tuple[str | None, Loaded]], others: Iterable[s
             f"it holds several averages of the same weights: {key}strip= (--strip) takes one of {listed}"
         )
     (first, (own, loaded)), *more = found.items()
-    # A layer has its weight itself, and others beside it.
+    # It is a single layer if it has a "weight" itself or is a `.ema` child, and the model has other weights too.
     is_layer = (first.endswith(".ema.") or "weight" in loaded.tensors) and not all(
         name.startswith(str(own)) for name in others
     )
@@ -421,33 +448,36 @@ def _together(found: Mapping[str, tuple[str | None, Loaded]], others: Iterable[s
 
 
 def counted_layout(tensors: Mapping[str, torch.Tensor]) -> Layout | None:
-    """The library that all of it is of, where that keeps its count as a tensor as well."""
+    """Returns the layout that matches all of `tensors`, among the layouts that store their update count as a tensor."""
     return next((one for one in LAYOUTS if one.kind in _COUNTED_IN_TENSORS and one.matches(tensors)), None)
 
 
 def among_weights(tensors: Mapping[str, torch.Tensor], from_lightning: bool = False, key: str = "") -> Loaded | None:
-    """The average in a state of nothing but tensors; None: they are one thing. The arguments are those of beside_weights()."""
+    """Returns the EMA within a flat dict of tensors, or None if the dict holds only one model.
+
+    The other arguments are as for beside_weights().
+    """
     if counted_layout(tensors) is not None:
         return None
     _check_one(tensors, key)
     loaded = beside_weights(_unwrapped(tensors), from_lightning, key) or _marked_read(tensors) or _mmcv_read(tensors)
-    doubt = _twice(tensors) if loaded is None else ""
-    if doubt:
-        _log.warning(doubt)
+    warning = _twice(tensors) if loaded is None else ""
+    if warning:
+        _log.warning(warning)
     return loaded
 
 
 def _check_one(tensors: Mapping[str, Any], key: str = "") -> None:
-    """key: what names this part of a checkpoint, for the error."""
+    """Raises ArgumentError if there are several ema_pytorch EMAs. `key` is the `key=` argument to quote."""
     several = [name[: -len("initted")] for name in map(str, tensors) if name.endswith(".initted")]
-    if len(several) > 1:  # PostHocEMA of ema_pytorch, or a list of averages
+    if len(several) > 1:  # This is ema_pytorch's PostHocEMA, or a list of EMAs.
         raise ArgumentError(
             f"it holds {len(several)} averages: {key}strip='{several[0]}ema_model.' (--strip) takes the first one"
         )
 
 
 def _unwrapped(tensors: Mapping[str, torch.Tensor]) -> Mapping[str, torch.Tensor]:
-    """By their names in the model, if all of it was in a wrapper."""
+    """Removes wrapper prefixes, such as "module.", that all keys share."""
     for part in WRAPPER_PARTS:
         if all(str(name).startswith(f"{part}.") for name in tensors):
             return (
@@ -459,14 +489,14 @@ def _unwrapped(tensors: Mapping[str, torch.Tensor]) -> Mapping[str, torch.Tensor
 
 
 def _twice(tensors: Mapping[str, torch.Tensor]) -> str:
-    """What to tell of tensors that are taken as one model, and may be weights and their averages; empty: none may be."""
+    """Returns a warning if tensors that are read as one model may really be weights and their EMA, or else ""."""
     twins = _marked(tensors)
     if twins:
         return (
             f"names like '{next(iter(twins.values()))}' ({len(twins)} of {len(tensors)}) are those of averages, and all tensors were taken as "
             "one model: if they are averages, save the file again without them, or without their weights"
         )
-    # A student and its teacher, or an online and a target network.
+    # Look for a student and its teacher, or an online and a target network.
     attributes, others = _attributes(_unwrapped(tensors), _TEACHER.fullmatch)
     for prefix, part in attributes.items():
         own = prefix_of_weights(shapes_of(others), named(part)) if len(part) * _LEAST_PART >= len(tensors) else None
@@ -478,11 +508,11 @@ def _twice(tensors: Mapping[str, torch.Tensor]) -> str:
     return ""
 
 
-# Parts by name
+# The functions below select entries of a checkpoint by name, for `key=` and `strip=`.
 
 
 def part(state: Mapping[str, Any], key: str) -> Any:
-    """What lies under a path of keys with points between them. Keys may have points themselves."""
+    """Returns the entry at a dotted path of keys. The keys themselves may contain dots."""
     found: Any = state
     rest = key
     while rest:
@@ -499,7 +529,7 @@ def part(state: Mapping[str, Any], key: str) -> Any:
 
 
 def by_name(part: Any) -> Mapping[str, Any]:
-    """What is in a part of a checkpoint; in a list by its number."""
+    """Returns the children of a dict or list, keyed by strings. An mmcv state gets an extra child "ema_"."""
     if isinstance(part, Mapping):
         inside = {str(key): value for key, value in part.items()}
         return {**inside, "ema_": _mmcv_sides(inside)[1]} if _twins(inside) else inside
@@ -507,7 +537,7 @@ def by_name(part: Any) -> Mapping[str, Any]:
 
 
 def parts(state: Any, path: str = "", depth: int = 0) -> Iterator[tuple[str, int]]:
-    """The paths of all parts that hold tensors, by name or in a list, and of how many."""
+    """Yields (path, tensor count) for every nested dict or list that directly holds tensors."""
     if depth > _DEPTH_MAX:
         return
     inside = by_name(state)
@@ -520,14 +550,14 @@ def parts(state: Any, path: str = "", depth: int = 0) -> Iterator[tuple[str, int
 
 
 def may_have_weights(state: Any, depth: int = 0) -> bool:
-    """Whether a state has floating-point arrays at any depth. Those of schedulers and data loaders have none."""
+    """Returns whether a state has float arrays at any depth. The states of schedulers and data loaders have none."""
     if isinstance(state, torch.Tensor):
         return state.is_floating_point() and state.numel() > 1
     return depth <= _DEPTH_MAX and any(may_have_weights(value, depth + 1) for value in by_name(state).values())
 
 
 def tensors_alone(state: Mapping[str, Any]) -> dict[str, torch.Tensor]:
-    """Those beside numbers and texts; none if others lie further in: they would be left out."""
+    """Returns the top-level tensors of a state, or {} if it also has nested tensors, which would be lost."""
     rest = {
         name: value for name, value in state.items() if not (isinstance(value, torch.Tensor) or is_extra(str(name)))
     }
@@ -537,7 +567,7 @@ def tensors_alone(state: Mapping[str, Any]) -> dict[str, torch.Tensor]:
 
 
 def parts_text(state: Any, path: str = "") -> str:
-    """path: where the state lies."""
+    """Lists the entries of a state that hold tensors, for messages. `path` is the state's path in its checkpoint."""
     found: list[tuple[str, int]] = sorted(parts(state, path), key=lambda row: -row[1])
     if not found:
         return ""
@@ -547,13 +577,13 @@ def parts_text(state: Any, path: str = "") -> str:
 
 
 def strip(tensors: dict[str, torch.Tensor], prefix: str) -> dict[str, torch.Tensor]:
-    """Those whose names begin so, without it."""
+    """Returns the tensors whose names start with `prefix`, with the prefix removed."""
     if prefix in (LIT_EMA, LIT_EMA[:-1]):
         loaded = _lit_ema_read(tensors)
         if loaded is not None:
             return loaded.tensors
     if any(name.startswith(f"{prefix}.") for name in tensors):
-        prefix += "."  # "model" is none of "model_ema.w"
+        prefix += "."  # The prefix "model" must not match "model_ema.w".
     found = {name[len(prefix) :]: tensor for name, tensor in tensors.items() if name.startswith(prefix)}
     if not found:
         raise ArgumentError(
@@ -563,7 +593,7 @@ def strip(tensors: dict[str, torch.Tensor], prefix: str) -> dict[str, torch.Tens
 
 
 def fit(tensors: dict[str, torch.Tensor], names: list[str]) -> dict[str, torch.Tensor]:
-    """By the names of a module, where the average's differ by a prefix, as those of a LightningModule do, or lack their points."""
+    """Renames tensors to a module's `names`, if they have an extra prefix (as in Lightning) or lack the dots."""
     if not names or any(name in tensors for name in names):
         return tensors
     if lack_points(tensors):
@@ -575,7 +605,7 @@ def fit(tensors: dict[str, torch.Tensor], names: list[str]) -> dict[str, torch.T
 
 
 def _with_points(tensors: dict[str, torch.Tensor], names: list[str]) -> dict[str, torch.Tensor]:
-    """By the names of the module that was averaged, or of one inside it."""
+    """Restores the dots in LitEma's keys, using the `names` of the averaged module or of one of its submodules."""
     shorts = {name.replace(".", ""): name for name in names}
     first = next(iter(tensors))
     for begin in sorted({first[: -len(short)] for short in shorts if first.endswith(short)}, key=len):

@@ -1,4 +1,4 @@
-"""Turns the daemon's file of an EMA into one that the model loads, with the names and the entries of its own state_dict."""
+"""Converts the daemon's export of an EMA into a file with the keys and extra entries of the model's state_dict."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _NAMES_SHOWN = 3
 
 
 def _needs_completing(found: Places) -> bool:
-    """Whether the daemon's file may differ from the model's state_dict by more than the values."""
+    """Returns whether the daemon's export may have different keys than the model's state_dict."""
     return (
         bool(found.left_out)
         or has_own_way(found.module)
@@ -33,9 +33,10 @@ def _needs_completing(found: Places) -> bool:
 
 @contextlib.contextmanager
 def completed_file(path: str | os.PathLike[str], found: Places, tied_once: bool) -> Iterator[Any]:
-    """Yields where to export the EMA as safetensors. From that, a file which the model loads is written to the path.
+    """Yields a path to export the EMA to as safetensors, then converts that into a file at `path` for the model.
 
-    Warns with ModelWarning of entries that a safetensors file cannot hold. tied_once: it has tied weights under their first name only.
+    Warns with ModelWarning about entries that safetensors cannot store. If `tied_once` is set, a tied tensor is stored
+    only under its first name.
     """
     if not _needs_completing(found):
         yield path
@@ -83,10 +84,12 @@ def _on_host(tensor: torch.Tensor) -> torch.Tensor:
 
 def _without_ties(state: Mapping[str, Any]) -> dict[str, Any]:
     first: dict[Any, str] = {}
-    return {
-        name: one for name, one in state.items()
-        if not (is_dense(one) and one.numel()) or first.setdefault((one.data_ptr(), one.shape, one.stride()), name) == name
-    }  # fmt: skip
+
+    def is_alias(name: str, one: Any) -> bool:
+        has_memory = is_dense(one) and one.numel() > 0
+        return has_memory and first.setdefault((one.data_ptr(), one.shape, one.stride()), name) != name
+
+    return {name: one for name, one in state.items() if not is_alias(name, one)}
 
 
 def _write(file: Any, state: Mapping[str, Any], metadata: Mapping[str, str], target: Path) -> None:
@@ -99,7 +102,8 @@ def _write(file: Any, state: Mapping[str, Any], metadata: Mapping[str, str], tar
             f"Save it as {target.stem}.pt to keep them.",
             ModelWarning,
         )
-    ordered = sorted(dense.items(), key=lambda item: -item[1].element_size())  # so that every tensor is aligned
+    # Write the widest dtypes first, so that every tensor is aligned.
+    ordered = sorted(dense.items(), key=lambda item: -item[1].element_size())
     file.write(
         header_bytes(
             ((name, *describe(name, one), one.numel() * one.element_size()) for name, one in ordered), metadata

@@ -1,7 +1,7 @@
-"""Reads a pickle without running it, and without PyTorch.
+"""Reads a pickle without running its code, and without importing PyTorch.
 
-Loading one as intended imports its classes, and runs the source code that may be stored in it. Here every class that
-is no plain data becomes a Husk, which keeps what it was made from and does nothing.
+Normal unpickling imports classes and may run source code that is stored in the file. Here, every object other than
+plain data becomes a Husk: an inert placeholder that only records its arguments and state.
 """
 
 from __future__ import annotations
@@ -27,22 +27,23 @@ def _husk_class(module: str, name: str) -> type[Husk]:
 
 
 def _member(owner: Any, name: str) -> type[Husk]:
-    """Stands in for getattr, through which pickles find methods and nested classes, and then call them."""
+    """Replaces getattr(), which pickles use to look up methods and nested classes, by returning a Husk class."""
     return _husk_class(getattr(owner, "__module__", "builtins"), name)
 
 
-# Functions and classes that only make data of data.
+# The functions and classes that are safe to call, because they only build plain data.
 _PLAIN: dict[tuple[str, str], Any] = {
     ("collections", "OrderedDict"): collections.OrderedDict,
     ("builtins", "getattr"): _member,
     ("copyreg", "_reconstructor"): _new,
-    ("_codecs", "encode"): lambda text, *_: text.encode("latin1"),  # bytes in pickles of protocol 2
+    # Protocol 2 stores bytes as a call to this function.
+    ("_codecs", "encode"): lambda text, *_: text.encode("latin1"),
     **{("builtins", kind.__name__): kind for kind in (set, frozenset, list, dict, tuple, complex, bytearray)},
 }
 
 
 class Husk(dict[Any, Any]):
-    """An object of a class that was not imported: its arguments, its items and its attributes."""
+    """A placeholder for an object whose class was not imported. It records the arguments, items and attributes."""
 
     def __new__(cls, *arguments: Any, **_: Any) -> Self:
         husk = super().__new__(cls)
@@ -57,7 +58,7 @@ class Husk(dict[Any, Any]):
     attributes: Mapping[str, Any]
     pickled_state: Any = None
 
-    __hash__ = object.__hash__  # type: ignore[assignment]  # an enum may be the key of a dict
+    __hash__ = object.__hash__  # type: ignore[assignment]  # An enum member may be a dict key.
 
     def __getattr__(self, name: str) -> Any:
         try:
@@ -79,38 +80,40 @@ class Husk(dict[Any, Any]):
 
 
 class Unpickler(pickle.Unpickler):
-    """Finds no class but those of plain data."""
+    """An unpickler that builds plain data, and replaces every other class by a Husk."""
 
     def find_maker(self, module: str, name: str) -> Any:
-        """Returns what a subclass allows beside plain data, or None."""
+        """Returns a safe callable for `module.name`, or None. Subclasses override this to allow more types."""
 
     def find_class(self, module: str, name: str) -> Any:
-        # Up to protocol 2 the names are those of Python 2.
+        # Pickles up to protocol 2 use the module and class names of Python 2.
         module, name = _compat_pickle.NAME_MAPPING.get((module, name), (module, name))
         module = _compat_pickle.IMPORT_MAPPING.get(module, module)
         plain = _PLAIN.get((module, name)) or self.find_maker(module, name)
         if isinstance(plain, (types.FunctionType, types.BuiltinFunctionType)):
-            return functools.partial(plain)  # an object of its own: a pickle may set attributes of what it finds
+            # Return a fresh wrapper, because a pickle can set attributes on the object that it gets.
+            return functools.partial(plain)
         if plain is not None:
             return plain
         return _husk_class(module, name)
 
 
 def _attributes_of(husk: Husk) -> Mapping[str, Any]:
-    """The attributes of an object, also of one that NVIDIA's `persistence` has wrapped with its source code."""
-    if not husk.attributes and len(husk.arguments) == 1 and isinstance(husk.arguments[0], Mapping):
+    """Returns an object's attributes, even if NVIDIA's `persistence` module has wrapped it with its source code."""
+    is_wrapped = not husk.attributes and len(husk.arguments) == 1 and isinstance(husk.arguments[0], Mapping)
+    if is_wrapped:
         state = husk.arguments[0].get("state")
         return state if isinstance(state, Mapping) else {}
     return husk.attributes
 
 
 def is_module(value: Any) -> bool:
-    """Whether this was a torch.nn.Module."""
+    """Returns whether a value is the placeholder of a torch.nn.Module."""
     return isinstance(value, Husk) and isinstance(_attributes_of(value).get("_parameters"), Mapping)
 
 
 def members_of(module: Husk, prefix: str = "") -> Iterator[tuple[str, Any]]:
-    """The parameters and persistent buffers of a module, by their names in its state_dict. Some are None."""
+    """Yields a pickled module's parameters and persistent buffers with their state_dict keys. Values may be None."""
     attributes = _attributes_of(module)
     passing = attributes.get("_non_persistent_buffers_set", ())
     for table in ("_parameters", "_buffers"):

@@ -1,7 +1,7 @@
-"""Writes the mean of PyTorch's checkpoints: into a copy of the newest file, or as a safetensors file.
+"""Writes the mean of several PyTorch checkpoints, either into a copy of the newest one or as a safetensors file.
 
-The copy keeps the newest file's pickle, so that every object in it loads as before. Means are written through each
-tensor's own strides, because a storage may also hold other tensors, such as an optimizer's.
+The copy keeps the newest file's pickle, so every object in it loads as before. Means are written through each tensor's
+own strides, because its storage may also hold other tensors, such as an optimizer's.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ from .torch_files import is_torch_name, replacing, written_as_called
 from .weight_parts import TOP, Checkpoint
 
 _COPY_BYTES = 4 << 20
-_HEAP_BYTES = 16 << 20  # once it has freed a block of this size, malloc reuses the memory of smaller ones
+# After malloc has freed a block of this size, it reuses heap memory for smaller blocks instead of mapping new pages.
+_HEAP_BYTES = 16 << 20
 _THREADS_MAX = 4
 _OUTPUT_DTYPES = {EMAD_AS_F64: "float64", EMAD_AS_F32: "float32", EMAD_AS_F16: "float16", EMAD_AS_BF16: "bfloat16"}
 
@@ -40,19 +41,22 @@ Progress = Callable[[int, int], object]
 
 
 def _steps_of(checkpoints: Sequence[Checkpoint]) -> list[int] | None:
-    """The first step or epoch that all checkpoints store, and that tells some of them apart."""
+    """Returns the checkpoints' steps, from the first counter that all store and that differs between them, or None."""
     for key in checkpoints[0].steps:
         steps = [_count_of(checkpoint.steps.get(key)) for checkpoint in checkpoints]
-        if min(steps) >= 0 and (len(set(steps)) > 1 or len(steps) == 1):
+        is_informative = len(set(steps)) > 1 or len(steps) == 1
+        if min(steps) >= 0 and is_informative:
             return steps
     return None
 
 
 def _count_of(value: object) -> int:
-    """Returns -1 for what is no step."""
-    if isinstance(value, StoredTensor) and math.prod(value.shape) == 1 and value.dtype.name in ("I32", "I64", "F32"):
-        box = Box((0,) * len(value.shape), value.shape)
-        value = tensor_means.read(Term("", value.dtype, value.blocks(), 1), box).item()
+    """Converts a number or a one-element tensor to a step. Returns -1 if the value is not a valid step."""
+    if isinstance(value, StoredTensor):
+        is_counter = math.prod(value.shape) == 1 and value.dtype.name in ("I32", "I64", "F32")
+        if is_counter:
+            box = Box((0,) * len(value.shape), value.shape)
+            value = tensor_means.read(Term("", value.dtype, value.blocks(), 1), box).item()
     return int(value) if isinstance(value, (int, float)) and 0 <= value < 2**63 else -1
 
 
@@ -61,7 +65,7 @@ def _bytes_of(tensor: StoredTensor) -> int:
 
 
 class Target(NamedTuple):
-    """Where and how the output stores a tensor."""
+    """The name, dtype and position of a tensor in the output file."""
 
     name: str
     dtype: Dtype
@@ -70,12 +74,12 @@ class Target(NamedTuple):
 
 class Share(NamedTuple):
     path: str
-    step: int  # 0 if it is not known
+    step: int  # The step is 0 if it is unknown.
     weight: float
 
 
 def _plan(paths: Sequence[str], steps: Sequence[int] | None, shape: str) -> tuple[list[Share], bool]:
-    """libemad's order and weights, and whether it has sorted the checkpoints by step."""
+    """Returns the order and weights that libemad gives the checkpoints, and whether it sorted them by step."""
     library, count, plan = _library.load(), len(paths), ctypes.POINTER(CSum)()
     names = (ctypes.c_char_p * count)(*map(os.fsencode, paths))
     numbers = (ctypes.c_uint64 * count)(*steps) if steps else None
@@ -96,7 +100,10 @@ def _dtype_of(name: str) -> Dtype:
 
 
 class Merge:
-    """Reads and checks all that can be checked without the tensors' values. The arguments are those of emad.merge."""
+    """A merge of PyTorch checkpoints. The constructor validates everything except the tensors' values.
+
+    The arguments are those of emad.merge().
+    """
 
     def __init__(self, paths: Sequence[str], output: Path | None, shape: str, dtype: str | None, key: str) -> None:
         self._output, self._shape, self._key = output, shape, key
@@ -121,13 +128,14 @@ class Merge:
             raise ArgumentError(
                 f"a copy of the newest file keeps its dtypes: omit the dtype, or write {output.stem}.safetensors"
             )
-        if not (self._is_copy or output.suffix == ".safetensors" or is_torch_name(output)):
+        has_known_format = self._is_copy or output.suffix == ".safetensors" or is_torch_name(output)
+        if not has_known_format:
             raise ArgumentError(f"only the weights of distributed checkpoints are written: name {output}.safetensors")
         if not self._is_copy:
             self._weights_alone()
 
     def write(self, profile: str, progress: Progress | None) -> int:
-        """Writes the output, whole or not at all. Returns its size."""
+        """Writes the output atomically, and returns its size in bytes."""
         assert self._output is not None
         self._progress = progress or self._progress
         self._advance(0)
@@ -151,13 +159,14 @@ class Merge:
         for name, tensor in ours.items():
             found = other.tensors.get(name)
             if found is None:
-                other.select("")  # names the cause if the weights are quantized or sharded
+                other.select("")  # This raises a more specific error if the weights are quantized or sharded.
                 raise ManifestError(
                     f"'{other.path}' has no tensor '{name}': {advice}. It has {other.parts_text()}, and "
                     f"'{newest.path}' has {newest.parts_text()}; key= (--key) takes one part"
                 )
             are_real = found.dtype.is_real and tensor.dtype.is_real
-            if found.shape != tensor.shape or not (are_real or found.dtype == tensor.dtype):
+            dtypes_fit = are_real or found.dtype == tensor.dtype
+            if found.shape != tensor.shape or not dtypes_fit:
                 raise ManifestError(
                     f"'{name}' is {found.dtype.name} {list(found.shape)} in '{other.path}', and "
                     f"{tensor.dtype.name} {list(tensor.shape)} in '{newest.path}': {advice}"
@@ -182,9 +191,11 @@ class Merge:
             yield from ((target, terms, box) for box in tensor_means.boxes(target.block.shape, blocks))
 
     def _write_tensors(self, file: BinaryIO, targets: Iterable[Target]) -> None:
-        """Threads compute the next few pieces while this one writes, in order."""
+        """Writes the merged tensors in order, while worker threads compute the next few pieces."""
         thread_count = min(_THREADS_MAX, len(os.sched_getaffinity(0)))
-        bytes(_HEAP_BYTES)  # see M_MMAP_THRESHOLD in mallopt(3); without this, page faults take a third of the time
+        # Allocating and freeing this raises M_MMAP_THRESHOLD (see mallopt(3)). Otherwise page faults take a third of
+        # the time.
+        bytes(_HEAP_BYTES)
         with ThreadPoolExecutor(thread_count) as threads:
             started = (
                 (target, box, threads.submit(tensor_means.merged, target.name, terms, box, target.dtype))
@@ -198,7 +209,7 @@ class Merge:
                 self._advance(math.prod(box.shape) * target.dtype.size)
 
     def _names_by_place(self) -> dict[tuple[Dtype, Block], list[str]]:
-        """Where the newest file stores the tensors. Tied weights have several names, and are averaged once."""
+        """Groups tensor names by their position in the newest file, so that tied weights are averaged only once."""
         places: dict[tuple[Dtype, Block], list[str]] = {}
         for name, tensor in self.selection.tensors.items():
             if all(tensor.shape):
@@ -206,7 +217,7 @@ class Merge:
         return places
 
     def _copy_warnings(self) -> list[str]:
-        """What a copy of the newest file cannot hold, or a training that resumes from it would lose."""
+        """Returns warnings about what a copy of the newest file cannot represent, or would lose on resume."""
         ties = ((names[0], other) for names in self._names_by_place().values() for other in names[1:])
         warnings = [
             f"'{first}' and '{other}' share their memory in the newest file but not in all, so both get the mean of "
@@ -229,7 +240,7 @@ class Merge:
         return warnings
 
     def _write_copy(self, path: Path) -> None:
-        """Writes the newest file with means in the place of its weights."""
+        """Writes a copy of the newest file in which the weights are replaced by their means."""
         source, tensors = self._newest.file, self.selection.tensors
         assert source is not None
         targets = [Target(names[0], *place) for place, names in self._names_by_place().items()]
@@ -245,7 +256,7 @@ class Merge:
                 _renew_checksums(file, sorted(target.block.offset for target in targets))
 
     def _weights_alone(self) -> dict[str, str]:
-        """The full name of each tensor, by its name in a file that has only the weights."""
+        """Maps each tensor's name in a weights-only output file to its full name in the checkpoint."""
         keys = [self._key.rstrip(".")] if self._key else list(self.selection.counts)
         if len(keys) > 1:
             listed = ", ".join(f"'{key}'" for key in keys[:8])
@@ -264,7 +275,7 @@ class Merge:
             if not tensor.dtype.name:
                 raise ArgumentError(f"'{full_name}' is complex128, which safetensors files do not have")
             rows.append((name, full_name, tensor))
-        rows.sort(key=lambda row: -row[2].dtype.size)  # so that each is aligned
+        rows.sort(key=lambda row: -row[2].dtype.size)  # Write the widest dtypes first, so that every tensor is aligned.
         header, _ = header_bytes(((name, one.dtype.name, one.shape, _bytes_of(one)) for name, _, one in rows), metadata)
         offsets = list(itertools.accumulate((_bytes_of(one) for _, _, one in rows), initial=len(header)))
         self._total = offsets[-1] - len(header)
@@ -279,7 +290,7 @@ class Merge:
 
 
 def _gaps(targets: Sequence[Target], file_size: int) -> Iterator[tuple[int, int]]:
-    """The offsets and sizes of those pieces of a file that the targets do not fill."""
+    """Yields (offset, size) for the ranges of the file that must be copied because no target fully overwrites them."""
     dense = (one for one in targets if tensor_means.is_dense(one.block.shape, one.block.strides))
     filled = sorted((one.block.offset, math.prod(one.block.shape) * one.dtype.size) for one in dense)
     at = 0
@@ -289,7 +300,7 @@ def _gaps(targets: Sequence[Target], file_size: int) -> Iterator[tuple[int, int]
 
 
 def _renew_checksums(file: BinaryIO, changed: list[int]) -> None:
-    """Corrects the entries of a zip archive that contain these sorted offsets. source: PKWARE's APPNOTE.TXT, 4.3"""
+    """Recomputes the CRC of each zip entry that contains one of the sorted offsets (PKWARE's APPNOTE.TXT, 4.3)."""
     descriptor = file.fileno()
     with zipfile.ZipFile(file) as archive:
         entries, record = archive.infolist(), archive.start_dir
@@ -300,7 +311,7 @@ def _renew_checksums(file: BinaryIO, changed: list[int]) -> None:
             checksum = 0
             for offset in range(begin, end, _COPY_BYTES):
                 checksum = zlib.crc32(os.pread(descriptor, min(_COPY_BYTES, end - offset), offset), checksum)
-            # An entry has it in the central directory, and in its own header or in a descriptor behind its data.
+            # The CRC is stored twice: in the central directory, and in the local header or the data descriptor.
             local = entry.header_offset + 14
             if entry.flag_bits & 8:
                 local = end + 4 if os.pread(descriptor, 4, end) == b"PK\7\b" else end

@@ -1,4 +1,4 @@
-"""Writes directories on file systems that can only create, read and delete files, as mounted buckets do."""
+"""Writes directories on file systems that can only create, read and delete files, such as mounted buckets."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def move_directory(source: Path, target: Path) -> None:
 
 
 def on_any_mount(directory: Path, write: Callable[[Path], None]) -> None:
-    """Calls a function that writes files in a directory. If it fails there, it gets a local copy to work on."""
+    """Calls `write(directory)`. If that raises OSError, calls it on a local copy and copies the result back."""
     try:
         write(directory)
     except OSError:
@@ -32,12 +32,12 @@ def on_any_mount(directory: Path, write: Callable[[Path], None]) -> None:
             try:
                 _transfer(local, directory, shutil.copyfile)
             except OSError:
-                shutil.rmtree(directory, ignore_errors=True)  # a resume must not find half a file
+                shutil.rmtree(directory, ignore_errors=True)  # A resumed run must not find partial files.
                 raise
 
 
 def _transfer(source: Path, target: Path, transfer: Callable[[Path, Path], object]) -> None:
-    """Unlike shutil.copytree(), it sets no modes and times, which such file systems refuse."""
+    """Copies or moves a directory tree. Unlike shutil.copytree(), it sets no modes or times, which buckets refuse."""
     target.mkdir(parents=True, exist_ok=True)
     for path in sorted(source.iterdir()):
         if path.is_dir():

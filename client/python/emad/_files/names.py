@@ -1,4 +1,4 @@
-"""Names of an average's tensors, where a training has put others than those of the weights, or its own before them."""
+"""Matches the names of an EMA's tensors to those of the weights, when a checkpoint has renamed or prefixed them."""
 
 from __future__ import annotations
 
@@ -11,15 +11,16 @@ import torch
 
 from .._models.modules import WRAPPER_PARTS, canonical_name
 
-LIT_EMA = "model_ema."  # where LitEma of latent-diffusion lies
+LIT_EMA = "model_ema."  # The key prefix of latent-diffusion's LitEma.
 
-_MARK = re.compile(r"(?<![^._])ema(?![^._])", re.IGNORECASE)  # a word of a name
+# Matches "ema" as a whole word between dots or underscores.
+_MARK = re.compile(r"(?<![^._])ema(?![^._])", re.IGNORECASE)
 
 
 def name_by(tensors: dict[str, torch.Tensor], weights: Mapping[str, Any]) -> dict[str, torch.Tensor]:
-    """An average whose names are numbers, or lack their points, by the names of the weights beside it where those can be no others."""
+    """Renames EMA tensors that are numbered or lack dots after the matching `weights`, if the match is unambiguous."""
     shapes = shapes_of(weights)
-    if are_numbered(tensors):  # as in score_sde
+    if are_numbered(tensors):  # For example, score_sde stores its EMA as a list.
         buffers = ("running_mean", "running_var", "num_batches_tracked", "sigmas", "_extra_state")
         names = [name for name in shapes if name.rpartition(".")[2] not in buffers]
         values = in_order(tensors)
@@ -34,7 +35,7 @@ def name_by(tensors: dict[str, torch.Tensor], weights: Mapping[str, Any]) -> dic
 
 
 def are_numbered(tensors: Mapping[str, Any]) -> bool:
-    """Whether they are a list of parameters: "param.0", "param.1", or "0", "1"."""
+    """Returns whether the keys are list indices, such as "param.0" and "param.1", or "0" and "1"."""
     return bool(tensors) and all(name.rpartition(".")[2].isdecimal() for name in tensors)
 
 
@@ -43,7 +44,7 @@ def in_order(tensors: Mapping[str, torch.Tensor]) -> list[torch.Tensor]:
 
 
 def _have_order(weights: Mapping[str, Any]) -> bool:
-    """Whether they lie as in their module, where a weight is before its bias. Safetensors files have those of a dtype by their names."""
+    """Returns whether the keys are still in module order. safetensors sorts the keys of each dtype alphabetically."""
     rows = [(str(name), value.dtype) for name, value in weights.items() if isinstance(value, torch.Tensor)]
     return len(rows) < 2 or any(
         name > after and dtype == other for (name, dtype), (after, other) in zip(rows, rows[1:])
@@ -51,9 +52,9 @@ def _have_order(weights: Mapping[str, Any]) -> bool:
 
 
 def own_names(weights: Mapping[str, Any], shorts: Iterable[str], mark: str = "") -> dict[str, str]:
-    """Names of parameters by what LitEma makes of them, without the prefix of the module that it averages, if that is not all.
+    """Maps LitEma's dotless keys `shorts` back to parameter names, relative to the averaged submodule.
 
-    mark: what others put in the place of points.
+    `mark` is the text that replaced the dots, such as "_". Returns {} if some key has no match in `weights`.
     """
     others = {name: name.replace(".", mark) for name in map(str, weights) if not name.startswith(LIT_EMA)}
     first = next(iter(shorts), "")
@@ -73,12 +74,12 @@ def own_names(weights: Mapping[str, Any], shorts: Iterable[str], mark: str = "")
 
 
 def lack_points(tensors: Mapping[str, torch.Tensor]) -> bool:
-    """Whether they may have the names that LitEma makes, without the weights beside them that tell the others."""
+    """Returns whether no key contains a dot, as in the keys that LitEma creates."""
     return bool(tensors) and not any("." in name for name in tensors)
 
 
 def without_mark(prefix: str) -> str:
-    """What the weights are called whose average is called so: "conv1." for "conv1_ema.", "encoder." for "encoder.ema."."""
+    """Returns the prefix of the weights for an EMA's prefix: "conv1." for "conv1_ema.", "enc." for "enc.ema."."""
     outer, point, name = prefix[:-1].rpartition(".")
     rest = "_".join(word for word in name.split("_") if word.lower() != "ema")
     parts = [part for part in f"{outer}{point}{rest}".split(".") if part and part not in WRAPPER_PARTS]
@@ -86,7 +87,10 @@ def without_mark(prefix: str) -> str:
 
 
 def unmarked(name: str) -> Iterator[str]:
-    """What a weight may be called whose average is called so: "net.w" for "net.w_ema", "net.w.ema", "net.ema_w" or "net_ema.w"."""
+    """Yields the possible weight names for an EMA tensor's name.
+
+    For example, it yields "net.w" for "net.w_ema", "net.w.ema", "net.ema_w" and "net_ema.w".
+    """
     for mark in _MARK.finditer(name):
         begin, end = mark.span()
         if begin > 0:
@@ -96,23 +100,23 @@ def unmarked(name: str) -> Iterator[str]:
 
 
 def shapes_of(state: Mapping[Any, Any]) -> dict[str, Any]:
-    """By canonical names."""
+    """Returns the shape of each entry by canonical name, or None for entries that are not tensors."""
     return {canonical_name(str(name)): getattr(value, "shape", None) for name, value in state.items()}
 
 
 def have_names(shapes: Mapping[str, Any], average: Mapping[str, torch.Tensor], prefix: str, least: float = 1.0) -> bool:
-    """Whether others have the names and shapes of an average, or of a part of it, behind a prefix."""
+    """Returns whether at least the fraction `least` of the EMA's tensors match `shapes` under `prefix`."""
     count = sum(shapes.get(prefix + name) == value.shape for name, value in average.items())
     return count > 0 and count >= least * len(average)
 
 
 def prefix_of_weights(shapes: Mapping[str, Any], average: Mapping[str, torch.Tensor]) -> str | None:
-    """Behind which prefix others have the same names and shapes; None: what is called an average is a part of the model."""
+    """Returns the prefix under which `shapes` has all of the EMA's names and shapes, or None if there is none."""
     first = next(iter(average), "")
     prefixes = (name[: -len(first)] for name in shapes if first and name.endswith(first))
     return next((prefix for prefix in prefixes if have_names(shapes, average, prefix)), None)
 
 
 def have_shapes(shapes: Mapping[str, Any], average: Mapping[str, torch.Tensor]) -> bool:
-    """Whether there is a tensor of the same shape for each, whatever it is called."""
+    """Returns whether each EMA tensor can be paired with an entry of the same shape, ignoring names."""
     return not Counter(value.shape for value in average.values()) - Counter(shapes.values())

@@ -1,8 +1,8 @@
-"""Keeps Hugging Face's Trainer from taking the averaged adapter in a checkpoint for one of the model's.
+"""Keeps Hugging Face's Trainer from loading the EMA adapter in a checkpoint as one of the model's adapters.
 
-On a resume the Trainer loads every subdirectory that has an adapter as a further adapter. Before transformers 5.23 it then skips the
-adapter "default", which PEFT saves in the checkpoint itself. The averaged adapter cannot hide under another file name, because PEFT
-looks for the same names as the Trainer.
+On resume, the Trainer loads every subdirectory that has an adapter as an extra adapter. Before transformers 5.23 it
+then skips the "default" adapter, which PEFT saves in the checkpoint directory itself. The EMA adapter cannot use
+another file name, because PEFT looks for the same names as the Trainer.
 """
 
 from __future__ import annotations
@@ -13,19 +13,22 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-_DEFAULT = "default"  # PEFT never writes a subdirectory of this name
+_DEFAULT = "default"  # PEFT never writes a subdirectory with this name.
 _WEIGHTS = ("adapter_model.safetensors", "adapter_model.bin")
 _CONFIG = "adapter_config.json"
 
 
 def has_adapter(directory: Path) -> bool:
-    """Whether PEFT has saved an adapter in a directory."""
+    """Returns whether a directory contains a PEFT adapter."""
     return any((directory / name).is_file() for name in _WEIGHTS)
 
 
 @contextlib.contextmanager
 def checkpoint_without(ema: Path) -> Iterator[Path]:
-    """Yields a directory of links to what the Trainer has saved beside an EMA's directory. The checkpoint may be read-only."""
+    """Yields a temporary directory of symlinks to a checkpoint's files, without the EMA subdirectory `ema`.
+
+    The checkpoint itself is not modified, because it may be read-only.
+    """
     checkpoint = ema.parent.resolve()
     with tempfile.TemporaryDirectory(prefix="emad-") as temporary:
         links = Path(temporary, checkpoint.name)
@@ -37,19 +40,18 @@ def checkpoint_without(ema: Path) -> Iterator[Path]:
 
 
 def link_raw_adapter(ema: Path) -> None:
-    """Gives the raw adapter a subdirectory beside the EMA's, so that a Trainer without the callback loads it, too."""
+    """Links the raw adapter into a "default" subdirectory, so that a Trainer without emad's callback loads it too."""
     checkpoint, links = ema.parent, ema.with_name(_DEFAULT)
     if not has_adapter(checkpoint):
         return
     shutil.rmtree(links, ignore_errors=True)
-    if list(filter(has_adapter, checkpoint.iterdir())) != [
-        ema
-    ]:  # the EMA does not change which adapters of the model are loaded
+    # If the model has other adapter subdirectories, the EMA's does not change which ones the Trainer loads.
+    if list(filter(has_adapter, checkpoint.iterdir())) != [ema]:
         return
     links.mkdir()
     for name in (_CONFIG, *_WEIGHTS):
         if (checkpoint / name).exists():
             try:
                 (links / name).symlink_to(Path("..", name))
-            except OSError:  # mounts of object stores have no links
+            except OSError:  # Mounted buckets do not support symlinks.
                 shutil.copyfile(checkpoint / name, links / name)

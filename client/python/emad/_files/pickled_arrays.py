@@ -1,6 +1,6 @@
-"""NumPy's arrays, scalars and dtypes in a pickle, as tensors and plain numbers.
+"""Unpickles NumPy arrays, scalars and dtypes as tensors and Python numbers.
 
-NumPy is not asked to load them: it believes what a pickle says of the memory behind an array.
+NumPy itself is not used, because it trusts what a pickle says about an array's memory.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-# By kind and size, as pickles name them. Some of these came with later versions of torch.
+# Maps NumPy's type codes to torch dtype names. Older PyTorch versions lack some of them.
 _DTYPES = {
     "b1": "bool", "i1": "int8", "i2": "int16", "i4": "int32", "i8": "int64", "u1": "uint8", "u2": "uint16", "u4": "uint32",
     "u8": "uint64", "f2": "float16", "f4": "float32", "f8": "float64", "c8": "complex64", "c16": "complex128",
@@ -17,7 +17,7 @@ _DTYPES = {
 
 
 class Dtype:
-    """numpy.dtype: "f4", and from its state the order of the bytes."""
+    """Replaces numpy.dtype. It records the type code, such as "f4", and the byte order."""
 
     def __init__(self, code: Any) -> None:
         self.code = str(code).lstrip("<>|=")
@@ -31,7 +31,7 @@ class Dtype:
         return getattr(torch, _DTYPES.get(self.code, ""), None)
 
     def values(self, data: Any) -> torch.Tensor | None:
-        """What bytes hold, in a row; None where torch has no such values."""
+        """Converts bytes to a flat tensor. Returns None if PyTorch has no such dtype."""
         dtype = self.torch_dtype
         if dtype is None:
             return None
@@ -45,15 +45,15 @@ class Dtype:
 
 
 class Array:
-    """numpy.ndarray, until all of it is known."""
+    """Replaces numpy.ndarray while unpickling. Call value() afterwards."""
 
     _state: tuple[Any, ...] = ()
 
     def __setstate__(self, state: tuple[Any, ...]) -> None:
-        self._state = state[-4:]  # before it there may be a version
+        self._state = state[-4:]  # The state may start with a version number, which is dropped.
 
     def value(self) -> Any:
-        """A tensor; a list where the elements are objects. Itself where torch has no such values."""
+        """Returns the array as a tensor, or a list for an object array. Returns `self` if PyTorch lacks the dtype."""
         if not self._state:
             return self
         shape, dtype, is_fortran, data = self._state
@@ -68,7 +68,7 @@ class Array:
 
 
 def _bytes_of(data: Any) -> Any:
-    """Python 2 had bytes in texts."""
+    """Returns `data` as bytes. Pickles from Python 2 store bytes as strings."""
     return data.encode("latin1") if isinstance(data, str) else data
 
 
@@ -96,7 +96,8 @@ def _scalar(dtype: Dtype, data: Any = b"") -> Any:
     return data if values is None else values.item()
 
 
-# By module and name; each module under its name of NumPy 2, too. Functions alone: a pickle could change a class for all.
+# Replacements for NumPy's constructors by (module, name), for NumPy 1 and 2. They are functions and not classes,
+# because a pickle could modify a class for all later loads.
 MAKERS: dict[tuple[str, str], Any] = {
     ("numpy", "dtype"): _dtype,
     **{(f"numpy.{core}.multiarray", "_reconstruct"): _reconstruct for core in ("core", "_core")},

@@ -1,8 +1,7 @@
-"""Pickles without running them: checkpoints hold objects of many classes, and StyleGAN and EDM store whole networks.
+"""Loads checkpoints without running their code, even if they pickle whole networks, as StyleGAN and EDM do.
 
-Tensors and arrays are loaded, and all other objects become those of husks.py.
-
-torch.load takes this module in the place of pickle.
+Tensors and arrays are loaded, and all other objects become inert placeholders (see husks.py). This module is passed to
+torch.load() as its `pickle_module`.
 """
 
 from __future__ import annotations
@@ -23,10 +22,10 @@ from .._errors import ArgumentError
 from . import husks, pickled_arrays
 from .husks import Husk
 
-# Files from before torch.save wrote archives begin with this number, pickled.
+# Files in the legacy torch.save format, before zip archives, start with this pickled magic number.
 _TORCH_MAGIC = b"\x80\x02\x8a\nl\xfc\x9cF\xf9 j\xa8P\x19."
 
-# The functions of torch that make tensors from their parts, as far as this version has them.
+# The functions in torch._utils that rebuild tensors. Older PyTorch versions lack some of them.
 _REBUILDERS = (
     "_rebuild_tensor", "_rebuild_tensor_v2", "_rebuild_tensor_v3", "_rebuild_parameter", "_rebuild_parameter_with_state",
     "_rebuild_sparse_tensor", "_rebuild_sparse_csr_tensor", "_rebuild_qtensor", "_rebuild_meta_tensor_no_storage",
@@ -34,7 +33,7 @@ _REBUILDERS = (
 )  # fmt: skip
 
 
-# How other files begin that people take for weights.
+# The first bytes of other file types that are often mistaken for weights, with a description for the error.
 _OTHER_KINDS = {
     b"version ": "a pointer of Git LFS: 'git lfs pull' fetches the file itself",
     b"<": "a web page",
@@ -46,13 +45,14 @@ _OTHER_KINDS = {
 
 
 def _storage_of(data: bytes) -> Any:
-    """pickle has a tensor's memory in torch.save's first format, which PyTorch 2.16 refuses with weights_only."""
-    if data.startswith(_TORCH_MAGIC) and torch_takes_unpickler():  # an archive might be a scripted module
+    """Loads a storage from a plain pickle. It is in the legacy format, which PyTorch 2.16 refuses with weights_only."""
+    # Allow only the legacy format here, because a zip archive might be a scripted module, which runs code.
+    if data.startswith(_TORCH_MAGIC) and torch_takes_unpickler():
         return _torch_load(io.BytesIO(data))
     return torch.load(io.BytesIO(data), weights_only=True)
 
 
-# The functions and classes of PyTorch and NumPy that only make data of data.
+# The PyTorch and NumPy callables that are safe, because they only build data.
 _MAKERS: dict[tuple[str, str], Any] = {
     ("torch", "Size"): torch.Size,
     ("torch", "device"): torch.device,
@@ -70,7 +70,7 @@ class ModuleState(dict[str, torch.Tensor]):
 
 
 class Unpickler(husks.Unpickler):
-    """Finds no class but those of plain data and of tensors."""
+    """An unpickler that builds plain data and tensors, and replaces every other class by a Husk."""
 
     def find_maker(self, module: str, name: str) -> Any:
         if module == "torch" and isinstance(getattr(torch, name, None), (torch.dtype, torch.qscheme)):
@@ -79,13 +79,13 @@ class Unpickler(husks.Unpickler):
 
 
 def load(file: Any, **options: Any) -> Any:
-    """As pickle.load."""
+    """Like pickle.load(), but with the safe Unpickler."""
     return Unpickler(file, **options).load()
 
 
 @functools.cache
 def torch_takes_unpickler() -> bool:
-    """Whether torch.load uses the module that it is given: PyTorch 1.13 uses pickle, and would run what a file says."""
+    """Returns whether torch.load() honors `pickle_module`. PyTorch 1.13 ignores it, and would run a file's code."""
     file = io.BytesIO()
     torch.save(collections.Counter(), file)
     file.seek(0)
@@ -93,7 +93,8 @@ def torch_takes_unpickler() -> bool:
 
 
 def _torch_load(file: Any, **options: Any) -> Any:
-    if isinstance(file, Path) and file.suffix == ".safetensors":  # torch.load would believe this name, which is wrong
+    # The file is misnamed. Pass a file object, or torch.load() would try to read it as safetensors.
+    if isinstance(file, Path) and file.suffix == ".safetensors":
         with open(file, "rb") as opened:
             return _torch_load(opened)
     return torch.load(
@@ -102,23 +103,23 @@ def _torch_load(file: Any, **options: Any) -> Any:
 
 
 def is_plain_pickle(path: Path) -> bool:
-    """Whether a file is a pickle that torch.save has not written."""
+    """Returns whether a file is a pickle that was not written by torch.save()."""
     with open(path, "rb") as file:
         begin = file.read(len(_TORCH_MAGIC))
     return len(begin) > 2 and begin[0] == 0x80 and 2 <= begin[1] <= 5 and begin != _TORCH_MAGIC
 
 
 class Content:
-    """What a file holds, with the state_dict of each module in its place, and arrays as tensors."""
+    """The contents of a pickle, with modules converted to state_dicts and NumPy arrays to tensors."""
 
     def __init__(self, found: Any) -> None:
         self._known: dict[int, tuple[Any, Any]] = {}
         self.classes: list[str] = []
-        """Classes that were not imported: of their objects data has the attributes, not what the class makes of them."""
+        """The classes that were not imported. `data` has only the raw attributes of their instances."""
         self.data = self._data_of(found)
 
     def _data_of(self, value: Any) -> Any:
-        """The value, with tensors in the place of husks that are known to hold some."""
+        """Recursively converts pickled modules to state_dicts and arrays to tensors."""
         if id(value) in self._known:
             return self._known[id(value)][1]
         if type(value) is tuple:
@@ -132,7 +133,7 @@ class Content:
             data = value
         else:
             return value
-        self._known[id(value)] = (value, data)  # both stay alive, or another object might get this id
+        self._known[id(value)] = (value, data)  # Keep `value` alive so that its id is not reused.
         if isinstance(data, Husk):
             if type(data).__module__.partition(".")[0] not in getattr(sys, "stdlib_module_names", ()):
                 self.classes.append(f"{type(data).__module__}.{type(data).__name__}")
@@ -182,16 +183,16 @@ def _read(path: Path, **options: Any) -> Any:
 
 
 def read(path: Path, **options: Any) -> Content:
-    """Reads a pickle, or a file of torch.save, and runs nothing of it. ArgumentError where it is neither, or damaged.
+    """Reads a pickle or a torch.save() file without running its code. `options` are passed to torch.load().
 
-    options: of torch.load.
+    Raises ArgumentError if the file is damaged or has another format.
     """
     try:
-        with warnings.catch_warnings():  # PyTorch misses the source of the classes in old files
+        with warnings.catch_warnings():  # For legacy files, PyTorch warns that it cannot find the classes' source code.
             warnings.simplefilter("ignore")
             return Content(_read(path, **options))
     except (ArgumentError, OSError):
         raise
-    except Exception as error:  # whatever a damaged pickle leads to
+    except Exception as error:  # A damaged pickle can raise any exception.
         what = "a pickle" if is_plain_pickle(path) else "a file of torch.save"
         raise ArgumentError(f"'{path}' is not {what}, or damaged: {error}") from error

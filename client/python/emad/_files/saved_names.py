@@ -1,7 +1,8 @@
-"""Gives an EMA's file the tensors that save_pretrained() writes, and turns them back into those of the model in memory.
+"""Converts an EMA file between a model's in-memory tensors and those that save_pretrained() writes.
 
-transformers renames, fuses and stacks tensors when it loads a model, and inference engines read only the published form. The file's
-metadata record how it was converted, so reading it back needs neither the model nor the same release of transformers.
+transformers renames, fuses and stacks tensors when it loads a model, but inference engines read only the published
+form. The file's metadata records the conversion, so undoing it needs neither the model nor the same transformers
+version.
 """
 
 from __future__ import annotations
@@ -19,17 +20,19 @@ from .._tensors import describe
 from .._warn import ModelWarning, warn
 from .torch_files import map_safetensors
 
-_CONVERTED = "emad.converted"  # in the metadata: {"rules": as in saved_as.h, "shapes": of the tensors in memory that were cut or joined}
+# The metadata key of the conversion. Its value is {"rules": see saved_as.h, "shapes": the in-memory shapes of the
+# tensors that were split or joined}.
+_CONVERTED = "emad.converted"
 _MODEL_FILES = "model*.safetensors"
-_UNSAVED = (
-    "emad_unsaved.pt"  # beside the file: tensors that save_pretrained() leaves out, such as fixed position embeddings
-)
+# A file next to the EMA's, for tensors that save_pretrained() omits, such as fixed position embeddings.
+_UNSAVED = "emad_unsaved.pt"
 
 
 def convert(path: Path, model: torch.nn.Module, checkpoint: Path | None = None) -> None:
-    """Rewrites the file of a model's EMA atomically, if the model saves other tensors than it has in memory.
+    """Atomically rewrites an EMA file in the model's saved form, if that differs from its in-memory form.
 
-    checkpoint: a directory of the raw weights. It shows which tensors the model leaves out, and under which name it saves tied ones.
+    `checkpoint` is a directory with the raw weights. It shows which tensors the model omits, and under which names it
+    saves tied ones.
     """
     tensors, metadata = map_safetensors(path)
     stored = _shapes_in(path)
@@ -66,7 +69,7 @@ def convert(path: Path, model: torch.nn.Module, checkpoint: Path | None = None) 
 
 
 def as_in_memory(path: Path, saved: dict[str, torch.Tensor], metadata: Mapping[str, str]) -> dict[str, torch.Tensor]:
-    """Returns the tensors that a file had before convert(). saved, metadata: what it has now."""
+    """Undoes convert(). `saved` and `metadata` are the current contents of the file at `path`."""
     if _CONVERTED not in metadata:
         return saved
     converted, unsaved = json.loads(metadata[_CONVERTED]), path.with_name(_UNSAVED)
@@ -88,9 +91,9 @@ def as_in_memory(path: Path, saved: dict[str, torch.Tensor], metadata: Mapping[s
 
 
 def layout_difference(ema: Path, checkpoint: Path, averaged: Collection[str]) -> str:
-    """Says what an EMA's directory lacks to load as its checkpoint does; empty if it lacks nothing.
+    """Describes what the EMA directory lacks in order to load like `checkpoint`, or returns "" if nothing.
 
-    averaged: the names of the model's tensors. They tell further files of weights from other safetensors files.
+    `averaged` holds the model's tensor names, which distinguish extra weight files from other safetensors files.
     """
     if (checkpoint / "config.json").exists() and not (ema / "config.json").exists():
         return "it has no config.json"
@@ -115,9 +118,10 @@ def _shapes_in(path: Path) -> dict[str, list[int]]:
 def _write(
     path: Path, recipes: Mapping[str, Recipe], tensors: Mapping[str, torch.Tensor], metadata: Mapping[str, str]
 ) -> None:
-    """Makes one tensor at a time, so that no second copy of the model is in memory."""
+    """Writes the converted file one tensor at a time, so that no second copy of the model is in memory."""
     first = {name: tensors[_sources(recipe)[0]] for name, recipe in recipes.items()}
-    names = sorted(recipes, key=lambda name: -first[name].element_size())  # so that every tensor is aligned
+    # Write the widest dtypes first, so that every tensor is aligned.
+    names = sorted(recipes, key=lambda name: -first[name].element_size())
     shapes = {
         name: first[name].shape if isinstance(recipe, str) else torch.Size(recipe[4])
         for name, recipe in recipes.items()
@@ -141,14 +145,14 @@ def _write(
 
 
 def _sources(recipe: Recipe) -> list[str]:
-    """The names of the tensors that a recipe reads."""
+    """Returns the names of the tensors that a recipe reads."""
     names: list[str] = []
     renamed(recipe, names.append)
     return names
 
 
 def _gather(recipe: Recipe, tensors: Mapping[str, torch.Tensor]) -> torch.Tensor:
-    """The elements of a recipe in one dimension. They are copied only if they do not lie in one piece."""
+    """Evaluates a recipe as a flat tensor. The elements are copied only if they are not contiguous."""
     if isinstance(recipe, str):
         return tensors[recipe].view(-1)
     if recipe[0] == "view":
@@ -159,9 +163,10 @@ def _gather(recipe: Recipe, tensors: Mapping[str, torch.Tensor]) -> torch.Tensor
 
 
 def _scatter(recipe: Recipe, values: torch.Tensor, tensors: Mapping[str, torch.Tensor]) -> None:
-    """Writes values to the places that _gather() reads."""
+    """The inverse of _gather(): writes `values` back into the source tensors."""
     if isinstance(recipe, str):
-        if values.data_ptr() != tensors[recipe].data_ptr():  # else a view has written them in place
+        # If the addresses are equal, the values were already written through a view.
+        if values.data_ptr() != tensors[recipe].data_ptr():
             tensors[recipe].view(-1).copy_(values.reshape(-1))
     elif recipe[0] == "view":
         elements = _gather(recipe[1], tensors)

@@ -1,6 +1,6 @@
-"""What emad's classes put into a state's `_metadata`, PyTorch's own place for what the layout has no key for.
+"""Stores emad's extra data in a state_dict's `_metadata`, so that its keys stay those of the original class.
 
-It is bound to the state's tensors by a fingerprint, because those may be overwritten in place or exchanged later.
+A fingerprint ties the data to the tensors' values, because the tensors may later be overwritten or replaced.
 """
 
 from __future__ import annotations
@@ -16,39 +16,42 @@ from .._models.modules import is_unreadable
 from .._tensors import local_part
 
 UNLISTED = "emad.unlisted"
-"""In place of a module's path: the tensors of all profiles for which the state has no keys."""
+"""The `_metadata` key, used instead of a module path, for EMA tensors that have no key in the state_dict."""
 
 _KEY = "emad"
-_SAMPLES = 4  # elements of each tensor in a fingerprint
+_SAMPLES = 4  # The fingerprint samples about this many elements of each tensor.
 
 
 def attach(state_dict: Any, extras: Mapping[str, Any], tensors: Iterable[Any], module: str = "") -> None:
-    """Puts extras into the `_metadata` of an OrderedDict, bound to the values of these tensors."""
+    """Stores `extras` in the `_metadata` of an OrderedDict, with a fingerprint of `tensors`."""
     metadata = vars(state_dict).setdefault("_metadata", OrderedDict())
     metadata[module] = {**metadata.get(module, {}), _KEY: {**extras, "fingerprint": _fingerprint(tensors)}}
 
 
 def attached(metadata: Mapping[str, Any], tensors: Iterable[Any]) -> Mapping[str, Any] | None:
-    """The extras in a module's metadata, unless they were bound to other values than these tensors have."""
+    """Returns the extras in a module's metadata, or None if they are missing or `tensors` have changed since."""
     extras = metadata.get(_KEY)
     return extras if extras is not None and extras["fingerprint"] == _fingerprint(tensors) else None
 
 
 def metadata_of(state_dict: Any, module: str = "") -> Mapping[str, Any]:
-    """The metadata of a module in a state_dict, by default of the outermost one."""
+    """Returns a module's entry in the `_metadata` of a state_dict. The default is the root module."""
     found: Mapping[str, Any] = (getattr(state_dict, "_metadata", None) or {}).get(module, {})
     return found
 
 
 def unlisted_in(values: Mapping[str, Any]) -> Mapping[str, Any]:
-    """The unlisted tensors that a state still has: "values" of the main profile, and "profiles" by their names."""
+    """Returns the tensors stored under UNLISTED: "values" for the main profile, and "profiles" for the others."""
     return attached(metadata_of(values, UNLISTED), values.values()) or {"values": {}, "profiles": {}}
 
 
 def _fingerprint(tensors: Iterable[Any]) -> int:
     total = 0
     for tensor in (one for one in tensors if not is_unreadable(one)):
-        if isinstance(tensor, torch.Tensor) and tensor.is_floating_point() and tensor.layout is torch.strided:
+        is_dense_float = (
+            isinstance(tensor, torch.Tensor) and tensor.is_floating_point() and tensor.layout is torch.strided
+        )
+        if is_dense_float:
             local = local_part(tensor).flatten()
             if not local.is_meta:
                 total += zlib.crc32(repr(local[:: max(1, local.numel() // _SAMPLES)].tolist()).encode())

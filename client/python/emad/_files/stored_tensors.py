@@ -1,7 +1,7 @@
-"""Finds where the tensors of PyTorch's checkpoints are stored, without loading them and without PyTorch.
+"""Locates the tensors in PyTorch checkpoint files, without loading them and without importing PyTorch.
 
-A file of torch.save is a pickle and the storages that it refers to. A directory of torch.distributed.checkpoint has
-such a file for each chunk of each tensor, one after another in its .distcp files, and a pickle that lists them.
+A torch.save() file is a pickle plus the storages that it refers to. A torch.distributed.checkpoint directory has one
+such file for each chunk of each tensor, concatenated in its .distcp files, and a pickle that lists the chunks.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from typing import IO, Any, NamedTuple
 from .._errors import CorruptError, Error, ManifestError
 from . import husks
 
-_OLD_MAGIC = b"l\xfc\x9cF\xf9 j\xa8P\x19"  # in the first pickle of files from before PyTorch 1.6
+_OLD_MAGIC = b"l\xfc\x9cF\xf9 j\xa8P\x19"  # The magic number at the start of files from before PyTorch 1.6.
 _PREFETCH_BYTES = 8 << 20
 STEP_KEYS = ("global_step", "step", "steps", "iteration", "iter", "epoch")
 
 
 class Dtype(NamedTuple):
-    name: str  # in safetensors files; empty if they have none
-    storage: str  # the class that stands for it in pickles; newer dtypes have none
-    numpy: str  # NumPy's dtype for its bits, which ends with their size
+    name: str  # The safetensors name, or "" if that format lacks the dtype.
+    storage: str  # The storage class in pickles, or "" for newer dtypes, which have none.
+    numpy: str  # The NumPy type code for the raw bits. It ends with the element size.
     is_float: bool = False
 
     @property
@@ -57,7 +57,7 @@ DTYPES = {
     "uint16": Dtype("U16", "", "<u2"),
     "uint8": Dtype("U8", "ByteStorage", "<u1"),
     "bool": Dtype("BOOL", "BoolStorage", "<b1"),
-    # These mean nothing without their scales, so they are never added up.
+    # float8 values are meaningless without their scales, so they are not marked as floats and never averaged.
     "float8_e4m3fn": Dtype("F8_E4M3", "", "<u1"),
     "float8_e5m2": Dtype("F8_E5M2", "", "<u1"),
     "float8_e8m0fnu": Dtype("F8_E8M0", "", "<u1"),
@@ -66,7 +66,7 @@ _STORAGES = {dtype.storage: dtype for dtype in DTYPES.values() if dtype.storage}
 
 
 class InputFile:
-    """A file that is opened for each read, so that there may be thousands, and refused if it changes meanwhile."""
+    """An input file that is reopened for each read, so that thousands can be used. It raises if the file changes."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -84,24 +84,24 @@ class InputFile:
             data = os.pread(file.fileno(), count, offset)
             if self._identity_of(os.fstat(file.fileno())) != self._identity or len(data) < count:
                 raise CorruptError(f"'{self.path}' has changed while it was read")
-            # The kernel would not read ahead, because the file is closed again. It does so in steps that pay.
+            # The kernel does not read ahead because the file is closed after each read, so request that every 8 MiB.
             if offset // _PREFETCH_BYTES != (offset + count) // _PREFETCH_BYTES:
                 os.posix_fadvise(file.fileno(), offset + count, 2 * _PREFETCH_BYTES, os.POSIX_FADV_WILLNEED)
         return data
 
 
 class Block(NamedTuple):
-    """The values of a tensor, or of one of its chunks, in a file."""
+    """The position and layout of a tensor, or of one of its chunks, in a file."""
 
     file: InputFile
-    offset: int  # in bytes
-    origin: tuple[int, ...]  # the index of its first element in the whole tensor
+    offset: int  # The offset is in bytes.
+    origin: tuple[int, ...]  # The index of the block's first element in the full tensor.
     shape: tuple[int, ...]
-    strides: tuple[int, ...]  # in elements
+    strides: tuple[int, ...]  # The strides are in elements.
 
 
 class StoredTensor(NamedTuple):
-    """Like the other results of the unpickler this is a tuple, because a pickle can set attributes of other objects."""
+    """Describes a tensor in a checkpoint. It is a tuple so that a malicious pickle cannot modify its attributes."""
 
     dtype: Dtype
     shape: tuple[int, ...]
@@ -110,10 +110,10 @@ class StoredTensor(NamedTuple):
 
 
 class Unsupported(NamedTuple):
-    """A tensor without plain values."""
+    """A placeholder for a tensor that cannot be averaged, such as a quantized or sparse one."""
 
     kind: str
-    is_weight: bool  # the model would be wrong without its mean
+    is_weight: bool  # Whether skipping the tensor would make the merged model wrong.
 
 
 class _Storage(NamedTuple):
@@ -123,7 +123,7 @@ class _Storage(NamedTuple):
 
 
 def span_of(shape: Sequence[int], strides: Sequence[int]) -> int:
-    """The number of elements from the first of a view to its last."""
+    """Returns the number of storage elements from the first element of a view to its last, inclusive."""
     return 1 + sum((size - 1) * stride for size, stride in zip(shape, strides)) if all(shape) else 0
 
 
@@ -136,7 +136,7 @@ def _of_subclass(function: Any, _kind: Any, arguments: Any, *_: Any) -> Any:
 
 
 def _numpy_scalar(dtype: Any, data: Any = b"") -> int | None:
-    """Only integers matter, because they may be steps."""
+    """Decodes an integer NumPy scalar, which may be a step count. Other scalars are not needed and become None."""
     is_integer = dtype.arguments[0] in ("i4", "i8") and isinstance(data, bytes)
     return int.from_bytes(data, "little", signed=True) if is_integer else None
 
@@ -147,14 +147,17 @@ def _wrapper(kind: Any, *_: Any) -> Unsupported:
 
 
 class _Unpickler(husks.Unpickler):
-    """locate: returns the offset and the size in bytes of a storage, given its key and the size that is expected."""
+    """An unpickler that returns each tensor as a StoredTensor instead of loading it.
+
+    `locate` takes a storage's key and expected size, and returns its offset and size in the file, in bytes.
+    """
 
     def __init__(self, pickled: IO[bytes], file: InputFile, locate: Callable[[str, int], tuple[int, int]]) -> None:
         super().__init__(pickled, encoding="latin1")
         self._file, self._locate = file, locate
 
     def persistent_load(self, saved: Any) -> Any:
-        if saved[0] == "module":  # the old format has the source code of classes
+        if saved[0] == "module":  # The legacy format stores the source code of module classes, which is ignored.
             return saved[1]
         _, kind, key, _, count, *_ = saved
         if kind.__name__.startswith(("QInt", "QUInt")):
@@ -189,7 +192,8 @@ class _Unpickler(husks.Unpickler):
             return Unsupported("quantized or of an unknown dtype", True)
         first, shape, strides = view[0], tuple(view[1]), tuple(view[2])
         are_counts = all(type(number) is int and number >= 0 for number in (first, *shape, *strides))
-        if not (are_counts and type(storage) is _Storage and len(shape) == len(strides)):
+        is_valid = are_counts and type(storage) is _Storage and len(shape) == len(strides)
+        if not is_valid:
             raise ValueError("a tensor has no valid shape")
         if all(shape) and (first + span_of(shape, strides)) * dtype.size > storage.size:
             raise ValueError("a tensor is larger than its storage")
@@ -198,7 +202,7 @@ class _Unpickler(husks.Unpickler):
 
 
 class _Window(io.RawIOBase):
-    """A range of an open file as a file of its own."""
+    """Presents a byte range of an open file as a separate file."""
 
     def __init__(self, file: IO[bytes], begin: int, size: int) -> None:
         self._descriptor, self._begin, self._size, self._at = file.fileno(), begin, size, 0
@@ -215,7 +219,7 @@ class _Window(io.RawIOBase):
 
 
 def data_offset(archive: Any, entry: zipfile.ZipInfo) -> int:
-    """Where the data of an entry begin in a zip archive. source: PKWARE's APPNOTE.TXT, 4.3.7"""
+    """Returns the offset of an entry's data in a zip archive (PKWARE's APPNOTE.TXT, 4.3.7)."""
     archive.seek(entry.header_offset + 26)
     return entry.header_offset + 30 + int(sum(struct.unpack("<HH", archive.read(4))))
 
@@ -242,7 +246,10 @@ def _read_archive(file: InputFile, begin: int, size: int) -> Any:
 
 
 def _read_old_format(file: InputFile) -> Any:
-    """It has three small pickles, the state, a list of the storages, and then each of these behind its length."""
+    """Reads a legacy torch.save() file.
+
+    It consists of three small pickles, the state, a list of storage keys, and then each storage preceded by its length.
+    """
     sizes: dict[str, int] = {}
     offsets = {}
     with open(file.path, "rb") as pickled:
@@ -254,7 +261,7 @@ def _read_old_format(file: InputFile) -> Any:
         end = pickled.tell()
         for key in keys:
             offsets[key], end = end + 8, end + 8 + sizes[key]
-        file.read(end, 0)  # refuses a file that is cut short
+        file.read(end, 0)  # This raises if the file is truncated.
         pickled.seek(begin)
         return _Unpickler(pickled, file, lambda key, _: (offsets[key], sizes[key])).load()
 
@@ -265,7 +272,7 @@ def _parsing(path: Path) -> Iterator[None]:
         yield
     except (Error, OSError):
         raise
-    except Exception as error:  # a damaged pickle can lead to any exception
+    except Exception as error:  # A damaged pickle can raise any exception.
         raise CorruptError(f"'{path}' is cut short or damaged: {error}") from error
 
 
@@ -285,7 +292,10 @@ def _read_chunks(dtype: Dtype, shape: tuple[int, ...], chunks: list[tuple[InputF
 
 
 def _read_distributed(path: Path) -> dict[str, Any]:
-    """The state, with its tensors and steps. FileSystemReader is of no use here: it runs the pickle .metadata."""
+    """Returns the tensors and step counters of a distributed checkpoint.
+
+    PyTorch's FileSystemReader is avoided, because it unpickles .metadata unsafely.
+    """
     if not (path / ".metadata").exists():
         raise CorruptError(f"'{path}' has no .metadata: it is no finished checkpoint of torch.distributed.checkpoint")
     with open(path / ".metadata", "rb") as pickled:
@@ -316,7 +326,7 @@ def _read_distributed(path: Path) -> dict[str, Any]:
 
 
 def read_state(path: Path) -> tuple[Any, InputFile | None]:
-    """Returns a checkpoint's contents, with StoredTensors and Husks, and its file unless it is a directory."""
+    """Returns a checkpoint's contents, as StoredTensors and Husks, and its InputFile (None for a directory)."""
     with _parsing(path):
         if path.is_dir():
             return _read_distributed(path), None

@@ -1,7 +1,7 @@
-"""Averages stored tensors in pieces, so that memory does not grow with them.
+"""Averages stored tensors piece by piece, so that memory use does not grow with their size.
 
-Files may have a tensor with different strides, or in different chunks. So a piece is a box of indices, which is looked
-up in each file. Sums are in float64.
+Files may store the same tensor with different strides or chunks. So each piece is a box (a rectangular range of
+indices) that is looked up in each file. Sums use float64.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import numpy
 from .._errors import CorruptError, LimitError, ManifestError
 from .stored_tensors import DTYPES, Block, Dtype, span_of
 
-_PIECE_ELEMENTS = 1 << 18  # their sums stay in the processor's cache
+_PIECE_ELEMENTS = 1 << 18  # The sums of a piece of this size fit in the CPU cache.
 _BFLOAT16 = DTYPES["bfloat16"]
 
 Array = Any
@@ -28,7 +28,7 @@ class Box(NamedTuple):
 
 
 class Term(NamedTuple):
-    """One checkpoint's tensor in a mean."""
+    """One checkpoint's tensor and its weight in a mean."""
 
     checkpoint: str
     dtype: Dtype
@@ -37,7 +37,7 @@ class Term(NamedTuple):
 
 
 def boxes(shape: tuple[int, ...], blocks: Sequence[Block]) -> Iterator[Box]:
-    """Divides a tensor into boxes that are short in each of these blocks."""
+    """Splits a tensor into boxes that are small enough to span only a short byte range in each of the blocks."""
     strides = [max(1, *along) for along in zip(*(block.strides for block in blocks))]
     pending = [Box((0,) * len(shape), shape)] if all(shape) else []
     while pending:
@@ -53,7 +53,7 @@ def boxes(shape: tuple[int, ...], blocks: Sequence[Block]) -> Iterator[Box]:
 
 
 def is_dense(shape: Sequence[int], strides: Sequence[int]) -> bool:
-    """Whether a view has each element from its first to its last exactly once."""
+    """Returns whether a view covers its range of storage without gaps or overlaps."""
     expected = 1
     for stride, size in sorted(zip(strides, shape)):
         if size > 1 and stride != expected:
@@ -63,7 +63,7 @@ def is_dense(shape: Sequence[int], strides: Sequence[int]) -> bool:
 
 
 def _range_of(block: Block, dtype: Dtype, box: Box) -> tuple[int, int]:
-    """The offset and the size in bytes of a box within a block."""
+    """Returns the file offset and size, in bytes, of the range that a box spans within a block."""
     first = sum((at - begin) * stride for at, begin, stride in zip(box.origin, block.origin, block.strides))
     return block.offset + first * dtype.size, span_of(box.shape, block.strides) * dtype.size
 
@@ -73,7 +73,7 @@ def _view(data: Any, block: Block, dtype: Dtype, box: Box) -> Array:
 
 
 def read(term: Term, box: Box) -> Array:
-    """The stored bits of a box."""
+    """Reads the raw values of a box, from one or more chunks."""
     whole: Array = numpy.zeros(box.shape, term.dtype.numpy) if len(term.blocks) > 1 else None
     for block in term.blocks:
         origin = tuple(map(max, box.origin, block.origin))
@@ -91,7 +91,7 @@ def read(term: Term, box: Box) -> Array:
 
 
 def write(descriptor: int, block: Block, dtype: Dtype, box: Box, values: Array) -> None:
-    """Stores the bits of a box in an open file, at the place that a block describes."""
+    """Writes the raw values of a box to an open file, at the position that `block` describes."""
     offset, size = _range_of(block, dtype, box)
     data = bytearray(size if is_dense(box.shape, block.strides) else os.pread(descriptor, size, offset))
     _view(data, block, dtype, box)[...] = values
@@ -112,13 +112,14 @@ def _values_of(term: Term, box: Box) -> Array:
 def _bits_of(values: Array, dtype: Dtype) -> Array:
     if dtype != _BFLOAT16:
         return values.astype(dtype.numpy)
-    bits = values.astype("<f4").view("<u4")  # NumPy has no bfloat16: round its upper half to the nearest even
+    # NumPy has no bfloat16, so round float32 to its upper 16 bits, with ties to even.
+    bits = values.astype("<f4").view("<u4")
     bits += 0x7FFF + (bits >> 16 & 1)
     return (bits >> 16).astype("<u2")
 
 
 def _check_nonfinite(name: str, terms: Sequence[Term], box: Box) -> None:
-    """Refuses NaN and infinity unless all checkpoints have them in the same places, as in a mask."""
+    """Raises if there is NaN or infinity, unless all checkpoints agree on it, as they do for an attention mask."""
     newest = _values_of(terms[-1], box)
     for term in terms[:-1]:
         values = _values_of(term, box)
@@ -131,7 +132,7 @@ def _check_nonfinite(name: str, terms: Sequence[Term], box: Box) -> None:
 
 
 def _mean(name: str, terms: Sequence[Term], box: Box, dtype: Dtype) -> Array:
-    """The bits of the weighted mean of a box, in a floating-point dtype."""
+    """Returns the weighted mean of a box, as the raw bits of the floating-point `dtype`."""
     wide = float if dtype.is_real else complex
     with numpy.errstate(all="ignore"):
         total = numpy.multiply(_values_of(terms[0], box), terms[0].weight, dtype=wide)
@@ -139,7 +140,8 @@ def _mean(name: str, terms: Sequence[Term], box: Box, dtype: Dtype) -> Array:
             total += numpy.multiply(_values_of(term, box), term.weight, dtype=wide)
         if not numpy.isfinite(total).all():
             _check_nonfinite(name, terms, box)
-            total[numpy.isnan(total)] = math.nan  # the rounding to bfloat16 could carry other NaNs into the sign
+            # Use the canonical NaN, because rounding another NaN to bfloat16 could overflow into the sign bit.
+            total[numpy.isnan(total)] = math.nan
         bits = _bits_of(total, dtype)
         if any(term.dtype != dtype for term in terms):
             is_infinite = bits & 0x7FFF == 0x7F80 if dtype == _BFLOAT16 else numpy.isinf(bits)
@@ -154,11 +156,11 @@ def _is_quantized(name: str, dtype: Dtype, box: Box) -> bool:
 
 
 def merged(name: str, terms: Sequence[Term], box: Box, dtype: Dtype) -> Array:
-    """The bits of a box in the result: the mean of floating-point tensors, and the newest values of others."""
+    """Returns a box of the merged tensor: the mean for floats, and the newest checkpoint's values otherwise."""
     if dtype.is_float:
         return _mean(name, terms, box, dtype)
     newest = read(terms[-1], box)
-    # Quantized weights pass if they are the same in all checkpoints, as those of a frozen base are.
+    # Quantized weights are allowed if all checkpoints agree on them, as with a frozen base model.
     if _is_quantized(name, dtype, box) and not all(numpy.array_equal(read(one, box), newest) for one in terms[:-1]):
         raise ManifestError(f"'{name}' is quantized, so it cannot be averaged: merge first, then quantize")
     return newest

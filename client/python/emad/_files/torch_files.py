@@ -1,4 +1,4 @@
-"""Files that are called as those of torch.save: whoever finds a best.pt opens it with torch.load."""
+"""Writes files named like best.pt in torch.save() format, because users will open them with torch.load()."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ if TYPE_CHECKING:
 _ENDINGS = (".pt", ".pth", ".ckpt", ".bin")
 
 METADATA = "emad_metadata"
-"""The saved dictionary's attribute with what a safetensors file has as metadata."""
+"""The attribute of the saved dict that holds the equivalent of safetensors metadata."""
 
 
 def is_torch_name(path: Path) -> bool:
-    """Whether a file of this name is expected to be one of torch.save."""
+    """Returns whether the file extension suggests the torch.save() format."""
     return path.suffix in _ENDINGS
 
 
 def is_torch_checkpoint(path: Path) -> bool:
-    """Whether a path is a zip archive, a pickle or a distributed checkpoint, as torch_merge_is of emactl decides."""
+    """Returns whether a path is a zip archive, pickle or distributed checkpoint, like emactl's torch_merge_is()."""
     if os.path.isdir(path):
         return any(path.glob("*.distcp"))
     if not (os.path.isfile(path) and os.access(path, os.R_OK)):
@@ -43,7 +43,7 @@ def is_torch_checkpoint(path: Path) -> bool:
 
 @contextlib.contextmanager
 def written_as_called(path: str | bytes | os.PathLike[str]) -> Iterator[str]:
-    """Yields where to write a safetensors file. If the path is a name for files of torch.save, it is converted to one afterwards."""
+    """Yields a path for a safetensors file. If `path` ends in .pt or similar, converts the file afterwards."""
     target = Path(os.fsdecode(path))
     if not is_torch_name(target):
         yield os.fsdecode(path)
@@ -64,7 +64,7 @@ def written_as_called(path: str | bytes | os.PathLike[str]) -> Iterator[str]:
 
 @contextlib.contextmanager
 def replacing(target: Path) -> Iterator[BinaryIO]:
-    """Yields a new file, which takes the target's name once it is whole and on disk."""
+    """Yields a temporary file, which is synced and atomically renamed to `target` when the with block succeeds."""
     partial = target.with_name(f"{target.name}.{os.getpid()}.partial")
     try:
         with open(partial, "x+b") as file:
@@ -81,7 +81,7 @@ def replacing(target: Path) -> Iterator[BinaryIO]:
 
 
 def map_safetensors(path: Path) -> tuple[OrderedDict[str, Any], dict[str, str]]:
-    """Maps a safetensors file into memory, copy-on-write. Returns its torch tensors, tied ones under all their names, and its metadata."""
+    """Maps a safetensors file copy-on-write. Returns its tensors, including tied aliases, and its metadata."""
     import torch
 
     with open(path, "rb") as file:
@@ -111,5 +111,5 @@ def convert(written: Path, target: Path) -> None:
     with replacing(target) as file:
         try:
             torch.save(state, file)
-        except RuntimeError as error:  # torch.save hides the error of a write, such as a full disk
+        except RuntimeError as error:  # torch.save() hides write errors, such as a full disk, behind a RuntimeError.
             raise (error.__context__ if isinstance(error.__context__, OSError) else error) from None

@@ -1,7 +1,7 @@
-"""Files of weights: which ones belong together, and what lies in a folder.
+"""Finds, reads and writes the weight files of a model directory.
 
-Hugging Face's libraries write large models as "model-00001-of-00002.safetensors" with "model.safetensors.index.json", and
-variants as "diffusion_pytorch_model.fp16.safetensors".
+Hugging Face's libraries write large models as "model-00001-of-00002.safetensors" with "model.safetensors.index.json",
+and variants as "diffusion_pytorch_model.fp16.safetensors".
 """
 
 from __future__ import annotations
@@ -23,23 +23,23 @@ from .saved_names import as_in_memory
 
 DIFFUSERS = "diffusion_pytorch_model"
 
-# The format's names for torch's dtypes; some of these came with later versions of torch.
+# Maps torch dtype names to safetensors dtype names. Older PyTorch versions lack some of them.
 _DTYPES = {
     "float64": "F64", "float32": "F32", "float16": "F16", "bfloat16": "BF16", "float8_e4m3fn": "F8_E4M3",
     "float8_e5m2": "F8_E5M2", "float8_e8m0fnu": "F8_E8M0", "complex64": "C64", "int64": "I64", "int32": "I32", "int16": "I16",
     "int8": "I8", "uint64": "U64", "uint32": "U32", "uint16": "U16", "uint8": "U8", "bool": "BOOL",
 }  # fmt: skip
 
-_PART = re.compile(r"(.+)-(\d{5,})-of-(\d{5,})(\..+)")  # five digits, because "fold-1-of-5.pt" is a whole model
-_FURTHER_MODEL = re.compile(
-    r"(pytorch_)?model(_fsdp)?_\d+\.(safetensors|bin)"
-)  # as Accelerate's save_state() numbers them
+# Require five digits, because a file such as "fold-1-of-5.pt" is a whole model and not a shard.
+_PART = re.compile(r"(.+)-(\d{5,})-of-(\d{5,})(\..+)")
+# Accelerate's save_state() numbers additional models in this way.
+_FURTHER_MODEL = re.compile(r"(pytorch_)?model(_fsdp)?_\d+\.(safetensors|bin)")
 _PICKLE = re.compile(r".+\.(bin|ckpt|pkl|pt|pth)")
 _WEIGHTS = re.compile(r"(diffusion_pytorch_model|model|pytorch_model)([._-].+)?\.(safetensors|bin)")
 
 
 def whole(path: Path) -> list[Path]:
-    """All files of a model, found by one of them or by their index."""
+    """Returns all shard files of a model, given one of them or their index file."""
     if path.name.endswith(".json"):
         try:
             weight_map = json.loads(path.read_text())["weight_map"]
@@ -63,7 +63,7 @@ def whole(path: Path) -> list[Path]:
 
 
 def _check_index(path: Path, weight_map: Mapping[str, str], files: list[Path]) -> None:
-    """Checks that files have the tensors that their index lists. Not in pickles, which would have to be read whole."""
+    """Checks that the files contain the tensors that their index lists. Pickles are skipped, being slow to read."""
     for file in files:
         listed = {name for name, part in weight_map.items() if path.parent / part == file}
         absent = sorted(listed - _names_in(file)) if file.suffix == ".safetensors" else []
@@ -75,17 +75,17 @@ def _check_index(path: Path, weight_map: Mapping[str, str], files: list[Path]) -
 
 
 def is_called_average(name: str) -> bool:
-    """ "model_ema.safetensors", "model.ema.bin"; "non_ema" are the weights beside an average."""
+    """Returns whether a file name has the word "ema", as "model_ema.safetensors" does. "non_ema" does not count."""
     return "ema" in re.split(r"[^a-z]+", re.sub(r"(non?|without)[_-]?ema", "", name.lower()))
 
 
 def weights_in(folder: Path) -> list[Path]:
-    """The files of the one model in a folder; of several variants the average, else the plain one."""
+    """Returns the files of the one model in a directory, preferring its EMA variant and then the plain one."""
     models = models_in(folder)
     averages = sorted(
         filter(is_called_average, models), key=lambda name: (len(_stem(name)), ".safetensors" not in name)
     )
-    # Of "model.ema" there may be a "model.ema.fp16", and either in both formats.
+    # Variants of one EMA are allowed, such as "model.ema" and "model.ema.fp16", in either file format.
     if not all(f"{_stem(name)}.".startswith(f"{_stem(averages[0])}.") for name in averages):
         raise ArgumentError(f"'{folder}' has several averages: name one of {', '.join(averages)}")
     if averages:
@@ -125,7 +125,7 @@ def _stem(name: str) -> str:
 
 
 def models_in(folder: Path) -> list[str]:
-    """One file for each model in a folder: its index, or the first part where there is none."""
+    """Returns one file name for each model in a directory: its index, or else its first shard."""
     names = sorted(_names(folder))
     found = [name for name in names if re.fullmatch(r".+\.index(\..+)?\.json", name)]
     listed = {part.name for name in found for part in whole(folder / name)}
@@ -133,7 +133,9 @@ def models_in(folder: Path) -> list[str]:
     for name in names:
         part = _PART.fullmatch(name)
         group = (part[1], part[3], part[4]) if part else name
-        if name in listed or group in groups or not (name.endswith(".safetensors") or _WEIGHTS.fullmatch(name)):
+        is_covered = name in listed or group in groups
+        is_weight_file = name.endswith(".safetensors") or _WEIGHTS.fullmatch(name)
+        if is_covered or not is_weight_file:
             continue
         groups.add(group)
         found.append(name)
@@ -141,7 +143,7 @@ def models_in(folder: Path) -> list[str]:
 
 
 def holds_weights(folder: Path) -> bool:
-    """Whether this is a folder with weights."""
+    """Returns whether a path is a directory that contains weight files."""
     return folder.is_dir() and any(map(_WEIGHTS.fullmatch, _names(folder)))
 
 
@@ -168,13 +170,13 @@ def _opened(path: Path) -> Iterator[Any]:
 
 
 def _names_in(path: Path) -> set[str]:
-    """The names of a file's tensors, and of those tied to them, which files converted from pickles have in the metadata alone."""
+    """Returns a file's tensor names and metadata keys. Files converted from pickles list tied names in the metadata."""
     with _opened(path) as file:
         return {*file.keys(), *(file.metadata() or {})}
 
 
 def read_safetensors(path: Path) -> tuple[dict[str, torch.Tensor], dict[str, str]]:
-    """Tensors and metadata."""
+    """Returns a file's tensors, in their in-memory form and with tied aliases, and its metadata."""
     with _opened(path) as file:
         tensors, metadata = {name: file.get_tensor(name) for name in file.keys()}, file.metadata() or {}  # noqa: SIM118
     tensors = as_in_memory(path, tensors, metadata)
@@ -188,17 +190,18 @@ def _dtype_name(tensor: torch.Tensor) -> str | None:
 
 
 def without_name(tensors: Mapping[str, torch.Tensor]) -> dict[str, str]:
-    """The tensors that the format has no dtype for, and what they are."""
+    """Returns a description of each tensor whose dtype or layout safetensors cannot store, keyed by name."""
     return {name: kind_text(tensor) for name, tensor in tensors.items() if _dtype_name(tensor) is None}
 
 
 def write_safetensors(file: BinaryIO, tensors: Mapping[str, torch.Tensor], metadata: Mapping[str, str]) -> None:
-    """Writes one tensor after another, so that file may be a pipe, and memory is needed for one tensor only."""
+    """Writes tensors sequentially, so `file` may be a pipe and only one tensor is copied at a time."""
     unknown = without_name(tensors)
     if unknown:
         name, kind = next(iter(unknown.items()))
         raise ArgumentError(f"tensor '{name}' is {kind}, which safetensors files do not have")
-    ordered = sorted(tensors.items(), key=lambda row: -row[1].element_size())  # so that each is aligned
+    # Write the widest dtypes first, so that every tensor is aligned.
+    ordered = sorted(tensors.items(), key=lambda row: -row[1].element_size())
     rows = (
         (name, _dtype_name(tensor), tensor.shape, tensor.numel() * tensor.element_size()) for name, tensor in ordered
     )

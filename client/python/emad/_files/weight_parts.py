@@ -1,4 +1,7 @@
-"""Decides which parts of a checkpoint are weights. A loader may take any copy of the model, so all copies count."""
+"""Decides which tensors of a checkpoint are model weights to merge.
+
+Every copy of the model counts, such as an EMA next to the raw weights, because a loader may use any of them.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +18,11 @@ from .stored_tensors import STEP_KEYS, StoredTensor, Unsupported, read_state
 from .torch_files import METADATA
 
 TOP = "."
-"""The key of the tensors at a checkpoint's top level."""
+"""The key that selects the tensors at the top level of a checkpoint."""
 
 _DEPTH_MAX = 12
 _LISTED_MAX = 4
-_NUMPY_ARRAYS = ("_reconstruct", "_frombuffer")  # the functions that pickles make them with
+_NUMPY_ARRAYS = ("_reconstruct", "_frombuffer")  # The functions that pickles call to build NumPy arrays.
 _TRAINING_STATE = re.compile(r"optim(i[sz]er)?s?(\b|_)|opt_state|replay", re.IGNORECASE)
 _WEIGHTS = re.compile(r"(.+_)?(model|net|network|module|ema|swa|params|weights|state_dict)(_state|_dict)?")
 _MASTER_WEIGHTS = re.compile(r"master|main_param|fp32_|_fp32")
@@ -27,13 +30,14 @@ _MASTER_WEIGHTS = re.compile(r"master|main_param|fp32_|_fp32")
 
 @dataclass
 class Part:
-    """A dict, a list or a module that has tensors of its own."""
+    """A dict, list or module in a checkpoint that directly holds tensors."""
 
     keys: tuple[str, ...]
     tensors: dict[str, StoredTensor]
     unsupported: dict[str, Unsupported]
     is_state_dict: bool
-    training_depth: int  # how many of its keys lead to the innermost optimizer or replay buffer; -1 outside of these
+    # The number of leading keys that name the innermost enclosing optimizer or replay buffer, or -1 if there is none.
+    training_depth: int
 
     @property
     def key(self) -> str:
@@ -43,14 +47,14 @@ class Part:
         return ".".join((*self.keys, name))
 
     def shapes(self) -> set[tuple[int, ...]]:
-        """The shapes of its floating-point tensors, without scalars such as a loss."""
+        """Returns the shapes of the floating-point tensors, except scalars such as a loss."""
         return {one.shape for one in self.tensors.values() if one.dtype.is_float and math.prod(one.shape) > 1}
 
     def has_matrix(self) -> bool:
         return any(len(shape) > 1 for shape in self.shapes())
 
     def is_model(self) -> bool:
-        """Whether its origin or its names show that it has weights."""
+        """Returns whether this part holds weights, judging by its type, its key and its tensors' names."""
         if any(name.rpartition(".")[2] == "weight" for name in self.tensors):
             return True
         return bool(self.shapes()) and (self.is_state_dict or any(map(_WEIGHTS.fullmatch, self.keys)))
@@ -60,8 +64,9 @@ class Part:
 class Selection:
     """The tensors to average."""
 
-    tensors: dict[str, StoredTensor] = field(default_factory=dict)  # by their full names
-    counts: dict[str, int] = field(default_factory=dict)  # by the keys of their parts
+    tensors: dict[str, StoredTensor] = field(default_factory=dict)  # The keys are the tensors' full names.
+    # The number of selected tensors in each part, by the part's key.
+    counts: dict[str, int] = field(default_factory=dict)
     warnings: list[str] = field(default_factory=list)
 
 
@@ -75,7 +80,7 @@ def _children(value: Any) -> dict[str, Any]:
 
 
 def _has_fingerprint(value: Any) -> bool:
-    """Whether state_metadata.attach() has bound something to the values of a state_dict."""
+    """Returns whether a state_dict has emad metadata from state_metadata.attach()."""
     return any("emad" in _children(one) for one in _children(getattr(value, "_metadata", None)).values())
 
 
@@ -85,16 +90,17 @@ def _listed(texts: list[str]) -> str:
 
 
 class Checkpoint:
-    """The parts of a file of torch.save, or of a directory of torch.distributed.checkpoint."""
+    """The tensors in a torch.save() file or a torch.distributed.checkpoint directory, grouped into parts."""
 
     def __init__(self, path: Path) -> None:
         state, self.file = read_state(path)
         self.path = path
         self.steps = dict(self._steps_of(state))
-        """The numbers or tensors that may be its step, the surest first."""
-        self.has_master_weights = "ds_version" in _children(state)  # DeepSpeed keeps them in other files
+        """The values that may be the checkpoint's training step, by key, the most reliable first."""
+        # DeepSpeed always has master weights, which it stores in other files.
+        self.has_master_weights = "ds_version" in _children(state)
         self.fingerprinted: list[str] = []
-        """The prefixes of states whose metadata hold only for the values that emad saved."""
+        """The key prefixes of state_dicts with emad metadata, which becomes invalid when their values change."""
         self._parts = list(self._walk(state, (), -1, set()))
         self.tensors = {part.full_name(name): one for part in self._parts for name, one in part.tensors.items()}
 
@@ -110,7 +116,8 @@ class Checkpoint:
 
     def _walk(self, value: Any, keys: tuple[str, ...], training_depth: int, seen: set[int]) -> Iterator[Part]:
         inside = _children(value)
-        if "param_groups" in inside or (keys and _TRAINING_STATE.search(keys[-1])):
+        is_training_state = "param_groups" in inside or (keys and _TRAINING_STATE.search(keys[-1]))
+        if is_training_state:
             training_depth = len(keys)
         if training_depth >= 0:
             self.has_master_weights |= any(_MASTER_WEIGHTS.search(key) and inside[key] for key in inside)
@@ -123,7 +130,8 @@ class Checkpoint:
         if tensors or unsupported:
             is_state_dict = husks.is_module(value) or hasattr(value, "_metadata")
             yield Part(keys, tensors, unsupported, is_state_dict, training_depth)
-        if id(value) not in seen and len(keys) < _DEPTH_MAX:  # configurations refer to their parents
+        # Guard against cycles: config objects may refer to their parents.
+        if id(value) not in seen and len(keys) < _DEPTH_MAX:
             seen.add(id(value))
             for key, child in inside.items():
                 if isinstance(child, (dict, list)) or type(child) is tuple:
@@ -136,7 +144,7 @@ class Checkpoint:
         return _listed([f"'{part.key}' ({len(part.tensors)} tensors)" for part in parts]) or "no weights"
 
     def names_in(self, key: str) -> list[str]:
-        """The full names of a part's own tensors."""
+        """Returns the full names of the tensors directly in the part `key`."""
         return [part.full_name(name) for part in self._parts if part.key == key for name in part.tensors]
 
     def _find_weights(self, selection: Selection) -> list[Part]:
@@ -145,12 +153,15 @@ class Checkpoint:
         shapes = {shape for part in models for shape in part.shapes()}
         chosen, skipped = [], []
         for part in candidates:
-            is_copy = part.has_matrix() and part.shapes() <= shapes  # such as an EMA in a list
+            # A part whose shapes all occur in a model is a copy of it, such as an EMA stored as a list.
+            is_copy = part.has_matrix() and part.shapes() <= shapes
             has_unreadable_weights = any(one.is_weight for one in part.unsupported.values())
-            if part.is_model() or has_unreadable_weights or (is_copy if models else part.shapes()):
+            has_weights = part.is_model() or has_unreadable_weights or (is_copy if models else part.shapes())
+            if has_weights:
                 chosen.append(part)
             elif parameters := {name: one for name, one in part.tensors.items() if one.is_parameter}:
-                chosen.append(replace(part, tensors=parameters, unsupported={}))  # such as a temperature beside a loss
+                # Keep a lone Parameter, such as a learned temperature that is stored next to a loss.
+                chosen.append(replace(part, tensors=parameters, unsupported={}))
             elif part.has_matrix():
                 skipped.append(f"'{part.key}'")
         if skipped:
@@ -158,11 +169,11 @@ class Checkpoint:
         return chosen
 
     def select(self, key: str) -> Selection:
-        """The tensors whose full names begin with a key, or without one those of all parts that look like weights."""
+        """Selects the tensors under `key`, or if `key` is empty, all tensors that look like weights."""
         selection = Selection()
         prefix = f"{key.rstrip('.')}." if key and key != TOP else ""
         if prefix:
-            # The key may lead into an optimizer, but an optimizer below it is left alone.
+            # The key may point into an optimizer's state, but optimizers that are nested below the key are skipped.
             parts = [
                 part for part in self._parts if len(".".join(part.keys[: max(0, part.training_depth)])) < len(prefix)
             ]

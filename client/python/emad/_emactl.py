@@ -1,6 +1,7 @@
-"""The work on files of torch.save that emactl leaves to this package. The other side is emactl/files/torch_file.c.
+"""The subprocess that emactl runs to convert and merge torch.save() files. See emactl/files/torch_file.c.
 
-It prints lines of JSON: [bytes done, bytes in all] now and then, and at last an answer, or "code" and "error".
+It prints lines of JSON: [bytes done, bytes total] for progress, and finally a result or an object with "code" and
+"error".
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ _PROGRESS_SECONDS = 0.05
 
 
 def _check() -> dict[str, Any]:
-    if importlib.util.find_spec("torch") is None:  # an import would take seconds
+    if importlib.util.find_spec("torch") is None:  # Importing torch would take seconds.
         raise ModuleNotFoundError("No module named 'torch'")
     return {}
 
@@ -33,8 +34,8 @@ def _convert(written: str, target: str) -> dict[str, Any]:
 
 
 def _merge(mode: str, output: str, shape: str, dtype: str, key: str, *paths: str) -> dict[str, Any]:
-    os.environ["OPENBLAS_NUM_THREADS"] = "1"  # NumPy would start a thread for each core, and none is used
-    from ._files.merged_files import Merge  # needs NumPy
+    os.environ["OPENBLAS_NUM_THREADS"] = "1"  # NumPy would otherwise start an unused thread for each core.
+    from ._files.merged_files import Merge  # Import late, because it needs NumPy.
 
     merged, shown = Merge(paths, Path(output) if output else None, shape, dtype or None, key), 0.0
 
@@ -60,7 +61,7 @@ def _failure(error: Error | OSError) -> dict[str, Any]:
 
 
 def _on_terminate(number: int, _frame: Any) -> NoReturn:
-    signal.signal(number, signal.SIG_IGN)  # a second signal must not interrupt the removal of temporary files
+    signal.signal(number, signal.SIG_IGN)  # A second signal must not interrupt the removal of temporary files.
     sys.exit(128 + number)
 
 

@@ -1,4 +1,4 @@
-"""Tells a reader which entries of the model's state_dict an EMA does not have, and why."""
+"""Reports which entries of the model's state_dict an EMA lacks, and why."""
 
 from __future__ import annotations
 
@@ -11,19 +11,22 @@ from . import _library
 from ._base.safetensors import LACKS
 from ._warn import ModelWarning, warn
 
-_WITHOUT_BUFFERS = ("tf", "torch-ema", "diffusers", "torchtitan")  # as in proto/schedule/schedule_table.c
-_WHY = "they are not averaged; ema.save() in the training script writes them, too"  # earlier releases gave no reason
+# Keep this in sync with proto/schedule/schedule_table.c.
+_WITHOUT_BUFFERS = ("tf", "torch-ema", "diffusers", "torchtitan")
+# The default reason, because older releases stored none.
+_WHY = "they are not averaged; ema.save() in the training script writes them, too"
 
 
 def drops_buffers(specification: str) -> bool:
-    """Whether a schedule holds no buffers, unless a rule says otherwise."""
+    """Returns whether a schedule drops buffers by default."""
     return _library.schedule(specification.partition(";")[0]).partition(":")[0] in _WITHOUT_BUFFERS
 
 
 def lacks_of(metadata: Mapping[str, str], show: Callable[[], Mapping[str, Any]]) -> list[dict[str, Any]]:
-    """What the trainer has not registered, and what the profile drops, each as the attribute ``emad.lacks``.
+    """Describes the tensors that were never registered and those that the profile drops, in ``emad.lacks`` format.
 
-    metadata: of a view's image. show: asks the daemon. That loads the run, so it is called only if necessary.
+    `metadata` is a view's safetensors metadata. `show` queries the daemon, which must load the run to answer, so it is
+    called only if necessary.
     """
     found = [json.loads(metadata.get("emad.attributes") or "{}").get(LACKS)]
     specification = ";".join(filter(None, (metadata.get("emad.schedule"), metadata.get("emad.rules"))))
@@ -36,7 +39,7 @@ def lacks_of(metadata: Mapping[str, str], show: Callable[[], Mapping[str, Any]])
 
 
 def tell_lacking(lacks: Mapping[str, Any], path: str | os.PathLike[str]) -> None:
-    """Warns of entries that a file does not have, if there are any. lacks: as the attribute ``emad.lacks``."""
+    """Warns if an exported file lacks state_dict entries. `lacks` has the format of the ``emad.lacks`` attribute."""
     if lacks.get("count"):
         text = f"lacks {lacks['count']} entries of the model's state_dict, such as '{lacks['first']}'"
         warn(f"{os.fspath(path)!r} {text}: {lacks.get('why', _WHY)}", ModelWarning)

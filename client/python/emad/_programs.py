@@ -1,4 +1,4 @@
-"""The commands `emad` and `emactl` of an installed package: they become the programs that it brings along."""
+"""Entry points for the `emad` and `emactl` commands, which exec the binaries that are bundled in the wheel."""
 
 import os
 import sys
@@ -18,7 +18,7 @@ def emad() -> NoReturn:
 
 
 def emactl() -> NoReturn:
-    os.environ.setdefault("EMAD_PYTHON", sys.executable)  # this Python has the package; that of PATH may not
-    # The ncurses in a wheel cannot read the system's descriptions of terminals, so the wheel has those of the usual ones.
+    os.environ.setdefault("EMAD_PYTHON", sys.executable)  # The Python on PATH may lack this package.
+    # The wheel's ncurses cannot read the system's terminfo database, so the wheel bundles entries for common terminals.
     os.environ["TERMINFO_DIRS"] = f"{Path(__file__).with_name('terminfo')}:{os.environ.get('TERMINFO_DIRS', '')}"
     _become("emactl")

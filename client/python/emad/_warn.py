@@ -1,4 +1,4 @@
-"""The package's warning classes, and warnings that name the line of the caller's own program."""
+"""Defines emad's warning classes, and issues warnings that point to the user's own code."""
 
 from __future__ import annotations
 
@@ -8,7 +8,10 @@ import weakref
 
 
 class EmadWarning(RuntimeWarning):
-    """Base class of all warnings of emad. Filter by class, as in ``warnings.simplefilter("error", emad.ResumeWarning)``."""
+    """Base class of all warnings of emad.
+
+    Filter by class, as in ``warnings.simplefilter("error", emad.ResumeWarning)``.
+    """
 
 
 class ResumeWarning(EmadWarning):
@@ -66,7 +69,7 @@ class MetricWarning(EmadWarning):
 
 
 def warn(text: str, category: type[EmadWarning] = EmadWarning) -> None:
-    """Names the innermost line that is neither in this package nor in PyTorch, which may have called it."""
+    """Issues a warning that is attributed to the innermost stack frame outside emad and PyTorch."""
     frame, level = sys._getframe(1), 2
     while frame.f_back is not None and frame.f_globals.get("__name__", "").partition(".")[0] in (
         __package__,
@@ -95,7 +98,10 @@ class Once:
 
 
 class Deferred:
-    """One warning that may turn out to be needless. It comes at the latest when this object is collected, or the program ends."""
+    """Holds back a warning that may prove unnecessary.
+
+    Unless it is canceled, it is issued by emit(), on garbage collection or at exit, whichever comes first.
+    """
 
     def __init__(self) -> None:
         self._finalizer: weakref.finalize[..., Deferred] | None = None

@@ -1,4 +1,4 @@
-"""EMACallback: Lightning trains as usual, validates with the EMA, and has both in its checkpoints.
+"""A Lightning callback that keeps an EMA, validates with it, and saves it in checkpoints with the raw weights.
 
 ::
 
@@ -54,12 +54,12 @@ from .torch import ModelEMA  # noqa: F401  # scripts that import only this modul
 
 
 def _installed_packages() -> list[ModuleType]:
-    """Lightning comes as two packages, and `pip install lightning` installs both. One that is in use comes first."""
+    """Imports whichever of Lightning's two packages are installed, starting with one that the script has imported."""
     packages, failures = [], []
     for name in sorted(("lightning.pytorch", "pytorch_lightning"), key=lambda name: name not in sys.modules):
         try:
             packages.append(importlib.import_module(name))
-        except Exception as error:  # noqa: BLE001  # a broken package must not stand in the way of the other
+        except Exception as error:  # noqa: BLE001  # If one package is broken, the other may still work.
             failures.append(error)
     if not packages:
         raise ImportError("emad.lightning needs Lightning: run 'pip install lightning'") from failures[0]
@@ -69,19 +69,21 @@ def _installed_packages() -> list[ModuleType]:
 _PACKAGES = _installed_packages()
 check_version("lightning", _PACKAGES[0].__version__)
 
-# Each package takes only subclasses of its own Callback, and the script may import its package after this module.
+# Inherit from the Callback of both packages. Each accepts only its own, and the script may import either one later.
 _CALLBACKS = tuple(dict.fromkeys(package.Callback for package in _PACKAGES))
 
-_LOGGED = "emad_logged_scores"  # in a checkpoint
-_EXTRAS = "emad"  # in a checkpoint; not in averaging_state, which Lightning's own callback loads strictly
-_RAW = "current_model_state"  # in a checkpoint whose "state_dict" is the EMA
-_IS_HOOKED = "is_raw_hooked"  # in the extras: the module's on_save_checkpoint() has seen the raw weights, too
+_LOGGED = "emad_logged_scores"  # The checkpoint key for the scores that were already sent to the loggers.
+# The checkpoint key for emad's own state. It cannot go in "averaging_state", which Lightning's callback loads strictly.
+_EXTRAS = "emad"
+_RAW = "current_model_state"  # The checkpoint key for the raw weights when "state_dict" holds the EMA.
+# A key in emad's state. It is set if the raw weights also went through the module's on_save_checkpoint().
+_IS_HOOKED = "is_raw_hooked"
 
 Hook = Callable[[dict[str, Any]], None]
 
 
 class _Restored(NamedTuple):
-    """The arguments of CallbackEMA.resume."""
+    """An EMA that was loaded from a checkpoint, as the arguments of CallbackEMA.resume()."""
 
     values: Mapping[str, Any]
     updates: int
@@ -89,7 +91,7 @@ class _Restored(NamedTuple):
 
 
 class _Finished(NamedTuple):
-    """Where the last fit() has ended. It has left the EMA in the module."""
+    """The state at the end of the last fit(), which left the EMA weights in the module."""
 
     global_step: int
     updates: int
@@ -97,40 +99,40 @@ class _Finished(NamedTuple):
     logged: list[dict[str, float]]
 
 
-class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # the checker does not see the frameworks
+class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # mypy does not see Lightning's types.
     """Keeps an EMA of the module while a Trainer fits it.
 
     Validation during ``fit()`` sees the EMA weights. So do all hooks from ``on_train_end()`` on, whatever the order of
-    the callbacks, and code that uses the module afterwards. What the module logs in a
-    validation is stored as scores (see ``emad.View.score``), and the daemon keeps the best versions. Scores from other processes appear
-    in the Trainer's loggers as "ema/NAME", with the evaluated step as "ema/step".
+    the callbacks, and code that uses the module afterwards. Metrics that the module logs in a validation are stored as
+    scores (see ``emad.View.score``), and the daemon keeps the best versions. Scores from other processes appear in the
+    Trainer's loggers as "ema/NAME", with the evaluated step as "ema/step".
 
-    Checkpoints have the layout of Lightning's ``WeightAveraging``, whose checkpoints can be resumed, too: the EMA is "state_dict",
-    which ``load_from_checkpoint()`` reads, and the raw weights are "current_model_state".
-    Distributed checkpoints and DeepSpeed's have the raw weights, and the EMA beside them, which ``test()``,
-    ``validate()`` and ``predict()`` load if the Trainer has this callback. If the module's own checkpoint hooks change
-    "state_dict", they are called a second time, for the EMA.
-    With ``save_weights_only=True``, or after ``fit()`` has ended, a checkpoint has only
-    the EMA; ``ModelCheckpoint(save_last=True)`` saves both.
+    Checkpoints have the layout of Lightning's ``WeightAveraging``, whose checkpoints can be resumed, too: the EMA is
+    "state_dict", which ``load_from_checkpoint()`` reads, and the raw weights are "current_model_state". Distributed
+    checkpoints and DeepSpeed's have the raw weights, and the EMA beside them, which ``test()``, ``validate()`` and
+    ``predict()`` load if the Trainer has this callback. If the module's own checkpoint hooks change "state_dict", they
+    are called a second time, for the EMA. With ``save_weights_only=True``, or after ``fit()`` has ended, a checkpoint
+    has only the EMA; ``ModelCheckpoint(save_last=True)`` saves both.
 
-    With ``ckpt_path=`` the EMA resumes exactly from the checkpoint, in all profiles, and keeps its scores up to that step. Another
-    ``fit()`` of the same Trainer continues the run, also after Ctrl-C. With a new Trainer and new weights the previous run is archived.
+    With ``ckpt_path=`` the EMA resumes exactly from the checkpoint, in all profiles, and keeps its scores up to that
+    step. Another ``fit()`` of the same Trainer continues the run, also after Ctrl-C. With a new Trainer and new weights
+    the previous run is archived.
 
     Args:
-        name: As for ``emad.torch.ModelEMA``.
+        name: The name of the EMA at the daemon, as for ``emad.torch.ModelEMA``.
         decay: The largest decay, by default 0.9999.
         tau: The length of the warm-up in updates, by default 2000.
         schedule: A schedule to use instead of these two, such as ``"constant:decay=0.999,begin=1000"``.
         profiles: Further EMAs of the same weights, such as ``{"slow": "yolo:decay=0.99999"}``.
         every: Copy the weights at every k-th update only.
-        precision: Of the EMA. By default that of 16-bit weights is kept in float32.
+        precision: The precision of the EMA. By default the EMA of 16-bit weights is kept in float32.
         resume: Overrides the decision whether the run under this name is resumed.
-        guards: What the weights must satisfy, such as ``"norm_jump=10"``.
+        guards: Checks that the weights must pass, such as ``"norm_jump=10"``.
         posthoc: The steps between the snapshots from which ``emactl tune`` finds the best EMA length.
         url: The daemon's address.
         metrics: The names of the only metrics to store as scores. By default all but counters and timings are.
-        lower: Whether lower is better, by name: ``{"val_crps": True}``. Otherwise the mode of a ModelCheckpoint or EarlyStopping that
-            monitors the metric decides, or else its name.
+        lower: Whether lower is better, by name: ``{"val_crps": True}``. Otherwise the mode of a ModelCheckpoint or
+            EarlyStopping that monitors the metric decides, or else its name.
         **arguments: The other options of ``emad.torch.ModelEMA``, except for the model, ``optimizer`` and ``updates``.
 
     Raises:
@@ -157,29 +159,32 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # the checker does not se
         **arguments: Any,
     ) -> None:
         self.ema: CallbackEMA | None = None
-        """The EMA, while the Trainer fits."""
+        """The EMA while the Trainer is fitting, and None otherwise."""
         given = {
             "name": name, "decay": decay, "tau": tau, "schedule": schedule, "profiles": profiles, "every": every,
             "precision": precision, "resume": resume, "guards": guards, "posthoc": posthoc, "url": url,
         }  # fmt: skip
         self._arguments = callback_options(given, arguments)
-        self._restored: _Restored | None = None  # of the checkpoint, until the EMA exists
+        # The EMA from a loaded checkpoint, held until _begin() creates the EMA object.
+        self._restored: _Restored | None = None
         self._finished: _Finished | None = None
-        self._stopped: tuple[int, _Restored | None] = 0, None  # the step and the EMA of a fit() that was interrupted
+        # The global step and the EMA state of an interrupted fit().
+        self._stopped: tuple[int, _Restored | None] = 0, None
         self._validation = Validation()
-        self._final: FinalWeights | None = None  # from the end of training until fit() returns
-        self._hooks: ExitStack | None = None  # undoes what the callback has attached to the optimizers
-        self._module_hooks = ExitStack()  # and to the module and the Trainer
+        self._final: FinalWeights | None = None  # This is set from the end of training until fit() returns.
+        self._hooks: ExitStack | None = None  # Closing this removes the hooks that on_train_start() installs.
+        self._module_hooks = ExitStack()  # Closing this removes the hooks that setup() installs.
         self._step = 0
         self._choice = MetricChoice(metrics, lower)
-        self._logged: list[dict[str, float]] = []  # scores that were logged before the checkpoint that is resumed
-        self._metrics: dict[str, Any] = {}  # the Trainer's, as they were before a validation
-        self._is_scored = False  # the validation is over, but for the hooks of later callbacks
+        # Scores that were already logged when the resumed checkpoint was saved.
+        self._logged: list[dict[str, float]] = []
+        self._metrics: dict[str, Any] = {}  # The Trainer's callback_metrics from before the current validation.
+        self._is_scored = False  # Whether this callback's on_validation_end() has run for the current validation.
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         if stage == "fit":
             check_alone(self, filter(_swaps_weights, trainer.callbacks))
-        if self.ema is not None and trainer.world_size == 1:  # Ctrl-C or an error has ended the last fit()
+        if self.ema is not None and trainer.world_size == 1:  # Ctrl-C or an error ended the previous fit().
             self._hide()
             with training_goes_on("the next fit() looks for the EMA by the module's weights"):
                 self._stopped = (
@@ -190,13 +195,15 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # the checker does not se
         step, stopped = self._stopped
         self._restored = stopped if stage == "fit" and step == trainer.global_step > 0 else None
         self._logged = []
-        # Callbacks hear too late of a load, and not at all of a checkpoint with the weights alone.
+        # Wrap the module's checkpoint hooks. A callback's own hooks run too late on loading, and not at all for
+        # weights-only checkpoints.
         self._module_hooks.callback(_surround(trainer, pl_module, "on_save_checkpoint", self._save))
         self._module_hooks.callback(_surround(trainer, pl_module, "on_load_checkpoint", self._load))
         if stage == "fit":
-            # Until the file is written, because a checkpoint shares its tensors with the module.
+            # Keep the raw weights in the module until the file is written, because the checkpoint shares its tensors.
             self._module_hooks.enter_context(surrounding(trainer, "save_checkpoint", lambda: self._saving(trainer)))
-            # No hook comes before the on_train_end() of all callbacks. run() skips it if there is nothing to train.
+            # Wrap the fit loop, because no hook runs before the on_train_end() of all callbacks. run() is wrapped too,
+            # because it skips on_run_end() if there is nothing to train.
             loop = trainer.fit_loop
             self._module_hooks.enter_context(surrounding(loop, "on_run_end", lambda: self._finishing_first(trainer)))
             self._module_hooks.enter_context(surrounding(loop, "run", lambda: self._finishing_last(trainer)))
@@ -205,11 +212,11 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # the checker does not se
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         if self.ema is None:
             self._begin(trainer)
-        if self._hooks is not None:  # the script runs the loop once more within one fit()
+        if self._hooks is not None:  # The script is running the training loop again within one fit().
             self._hooks.close()
         self._hooks, self._final = ExitStack(), None
         self._hooks.enter_context(guarding_modes(trainer.optimizers, self._raw_weights, self._fence))
-        # These hooks of the module come before and after those of all callbacks, so that their order does not matter.
+        # Lightning calls these module hooks before and after those of all callbacks, so callback order does not matter.
         self._hooks.callback(_surround(trainer, pl_module, "on_validation_model_eval", self._begin_validation))
         self._hooks.callback(_surround(trainer, pl_module, "on_validation_end", self._end_validation))
         self._step = trainer.global_step
@@ -222,12 +229,12 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # the checker does not se
 
     def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
         self._metrics = dict(trainer.callback_metrics)
-        if not trainer.validating:  # the script runs the validation loop by itself
+        if not trainer.validating:  # The script is running the validation loop directly.
             self._is_scored = False
             self._show(trainer)
 
     def on_validation_end(self, trainer: Any, pl_module: Any) -> None:
-        # A metric that the validation has not logged is the same object as before.
+        # Keep only the metrics that this validation logged. The others are still the same objects as before.
         scores = {
             name: value for name, value in trainer.callback_metrics.items() if value is not self._metrics.get(name)
         }
@@ -247,14 +254,14 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # the checker does not se
         self._hide()
 
     def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
-        self._finish(trainer)  # for a callback that was added too late for setup()
+        self._finish(trainer)  # This is a fallback for a callback that was added after setup() ran.
 
     def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
         if not isinstance(vars(pl_module).get("teardown"), _Hook):
             self._close()
 
     def _tear_down(self, trainer: Any, own: Callable[..., None], stage: str) -> None:
-        """Surrounds the module's teardown(), which comes after those of the callbacks. Any of them may save."""
+        """Wraps the module's teardown() to close the EMA last, because any earlier teardown() may save a checkpoint."""
         try:
             own(stage=stage)
         finally:
@@ -263,22 +270,22 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # the checker does not se
     def on_save_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
         if self.ema is None:
             return
-        if self._validation.is_running:  # somebody makes a checkpoint without Trainer.save_checkpoint()
+        if self._validation.is_running:  # The checkpoint is being built without Trainer.save_checkpoint().
             self._hide()
             checkpoint["state_dict"] = trainer.strategy.lightning_module_state_dict()
             self.on_save_checkpoint(trainer, pl_module, checkpoint)
             self._show(trainer)
             return
-        self._update(
-            trainer
-        )  # another callback may save after the optimizer's step, before this one hears of the batch's end
+        # Another callback may save after the optimizer step, but before this callback's on_train_batch_end().
+        self._update(trainer)
         if logged := self.ema.score_feed.seen:
-            checkpoint[_LOGGED] = json.dumps(logged)  # as one string, which distributed checkpoints do not take apart
+            # Store one string, because distributed checkpoints would flatten a list into separate keys.
+            checkpoint[_LOGGED] = json.dumps(logged)
         with training_goes_on("this checkpoint has only the raw weights"):
             self._add_average(trainer, checkpoint)
 
     def _save(self, trainer: Any, own: Hook, checkpoint: dict[str, Any]) -> None:
-        """Surrounds the module's on_save_checkpoint(), which Lightning calls after those of the callbacks."""
+        """Wraps the module's on_save_checkpoint(), which Lightning calls after those of the callbacks."""
         if self.ema is None:
             own(checkpoint)
         elif _RAW in checkpoint:
@@ -294,7 +301,7 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # the checker does not se
             checkpoint.get("state_dict", {}).update(beside)
 
     def _replace_weights(self, trainer: Any, checkpoint: dict[str, Any]) -> None:
-        """Puts the EMA into a checkpoint with the weights alone."""
+        """Puts the EMA into a weights-only checkpoint."""
         with training_goes_on("this checkpoint has the raw weights"):
             if _is_deepspeed(trainer):
                 self._update(trainer)
@@ -306,10 +313,11 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # the checker does not se
                 checkpoint["state_dict"] = {**raw, **self._average(trainer, raw)}
 
     def _load(self, trainer: Any, own: Hook, checkpoint: dict[str, Any]) -> None:
-        """Surrounds the module's on_load_checkpoint(). Sharding strategies have loaded and removed "state_dict"."""
+        """Wraps the module's on_load_checkpoint(). Sharded strategies have already loaded and removed "state_dict"."""
         self._restored = None
         stored = None if _RAW in checkpoint else _stored_apart(trainer, checkpoint)
-        # A hook at the end of fit() may load the best checkpoint. No training follows, so the module gets its EMA.
+        # Load the EMA weights if no training follows: outside fit(), or when a hook at its end loads the best
+        # checkpoint.
         if trainer.state.fn != "fit" or self._final is not None:
             if stored is not None:
                 with training_goes_on("the model has the checkpoint's raw weights"), torch.no_grad():
@@ -322,19 +330,20 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # the checker does not se
         own(checkpoint)
 
     def _resume_raw(self, trainer: Any, own: Hook, checkpoint: dict[str, Any]) -> None:
-        """Makes the raw weights those that the module gets, of a checkpoint whose "state_dict" is the EMA."""
+        """Resumes from a checkpoint whose "state_dict" is the EMA, making the module load the raw weights instead."""
         restored = _Restored({}, int(checkpoint["averaging_state"]["n_averaged"]), checkpoint.get(_EXTRAS))
         raw = checkpoint.pop(_RAW)
         if "state_dict" not in checkpoint:
             self._restored = restored
-            self._begin(trainer)  # the new EMA starts with the values that the module has loaded
+            self._begin(trainer)  # The strategy has loaded the EMA into the module, so start from those values.
             with torch.no_grad():
                 fill_sharded(unwrap(trainer.strategy.model), named(raw))
             own(checkpoint)
         elif _IS_HOOKED in (restored.extras or {}) or not _has_save_hook(trainer.lightning_module):
             average, checkpoint["state_dict"] = checkpoint["state_dict"], raw
             self._restored = restored._replace(values=_through(own, checkpoint, average))
-        else:  # earlier releases and Lightning's own callback saved the raw weights past the module's hook
+        else:
+            # Older emad releases and Lightning's own callback saved the raw weights without running the module's hook.
             own(checkpoint)
             self._restored, checkpoint["state_dict"] = restored._replace(values=checkpoint["state_dict"]), raw
 
@@ -345,7 +354,8 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # the checker does not se
         if restored is not None:
             self.ema.resume(*restored)
         elif finished is not None and finished.global_step == trainer.global_step > 0:
-            # The daemon recognizes its run by these values, and still has all profiles in their own precision.
+            # The module holds the EMA from the last fit(). The daemon recognizes the run by these values, and resumes
+            # all its profiles at full precision.
             self.ema.auto_every = finished.auto_every
             self.ema.score_feed.skip(finished.logged)
             self.ema.resume(
@@ -354,10 +364,10 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # the checker does not se
         self._stopped = 0, None
 
     def _finish(self, trainer: Any) -> None:
-        """Gives the module the EMA for good, unless it has it already."""
-        if self not in trainer.callbacks:  # Lightning's tuner runs the loop without the callbacks
+        """Permanently copies the EMA into the module at the end of training, unless that was already done."""
+        if self not in trainer.callbacks:  # Lightning's Tuner runs the fit loop without callbacks.
             return
-        if self.ema is None and self._restored is not None:  # the checkpoint has left nothing to train
+        if self.ema is None and self._restored is not None:  # The resumed checkpoint had no steps left to train.
             self._begin(trainer)
         if self.ema is None or self._final is not None:
             return
@@ -392,7 +402,10 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # the checker does not se
 
     @contextmanager
     def _saving(self, trainer: Any) -> Iterator[None]:
-        """Surrounds Trainer.save_checkpoint(). ModelCheckpoint comes last, so the EMA need not return after it."""
+        """Wraps Trainer.save_checkpoint() so that it sees the raw weights.
+
+        The EMA is swapped back in only if validation is still running. ModelCheckpoint saves after it has ended.
+        """
         is_validating = self._validation.is_running and not self._is_scored
         self._hide()
         with self._raw_weights():
@@ -402,13 +415,14 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # the checker does not se
 
     @contextmanager
     def _raw_weights(self) -> Iterator[None]:
-        """The module has its raw weights inside the with block."""
+        """Gives the module its raw training weights for the duration of the with block."""
         with self._validation.paused(), nullcontext() if self._final is None else self._final.paused():
             yield
 
     def _update(self, trainer: Any) -> None:
-        """Updates once for each step of the optimizer, which may take several batches."""
-        if self.ema is None or self._hooks is None or trainer.global_step == self._step:
+        """Updates the EMA once per optimizer step. With gradient accumulation, a step spans several batches."""
+        is_due = self._hooks is not None and trainer.global_step != self._step
+        if self.ema is None or not is_due:
             return
         self._step = trainer.global_step
         self._following(trainer).update(trainer.strategy.model)
@@ -416,7 +430,9 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # the checker does not se
             self._log_scores(trainer)
 
     def _log_scores(self, trainer: Any) -> None:
-        if self.ema is not None and trainer.is_global_zero and trainer.loggers:
+        if self.ema is None:
+            return
+        if trainer.is_global_zero and trainer.loggers:
             for row in self.ema.new_scores():
                 for logger in trainer.loggers:
                     logger.log_metrics(dict(row), step=int(row[STEP]))
@@ -434,7 +450,8 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # the checker does not se
         assert self.ema is not None
         current = checkpoint["state_dict"]
         is_directory = any(map(_is_shard, current.values()))
-        # A single file has the EMA of a sharded model in the module's dtype.
+        # A single-file checkpoint of a sharded 16-bit model rounds the EMA, so also save its exact values in the
+        # extras.
         is_narrow = any(one.element_size() < 4 for one in parameters_in(trainer.strategy.model))
         is_rounded = self.ema.is_sharded and not is_directory and is_narrow
         extras = self._following(trainer).extras(
@@ -458,7 +475,7 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # the checker does not se
         checkpoint.setdefault("callbacks", {}).setdefault(self.state_key, {})
 
     def _average(self, trainer: Any, raw: Mapping[str, Any]) -> Mapping[str, torch.Tensor]:
-        """What this rank saves of the EMA: rank 0 has all of it."""
+        """Returns the EMA tensors that this rank saves. Unless the checkpoint is sharded, only rank 0 saves any."""
         assert self.ema is not None
         if _is_deepspeed(trainer) and self.ema.is_sharded:
             return {}
@@ -493,10 +510,10 @@ class EMACallback(*_CALLBACKS):  # type: ignore[misc]  # the checker does not se
 
 
 class _Hook:
-    """Stands in for a method of the module. A pickle or a copy of the module gets that method instead."""
+    """Replaces a method on a module instance. Pickles and copies of the module get the original method instead."""
 
     def __init__(self, function: Callable[..., None], original: tuple[Any, ...]) -> None:
-        """original: the arguments of a functools.partial that is the method."""
+        """`original` holds the arguments for a functools.partial that is equivalent to the original method."""
         self._function, self._original = function, original
 
     def __call__(self, *arguments: Any, **options: Any) -> None:
@@ -507,14 +524,14 @@ class _Hook:
 
 
 def _surround(trainer: Any, pl_module: Any, name: str, around: Callable[..., None]) -> Callable[[], None]:
-    """Puts a function in the place of a hook of the module, which it is given. Returns what undoes that."""
+    """Replaces the module's hook `name` by `around(trainer, original_hook, ...)`. Returns a function to undo that."""
     attributes, own = vars(pl_module), getattr(pl_module, name)
     before = attributes.get(name)
 
     def hook(*arguments: Any, **options: Any) -> None:
         if pl_module.trainer is trainer:
             around(trainer, own, *arguments, **options)
-        else:  # an error has kept that Trainer from tearing its callbacks down
+        else:  # The wrapper is left over from an earlier Trainer, which failed before its teardown.
             own(*arguments, **options)
 
     def restore() -> None:
@@ -528,7 +545,10 @@ def _surround(trainer: Any, pl_module: Any, name: str, around: Callable[..., Non
 
 
 def _through(hook: Hook, checkpoint: dict[str, Any], average: dict[str, Any]) -> dict[str, Any]:
-    """Calls the module's hook with a checkpoint of the raw weights. Returns the EMA as the hook would leave it."""
+    """Runs the module's hook on a checkpoint with the raw weights, and on the EMA too if the hook changed them.
+
+    Returns the EMA's state_dict after that.
+    """
     other, before = _copied({**checkpoint, "state_dict": average}), dict(checkpoint["state_dict"])
     marks = _marks_of(before)
     hook(checkpoint)
@@ -540,14 +560,14 @@ def _through(hook: Hook, checkpoint: dict[str, Any], average: dict[str, Any]) ->
 
 
 def _marks_of(state: Mapping[str, Any]) -> dict[str, tuple[int, int]]:
-    """They change when somebody replaces a tensor or writes into it."""
+    """Returns each tensor's id and version counter, which change if it is replaced or modified in place."""
     counted = ((key, one) for key, one in state.items() if type(one) is torch.Tensor and not one.is_inference())
     counts = {key: one._version for key, one in counted}  # noqa: SLF001
     return {key: (id(one), counts.get(key, 0)) for key, one in state.items()}
 
 
 def _copied(value: Any) -> Any:
-    """A copy of the dicts and lists of a checkpoint, which shares what is in them."""
+    """Copies the nested dicts and lists of a checkpoint, but not the tensors or other objects in them."""
     if type(value) is list:
         return list(map(_copied, value))
     if not isinstance(value, dict):
@@ -564,26 +584,28 @@ def _pop_beside(state: dict[str, Any]) -> dict[str, Any]:
 
 
 def _stored_apart(trainer: Any, checkpoint: dict[str, Any]) -> _Restored | None:
-    """The EMA of a checkpoint whose weights are the raw ones, also in one file. None: it has none."""
+    """Returns the separately stored EMA of a checkpoint whose "state_dict" is the raw weights, or None."""
     path, extras = trainer.ckpt_path, checkpoint.get(_EXTRAS)
     values = {key.removeprefix(_BESIDE): value for key, value in _pop_beside(checkpoint.get("state_dict", {})).items()}
-    if extras is not None and _is_deepspeed(trainer) and os.path.isdir(path):
+    has_deepspeed_ema = extras is not None and _is_deepspeed(trainer)
+    has_other_ema = "averaging_state" in checkpoint and not _is_deepspeed(trainer)
+    if has_deepspeed_ema and os.path.isdir(path):
         extras = extras or _extras_of_rank_0(path)
-    elif "averaging_state" in checkpoint and not _is_deepspeed(trainer) and os.path.isdir(path):
+    elif has_other_ema and os.path.isdir(path):
         values = _beside_weights(path)
-    if not values and "values" not in (extras or {}):  # earlier releases saved none with DeepSpeed
+    if not values and "values" not in (extras or {}):  # Older emad releases saved no EMA values with DeepSpeed.
         return None
     return _Restored(values, int(checkpoint.get("averaging_state", {}).get("n_averaged", 0)), extras)
 
 
 def _load_instead(model: torch.nn.Module, checkpoint: dict[str, Any], stored: _Restored) -> None:
-    """Gives the model the EMA in place of the raw weights, which the strategy has loaded or is about to load."""
+    """Loads the EMA into the model instead of the raw weights, which the strategy has loaded or is about to load."""
     values, module = by_canonical_names(stored.values or (stored.extras or {})["values"]), unwrap(model)
     if "state_dict" in checkpoint:
         names = canonical_names(checkpoint["state_dict"])
         checkpoint["state_dict"].update((key, values[name]) for key, name in names.items() if name in values)
         placed = set(names.values())
-    elif stored.values and has_own_way(module):  # the values are as its state_dict() has them
+    elif stored.values and has_own_way(module):  # The values are in the module's custom state_dict format.
         state, holder = module.state_dict(), torch.nn.Module()
         tensors = {key: one for key, one in state.items() if isinstance(one, torch.Tensor) and not is_extra(key)}
         register_all(holder, tensors)
@@ -601,13 +623,13 @@ def _load_instead(model: torch.nn.Module, checkpoint: dict[str, Any], stored: _R
 
 
 def _swaps_weights(callback: Any) -> bool:
-    """Lightning has WeightAveraging since 2.6 only, and in two packages."""
+    """Returns whether a callback averages weights. Classes are matched by name: not every Lightning has them."""
     kinds = {kind.__name__ for kind in type(callback).__mro__}
     return isinstance(callback, EMACallback) or not kinds.isdisjoint(("WeightAveraging", "StochasticWeightAveraging"))
 
 
 def _has_save_hook(pl_module: Any) -> bool:
-    """Whether a class other than Lightning's own defines on_save_checkpoint()."""
+    """Returns whether a class other than Lightning's base class defines on_save_checkpoint()."""
     return sum("on_save_checkpoint" in vars(kind) for kind in type(pl_module).__mro__) > 1
 
 
@@ -616,20 +638,20 @@ def _is_shard(tensor: Any) -> bool:
 
 
 def _is_deepspeed(trainer: Any) -> bool:
-    """DeepSpeed saves the weights in its own way, and drops "state_dict". The EMA's values then go into the extras."""
+    """Returns whether the strategy is DeepSpeed, which drops "state_dict", so the EMA must go in the extras."""
     return getattr(trainer.strategy, "strategy_name", "") == "deepspeed"
 
 
 def _extras_of_rank_0(folder: str) -> Mapping[str, Any]:
-    """With ZeRO-3 each rank gets back only what it has saved itself, and rank 0 has saved the EMA."""
+    """Reads emad's state from rank 0's file, because with ZeRO-3 each rank gets back only what it saved itself."""
     first = min(Path(folder).glob("*/*_model_states.pt"))
-    # Not only weights: DeepSpeed pickles objects of its own, and has just loaded them from the same directory.
+    # weights_only=False is needed for DeepSpeed's own objects. It has just unpickled the same directory itself.
     extras: Mapping[str, Any] = torch.load(first, map_location="cpu", mmap=True, weights_only=False).get(_EXTRAS, {})
     return extras
 
 
 def _beside_weights(folder: str) -> dict[str, torch.Tensor]:
-    """The EMA that was saved beside the weights, unsharded."""
+    """Loads the full EMA tensors that are stored next to the weights in a distributed checkpoint."""
     from torch.distributed.checkpoint.filesystem import FileSystemReader
     from torch.distributed.checkpoint.state_dict_loader import load
 

@@ -1,4 +1,4 @@
-"""EMACallback: Hugging Face's Trainer trains as usual, evaluates the EMA, and saves it beside each checkpoint.
+"""A callback for Hugging Face's Trainer that keeps an EMA, evaluates it, and saves it with each checkpoint.
 
 ::
 
@@ -53,23 +53,25 @@ except ImportError as error:
 
 check_version("transformers", __version__)
 
-_FOLDER = "ema"  # in the directory of each checkpoint
-_PARTIAL = ".ema"  # beside the checkpoints, while it is written
+_FOLDER = "ema"  # The EMA's subdirectory in each checkpoint.
+_PARTIAL = ".ema"  # The temporary directory, next to the checkpoints, in which the EMA is written first.
 _WEIGHTS = "model.safetensors"
 _USUAL_WEIGHTS = ("model*.safetensors", "pytorch_model*", "adapter_model.*")
-_EXTRAS = "emad_state.pt"  # counts, the run's identity, further profiles; the EMA too if the Trainer saves it
+# The file with the update count, run id and extra profiles. It also has the EMA's values if the Trainer saves them in a
+# custom format.
+_EXTRAS = "emad_state.pt"
 
 
 class _TrainedEMA(CallbackEMA):
-    """Averages what is trained of a model that is frozen but for an adapter."""
+    """An EMA of only the trainable parameters, for a frozen model with a PEFT adapter."""
 
     _trainable_only = True
 
 
 class _Tag(str):
-    """The name of a metric that stays as it is in the Trainer's loggers.
+    """A metric name that the Trainer's loggers cannot prefix with "train/".
 
-    Those for TensorBoard, W&B and others put "train/" before every name that is not of an evaluation, and have no option against that.
+    The loggers for TensorBoard, W&B and others add that prefix to all but evaluation metrics, and cannot be configured.
     """
 
     __slots__ = ()
@@ -78,36 +80,38 @@ class _Tag(str):
         return str(self) if prefix == "train/" else prefix + str(self)
 
 
-class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does not see the frameworks
+class EMACallback(TrainerCallback):  # type: ignore[misc]  # mypy does not see the types of transformers.
     """Keeps an EMA of the model while a Trainer trains it.
 
-    The metrics of each evaluation are stored as scores (see ``emad.View.score``), and the daemon keeps the best versions. Scores from
-    other processes appear in the Trainer's loggers as "ema/NAME", with the evaluated step as "ema/step".
+    The metrics of each evaluation are stored as scores (see ``emad.View.score``), and the daemon keeps the best
+    versions. Scores from other processes appear in the Trainer's loggers as "ema/NAME", with the evaluated step as
+    "ema/step".
 
-    Each checkpoint has the EMA in its directory "ema", which loads as the checkpoint does. If that cannot be
-    written, or would not load so, there is a warning. In every callback's ``on_train_end()`` and after ``train()`` the
-    model holds the EMA, so
-    ``save_model()`` saves it: that of the best checkpoint with ``load_best_model_at_end``, else the last one. Of a model with a PEFT
-    adapter the trained parameters are averaged, and PEFT loads that directory. If Ctrl-C or an error ends ``train()``, the model keeps its
-    raw weights so that training can continue, while ``evaluate()`` and ``save_model()`` both use the EMA.
+    Each checkpoint has the EMA in its directory "ema", which loads as the checkpoint does. If that cannot be written,
+    or would not load so, there is a warning. In every callback's ``on_train_end()`` and after ``train()`` the model
+    holds the EMA, so ``save_model()`` saves it: that of the best checkpoint with ``load_best_model_at_end``, else the
+    last one. For a model with a PEFT adapter, only the trained parameters are averaged, and PEFT loads the "ema"
+    directory. If Ctrl-C or an error ends ``train()``, the model keeps its raw weights so that training can continue,
+    while ``evaluate()`` and ``save_model()`` both use the EMA.
 
-    With ``resume_from_checkpoint=`` the EMA resumes exactly from the checkpoint, in all profiles, and keeps its scores up to that step.
-    Without it, a previous run under the name is archived.
+    With ``resume_from_checkpoint=`` the EMA resumes exactly from the checkpoint, in all profiles, and keeps its scores
+    up to that step. Without it, a previous run under the name is archived.
 
     Args:
         trainer: The Trainer that the callback is added to. From now on its ``evaluate()`` evaluates the EMA weights.
-        name: As for ``emad.torch.ModelEMA``.
+        name: The name of the EMA at the daemon, as for ``emad.torch.ModelEMA``.
         decay: The largest decay, by default 0.9999.
         tau: The length of the warm-up in updates, by default 2000.
         schedule: A schedule to use instead of these two, such as ``"constant:decay=0.999,begin=1000"``.
         profiles: Further EMAs of the same weights, such as ``{"slow": "yolo:decay=0.99999"}``.
         every: Copy the weights at every k-th update only.
-        precision: Of the EMA. By default that of 16-bit weights is kept in float32.
+        precision: The precision of the EMA. By default the EMA of 16-bit weights is kept in float32.
         resume: Overrides the decision whether the run under this name is resumed.
-        guards: What the weights must satisfy, such as ``"norm_jump=10"``.
+        guards: Checks that the weights must pass, such as ``"norm_jump=10"``.
         posthoc: The steps between the snapshots from which ``emactl tune`` finds the best EMA length.
         url: The daemon's address.
-        metrics: The names of the only metrics to store as scores, with or without "eval_". By default all but counters and timings are.
+        metrics: The names of the only metrics to store as scores, with or without "eval_". By default all but counters
+            and timings are.
         lower: Whether lower is better, by name: ``{"crps": True}``. Otherwise ``greater_is_better`` decides for
             ``metric_for_best_model``, and the name for the others.
         **arguments: The other options of ``emad.torch.ModelEMA``, except for the model, ``optimizer`` and ``updates``.
@@ -137,7 +141,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
         **arguments: Any,
     ) -> None:
         self.ema: CallbackEMA | None = None
-        """The EMA, while the Trainer trains."""
+        """The EMA while the Trainer is training, and None otherwise."""
         if not hasattr(trainer, "add_callback"):
             raise TypeError(
                 "EMACallback needs the Trainer, which must be there first: trainer.add_callback(EMACallback(trainer, name='run42/net'))"
@@ -149,21 +153,22 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
         self._arguments = callback_options(given, arguments)
         self._trainer = trainer
         self._resumed: str | bool | None = None
-        self._is_stopped = False  # Ctrl-C or an error has ended train()
+        self._is_stopped = False  # Whether Ctrl-C or an error ended train().
         self._validation = Validation()
-        self._final: FinalWeights | None = None  # while the callbacks hear of the end of training
+        self._final: FinalWeights | None = None  # This is set while the callbacks' on_train_end() hooks run.
         self._layout_warning = Once()
-        self._hooks = ExitStack()  # undoes what the callback has attached to the optimizer and the Trainer
+        self._hooks = ExitStack()  # Closing this removes the hooks on the optimizer and the Trainer.
         self._choice = MetricChoice(metrics, lower, prefix="eval_")
         self._unlogged: list[Row] = []
-        self._saved: Path | None = None  # the latest checkpoint with its EMA
-        self._step = 0  # of the latest update
-        # No event comes before an evaluation or a checkpoint, and none tells which checkpoint a run resumes from.
+        self._saved: Path | None = None  # The latest checkpoint for which the EMA was saved.
+        self._step = 0  # The global step of the latest update.
+        # Wrap the Trainer's methods, because no callback event precedes an evaluation or a checkpoint, or names the
+        # checkpoint that a run resumes from.
         self._train, self._evaluate, self._save_model = trainer.train, trainer.evaluate, trainer.save_model
         trainer.train = self._train_from
         trainer.evaluate = self._evaluate_average
         trainer.save_model = self._save_both
-        if hasattr(trainer, "_load_from_checkpoint"):  # no public method or event surrounds the loading
+        if hasattr(trainer, "_load_from_checkpoint"):  # No public method or event covers checkpoint loading.
             trainer._load_from_checkpoint = functools.partial(self._load_raw, trainer._load_from_checkpoint)  # noqa: SLF001
         _check_private_uses()
 
@@ -184,7 +189,8 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
         path = Path(folder)
         self._update()
         ema, model = self._running(), unwrap(self._trainer.model)
-        with suppress(OSError):  # writing fails next, on all ranks that take part
+        # Ignore errors here, so that the write below fails on all participating ranks together.
+        with suppress(OSError):
             path.mkdir(parents=True, exist_ok=True)
         if self._is_saved_by_trainer:
             self._save_by_trainer(path)
@@ -201,24 +207,24 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
             if part is not None and hasattr(part, "save_pretrained"):
                 part.save_pretrained(path)
         has_file = self._trainer.args.should_save or not ema.is_saved_together
-        if (
-            has_file and not self._has_adapter and path.name != _PARTIAL
-        ):  # that of a checkpoint waits for the Trainer's own files
+        # An EMA inside a checkpoint is converted later, by _complete(), once the Trainer has written its own files.
+        should_convert = has_file and not self._has_adapter and path.name != _PARTIAL
+        if should_convert:
             convert(path / _WEIGHTS, model)
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         check_alone(self, (one for one in self._trainer.callback_handler.callbacks if isinstance(one, EMACallback)))
-        self._close()  # the EMA of a run that an error has ended
+        self._close()  # Close any EMA that is left over from a failed run.
         self._is_stopped = False
         kind = _TrainedEMA if self._has_adapter else CallbackEMA
         self.ema = kind(self._trainer.model_wrapped, optimizer=self._trainer.optimizer, **self._arguments)
         trainer = self._trainer
         self._hooks.enter_context(guarding_modes([trainer.optimizer], self._raw_weights, self._fence))
-        # These surround all callbacks, so that their order does not matter.
+        # Wrap the handler, which calls all callbacks, so that their order does not matter.
         self._hooks.enter_context(surrounding(trainer.callback_handler, "on_save", self._checking_layout))
         self._hooks.enter_context(surrounding(trainer.callback_handler, "on_train_end", self._ending))
         self._unlogged, self._saved, self._step = [], None, state.global_step
-        # After a resume the history has the evaluators' scores and the Trainer's own evaluations that were logged.
+        # After a resume, do not log again the scores that log_history has, whether from evaluators or from the Trainer.
         self.ema.score_feed.skip(
             line if STEP in line else row_of(line.get("step", 0), line) for line in state.log_history
         )
@@ -232,18 +238,20 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         self._update()
-        if state.is_world_process_zero and (control.should_log or control.should_evaluate):
+        is_logging_step = control.should_log or control.should_evaluate
+        if state.is_world_process_zero and is_logging_step:
             self._unlogged += self._running().new_scores()
-        if self._unlogged:  # one row per step, because TensorBoard shows one value per step
+        if self._unlogged:  # Log one row per step, because TensorBoard shows one value per step.
             self._log(self._unlogged.pop(0), args, state, control)
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         assert self.ema is not None
-        self.ema.fence()  # the Trainer may load the best weights next
+        self.ema.fence()  # The Trainer may overwrite the weights with the best checkpoint next.
 
     def on_evaluate(self, args: Any, state: Any, control: Any, metrics: Any = None, **_: Any) -> None:
         has_newest = self._validation.is_running or (self._final is not None and not self._best_checkpoint)
-        if self.ema is not None and has_newest and metrics:
+        has_ema_metrics = has_newest and metrics
+        if self.ema is not None and has_ema_metrics:
             monitored = {args.metric_for_best_model: not args.greater_is_better} if args.metric_for_best_model else {}
             numbers = {name: value for name, value in metrics.items() if isinstance(value, (int, float))}
             scores, lower = self._choice.choose(numbers, monitored)
@@ -251,33 +259,32 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         folder = Path(args.output_dir, f"checkpoint-{state.global_step}")
-        if (
-            self._saved is None or self._saved.name != folder.name
-        ):  # the Trainer has saved its model without save_model()
+        # The Trainer saved this checkpoint without calling save_model(), so the EMA is still missing.
+        if self._saved is None or self._saved.name != folder.name:
             self._save_average(folder)
             self._complete(folder)
             if args.should_save and not any(path for pattern in _USUAL_WEIGHTS for path in folder.glob(pattern)):
                 self._warn_of_layout(f"{type(self._trainer).__name__} writes its checkpoints without save_model()")
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        if self._final is None:  # the event has not come through the handler's on_train_end()
+        if self._final is None:  # This hook was called directly, not through the wrapped callback handler.
             with self._ending():
                 pass
 
     @contextmanager
     def _ending(self) -> Iterator[None]:
-        """Gives the model the EMA for good before the with block, and closes the EMA after it."""
+        """Permanently copies the EMA into the model before the with block, and closes the EMA after it."""
         trainer = self._trainer
         if self.ema is None or self not in trainer.callback_handler.callbacks:
             yield
             return
         for row in self._unlogged + (self.ema.new_scores() if trainer.state.is_world_process_zero else []):
             self._log(row, trainer.args, trainer.state, trainer.control)
-        # The callbacks of transformers save no checkpoint at the end, so they are not worth a copy of the weights.
+        # Keep a copy of the raw weights only if a custom callback might save a checkpoint. The built-in ones do not.
         may_save = not all(_is_usual(one.on_train_end) for one in trainer.callback_handler.callbacks)
         has_part = self.ema.is_sharded or trainer.args.should_save
         self._final = FinalWeights(self.ema, trainer.model_wrapped, keeps_raw=may_save and has_part)
-        if hasattr(trainer, "_save_checkpoint"):  # FSDP and DeepSpeed save the weights outside of save_model()
+        if hasattr(trainer, "_save_checkpoint"):  # FSDP and DeepSpeed save weights outside save_model().
             self._hooks.enter_context(surrounding(trainer, "_save_checkpoint", self._raw_weights))
         try:
             self._load_final()
@@ -294,23 +301,26 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
                 self._validation.keeping_own_buffers(self._trainer.model),
             ):
                 self._following().copy_to(self._trainer.model_wrapped)
-        elif (stored := _stored_in(best)) is not None:  # if not, there was a warning when the checkpoint was saved
+        elif (stored := _stored_in(best)) is not None:
+            # If the best checkpoint has no EMA, a warning was already issued when it was saved.
             with self.ema.modes_of(self._trainer.model).training(), torch.no_grad():
                 fill_sharded(unwrap(self._trainer.model), by_canonical_names(stored[0]))
 
     @contextmanager
     def _raw_weights(self) -> Iterator[None]:
-        """The model has its raw weights inside the with block."""
+        """Gives the model its raw training weights for the duration of the with block."""
         with self._validation.paused(), nullcontext() if self._final is None else self._final.paused():
             yield
 
     @contextmanager
     def _checking_layout(self) -> Iterator[None]:
-        """Compares the EMA's directory with its checkpoint, after the callbacks that may rewrite that."""
+        """After all on_save() hooks, which may rewrite the checkpoint, warns if the EMA's directory differs from it."""
         yield
         checkpoint = self._saved
         is_due = self._trainer.args.should_save and not self._layout_warning.is_reported
-        if self.ema is None or checkpoint is None or not is_due:
+        if self.ema is None or checkpoint is None:
+            return
+        if not is_due:
             return
         difference = ""
         with training_goes_on(f"{checkpoint / _FOLDER} may not load as its checkpoint does", Exception):
@@ -326,13 +336,19 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
         self._layout_warning.warn(f"{cause}, so the directory {text}, for load_state_dict()", UsageWarning)
 
     def _update(self) -> None:
-        """Updates once for each step. Earlier callbacks may save or evaluate, as that for SIGTERM does."""
+        """Updates the EMA once per step.
+
+        Saving and evaluating call it too, because an earlier callback may do either.
+        """
         if self._trainer.state.global_step != self._step:
             self._step = self._trainer.state.global_step
             self._following().update(self._trainer.model_wrapped)
 
     def _log(self, row: Row, args: Any, state: Any, control: Any) -> None:
-        """Not by Trainer.log(), which would cancel this step's own log, and in TRL would take its accumulated metrics."""
+        """Sends a row of scores to the loggers.
+
+        Trainer.log() is avoided, because it would cancel this step's own log and, in TRL, consume its pending metrics.
+        """
         state.log_history.append({**row, "step": state.global_step})
         self._trainer.callback_handler.on_log(
             args, state, copy.copy(control), {_Tag(name): value for name, value in row.items()}
@@ -347,7 +363,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
             raise
 
     def _load_raw(self, load: Callable[..., Any], resume_from_checkpoint: Any, *arguments: Any, **options: Any) -> Any:
-        """Has the Trainer load its weights as from a checkpoint without an EMA."""
+        """Wraps the Trainer's checkpoint loading to hide the EMA's directory, which it would load as a PEFT adapter."""
         ema = Path(resume_from_checkpoint, _FOLDER)
         if not has_adapter(ema) or _FOLDER in getattr(unwrap(self._trainer.model), "peft_config", ()):
             return load(resume_from_checkpoint, *arguments, **options)
@@ -355,12 +371,9 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
             return load(str(checkpoint), *arguments, **options)
 
     def _save_both(self, output_dir: str | None = None, *arguments: Any, **options: Any) -> Any:
-        """Saves the EMA before the model: if the process is killed meanwhile, each checkpoint that is there has its EMA."""
-        checkpoint = (
-            Path(output_dir)
-            if output_dir is not None and options.get("_internal_call") and self.ema is not None
-            else None
-        )
+        """Wraps save_model(). The EMA is saved first, so that no checkpoint lacks it if the process is killed."""
+        is_checkpoint = options.get("_internal_call") and self.ema is not None
+        checkpoint = Path(output_dir) if output_dir is not None and is_checkpoint else None
         if checkpoint is not None:
             self._save_average(checkpoint)
         save = functools.partial(self._save_model, output_dir, *arguments, **options)
@@ -371,7 +384,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
         return result
 
     def _complete(self, checkpoint: Path) -> None:
-        """Does what depends on the files that the Trainer has written for its model."""
+        """Finishes the EMA's directory, in the steps that need the Trainer's own checkpoint files."""
         folder, model = checkpoint / _FOLDER, unwrap(self._trainer.model)
         if not self._trainer.args.should_save:
             return
@@ -387,7 +400,8 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
         assert self.ema is not None
         partial, folder = checkpoint.with_name(_PARTIAL), checkpoint / _FOLDER
         is_first = self._trainer.args.should_save
-        for earlier in (partial, folder) if is_first else ():  # left by a killed process, or another training
+        # Remove leftovers from a killed process or an earlier run.
+        for earlier in (partial, folder) if is_first else ():
             shutil.rmtree(earlier, ignore_errors=True)
         self._saved = checkpoint
         self._update()
@@ -395,14 +409,18 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
             self._warn_of_layout(f"{type(self._trainer).__name__} saves a sharded model in its own way")
         with training_goes_on(f"{checkpoint} has no EMA", Exception), ExitStack() as failure:
             for written in (partial, folder) if is_first else ():
-                failure.callback(shutil.rmtree, written, ignore_errors=True)  # the Trainer may need the room
-            self._following().flush()  # on all ranks
+                # Clean up on failure, because the Trainer may need the disk space.
+                failure.callback(shutil.rmtree, written, ignore_errors=True)
+            self._following().flush()  # All ranks must call this.
             extras = self.ema.extras(is_first, with_values=self._is_saved_by_trainer)
             if not is_first:
                 self._take_part(partial)
                 return
-            if self._is_saved_by_trainer or self.ema.is_saved_together or (self._has_adapter and self.ema.is_sharded):
-                self.save(partial)  # once only, because the other ranks take part
+            needs_all_ranks = (
+                self._is_saved_by_trainer or self.ema.is_saved_together or (self._has_adapter and self.ema.is_sharded)
+            )
+            if needs_all_ranks:
+                self.save(partial)  # Do not retry with on_any_mount(), because the other ranks join in only once.
             else:
                 on_any_mount(partial, self.save)
             torch.save(extras, partial / _EXTRAS)
@@ -410,7 +428,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
             failure.pop_all()
 
     def _take_part(self, folder: Path) -> None:
-        """What a rank that writes no files does while another one is in save()."""
+        """Joins the collectives of save() on a rank that writes no files."""
         ema = self._running()
         if self._is_saved_by_trainer:
             self._save_by_trainer(folder)
@@ -420,18 +438,18 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
             self._save_adapter(folder)
 
     def _save_by_trainer(self, folder: Path) -> None:
-        """Has the Trainer save its model with the EMA in it."""
+        """Swaps the EMA into the model and lets the Trainer save it."""
         with self._running().average_parameters(self._trainer.model_wrapped), _same_random_numbers():
             self._save_model(str(folder), **({"_internal_call": True} if _marks_checkpoints() else {}))
 
     def _save_adapter(self, folder: Path) -> None:
-        """Saves the averaged adapter as the Trainer saves one, so that PEFT loads it."""
+        """Saves the EMA of a PEFT adapter in the format that PEFT loads."""
         assert self.ema is not None
         if not self.ema.is_sharded:
             self._save_by_trainer(folder)
             return
         with self.ema.average_parameters(self._trainer.model_wrapped):
-            # The Trainer would gather whole layers on the GPU.
+            # Gather on the CPU, because the Trainer would gather whole layers on the GPU.
             model: Any = unwrap(self._trainer.model)
             state = gathered(
                 unwrap(self._trainer.model_wrapped),
@@ -443,7 +461,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
 
     @property
     def _saves_in_own_way(self) -> bool:
-        """Whether the files of a checkpoint may be others than transformers would write."""
+        """Whether a subclass overrides the saving methods of the Trainer or the model."""
         trainer, model = self._trainer, unwrap(self._trainer.model)
         methods = [self._save_model, getattr(trainer, "_save", None)]
         if any(kind.__name__ == "PreTrainedModel" for kind in type(model).__mro__):
@@ -452,7 +470,10 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
 
     @property
     def _is_saved_by_trainer(self) -> bool:
-        """Not a sharded model: the Trainer may write nothing of it, or what its optimizer has."""
+        """Whether the Trainer's custom code saves the EMA too.
+
+        This excludes sharded models, for which the Trainer may write nothing, or the optimizer's master weights.
+        """
         return self._saves_in_own_way and not self._running().is_sharded
 
     @property
@@ -470,9 +491,10 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
         )
 
     def _with_average(self, call: Callable[[], Any], otherwise: str) -> Any:
-        """Makes a call while the model has the EMA's weights. otherwise: what the warning says if the EMA cannot be read."""
-        # evaluate() calls itself for each of several datasets.
-        if self.ema is None or self._validation.is_running or self._final is not None:
+        """Runs `call` with the EMA swapped in. If the EMA cannot be read, the warning includes the text `otherwise`."""
+        # The EMA may already be in the model, because evaluate() calls itself once for each dataset.
+        has_ema_weights = self._validation.is_running or self._final is not None
+        if self.ema is None or has_ema_weights:
             return call()
         self._update()
         model = self._trainer.model_wrapped
@@ -481,7 +503,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
                 self._validation.begin(model, functools.partial(self._following().average_parameters, model))
             result = call()
             self._validation.end()
-        except BaseException:  # not `finally`, which Ctrl-C could interrupt before it has begun
+        except BaseException:  # A `finally` block is not enough, because Ctrl-C could arrive just as it starts.
             self._validation.end()
             raise
         self._choice.check()
@@ -507,7 +529,7 @@ class EMACallback(TrainerCallback):  # type: ignore[misc]  # the checker does no
 
 
 def _stored_in(checkpoint: Any) -> tuple[Mapping[str, Any], int | None, Mapping[str, Any] | None] | None:
-    """The arguments of CallbackEMA.resume for a checkpoint's EMA. None: it has none."""
+    """Returns a checkpoint's EMA as the arguments of CallbackEMA.resume(), or None if it has none."""
     path = Path(checkpoint, _FOLDER, _WEIGHTS)
     extras = torch.load(path.with_name(_EXTRAS), weights_only=True) if path.with_name(_EXTRAS).exists() else None
     if extras and "values" in extras:
@@ -519,13 +541,13 @@ def _stored_in(checkpoint: Any) -> tuple[Mapping[str, Any], int | None, Mapping[
 
 
 def _is_usual(method: Any) -> bool:
-    """Whether it is a method of transformers, or what an earlier callback has put in its place."""
+    """Returns whether a method comes from transformers or from emad's own wrappers, and not from user code."""
     return str(getattr(method, "__module__", "")).startswith(("transformers.", "emad."))
 
 
 @contextmanager
 def _same_random_numbers() -> Iterator[None]:
-    """The training draws the same numbers after the with block as it would have without it."""
+    """Restores the random number generators after the with block, so that training is not affected by it."""
     python, array = random.getstate(), numpy.random.get_state()
     devices = [torch.cuda.current_device()] if torch.cuda.is_initialized() else []  # type: ignore[no-untyped-call]
     try:
@@ -537,7 +559,7 @@ def _same_random_numbers() -> Iterator[None]:
 
 
 def _saved_by_peft(model: Any, trained: Collection[str]) -> Callable[[str], bool]:
-    """Tells which tensors PEFT may save: beside the trained ones, those of frozen adapters and the embeddings."""
+    """Returns a filter for the tensors that PEFT may save: trained ones, frozen adapters and embeddings."""
     layers = []
     for getter in ("get_input_embeddings", "get_output_embeddings"):
         with suppress(AttributeError, NotImplementedError):
@@ -549,12 +571,12 @@ def _saved_by_peft(model: Any, trained: Collection[str]) -> Callable[[str], bool
 
 
 def _marks_checkpoints() -> bool:
-    """Whether the Trainer tells save_model() that it is saving a checkpoint."""
+    """Returns whether the Trainer passes `_internal_call` to save_model() when it saves a checkpoint."""
     return "_internal_call" in inspect.signature(Trainer.save_model).parameters
 
 
 def _check_private_uses() -> None:
-    """Warns of what the callback cannot do because this release of transformers works in another way inside."""
+    """Warns about features that will not work because this transformers version has changed its internals."""
     if not _marks_checkpoints():
         warn(
             f"with transformers {__version__} the EMA is saved after the model, so a checkpoint of a killed job "

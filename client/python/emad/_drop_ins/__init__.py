@@ -1,1 +1,1 @@
-"""Module paths that pickles of earlier releases name."""
+"""Keeps old module paths importable, so that pickles from earlier releases still load."""

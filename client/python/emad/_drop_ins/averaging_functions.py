@@ -1,4 +1,4 @@
-"""A pickle of an AveragedModel from PyTorch 1.13 names emad._ema.averaging_functions."""
+"""Re-exports the averaging function that older pickles of AveragedModel from PyTorch 1.13 refer to."""
 
 from .._adapters.averaging_functions import ema_avg_fn
 

@@ -1,4 +1,4 @@
-"""A pickle of an EMAModel before its first step names emad._ema.diffusers."""
+"""Re-exports the class that older pickles of an EMAModel before its first step refer to."""
 
 from .._adapters.diffusers import _Local
 

@@ -1,4 +1,4 @@
-"""A pickle of ModelEMA.decay names emad._ema.model_ema."""
+"""Re-exports the class that older pickles of ModelEMA.decay refer to."""
 
 from .._adapters.model_ema import _Decay
 

@@ -22,7 +22,7 @@ from ._push.arguments import Guards, Profiles, count_number, specifications_of, 
 from ._connection import DIRECTORY_SCHEME, Connection, link_of
 from ._errors import ArgumentError, ClosedError, NoVersionError
 from ._files.torch_files import written_as_called
-from ._lacks import lacks_of, tell_lacking
+from ._lacks import lacks_of, warn_lacking
 from ._library import milliseconds
 from ._push.missed import tell_missed
 from ._push.pieces import Pieces
@@ -500,7 +500,7 @@ class Client(Connection):
         )
         tell_overflow(exported, model, served_name(served), path)
         for one in lacks:
-            tell_lacking(one, path)
+            warn_lacking(one, path)
         if not part:
             tell_missed(self.show(model, timeout))
         return exported

@@ -38,7 +38,7 @@ def lacks_of(metadata: Mapping[str, str], show: Callable[[], Mapping[str, Any]])
     return list(filter(None, found))
 
 
-def tell_lacking(lacks: Mapping[str, Any], path: str | os.PathLike[str]) -> None:
+def warn_lacking(lacks: Mapping[str, Any], path: str | os.PathLike[str]) -> None:
     """Warns if an exported file lacks state_dict entries. `lacks` has the format of the ``emad.lacks`` attribute."""
     if lacks.get("count"):
         text = f"lacks {lacks['count']} entries of the model's state_dict, such as '{lacks['first']}'"

@@ -20,7 +20,7 @@ from typing import Any, Callable, Generator, List, NoReturn, Optional, Sequence
 from ._base import abi as _abi
 from ._errors import error_from
 from ._base.closing import close_with
-from ._base.on_disk import tell_at_exit
+from ._base.on_disk import warn_at_exit
 from ._base.waiting import reported
 
 INTERFACE = "0"  # the major version, as in libemad.so.0: releases that differ here have another interface
@@ -90,7 +90,7 @@ def _leave(library: ctypes.CDLL) -> None:
         if code == _abi.EMAD_ETIMEOUT:
             code = library.emad_daemon_leave(milliseconds(None))
     if code:
-        tell_at_exit(library.emad_error().decode(errors="replace"))
+        warn_at_exit(library.emad_error().decode(errors="replace"))
 
 
 def version() -> str:

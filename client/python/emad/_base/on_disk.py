@@ -147,7 +147,7 @@ class DiskCheck:
             )
 
 
-def tell_at_exit(cause: str) -> None:
+def warn_at_exit(cause: str) -> None:
     """Prints why the user's own daemon could not write its runs, unless a trainer already warned of that cause."""
     if any(reported in cause for reported in _causes_at_close):
         return

@@ -34,7 +34,7 @@ from .._ranks.node_boxes import (
     box_of,
     gap_in,
 )
-from .._ranks.standing import Standing, tell_differences
+from .._ranks.standing import Standing, warn_differences
 from .._view import View, stored_in
 from .._view import open_view as open_one
 from .._warn import warn
@@ -238,7 +238,7 @@ def _open(nodes: _Nodes, parts: _Parts, wish: Wish, step: int, opened: list[View
     )  # daemons that were behind may have caught up
     urls = [str(client.url) for client in nodes.clients]
     updates, witnesses = [view.updates for view in heads], [_steps_in(view) for view in heads]
-    tell_differences(wish.model, list(map(Standing, urls, steps, updates, witnesses, refusals)))
+    warn_differences(wish.model, list(map(Standing, urls, steps, updates, witnesses, refusals)))
     if not any(refusals):
         _warn_of_skipped_tensors(wish.model, urls, heads)
     return NodesView(wish.model, wish.profile, [views[index] for index in parts.order], parts.boxes)

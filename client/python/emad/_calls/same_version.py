@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from .._errors import Error, NoVersionError, RevokedError
 from .._errors import TimeoutError as EmadTimeoutError
-from .._ranks.meeting import telling
+from .._ranks.meeting import warn_if_slow
 from .._view import View
 
 _ADVANCE_SECONDS = 1.0  # for how long the processes wait for a step that the training has not reached
@@ -38,7 +38,7 @@ def open_view(
 
     def tell_all(mine: Any) -> list[Any]:
         every: list[Any] = [None] * torch.distributed.get_world_size(group)
-        with telling("the view", lambda: "other processes of its group, which have to open it, too"):
+        with warn_if_slow("the view", lambda: "other processes of its group, which have to open it, too"):
             torch.distributed.all_gather_object(every, mine, group=group)
         return every
 

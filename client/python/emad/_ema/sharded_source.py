@@ -15,7 +15,7 @@ from .._base.safetensors import LACKS, SAVED_AS
 from .._device.pieces import to_cpu
 from .._files.completing import completed_file
 from .._group.shards import Plan, ShardPlaces
-from .._lacks import tell_lacking
+from .._lacks import warn_lacking
 from .._models.loading import (
     is_by_path,
     loaded_by,
@@ -135,7 +135,7 @@ class ShardedSource(WeightSource):
         if self._plan.is_whole_module and not self._plan.has_ranges:
             reshard(self.module)
             return completed_file(path, self._whole.all_places(self.module), tied_once)
-        tell_lacking({**self._lacking(), "why": "they are not averaged; ema.state_dict() has them"}, path)
+        warn_lacking({**self._lacking(), "why": "they are not averaged; ema.state_dict() has them"}, path)
         return contextlib.nullcontext(path)
 
     def state_of(self, read: Read, copy: Callable[[torch.Tensor], torch.Tensor]) -> OrderedDict[str, Any]:

@@ -32,7 +32,7 @@ from .._connection import deadline_of
 from .._errors import Error, NoModelError, NoVersionError, TimeoutError
 from .._models.members import parameters_in
 from .._ranks import rendezvous
-from .._ranks.meeting import telling
+from .._ranks.meeting import warn_if_slow
 from .._ranks.patience import Patience
 from . import shared_copy
 from .replica_check import ReplicaCheck
@@ -152,7 +152,10 @@ def replicas_of(name: str | None, shapes: Mapping[str, Sequence[int]]) -> Any:
     patience = Patience(_NOTE_SECONDS_MIN)  # rank 0 may be waiting for its daemon, to make an earlier EMA
     deadline = math.inf
     # Adding 0 reads a counter without waiting; PyTorch 1.13 has no Store.check(). A RuntimeError: the store has ended with rank 0.
-    with telling("the EMA", lambda: "rank 0, to see whether it makes the same one"), contextlib.suppress(RuntimeError):
+    with (
+        warn_if_slow("the EMA", lambda: "rank 0, to see whether it makes the same one"),
+        contextlib.suppress(RuntimeError),
+    ):
         while not store.add(made, 0) and time.monotonic() < deadline and not patience.is_over():
             if store.add(
                 f"emad/made/{number}", 0
@@ -301,7 +304,9 @@ class Copies:
                 "these processes have no store in which rank 0 could say what its EMA is called: make it on rank 0 "
                 "alone, and read it elsewhere with Client.view"
             )
-        with telling("the average", lambda: "the first process of DistributedDataParallel, which has to make it, too"):
+        with warn_if_slow(
+            "the average", lambda: "the first process of DistributedDataParallel, which has to make it, too"
+        ):
             note, writer = _await_note(client, store, f"{key}/{_counts.get(key, 0) + 1}", seconds, self._is_same_writer)
         count_of(key)  # only now, because a note that is late is still the next one
         self._last = note, writer

@@ -35,7 +35,7 @@ from .._errors import (
     error_from,
 )
 from .._push.arguments import Enclosure, enclosure_of
-from .._ranks.meeting import telling
+from .._ranks.meeting import warn_if_slow
 from .._ranks.node_boxes import (
     MARK,
     STEPS,
@@ -48,7 +48,7 @@ from .._ranks.node_boxes import (
     cut,
     within,
 )
-from .._ranks.standing import Standing, tell_differences
+from .._ranks.standing import Standing, warn_differences
 from .._trainer import PushResult, Trainer
 from .._view import stored_in
 from .._warn import warn
@@ -178,7 +178,7 @@ def _take_over(
         except Exception as error:  # noqa: BLE001
             failure = error
         nodes = _told(plan, own, failure)
-    tell_differences(
+    warn_differences(
         model, [Standing(plan.node_of(rank), one.step, one.updates, one.steps) for rank, one in sources.items()]
     )
     plan.keep_id(next(iter(sources.values())).mark.get("id"))
@@ -363,7 +363,7 @@ class _Rank(Trainer):
         handle = self._begin(values)
         with (
             self._enclosing(handle, enclosure),
-            telling("the average", lambda: "the daemon of this host to take over its part"),
+            warn_if_slow("the average", lambda: "the daemon of this host to take over its part"),
         ):
             return self._push(handle, step, _abi.EMAD_PUSH_WAIT if wait else 0, None)
 

@@ -18,7 +18,7 @@ from .._models.members import named_parameters_in
 from .._models.modules import Place, canonical_name, data_parallel_group, unwrap
 from .._ranks import rendezvous
 from .._ranks.boxes import is_dtensor
-from .._ranks.meeting import telling
+from .._ranks.meeting import warn_if_slow
 from .copies import count_of, is_replicated
 
 _WAIT_SECONDS = (
@@ -79,7 +79,9 @@ def has_one_name(name: str) -> bool:
     elif store.add(f"{key}/ranks", 1) == world:
         store.compare_set(f"{key}/verdict", "", "yes")
     deadline = time.monotonic() + _WAIT_SECONDS
-    with telling("the EMA of a split model", lambda: f"the names of the other ranks' EMAs, up to {_WAIT_SECONDS:g} s"):
+    with warn_if_slow(
+        "the EMA of a split model", lambda: f"the names of the other ranks' EMAs, up to {_WAIT_SECONDS:g} s"
+    ):
         while not store.check([f"{key}/verdict"]) and time.monotonic() < deadline:
             time.sleep(_POLL_SECONDS)
     return bool(store.compare_set(f"{key}/verdict", "", "no") == b"yes")
@@ -133,7 +135,9 @@ def claim(split: Split, name: str | None) -> Any:
     store.add(f"{key}/{rank}", 1)
     store.add(call, 1)
     deadline = time.monotonic() + _WAIT_SECONDS
-    with telling("the EMA of a split model", lambda: f"the names of the other ranks' EMAs, up to {_WAIT_SECONDS:g} s"):
+    with warn_if_slow(
+        "the EMA of a split model", lambda: f"the names of the other ranks' EMAs, up to {_WAIT_SECONDS:g} s"
+    ):
         # torchrun keeps the store when it restarts the ranks, so each start adds to the count.
         while store.add(call, 0) % torch.distributed.get_world_size() and time.monotonic() < deadline:
             time.sleep(_POLL_SECONDS)

@@ -9,9 +9,9 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING, Protocol
 
 from .._errors import Error, ManifestError, NoVersionError, SystemCallError, TimeoutError
-from .._ranks.meeting import telling
+from .._ranks.meeting import warn_if_slow
 from .._ranks.node_boxes import STEPS
-from .._ranks.standing import Standing, tell_differences
+from .._ranks.standing import Standing, warn_differences
 
 if TYPE_CHECKING:
     from .._client import Client
@@ -36,7 +36,7 @@ def begin(plan: Plan, trainer: Registration, timeout: float) -> None:
     """All ranks say that this average is a part: the daemon then keeps the version before the newest one, to which the others may
     have to go back. RefusedError: the start was refused.
     """
-    with telling("the average", lambda: trainer.waits_for() or "the daemon of this host"):
+    with warn_if_slow("the average", lambda: trainer.waits_for() or "the daemon of this host"):
         try:
             trainer.flush(max(timeout, _START_SECONDS))
         except TimeoutError:
@@ -91,7 +91,7 @@ def choose_step(plan: Plan, client: Client, model: str, profile: str, refusal: s
         if text:
             raise Error(f"{part.node} cannot read its part of the average '{model}': {text}")
     parts = list(dict.fromkeys(part for part, _ in every))  # processes of one node say the same
-    tell_differences(model, parts)
+    warn_differences(model, parts)
     common = min(part.step for part in parts)
     if mine.step > common:
         try:

@@ -30,9 +30,9 @@ _log = logging.getLogger("emad")
 
 
 @contextlib.contextmanager
-def telling(who: str, whom: Callable[[], str]) -> Iterator[None]:
+def warn_if_slow(who: str, whom: Callable[[], str]) -> Iterator[None]:
     """Logs a warning that `who` is waiting for the ranks `whom()` if the with block takes more than a few seconds."""
-    timer = threading.Timer(_WORD_SECONDS, _tell, [who, whom])
+    timer = threading.Timer(_WORD_SECONDS, _warn_waiting, [who, whom])
     timer.daemon = True
     timer.start()
     try:
@@ -41,7 +41,7 @@ def telling(who: str, whom: Callable[[], str]) -> Iterator[None]:
         timer.cancel()
 
 
-def _tell(who: str, whom: Callable[[], str]) -> None:
+def _warn_waiting(who: str, whom: Callable[[], str]) -> None:
     _log.warning("%s waits for %s", who, _named(whom))
 
 
@@ -94,7 +94,7 @@ class Meeting:
         """Wraps a PyTorch collective that all ranks call. If it fails, the RuntimeError names the missing ranks."""
         call = self._next("collective")
         try:
-            with telling("the average", lambda: self._missing_at(call)):
+            with warn_if_slow("the average", lambda: self._missing_at(call)):
                 self._come_to(call)
                 yield
         except RuntimeError as error:
@@ -134,7 +134,10 @@ class Meeting:
         asking = threading.Thread(target=ask, daemon=True)
         asking.start()
         trouble = f"nothing has come from others over the network for {seconds:g} s"
-        with telling(what, lambda: f"{self._missing_at(call)}, up to {seconds:g} s"), contextlib.suppress(queue.Empty):
+        with (
+            warn_if_slow(what, lambda: f"{self._missing_at(call)}, up to {seconds:g} s"),
+            contextlib.suppress(queue.Empty),
+        ):
             while asking.is_alive() and (left := patience.deadline + _LATE_SECONDS - time.monotonic()) > 0:
                 asking.join(left)
             answer = answers.get_nowait()

@@ -23,7 +23,7 @@ class Standing(NamedTuple):
     """The reason why the daemon refused or skipped weights, if it did."""
 
 
-def tell_differences(model: str, parts: Sequence[Standing]) -> None:
+def warn_differences(model: str, parts: Sequence[Standing]) -> None:
     """Warns about each shard that has fewer updates than the others, lags behind, or has refused weights."""
     oldest, latest = max(parts, key=lambda part: part.updates), max(part.step for part in parts)
     for part in parts:

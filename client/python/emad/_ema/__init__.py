@@ -2,9 +2,9 @@
 
     engine      wires the parts below, each of which uses only those that follow it; setup.py chooses them
     shadow      the EMA as a module that users may keep, read and write; the adapters use shadow_access.py
-    resume/     what becomes of the run under the name when the job starts, or loads a state
+    resume/     decides whether a stored run is resumed when the job starts or loads a state
     reader      waits for updates, and reads, saves and scores the EMA
-    pusher      counts updates and hands the weights over
+    pusher      counts updates and sends the weights to the daemon
     session     owns the client, the registration, and the run's state (record.py); closed.py finds a closed EMA
     topology    which processes hold the model: one, DDP replicas, or shards
     source      which tensors are averaged, and where they are; unaveraged.py has the rule for all others

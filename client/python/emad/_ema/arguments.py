@@ -1,4 +1,4 @@
-"""Given: refuses arguments of a wrong kind, as a name in the place of a decay. The error names the argument that was probably meant."""
+"""Checks the types of arguments, such as a name passed as the decay. The errors suggest what was probably meant."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ import torch
 
 
 def refusal(value: Any, what: str, accepted: str) -> TypeError:
-    """The error for an argument of a wrong kind. what: the argument's name; accepted: what it may be."""
+    """Returns the error for an argument of the wrong type.
+
+    `what` names the argument, and `accepted` its valid values.
+    """
     return TypeError(f"{what} is {_text_of(value)}; {accepted} is accepted{_meant(value)}")
 
 
 def number(value: Any, what: str) -> float:
-    """A number, also one of NumPy or of a tensor with one element."""
-    if (
-        isinstance(value, Real)
-        or (isinstance(value, torch.Tensor) and value.numel() == 1)
-        or type(value).__module__ == "numpy"
-    ):
+    """Converts a Python number, a NumPy scalar or a one-element tensor to float. Raises TypeError for anything else."""
+    is_scalar = isinstance(value, Real) or (isinstance(value, torch.Tensor) and value.numel() == 1)
+    if is_scalar or type(value).__module__ == "numpy":
         return float(value)
     raise refusal(value, what, "a number")
 
@@ -45,7 +45,7 @@ def _text_of(value: Any) -> str:
 
 
 def _is_number(text: str) -> bool:
-    """Command lines and YAML files give numbers as text."""
+    """Whether a string holds a number, as those from command lines and YAML files often do."""
     try:
         float(text)
     except ValueError:

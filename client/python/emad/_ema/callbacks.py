@@ -1,4 +1,4 @@
-"""What the callbacks for training frameworks have in common."""
+"""Helpers that the Lightning and Transformers callbacks share."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from .._errors import Error
 from .._warn import UsageWarning, warn
 
 OLDEST = {"lightning": "2.2", "transformers": "4.46"}
-"""The oldest releases that the callbacks are tested with. pyproject.toml names the same."""
+"""The oldest framework releases that the callbacks are tested with. Keep them in sync with pyproject.toml."""
 
 
 def check_version(framework: str, installed: str) -> None:
@@ -52,18 +52,20 @@ def surrounding(owner: object, name: str, around: Callable[[], Any]) -> Iterator
     try:
         yield
     finally:
-        if attributes.get(name) is call:  # else somebody has put another method around this one, and keeps it
+        # If other code has wrapped the method in the meantime, leave its wrapper in place.
+        if attributes.get(name) is call:
             del attributes[name]
             attributes.update({name: before} if before else {})
 
 
 @contextlib.contextmanager
 def training_goes_on(otherwise: str, kind: type[Exception] = Error) -> Iterator[None]:
-    """Turns a failure to read the EMA during training into a warning, which says what happens instead.
+    """Turns an exception of type `kind` into a warning, so that training continues.
 
-    kind: of the failure. Writing files can fail in any way, because other libraries do it.
+    `otherwise` ends the warning, and says what happens instead. Callers that write files through other libraries pass a
+    broader `kind`.
     """
     try:
         yield
-    except (kind, TypeError) as error:  # a TypeError: an EMA on several nodes does not support this
+    except (kind, TypeError) as error:  # An EMA on several nodes raises TypeError for unsupported operations.
         warn(f"{error}; {otherwise}")

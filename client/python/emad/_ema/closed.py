@@ -16,24 +16,27 @@ class Location(NamedTuple):
     """The names under which the daemon serves an EMA."""
 
     run: str
-    """For Client.show()."""
+    """The name to pass to Client.show()."""
     version: str
-    """For Client.view() and Client.export()."""
+    """The name to pass to Client.view() and Client.export()."""
 
 
 class LastVersion(NamedTuple):
-    """What a closed EMA remembers."""
+    """Identifies the last version of a closed EMA."""
 
     name: str
     runs: frozenset[str]
     """The ids that its run may have."""
     step: int
     number: int | None
-    """Of the version, because another job's edit has the same step. None: the step is the last one that was due, and
-    other ranks may have yet to push it, or it was refused."""
+    """The version number, which is needed because another job's edit would have the same step.
+
+    If it is None, `step` is only the last step that was due. Other ranks may not have pushed it yet, or the daemon may
+    have refused it.
+    """
 
     def locate(self, client: Client, history: Mapping[str, Any]) -> Location:
-        """Raises NoVersionError if the daemon no longer has the version."""
+        """Returns the names under which the daemon serves the version. Raises NoVersionError if it no longer has it."""
         candidates, shown = [], {}
         if (history.get("run") or {}).get("id") in self.runs:
             shown = self._shown(client)
@@ -46,7 +49,8 @@ class LastVersion(NamedTuple):
             with contextlib.suppress(NoModelError, NoVersionError):
                 with client.view(found.version, tensors=[], part=True) as view:
                     step, is_same = view.step, self.number in (None, view.version)
-                if is_same or shown.get("provisional"):  # a job that only evaluates has mostly loaded this very EMA
+                # A provisional version comes from a job that only evaluates, which has usually loaded this same EMA.
+                if is_same or shown.get("provisional"):
                     if step < self.step or not is_same:
                         text = f"only up to step {step} of {self.step}" if is_same else "as another job has loaded it"
                         warn(f"'{self.name}': the daemon has this closed EMA {text}", DaemonWarning)

@@ -1,6 +1,7 @@
-"""The engine that every class of emad.torch has: it wires the parts together, and is their only entry point.
+"""The engine behind every class of emad.torch. It creates the other components, and is their only entry point.
 
-Threads take turns in its methods. An exception or Ctrl-C leaves the EMA as it was before the call, or as it is after it.
+Its methods hold a lock, so one thread runs them at a time. After an exception or Ctrl-C, the EMA is in its state from
+either before or after the call.
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ from .turns import Turns, entry, in_turn
 
 
 class Engine:
-    """One EMA: its registration, its updates and its reads."""
+    """Registers one EMA with the daemon, updates it and reads it."""
 
     def __init__(self, source: WeightSource, options: Options, setup: Setup) -> None:
         self._hooks: list[Callable[[], None]] = []
@@ -74,7 +75,8 @@ class Engine:
         self._gather: ParamGather | None = None
         self._missing_update = MissingUpdate(self, options.name)
         self.score_feed = ScoreFeed()
-        with torch.set_grad_enabled(torch.is_grad_enabled()):  # Ctrl-C may keep a torch.no_grad() inside from ending
+        # This restores the grad mode, because Ctrl-C may keep an inner torch.no_grad() from exiting.
+        with torch.set_grad_enabled(torch.is_grad_enabled()):
             names.take(options.name, lambda: self._open(source, options, setup), self.abandon)
 
     @property
@@ -102,37 +104,41 @@ class Engine:
         return self.session.record.count.updates
 
     def read_count(self) -> int:
-        """The updates for the script, which may have loaded weights since the constructor."""
+        """Returns the update count to show to the script.
+
+        Weights that the script has loaded since the constructor may change which run is resumed, and thus the count.
+        """
         if self.session.record.phase is Phase.PENDING and self.is_between_updates and not self.session.is_closed:
             with self.lock, self.shadow.mirror.at_work():
-                if not self.shadow.mirror.written():  # otherwise the script is loading a state
+                # If the averaged module was written to, the script is in the middle of loading a state.
+                if not self.shadow.mirror.written():
                     self.pusher.attempt(self.resumer.peek_count)
         return self.updates
 
     @property
     def counted(self) -> int:
-        """The updates that the schedule counts."""
+        """The number of updates that the decay schedule has counted. It is less than `updates` after a reset."""
         count = self.session.record.count
         return count.updates - count.uncounted
 
     @property
     def generation(self) -> int:
-        """Changes whenever the EMA is replaced other than by an update."""
+        """A counter that increases whenever the EMA's values change other than by an update, such as by a load."""
         return self.session.record.generation
 
     @property
     def specification(self) -> str:
-        """Of the main profile's schedule."""
+        """The main profile's schedule as a string, such as "constant:decay=0.999"."""
         return self.session.record.specification
 
     @property
     def is_pending(self) -> bool:
-        """Whether it is still to be decided what becomes of the run under the name."""
+        """Whether it is still undecided if this job resumes the stored run or starts a new one."""
         return self.session.record.is_undecided
 
     @property
     def is_between_updates(self) -> bool:
-        """Whether the caller is the training itself: no other thread, and no signal handler that has interrupted the engine."""
+        """Whether the caller is the training thread, and not a signal handler that has interrupted the engine."""
         return self.turns.is_between_updates
 
     @property
@@ -153,42 +159,54 @@ class Engine:
     def update(
         self, target: Any, loss: float | None = None, metadata: Mapping[str, Any] | None = None, weight: float = 1
     ) -> None:
-        """Hands the target's weights over. It does nothing while a GPU captures a graph. The adapter's method is `in_each_step`."""
+        """Sends the target's weights to the daemon. Does nothing during CUDA graph capture.
+
+        The adapter's method that calls this must be decorated with `in_each_step`.
+        """
         self.turns.training_thread, target = threading.get_ident(), modules.as_module(target)
         self.expect_no_update()
         if not self.pusher.is_recorded() and self._prepare_or_omit(target):
-            self._gather = self._gather or ParamGather(self.session.source.parameters())  # the wrapper exists by now
+            # This is created at the first update, because the script has wrapped its model by then.
+            self._gather = self._gather or ParamGather(self.session.source.parameters())
             self._modes.on_update()
             self.exporter.before_push()
-            if not self._gather.is_late(self.name):  # otherwise replicas differ, of which the user has been warned
+            # While a parameter all-gather is pending, the replicas differ. The user has been warned about that.
+            if not self._gather.is_late(self.name):
                 self.topology.check.update(self.name, self.updates, self.session.source.replicated, target)
             if self.pusher.limit_every():
                 self.resumer.announce()
             self.pusher.push(loss, metadata, weight)
-            # A layer that merges its weights in eval() must not be filled in the midst of that.
+            # Refresh the averaged module now if a lazy refresh is unsupported or unsafe. It is unsafe if a layer merges
+            # its weights in eval(), because the refresh could run in the middle of the merge.
             if self.shadow.mirror.module is not None and (self._modes.may_write or not live.is_supported()):
                 self.pusher.attempt(self.shadow.refresh)
-            # Only after a push does the name surely have this run's profiles.
+            # The cost is reported after a push, because only then is the daemon sure to have this job's profiles.
             interval = self.options.posthoc
             if interval is not None and self._posthoc_cost_report.take() and self.topology.is_first:
                 _posthoc.report_cost(self.client, self.name, interval)
 
     def expect_no_update(self) -> None:
-        """The script has not forgotten its updates, even if none follows."""
+        """Turns off the warning that the script has forgotten to call update()."""
         self._missing_update.cancel()
 
     @entry
     def prepare(self, target: Any) -> bool:
-        """Does what an update does before it pushes. Returns whether it could."""
+        """Does the work of an update that comes before the push. Returns whether it succeeded."""
         self.expect_no_update()
         return self._prepare_or_omit(modules.as_module(target))
 
     def checksum(self, weights_at: Callable[[Any], list[torch.Tensor]]) -> dict[str, str]:
-        """The metadata by which the daemon recognizes other weights than those that an update pushes."""
+        """Returns metadata with the checksum of the given weights, for an update that pushes other tensors.
+
+        The daemon needs the checksum to recognize the model's weights when a job resumes.
+        """
         return self.session.registered().checksum.metadata(weights_at(self.session.source.places))
 
     def attempt(self, work: Callable[[], object]) -> bool:
-        """Changes the EMA in a step, where only the caller's mistakes raise. Returns whether that is done."""
+        """Runs `work`, which changes the EMA during a training step, and returns whether it succeeded.
+
+        Usage errors are raised. Any other failure becomes a warning.
+        """
         self._check_open()
         is_done = self._reaches_daemon() and self.pusher.attempt(work, (ClosedError, ScheduleError))
         if not is_done:
@@ -196,11 +214,11 @@ class Engine:
         return is_done
 
     def omit_update(self, refusal: Error | None = None) -> None:
-        """Counts an update that an adapter leaves out: as refused, or else as lost, which attempt() has reported."""
+        """Counts an update that an adapter skips: as refused if `refusal` is given, and otherwise as lost."""
         self.pusher.omit(refusal)
 
     def is_recorded(self) -> bool:
-        """Whether the GPU is capturing a graph, which can contain no update."""
+        """Whether a CUDA graph is being captured. An update cannot be part of a graph."""
         return self.pusher.is_recorded()
 
     def release_dead(self) -> None:
@@ -208,7 +226,7 @@ class Engine:
         self.pusher.release_dead()
 
     def advice(self) -> str:
-        """What to do when the model no longer fits its EMA."""
+        """Returns advice for the user in case the model's tensors no longer match those of the EMA."""
         return self.session.source.advice()
 
     def fence(self) -> None:
@@ -217,19 +235,19 @@ class Engine:
 
     @entry
     def flush(self, timeout: float | None = None) -> None:
-        if self.session.record.phase is not Phase.DISPLACED:  # otherwise this process has all of the EMA
+        # An EMA that has lost its name is kept in this process, so there is nothing to flush.
+        if self.session.record.phase is not Phase.DISPLACED:
             self.resumer.show()
             self.reader.flush(timeout)
 
     @entry
     def state(self, with_values: bool = True) -> State:
-        """A copy of all profiles with all that a resume needs."""
+        """Returns a copy of all profiles, with the metadata that a resume needs."""
         self._missing_update.on_copy()
         self.shadow.sync()
         state = self.resumer.state(with_values)
-        if (
-            not self.session.has_optimizer and "torch.distributed.checkpoint" not in sys.modules
-        ):  # which loads into such a state
+        # Do not warn if the state may only be a template that torch.distributed.checkpoint will load into.
+        if not self.session.has_optimizer and "torch.distributed.checkpoint" not in sys.modules:
             self.resumer.read_warning.emit()
         return self._gathered(state) if self._is_saved_whole else state
 
@@ -239,17 +257,17 @@ class Engine:
         return dataclasses.replace(state, values=unsharded(state.values, True), others=others)
 
     def as_saved(self, state: State) -> Any:
-        """The main profile of a state, as the model's own state_dict() would have it."""
+        """Returns the main profile of `state` in the format of the model's own state_dict()."""
         with self.lock:
             values = self.session.source.as_saved(state.values)
         self.fit_template(values)
         return values
 
     def fit_template(self, values: MutableMapping[str, Any], prefix: str = "") -> None:
-        """Removes the layers' extra state from a state that a sharded training takes before its first update or load.
+        """Removes the layers' extra state from a state dict that a sharded job takes before its first update or load.
 
-        A distributed checkpoint is loaded into that state, and must have each of its keys. Stored checkpoints may have
-        no extra state, and the EMA does not need it, because it takes the model's.
+        torch.distributed.checkpoint loads into that state dict, and requires each of its keys in the checkpoint.
+        Existing checkpoints may have no extra state. The EMA does not need it, because it uses the model's.
         """
         is_training = self.is_pending and self.session.has_optimizer
         if is_training and self.topology.plan is not None:
@@ -264,9 +282,10 @@ class Engine:
         updates: int | None = None,
         is_loaded: bool = False,
     ) -> None:
-        """Changes the schedule, and loads a state or takes an assigned count. All of it is validated before anything is changed.
+        """Changes the schedule, and loads a state or sets the update count. Validates everything first.
 
-        is_loaded: a copy of the model has loaded the state's main profile already, so that it has the model's names.
+        `is_loaded` means that the state's main profile has already been loaded into a copy of the model, so its keys
+        are the model's tensor names.
         """
         incoming = None if state is None else loading.incoming_of(self.session, state, is_loaded, self._is_callback)
         self.pusher.fence()
@@ -289,11 +308,15 @@ class Engine:
         self.session.reconfigure(schedule, register)
         if incoming is not None:
             self._missing_update.on_load()
-            self.session.source.on_free()  # if the model is gone, its weights were kept as the EMA's first values
+            # If the model is already freed, its weights were kept as the EMA's initial values. Release them now.
+            self.session.source.on_free()
 
     @entry
     def is_load_refused(self, problems: Sequence[str]) -> bool:
-        """A collective before a load that PyTorch checks. Raises on the ranks where it is not going to raise itself."""
+        """Returns whether PyTorch will refuse the load on this rank. Raises if it will only on another rank.
+
+        This is a collective: all ranks must call it.
+        """
         return loading.is_refused(self.session, problems)
 
     @entry
@@ -311,7 +334,10 @@ class Engine:
     def swapped(
         self, target: Any, profile: str | None = None, on_change: Callable[[bool], None] = lambda _: None
     ) -> Iterator[Any]:
-        """The target has the EMA's values inside the with block. on_change: called with True at its start, and False at its end."""
+        """Swaps the EMA's values into the target for the duration of the with block.
+
+        `on_change` is called with True when the block starts, and with False when it ends.
+        """
         given, target = target, modules.as_module(target)
         check_gathered(parameters_in(target) if isinstance(target, torch.nn.Module) else target)
         self._missing_update.check()
@@ -330,37 +356,38 @@ class Engine:
                     finally:
                         swap.restore()
             finally:
-                swap.restore()  # also if a layer's train() has raised
+                swap.restore()  # Restore the weights even if a layer's train() has raised.
             modes.unround()
 
         try:
             self._swapped_profile = profile
             modes.remember()
             with modes.training():
-                if merging := modes.tensors():  # eval() may write weights without an EMA, as a LoRA's base weights
+                # Save the tensors that eval() may overwrite although they have no EMA, such as LoRA base weights.
+                if merging := modes.tensors():
                     swap.save(merging)
                 self.session.source.swap_in(target, functools.partial(self._read, profile), swap)
             on_change(True)
             yield given
             end()
-        except BaseException:  # unlike a finally block, this also runs after Ctrl-C in end()
+        except BaseException:  # Unlike a finally block, this also runs if Ctrl-C interrupts end().
             finish(end)
             torch.set_grad_enabled(has_grad)
             raise
 
     def dropped(self) -> set[str]:
-        """The tensors of which the main profile holds nothing."""
+        """Returns the names of the tensors that the main profile does not store."""
         return self.session.dropped(self.options.profile)
 
     def modes_of(self, target: Any) -> Modes:
-        """The modes in which the target's layers take the EMA's values."""
+        """Returns a helper that puts the target's layers into their training-time modes while EMA values are written."""
         return self._modes.of(target, self.updates)
 
     def copy_to(self, target: Any) -> None:
         target = modules.as_module(target)
         self._missing_update.check()
         self._settle_for_read()
-        fence_all()  # another EMA of the target may still be copying it
+        fence_all()  # Another EMA of the same target may still be copying its weights in the background.
         modes = self.modes_of(target)
 
         def copy() -> None:
@@ -384,14 +411,17 @@ class Engine:
     @entry
     def new_scores(self) -> list[Row]:
         session = self.session
-        if not session.record.is_own or self.pusher.trouble.is_stalled:  # the name may hold another run's scores
+        # The scores under this name may belong to another run.
+        if not session.record.is_own or self.pusher.trouble.is_stalled:
             return []
         return self.score_feed.poll(session.client, session.name, session.options.profile)
 
     @entry
     def set_attributes(self, attributes: Mapping[str, Any]) -> None:
-        """Adds to what readers find with the EMA. A run that may not be this training's does not get them yet."""
-        self.pusher.fence()  # the library would wait for the copy too, but a Ctrl-C would then be raised by a later call
+        """Adds attributes that readers get with the EMA. They are sent once this job has chosen its run."""
+        # Wait for the background copy here. The C library would wait too, but it would delay a Ctrl-C until a later
+        # call.
+        self.pusher.fence()
         session, before = self.session, self.session.attributes
         session.attributes = {**before, **attributes}
         self.pusher.are_attributes_unsent = True
@@ -419,16 +449,16 @@ class Engine:
         if hasattr(self, "session"):
             self.session.close()
 
-    def __del__(
-        self, has_ended: Callable[[], bool] = sys.is_finalizing
-    ) -> None:  # the module loses its names when Python ends
+    # `has_ended` is bound as a default argument, because module globals are cleared at interpreter shutdown.
+    def __del__(self, has_ended: Callable[[], bool] = sys.is_finalizing) -> None:
         if hasattr(self, "shadow") and not has_ended() and not program_ends():
             self.averaged.leave()
             _call_all(self._first_step_hooks)
 
     def _open(self, weights: WeightSource, options: Options, setup: Setup) -> Handover:
         optimizers = optimizers_of(options.optimizer)
-        options = dataclasses.replace(options, optimizer=None)  # its state need not live as long as the EMA
+        # Drop the reference, so that the EMA does not keep the optimizer's state alive.
+        options = dataclasses.replace(options, optimizer=None)
         self.session = session = open_session(weights, options, setup)
         self.lock, topology, source = session.lock, session.topology, session.source
         session.optimizers = list(map(weakref.ref, optimizers))
@@ -438,12 +468,12 @@ class Engine:
         session.before_close = weakly(pusher.leave)
         self.reader = Reader(session, pusher, self.turns)
         self.resumer = resumer_of(session, pusher, self.reader, setup)
-        # Fabric saves an EMA's state from rank 0 alone, so shards would be lost.
+        # Fabric saves an EMA's state on rank 0 only, so the state must be gathered or the other shards would be lost.
         self._is_saved_whole = topology.plan is not None and modules.is_fabric(getattr(weights, "model", None))
         self._modes = TrainedModes(weights.parameters() if weights.module is None else weights.module)
         shadow = functools.partial(ShadowModel, session, pusher, self.resumer, self.reader, setup.style, self._modes)
         self.averaged = ShadowAccess(session, pusher, self.turns, self._missing_update, shadow)
-        """The shadow model, for the adapters."""
+        """Gives the adapters access to the averaged copy of the model."""
         self.shadow = self.averaged.shadow
         self.exporter = Exporter(session, self.reader, self.resumer, self.shadow.sync)
         source.on_free = functools.partial(weakly(self._on_model_freed), os.getpid())
@@ -465,10 +495,10 @@ class Engine:
         return self._handover
 
     def _adopt_tensors(self) -> None:
-        """Chooses the tensors as the stored run has them."""
+        """Selects the tensors to average so that they match those of the stored run, if there is one."""
         session, source, topology = self.session, self.session.source, self.session.topology
 
-        # Asking loads the run from disk, so it is done only for a source that needs the answer.
+        # This request makes the daemon load the run from disk, so it is made only if the source needs the answer.
         @functools.cache
         def rows() -> list[dict[str, Any]]:
             return [] if session.is_unnamed else list((session.show() or {}).get("tensors", []))
@@ -477,21 +507,25 @@ class Engine:
         if session.options.resume == "adapt" and rows():
             source.check_adaptable({row["name"]: tuple(row["shape"]) for row in rows()})
         if topology.plan is not None and source.attributes():
-            rows()  # the run keeps its attributes beside those of the plan
+            # Fetch the run's attributes, so that the new registration keeps them in addition to the shard layout.
+            rows()
 
     @uncompiled
     def _on_model_freed(self, process: int, has_ended: Callable[[], bool] = sys.is_finalizing) -> None:
-        """The script has freed the model. The garbage collector may call this in any thread, and at any time."""
+        """Releases the weights after the script has freed the model.
+
+        The garbage collector may call this in any thread and at any time.
+        """
         if has_ended() or program_ends() or os.getpid() != process:
             return
         session = self.session
-        # Any other thread may be one that the fence waits for.
+        # Only the script's own threads may wait for the background copy. Another thread could deadlock on itself.
         is_script = threading.get_ident() in (self.turns.training_thread, threading.main_thread().ident)
         if not is_script or self.turns.callers or self.pusher.is_capturing() or is_traced():
             if session.source.is_freed:
                 call_at_next_collection(session.source.on_free)
             return
-        # If no stand-in can be made, the model's layers stay.
+        # If the model cannot be replaced by a weightless copy, the error is ignored and its layers stay in memory.
         with self.lock, torch.inference_mode(False), contextlib.suppress(Exception):
             self.pusher.fence()
             has_new_tensors = session.options.resume == "adapt" and not session.has_updated.is_set()
@@ -533,7 +567,7 @@ class Engine:
         return self.resumer.before_update()
 
     def _untie(self, target: Any) -> None:
-        """Weights that were tied get EMAs of their own, which continue from the shared one."""
+        """Gives formerly tied weights separate EMAs, each of which starts from the shared one."""
         session, source = self.session, self.session.source
         self.resumer.settle("edited")
         state = self.reader.state(self.resumer.read)
@@ -558,10 +592,13 @@ class Engine:
 
     @entry
     def _reaches_daemon(self) -> bool:
-        """Before a change. The shards of an open run make it on all ranks or on none."""
+        """Returns whether the daemon responds, before the EMA is changed.
+
+        The shards of an open run all get one answer.
+        """
         if self.topology.plan is not None and self.session.record.phase is Phase.OPEN:
             return self.pusher.attempt(lambda: self.topology.together(self.reader.flush, "reach its daemon"))
-        # A replica leaves out the same updates as rank 0, so that their counts stay the same.
+        # A DDP replica must skip the same updates as rank 0, so that their counts stay equal.
         return self.pusher.attempt(self.client.ping if self.topology.follows else self.pusher.check_stall)
 
     @in_turn
@@ -575,7 +612,10 @@ class Engine:
 
     @entry
     def _settle_for_read(self) -> None:
-        """Before a swap borrows the stages, which end with the registration if the name is given back."""
+        """Resolves a pending load before a swap.
+
+        That may release the run's name, which frees the staging buffers that the swap is about to use.
+        """
         self.shadow.sync()
         self.resumer.prepare_read("use" if self.session.has_optimizer else "peek")
 
@@ -591,7 +631,8 @@ class Engine:
                 self.resumer.before_step(optimizers)
             except Exception as error:  # noqa: BLE001  # training continues
                 self.pusher.fail(error)
-        # Under DDP a script may update on rank 0 alone, and a callback makes its own updates.
+        # Only rank 0 checks for a forgotten update(), because under DDP a script may update on rank 0 only. Callbacks
+        # call update() themselves.
         if self.topology.is_first and not self._is_callback:
             self._missing_update.on_step()
         self.pusher.on_step()

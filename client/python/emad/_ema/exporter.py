@@ -1,4 +1,4 @@
-"""An EMA's save() and score(). One rank of a node may call them alone, even before the ranks have chosen their run."""
+"""Implements save() and score(). A single rank of a node may call them, even before the job has chosen its run."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from .source import Tensors
 
 
 class _Score(NamedTuple):
-    """Of a version that the run does not have yet."""
+    """A score that is kept back, because the daemon does not have its version yet."""
 
     profile: str
     values: Mapping[str, float]
@@ -35,10 +35,10 @@ class _Score(NamedTuple):
 
 
 class Exporter:
-    """Makes sure that files and scores are of this job's EMA."""
+    """Makes sure that saved files and scores belong to this job's EMA, and not to another stored run."""
 
     def __init__(self, session: Session, reader: Reader, resumer: Resumer, sync: Callable[[], None]) -> None:
-        """sync: sends the daemon what the script has written into the EMA."""
+        """`sync` sends the script's writes to the averaged module to the daemon."""
         self._session, self._reader, self._resumer, self._sync = session, reader, resumer, sync
         self._early_scores: list[_Score] = []
 
@@ -82,7 +82,7 @@ class Exporter:
         resumer.read_warning.emit()
         updates = session.record.count.updates
         early = _Score(profile or session.options.profile, _scores.as_floats(scores), lower, updates, updates)
-        if resumer.held is not None:  # one rank alone cannot apply a load
+        if resumer.held is not None:  # Applying a loaded state is a collective, and this rank may be the only caller.
             self._score_stored(early._replace(step=resumer.held.step), resumer.held)
             return resumer.held.step
         if (topology.follows or is_shard) and resumer.start_if_new() is not None:
@@ -94,7 +94,7 @@ class Exporter:
         return step
 
     def before_push(self) -> None:
-        """Stores the early scores, unless the job has resumed another version in the meantime."""
+        """Sends the scores that were kept back, unless the job has since resumed another version."""
         while self._early_scores:
             score = self._early_scores.pop(0)
             if self._session.record.count.updates == score.updates:
@@ -103,7 +103,10 @@ class Exporter:
                     self._give(score)
 
     def _score_stored(self, score: _Score, copy: held.Held) -> None:
-        """The score is given again with the next update, when the daemon has the version, and can keep it."""
+        """Scores a loaded state.
+
+        The score is sent again with the next update, when the daemon is sure to have the version.
+        """
         self._early_scores.append(score)
         if runs.has_version(self._session, copy.state, score.step):
             self._give(score)
@@ -120,7 +123,10 @@ def _save_values(
     session: Session, values: Tensors, step: int, path: str | os.PathLike[str], profile: str, dtype: Any,
     tied_once: bool,
 ) -> Exported:  # fmt: skip
-    """Writes values of this process as the daemon would. With several nodes it is a collective."""
+    """Writes values from this process to a file in the daemon's export format.
+
+    With several nodes, all ranks must call it.
+    """
     source, topology, served = session.source, session.topology, served_name(served_number(dtype))
     plan = topology.plan if topology.has_other_nodes else None
     tied = source.tied() if topology.plan is None else topology.plan.tied

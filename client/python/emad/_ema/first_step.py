@@ -1,6 +1,7 @@
-"""First step: in a container with limited memory the daemon refuses an average beside which the training's first step has no room.
+"""Registers an EMA together with an estimate of the memory that the first training step will allocate.
 
-The gradients come with that step, and what the optimizer keeps. Without the refusal the kernel would end the training there.
+That step allocates the gradients and the optimizer state. In a container with a memory limit, the daemon refuses an EMA
+that leaves no room for them. Otherwise the kernel would kill the training process at that step.
 """
 
 from __future__ import annotations
@@ -15,15 +16,16 @@ from .._models.optimizers import FirstStep, bytes_here
 from .._warn import DaemonWarning, warn
 from .trainer import EngineTrainer
 
-_TIMES_MAX = 255  # that Client.trainer counts a tensor
+_TIMES_MAX = 255  # The largest multiple of a tensor's size that Client.trainer accepts in `trained`.
 
 
 def open_trainer(
     client: Client, name: str, start: Mapping[str, Any], made: FirstStep | None, **options: Any
 ) -> EngineTrainer:
-    """Registers an average, with the options of Client.trainer. made: None where nobody knows, or the memory is an accelerator's.
+    """Registers an EMA with the options of Client.trainer.
 
-    What the first step is only likely to need is no reason for a refusal: then there is a warning.
+    `made` is the memory that the first step allocates, or None if that is unknown or on a GPU. If the certain amount
+    fits but the likely amount does not, this warns instead of raising.
     """
     register = functools.partial(EngineTrainer, client, name, start, **options)
     if made is None:
@@ -42,13 +44,16 @@ def open_trainer(
 
 
 def _sizes_of(start: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, int]:
-    """The bytes that this process has of each tensor that is no buffer."""
+    """Returns the size in bytes of this process's shard of each parameter."""
     without = {*options["buffers"], *(name for name, boxes in options.get("pieces", {}).items() if boxes == [])}
     return {name: bytes_here(tensor) for name, tensor in start.items() if name not in without}
 
 
 def in_sizes(count: int, sizes: Mapping[str, int]) -> dict[str, int]:
-    """So many bytes as multiples of tensors' sizes, for Client.trainer. They are at least one, because the daemon would guess for none."""
+    """Expresses `count` bytes as multiples of the tensors' sizes, for the `trained` argument of Client.trainer.
+
+    At least one multiple is nonzero, because the daemon would otherwise use its own estimate.
+    """
     found: dict[str, int] = {}
     for name in sorted(filter(sizes.get, sizes), key=sizes.__getitem__, reverse=True):
         found[name] = min(count // sizes[name], _TIMES_MAX)

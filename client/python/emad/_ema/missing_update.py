@@ -1,7 +1,8 @@
-"""Warns a script that steps its optimizer, and uses an EMA that it has never updated.
+"""Warns if a script steps its optimizer but never updates its EMA.
 
-An EMA that starts late on purpose has no update for a while either, and checkpoints take its state meanwhile. So
-only a use of the values warns at once. Everything else warns at the end, if there has still been no update.
+An EMA that starts late on purpose also has no updates for a while, and checkpoints may save its state during that time.
+So only using the values warns at once. In all other cases the warning comes at the end, if there has still been no
+update.
 """
 
 from __future__ import annotations
@@ -14,46 +15,49 @@ from .._base.closing import is_failing
 from .._models.optimizers import call_before_steps_of_any
 from .._warn import UsageWarning, warn
 
-_STEPS_MIN = 2  # an update follows its step, so a script may read between the first step and the first update
+_STEPS_MIN = 2  # An update comes after its optimizer step, so a read after just one step is no sign of a mistake.
 
 
 class MissingUpdate:
-    """Warns once. The end is when the EMA is closed or collected, or when the program ends."""
+    """Warns at most once: when the values are used, the EMA is closed or garbage-collected, or the program exits."""
 
     def __init__(self, ema: object, name: str | None) -> None:
-        """name: None if the user has given none. Nobody else then reads the EMA."""
+        """`name` is None if the user has given none, in which case no other process reads the EMA."""
         self._name = name
         self._steps = 0
         self._has_reader = name is not None
         self.hooks: list[Callable[[], None]] = []
-        """Each removes a hook that calls on_step. They are called when no warning can follow any more."""
+        """Functions that remove the hooks that call on_step().
+
+        They are called once the warning is no longer possible.
+        """
         self._finalizer = weakref.finalize(ema, self._collected)
 
     def on_step(self, *_: object) -> None:
-        """An optimizer changes the weights."""
+        """Called when an optimizer changes the weights."""
         self._steps += 1
 
     def on_load(self) -> None:
-        """The EMA has got other values, which the steps so far say nothing about."""
+        """Called when a state is loaded. Earlier optimizer steps then no longer count."""
         self._steps = 0
 
     def on_copy(self) -> None:
-        """The script has got hold of the values, perhaps for a checkpoint."""
+        """Called when the script obtains the EMA's values, for example for a checkpoint."""
         self._has_reader = True
 
     def cancel(self) -> None:
-        """The script does update the EMA, or has replaced it."""
+        """Turns the warning off, because the script does update the EMA or has replaced it."""
         self._finalizer.detach()
         while self.hooks:
             self.hooks.pop()()
 
     def check(self) -> None:
-        """The script uses the values."""
+        """Called when the script uses the EMA's values. Warns if there were optimizer steps but no update."""
         if self._steps >= _STEPS_MIN and not is_failing() and self._finalizer.detach():
             self._warn()
 
     def finish(self) -> None:
-        """The script closes the EMA."""
+        """Called when the script closes the EMA."""
         self.check()
         self.cancel()
 
@@ -72,7 +76,7 @@ class MissingUpdate:
 
 
 def watch_steps(ema: object, name: str | None, parameters: Iterable[Any]) -> MissingUpdate:
-    """For an EMA that has no engine yet to hear of the optimizer's steps."""
+    """Returns a MissingUpdate with its own optimizer hooks, for an EMA that has no engine yet."""
     missing, references = MissingUpdate(ema, name), list(map(weakref.ref, parameters))
 
     def alive() -> list[Any]:

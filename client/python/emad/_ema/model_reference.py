@@ -1,7 +1,8 @@
-"""An EMA does not keep its model alive: the originals have a copy, so scripts delete the model to free its memory.
+"""A weak reference to the model, so that the EMA does not keep it alive.
 
-States and the averaged module are made from the model, so a stand-in takes its place then. That has the model's
-buffers and the tensors that follow the model, and no memory for the parameters that the daemon has.
+Third-party EMA classes have their own copy, so scripts delete the model to free its memory. emad builds state dicts and
+the averaged module from the model, so it replaces a freed model with a stand-in. The stand-in has the model's buffers
+and unaveraged tensors, but no memory for the parameters that the daemon stores.
 """
 
 from __future__ import annotations
@@ -26,18 +27,18 @@ _TABLES = ("_modules", "_parameters", "_buffers", "_non_persistent_buffers_set",
 
 
 class ModelReference:
-    """A module and its outermost wrapper. It is an ordinary reference until weaken() is called."""
+    """Refers to a module and its outermost wrapper. The reference is strong until weaken() is called."""
 
     def __init__(self, model: torch.nn.Module) -> None:
         module = unwrap(model)
         self._module: Callable[[], torch.nn.Module | None] = lambda: module
         self._model: Callable[[], torch.nn.Module | None] = lambda: model
         self.cancel: Callable[[], object] = lambda: None
-        """Nobody is told any more when the module is freed."""
+        """Removes the finalizer that weaken() has installed."""
 
     @property
     def module(self) -> torch.nn.Module:
-        """Once it has been freed: a module of its class around its layers and tensors."""
+        """The module. After it was freed, this is a new object of the same class with the same layers and tensors."""
         module = self._module()
         return self._shell if module is None else module
 
@@ -51,7 +52,11 @@ class ModelReference:
         return self._module() is None
 
     def weaken(self, template: Template, on_free: Callable[[], None]) -> None:
-        """Keeps the layers, which updates read, but not the module: its own attributes often refer to it."""
+        """Makes the reference weak, and calls `on_free` when the module is freed.
+
+        The submodules and tensors stay referenced, because updates read them. The module's other attributes do not,
+        because they often refer back to the module.
+        """
         module, self._template = self.module, template
         own = vars(module)
         self._parts = {key: value.detach() for key, value in own.items() if is_plain(value)}
@@ -67,14 +72,15 @@ class ModelReference:
 
 
 def has_own_state(module: torch.nn.Module) -> bool:
-    """Whether the module's own attributes may decide what it saves. They would be lost with it, so it must be kept."""
+    """Whether the module's state_dict() may depend on its plain attributes. Such a module must be kept alive."""
     return saves_in_own_way([module]) or module in writing_layers(module)
 
 
 def call_when_freed(watched: object, call: Callable[[], None]) -> Callable[[], object]:
-    """Returns what cancels that.
+    """Calls `call` when `watched` is freed. Returns a function that cancels this.
 
-    Python before 3.12 may crash if it collects a weakref.ref with a callback while the referent is being freed.
+    It uses weakref.finalize, because Python before 3.12 may crash if it collects a weakref.ref with a callback while
+    the referent is being freed.
     """
     finalizer = weakref.finalize(watched, call)
     finalizer.atexit = False
@@ -82,7 +88,7 @@ def call_when_freed(watched: object, call: Callable[[], None]) -> Callable[[], o
 
 
 def call_at_next_collection(call: Callable[[], None]) -> None:
-    def cycle() -> object:  # it refers to itself, so only the garbage collector frees it
+    def cycle() -> object:  # This function refers to itself, so only the garbage collector can free it.
         return cycle
 
     call_when_freed(cycle, call)
@@ -95,12 +101,16 @@ def is_traced() -> bool:
 
 
 def stand_in_for(module: torch.nn.Module, averaged: Collection[int], known: Mapping[int, Any]) -> torch.nn.Module:
-    """A copy that shares the module's memory. averaged: the ids of parameters to do without. known: as for Template."""
+    """Returns a copy of the module that shares its memory, except for the parameters whose ids are in `averaged`.
+
+    `known` maps ids to the objects that replace them in the copy, like the memo of copy.deepcopy.
+    """
     tensors = {}
     for _, _, _, tensor, _ in entries_in(module):
         if is_plain(tensor) and tensor.grad_fn is None:
             value = tensor.detach()
-            if id(tensor) in averaged and tensor.is_floating_point():  # as NaN it cannot get into an EMA unnoticed
+            # Use NaN, so that the placeholder cannot be averaged without an error.
+            if id(tensor) in averaged and tensor.is_floating_point():
                 value = torch.full((), math.nan, device=tensor.device).to(tensor.dtype).expand(tensor.shape)
             is_parameter = isinstance(tensor, torch.nn.Parameter)
             tensors[id(tensor)] = torch.nn.Parameter(value, tensor.requires_grad) if is_parameter else value

@@ -1,4 +1,4 @@
-"""The source of an EMA of a module: its parameters and persistent buffers."""
+"""The weight source for the EMA of a module, which averages its parameters and persistent buffers."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ from .unaveraged import (
 
 
 class ModuleSource(WeightSource):
-    """A module that this process holds whole."""
+    """A module that is not sharded: this process has all of its tensors."""
 
     def __init__(
         self,
@@ -90,29 +90,36 @@ class ModuleSource(WeightSource):
         trainable_only: bool = False,
         skips_teacher: bool = False,
     ) -> None:
-        """is_copied: a tensor is the model's latest instead of an average.
+        """Creates the source. Its tensors are chosen later, by adopt().
 
-        skips_teacher: the class takes the place of Ultralytics', which leaves out a frozen `teacher_model`.
+        `is_copied` returns whether the EMA takes a tensor's latest value instead of averaging it. `skips_teacher`
+        leaves out a frozen `teacher_model`, as Ultralytics' ModelEMA does.
         """
         self._reference = ModelReference(as_module(model))
-        self._may_be_weak = not is_stage_list(model)  # nobody else has the module that joins the stages
+        # The module that joins a list of pipeline stages has no other owner, so it needs a strong reference.
+        self._may_be_weak = not is_stage_list(model)
         super().__init__(type(self.module).__name__, owner)
         self.is_pipeline = is_stage_list(model)
         self.holder: Callable[[], object] = lambda: None
-        """Returns the adapter. The model may have it as an attribute, and it cannot be copied."""
+        """Returns the EMA object. The model may have it as an attribute, and copies of the model must not copy it."""
         self.stores_infinity: Callable[[], bool] = lambda: True
-        """Returns whether the daemon takes infinite buffers, which those of earlier releases refuse."""
+        """Returns whether the daemon accepts buffers with infinite values. Daemons of earlier releases refuse them."""
         self._choice = Choice()
-        self._infinite: dict[str, bool] | None = None  # as choose() takes them; training may change them later
+        # The buffers that were non-finite at the start. This is computed once, because training may change them.
+        self._infinite: dict[str, bool] | None = None
         self._masters = None if options.weights is None else Masters(options.weights)
         self._is_copied, self._marked = is_copied, frozenset(options.marked)
         self._trainable_only, self._skips_teacher = trainable_only, skips_teacher
-        self._options = dataclasses.replace(options, optimizer=None)  # its state need not live as long as the EMA
-        self._has_teacher = False  # an earlier release has averaged the teacher into the run
-        self._known: Collection[str] = ()  # earlier releases registered tied weights under all their names
-        self._former: dict[str, list[str]] = {}  # as an earlier release has registered a model of Fabric
+        # Drop the reference, so that the EMA does not keep the optimizer's state alive.
+        self._options = dataclasses.replace(options, optimizer=None)
+        self._has_teacher = False  # Whether the stored run includes `teacher_model`, which an earlier release averaged.
+        # The tensor names of the stored run. Earlier releases registered tied weights under all their names.
+        self._known: Collection[str] = ()
+        # Maps tensor names to those under which an earlier release registered a Fabric model.
+        self._former: dict[str, list[str]] = {}
         self.found: Places
-        self._template: tuple[Template, dict[str, Any]] | None = None  # with the shapes that it has
+        # A template for copies of the module, and the tensor shapes for which it was made.
+        self._template: tuple[Template, dict[str, Any]] | None = None
 
     @property
     def module(self) -> torch.nn.Module:  # type: ignore[override]
@@ -120,7 +127,7 @@ class ModuleSource(WeightSource):
 
     @property
     def model(self) -> torch.nn.Module:
-        """With its wrappers."""
+        """The model including its wrappers, such as DistributedDataParallel."""
         return self._reference.model
 
     @property
@@ -128,7 +135,7 @@ class ModuleSource(WeightSource):
         return self._reference.is_freed
 
     def all_places(self, module: torch.nn.Module) -> Places:
-        """The places of all tensors that are averaged, tied ones under each of their names."""
+        """Returns the locations of all averaged tensors. Tied weights appear under each of their names."""
         choice = self._choice
         places = Places(module, self._teacher_of(module), choice.stored)
         places.leave_out(choice.left_out)
@@ -142,7 +149,7 @@ class ModuleSource(WeightSource):
         return places
 
     def choose(self, names_at_daemon: Callable[[], Collection[str] | None]) -> None:
-        """Decides which tensors all_places() has."""
+        """Decides which tensors are averaged, and thus returned by all_places()."""
         known, teacher = functools.cache(lambda: names_at_daemon() or ()), self._frozen_teacher(self.module)
         self._has_teacher = teacher is not None and any(name.startswith(f"{TEACHER}.") for name in known())
         found = Places(self.module, self._teacher_of(self.module))
@@ -169,7 +176,7 @@ class ModuleSource(WeightSource):
             self._bind(self._places_of(self.module))
         self._known = {canonical_name(place.name) for place in self.places}
         for name, parameter in named_parameters_in(self.module):
-            # Other empty parameters are placeholders, by which a module finds its device.
+            # Warn only of weights and biases. Modules use other empty parameters just to find their device.
             if parameter.numel() == 0 and any(word in name.rpartition(".")[2] for word in ("weight", "bias")):
                 advice = "if a library keeps its values elsewhere, they are not averaged"
                 warn(f"parameter '{name}' of '{self.name}' has no elements: {advice}", ModelWarning)
@@ -193,7 +200,8 @@ class ModuleSource(WeightSource):
         if target is self.model and self.found.seem_current():
             if self._may_be_weak or self.is_pipeline:
                 return None
-            self._may_be_weak = True  # it has come twice, so it is no container that the script makes for each update
+            # The same object was passed twice, so it is not a temporary container, and a weak reference is safe.
+            self._may_be_weak = True
         found = self._places_of(unwrap(target))
         found.places = self._in_registered_order(found.places)
         return functools.partial(self._bind, found, target)
@@ -201,13 +209,14 @@ class ModuleSource(WeightSource):
     def forget_weights(self, kept: Collection[str]) -> None:
         own = [place for place in (*self.places, *(tie.place for tie in self.found.ties)) if not place.is_buffer]
         needed = {id(one.found()) for one in own if name_of(one) in kept or name_of(one).startswith(self.unlisted)}
-        # The averaged module takes its memory format, such as channels_last, from these.
+        # Keep non-contiguous parameters, from which the averaged module gets its memory format, such as channels_last.
         needed.update(id(one) for one in parameters_in(self.module) if is_plain(one) and not one.is_contiguous())
-        # Merged layers are unmerged whenever a tensor that follows the model is read, and need their weights for that.
+        # Layers that merge their weights, as LoRA does, are unmerged whenever an unaveraged tensor is read. They need
+        # their weights for that.
         if self.following(dict.fromkeys(name for name in map(name_of, self.places) if name not in kept)):
             needed.update(id(one) for layer in writing_layers(self.module) for one in parameters_in(layer))
         stand_in = stand_in_for(self.module, {id(one.found()) for one in own} - needed, self._not_copied())
-        self._may_be_weak = False  # nobody else has the stand-in
+        self._may_be_weak = False  # The weightless copy has no other owner, so it needs a strong reference.
         if (bind := self.follow(stand_in)) is not None:
             bind()
 
@@ -232,7 +241,10 @@ class ModuleSource(WeightSource):
         return {key: value for key, value in found.items() if value}
 
     def lacking(self, found: Places, module: torch.nn.Module | None) -> dict[str, Any]:
-        """The attribute ``emad.lacks``. module: the one whose extra state counts."""
+        """Returns the attribute ``emad.lacks``, which describes the state_dict entries that the daemon does not have.
+
+        The extra state of `module` counts as such entries.
+        """
         registered = {*map(name_of, found.places), *(name_of(tie.place) for tie in found.ties)}
         why = "they are not averaged; ema.save() in the training script writes them, too"
         if self._trainable_only or self._choice.omitted:
@@ -262,9 +274,9 @@ class ModuleSource(WeightSource):
         return with_ties(self._loaded(self.without_base(state), needed, is_as_saved), self.found.ties)
 
     def without_base(self, state: Tensors) -> Tensors:
-        """A state without the entries of unreadable tensors, which follow the model whatever a state has."""
+        """Returns `state` without the entries of unreadable (quantized) tensors. The EMA always uses the model's."""
         base = {*base_entries(self.module, state), *(key for key, value in state.items() if is_unreadable(value))}
-        kept: Any = copies.copy(state) if base else state  # with its _metadata
+        kept: Any = copies.copy(state) if base else state  # A shallow copy keeps the state's _metadata.
         for key in base:
             del kept[key]
         return kept  # type: ignore[no-any-return]
@@ -284,7 +296,7 @@ class ModuleSource(WeightSource):
                 for tie in self.found.ties
                 if tie.known.state_name in state
             )
-            for place in Places(self.module).places:  # in the order of the model's own state_dict()
+            for place in Places(self.module).places:  # Restore the key order of the model's own state_dict().
                 if place.state_name in state:
                     state.move_to_end(place.state_name)
         infinite = [place for place in self.found.all if name_of(place) in self.infinite and not self._trainable_only]
@@ -292,7 +304,8 @@ class ModuleSource(WeightSource):
 
     def as_saved(self, state: Any) -> Any:
         absent = () if self._trainable_only else (place for place in self.found.all if place.state_name not in state)
-        base = [place for place in absent if is_unreadable(place.found())]  # a layer finds its scales in them
+        # Add the quantized weights temporarily, because their layers read the scales from them while saving.
+        base = [place for place in absent if is_unreadable(place.found())]
         state.update((place.state_name, for_state(place.raw())) for place in base)
         saved = as_model_saves(self.module, state)
         for place in base:
@@ -345,7 +358,7 @@ class ModuleSource(WeightSource):
         return self.selection_among(self._whole_shapes())
 
     def selection_among(self, shapes: Mapping[str, Any], placement: Placement | None = None) -> Selection:
-        """shapes: of all tensors of the whole model, by their canonical names."""
+        """Returns the tensors that are copied instead of averaged. `shapes` has all tensors of the unsharded model."""
         vectors = set(map(id, power_iteration_vectors(self.module)))
         chosen = {
             canonical_name(place.name)
@@ -369,7 +382,7 @@ class ModuleSource(WeightSource):
         return [(place, value) for place, value in found if value is not None and not is_fixed(place.table[place.key])]
 
     def _whole_shapes(self) -> dict[str, Any]:
-        """Without the tensors that the model has lost since, as by pruning: the EMA must stay readable."""
+        """Returns the tensors' shapes by name. Tensors that the model has lost, as by pruning, are skipped."""
         places = (*self.places, *(tie.place for tie in self.found.ties))
         return {canonical_name(place.name): place.raw().shape for place in places if place.found() is not None}
 
@@ -381,12 +394,11 @@ class ModuleSource(WeightSource):
         reference = ModelReference(self.model if model is None else model)
         self._reference.cancel()
         self.found, self._reference, self.all = found, reference, found.all
-        vars(found).pop("module", None)  # it would keep the module alive
+        vars(found).pop("module", None)  # This reference would keep the module alive.
         self._use(found.places)
         shapes = self._whole_shapes()
-        if (
-            self._template is None or not shapes.items() <= self._template[1].items()
-        ):  # the EMA has other tensors from now on
+        # Make a new template if the EMA has gained tensors or their shapes have changed.
+        if self._template is None or not shapes.items() <= self._template[1].items():
             self._template = Template(self.module, self._not_copied()), shapes
         if self._may_be_weak and not has_own_state(self.module):
             reference.weaken(self._template[0], self.on_free)
@@ -407,7 +419,7 @@ class ModuleSource(WeightSource):
         return teacher if teacher is not None and is_frozen(teacher) else None
 
     def _teacher_of(self, module: torch.nn.Module) -> torch.nn.Module | None:
-        """The child that is no part of the EMA's module, as with Ultralytics' own class."""
+        """Returns the frozen teacher submodule if the EMA leaves it out, as Ultralytics' ModelEMA does."""
         return self._frozen_teacher(module) if is_of_ultralytics(module) and not self._has_teacher else None
 
     def _not_copied(self) -> dict[int, Any]:
@@ -417,12 +429,15 @@ class ModuleSource(WeightSource):
 
 
 def _are_alike(one: torch.Tensor, other: torch.Tensor) -> bool:
-    """Whether a swap can put one's values into the other."""
+    """Whether both tensors are dense and have the same shape, so that a swap can copy between them."""
     return is_dense(one) and is_dense(other) and one.shape == other.shape
 
 
 def without_counters(view: Tensors) -> dict[str, Any]:
-    """What copy_to() gives the model that trains. It keeps its counters and flags, because an EMA may have those of its start."""
+    """Returns only the floating-point tensors, for copy_to() into the model that is being trained.
+
+    That model keeps its own counters and flags, because the EMA may still have their initial values.
+    """
     return {name: value for name, value in view.items() if value.is_floating_point()}
 
 

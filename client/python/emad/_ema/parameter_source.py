@@ -1,4 +1,4 @@
-"""The source of an EMA of a list of parameters, which it refers to weakly, as torch_ema does."""
+"""The weight source for the EMA of a list of parameters. Like torch_ema, it holds weak references to them."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from .source import Read, Tensors, WeightSource
 
 
 class _Table(dict[int, Any]):
-    """The parameters by their indices: those of the running call, else those that the constructor got."""
+    """Maps an index to the parameter that the current call was given, or else to the one from the constructor."""
 
     def __init__(self, references: Sequence[Callable[[], Any]]) -> None:
         super().__init__()
@@ -46,12 +46,12 @@ class _Table(dict[int, Any]):
 
 
 class ParameterSource(WeightSource):
-    """Parameters without their module."""
+    """A list of parameters whose module is not available."""
 
     def __init__(
         self, parameters: Sequence[torch.Tensor], names: Sequence[str], kind: str, owner: str, *, are_named: bool
     ) -> None:
-        """are_named: the names are those in a module, and not just positions."""
+        """`are_named` means that `names` are the parameters' names in a module, and not just their positions."""
         super().__init__(kind, owner)
         refuse_megatron_fsdp(parameters)
         self.on_death: Callable[[], None] = lambda: None
@@ -63,7 +63,7 @@ class ParameterSource(WeightSource):
 
         def bury(index: int, is_at_end: Callable[[], bool] = sys.is_finalizing) -> None:
             alive = source()
-            if alive is not None and not is_at_end():  # when the interpreter ends, modules have lost their names
+            if alive is not None and not is_at_end():  # Module globals are cleared at interpreter shutdown.
                 alive.on_parameter_freed(index)
 
         self._references = [
@@ -77,7 +77,10 @@ class ParameterSource(WeightSource):
         self.reset()
 
     def adopt(self, names_at_daemon: Callable[[], Collection[str] | None]) -> None:
-        """Earlier releases registered the bytes of bitsandbytes' tensors."""
+        """Skips quantized parameters unless the stored run has them.
+
+        Earlier releases registered those of bitsandbytes.
+        """
         known = (names_at_daemon() if self._unreadable else None) or ()
         self._use([one for one in self.all if one.name not in self._unreadable or canonical_name(one.name) in known])
 
@@ -89,7 +92,7 @@ class ParameterSource(WeightSource):
 
     @contextlib.contextmanager
     def holding(self, parameters: Sequence[torch.Tensor]) -> Iterator[None]:
-        """The places hold these parameters inside the with block."""
+        """Uses these parameters instead of the constructor's inside the with block."""
         self._table.update(enumerate(parameters))
         try:
             yield
@@ -98,7 +101,7 @@ class ParameterSource(WeightSource):
             self.on_death()
 
     def alive(self) -> list[torch.Tensor | None]:
-        """The parameters that the constructor got."""
+        """Returns the parameters that were passed to the constructor, with None for those that were freed."""
         return [reference() for reference in self._references]
 
     def on_parameter_freed(self, index: int) -> None:
@@ -114,7 +117,10 @@ class ParameterSource(WeightSource):
         return [index for index, place in enumerate(self.places) if place.key in died]
 
     def named(self, step: int | None = None) -> dict[str, Any]:
-        """A parameter that has been freed is a placeholder of NaN, so that the EMA can still be loaded and edited."""
+        """Returns the weights by name.
+
+        Freed ones are replaced by NaN, so that the EMA can still be loaded and edited.
+        """
         weights = {place.name: place.table[place.key].detach() for place in self.places if place.found() is not None}
         for name in weights.keys() - self._placeholders.keys():
             nan = torch.full((), math.nan, device="cpu").to(weights[name].dtype)
@@ -151,7 +157,7 @@ class ParameterSource(WeightSource):
         return shadow
 
     def _pairs(self, target: Sequence[torch.Tensor], view: Tensors) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-        """Each of the target's parameters with its average, or else with the value of the one that it follows."""
+        """Yields each target parameter with its EMA value, or with the model's value if it is not averaged."""
         for place, parameter in zip(self.all, target):
             value = view.get(canonical_name(place.name), place.found())
             if value is not None and value is not parameter and not (is_unreadable(parameter) or is_unreadable(value)):

@@ -1,6 +1,6 @@
-"""Counts updates and hands the weights over.
+"""Counts updates and sends the weights to the daemon.
 
-What belongs to a training step raises only for mistakes in the caller's arguments. Whatever else fails is one warning.
+During a training step, only invalid arguments raise. Any other failure produces a single warning.
 """
 
 from __future__ import annotations
@@ -31,7 +31,8 @@ from .trouble import Trouble
 from .turns import Turns
 from .write_check import WriteCheck
 
-# An update whose weight is a whole number below this counts as so many steps. More could lead beyond 2^64 steps in all.
+# An update whose weight is an integer below this limit counts as that many steps. Larger weights could overflow the
+# 64-bit step counter.
 _STEPS_MAX = 2.0**40
 
 T = TypeVar("T")
@@ -40,7 +41,7 @@ _log = logging.getLogger("emad")
 
 
 class Pusher:
-    """Pushes a source's tensors through a session's registration, from the CPU or from a GPU."""
+    """Pushes the model's tensors to the daemon, from the CPU or from a GPU."""
 
     def __init__(self, session: Session, turns: Turns) -> None:
         self._session, self._source, self._turns = session, session.source, turns
@@ -48,17 +49,21 @@ class Pusher:
         self.every = Every(None if options.every == "auto" else options.every)
         self.trouble = Trouble()
         self.is_asynchronous = False
-        """Whether weights may be copied after an update has returned, because the optimizer waits for that."""
+        """Whether the weights may be copied after update() has returned, because optimizer.step() waits for the copy.
+        """
         self.is_in_step = False
-        """Whether the caller is a training step, which must not wait twice for a daemon that hangs."""
+        """Whether the caller is a training step. A step must not wait a second time for a daemon that hangs."""
         self.calls = 0
-        """How many updates the script has asked for. Loads and failures leave it alone, so all ranks agree on it."""
+        """The number of update() calls. Loads and failures do not change it, so it is the same on all ranks."""
         self._failed_call = -2
         self._write_check = WriteCheck()
-        self._early: list[bool] = []  # updates left out before the run was open: whether each was refused, or lost
+        # One entry for each update that was skipped before the run was open: True if it was refused, False if it was
+        # lost.
+        self._early: list[bool] = []
         self.are_attributes_unsent = False
         self._phase = phase_of(options.own_schedule, self.every.value)
-        self._may_keep = not isinstance(session.source, ParameterSource)  # which holds its parameters weakly
+        # A ParameterSource holds weak references, so its tensors must not be kept alive between updates.
+        self._may_keep = not isinstance(session.source, ParameterSource)
         self._stopwatch = Stopwatch()
         self._device: DevicePusher | None = None
         self._close_device: Callable[[], object] = lambda: None
@@ -66,7 +71,7 @@ class Pusher:
         self._capture_warning, self._rounding_warning, self._teacher_warning = Once(), Once(), Once()
 
     def step_of(self, updates: int) -> int:
-        """The update that the EMA is of after so many, if none was skipped."""
+        """Returns the last step at which the weights were due to be copied, after `updates` updates."""
         return max(0, updates - (updates - self._phase) % self.every.value)
 
     def prepare(self) -> None:
@@ -76,7 +81,10 @@ class Pusher:
             self._follow_device(tensors, range(len(tensors)))
 
     def limit_every(self) -> bool:
-        """Lowers every="auto" if the job's schedules or reads no longer allow it. Returns whether it has."""
+        """Lowers the interval that every="auto" chose if the schedules or frequent reads require it.
+
+        Returns whether the interval was lowered.
+        """
         every, session = self.every, self._session
         before = every.value
         if before == 1 or not every.is_auto:
@@ -84,7 +92,8 @@ class Pusher:
         every.limit(session.record.specification, self._auto_decay)
         if every.is_teacher and session.topology.plan is None and not session.topology.follows:
             every.lower(1)
-        elif every.is_teacher and session.topology.plan is not None:  # shards could only change it in a collective
+        elif every.is_teacher and session.topology.plan is not None:
+            # Shards could only change the interval with a collective call, so warn instead.
             text = f"is read at nearly every step, but changes only at one in {before}: pass every=1"
             self._teacher_warning.warn(f"'{session.name}' {text}", UsageWarning)
         if every.value < before:
@@ -93,13 +102,14 @@ class Pusher:
         return every.value < before
 
     def push(self, loss: float | None, metadata: Mapping[str, Any] | None, weight: float) -> None:
-        """Counts an update, and hands the weights over if it is due."""
+        """Counts an update, and sends the weights to the daemon if a copy is due at this step."""
         session = self._session
         before = session.record.count
         count = _advanced(before, weight)
         self.calls += 1
         self.every.on_update()
-        while self._early:  # from now on the registration counts them
+        # Move the counts of updates that were skipped earlier to the registration, which now exists.
+        while self._early:
             is_refused = self._early.pop()
             session.missed.add(Counts(refused=-1) if is_refused else Counts(lost=-1))
             session.registered().omit(max(1, before.updates), is_refused)
@@ -108,7 +118,7 @@ class Pusher:
         is_due = (count.updates - count.extra - self._phase) // every != (
             before.updates - before.extra - self._phase
         ) // every
-        if not is_due:  # the next snapshot counts for this update too
+        if not is_due:  # The next copy of the weights will also count for this update.
             session.commit(count=count)
             if session.trainer is not None:
                 session.trainer.pass_over(count.updates)
@@ -125,7 +135,7 @@ class Pusher:
         self._measure(is_due)
 
     def fence(self) -> None:
-        """Waits until the weights of the last update may change."""
+        """Waits until the last update has finished reading the weights, so that they may be changed."""
         trainer = self._session.trainer
         if trainer is not None and trainer.is_copying:
             with self._stopwatch:
@@ -145,12 +155,13 @@ class Pusher:
             self._device.on_step()
 
     def omit(self, refusal: Error | None = None) -> None:
-        """Counts an update that does not come to push(): as lost, or with a refusal as refused."""
+        """Counts an update that is not pushed: as refused if `refusal` is given, and otherwise as lost."""
         session, is_refused = self._session, refusal is not None
         self.calls = self._failed_call = self.calls + 1
         if session.trainer is not None and session.record.is_own:
             session.trainer.omit(session.record.count.updates + 1, is_refused)
-            if is_refused:  # no push of a diverged run follows, with which the daemon would hear of it
+            # Flush to report the refusal to the daemon now, because a diverged run may never push again.
+            if is_refused:
                 self.attempt(session.trainer.flush_quietly)
         elif not session.topology.follows:
             session.missed.add(Counts(refused=1) if is_refused else Counts(lost=1))
@@ -160,23 +171,27 @@ class Pusher:
 
     @property
     def is_recovering(self) -> bool:
-        """Whether this or the previous update has met a failure. Other ranks may then have left it out."""
+        """Whether this or the previous update failed. Other ranks may then have skipped it."""
         return self.calls <= self._failed_call + 1
 
     def check_stall(self) -> None:
-        """Waits for the latest push. Raises BusyError if a wait for the daemon was in vain, and it is not back yet."""
+        """Waits for the latest push.
+
+        Raises BusyError if a request has timed out and the daemon is still unresponsive.
+        """
         self.trouble.check_stall()
         if self._session.trainer is not None and self._session.is_open and not self._turns.is_interrupting:
             self._session.trainer.settle()
 
     def in_step(self, work: Callable[[], T]) -> T:
-        """Does work of a training step that asks the daemon. It fails at once if that is known to hang."""
+        """Runs `work`, which calls the daemon during a training step. Fails at once if the daemon is known to hang."""
         session = self._session
         with session.lock:
             before = self.is_in_step
             try:
                 self.is_in_step = True
-                if session.topology.plan is None:  # a shard fails in its flush, where the other ranks hear of it
+                # A shard skips this check and fails in its flush instead, which passes the error on to the other ranks.
+                if session.topology.plan is None:
                     self.check_stall()
                 return work()
             except Exception as error:
@@ -187,7 +202,10 @@ class Pusher:
                 self.is_in_step = before
 
     def attempt(self, work: Callable[[], object], mistakes: tuple[type[Exception], ...] = ()) -> bool:
-        """As in_step(), but only the caller's mistakes raise. Returns whether the work is done."""
+        """Like in_step(), but turns all exceptions except `mistakes` into a warning.
+
+        Returns whether `work` succeeded.
+        """
         try:
             self.in_step(work)
         except mistakes:
@@ -198,7 +216,7 @@ class Pusher:
         return True
 
     def drain(self, timeout: float | None) -> None:
-        """Waits until the daemon has been told of all snapshots."""
+        """Waits until all pending copies of the weights have been submitted to the daemon."""
         self.fence()
         trainer = self._session.trainer
         if trainer is not None and self._device is not None:
@@ -206,14 +224,17 @@ class Pusher:
             self._collect_from_device(trainer, self._device)
 
     def stages(self) -> HostMemory | None:
-        """Where a swap can keep the raw weights."""
+        """Returns the staging buffers in shared memory, in which a swap can save the model's own weights."""
         if self._device is not None:
             return self._device.memory
         trainer = self._session.trainer
         return None if trainer is None or trainer.is_closed else HostMemory(trainer.stages(), torch.device("cpu"))
 
     def copied_addresses(self) -> Collection[int]:
-        """It must never raise, because every optimizer of the process calls it."""
+        """Returns the addresses of the weights that are being copied or checked for writes.
+
+        It must never raise, because every optimizer in the process calls it.
+        """
         trainer = self._session.trainer
         return self._write_check.addresses or (() if trainer is None else trainer.copied_addresses)
 
@@ -221,7 +242,7 @@ class Pusher:
         return self._accelerator is not None and is_recording(self._accelerator)
 
     def is_recorded(self) -> bool:
-        """Whether the GPU is capturing a graph, which can contain no update. The user is told once."""
+        """Whether a CUDA graph is being captured. An update cannot be part of a graph, so this warns once."""
         if not self.is_capturing():
             return False
         text = "is not updated while a graph is recorded, nor when that is replayed: call update() after each replay"
@@ -237,31 +258,31 @@ class Pusher:
                 trainer.release(index)
 
     def release_all(self) -> None:
-        """Lets go of the memory of all weights. Call fence() before."""
+        """Drops the references to the memory of all weights. Call fence() first."""
         self._write_check.cancel()
         if (trainer := self._session.trainer) is not None:
             for index in range(len(trainer.sources)):
                 trainer.release(index)
 
     def leave(self) -> None:
-        """Lets go of the weights and the GPU, before a registration ends."""
+        """Releases the weights and the GPU resources. Called before a registration ends."""
         self._write_check.cancel()
         if self._device is not None:
             self._close_device()
             self._device = None
 
     def fail(self, error: Exception, updates: int | None = None) -> None:
-        """Reports the failure of a request that training outlives."""
+        """Warns of a failed request, after which training continues. After a timeout, later requests fail at once."""
         self.trouble.on_failure(self._session.client, error)
         self.warn_failure(error, updates)
 
     def warn_failure(self, error: Exception, updates: int | None = None) -> None:
-        """The same for a push, of which the library knows whether it has waited."""
+        """Warns of a failure without tracking timeouts. The C library tracks those of pushes itself."""
         self._failed_call, record = self.calls, self._session.record
         self.trouble.begin(record.name, record.count.updates if updates is None else updates, error)
 
     def succeed(self) -> None:
-        """Notes that the daemon has taken something."""
+        """Records that the daemon has accepted a request, which ends the current failure."""
         trainer = self._session.trainer
         if not (trainer is not None and trainer.warn_if_restarted()) and self.trouble.warning.is_reported:
             _log.info(
@@ -272,7 +293,10 @@ class Pusher:
             self.send_attributes()
 
     def send_attributes(self) -> None:
-        """Raises LimitError if they are too large. After other failures they go with the next update that works."""
+        """Sends the attributes to the daemon. Raises LimitError if they are too large.
+
+        After any other failure they are sent with the next successful update.
+        """
         self.are_attributes_unsent = False
         if not (self._session.topology.follows or self.attempt(self._send_attributes, (LimitError,))):
             self.are_attributes_unsent = True
@@ -306,22 +330,25 @@ class Pusher:
     def _snapshot(
         self, trainer: EngineTrainer, count: Count, enclosure: Enclosure | None, is_again: bool = False
     ) -> None:
-        """The count is committed last, so that a signal handler never sees one whose weights are not on their way."""
+        """Pushes the weights, and then commits the count.
+
+        In this order, a signal handler never sees a count whose weights have not been submitted.
+        """
         step, tensors = count.updates, None
         try:
             tensors = self._checked_tensors(trainer, step)
             self._hand_over(trainer, step, tensors, enclosure)
             self._session.commit_push(count)
         except Exception as error:
-            if tensors is None and isinstance(
-                error, (TypeError, ValueError)
-            ):  # the caller gives other tensors than were registered
+            # The caller has passed tensors that differ from the registered ones.
+            if tensors is None and isinstance(error, (TypeError, ValueError)):
                 raise
             self._session.commit_push(count)
             trainer.omit(step)
             self.warn_failure(error)
         except BaseException:
-            # Nobody knows whether the library has got the weights. So it gets them again: the daemon ignores a step that it has.
+            # After Ctrl-C it is unknown whether the library received the weights, so push them again. The daemon
+            # ignores a step that it already has.
             if tensors is not None and self._session.record.count is not count:
                 try:
                     if not is_again:
@@ -337,13 +364,14 @@ class Pusher:
         if device is None:
             trainer.push_taken(step, tensors, enclosure, self.is_asynchronous and check.has_passed)
             return
-        # With an optimizer the GPU's buffer stays small even if the copy cannot overlap. Its stream then waits for it.
+        # With an optimizer, may_wait keeps the GPU buffer small. If the copy must not overlap with training yet, the
+        # fence below makes the training stream wait for it.
         device.push(step, tensors, enclosure, may_wait=self.is_asynchronous)
         if not check.has_passed:
             device.fence()
 
     def _checked_tensors(self, trainer: EngineTrainer, step: int) -> list[Any]:
-        """Waits for the push before, and returns the tensors of this one."""
+        """Waits for the previous push, and returns the validated tensors for this one."""
         self.trouble.check_stall()
         if self._device is None:
             trainer.settle()
@@ -385,7 +413,7 @@ class Pusher:
                 tensors[index] = tensor.detach().to(dtype)
 
     def _follow_device(self, tensors: list[Any], indices: Iterable[int]) -> bool:
-        """If one of these tensors is on a GPU, all are pushed from there from now on. Returns whether that is so."""
+        """Switches to pushing from the GPU if one of these tensors is on a GPU. Returns whether it has switched."""
         self._accelerator = device_of(tensors[index] for index in indices)
         if self._accelerator is None:
             return False
@@ -403,7 +431,7 @@ class Pusher:
         return True
 
     def _collect_from_device(self, trainer: EngineTrainer, device: DevicePusher) -> None:
-        """Learns what has become of earlier pushes from a GPU."""
+        """Handles the results of earlier asynchronous pushes from a GPU."""
         outcome = device.take_outcome()
         if outcome is None:
             return
@@ -431,7 +459,7 @@ class Pusher:
         self.release_dead()
 
     def _copy_at_once(self, error: ChangedError) -> None:
-        """Something other than the optimizer changes the weights, and will again, so no copy can run in the background."""
+        """Turns background copies off, because something other than the optimizer changes the weights."""
         self.is_asynchronous = False
         warn(
             f"'{self._session.name}': {error}; from now on update() copies the weights before it returns", UsageWarning
@@ -439,7 +467,11 @@ class Pusher:
 
 
 def _advanced(count: Count, weight: float) -> Count:
-    """With a whole number as its weight an update counts as so many steps. Otherwise it is one, and the push has the weight."""
+    """Returns the count after one more update.
+
+    An update with an integer weight counts as that many steps. Any other counts as one step, and its weight is sent
+    with the push.
+    """
     if weight == 1:
         return Count(count.updates + 1, count.extra, count.weight + 1, count.is_weighted, count.uncounted)
     if not 0 <= weight < math.inf:

@@ -38,15 +38,15 @@ from .state import Header, Incoming, State
 from .topology import OTHERS_SECONDS
 from .turns import Turns
 
-_ATTEMPTS = 8  # the daemon may revoke a view
-_LATE_SECONDS = 3.0  # how long a signal handler waits for other ranks to push this rank's latest step
+_ATTEMPTS = 8  # A read is retried, because the daemon may revoke a view while it is being read.
+_LATE_SECONDS = 3.0  # How long a signal handler waits for the other ranks to push this rank's latest step.
 _POLL_SECONDS = 0.01
 
 Consume = Callable[[Tensors], None]
 
 
 class Version(NamedTuple):
-    """What was read."""
+    """Identifies the version of the EMA that a read has returned."""
 
     number: int = 0
     step: int = 0
@@ -56,12 +56,12 @@ class Version(NamedTuple):
 
 
 class Reader:
-    """Reads the run of a session."""
+    """Reads the EMA of a session from the daemon."""
 
     def __init__(self, session: Session, pusher: Pusher, turns: Turns) -> None:
         self._session, self._pusher, self._turns = session, pusher, turns
-        self._refusal = ""  # the latest one that all nodes have been told of
-        self._abandoned_step = -1  # which other ranks had not pushed when a signal handler had waited for them
+        self._refusal = ""  # The latest refusal of an update that was reported to all nodes.
+        self._abandoned_step = -1  # The step for which a signal handler has given up waiting for the other ranks.
 
     def is_interrupting(self) -> bool:
         return self._turns.is_interrupting
@@ -83,14 +83,15 @@ class Reader:
             self._flush_with_others(timeout)
         except TimeoutError:
             raise
-        except Error as error:  # mostly of an earlier push, and raised once: so the second flush waits for the others
+        except Error as error:
+            # The error usually belongs to an earlier push and is raised only once, so flush again to wait for the rest.
             self._pusher.warn_failure(error)
             self._flush(timeout)
         self._pusher.succeed()
         session.topology.check.hear(session.name)
 
     def read(self, profile: str | None, consume: Consume, known: tuple[int, int] = (0, 0)) -> Version:
-        """Hands the newest values to `consume`, unless their version and step are the known ones."""
+        """Calls `consume` with the newest values, unless their (version, step) equals `known`."""
         session = self._session
         profile = profile or session.options.profile
         self._pusher.every.on_read()
@@ -102,15 +103,16 @@ class Reader:
                 if attempt == _ATTEMPTS - 1 or not (session.topology.follows or isinstance(error, RevokedError)):
                     raise
                 if session.topology.follows:
-                    self.flush()  # waits while rank 0 starts a new run
+                    self.flush()  # This waits while rank 0 starts a new run.
         raise AssertionError("not reached")
 
     def peek(
         self, profile: str | None, consume: Consume, known: tuple[int, int], starts_new: bool, start: Tensors | None
     ) -> Version:
-        """As read(), but of a run that is still to be chosen.
+        """Like read(), but also works before the job has chosen its run.
 
-        starts_new: that would be a new one. start: its first values, if they are not the model's weights.
+        If `starts_new` is true, `consume` gets the initial values of a new run. These are the model's weights,
+        overridden by `start`.
         """
         if not (starts_new or self._lacks(profile)):
             return self.read(profile, consume, known)
@@ -119,7 +121,8 @@ class Reader:
             with torch.no_grad():
                 weights = self._session.source.as_view()
                 weights.update(start or {})
-                # A distributed checkpoint is loaded into this state, and must have each of its keys.
+                # Omit the tensors that the profile drops. A distributed checkpoint lacks them, and could not be loaded
+                # into a state dict that has their keys.
                 dropped = self._session.dropped(profile or self._session.options.profile)
                 for name in [name for name in weights if box_of(name, tuple(weights[name].shape)).tensor in dropped]:
                     del weights[name]
@@ -127,8 +130,9 @@ class Reader:
         return version
 
     def state(self, read: Callable[[str, Consume], Version], with_values: bool = True) -> State:
-        """A copy of all profiles. read: reads one of them. with_values: of the main one, too."""
-        for _ in range(_ATTEMPTS):  # in a signal handler an update may be applied between two profiles
+        """Returns a copy of all profiles, each read with `read`. Without `with_values`, the main one is left empty."""
+        # Retry until all profiles have the same step. In a signal handler, an update may be applied between two reads.
+        for _ in range(_ATTEMPTS):
             shown = self._shown()
             values, versions = self._profiles(read, with_values, shown)
             if (
@@ -148,7 +152,7 @@ class Reader:
         )
 
     def incoming(self) -> Incoming:
-        """A copy of all profiles by the registered names, without a collective."""
+        """Returns a copy of all profiles, keyed by the registered tensor names. This is not a collective."""
         session, profiles, versions = self._session, {}, {}
         self.flush()
         for name in self._profile_names(shown := self._shown()):
@@ -167,7 +171,8 @@ class Reader:
         self.flush()
         with session.source.completing(path, tied_once) as file:
             name = self._locate().version
-            # This daemon has all of the EMA. With part=True the client does not warn of what the source is about to add.
+            # This daemon has the whole EMA. part=True only suppresses the warning about missing tensors, which the
+            # source adds to the file afterwards.
             exported = session.client.export(name, profile, file, dtype=dtype, part=True, tied_once=tied_once)
         return exported if file is path else exported._replace(bytes=os.path.getsize(path))
 
@@ -181,16 +186,19 @@ class Reader:
             return view.step
 
     def _locate(self) -> Location:
-        """Call it before using the session's client, which it may replace."""
+        """Returns the names under which the EMA is served.
+
+        It may replace session.client, so call it before using that.
+        """
         return self._session.locate(self._pusher.step_of(self._session.record.count.updates))
 
     def _show(self) -> dict[str, Any]:
-        """What the daemon says of the run; empty if it has none."""
+        """Returns the daemon's description of the run, or an empty dict if there is no run."""
         session, name = self._session, self._locate().run
         return (session.show() or {}) if session.is_open else session.client.show(name)
 
     def _lacks(self, profile: str | None) -> bool:
-        """Whether the run that the name has so far cannot be read as this profile."""
+        """Whether the job's run is still undecided, and the stored run cannot serve this profile."""
         session = self._session
         if not session.record.is_undecided or self.is_interrupting():
             return False
@@ -201,7 +209,7 @@ class Reader:
         return all(row["name"] != (profile or session.options.profile) for row in self._show().get("profiles", ()))
 
     def _widened(self, weights: dict[str, Any]) -> Tensors:
-        """In the dtype of an EMA, so that a distributed checkpoint can be loaded into them without loss."""
+        """Converts weights to the EMA's dtype, so that a distributed checkpoint can be loaded into them without loss."""
         dtype = torch.float64 if self._session.options.precision == "f64" else torch.float32
         narrow = (
             name
@@ -229,13 +237,20 @@ class Reader:
         return values, versions
 
     def _profile_names(self, shown: Mapping[str, Any]) -> list[str]:
-        """The script's, and those that the daemon has besides: the parts of a corrected average, and what a command has added."""
+        """Returns the names of the profiles to save.
+
+        For this job's own run they include those that only the daemon knows: the components of a bias-corrected EMA,
+        and profiles that were added with emactl.
+        """
         own = list(self._session.profiles(rules=()))
         kept = [row["name"] for row in shown.get("profiles", ()) if row["has_version"]]
         return list(dict.fromkeys([own[0], *kept])) if self._session.record.is_own else own
 
     def _shown(self) -> dict[str, Any]:
-        """What the daemon says of this training's own run. That lists all tensors, so it is requested once for a state."""
+        """Returns the daemon's description of this job's own run.
+
+        It lists all tensors, so request it once per state.
+        """
         if not self._session.record.is_own:
             return {}
         self.flush()
@@ -245,7 +260,8 @@ class Reader:
         pusher, main = self._pusher, self._session.options.profile
         count, step = self._session.record.count, versions[main].step
         if self._is_in_handler() and step and pusher.step_of(count.updates) != step:
-            # The interrupted update has been applied and not counted, or the last one has not reached the daemon from all ranks.
+            # Make the count match the values. Either the interrupted update was applied but not counted, or the last
+            # update has not reached the daemon from all ranks.
             count = count._replace(updates=step if step > count.updates else step + pusher.every.value - 1)
         counters = {name: (version.updates, version.calls) for name, version in versions.items()}
         lineage = (shown or (self._show() if self._session.is_open else {})).get("lineage", "")
@@ -260,13 +276,12 @@ class Reader:
             version = Version(view.version, view.step, view.updates, calls, "cadence=" in metadata["emad.schedule"])
             if version[:2] != known:
                 values: Tensors = view.state_dict()
-                if (
-                    session.trainer is not None and view.version <= session.trainer.version
-                ):  # no update since the registration
+                # There has been no update since the registration, so the daemon may lack newly added tensors.
+                if session.trainer is not None and view.version <= session.trainer.version:
                     values = session.source.completed(values, lambda: self._dropped(profile))
                 with torch.no_grad():
                     consume(values)
-                del values  # otherwise closing the view would copy the tensors that are still referred to
+                del values  # Closing the view would copy any tensors that are still referenced.
                 view.check()
             return version
 
@@ -274,7 +289,7 @@ class Reader:
         return {row["name"] for row in self._show()["tensors"] if row["entries"].get(profile) == "drop"}
 
     def _settle(self, profile: str) -> int | None:
-        """Waits until all updates are in the EMA. Returns the step that all nodes have; None: read the newest."""
+        """Waits until all updates are in the EMA. Returns the step that all nodes have, or None to read the newest."""
         session, plan = self._session, self._session.topology.plan
         if plan is None or not session.topology.has_other_nodes or not session.is_open:
             self.flush()
@@ -285,21 +300,24 @@ class Reader:
         try:
             self.flush()
             self._refusal = refusal = session.registered().flush().refusal
-        except Exception as error:  # noqa: BLE001  # the other ranks wait, and must hear of it
+        except Exception as error:  # noqa: BLE001  # The other ranks are waiting and must receive the error.
             failure = error
         return together.choose_step(
             plan, session.client, session.name, profile, "" if refusal == before else refusal, failure
         )
 
     def _is_in_handler(self) -> bool:
-        """Whether a signal may have stopped an update, here or on another rank of this node."""
+        """Whether the caller is a signal handler that may have interrupted an update on any rank of this node."""
         has_peers = self._has_peers() and not self._session.topology.has_other_nodes
         return self.is_interrupting() or (
             has_peers and self._session.record.phase is Phase.OPEN and in_signal_handler()
         )
 
     def _flush_in_handler(self, timeout: float | None) -> None:
-        """Waits for the newest step that all ranks have pushed. A rank that the signal has stopped earlier will push no further one."""
+        """Waits for the newest step that all ranks have pushed.
+
+        A rank that the signal stopped at an earlier step will never push this rank's latest one.
+        """
         session = self._session
         if not self.is_interrupting():
             self._pusher.drain(timeout)
@@ -315,7 +333,7 @@ class Reader:
         await_step(session.client, session.name, min(steps), timeout, self._is_rolled_back)
 
     def _is_rolled_back(self) -> bool:
-        """Whether rank 0 has gone back from this DDP replica's latest step, as it does when it is the first to load a state."""
+        """Whether rank 0 has rolled back past this DDP replica's latest step, as it does when it loads a state first."""
         topology = self._session.topology
         if (
             not topology.follows
@@ -323,7 +341,7 @@ class Reader:
             or not any(note.is_rollback for note in topology.replicas.unread(self._session.client))
         ):
             return False
-        self._session.commit(pushed_step=0)  # so that further reads do not wait at all
+        self._session.commit(pushed_step=0)  # Later reads must not wait for the abandoned step.
         return True
 
     def _flush(self, timeout: float | None) -> None:
@@ -337,17 +355,21 @@ class Reader:
         try:
             try:
                 trainer.flush(timeout)
-            except NoModelError:  # the daemon had lost the run and has it again, of which the pusher warns
+            except NoModelError:  # The daemon had lost the run and now has it again. The pusher warns about that.
                 trainer.flush(timeout)
         except RefusedError as error:
             warn(f"'{session.name}': {error}; the EMA continues without it", DaemonWarning)
 
     def _flush_with_others(self, timeout: float | None) -> None:
-        """Without a timeout it waits longer for a rank that has not come to the latest step, and may be writing a checkpoint."""
+        """Flushes.
+
+        Without a timeout, it waits longer for ranks that are behind, as they may be writing a checkpoint.
+        """
         session, patience = self._session, None
         warning_due = time.monotonic() + session.client.timeout
         while timeout is None and self._has_peers() and not self._pusher.is_recovering:
-            with contextlib.suppress(TimeoutError):  # short: the next request finds out whether the daemon hangs
+            # Use a short timeout. The request in _late_ranks() then detects whether the daemon hangs.
+            with contextlib.suppress(TimeoutError):
                 return self._flush(session.client.timeout / 10)
             late, patience = self._late_ranks(), patience or Patience(OTHERS_SECONDS)
             if not late or patience.is_over():
@@ -364,11 +386,11 @@ class Reader:
         return [row["rank"] for row in others if row["attached"] and (row["step"] or 0) < latest]
 
     def _has_peers(self) -> bool:
-        """Whether other processes push to this daemon what this one reads."""
+        """Whether the EMA that this process reads depends on pushes from other processes to the same daemon."""
         return self._session.topology.follows or self._session.topology.world > 1
 
     def _save_together(self, path: str | os.PathLike[str], profile: str, dtype: Any, tied_once: bool) -> Exported:
-        """A collective: no node has all of the EMA."""
+        """Saves an EMA that is sharded over several nodes. This is a collective: all ranks must call it."""
         from .._group import nodes_save
 
         session, plan = self._session, self._session.topology.plan

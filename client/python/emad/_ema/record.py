@@ -1,4 +1,4 @@
-"""The state of an engine's run. It is one immutable record, so that an exception or a signal never finds half a change."""
+"""The state of an engine's run, as one immutable record. An exception or a signal never sees a partial change."""
 
 from __future__ import annotations
 
@@ -12,26 +12,29 @@ from .state import Count
 
 
 class Phase(Enum):
-    """
+    """The stages of an EMA's life. In OPEN, the daemon's current run is this job's and receives its updates.
+
     FRESH, PENDING --first update--> OPEN --another EMA of this process takes the name--> DISPLACED
               |                      ^ | ^------------next update, under a new name-----------'
               |          next update | | a state is loaded
               '--a state is loaded-> LOADED
     """
 
-    FRESH = auto()  # the constructor has created the first run under the name, so the daemon need not be asked about it
-    PENDING = auto()  # the name had a run, and nothing of it has been changed
-    LOADED = auto()  # the job has a state of its own, of which the daemon knows nothing
+    FRESH = auto()  # The constructor has created the first run under this name, so there is nothing to resume.
+    PENDING = auto()  # The name already had a run, which this job has not changed yet.
+    LOADED = auto()  # The job has loaded a state, and has not sent it to the daemon yet.
     OPEN = auto()
-    DISPLACED = auto()  # a later EMA of this process has the name
+    DISPLACED = auto()  # A later EMA in this process has taken the name.
 
 
 NEXT_PHASES = {
-    Phase.FRESH: (Phase.PENDING, Phase.LOADED, Phase.OPEN, Phase.DISPLACED),  # PENDING: another run has come back
-    Phase.PENDING: (Phase.FRESH, Phase.LOADED, Phase.OPEN, Phase.DISPLACED),  # FRESH: only in the constructor
+    # FRESH changes to PENDING if another run has been restored under the name.
+    Phase.FRESH: (Phase.PENDING, Phase.LOADED, Phase.OPEN, Phase.DISPLACED),
+    # PENDING changes to FRESH only in the constructor.
+    Phase.PENDING: (Phase.FRESH, Phase.LOADED, Phase.OPEN, Phase.DISPLACED),
     Phase.LOADED: (Phase.OPEN, Phase.DISPLACED),
     Phase.OPEN: (Phase.LOADED, Phase.DISPLACED),
-    Phase.DISPLACED: tuple(Phase),  # if the later EMA's constructor fails, the former phase returns
+    Phase.DISPLACED: tuple(Phase),  # If the later EMA's constructor fails, the previous phase is restored.
 }
 """The phases that may follow each phase. Session.commit() asserts it."""
 
@@ -42,40 +45,40 @@ class Schedule:
 
     specification: str
     alternatives: tuple[str, ...] = ()
-    """A run that has one of these is resumed with it: an earlier release, or an earlier start of the script, has chosen it."""
+    """Other schedules that a stored run may keep when it is resumed, such as those that earlier releases chose."""
     takes_updates: bool = False
-    """The specification has a key `updates` for a run that starts late."""
+    """Whether the schedule accepts the key `updates`, which sets the initial count of a run that starts late."""
     rules: tuple[str, ...] = ()
-    """For all profiles, behind the user's own."""
+    """Per-tensor rules that are appended to every profile, after the user's own rules."""
     marked: frozenset[str] = frozenset()
-    """The canonical names of the tensors that the specification means by `@marked`."""
+    """The canonical names of the tensors that the pattern `@marked` matches in the specification."""
 
 
 class Record(NamedTuple):
-    """Session.commit() replaces it as a whole."""
+    """The state of a session. Session.commit() replaces it as a whole."""
 
     name: str
     schedule: Schedule
     specification: str
-    """The schedule's own, or the alternative with which the run is resumed."""
-    count: Count  # type: ignore[assignment]  # it hides tuple.count()
+    """The schedule in use: `schedule.specification`, or the alternative that the resumed run has."""
+    count: Count  # type: ignore[assignment]  # This field shadows tuple.count().
     phase: Phase = Phase.PENDING
     pushed_step: int = 0
-    """The last step that was due. A DDP replica waits for rank 0 to push it."""
+    """The last step at which a push was due. A DDP replica waits until rank 0 has pushed it."""
     generation: int = 0
-    """Changes whenever the EMA is replaced other than by an update."""
+    """A counter that increases whenever the EMA's values change other than by an update, such as by a load."""
     mismatch: Mismatch = "none"
     refusal: Error | None = None
-    """What the daemon has said of the mismatch."""
+    """The error with which the daemon reported the mismatch."""
     ids: tuple[tuple[str, ...], tuple[str, ...]] = ((), ())
-    """The run's ids and origins on all nodes."""
+    """The run's current ids and its original ids, from the daemons of all nodes."""
 
     @property
     def is_undecided(self) -> bool:
-        """Whether a checkpoint may still be loaded before training begins."""
+        """Whether the job has not chosen its run yet, because the script may still load a checkpoint."""
         return self.phase is Phase.PENDING or self.phase is Phase.FRESH
 
     @property
     def is_own(self) -> bool:
-        """Whether the run under the name is known to be this training's."""
+        """Whether the daemon's current run under this name is known to belong to this job."""
         return self.phase is Phase.OPEN or self.phase is Phase.FRESH

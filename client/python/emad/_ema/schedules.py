@@ -1,4 +1,4 @@
-"""Schedules: what the classes write into the specification of their schedule, and the attributes that belong to it from then on."""
+"""Helpers that build schedule specifications, and a descriptor for attributes that the schedule fixes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ from .._warn import UsageWarning, warn
 
 
 class Fixed:
-    """An attribute that a constructor gives to the schedule: assigning it afterwards is refused, for it would do nothing."""
+    """An attribute that can be set only once.
+
+    It is part of the schedule, so a later assignment would have no effect.
+    """
 
     def __set_name__(self, _owner: type, name: str) -> None:
         self._name = name
@@ -36,14 +39,17 @@ def fixed_error(average: Any, name: str, schedule: str = "SCHEDULE") -> Attribut
 
 
 def with_key(specification: str, pair: str) -> str:
-    """A schedule with another `key=value`, in front of its rules."""
+    """Returns the specification with one more `key=value` pair, inserted before its per-tensor rules."""
     schedule, semicolon, rules = specification.partition(";")
     return f"{schedule}{',' if ':' in schedule else ':'}{pair}{semicolon}{rules}"
 
 
 def with_rules(specification: str, rules: Iterable[str]) -> str:
-    """A schedule with further rules behind its own. A rule that would be left without tensors is not added: the daemon would warn of it,
-    and the user has not written it."""
+    """Returns the specification with `rules` appended to its own rules.
+
+    A rule that an existing one already covers is skipped. The daemon would warn that it matches no tensor, although the
+    user did not write it.
+    """
     own = [rule.partition("=")[2].strip() for rule in specification.split(";")[1:]]
     added = [rule for rule in rules if not any(_covers(pattern, rule.partition("=")[2]) for pattern in own)]
     return ";".join([specification, *added])
@@ -66,7 +72,7 @@ def warmup_decay(step: float, gamma: float, power: float) -> float:
 
 
 def phase_of(specification: str | None, every: int) -> int:
-    """Which updates a schedule needs the weights of: the remainder of their numbers, divided by `every`."""
+    """Returns the value of `update % every` at which the weights must be copied to suit the schedule."""
     if specification is None or every == 1:
         return 0
     rhythm, rest = ctypes.c_uint64(), ctypes.c_uint64()

@@ -17,13 +17,13 @@ STEP = "ema/step"
 
 TIMEOUT_SECONDS = 1.0
 PAUSE_SECONDS = 60.0
-"""After a timeout the daemon is not asked for so long, so that one that hangs does not slow down every step."""
+"""How long polling pauses after a timeout, so that a daemon that hangs does not slow down every step."""
 
 Row = dict[str, float]
 
 
 def row_of(step: int, scores: Mapping[str, float], profile: str | None = None) -> Row:
-    """Scores under their names in the logger. profile: None for the main one."""
+    """Returns the scores under the keys that the logger uses. `profile` is None for the main profile."""
     prefix = "ema/" if profile is None else f"ema/{profile}/"
     return {
         STEP: step,
@@ -40,22 +40,26 @@ class ScoreFeed:
 
     @property
     def seen(self) -> list[Row]:
-        """What will not be returned (again), for skip() after a resume."""
+        """The scores that poll() will not return again. Pass them to skip() after a resume."""
         return [dict(row) for row in self._seen.values()]
 
     def skip(self, rows: Iterable[Mapping[str, float]]) -> None:
-        """Notes scores that the logger has already."""
+        """Marks scores as already logged, so that poll() does not return them."""
         for row in rows:
             self._seen.setdefault(int(row[STEP]), {}).update(row)
 
     def skip_own(self, step: int, scores: Mapping[str, Any], profile: str | None) -> None:
-        """Notes scores that this process has given, and so has logged itself."""
+        """Marks scores that this process has submitted, and therefore logged itself, as already logged."""
         for name, value in scores.items():
-            with contextlib.suppress(TypeError, ValueError, RuntimeError):  # it was skipped with a warning
+            # A score that is not a number was already skipped with a warning.
+            with contextlib.suppress(TypeError, ValueError, RuntimeError):
                 self.skip([row_of(step, {name: float(value)}, profile)])
 
     def poll(self, client: Connection, model: str, main_profile: str) -> list[Row]:
-        """The new and the changed scores, a row for each step, oldest first. Nothing while the daemon cannot answer."""
+        """Returns the new and changed scores, one row per step, oldest first.
+
+        Returns none if the daemon is unavailable.
+        """
         if time.monotonic() < self._paused_until:
             return []
         try:
@@ -64,7 +68,7 @@ class ScoreFeed:
             self._paused_until = time.monotonic() + PAUSE_SECONDS
             return []
         except Error:
-            return []  # updates report the daemon's trouble
+            return []  # update() already warns about an unavailable daemon.
         current: dict[int, Row] = {}
         for name, metric in scores.items():
             for score in metric["scores"]:
@@ -78,5 +82,8 @@ class ScoreFeed:
 
 
 def _is_new(value: float, seen: float | None) -> bool:
-    """The daemon reports every value that is not finite as NaN."""
+    """Whether a score is new or has changed.
+
+    Non-finite values count as equal, because the daemon reports all as NaN.
+    """
     return seen is None or (value != seen and (math.isfinite(value) or math.isfinite(seen)))

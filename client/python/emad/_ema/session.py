@@ -1,4 +1,7 @@
-"""The session: owns the client, the registration and the run's record. It carries out what it is told, and decides nothing."""
+"""The session owns the client, the registration with the daemon, and the run's state.
+
+It executes requests. The decisions are made in resume/.
+"""
 
 from __future__ import annotations
 
@@ -46,13 +49,13 @@ from .topology import Topology
 from .trainer import EngineTrainer
 
 _POLL_SECONDS = 0.01
-_LOCK_SECONDS = 5.0  # a job that waits for the name has its lock only for a moment
-_CLOSING_SECONDS = 1.0  # that closing waits for the daemon to name the last version
+_LOCK_SECONDS = 5.0  # The timeout for locking a name. Other jobs hold that lock only briefly.
+_CLOSING_SECONDS = 1.0  # How long close() waits for the daemon to report the last version.
 _WORST_LAST = ("none", "profiles", "layout", "tensors")
 
 
 class Seed(NamedTuple):
-    """The state of one profile."""
+    """The values and counters with which one profile is initialized."""
 
     values: Tensors
     updates: int
@@ -67,33 +70,38 @@ class Session:
     ) -> None:
         self.client, self.source, self.topology, self.options = client, source, topology, options
         self.lock = threading.RLock()
-        """Held during each call of the engine, so that threads take turns."""
+        """Held during each call of the engine, so that only one thread runs in it at a time."""
         self.record = Record(name, schedule, schedule.specification, Count(options.updates))
         source.name = name
         self.is_unnamed = options.name is None
         self.trainer: EngineTrainer | None = None
-        """None also after a registration that was interrupted, which may or may not have replaced the one before."""
+        """The current registration with the daemon.
+
+        It is also None after an interrupted registration, which may or may not have replaced the previous one.
+        """
         self.attributes = dict(options.attributes or {})
         self.optimizers: list[weakref.ref[Any]] = []
-        self.has_optimizer = (
-            False  # on any rank: a frozen pipeline stage has none, and must still make the same collectives
-        )
+        # True if any rank has an optimizer. A frozen pipeline stage has none, but must make the same collective calls.
+        self.has_optimizer = False
         self.before_close: Callable[[], None] = lambda: None
         """Called before a registration ends."""
         self.has_updated = threading.Event()
         self.has_name = True
-        """False: the job has given its name back, and has no registration until it takes the name again."""
+        """False while the job has released the run's name.
+
+        It then has no registration until it takes the name again.
+        """
         self._end_keeping_open: Callable[[], None] | None = None
         self.missed = Missed(name)
         self.is_closed = self._is_name_locked = False
-        self._last_run = ""  # the run's id when it was closed
-        self._last: tuple[int, int] | None = None  # its version's step and number, if the daemon could say so then
-        self._dtypes: dict[str, torch.dtype] = {}  # of the first registration, by name
+        self._last_run = ""  # The run's id at the time of close().
+        # The step and number of the last version, if the daemon reported them during close().
+        self._last: tuple[int, int] | None = None
+        self._dtypes: dict[str, torch.dtype] = {}  # The dtype with which each tensor was first registered, by name.
         self._registered_marks: frozenset[str] = frozenset()
-        self._registered_rules: list[str] | None = None  # the source's, which walks the model for them
-        self._former_attributes: Mapping[
-            str, Any
-        ] = {}  # of the existing run, which keeps them until the script gives others
+        self._registered_rules: list[str] | None = None  # Caches source.rules(), which has to walk the model.
+        # The stored run's attributes. They are kept until the script supplies its own.
+        self._former_attributes: Mapping[str, Any] = {}
 
     @property
     def name(self) -> str:
@@ -101,36 +109,40 @@ class Session:
 
     @property
     def is_open(self) -> bool:
-        """Closing the client closes the registration, too."""
+        """Whether the session is usable. Closing the client also closes the session's registration."""
         return not self.is_closed and not (self.trainer is not None and self.trainer.is_closed)
 
     @property
     def policy(self) -> str:
-        """The daemons of several nodes decide separately, and must come to the same steps, so none skips."""
+        """The policy for a lagging daemon. With several nodes, "skip" is replaced by "coalesce".
+
+        Each node's daemon would skip other steps, but all must end up with the same ones.
+        """
         return "coalesce" if self.options.policy == "skip" and self.topology.has_other_nodes else self.options.policy
 
     def commit(self, **changes: Any) -> None:
-        """Changes fields of the record, all at once."""
+        """Changes fields of the record atomically."""
         before, record = self.record.phase, self.record._replace(**changes)
         assert record.phase is before or record.phase in NEXT_PHASES[before], f"from {before} to {record.phase}"
         self.record = record
         self.source.name = self.record.name
 
     def commit_values(self, **changes: Any) -> None:
-        """Commits a change that goes with other values of the EMA."""
+        """Like commit(), for a change that also replaces the EMA's values. It increments the generation."""
         self.commit(generation=self.record.generation + 1, **changes)
 
     def commit_push(self, count: Count) -> None:
-        """As commit(count=count, pushed_step=count.updates), but faster, because each update calls it."""
+        """A faster equivalent of commit(count=count, pushed_step=count.updates), for the update path."""
         name, schedule, specification, _, phase, _, generation, mismatch, refusal, ids = self.record
         self.record = Record(
             name, schedule, specification, count, phase, count.updates, generation, mismatch, refusal, ids
         )
 
     def reconfigure(self, schedule: Schedule | None, register: Callable[[], None]) -> None:
-        """Changes the main profile's schedule, if one is given. If that is invalid, or the run does not get it, the record stays as it was.
+        """Changes the main profile's schedule, if one is given, and calls `register`.
 
-        register: sees the new schedule as a mismatch, and gives it to the run, unless the run is still to be chosen.
+        `register` finds the new schedule recorded as a mismatch, and sends it to the daemon unless the run is still
+        undecided. If the schedule is invalid or cannot be sent, the record keeps the previous one.
         """
         before = self.record
         if schedule is None or (schedule.specification, schedule.marked) == (
@@ -159,7 +171,13 @@ class Session:
     def profiles(
         self, updates: int = 0, specification: str | None = None, rules: Sequence[str] | None = None
     ) -> dict[str, str]:
-        """The script's profiles with all rules. updates: the count at which a run starts without a seed. rules: the source's, if known."""
+        """Returns the specification of each profile that the script defines, including its per-tensor rules.
+
+        Args:
+            updates: The initial update count of a run that starts without saved values.
+            specification: Replaces the main profile's schedule.
+            rules: The source's rules, if the caller already has them.
+        """
         options, schedule, main = self.options, self.record.schedule, specification or self.record.specification
         if schedule.takes_updates and updates:
             main = with_key(main, f"updates={updates}")
@@ -171,25 +189,29 @@ class Session:
         return {**profiles, **_posthoc.profiles(options.posthoc, profiles[options.profile])}
 
     def dropped(self, profile: str) -> set[str]:
-        """The tensors of which one of the script's profiles holds nothing, by the names that rules know them by."""
+        """Returns the tensors that `profile` does not store, by the names that per-tensor rules are matched against."""
         own = self.profiles(rules=()).get(profile)
         if own is None or not ("drop" in own or drops_buffers(own)):
             return set()
         return self.source.dropped_by(self.profiles()[profile], {*self.options.marked, *self.record.schedule.marked})
 
     def guards(self) -> Guards:
-        """With several nodes, a NaN at one of them must not refuse a step. Nor must a mask refuse every step."""
+        """Returns the guards to register with.
+
+        By default a non-finite value makes the daemon refuse the whole step. Only that tensor is skipped if there are
+        several nodes, which must agree on the steps, or if an infinite mask would get every step refused.
+        """
         is_default = self.options.guards is None and (self.topology.has_other_nodes or self.source.has_refused_masks)
         return "nonfinite=skip-tensor" if is_default else self.options.guards
 
     def registered(self) -> EngineTrainer:
-        """The trainer. Raises ClosedError if there is none."""
+        """Returns the trainer. Raises ClosedError if there is none."""
         if self.trainer is None or self.is_closed:
             raise ClosedError(f"the trainer of '{self.name}' is closed")
         return self.trainer
 
     def show(self) -> dict[str, Any] | None:
-        """What the daemon says of the current run; None if there is none."""
+        """Returns the daemon's description of the current run, or None if there is no run."""
         try:
             shown = self.client.show(self.name)
         except NoModelError:
@@ -198,22 +220,22 @@ class Session:
         return shown
 
     def is_removed(self) -> bool:
-        """Whether the daemon says that the name has no run. A read would then register the model again."""
+        """Whether the daemon reports that no run has this name. A read would then register the model again."""
         with contextlib.suppress(Error):
             return self.show() is None
         return False
 
     def history(self) -> dict[str, Any]:
-        """What the daemon has under the name."""
+        """Returns the daemon's history of this name, or an empty dict if the name is unknown."""
         with contextlib.suppress(NoModelError):
             return self.client.history(self.name)
         return {}
 
     @contextlib.contextmanager
     def locking_name(self, seconds: float = _LOCK_SECONDS) -> Iterator[bool]:
-        """A collective: keeps other jobs from looking whether the name is free, as it seems between two registrations.
+        """Locks the run's name at the daemon, and yields whether that succeeded. All ranks must call it.
 
-        Yields whether that has worked.
+        Without the lock, another job could find the name free between two registrations of this job.
         """
         name, was_locked, topology = self.name, self._is_name_locked, self.topology
         asks = topology.rank == 0 and not (was_locked or self.is_unnamed)
@@ -226,7 +248,10 @@ class Session:
                 name_calls.unlock(self.client, name)
 
     def join(self, resume: str, updates: int) -> None:
-        """A collective: registers for the run as it is, or creates one. If it does not fit the script, the record says why."""
+        """Registers for the existing run without changing it, or creates a run. All ranks must call it.
+
+        If the run does not match the script, the mismatch is stored in the record.
+        """
         with self.locking_name():
             self._close_trainer()
             first_step = self._first_step()
@@ -246,9 +271,10 @@ class Session:
         self, start: Tensors, step: int, resume: str, rewind: str = "refuse", profiles: Mapping[str, str] | None = None,
         lineage: str | None = None,
     ) -> None:  # fmt: skip
-        """A collective: replaces the registration.
+        """Replaces the registration. This is a collective: all ranks must call it.
 
-        start: the weights, in case the run has no version. lineage: of a saved EMA that is seeded next; "" if it is not known.
+        `start` holds the initial weights, which are used if the run has no version yet. `lineage` is the branch history
+        of a saved EMA that the caller will load next, or "" if that history is unknown.
         """
         first_step = self._first_step()
         with self.locking_name():
@@ -259,13 +285,19 @@ class Session:
         self.topology.registered(self.registered(), self.client.timeout)
 
     def adapt(self, keeps_profiles: bool = False) -> None:
-        """A collective: makes the run take the script's tensors and, unless it keeps its own, profiles."""
+        """Changes the run to have the script's tensors and, unless `keeps_profiles`, its profiles.
+
+        This is a collective: all ranks must call it.
+        """
         profiles = self.profiles_at_daemon() if keeps_profiles else None
         self.register(self.source.named(), 0, "adapt", profiles=profiles)
         self.commit(mismatch="none")
 
     def reschedule(self) -> None:
-        """A collective: gives the run the record's schedule. Only other marks need a new registration, which takes much longer."""
+        """Sends the record's schedule to the daemon. This is a collective: all ranks must call it.
+
+        It avoids a new registration, which is much slower, unless the set of `@marked` tensors has changed.
+        """
         trainer = self.trainer
         if trainer is not None and self._registered_marks == self.record.schedule.marked:
             if self._registered_rules is None:
@@ -278,13 +310,13 @@ class Session:
         self.adapt()
 
     def start_new(self, start: Tensors, step: int, seeds: Mapping[str, Seed]) -> None:
-        """A collective: archives the run, and starts a new one with these values."""
+        """Archives the current run, and starts a new one with these values. All ranks must call it."""
         self._former_attributes, specification = {}, self.record.schedule.specification
         self.source.reset()
         weights = self.source.named(step)
 
         def renamed(values: Tensors) -> Tensors:
-            """The archived run may have had the names of Fabric's wrapper."""
+            """Removes the prefix of Fabric's wrapper, which the archived run's tensor names may have."""
             return {name if name in weights else without_fabric(name): value for name, value in values.items()}
 
         start, seeds = renamed(start), {name: one._replace(values=renamed(one.values)) for name, one in seeds.items()}
@@ -292,27 +324,30 @@ class Session:
         profiles = self.profiles(0 if seeds else step, specification)
         try:
             self.register(start, step, "anew", profiles=profiles, lineage="" if seeds else None)
-        except ArgumentError:  # the first releases have no "anew"
+        except ArgumentError:  # The earliest daemons do not support resume="anew".
             self.register(start, step, "never", profiles=profiles)
         self.commit(specification=specification, mismatch="none")
         self.seed(seeds, step)
 
     def seed(self, seeds: Mapping[str, Seed], step: int) -> None:
-        """A collective: makes these values the EMA of a step. Profiles that the run does not have are skipped."""
+        """Sets the EMA to these values at `step`, skipping profiles that the run lacks. All ranks must call it."""
         for profile, seed in seeds.items():
             boxes = boxes_in({name: value for name, value in seed.values.items() if name not in self.topology.further})
             is_double = any(self.topology.gather("the dtype", any(box.dtype is torch.float64 for box in boxes)))
             self.topology.together(lambda: self._seed(profile, seed, step, is_double), "load its part of the EMA")  # noqa: B023
 
     def bring_back(self, run: str | None) -> None:
-        """A collective: exchanges the current run for an archived one. join() must follow, also after a failure."""
+        """Makes an archived run the current one. This is a collective: all ranks must call it.
+
+        The caller must call join() afterwards, even if this fails.
+        """
         self._close_trainer()
 
         def exchange() -> None:
             if self.topology.rank == 0:
                 due = time.monotonic() + self.client.timeout
                 while any(row["present"] for row in (self.show() or {}).get("ranks", ())) and time.monotonic() < due:
-                    time.sleep(_POLL_SECONDS)  # the daemon exchanges no run that has a trainer
+                    time.sleep(_POLL_SECONDS)  # The daemon refuses to exchange a run while a trainer is attached to it.
                 self.client.rollback(self.name, aside=True, run=run)
             self._former_attributes = {}
 
@@ -322,7 +357,7 @@ class Session:
         self.registered().set_attributes({**self.attributes, **self.source.attributes()})
 
     def keep_run_open(self) -> None:
-        """Makes evaluators wait for this job while it has no registration. The next one ends that, as does close()."""
+        """Keeps evaluators waiting for this job while it has no registration, until it registers again or closes."""
         if self._end_keeping_open is None:
             self._end_keeping_open = name_calls.keep_run_open(self.client, self.name, self)
 
@@ -335,13 +370,13 @@ class Session:
         return self._dtypes.get(name) or boxes_in({name: weight})[0].dtype
 
     def as_registered(self, weights: Tensors) -> Tensors:
-        """The weights in their registered dtypes. Only those that the script has cast are copied, to the CPU."""
+        """Returns the weights in their registered dtypes. Those that the script has cast are copied to the CPU."""
         dtypes = {name: self.dtype_of(name, weight) for name, weight in weights.items()}
         cast = (name for name, weight in weights.items() if boxes_in({name: weight})[0].dtype != dtypes[name])
         return {**weights, **{name: _to_cpu_as(weights[name], dtypes[name]) for name in cast}}
 
     def registration(self, weights: Tensors) -> dict[str, Any]:
-        """What Client.trainer needs to know of the tensors, with the marks of the schedule."""
+        """Returns the arguments of Client.trainer that describe the tensors, including those that the schedule marks."""
         found, marked = self.source.registration(), self.record.schedule.marked
         if marked:
             shapes = self.source.shapes()
@@ -350,7 +385,10 @@ class Session:
         return found
 
     def locate(self, due_step: int) -> Location:
-        """Where the EMA is read. For a closed one this connects again. due_step: the last one that was due."""
+        """Returns the names under which the daemon serves this EMA. A closed session reconnects if necessary.
+
+        `due_step` is the last step at which the weights were due to be pushed.
+        """
         if self.is_open:
             return Location(self.name, self.name)
         if (link := link_of(self.client)).is_closed:
@@ -361,7 +399,7 @@ class Session:
     def close(self) -> None:
         if self.trainer is not None:
             self.before_close()
-            with contextlib.suppress(Error):  # it is closed already, or this is a forked child
+            with contextlib.suppress(Error):  # This fails if the trainer is already closed, or in a forked child.
                 self._last_run = self.trainer.run
             was_open = self.is_open
             self.trainer.close()
@@ -392,7 +430,10 @@ class Session:
             trainer.seed(profile, values, updates=seed.updates, step=step, calls=seed.calls, dtype=dtype)
 
     def _join(self, resume: str, updates: int, first_step: Any) -> tuple[str, Mismatch, Error | None]:
-        """Returns the specification that the run has or should have, how it differs, and what the daemon has said of that."""
+        """Registers this rank.
+
+        Returns the schedule to use, how the run differs from the script, and the daemon's error.
+        """
         weights, schedule = self.source.named(), self.record.schedule
         first_refusal = None
         for specification in (schedule.specification, *schedule.alternatives):
@@ -421,7 +462,7 @@ class Session:
         return None if shown is None else dict(row["specification"].split("=", 1) for row in shown["profiles"])
 
     def _align_nodes(self) -> None:
-        """Rolls nodes back that are ahead of others, because the job ended while a step was being published."""
+        """Rolls back the nodes that are ahead of the others, as happens if a job ends while a step is being published."""
         while self.topology.has_other_nodes:
             trainer = self.registered()
             mine = trainer.last_step if trainer.resumed and trainer.version else None
@@ -433,9 +474,8 @@ class Session:
         self.topology.registered(self.registered(), self.client.timeout)
 
     def _go_back(self, step: int, first_step: Any) -> None:
-        with self.client.view(
-            self.name, tensors=[], part=True
-        ) as newest:  # the other nodes' versions have its mark until the next step
+        # Keep the shard layout attribute of the newest version. The other nodes' versions have it until the next step.
+        with self.client.view(self.name, tensors=[], part=True) as newest:
             attributes = {**self.attributes, **self.source.attributes(), MARK: newest.attributes.get(MARK)}
         self.registered().set_attributes(attributes)
         profiles = self.profiles_at_daemon() if self.record.mismatch == "profiles" else None
@@ -501,12 +541,12 @@ class Session:
 
 
 def _at_least(dtype: torch.dtype, wide: torch.dtype) -> torch.dtype:
-    """The wider of two floating-point dtypes. An integer dtype stays."""
+    """Returns the wider of two floating-point dtypes. An integer dtype is returned unchanged."""
     return wide if dtype.is_floating_point and torch.finfo(dtype).bits < torch.finfo(wide).bits else dtype
 
 
 def _to_cpu_as(value: Any, dtype: torch.dtype) -> Any:
-    """Converts a tensor, or a rank's list of boxes. A placeholder still takes no memory afterwards."""
+    """Converts a tensor, or a list of shards, to `dtype` on the CPU. An expanded placeholder stays expanded."""
     if isinstance(value, list):
         return [to_cpu(box, dtype) for box in value]
     if value.numel() > 1 and not any(value.stride()):
@@ -515,5 +555,5 @@ def _to_cpu_as(value: Any, dtype: torch.dtype) -> Any:
 
 
 def names_in(rows: Iterable[Mapping[str, Any]]) -> set[str]:
-    """The names of the whole tensors in a daemon's list."""
+    """Returns the names of the unsharded tensors to which the rows of a daemon's tensor list belong."""
     return {box_of(row["name"], tuple(row["shape"])).tensor for row in rows}

@@ -1,4 +1,4 @@
-"""Chooses an engine's parts: by what the adapter says of its original, and by which processes hold the model."""
+"""Chooses an engine's components, based on the adapter's settings and on how the model is distributed."""
 
 from __future__ import annotations
 
@@ -38,16 +38,16 @@ from .topology import Replicated, Sharded, Topology
 
 @dataclasses.dataclass(frozen=True)
 class Setup:
-    """What an adapter says of its original."""
+    """Describes how the third-party EMA class behaves that an adapter replaces."""
 
     schedule: Schedule
     style: ShadowStyle = dataclasses.field(default_factory=ShadowStyle)
     has_own_function: bool = False
     is_callback: bool = False
     is_always_replicated: bool = False
-    """All processes make the EMA before they wrap the model, also without a name."""
+    """Whether all processes create the EMA before they wrap the model in DDP, and share it even without a name."""
     shadow: torch.nn.Module | None = None
-    """The user's own module for the EMA, whose values it starts with."""
+    """A module that the user supplies to hold the EMA. The EMA starts from its values."""
 
 
 def open_session(source: WeightSource, options: Options, setup: Setup) -> Session:
@@ -58,7 +58,10 @@ def open_session(source: WeightSource, options: Options, setup: Setup) -> Sessio
         return clients[0]
 
     def daemon() -> tuple[int, Collection[str]]:
-        """Runs inside a collective, so that a rank which cannot connect fails all."""
+        """Returns the daemon's instance id and the stored run's tensor names.
+
+        It is called inside a collective, so that all ranks fail if one cannot connect.
+        """
         instance = connect().ping().instance
         with contextlib.suppress(NoModelError):
             if options.name is not None and options.resume != "never":
@@ -77,7 +80,7 @@ def open_session(source: WeightSource, options: Options, setup: Setup) -> Sessio
         placement = _placement(source, options, setup, daemon) if isinstance(source, ModuleSource) else None
         split = None if placement is not None else _split(source, setup)
         if isinstance(source, ModuleSource) and (placement is not None or _is_sharded(source, options, split)):
-            with contextlib.suppress(Error):  # the plan reports it on all ranks
+            with contextlib.suppress(Error):  # Plan() below raises the same error on all ranks.
                 source.choose(lambda: daemon()[1])
             places = source.all_places(source.module)
             plan = Plan(places, options.group, default_name(source.kind), daemon, split, placement)
@@ -103,7 +106,10 @@ def open_session(source: WeightSource, options: Options, setup: Setup) -> Sessio
 
 
 def _refuse_single_stage(source: ModuleSource, options: Options) -> None:
-    """Each stage would take the others for another job that has the name."""
+    """Raises if the model is one stage of a DeepSpeed pipeline.
+
+    The stages would compete for the name as separate jobs.
+    """
     is_taken_as_whole = not source.is_pipeline and options.group is None and is_distributed()
     if is_taken_as_whole and is_deepspeed_stage(source.module) and options.name and has_one_name(options.name):
         raise ValueError(
@@ -113,13 +119,16 @@ def _refuse_single_stage(source: ModuleSource, options: Options) -> None:
 
 
 def _placement(source: ModuleSource, options: Options, setup: Setup, daemon: Daemon) -> Placement | None:
-    """Gives the source of a Megatron model its placement. Returns that if all ranks give the EMA the same name."""
+    """Sets `source.placement`, which locates a Megatron model's shards in the whole model.
+
+    Returns the placement if the ranks can share one EMA of the whole model, which requires that all use the same name.
+    """
     if setup.is_callback or not is_distributed() or not is_placeable(source.module) or is_spread(source.module):
         return None
     failure, is_older = "", False
     try:
         source.placement = placement_of(source.module)
-    except Exception as error:  # noqa: BLE001  # the other ranks wait, and must hear of it
+    except Exception as error:  # noqa: BLE001  # The other ranks are waiting and must receive the error.
         failure = str(error) or repr(error)
     if setup.has_own_function:
         return None
@@ -131,8 +140,8 @@ def _placement(source: ModuleSource, options: Options, setup: Setup, daemon: Dae
     if not is_whole:
         return None
     placement = source.placement
-    with contextlib.suppress(Error):  # the registration reports it
-        # An earlier release has registered the replicas of an unsplit model by the names in the module.
+    with contextlib.suppress(Error):  # The registration will raise the same error later.
+        # Detect a run of an earlier release, which registered replicas of an unsplit model under their module names.
         known, keys = set(daemon()[1]), {part.key for parts in placement.values() for part in parts}
         is_older = bool(known) and known <= placement.keys() and not keys <= known
     told: list[Any] = [None] * world
@@ -151,7 +160,10 @@ def _split(source: WeightSource, setup: Setup) -> Split | None:
 
 
 def _is_sharded(source: ModuleSource, options: Options, split: Split | None) -> bool:
-    """Other ranks have the other stages of a pipeline. Megatron's are one model only by a placement."""
+    """Whether the ranks hold different shards or pipeline stages of one model.
+
+    Megatron's stages do not count here, because they can only be joined through a placement.
+    """
     is_pipeline = source.is_pipeline and is_distributed() and split is None and not is_placeable(source.module)
     return options.group is not None or is_pipeline or is_spread(source.module)
 
@@ -163,9 +175,10 @@ def is_distributed() -> bool:
 def _replica_group(source: WeightSource, options: Options, setup: Setup) -> Any:
     if not is_distributed():
         return None
-    if any(map(is_flat_shard, source.parameters())):  # all ranks have the same shapes, but other values
+    # Flat shards have the same shapes on all ranks, but they are not replicas.
+    if any(map(is_flat_shard, source.parameters())):
         return None
-    # Without a name, ranks share an EMA only if a wrapper proves that they have the same weights, and the schedule is the same.
+    # Without a name, ranks share an EMA only if a DDP wrapper guarantees equal weights and their schedules are equal.
     key = options.name or (setup.schedule.specification if is_replicated(source.parameters()) else None)
     if not isinstance(source, ModuleSource):
         return replicas_of(key, source.shapes())

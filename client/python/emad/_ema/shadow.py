@@ -1,7 +1,7 @@
-"""The shadow model: the EMA as a module that users may keep, read and write.
+"""The shadow model: a copy of the model that holds the EMA, and that users may keep, read and write.
 
-The originals change their copy in place at every update. Here it is filled when somebody reads it, and values that are written into it
-are the EMA from then on.
+Third-party EMA classes update their copy in place at every step. This one is filled from the daemon only when it is
+read. Values that the user writes into it become the EMA.
 """
 
 from __future__ import annotations
@@ -43,25 +43,25 @@ _log = logging.getLogger("emad")
 
 @dataclass(frozen=True)
 class ShadowStyle:
-    """How an original treats its copy of the model."""
+    """Describes how the class that an adapter replaces treats its copy of the model."""
 
     prepare: Callable[[torch.nn.Module], torch.nn.Module] = lambda module: module
     keeps_buffers: bool = True
-    """Whether values that are written into buffers alone outlive the next update."""
+    """Whether a write that changes only buffers survives the next update."""
     takes_passing: bool = False
-    """Whether non-persistent buffers are the model's at each read."""
+    """Whether non-persistent buffers are copied from the model at each read."""
     device: torch.device | None = None
-    """Where the copy is. None: where the model is."""
+    """The device of the copy. None means the model's device."""
 
 
 class ShadowModel:
-    """Makes the copy when it is first asked for, and keeps it up to date."""
+    """Creates the averaged copy of the model on first access, and keeps it up to date."""
 
     def __init__(
         self, session: Session, pusher: Pusher, resumer: Resumer, reader: Reader, style: ShadowStyle,
         modes: TrainedModes, wake: Wake,
     ) -> None:  # fmt: skip
-        """wake: the copy calls it before it is read."""
+        """The copy calls `wake` before each read of its tensors."""
         self._session, self._source, self._resumer, self._reader, self._style = (
             session,
             session.source,
@@ -72,7 +72,7 @@ class ShadowModel:
         self.mirror = Mirror()
         self.wake, self.fence, self._modes = wake, pusher.fence, modes
         self._generation = -1
-        self._watched: list[Place] = []  # the model's places that show whether its unaveraged tensors have changed
+        self._watched: list[Place] = []  # The model's tensors that are watched to detect changes of unaveraged values.
         self._marks = marks_of(self._watched)
         self._device, self._dtype = style.device, None
 
@@ -86,11 +86,11 @@ class ShadowModel:
 
     @property
     def lags_model(self) -> bool:
-        """Whether tensors that follow the model have changed there since the copy was filled."""
+        """Whether the model's unaveraged tensors have changed since the copy was filled."""
         return bool(self._watched) and not self._session.is_closed and marks_of(self._watched) != self._marks
 
     def module(self) -> torch.nn.Module:
-        """The copy, with whatever values it has."""
+        """Returns the copy without refreshing its values. Creates it if necessary."""
         mirror, source = self.mirror, self._source
         with mirror.at_work():
             if mirror.module is None or mirror.is_other() or source.has_other_ties(mirror):
@@ -98,7 +98,8 @@ class ShadowModel:
                     text = "emad cannot tell when the averaged module is read, so from now on every update waits for the daemon and fills it"
                     _log.warning("with PyTorch %s %s", torch.__version__, text)
                 self.fence()
-                with torch.inference_mode(False):  # what is made in that mode could not be written to outside of it
+                # Tensors that are created in inference mode could not be written to outside of it.
+                with torch.inference_mode(False):
                     mirror.take(source.new_shadow(self._read, self._device, self.fence), self._style.prepare, self.wake)
                     if self._dtype is not None:
                         self.convert(None, self._dtype)
@@ -106,14 +107,17 @@ class ShadowModel:
             return mirror.module
 
     def convert(self, device: torch.device | None, dtype: Any) -> None:
-        """Moves or converts the copy, now or when it is made."""
+        """Moves or casts the copy. If it does not exist yet, the change is applied when it is created."""
         if self.mirror.module is None:
             self._device, self._dtype = device or self._device, dtype or self._dtype
         else:
             self.mirror.module.to(device=device, dtype=dtype)
 
     def temporary(self) -> torch.nn.Module | None:
-        """A copy on the CPU for saving or loading a state, if the weights are on a GPU or in flat shards. None: the lasting copy serves."""
+        """Returns a temporary CPU copy for saving or loading a state, if the weights are on a GPU or in flat shards.
+
+        Returns None if the permanent copy should be used instead.
+        """
         source = self._source
         if source.is_flat:
             module = torch.nn.Module()
@@ -127,7 +131,10 @@ class ShadowModel:
         return module
 
     def refresh(self) -> torch.nn.Module:
-        """The copy, brought up to date. If its layers were exchanged, as by fuse(), it stays like that until the next update."""
+        """Refreshes and returns the copy.
+
+        If its layers were replaced, as by fuse(), they stay until the next update.
+        """
         mirror, is_pending = self.mirror, self._session.record.is_undecided
         with mirror.at_work():
             if mirror.module is not None:
@@ -136,16 +143,16 @@ class ShadowModel:
                     self.on_use()
                     return mirror.module
                 if (lags := self.lags_model or not self.is_current) and not self._reader.is_interrupting():
-                    self._take_written(self._style.keeps_buffers)  # through tensors that somebody has kept
+                    # The user may have written to the copy through tensors that they kept from an earlier read.
+                    self._take_written(self._style.keeps_buffers)
                 if lags and self.is_current:
                     mirror.forget()
             module = self.module()
             mirror.look_again()
 
             def fill(view: Tensors) -> None:
-                mirror.is_filling = (
-                    True  # if copying fails, what it has written is not the user's, and the next read fills it again
-                )
+                # If copying fails, this flag keeps the partial values from being mistaken for the user's writes.
+                mirror.is_filling = True
                 mirror.forget()
                 following = self._source.following(view)
                 mirror.leave_out({canonical_name(place.name) for place in following})
@@ -163,13 +170,17 @@ class ShadowModel:
             return module
 
     def forget_model(self) -> None:
-        """Lets go of the tensors of a model that has been freed."""
+        """Drops the references to the tensors of a model that has been freed."""
         if self.lags_model:
             self._generation = -1
         self._watched = []
 
     def on_use(self) -> None:
-        """Somebody uses the copy as it is. If all of it was written before the first update, that is a loaded state."""
+        """Called when the copy is used without a refresh.
+
+        If all its parameters were overwritten before the first update, the script has loaded a state and may only be
+        evaluating it, so the run's name is released.
+        """
         session = self._session
         if session.record.phase is Phase.PENDING and session.has_name and self.mirror.module is not None:
             with self.mirror.at_work():
@@ -177,12 +188,18 @@ class ShadowModel:
                     self._resumer.give_back()
 
     def sync(self, is_update: bool = False) -> None:
-        """Makes what was written into the copy the EMA. is_update: one follows, which may overwrite the buffers."""
+        """Applies the user's writes to the copy to the EMA.
+
+        `is_update` means that an update follows, which may overwrite the buffers anyway.
+        """
         if self.mirror.is_read and not self._reader.is_interrupting():
             self._take_written(self._style.keeps_buffers or not is_update)
 
     def take_written(self, take: Callable[[Mapping[str, Tensors]], None], buffers: bool = True) -> bool:
-        """Hands over the EMA with what was written into the copy. Returns whether anything was. buffers: also if only buffers were."""
+        """If the user has written to the copy, calls `take` with the resulting EMA and returns True.
+
+        With `buffers` false, writes that changed only buffers are ignored.
+        """
         with self.mirror.at_work():
             written = self._beyond_switches(self.mirror.written())
             if all(place.is_buffer for place in written) and not (buffers and written):
@@ -193,7 +210,7 @@ class ShadowModel:
             return True
 
     def overruled(self, change: Callable[[], None]) -> None:
-        """Changes the EMA, and only if that has worked forgets what was written into the copy."""
+        """Runs `change`, which replaces the EMA. If it succeeds, discards the user's pending writes to the copy."""
 
         def work() -> None:
             change()
@@ -205,12 +222,12 @@ class ShadowModel:
         self._session.topology.finish(work)
 
     def replace(self, module: Any) -> None:
-        """Takes the user's module as the copy. Its values are the EMA."""
+        """Uses the user's module as the copy, and its values as the EMA."""
         module = as_module(module)
         if not isinstance(module, torch.nn.Module):
             raise refusal(module, "the averaged module", "a torch.nn.Module")
         if module is self.mirror.module:
-            return  # values that were written into it are taken with the next update
+            return  # The next update picks up any values that were written into it.
         source = self._source
         own = {canonical_name(place.name): place.raw() for place in Places(module).all}
         for place in source.places:
@@ -233,7 +250,7 @@ class ShadowModel:
         self._session.topology.finish(take)
 
     def _carry(self, following: list[Place], module: torch.nn.Module) -> None:
-        """Gives the copy the tensors that follow the model, as they are while that trains."""
+        """Copies the model's unaveraged tensors into `module`, with the values that they have in training mode."""
         source = self._source
         may_be_merged = self._modes.may_write and source.module is not None and bool(following)
         modes = self._modes.of(source.module if may_be_merged else [], self._session.record.count.updates)
@@ -241,13 +258,14 @@ class ShadowModel:
         with modes.training():
             source.carry(following, module)
         modes.unround()
-        # PyTorch does not count the writes into BatchNorm's statistics, but those into the counter beside them.
+        # Watch all buffers of these layers. BatchNorm's running statistics change without a new tensor version, but
+        # num_batches_tracked gets one.
         tables = {id(place.table) for place in following if place.is_buffer}
         self._watched = [*following, *(place for place in source.all if id(place.table) in tables)]
         self._marks = marks_of(self._watched)
 
     def _beyond_switches(self, written: list[Place]) -> list[Place]:
-        """Without what the copy's layers have written in train() and eval(), which does not become the EMA."""
+        """Filters out the writes that the copy's layers made in train() or eval(). Those must not become the EMA."""
         module = self.mirror.module
         if not (written and self._modes.may_write) or module is None:
             return written
@@ -267,7 +285,7 @@ class ShadowModel:
         return others
 
     def _as_trained(self, module: torch.nn.Module | None) -> contextlib.AbstractContextManager[None]:
-        """Inside the with block the module's weights are such as the EMA has."""
+        """Puts the module's layers into their training-time modes, so that its weights are unmerged like the EMA's."""
         return self._modes.of(module, self._session.record.count.updates).training()
 
     def _read(self, consume: Callable[[Tensors], None]) -> None:
@@ -287,7 +305,11 @@ class ShadowModel:
         return changed < sum(not place.is_buffer for place in self.mirror.places())
 
     def _values(self, written: list[Place]) -> Tensors:
-        """The daemon's values are kept wherever the copy has only rounded them, so that the EMA of a bfloat16 model stays float32."""
+        """Returns the EMA with the user's writes applied.
+
+        Where the copy only holds a rounded value, the daemon's is kept, so that the EMA of a bfloat16 model keeps its
+        float32 precision.
+        """
         mirror, source = self.mirror, self._source
         is_whole = self.is_current and not mirror.is_converted() and not mirror.is_other()
         own = {

@@ -1,4 +1,4 @@
-"""What the adapters do with the shadow model, and when it is filled."""
+"""Gives the adapters access to the shadow model (the averaged copy of the model), and decides when to refresh it."""
 
 from __future__ import annotations
 
@@ -30,17 +30,20 @@ from .turns import Turns, entry
 
 
 class ShadowAccess:
-    """The entry points of a ShadowModel."""
+    """Wraps the methods of a ShadowModel with locking and error handling."""
 
     def __init__(
         self, session: Session, pusher: Pusher, turns: Turns, missing: MissingUpdate,
         make: Callable[[Wake], ShadowModel],
     ) -> None:  # fmt: skip
         self._session, self._pusher, self.turns, self._missing_update = session, pusher, turns, missing
-        self._failed_read = -1  # the count at which the shadow model could last not be filled
-        self._last_read = -1, -1  # the generation and the count at which it was last asked for, and had values
+        self._failed_read = -1  # The update count at the last failed refresh.
+        self._last_read = -1, -1  # The generation and the update count at the last successful access.
         self.wake: Wake = functools.partial(_wake, weakref.ref(self))
-        """What the shadow model calls before it is read. It is weak, so that the engine ends with its adapter."""
+        """The shadow model calls this before it is read.
+
+        It holds a weak reference, so it does not keep the engine alive.
+        """
         self.shadow = make(self.wake)
 
     @property
@@ -53,20 +56,20 @@ class ShadowAccess:
 
     @property
     def existing(self) -> torch.nn.Module | None:
-        """The shadow model as it is, if somebody has asked for it."""
+        """The shadow model without a refresh, or None if it has not been created."""
         return self.shadow.mirror.module
 
     def refreshed(self) -> torch.nn.Module:
-        """The shadow model, brought up to date."""
+        """Refreshes the shadow model from the daemon, and returns it."""
         return self.current() if is_exporting() or self._session.is_closed else self._asked(self.shadow.refresh)
 
     def current(self) -> torch.nn.Module:
-        """The same. No other process updates this EMA, so without a new update the daemon is not asked again."""
+        """Like refreshed(), but skips the request to the daemon if this process has made no update since the last one."""
         return self._exported() if is_exporting() else self._asked(self._current)
 
     @entry
     def stale(self) -> torch.nn.Module:
-        """The shadow model, with whatever values it has."""
+        """Returns the shadow model without refreshing its values."""
         return self.shadow.module()
 
     @entry
@@ -75,7 +78,7 @@ class ShadowAccess:
 
     @entry
     def tensors(self, module: torch.nn.Module | None = None) -> dict[str, torch.Tensor]:
-        """The tensors of the shadow model as they are, or of a temporary one, by their names in a state."""
+        """Returns the current tensors of `module`, by default the shadow model, under their state_dict keys."""
         module = self.shadow.mirror.module if module is None else module
         assert module is not None
         return {place.state_name: place.raw().detach() for place in Places(module).all}
@@ -91,11 +94,11 @@ class ShadowAccess:
 
     @entry
     def discard_writes(self) -> None:
-        """Forgets what was written into the shadow model, as by a load that has failed."""
+        """Discards the pending writes to the shadow model, such as those of a failed load."""
         self.shadow.overruled(lambda: None)
 
     def on_read(self, is_forward: bool) -> None:
-        """Fills the shadow model because somebody reads it. Another thread than the training's gets it as it is."""
+        """Refreshes the shadow model before a read. Reads outside the training thread do not trigger a refresh."""
         is_other_thread = threading.get_ident() != self.turns.training_thread
         if self.turns.is_busy or (is_other_thread and self.shadow.mirror.module is not None):
             return
@@ -111,7 +114,7 @@ class ShadowAccess:
                 self.shadow.on_use()
 
     def leave(self) -> None:
-        """Before the EMA is closed or loses its name: takes what was written into the shadow model, and fills that."""
+        """Applies pending writes and refreshes the shadow model, before the EMA is closed or loses its name."""
         session = self._session
         if self.shadow.mirror.module is None or self._pusher.trouble.warning.is_reported:
             return
@@ -124,7 +127,7 @@ class ShadowAccess:
 
     @uncompiled
     def _exported(self) -> torch.nn.Module:
-        """torch.export may have put fake tensors into the shadow model, after it has read the real ones."""
+        """Returns the shadow model during torch.export, which may have replaced its tensors with fake ones."""
         module = self.shadow.mirror.module
         if module is not None and self.shadow.is_current:
             return module
@@ -132,9 +135,10 @@ class ShadowAccess:
 
     @entry
     def _asked(self, read: Callable[[], torch.nn.Module], is_kept: bool = False) -> torch.nn.Module:
-        """Raises if the EMA cannot be read. But a training that reads it at every step, as a teacher, continues.
+        """Calls `read`, and raises if the EMA cannot be read.
 
-        is_kept: the caller has the module already, so that it counts as a teacher in any case.
+        If training reads the EMA at every step, as a teacher, a failure only warns and returns the stale module. The
+        same holds with `is_kept`, which means that the user already has a reference to the module.
         """
         record, module = self._session.record, self.shadow.mirror.module
         is_teacher = self._last_read in ((record.generation, record.count.updates - back) for back in (0, 1))
@@ -158,7 +162,10 @@ class ShadowAccess:
         return mirror.module
 
     def _fill(self, follows: bool) -> None:
-        """follows: also looks for changes in the model, which would take too long for each read of a tensor."""
+        """Refreshes the shadow model if it is stale.
+
+        With `follows` it also checks the model's unaveraged tensors, which is too slow for each read of a tensor.
+        """
         mirror, updates = self.shadow.mirror, self._session.record.count.updates
         if mirror.is_at_work or self.turns.is_busy:
             return
@@ -179,7 +186,8 @@ class ShadowAccess:
 
 
 def _wake(reference: weakref.ref[ShadowAccess], is_forward: bool = False) -> None:
-    # torch.compile would make its graph again for each update. The hook before the forward pass runs with the graph.
+    # Do nothing while torch.compile traces, or it would recompile after each update. The forward pre-hook still
+    # refreshes the module when the compiled graph runs.
     access = None if is_dynamo_compiling() or (is_compiling() and not is_exporting()) else reference()
     if access is not None:
         access.on_read(is_forward)

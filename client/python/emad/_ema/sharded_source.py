@@ -1,4 +1,7 @@
-"""The source of an EMA of a sharded module: the boxes of its tensors that this rank pushes."""
+"""The weight source for the EMA of a sharded module.
+
+Each rank pushes its own boxes (rectangular slices) of the tensors.
+"""
 
 from __future__ import annotations
 
@@ -54,16 +57,16 @@ from .unaveraged import carry_extra_state, following
 
 
 class _OwnBoxes(dict[str, Any]):
-    """The weights in place of a daemon's view. That has the boxes of all ranks of a node, and this only those of one rank."""
+    """This rank's own shards, used in place of a view from the daemon, which has those of all ranks on the node."""
 
 
 class ShardedSource(WeightSource):
-    """A module that several processes hold together. What takes a `Read` must be called on all ranks."""
+    """A module that is sharded over several processes. All ranks must call the methods that take a `Read`."""
 
     module: torch.nn.Module
 
     def __init__(self, whole: ModuleSource, plan: Plan, await_all: Callable[[str], None]) -> None:
-        """await_all: waits until all ranks have come to the call that it names."""
+        """`await_all` is a barrier. Its argument names the call that all ranks must reach."""
         super().__init__(whole.kind, whole.owner)
         self._whole, self._plan, self._await_all = whole, plan, await_all
         self._model, self.module, self._hooks = whole.model, whole.module, hooks_of(whole.module)
@@ -78,7 +81,7 @@ class ShardedSource(WeightSource):
         return self.tensors()
 
     def tensors(self) -> list[Any]:
-        with torch.no_grad():  # entered here once, and not for each local tensor
+        with torch.no_grad():  # Enter no_grad once here, which is faster than once for each local tensor.
             return super().tensors()
 
     def named(self, step: int | None = None) -> dict[str, Any]:
@@ -123,9 +126,10 @@ class ShardedSource(WeightSource):
         return {name: value for name, value in with_ties(values, self.found.ties).items() if name in held}
 
     def as_saved(self, state: Any) -> Any:
-        if self._plan.placement is not None:  # Megatron's checkpoints, too, take the tensors as they are
+        if self._plan.placement is not None:  # Megatron's own checkpoints also store the tensors unconverted.
             return OrderedDict(by_canonical_names(state))
-        if not self._plan.has_ranges and has_own_way(self.module):  # with ranges its state_dict() is a collective
+        # With flat parameters, the model's state_dict() is a collective and cannot be called here.
+        if not self._plan.has_ranges and has_own_way(self.module):
             reshard(self.module)
             return saved_by_model(self.module, state)
         state.update((key, deepcopy(layer.get_extra_state())) for key, layer in with_extra_state(self.module).items())
@@ -148,9 +152,9 @@ class ShardedSource(WeightSource):
 
         def take(view: Tensors) -> None:
             nonlocal scattered
-            if (
-                isinstance(view, _OwnBoxes) and plan.has_ranges
-            ):  # a rank's rows of a tensor are not its range of the flat parameter
+            # A rank's rows of a tensor differ from its range of the flat parameter, so they must be gathered from all
+            # ranks.
+            if isinstance(view, _OwnBoxes) and plan.has_ranges:
                 ranges = (name for name in parts_of(view) if name in held and held[name].is_flat)
                 scattered = plan.named_by_any([name for name in ranges if 0 not in held[name].shape])
             found, parts = averages(held, view, scattered)
@@ -163,7 +167,7 @@ class ShardedSource(WeightSource):
         except Exception as error:
             if not scattered:
                 raise
-            failure = error  # the other ranks wait, and must hear of it
+            failure = error  # The other ranks are waiting and must receive the error.
         for name, parts in plan.gathered(scattered, own, failure):
             if name in held:
                 state[held[name].name] = rows_of(held[name], parts)
@@ -196,7 +200,7 @@ class ShardedSource(WeightSource):
     def carry(self, places: Sequence[Place], target: torch.nn.Module) -> None:
         if not self.is_flat:
             super().carry(places, target)
-        else:  # the parameters are ranges, which another module may cut elsewhere
+        else:  # Copy only the buffers. The parameters are flat shards, which the target may split differently.
             super().carry([place for place in places if place.is_buffer], target)
 
     def replicated(self, target: Any) -> dict[str, list[torch.Tensor]]:
@@ -211,7 +215,8 @@ class ShardedSource(WeightSource):
         if target is self._model and self.found.seem_current():
             return None
         found = self._places_of(unwrap(target))
-        self._check_names(self.found.held, found.held)  # a new tensor has no place in the plan, and would be skipped
+        # Raise for a new tensor. It is not in the sharding plan, so it would be skipped silently.
+        self._check_names(self.found.held, found.held)
         found.places = self._in_registered_order(found.places)
         return functools.partial(self._bind, found, target)
 
@@ -232,7 +237,7 @@ class ShardedSource(WeightSource):
         read(lambda view: Overwritten(swap).put(averaged, view))
 
     def before_restore(self, target: Any) -> None:
-        reshard(unwrap(target))  # a forward pass has gathered whole tensors of the EMA
+        reshard(unwrap(target))  # A forward pass may have left all-gathered EMA values in the module.
 
     def copy_to(self, target: Any, read: Read) -> None:
         module = unwrap(target)
@@ -257,7 +262,10 @@ class ShardedSource(WeightSource):
         fill_sharded(shadow, view, self._plan.placement)
 
     def _lacking(self) -> dict[str, Any]:
-        """Megatron's checkpoints have the layers' extra state apart from the tensors."""
+        """Returns the attribute ``emad.lacks``.
+
+        It ignores a Megatron model's extra state, which is saved separately.
+        """
         module = self.module if self._plan.placement is None else None
         return self._whole.lacking(self._whole.all_places(self.module), module)
 
@@ -266,7 +274,10 @@ class ShardedSource(WeightSource):
         return ((boxes[key].tensor, dtype.is_floating_point, is_buffer) for key, (_, dtype, is_buffer) in tensors)
 
     def _placement_for(self, module: torch.nn.Module) -> Placement | None:
-        """Another Megatron model may be split in another way."""
+        """Returns where the module's shards are in the whole model.
+
+        Another Megatron model may be sharded differently.
+        """
         is_other = self._plan.placement is not None and module is not self.module and is_placeable(module)
         return placement_of(module) if is_other else self._plan.placement
 

@@ -1,4 +1,4 @@
-"""Whether the caller runs in a signal handler, where jobs save when they are preempted."""
+"""Detects whether the caller runs in a signal handler, where jobs often save a checkpoint when they are preempted."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _NUMBERS = (
 
 
 def in_signal_handler() -> bool:
-    """Python does not say so, but the stack then has a frame of one of the installed handlers."""
+    """Whether the call stack has a frame of an installed signal handler. Python has no direct way to ask this."""
     handlers = {_code_of(signal.getsignal(number)) for number in _NUMBERS}
     frame = inspect.currentframe()
     while frame is not None and frame.f_code not in handlers:

@@ -1,4 +1,4 @@
-"""Sources: which tensors are averaged, where they are, and how they map to the daemon's names and to a state_dict's."""
+"""The base class of weight sources, which find the tensors to average and map between their different names."""
 
 from __future__ import annotations
 
@@ -26,39 +26,43 @@ from .unaveraged import Carrier, following
 
 Tensors = Mapping[str, Any]
 Read = Callable[[Callable[[Tensors], None]], object]
-"""Calls its argument with the EMA's tensors by the daemon's names. They are valid during that call only."""
+"""A function that calls its argument with the EMA's tensors, by the daemon's names.
+
+They are valid only in that call.
+"""
 
 
 class WeightSource(abc.ABC):
-    """The tensors that this process pushes.
+    """The tensors that this process pushes to the daemon.
 
-    Three kinds of names occur. A place has the name under which it is registered. The daemon drops the parts that wrappers add, so a
-    view has canonical names. A state has the names of the model's own state_dict().
+    A `Place` says where a tensor is stored in its module. A tensor has three names. `Place.name` is the one under which
+    it is registered. The canonical name lacks the prefixes that wrappers add, and is used in the daemon's views.
+    `Place.state_name` is its key in the model's state_dict().
     """
 
     module: torch.nn.Module | None = None
     """The model without its wrappers, if the EMA is one of a module."""
     is_flat = False
-    """Whether the model is sharded in flat ranges, as by FSDP and ZeRO-3. There can be no shadow model then."""
+    """Whether the model has flat shards, as with FSDP and ZeRO-3. Such a model cannot be copied to hold the EMA."""
     infinite: Collection[str] = ()
     """The canonical names of buffers that have held infinity or NaN from the start."""
     has_refused_masks = False
-    """Whether the run has infinite buffers, and is now at a daemon of an earlier release, which refuses them."""
+    """Whether the run has infinite buffers, but its daemon is of an earlier release that refuses them."""
     unlisted: tuple[str, ...] = ()
-    """How the canonical names of the averaged tensors begin for which a state_dict has no keys."""
+    """The name prefixes of the tensors that are averaged but have no keys in the EMA's state_dict."""
 
     def __init__(self, kind: str, owner: str) -> None:
-        """kind: what the model is called in a made-up name. owner: the name of the public class, for messages."""
+        """`kind` names the model in a generated run name. `owner` is the name of the public class, for messages."""
         self.kind, self.owner = kind, owner
         self.name = ""
         """The EMA's name, for messages."""
         self.places: list[Place] = []
         self.all: list[Place] = []
-        """The places of all of the model's tensors, also of those that are not pushed."""
+        """The locations of all of the model's tensors, including those that are not pushed."""
         self.lacks: Mapping[str, Any] = {}
-        """For a list of parameters: the attribute ``emad.lacks``, if their module is known and has more."""
+        """For a list of parameters, the attribute ``emad.lacks``: which tensors of their module are not in the list."""
         self.placement: Placement = {}
-        """Of a Megatron model: where the tensors lie in the whole model, also if the EMA is of this shard alone."""
+        """For a Megatron model, where this rank's tensors are in the whole model. It is set even for a per-rank EMA."""
         self.on_free: Callable[[], None] = lambda: None
         """Called when the script has freed the module, or a parameter of the list."""
         self._carrier = Carrier()
@@ -71,7 +75,7 @@ class WeightSource(abc.ABC):
         return False
 
     def tensors(self) -> list[Any]:
-        """The tensors that are at the places now. Called in every update."""
+        """Returns the model's current tensors in the registered order. Called in every update."""
         try:
             return list(map(operator.getitem, self._tables, self._keys))
         except KeyError as error:
@@ -84,26 +88,29 @@ class WeightSource(abc.ABC):
         return self.tensors()
 
     def named(self, step: int | None = None) -> dict[str, Any]:
-        """The weights as Client.trainer takes them. step: the one they are thought to be of."""
+        """Returns the weights in the format that Client.trainer takes. `step` is the step that they belong to."""
         return {place.name: place.table[place.key] for place in self.places}
 
     def as_view(self) -> dict[str, Any]:
-        """The weights as a view of an EMA that starts with them would have them."""
+        """Returns the model's weights in the format of a view from the daemon, keyed by canonical names."""
         return {canonical_name(place.name): place.table[place.key].detach() for place in self.places}
 
     def seed_of(self, values: Tensors) -> dict[str, Any]:
-        """Values by canonical names as Trainer.seed takes them, without a copy. The model's own fill the gaps."""
+        """Converts values with canonical names to the format of Trainer.seed, without copying them.
+
+        Missing values are taken from the model.
+        """
         found = ((place, values.get(canonical_name(place.name))) for place in self.places)
         return {
             place.name: as_real(place.table[place.key] if value is None else value).detach() for place, value in found
         }
 
     def seed_of_view(self, view: Tensors) -> dict[str, Any]:
-        """The same of the daemon's tensors. Never a collective."""
+        """Like seed_of(), for the tensors of a view from the daemon. This is never a collective."""
         return self.seed_of(view)
 
     def state_of(self, read: Read, copy: Callable[[torch.Tensor], torch.Tensor]) -> OrderedDict[str, Any]:
-        """A copy of the EMA by the names of the model's state_dict."""
+        """Returns a copy of the EMA with the keys of the model's state_dict."""
         state: OrderedDict[str, Any] = OrderedDict()
 
         def take(found: Tensors) -> None:
@@ -121,15 +128,15 @@ class WeightSource(abc.ABC):
         return {place.name: tuple(place.table[place.key].shape) for place in self.places}
 
     def tied(self) -> dict[str, str]:
-        """The further canonical names of tied weights, each with the one that is registered."""
+        """Maps the canonical name of each alias of a tied weight to the name that is registered."""
         return {}
 
     def registration(self) -> dict[str, Any]:
-        """What Client.trainer needs to know of the tensors."""
+        """Returns the arguments of Client.trainer that describe the tensors."""
         return {"buffers": [place.name for place in self.places if place.is_buffer]}
 
     def attributes(self) -> dict[str, Any]:
-        """What readers need to know of the tensors."""
+        """Returns the run attributes that describe the tensors to readers in other processes."""
         return {}
 
     def selection(self) -> Selection:
@@ -140,12 +147,12 @@ class WeightSource(abc.ABC):
         return self.selection().rules
 
     def dropped_by(self, specification: str, marked: Collection[str]) -> set[str]:
-        """The tensors of which a profile holds nothing, by the names that rules know them by."""
+        """Returns the tensors that a profile does not store, by the names that per-tensor rules are matched against."""
         marked = {*marked, *self.selection().marked}
         return {name for name, *kind in self._kinds() if drops(specification, name, name in marked, *kind)}
 
     def following(self, view: Tensors) -> list[Place]:
-        """The model's places for which an EMA with these tensors has no average. They follow the model."""
+        """Returns the model's tensors that have no average in `view`. The EMA uses the model's values for them."""
         averaged = set(map(without_fabric, view)).difference(self.infinite)
         return following(self.all, averaged)
 
@@ -156,35 +163,45 @@ class WeightSource(abc.ABC):
         return [found for place in self.places if (found := place.found()) is not None]
 
     def replicated(self, target: Any) -> Replicated:
-        """The parameters that other ranks of this EMA are taken to have, too."""
+        """Returns the parameters that are assumed to be replicated on other ranks of this EMA."""
         return all_parameters(target, self.places)
 
     def adopt(self, names_at_daemon: Callable[[], Collection[str] | None]) -> None:
-        """Chooses the tensors as the existing run has them. The argument returns their names, or None without such a run."""
+        """Chooses the tensors to match the stored run.
+
+        `names_at_daemon` returns its tensor names, or None without a run.
+        """
 
     def check_adaptable(self, shapes: Mapping[str, tuple[int, ...]]) -> None:
-        """Raises ManifestError if resume="adapt" could not tell which of a run's tensors are these."""
+        """Raises ManifestError if resume="adapt" could not reliably match the stored run's tensors to the model's."""
 
     def reset(self) -> None:
         """Undoes adopt(), because a new run starts."""
 
     def follow(self, target: Any) -> Callable[[], None] | None:
-        """Looks whether the tensors are still at the places. If not, returns what binds the new ones, once no copy is running."""
+        """Checks whether the target still has the registered tensors in the same locations.
+
+        Returns None if so, and otherwise a function that switches to the new ones. Call it only while no copy is
+        running.
+        """
         return None
 
     def forget_weights(self, kept: Collection[str]) -> None:
-        """Lets go of the parameters of a module that has been freed, but for those with these names."""
+        """Releases the parameters of a module that has been freed, except those named in `kept`."""
 
     def is_untied(self) -> bool:
         """Whether tied weights have become different tensors."""
         return False
 
     def untie(self, target: Any) -> Callable[[], None]:
-        """Takes the formerly tied weights in. Returns what undoes that."""
+        """Adds the formerly tied weights as separate tensors. Returns a function that undoes this."""
         raise ManifestError(f"weights of '{self.name}' that were tied have become different ones: {self.advice()}")
 
     def completed(self, view: Tensors, dropped: Callable[[], Collection[str]]) -> Tensors:
-        """The daemon's tensors with the model's own for those that are new: after resume="adapt" it gets them with the next update."""
+        """Returns `view` with the model's values for tensors that are new or reshaped.
+
+        After resume="adapt", the daemon gets those only with the next update.
+        """
         own = {
             canonical_name(place.name): place.table[place.key].detach()
             for place in self.places
@@ -199,30 +216,33 @@ class WeightSource(abc.ABC):
         return {**view, **new}
 
     def report(self) -> str:
-        """What to add to the daemon's report."""
+        """Returns text to append to the daemon's report."""
         return ""
 
     def advice(self) -> str:
-        """What to do when the model no longer fits its EMA."""
+        """Returns advice for the user in case the model's tensors no longer match those of the EMA."""
         return f"a new {self.owner} with name={self.name!r} and resume='adapt' keeps the EMA of the tensors that remain"
 
     def gone(self, name: str) -> ManifestError:
         return ManifestError(f"tensor '{name}' of '{self.name}' is no longer in the model: {self.advice()}")
 
     def completing(self, path: Any, tied_once: bool) -> AbstractContextManager[Any]:
-        """Yields where to export the EMA, so that the file at `path` then has all that the model needs to load it."""
+        """Yields the path to export the EMA to.
+
+        On exit, `path` also has the unaveraged tensors that the model needs.
+        """
         return nullcontext(path)
 
     def as_saved(self, state: Any) -> Any:
-        """What state_of() gives, as the model's own state_dict() would have it."""
+        """Converts the result of state_of() to the format of the model's own state_dict()."""
         return state
 
     def carry(self, places: Sequence[Place], target: torch.nn.Module) -> None:
-        """Gives another module the model's values at these places, which following() has returned."""
+        """Copies the model's unaveraged tensors into `target`. `places` is the result of following()."""
         self._carrier.carry(self.module, places, target)
 
     def carry_into(self, mirror: Mirror, takes_passing: bool) -> None:
-        """Copies the layers' extra state into the shadow model. takes_passing: non-persistent buffers, too."""
+        """Copies the layers' extra state into the shadow model, and with `takes_passing` also non-persistent buffers."""
 
     def has_other_ties(self, mirror: Mirror) -> bool:
         """Whether the shadow model ties weights that the model no longer does."""
@@ -233,31 +253,35 @@ class WeightSource(abc.ABC):
         return ()
 
     def before_restore(self, target: Any) -> None:
-        """Called before a swap gives the target its raw weights back."""
+        """Called before a swap restores the target's own weights."""
 
     @abc.abstractmethod
     def swap_in(self, target: Any, read: Read, swap: Swap) -> None:
         """Gives the target the EMA's values until the swap is restored."""
 
     def needed(self) -> dict[str, list[str]]:
-        """The canonical names of the tensors that a state must have, each with the names that rules know it by."""
+        """Returns the tensors that a loaded state must have.
+
+        Each canonical name maps to the names that per-tensor rules are matched against.
+        """
         return {}
 
     def values_in(self, state: Tensors, needed: Collection[str], is_as_saved: bool) -> dict[str, Any]:
-        """The tensors of a user's state by canonical names, as the model would load them, in the state's own precision.
+        """Returns the tensors of a user's state by canonical names, as the model would load them, in the state's
+        precision.
 
-        Of the `needed` ones it has only those that come from the state. Raises ManifestError if the state does not fit.
-        is_as_saved: the model's own state_dict() has made it, rather than state_of().
+        A tensor in `needed` is returned only if the state supplies it. `is_as_saved` means that the state is in the
+        format of the model's own state_dict(), not that of state_of(). Raises ManifestError if the state does not fit.
         """
         return {canonical_name(name): value for name, value in state.items()}
 
     @abc.abstractmethod
     def copy_to(self, target: Any, read: Read) -> None:
-        """Writes the EMA into the target for good."""
+        """Copies the EMA into the target permanently."""
 
     @abc.abstractmethod
     def new_shadow(self, read: Read, device: torch.device | None, fence: Callable[[], None]) -> torch.nn.Module:
-        """A module with the EMA's tensors, whose values are filled in later. device: where they are; None: beside the weights."""
+        """Returns a module that can hold the EMA, on `device` or else on the weights' device. It is filled later."""
 
     def fill_shadow(self, shadow: torch.nn.Module, places: Iterable[Place], view: Tensors) -> None:
         """Copies the EMA into a module that new_shadow() has made."""
@@ -280,14 +304,17 @@ class WeightSource(abc.ABC):
             raise ManifestError(f"tensor '{name}' of the model was not there when '{self.name}' began: {self.advice()}")
 
     def _in_registered_order(self, places: list[Place]) -> list[Place]:
-        """Other places for the same names. Raises ManifestError if the names differ."""
+        """Sorts new tensor locations into the registered order. Raises ManifestError if their names differ."""
         order = {canonical_name(place.name): index for index, place in enumerate(self.places)}
         self._check_names(order, {canonical_name(place.name) for place in places})
         return sorted(places, key=lambda place: order[canonical_name(place.name)])
 
 
 def map_tensors(function: Callable[[torch.Tensor], torch.Tensor], tensors: Tensors) -> dict[str, Any]:
-    """Applies a function to the values that Client.trainer takes. Of a sharded tensor a rank may have a list of boxes, or nothing."""
+    """Applies a function to each tensor of a dict in the format of Client.trainer.
+
+    The value for a sharded tensor may be a list of shards, or an expanded placeholder, which is left unchanged.
+    """
 
     def apply(value: Any) -> Any:
         if isinstance(value, list):
@@ -299,10 +326,10 @@ def map_tensors(function: Callable[[torch.Tensor], torch.Tensor], tensors: Tenso
 
 
 def boxes_in(tensors: Tensors) -> list[torch.Tensor]:
-    """The same values in one list."""
+    """Returns the tensors of a dict as one flat list. A value may be a tensor or a list of shards."""
     return [box for value in tensors.values() for box in (value if isinstance(value, list) else [value])]
 
 
 def cpu_copy(tensors: Tensors) -> dict[str, Any]:
-    """A copy of them on the CPU."""
+    """Returns a CPU copy of a dict of tensors or lists of shards."""
     return map_tensors(lambda tensor: to_cpu(tensor, copy=True), tensors)

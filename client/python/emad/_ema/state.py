@@ -1,8 +1,9 @@
-"""What a checkpoint holds of an EMA, whatever layout an adapter gives it.
+"""The EMA state that a checkpoint holds, independent of the state_dict layout of each adapter.
 
-The originals load these states strictly, and torch.distributed.checkpoint refuses a checkpoint that lacks a key of the template. So
-what the original's layout has no key for travels in `_metadata`, PyTorch's own place for that, and older checkpoints load as before.
-torch.distributed.checkpoint drops `_metadata`; layouts that allow it therefore get the key "emad" if there are further profiles.
+Third-party EMA classes load these states strictly, and torch.distributed.checkpoint refuses a checkpoint that lacks a
+key of the state dict that it loads into. So emad adds no keys, and stores its own data in the state dict's `_metadata`
+attribute. torch.distributed.checkpoint drops `_metadata`, so an EMA with several profiles uses the key "emad" instead,
+if its layout allows that.
 """
 
 from __future__ import annotations
@@ -23,53 +24,54 @@ KEY = "emad"
 
 LOADS_ONLY_TENSORS = torch.__version__.startswith("2.3.")
 """Whether torch.distributed.checkpoint.load() leaves the numbers and strings of a plain dict as they were."""
-_TEMPLATE = "emad.template"  # in `_metadata`: a fingerprint that shows such a load
+# The `_metadata` key of a fingerprint of the tensors, which reveals that they were loaded in place.
+_TEMPLATE = "emad.template"
 
 Values = Mapping[str, Any]
 
 
 class Count(NamedTuple):
-    """How far training has come."""
+    """The update counters of an EMA."""
 
     updates: int = 0
     extra: int = 0
-    """What updates with whole weights have counted beyond one each."""
+    """The additional steps from updates with integer weights. An update of weight n adds n - 1."""
     weight: float = 0.0
-    """The sum of the weights of the updates since the last copy."""
+    """The sum of the `weight` arguments of the updates since the model was last copied."""
     is_weighted: bool = False
-    """Whether one of these weights was not a whole number."""
+    """Whether an update since the last copy had a non-integer weight."""
     uncounted: int = 0
-    """Updates that the schedule does not count, because the script has reset it."""
+    """The number of updates that the schedule does not count, because the script has reset it."""
 
 
 @dataclass(frozen=True)
 class Header:
-    """All that a resume needs beside the values."""
+    """The metadata that a resume needs in addition to the tensors."""
 
     count: Count
     step: int
     """The update that the values belong to."""
     every: int | None
-    """None while every="auto" has not been chosen."""
+    """The interval between copies of the weights, or None while every="auto" has not chosen one."""
     profile: str
     """The name of the main profile."""
     counters: Mapping[str, tuple[int, float]]
-    """The updates and the calls of each profile's schedule."""
+    """The (updates, calls) counters of each profile's schedule."""
     runs: tuple[str, ...] = ()
     """The run's id at the daemon of each node."""
     origins: tuple[str, ...] = ()
-    """The ids with which it began there. They outlive a resume that abandons steps."""
+    """The run's original id on each node. Unlike `runs`, these stay the same when a resume abandons steps."""
     lineage: str = ""
-    """The branches in the past of the values, at this node's daemon. With the step they name the version."""
+    """The run's branch history at this node's daemon. Together with `step` it identifies the version."""
     name: str = ""
-    """Of the run. It stays the same when the run moves to another state directory, where it gets other ids."""
+    """The run's name. Unlike its ids, the name stays the same when the run moves to another state directory."""
 
     def to_json(self, **more: str) -> str:
         return json.dumps({**asdict(self), **more})
 
     @staticmethod
     def from_json(text: str) -> Header:
-        known = {one.name for one in fields(Header)}  # a later release may add members
+        known = {one.name for one in fields(Header)}  # Ignore fields that a later release may have added.
         found = {key: value for key, value in json.loads(text).items() if key in known}
         found["count"] = Count(*found["count"][: len(Count._fields)])
         return Header(**found)
@@ -77,42 +79,46 @@ class Header:
 
 @dataclass(frozen=True)
 class State:
-    """An EMA outside the daemon."""
+    """A copy of an EMA, as it is saved to or loaded from a checkpoint."""
 
     values: Values
     """The main profile."""
     updates: int | None = None
     calls: float | None = None
-    """How far the schedule has come, if that is not the count of updates."""
+    """The schedule's position, if it differs from the update count."""
     header: Header | None = None
-    """None in the originals' states and those of earlier releases."""
+    """None for states that were saved by third-party classes or by earlier releases."""
     others: Mapping[str, Values] = field(default_factory=dict)
-    """The further profiles."""
+    """The values of the other profiles, by profile name."""
     is_as_saved: bool = True
-    """Whether the model's own state_dict() has made `values`. The further profiles have the tensors by their paths."""
+    """Whether `values` is in the format of the model's own state_dict().
+
+    `others` is always keyed by attribute paths.
+    """
     is_strict: bool = True
-    """False: tensors that it lacks take the model's values."""
+    """If False, tensors that the state lacks take the model's values."""
     placement: str = ""
-    """Of a Megatron model: where this rank's tensors lie in the whole model, as _ranks/parallelism.py records it."""
+    """For a Megatron model, where this rank's tensors are in the whole model, encoded by _ranks/parallelism.py."""
 
 
 @dataclass(frozen=True)
 class Incoming:
-    """An EMA state by the registered names."""
+    """An EMA state that is ready to be sent to the daemon, keyed by the registered tensor names."""
 
     profiles: Mapping[str, Values]
     updates: int | None = None
     calls: float | None = None
     header: Header | None = None
     is_own: bool = False
-    """It was read from the current run."""
+    """Whether the state was read from the daemon's current run."""
     is_copy: bool = False
-    """Nobody else has its tensors, and they are on the CPU."""
+    """Whether the tensors are private copies on the CPU, which need not be copied again."""
 
 
 def extras_of(state: State) -> dict[str, Any]:
-    """What the original's layout has no place for, in types that torch.load(weights_only=True) reads."""
-    # With further profiles these are keys of the layout, which must stay the same. The header then has the placement.
+    """Returns the data that emad adds to a state dict, in types that torch.load(weights_only=True) accepts."""
+    # With several profiles the extras are keys of the state dict, and these must not change between releases. The
+    # placement then goes into the header instead of a key of its own.
     placement = {"placement": state.placement} if state.placement else {}
     return {
         **({} if state.others else placement),
@@ -123,7 +129,11 @@ def extras_of(state: State) -> dict[str, Any]:
 
 
 def with_extras(values: Values, updates: int | None, calls: float | None, extras: Mapping[str, Any] | None) -> State:
-    """The state of these values and extras. Extras of another count are ignored: they are left over from a template."""
+    """Builds a State from values and the result of extras_of().
+
+    Extras with a different update count are ignored. They are left over from the state dict that a checkpoint was
+    loaded into.
+    """
     if not extras or updates not in (None, extras["updates"]):
         return State(values, updates, calls)
     header = Header.from_json(extras["header"]) if extras["header"] else None
@@ -133,7 +143,7 @@ def with_extras(values: Values, updates: int | None, calls: float | None, extras
 
 
 def unlist(values: Any, others: Mapping[str, Any], prefixes: tuple[str, ...]) -> None:
-    """Moves tensors of all profiles into the `_metadata` of the main one, by how their canonical names begin."""
+    """Moves the tensors whose canonical names start with `prefixes` from all profiles into `values._metadata`."""
 
     def taken(profile: Any) -> dict[str, Any]:
         keys = [key for key in profile if canonical_name(key).startswith(prefixes) and not is_extra(key)]
@@ -145,7 +155,7 @@ def unlist(values: Any, others: Mapping[str, Any], prefixes: tuple[str, ...]) ->
 
 
 def with_unlisted(state: State) -> State:
-    """The state with what unlist() has moved, if it still has that."""
+    """Returns the state with the tensors put back that unlist() has moved, if its `_metadata` still has them."""
     moved = unlisted_in(state.values)
     if not moved["values"]:
         return state
@@ -154,7 +164,10 @@ def with_unlisted(state: State) -> State:
 
 
 def store(layout: MutableMapping[str, Any], carrier: Any, state: State, tensors: Iterable[Any]) -> None:
-    """Adds the extras to a layout whose readers ignore unknown keys. carrier: the OrderedDict whose `_metadata` is used."""
+    """Adds emad's extras to a state dict whose readers ignore unknown keys.
+
+    With a single profile they go into the `_metadata` of the OrderedDict `carrier` instead of a key.
+    """
     if LOADS_ONLY_TENSORS:
         tensors = list(tensors)
         attach(carrier, {}, tensors, _TEMPLATE)

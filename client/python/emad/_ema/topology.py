@@ -1,4 +1,4 @@
-"""Which processes hold the model: one, DDP replicas that share rank 0's EMA, or ranks with a shard each."""
+"""Describes how the model is distributed: in one process, as DDP replicas that share one EMA, or in shards."""
 
 from __future__ import annotations
 
@@ -21,20 +21,23 @@ from .trainer import EngineTrainer
 T = TypeVar("T")
 
 OTHERS_SECONDS = 600.0
-"""How late another rank may be, about as in PyTorch's collectives."""
+"""How long to wait for another rank. It is about the default timeout of PyTorch's collectives."""
 
 
 class Topology:
-    """One process holds the model. The subclasses say what differs with several."""
+    """The topology of a single process. The subclasses override what differs with several processes."""
 
     plan: Plan | None = None
-    """Which rank has what of a sharded model."""
+    """For a sharded model, which rank has which shard."""
     further: Collection[str] = ()
-    """The names of tensors that are not the model's: several nodes average their steps in one."""
+    """The names of helper tensors that are not the model's.
+
+    With several nodes, the step numbers are averaged in one.
+    """
     replicas: Copies | None = None
     check = ReplicaCheck()
     rank = 0
-    """Among the processes that push to this process' daemon."""
+    """This process's rank among those that push to the same daemon."""
     world = 1
     has_other_nodes = False
     """Whether other daemons have shards of this EMA."""
@@ -51,43 +54,58 @@ class Topology:
         return self.plan is None and self.replicas is None
 
     def finish(self, work: Callable[[], T]) -> T:
-        """Does work so that Ctrl-C does not leave half of it. With several ranks Ctrl-C ends the job, and none can repeat a collective."""
+        """Runs `work` so that Ctrl-C cannot leave it half done.
+
+        With several ranks it simply runs `work`: Ctrl-C ends the job, and one rank cannot repeat a collective.
+        """
         return finish(work) if self.is_alone else work()
 
     def gather(self, label: str, mine: T) -> list[T]:
-        """A collective: what each rank that holds a shard says. Raises if their labels differ."""
+        """All-gathers `mine` over the ranks that hold shards. Raises if the ranks pass different labels."""
         return [mine]
 
     def together(self, work: Callable[[], T], what: str) -> T:
-        """A collective: does the work on each rank. If it fails on one, it fails on all."""
+        """Runs `work` on each rank. If it raises on one rank, it raises on all. All ranks must call it."""
         return work()
 
     def share(self, values: Tensors) -> tuple[Tensors, Sequence[str]]:
-        """A collective: copies values for the processes of a node. Returns those of all, and this one's address."""
+        """Copies values into memory that the processes of a node share. This is a collective.
+
+        Returns the values of all these processes, and the address at which others can map this process's copy.
+        """
         return {}, ()
 
     def share_start(self, weights: Tensors) -> Tensors | None:
-        """The same for the constructor's weights, which replicas get from rank 0. None: that has freed them."""
+        """Like share(), for the weights at construction.
+
+        DDP replicas get rank 0's copy, or None if it has been freed.
+        """
         return {} if self.has_other_nodes else self.share(weights)[0]
 
     def agree_on_every(self, mine: int, timeout: float) -> int:
-        """A collective: the value of every="auto" for all processes."""
+        """Returns the interval that all processes use for every="auto". This is a collective."""
         return max(self.gather("every", mine))
 
     def first_step(self, mine: FirstStep) -> FirstStep:
-        """The memory that the first training step takes, as a registration reports it. A collective."""
+        """Returns the memory of the first training step, as this rank reports it to the daemon.
+
+        This is a collective.
+        """
         return mine
 
     def registered(self, trainer: EngineTrainer, timeout: float) -> None:
         """Called after each registration."""
 
     def take_over(self, client: Client, name: str, resume: str, latest: int | None) -> bool:
-        """A collective: finds the run's shards on all nodes. Returns whether one is lost. ManifestError: they are laid out otherwise."""
+        """Finds the stored run's shards on all nodes, and returns whether one is lost. This is a collective.
+
+        Raises ManifestError if the run is sharded differently.
+        """
         return False
 
 
 class Replicated(Topology):
-    """Each process has all of the model. The first one at each daemon averages."""
+    """Each process has the whole model, as with DDP. Only the first process at each daemon pushes its weights."""
 
     replicas: Copies
 
@@ -145,13 +163,17 @@ class Sharded(Topology):
         return result
 
     def first_step(self, mine: FirstStep) -> FirstStep:
-        """The daemon takes all ranks of its node to need the same. Stages of a pipeline do not, so each reports the mean."""
+        """Returns the mean over the node's ranks.
+
+        The daemon assumes that all need the same, but pipeline stages differ.
+        """
         node = self.plan.attributes[MARK]["node"]
         here = [other for its_node, other in self.gather("the first step", (node, mine)) if its_node == node]
         return FirstStep(*(sum(parts) // len(here) for parts in zip(*here)))
 
     def registered(self, trainer: EngineTrainer, timeout: float) -> None:
-        if self.has_other_nodes:  # the daemon forgets with each registration that it has a part only
+        # After each registration, the daemon must be informed again that other nodes have shards.
+        if self.has_other_nodes:
             self.together(lambda: together.begin(self.plan, trainer, timeout), "register its part of the model")
 
     def take_over(self, client: Client, name: str, resume: str, latest: int | None) -> bool:

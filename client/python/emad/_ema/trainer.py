@@ -1,4 +1,4 @@
-"""A Trainer with the low-level calls that the engine needs, and that are no part of the public class."""
+"""A Trainer subclass with the low-level calls that the engine needs and that the public class does not offer."""
 
 from __future__ import annotations
 
@@ -37,18 +37,18 @@ _MATCHES = {
 
 
 class Recognition(NamedTuple):
-    """Which snapshot of a run some weights are."""
+    """The result of comparing the model's weights with the checksums of a run's past steps."""
 
     match: Match = Match.NONE
     step: int = 0
     last_step: int = 0
     """The run's newest step."""
     run: str | None = None
-    """The id of an archived run. Older daemons have only one, and do not say it."""
+    """The id of the archived run that matched. Older daemons archive only one run, and report no id."""
 
 
 def shared_step(one: str, other: str, step: int) -> int | None:
-    """The last step up to `step` that two lineages have in common, or None."""
+    """Returns the last step up to `step` that two branch histories have in common, or None."""
     found = int(
         _library.load().emad_lineage_shared(_library.text(one, "lineage"), _library.text(other, "lineage"), step)
     )
@@ -56,15 +56,15 @@ def shared_step(one: str, other: str, step: int) -> int | None:
 
 
 class EngineTrainer(Trainer):
-    """One registration of an engine."""
+    """One registration of an engine's model with the daemon."""
 
     def __init__(
         self, client: Client, model: str, tensors: Mapping[str, Any], lineage: str | None = None, **options: Any
     ) -> None:
-        """lineage: of the saved EMA with which every profile is seeded next; "" if it is not known."""
+        """`lineage` is the branch history of the saved EMA that the caller will load next, or "" if it is unknown."""
         self._lineage = lineage
         super().__init__(client, model, tensors, **options)
-        self._link.remember(self)  # as Client.trainer does
+        self._link.remember(self)  # Like Client.trainer, let the client track this trainer.
 
     @property
     def sources(self) -> list[Source]:
@@ -87,12 +87,12 @@ class EngineTrainer(Trainer):
 
     @property
     def reported_restarts(self) -> int:
-        """How often the user has been told that the daemon lost the registration."""
+        """The number of lost registrations that have been reported to the user."""
         return self._restart_count
 
     @property
     def run(self) -> str:
-        """The id of the run; "" with a daemon that has none."""
+        """The id of the run, or "" if the daemon is too old to have run ids."""
         found = c_uint64()
         with self._lock:
             _library.check(self._library.emad_trainer_run(self._open_handle(), byref(found)))
@@ -104,7 +104,7 @@ class EngineTrainer(Trainer):
         return int(self._facts().restart_count)
 
     def stages(self) -> Stages:
-        """The stages, for a caller that fills them itself."""
+        """Returns the staging buffers in shared memory, for a caller that fills them itself."""
         return Stages(
             self.model,
             self._library,
@@ -116,36 +116,39 @@ class EngineTrainer(Trainer):
         )
 
     def keep_alive(self, thing: object) -> None:
-        """Keeps something that the library's thread uses until the trainer is closed."""
+        """Keeps an object alive until the trainer is closed, because the C library's thread uses it."""
         self._alive.append(thing)
 
     def enclosing(self, enclosure: Enclosure | None) -> contextlib.AbstractContextManager[None]:
-        """The push inside the with block carries this beside its values."""
+        """Attaches the loss, metadata and weight in `enclosure` to the push that is made inside the with block."""
         return self._enclosing(self._open_handle(), enclosure)
 
     def report_memory(self, text: str) -> None:
-        """Adds to the report how much GPU memory is used."""
+        """Adds a description of the GPU memory in use to the trainer's report."""
         self._memory_report = text
         self.report = self.info().report
 
     def fence_before_steps(self, copier: Copier) -> list[Callable[[], None]]:
-        """Makes every optimizer that has one of the weights wait for their copy. Returns what ends that."""
+        """Makes every optimizer of these weights wait for their copy before a step. Returns the hooks' removers."""
         return self._fence_before_steps(copier)
 
     def join_ballot(self, ballot: int) -> None:
-        """Tells the daemon that other nodes have parts of this EMA."""
+        """Notifies the daemon that other nodes have shards of this EMA."""
         self._join_ballot(ballot)
 
     def waits_for(self) -> str:
-        """What the daemon is waiting for before it can publish a version; "" if nothing."""
+        """Returns what the daemon is waiting for before it can publish a version, or "" if it is not waiting."""
         return str(self._client.show(self.model)["waits_for"] or "")
 
     def continue_job(self, has_updated: threading.Event, missed: Missed) -> None:
-        """Shares what counts for all of a job's registrations. Closing finishes the run only if it has updated."""
+        """Attaches the state that all registrations of a job share.
+
+        close() marks the run as finished only if `has_updated` is set.
+        """
         self._ending.has_updated, self._ending.missed = has_updated, missed
 
     def close_for_successor(self) -> None:
-        """Closes without waiting for the disk, because the run is registered again."""
+        """Closes without waiting for the run to be written to disk, because a new registration follows."""
         self._disk_check.is_wanted = False
         self.close()
 
@@ -159,7 +162,10 @@ class EngineTrainer(Trainer):
             self._background.settle()
 
     def omit(self, step: int, is_refused: bool = False) -> None:
-        """Counts an update that is not pushed. is_refused: for a reason of which the user is told already."""
+        """Counts an update that is not pushed.
+
+        `is_refused` counts it as refused, for a reason that the caller reports.
+        """
         with self._lock:
             if is_refused:
                 self._library.emad_push_refuse(self._handle, step)
@@ -168,7 +174,7 @@ class EngineTrainer(Trainer):
                 self._library.emad_push_omit(self._handle, step)
 
     def pass_over(self, step: int) -> None:
-        """Notes an update that is not due for a push, so that evaluators learn at which step training has finished."""
+        """Records an update at which no copy is due, so that evaluators learn the step at which training finished."""
         with self._lock:
             self._library.emad_push_pass(self._handle, step)
 
@@ -179,38 +185,44 @@ class EngineTrainer(Trainer):
         return [index for index, source in enumerate(self._sources) if source.is_direct and not source.is_buffer]
 
     def flush_quietly(self) -> None:
-        """Waits until all snapshots are decided, whether they are averaged or refused."""
+        """Waits until the daemon has averaged or refused all pushes. A refusal does not raise."""
         with contextlib.suppress(RefusedError):
             self.flush()
 
     def moved(self, tensors: Sequence[Any], may_keep: bool) -> list[int]:
-        """The indices of the tensors that are not where they were at the last push. may_keep: they may stay alive until the next."""
+        """Returns the indices of the tensors whose memory has changed since the last push.
+
+        `may_keep` allows keeping references to the tensors until the next push.
+        """
         return self._reading.moved(tensors, may_keep)
 
     def take(self, tensors: Sequence[Any], indices: Sequence[int]) -> None:
-        """Looks up the memory of some tensors for push_taken()."""
+        """Looks up the addresses of the tensors at `indices`, for the next push_taken()."""
         self._reading.take(tensors, indices, keeps=False)
 
     def release(self, index: int) -> None:
-        """Lets go of a tensor's memory."""
+        """Drops the reference to a tensor's memory."""
         self._reading.forget(index)
 
     def push_taken(self, step: int, tensors: Sequence[Any], enclosure: Enclosure | None, may_wait: bool) -> None:
-        """Pushes tensors on the CPU. may_wait: they do not change before fence() has returned."""
+        """Pushes CPU tensors. With `may_wait`, the caller promises not to change them until fence() has returned."""
         with self._lock, self.enclosing(enclosure):
             self._background.push(step, tensors, may_wait)
 
     def warn_of_news(self) -> None:
-        """Passes on a new warning of the daemon, and tells of new refusals."""
+        """Warns of any new warning from the daemon, and of newly refused updates."""
         self._tell_warning()
         self._tell_refusals()
 
     def warn_if_restarted(self) -> bool:
-        """Passes on the daemon's warnings. Returns whether it has lost the registration since the last call."""
+        """Forwards the daemon's warnings. Returns whether the daemon has lost the registration since the last call."""
         return self._tell_restart()
 
     def reschedule(self, profiles: Mapping[str, str]) -> bool:
-        """Changes the schedules of the registered profiles. Returns False if that takes a new registration, as with an older daemon."""
+        """Changes the schedules of the registered profiles.
+
+        Returns False if the change needs a new registration, as it does with an older daemon.
+        """
         texts = specifications_of(profiles)
         try:
             with self._lock:
@@ -224,7 +236,7 @@ class EngineTrainer(Trainer):
         return True
 
     def checksum_of(self, tensors: Mapping[str, Any]) -> int:
-        """By which the daemon recognizes these weights. It makes no request."""
+        """Computes locally the checksum by which the daemon recognizes these weights."""
         found = c_uint64()
         with self._lock:
             handle = self._begin(all_to_cpu(tensors))
@@ -232,7 +244,10 @@ class EngineTrainer(Trainer):
         return found.value
 
     def recognize(self, checksum: int, seconds: float | None) -> Recognition:
-        """Compares weights with the run's snapshots. The daemon answers when all ranks have asked."""
+        """Compares a checksum of weights with those of the run's past steps.
+
+        The daemon replies once all ranks have asked.
+        """
         found = CRecognition()
         with self._lock:
             arguments = self._open_handle(), checksum, milliseconds(seconds), byref(found)
@@ -240,7 +255,7 @@ class EngineTrainer(Trainer):
         return Recognition(_MATCHES[found.recognized], found.step, found.last_step)
 
     def recognize_archived(self) -> Recognition:
-        """Compares the weights of the last recognize() with the snapshots of the archived runs."""
+        """Compares the checksum of the last recognize() call with those of the archived runs."""
         found, run = CRecognition(recognized=_abi.EMAD_RECOGNIZED_NO), c_uint64()
         with contextlib.suppress(Error), self._lock:
             _library.check(
@@ -262,4 +277,4 @@ class EngineTrainer(Trainer):
         )
 
     def _tell_standing(self, start_step: int, resume: str) -> None:
-        """The engine tells the user about an existing run itself, once it has decided."""
+        """Does nothing. The engine reports an existing run itself, once it has decided whether to resume it."""

@@ -1,4 +1,4 @@
-"""What happens when the daemon fails during training: one warning, and training continues."""
+"""Handles failures of the daemon during training: the user gets one warning, and training continues."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ _log = logging.getLogger("emad")
 
 
 class Trouble:
-    """Whether the EMA can be updated at present.
+    """Tracks whether the daemon is currently failing or unresponsive.
 
-    When a push has waited for the daemon in vain, the library's thread goes on waiting in the training's place. After
-    any other request of a step, such as a change of the schedule, a thread of this class does.
+    After a timeout, a background thread waits for the daemon so that training does not have to. For a push, that is the
+    C library's thread. For any other request, such as a schedule change, this class starts one.
     """
 
     def __init__(self) -> None:
@@ -39,7 +39,7 @@ class Trouble:
 
     @property
     def is_stalled(self) -> bool:
-        """Whether a request has waited in vain, and the daemon has not answered since."""
+        """Whether a request has timed out, and the daemon has not answered since."""
         return self._waiting is not None and self._waiting.is_alive()
 
     def check_stall(self) -> None:
@@ -51,10 +51,11 @@ class Trouble:
             arguments = client, weakref.ref(self)
             self._waiting = threading.Thread(target=_await_answer, args=arguments, name="emad-stall", daemon=True)
             self._waiting.start()
-            self._waiting.join(client.timeout / 10)  # the request may have waited for another rank, not for the daemon
+            # Give the daemon a moment to answer, because the timeout may have been caused by another rank.
+            self._waiting.join(client.timeout / 10)
 
     def begin(self, name: str, updates: int, error: Exception) -> None:
-        """Warns of a failure, unless the user knows."""
+        """Warns of a failure, unless the current failure has been reported already."""
         if self.warning.take():
             what = str(error) if isinstance(error, Error) else f"{type(error).__name__}: {error}"
             outlook = (
@@ -73,12 +74,12 @@ class Trouble:
 
 
 def _has_waited(client: Client, error: Exception) -> bool:
-    """On this host, a request that finds no daemon fails at once."""
+    """Whether the request failed only after a wait. A request to an absent local daemon fails at once."""
     return isinstance(error, TimeoutError) or (isinstance(error, AwayError) and client.is_remote)
 
 
 def _await_answer(client: Client, trouble: weakref.ref[Trouble]) -> None:
-    """Uses a connection of its own, because the training may close the client meanwhile."""
+    """Blocks until the daemon answers. It opens its own connection, because training may close the client meanwhile."""
     while trouble() is not None and not link_of(client).is_closed:
         try:
             link_of(client).open_another().json(_library.load().emad_status_json, (), None)

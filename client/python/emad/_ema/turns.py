@@ -1,4 +1,4 @@
-"""Threads take turns in an engine, and a signal handler can tell that it has interrupted one of its calls."""
+"""Serializes the calls into an engine, and lets a signal handler detect that it has interrupted one."""
 
 from __future__ import annotations
 
@@ -15,32 +15,32 @@ Method = TypeVar("Method", bound=Callable[..., Any])
 
 
 class Turns:
-    """Who is in the engine."""
+    """Tracks which thread is running an engine's methods."""
 
     def __init__(self, lock: Any) -> None:
         self.lock = lock
         self.callers: list[int] = []
-        """The thread that holds the lock, once for each call that is under way."""
+        """The id of the thread that holds the lock, repeated for each nested call in progress."""
         self.training_thread = threading.get_ident()
 
     @property
     def is_busy(self) -> bool:
-        """Whether the caller has interrupted the engine, as a signal handler does."""
+        """Whether this thread is already inside an engine call, as when a signal handler has interrupted one."""
         return threading.get_ident() in self.callers
 
     @property
     def is_interrupting(self) -> bool:
-        """Within a call: whether that has interrupted another. The trainer may then be locked."""
+        """Whether the current engine call has interrupted another one, which may hold the trainer's lock."""
         return len(self.callers) > 1
 
     @property
     def is_between_updates(self) -> bool:
-        """Whether the caller is the training itself: no other thread, and no signal handler inside of a call."""
+        """Whether the caller is the training thread, and not a signal handler that has interrupted the engine."""
         return threading.get_ident() == self.training_thread and not self.is_busy
 
 
 def in_turn(method: Method) -> Method:
-    """Locks the engine and marks it as busy. The method's object has `turns` and `shadow`."""
+    """Decorates a method to hold the engine's lock and mark it as busy. The object must have `turns` and `shadow`."""
 
     @functools.wraps(method)
     def call(self: Any, *arguments: Any, **options: Any) -> Any:
@@ -52,7 +52,9 @@ def in_turn(method: Method) -> Method:
                 callers.append(threading.get_ident())
                 result = method(self, *arguments, **options)
                 del callers[depth:]
-            except BaseException:  # Ctrl-C may also come in a finally block, or keep a with block from ending
+            except BaseException:
+                # This is not a finally block, because Ctrl-C could interrupt that too, or keep a with block from
+                # exiting.
                 del callers[depth:]
                 self.shadow.mirror.is_at_work = is_at_work
                 torch.set_grad_enabled(has_grad)
@@ -63,5 +65,5 @@ def in_turn(method: Method) -> Method:
 
 
 def entry(method: Method) -> Method:
-    """As in_turn(), and keeps torch.compile from tracing the method."""
+    """Like in_turn(), and also keeps torch.compile from tracing the method."""
     return uncompiled(in_turn(method))

@@ -1,8 +1,8 @@
-"""The one rule for tensors: each is averaged, or it follows the model.
+"""Handles the tensors that are not averaged. They "follow the model": the EMA uses the model's current values.
 
-A tensor follows the model if the EMA has no value for it, whatever the reason: a rule or the schedule drops it, emad
-cannot read it, or it was not given. Buffers that are infinite from the start follow it, too. The daemon stores those
-for readers in other processes.
+A tensor follows the model whenever the EMA has no value for it: a rule or the schedule drops it, emad cannot read it
+(as with quantized weights), or the user did not pass it. Buffers that are infinite from the start also follow the
+model, although the daemon stores them for readers in other processes.
 """
 
 from __future__ import annotations
@@ -37,25 +37,28 @@ from .._tensors import is_opaque
 from .options import Options
 
 TEACHER = "teacher_model"
-"""The child that Ultralytics leaves out of its EMA. Earlier releases did so with any model."""
+"""The submodule that Ultralytics leaves out of its EMA. Earlier releases of emad left it out of any model."""
 
 _MODULE_ATTRIBUTES = frozenset(vars(torch.nn.Module()))
 
 
 @dataclass(frozen=True)
 class Choice:
-    """The exceptions to registering exactly the readable tensors, by their canonical names."""
+    """The exceptions to the rule that exactly the readable tensors are registered. All names are canonical."""
 
     left_out: frozenset[str] = frozenset()
-    """The daemon does not get these. States have the model's values of them."""
+    """Tensors that are not sent to the daemon. State dicts get the model's values for them."""
     omitted: Mapping[str, bool] = field(default_factory=dict)
-    """Unreadable tensors that a profile drops, each with whether the main one does. Only its state may have them."""
+    """Quantized tensors that some profile drops. The value is True if the main profile drops the tensor.
+
+    Only the main profile's state dict can contain such a tensor.
+    """
     stored: frozenset[str] = frozenset()
-    """Unreadable tensors whose bytes an earlier release has registered."""
+    """Quantized tensors whose raw bytes are in the stored run, because an earlier release registered them."""
 
 
 def infinite_buffers(found: Places, options: Options) -> dict[str, bool]:
-    """The buffers that hold infinity or NaN, each with whether it holds NaN, unless the user has provided for that."""
+    """Maps each non-finite buffer to whether it holds NaN. Skips those that the user's guards or rules handle."""
     if b"nonfinite=apply" in (guards_text(options.guards) or b"").replace(b" ", b""):
         return {}
     buffers = {name_of(place): place.table[place.key] for place in found.places if place.is_buffer}
@@ -67,14 +70,14 @@ def choose(
     found: Places, options: Options, infinite: Mapping[str, bool], teacher: Collection[str],
     known: Callable[[], Collection[str]],
 ) -> Choice:  # fmt: skip
-    """Chooses the tensors to register. A run of an earlier release goes on with those that it has.
+    """Chooses the tensors to register. A run from an earlier release keeps the tensors that it has.
 
     Args:
         found: All tensors of the model.
-        options: The user's.
+        options: The user's options.
         infinite: The buffers that were not finite at the start, each with whether the daemon would refuse it.
-        teacher: The tensors of a frozen child that earlier releases left out for its name.
-        known: Returns the names that the run has. That loads the run, so it is called only if the answer matters.
+        teacher: The tensors of a frozen `teacher_model`, which earlier releases left out.
+        known: Returns the stored run's tensor names. That loads the run, so it is called only if necessary.
     """
     packed = {name_of(one): one.raw().is_floating_point() for one in found.left_out if _is_packed(one.raw())}
     names = set(map(without_fabric, known())) if infinite or packed or teacher else set()
@@ -88,12 +91,12 @@ def choose(
 
 
 def _is_packed(tensor: torch.Tensor) -> bool:
-    """Whether it is unreadable and yet has plain bytes, as those of bitsandbytes. Earlier releases registered these."""
+    """Whether a tensor is quantized into plain bytes, as by bitsandbytes. Earlier releases registered such tensors."""
     return is_unreadable(tensor) and not is_opaque(tensor)
 
 
 def _drops(options: Options, name: str, is_float: bool = True) -> dict[str, bool]:
-    """Whether each profile drops a tensor. The schedules of the classes that take a module drop none."""
+    """Returns whether each profile drops the tensor. The default schedules for modules never drop one."""
     schedules = {options.profile: options.schedule or "", **(options.profiles or {})}
     return {profile: bool(one) and drops(one, name, is_float=is_float) for profile, one in schedules.items()}
 
@@ -103,7 +106,7 @@ def name_of(place: Place) -> str:
 
 
 def following(places: Iterable[Place], averaged: Collection[str]) -> list[Place]:
-    """The places whose tensors follow the model. averaged: the others' names; of tied weights one name is enough."""
+    """Returns the places of the tensors that are not named in `averaged`. One name suffices for tied weights."""
     tensors = [(place, tensor) for place in places if (tensor := place.found()) is not None]
     ids = {id(tensor) for place, tensor in tensors if name_of(place) in averaged}
     # A run of an earlier release may hold the bytes of a packed tensor, which are of no use without its scales.
@@ -111,20 +114,23 @@ def following(places: Iterable[Place], averaged: Collection[str]) -> list[Place]
 
 
 def marks_of(places: Iterable[Place]) -> list[tuple[int, int]]:
-    """They change when one of the tensors is replaced, or written other than through `.data`."""
+    """Returns the id and version of each tensor.
+
+    They change if it is replaced, or written other than through `.data`.
+    """
     tensors = (tensor for tensor in map(Place.found, places) if tensor is not None)
     return [(id(tensor), 0 if tensor.is_inference() else tensor._version) for tensor in tensors]
 
 
 def for_state(tensor: torch.Tensor) -> torch.Tensor:
-    """What a state has of a model's tensor: a copy on the CPU. An unreadable one is shared with the model."""
+    """Returns a CPU copy of a model's tensor for a state dict. A quantized tensor is shared instead of copied."""
     return tensor.detach() if is_unreadable(tensor) else to_cpu(tensor, copy=True)
 
 
 def lacking(places: Sequence[Place], module: torch.nn.Module | None, why: str) -> dict[str, Any]:
-    """The attribute ``emad.lacks`` for unregistered places and a module's extra state; empty if there are none.
+    """Returns the attribute ``emad.lacks``, which describes these unregistered tensors and the module's extra state.
 
-    why: the reason, unless the places are those of a quantized base.
+    The result is empty if nothing is missing. `why` is the reason to report, unless some tensors are quantized.
     """
     quantized = [place for place in places if is_unreadable(place.raw())]
     extra = () if module is None else with_extra_state(module)
@@ -135,14 +141,14 @@ def lacking(places: Sequence[Place], module: torch.nn.Module | None, why: str) -
 
 
 def lacking_in_list(module: torch.nn.Module | None, parameters: Iterable[torch.Tensor]) -> dict[str, Any]:
-    """The same for the EMA of some parameters of a module."""
+    """Returns the attribute ``emad.lacks`` for an EMA that has only these parameters of the module."""
     given = {id(parameter) for parameter in parameters if not is_unreadable(parameter)}
     others = [] if module is None else [one for one in Places(unwrap(module)).all if id(one.raw()) not in given]
     return lacking(others, None, "the EMA is one of a list of parameters, and they are not in it")
 
 
 def base_entries(module: torch.nn.Module, keys: Iterable[str]) -> set[str]:
-    """Those keys of a module's state that a layer saves for its unreadable tensors: these, their scales and formats."""
+    """Returns the state_dict keys that belong to quantized tensors: the tensors, their scales and their formats."""
     places = Places(module).all
     paths = {name_of(place).rpartition(".")[0] for place in places if is_unreadable(place.raw())}
     if not paths:
@@ -160,9 +166,10 @@ def base_entries(module: torch.nn.Module, keys: Iterable[str]) -> set[str]:
 
 
 def scales_in(module: torch.nn.Module, keys: Iterable[str]) -> dict[str, bool]:
-    """The base_entries() that are no parameters or buffers, each with whether its key is as "weight.absmax" is.
+    """Returns the keys of base_entries() that are neither parameters nor buffers, such as quantization scales.
 
-    Distributed checkpoints are loaded by their keys, so each class has only the kind that it has always saved.
+    Each maps to whether it is nested under a tensor's key, like "weight.absmax". Distributed checkpoints are loaded by
+    key, so each EMA class must keep saving the same kind of key.
     """
     names = {key: without_fabric(canonical_name(key)) for key in base_entries(module, keys)}
     own = set(map(name_of, Places(module).all)) if names else set()
@@ -171,7 +178,7 @@ def scales_in(module: torch.nn.Module, keys: Iterable[str]) -> dict[str, bool]:
 
 
 def pairs_of(own: Iterable[Place], target: Places) -> list[tuple[Place, Place]]:
-    """The model's places, each behind the place of the same name in another module, if that has another tensor."""
+    """Returns (target's place, model's place) for each name in `own` under which the target has a different tensor."""
     theirs = {name_of(place): place for place in target.all}
     passing = {name_of(place): place for place in target.passing}
     pairs = []
@@ -179,20 +186,21 @@ def pairs_of(own: Iterable[Place], target: Places) -> list[tuple[Place, Place]]:
         there, value = theirs.get(name_of(here)) or passing.get(name_of(here)), here.found()
         if there is None or value is None or there.raw() is value:
             continue
-        if name_of(here) in theirs or there.raw().shape == value.shape:  # a cache's layer remembers its size
+        # A non-persistent buffer may be a cache whose size the layer remembers, so its shape must not change.
+        if name_of(here) in theirs or there.raw().shape == value.shape:
             pairs.append((there, here))
     return pairs
 
 
 class Carrier:
-    """Gives other modules the model's current values of the tensors that follow it."""
+    """Copies the model's unaveraged tensors into other modules."""
 
     def __init__(self) -> None:
-        # By the layer that has got it: the marks of an unreadable tensor and of its copy.
+        # For each target layer, the versions of its quantized tensors and their sources, to avoid copying them again.
         self._copied: weakref.WeakKeyDictionary[Any, dict[str, Any]] = weakref.WeakKeyDictionary()
 
     def carry(self, model: torch.nn.Module | None, own: Sequence[Place], target: torch.nn.Module) -> None:
-        """own: the places of these tensors in the model, or in a list of parameters."""
+        """Copies the tensors at `own` into `target`. `model` is None for a list of parameters."""
         if not own:
             return
         pairs, dense = pairs_of(own, Places(target)), []
@@ -212,14 +220,16 @@ class Carrier:
                 elif tensor.layout is not torch.strided or tensor.is_quantized:
                     tensor.copy_(value)
                 elif there.is_buffer and (tensor.shape != value.shape or tensor.is_inference() or is_fixed(tensor)):
-                    with torch.inference_mode(False):  # the buffers of quantization grow with the first batch
+                    # Replace the buffer instead of copying into it. Quantization observers resize theirs at the first
+                    # batch.
+                    with torch.inference_mode(False):
                         there.keep(value.to(tensor.device, tensor.dtype, copy=True))
                 elif tensor.shape == value.shape:
                     dense.append((tensor, value))
         upload.fill(dense)
 
     def _copy_unreadable(self, there: Place, here: Place, layers: Mapping[int, torch.nn.Module]) -> None:
-        """Only the tensor's own library can copy it. bitsandbytes moves its scales between it and its layer."""
+        """Deep-copies a quantized tensor and its layer's attributes, because bitsandbytes keeps the scales in either."""
         layer, own = layers[id(there.table)], layers.get(id(here.table))
         copied = self._copied.setdefault(layer, {})
         if copied.get(there.key) == marks_of([there, here]):
@@ -231,7 +241,8 @@ class Carrier:
             there.keep(made if made.device == device else made.to(device))
             for key, value in vars(own).items() if own is not None and not is_opaque(made) else ():
                 if key not in _MODULE_ATTRIBUTES and not callable(value):
-                    with contextlib.suppress(Exception):  # the layer keeps what it has instead of an uncopyable object
+                    # If an attribute cannot be copied, the layer keeps its current value.
+                    with contextlib.suppress(Exception):
                         vars(layer)[key] = copy.deepcopy(value, memo)
         copied[there.key] = marks_of([there, here])
 

@@ -1,8 +1,8 @@
-"""Finds out from a training's first updates whether its weights may be copied in the background.
+"""Checks during the first updates whether it is safe to copy the weights in the background.
 
-Some layers normalize their weights in forward(), and some scripts clip them. So the first updates are copied at once,
-and the weights are compared where a background copy would have had to end: at the next optimizer step, or
-at the script's own fence().
+Some layers normalize their weights in forward(), and some scripts clip them. So the first updates copy the weights
+synchronously, and this module checks whether they have changed by the time a background copy would have had to end: at
+the next optimizer step, or at the script's own fence().
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from .._push import fences
 
 CHECKED_STEPS = 3
 SWAPPED_STEPS = 10
-"""The check also ends after this many steps with a swap, because some trainings have one in every step."""
+"""The check also ends after this many steps with a weight swap, because some scripts swap in every step."""
 
-_ROW_WORDS = 1021  # a prime, which is no period of a layer's weights
+_ROW_WORDS = 1021  # A prime, so that rows do not line up with the dimensions of a layer's weights.
 _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 _log = logging.getLogger("emad")
 
 
 class _Weights:
-    """The weights of one device as they were at an update."""
+    """The versions and checksums of the weights on one device, taken at an update."""
 
     def __init__(self, device: torch.device, weights: Mapping[str, torch.Tensor]) -> None:
         self.device = device
@@ -40,7 +40,7 @@ class _Weights:
             self._checksums[index].copy_(_checksum_of(tensor))
 
     def written(self) -> str | None:
-        """The name of one that has been written to. A write that PyTorch counts may have changed nothing so far."""
+        """Returns the name of a weight that was written to, or None. A write counts even if it changed no value."""
         for (name, tensor), mark in zip(self._tensors.items(), self._marks):
             if _mark_of(tensor) != mark:
                 return name
@@ -49,12 +49,12 @@ class _Weights:
 
 
 class WriteCheck:
-    """The check of one EMA. Call begin() after each update, and end() before the script may change the weights."""
+    """Detects writes to one EMA's weights. Call begin() after each update, and end() before the weights may change."""
 
     def __init__(self) -> None:
         self._name = ""
         self._steps_left, self._swaps_left = CHECKED_STEPS, SWAPPED_STEPS
-        self._thread = 0  # the one that has called begin()
+        self._thread = 0  # The thread that has called begin().
         self._is_written = False
         self._weights: list[_Weights] = []
         fences.add(self)
@@ -74,11 +74,11 @@ class WriteCheck:
 
     @property
     def addresses(self) -> Collection[int]:
-        """Of the weights that are watched."""
+        """The addresses of the weights that are being watched."""
         return {address for weights in self._weights for address in weights.addresses}
 
     def begin(self, name: str, weights: Mapping[str, torch.Tensor]) -> None:
-        """Remembers the weights that a background copy would read later. name: of the EMA."""
+        """Records checksums of the weights that a background copy would read later. `name` is the EMA's name."""
         self._name, self._thread = name, threading.get_ident()
         by_device: dict[torch.device, dict[str, torch.Tensor]] = {}
         for key, tensor in weights.items():
@@ -90,10 +90,10 @@ class WriteCheck:
         self._steps_left -= self._compare()
 
     def fence(self) -> None:
-        """Compares the weights before emad overwrites them, as in a swap.
+        """Compares the weights before emad itself overwrites them, as in a swap.
 
-        This is no checked step, because the forward pass may still be to come. Another thread's swap is ignored: it is
-        usually of another model, and it restores every bit.
+        This does not count as a checked step, because the forward pass may still follow. A swap in another thread is
+        ignored: it usually concerns another model, and it restores the weights exactly.
         """
         if threading.get_ident() == self._thread:
             self._swaps_left -= self._compare()
@@ -103,10 +103,10 @@ class WriteCheck:
         self._weights = []
 
     def _compare(self) -> bool:
-        """Returns whether there were weights to compare. On a GPU the host waits for the result."""
+        """Checks the weights for writes, and returns whether there were any to check. This synchronizes with a GPU."""
         weights, self._weights = self._weights, []
         is_capturing = any(has_streams(one.device) and is_recording(one.device) for one in weights)
-        if is_capturing or not weights:  # the host must not wait while a graph is captured
+        if is_capturing or not weights:  # Synchronizing is not allowed during CUDA graph capture.
             return False
         if (written := next(filter(None, map(_Weights.written, weights)), None)) is not None:
             self._is_written = True
@@ -116,14 +116,15 @@ class WriteCheck:
 
 
 def _mark_of(tensor: torch.Tensor) -> tuple[int, int]:
-    """Where the tensor is, and how often PyTorch has written to it."""
+    """Returns the tensor's address and its version counter, which in-place operations increment."""
     return tensor.data_ptr(), 0 if tensor.is_inference() else tensor._version
 
 
 def _checksum_of(tensor: torch.Tensor) -> torch.Tensor:
-    """A sum of the bits, in the widest integers that fit. It wraps around, because widening would take a copy.
+    """Returns the sum of the tensor's bits, viewed as the widest integers that fit.
 
-    Each word counts by its place in a row of _ROW_WORDS, so that values that were only moved are noticed too.
+    The sum wraps around, because a wider dtype would need a copy. Each word is weighted by its position in a row of
+    _ROW_WORDS, so that permuted values are detected too.
     """
     tensor, size = tensor.detach(), tensor.element_size()
     if not tensor.is_contiguous() or tensor.numel() <= 1:
@@ -134,5 +135,5 @@ def _checksum_of(tensor: torch.Tensor) -> torch.Tensor:
     rest = len(words) % width
     columns = words[rest:].view(-1, width).sum(0, dtype=words.dtype).long()
     columns[:rest] += words[:rest]
-    columns ^= columns >> 32  # otherwise an even number of flipped signs would cancel out
+    columns ^= columns >> 32  # Without this, an even number of flipped sign bits would cancel out.
     return (columns * torch.arange(1, 2 * width, 2, device=words.device)).sum()

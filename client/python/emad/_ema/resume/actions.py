@@ -1,4 +1,4 @@
-"""Carries a decision out. Every method is a collective."""
+"""Applies the decisions of decision.py at the daemon. Methods are collectives unless they say otherwise."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ _log = logging.getLogger("emad")
 
 
 class Actions:
-    """What a job does to the runs under its name."""
+    """The operations with which a job joins, rolls back, restores or replaces the runs under its name."""
 
     def __init__(self, session: Session, pusher: Pusher, reader: Reader) -> None:
         self._session, self._pusher, self._reader = session, pusher, reader
         self.is_created = False
-        """The current run is one that this job has created, and has no update."""
+        """Whether this job has created the current run, and the run has had no update yet."""
         self.is_shard_lost = False
 
     def join(self, resume: str) -> None:
-        """Registers for the run as it is, or creates one. If it does not fit the script, the record says why."""
+        """Registers for the stored run without changing it, or creates one. A mismatch is stored in the record."""
         session, options, topology = self._session, self._session.options, self._session.topology
         replaces = options.resume in ("never", "anew")
         try:
@@ -47,7 +47,8 @@ class Actions:
         except Error:
             if not replaces:
                 raise
-            session.commit(mismatch="tensors")  # a run that cannot be joined, such as a damaged one, can be replaced
+            # Ignore the error, so that resume="never" can replace a run that cannot be joined, such as a damaged one.
+            session.commit(mismatch="tensors")
 
     def begin(self, decision: Decision, has_archive: bool) -> None:
         """Carries out the constructor's decision."""
@@ -60,11 +61,12 @@ class Actions:
             self.is_created = True
         is_resumed = decision.updates > 0 and not self.is_created
         session.commit(count=Count(decision.updates, uncounted=self.uncounted() if is_resumed else 0))
-        if self.is_created and not has_archive:  # otherwise a checkpoint may be of an archived run
+        # With archived runs the job stays undecided, because a checkpoint may belong to one of them.
+        if self.is_created and not has_archive:
             session.commit(phase=Phase.FRESH, ids=self._ids(is_new=True))
 
     def reclaim(self) -> bool:
-        """Registers again, because another EMA has tried to. Returns whether the run is still the same."""
+        """Registers again after another EMA has tried to take the name. Returns whether the run is still the same."""
         session, run = self._session, self._session.registered().run
         session.join("auto", 0)
         is_same = session.record.mismatch == "none" and session.registered().run == run
@@ -73,14 +75,14 @@ class Actions:
         return is_same
 
     def rejoin_if_lost(self) -> None:
-        """An earlier attempt may have failed, or been interrupted, between two registrations."""
+        """Registers again if an earlier attempt failed or was interrupted, and left the job without a registration."""
         session = self._session
         fits = session.record.mismatch in ("none", "profiles") and not self.is_shard_lost
         if session.trainer is None and fits and session.has_name:
             self._rejoin()
 
     def prepare(self, facts: Facts, decision: Decision) -> bool:
-        """Carries out an action that is followed by a further decision. Returns whether it has worked."""
+        """Applies an action that is followed by another decision. Returns whether it succeeded."""
         session = self._session
         if decision.action is Action.BRING_BACK:
             return self._bring_back(facts.archived[decision.run].id)
@@ -91,11 +93,15 @@ class Actions:
         elif facts.loaded is not None:
             self._roll_back(decision.step, "aside")
         else:
-            self._take_schedules(is_new=False)  # with other profiles the daemon keeps fewer versions to go back to
+            # Change the profiles before the rollback is decided, because that leaves fewer versions to roll back to.
+            self._take_schedules(is_new=False)
         return True
 
     def conclude(self, facts: Facts, decision: Decision, state: Incoming | None, start: Tensors) -> list[str]:
-        """Opens the run. start: the values of a new one. Returns the profiles of which no exact values were found."""
+        """Applies the final decision and opens the run. `start` has the initial values in case a new run starts.
+
+        Returns the profiles for which no exact values were found.
+        """
         session, action, inexact = self._session, decision.action, []
         count, is_new = Count(decision.updates), action is Action.START_NEW or facts.current.is_created
         if state is not None and action is not Action.CONTINUE:
@@ -127,14 +133,14 @@ class Actions:
         session.commit_values()
 
     def uncounted(self) -> int:
-        """As Count.uncounted, of the run that is continued. It is no collective."""
+        """Returns how many of the resumed run's updates its schedule does not count. This is not a collective."""
         trainer = self._session.trainer
         return trainer.last_step - trainer.updates if trainer is not None and trainer.resumed else 0
 
     def archived_run(self, facts: Facts) -> str | None:
-        """The id of the run that a decision on these facts has archived. It is no collective.
+        """Returns the id of the run that was archived by the decision for `facts`. This is not a collective.
 
-        None: the daemon does not say, or each node has an id of its own.
+        Returns None if the daemon does not report it, or if there are several nodes, each with its own id.
         """
         if self._session.topology.has_other_nodes:
             return None
@@ -155,7 +161,7 @@ class Actions:
             session.seed({name: _first_seed(name, one, count) for name, one in profiles if name not in counted}, count)
 
     def _ids(self, is_new: bool) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        """As Record.ids."""
+        """Returns the run's current ids and its original ids on all nodes, for Record.ids."""
         session = self._session
         run = session.registered().run
         origin: str | None = run
@@ -178,15 +184,15 @@ class Actions:
             return Count(decision.updates or self._session.registered().last_step)
         if decision.action is Action.ROLL_BACK and decision.step != facts.current.step:
             self._roll_back(decision.step, "aside")
-        elif decision.reason is Reason.UNKNOWN_WEIGHTS:  # the guess may be wrong, so a copy is archived first
+        elif decision.reason is Reason.UNKNOWN_WEIGHTS:  # The guess may be wrong, so archive a copy of the run first.
             try:
                 self._roll_back(facts.current.step, "archive")
-            except ArgumentError:  # older daemons cannot archive a copy
+            except ArgumentError:  # Older daemons cannot archive a copy.
                 self._roll_back(facts.current.step, "aside")
         return Count(decision.updates)
 
     def _restore(self, facts: Facts, decision: Decision, state: Incoming) -> list[str]:
-        """Seeds all profiles, in the current run or in a new one."""
+        """Loads the state into all profiles of the current run or of a new one. Returns the profiles that it lacked."""
         session, main, header = self._session, self._session.options.profile, state.header
         step = self._pusher.step_of(decision.updates) if header is None else header.step
         counters = {} if header is None else header.counters
@@ -203,16 +209,17 @@ class Actions:
         lineage = None if header is None else header.lineage
         if is_same_run and session.record.mismatch == "profiles":
             if step < facts.current.step:
-                with contextlib.suppress(ArgumentError):  # this archives the later steps with their own profiles
+                # Roll back with the stored profiles first, so that the later steps are archived with those.
+                with contextlib.suppress(ArgumentError):
                     stored = session.profiles_at_daemon()
                     session.register(session.source.named(), step, "must", "restore", stored, lineage)
             self._take_schedules(facts.current.is_created)
         if is_same_run:
             if lineage is None and (facts.replaces or not missing):
-                lineage = ""  # with a lineage, even an empty one, the daemon waits for a seed of every profile
+                lineage = ""  # With a lineage, even an empty one, the daemon waits until every profile has been loaded.
             try:
                 session.register(session.source.named(), step, "must", "restore", None, lineage)
-            except ArgumentError:  # the first releases cannot restore
+            except ArgumentError:  # The earliest daemons do not support rewind="restore".
                 is_same_run = False
         if is_same_run:
             session.seed(complete if facts.replaces else seeds, step)
@@ -263,5 +270,8 @@ def _seed_of(values: Tensors, counter: Sequence[float] | None, step: int, calls:
 
 
 def _first_seed(profile: str, values: Tensors, step: int) -> Seed:
-    """For a profile that starts at a later step. A post-hoc one counts one update, so that `posthoc` can warn."""
+    """Returns the initial state of a profile that starts at `step`.
+
+    A post-hoc profile gets an update count of 1, from which post-hoc reconstruction detects the late start and warns.
+    """
     return Seed(values, 1, step) if step and profile.startswith("posthoc-") else Seed(values, step)

@@ -1,8 +1,11 @@
-"""Decides whether a run is resumed, rolled back or replaced. This is the only place that does, and it is pure.
+"""Decides whether a stored run is resumed, rolled back or replaced.
 
-The EMA state in the user's checkpoint is the truth. It is restored into the run that it came from, which so keeps its scores. Without a
-state the model's weights decide: a checksum proves that they are a run's, and weights that only resemble it allow a guess, of which the
-user is warned. All else behaves as under a new name. Constructors never replace a run, because most scripts load their checkpoint afterwards.
+All such decisions are made here, by pure functions.
+
+An EMA state in the user's checkpoint always wins. It is restored into the run that it came from, so that run keeps its
+scores. Without a state, the model's weights decide. A matching checksum proves that they belong to a run. Weights that
+only resemble a run allow a guess, and the user is warned. In all other cases the job behaves as if the name were new. A
+constructor does not replace a run unless asked to, because most scripts load their checkpoint afterwards.
 """
 
 from __future__ import annotations
@@ -19,19 +22,22 @@ Resume = Literal["auto", "must", "adapt", "never", "anew"]
 Rewind = Literal["refuse", "continue", "back", "aside", "restore"]
 
 Occasion = Literal["construction", "peek", "use"]
-"""A peek is a read that may come before a load, as `ema.ema.load_state_dict()` and the template of a distributed checkpoint do."""
+"""When a decision is made. A "peek" is a read that may be the first half of a load.
+
+Examples are `ema.ema.load_state_dict()`, and the state_dict() that a distributed checkpoint is loaded into.
+"""
 
 Mismatch = Literal["none", "profiles", "layout", "tensors"]
-"""How the current run differs from the script. layout: it has the same tensors, in other dtypes or sharded in another way."""
+"""How the stored run differs from the script. "layout" means the same tensors with other dtypes or another sharding."""
 
 CHECKSUM_STEPS = 4000
-"""The daemon has the checksums of at least so many snapshots."""
+"""The daemon keeps the weight checksums of at least this many pushes."""
 
 
 class Match(Enum):
-    """Which of a run's snapshots the model's weights are."""
+    """Which step of a run has the same checksum as the model's weights."""
 
-    UNTRACKED = auto()  # the run has no checksums: it was imported, or an old release began it
+    UNTRACKED = auto()  # The run has no checksums, because it was imported or started by an old release.
     NEWEST = auto()
     EARLIER = auto()
     INITIAL = auto()
@@ -48,19 +54,19 @@ class Run:
     versions: frozenset[int] = frozenset()
     """The steps to which it can be rolled back."""
     is_created: bool = False
-    """This constructor has created it."""
+    """Whether this job's constructor has created the run."""
     lineage: Literal["same", "related", "other"] = "other"
-    """By the ids in a loaded state. related: the state is of steps that the run has abandoned, or the reverse."""
+    """How the run ids in a loaded state relate to this run. "related" means another branch of the same original run."""
     values: Literal["same", "rounded", "other"] = "other"
-    """Whether a loaded state has the run's newest values: in the state's own precision, or after a conversion to 16 bits."""
+    """Whether a loaded state equals the run's newest values. "rounded" means only after a conversion to 16 bits."""
     has_gaps: bool = False
-    """Not every step has had a version, so the daemon may not know weights that are the run's."""
+    """Whether some steps were not copied, so that the daemon may fail to recognize weights of this run."""
     shared: int | None = None
-    """The last step that it has in common with a loaded state. None: the state names none of its branches."""
+    """The last step that the run has in common with a loaded state, or None if they share no branch."""
     resembles: bool = False
-    """Its EMA is of the same network as a loaded state, or else as the weights."""
+    """Whether the run's EMA is similar to the loaded state or, without a state, to the model's weights."""
     id: str | None = field(default=None, compare=False)
-    """Of an archived run at this rank's daemon, like the read-only name under which it is read."""
+    """The id of an archived run at this rank's daemon. `model` is the read-only name under which that run is served."""
     model: str | None = field(default=None, compare=False)
 
 
@@ -69,21 +75,21 @@ class Loaded:
     """An EMA state that the script has loaded."""
 
     updates: int | None
-    """None: the state has no count, like timm's."""
+    """The state's update count, or None if it has none, as with timm."""
     step: int | None
-    """The update that its values belong to. With every=4 it may be before `updates`."""
+    """The update that the values belong to. With every=4 it may be less than `updates`."""
     has_header: bool = False
-    """It has all profiles in their own precision."""
+    """Whether the state has emad's header, and thus all profiles in full precision."""
     has_ids: bool = False
     is_narrow: bool = False
-    """Its values on this rank have 16 bits, and the EMA has more. Only the message depends on it."""
+    """Whether this rank's values have 16 bits although the EMA has more. This only affects the message."""
     has_other_name: bool = False
-    """It says that it was saved under another name."""
+    """Whether the state's header has another run name than this job uses."""
 
 
 @dataclass(frozen=True)
 class Facts:
-    """All that the decision depends on. It is the same on all ranks."""
+    """The inputs of a decision. They are the same on all ranks."""
 
     occasion: Occasion
     current: Run
@@ -93,34 +99,38 @@ class Facts:
     resume: Resume | None = None
     rewind: Rewind = "refuse"
     updates: int = 0
-    """The option of that name."""
+    """The constructor's `updates` option."""
     assigned: int | None = None
-    """A count that the script has assigned since, without values."""
+    """An update count that the script has assigned after construction, without loading values."""
     every: int = 1
     is_every_auto: bool = False
-    """The job that is resumed may then have chosen any value up to EVERY_MAX."""
+    """Whether every="auto" is used. The job that is being resumed may then have chosen any interval up to EVERY_MAX."""
     optimizer: Progress = "absent"
     optimizer_steps: int | None = None
     is_training: bool = True
-    """False: the script has no optimizer and has made no update, so it may only want to read the EMA."""
+    """False if the script has no optimizer and has made no update, so that it may only want to read the EMA."""
     is_edited: bool = False
-    """The script has read the current run's EMA and changed some of its tensors, as update_bn() does."""
+    """Whether the script has read the stored EMA and changed some of its tensors, as update_bn() does."""
     is_callback: bool = False
-    """A trainer framework will load a state if there is one, so a mismatch is never the user's mistake."""
+    """Whether a trainer framework drives the EMA. It loads any checkpoint later, so a mismatch is not an error yet."""
     is_sharded: bool = False
     has_own_function: bool = False
-    """The daemon gets the result of the user's avg_fn instead of the weights, so older runs and daemons have no checksums of them."""
+    """Whether the daemon gets the results of a custom avg_fn. Older runs then have no checksums of the weights."""
     are_weights_rounded: bool = False
     """The weights look as if a checkpoint had stored them in 16 bits."""
     is_shard_lost: bool = False
     is_loaded_late: bool = False
-    """After the constructor the script has loaded weights, with an optimizer that has stepped. A new run starts from those."""
+    """Whether the script has loaded weights and a used optimizer after construction.
+
+    A new run starts from those weights.
+    """
     may_load_weights: bool = False
-    """Some weights are still the constructor's, so the script may load the checkpoint's after the EMA's state."""
+    """Whether some weights are unchanged since construction, so the script may still load them after the EMA state."""
     is_rerun: bool = False
-    """An earlier EMA of this process has trained under the name, and no weights were loaded since the constructor."""
+    """Whether an earlier EMA in this process has trained under the name, and no weights were loaded since construction.
+    """
     is_archiving: bool = True
-    """The daemon has a state directory. Only messages depend on this and on is_rerun."""
+    """Whether the daemon has a state directory to archive runs in. Like `is_rerun`, this only affects messages."""
 
     @property
     def runs(self) -> tuple[Run, ...]:
@@ -128,7 +138,7 @@ class Facts:
 
     @property
     def is_asked(self) -> bool:
-        """Whether the script has said what is to become of the run."""
+        """Whether the script has passed `resume`, `rewind` or `updates` to say what should happen to the stored run."""
         return self.resume is not None or self.rewind != "refuse" or self.updates > 0
 
     @property
@@ -137,10 +147,13 @@ class Facts:
 
 
 class Action(Enum):
-    """What to do. After ADAPT and BRING_BACK, and after ROLL_BACK for a loaded state, the facts are new, and decided on again."""
+    """What to do with the stored run.
 
-    WAIT = auto()  # change nothing yet; reads get the current run
-    WAIT_NEW = auto()  # change nothing yet; reads get the weights with which a new run would start
+    ADAPT, BRING_BACK, and ROLL_BACK for a loaded state change the facts, so another decision follows them.
+    """
+
+    WAIT = auto()  # Change nothing yet. Reads return the stored run.
+    WAIT_NEW = auto()  # Change nothing yet. Reads return the initial weights of a new run.
     REFUSE = auto()
     CONTINUE = auto()
     ROLL_BACK = auto()
@@ -151,11 +164,12 @@ class Action(Enum):
 
 
 class Reason(Enum):
-    """Why. messages.py has a message for each that users need to know."""
+    """The reason for an action. messages.py has a message for each reason that users need to know."""
 
     UNDECIDED = auto()
     ASKED = auto()
-    UNPROVEN = auto()  # the script reads a run without having asked for it, and its weights are not the run's newest
+    # The script reads a stored run without `resume=`, and the model does not have that run's newest weights.
+    UNPROVEN = auto()
     NO_RUN = auto()
     NO_EMA_OF_STEPS = auto()
     MISMATCH = auto()
@@ -164,7 +178,7 @@ class Reason(Enum):
     EARLIER_WEIGHTS = auto()
     INITIAL_WEIGHTS = auto()
     OTHER_WEIGHTS = auto()
-    SIMILAR_WEIGHTS = auto()  # they may be of a step that was not copied, but the optimizer is fresh
+    SIMILAR_WEIGHTS = auto()  # The weights may be from a step that was not copied, but the optimizer shows no progress.
     FRESH_OPTIMIZER = auto()
     UNTRACKED = auto()
     RUN_IS_AHEAD = auto()
@@ -184,9 +198,9 @@ class Decision:
     updates: int = 0
     """The count from which training continues."""
     step: int = 0
-    """ROLL_BACK: the step to go to."""
+    """For ROLL_BACK, the step to roll back to."""
     run: int = 0
-    """BRING_BACK: the index in Facts.archived."""
+    """For BRING_BACK, the index of the run in Facts.archived."""
 
     @property
     def is_guess(self) -> bool:
@@ -196,7 +210,10 @@ class Decision:
 
     @property
     def may_be_of_run(self) -> bool:
-        """Whether a new EMA starts although the weights may be a stored run's. A read then gets the raw weights."""
+        """Whether a new EMA starts although the weights may belong to a stored run.
+
+        A read then returns the raw weights.
+        """
         reasons = Reason.SIMILAR_WEIGHTS, Reason.UNKNOWN_WEIGHTS, Reason.FRESH_OPTIMIZER
         return self.action in (Action.START_NEW, Action.WAIT_NEW) and self.reason in reasons
 
@@ -212,8 +229,12 @@ def decide(facts: Facts) -> Decision:
 
 
 def is_private(facts: Facts, decision: Decision) -> bool:
-    """Whether a decision about weights waits for the job's next update. What the script has asked for does not."""
-    if facts.current.step == 0 and facts.mismatch not in ("layout", "tensors"):  # with these the step is not known
+    """Whether a decision based on the weights is applied only at the job's next update.
+
+    Until then it only affects this job's reads. A decision that the script has asked for is applied at once.
+    """
+    # With these two mismatches the run's step is unknown, so 0 does not mean that the run is empty.
+    if facts.current.step == 0 and facts.mismatch not in ("layout", "tensors"):
         return False
     if _is_proven(facts, decision):
         return True
@@ -222,14 +243,14 @@ def is_private(facts: Facts, decision: Decision) -> bool:
 
 
 def is_import(facts: Facts, decision: Decision) -> bool:
-    """Whether the script gives the name the EMA of an unrelated training."""
+    """Whether the loaded state is the EMA of an unrelated run that was saved under another name."""
     is_unrelated = facts.current.lineage == "other" and not facts.current.resembles
     has_other_name = facts.loaded is not None and facts.loaded.has_other_name
     return decision.reason is Reason.OTHER_STATE and is_unrelated and has_other_name
 
 
 def is_identified(facts: Facts) -> bool:
-    """Whether other weights could not tell better which run the job belongs to."""
+    """Whether the job's run is identified well enough that checking other candidate weights is unnecessary."""
     if facts.loaded is None:
         return has_weights_after(facts.runs, 0)
     return any(_evidence(run, facts, facts.loaded) >= _Evidence.WEIGHTS for run in facts.runs)
@@ -242,7 +263,7 @@ def starts_from_constructor(facts: Facts, decision: Decision) -> bool:
 
 
 def has_weights_after(runs: Iterable[Run], step: int) -> bool:
-    """Whether one of the runs has had the model's weights after this step."""
+    """Whether the model's weights match one of the runs at a step later than `step`."""
     return any(_has_weights(run) and run.match_step > step for run in runs)
 
 
@@ -275,7 +296,10 @@ def _at_construction(facts: Facts) -> Decision:
 
 
 def _for_peek(facts: Facts, decision: Decision) -> Decision:
-    """A read gets only what the weights prove, or what the script has asked for."""
+    """Limits a decision for an early read to what the checksums prove or the script has asked for.
+
+    Otherwise it waits.
+    """
     is_exact_rollback = decision.action is Action.ROLL_BACK and not decision.is_guess
     is_rewind = decision.reason is Reason.ASKED and facts.rewind != "refuse"
     if is_exact_rollback or is_rewind or decision.action is Action.BRING_BACK or _is_proven(facts, decision):
@@ -322,7 +346,10 @@ def _reason_without_run(facts: Facts) -> Reason:
 
 
 def _is_resumed_by(run: Run, facts: Facts) -> bool:
-    """Whether the weights say that training continues this run. With a fresh optimizer, earlier weights start a fine-tuning."""
+    """Whether the weights show that training continues this run.
+
+    Earlier weights with a fresh optimizer do not: they start a fine-tuning run.
+    """
     return run.match is Match.NEWEST and run.match_step > 0 or run.match is Match.EARLIER and facts.optimizer != "fresh"
 
 
@@ -356,23 +383,24 @@ def _by_weights(facts: Facts, count: int) -> Decision:
 
 
 def _guess(facts: Facts, count: int) -> Decision:
-    """Training resumes from weights that the run does not know: they were converted, or are of a step that was not copied."""
+    """Decides for weights that match no checksum of the run, because they were cast or their step was not copied."""
     run, steps = facts.current, count or facts.optimizer_steps
     if steps is not None and steps < run.step:
-        if run.has_gaps and run.resembles:  # as for the earlier weights of a run that has copied every step
+        # Use the nearest version, as for weights that match an earlier step exactly.
+        if run.has_gaps and run.resembles:
             return Decision(Action.ROLL_BACK, Reason.UNKNOWN_WEIGHTS, steps, step=_nearest(run, steps))
-        # A later version would skip updates until training has caught up, on the strength of a guess.
+        # Do not pick a later version on a mere guess, because the EMA would skip updates until training caught up.
         earlier = [step for step in run.versions if step <= steps]
         if not earlier:
             return Decision(Action.START_NEW, Reason.UNKNOWN_WEIGHTS, count)
         return Decision(Action.ROLL_BACK, Reason.UNKNOWN_WEIGHTS, steps, step=max(earlier))
-    # A script that does not update at every step has an optimizer with more steps than updates.
+    # Use the optimizer's step count only if it is plausible. A script may update the EMA less often than it steps.
     is_count = steps is not None and (_is_before_next_copy(run, facts, steps) or steps == facts.updates)
     return Decision(Action.CONTINUE, Reason.UNKNOWN_WEIGHTS, steps if steps is not None and is_count else run.step)
 
 
 def _is_before_next_copy(run: Run, facts: Facts, steps: int) -> bool:
-    """Whether the run's job may have come to this step without another version."""
+    """Whether the previous job could have reached step `steps` without copying the weights again."""
     every = EVERY_MAX if facts.is_every_auto and run.has_gaps else facts.every
     return run.step <= steps < run.step + every
 
@@ -382,10 +410,10 @@ def _nearest(run: Run, step: int) -> int:
 
 
 class _Evidence(int, Enum):
-    """How sure it is that a loaded state is of a run."""
+    """How strong the evidence is that a loaded state belongs to a run, from weakest to strongest."""
 
     NONE = 0
-    BEHIND = 1  # nothing speaks against it, but the run has not reached the state's step
+    BEHIND = 1  # Nothing contradicts it, but the run has not reached the state's step.
     POSSIBLE = 2
     RELATED = 3
     WEIGHTS = 4
@@ -394,18 +422,22 @@ class _Evidence(int, Enum):
 
 
 _UNRELATED = _Evidence.BEHIND, -1
-"""An archived run comes back only for more than this."""
+"""An archived run is restored only if its _kinship() is greater than this."""
 
 
 def _kinship(run: Run, facts: Facts, loaded: Loaded) -> tuple[_Evidence, int]:
-    """Of a state's runs, the one that shares most steps with it has most of its scores and snapshot= files."""
+    """Returns a sort key for how well a run matches a loaded state.
+
+    With equal evidence, the run that shares more steps wins, because it has more of the scores and snapshot files.
+    """
     return _evidence(run, facts, loaded), -1 if run.shared is None else run.shared
 
 
 def _for_state(facts: Facts, loaded: Loaded) -> Decision:
     run = facts.current
     count = loaded.updates if loaded.updates is not None else facts.updates
-    if loaded.step == 0 or (loaded.updates is None and facts.replaces):  # the count would be the stored run's
+    # With resume="never", a state without a count must not inherit the stored run's count.
+    if loaded.step == 0 or (loaded.updates is None and facts.replaces):
         return Decision(Action.START_NEW, Reason.OTHER_STATE if run.step else Reason.NO_RUN, count)
     is_usable = facts.mismatch != "tensors" and not facts.is_shard_lost
     evidence = _evidence(run, facts, loaded) if is_usable else _Evidence.NONE
@@ -427,7 +459,7 @@ def _for_state(facts: Facts, loaded: Loaded) -> Decision:
         decision = replace(decision, updates=_count_of(run, facts))
     if loaded.has_header or facts.replaces:
         return decision
-    # The state may be rounded to the model's dtype, or lack profiles. If the daemon has the same version, it has all of it.
+    # A state without a header may be rounded or lack profiles, so prefer the daemon's copy of the same version.
     step = decision.updates if loaded.step is None else loaded.step
     if run.values == "same" and (loaded.step is None or step == run.step):
         return replace(decision, action=Action.CONTINUE)
@@ -446,20 +478,21 @@ def _evidence(run: Run, facts: Facts, loaded: Loaded) -> _Evidence:
     if run.lineage == "related":
         return _Evidence.RELATED
     if not loaded.has_header and 0 < (loaded.step or 0) < run.step:
-        # Of steps with equal weights the daemon names the last, so these may also be those of the state's step.
+        # If several steps had equal weights, the daemon reports the last. So the weights may also match the state's
+        # step.
         if has_weights_after([run], loaded.updates or 0):
             return _Evidence.RELATED
         if facts.may_load_weights and run.resembles and facts.mismatch == "none":
             return _Evidence.POSSIBLE
-    is_start = loaded.updates is None and (
-        facts.optimizer == "fresh" or run.match is Match.INITIAL
-    )  # as after timm's set()
+    # A state without a count at the start of training is just initial values, as after timm's set().
+    is_start = loaded.updates is None and (facts.optimizer == "fresh" or run.match is Match.INITIAL)
     if loaded.has_ids or run.step == 0 or is_start or not run.resembles:
         return _Evidence.NONE
     step = facts.optimizer_steps if loaded.step is None else loaded.step
     if step is not None and run.step < step:
         return _Evidence.BEHIND
-    # Gaps that the script's every= does not explain come from every="auto", from a policy that skips, or from an outage.
+    # If the daemon must have a checksum for the state's step, the missing match rules this run out. Steps can lack one
+    # because of every=, every="auto", a policy that skips updates, or an outage.
     is_copied = not run.has_gaps if facts.every == 1 else loaded.updates is not None and loaded.updates == loaded.step
     is_checked = is_copied and not facts.are_weights_rounded and run.step - (step or run.step) < CHECKSUM_STEPS
     return (
@@ -470,7 +503,7 @@ def _evidence(run: Run, facts: Facts, loaded: Loaded) -> _Evidence:
 
 
 def _count_of(run: Run, facts: Facts) -> int:
-    """The count for a state that has none."""
+    """Infers the update count for a loaded state that has none."""
     if run.match in (Match.NEWEST, Match.EARLIER):
         return run.match_step
     steps = facts.optimizer_steps

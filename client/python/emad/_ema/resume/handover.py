@@ -1,4 +1,4 @@
-"""What an EMA does when a later one of the same process takes its name."""
+"""Hands a run's name over from one EMA to a later EMA in the same process."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Kept = tuple[Phase, Optional[Incoming]]
 
 
 class Handover:
-    """A names.Holder."""
+    """Implements the names.Holder protocol for an engine."""
 
     def __init__(
         self, session: Session, pusher: Pusher, reader: Reader, resumer: Resumer, turns: Turns,
@@ -52,7 +52,7 @@ class Handover:
             return
         self._on_displacement()
         self._resumer.displace(kept[1])
-        # A training in another thread may read its EMA before it makes another update.
+        # If this EMA trains in another thread, give it a new name now. That thread may read it before its next update.
         others = {thread.ident for thread in threading.enumerate()} - {threading.get_ident()}
         if kept[1] is not None and self._turns.training_thread in others and self._session.topology.is_alone:
             self._attempt(self._resumer.take_new_name)

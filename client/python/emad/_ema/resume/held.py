@@ -1,6 +1,6 @@
-"""An EMA that the job keeps in its own memory until its next update, and reads as it would read the daemon's.
+"""A copy of the EMA that the job keeps in memory until its next update, and that serves reads instead of the daemon.
 
-The processes of a node share the copy, because DDP's replicas all need it, and one rank may save all shards.
+The processes of a node share the copy, because all DDP replicas need it and one rank may save all shards.
 """
 
 from __future__ import annotations
@@ -32,21 +32,21 @@ _DTYPES = {number: name for name, (number, _) in DTYPES.items()}
 
 
 class Held(NamedTuple):
-    """A copy of a state. Only the methods that say so are collectives."""
+    """An in-memory copy of an EMA state. Methods are not collectives unless they say so."""
 
     state: Incoming
     step: int
     views: Mapping[str, Tensors]
-    """Each profile by the names that a view has."""
+    """The tensors of each profile, under the names that the daemon's views use."""
     addresses: Mapping[str, Sequence[str]]
-    """Of the views' shared memory."""
+    """For each profile, the address at which other processes can map its shared memory."""
     dtypes: Mapping[str, Dtypes]
-    """By profile. They are found at the load, because a list's parameters may have been collected before a read."""
+    """The stored dtypes of each profile. They are found at load time, as parameters may be freed before a read."""
     is_complete: bool = True
-    """False: it is rounded or lacks profiles, and the daemon may have more of it."""
+    """False if the state is rounded or lacks profiles, so that the daemon may have a better copy."""
 
     def view(self, session: Session, profile: str | None) -> Tensors:
-        """What the daemon would serve of a profile. One that the state lacks starts from the main one."""
+        """Returns a profile as the daemon would serve it. A profile that the state lacks gets the main one's values."""
         main, known = session.options.profile, self._profiles(session)
         if profile is not None and profile not in known:
             text = f"'{session.name}' has no profile '{profile}'; it has: {', '.join(known)}"
@@ -55,7 +55,7 @@ class Held(NamedTuple):
         return as_served(session, self.dtypes.get(profile, {}), self.views.get(profile, self.views[main]))
 
     def read(self, session: Session, profile: str | None, consume: Consume, known: tuple[int, int]) -> Version:
-        """As Reader.read()."""
+        """Like Reader.read(), but reads this copy."""
         version = Version(-1 - session.record.generation, self.step)
         if version[:2] != known:
             with torch.no_grad():
@@ -63,7 +63,7 @@ class Held(NamedTuple):
         return version
 
     def as_state(self, session: Session, every: int | None, with_values: bool) -> State:
-        """A copy for a checkpoint. It names the run that the loaded state is of."""
+        """Returns a copy for a checkpoint. Its header still identifies the run that the loaded state came from."""
         main, header = session.options.profile, self.state.header
 
         def values_of(profile: str) -> Any:
@@ -76,11 +76,14 @@ class Held(NamedTuple):
         return State(values, session.record.count.updates, self.state.calls, header, others)
 
     def at(self, updates: int, step: int) -> Held:
-        """The same values with another count."""
+        """Returns a copy that has the same values and another update count."""
         return self._replace(state=replace(self.state, updates=updates, calls=None, header=None), step=step)
 
     def completed(self, session: Session, run: Run) -> Held:
-        """A collective: with what a run's version of the step adds. If that is the same EMA, it is all of it."""
+        """Adds the missing profiles from the run's version of this step. All ranks must call it.
+
+        If that version equals the state up to rounding, its full-precision values replace the state's.
+        """
         state, main = self.state, session.options.profile
         wanted = [name for name in session.profiles(rules=()) if state.header is None or name not in state.profiles]
         found = {name: seed.values for name, seed in runs.version_of(session, run, self.step, wanted).items()}
@@ -90,9 +93,9 @@ class Held(NamedTuple):
         return of_state(session, replace(state, profiles={**state.profiles, **found}), self.step) if found else self
 
     def is_within_reach(self, session: Session, is_loaded: bool) -> bool:
-        """A collective: whether all processes at the daemon can read it. Those on other hosts share no memory.
+        """Whether all processes that use this daemon can read the copy. All ranks must call it.
 
-        is_loaded: each DDP replica may have loaded it by itself.
+        Processes on other hosts cannot map it. `is_loaded` means that each DDP replica may have loaded its own.
         """
         plan = session.topology.plan
         if plan is None:
@@ -101,7 +104,7 @@ class Held(NamedTuple):
         return all(session.topology.gather("who has all shards of its node", is_whole))
 
     def address(self) -> dict[str, Any]:
-        """For attach(), as JSON values."""
+        """Returns the JSON values that another process passes to attach() to map this copy."""
         header = self.state.header and self.state.header.to_json()
         return {"views": self.addresses, "step": self.step, "header": header, "calls": self.state.calls}
 
@@ -110,7 +113,7 @@ class Held(NamedTuple):
 
 
 def of_state(session: Session, state: Incoming, step: int) -> Held:
-    """A collective: copies a state."""
+    """Copies a state into memory that the node's processes share. This is a collective: all ranks must call it."""
     profiles, views, addresses = {}, {}, {}
     for profile, values in state.profiles.items():
         view = _view_of(session, values)
@@ -122,13 +125,17 @@ def of_state(session: Session, state: Incoming, step: int) -> Held:
 
 
 def copied_into(spare: Tensors, state: Incoming) -> Incoming:
-    """Copies a state, as far as it fits into tensors that are no longer needed. New memory takes longer to fill."""
+    """Copies a state, reusing the `spare` tensors where they fit.
+
+    That is faster than filling newly allocated memory.
+    """
     values, reused = next(iter(state.profiles.values())), {}
     for name in spare.keys() & values.keys():
         value, target = values[name], spare[name]
-        is_plain = type(target) is torch.Tensor and target.is_contiguous()  # an expanded tensor was not copied
+        # An expanded placeholder has no memory to reuse.
+        is_plain = type(target) is torch.Tensor and target.is_contiguous()
         if is_plain and (target.dtype, target.shape) == (value.dtype, value.shape):
-            reused[id(target)] = value, target  # tied weights have one copy
+            reused[id(target)] = value, target  # Tied weights share one target, which is filled once.
     for value, target in reused.values():
         for piece, source in in_pieces(target, value):
             piece.copy_(source)
@@ -138,7 +145,7 @@ def copied_into(spare: Tensors, state: Incoming) -> Incoming:
 
 
 def of_version(session: Session, run: Run, step: int) -> Held | None:
-    """A collective: copies a stored version. None: the daemon does not serve its main profile."""
+    """Copies a stored version from the daemon, or returns None if it lacks the main profile. All ranks must call it."""
     stored = runs.version_of(session, run, step, session.profiles(rules=()))
     if (main := stored.get(session.options.profile)) is None:
         return None
@@ -148,7 +155,10 @@ def of_version(session: Session, run: Run, step: int) -> Held | None:
 
 
 def attach(session: Session, address: Mapping[str, Any]) -> Held | None:
-    """For a DDP replica: maps rank 0's copy. None: it is out of reach. Raises LookupError if it has been freed."""
+    """Maps rank 0's copy into a DDP replica.
+
+    Returns None if it is unreachable, and raises LookupError if it was freed.
+    """
     try:
         views = {profile: shared_copy.attach(one) for profile, one in address["views"].items()}
     except OSError:
@@ -159,7 +169,7 @@ def attach(session: Session, address: Mapping[str, Any]) -> Held | None:
 
 
 def as_served(session: Session, dtypes: Dtypes, view: Tensors) -> dict[str, Any]:
-    """Values in a profile's dtypes, without those that it drops, and with tied weights under all their names."""
+    """Returns the values as the daemon would serve them: cast, without dropped tensors, and with all tied names."""
     plan = session.topology.plan
     tied = session.source.tied() if plan is None else plan.tied
     boxes = (part for name, parts in parts_of(view).items() if name not in tied for part in parts)
@@ -172,7 +182,7 @@ def as_served(session: Session, dtypes: Dtypes, view: Tensors) -> dict[str, Any]
 
 
 def has_node(session: Session, view: Tensors) -> bool:
-    """Whether values have all that this node's daemon would have."""
+    """Whether `view` covers all shards that this node's daemon would have."""
     plan, parts = session.topology.plan, parts_of(view)
     for box in () if plan is None else (box for name, box in plan.boxes.items() if name not in plan.further):
         shared = filter(None, (part.shared_with(box.offset, box.extent) for part, _ in parts.get(box.tensor, ())))
@@ -182,7 +192,7 @@ def has_node(session: Session, view: Tensors) -> bool:
 
 
 def _view_of(session: Session, values: Tensors) -> dict[str, torch.Tensor]:
-    """This rank's values of a seed by the names that a view has."""
+    """Converts this rank's values from the format of Trainer.seed to the names that the daemon's views use."""
     plan = session.topology.plan
     if plan is None:
         return {canonical_name(name): value for name, value in values.items()}
@@ -196,7 +206,7 @@ def _view_of(session: Session, values: Tensors) -> dict[str, torch.Tensor]:
 
 
 def kept_dtypes(session: Session) -> dict[str, Dtypes]:
-    """How each of the script's profiles keeps each tensor, by the daemon's own rule. None: it drops the tensor."""
+    """Returns the dtype in which the daemon stores each tensor of each profile, or None if the tensor is dropped."""
     weights = session.source.named()
     registration = session.registration(weights)
     buffers, marked = set(registration["buffers"]), set(registration.get("marked", ()))
@@ -213,6 +223,6 @@ def kept_dtypes(session: Session) -> dict[str, Dtypes]:
 
 
 def tensor_of(session: Session, name: str) -> str:
-    """The name in the whole model of a registered tensor, which may be a node's box of it."""
+    """Returns the name of the unsharded tensor for a registered name, which may be that of a node's shard."""
     plan = session.topology.plan
     return canonical_name(name) if plan is None else plan.boxes[name].tensor

@@ -1,7 +1,7 @@
-"""Puts what the ranks know (script.py) and what the daemon has (runs.py) together as the facts of a decision.
+"""Builds the Facts for a decision from what the ranks have observed (script.py) and what the daemon stores (runs.py).
 
-Whether a collective is made depends only on what is the same on all ranks: the options, the phase, the job's combined
-observation and the decision. The two exceptions are here, and keep a new run free of collectives.
+Whether a collective is called depends only on values that are equal on all ranks: the options, the phase, the combined
+observation and the decision. The two exceptions, observe_job() and is_loaded_late(), spare a new run any collectives.
 """
 
 from __future__ import annotations
@@ -37,19 +37,21 @@ _log = logging.getLogger("emad")
 
 
 class Inquiry:
-    """Methods are collectives unless they say otherwise."""
+    """Gathers the facts for decisions. All ranks must call its methods, unless a method says otherwise."""
 
     def __init__(self, session: Session, pusher: Pusher, actions: Actions, **facts: Any) -> None:
         self._session, self._pusher, self._actions, options = session, pusher, actions, session.options
         facts.update(resume=options.resume, rewind=options.rewind, updates=options.updates)
         self.opening = Facts("construction", Run(0), is_sharded=session.topology.plan is not None, **facts)
-        """The options, and the step of the run that the constructor has found."""
+        """The facts at construction: the options, and the step of the stored run."""
         self.first = Decision(Action.WAIT, Reason.UNDECIDED)
-        """The constructor's."""
-        self._all_see_loads = False  # a frozen pipeline stage has no optimizer state to notice a load by
+        """The decision that was made at construction."""
+        # Whether every rank can detect a checkpoint load. A frozen pipeline stage cannot, because it has no optimizer
+        # state.
+        self._all_see_loads = False
 
     def decide_at_construction(self, script: Script) -> bool:
-        """Sets `first`. Returns whether the registration has created a run beside archived ones."""
+        """Sets `first`. Returns whether the registration has created a new run under a name that has archived runs."""
         session, topology, trainer = self._session, self._session.topology, self._session.trainer
         is_created = trainer is not None and not (trainer.resumed and trainer.version)
         may_restore = is_created and not session.is_unnamed and session.options.resume is None
@@ -60,7 +62,7 @@ class Inquiry:
         self._actions.is_created, self._all_see_loads = all(are_created), all(see_loads)
         facts = self._facts("construction", script, exchange(session, Observation(*script.optimizer())))
         step = None if trainer is None or all(are_created) else trainer.last_step
-        # Ranks compare their weights now, because later one of them may read the count alone.
+        # Compare the weights now, while all ranks take part. Later a single rank may read the count.
         is_compared = step is not None and not (self.opening.is_asked or topology.is_alone)
         if is_compared or session.record.mismatch == "profiles":
             facts = runs.survey(session, facts, None, session.source.named())
@@ -70,14 +72,17 @@ class Inquiry:
         return any(have_archives)
 
     def decide(self, facts: Facts) -> Decision:
-        """Returns the decision for these facts, and logs both at the level DEBUG. It is no collective."""
+        """Returns the decision for these facts, and logs both at DEBUG level. This is not a collective."""
         decision = decide(facts)
         text = "'%s': action %s, reason %s, at %d updates; from %s"
         _log.debug(text, self._session.name, decision.action.name, decision.reason.name, decision.updates, facts)
         return decision
 
     def observe_job(self, script: Script) -> Observation:
-        """Under a new name this is no collective if each rank can tell that no checkpoint was loaded."""
+        """Returns what the script has done on any rank.
+
+        Under a new name it skips the collective if each rank can see by itself that no checkpoint was loaded.
+        """
         mine = script.observe()
         is_new_name = self._session.record.phase is Phase.FRESH and script.state is None
         if is_new_name and self.opening.is_sharded and self._all_see_loads and not script.has_seen_load(mine):
@@ -85,7 +90,10 @@ class Inquiry:
         return exchange(self._session, mine)
 
     def is_loaded_late(self, script: Script) -> bool:
-        """For a read under a new name. It is a collective only for ranks that read together, and have seen a load."""
+        """Whether a checkpoint was loaded after construction, for a read under a new name.
+
+        This is a collective only if the ranks always read together and have seen a load.
+        """
         topology, mine = self._session.topology, script.observe()
         if topology.plan is None or not (topology.has_other_nodes or topology.plan.has_ranges):
             return mine.is_loaded_late
@@ -94,7 +102,7 @@ class Inquiry:
     def facts(
         self, occasion: Occasion, script: Script, job: Observation, state: Incoming | None
     ) -> tuple[Facts, Tensors]:
-        """The facts as they are now, and the weights with which training begins."""
+        """Returns the current facts, and the weights with which training begins."""
         session, weights = self._session, script.first_weights()
         loaded = None if state is None else self._loaded(state)
         known = replace(self._facts(occasion, script, job, state), loaded=loaded)
@@ -103,7 +111,8 @@ class Inquiry:
         facts = runs.survey(session, known, state, weights, script.first)
         is_step_unseen = self._is_step_unseen(job)
         if job.is_rewritten and not has_weights_after(facts.runs, 0):
-            # A run that has these weights at a step that this training has not reached proves that they were loaded.
+            # The script wrote the weights after a step. If they match a step that this job has not reached, they were
+            # loaded.
             others = runs.survey(session, known, state, script.rewritten_weights())
             if has_weights_after(others.runs, job.steps):
                 facts, weights = others, script.rewritten_weights()
@@ -117,28 +126,30 @@ class Inquiry:
         return replace(facts, current=replace(facts.current, is_created=self._actions.is_created)), weights
 
     def is_narrow(self, state: Incoming) -> bool:
-        """As Loaded.is_narrow. It is no collective."""
+        """Whether the state has 16-bit values although the EMA has more precision. This is not a collective."""
         session, options = self._session, self._session.options
         if state.header is not None or state.is_own or options.precision == "model":
             return False
         return has_16_bits(boxes_in(state.profiles[options.profile]), boxes_in(session.source.named()))
 
     def expected(self, script: Script) -> Decision:
-        """What a rank goes by that reads the count, saves or scores alone. It is no collective.
+        """Returns the decision that a single rank assumes when it reads the count, saves or scores without the others.
 
-        That is the constructor's decision, or the one for weights that were loaded since and match no step of the run.
+        This is the constructor's decision, unless weights were loaded since. Those are assumed to match no step of the
+        run.
         """
         mine, opening = script.observe(), self.opening
         is_fresh = mine.optimizer == "fresh"
         if opening.is_asked or not opening.current.step or not (mine.is_written or (mine.has_stepped and is_fresh)):
             return self.first
-        is_compared = not opening.is_sharded and mine.optimizer not in ("fresh", "absent")  # a shard cannot tell
+        # A single shard is not enough to judge whether the weights resemble the run.
+        is_compared = not opening.is_sharded and mine.optimizer not in ("fresh", "absent")
         resembles = not is_compared or runs.resemblance_votes(self._session, self._session.source.named()) > 0
         run = Run(opening.current.step, resembles=resembles)
         return self.decide(Facts("peek", run, optimizer="fresh" if is_fresh else "stepped"))
 
     def surely_starts_new(self, script: Script) -> bool:
-        """Whether the ranks will start a new run, as far as one can tell: only together do they recognize weights."""
+        """Whether this rank can be sure by itself that a new run will start. Matching weights needs all ranks."""
         mine = script.observe()
         is_unchanged = not (mine.has_other_values or mine.is_optimizer_loaded)
         is_sure = self.opening.is_asked or not self.opening.current.step or is_unchanged
@@ -166,12 +177,13 @@ class Inquiry:
         )
 
     def _is_step_unseen(self, job: Observation) -> bool:
-        """Whether the script has changed the weights by itself, without an optimizer."""
+        """Whether the script updates the EMA without any visible optimizer step, so it changes the weights by itself."""
         return job.is_updated and not (job.has_stepped or self._session.has_optimizer)
 
     def _loaded(self, state: Incoming) -> Loaded:
         header, replicas = state.header, self._session.topology.replicas
-        is_copy = replicas is not None and replicas.elsewhere is not None  # the state has the ids of rank 0's node
+        # On other nodes of a DDP job, the state's run ids belong to rank 0's daemon and mean nothing here.
+        is_copy = replicas is not None and replicas.elsewhere is not None
         return Loaded(
             state.updates,
             header.step if header is not None else state.updates and self._pusher.step_of(state.updates),

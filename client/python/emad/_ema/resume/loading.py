@@ -1,4 +1,4 @@
-"""Checks a user's state before anything is changed. An error on one rank is raised on all."""
+"""Validates a user's state before anything is changed. An error on one rank is raised on all ranks."""
 
 from __future__ import annotations
 
@@ -29,14 +29,16 @@ _SAME_PARALLELISM = "Unless all ranks give the EMA one name, it can only be resu
 
 
 def incoming_of(session: Session, state: State, is_loaded: bool, is_callback: bool) -> Incoming:
-    """A state by the registered names. Raises if the model or the daemon would not take it.
+    """Converts a state to the registered tensor names. Raises if the model or the daemon would not accept it.
 
-    is_loaded: a copy of the model has loaded the main profile already, so that it has the model's names.
+    `is_loaded` means that the main profile has already been loaded into a copy of the model, so its keys are the
+    model's tensor names.
     """
     main, source = session.options.profile, session.source
     told = session.topology.gather("what the state has", (state.header is not None, state.updates is not None))
     if state.header is not None and not all(has_header for has_header, _ in told):
-        # A rank whose tensors were edited has lost the header, and all ranks must make the same collectives.
+        # A rank whose tensors were edited has lost its header. Drop it on all ranks, so that they call the same
+        # collectives.
         updates = state.updates if all(has_count for _, has_count in told) else None
         state = dataclasses.replace(state, header=None, others={}, updates=updates)
     if source.placement:
@@ -53,13 +55,17 @@ def incoming_of(session: Session, state: State, is_loaded: bool, is_callback: bo
         header = dataclasses.replace(header, counters={**header.counters, main: header.counters[header.profile]})
     for text in filter(None, session.topology.gather("the tensors of the state", _flaw_in(session, profiles))):
         raise (RefusedError if text.endswith(_NOT_FINITE) else StateError)(text)
-    if is_loaded:  # the shadow model may be filled again before they are used
+    # Copy the tensors, because they belong to the averaged module, which may be refreshed before they are used.
+    if is_loaded:
         profiles = {name: cpu_copy(values) for name, values in profiles.items()}
     return Incoming(profiles, state.updates, state.calls, header, is_copy=is_loaded)
 
 
 def is_refused(session: Session, problems: Sequence[str]) -> bool:
-    """A collective before a load that PyTorch checks. Raises on the ranks where that is not going to raise itself."""
+    """Returns whether PyTorch will refuse the load on this rank. Raises if it will only on another rank.
+
+    This is a collective: all ranks must call it.
+    """
     for rank, theirs in enumerate(session.topology.gather("what is wrong with the state", list(problems[:1]))):
         if theirs and not problems:
             raise StateError(f"rank {rank} cannot load its part of the state: {theirs[0]}")
@@ -67,7 +73,7 @@ def is_refused(session: Session, problems: Sequence[str]) -> bool:
 
 
 def _flaw_in(session: Session, profiles: Mapping[str, Tensors]) -> str:
-    """Why the daemon would refuse these values, which it gets only with the next update; "" if it would not."""
+    """Returns why the daemon would refuse these values, or "". The daemon itself sees them only at the next update."""
     weights, infinite, kept = session.source.named(), session.source.infinite, kept_dtypes(session)
     guards = (guards_text(session.guards()) or b"").replace(b" ", b"")
     is_guarded = b"nonfinite=apply" not in guards and b"nonfinite=skip-tensor" not in guards
@@ -86,9 +92,9 @@ def _flaw_in(session: Session, profiles: Mapping[str, Tensors]) -> str:
 
 
 def _seed_of(session: Session, state: State, profile: str, values: Tensors, is_callback: bool) -> dict[str, Any]:
-    """One profile of a state as Trainer.seed takes it."""
+    """Converts one profile of a state to the format of Trainer.seed."""
     source = session.source
-    # Nothing is known of the rules of a profile that a command has added.
+    # The rules of a profile that was added with emactl are unknown, so none of its tensors are required.
     rules, marked = session.profiles(rules=()).get(profile, ";drop=*"), session.options.marked
     dropped = session.dropped(profile)
     needed = [
@@ -120,7 +126,7 @@ def _check_placement(session: Session, state: State) -> None:
 
 
 def _together(session: Session, work: Callable[[], T]) -> T:
-    """A collective: a step of a load. If a Megatron model refuses the state, the error says what works instead."""
+    """Runs one stage of a load on all ranks. If a Megatron model refuses the state, advice is added to the error."""
 
     def advised() -> T:
         try:
@@ -136,7 +142,10 @@ def _together(session: Session, work: Callable[[], T]) -> T:
 
 
 def _warn_lacking(name: str, lacking: Sequence[str], is_callback: bool) -> None:
-    """A framework has accepted its checkpoint by its own rules, so a callback must not end the training."""
+    """Raises StateError for missing tensors.
+
+    A callback only warns, because its framework has accepted the checkpoint.
+    """
     others = f", nor {len(lacking) - 1} other tensors" if len(lacking) > 1 else ""
     text = f"the state has no values for '{lacking[0]}' of the model{others}"
     if not is_callback:

@@ -1,4 +1,4 @@
-"""Tells the user what was decided: a line in the log, or a ResumeWarning if the result is not exact."""
+"""Reports a resume decision to the user: as a log line, or as a ResumeWarning if the resume is not exact."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ _NEW_RUN = {
 
 
 def of_read(facts: Facts, decision: Decision) -> str:
-    """The warning for a read that gets a stored run before the first update; "" if there is none."""
+    """Returns the warning for a read of a stored run before the first update, or "" if none is needed."""
     return READ if decision.is_guess else _RERUN.format(decision.updates) if _is_rerun(facts, decision) else ""
 
 
@@ -54,16 +54,16 @@ def of_lacking(facts: Facts, decision: Decision, profiles: list[str]) -> str:
 
 
 def rollback_command(name: str, run: str | None) -> str:
-    """The command that restores an archived run. It names the run, because --aside takes the latest one."""
+    """Returns the emactl command that restores an archived run. It uses --run, as --aside would pick the latest one."""
     command = f"`emactl rollback {shlex.quote(name)} --run {run or 'ID'}`"
     return command if run else f"{command}, with its id from `emactl history {shlex.quote(name)}`,"
 
 
 def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run: Callable[[], str | None]) -> bool:
-    """Reports a decision that has been carried out, and returns whether it has warned.
+    """Reports a decision that has been applied, and returns whether it issued a warning.
 
-    cause: what the job has done with the EMA, if it was no update.
-    archived_run: returns the id of the run that the decision has archived.
+    `cause` is "edited" or "scored" if that opened the run instead of an update. `archived_run` returns the id of the
+    run that the decision has archived.
     """
     before, reason, updates = facts.current.step, decision.reason, decision.updates
     kept = (
@@ -121,7 +121,8 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
         )
     elif reason in (Reason.OWN_STATE, Reason.PROBABLY_OWN_STATE):
         text = f"Resuming the EMA at step {updates} from the loaded state"
-        if goes_back and facts.is_archiving and not cause:  # as after any crash, so it needs no advice
+        # This is the normal case after a crash, so the message gives no advice.
+        if goes_back and facts.is_archiving and not cause:
             text += f"; the steps from {kept + 1} to {before} are archived"
         elif goes_back:
             text += f". {previous()}"
@@ -135,7 +136,7 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
         and updates
         and decision.action in (Action.RESTORE, Action.START_NEW)
     ):
-        # Not a warning: the originals keep a 16-bit model's EMA in 16 bits, and their states lose nothing here.
+        # This is only logged. Third-party classes keep a 16-bit model's EMA in 16 bits, so their states lose nothing.
         text += f"{'. ' if text else ''}The loaded values have 16 bits, so a float32 EMA that was saved in them is rounded. {EXACT}"
     if _is_rerun(facts, decision):
         is_exact, text = False, _RERUN.format(updates)
@@ -151,7 +152,7 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
 
 
 def _is_rerun(facts: Facts, decision: Decision) -> bool:
-    """Whether a class that was only constructed again continues its predecessor."""
+    """Whether the script has just constructed its EMA again, and the new object continues the previous one's run."""
     is_supplied = facts.loaded is not None or facts.assigned is not None or facts.is_asked
     is_continued = decision.action in (Action.CONTINUE, Action.ROLL_BACK) and decision.updates > 0
     return facts.is_rerun and is_continued and not (is_supplied or decision.is_guess)

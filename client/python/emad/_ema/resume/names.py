@@ -1,9 +1,10 @@
-"""A job does not take the name of another one that is still running.
+"""Keeps a job from taking the run name of another job that is still running.
 
-The other process is given time to end, because a restarted job may meet its own predecessor. Of two EMAs in one process the later one
-takes the name, as when a notebook's cell is run again. If the earlier one is updated all the same, it continues under a new name.
-A constructor that fails leaves the name where it was. Of several jobs that wait, the daemon lets one at a time look
-whether the name is free, and register.
+A job waits a while for the other process to end, because a restarted job may overlap with its predecessor. If several
+jobs wait, a lock at the daemon lets one at a time check the name and register.
+
+Within one process, the later of two EMAs takes the name, as when a notebook cell is run again. If the earlier EMA is
+updated afterwards, it continues under a new name. A constructor that fails leaves the name with its owner.
 """
 
 from __future__ import annotations
@@ -34,59 +35,57 @@ from ..session import Session
 
 PATIENCE_SECONDS = 30.0
 _POLL_SECONDS, _LEAVING_POLL_SECONDS = 0.2, 0.01
-_PAUSES = 3  # a job may be silent for so many times its own longest pause
+_PAUSES = 3  # A job counts as lost only after a silence of this many times its longest pause so far.
 
 _log = logging.getLogger("emad")
 
 
 class Holder(Protocol):
-    """An EMA of this process."""
+    """An EMA in this process that may hold a name."""
 
     lock: Any
-    """While it is held, the EMA is not updated."""
+    """Holding this lock keeps the EMA from being updated."""
 
     def holds(self, name: str) -> bool:
-        """Whether it is open under this name."""
+        """Whether the EMA is open under this name."""
 
     def is_displaced(self) -> bool:
         """Whether a later EMA has taken the name."""
 
     def epoch(self) -> int | None:
-        """Of its registration, if it has one."""
+        """Returns the epoch that identifies the EMA's registration, or None if it has no registration."""
 
     def keep(self) -> Any:
-        """Returns what it needs for the next two methods, because another EMA is about to register under the name."""
+        """Called before another EMA registers under the name. Returns the state to pass to displace() or reclaim()."""
 
     def displace(self, kept: Any) -> None:
-        """The other EMA has the name now."""
+        """Called after the other EMA has taken the name."""
 
     def reclaim(self, kept: Any, failure: BaseException) -> None:
-        """The other EMA has failed, perhaps after it had registered."""
+        """Called if the other EMA's constructor has failed, possibly after it had registered."""
 
 
 @dataclass
 class Use:
-    """What the EMAs of this process have done under a name."""
+    """Records whether any EMA in this process has trained or loaded a state under a name."""
 
     is_trained: bool = False
     is_loaded: bool = False
 
 
-_uses: dict[tuple[int, str], Use] = {}  # by process, because a forked child is another job
+_uses: dict[tuple[int, str], Use] = {}  # The key includes the process id, because a forked child is another job.
 _holders: weakref.WeakValueDictionary[int, Holder] = weakref.WeakValueDictionary()
-_locks: weakref.WeakValueDictionary[str | None, Any] = (
-    weakref.WeakValueDictionary()
-)  # of the names that constructors are taking
-_promised: weakref.WeakValueDictionary[str, object] = (
-    weakref.WeakValueDictionary()
-)  # free names, and the displaced EMAs that got them
-_lock = threading.RLock()  # of these tables
+# One lock for each name that a constructor is currently taking.
+_locks: weakref.WeakValueDictionary[str | None, Any] = weakref.WeakValueDictionary()
+# Maps each replacement name to the EMA that it was reserved for.
+_promised: weakref.WeakValueDictionary[str, object] = weakref.WeakValueDictionary()
+_lock = threading.RLock()  # Guards the tables above.
 
 
 def take(name: str | None, register: Callable[[], Holder], abandon: Callable[[], None]) -> None:
-    """Registers a new EMA, and only then displaces those of this process that have the name.
+    """Registers a new EMA, and only then takes the name away from other EMAs in this process.
 
-    name: None if it makes one up. abandon: frees what a failed constructor has made.
+    `name` is None for a generated name. If the registration fails, `abandon` frees what it has created.
     """
     with _lock:
         lock = threading.RLock() if name is None else _locks.setdefault(name, threading.RLock())
@@ -108,7 +107,8 @@ def take(name: str | None, register: Callable[[], Holder], abandon: Callable[[],
 
 
 def _holders_of(name: str) -> list[Holder]:
-    alive = (reference() for reference in _holders.valuerefs())  # a list, which other threads do not change
+    # valuerefs() returns a new list, so other threads cannot change it during the iteration.
+    alive = (reference() for reference in _holders.valuerefs())
     return [holder for holder in alive if holder is not None and holder.holds(name)]
 
 
@@ -122,7 +122,7 @@ def use_of(name: str) -> Use:
 
 @contextlib.contextmanager
 def taking_again(session: Session, waits: bool, leave: Callable[[], None], join: Callable[[], None]) -> Iterator[bool]:
-    """A collective that yields whether the job has its name. If a rank has given it back, all register again."""
+    """Yields whether the job has its name. If any rank has released it, all register again. All ranks must call it."""
     topology, has_name = session.topology, True
     is_given_back = not all(topology.gather("who has the name", session.has_name))
     is_unregistered = session.record.mismatch in ("layout", "tensors")
@@ -135,7 +135,7 @@ def taking_again(session: Session, waits: bool, leave: Callable[[], None], join:
                 stack.enter_context(taking(session, waits))
                 if is_given_back:
                     join()
-            except Error as error:  # BusyError: the daemon of another node has the run
+            except Error as error:  # BusyError means that the daemon of another node has the run.
                 if not any(topology.gather("why the name is refused", isinstance(error, (ExistsError, BusyError)))):
                     raise
                 has_name = False
@@ -143,7 +143,7 @@ def taking_again(session: Session, waits: bool, leave: Callable[[], None], join:
 
 
 def choose_another(session: Session) -> str:
-    """A collective: finds a free name for an EMA that has lost its own, and tells the user."""
+    """Returns a free name for an EMA that has lost its own, and warns the user. All ranks must call it."""
     before, topology = session.name, session.topology
     free = topology.together(lambda: free_name(session.client, before, session), "find a free name")
     name = topology.gather("a free name", free)[0]
@@ -168,7 +168,10 @@ def await_leaving(client: Client, name: str, rank: int) -> None:
 
 @contextlib.contextmanager
 def taking(session: Session, waits: bool = True) -> Iterator[None]:
-    """A collective: the with block may register. Raises ExistsError if another job keeps using the name."""
+    """Waits until the name is free, and locks it for the with block. This is a collective: all ranks must call it.
+
+    Raises ExistsError if another job keeps using the name.
+    """
     client, name, topology = session.client, session.name, session.topology
     seconds = PATIENCE_SECONDS if waits else 0
     if topology.follows or session.is_unnamed:
@@ -205,7 +208,7 @@ def taken_error(name: str) -> Error:
 
 
 def free_name(client: Client, name: str, taker: object = None) -> str:
-    """A name like this one that no run has. taker: while it lives, no other thread gets the same."""
+    """Returns `name` with an unused number appended. The result stays reserved in this process while `taker` lives."""
     taken = {row["model"] for row in client.list()["models"]}
     with _lock:
         free = next(
@@ -219,15 +222,15 @@ def free_name(client: Client, name: str, taker: object = None) -> str:
 
 
 def _ask(client: Client, name: str, users: list[dict[str, Any]]) -> None:
-    """Has the daemon tell those that use the name who waits for it."""
+    """Asks the daemon to notify the jobs that use the name that this job is waiting for it."""
     for row in users:
-        with contextlib.suppress(Error):  # an older daemon tells nobody
+        with contextlib.suppress(Error):  # Older daemons do not support this request.
             announce_waiting(client, name, row["rank"], PATIENCE_SECONDS)
 
 
 def _users(client: Client, name: str, rank: int, world: int) -> list[dict[str, Any]]:
-    """What the daemon says of ranks that another process holds, and would lose to this one."""
-    # A run that has ended is not asked for by its name, because the daemon would load it from disk.
+    """Returns the daemon's rows for the ranks that another process has registered and this one would replace."""
+    # Check the list first, because show() would make the daemon load a finished run from disk.
     if not client.status()["models"] or not any(
         row["model"] == name and row["ranks_attached"] for row in client.list()["models"]
     ):
@@ -237,13 +240,15 @@ def _users(client: Client, name: str, rank: int, world: int) -> list[dict[str, A
     except NoModelError:
         return []
     epochs = {holder.epoch() for holder in _holders_of(name)}
-    # Other ranks of this job may have registered already, so only the own one counts.
+    # Other ranks of this job may have registered already, so check only this rank's row.
     asked = rows[rank : rank + 1] if len(rows) == world else rows
     return [row for row in asked if row.get("present", row["attached"]) and row["epoch"] not in epochs]
 
 
 def _are_lost(before: list[dict[str, Any]], now: list[dict[str, Any]]) -> bool:
-    """Whether the hosts of these ranks no longer answer: their connections are open, but have been silent for far longer than ever."""
+    """Whether the hosts of these ranks seem to be down: their connections are open, but have been silent unusually
+    long.
+    """
     heard = {row["epoch"]: row.get("heard_us") for row in before}
     return all(
         row.get("remote")

@@ -1,4 +1,4 @@
-"""The life cycle under DistributedDataParallel. The first process at each daemon decides, and leaves notes."""
+"""Resuming under DistributedDataParallel. The first process at each daemon decides, and sends Notes to the others."""
 
 from __future__ import annotations
 
@@ -20,19 +20,22 @@ from .resumer import Resumer
 
 
 def _is_no_load(record: Record, pusher: Pusher, updates: int) -> bool:
-    """Whether a count is one that a training may set in each step: it skips ahead, or comes with an update."""
+    """Whether assigning this count is part of normal training, and not of loading a checkpoint.
+
+    That is so if the count skips ahead, or is assigned during an update.
+    """
     is_other = updates != record.count.updates or record.mismatch == "profiles"
     return record.phase is Phase.OPEN and (updates > record.count.updates or (pusher.is_in_step and is_other))
 
 
 class Leader(Resumer):
-    """A Resumer that tells the replicas what it has decided."""
+    """The Resumer of the DDP process that pushes. It sends its decisions to the other replicas."""
 
     def __init__(self, session: Session, pusher: Pusher, reader: Reader, replicas: Copies, **facts: bool) -> None:
         super().__init__(session, pusher, reader, **facts)
         self._replicas = replicas
         self._loads = 0
-        self._highest = 0  # of the counts in the notes since the run was last open
+        self._highest = 0  # The highest update count that was announced since the run was last open.
 
     def open(self) -> None:
         super().open()
@@ -86,17 +89,17 @@ class Leader(Resumer):
 
 
 class Follower(Resumer):
-    """Stands in for the Resumer in a process that only reads. It changes nothing at the daemon.
+    """The Resumer of a DDP replica that only reads the EMA. It changes nothing at the daemon.
 
-    Rank 0 may load and update alone, so the notes are looked at before each read. Only this process' own calls change
-    its phase.
+    Rank 0 may load and update on its own, so its notes are checked before each read. The phase changes only through
+    this process's own calls.
     """
 
     def __init__(self, session: Session, pusher: Pusher, reader: Reader, replicas: Copies, note: Note) -> None:
         super().__init__(session, pusher, reader)
         self._replicas, self._note = replicas, note
         self._loads = 0
-        self._is_own_copy = False  # of what it holds
+        self._is_own_copy = False  # Whether `held` is this process's own copy, and not a mapping of rank 0's.
 
     def open(self) -> None:
         self._session.commit(phase=Phase.FRESH if self._note.phase == Phase.FRESH.name else Phase.PENDING)
@@ -106,7 +109,7 @@ class Follower(Resumer):
         self._watch_script()
 
     def peek(self, occasion: Occasion = "peek") -> bool:
-        if self._record.phase is Phase.DISPLACED:  # the next note is for _open_run()
+        if self._record.phase is Phase.DISPLACED:  # Leave rank 0's next note unread, because _open_run() waits for it.
             return False
         for note in self._replicas.take_unread(self._session.client)[-1:]:
             self._follow(note)
@@ -131,7 +134,7 @@ class Follower(Resumer):
             super().warn_if_stored_run(step)
 
     def give_back(self) -> None:
-        """Rank 0 has the name."""
+        """Does nothing, because rank 0 holds the name."""
 
     def load(self, state: Incoming) -> None:
         self._loads += 1
@@ -161,7 +164,8 @@ class Follower(Resumer):
             super().assign(updates)
             return
         if updates < self._record.count.updates:
-            if not self._pusher.is_recovering:  # until rank 0 has gone back, reads would take its old steps for newer
+            # Wait until rank 0 has rolled back. Until then, reads would mistake the abandoned steps for newer ones.
+            if not self._pusher.is_recovering:
                 self._follow(self._await(lambda note: note.calls >= self._pusher.calls and not note.has_failed))
             self._session.commit_values(pushed_step=0)
         self._session.commit(count=Count(updates))
@@ -177,7 +181,7 @@ class Follower(Resumer):
         """Waits until rank 0 has read the EMA too."""
         if self._note.phase != Phase.DISPLACED.name:
             self._follow(self._replicas.next_note(self._session.client))
-        if self._note.phase == Phase.OPEN.name:  # rank 0 has continued under a new name
+        if self._note.phase == Phase.OPEN.name:  # Rank 0 has continued under a new name.
             self._session.commit_values(phase=Phase.OPEN, mismatch="none")
 
     def _own_values(self) -> Mapping[str, Tensors]:
@@ -187,14 +191,18 @@ class Follower(Resumer):
         return self.peek()
 
     def _open_run(self, cause: str = "", is_provisional: bool = False) -> None:
-        """Waits until rank 0 has done that. Under a new name it says so only if something was loaded."""
+        """Waits until rank 0 has opened the run.
+
+        Under a new name, rank 0 announces that only if something was loaded.
+        """
         if self._record.phase is Phase.DISPLACED and self._note.phase != Phase.DISPLACED.name:
             self._note = self._replicas.next_note(self._session.client)
         done = [Phase.OPEN.name] if self._script.assigned else [Phase.OPEN.name, Phase.FRESH.name]
         note = self._await(lambda note: note.phase in done)
         if note.phase == Phase.OPEN.name:
             self._follow(note)
-            if (missed := self._pusher.calls - note.calls) > 0:  # rank 0 was the first to reach the daemon again
+            # Rank 0 reached the daemon again before this rank did, so add the updates since its note.
+            if (missed := self._pusher.calls - note.calls) > 0:
                 self._session.commit(count=Count(note.updates + missed))
         copy = self.held if is_provisional else None
         self._forget()
@@ -202,12 +210,13 @@ class Follower(Resumer):
         self._session.commit_values(phase=Phase.OPEN, mismatch="none")
 
     def _await(self, is_wanted: Callable[[Note], bool]) -> Note:
-        """The first such note that rank 0 has left after as many loads as this process has made."""
+        """Waits for a note that satisfies `is_wanted`, from after rank 0 has made as many loads as this process."""
         note, is_update = self._note, self._pusher.is_in_step or self._script.is_updated
         while note.loads < self._loads or not is_wanted(note):
             if is_update and note.has_failed and note.calls >= self._pusher.calls:
                 self._note, self._loads = note, note.loads
-                raise TimeoutError("rank 0, which averages for all, has failed")  # as if this rank had waited itself
+                # Raise TimeoutError, so that this rank handles the failure as if its own request had timed out.
+                raise TimeoutError("rank 0, which averages for all, has failed")
             note = self._replicas.next_note(self._session.client)
         return note
 
@@ -224,7 +233,7 @@ class Follower(Resumer):
             if not is_kept:
                 self.held, self._is_own_copy = None, False
                 self.held = None if note.held is None else held.attach(session, note.held)
-        except LookupError:  # rank 0 has freed it, and its next note says why
+        except LookupError:  # Rank 0 has freed its copy. Its next note says what to read instead.
             if not is_load:
                 self._follow(self._replicas.next_note(session.client))
                 return

@@ -1,7 +1,7 @@
-"""The life cycle of an EMA up to the update that opens its run, and again after each load (record.py has the phases).
+"""Manages an EMA from its construction, or from a load, until the update that opens its run. See record.Phase.
 
-A read changes no run. It gets what the decision would give: a loaded state, a copy of the stored version that the
-weights belong to, the first values of a new run, or else the stored run as it is.
+A read never changes a stored run. It returns what the decision would lead to: a loaded state, a copy of the stored
+version that matches the weights, the initial values of a new run, or else the stored run as it is.
 """
 
 from __future__ import annotations
@@ -41,30 +41,34 @@ from .undo import Undo
 
 
 class Peeked(NamedTuple):
-    """What was decided for reads. It holds until the script changes the weights or the optimizer."""
+    """The cached decision about what reads return.
+
+    It is valid until the script changes the weights or the optimizer.
+    """
 
     marks: object
-    """None: it holds until the first update."""
+    """The value of Script.marks() at the decision. If None, the decision is valid until the first update."""
     starts_new: bool
     version: tuple[Run, int] | None = None
     """The stored run and the step that the weights belong to."""
     may_be_of_run: bool = False
-    """As Decision.may_be_of_run."""
+    """See Decision.may_be_of_run."""
 
 
 class Resumer:
-    """Takes what a script supplies, has decision.py decide, and lets actions.py carry that out when it may."""
+    """Collects what the script loads or assigns, gets a decision from decision.py, and has actions.py apply it."""
 
     def __init__(self, session: Session, pusher: Pusher, reader: Reader, **facts: bool) -> None:
-        """facts: what the adapter says of its original, as in Facts."""
+        """`facts` are the fields of Facts that depend on the adapter, such as `is_callback`."""
         self._session, self._pusher, self._reader = session, pusher, reader
         self._script, self._actions = Script(session), Actions(session, pusher, reader)
         self._use = names.use_of(session.name)
         self._inquiry = Inquiry(session, pusher, self._actions, is_rerun=self._use.is_trained, **facts)
         self._peeked: Peeked | None = None
         self.held: held.Held | None = None
-        """What reads get instead of the daemon's values."""
-        self.read_warning = Deferred()  # because a read may be the first half of a load
+        """A copy of the EMA in this job's memory. If it is set, reads return it instead of the daemon's values."""
+        # The warning is deferred, because a read may turn out to be the first half of a load.
+        self.read_warning = Deferred()
         self.undo = Undo(session)
 
     @property
@@ -74,7 +78,7 @@ class Resumer:
     # ---- the constructor, steps and updates ----
 
     def open(self) -> None:
-        """Registers for the run as it is. A collective."""
+        """Registers for the stored run, or creates one. This is a collective: all ranks must call it."""
         session, options, actions = self._session, self._session.options, self._actions
         actions.join(options.resume if options.resume in ("must", "adapt") else "auto")
         with self.undo.holding():
@@ -90,30 +94,38 @@ class Resumer:
         is_asked_for = options.resume in ("auto", "must", "adapt") and options.rewind == "refuse"
         fits = self._record.mismatch == "none" and not actions.is_shard_lost
         if is_asked_for and fits and self._record.phase is Phase.PENDING and session.topology.has_other_nodes:
-            self._resolve()  # this replaces nothing, and no node then waits for the others in its first update
+            # Resolving now is safe, because it replaces nothing. It saves the nodes from waiting for each other in
+            # their first update.
+            self._resolve()
 
     def before_step(self, optimizers: Sequence[Any]) -> None:
         """Called before an optimizer changes the weights, while the run is not open."""
         if self._record.phase is not Phase.DISPLACED or self._script.state is None:
             if self.read_warning and not self._script.has_stepped:
-                self._session.commit_values()  # the shadow model has the stored values, which a training may not get
+                # Invalidate the averaged module. It holds the stored run's values, and training may start a new run.
+                self._session.commit_values()
             is_fresh = self._record.phase is Phase.FRESH
             self._script.before_step(optimizers, lambda: is_fresh or self.start_if_new() is not None)
 
     def on_update(self) -> None:
-        """An update begins, and the run is not open."""
+        """Called at the start of an update while the run is not open."""
         self._script.is_updated = True
 
     def before_update(self) -> bool:
-        """Returns whether the update can be pushed. A failure is a warning, and the next update tries again."""
+        """Opens the run if necessary, and returns whether the update can be pushed.
+
+        A failure only warns, and the next update tries again.
+        """
         self.on_update()
         try:
-            if self._record.phase is not Phase.FRESH:  # under a new name no rank waits for the others
+            # Under a new name there is nothing to decide, so the ranks need not wait for each other.
+            if self._record.phase is not Phase.FRESH:
                 self._session.topology.together(self._pusher.trouble.check_stall, "reach its daemon")
             if self._record.phase is not Phase.OPEN or self.held is not None:
                 self._open_run()
-            elif self._session.trainer is None or self._record.mismatch != "none":  # a registration was interrupted
-                self._reader.flush()  # after an outage the name may have another run until the trainer reconnects
+            elif self._session.trainer is None or self._record.mismatch != "none":  # A registration was interrupted.
+                # Reconnect first. After an outage, the name may have another run until the trainer has reconnected.
+                self._reader.flush()
                 self._session.adapt()
             return True
         except Exception as error:  # noqa: BLE001  # training continues
@@ -124,15 +136,16 @@ class Resumer:
             return self._record.phase is Phase.OPEN and self._session.trainer is not None
 
     def keep_changes(self, is_update: bool = False) -> None:
-        """The job makes its first update, or edits or scores the EMA. What it has changed under the name stays."""
+        """Makes the job's changes to the stored run permanent. Called at its first update, edit or score."""
         self._use.is_trained |= is_update
         self.undo.cancel(is_update)
 
     def settle(self, cause: str) -> None:
-        """Opens the run before the next update. cause: what the job does with the EMA, for a warning."""
+        """Opens the run without waiting for an update. `cause` is "edited" or "scored", and is used in a warning."""
         self.keep_changes()
         if self._record.phase is not Phase.OPEN:
-            is_training = self._script.is_updated or self._inquiry.opening.is_callback  # it validates after a resume
+            # A callback counts as training, because frameworks validate right after a resume.
+            is_training = self._script.is_updated or self._inquiry.opening.is_callback
             self._open_run("" if is_training else cause)
 
     def before_score(self) -> None:
@@ -144,7 +157,10 @@ class Resumer:
             self.settle("scored")
 
     def show(self) -> None:
-        """Lets other processes read what the job has loaded. Unless it has trained, that ends with the job."""
+        """Lets other processes read the state that the job has loaded.
+
+        If the job never trains, this is undone at its end.
+        """
         session, plan = self._session, self._session.topology.plan
         is_loaded = session.is_open and (self.held is not None or self._script.state is not None)
         if not is_loaded or self._record.phase in (Phase.OPEN, Phase.DISPLACED) or self._reader.is_interrupting():
@@ -158,19 +174,22 @@ class Resumer:
             self._open_run(is_provisional=True)
 
     def announce(self, has_failed: bool = False) -> None:
-        """Under DDP the replicas learn what reads get now. has_failed: a change that this update needs."""
+        """Under DDP, notifies the replicas of what reads return now. Does nothing in this base class.
+
+        `has_failed` reports that a change which the current update needs has failed.
+        """
 
     # ---- reads ----
 
     def read(self, profile: str | None, consume: Consume, known: tuple[int, int] = (0, 0)) -> Version:
-        """As Reader.read()."""
+        """Like Reader.read(), but returns the loaded state or initial values if the run is not open yet."""
         starts_new = self.prepare_read()
         if self.held is None:
             return self._reader.peek(profile, consume, known, starts_new, self.start(starts_new))
         return self.held.read(self._session, profile, consume, known)
 
     def state(self, with_values: bool) -> State:
-        """As Reader.state()."""
+        """Like Reader.state(), but returns the loaded state or initial values if the run is not open yet."""
         self.prepare_read()
         if self.held is None:
             state = self._reader.state(self.read, with_values)
@@ -179,10 +198,10 @@ class Resumer:
         return replace(state, placement=record_of(self._session.source.placement))
 
     def prepare_read(self, occasion: Occasion = "peek") -> bool:
-        """Finds out what reads get. Returns whether that is the first values of a new run."""
+        """Chooses the source of the next read. Returns True if it is the initial weights of a new run."""
         if self._reader.is_interrupting():
             return False
-        if not self._session.is_open:  # nothing is decided any more
+        if not self._session.is_open:  # A closed EMA makes no further decisions.
             if self.held is None and self._script.state is not None:
                 self._hold_closed(self._script.state)
             return self.held is None and self.start_if_new() is not None
@@ -200,7 +219,7 @@ class Resumer:
         return starts_new
 
     def warn_if_raw(self) -> None:
-        """A read gets the first values of a new run. An evaluation must not take them for the stored run's EMA."""
+        """Prepares a warning that a read returns raw weights, which an evaluation could mistake for the stored EMA."""
         is_waiting = self._record.phase is Phase.PENDING and not self._script.has_stepped
         if not (is_waiting and self._session.topology.is_first):
             return
@@ -208,7 +227,7 @@ class Resumer:
             self.read_warning.defer(f"'{self._session.name}': {messages.RAW}", ResumeWarning)
 
     def peek(self, occasion: Occasion = "peek") -> bool:
-        """The same without copying a stored version."""
+        """Like prepare_read(), but does not copy a stored version into this process."""
         topology, script = self._session.topology, self._script
         if script.state is not None and self._record.is_undecided:
             self._take(script.state)
@@ -219,7 +238,10 @@ class Resumer:
         return self._record.phase is Phase.PENDING and self._peek_at_stored_run(occasion)
 
     def peek_count(self) -> None:
-        """Prepares a read of the count. One rank may make that alone, so with several no weights are recognized."""
+        """Brings the update count up to date for a read.
+
+        A single rank may read the count, so the weights are compared with the stored run only in a single-process job.
+        """
         script, opening = self._script, self._inquiry.opening
         if script.state is not None or script.assigned is not None or script.is_updated or opening.is_asked:
             return
@@ -229,18 +251,21 @@ class Resumer:
             self._wait(opening, self._inquiry.expected(script))
 
     def start(self, starts_new: bool = True) -> Tensors | None:
-        """The first values of a new run, where they are not the model's."""
+        """Returns the initial values of a new run, or None if they are the model's current weights."""
         script = self._script
         return script.first_view() if starts_new and script.is_loaded_late() else script.start_view
 
     def start_if_new(self) -> Tensors | None:
-        """The same, if this rank can tell by itself that a new run will replace the stored one."""
+        """Returns the initial values of a new run if this rank knows by itself that one will start, and otherwise None."""
         if self._record.phase is not Phase.PENDING or self._script.state is not None:
             return None
         return (self.start() or {}) if self._surely_starts_new() else None
 
     def warn_if_stored_run(self, step: int) -> None:
-        """A file or a score is of this step. A rank that may be alone in asking for it has not chosen the run first."""
+        """Warns if a saved file or a score at `step` may belong to a stored run that is not this job's.
+
+        This can happen because a single rank may save or score before the ranks have chosen their run.
+        """
         is_chosen = self._inquiry.opening.is_asked and self._inquiry.first.updates
         if not step or is_chosen or self._record.phase is not Phase.PENDING or self._script.state is not None:
             return
@@ -253,7 +278,7 @@ class Resumer:
             warn(f"'{self._session.name}': {messages.READ}", ResumeWarning)
 
     def give_back(self) -> None:
-        """The job reads what it has loaded. Unless it has trained, it may only evaluate, and needs no name for that."""
+        """Releases the run's name when a job reads a loaded state before any update, because it may only be evaluating."""
         session = self._session
         is_waiting = self._record.phase in (Phase.PENDING, Phase.LOADED) and not session.has_updated.is_set()
         if is_waiting and self._has_run() and not (session.is_unnamed or self._reader.is_interrupting()):
@@ -262,11 +287,12 @@ class Resumer:
     # ---- loads and edits ----
 
     def load(self, state: Incoming) -> None:
-        """Takes a loaded state. One without a count waits for the next update or read, which may bring the count."""
+        """Accepts a loaded state. One without a count is kept until the next update or read, as a count may follow."""
         script, phase = self._script, self._record.phase
         self.read_warning.cancel()
         spare = script.start if self._session.topology.is_alone and not (script.has_stepped or state.is_copy) else None
-        script.start = script.start_view = None  # a resume needs their memory
+        # Free the copy of the initial weights, because the resume needs the memory.
+        script.start = script.start_view = None
         if spare is not None:
             state, spare = held.copied_into(spare, state), None
         if phase is Phase.DISPLACED:
@@ -283,9 +309,10 @@ class Resumer:
             self._replace_values(state)
 
     def write(self, profiles: Mapping[str, Tensors], is_partial: bool) -> None:
-        """Takes a copy of values that the script has written into the EMA. is_partial: into some of its tensors.
+        """Accepts a copy of the values that the script has written into the EMA.
 
-        A job that has not trained loads a checkpoint by writing all of them.
+        `is_partial` means that only some tensors were written. Writing all of them before training counts as loading a
+        checkpoint.
         """
         script = self._script
         if not self._session.is_open:
@@ -308,7 +335,7 @@ class Resumer:
         self._session.topology.finish(lambda: self._actions.reseed(profiles))
 
     def assign(self, updates: int) -> None:
-        """Takes a count that the script has assigned."""
+        """Sets the update count to a value that the script has assigned."""
         if self._record.phase is Phase.DISPLACED:
             self.take_new_name()
         script, state, is_loaded = self._script, self._script.state, self._record.phase is Phase.LOADED
@@ -328,7 +355,7 @@ class Resumer:
             self.load(Incoming(self._own_values(), updates, is_own=True, is_copy=True))
 
     def load_closed(self, state: Incoming) -> None:
-        """Takes a state, or a count alone, after the EMA was closed."""
+        """Loads a state, or only a count, into an EMA that has been closed."""
         if not state.profiles:
             state = replace(self._closed_state(), updates=state.updates, calls=None, header=None)
         self._hold_closed(state)
@@ -350,7 +377,10 @@ class Resumer:
     # ---- the name ----
 
     def displace(self, state: Incoming | None) -> None:
-        """Another EMA of this process has taken the name. state: this one, if the run had its values."""
+        """Called when another EMA in this process has taken the name.
+
+        `state` has this EMA's values, if the run had any.
+        """
         self.undo.hand_over()
         if self.held is not None:
             self._session.leave_name()
@@ -359,7 +389,10 @@ class Resumer:
             self._session.commit(phase=Phase.DISPLACED)
 
     def _hold_displaced(self) -> None:
-        """Lets reads get the EMA as it was when it lost its name. One that had no values yet starts a new run."""
+        """Makes reads return the EMA as it was when it lost its name.
+
+        An EMA that had no values yet starts a new run.
+        """
         if (state := self._script.state) is None:
             self.take_new_name()
             return
@@ -374,7 +407,7 @@ class Resumer:
             self._script.state = None
 
     def reclaim(self, state: Incoming | None) -> None:
-        """Takes the registration back from a constructor that has failed. state: the EMA, if the run has changed."""
+        """Registers again after another EMA's constructor has failed. Restores `state` if that has changed the run."""
         if not self._actions.reclaim() and state is not None:
             self._resolve_with(state)
         self._pusher.prepare()
@@ -396,7 +429,8 @@ class Resumer:
         self.announce()
 
     def _leave_name(self) -> None:
-        is_registered = self._session.has_name or self._session.trainer is not None  # Ctrl-C may have come in between
+        # Check both, because Ctrl-C may have interrupted leave_name() between the two.
+        is_registered = self._session.has_name or self._session.trainer is not None
         if is_registered and self._session.is_open:
             self._session.keep_run_open()
             self.undo.finish()
@@ -407,9 +441,11 @@ class Resumer:
     def _named(self, waits: bool) -> contextlib.AbstractContextManager[bool]:
         def join() -> None:
             state = self._script.state
-            self._script.state = state and replace(state, is_own=False)  # the name may have another run by now
+            self._script.state = state and replace(state, is_own=False)  # The name may refer to another run by now.
             self._actions.is_created = False
-            self._session.has_name = True  # first, or after Ctrl-C the job would take its registration for another's
+            # Set this before joining. Otherwise, after Ctrl-C, the job would mistake its own registration for another
+            # job's.
+            self._session.has_name = True
             try:
                 self._actions.join("adapt" if self._session.options.resume == "adapt" else "auto")
             except Exception:
@@ -419,7 +455,7 @@ class Resumer:
         return names.taking_again(self._session, waits, self._leave_name, join)
 
     def _take_name_again(self) -> None:
-        """Called at a load. If a read has given the name back before, that was only the first half of this load."""
+        """Takes the name back at a load. An earlier read that released it was only the first half of this load."""
         if self._peeked is not None and self._peeked.version is not None:
             with contextlib.suppress(Error), self._named(waits=False):
                 self._forget_read()
@@ -445,7 +481,8 @@ class Resumer:
                 elif not self._script.has_stepped:
                     warn(f"'{session.name}': {messages.NOT_COMPARED}", ResumeWarning)
         if occasion == "use" and self._peeked is not None and self._peeked.version is not None:
-            self._peeked = self._peeked._replace(marks=None)  # a swap writes the weights, too
+            # Keep this decision until the first update, because a swap writes the weights and would invalidate it.
+            self._peeked = self._peeked._replace(marks=None)
         return self._peeked is not None and self._peeked.starts_new
 
     def _decide_for_read(self, occasion: Occasion, marks: object) -> None:
@@ -459,17 +496,18 @@ class Resumer:
         if version is not None:
             self._script.earlier = runs.fingerprint_of(self._session, self._script.rewritten_weights())
         self._forget_read()
-        self._wait(facts, decision)  # first, so that Ctrl-C leaves no decision without its count
+        self._wait(facts, decision)  # Commit the count first, so that Ctrl-C cannot leave a decision without its count.
         starts_new = decision.action in (Action.WAIT_NEW, Action.START_NEW)
         self._peeked = Peeked(marks, starts_new, version, decision.may_be_of_run)
         self.announce()
 
     def _preview(self, occasion: Occasion, state: Incoming | None) -> tuple[Facts, Decision]:
-        """A collective: what would be decided in the end, without the changes that lead there."""
+        """Returns the facts and the decision that opening the run would lead to. All ranks must call it."""
         self._actions.rejoin_if_lost()
         facts = self._inquiry.facts(occasion, self._script, self._inquiry.observe_job(self._script), state)[0]
         decision = self._inquiry.decide(facts)
-        if decision.action is Action.ADAPT and self._session.has_name:  # as the constructor does for a whole model
+        # The run must be adapted before it can be compared. The constructor does the same for an unsharded model.
+        if decision.action is Action.ADAPT and self._session.has_name:
             with self.undo.holding():
                 self.undo.begin(is_provisional=True)
                 self._actions.prepare(facts, decision)
@@ -488,7 +526,7 @@ class Resumer:
         return self._inquiry.surely_starts_new(self._script) if self._peeked is None else self._peeked.starts_new
 
     def _has_run(self) -> bool:
-        """Whether the name has a run that a load could harm."""
+        """Whether the name has a stored run that applying a loaded state could damage."""
         record = self._record
         stored = record.count.updates if record.phase is Phase.OPEN else self._inquiry.opening.current.step
         is_unknown = record.mismatch in ("layout", "tensors") or self._actions.is_shard_lost
@@ -510,14 +548,14 @@ class Resumer:
         return self._reader.incoming().profiles
 
     def _take(self, state: Incoming) -> None:
-        """Holds a loaded state, or applies it at once if it can harm no run, or is an import."""
+        """Keeps a loaded state in memory. It is applied at once if no stored run is at risk, or if it is an import."""
         session, header = self._session, state.header
         if state.updates is None and self._record.is_undecided and self._script.assigned is not None:
             state = replace(state, updates=self._script.assigned)
         if header is not None:
             self._pusher.every.load(header.every)
             self._pusher.limit_every()
-        # Only a job's first state can be an import. A loop over checkpoints may come to anybody's.
+        # Only a job's first load can be an import. An evaluation loop over checkpoints may load states of any run.
         is_first = self._record.phase is Phase.PENDING and not (self._use.is_loaded or self.undo.is_due)
         may_import = is_first and session.has_name and header is not None and header.name not in ("", session.name)
         is_final = not self._has_run()
@@ -530,7 +568,7 @@ class Resumer:
         session, before = self._session, self._script
         before.forget_trial()
         earlier = runs.fingerprint_of(session, before.rewritten_weights())
-        if state.updates is None:  # the weights tell the count
+        if state.updates is None:  # Infer the count from the model's weights.
             script, count = before, Count(self._preview("use", state)[1].updates)
         else:
             script, count = Script(session), Count(state.updates) if state.header is None else state.header.count
@@ -542,7 +580,8 @@ class Resumer:
         script.state, script.earlier, script.start, script.start_view = copy.state, earlier, None, None
         self._script, self._peeked, self._use.is_loaded = script, None, True
         session.commit(count=count, phase=Phase.LOADED)
-        if is_lacking or (is_narrow and not session.topology.is_alone):  # later one rank may read alone
+        # Completing the state is a collective, so do it now. A later read may happen on one rank only.
+        if is_lacking or (is_narrow and not session.topology.is_alone):
             self._complete(copy)
         else:
             self._serve(copy)
@@ -561,12 +600,15 @@ class Resumer:
         self.held = copy
         self._session.commit_values()
         if copy is None or not copy.is_within_reach(self._session, self._record.phase is Phase.LOADED):
-            self._open_run(is_provisional=True)  # only the daemon can serve these values
+            # Not all processes can read the copy, so the daemon has to serve these values.
+            self._open_run(is_provisional=True)
         else:
             self.announce()
 
     def _hold_closed(self, state: Incoming) -> None:
-        """A closed EMA changes no run, so its own values stay in the process."""
+        """Keeps a state that was loaded into a closed EMA in this process, because a closed EMA must not change any
+        run.
+        """
         count = self._record.count
         if state.updates not in (None, count.updates):
             count = Count(state.updates) if state.header is None else state.header.count
@@ -590,7 +632,7 @@ class Resumer:
     # ---- opening the run ----
 
     def _open_run(self, cause: str = "", is_provisional: bool = False) -> None:
-        """cause: what the job has done instead of an update, if it is to be warned."""
+        """Decides on the run and opens it. If `cause` is "edited" or "scored", a warning names it as the trigger."""
         phase = self._record.phase
         is_waiting = phase in (Phase.PENDING, Phase.LOADED)
         with self._named(waits=True) if is_waiting else contextlib.nullcontext(phase is Phase.FRESH) as has_name:
@@ -611,9 +653,10 @@ class Resumer:
             raise
 
     def _resolve(self, cause: str = "", is_provisional: bool = False) -> None:
-        """Decides, and carries that out. Some actions only prepare the name for the next decision."""
+        """Makes a decision and applies it, repeating this after actions that only prepare the next decision."""
         session, script, state = self._session, self._script, self._script.state
-        if self._record.phase is Phase.OPEN and state is None:  # Ctrl-C has repeated a call that had come this far
+        # This call is a retry after Ctrl-C, and the first attempt had already opened the run.
+        if self._record.phase is Phase.OPEN and state is None:
             return
         if state is not None and state.updates is None and script.assigned is not None:
             state = replace(state, updates=script.assigned)
@@ -643,7 +686,7 @@ class Resumer:
             warn_if_kept(session.name, session.profiles().values(), decision.updates)
 
     def _conclude(self, facts: Facts, decision: Decision, state: Incoming | None, weights: Tensors) -> list[str]:
-        """Opens the run, and then applies the counts that came while it was not."""
+        """Opens the run, and then applies the count that was assigned and the updates that were missed before."""
         session, script, generation = self._session, self._script, self._record.generation
         assigned = script.assigned if state is None and script.assigned != decision.updates else None
 

@@ -1,4 +1,4 @@
-"""What the daemon has under a name. The functions that ask it are collectives, and change nothing."""
+"""Queries the runs that the daemon stores under a name. The functions are collectives unless they say otherwise."""
 
 from __future__ import annotations
 
@@ -20,13 +20,14 @@ from ..state import Header, Incoming
 from ..trainer import Recognition, shared_step
 from .decision import Facts, Match, Run
 
-# The nodes may know different things of their shards. The last of these counts: a frozen shard matches every step.
+# If the nodes match different steps, the match that is last in this order wins, because a frozen shard matches every
+# step.
 _WEAKEST_LAST = (Match.UNTRACKED, Match.NEWEST, Match.EARLIER, Match.INITIAL, Match.NONE)
 _ASKING = "ask the daemon about the run"
 
 
 class Fingerprint(NamedTuple):
-    """All that is needed to recognize this rank's weights later."""
+    """A summary of this rank's weights, by which they can be recognized later without a copy."""
 
     checksum: int
     is_rounded: bool
@@ -34,7 +35,7 @@ class Fingerprint(NamedTuple):
 
 
 def fingerprint_of(session: Session, weights: Tensors) -> Fingerprint | None:
-    """None without a registration. It is no collective."""
+    """Returns the fingerprint of the weights, or None without a registration. This is not a collective."""
     if session.trainer is None:
         return None
     checksum = session.trainer.checksum_of(session.as_registered(weights))
@@ -44,7 +45,10 @@ def fingerprint_of(session: Session, weights: Tensors) -> Fingerprint | None:
 def survey(
     session: Session, facts: Facts, state: Incoming | None, weights: Tensors, fingerprint: Fingerprint | None = None
 ) -> Facts:
-    """Adds the runs to the facts, compared with a loaded state and with weights. fingerprint: instead of theirs."""
+    """Adds the stored runs to `facts`, each compared with the loaded state and with the weights.
+
+    If `fingerprint` is given, it is used instead of the fingerprint of `weights`.
+    """
     topology, trainer = session.topology, session.trainer
     header = None if state is None else state.header
     values = None if state is None or state.is_own else state.profiles[session.options.profile]
@@ -62,20 +66,23 @@ def survey(
     likeness: resemblance.Likeness = "other"
     current = _run_of({**history, **(history.get("run") or {})}, step, header)
     if values is not None and is_readable:
-        # A run that was restored from a state of a branch that the daemon had lost does not name that branch.
+        # Compare the values if the ids are inconclusive. That happens if the run was restored from a state whose branch
+        # the daemon had lost.
         is_unplaced = current.lineage == "related" and current.shared is None
         is_due = step and (header is None or (is_unplaced and step == header.step))
         likeness = topology.together(lambda: _compare(session, values) if is_due else "other", "read its EMA")
-    has_gaps = newest is not None and newest["version"] <= step  # the first version is of step 0
+    # Versions count from 1 at step 0, so a run without gaps has the version number step + 1.
+    has_gaps = newest is not None and newest["version"] <= step
     current = replace(current, match=found.match, match_step=found.step, versions=steps, values=likeness)
-    # Older daemons list no archived runs, and have one at most.
+    # Older daemons do not list archived runs, and have at most one.
     rows = history.get("archived", [{"id": None, "step": former.last_step}] if former.match is not Match.NONE else [])
     archived = [_run_of(row, row["step"] or 0, header) for row in rows]
     archived = [
         replace(run, match=former.match, match_step=former.step) if row["id"] == former.run else run
         for run, row in zip(archived, rows)
     ]
-    # The states of earlier releases name no branches. One of steps that abandoned ones share has the id of those.
+    # States from earlier releases have no branch history. Their run id may now belong to an abandoned branch, even if
+    # the current run shares their step.
     is_shared = current.lineage == "related" and header is not None and _is_shared(current, rows, header)
     if is_shared or (state is not None and state.is_own):
         current = replace(current, lineage="same")
@@ -97,7 +104,7 @@ def survey(
 
 
 def as_if_restored(session: Session, facts: Facts, index: int) -> Facts:
-    """The facts as they would be if an archived run were the current one."""
+    """Returns the facts as they would be if the archived run at `index` were the current one."""
     run, steps = facts.archived[index], frozenset[int]()
     with contextlib.suppress(Error):
         steps = _steps_in(session.client.history(run.model)) if run.model else steps
@@ -106,7 +113,10 @@ def as_if_restored(session: Session, facts: Facts, index: int) -> Facts:
 
 
 def version_of(session: Session, run: Run, step: int, profiles: Iterable[str]) -> dict[str, Seed]:
-    """A copy of those of the profiles that a run has at a step, in memory, in a checkpoint or in a snapshot= file."""
+    """Copies the requested profiles of a run at `step`, from the daemon's memory, its checkpoints or snapshot files.
+
+    Profiles that are not available on all ranks are left out.
+    """
     found: dict[str, Seed] = {}
     for profile in profiles if step <= run.step else ():
         for read in (_served, _snapshot):
@@ -117,7 +127,7 @@ def version_of(session: Session, run: Run, step: int, profiles: Iterable[str]) -
 
 
 def likeness_of(session: Session, stored: Tensors, values: Tensors) -> resemblance.Likeness:
-    """How loaded values compare with stored ones. It is no collective."""
+    """Returns whether loaded values equal the stored ones, exactly or after rounding. This is not a collective."""
     weights = session.source.named()
     return resemblance.likeness(
         [
@@ -131,7 +141,7 @@ def likeness_of(session: Session, stored: Tensors, values: Tensors) -> resemblan
 
 
 def has_version(session: Session, state: Incoming, step: int) -> bool:
-    """Whether a loaded state is the current run's version of a step. It is no collective."""
+    """Whether a loaded state is the current run's version of `step`. This is not a collective."""
     if state.header is not None:
         shown = session.show() or {}
         shared = shared_step(shown.get("lineage", ""), state.header.lineage, step)
@@ -143,7 +153,10 @@ def has_version(session: Session, state: Incoming, step: int) -> bool:
 
 
 def resemblance_votes(session: Session, values: Tensors) -> int:
-    """How many of a sample of this rank's tensors resemble the run's EMA, less those that do not. No collective."""
+    """Samples this rank's tensors, and returns how many resemble the run's EMA minus how many do not.
+
+    This is not a collective.
+    """
     names = resemblance.choose({name: boxes[0] for name, boxes in parameters_of(session).items()})
     only = list(map(canonical_name, names)) if session.topology.plan is None else None
     with (
@@ -156,13 +169,13 @@ def resemblance_votes(session: Session, values: Tensors) -> int:
             for name in names
             if canonical_name(name) in view
         )
-        ours.clear()  # closing a view copies the tensors that are still referred to
+        ours.clear()  # Closing the view would copy any tensors that are still referenced.
         return votes
     return 0
 
 
 def parameters_of(session: Session) -> dict[str, list[torch.Tensor]]:
-    """The boxes that this rank has of each parameter."""
+    """Returns this rank's shards of each parameter. This is not a collective."""
     others = {place.name for place in session.source.places if place.is_buffer}.union(session.topology.further)
     found = ((name, boxes_in({name: value})) for name, value in session.source.named().items() if name not in others)
     return {name: boxes for name, boxes in found if any(boxes[0].stride()) or not boxes[0].dim()}
@@ -171,7 +184,7 @@ def parameters_of(session: Session) -> dict[str, list[torch.Tensor]]:
 def _recognize(session: Session, checksum: int) -> Recognition:
     trainer, topology = session.registered(), session.topology
     # A rank whose weights have not changed, like a frozen pipeline stage, would get the previous answer at once, and
-    # the others would wait for it in vain. So all ranks first name their weights without waiting.
+    # the others would time out waiting for it. So all ranks first send their checksums without waiting.
     if topology.world > 1:
         with contextlib.suppress(Error):
             trainer.recognize(checksum, 0)
@@ -185,7 +198,7 @@ def _steps_in(history: Mapping[str, Any]) -> frozenset[int]:
 
 
 def _run_of(row: Mapping[str, Any], step: int, header: Header | None) -> Run:
-    """A run at `step`, and how it is related to a state."""
+    """Builds a Run from a row of the daemon's history, with its relation to the loaded state's header."""
     if header is None:
         return Run(step)
     is_related = row.get("origin") in header.origins
@@ -201,7 +214,7 @@ def _is_shared(current: Run, rows: Iterable[Mapping[str, Any]], header: Header) 
 
 
 def _compare(session: Session, values: Tensors, step: int | None = None) -> resemblance.Likeness:
-    """How loaded values compare with the run's newest ones, or those of a step."""
+    """Compares loaded values with the run's values at `step`, by default the newest. This is not a collective."""
     client, profile = session.client, session.options.profile
     with contextlib.suppress(LookupError, ValueError), client.view(session.name, profile, step=step, part=True) as view:
         return likeness_of(session, session.source.seed_of_view(view.state_dict()), values)
@@ -220,7 +233,8 @@ def _snapshot(session: Session, model: str, profile: str, step: int) -> Seed:
     if session.client.is_remote or not shown["snapshot_dir"]:
         raise LookupError(profile)
     tensors, metadata = map_safetensors(Path(shown["snapshot_dir"], profile, f"{step:020d}.safetensors"))
-    if shared_step(shown["lineage"], metadata["emad.branch"], step) != step:  # an attempt that a crash has lost
+    # The file is from another branch, which was abandoned after a crash.
+    if shared_step(shown["lineage"], metadata["emad.branch"], step) != step:
         raise LookupError(profile)
     return _seed_in(session, tensors, metadata)
 
@@ -239,7 +253,7 @@ def _with_shared_past(shards: Sequence[Run]) -> tuple[Run, ...]:
 
 
 def _weakest(runs: Sequence[Run]) -> Run:
-    """What holds for a run on all ranks."""
+    """Combines the ranks' findings about one run, keeping the weakest evidence for each field."""
     matched = max(runs, key=lambda run: (_WEAKEST_LAST.index(run.match), -run.match_step))
     return replace(
         matched,

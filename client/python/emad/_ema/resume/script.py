@@ -1,8 +1,9 @@
-"""What this rank knows of a script before the update that opens its run. Only exchange() is a collective.
+"""Observes what the script does on this rank before the run is opened. Only exchange() is a collective.
 
-The decision needs the weights and the optimizer state with which training begins, after steps have changed both. A
-step does not prove that training has begun: torch.distributed.checkpoint makes one with a learning rate of zero before
-it loads a checkpoint, and scripts make trial steps. So such a step does not count, nor do steps before a load.
+The resume decision needs the weights and the optimizer state from the start of training, but it is made after steps
+have changed both. Not every step starts training: torch.distributed.checkpoint makes one with a learning rate of zero
+before it loads, and scripts make trial steps. So a step with a zero learning rate is ignored, and so are steps before a
+load.
 """
 
 from __future__ import annotations
@@ -25,40 +26,41 @@ from .runs import Fingerprint, fingerprint_of, parameters_of
 
 
 class Observation(NamedTuple):
-    """What the script has done on one rank. After exchange(): what it has done on any rank."""
+    """What the script has done on one rank or, after exchange(), on any rank."""
 
     optimizer: optim.Progress = "absent"
-    """Before the first step, as is optimizer_steps."""
+    """The optimizer's progress before the first step. `optimizer_steps` is from the same time."""
     optimizer_steps: int | None = None
     is_optimizer_loaded: bool = False
     has_stepped: bool = False
     steps: int = 0
-    """Of the optimizer since the constructor, up to a rewrite."""
+    """The number of optimizer steps since construction. Counting stops when the script overwrites the weights."""
     is_written: bool = False
-    """The script has written into parameters between the constructor and the first step."""
+    """Whether the script has written into parameters between construction and the first step."""
     has_other_values: bool = False
-    """That has changed some of them."""
+    """Whether the writes before the first step have changed any values."""
     may_load_weights: bool = False
-    """Some weights are still the constructor's. A distributed checkpoint fills some at once."""
+    """Whether some weights are unchanged since construction. A distributed checkpoint may fill only some at first."""
     is_loaded_late: bool = False
-    """The script has written them with an optimizer that has stepped."""
+    """Whether the script has written the weights while its optimizer already had steps, as after loading a checkpoint.
+    """
     is_rewritten: bool = False
-    """It has written into parameters after a step. It may have loaded them, or only clipped them."""
+    """Whether the script has written into parameters after a step. It may have loaded them, or only clipped them."""
     is_updated: bool = False
     is_assigned: bool = False
     lacks_earlier: bool = True
-    """Script.earlier is None."""
+    """Whether Script.earlier is None."""
 
 
 def exchange(session: Session, mine: Observation) -> Observation:
-    """A collective, and the only one in which the ranks tell each other what they have seen."""
+    """Combines the observations of all ranks. This is a collective: all ranks must call it."""
     ranks = session.topology.gather("what the script has done", mine)
     optimizer, optimizer_steps = optim.furthest((one.optimizer, one.optimizer_steps) for one in ranks)
     return Observation(optimizer, optimizer_steps, *map(max, list(zip(*ranks))[2:]))
 
 
 class Script:
-    """Watches the weights and the optimizers, and keeps what the script has given to the EMA."""
+    """Watches the weights and the optimizers, and keeps the state or count that the script has given to the EMA."""
 
     def __init__(self, session: Session) -> None:
         self._session, self._source = session, session.source
@@ -68,30 +70,40 @@ class Script:
         self.is_edited = self.is_updated = False
         self.missing_profiles_warning = Once()
         self.missed = 0
-        """Updates during which the decision could not be carried out."""
+        """The number of updates that were skipped because the run could not be opened."""
         self.start: Tensors | None = None
-        """A copy from the constructor, with which a new run starts. Under a new name the daemon has it."""
+        """A copy of the weights at construction, from which a new run would start.
+
+        Under a new name the daemon has it.
+        """
         self.start_view: Tensors | None = None
-        """The same tensors as a read gets them, and on a single node the other ranks' shards."""
+        """The tensors of `start` in the format of a read. On a single node it includes the other ranks' shards."""
         self.earlier: Fingerprint | None = None
-        """Of the weights when a state was loaded, or a read chose a run."""
+        """The fingerprint of the weights at the time when a state was loaded or a read chose a run."""
         self.first: Fingerprint | None = None
-        """Of the weights before the first step. Beside a loaded state it takes the place of their copy."""
+        """The fingerprint of the weights before the first step.
+
+        With a loaded state it is kept instead of a full copy.
+        """
         self.has_stepped = self._is_optimizer_loaded = False
-        self._weights: Tensors | None = None  # a copy from before the first step
-        self._view: Tensors = {}  # the same as a read gets them
+        self._weights: Tensors | None = None  # A copy of the weights from before the first step.
+        self._view: Tensors = {}  # The tensors of `_weights` in the format of a read.
         self._steps = 0
-        self._rewritten: Tensors | None = None  # the weights as the script has first written them between two steps
-        self._optimizer: optim.OptimizerFacts | None = None  # from before the first step
-        # A load gives an optimizer a new `state`. It gets new `param_groups` too, but so it does in each step of ZeRO.
+        # A copy of the weights after the script first overwrote them between two steps.
+        self._rewritten: Tensors | None = None
+        self._optimizer: optim.OptimizerFacts | None = None  # The optimizer's progress before the first step.
+        # Loads are detected by the optimizer's new `state` object. `param_groups` would not do, because ZeRO replaces
+        # it in every step.
         self._states: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
-        self._loaded: tuple[Marks, Tensors] = [], {}  # marks and buffers at that time: a forward pass changes buffers
+        # The weights' versions and a copy of the buffers at the optimizer's last load. A forward pass may change the
+        # buffers.
+        self._loaded: tuple[Marks, Tensors] = [], {}
         self._watch = Watch(lambda: boxes_in(parameters_of(session)))
-        self._written = False, 0.0  # _find_writes() before the first step
-        self._after: Marks | None = None  # the marks after the latest step, if its end was seen
+        self._written = False, 0.0  # The result of _find_writes() before the first step.
+        self._after: Marks | None = None  # The weights' versions after the latest step, if its post-step hook ran.
 
     def watch(self, copies: bool) -> None:
-        """Begins to watch. copies: a new run may have to start from these weights later."""
+        """Starts watching. With `copies` it also copies the weights, because a new run may have to start from them."""
         self._watch.reset()
         optim.call_after_steps(self._after_step)
         optim.call_after_loads(self._session.living_optimizers(), self._after_load)
@@ -100,7 +112,10 @@ class Script:
             self.start, self.start_view = map_tensors(copy, self._source.named()), {**shared, **map_tensors(copy, view)}
 
     def before_step(self, optimizers: Sequence[Any], may_start_new: Callable[[], bool]) -> None:
-        """Keeps what the first step is about to change. optimizers: those that step, if the EMA was not given any."""
+        """Saves what the first step is about to change.
+
+        `optimizers` are the stepping ones, if the EMA was given none.
+        """
         session, optimizers = self._session, [*self._session.living_optimizers(), *optimizers]
         self.forget_trial()
         self._states.update((one, optim.state_of(one)) for one in optim.innermost(optimizers))
@@ -131,7 +146,8 @@ class Script:
     def observe(self) -> Observation:
         self.forget_trial()
         progress, steps = self.optimizer()
-        # Looking at the weights may wait for a GPU, and under a new name only a loaded checkpoint matters.
+        # Inspecting the weights may synchronize with a GPU. Under a new name that is only needed if a checkpoint was
+        # loaded.
         matters = self._session.record.phase is not Phase.FRESH or progress == "stepped"
         is_written, share = self._find_writes() if matters else (False, 0.0)
         return Observation(
@@ -151,11 +167,14 @@ class Script:
         )
 
     def has_seen_load(self, mine: Observation) -> bool:
-        """Whether a checkpoint was loaded. Ranges of flat parameters need not be written on all ranks alike."""
+        """Whether this rank has seen a checkpoint load.
+
+        Writes to flat shards are ignored, as not all ranks may see them.
+        """
         return mine.is_optimizer_loaded or (mine.is_loaded_late and not self._source.is_flat)
 
     def marks(self) -> object:
-        """Changes when the script loads or writes something, but not with the steps of a training."""
+        """Returns a value that changes when the script loads or writes something, but not with optimizer steps."""
         is_training = self.has_stepped and not self._is_rewritten()
         return self.optimizer(), self._rewritten is None, is_training or self._watch.marks()
 
@@ -175,19 +194,24 @@ class Script:
         return by_canonical_names(self.first_weights()) if is_whole else self._source.as_view()
 
     def rewritten_weights(self) -> Tensors:
-        """The weights that the script has written after a step, or else the first ones."""
+        """Returns the weights that the script has written after a step, or else those with which training began."""
         return self._rewritten or (self._source.named() if self._is_rewritten() else self.first_weights())
 
     def is_replaced(self) -> bool:
-        """Whether most weights got other values before the first step. Without an optimizer that step is not seen."""
+        """Whether most weights were changed before the first step.
+
+        It is False without an optimizer to show that step.
+        """
         return self.optimizer()[0] != "absent" and self._find_writes()[1] > 0.5
 
     def is_loaded_late(self) -> bool:
-        """As Facts.is_loaded_late."""
+        """Whether the script has written the weights while its optimizer already had steps, as after loading a
+        checkpoint.
+        """
         return self.optimizer()[0] == "stepped" and self._find_writes()[0]
 
     def _find_writes(self) -> tuple[bool, float]:
-        """Whether the script has written parameters before the first step, and the share that has other values."""
+        """Returns whether the script has written parameters before the first step, and the fraction that has changed."""
         may_resume = self._session.record.phase is not Phase.FRESH or self._is_optimizer_loaded
         return self._written if self.has_stepped else self._watch.written(may_wait=may_resume)
 
@@ -196,7 +220,7 @@ class Script:
         return self._after is not None and self._watch.marks() != self._after
 
     def _after_step(self, optimizer: Any) -> None:
-        # This runs inside the optimizer's step, which must not fail. The step then counts as the beginning.
+        # This hook must not make optimizer.step() fail. After an error, the step counts as the start of training.
         with self._session.lock, contextlib.suppress(Exception):
             if optimizer not in self._states or not self.has_stepped:
                 return
@@ -208,7 +232,8 @@ class Script:
                 self._steps, self._after = self._steps + (self._rewritten is None), self._watch.marks()
 
     def _after_load(self) -> None:
-        with self._session.lock, contextlib.suppress(Exception):  # nor must a load fail
+        # This hook must not make the optimizer's load_state_dict() fail.
+        with self._session.lock, contextlib.suppress(Exception):
             self._is_optimizer_loaded, weights = True, self._source.named()
             buffers = self._source.registration()["buffers"]
             self._loaded = self._watch.marks(), cpu_copy({name: weights[name] for name in buffers})

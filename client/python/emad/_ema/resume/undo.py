@@ -1,8 +1,8 @@
-"""Has the daemon undo a change of the run if the job makes no update, edit or score.
+"""Asks the daemon to undo a job's changes to a run if the job ends without an update, edit or score.
 
-Two changes cannot wait for the job's next update: flush() shows a loaded state under the name, and a job whose
-tensors or profiles are stored in another way must change the run to register for it. A daemon before 0.2.0 undoes
-nothing; what it replaces stays archived.
+Most changes wait for the job's first update, but two cannot. flush() must show a loaded state to other processes, and a
+job must adapt a run with another tensor layout or other profiles before it can register. Daemons before 0.2.0 cannot
+undo, so the replaced run stays archived.
 """
 
 from __future__ import annotations
@@ -30,27 +30,27 @@ from ..session import Session
 from .messages import rollback_command
 from .names import await_leaving
 
-# The daemon, or the next one, makes the undo all the same.
+# These errors can be ignored, because the daemon performs the undo anyway, if necessary after its restart.
 _NO_ANSWER = ClosedError, AwayError, ShutdownError, TimeoutError
 
 _log = logging.getLogger("emad")
 
 
 class _Note(NamedTuple):
-    """What this process knows of the daemon's note of a name."""
+    """What this process knows about the undo that the daemon has recorded for a name."""
 
     run: str = ""
-    """The one that the name had."""
+    """The id of the run that the name had before the job changed it."""
     failure: Error | None = None
-    """Why the daemon may have no note."""
+    """The error of the request to record the undo, if it failed."""
 
 
-# By name. They outlive an EMA, because a loop over checkpoints makes one for each.
+# The pending undos by name. They outlive an EMA, because a loop over checkpoints may create one EMA for each.
 _notes: dict[str, _Note] = {}
 
 
 class Undo:
-    """One EMA's part in the undo of its name."""
+    """Requests, cancels and reports the undo for one EMA."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
@@ -59,12 +59,12 @@ class Undo:
 
     @property
     def is_due(self) -> bool:
-        """Whether the run under the name will be undone when the job ends."""
+        """Whether the changes to the run will be undone when the job ends."""
         return self._session.name in _notes and not self._is_cancelled and self._session.has_name
 
     @contextlib.contextmanager
     def holding(self) -> Iterator[None]:
-        """The block may call begin(), and may then be without a registration for a while."""
+        """Keeps the daemon from undoing between a begin() in the with block and its end, even without a registration."""
         try:
             yield
         finally:
@@ -72,7 +72,7 @@ class Undo:
             self._release()
 
     def begin(self, is_provisional: bool) -> None:
-        """Called before the runs of the name are changed."""
+        """Asks the daemon to record the current run for an undo. Call it before changing the runs under the name."""
         session, trainer = self._session, self._session.trainer
         if self._is_cancelled or not (is_provisional or self.is_due):
             return
@@ -81,38 +81,41 @@ class Undo:
             _notes[session.name] = note._replace(run=undo_calls.begin(session.client, session.name) or note.run)
         except ProtocolError:
             self._is_holding = False
-        except Error as error:  # a resume must not depend on it
+        except Error as error:  # A resume must work even if the undo cannot be recorded.
             _notes[session.name] = note._replace(failure=error)
 
     def cancel(self, is_update: bool) -> None:
-        """The job updates, edits or scores the EMA, so the run is its own for good."""
+        """Makes the changes permanent, because the job updates, edits or scores the EMA."""
         session = self._session
         if self.is_due and session.record.phase is not Phase.DISPLACED:
             with contextlib.suppress(Error):
                 if session.trainer is not None and not is_update:
-                    session.trainer.flush_quietly()  # after an outage this gets the loaded run back
+                    # After an outage, this reconnects and makes the loaded run the current one again.
+                    session.trainer.flush_quietly()
             with contextlib.suppress(Error):
-                undo_calls.cancel(session.client, session.name, 0 if is_update else None)  # a push cancels too
+                # An update need not wait for the reply, because its push also cancels the undo.
+                undo_calls.cancel(session.client, session.name, 0 if is_update else None)
             _notes.pop(session.name, None)
         self._finalizer.detach()
         self._is_cancelled = True
 
     def hand_over(self) -> None:
-        """Leaves the rest to another EMA of this process, which has taken the name."""
+        """Leaves the undo to another EMA in this process, which has taken the name."""
         self._finalizer.detach()
 
     def finish(self) -> None:
-        """The job ends, or gives the name back."""
+        """Lets the undo happen now, because the job ends or releases the name."""
         self._finalizer()
 
     def _release(self) -> None:
         if self._is_holding:
-            with contextlib.suppress(Error):  # then the hold ends with the connection, or when the EMA is closed
+            # If this request fails, the daemon's hold ends with the connection, or when the EMA is closed.
+            with contextlib.suppress(Error):
                 undo_calls.release(self._session.client, self._session.name)
             self._is_holding = False
 
     def _schedule(self) -> None:
-        """Has the user told of the outcome by finish(), when the EMA is collected, or when the process ends."""
+        """Arranges to log the undo's outcome at finish(), at garbage collection of the EMA, or at process exit."""
         session, trainer, before_close = self._session, self._session.trainer, self._session.before_close
         if trainer is None or trainer.is_closed or not self.is_due:
             return
@@ -127,7 +130,7 @@ class Undo:
 
 
 def _leave(client: Client, name: str, run: str, rank: int, leave: Callable[[], None], process: int) -> None:
-    if os.getpid() != process:  # a forked child
+    if os.getpid() != process:  # A forked child must not end its parent's registration.
         return
     note = _notes.pop(name, _Note())
     try:

@@ -27,7 +27,7 @@ def check_version(framework: str, installed: str) -> None:
 
 
 def check_alone(callback: object, others: Iterable[object]) -> None:
-    """Raises ValueError if the Trainer has another callback that swaps its EMA into the model and saves it in checkpoints."""
+    """Raises ValueError if the Trainer has another callback that validates and saves an EMA as the model."""
     for other in others:
         if other is not callback:
             raise ValueError(

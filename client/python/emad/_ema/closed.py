@@ -43,7 +43,8 @@ class LastVersion(NamedTuple):
             is_newest = shown["step"] == self.step or ((shown["step"] or 0) < self.step and self.number is None)
             candidates.append(Location(self.name, self.name if is_newest else f"{self.name}@{self.step}"))
         for row in history.get("archived", ()):
-            if row["id"] in self.runs and row["step"] == self.step and row["model"] is not None:
+            has_version = row["id"] in self.runs and row["step"] == self.step and row["model"] is not None
+            if has_version:
                 candidates.append(Location(row["model"], row["model"]))
         for found in candidates:
             with contextlib.suppress(NoModelError, NoVersionError):
@@ -61,7 +62,8 @@ class LastVersion(NamedTuple):
     def _shown(self, client: Client) -> dict[str, Any]:
         shown = client.show(self.name)
         is_due = self.number is None and (shown["step"] or 0) < self.step
-        if not is_due or not (shown["ranks_attached"] or shown["lag"]):
+        may_still_arrive = is_due and (shown["ranks_attached"] or shown["lag"])
+        if not may_still_arrive:
             return shown
         await_step(client, self.name, self.step, None, lambda: False)
         return client.show(self.name)

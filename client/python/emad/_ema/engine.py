@@ -108,7 +108,8 @@ class Engine:
 
         Weights that the script has loaded since the constructor may change which run is resumed, and thus the count.
         """
-        if self.session.record.phase is Phase.PENDING and self.is_between_updates and not self.session.is_closed:
+        may_change = self.session.record.phase is Phase.PENDING and self.is_between_updates
+        if may_change and not self.session.is_closed:
             with self.lock, self.shadow.mirror.at_work():
                 # If the averaged module was written to, the script is in the middle of loading a state.
                 if not self.shadow.mirror.written():
@@ -178,11 +179,12 @@ class Engine:
             self.pusher.push(loss, metadata, weight)
             # Refresh the averaged module now if a lazy refresh is unsupported or unsafe. It is unsafe if a layer merges
             # its weights in eval(), because the refresh could run in the middle of the merge.
-            if self.shadow.mirror.module is not None and (self._modes.may_write or not live.is_supported()):
+            needs_refresh = self.shadow.mirror.module is not None and (self._modes.may_write or not live.is_supported())
+            if needs_refresh:
                 self.pusher.attempt(self.shadow.refresh)
             # The cost is reported after a push, because only then is the daemon sure to have this job's profiles.
             interval = self.options.posthoc
-            if interval is not None and self._posthoc_cost_report.take() and self.topology.is_first:
+            if interval is not None and self._should_report_posthoc_cost():
                 _posthoc.report_cost(self.client, self.name, interval)
 
     def expect_no_update(self) -> None:
@@ -290,6 +292,12 @@ class Engine:
         incoming = None if state is None else loading.incoming_of(self.session, state, is_loaded, self._is_callback)
         self.pusher.fence()
 
+        def load_written_values() -> bool:
+            """Loads the script's writes to the averaged module with the new count. Returns whether it did."""
+            return not self.is_pending and self.shadow.take_written(
+                lambda values: self.resumer.load(Incoming(values, updates))
+            )
+
         def register() -> None:
             if not self.session.is_open:
                 if incoming is None:
@@ -298,10 +306,7 @@ class Engine:
                 return
             if incoming is not None:
                 self.shadow.overruled(lambda: self.resumer.load(incoming))
-            elif updates is not None and (
-                self.is_pending
-                or not self.shadow.take_written(lambda values: self.resumer.load(Incoming(values, updates)))
-            ):
+            elif updates is not None and not load_written_values():
                 self.resumer.assign(updates)
             self.resumer.adapt()
 
@@ -380,7 +385,7 @@ class Engine:
         return self.session.dropped(self.options.profile)
 
     def modes_of(self, target: Any) -> Modes:
-        """Returns a helper that puts the target's layers into their training-time modes while EMA values are written."""
+        """Returns a helper that puts the target's layers into their training-time modes to write EMA values."""
         return self._modes.of(target, self.updates)
 
     def copy_to(self, target: Any) -> None:
@@ -451,7 +456,8 @@ class Engine:
 
     # `has_ended` is bound as a default argument, because module globals are cleared at interpreter shutdown.
     def __del__(self, has_ended: Callable[[], bool] = sys.is_finalizing) -> None:
-        if hasattr(self, "shadow") and not has_ended() and not program_ends():
+        is_collected_while_running = hasattr(self, "shadow") and not has_ended() and not program_ends()
+        if is_collected_while_running:
             self.averaged.leave()
             _call_all(self._first_step_hooks)
 
@@ -516,12 +522,14 @@ class Engine:
 
         The garbage collector may call this in any thread and at any time.
         """
-        if has_ended() or program_ends() or os.getpid() != process:
+        is_exiting = has_ended() or program_ends()
+        if is_exiting or os.getpid() != process:
             return
         session = self.session
         # Only the script's own threads may wait for the background copy. Another thread could deadlock on itself.
         is_script = threading.get_ident() in (self.turns.training_thread, threading.main_thread().ident)
-        if not is_script or self.turns.callers or self.pusher.is_capturing() or is_traced():
+        must_defer = not is_script or self.turns.callers or self.pusher.is_capturing() or is_traced()
+        if must_defer:
             if session.source.is_freed:
                 call_at_next_collection(session.source.on_free)
             return
@@ -534,6 +542,9 @@ class Engine:
                 self.pusher.release_all()
                 self.shadow.forget_model()
                 session.source.forget_weights(set().union(*map(session.dropped, session.profiles(rules=()))))
+
+    def _should_report_posthoc_cost(self) -> bool:
+        return self._posthoc_cost_report.take() and self.topology.is_first
 
     def _prepare_or_omit(self, target: Any) -> bool:
         is_prepared = self._prepare(target)
@@ -560,7 +571,8 @@ class Engine:
         record = self.session.record
         is_registered = self.session.trainer is not None and record.mismatch == "none"
         is_open = record.phase is Phase.OPEN and self.resumer.held is None
-        if is_open and (is_registered or self.session.topology.follows):
+        is_ready = is_open and (is_registered or self.session.topology.follows)
+        if is_ready:
             if self._first_step_hooks:
                 _call_all(self._first_step_hooks)
             return True
@@ -629,7 +641,7 @@ class Engine:
         if self.session.record.phase is not Phase.OPEN and not self.pusher.is_capturing():
             try:
                 self.resumer.before_step(optimizers)
-            except Exception as error:  # noqa: BLE001  # training continues
+            except Exception as error:  # noqa: BLE001  # No failure of the EMA may stop training.
                 self.pusher.fail(error)
         # Only rank 0 checks for a forgotten update(), because under DDP a script may update on rank 0 only. Callbacks
         # call update() themselves.

@@ -85,7 +85,8 @@ class Exporter:
         if resumer.held is not None:  # Applying a loaded state is a collective, and this rank may be the only caller.
             self._score_stored(early._replace(step=resumer.held.step), resumer.held)
             return resumer.held.step
-        if (topology.follows or is_shard) and resumer.start_if_new() is not None:
+        is_one_of_several = topology.follows or is_shard
+        if is_one_of_several and resumer.start_if_new() is not None:
             self._early_scores.append(early._replace(step=session.options.updates, updates=session.options.updates))
             return session.options.updates
         resumer.keep_changes()
@@ -132,11 +133,11 @@ def _save_values(
     tied = source.tied() if topology.plan is None else topology.plan.tied
     parts = {name: boxes for name, boxes in parts_of(values).items() if not (tied_once and name in tied)}
     attributes = {key: value for key, value in {**session.attributes, **source.attributes()}.items() if key != MARK}
-    told = {
+    fields = {
         "model": session.name, "profile": profile, "schedule": session.profiles().get(profile, "").partition(";")[0],
         "step": step, "updates": step, "attributes": json_text(attributes, "attributes").decode(),
     }  # fmt: skip
-    metadata = {"format": "pt", **{f"emad.{key}": str(value) for key, value in told.items()}}
+    metadata = {"format": "pt", **{f"emad.{key}": str(value) for key, value in fields.items()}}
     is_writer = plan is None or plan.is_first
 
     def write() -> Exported:

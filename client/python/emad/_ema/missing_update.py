@@ -53,7 +53,7 @@ class MissingUpdate:
 
     def check(self) -> None:
         """Called when the script uses the EMA's values. Warns if there were optimizer steps but no update."""
-        if self._steps >= _STEPS_MIN and not is_failing() and self._finalizer.detach():
+        if self._is_update_overdue() and self._finalizer.detach():
             self._warn()
 
     def finish(self) -> None:
@@ -61,9 +61,12 @@ class MissingUpdate:
         self.check()
         self.cancel()
 
+    def _is_update_overdue(self) -> bool:
+        return self._steps >= _STEPS_MIN and not is_failing()
+
     def _collected(self) -> None:
         self.cancel()
-        if self._steps >= _STEPS_MIN and not is_failing() and self._has_reader:
+        if self._is_update_overdue() and self._has_reader:
             self._warn()
 
     def _warn(self) -> None:

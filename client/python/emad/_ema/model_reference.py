@@ -97,7 +97,7 @@ def call_at_next_collection(call: Callable[[], None]) -> None:
 def is_traced() -> bool:
     """Whether PyTorch would record or transform this thread's operations on tensors."""
     checks = "_is_tracing", "_len_torch_dispatch_stack", "_are_functorch_transforms_active"
-    return is_compiling() or any(getattr(torch._C, name, bool)() for name in checks)  # noqa: SLF001  # no public call
+    return is_compiling() or any(getattr(torch._C, name, bool)() for name in checks)  # noqa: SLF001  # no public API
 
 
 def stand_in_for(module: torch.nn.Module, averaged: Collection[int], known: Mapping[int, Any]) -> torch.nn.Module:

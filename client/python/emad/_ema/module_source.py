@@ -282,9 +282,11 @@ class ModuleSource(WeightSource):
         return kept  # type: ignore[no-any-return]
 
     def _loaded(self, state: Tensors, needed: Collection[str], is_as_saved: bool) -> dict[str, Any]:
-        if self._trainable_only or (not is_as_saved and is_by_path(state, self.module)):
+        needs_no_load = self._trainable_only or (not is_as_saved and is_by_path(state, self.module))
+        if needs_no_load:
             return tensors_in(state)
-        if all(map(is_plain, state.values())) and not converting_layers(self.module) and is_by_path(state, self.module):
+        is_unconverted = all(map(is_plain, state.values())) and not converting_layers(self.module)
+        if is_unconverted and is_by_path(state, self.module):
             return {name: widened(value) for name, value in tensors_in(state).items()}
         return loaded_by(copy_to_load(self.module, state, self._not_copied()), self.module, state, needed)
 
@@ -444,7 +446,7 @@ def without_counters(view: Tensors) -> dict[str, Any]:
 def as_module_state(
     state: OrderedDict[str, Any], module: torch.nn.Module, left_out: Iterable[Place]
 ) -> OrderedDict[str, Any]:
-    """Adds what the module needs to load the state: the tensors that are not averaged, and the versions of its layers."""
+    """Adds the unaveraged tensors and the layers' version metadata, so that the module can load the state."""
     state.update((place.state_name, for_state(place.raw())) for place in left_out)
     vars(state)["_metadata"] = versions_of(module)
     return state

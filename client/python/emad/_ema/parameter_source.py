@@ -67,8 +67,9 @@ class ParameterSource(WeightSource):
                 alive.on_parameter_freed(index)
 
         self._references = [
-            weakref.ref(one, lambda _, index=index: bury(index)) for index, one in enumerate(parameters)
-        ]  # type: ignore[misc]
+            weakref.ref(one, lambda _, index=index: bury(index))  # type: ignore[misc]
+            for index, one in enumerate(parameters)
+        ]
         self._table = _Table(self._references)
         tables = [AsReal(self._table) if parameter.is_complex() else self._table for parameter in parameters]  # type: ignore[arg-type]
         indexed: Any = enumerate(zip(names, tables))
@@ -160,5 +161,7 @@ class ParameterSource(WeightSource):
         """Yields each target parameter with its EMA value, or with the model's value if it is not averaged."""
         for place, parameter in zip(self.all, target):
             value = view.get(canonical_name(place.name), place.found())
-            if value is not None and value is not parameter and not (is_unreadable(parameter) or is_unreadable(value)):
+            if value is None or value is parameter:
+                continue
+            if not (is_unreadable(parameter) or is_unreadable(value)):
                 yield parameter, as_real(value).detach()

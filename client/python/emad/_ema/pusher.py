@@ -90,7 +90,8 @@ class Pusher:
         if before == 1 or not every.is_auto:
             return False
         every.limit(session.record.specification, self._auto_decay)
-        if every.is_teacher and session.topology.plan is None and not session.topology.follows:
+        pushes_whole_model = session.topology.plan is None and not session.topology.follows
+        if every.is_teacher and pushes_whole_model:
             every.lower(1)
         elif every.is_teacher and session.topology.plan is not None:
             # Shards could only change the interval with a collective call, so warn instead.
@@ -180,7 +181,8 @@ class Pusher:
         Raises BusyError if a request has timed out and the daemon is still unresponsive.
         """
         self.trouble.check_stall()
-        if self._session.trainer is not None and self._session.is_open and not self._turns.is_interrupting:
+        may_wait = self._session.is_open and not self._turns.is_interrupting
+        if self._session.trainer is not None and may_wait:
             self._session.trainer.settle()
 
     def in_step(self, work: Callable[[], T]) -> T:
@@ -210,7 +212,7 @@ class Pusher:
             self.in_step(work)
         except mistakes:
             raise
-        except Exception as error:  # noqa: BLE001  # training continues
+        except Exception as error:  # noqa: BLE001  # No failure of the EMA may stop training.
             self.warn_failure(error)
             return False
         return True
@@ -284,7 +286,8 @@ class Pusher:
     def succeed(self) -> None:
         """Records that the daemon has accepted a request, which ends the current failure."""
         trainer = self._session.trainer
-        if not (trainer is not None and trainer.warn_if_restarted()) and self.trouble.warning.is_reported:
+        has_restarted = trainer is not None and trainer.warn_if_restarted()
+        if not has_restarted and self.trouble.warning.is_reported:
             _log.info(
                 "'%s' is averaged again, from update %d on", self._session.name, self._session.record.count.updates
             )
@@ -359,7 +362,8 @@ class Pusher:
 
     def _hand_over(self, trainer: EngineTrainer, step: int, tensors: list[Any], enclosure: Enclosure | None) -> None:
         check, device = self._write_check, self._device
-        if self.is_asynchronous and check.is_due and (indices := (device or trainer).read_later()):
+        is_check_due = self.is_asynchronous and check.is_due
+        if is_check_due and (indices := (device or trainer).read_later()):
             check.begin(self._session.name, {trainer.sources[index].name: tensors[index] for index in indices})
         if device is None:
             trainer.push_taken(step, tensors, enclosure, self.is_asynchronous and check.has_passed)
@@ -403,7 +407,8 @@ class Pusher:
                     + self._source.advice()
                 )
             dtype = torch_dtype(source.dtype)
-            if tensor.dtype != dtype and tensor.is_floating_point() and dtype.is_floating_point:
+            is_cast = tensor.dtype != dtype and tensor.is_floating_point() and dtype.is_floating_point
+            if is_cast:
                 if torch.finfo(dtype).bits < 32 and self._rounding_warning.take():
                     text = f"every update rounds it to {dtype} again. Convert the model before you create its {self._source.owner}"
                     warn(
@@ -440,12 +445,10 @@ class Pusher:
             self._copy_at_once(outcome.failure)
         elif outcome.failure is not None:
             self.warn_failure(outcome.failure)
-        elif (
-            self.trouble.warning.is_reported
-            or self.are_attributes_unsent
-            or outcome.restart_count != trainer.reported_restarts
-        ):
-            self.succeed()
+        else:
+            is_recovered = self.trouble.warning.is_reported or outcome.restart_count != trainer.reported_restarts
+            if is_recovered or self.are_attributes_unsent:
+                self.succeed()
 
     def _collect(self, trainer: EngineTrainer) -> None:
         """Waits for the end of a background copy."""
@@ -454,7 +457,7 @@ class Pusher:
             self.succeed()
         except ChangedError as error:
             self._copy_at_once(error)
-        except Exception as error:  # noqa: BLE001  # training continues
+        except Exception as error:  # noqa: BLE001  # No failure of the EMA may stop training.
             self.warn_failure(error)
         self.release_dead()
 

@@ -100,7 +100,8 @@ class Reader:
             try:
                 return self._read(profile, step, consume, known)
             except (RevokedError, NoModelError, NoVersionError) as error:
-                if attempt == _ATTEMPTS - 1 or not (session.topology.follows or isinstance(error, RevokedError)):
+                may_retry = session.topology.follows or isinstance(error, RevokedError)
+                if attempt == _ATTEMPTS - 1 or not may_retry:
                     raise
                 if session.topology.follows:
                     self.flush()  # This waits while rank 0 starts a new run.
@@ -142,11 +143,8 @@ class Reader:
                 break
         main = self._session.options.profile
         version, header = versions[main], self._header(versions, shown)
-        calls = (
-            version.calls
-            if version.number > 0 and (version.calls not in (0, version.step) or version.has_cadence)
-            else None
-        )
+        has_own_calls = version.number > 0 and (version.calls not in (0, version.step) or version.has_cadence)
+        calls = version.calls if has_own_calls else None
         return State(
             values.pop(main), header.count.updates, calls, header if self._session.record.is_own else None, values
         )
@@ -209,7 +207,7 @@ class Reader:
         return all(row["name"] != (profile or session.options.profile) for row in self._show().get("profiles", ()))
 
     def _widened(self, weights: dict[str, Any]) -> Tensors:
-        """Converts weights to the EMA's dtype, so that a distributed checkpoint can be loaded into them without loss."""
+        """Converts weights to the EMA's dtype, so that loading a distributed checkpoint into them loses no bits."""
         dtype = torch.float64 if self._session.options.precision == "f64" else torch.float32
         narrow = (
             name
@@ -259,7 +257,8 @@ class Reader:
     def _header(self, versions: Mapping[str, Version], shown: Mapping[str, Any]) -> Header:
         pusher, main = self._pusher, self._session.options.profile
         count, step = self._session.record.count, versions[main].step
-        if self._is_in_handler() and step and pusher.step_of(count.updates) != step:
+        is_count_off = self._is_in_handler() and step and pusher.step_of(count.updates) != step
+        if is_count_off:
             # Make the count match the values. Either the interrupted update was applied but not counted, or the last
             # update has not reached the daemon from all ranks.
             count = count._replace(updates=step if step > count.updates else step + pusher.every.value - 1)
@@ -291,7 +290,8 @@ class Reader:
     def _settle(self, profile: str) -> int | None:
         """Waits until all updates are in the EMA. Returns the step that all nodes have, or None to read the newest."""
         session, plan = self._session, self._session.topology.plan
-        if plan is None or not session.topology.has_other_nodes or not session.is_open:
+        reads_across_nodes = session.topology.has_other_nodes and session.is_open
+        if plan is None or not reads_across_nodes:
             self.flush()
             return None
         plan.await_all("the average", session.record.count.updates, OTHERS_SECONDS)
@@ -333,13 +333,11 @@ class Reader:
         await_step(session.client, session.name, min(steps), timeout, self._is_rolled_back)
 
     def _is_rolled_back(self) -> bool:
-        """Whether rank 0 has rolled back past this DDP replica's latest step, as it does when it loads a state first."""
+        """Whether rank 0 has rolled back past this DDP replica's latest step, as when it loads a state first."""
         topology = self._session.topology
-        if (
-            not topology.follows
-            or topology.replicas is None
-            or not any(note.is_rollback for note in topology.replicas.unread(self._session.client))
-        ):
+        if not topology.follows or topology.replicas is None:
+            return False
+        if not any(note.is_rollback for note in topology.replicas.unread(self._session.client)):
             return False
         self._session.commit(pushed_step=0)  # Later reads must not wait for the abandoned step.
         return True
@@ -367,7 +365,7 @@ class Reader:
         """
         session, patience = self._session, None
         warning_due = time.monotonic() + session.client.timeout
-        while timeout is None and self._has_peers() and not self._pusher.is_recovering:
+        while timeout is None and self._may_wait_for_peers():
             # Use a short timeout. The request in _late_ranks() then detects whether the daemon hangs.
             with contextlib.suppress(TimeoutError):
                 return self._flush(session.client.timeout / 10)
@@ -378,6 +376,9 @@ class Reader:
                 warning_due, ranks = math.inf, ", ".join(f"rank {rank}" for rank in late)
                 warn(f"'{session.name}' waits for {ranks}, up to {OTHERS_SECONDS:g} s", DaemonWarning)
         return self._flush(timeout)
+
+    def _may_wait_for_peers(self) -> bool:
+        return self._has_peers() and not self._pusher.is_recovering
 
     def _late_ranks(self) -> list[int]:
         """The other ranks that have not pushed the latest step yet."""

@@ -56,7 +56,7 @@ def with_rules(specification: str, rules: Iterable[str]) -> str:
 
 
 def _covers(pattern: str, other: str) -> bool:
-    """Whether a pattern certainly matches all names that another one matches. The daemon's pattern_covers does the same."""
+    """Whether `pattern` certainly matches all names that `other` matches, like the daemon's pattern_covers()."""
     return fnmatchcase(other, pattern) and not (re.search(r"[?\[]", pattern) and re.search(r"[*?]", other))
 
 

@@ -191,7 +191,8 @@ class Session:
     def dropped(self, profile: str) -> set[str]:
         """Returns the tensors that `profile` does not store, by the names that per-tensor rules are matched against."""
         own = self.profiles(rules=()).get(profile)
-        if own is None or not ("drop" in own or drops_buffers(own)):
+        may_drop = own is not None and ("drop" in own or drops_buffers(own))
+        if not may_drop:
             return set()
         return self.source.dropped_by(self.profiles()[profile], {*self.options.marked, *self.record.schedule.marked})
 
@@ -258,8 +259,8 @@ class Session:
             specification, mine, refusal = self.topology.together(
                 lambda: self._join(resume, updates, first_step), "register its part of the model"
             )
-        told = self.topology.gather("how the run differs", (mine, str(refusal)))
-        mismatch, text = max(told, key=lambda one: _WORST_LAST.index(one[0]))
+        per_rank = self.topology.gather("how the run differs", (mine, str(refusal)))
+        mismatch, text = max(per_rank, key=lambda one: _WORST_LAST.index(one[0]))
         if mismatch in ("layout", "tensors"):
             self._close_trainer()
             self.commit(specification=specification, mismatch=mismatch, refusal=refusal or ManifestError(text))
@@ -376,7 +377,7 @@ class Session:
         return {**weights, **{name: _to_cpu_as(weights[name], dtypes[name]) for name in cast}}
 
     def registration(self, weights: Tensors) -> dict[str, Any]:
-        """Returns the arguments of Client.trainer that describe the tensors, including those that the schedule marks."""
+        """Returns the arguments of Client.trainer that describe the tensors, including the schedule's marks."""
         found, marked = self.source.registration(), self.record.schedule.marked
         if marked:
             shapes = self.source.shapes()
@@ -416,7 +417,8 @@ class Session:
             shown = self.client.show(self.name, _CLOSING_SECONDS)
             is_whole = shown["world"] == 1 and not self.topology.has_other_nodes
             is_last = is_whole or shown["step"] == self.record.pushed_step
-            if is_last and not shown["lag"] and shown["step"] is not None:
+            is_final = is_last and not shown["lag"] and shown["step"] is not None
+            if is_final:
                 self._last = shown["step"], shown["version"]
 
     def _seed(self, profile: str, seed: Seed, step: int, is_double: bool) -> None:
@@ -462,7 +464,7 @@ class Session:
         return None if shown is None else dict(row["specification"].split("=", 1) for row in shown["profiles"])
 
     def _align_nodes(self) -> None:
-        """Rolls back the nodes that are ahead of the others, as happens if a job ends while a step is being published."""
+        """Rolls back the nodes that are ahead of the others, as happens if a job ends in the middle of a step."""
         while self.topology.has_other_nodes:
             trainer = self.registered()
             mine = trainer.last_step if trainer.resumed and trainer.version else None
@@ -503,9 +505,7 @@ class Session:
                 start,
                 None if is_on_device else first_step,
                 profiles=profiles or self.profiles(),
-                attributes=attributes
-                or {**(self.attributes or self._former_attributes), **self.source.attributes()}
-                or None,
+                attributes=attributes or self._all_attributes(),
                 start_step=step,
                 resume=resume,
                 rewind=rewind,
@@ -527,6 +527,9 @@ class Session:
         finally:
             if before is not None and before is not self.trainer:
                 before.close_for_successor()
+
+    def _all_attributes(self) -> dict[str, Any] | None:
+        return {**(self.attributes or self._former_attributes), **self.source.attributes()} or None
 
     def _stop_keeping_open(self) -> None:
         if self._end_keeping_open is not None:

@@ -79,7 +79,7 @@ def open_session(source: WeightSource, options: Options, setup: Setup) -> Sessio
             _refuse_single_stage(source, options)
         placement = _placement(source, options, setup, daemon) if isinstance(source, ModuleSource) else None
         split = None if placement is not None else _split(source, setup)
-        if isinstance(source, ModuleSource) and (placement is not None or _is_sharded(source, options, split)):
+        if isinstance(source, ModuleSource) and _is_sharded(source, options, split, placement):
             with contextlib.suppress(Error):  # Plan() below raises the same error on all ranks.
                 source.choose(lambda: daemon()[1])
             places = source.all_places(source.module)
@@ -111,7 +111,9 @@ def _refuse_single_stage(source: ModuleSource, options: Options) -> None:
     The stages would compete for the name as separate jobs.
     """
     is_taken_as_whole = not source.is_pipeline and options.group is None and is_distributed()
-    if is_taken_as_whole and is_deepspeed_stage(source.module) and options.name and has_one_name(options.name):
+    is_single_stage = is_taken_as_whole and is_deepspeed_stage(source.module)
+    is_name_shared = is_single_stage and options.name and has_one_name(options.name)
+    if is_name_shared:
         raise ValueError(
             f"'{options.name}': this rank has only one stage of a DeepSpeed pipeline. Pass [engine.module] as the "
             "model, also to update(), so that the stages of all ranks make one EMA"
@@ -123,7 +125,8 @@ def _placement(source: ModuleSource, options: Options, setup: Setup, daemon: Dae
 
     Returns the placement if the ranks can share one EMA of the whole model, which requires that all use the same name.
     """
-    if setup.is_callback or not is_distributed() or not is_placeable(source.module) or is_spread(source.module):
+    is_megatron = not setup.is_callback and is_distributed() and is_placeable(source.module)
+    if not is_megatron or is_spread(source.module):
         return None
     failure, is_older = "", False
     try:
@@ -144,12 +147,12 @@ def _placement(source: ModuleSource, options: Options, setup: Setup, daemon: Dae
         # Detect a run of an earlier release, which registered replicas of an unsplit model under their module names.
         known, keys = set(daemon()[1]), {part.key for parts in placement.values() for part in parts}
         is_older = bool(known) and known <= placement.keys() and not keys <= known
-    told: list[Any] = [None] * world
-    torch.distributed.all_gather_object(told, (failure, is_older), group=options.group)
-    for text in filter(None, (failure for failure, _ in told)):
+    per_rank: list[Any] = [None] * world
+    torch.distributed.all_gather_object(per_rank, (failure, is_older), group=options.group)
+    for text in filter(None, (failure for failure, _ in per_rank)):
         warn(f"'{options.name}' cannot be the EMA of the whole model: {text}", ModelWarning)
         return None
-    return None if any(is_older for _, is_older in told) else placement
+    return None if any(is_older for _, is_older in per_rank) else placement
 
 
 def _split(source: WeightSource, setup: Setup) -> Split | None:
@@ -159,11 +162,13 @@ def _split(source: WeightSource, setup: Setup) -> Split | None:
     return split
 
 
-def _is_sharded(source: ModuleSource, options: Options, split: Split | None) -> bool:
+def _is_sharded(source: ModuleSource, options: Options, split: Split | None, placement: Placement | None) -> bool:
     """Whether the ranks hold different shards or pipeline stages of one model.
 
-    Megatron's stages do not count here, because they can only be joined through a placement.
+    Megatron's stages count only if they have a placement.
     """
+    if placement is not None:
+        return True
     is_pipeline = source.is_pipeline and is_distributed() and split is None and not is_placeable(source.module)
     return options.group is not None or is_pipeline or is_spread(source.module)
 

@@ -93,7 +93,8 @@ class ShadowModel:
         """Returns the copy without refreshing its values. Creates it if necessary."""
         mirror, source = self.mirror, self._source
         with mirror.at_work():
-            if mirror.module is None or mirror.is_other() or source.has_other_ties(mirror):
+            needs_new_copy = mirror.module is None or mirror.is_other() or source.has_other_ties(mirror)
+            if needs_new_copy:
                 if not is_supported():
                     text = "emad cannot tell when the averaged module is read, so from now on every update waits for the daemon and fills it"
                     _log.warning("with PyTorch %s %s", torch.__version__, text)
@@ -138,7 +139,8 @@ class ShadowModel:
         mirror, is_pending = self.mirror, self._session.record.is_undecided
         with mirror.at_work():
             if mirror.module is not None:
-                if (self.is_current and mirror.is_other()) or (is_pending and mirror.written()):
+                keeps_user_changes = (self.is_current and mirror.is_other()) or (is_pending and mirror.written())
+                if keeps_user_changes:
                     mirror.is_read = True
                     self.on_use()
                     return mirror.module
@@ -182,7 +184,8 @@ class ShadowModel:
         evaluating it, so the run's name is released.
         """
         session = self._session
-        if session.record.phase is Phase.PENDING and session.has_name and self.mirror.module is not None:
+        may_release_name = session.record.phase is Phase.PENDING and session.has_name
+        if may_release_name and self.mirror.module is not None:
             with self.mirror.at_work():
                 if not self._is_partly_written():
                     self._resumer.give_back()
@@ -202,7 +205,8 @@ class ShadowModel:
         """
         with self.mirror.at_work():
             written = self._beyond_switches(self.mirror.written())
-            if all(place.is_buffer for place in written) and not (buffers and written):
+            is_ignored = all(place.is_buffer for place in written) and not (buffers and written)
+            if is_ignored:
                 return False
             with self._as_trained(self.mirror.module):
                 values = {self._session.options.profile: self._values(written)}
@@ -267,7 +271,8 @@ class ShadowModel:
     def _beyond_switches(self, written: list[Place]) -> list[Place]:
         """Filters out the writes that the copy's layers made in train() or eval(). Those must not become the EMA."""
         module = self.mirror.module
-        if not (written and self._modes.may_write) or module is None:
+        may_be_by_layers = written and self._modes.may_write
+        if not may_be_by_layers or module is None:
             return written
         layers = writing_layers(module)
         merging = {id(one) for layer in layers for one in (*parameters_in(layer), *buffers_in(layer))}
@@ -324,7 +329,8 @@ class ShadowModel:
             canonical_name(place.name): kept[place.state_name] for place in mirror.places() if place.state_name in kept
         }
         for name, value in own.items():
-            if name in changed or name not in values or not _is_rounded(values[name], value):
+            is_user_value = name in changed or name not in values or not _is_rounded(values[name], value)
+            if is_user_value:
                 values[name] = value
         return cpu_copy(source.seed_of(values))
 

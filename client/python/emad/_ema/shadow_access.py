@@ -64,7 +64,7 @@ class ShadowAccess:
         return self.current() if is_exporting() or self._session.is_closed else self._asked(self.shadow.refresh)
 
     def current(self) -> torch.nn.Module:
-        """Like refreshed(), but skips the request to the daemon if this process has made no update since the last one."""
+        """Like refreshed(), but skips the request to the daemon if there has been no update since the last refresh."""
         return self._exported() if is_exporting() else self._asked(self._current)
 
     @entry
@@ -100,7 +100,8 @@ class ShadowAccess:
     def on_read(self, is_forward: bool) -> None:
         """Refreshes the shadow model before a read. Reads outside the training thread do not trigger a refresh."""
         is_other_thread = threading.get_ident() != self.turns.training_thread
-        if self.turns.is_busy or (is_other_thread and self.shadow.mirror.module is not None):
+        skips_refresh = self.turns.is_busy or (is_other_thread and self.shadow.mirror.module is not None)
+        if skips_refresh:
             return
         self._missing_update.on_copy()
         if is_forward:
@@ -142,7 +143,8 @@ class ShadowAccess:
         """
         record, module = self._session.record, self.shadow.mirror.module
         is_teacher = self._last_read in ((record.generation, record.count.updates - back) for back in (0, 1))
-        if module is not None and (is_kept or (is_teacher and record.phase is Phase.OPEN and self._session.is_open)):
+        may_be_stale = is_kept or (is_teacher and record.phase is Phase.OPEN and self._session.is_open)
+        if module is not None and may_be_stale:
             try:
                 module = self._pusher.in_step(read)
             except Error as error:
@@ -156,7 +158,8 @@ class ShadowAccess:
     def _current(self) -> torch.nn.Module:
         mirror, is_pending = self.shadow.mirror, self._session.record.is_undecided
         with mirror.at_work():
-            if mirror.module is None or not self.is_current or is_pending or mirror.is_converted():
+            is_usable = mirror.module is not None and self.is_current and not is_pending and not mirror.is_converted()
+            if mirror.module is None or not is_usable:
                 return self.shadow.refresh()
         mirror.is_read = True
         return mirror.module
@@ -171,11 +174,13 @@ class ShadowAccess:
             return
         mirror.is_read = True
         is_current = self.shadow.is_current and not (follows and self.shadow.lags_model)
-        if is_current or updates == self._failed_read or self._pusher.is_recorded():
+        has_failed_before = updates == self._failed_read
+        skips_refresh = is_current or has_failed_before or self._pusher.is_recorded()
+        if skips_refresh:
             return
         try:
             self._asked(self.shadow.refresh, is_kept=True)
-        except Exception as error:  # noqa: BLE001  # training continues
+        except Exception as error:  # noqa: BLE001  # No failure of the EMA may stop training.
             self._warn_stale(error)
 
     def _warn_stale(self, error: Exception) -> None:
@@ -186,8 +191,9 @@ class ShadowAccess:
 
 
 def _wake(reference: weakref.ref[ShadowAccess], is_forward: bool = False) -> None:
+    is_tracing = is_dynamo_compiling() or (is_compiling() and not is_exporting())
     # Do nothing while torch.compile traces, or it would recompile after each update. The forward pre-hook still
     # refreshes the module when the compiled graph runs.
-    access = None if is_dynamo_compiling() or (is_compiling() and not is_exporting()) else reference()
+    access = None if is_tracing else reference()
     if access is not None:
         access.on_read(is_forward)

@@ -116,7 +116,8 @@ class ShardedSource(WeightSource):
         values: dict[str, Any] = OrderedDict(item for item in given.items() if item[0] not in left_out)
         vars(values)["_metadata"] = getattr(state, "_metadata", None) or versions_of(self.module)
         is_converted = not plan.has_ranges and plan.placement is None and converting_layers(self.module)
-        if is_converted and (is_as_saved or not is_by_path(values, self.module)):
+        needs_load = is_converted and (is_as_saved or not is_by_path(values, self.module))
+        if needs_load:
             with twin_to_load(self.module, values) as twin:
                 values = loaded_by(twin, self.module, values, needed, is_part=not plan.is_whole_module)
             values = {name: to_cpu(value) for name, value in values.items() if name in held}
@@ -186,7 +187,8 @@ class ShardedSource(WeightSource):
     def attributes(self) -> dict[str, Any]:
         found = {**self._plan.attributes, SAVED_AS: saved_as(self.module, self._plan.whole_shapes())}
         found[LACKS] = self._lacking()
-        return {key: value for key, value in found.items() if value and (key != MARK or self._plan.is_marked)}
+        left_out = () if self._plan.is_marked else (MARK,)
+        return {key: value for key, value in found.items() if value and key not in left_out}
 
     def selection(self) -> Selection:
         return self._whole.selection_among(self._plan.whole_shapes(), self._plan.placement)

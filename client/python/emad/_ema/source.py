@@ -242,7 +242,7 @@ class WeightSource(abc.ABC):
         self._carrier.carry(self.module, places, target)
 
     def carry_into(self, mirror: Mirror, takes_passing: bool) -> None:
-        """Copies the layers' extra state into the shadow model, and with `takes_passing` also non-persistent buffers."""
+        """Copies the layers' extra state into the shadow model, and non-persistent buffers if `takes_passing`."""
 
     def has_other_ties(self, mirror: Mirror) -> bool:
         """Whether the shadow model ties weights that the model no longer does."""

@@ -80,9 +80,11 @@ def choose(
         known: Returns the stored run's tensor names. That loads the run, so it is called only if necessary.
     """
     packed = {name_of(one): one.raw().is_floating_point() for one in found.left_out if _is_packed(one.raw())}
-    names = set(map(without_fabric, known())) if infinite or packed or teacher else set()
+    depends_on_run = infinite or packed or teacher
+    names = set(map(without_fabric, known())) if depends_on_run else set()
     is_kept = bool(names) and options.resume != "adapt" and not names.isdisjoint(map(name_of, found.places))
-    left_out = {name for name, is_refused in infinite.items() if name not in names and (is_refused or is_kept)}
+    unwanted = {name for name, is_refused in infinite.items() if is_refused or is_kept}
+    left_out = unwanted - names
     if is_kept and names.isdisjoint(teacher):
         left_out.update(teacher)
     dropped = {name: _drops(options, name, packed[name]) for name in packed.keys() - names}
@@ -184,7 +186,9 @@ def pairs_of(own: Iterable[Place], target: Places) -> list[tuple[Place, Place]]:
     pairs = []
     for here in own:
         there, value = theirs.get(name_of(here)) or passing.get(name_of(here)), here.found()
-        if there is None or value is None or there.raw() is value:
+        if there is None or value is None:
+            continue
+        if there.raw() is value:
             continue
         # A non-persistent buffer may be a cache whose size the layer remembers, so its shape must not change.
         if name_of(here) in theirs or there.raw().shape == value.shape:
@@ -219,7 +223,7 @@ class Carrier:
                     continue
                 elif tensor.layout is not torch.strided or tensor.is_quantized:
                     tensor.copy_(value)
-                elif there.is_buffer and (tensor.shape != value.shape or tensor.is_inference() or is_fixed(tensor)):
+                elif there.is_buffer and not _can_copy_into(tensor, value):
                     # Replace the buffer instead of copying into it. Quantization observers resize theirs at the first
                     # batch.
                     with torch.inference_mode(False):
@@ -229,7 +233,7 @@ class Carrier:
         upload.fill(dense)
 
     def _copy_unreadable(self, there: Place, here: Place, layers: Mapping[int, torch.nn.Module]) -> None:
-        """Deep-copies a quantized tensor and its layer's attributes, because bitsandbytes keeps the scales in either."""
+        """Deep-copies a quantized tensor and its layer's attributes, as bitsandbytes keeps the scales in either."""
         layer, own = layers[id(there.table)], layers.get(id(here.table))
         copied = self._copied.setdefault(layer, {})
         if copied.get(there.key) == marks_of([there, here]):
@@ -245,6 +249,10 @@ class Carrier:
                     with contextlib.suppress(Exception):
                         vars(layer)[key] = copy.deepcopy(value, memo)
         copied[there.key] = marks_of([there, here])
+
+
+def _can_copy_into(tensor: torch.Tensor, value: torch.Tensor) -> bool:
+    return tensor.shape == value.shape and not tensor.is_inference() and not is_fixed(tensor)
 
 
 def carry_extra_state(model: torch.nn.Module, target: torch.nn.Module) -> None:

@@ -38,7 +38,8 @@ class Actions:
             if not session.is_unnamed and not replaces:
                 latest = options.updates if options.rewind == "back" else None
                 self.is_shard_lost = topology.take_over(session.client, session.name, resume, latest)
-            if session.is_unnamed or (replaces and topology.has_other_nodes):
+            ignores_stored_run = session.is_unnamed or (replaces and topology.has_other_nodes)
+            if ignores_stored_run:
                 session.commit(mismatch="tensors")
             elif not self.is_shard_lost:
                 session.join(resume, options.updates)
@@ -78,7 +79,8 @@ class Actions:
         """Registers again if an earlier attempt failed or was interrupted, and left the job without a registration."""
         session = self._session
         fits = session.record.mismatch in ("none", "profiles") and not self.is_shard_lost
-        if session.trainer is None and fits and session.has_name:
+        is_lost = session.trainer is None and fits and session.has_name
+        if is_lost:
             self._rejoin()
 
     def prepare(self, facts: Facts, decision: Decision) -> bool:
@@ -113,7 +115,8 @@ class Actions:
             count = self._continue(facts, decision)
         if is_new and state is None:
             self._count_from(facts, is_registered_with_it=action is Action.START_NEW or facts.assigned is None)
-        if not is_new and (state is None or action is Action.CONTINUE):
+        keeps_stored_counters = not is_new and (state is None or action is Action.CONTINUE)
+        if keeps_stored_counters:
             count = count._replace(uncounted=self.uncounted())
         has_ids = session.record.phase is Phase.FRESH and action is not Action.START_NEW
         ids = session.record.ids if has_ids else self._ids(is_new)
@@ -168,8 +171,10 @@ class Actions:
         if not is_new:
             history = session.topology.together(session.history, "ask the daemon about the run")
             origin = (history.get("run") or {}).get("origin")
-        told = session.topology.gather("the run's ids", (run, origin))
-        return tuple(sorted({run for run, _ in told if run})), tuple(sorted({origin for _, origin in told if origin}))
+        per_rank = session.topology.gather("the run's ids", (run, origin))
+        return tuple(sorted({run for run, _ in per_rank if run})), tuple(
+            sorted({origin for _, origin in per_rank if origin})
+        )
 
     def _continue(self, facts: Facts, decision: Decision) -> Count:
         if self._session.record.mismatch == "profiles":
@@ -202,7 +207,8 @@ class Actions:
         }
         is_same_run = decision.action is Action.RESTORE
         missing = [name for name in session.profiles(rules=()) if name not in seeds]
-        if missing and is_same_run and not facts.replaces and facts.current.shared in (None, step):
+        may_use_stored = is_same_run and not facts.replaces and facts.current.shared in (None, step)
+        if missing and may_use_stored:
             seeds.update(runs.version_of(session, facts.current, step, missing))
             missing = [name for name in missing if name not in seeds]
         complete = {**seeds, **{name: _first_seed(name, seeds[main].values, step) for name in missing}}
@@ -215,7 +221,8 @@ class Actions:
                     session.register(session.source.named(), step, "must", "restore", stored, lineage)
             self._take_schedules(facts.current.is_created)
         if is_same_run:
-            if lineage is None and (facts.replaces or not missing):
+            seeds_all_profiles = facts.replaces or not missing
+            if lineage is None and seeds_all_profiles:
                 lineage = ""  # With a lineage, even an empty one, the daemon waits until every profile has been loaded.
             try:
                 session.register(session.source.named(), step, "must", "restore", None, lineage)

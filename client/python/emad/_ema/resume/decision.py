@@ -58,7 +58,7 @@ class Run:
     lineage: Literal["same", "related", "other"] = "other"
     """How the run ids in a loaded state relate to this run. "related" means another branch of the same original run."""
     values: Literal["same", "rounded", "other"] = "other"
-    """Whether a loaded state equals the run's newest values. "rounded" means only after a conversion to 16 bits."""
+    """Whether a loaded state equals the run's newest values in its own precision, or only "rounded" to 16 bits."""
     has_gaps: bool = False
     """Whether some steps were not copied, so that the daemon may fail to recognize weights of this run."""
     shared: int | None = None
@@ -147,7 +147,7 @@ class Facts:
 
 
 class Action(Enum):
-    """What to do with the stored run.
+    """The action to take on the stored run.
 
     ADAPT, BRING_BACK, and ROLL_BACK for a loaded state change the facts, so another decision follows them.
     """
@@ -302,7 +302,8 @@ def _for_peek(facts: Facts, decision: Decision) -> Decision:
     """
     is_exact_rollback = decision.action is Action.ROLL_BACK and not decision.is_guess
     is_rewind = decision.reason is Reason.ASKED and facts.rewind != "refuse"
-    if is_exact_rollback or is_rewind or decision.action is Action.BRING_BACK or _is_proven(facts, decision):
+    is_certain = is_exact_rollback or is_rewind or decision.action is Action.BRING_BACK or _is_proven(facts, decision)
+    if is_certain:
         return decision
     return _held_back(decision)
 
@@ -328,16 +329,17 @@ def _without_state(facts: Facts) -> Decision:
         return Decision(Action.START_NEW, Reason.MISMATCH, count)
     if facts.rewind != "refuse" and run.step:
         return Decision(Action.ROLL_BACK, Reason.ASKED, facts.updates, step=facts.updates)
-    if not is_asked and facts.is_training and (run.step == 0 or run.match is Match.NONE):
+    searches_archive = not is_asked and facts.is_training and (run.step == 0 or run.match is Match.NONE)
+    if searches_archive:
         for index, archived in enumerate(facts.archived):
             if _is_resumed_by(archived, facts):
                 return Decision(Action.BRING_BACK, Reason.ARCHIVED_RUN, archived.match_step, run=index)
     if run.is_created:
         return Decision(new, _reason_without_run(facts), count)
-    if is_asked or facts.is_edited or not facts.is_training:
-        return _continued(
-            facts, Reason.ASKED if is_asked or facts.updates or run.match is Match.NEWEST else Reason.UNPROVEN, run.step
-        )
+    ignores_weights = is_asked or facts.is_edited or not facts.is_training
+    if ignores_weights:
+        is_intended = is_asked or facts.updates or run.match is Match.NEWEST
+        return _continued(facts, Reason.ASKED if is_intended else Reason.UNPROVEN, run.step)
     return _by_weights(facts, count)
 
 
@@ -366,7 +368,8 @@ def _by_weights(facts: Facts, count: int) -> Decision:
         return Decision(Action.START_NEW, Reason.UNTRACKED, count)
     if run.step == 0:
         return Decision(Action.START_NEW, _reason_without_run(facts), count)
-    if run.match is Match.NEWEST or (facts.updates and run.match is not Match.NONE):
+    continues_as_is = run.match is Match.NEWEST or (facts.updates and run.match is not Match.NONE)
+    if continues_as_is:
         return _continued(facts, Reason.FRESH_OPTIMIZER if is_fresh else Reason.NEWEST_WEIGHTS, run.match_step)
     if run.match is Match.INITIAL:
         return Decision(Action.START_NEW, Reason.INITIAL_WEIGHTS, count)
@@ -377,7 +380,8 @@ def _by_weights(facts: Facts, count: int) -> Decision:
     may_be_uncopied = run.resembles and run.has_gaps
     has_progress = facts.optimizer == "stepped" or count
     may_have_progress = facts.optimizer == "stateless" and facts.is_every_auto
-    if facts.updates or (run.resembles and has_progress) or (may_be_uncopied and may_have_progress):
+    seems_resumed = facts.updates or (run.resembles and has_progress) or (may_be_uncopied and may_have_progress)
+    if seems_resumed:
         return _guess(facts, count)
     return Decision(Action.START_NEW, Reason.SIMILAR_WEIGHTS if may_be_uncopied else Reason.OTHER_WEIGHTS, count)
 
@@ -437,7 +441,8 @@ def _for_state(facts: Facts, loaded: Loaded) -> Decision:
     run = facts.current
     count = loaded.updates if loaded.updates is not None else facts.updates
     # With resume="never", a state without a count must not inherit the stored run's count.
-    if loaded.step == 0 or (loaded.updates is None and facts.replaces):
+    must_not_inherit = loaded.updates is None and facts.replaces
+    if loaded.step == 0 or must_not_inherit:
         return Decision(Action.START_NEW, Reason.OTHER_STATE if run.step else Reason.NO_RUN, count)
     is_usable = facts.mismatch != "tensors" and not facts.is_shard_lost
     evidence = _evidence(run, facts, loaded) if is_usable else _Evidence.NONE
@@ -448,7 +453,8 @@ def _for_state(facts: Facts, loaded: Loaded) -> Decision:
             _kinship(run, facts, loaded) if is_usable else _UNRELATED, _UNRELATED
         ):
             return Decision(Action.BRING_BACK, Reason.ARCHIVED_RUN, run=index)
-    if is_usable and facts.mismatch == "layout" and (evidence or not loaded.has_ids):
+    needs_new_layout = is_usable and facts.mismatch == "layout" and (evidence or not loaded.has_ids)
+    if needs_new_layout:
         return Decision(Action.ADAPT, Reason.MISMATCH)
     if evidence is _Evidence.NONE:
         return Decision(Action.START_NEW, Reason.OTHER_STATE if run.step else Reason.NO_RUN, count)
@@ -461,7 +467,8 @@ def _for_state(facts: Facts, loaded: Loaded) -> Decision:
         return decision
     # A state without a header may be rounded or lack profiles, so prefer the daemon's copy of the same version.
     step = decision.updates if loaded.step is None else loaded.step
-    if run.values == "same" and (loaded.step is None or step == run.step):
+    is_newest_version = run.values == "same" and (loaded.step is None or step == run.step)
+    if is_newest_version:
         return replace(decision, action=Action.CONTINUE)
     if step < run.step and step in run.versions:
         return replace(decision, action=Action.ROLL_BACK, step=step)
@@ -482,11 +489,13 @@ def _evidence(run: Run, facts: Facts, loaded: Loaded) -> _Evidence:
         # step.
         if has_weights_after([run], loaded.updates or 0):
             return _Evidence.RELATED
-        if facts.may_load_weights and run.resembles and facts.mismatch == "none":
+        may_match_later = facts.may_load_weights and run.resembles and facts.mismatch == "none"
+        if may_match_later:
             return _Evidence.POSSIBLE
     # A state without a count at the start of training is just initial values, as after timm's set().
     is_start = loaded.updates is None and (facts.optimizer == "fresh" or run.match is Match.INITIAL)
-    if loaded.has_ids or run.step == 0 or is_start or not run.resembles:
+    is_ruled_out = loaded.has_ids or run.step == 0 or is_start or not run.resembles
+    if is_ruled_out:
         return _Evidence.NONE
     step = facts.optimizer_steps if loaded.step is None else loaded.step
     if step is not None and run.step < step:
@@ -495,11 +504,8 @@ def _evidence(run: Run, facts: Facts, loaded: Loaded) -> _Evidence:
     # because of every=, every="auto", a policy that skips updates, or an outage.
     is_copied = not run.has_gaps if facts.every == 1 else loaded.updates is not None and loaded.updates == loaded.step
     is_checked = is_copied and not facts.are_weights_rounded and run.step - (step or run.step) < CHECKSUM_STEPS
-    return (
-        _Evidence.NONE
-        if is_checked and run.match is not Match.UNTRACKED and not facts.has_own_function
-        else _Evidence.POSSIBLE
-    )
+    would_have_matched = is_checked and run.match is not Match.UNTRACKED and not facts.has_own_function
+    return _Evidence.NONE if would_have_matched else _Evidence.POSSIBLE
 
 
 def _count_of(run: Run, facts: Facts) -> int:
@@ -507,6 +513,7 @@ def _count_of(run: Run, facts: Facts) -> int:
     if run.match in (Match.NEWEST, Match.EARLIER):
         return run.match_step
     steps = facts.optimizer_steps
-    if steps is None or (run.values != "other" and not _is_before_next_copy(run, facts, steps)):
+    if steps is None:
         return run.step
-    return steps
+    contradicts_values = run.values != "other" and not _is_before_next_copy(run, facts, steps)
+    return run.step if contradicts_values else steps

@@ -39,11 +39,12 @@ class Handover:
 
     def keep(self) -> Kept:
         session, record = self._session, self._session.record
-        if record.is_own and not session.topology.follows and not session.is_removed():
+        has_values = record.is_own and not session.topology.follows and not session.is_removed()
+        if has_values:
             try:
                 self._before_keeping()
                 return record.phase, self._reader.incoming()
-            except Exception as error:  # noqa: BLE001  # training continues
+            except Exception as error:  # noqa: BLE001  # No failure of the EMA may stop training.
                 self._pusher.fail(error)
         return record.phase, None
 
@@ -54,12 +55,14 @@ class Handover:
         self._resumer.displace(kept[1])
         # If this EMA trains in another thread, give it a new name now. That thread may read it before its next update.
         others = {thread.ident for thread in threading.enumerate()} - {threading.get_ident()}
-        if kept[1] is not None and self._turns.training_thread in others and self._session.topology.is_alone:
+        renames_now = kept[1] is not None and self._turns.training_thread in others and self._session.topology.is_alone
+        if renames_now:
             self._attempt(self._resumer.take_new_name)
 
     def reclaim(self, kept: Kept, failure: BaseException) -> None:
         session, topology = self._session, self._session.topology
-        if kept[0] is Phase.DISPLACED or not (topology.is_alone or isinstance(failure, Exception)):
+        may_register = topology.is_alone or isinstance(failure, Exception)
+        if kept[0] is Phase.DISPLACED or not may_register:
             return
         if topology.is_alone and session.is_removed():
             return
@@ -77,5 +80,5 @@ class Handover:
     def _attempt(self, work: Callable[[], None]) -> None:
         try:
             work()
-        except Exception as error:  # noqa: BLE001  # training continues
+        except Exception as error:  # noqa: BLE001  # No failure of the EMA may stop training.
             self._pusher.fail(error)

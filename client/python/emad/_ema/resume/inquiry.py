@@ -85,7 +85,10 @@ class Inquiry:
         """
         mine = script.observe()
         is_new_name = self._session.record.phase is Phase.FRESH and script.state is None
-        if is_new_name and self.opening.is_sharded and self._all_see_loads and not script.has_seen_load(mine):
+        skips_collective = (
+            is_new_name and self.opening.is_sharded and self._all_see_loads and not script.has_seen_load(mine)
+        )
+        if skips_collective:
             return mine._replace(is_loaded_late=False)
         return exchange(self._session, mine)
 
@@ -95,7 +98,8 @@ class Inquiry:
         This is a collective only if the ranks always read together and have seen a load.
         """
         topology, mine = self._session.topology, script.observe()
-        if topology.plan is None or not (topology.has_other_nodes or topology.plan.has_ranges):
+        reads_together = topology.plan is not None and (topology.has_other_nodes or topology.plan.has_ranges)
+        if not reads_together:
             return mine.is_loaded_late
         return self._all_see_loads and script.has_seen_load(mine) and exchange(self._session, mine).is_loaded_late
 
@@ -117,10 +121,12 @@ class Inquiry:
             if has_weights_after(others.runs, job.steps):
                 facts, weights = others, script.rewritten_weights()
         is_unknown = is_step_unseen and not has_weights_after(facts.runs, 0)
-        if not (is_identified(facts) or job.lacks_earlier) and (job.is_written or is_step_unseen):
+        tries_earlier_weights = not (is_identified(facts) or job.lacks_earlier) and (job.is_written or is_step_unseen)
+        tries_initial_weights = is_unknown and state is None and facts.current.match is Match.NONE
+        if tries_earlier_weights:
             others = runs.survey(session, known, state, weights, script.earlier)
             facts = others if is_identified(others) or is_unknown else facts
-        elif is_unknown and state is None and facts.current.match is Match.NONE:
+        elif tries_initial_weights:
             weights = script.start or weights
             facts = runs.survey(session, known, None, weights)
         return replace(facts, current=replace(facts.current, is_created=self._actions.is_created)), weights
@@ -128,7 +134,8 @@ class Inquiry:
     def is_narrow(self, state: Incoming) -> bool:
         """Whether the state has 16-bit values although the EMA has more precision. This is not a collective."""
         session, options = self._session, self._session.options
-        if state.header is not None or state.is_own or options.precision == "model":
+        has_full_precision = state.header is not None or state.is_own or options.precision == "model"
+        if has_full_precision:
             return False
         return has_16_bits(boxes_in(state.profiles[options.profile]), boxes_in(session.source.named()))
 
@@ -140,7 +147,9 @@ class Inquiry:
         """
         mine, opening = script.observe(), self.opening
         is_fresh = mine.optimizer == "fresh"
-        if opening.is_asked or not opening.current.step or not (mine.is_written or (mine.has_stepped and is_fresh)):
+        has_changed = mine.is_written or (mine.has_stepped and is_fresh)
+        keeps_first_decision = opening.is_asked or not opening.current.step or not has_changed
+        if keeps_first_decision:
             return self.first
         # A single shard is not enough to judge whether the weights resemble the run.
         is_compared = not opening.is_sharded and mine.optimizer not in ("fresh", "absent")
@@ -158,6 +167,8 @@ class Inquiry:
     def _facts(self, occasion: Occasion, script: Script, job: Observation, state: Incoming | None = None) -> Facts:
         session = self._session
         has_loaded_weights = job.has_other_values and not self._is_step_unseen(job)
+        is_training = job.is_updated or job.has_stepped or job.is_assigned or session.has_optimizer
+        may_load_weights = state is not None and job.may_load_weights and not job.is_updated
         return replace(
             self.opening,
             occasion=occasion,
@@ -168,27 +179,28 @@ class Inquiry:
             is_every_auto=self._pusher.every.is_auto,
             optimizer=job.optimizer,
             optimizer_steps=job.optimizer_steps,
-            is_training=job.is_updated or job.has_stepped or job.is_assigned or session.has_optimizer,
+            is_training=is_training,
             is_edited=script.is_edited,
             is_shard_lost=self._actions.is_shard_lost,
             is_loaded_late=job.is_loaded_late,
-            may_load_weights=state is not None and job.may_load_weights and not job.is_updated,
+            may_load_weights=may_load_weights,
             is_rerun=self.opening.is_rerun and not has_loaded_weights,
         )
 
     def _is_step_unseen(self, job: Observation) -> bool:
-        """Whether the script updates the EMA without any visible optimizer step, so it changes the weights by itself."""
+        """Whether the script updates the EMA without a visible optimizer step, so it changes the weights by itself."""
         return job.is_updated and not (job.has_stepped or self._session.has_optimizer)
 
     def _loaded(self, state: Incoming) -> Loaded:
         header, replicas = state.header, self._session.topology.replicas
         # On other nodes of a DDP job, the state's run ids belong to rank 0's daemon and mean nothing here.
         is_copy = replicas is not None and replicas.elsewhere is not None
+        has_ids = header is not None and bool(header.runs) and not is_copy
         return Loaded(
             state.updates,
             header.step if header is not None else state.updates and self._pusher.step_of(state.updates),
             has_header=header is not None or state.is_own,
-            has_ids=header is not None and bool(header.runs) and not is_copy,
+            has_ids=has_ids,
             is_narrow=self.is_narrow(state),
             has_other_name=header is not None and header.name not in ("", self._session.name),
         )

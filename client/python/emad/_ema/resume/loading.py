@@ -35,11 +35,11 @@ def incoming_of(session: Session, state: State, is_loaded: bool, is_callback: bo
     model's tensor names.
     """
     main, source = session.options.profile, session.source
-    told = session.topology.gather("what the state has", (state.header is not None, state.updates is not None))
-    if state.header is not None and not all(has_header for has_header, _ in told):
+    per_rank = session.topology.gather("what the state has", (state.header is not None, state.updates is not None))
+    if state.header is not None and not all(has_header for has_header, _ in per_rank):
         # A rank whose tensors were edited has lost its header. Drop it on all ranks, so that they call the same
         # collectives.
-        updates = state.updates if all(has_count for _, has_count in told) else None
+        updates = state.updates if all(has_count for _, has_count in per_rank) else None
         state = dataclasses.replace(state, header=None, others={}, updates=updates)
     if source.placement:
         _together(session, lambda: _check_placement(session, state))
@@ -86,7 +86,8 @@ def _flaw_in(session: Session, profiles: Mapping[str, Tensors]) -> str:
                 if box.shape != weight.shape:
                     return f"{text} has the shape {list(box.shape)}, and the model's {list(weight.shape)}"
                 is_placeholder = box.numel() != 1 and not any(box.stride())
-                if is_guarded and is_kept and not is_placeholder and not modules.is_finite(box):
+                must_be_finite = is_guarded and is_kept and not is_placeholder
+                if must_be_finite and not modules.is_finite(box):
                     return f"{text} {_NOT_FINITE}"
     return ""
 
@@ -108,11 +109,14 @@ def _seed_of(session: Session, state: State, profile: str, values: Tensors, is_c
         found = source.values_in(values, set(needed), is_as_saved=state.is_as_saved and values is state.values)
         lacking = [name for name in needed if name not in found]
         plan = session.topology.plan
-        if needed and lacking == needed and (plan is None or plan.is_whole_module):
+        lacks_everything = needed and lacking == needed and (plan is None or plan.is_whole_module)
+        if lacks_everything:
             modules.check_overlap(tensors_in(values), found.keys() | needed)
-        if lacking and source.placement and not state.placement:
+        is_unplaced = source.placement and not state.placement
+        if lacking and is_unplaced:
             raise StateError(f"the state has no values for '{lacking[0]}', and does not say which layers it is of")
-        if lacking and state.is_strict and session.options.resume != "adapt":
+        requires_all = state.is_strict and session.options.resume != "adapt"
+        if lacking and requires_all:
             _warn_lacking(session.name, lacking, is_callback)
         return found
 

@@ -82,6 +82,7 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
     is_guess = decision.is_guess or (
         reason is Reason.PROBABLY_OWN_STATE and facts.loaded is not None and facts.loaded.updates is None
     )
+    is_auto_resume = facts.resume == "auto" and before and not facts.updates
     is_exact, text = not is_guess, ""
     if decision.action is Action.START_NEW and reason in _NEW_RUN:
         is_exact = is_exact and facts.optimizer != "stepped"
@@ -113,7 +114,7 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
         text = f"Resuming the EMA at step {updates}, because the weights are the run's latest, although the optimizer is fresh"
     elif reason is Reason.UNTRACKED:
         text = f"Resuming the EMA at step {updates}, because the weights resemble the run, which was imported or has no checksums"
-    elif reason is Reason.ASKED and facts.resume == "auto" and before and not facts.updates:
+    elif reason is Reason.ASKED and is_auto_resume:
         text = f"Resuming the EMA at step {updates}; resume='never' starts a new one"
     elif reason is Reason.ARCHIVED_RUN:
         text = "Restored the archived run that this checkpoint belongs to" + (
@@ -122,7 +123,8 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
     elif reason in (Reason.OWN_STATE, Reason.PROBABLY_OWN_STATE):
         text = f"Resuming the EMA at step {updates} from the loaded state"
         # This is the normal case after a crash, so the message gives no advice.
-        if goes_back and facts.is_archiving and not cause:
+        is_routine = goes_back and facts.is_archiving and not cause
+        if is_routine:
             text += f"; the steps from {kept + 1} to {before} are archived"
         elif goes_back:
             text += f". {previous()}"
@@ -130,17 +132,15 @@ def report(name: str, facts: Facts, decision: Decision, cause: str, archived_run
             text += ". The state does not say which run it is of, so emad assumes this one, and keeps its scores up to that step"
     elif reason is Reason.OTHER_STATE:
         text = f"The loaded EMA (step {updates}) is of another run. {previous()}, with its scores"
-    if (
-        facts.loaded is not None
-        and facts.loaded.is_narrow
-        and updates
-        and decision.action in (Action.RESTORE, Action.START_NEW)
-    ):
+    is_narrow = facts.loaded is not None and facts.loaded.is_narrow
+    uses_loaded_values = updates and decision.action in (Action.RESTORE, Action.START_NEW)
+    if is_narrow and uses_loaded_values:
         # This is only logged. Third-party classes keep a 16-bit model's EMA in 16 bits, so their states lose nothing.
         text += f"{'. ' if text else ''}The loaded values have 16 bits, so a float32 EMA that was saved in them is rounded. {EXACT}"
     if _is_rerun(facts, decision):
         is_exact, text = False, _RERUN.format(updates)
-    if cause and (goes_back or (reason is Reason.OTHER_STATE and facts.loaded is not None)):
+    displaces_steps = goes_back or (reason is Reason.OTHER_STATE and facts.loaded is not None)
+    if cause and displaces_steps:
         is_exact, text = False, f"The job has {cause} the EMA that it had loaded, so the run changes for good. {text}"
     if not text:
         return False

@@ -130,7 +130,8 @@ def taking_again(session: Session, waits: bool, leave: Callable[[], None], join:
         if is_given_back:
             leave()
             has_name = not any(topology.gather("who has another EMA of the name", _is_held_here(session.name)))
-        if has_name and (is_given_back or (waits and is_unregistered)):
+        must_take = has_name and (is_given_back or (waits and is_unregistered))
+        if must_take:
             try:
                 stack.enter_context(taking(session, waits))
                 if is_given_back:
@@ -181,12 +182,14 @@ def taking(session: Session, waits: bool = True) -> Iterator[None]:
     while True:
         with session.locking_name(0) as is_locked:
             users = topology.together(lambda: _users(client, name, topology.rank, topology.world), "take the name")
-            if users and first is None and seconds:
+            starts_waiting = users and first is None and seconds
+            if starts_waiting:
                 _log.warning("'%s' is in use: waiting up to %g s for the job that has it to end", name, seconds)
                 _ask(client, name, first := users)
             mine = is_locked and not users, is_locked and _are_lost(first or [], users), time.monotonic() >= due
             are_free, are_lost, are_over = zip(*topology.gather("whether the name is free", mine))
-            if all(are_free) or (all(are_lost) and any(are_over)):
+            may_take = all(are_free) or (all(are_lost) and any(are_over))
+            if may_take:
                 yield
                 return
         if any(are_over):
@@ -249,10 +252,10 @@ def _are_lost(before: list[dict[str, Any]], now: list[dict[str, Any]]) -> bool:
     """Whether the hosts of these ranks seem to be down: their connections are open, but have been silent unusually
     long.
     """
-    heard = {row["epoch"]: row.get("heard_us") for row in before}
-    return all(
-        row.get("remote")
-        and row["heard_us"] == heard.get(row["epoch"])
-        and _PAUSES * row["pause_us"] < PATIENCE_SECONDS * 1e6
-        for row in now
-    )
+    last_contact = {row["epoch"]: row.get("heard_us") for row in before}
+
+    def is_silent(row: dict[str, Any]) -> bool:
+        is_unchanged = row["heard_us"] == last_contact.get(row["epoch"])
+        return bool(is_unchanged and _PAUSES * row["pause_us"] < PATIENCE_SECONDS * 1e6)
+
+    return all(row.get("remote") and is_silent(row) for row in now)

@@ -116,7 +116,8 @@ class Follower(Resumer):
         note = self._note
         if self.held is None and note.phase == Phase.LOADED.name:
             raise Error(f"'{self._session.name}': {messages.OUT_OF_REACH}")
-        if self.held is not None or not self._record.is_undecided or note.phase == Phase.OPEN.name:
+        is_settled = self.held is not None or not self._record.is_undecided or note.phase == Phase.OPEN.name
+        if is_settled:
             return False
         if self._record.phase is Phase.FRESH:
             return self._inquiry.is_loaded_late(self._script)
@@ -149,7 +150,8 @@ class Follower(Resumer):
         if state.updates is not None:
             self._session.commit(count=Count(state.updates) if state.header is None else state.header.count)
         is_open = self._note.phase == Phase.OPEN.name
-        if self.held is None and state.profiles and (self._note.may_be_undone or not is_open):
+        needs_own_copy = self.held is None and state.profiles and (self._note.may_be_undone or not is_open)
+        if needs_own_copy:
             self._keep_copy(state)
         self._script.assigned = None
         self._session.commit(phase=Phase.OPEN if is_open else Phase.LOADED, mismatch="none")
@@ -213,7 +215,8 @@ class Follower(Resumer):
         """Waits for a note that satisfies `is_wanted`, from after rank 0 has made as many loads as this process."""
         note, is_update = self._note, self._pusher.is_in_step or self._script.is_updated
         while note.loads < self._loads or not is_wanted(note):
-            if is_update and note.has_failed and note.calls >= self._pusher.calls:
+            has_update_failed = is_update and note.has_failed and note.calls >= self._pusher.calls
+            if has_update_failed:
                 self._note, self._loads = note, note.loads
                 # Raise TimeoutError, so that this rank handles the failure as if its own request had timed out.
                 raise TimeoutError("rank 0, which averages for all, has failed")
@@ -241,7 +244,8 @@ class Follower(Resumer):
         if note.every is not None:
             self._pusher.every.lower(note.every)
         session.commit(name=note.model, specification=note.schedule, ids=(tuple(note.ids[0]), tuple(note.ids[1])))
-        if is_news and (is_open or self._script.assigned is None):
+        takes_count = is_news and (is_open or self._script.assigned is None)
+        if takes_count:
             # Until the run is open, rank 0 may roll it back at any time, and a read must not wait for its step.
             pushed_step = self._pusher.step_of(note.updates) if is_open else 0
             session.commit_values(count=Count(note.updates), pushed_step=pushed_step)

@@ -93,7 +93,8 @@ class Resumer:
         self._watch_script()
         is_asked_for = options.resume in ("auto", "must", "adapt") and options.rewind == "refuse"
         fits = self._record.mismatch == "none" and not actions.is_shard_lost
-        if is_asked_for and fits and self._record.phase is Phase.PENDING and session.topology.has_other_nodes:
+        may_resolve_now = is_asked_for and fits and self._record.phase is Phase.PENDING
+        if may_resolve_now and session.topology.has_other_nodes:
             # Resolving now is safe, because it replaces nothing. It saves the nodes from waiting for each other in
             # their first update.
             self._resolve()
@@ -128,7 +129,7 @@ class Resumer:
                 self._reader.flush()
                 self._session.adapt()
             return True
-        except Exception as error:  # noqa: BLE001  # training continues
+        except Exception as error:  # noqa: BLE001  # No failure of the EMA may stop training.
             self.announce(has_failed=True)
             self._pusher.fail(error, updates=self._record.count.updates + 1)
             if self._record.phase not in (Phase.OPEN, Phase.DISPLACED):
@@ -153,7 +154,8 @@ class Resumer:
         is_chosen = self.peek() or (self._peeked is not None and self._peeked.version is not None)
         phase = self._record.phase
         is_training = phase is Phase.PENDING and self._session.has_optimizer
-        if is_chosen or is_training or phase in (Phase.LOADED, Phase.DISPLACED):
+        must_open = is_chosen or is_training or phase in (Phase.LOADED, Phase.DISPLACED)
+        if must_open:
             self.settle("scored")
 
     def show(self) -> None:
@@ -163,7 +165,8 @@ class Resumer:
         """
         session, plan = self._session, self._session.topology.plan
         is_loaded = session.is_open and (self.held is not None or self._script.state is not None)
-        if not is_loaded or self._record.phase in (Phase.OPEN, Phase.DISPLACED) or self._reader.is_interrupting():
+        is_unpublished = is_loaded and self._record.phase not in (Phase.OPEN, Phase.DISPLACED)
+        if not is_unpublished or self._reader.is_interrupting():
             return
         try:
             if plan is not None:
@@ -208,8 +211,9 @@ class Resumer:
         if self._record.phase is Phase.DISPLACED and self.held is None:
             self._hold_displaced()
         starts_new = self.peek(occasion)
-        if self.held is None and self._peeked is not None and self._peeked.version is not None:
-            self._serve(held.of_version(self._session, *self._peeked.version))
+        version = None if self._peeked is None else self._peeked.version
+        if self.held is None and version is not None:
+            self._serve(held.of_version(self._session, *version))
         elif self.held is not None and not self.held.is_complete:
             self._complete(self.held)
         if self.held is not None:
@@ -231,7 +235,8 @@ class Resumer:
         topology, script = self._session.topology, self._script
         if script.state is not None and self._record.is_undecided:
             self._take(script.state)
-        if self._record.phase is Phase.FRESH and topology.plan is None and not topology.follows:
+        may_rejoin_alone = topology.plan is None and not topology.follows
+        if self._record.phase is Phase.FRESH and may_rejoin_alone:
             self._actions.rejoin_if_lost()
         if self._record.phase is Phase.FRESH:
             return self._inquiry.is_loaded_late(self._script)
@@ -243,7 +248,8 @@ class Resumer:
         A single rank may read the count, so the weights are compared with the stored run only in a single-process job.
         """
         script, opening = self._script, self._inquiry.opening
-        if script.state is not None or script.assigned is not None or script.is_updated or opening.is_asked:
+        has_own_count = script.state is not None or script.assigned is not None or script.is_updated or opening.is_asked
+        if has_own_count:
             return
         if self._session.topology.is_alone:
             self.peek()
@@ -256,7 +262,7 @@ class Resumer:
         return script.first_view() if starts_new and script.is_loaded_late() else script.start_view
 
     def start_if_new(self) -> Tensors | None:
-        """Returns the initial values of a new run if this rank knows by itself that one will start, and otherwise None."""
+        """Returns the initial values of a new run if this rank knows by itself that one will start, or else None."""
         if self._record.phase is not Phase.PENDING or self._script.state is not None:
             return None
         return (self.start() or {}) if self._surely_starts_new() else None
@@ -267,7 +273,10 @@ class Resumer:
         This can happen because a single rank may save or score before the ranks have chosen their run.
         """
         is_chosen = self._inquiry.opening.is_asked and self._inquiry.first.updates
-        if not step or is_chosen or self._record.phase is not Phase.PENDING or self._script.state is not None:
+        needs_no_warning = (
+            not step or is_chosen or self._record.phase is not Phase.PENDING or self._script.state is not None
+        )
+        if needs_no_warning:
             return
         if self._peeked is not None:
             is_doubtful = self._peeked.starts_new
@@ -278,10 +287,11 @@ class Resumer:
             warn(f"'{self._session.name}': {messages.READ}", ResumeWarning)
 
     def give_back(self) -> None:
-        """Releases the run's name when a job reads a loaded state before any update, because it may only be evaluating."""
+        """Releases the run's name when a job reads a loaded state before any update, as it may only be evaluating."""
         session = self._session
         is_waiting = self._record.phase in (Phase.PENDING, Phase.LOADED) and not session.has_updated.is_set()
-        if is_waiting and self._has_run() and not (session.is_unnamed or self._reader.is_interrupting()):
+        may_release = is_waiting and self._has_run() and not (session.is_unnamed or self._reader.is_interrupting())
+        if may_release:
             self._leave_name()
 
     # ---- loads and edits ----
@@ -290,7 +300,8 @@ class Resumer:
         """Accepts a loaded state. One without a count is kept until the next update or read, as a count may follow."""
         script, phase = self._script, self._record.phase
         self.read_warning.cancel()
-        spare = script.start if self._session.topology.is_alone and not (script.has_stepped or state.is_copy) else None
+        may_reuse_memory = self._session.topology.is_alone and not (script.has_stepped or state.is_copy)
+        spare = script.start if may_reuse_memory else None
         # Free the copy of the initial weights, because the resume needs the memory.
         script.start = script.start_view = None
         if spare is not None:
@@ -321,6 +332,7 @@ class Resumer:
             return
         if not is_partial:
             self.read_warning.cancel()
+        is_load = not (is_partial or self._session.has_updated.is_set())
         if self._record.is_undecided:
             has_read_run = not (self._peeked and self._peeked.starts_new)
             is_edit = self._record.phase is Phase.FRESH or (is_partial and has_read_run)
@@ -328,7 +340,7 @@ class Resumer:
             if not is_edit or script.assigned is not None:
                 self._await_count({**(script.state.profiles if script.state else {}), **profiles})
                 return
-        elif self._record.phase is Phase.LOADED and not (is_partial or self._session.has_updated.is_set()):
+        elif self._record.phase is Phase.LOADED and is_load:
             self._replace_values(Incoming(profiles, is_copy=True))
             return
         self.settle("edited")
@@ -349,9 +361,11 @@ class Resumer:
 
         if self._record.is_undecided and self._session.topology.plan is None:
             self._take_name_again()
-        if self._record.is_undecided or (is_loaded and (state is None or updates != state.updates)):
+        is_deferred = self._record.is_undecided or (is_loaded and (state is None or updates != state.updates))
+        changes_run = updates != self._record.count.updates or self._record.mismatch == "profiles"
+        if is_deferred:
             finish(note)
-        elif not is_loaded and (updates != self._record.count.updates or self._record.mismatch == "profiles"):
+        elif not is_loaded and changes_run:
             self.load(Incoming(self._own_values(), updates, is_own=True, is_copy=True))
 
     def load_closed(self, state: Incoming) -> None:
@@ -474,13 +488,16 @@ class Resumer:
         self._script.forget_trial()
         marks = self._script.marks()
         is_stale = any(session.topology.gather("who has loaded weights", peeked is None or peeked.marks != marks))
-        if is_stale or (occasion == "use" and self.held is None):
+        must_decide = is_stale or (occasion == "use" and self.held is None)
+        if must_decide:
             with self._named(waits=False) as has_name:
                 if has_name:
                     self._decide_for_read(occasion, marks)
                 elif not self._script.has_stepped:
                     warn(f"'{session.name}': {messages.NOT_COMPARED}", ResumeWarning)
-        if occasion == "use" and self._peeked is not None and self._peeked.version is not None:
+        has_version = self._peeked is not None and self._peeked.version is not None
+        keeps_decision = occasion == "use" and has_version
+        if self._peeked is not None and keeps_decision:
             # Keep this decision until the first update, because a swap writes the weights and would invalidate it.
             self._peeked = self._peeked._replace(marks=None)
         return self._peeked is not None and self._peeked.starts_new
@@ -488,7 +505,8 @@ class Resumer:
     def _decide_for_read(self, occasion: Occasion, marks: object) -> None:
         facts, decision = self._preview(occasion, None)
         is_waiting = decision.action in (Action.WAIT, Action.WAIT_NEW)
-        if not (is_waiting or facts.current.model is not None or is_private(facts, decision)):
+        is_deferred = is_waiting or facts.current.model is not None or is_private(facts, decision)
+        if not is_deferred:
             self._resolve()
             return
         step = decision.step if decision.action is Action.ROLL_BACK else facts.current.step
@@ -519,7 +537,8 @@ class Resumer:
     def _wait(self, facts: Facts, decision: Decision) -> None:
         is_resumed = decision.action not in (Action.WAIT_NEW, Action.START_NEW) and decision.updates > 0
         self._session.commit(count=Count(decision.updates, uncounted=self._actions.uncounted() if is_resumed else 0))
-        if is_resumed and self._session.topology.is_first and (text := messages.of_read(facts, decision)):
+        is_warned = is_resumed and self._session.topology.is_first
+        if is_warned and (text := messages.of_read(facts, decision)):
             self.read_warning.defer(f"'{self._session.name}': {text}", ResumeWarning)
 
     def _surely_starts_new(self) -> bool:
@@ -550,7 +569,8 @@ class Resumer:
     def _take(self, state: Incoming) -> None:
         """Keeps a loaded state in memory. It is applied at once if no stored run is at risk, or if it is an import."""
         session, header = self._session, state.header
-        if state.updates is None and self._record.is_undecided and self._script.assigned is not None:
+        takes_assigned_count = state.updates is None and self._record.is_undecided and self._script.assigned is not None
+        if takes_assigned_count:
             state = replace(state, updates=self._script.assigned)
         if header is not None:
             self._pusher.every.load(header.every)
@@ -581,7 +601,8 @@ class Resumer:
         self._script, self._peeked, self._use.is_loaded = script, None, True
         session.commit(count=count, phase=Phase.LOADED)
         # Completing the state is a collective, so do it now. A later read may happen on one rank only.
-        if is_lacking or (is_narrow and not session.topology.is_alone):
+        completes_now = is_lacking or (is_narrow and not session.topology.is_alone)
+        if completes_now:
             self._complete(copy)
         else:
             self._serve(copy)
@@ -658,7 +679,8 @@ class Resumer:
         # This call is a retry after Ctrl-C, and the first attempt had already opened the run.
         if self._record.phase is Phase.OPEN and state is None:
             return
-        if state is not None and state.updates is None and script.assigned is not None:
+        takes_assigned_count = state is not None and state.updates is None and script.assigned is not None
+        if state is not None and takes_assigned_count:
             state = replace(state, updates=script.assigned)
         is_awaited = self._record.phase is not Phase.FRESH or bool(script.assigned) or state is not None
         with self.undo.holding():
@@ -682,7 +704,10 @@ class Resumer:
         self._report(*(rollback or (facts, decision)), state, cause)
         if inexact and not script.missing_profiles_warning.is_reported:
             self._warn_lacking(facts, decision, inexact)
-        if starts_from_constructor(facts, decision) and session.topology.is_first and script.is_replaced():
+        has_outdated_start = (
+            starts_from_constructor(facts, decision) and session.topology.is_first and script.is_replaced()
+        )
+        if has_outdated_start:
             warn_if_kept(session.name, session.profiles().values(), decision.updates)
 
     def _conclude(self, facts: Facts, decision: Decision, state: Incoming | None, weights: Tensors) -> list[str]:
@@ -712,12 +737,14 @@ class Resumer:
 
     def _report(self, facts: Facts, decision: Decision, state: Incoming | None, cause: str) -> None:
         topology, stored_step = self._session.topology, self._inquiry.opening.current.step
-        if (state is None or not state.is_own or cause) and (topology.plan is None or topology.is_first):
+        is_reported = (state is None or not state.is_own or cause) and (topology.plan is None or topology.is_first)
+        if is_reported:
             has_warned = messages.report(
                 self._session.name, facts, decision, cause, lambda: self._actions.archived_run(facts)
             )
             was_right = decision.reason is Reason.NEWEST_WEIGHTS and decision.updates == stored_step
-            if was_right or (has_warned and messages.of_read(facts, decision)):
+            is_redundant = was_right or (has_warned and messages.of_read(facts, decision))
+            if is_redundant:
                 self.read_warning.cancel()
             if decision.action is not Action.BRING_BACK:
                 self.read_warning.emit()

@@ -1,4 +1,4 @@
-"""Queries the runs that the daemon stores under a name. The functions are collectives unless they say otherwise."""
+"""Read-only queries of the runs that are stored under a name. They are collectives unless they say otherwise."""
 
 from __future__ import annotations
 
@@ -56,7 +56,9 @@ def survey(
     given = fingerprint
     fingerprint = topology.together(lambda: given or fingerprint_of(session, weights), "sum up its weights")
     found = former = Recognition()
-    if all(topology.gather("who is registered", trainer is not None)) and trainer is not None and fingerprint:
+    can_compare = all(topology.gather("who is registered", trainer is not None)) and trainer is not None and fingerprint
+    if can_compare:
+        assert trainer is not None and fingerprint is not None
         found = _recognize(session, fingerprint.checksum)
         former = trainer.recognize_archived() if history.get("archived", True) else former
     steps = _steps_in(history)
@@ -84,7 +86,8 @@ def survey(
     # States from earlier releases have no branch history. Their run id may now belong to an abandoned branch, even if
     # the current run shares their step.
     is_shared = current.lineage == "related" and header is not None and _is_shared(current, rows, header)
-    if is_shared or (state is not None and state.is_own):
+    is_same_run = is_shared or (state is not None and state.is_own)
+    if is_same_run:
         current = replace(current, lineage="same")
     votes = resemblance_votes(session, values or weights) if is_readable else 0
     is_rounded = values is not None and fingerprint is not None and fingerprint.is_rounded
@@ -96,7 +99,8 @@ def survey(
         facts,
         current=replace(_weakest(currents), resembles=sum(all_votes) > 0),
         archived=tuple(
-            replace(_weakest(told), id=row["id"], model=row.get("model")) for told, row in zip(zip(*archives), rows)
+            replace(_weakest(per_rank), id=row["id"], model=row.get("model"))
+            for per_rank, row in zip(zip(*archives), rows)
         ),
         are_weights_rounded=all(are_rounded),
         is_archiving=history.get("directory", "") is not None,
@@ -135,7 +139,7 @@ def likeness_of(session: Session, stored: Tensors, values: Tensors) -> resemblan
             for name in weights.keys() - session.topology.further
             if not canonical_name(name).startswith(session.source.unlisted)
             for kept, given, weight in zip(*(boxes_in({name: tensors[name]}) for tensors in (stored, values, weights)))
-            if weight.is_floating_point() and (any(weight.stride()) or weight.numel() <= 1)
+            if weight.is_floating_point() and _has_values(weight)
         ]
     )
 
@@ -190,6 +194,11 @@ def _recognize(session: Session, checksum: int) -> Recognition:
             trainer.recognize(checksum, 0)
     topology.gather("the weights are named", None)
     return topology.together(lambda: trainer.recognize(checksum, None), "ask the daemon about its weights")
+
+
+def _has_values(weight: torch.Tensor) -> bool:
+    """False for an expanded placeholder."""
+    return any(weight.stride()) or weight.numel() <= 1
 
 
 def _steps_in(history: Mapping[str, Any]) -> frozenset[int]:

@@ -26,7 +26,7 @@ from .runs import Fingerprint, fingerprint_of, parameters_of
 
 
 class Observation(NamedTuple):
-    """What the script has done on one rank or, after exchange(), on any rank."""
+    """Records what the script has done on one rank or, after exchange(), on any rank."""
 
     optimizer: optim.Progress = "absent"
     """The optimizer's progress before the first step. `optimizer_steps` is from the same time."""
@@ -127,18 +127,20 @@ class Script:
             if session.record.phase is Phase.LOADED:
                 self.first = fingerprint_of(session, self.first_weights()) if self._written[0] else self.earlier
             is_needed = is_compared or (self.is_loaded_late() and may_start_new())
-            if self._weights is None and self.first is None and is_needed:
+            needs_copy = self._weights is None and self.first is None and is_needed
+            if needs_copy:
                 copy = copier()
                 self._weights = map_tensors(copy, self.first_weights())
                 self._view = map_tensors(copy, self.first_view())
-        elif is_compared and self._rewritten is None and self._is_rewritten():
+        elif is_compared and self._is_first_rewrite():
             self._rewritten = cpu_copy(self._source.named())
         self.has_stepped, self._after = True, None
 
     def forget_trial(self) -> None:
         """Forgets the steps so far if a checkpoint of the optimizer, and of the weights, has been loaded since."""
         is_loaded = any(optim.state_of(one) is not state for one, state in self._states.items())
-        if is_loaded and (not self.has_stepped or self._is_rewritten()):
+        were_trial_steps = is_loaded and (not self.has_stepped or self._is_rewritten())
+        if were_trial_steps:
             self.has_stepped, self._steps, self._rewritten, self._optimizer, self._after = False, 0, None, None, None
             self.first = None
             self._states.clear()
@@ -211,13 +213,16 @@ class Script:
         return self.optimizer()[0] == "stepped" and self._find_writes()[0]
 
     def _find_writes(self) -> tuple[bool, float]:
-        """Returns whether the script has written parameters before the first step, and the fraction that has changed."""
+        """Returns whether the script has written parameters before the first step, and the fraction that changed."""
         may_resume = self._session.record.phase is not Phase.FRESH or self._is_optimizer_loaded
         return self._written if self.has_stepped else self._watch.written(may_wait=may_resume)
 
     def _is_rewritten(self) -> bool:
         """Whether somebody has written into the parameters since the latest step."""
         return self._after is not None and self._watch.marks() != self._after
+
+    def _is_first_rewrite(self) -> bool:
+        return self._rewritten is None and self._is_rewritten()
 
     def _after_step(self, optimizer: Any) -> None:
         # This hook must not make optimizer.step() fail. After an error, the step counts as the start of training.

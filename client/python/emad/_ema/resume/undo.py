@@ -37,7 +37,7 @@ _log = logging.getLogger("emad")
 
 
 class _Note(NamedTuple):
-    """What this process knows about the undo that the daemon has recorded for a name."""
+    """This process's record of a pending undo at the daemon."""
 
     run: str = ""
     """The id of the run that the name had before the job changed it."""
@@ -64,7 +64,7 @@ class Undo:
 
     @contextlib.contextmanager
     def holding(self) -> Iterator[None]:
-        """Keeps the daemon from undoing between a begin() in the with block and its end, even without a registration."""
+        """Wraps calls of begin(). The daemon postpones the undo until the block ends, even if the job unregisters."""
         try:
             yield
         finally:
@@ -74,7 +74,8 @@ class Undo:
     def begin(self, is_provisional: bool) -> None:
         """Asks the daemon to record the current run for an undo. Call it before changing the runs under the name."""
         session, trainer = self._session, self._session.trainer
-        if self._is_cancelled or not (is_provisional or self.is_due):
+        is_undoable = not self._is_cancelled and (is_provisional or self.is_due)
+        if not is_undoable:
             return
         note, self._is_holding = _notes.get(session.name, _Note("" if trainer is None else trainer.run)), True
         try:
@@ -117,7 +118,8 @@ class Undo:
     def _schedule(self) -> None:
         """Arranges to log the undo's outcome at finish(), at garbage collection of the EMA, or at process exit."""
         session, trainer, before_close = self._session, self._session.trainer, self._session.before_close
-        if trainer is None or trainer.is_closed or not self.is_due:
+        has_outcome = trainer is not None and not trainer.is_closed and self.is_due
+        if trainer is None or not has_outcome:
             return
 
         def leave() -> None:

@@ -24,7 +24,7 @@ from ._errors import ArgumentError, ClosedError, NoVersionError
 from ._files.torch_files import written_as_called
 from ._lacks import lacks_of, warn_lacking
 from ._library import milliseconds
-from ._push.missed import tell_missed
+from ._push.missed import warn_missed
 from ._push.pieces import Pieces
 from ._tensors import served_name, served_number
 from ._trainer import Trainer
@@ -502,7 +502,7 @@ class Client(Connection):
         for one in lacks:
             warn_lacking(one, path)
         if not part:
-            tell_missed(self.show(model, timeout))
+            warn_missed(self.show(model, timeout))
         return exported
 
     def remove(self, model: str, timeout: Optional[float] = None, *, run: Optional[str] = None) -> int:

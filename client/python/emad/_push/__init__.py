@@ -1,1 +1,1 @@
-"""What happens to the weights of a push until the daemon has read them."""
+"""Copies the weights of an update into the daemon's staging buffers ("stages"), and measures what that costs."""

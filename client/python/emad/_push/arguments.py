@@ -1,4 +1,4 @@
-"""Checks the arguments of a trainer's calls, and turns them into what the library takes."""
+"""Validates the arguments of a Trainer's methods, and converts them to the types that the C library takes."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from .pieces import Pieces, spread
 Profiles = Union[Mapping[str, str], Sequence[str], None]
 Guards = Union[str, Mapping[str, Union[str, float]], None]
 
-_TENSOR_COUNT_MAX = 250_000  # the library's own limit
+_TENSOR_COUNT_MAX = 250_000  # The same limit as in the C library.
 
 
 def whole_number(value: Any, what: str) -> int:
-    """An integer, also one that was computed or written as 1e5."""
+    """Converts a value to int. Floats with an integer value, such as 1e5, are accepted."""
     try:
         return operator.index(value)
     except TypeError:
@@ -44,7 +44,7 @@ def step_number(step: Any) -> int:
 
 
 def json_text(value: Mapping[str, Any], what: str, finite_only: bool = True) -> bytes:
-    """finite_only: NaN and infinity raise a ValueError; otherwise they become null."""
+    """Encodes a mapping as JSON. NaN and infinity raise ValueError if `finite_only`, and otherwise become null."""
     if not isinstance(value, Mapping):
         raise TypeError(f"{what} is a {type(value).__name__}; a mapping is accepted")
     try:
@@ -53,12 +53,13 @@ def json_text(value: Mapping[str, Any], what: str, finite_only: bool = True) -> 
             plain = json.loads(json.dumps(plain), parse_constant=lambda _: None)
         return json.dumps(plain, allow_nan=False, ensure_ascii=False, separators=(",", ":")).encode()
     except (TypeError, ValueError) as error:
-        kind = TypeError if isinstance(error, TypeError) else ValueError  # a subclass may take other arguments
+        # Use the base class, because a subclass's constructor may take other arguments.
+        kind = TypeError if isinstance(error, TypeError) else ValueError
         raise kind(f"the {what} cannot be written as JSON: {error}") from None
 
 
 class Enclosure(CEnclosure):
-    """What a push carries beside its values."""
+    """The data that is sent with a push in addition to the tensors, such as the loss and the metadata."""
 
     weight: float | None = None
 
@@ -70,16 +71,16 @@ def enclosure_of(
     updates: int = 0,
     weight: float | None = None,
 ) -> Enclosure | None:
-    """What a push is to carry beside its values; None: nothing."""
-    if loss is None and metadata is None and seeds is None and weight is None:
+    """Returns the additional data for a push, or None if there is none."""
+    is_empty = loss is None and metadata is None and seeds is None and weight is None
+    if is_empty:
         return None
     enclosure = Enclosure(seeds=seeds, updates=count_number(updates, "updates"))
     if weight is not None:
         enclosure.weight = float(weight)
     if loss is not None:
-        value = (
-            loss.detach() if hasattr(loss, "detach") else loss
-        )  # PyTorch warns if a tensor with a gradient becomes a number
+        # Detach first, because PyTorch warns when a tensor that requires grad is converted to a number.
+        value = loss.detach() if hasattr(loss, "detach") else loss
         enclosure.loss = pointer(c_double(float(value)))
     if metadata is not None:
         enclosure.metadata = json_text(metadata, "metadata", finite_only=False)
@@ -91,7 +92,7 @@ def sources_of(tensors: Mapping[str, Any], lists: Mapping[str, Any]) -> list[Sou
 
 
 def left_out_of(tensors: Mapping[str, Any], pieces: Pieces) -> dict[str, str]:
-    """The names of tensors that cannot be averaged, and why."""
+    """Maps the name of each tensor that cannot be averaged to the reason."""
     if not isinstance(tensors, Mapping):
         raise TypeError(f"tensors is a {type(tensors).__name__}; a dict of names and tensors is accepted")
     kinds = {name: unaveraged_kind(tensor) for name, tensor in tensors.items() if name not in pieces}
@@ -99,7 +100,7 @@ def left_out_of(tensors: Mapping[str, Any], pieces: Pieces) -> dict[str, str]:
 
 
 def check_count(tensor_count: int) -> None:
-    """Refuses too many tensors at once: the library would need seconds, in which all are described to it."""
+    """Raises LimitError for too many tensors. Describing them all to the C library first would take seconds."""
     if tensor_count > _TENSOR_COUNT_MAX:
         raise LimitError(f"{tensor_count} tensors: a model has at most {_TENSOR_COUNT_MAX}")
 
@@ -116,7 +117,7 @@ def options_of(
         raise ValueError(f"rank is {rank} and world is {world}; rank must be in 0..world-1")
     options = CTrainerOptions()
     specifications = specifications_of(profiles)
-    if profiles is not None:  # an empty array asks for the profiles of the daemon's settings
+    if profiles is not None:  # An empty array selects the default profiles from the daemon's configuration.
         options.profiles = (c_char_p * max(1, len(specifications)))(*specifications)
         options.profile_count = len(specifications)
     if attributes is not None:
@@ -139,7 +140,7 @@ def apply_choices(options: CTrainerOptions, resume: str, rewind: str, policy: st
 
 
 def stride_of(stride: Any) -> int:
-    """The stride for the library; 0: what the daemon's settings say."""
+    """Validates `stride` for the C library. None becomes 0, which selects the daemon's configured default."""
     if stride is None:
         return 0
     number = count_number(stride, "stride")
@@ -158,7 +159,7 @@ def guards_text(guards: Guards) -> bytes | None:
 
 
 def check_in_place(given: Any) -> None:
-    """Accepts the argument in_place of scripts for earlier releases, which has no effect."""
+    """Validates the argument `in_place`. It has no effect, and is accepted for scripts written for earlier releases."""
     if not isinstance(given, bool) and given != "auto":
         raise ValueError(f"in_place is {given!r}; it must be 'auto', True or False")
 

@@ -1,4 +1,4 @@
-"""Background: pushes by the library's thread while the training goes on, and how long the training waits for them."""
+"""Runs pushes in the C library's background thread while training continues, and waits for them when necessary."""
 
 from __future__ import annotations
 
@@ -16,28 +16,33 @@ from . import fences
 from .reading import Reading
 
 _MANY_TENSORS = 256
-_SMALL_BYTES = 2048  # of a tensor, on average
+_SMALL_BYTES = 2048  # Tensors count as small if their average size is at most this.
 
 _SLICE_MS = milliseconds(SLICE_SECONDS)
 
-_FAILURES_MAX = 4  # two are expected, of the push before and of this one; the limit keeps a faulty library from repeating one for ever
+# At most two failures are expected, from the previous push and from this one. The limit prevents an endless loop if the
+# library keeps reporting one.
+_FAILURES_MAX = 4
 
 
 class Loan:
-    """A stage that holds other data than a snapshot: the raw weights, during a validation."""
+    """Tracks a staging buffer that a swap has borrowed to hold the model's own weights during validation."""
 
     def __init__(self) -> None:
         self.vacate: Callable[[], None] | None = None
-        """Moves that data elsewhere and returns the stage. None: no stage is lent."""
+        """A function that moves the weights elsewhere and frees the buffer, or None if no buffer is borrowed."""
 
     def recall(self) -> None:
-        """Gets the stage back, because a push needs it."""
+        """Takes the staging buffer back, because a push needs it."""
         if self.vacate is not None:
             self.vacate()
 
 
 def begin_push(begin: Callable[[], int]) -> Error | None:
-    """Begins a push. Returns the failure of an earlier one: the library tells that first, and begins nothing until it is called again."""
+    """Starts a push by calling `begin`, and returns the error of an earlier push, if any.
+
+    The C library reports such an error instead of starting the new push, so `begin` is then called again.
+    """
     code = begin()
     if code == 0:
         return None
@@ -52,39 +57,44 @@ def begin_push(begin: Callable[[], int]) -> Error | None:
 
 
 class Background:
-    """The pushes of a trainer, one after the other. Used under the trainer's lock."""
+    """Runs a trainer's pushes, one at a time. The caller must hold the trainer's lock."""
 
     def __init__(self, library: ctypes.CDLL, handle: c_void_p, lock: Any, reading: Reading, skips: bool):
-        """skips: the training does not wait for a daemon that lags."""
+        """With `skips`, updates are skipped instead of waiting for a daemon that lags."""
         self.in_flight = False
-        """A copy may still be reading the tensors, or its failure has not been collected."""
+        """Whether a copy may still be reading the tensors, or its result has not been collected yet."""
         self.loan = Loan()
         self._library, self._handle, self._lock = library, handle, lock
         self._reading = reading
         self._skips = skips
         count, total = len(reading.sources), sum(source.bytes for source in reading.sources)
         self.are_small = count >= _MANY_TENSORS and total <= count * _SMALL_BYTES
-        self._is_behind = False  # the push before is still under way, and the policy is to skip
-        self._failure: Error | None = None  # of a push, and nobody has been told of it
+        self._is_behind = False  # Whether the previous push is still running, and the policy is "skip".
+        self._failure: Error | None = None  # The error of a push that has not been reported yet.
         fences.add(self)
 
     def push(self, step: int, tensors: Sequence[Any], may_wait: bool) -> None:
-        """Pushes the tensors, which the reading has taken. may_wait: they do not change before wait_copied() has returned.
+        """Pushes the tensors, which must have been passed to Reading.take().
 
-        Many small tensors are copied at once all the same: that takes less time than looking for changes in each of them.
+        With `may_wait` the caller promises not to change them until wait_copied() has returned, so they can be copied
+        in the background. Many small tensors are still copied at once, which is faster than checking each for changes.
         """
-        if may_wait and not self.are_small and not self._is_behind:
+        copies_in_background = may_wait and not self.are_small and not self._is_behind
+        if copies_in_background:
             self.push_later(step, tensors)
         else:
             self._push_now(step)
 
     def push_later(self, step: int, tensors: Sequence[Any]) -> None:
-        """The library's thread copies the tensors."""
+        """Starts copying the tensors in the C library's thread."""
         self._reading.writes.begin(tensors)
         self._begin(lambda: int(self._library.emad_push_begin(self._handle, step, self._reading.pointers)))
 
     def _push_now(self, step: int) -> None:
-        """Copies the tensors in this thread. The library's thread waits for a stage, so that Ctrl-C is noticed."""
+        """Copies the tensors in this thread.
+
+        The library's thread waits for a free buffer, so that Ctrl-C still works.
+        """
         self.loan.recall()
         self._failure = begin_push(lambda: int(self._library.emad_reserve_begin(self._handle))) or self._failure
         self.settle()
@@ -95,7 +105,8 @@ class Background:
 
     def _begin(self, begin: Callable[[], int]) -> None:
         self.loan.recall()
-        before, self.in_flight = self.in_flight, True  # before the library's call, as Ctrl-C may come right after it
+        # Set the flag before calling the library, because Ctrl-C may come right after that call.
+        before, self.in_flight = self.in_flight, True
         try:
             self._failure = begin_push(begin) or self._failure
         except Exception:
@@ -103,7 +114,10 @@ class Background:
             raise
 
     def settle(self) -> None:
-        """Waits until the push begun last has ended. BusyError: the daemon has stalled, and is not back yet."""
+        """Waits until the latest push has ended.
+
+        Raises BusyError if the daemon has stalled and is still unresponsive.
+        """
         while True:
             code = self._library.emad_settle(self._handle, 0 if self._is_behind else _SLICE_MS)
             self._reading.writes.raise_interrupt()
@@ -116,17 +130,17 @@ class Background:
 
     @property
     def addresses(self) -> Collection[int]:
-        """Of the tensors that must not change before fence()."""
+        """The addresses of the tensors that must not change before fence() is called."""
         return self._reading.places if self.in_flight else ()
 
     def fence(self) -> None:
-        """From now on the tensors may change."""
+        """Waits until the background copy has ended, so that the tensors may be changed."""
         if self.in_flight:
             with self._lock:
                 self.wait_copied(None)
 
     def wait_copied(self, timeout: float | None) -> None:
-        """Waits for the copy that is under way, and keeps its failure. TimeoutError while it goes on."""
+        """Waits for the running copy, and saves its error for take_failure(). Raises TimeoutError after `timeout`."""
         if not self.in_flight:
             return
         deadline = None if timeout is None else time.monotonic() + milliseconds(timeout) / 1000
@@ -137,7 +151,10 @@ class Background:
                 _library.check(code)
 
     def _fence(self, timeout_ms: int) -> int:
-        """Waits for the copy that is under way, and keeps its failure. EMAD_ETIMEOUT while it goes on, else 0."""
+        """Waits for the running copy, and saves its error.
+
+        Returns EMAD_ETIMEOUT if it is still running, and otherwise 0.
+        """
         for _failure in range(_FAILURES_MAX):
             code = int(self._library.emad_fence(self._handle, timeout_ms))
             if code in (0, _abi.EMAD_ETIMEOUT):
@@ -151,11 +168,12 @@ class Background:
             except RefusedError as error:
                 self._failure = self._reading.writes.take_failure() or error
             except Error as error:
-                self._failure = error  # perhaps of an earlier push, while this one is still copied: wait again
+                # The error may belong to an earlier push while this one is still copying, so wait again.
+                self._failure = error
         self.in_flight = False
         return 0
 
     def take_failure(self) -> Error | None:
-        """The failure of the latest pushes, once."""
+        """Returns and clears the error of the latest pushes."""
         failure, self._failure = self._failure, None
         return failure

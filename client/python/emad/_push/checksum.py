@@ -1,4 +1,4 @@
-"""Computes the daemon's checksum of weights that are not pushed. Only the few elements that count leave the GPU."""
+"""Computes the daemon's checksum for weights that are not pushed. Only the sampled elements are copied from the GPU."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _BITS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 class Checksum:
-    """The checksum of one registration, whose tensors are whole."""
+    """Computes checksums for one registration. Its tensors must not be sharded."""
 
     def __init__(self, trainer: c_void_p, tensor_count: int) -> None:
         self._indices: dict[int, torch.Tensor] = {}
@@ -28,8 +28,9 @@ class Checksum:
                 self._factors[number] = torch.frombuffer(factors, dtype=torch.int64, count=count.value)
 
     def metadata(self, tensors: Sequence[torch.Tensor]) -> dict[str, str]:
-        """The checksum of tensors in the registered order, as a push carries it."""
-        groups: dict[tuple[torch.device, int], dict[int, torch.Tensor]] = {}  # each is copied from its device at once
+        """Returns the checksum of the tensors, which must be in the registered order, as metadata for a push."""
+        # Group the samples by device and element size, so that each group needs only one transfer to the CPU.
+        groups: dict[tuple[torch.device, int], dict[int, torch.Tensor]] = {}
         for number, indices in self._indices.items():
             tensor, size = tensors[number], tensors[number].element_size()
             self._indices[number] = indices = indices.to(tensor.device)

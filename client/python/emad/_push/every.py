@@ -1,4 +1,4 @@
-"""How often an EMA takes a snapshot: chooses every="auto", and warns once if snapshots slow the training down."""
+"""Chooses how often the weights are copied with every="auto", and warns once if the copies slow training down."""
 
 from __future__ import annotations
 
@@ -15,24 +15,25 @@ from .._errors import Error
 from .._warn import Once, PerformanceWarning
 from .pace import Cost, Pace, Slowness, Trial, choose_every, every_limit
 
-_LATE_UPDATE = 100_000  # the decay at this update stands for a schedule's, because warm-ups are over by then
-_RECENT_UPDATES, _TEACHER_READS = 16, 12  # an EMA that was read after 12 of the last 16 updates is a teacher
+_LATE_UPDATE = 100_000  # A schedule's final decay is taken at this update, when any warm-up is over.
+# An EMA that was read after 12 of the last 16 updates is assumed to be a teacher model.
+_RECENT_UPDATES, _TEACHER_READS = 16, 12
 
 _log = logging.getLogger("emad")
 
 
 class Every:
-    """The value of every=, and the measurements that decide it."""
+    """The interval between copies of the weights (the option `every`), and the measurements that choose it."""
 
     def __init__(self, given: int | None):
-        """given: None for "auto"."""
+        """`given` is the user's interval, or None for "auto"."""
         self.chosen = given
-        """None while "auto" is still open. It belongs in the EMA's state."""
+        """The interval, or None until "auto" has chosen one. It is saved with the EMA's state."""
         self._is_given = given is not None
         self._trial = Trial()
         self._pace, self._pace_warning = Pace(), Once()
-        self._reads = deque([False], _RECENT_UPDATES)  # whether the EMA was read after each of the last updates
-        self._limited_for: object = None  # the conditions of the last limit()
+        self._reads = deque([False], _RECENT_UPDATES)  # For each recent update, whether the EMA was read after it.
+        self._limited_for: object = None  # The inputs of the last limit() call, to skip it while they are unchanged.
 
     @property
     def value(self) -> int:
@@ -44,7 +45,7 @@ class Every:
 
     @property
     def is_teacher(self) -> bool:
-        """Whether the EMA is read after nearly every update, so that it must not stand still for several."""
+        """Whether the EMA is read after nearly every update, as a teacher model is. It then needs every update."""
         return sum(self._reads) >= _TEACHER_READS
 
     def on_update(self) -> None:
@@ -54,36 +55,41 @@ class Every:
         self._reads[-1] = True
 
     def lower(self, most: int) -> None:
-        """Lowers what "auto" has chosen. A value that the user has given stays."""
+        """Lowers the interval that "auto" has chosen to at most `most`. An interval that the user has given is kept."""
         if self.is_auto and self.value > most:
             self.chosen = most
 
     def limit(self, schedule: str, decay: Callable[[], float]) -> None:
-        """Keeps "auto" within this job's limits, which a load or another schedule may break. decay: as for choose()."""
+        """Lowers an automatic interval that is too large for the schedule, as it may be after a load.
+
+        `decay` returns the result of auto_decay().
+        """
         conditions = self.value, schedule, torch.are_deterministic_algorithms_enabled()
         if conditions != self._limited_for:
             self._limited_for = conditions
             self.lower(every_limit(decay()))
 
     def load(self, chosen: int | None) -> None:
-        """Takes the choice of a loaded state, so that the run resumes exactly. A value that the user has given stays."""
+        """Takes the interval from a loaded state, for an exact resume. An interval that the user has given is kept."""
         if not self._is_given:
             self.chosen, self._trial = chosen, Trial()
 
     def choose(self, name: str, cost: Cost, decay: Callable[[], float], agree: Callable[[int], int]) -> None:
-        """Counts an update of the trial, and chooses with the last one. Call it in each update while `chosen` is None, on all ranks.
+        """Records the cost of one of the first updates, and chooses the interval after the last of them.
 
-        decay: returns that of auto_decay(). agree: returns the value for all ranks, given this rank's proposal.
+        Call it in each update while `chosen` is None, on all ranks. `decay` returns the result of auto_decay(). `agree`
+        takes this rank's proposal, and returns the interval for all ranks.
         """
         if not self._trial.add(time.monotonic(), cost):
             return
         found = None if self.is_teacher else self._trial.finding()
         try:
             self.chosen = agree(1 if found is None else choose_every(found.every, decay()))
+        # Fall back to 1, which is safe: it includes every step at which other ranks copy their weights.
         except (
             Error,
             RuntimeError,
-        ) as error:  # training continues, and 1 includes the steps at which other ranks take snapshots
+        ) as error:
             self.chosen = 1
             _log.warning("'%s': using every=1, because the ranks could not agree on a value: %s", name, error)
         if self.chosen > 1:
@@ -93,7 +99,7 @@ class Every:
             )
 
     def watch(self, name: str, cost: Cost, is_snapshot: bool) -> None:
-        """Counts an update once the value is chosen. cost: since the update before."""
+        """Records the cost of an update after the interval is chosen, and warns once if training is slowed down."""
         if self._pace_warning.is_reported:
             return
         if (found := self._pace.add(time.monotonic(), cost, is_snapshot, self.value)) is not None:
@@ -104,7 +110,7 @@ class Every:
 
 
 class Stopwatch:
-    """What update() and the fence cost a training on the CPU, as a context manager around them."""
+    """A context manager that measures how much training time update() and fence() take on the CPU."""
 
     def __init__(self) -> None:
         self._seconds = self._work_seconds = 0.0
@@ -118,21 +124,25 @@ class Stopwatch:
         self._seconds += time.monotonic() - self._began[0]
 
     def take_cost(self) -> Cost:
-        """Since the last call."""
+        """Returns the time that was measured since the last call."""
         cost = Cost(max(0.0, self._seconds - self._work_seconds), 0.0, self._work_seconds)
         self._seconds = self._work_seconds = 0.0
         return cost
 
 
 def auto_decay(profiles: Iterable[str]) -> float:
-    """The decay that limits every="auto": the lowest of these profiles ("name=schedule;rule"). 0 if each update needs a snapshot."""
+    """Returns the lowest decay of these profiles ("name=schedule;rule"), which limits every="auto".
+
+    Returns 0 if the weights must be copied at every update.
+    """
     if torch.are_deterministic_algorithms_enabled():
         return 0.0
     library, decays = _library.load(), []
     for profile in profiles:
         schedule = _library.text(profile.partition("=")[2].partition(";")[0], "schedule")
         rhythm, rest, decay = ctypes.c_uint64(), ctypes.c_uint64(), ctypes.c_double()
-        # precision=model promises the bits of an EMA in the process, and a schedule that skips updates needs particular ones.
+        # precision=model promises results that are bit-identical to an in-process EMA, and a schedule that skips
+        # updates needs the weights of particular steps.
         if b"precision=model" in schedule.replace(b" ", b""):
             return 0.0
         if library.emad_schedule_rhythm(schedule, ctypes.byref(rhythm), ctypes.byref(rest)) != 0 or rhythm.value > 1:

@@ -1,7 +1,7 @@
-"""Everything in this process that may be copying weights in the background.
+"""A registry of all objects in this process that may be copying weights in the background.
 
-A model may have several EMAs. Before one of them swaps its values in, the copies of all the others must have ended.
-So any thread may call a copier's fence(), also while the copier's own thread begins a copy.
+A model may have several EMAs. Before one of them swaps its values in, the copies of all others must have ended. So any
+thread may call a copier's fence(), even while the copier's own thread starts a copy.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from typing import Protocol
 class Copier(Protocol):
     @property
     def addresses(self) -> Collection[int]:
-        """Of the weights that must not change before fence()."""
+        """The addresses of the weights that must not change before fence() is called."""
 
     def fence(self) -> None:
-        """From now on the weights may change."""
+        """Waits until the copy has ended, so that the weights may be changed."""
 
 
 _copiers: weakref.WeakValueDictionary[int, Copier] = weakref.WeakValueDictionary()
@@ -28,7 +28,8 @@ def add(copier: Copier) -> None:
 
 
 def fence_all() -> None:
-    for reference in _copiers.valuerefs():  # a list, which other threads do not change
+    # valuerefs() returns a new list, so other threads cannot change it during the iteration.
+    for reference in _copiers.valuerefs():
         copier = reference()
         if copier is not None:
             copier.fence()

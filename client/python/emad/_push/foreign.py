@@ -1,4 +1,4 @@
-"""Arrays of other frameworks (JAX, TensorFlow, MLX, CuPy), converted to NumPy arrays by the protocols that they share."""
+"""Converts the arrays of other frameworks (JAX, TensorFlow, MLX, CuPy) to NumPy, through __array__ or DLPack."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from .._tensors import is_native, numpy_dtype
 
 _DLPACK_CPU = 1
 _DLPACK_UINT = 1
-_DLPACK_DTYPES = {4: "BF16", 10: "F8_E4M3", 12: "F8_E5M2"}  # the codes of dlpack.h that NumPy rejects
+_DLPACK_DTYPES = {4: "BF16", 10: "F8_E4M3", 12: "F8_E5M2"}  # The type codes in dlpack.h that NumPy rejects.
 
 
 def native(tensors: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -27,17 +27,18 @@ def native(tensors: Mapping[str, Any]) -> Mapping[str, Any]:
 def _native(name: str, tensor: Any) -> Any:
     if is_native(tensor):
         return tensor
-    if isinstance(tensor, (list, tuple)):  # several pieces of one tensor
+    if isinstance(tensor, (list, tuple)):  # A list holds several shards of one tensor.
         return [_native(name, piece) for piece in tensor]
     failure = None
     for protocol, convert in (("__array__", _from_array), ("__dlpack__", _from_dlpack)):
         if hasattr(tensor, protocol):
             try:
                 return convert(tensor)
-            except (TypeError, ValueError, RuntimeError, BufferError) as error:  # CuPy, for one, refuses __array__
+            except (TypeError, ValueError, RuntimeError, BufferError) as error:
+                # CuPy, for example, refuses __array__, so try the next protocol.
                 failure = error
     if failure is None:
-        return tensor  # describe() reports what is accepted
+        return tensor  # describe() will reject this type with a helpful message.
     kind = f"{type(tensor).__module__}.{type(tensor).__qualname__}"
     raise TypeError(f"tensor '{name}' is a {kind} that cannot be read on the CPU: {failure}") from failure
 
@@ -63,7 +64,7 @@ def _from_dlpack(tensor: Any) -> Any:
 
 
 class _DLTensor(ctypes.Structure):
-    """The beginning of DLTensor in dlpack.h."""
+    """The first fields of struct DLTensor in dlpack.h."""
 
     _fields_ = (
         ("data", ctypes.c_void_p),
@@ -74,7 +75,7 @@ class _DLTensor(ctypes.Structure):
 
 
 class _AsBits:
-    """Offers a bfloat16 or float8 tensor as unsigned integers of the same width, which NumPy accepts."""
+    """Exports a bfloat16 or float8 tensor through DLPack as same-width unsigned integers, which NumPy accepts."""
 
     def __init__(self, tensor: Any) -> None:
         self._capsule = tensor.__dlpack__()

@@ -1,4 +1,4 @@
-"""Where the tensors of a registration lie in a stage."""
+"""Computes the offset of each registered tensor in a staging buffer."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from .._tensors import DTYPES, Source, torch_dtype
 
 
 class Layout(NamedTuple):
-    """Where the tensors lie in a stage: PROTOCOL.md, "Writing a snapshot"."""
+    """The layout of the tensors in a staging buffer. See "Writing a snapshot" in PROTOCOL.md."""
 
     offsets: list[int]
-    """Bytes, in the order of registration."""
+    """The byte offset of each tensor, in the order of registration."""
     order: list[int]
-    """Indices of the tensors that have elements, by their place."""
+    """The indices of the non-empty tensors, sorted by offset."""
     byte_count: int
 
 
@@ -34,5 +34,5 @@ def layout_of(sources: Sequence[Source]) -> Layout:
 
 
 def view_in(memory: torch.Tensor, offset: int, source: Source) -> torch.Tensor:
-    """The tensor of that kind in a piece of memory."""
+    """Returns a view of `memory` at `offset`, with the dtype and shape of `source`."""
     return memory[offset : offset + source.bytes].view(torch_dtype(source.dtype)).view(source.shape)

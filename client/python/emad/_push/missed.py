@@ -1,4 +1,4 @@
-"""Tells the user of updates that are not in the EMA: when refusals begin, and the total at the end."""
+"""Reports updates that were not averaged: a warning when the daemon starts refusing them, and the total at the end."""
 
 from __future__ import annotations
 
@@ -11,28 +11,28 @@ from typing import Any, NamedTuple
 
 from .._warn import DaemonWarning, warn
 
-# A diverged run has every update refused. So a further refusal is told only after about this many good updates.
+# A diverged run has every update refused, so another warning comes only after about this many good updates.
 _QUIET_UPDATES = 100
 
 _log = logging.getLogger("emad")
 
 
 class Counts(NamedTuple):
-    """Updates that are not in the EMA."""
+    """The numbers of updates that were not averaged, or only in part."""
 
     refused: int = 0
     lost: int = 0
     partial: int = 0
-    """Averaged without the tensors that nonfinite=skip-tensor has skipped."""
+    """The number of updates that were averaged without some tensors, because of nonfinite=skip-tensor."""
 
     @property
     def guarded(self) -> int:
-        """Of which a guard has kept all or a part out."""
+        """The number of updates that a guard has refused in whole or in part."""
         return self.refused + self.partial
 
 
 def counts_of(library: ctypes.CDLL, trainer: c_void_p, timeout_ms: int = 0) -> Counts:
-    """The counts of one registration. timeout_ms: as for emad_trainer_missed."""
+    """Returns the counts of one registration. `timeout_ms` is passed to emad_trainer_missed()."""
     refused, lost, partial = c_uint64(), c_uint64(), c_uint64()
     library.emad_trainer_missed(trainer, timeout_ms, byref(refused), byref(lost))
     library.emad_trainer_partial(trainer, byref(partial))
@@ -40,17 +40,17 @@ def counts_of(library: ctypes.CDLL, trainer: c_void_p, timeout_ms: int = 0) -> C
 
 
 class Missed:
-    """The counts of one EMA, over all of its registrations."""
+    """Counts the updates of one EMA that were not averaged, over all of its registrations."""
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self._total = Counts()  # of closed registrations
-        self._skipped = 0  # by them, as their policy asked for
-        self._refused = 0  # of the open registration, as last seen
-        self._quiet = _QUIET_UPDATES  # updates since the last refusal
+        self._total = Counts()  # The sum of the counts of closed registrations.
+        self._skipped = 0  # The updates that closed registrations have skipped because of their policy.
+        self._refused = 0  # The number of refusals in the open registration when it was last checked.
+        self._quiet = _QUIET_UPDATES  # The number of updates since the last refusal.
 
     def warn_refused(self, refused: int, cause: Callable[[], str]) -> None:
-        """Call it after each update, with Counts.guarded of the open registration."""
+        """Warns if refusals have begun. Call it after each update, with Counts.guarded of the open registration."""
         if refused <= self._refused:
             self._quiet += 1
             return
@@ -61,7 +61,7 @@ class Missed:
             warn(f"'{self.name}': {text}; training continues, and the total is logged at its end", DaemonWarning)
 
     def mark_reported(self, refused: int) -> None:
-        """The user needs no warning of so many refusals."""
+        """Records that the first `refused` refusals need no further warning."""
         self._refused, self._quiet = refused, 0
 
     def add(self, counts: Counts, skipped: int = 0) -> None:
@@ -71,7 +71,10 @@ class Missed:
         self._refused = 0
 
     def log_total(self) -> None:
-        """Logs it, because a warning that the user has made an error would interrupt the closing."""
+        """Logs the totals.
+
+        It does not warn, because a filter that turns warnings into errors would interrupt close().
+        """
         total, skipped = self._total, self._skipped
         self._total, self._skipped = Counts(), 0
         if skipped:
@@ -83,8 +86,8 @@ class Missed:
             _log.warning(text, self.name, total.refused + total.lost, total.refused, total.lost)
 
 
-def tell_missed(shown: Mapping[str, Any]) -> None:
-    """Warns a reader if training went on after the newest version. shown: the result of Client.show()."""
+def warn_missed(shown: Mapping[str, Any]) -> None:
+    """Warns a reader if training continued past the newest version. `shown` is the result of Client.show()."""
     step, reached = shown["step"] or 0, shown.get("missed_step") or 0
     if reached > step:
         warn(

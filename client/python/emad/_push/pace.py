@@ -1,6 +1,6 @@
-"""What snapshots cost the training: the warning about slow steps, and the choice behind every="auto".
+"""Estimates how much copying the weights slows training down, for the slowness warning and for every="auto".
 
-Pure: times come in as arguments, in seconds.
+A "snapshot" is one copy of the weights. The code reads no clock: all times are arguments, in seconds.
 """
 
 from __future__ import annotations
@@ -9,34 +9,36 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
-_SHARE_MAX = 0.05  # of the time, that snapshots may cost
-_SHARE_AIM = 0.04  # a little less, so that noise does not bring the warning back
-_SECONDS_MIN = 0.0005  # a snapshot of a toy model costs less, and nobody minds that, however short the step is
-_MARGIN = 1.25  # of the time between snapshots, over what the copy and the daemon need for one
+_SHARE_MAX = 0.05  # Snapshots may take at most this fraction of the training time.
+_SHARE_AIM = 0.04  # Recommendations aim a little lower, so that noise does not bring the warning back.
+_SECONDS_MIN = 0.0005  # A snapshot that takes less, as with a toy model, is never reported, however short the step is.
+_MARGIN = 1.25  # The time between snapshots should exceed the time to copy and average one by this factor.
 
-# A window ends when it has both. The warning takes several slow ones in a row, so that one checkpoint or one pause does not bring it.
+# A measurement window ends when it has both this duration and this many snapshots. The warning needs several slow
+# windows in a row, so that one checkpoint or pause does not trigger it.
 _WINDOW_SECONDS, _WINDOW_SNAPSHOTS, _SLOW_WINDOWS = 1.0, 10, 3
 
-_LOST_SECONDS_MIN = 30.0  # less is not worth a warning, however large a part of a short script it is
+_LOST_SECONDS_MIN = 30.0  # A smaller total loss is not worth a warning, even if it is a large part of a short script.
 
 TRIAL_UPDATES = 24
-"""every="auto" is chosen with this update of a process."""
-_WARMUP_UPDATES = 4  # the first ones allocate and pin memory
-_OUTLIERS = 2  # of the others, so many of the longest do not count: compilation, a checkpoint
+"""The number of updates that are measured before every="auto" is chosen."""
+_WARMUP_UPDATES = 4  # The first updates are not measured, because they allocate and pin memory.
+_OUTLIERS = 2  # This many of the longest times are ignored, as they may include compilation or a checkpoint.
 EVERY_MAX = 16
 _ERROR_MAX = 0.01
-_ROUND = (2, 4, 5, 10)  # divisors of 100, so that the steps at which people save and evaluate have snapshots
+# Divisors of 100 are preferred, so that the steps at which people save and evaluate have snapshots.
+_ROUND = (2, 4, 5, 10)
 
 
 class Cost(NamedTuple):
-    """Time that the training has lost to snapshots."""
+    """The seconds that training has lost to copying the weights."""
 
     queue: float = 0.0
-    """Waiting for earlier snapshots to be copied or averaged. It vanishes if they are far enough apart."""
+    """Time spent waiting for earlier snapshots to be copied or averaged. It is zero if they are far enough apart."""
     copy: float = 0.0
-    """Waiting for a copy before the weights may change, or for room in its stream's queue. Each snapshot costs it, however rare they are."""
+    """Time spent waiting for a copy to end, or for room in its CUDA stream's queue. Every snapshot has this cost."""
     work: float = 0.0
-    """Computing in update() itself. Each snapshot costs that, too."""
+    """Time spent computing in update() itself. Every snapshot has this cost."""
 
     def plus(self, other: Cost) -> Cost:
         return Cost(self.queue + other.queue, self.copy + other.copy, self.work + other.work)
@@ -46,22 +48,23 @@ class Cost(NamedTuple):
 
 
 class Slowness(NamedTuple):
-    """A measurement of snapshots that cost too much."""
+    """A measurement which shows that copying the weights slows training down too much."""
 
     step_seconds: float
-    """Of a step by itself."""
+    """The duration of a training step without the EMA's overhead."""
     cost: Cost
-    """Of one snapshot."""
+    """The cost of one snapshot."""
     share: float
-    """Of the time, that snapshots cost."""
+    """The fraction of the training time that snapshots take."""
     every: int
-    """The value that would end it."""
+    """The interval between snapshots that would make the overhead acceptable."""
 
 
 def judge(step_seconds: float, cost: Cost, every: int) -> Slowness | None:
-    """None if a snapshot of this cost at every so many steps is cheap enough."""
+    """Returns a Slowness if a snapshot of this cost at every `every`-th step is too expensive, and otherwise None."""
     lost = sum(cost)
-    step_seconds = max(step_seconds, lost / 1000, 1e-9)  # a loop of nothing but update() has no step to speak of
+    # Avoid dividing by zero in a loop that does nothing but update().
+    step_seconds = max(step_seconds, lost / 1000, 1e-9)
     share = lost / (every * step_seconds + lost)
     if share <= _SHARE_MAX or lost < _SECONDS_MIN:
         return None
@@ -71,19 +74,19 @@ def judge(step_seconds: float, cost: Cost, every: int) -> Slowness | None:
 
 
 class Pace:
-    """Watches a training for steps that snapshots slow down."""
+    """Detects when copying the weights slows training down for a sustained time."""
 
     def __init__(self) -> None:
-        self._slow_windows = -1  # the first window does not count
-        self._lost = 0.0  # in all slow windows
+        self._slow_windows = -1  # Starting at -1 keeps the first window from counting.
+        self._lost = 0.0  # The seconds that were lost in all slow windows.
         self._open(None)
 
     def _open(self, now: float | None) -> None:
         self._began, self._snapshots = now, 0
-        self._costs: list[Cost] = []  # of each update in the window
+        self._costs: list[Cost] = []  # The cost of each update in the current window.
 
     def add(self, now: float, cost: Cost, is_snapshot: bool, every: int) -> Slowness | None:
-        """Counts an update that has ended now. cost: since the update before. Returns a finding once it has lasted."""
+        """Records an update that ended at `now`, and its cost. Returns a Slowness once that has lasted long enough."""
         if self._began is None:
             self._open(now)
             return None
@@ -100,18 +103,21 @@ class Pace:
 
 
 class Trial:
-    """The first updates of a run with every="auto", each of which takes a snapshot."""
+    """Measures the first updates of a run with every="auto", during which the weights are copied at every update."""
 
     def __init__(self) -> None:
         self._updates: list[tuple[float, Cost]] = []
 
     def add(self, now: float, cost: Cost) -> bool:
-        """Counts an update that has ended now. Returns whether the trial is over."""
+        """Records an update that ended at `now`. Returns whether enough updates have been measured."""
         self._updates.append((now, cost))
         return len(self._updates) >= TRIAL_UPDATES
 
     def finding(self) -> Slowness | None:
-        """None if the copy and the daemon keep up. What update() itself computes is no reason to leave out updates."""
+        """Returns a Slowness, or None if the copies and the daemon keep up.
+
+        The time that update() itself computes is ignored, because it is no reason to skip updates.
+        """
         counted = list(zip(self._updates[_WARMUP_UPDATES - 1 :], self._updates[_WARMUP_UPDATES:]))
         step = _typical([now - before - cost.queue - cost.copy for (before, _), (now, cost) in counted])
         costs = [cost for _, (_, cost) in counted]
@@ -119,23 +125,23 @@ class Trial:
 
 
 def _typical(seconds: Sequence[float]) -> float:
-    """The mean without outliers. A median would miss a daemon that holds up every third step."""
+    """Returns the mean without outliers. A median would miss a daemon that delays every third step."""
     kept = sorted(seconds)[:-_OUTLIERS]
     return sum(kept) / len(kept) if kept else 0.0
 
 
 def error_of(every: int, decay: float) -> float:
-    """By about which part of its distance from the raw weights the EMA moves, if only one update in `every` takes a snapshot."""
+    """Estimates the error of one copy per `every` updates, relative to the EMA's distance from the weights."""
     return (every - 1) * (1 - decay) / 2
 
 
 def every_limit(decay: float) -> int:
-    """The largest value of every="auto". decay: the lowest of all profiles."""
+    """Returns the largest interval that every="auto" may choose. `decay` is the lowest decay of all profiles."""
     return max(every for every in range(1, EVERY_MAX + 1) if error_of(every, decay) < _ERROR_MAX - 1e-12)
 
 
 def choose_every(needed: int, decay: float) -> int:
-    """The value of every="auto". needed: what would end the waiting on all ranks. decay: as for every_limit()."""
+    """Returns the interval for every="auto": at least `needed` and preferably round, but within every_limit()."""
     limit = every_limit(decay)
     if needed <= 1:
         return 1

@@ -1,7 +1,8 @@
-"""Pieces: the boxes of a model's tensors that one rank pushes, as a registration lists them.
+"""Describes to the daemon which slices of the model's tensors one rank pushes. Each slice is a "piece" or "box".
 
-Of most tensors a rank holds one box. Where it holds several, the tensor is a list of them, and so are its pieces; each then
-counts as a tensor of its own, w[0], w[1], ... An empty list of pieces says that the rank holds nothing of the tensor.
+A rank usually has one piece of a tensor. If it has several, the tensor and its pieces are given as lists, and each
+entry is treated as a tensor of its own, named w[0], w[1] and so on. An empty list of pieces means that the rank has no
+part of the tensor.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ Pieces = Mapping[str, Union[Piece, "list[Piece]"]]
 
 
 def listed(pieces: Pieces) -> dict[str, list[Piece]]:
-    """The tensors of which the rank holds several boxes, or nothing."""
+    """Returns the entries of `pieces` that are lists, which means that the rank has several pieces or none."""
     return {
         name: boxes
         for name, boxes in pieces.items()
@@ -28,7 +29,7 @@ def listed(pieces: Pieces) -> dict[str, list[Piece]]:
 
 
 def spread(tensors: Mapping[str, Any], lists: Mapping[str, list[Piece]]) -> dict[str, Any]:
-    """Each box that is pushed, under a name of its own."""
+    """Flattens the lists of shards in `tensors`, so that each shard has a name of its own, such as w[0]."""
     found = {}
     for name, tensor in tensors.items():
         boxes = lists.get(name)
@@ -55,7 +56,7 @@ def manifest_of(
     trained: Mapping[str, int],
     marked: Iterable[str],
 ) -> tuple[Any, int]:
-    """The array of struct emad_tensor, which keeps alive what it points to, and its length."""
+    """Returns the C array of struct emad_tensor for a registration, and its length. It keeps its pointers alive."""
     buffers, marked = set(buffers), set(marked)
     for name in [*pieces, *sorted(buffers | marked)]:
         if name not in tensors:

@@ -1,4 +1,4 @@
-"""The values of a seed, which may be wider than the registered weights: the EMA of a bfloat16 model is float32."""
+"""Loads given values into a profile ("seeding"). They may be wider than the weights, as float32 is for bfloat16."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ from .._warn import ResumeWarning, warn
 
 
 class Seed:
-    """Tensors as emad_seed() takes them."""
+    """Holds tensors in the form that emad_seed() takes."""
 
     def __init__(self, registered: Sequence[Source], tensors: Sequence[Any], dtype: Any) -> None:
-        """tensors: on the CPU. dtype: in which narrower tensors are seeded. None: the widest that is given for any of them."""
+        """Casts the CPU `tensors` to `dtype` where the weight is narrower. The default is the widest dtype given."""
         given = [describe(source.name, tensor) for source, tensor in zip(registered, tensors)]
         wider = {
             kind
@@ -36,7 +36,10 @@ class Seed:
         self.dtype = served_number(wide)
         self._sources = []
         for source, tensor, (kind, shape) in zip(registered, tensors, given):
-            if wide is not None and kind in FLOATS and shape == source.shape and _is_narrower(source.dtype, wide):
+            is_widened = (
+                wide is not None and kind in FLOATS and shape == source.shape and _is_narrower(source.dtype, wide)
+            )
+            if wide is not None and is_widened:
                 tensor = (
                     tensor.detach().to("cpu", torch_dtype(wide))
                     if hasattr(tensor, "detach")
@@ -48,7 +51,7 @@ class Seed:
             self._sources[-1].take(tensor)
 
     def push(self, handle: c_void_p, options: _abi.CSeedOptions, timeout: float | None) -> _abi.CPushResult:
-        """Seeds a profile, and waits for the outcome."""
+        """Sends the values to the daemon as a profile's new state, and waits for the result."""
         pointers = (c_void_p * max(1, len(self._sources)))(*(source.address for source in self._sources))
         result = _abi.CPushResult()
         code = _library.load().emad_seed(

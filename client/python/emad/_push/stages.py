@@ -1,4 +1,7 @@
-"""Stages: the library's calls for a trainer whose snapshots a GPU, or a swap, writes into shared memory itself."""
+"""Wraps the C library's calls for writing directly into a "stage", a staging buffer in shared memory.
+
+GPU copies and weight swaps use them.
+"""
 
 from __future__ import annotations
 
@@ -16,48 +19,51 @@ from .background import Loan, begin_push
 
 @dataclass(frozen=True)
 class Stages:
-    """The stages of one registration. Closing the trainer clears the handle that both share."""
+    """The staging buffers of one registration. `handle` is shared with the trainer, whose close() clears it."""
 
     model: str
     library: ctypes.CDLL
     handle: c_void_p
     lock: Any
-    """The trainer's. It is reentrant."""
+    """The trainer's lock, which is reentrant."""
     loan: Loan
     has_one: bool
-    """Whether the daemon allocates a second stage only when it is asked for one."""
+    """Whether the daemon allocates a second staging buffer only on request."""
     byte_count: int
-    """Of one snapshot."""
+    """The size of one copy of the weights, in bytes."""
 
     @property
     def is_open(self) -> bool:
         return bool(self.handle)
 
     def map(self) -> CStages:
-        """Maps the stages. The caller unmaps them, which it may do after the trainer is closed."""
+        """Maps the staging buffers into this process. The caller must unmap them, and may do so after close()."""
         mapped = CStages()
         _library.check(self.library.emad_stages_map(self._open_handle(), byref(mapped)))
         return mapped
 
     def take(self, mapped: CStages, timeout: float, stage: c_uint32) -> None:
-        """Sets `stage` to a free one. BusyError: there is none yet. RevokedError: the daemon has new stages, which must be mapped."""
+        """Sets `stage` to the index of a free staging buffer.
+
+        Raises BusyError if none is free yet, and RevokedError if the daemon has new buffers that must be mapped first.
+        """
         _library.check(
             self.library.emad_stage_take(self._open_handle(), byref(mapped), milliseconds(timeout), byref(stage))
         )
 
     def give_back(self, mapped: CStages, stage: int) -> None:
-        """Returns a stage without pushing it."""
+        """Releases a staging buffer without pushing it."""
         _library.check(self.library.emad_stage_return(self._open_handle(), byref(mapped), stage))
 
     def push(self, step: int, mapped: CStages, stage: int, fill: Any, context: int) -> Error | None:
-        """Has the library's thread call fill(context) and push the stage. Returns the failure of an earlier push."""
+        """Makes the library's thread call fill(context) and push the buffer. Returns the error of an earlier push."""
         handle = self._open_handle()
         return begin_push(
             lambda: int(self.library.emad_stage_push_begin(handle, step, byref(mapped), stage, fill, context))
         )
 
     def reserve(self) -> Error | None:
-        """Has the library's thread wait for a free stage. Returns the failure of an earlier push."""
+        """Makes the library's thread wait for a free staging buffer. Returns the error of an earlier push."""
         handle = self._open_handle()
         return begin_push(lambda: int(self.library.emad_reserve_begin(handle)))
 
@@ -66,7 +72,7 @@ class Stages:
         self.library.emad_push_omit(self._open_handle(), step)
 
     def check(self) -> None:
-        """Raises the failure of a push that has ended, without waiting."""
+        """Raises the error of a finished push, if there is one. It does not wait."""
         with self.lock:
             _library.check(self.library.emad_fence(self.handle, 0))
 
